@@ -30,7 +30,7 @@ from workers.system.version import NEXT, version_of
 PACKAGES = ("proxy", "workers")
 # -O1 plus inlining and hot/cold splitting compiles in 60 % of the time of -O2, and calls use no
 # more CPU time. Modules that process each byte of a message get the full -O2.
-LIGHT = [
+LIGHT_OPT_FLAGS = [
     "-O1",
     "-falign-functions",
     "-fcaller-saves",
@@ -45,30 +45,40 @@ LIGHT = [
     "-fstrict-aliasing",
     "-fthread-jumps",
 ]
-FULL = ["-O2"]
-BY_BYTES = {"draft", "grammar", "lines", "message", "patching", "scanner", "siphash", "values"}
-COMPILE = ["-g0", "-w", "-pthread", "-fno-plt"]
-LINK = ["-pthread"]
-HEADER = "proxy/cold_paths.h"  # included first in every module
+FULL_OPT_FLAGS = ["-O2"]
+FULL_OPT_MODULES = {
+    "draft",
+    "grammar",
+    "lines",
+    "message",
+    "patching",
+    "scanner",
+    "siphash",
+    "values",
+}
+COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt"]
+LINK_FLAGS = ["-pthread"]
+COMMON_HEADER = "proxy/cold_paths.h"  # included first in every module
 DIRECTIVES = {
     "language_level": 3,
     "annotation_typing": False,
     "binding": False,
     "emit_code_comments": False,
 }
-SHARED = "proxy.shared_code"  # Cython's shared utility code
-LAST = "proxy.sip.message"  # installed last; see workers/system/pure_python.py
-IRREPLACEABLE = [
+SHARED_UTILITY_MODULE = "proxy.shared_code"  # Cython's shared utility code
+LAST_INSTALLED_MODULE = "proxy.sip.message"  # installed last; see workers/system/pure_python.py
+CYTHON_ONLY_SOURCES = [
     Path("proxy/shared_code.pyx"),
     Path("proxy/shm/arena.pyx"),
     Path("workers/streams/socket_calls.pyx"),
 ]
-COPIED = ("proxy/sip/", "proxy/registrar/lookup.")  # policies may copy objects of these modules
+# policies may copy objects of these modules
+PICKLABLE_PREFIXES = ("proxy/sip/", "proxy/registrar/lookup.")
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "sipherd")
 CACHE_BYTES = 1 << 30
 
-SHIPPED = [
+SAMPLE_CONFIG_FILES = [
     Path("conf/routing.py"),
     Path("conf/sipherd.toml"),
     *sorted(Path("conf/examples").glob("*.py")),
@@ -76,20 +86,22 @@ SHIPPED = [
 ]
 
 
-def files(ending):
+def package_files(ending):
     """Return the sorted paths of all package files with this suffix."""
     return sorted(path for package in PACKAGES for path in Path(package).rglob(f"*{ending}"))
 
 
 def compiled_sources():
     """Return every .pyx, and every .py that has a .pxd beside it."""
-    annotated = [path.with_suffix(".py") for path in files(".pxd") if path.stem != "__init__"]
-    return files(".pyx") + [path for path in annotated if path.exists()]
+    annotated = [
+        path.with_suffix(".py") for path in package_files(".pxd") if path.stem != "__init__"
+    ]
+    return package_files(".pyx") + [path for path in annotated if path.exists()]
 
 
-def wanted_sources():
+def sources_to_compile():
     """Return the sources to compile; with SIPHERD_PURE, only those that have no Python version."""
-    return IRREPLACEABLE if "SIPHERD_PURE" in os.environ else compiled_sources()
+    return CYTHON_ONLY_SOURCES if "SIPHERD_PURE" in os.environ else compiled_sources()
 
 
 def module_name(source):
@@ -97,31 +109,38 @@ def module_name(source):
     return ".".join(source.with_suffix("").parts)
 
 
-def is_ours(path):
+def is_project_file(path):
     """Return True if a file belongs to sipherd's packages rather than to Cython."""
     return path.parts[0] in PACKAGES
 
 
-def flags_of(source):
+def compiler_flags(source):
     """Return the C compiler flags for a module."""
     path = Path(source)
-    return [*(FULL if path.suffix == ".pyx" or path.stem in BY_BYTES else LIGHT), *COMPILE]
+    return [
+        *(
+            FULL_OPT_FLAGS
+            if path.suffix == ".pyx" or path.stem in FULL_OPT_MODULES
+            else LIGHT_OPT_FLAGS
+        ),
+        *COMPILE_FLAGS,
+    ]
 
 
-def directives_of(source):
+def cython_directives(source):
     """Return the Cython directives for a module."""
-    return {**DIRECTIVES, "auto_pickle": None if source.startswith(COPIED) else False}
+    return {**DIRECTIVES, "auto_pickle": None if source.startswith(PICKLABLE_PREFIXES) else False}
 
 
-def delete_leftovers():
+def delete_stale_modules():
     """Delete compiled modules whose source is gone, because Python prefers them to a .py."""
     modules = {source.with_suffix("") for source in compiled_sources()}
-    for path in files(".so"):
+    for path in package_files(".so"):
         if path.with_name(path.name.partition(".")[0]) not in modules:
             path.unlink()
 
 
-def put(source, target):
+def copy_atomically(source, target):
     """Copy a module atomically, because a server or another build may be reading `target`."""
     target.parent.mkdir(parents=True, exist_ok=True)
     part = target.with_name(f"{target.name}.{os.getpid()}")
@@ -139,7 +158,7 @@ def usable_cache():
     return CACHE
 
 
-def trim(cache):
+def trim_cache(cache):
     """Delete the least recently used cached modules until the cache fits in CACHE_BYTES."""
     size = 0
     for path in sorted(cache.glob("*.so"), key=lambda path: path.stat().st_mtime, reverse=True):
@@ -148,7 +167,7 @@ def trim(cache):
             path.unlink(missing_ok=True)
 
 
-class Origins:
+class SourceHasher:
     """A calculator of the hash of all inputs from which a module is compiled."""
 
     def __init__(self, compiler):
@@ -157,27 +176,31 @@ class Origins:
 
         version = subprocess.check_output([compiler.compiler_so[0], "--version"])
         tools = [cython, sys.version, version, compiler.compiler_so, compiler.linker_so]
-        headers = [header.read_bytes() for header in files(".h")]
-        self._shared = repr([tools, LINK, DIRECTIVES, SHARED, headers]).encode()
+        headers = [header.read_bytes() for header in package_files(".h")]
+        self._shared = repr(
+            [tools, LINK_FLAGS, DIRECTIVES, SHARED_UTILITY_MODULE, headers]
+        ).encode()
         self._tree = create_dependency_tree(quiet=True)
 
-    def cimported_by(self, source):
+    def pxd_dependencies(self, source):
         """Return the modules whose .pxd files this source depends on, including its own."""
         paths = map(Path, self._tree.all_dependencies(source))
-        return {module_name(path) for path in paths if path.suffix == ".pxd" and is_ours(path)}
+        return {
+            module_name(path) for path in paths if path.suffix == ".pxd" and is_project_file(path)
+        }
 
     def hash_of(self, name, source):
         """Return the hash of a module's source, its .pxd dependencies and the build settings."""
         found = hashlib.sha256(
-            self._shared + repr([name, flags_of(source), directives_of(source)]).encode()
+            self._shared + repr([name, compiler_flags(source), cython_directives(source)]).encode()
         )
         for path in sorted(map(Path, self._tree.all_dependencies(source))):
-            if is_ours(path):
+            if is_project_file(path):
                 found.update(b"%s %s " % (bytes(path), hashlib.sha256(path.read_bytes()).digest()))
         return found.hexdigest()
 
 
-class Translator:
+class CythonTranslator:
     """A Cython-to-C translator that parses the shared .pxd declarations only once.
 
     Cython normally parses them again for each module, which takes most of its time. Translation
@@ -195,23 +218,23 @@ class Translator:
             default_options,
             include_path=["."],
             compiler_directives=DIRECTIVES,
-            shared_utility_qualified_name=SHARED,
+            shared_utility_qualified_name=SHARED_UTILITY_MODULE,
         )
         self._context = Context.from_options(self._options)
-        self._cimported = {source: origins.cimported_by(source) for source in sources}
+        self._cimported = {source: origins.pxd_dependencies(source) for source in sources}
         self._used = {}
         open_listing_file(None)  # errors go to stderr
         needed = set().union(*self._cimported.values())
-        declarations = [path for path in files(".pxd") if module_name(path) in needed]
+        declarations = [path for path in package_files(".pxd") if module_name(path) in needed]
         # Parse each .pxd after its dependencies, so that new "used" marks belong to it alone.
-        for path in sorted(declarations, key=lambda path: len(origins.cimported_by(str(path)))):
+        for path in sorted(declarations, key=lambda path: len(origins.pxd_dependencies(str(path)))):
             self._context.find_module(module_name(path))
-            self._used[module_name(path)] = self._take_marks()
+            self._used[module_name(path)] = self._take_used_entries()
         if get_errors_count():
             raise SystemExit(1)
         gc.freeze()
 
-    def _take_marks(self):
+    def _take_used_entries(self):
         """Return the declarations marked as used, and clear their marks."""
         read = self._context.pxds.items()
         scopes = [scope for name, (_, scope) in read if name.partition(".")[0] in PACKAGES]
@@ -222,7 +245,7 @@ class Translator:
 
     def translate(self, name, source, target):
         """Translate a module to a C file in a forked process."""
-        translate = self._translate_shared if name == SHARED else self._translate
+        translate = self._translate_shared if name == SHARED_UTILITY_MODULE else self._translate
         process = multiprocessing.get_context("fork").Process(
             target=translate, args=[name, source, target]
         )
@@ -255,7 +278,7 @@ class Translator:
         for module in self._cimported[source]:
             for entry in self._used[module]:
                 entry.used = True
-        self._context.compiler_directives = directives_of(source)
+        self._context.compiler_directives = cython_directives(source)
         options = CompilationOptions(self._options, output_file=target)
         if compile_single(source, options, name, context=self._context).num_errors:
             raise SystemExit(1)
@@ -275,76 +298,78 @@ class BuildModules(build_ext):
         """Do nothing, because with --inplace the modules are built beside their sources."""
 
     def build_extensions(self):
-        delete_leftovers()
+        delete_stale_modules()
         self.cache = usable_cache() or Path(self.build_temp).absolute()
-        self.made_from = Origins(self.compiler)
-        self.origins = {
-            ext.name: self.made_from.hash_of(ext.name, *ext.sources) for ext in self.extensions
+        self.hasher = SourceHasher(self.compiler)
+        self.source_hashes = {
+            ext.name: self.hasher.hash_of(ext.name, *ext.sources) for ext in self.extensions
         }
         if self.force:
             for ext in self.extensions:
-                self.module(ext.name).unlink(missing_ok=True)
-                self.cached(ext.name).unlink(missing_ok=True)
+                self.installed_path(ext.name).unlink(missing_ok=True)
+                self.cached_path(ext.name).unlink(missing_ok=True)
         missing = [ext for ext in self.extensions if not self.is_built(ext.name)]
         if missing:
             missing.sort(key=lambda ext: os.path.getsize(ext.sources[0]), reverse=True)
             os.makedirs(self.build_temp, exist_ok=True)
             with tempfile.TemporaryDirectory(dir=self.build_temp) as folder:
-                needed = {flags_of(*ext.sources)[0] for ext in missing}
+                needed = {compiler_flags(*ext.sources)[0] for ext in missing}
                 with ThreadPoolExecutor() as pool:  # runs while the declarations are parsed
                     headers = {
                         flags[0]: pool.submit(
                             self.precompiled_header, f"{folder}/{flags[0]}", flags
                         )
-                        for flags in (FULL, LIGHT)
+                        for flags in (FULL_OPT_FLAGS, LIGHT_OPT_FLAGS)
                         if flags[0] in needed
                     }
                     sources = [ext.sources[0] for ext in missing]
-                    self.translator = Translator(sources, self.made_from)
+                    self.translator = CythonTranslator(sources, self.hasher)
                 self.headers = {flag: header.result() for flag, header in headers.items()}
                 self.compile_all(missing)
-        for ext in sorted(self.extensions, key=lambda ext: ext.name == LAST):
-            if not self.is_in_place(ext.name):
-                put(self.cached(ext.name), self.module(ext.name))
-                self.cached(ext.name).touch()
+        for ext in sorted(self.extensions, key=lambda ext: ext.name == LAST_INSTALLED_MODULE):
+            if not self.is_installed(ext.name):
+                copy_atomically(self.cached_path(ext.name), self.installed_path(ext.name))
+                self.cached_path(ext.name).touch()
         if missing:
-            trim(self.cache)
+            trim_cache(self.cache)
 
     def is_built(self, name):
         """Return True if an up-to-date module is installed or in the cache."""
-        return self.cached(name).exists() or self.is_in_place(name)
+        return self.cached_path(name).exists() or self.is_installed(name)
 
-    def is_in_place(self, name):
+    def is_installed(self, name):
         """Return True if the installed module was built from the current sources."""
-        module = self.module(name)
-        return module.exists() and bytes.fromhex(self.origins[name]) in module.read_bytes()
+        module = self.installed_path(name)
+        return module.exists() and bytes.fromhex(self.source_hashes[name]) in module.read_bytes()
 
-    def module(self, name):
+    def installed_path(self, name):
         """Return the path at which a compiled module is installed."""
         return self.folder / self.get_ext_filename(name)
 
-    def cached(self, name):
+    def cached_path(self, name):
         """Return the path of a compiled module in the cache."""
-        return self.cache / f"{name}-{self.origins[name]}.so"
+        return self.cache / f"{name}-{self.source_hashes[name]}.so"
 
     def precompiled_header(self, folder, optimise):
-        """Copy `HEADER` to `folder`, precompile it there, and return the copy's path.
+        """Copy `COMMON_HEADER` to `folder`, precompile it there, and return the copy's path.
 
         A precompiled header fixes the flags too: with one built for other flags, -O2 would have no
         effect.
         """
         os.mkdir(folder)
-        header = shutil.copy(HEADER, folder)
+        header = shutil.copy(COMMON_HEADER, folder)
         includes = [f"-I{path}" for path in (".", *self.compiler.include_dirs)]
         made = ["-x", "c-header", header, "-o", f"{header}.gch"]
-        self.spawn([*self.compiler.compiler_so, *includes, *optimise, *COMPILE, *made])
+        self.spawn([*self.compiler.compiler_so, *includes, *optimise, *COMPILE_FLAGS, *made])
         return header
 
     def compile_all(self, extensions):
         """Compile with one process per core, sharing the work with concurrent builds."""
         fork = multiprocessing.get_context("fork")
         cores = int(self.parallel or len(os.sched_getaffinity(0)))
-        workers = [fork.Process(target=self.compile_some, args=[extensions]) for _ in range(cores)]
+        workers = [
+            fork.Process(target=self.compile_unclaimed, args=[extensions]) for _ in range(cores)
+        ]
         for worker in workers:
             worker.start()
         try:
@@ -356,12 +381,12 @@ class BuildModules(build_ext):
             for worker in workers:
                 worker.terminate()
 
-    def compile_some(self, extensions):
+    def compile_unclaimed(self, extensions):
         """Compile each module that no other process has locked, then wait for the locked ones."""
         with (self.cache / "lock").open("a") as file:
             for flags in (fcntl.LOCK_EX | fcntl.LOCK_NB, fcntl.LOCK_EX):
                 for ext in extensions:
-                    byte = int(self.origins[ext.name][:15], 16)
+                    byte = int(self.source_hashes[ext.name][:15], 16)
                     with suppress(BlockingIOError):
                         fcntl.lockf(file, flags, 1, byte)
                         if not self.is_built(ext.name):
@@ -374,9 +399,9 @@ class BuildModules(build_ext):
         translated = Path(self.build_temp, source).with_suffix(".c")
         translated.parent.mkdir(parents=True, exist_ok=True)
         self.translator.translate(ext.name, source, str(translated))
-        if self.made_from.hash_of(ext.name, source) != self.origins[ext.name]:
+        if self.hasher.hash_of(ext.name, source) != self.source_hashes[ext.name]:
             raise SystemExit(f"{source}, or what it needs, has just changed: compile again")
-        flags = flags_of(source)
+        flags = compiler_flags(source)
         objects = self.compiler.compile(
             [str(translated)],
             self.build_temp,
@@ -384,9 +409,9 @@ class BuildModules(build_ext):
             extra_postargs=[*flags, "-include", self.headers[flags[0]]],
         )
         built = f"{self.build_temp}/{ext.name}.so"
-        origin = f"-Wl,--build-id=0x{self.origins[ext.name]}"
-        self.compiler.link_shared_object(objects, built, extra_postargs=[*LINK, origin])
-        put(built, self.cached(ext.name))
+        origin = f"-Wl,--build-id=0x{self.source_hashes[ext.name]}"
+        self.compiler.link_shared_object(objects, built, extra_postargs=[*LINK_FLAGS, origin])
+        copy_atomically(built, self.cached_path(ext.name))
 
 
 def version():
@@ -414,11 +439,11 @@ class BuildPy(build_py):
         return super().get_outputs(include_bytecode) + [str(to) for _, to in self._shipped()]
 
     def _shipped(self):
-        return [(path, Path(self.build_lib, "workers", path)) for path in SHIPPED]
+        return [(path, Path(self.build_lib, "workers", path)) for path in SAMPLE_CONFIG_FILES]
 
 
 setup(
     version=version(),
     cmdclass={"build_ext": BuildModules, "build_py": BuildPy},
-    ext_modules=[Extension(module_name(source), [str(source)]) for source in wanted_sources()],
+    ext_modules=[Extension(module_name(source), [str(source)]) for source in sources_to_compile()],
 )

@@ -16,36 +16,38 @@ import tables
 
 ROOT = Path(__file__).resolve().parent.parent
 # Generators of the text between `<!-- NAME: written by docs/generate.py -->` and `<!-- end -->`.
-PARTS: dict[str, Callable[[], str]] = {
-    "words": tables.words,
+SECTION_GENERATORS: dict[str, Callable[[], str]] = {
+    "words": tables.render_equivalents,
 }
-WHOLE: dict[str, Callable[[], str]] = {
-    "conf/sipherd.toml": tables.shipped_file,
+FILE_GENERATORS: dict[str, Callable[[], str]] = {
+    "conf/sipherd.toml": tables.render_sample_config,
 }
-MARKED = re.compile(
+GENERATED_SECTION = re.compile(
     r"(<!-- (\w+): written by docs/generate\.py -->\n).*?(?=<!-- end -->)", re.DOTALL
 )
 
 
-def files() -> dict[Path, str]:
+def generate_files() -> dict[Path, str]:
     """Return the expected content of every file that contains generated text."""
-    found = {ROOT / name: write() for name, write in WHOLE.items()}
+    found = {ROOT / name: write() for name, write in FILE_GENERATORS.items()}
     used = set()
     for page in sorted((ROOT / "docs").glob("*.md")):
         text = page.read_text()
-        names = [match[2] for match in MARKED.finditer(text)]
+        names = [match[2] for match in GENERATED_SECTION.finditer(text)]
         if names:
-            found[page] = MARKED.sub(lambda match: f"{match[1]}\n{PARTS[match[2]]()}\n", text)
+            found[page] = GENERATED_SECTION.sub(
+                lambda match: f"{match[1]}\n{SECTION_GENERATORS[match[2]]()}\n", text
+            )
             used.update(names)
-    assert used == set(PARTS), f"no page shows {set(PARTS) - used}"
+    assert used == set(SECTION_GENERATORS), f"no page shows {set(SECTION_GENERATORS) - used}"
     return found
 
 
 def main() -> int:
     """Write the generated files or, with --check, list those that are out of date."""
-    stale = [path for path, text in files().items() if path.read_text() != text]
+    stale = [path for path, text in generate_files().items() if path.read_text() != text]
     if "--check" not in sys.argv[1:]:
-        for path, text in files().items():
+        for path, text in generate_files().items():
             path.write_text(text)
         return 0
     for path in stale:

@@ -15,21 +15,21 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from workers.convert import mappings as vocabulary
-from workers.settings.declaration import LIVE, Takes
+from workers.settings.declaration import RELOADABLE, ValueDescription
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Section
 
 COLUMNS = 100
-RELOADED = "↻"
+RELOADABLE_MARK = "↻"
 # Values in conf/sipherd.toml that differ from the defaults, to suit a local run from source.
-SHIPPED = {
+SAMPLE_OVERRIDES = {
     ("node", "domains"): ["127.0.0.1", "localhost"],
     ("node", "runtime_dir"): "../var",
     ("routing", "script"): "routing.py",
 }
-HEAD = """\
+FILE_HEADER = """\
 # All sipherd settings with their defaults. Only `domains` and `runtime_dir` differ: they are set
 # for a local test. You can omit any setting that you do not change.
 # Relative paths are resolved from the directory of this file. `sipherd check -c FILE` reports
@@ -37,20 +37,20 @@ HEAD = """\
 # Settings marked ↻ take effect on reload. The others need a restart, which preserves registrations
 # and calls.
 """
-NORTH = 'north = { uri = "sip:192.0.2.50", weight = 3, calls = 200, per_second = 20 }'
-NAMED = {"gateways": GatewaySetSettings, "tables": TableSettings}
+EXAMPLE_GATEWAY = 'north = { uri = "sip:192.0.2.50", weight = 3, calls = 200, per_second = 20 }'
+NAMED_SECTIONS = {"gateways": GatewaySetSettings, "tables": TableSettings}
 
 
 def sections() -> Iterator[tuple[str, type[Section]]]:
     """Yield the name and the settings model of each configuration section."""
     for name, field in Config.model_fields.items():
-        if name in NAMED:
-            yield name, NAMED[name]
+        if name in NAMED_SECTIONS:
+            yield name, NAMED_SECTIONS[name]
         elif isinstance(field.annotation, type) and issubclass(field.annotation, Section):
             yield name, field.annotation
 
 
-def about(model: type[Section]) -> dict[str, str]:
+def field_docstrings(model: type[Section]) -> dict[str, str]:
     """Return the docstring of each field of a settings model, by field name."""
     found: dict[str, str] = {}
     for base in reversed(model.__mro__):
@@ -73,14 +73,14 @@ def summary(model: type[Section]) -> str:
 # -- accepted values ------------------------------------------------------------------------------
 
 
-def accepted(field: FieldInfo) -> str:
+def describe_values(field: FieldInfo) -> str:
     """Describe the values that a setting accepts, for the manual."""
-    return _accepted(field.annotation, list(field.metadata))
+    return _describe_type(field.annotation, list(field.metadata))
 
 
-def _accepted(kind: Any, notes: list[Any]) -> str:
-    kind, notes = _unwrapped(kind, notes)
-    what = next((note.what for note in reversed(notes) if isinstance(note, Takes)), "")
+def _describe_type(kind: Any, notes: list[Any]) -> str:
+    kind, notes = _unwrap_type(kind, notes)
+    what = next((note.text for note in reversed(notes) if isinstance(note, ValueDescription)), "")
     least = next((note.ge for note in notes if isinstance(note, Ge)), None)
     most = next((note.le for note in notes if isinstance(note, Le)), None)
     if kind is bool:
@@ -90,16 +90,16 @@ def _accepted(kind: Any, notes: list[Any]) -> str:
     if kind in (int, float):
         return f"{least:,}–{most:,} {what}".strip()
     if get_origin(kind) is tuple:
-        return _several(what, get_args(kind)[0], notes)
+        return _describe_list(what, get_args(kind)[0], notes)
     length = next((note.min_length for note in notes if isinstance(note, MinLen)), 0)
     return what or (f"{length} characters or more" if length else "text")
 
 
-def _several(what: str, kind: Any, notes: list[Any]) -> str:
+def _describe_list(what: str, kind: Any, notes: list[Any]) -> str:
     """Describe the values that a list setting accepts."""
     if what.startswith("`"):
         return f"list of {what}"
-    each = what or _accepted(kind, [])
+    each = what or _describe_type(kind, [])
     if each.startswith("`"):
         return each
     most = next((note.max_length for note in notes if isinstance(note, MaxLen)), None)
@@ -107,7 +107,7 @@ def _several(what: str, kind: Any, notes: list[Any]) -> str:
     return f"up to {most} {several}" if most else several
 
 
-def _unwrapped(kind: Any, notes: list[Any]) -> tuple[Any, list[Any]]:
+def _unwrap_type(kind: Any, notes: list[Any]) -> tuple[Any, list[Any]]:
     """Strip Annotated and Optional from a type; return the bare type and its metadata."""
     while True:
         choices = [each for each in get_args(kind) if each is not type(None)]
@@ -130,85 +130,89 @@ def default_of(field: FieldInfo) -> Any:
 # -- conf/sipherd.toml ----------------------------------------------------------------------------
 
 
-def shipped_file() -> str:
+def render_sample_config() -> str:
     """Render conf/sipherd.toml, which lists every setting."""
-    parts = [HEAD]
+    parts = [FILE_HEADER]
     for name, model in sections():
-        parts.append(EXAMPLES[name]() if name in EXAMPLES else shipped_section(name, model))
+        parts.append(EXAMPLES[name]() if name in EXAMPLES else render_section(name, model))
     return "\n".join(parts)
 
 
-def gateways() -> str:
+def render_gateways_example() -> str:
     """Render a commented-out example of a `[gateways.NAME]` section."""
     lines = [
-        *comment(summary(GatewaySetSettings)),
+        *wrap_comment(summary(GatewaySetSettings)),
         "# [gateways.carriers]",
         *setting_lines("", GatewaySetSettings),
         "# [gateways.carriers.members]",
-        f"# {NORTH}",
-        *comment("The settings of a member, with their defaults:"),
+        f"# {EXAMPLE_GATEWAY}",
+        *wrap_comment("The settings of a member, with their defaults:"),
         *setting_lines("", GatewaySettings),
     ]
-    return commented(lines)
+    return comment_out(lines)
 
 
-def script_tables() -> str:
+def render_tables_example() -> str:
     """Render a commented-out example of a `[tables.NAME]` section."""
-    lines = [*comment(summary(TableSettings)), "# [tables.abroad]"]
-    return commented([*lines, *setting_lines("", TableSettings)])
+    lines = [*wrap_comment(summary(TableSettings)), "# [tables.abroad]"]
+    return comment_out([*lines, *setting_lines("", TableSettings)])
 
 
-def commented(lines: list[str]) -> str:
+def comment_out(lines: list[str]) -> str:
     """Join the lines, commenting out each one that is not yet a comment."""
     return "\n".join(line if line.startswith("#") else f"# {line}" for line in lines) + "\n"
 
 
-EXAMPLES = {"gateways": gateways, "tables": script_tables}
+EXAMPLES = {"gateways": render_gateways_example, "tables": render_tables_example}
 
 
-def shipped_section(section: str, model: type[Section]) -> str:
+def render_section(section: str, model: type[Section]) -> str:
     """Render one configuration section with all its settings."""
-    lines = [*comment(summary(model)), f"[{section}]", *setting_lines(section, model)]
+    lines = [*wrap_comment(summary(model)), f"[{section}]", *setting_lines(section, model)]
     return "\n".join(lines) + "\n"
 
 
 def setting_lines(section: str, model: type[Section]) -> Iterator[str]:
     """Yield the TOML lines of each setting: description, examples and default."""
-    texts = about(model)
+    texts = field_docstrings(model)
     for name, field in model.model_fields.items():
         assert name in texts, f"{model.__name__}.{name} says nothing below it"
-        default = SHIPPED.get((section, name), default_of(field))
-        mark = f" {RELOADED}" if LIVE in field.metadata else ""
-        yield from comment(f"{texts[name]}{hint(field)}{mark}")
+        default = SAMPLE_OVERRIDES.get((section, name), default_of(field))
+        mark = f" {RELOADABLE_MARK}" if RELOADABLE in field.metadata else ""
+        yield from wrap_comment(f"{texts[name]}{value_hint(field)}{mark}")
         for example in field.examples or ():
-            yield f"# {name} = {toml(example)}"
+            yield f"# {name} = {format_toml_value(example)}"
         if default is not None and [default] != field.examples:
-            yield f"{name} = {toml(default)}"
+            yield f"{name} = {format_toml_value(default)}"
 
 
-def hint(field: FieldInfo) -> str:
+def value_hint(field: FieldInfo) -> str:
     """Return a setting's numeric range or choices in parentheses; "" for other types."""
-    words = accepted(field).replace("`", "")
+    words = describe_values(field).replace("`", "")
     return f" ({words})" if words[0].isdigit() or words[0] == '"' else ""
 
 
-def comment(text: str) -> list[str]:
+def wrap_comment(text: str) -> list[str]:
     """Wrap text into TOML comment lines."""
     marks = {"initial_indent": "# ", "subsequent_indent": "# "}
     return textwrap.wrap(text, COLUMNS, break_long_words=False, break_on_hyphens=False, **marks)
 
 
-def name(key: object) -> str:
+def format_toml_key(key: object) -> str:
     """Format a TOML key, quoting it if necessary."""
     return str(key) if re.fullmatch(r"[\w-]+", str(key), re.ASCII) else f'"{key}"'
 
 
-def toml(value: Any) -> str:
+def format_toml_value(value: Any) -> str:
     """Format a value as readable TOML."""
     if isinstance(value, dict) and value:
-        return "{ " + ", ".join(f"{name(k)} = {toml(v)}" for k, v in value.items()) + " }"
+        return (
+            "{ "
+            + ", ".join(f"{format_toml_key(k)} = {format_toml_value(v)}" for k, v in value.items())
+            + " }"
+        )
     if isinstance(value, (list, tuple)):
-        return "[" + ", ".join(map(toml, value)) + "]"
+        return "[" + ", ".join(map(format_toml_value, value)) + "]"
     if isinstance(value, int) and not isinstance(value, bool) and value >= 10_000:
         return f"{value:_}"
     return json.dumps(value, ensure_ascii=False)
@@ -218,7 +222,7 @@ def toml(value: Any) -> str:
 
 
 # Names that most scripts use. convert.txt reports on all others, line by line.
-COMMON = {
+COMMON_SCRIPT_NAMES = {
     "Settings": """listen socket alias children udp_workers *.db_url usrloc.db_mode
         registrar.max_expires tm.fr_inv_timeout tm.fr_inv_timer
         dialog.profiles_with_value nathelper.natping_interval
@@ -235,17 +239,17 @@ COMMON = {
 }
 
 
-def words() -> str:
+def render_equivalents() -> str:
     """Render tables of the converter's equivalents for common OpenSIPS/Kamailio names."""
     out = []
     for title, known in (
-        ("Settings", vocabulary.SET),
-        ("Functions", vocabulary.CALLED),
-        ("Variables", vocabulary.READ),
+        ("Settings", vocabulary.SETTING_MAP),
+        ("Functions", vocabulary.FUNCTION_MAP),
+        ("Variables", vocabulary.VARIABLE_MAP),
     ):
         rows: dict[str, list[str]] = {}
-        for word in map(known.__getitem__, COMMON[title].split()):
-            rows.setdefault(word.ours, []).append(f"`{word.name}`")
+        for word in map(known.__getitem__, COMMON_SCRIPT_NAMES[title].split()):
+            rows.setdefault(word.equivalent, []).append(f"`{word.name}`")
         out += [f"| {title} | sipherd |", "|---|---|"]
         out += [f"| {' '.join(names)} | {_as_cell(ours)} |" for ours, names in rows.items()]
         out.append("")

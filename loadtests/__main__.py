@@ -8,7 +8,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 
 
-def about(path: Path) -> str:
+def module_summary(path: Path) -> str:
     """Return the first line of a module's docstring."""
     return (ast.get_docstring(ast.parse(path.read_text())) or "").partition("\n")[0]
 
@@ -16,6 +16,6 @@ def about(path: Path) -> str:
 if __name__ == "__main__":
     for folder in ("speed", "reliability"):
         first, *commands = sorted((HERE / folder).glob("*.py"))
-        print(f"\n{about(first)}\n")
+        print(f"\n{module_summary(first)}\n")
         for path in commands:
-            print(f"python -m loadtests.{f'{folder}.{path.stem}':29} {about(path)}")
+            print(f"python -m loadtests.{f'{folder}.{path.stem}':29} {module_summary(path)}")

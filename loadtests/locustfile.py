@@ -20,13 +20,13 @@ from locust import between, constant, events, task
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from loadtests.phones.agents import Tally
-from loadtests.phones.sip_user import EXPIRES, SipUser, lived, server_of
+from loadtests.phones.sip_user import EXPIRES, SipUser, on_phone_loop, parse_server_address
 from loadtests.results.picture import ControllerState, draw
 
 WAVE_S = 15.0
 SHORT_S = 60
-PATIENCE_S = 3.0  # response timeout before failing over to the other server
-TURNS = 4
+FAILOVER_TIMEOUT_S = 3.0  # response timeout before failing over to the other server
+MAX_ATTEMPTS = 4
 
 
 class SteadyRegistrar(SipUser):
@@ -36,12 +36,12 @@ class SteadyRegistrar(SipUser):
     wait_time = between(2, 6)
 
     @task(9)
-    @lived
+    @on_phone_loop
     async def refresh(self) -> None:
         await self.register("refresh")
 
     @task(1)
-    @lived
+    @on_phone_loop
     async def restart(self) -> None:
         await self.register("unregister", 0)
         self.phone.restart()
@@ -55,10 +55,10 @@ class MorningStorm(SipUser):
     wait_time = constant(0)
 
     @task
-    @lived
+    @on_phone_loop
     async def power_up(self) -> None:
         await asyncio.sleep(WAVE_S - time.time() % WAVE_S + random.uniform(0, 0.2))
-        await self.move()
+        await self.change_port()
         self.phone.restart()
         await self.register("storm", SHORT_S)  # so that bindings for earlier ports expire soon
 
@@ -71,28 +71,28 @@ class CallMix(SipUser):
 
     def on_start(self) -> None:
         super().on_start()
-        self.listed[self.name] = self
+        self.callable_users[self.name] = self
 
-    @lived
-    async def with_somebody(self, call: Callable[..., Coroutine[Any, Any, None]], *how: object):
+    @on_phone_loop
+    async def call_random_user(self, call: Callable[..., Coroutine[Any, Any, None]], *how: object):
         """Call a random other phone, if any, and finish the call even if Locust stops this user."""
-        if others := [user for user in self.listed if user != self.name]:
+        if others := [user for user in self.callable_users if user != self.name]:
             await asyncio.shield(call(random.choice(others), *how))
 
     @task(6)
     def talk(self) -> None:
-        self.with_somebody(self.call, random.uniform(0.5, 4))
+        self.call_random_user(self.call, random.uniform(0.5, 4))
 
     @task(2)
     def talk_and_hold(self) -> None:
-        self.with_somebody(self.call, random.uniform(1, 4), True)
+        self.call_random_user(self.call, random.uniform(1, 4), True)
 
     @task(2)
-    def lose_patience(self) -> None:
-        self.with_somebody(self.call_in_vain, random.uniform(0, 1))
+    def call_and_cancel(self) -> None:
+        self.call_random_user(self.call_then_cancel, random.uniform(0, 1))
 
     @task(2)
-    @lived
+    @on_phone_loop
     async def refresh(self) -> None:
         await self.register("refresh")
 
@@ -105,20 +105,20 @@ class FailoverPair(SipUser):
 
     def on_start(self) -> None:
         second = getattr(self.environment.parsed_options, "sip_second", "")
-        self.other = server_of(second) if second else self.server
+        self.other = parse_server_address(second) if second else self.server
         super().on_start()
 
     @task
-    @lived
+    @on_phone_loop
     async def refresh(self) -> None:
         tally = Tally()
         with self.measured("REGISTER", "at either of two", tally):
-            for _ in range(TURNS):
-                answer = await self.phone.ask(EXPIRES, PATIENCE_S)
+            for _ in range(MAX_ATTEMPTS):
+                answer = await self.phone.send_register(EXPIRES, FAILOVER_TIMEOUT_S)
                 if answer is not None and answer.status != 503:
                     break
                 self.server, self.other = self.other, self.server
-                await self.move()
+                await self.change_port()
             if answer is None or answer.status != 200:
                 tally.failures.append(f"REGISTER: {answer and answer.first}")
 

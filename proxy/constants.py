@@ -13,29 +13,29 @@ class Transport(NamedTuple):
 
     name: bytes  # lower case as in URIs; Via uses upper case
     port: int  # default port
-    service: bytes  # NAPTR service field
-    prefix: bytes  # prefix of the SRV query name
+    naptr_service: bytes  # NAPTR service field
+    srv_prefix: bytes  # prefix of the SRV query name
     is_secure: bool = False  # TLS: the certificate must match the target host
-    is_web: bool = False  # WebSocket: inbound connections only
+    is_websocket: bool = False  # WebSocket: inbound connections only
 
 
-WAYS: Final = (
+TRANSPORT_SPECS: Final = (
     Transport(b"udp", SIP_PORT, b"SIP+D2U", b"_sip._udp."),
     Transport(b"tcp", SIP_PORT, b"SIP+D2T", b"_sip._tcp."),
     Transport(b"tls", SIPS_PORT, b"SIPS+D2T", b"_sips._tcp.", is_secure=True),
-    Transport(b"ws", 80, b"SIP+D2W", b"_sip._ws.", is_web=True),
-    Transport(b"wss", 443, b"SIPS+D2W", b"_sips._ws.", is_secure=True, is_web=True),
+    Transport(b"ws", 80, b"SIP+D2W", b"_sip._ws.", is_websocket=True),
+    Transport(b"wss", 443, b"SIPS+D2W", b"_sips._ws.", is_secure=True, is_websocket=True),
 )
-TRANSPORTS: Final = tuple(each.name for each in WAYS)
-UDP, TCP, TLS, WS, WSS = range(len(WAYS))  # transport IDs, stored with an address
+TRANSPORT_NAMES: Final = tuple(each.name for each in TRANSPORT_SPECS)
+UDP, TCP, TLS, WS, WSS = range(len(TRANSPORT_SPECS))  # transport IDs, stored with an address
 
 FNV_OFFSET: Final = 2166136261  # FNV-1a with 32 bits, which spreads calls over workers
 FNV_PRIME: Final = 16777619
-STREAM_LISTENERS: Final = 64  # first stream listener ID; lower IDs are [listen] udp
+FIRST_STREAM_LISTENER: Final = 64  # first stream listener ID; lower IDs are [listen] udp
 INTERNAL_LISTENER: Final = 0xFFFF  # listener ID of a non-SIP message in an inbox
-OURSELVES: Final = 0xFFFE  # listener ID of a request that this worker generated
-RING_TOO_MESSAGE: Final = 31  # type of the worker-to-worker message for call pickup
-LOOK_MESSAGE: Final = 32  # type of the worker-to-worker message that a dialog has work due
+LOCAL_LISTENER: Final = 0xFFFE  # listener ID of a request that this worker generated
+PICKUP_MESSAGE: Final = 31  # type of the worker-to-worker message for call pickup
+DIALOG_DUE_MESSAGE: Final = 32  # type of the worker-to-worker message that a dialog has work due
 BRANCH_COOKIE: Final = b"z9hG4bK"  # §8.1.1.7
 # length of our own Via branch, see signing/signer.py
 BRANCH_BYTES: Final = len(BRANCH_COOKIE) + 32
@@ -46,9 +46,9 @@ OWN_TAG_BYTES: Final = 16  # length of the To tag in our stateless responses
 ALLOW: Final = (
     b"Allow: INVITE, ACK, CANCEL, BYE, OPTIONS, UPDATE, PRACK, INFO, NOTIFY, MESSAGE, REGISTER\r\n"
 )
-CAPABILITIES: Final = ALLOW + b"Accept: application/sdp\r\nSupported: path\r\n"
+CAPABILITY_HEADERS: Final = ALLOW + b"Accept: application/sdp\r\nSupported: path\r\n"
 
-REASONS: Final[dict[int, bytes]] = {
+REASON_PHRASES: Final[dict[int, bytes]] = {
     100: b"Trying",
     180: b"Ringing",
     181: b"Call Is Being Forwarded",
@@ -106,7 +106,7 @@ REASONS: Final[dict[int, bytes]] = {
 }
 
 
-_PHRASES = tuple(REASONS.get(status, b"Unknown") for status in range(700))
+_PHRASES = tuple(REASON_PHRASES.get(status, b"Unknown") for status in range(700))
 
 
 def reason_phrase(status: int) -> bytes:

@@ -44,18 +44,18 @@ class BadUri(BadMessage):
 
 
 class ConfigError(SipherdError):
-    """An invalid configuration; `mistakes` has one sentence per error."""
+    """An invalid configuration; `errors` has one sentence per error."""
 
-    def __init__(self, mistakes: list[str]) -> None:
-        super().__init__("\n".join(mistakes))
-        self.mistakes = mistakes
+    def __init__(self, errors: list[str]) -> None:
+        super().__init__("\n".join(errors))
+        self.errors = errors
 
 
 class ShmError(SipherdError):
     """A shared memory file cannot be created, attached or trusted."""
 
 
-class ShmRefused(ShmError):
+class ShmUnavailable(ShmError):
     """A shared memory file cannot be opened or mapped now, although it is not corrupt."""
 
 
@@ -79,7 +79,7 @@ class BadFrame(SipherdError):
     """A frame on the cluster bus violates the protocol; no state was changed."""
 
 
-class RestMissing(SipherdError):
+class DeltaBaseMissing(SipherdError):
     """A peer sent a record delta, but the local record is not the delta's base version."""
 
 
@@ -93,14 +93,14 @@ class LocateError(SipherdError):
     """A next hop is unreachable from this server, regardless of DNS results."""
 
 
-class Dispatched(BaseException):
+class PolicyAborted(BaseException):
     """Raised to abort a policy whose request moved to its owning worker or has ended.
 
     It does not derive from Exception, so that `except Exception` in a policy cannot swallow it.
     """
 
 
-class Refused(BadMessage):
+class RequestRejected(BadMessage):
     """A request rejected by a rule; `headers` holds extra header lines for the response."""
 
     def __init__(self, reason: str, status: int, headers: bytes = b"") -> None:

@@ -13,15 +13,15 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.outcome_log import OutcomeLog
-from workers.system.descriptors import allow_descriptors
-from workers.system.pure_python import PlainSources
+from workers.system.descriptors import raise_open_file_limit
+from workers.system.pure_python import SourceOnlyFinder
 
 # No deadlines, so that tests do not fail on a loaded machine.
 settings.register_profile(
     "sipherd", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
 )
 settings.load_profile("sipherd")
-allow_descriptors()  # each worker that a test creates opens a dozen files
+raise_open_file_limit()  # each worker that a test creates opens a dozen files
 gc.set_threshold(50_000)  # otherwise a tenth of the time is spent scanning live objects
 # pytest-timeout handles SIGALRM. A forked child must die of its own alarm, as in production.
 os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGALRM, signal.SIG_DFL))
@@ -43,7 +43,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 
     # This must precede option parsing: the conftest.py next to a named test imports modules.
     if "--pure" in pluginmanager.getplugin("pytestconfig").invocation_params.args:
-        sys.meta_path.insert(0, PlainSources())
+        sys.meta_path.insert(0, SourceOnlyFinder())
 
 
 def pytest_configure(config: pytest.Config) -> None:

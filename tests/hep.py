@@ -11,7 +11,7 @@ SIZES = {1: 1, 2: 1, 3: 4, 4: 4, 5: 16, 6: 16, 7: 2, 8: 2, 9: 4, 10: 4, 11: 1, 1
 
 
 @dataclass(frozen=True)
-class Copy:
+class CapturedMessage:
     """A captured SIP message with its HEP metadata."""
 
     way: str  # "127.0.0.1:5060 -> 127.0.0.1:5062"
@@ -37,7 +37,7 @@ def split(stream: bytes) -> tuple[list[bytes], bytes]:
     return found, stream
 
 
-def read(packet: bytes) -> Copy:
+def read(packet: bytes) -> CapturedMessage:
     """Parse a HEP packet, asserting that no chunk type repeats."""
     assert packet[:4] == b"HEP3"
     assert int.from_bytes(packet[4:6], "big") == len(packet)
@@ -58,7 +58,7 @@ def read(packet: bytes) -> Copy:
         for host, port in ((source, 7), (to, 8))
     ]
     number = {kind: int.from_bytes(chunks[kind], "big") for kind in (2, 9, 10, 12)}
-    return Copy(
+    return CapturedMessage(
         " -> ".join(ends),
         number[2],
         number[9] + number[10] / 1e6,
@@ -77,7 +77,7 @@ class Collector:
         self.sock.bind(("127.0.0.1", 0))
         self.sock.settimeout(patience_s)
         self.port = int(self.sock.getsockname()[1])
-        self.copies: list[Copy] = []
+        self.copies: list[CapturedMessage] = []
         self.rest = b""
 
     def __enter__(self) -> Self:
@@ -86,7 +86,7 @@ class Collector:
     def __exit__(self, *_: object) -> None:
         self.sock.close()
 
-    def answer(self) -> None:
+    def accept_connection(self) -> None:
         """Start listening, as the control panel does after its command, and accept one
         connection.
         """
@@ -95,7 +95,7 @@ class Collector:
         self.sock.settimeout(listener.gettimeout())
         listener.close()
 
-    def until(self, line: str, count: int = 1) -> list[Copy]:
+    def wait_for_line(self, line: str, count: int = 1) -> list[CapturedMessage]:
         """Wait for `count` messages whose start line begins with `line`; return all so far."""
         while sum(each.line.startswith(line) for each in self.copies) < count:
             try:

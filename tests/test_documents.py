@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from proxy.features.policy_tools.ratelimit import Declared
+from proxy.features.policy_tools.ratelimit import PipeConfig
 from proxy.limits import counters
 from proxy.sip.message import Message
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address, policy_from
 from tests.test_tidy import anchors
 from tests.unit.streams.pki import certificate
-from workers.control.statistics import DERIVED
+from workers.control.statistics import DERIVED_STATISTICS
 from workers.runtime.child import ExitCode
 from workers.settings.policy_script import load_policy
 from workers.settings.sections import Config
@@ -111,7 +111,7 @@ def test_every_policy_snippet_runs(page, text, tmp_path):
     )
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     kit = PolicyKit(script, profiles=["caller"], gateways=gateways, routes={"": ["north"]})
-    kit.world.declared["carrier"] = Declared(300, 0)
+    kit.world.declared["carrier"] = PipeConfig(300, 0)
     kit.register("sip:0301234@example.com", "sip:0301234@192.0.2.2:5060")
     *_, invite = kit.request("INVITE", "sip:0301234@example.com")
     assert invite.line.startswith("INVITE")
@@ -140,7 +140,7 @@ def test_statistics_mentioned_in_docs_exist():
         for name in re.findall(
             r"`((?:core|sl|tm|usrloc|registrar|sipherd):\w[\w-]*)`", path.read_text()
         ):
-            assert name in counters.NAMES or name in DERIVED, f"{path.name}: {name}"
+            assert name in counters.NAMES or name in DERIVED_STATISTICS, f"{path.name}: {name}"
 
 
 def test_log_events_in_troubleshooting_guide_exist():

@@ -18,14 +18,7 @@ LINES_OF_A_FUNCTION = 60
 COLUMNS = 100
 
 LONG_FUNCTIONS = {"tests/e2e/sipp_runner.py::Sipp.__init__": 70}
-LONG_LINES = {  # files that ruff does not check
-    "proxy/versions/hlc.pxd": 1,
-    "proxy/registrar/binding.pxd": 1,
-    "proxy/registrar/record.pxd": 1,
-    "proxy/shm/arena.pyx": 3,
-    "proxy/shm/slabs.pxd": 2,
-    "proxy/transaction/layer.pxd": 3,
-}
+LONG_LINES: dict[str, int] = {}  # files that ruff does not check
 
 NOT_OURS = {"build", "var", "__pycache__"}
 TEXT = {".c", ".cfg", ".md", ".pxd", ".py", ".pyi", ".pyx", ".toml", ".txt", ".xml", ".yaml"}
@@ -36,9 +29,9 @@ BANNED_NAMES = re.compile(
 LEFTOVERS = re.compile(r"\b(?:TO" + r"DO|FIX" + r"ME|XX" + r"X|HA" + r"CK)\b")
 
 # The functions that may sleep, with the reason. All others use deadlines in their loop.
-SLEEPERS = {
-    "workers/control/health.py::look": "in `sipherd health`, which does nothing else",
-    "workers/control/health.py::changes": "the same",
+ALLOWED_SLEEPS = {
+    "workers/control/health.py::check_health": "in `sipherd health`, which does nothing else",
+    "workers/control/health.py::watch_health": "the same",
     "workers/control/client.py::_connect": (
         "in the command: until a server that has just begun takes commands"
     ),
@@ -47,10 +40,10 @@ SLEEPERS = {
     "workers/storage/database.py::Database.transaction": (
         "in the storage process: milliseconds before a transaction that lost is tried again"
     ),
-    "workers/tables/runtime_dir.py::lock_folder": (
+    "workers/tables/runtime_dir.py::lock_runtime_dir": (
         "before the first fork, up to two seconds: the processes of a killed supervisor end first"
     ),
-    "workers/udp/event_loop.py::EventLoop.rest": (
+    "workers/udp/event_loop.py::EventLoop.wait_for_events": (
         "two milliseconds, if a worker has got nothing but answers to pings: the next ones gather"
     ),
 }
@@ -179,7 +172,7 @@ def test_only_listed_functions_sleep():
     assert list(ROOT.glob("workers/**/*.pyx"))
     for path in ROOT.glob("workers/**/*.pyx"):
         assert not re.search(r"\b(?:u|nano)?sleep\s*\(", path.read_text()), path
-    assert sleeping == set(SLEEPERS)
+    assert sleeping == set(ALLOWED_SLEEPS)
 
 
 def is_sleep(node: ast.AST) -> bool:

@@ -17,21 +17,27 @@ ENTRIES = ["@command", "@at_once", "@model_validator", "@compiles"]  # called vi
 # fmt: off
 USED_ELSEWHERE = {
     "libraries and Python read them": {
-        "_finalizer", "_handler", "_warn_unawaited_coroutine", "cache_ok", "curve_publickey",
-        "curve_secretkey", "curve_server", "curve_serverkey", "get_col_spec", "inherit_cache",
-        "isolation_level", "linger", "model_config", "num_tickets", "usage",
+        "_finalizer", "_warn_unawaited_coroutine", "cache_ok", "curve_publickey", "curve_secretkey",
+        "curve_server", "curve_serverkey", "describe", "get_col_spec", "inherit_cache",
+        "isolation_level", "linger", "model_config", "num_tickets",
     },
-    "commands of OpenSIPS have them": {"partition_name"},
+    "commands of OpenSIPS have them": {
+        "partition_name",
+    },
     "fields that are set by their names": {
-        "agreed_as", "asked_as", "held_off_as", "returned_as",
+        "last_reinvite", "return_reinvite_cseq", "target_reinvite_cseq", "transferor_hold_cseq",
+        "transferor_reinvite_cseq",
     },
     "tests look into a record with them": {
-        "COUNT", "examine", "from_sockaddr", "leaks_recovered", "totals", "via_span",
+        "CALLEE", "COUNT", "check_table", "corruption_count", "end_position", "fingerprints",
+        "from_sockaddr", "get_usage", "leaks_recovered", "name_of", "notify_status", "read_aor",
+        "remaining_state", "retransmission_count", "secret_hash_count", "totals", "version_counter",
+        "via_span", "written_at_ms",
     },
 }
 # fmt: on
 # Statistics that are addressed by index, and tables for the compiled modules.
-IN_A_ROW = re.compile(r"(SL|TM)_\dXX_\w+|REFUSALS_\w+|NAME_(SLOT|TEXT|CASE|COMPACT)")
+USED_BY_INDEX = re.compile(r"(SL|TM)_\dXX_\w+|REFUSALS_\w+|NAME_(SLOT|TEXT|CASE|COMPACT)")
 
 
 def unused() -> set[str]:
@@ -41,7 +47,7 @@ def unused() -> set[str]:
     others = [*ROOT.glob("proxy/**/*.pyx"), *ROOT.glob("workers/**/*.pyx"), ROOT / "docs/policy.md"]
     words = set(re.findall(r"\w+", " ".join(path.read_text() for path in others)))
     found = {each.name for each in reader.get_unused_code()} - words
-    return {name for name in found if not IN_A_ROW.fullmatch(name)}
+    return {name for name in found if not USED_BY_INDEX.fullmatch(name)}
 
 
 def test_no_name_is_unused():

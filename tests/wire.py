@@ -14,7 +14,7 @@ def wire(text: str, body: bytes = b"") -> bytes:
     return head.encode("latin-1") + b"\r\n" + body
 
 
-def judge(data: bytes) -> Message:
+def parse_fully(data: bytes) -> Message:
     """Parse a message, including every header that routing and registration use."""
     message = parse(data)
     for via in message.values(h.VIA):

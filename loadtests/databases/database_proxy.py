@@ -2,8 +2,8 @@
 
 It can close idle connections, and it can simulate a cut cable by silently holding back all traffic.
 
-An `Answer` injects an error that the local server cannot produce, such as those of MySQL 8, its
-group replication and clusters, or ProxySQL. All other traffic reaches the real server.
+An `InjectedSqlError` injects an error that the local server cannot produce, such as those of MySQL
+8, its group replication and clusters, or ProxySQL. All other traffic reaches the real server.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from dataclasses import dataclass, field
 from loadtests.machine.ports import free_port
 
 QUERY = 3  # COM_QUERY, the first byte of a statement
-HEAD = 4  # packet header: length and sequence number
+HEADER_BYTES = 4  # packet header: length and sequence number
 START_S = 10.0
 CUT_STEP_S = 0.05
 
 
 @dataclass
-class Answer:
+class InjectedSqlError:
     """A MySQL error returned for statements that match a pattern, up to `times` times."""
 
     statement: str
     code: int
-    words: str = "stands in for another server"
+    message: str = "stands in for another server"
     times: int = 1_000_000
     given: int = 0
 
@@ -43,11 +43,13 @@ class DatabaseProxy:
     server_port: int
     idle_s: float = 0.0  # idle timeout of a connection; 0 disables it
     version: str = ""  # server version to report; "" keeps the real one
-    answers: list[Answer] = field(default_factory=list)
-    words: dict[bytes, bytes] = field(default_factory=dict)  # text substitutions in statements
+    answers: list[InjectedSqlError] = field(default_factory=list)
+    # text substitutions in statements
+    substitutions: dict[bytes, bytes] = field(default_factory=dict)
     port: int = field(default_factory=free_port)
     is_cut: bool = False
-    asked: deque[str] = field(default_factory=lambda: deque(maxlen=100))  # the latest statements
+    # the latest statements
+    recent_statements: deque[str] = field(default_factory=lambda: deque(maxlen=100))
     open: dict[asyncio.Task[None], asyncio.StreamWriter] = field(default_factory=dict)
 
     def accept(self, client: asyncio.StreamReader, back: asyncio.StreamWriter) -> None:
@@ -59,18 +61,18 @@ class DatabaseProxy:
     async def connect(self, client: asyncio.StreamReader, back: asyncio.StreamWriter) -> None:
         """Proxy one connection until either side closes it or it times out."""
         try:
-            await self.mended()
+            await self.wait_while_cut()
             server, on = await asyncio.open_connection("127.0.0.1", self.server_port)
         except ConnectionError:
             back.close()
             return
         try:
-            await self.converse(client, on, server, back)
+            await self.forward_both_ways(client, on, server, back)
         finally:
             on.close()
             back.close()
 
-    async def converse(
+    async def forward_both_ways(
         self,
         client: asyncio.StreamReader,
         on: asyncio.StreamWriter,
@@ -80,9 +82,9 @@ class DatabaseProxy:
         """Forward data in both directions until one side closes or the idle timeout expires."""
         used = [asyncio.get_running_loop().time()]
         ways = [
-            asyncio.create_task(self.questions(client, on, back, used)),
-            asyncio.create_task(self.results(server, back, used)),
-            asyncio.create_task(self.silence(used)),
+            asyncio.create_task(self.forward_queries(client, on, back, used)),
+            asyncio.create_task(self.forward_results(server, back, used)),
+            asyncio.create_task(self.wait_for_idle_timeout(used)),
         ]
         try:
             await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
@@ -91,7 +93,7 @@ class DatabaseProxy:
                 way.cancel()
             await asyncio.gather(*ways, return_exceptions=True)
 
-    async def questions(
+    async def forward_queries(
         self,
         client: asyncio.StreamReader,
         on: asyncio.StreamWriter,
@@ -101,21 +103,21 @@ class DatabaseProxy:
         """Forward client packets to the server, except statements that get an injected error."""
         while True:
             number, payload = await read_packet(client)
-            await self.mended()
+            await self.wait_while_cut()
             used[0] = asyncio.get_running_loop().time()
             if number == 0 and payload[:1] == bytes((QUERY,)):
-                for word, other in self.words.items():
+                for word, other in self.substitutions.items():
                     payload = payload.replace(word, other)
                 statement = payload[1:].decode("utf-8", "replace")
-                self.asked.append(statement)
-                answer = self.answer_to(statement)
+                self.recent_statements.append(statement)
+                answer = self.injected_error_for(statement)
                 if answer is not None:
                     back.write(packet(1, error(answer)))
                     continue
             on.write(packet(number, payload))
             await on.drain()
 
-    async def results(
+    async def forward_results(
         self, server: asyncio.StreamReader, back: asyncio.StreamWriter, used: list[float]
     ) -> None:
         """Forward server data to the client, replacing the version in the greeting if set."""
@@ -125,7 +127,7 @@ class DatabaseProxy:
             greeting = greeting[:1] + self.version.encode() + b"\0" + rest
         back.write(packet(number, greeting))
         while data := await server.read(1 << 16):
-            await self.mended()
+            await self.wait_while_cut()
             used[0] = asyncio.get_running_loop().time()
             back.write(data)
             await back.drain()
@@ -139,25 +141,25 @@ class DatabaseProxy:
         await asyncio.gather(*ended, return_exceptions=True)
         await asyncio.sleep(0)  # only now are the sockets closed
 
-    def hang_up(self) -> int:
+    def drop_connections(self) -> int:
         """Close all open connections from another thread and return their number."""
         tasks = list(self.open)
         if tasks:
             asyncio.run_coroutine_threadsafe(self.end(), tasks[0].get_loop()).result()
         return len(tasks)
 
-    async def mended(self) -> None:
+    async def wait_while_cut(self) -> None:
         """Wait while the link is cut. Data is delayed, not lost, as with TCP retransmission."""
         while self.is_cut:
             await asyncio.sleep(CUT_STEP_S)
 
-    async def silence(self, used: list[float]) -> None:
+    async def wait_for_idle_timeout(self, used: list[float]) -> None:
         """Return once the connection has been idle for `idle_s`."""
         now = asyncio.get_running_loop().time
         while not self.idle_s or now() < used[0] + self.idle_s:
             await asyncio.sleep(self.idle_s / 20 or 1.0)
 
-    def answer_to(self, statement: str) -> Answer | None:
+    def injected_error_for(self, statement: str) -> InjectedSqlError | None:
         """Return the error to inject for a statement, or None to forward the statement."""
         for each in self.answers:
             if each.given < each.times and re.search(each.statement, statement, re.IGNORECASE):
@@ -166,10 +168,10 @@ class DatabaseProxy:
         return None
 
 
-class Cable(DatabaseProxy):
+class RawTcpProxy(DatabaseProxy):
     """A proxy for any other database protocol, which forwards bytes unchanged."""
 
-    async def questions(
+    async def forward_queries(
         self,
         client: asyncio.StreamReader,
         on: asyncio.StreamWriter,
@@ -178,7 +180,7 @@ class Cable(DatabaseProxy):
     ) -> None:
         await self.copy(client, on, used)
 
-    async def results(
+    async def forward_results(
         self, server: asyncio.StreamReader, back: asyncio.StreamWriter, used: list[float]
     ) -> None:
         await self.copy(server, back, used)
@@ -188,7 +190,7 @@ class Cable(DatabaseProxy):
     ) -> None:
         """Copy one direction of a connection until EOF."""
         while data := await source.read(1 << 16):
-            await self.mended()
+            await self.wait_while_cut()
             used[0] = asyncio.get_running_loop().time()
             sink.write(data)
             await sink.drain()
@@ -201,13 +203,13 @@ def packet(number: int, payload: bytes) -> bytes:
 
 async def read_packet(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     """Read the next MySQL packet and return its sequence number and payload."""
-    head = await reader.readexactly(HEAD)
+    head = await reader.readexactly(HEADER_BYTES)
     return head[3], await reader.readexactly(int.from_bytes(head[:3], "little"))
 
 
-def error(answer: Answer) -> bytes:
+def error(answer: InjectedSqlError) -> bytes:
     """Build the payload of a MySQL error packet."""
-    return struct.pack("<BH6s", 0xFF, answer.code, b"#HY000") + answer.words.encode()
+    return struct.pack("<BH6s", 0xFF, answer.code, b"#HY000") + answer.message.encode()
 
 
 @contextmanager

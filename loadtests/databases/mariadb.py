@@ -44,11 +44,11 @@ class MariaDb(SqlServer):
     def start(self) -> None:
         """Start the server and wait until it accepts queries."""
         super().start()
-        if self.idle_s and self.door == self.port:
+        if self.idle_s and self.client_port == self.port:
             proxy = DatabaseProxy(self.port, self.idle_s)
-            self.door = self.proxy.enter_context(running(proxy)).port
+            self.client_port = self.proxy.enter_context(running(proxy)).port
 
-    def start_users(self) -> None:
+    def create_user(self) -> None:
         """Create sipherd's database user with the password used in the URL."""
         self.sql(
             f"CREATE USER IF NOT EXISTS '{USER}'@'127.0.0.1' IDENTIFIED BY '{PASSWORD}';"
@@ -93,11 +93,11 @@ class MariaDb(SqlServer):
             text=True,
         ).stdout
 
-    def make(self, database: str) -> None:
+    def create_database(self, database: str) -> None:
         """Create a database unless it exists."""
         self.sql(f"CREATE DATABASE IF NOT EXISTS `{database}` CHARACTER SET utf8mb4")
 
-    def cable(self) -> DatabaseProxy:
+    def make_proxy(self) -> DatabaseProxy:
         """Return a proxy to the server that can simulate a network cut."""
         return DatabaseProxy(self.port)
 

@@ -10,16 +10,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
-from loadtests.databases.database_proxy import Cable
+from loadtests.databases.database_proxy import RawTcpProxy
 from loadtests.databases.sql_server import PASSWORD, USER, SqlServer
 
-DEBIANS = Path("/usr/lib/postgresql")  # Debian has one directory of binaries per version
+DEBIAN_INSTALL_DIR = Path("/usr/lib/postgresql")  # Debian has one directory of binaries per version
 ACCOUNT = "postgres"  # the server refuses to run as root
 
 
 def program(name: str) -> str:
     """Return the path of a PostgreSQL binary of the newest installed version."""
-    found = sorted(DEBIANS.glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
+    found = sorted(DEBIAN_INSTALL_DIR.glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
     return str(found[-1]) if found else shutil.which(name) or name
 
 
@@ -74,7 +74,7 @@ class PostgreSql(SqlServer):
             return said[:1] == [str(self.process.pid)] and said[-1] in {"ready", "standby"}
         return False
 
-    def start_users(self) -> None:
+    def create_user(self) -> None:
         """Create sipherd's database user with the password used in the URL."""
         if not self.sql(f"SELECT 1 FROM pg_roles WHERE rolname = '{USER}'"):
             self.sql(f"CREATE ROLE {USER} LOGIN CREATEDB PASSWORD '{PASSWORD}'")
@@ -119,13 +119,13 @@ class PostgreSql(SqlServer):
             text=True,
         ).stdout
 
-    def make(self, database: str) -> None:
+    def create_database(self, database: str) -> None:
         """Create a database unless it exists."""
         self.sql(
             f"SELECT 'CREATE DATABASE {database} OWNER {USER}'"
             f" WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = '{database}') \\gexec"
         )
 
-    def cable(self) -> Cable:
+    def make_proxy(self) -> RawTcpProxy:
         """Return a proxy to the server that can simulate a network cut."""
-        return Cable(self.port)
+        return RawTcpProxy(self.port)

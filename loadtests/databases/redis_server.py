@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from loadtests.databases.database_proxy import Cable
+from loadtests.databases.database_proxy import RawTcpProxy
 from loadtests.databases.server_process import ServerProcess
 from loadtests.databases.sql_server import PASSWORD
 from loadtests.machine.ports import free_port
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.layout import REMOVED
-from workers.storage.documents import record_in
+from workers.storage.documents import decode_document
 
 START_S = 60.0
 LOCATION = b"sipherd:location:"
@@ -25,7 +25,7 @@ LOCATION = b"sipherd:location:"
 class RedisServer(ServerProcess):
     """A Redis server process for tests; `address()` returns the URL for sipherd."""
 
-    impatient = "?socket_timeout=1"  # URL suffix that sets a short timeout
+    short_timeout_query = "?socket_timeout=1"  # URL suffix that sets a short timeout
 
     def __init__(self, folder: Path, *options: str) -> None:
         self.folder = folder
@@ -52,12 +52,12 @@ class RedisServer(ServerProcess):
                 ["redis-server", *words, *self.options], stdout=log, stderr=log
             )
         deadline = time.monotonic() + START_S
-        while not self.answers():
+        while not self.is_responding():
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError((self.folder / "log").read_text()[-2_000:])
             time.sleep(0.02)
 
-    def answers(self) -> bool:
+    def is_responding(self) -> bool:
         """Return True if the server has loaded its data and responds to PING."""
         from redis import RedisError
 
@@ -94,14 +94,14 @@ class RedisServer(ServerProcess):
                 found[user] = max(found.get(user, 0), binding.cseq)
         return found
 
-    def cable(self) -> Cable:
+    def make_proxy(self) -> RawTcpProxy:
         """Return a proxy to the server that can simulate a network cut."""
-        return Cable(self.port)
+        return RawTcpProxy(self.port)
 
     def contacts(self) -> Iterator[tuple[str, Binding]]:
         """Yield each stored (user, binding) pair, including removed bindings."""
         with self.client() as client:
             for key in client.scan_iter(LOCATION + b"*"):
-                record = record_in(client.get(key) or b"")
+                record = decode_document(client.get(key) or b"")
                 for binding in decode(record) if record is not None else ():
                     yield key.removeprefix(LOCATION).partition(b"@")[0].decode(), binding

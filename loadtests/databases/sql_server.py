@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 from loadtests.databases.server_process import ServerProcess
 from loadtests.machine.ports import free_port
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 
 USER = "sipherd"
 PASSWORD = "s3cret p@ss/w:rd"
@@ -21,12 +21,12 @@ class SqlServer(ServerProcess):
 
     scheme = ""  # URL scheme
     start_s = 60.0
-    impatient = "?read_timeout=1"  # URL suffix that sets a short timeout
+    short_timeout_query = "?read_timeout=1"  # URL suffix that sets a short timeout
 
     def __init__(self, folder: Path, *options: str) -> None:
         self.folder = folder
         self.port = free_port()
-        self.door = self.port  # the port that sipherd connects to, possibly a proxy's
+        self.client_port = self.port  # the port that sipherd connects to, possibly a proxy's
         self.options = options
         self.members = [self]
 
@@ -39,7 +39,7 @@ class SqlServer(ServerProcess):
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError((self.folder / "log").read_text()[-2_000:])
             time.sleep(0.05)
-        self.start_users()
+        self.create_user()
 
     def _launch(self, log: IO[bytes]) -> subprocess.Popen[bytes]:
         raise NotImplementedError
@@ -54,7 +54,7 @@ class SqlServer(ServerProcess):
         except subprocess.CalledProcessError:
             return False
 
-    def start_users(self) -> None:
+    def create_user(self) -> None:
         """Create sipherd's database user with the password used in the URL."""
         raise NotImplementedError
 
@@ -62,23 +62,26 @@ class SqlServer(ServerProcess):
         """Run statements as the administrator and return the client's output."""
         raise NotImplementedError
 
-    def make(self, database: str) -> None:
+    def create_database(self, database: str) -> None:
         """Create a database unless it exists."""
         raise NotImplementedError
 
     def address(self, database: str) -> str:
         """Return the URL of a database without creating the database."""
-        return f"{self.scheme}://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{self.door}/{database}"
+        return (
+            f"{self.scheme}://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{self.client_port}/"
+            f"{database}"
+        )
 
     def url(self, database: str) -> str:
         """Create a database unless it exists, and return its URL."""
-        self.make(database)
+        self.create_database(database)
         return self.address(database)
 
     def prepared(self, database: str) -> str:
         """Create a database with sipherd's empty tables and return its URL."""
         url = self.url(database)
-        create(url)
+        create_tables(url)
         return url
 
     def registered(self, database: str) -> dict[str, int]:

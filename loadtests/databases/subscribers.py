@@ -40,7 +40,7 @@ def subscribers(count: int, disk_mib: int = 0, idle_s: float = 0.0) -> Iterator[
     `disk_mib` limits the size of the database's disk, if the process may mount. With `idle_s`, a
     proxy closes connections that are idle for that long.
     """
-    from workers.storage.setup import create
+    from workers.storage.setup import create_tables
 
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="subscribers-"))
@@ -51,14 +51,14 @@ def subscribers(count: int, disk_mib: int = 0, idle_s: float = 0.0) -> Iterator[
         try:
             database.start()
             url = database.url("sipherd")
-            create(url)
-            enter_users(database, count)
+            create_tables(url)
+            insert_users(database, count)
             yield Subscribers(url, database)
         finally:
             database.stop()
 
 
-def enter_users(database: MariaDb, count: int, name: str = "sipherd") -> None:
+def insert_users(database: MariaDb, count: int, name: str = "sipherd") -> None:
     """Insert the test users into the `subscriber` table."""
     rows = ",".join(f"('{user}', '{DOMAIN}', '{ha1}')" for user, ha1 in users(count))
     database.sql(f"INSERT INTO {name}.subscriber (username, domain, ha1_sha256) VALUES {rows}")
@@ -74,10 +74,10 @@ def users(count: int, letters: str = "ub") -> Iterator[tuple[str, str]]:
 
 def sqlite_subscribers(file: Path, count: int) -> str:
     """Create an SQLite database with users u0, u1, … and return its URL."""
-    from workers.storage.setup import create
+    from workers.storage.setup import create_tables
 
     url = f"sqlite:///{file}"
-    create(url)
+    create_tables(url)
     with closing(sqlite3.connect(file)) as database, database:
         database.executemany(
             f"INSERT INTO subscriber (username, domain, ha1_sha256) VALUES (?, '{DOMAIN}', ?)",

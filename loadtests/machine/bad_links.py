@@ -29,19 +29,19 @@ IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
 PACKET_BYTES: Final = 65_536
 DESTINATION: Final = slice(16, 20)  # destination address in an IPv4 header
 STEP_S: Final = 0.05
-Way = tuple[int, int]  # (source node, destination node)
+LinkDirection = tuple[int, int]  # (source node, destination node)
 
 
 @dataclass(frozen=True)
-class Quality:
+class LinkQuality:
     """Packet loss and delay of one direction of a link."""
 
     loss: float = 0.0
     delay_ms: float = 0.0
 
 
-GOOD: Final = Quality()
-CUT: Final = Quality(loss=1.0)
+GOOD: Final = LinkQuality()
+CUT: Final = LinkQuality(loss=1.0)
 
 
 def link_address(number: int) -> str:
@@ -54,15 +54,15 @@ class Links(Network):
 
     def __init__(self, nodes: int, seed: int) -> None:
         super().__init__(nodes)
-        self.ways = list(itertools.permutations(self.nodes, 2))
-        self.quality: dict[Way, Quality] = dict.fromkeys(self.ways, GOOD)
+        self.directions = list(itertools.permutations(self.nodes, 2))
+        self.quality: dict[LinkDirection, LinkQuality] = dict.fromkeys(self.directions, GOOD)
         self.passed = self.lost = 0
-        self._chance = random.Random(seed)
+        self._random = random.Random(seed)
         self._devices: dict[int, int] = {}
-        self._late: list[tuple[float, int, int, bytes]] = []
+        self._delayed: list[tuple[float, int, int, bytes]] = []
         self._numbers = itertools.count()
         self._ended = threading.Event()
-        self._carrier = threading.Thread(target=self._carry, name="links")
+        self._forwarder = threading.Thread(target=self._forward_packets, name="links")
 
     def __enter__(self) -> Self:
         super().__enter__()
@@ -72,12 +72,12 @@ class Links(Network):
         except OSError as error:
             self._close()
             raise NotPermitted(f"no TUN devices here: {error.strerror}") from None
-        self._carrier.start()
+        self._forwarder.start()
         return self
 
     def __exit__(self, *_: object) -> None:
         self._ended.set()
-        self._carrier.join()
+        self._forwarder.join()
         self._close()
 
     def _close(self) -> None:
@@ -86,7 +86,7 @@ class Links(Network):
         self._remove()
 
     def _open(self, node: int) -> int:
-        with self.entered(node):
+        with self.in_namespace(node):
             device = os.open(Path("/dev/net/tun"), os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
             wish = struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI)
             fcntl.ioctl(device, TUNSETIFF, wish)
@@ -96,21 +96,21 @@ class Links(Network):
 
     # -- link quality ------------------------------------------------------------------------------
 
-    def set_all(self, quality: Quality) -> None:
+    def set_all(self, quality: LinkQuality) -> None:
         """Set the quality of all links in both directions."""
-        self.quality = dict.fromkeys(self.ways, quality)
+        self.quality = dict.fromkeys(self.directions, quality)
 
-    def set_between(self, one: int, other: int, quality: Quality) -> None:
+    def set_between(self, one: int, other: int, quality: LinkQuality) -> None:
         """Set the quality of both directions between two nodes."""
         self.quality = {**self.quality, (one, other): quality, (other, one): quality}
 
-    def set_way(self, source: int, target: int, quality: Quality) -> None:
+    def set_direction(self, source: int, target: int, quality: LinkQuality) -> None:
         """Set the quality of one direction between two nodes."""
         self.quality = {**self.quality, (source, target): quality}
 
     # -- packet forwarding -------------------------------------------------------------------------
 
-    def _carry(self) -> None:
+    def _forward_packets(self) -> None:
         source_of = {device: node for node, device in self._devices.items()}
         target_of = {bytes(map(int, link_address(n).split("."))): n for n in self.nodes}
         poller = select.poll()
@@ -122,23 +122,23 @@ class Links(Network):
                     while packet := os.read(device, PACKET_BYTES):
                         target = target_of.get(packet[DESTINATION])
                         if target is not None:
-                            self._take((source_of[device], target), packet)
-            while self._late and self._late[0][0] <= time.monotonic():
-                _, _, target, packet = heapq.heappop(self._late)
+                            self._on_packet((source_of[device], target), packet)
+            while self._delayed and self._delayed[0][0] <= time.monotonic():
+                _, _, target, packet = heapq.heappop(self._delayed)
                 self._deliver(target, packet)
 
     def _wait_ms(self) -> int:
-        if not self._late:
+        if not self._delayed:
             return int(STEP_S * 1_000)
-        return max(0, min(int((self._late[0][0] - time.monotonic()) * 1_000), 50))
+        return max(0, min(int((self._delayed[0][0] - time.monotonic()) * 1_000), 50))
 
-    def _take(self, way: Way, packet: bytes) -> None:
+    def _on_packet(self, way: LinkDirection, packet: bytes) -> None:
         quality = self.quality.get(way, CUT)
-        if self._chance.random() < quality.loss:
+        if self._random.random() < quality.loss:
             self.lost += 1
         elif quality.delay_ms:
-            due = time.monotonic() + self._chance.uniform(0.5, 1.5) * quality.delay_ms / 1_000
-            heapq.heappush(self._late, (due, next(self._numbers), way[1], packet))
+            due = time.monotonic() + self._random.uniform(0.5, 1.5) * quality.delay_ms / 1_000
+            heapq.heappush(self._delayed, (due, next(self._numbers), way[1], packet))
         else:
             self._deliver(way[1], packet)
 

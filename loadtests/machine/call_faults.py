@@ -45,12 +45,12 @@ CALLS: Final[Mapping[str, int]] = {
     "recvmmsg": errno.ENOMEM,
     "sendmmsg": errno.ENOBUFS,
 }
-LAST: Final = 1 << 62  # higher than any PID
-_WHO: Final = struct.Struct("2q")  # lowest and highest targeted PID
+MAX_PID: Final = 1 << 62  # higher than any PID
+_PID_RANGE: Final = struct.Struct("2q")  # lowest and highest targeted PID
 _FAULT: Final = struct.Struct("5q")  # call, first, times, errno, failure count
 _SEEN: Final = struct.Struct(f"{len(CALLS) + 2}q")
 
-Who = tuple[int, int]  # lowest and highest targeted PID
+PidRange = tuple[int, int]  # lowest and highest targeted PID
 
 
 def build_library(folder: Path) -> Path:
@@ -66,7 +66,7 @@ class CallFaults:
     """Controller of the system call faults injected into one process tree."""
 
     def __init__(self, path: Path) -> None:
-        size = _WHO.size + _FAULT.size + _SEEN.size
+        size = _PID_RANGE.size + _FAULT.size + _SEEN.size
         self.path = path
         path.write_bytes(bytes(size))
         with path.open("r+b") as file:
@@ -76,37 +76,37 @@ class CallFaults:
         """Return the environment that enables fault injection in a process and its children."""
         return {"LD_PRELOAD": str(library), "FAILING_CALLS_FILE": str(self.path)}
 
-    def order(self, call: str, first: int, times: int = 1) -> None:
+    def inject(self, call: str, first: int, times: int = 1) -> None:
         """Make `times` calls of this kind fail in the targeted processes, starting at `first`."""
         self.stop()
         number = list(CALLS).index(call) + 1 if call else 0
-        _FAULT.pack_into(self._page, _WHO.size, number, first, times, CALLS.get(call, 0), 0)
-        _SEEN.pack_into(self._page, _WHO.size + _FAULT.size, *bytes(len(CALLS) + 2))
+        _FAULT.pack_into(self._page, _PID_RANGE.size, number, first, times, CALLS.get(call, 0), 0)
+        _SEEN.pack_into(self._page, _PID_RANGE.size + _FAULT.size, *bytes(len(CALLS) + 2))
 
-    def mean(self, who: Who) -> None:
+    def target_pids(self, who: PidRange) -> None:
         """Select the range of PIDs in which calls fail."""
-        _WHO.pack_into(self._page, 0, *who)
+        _PID_RANGE.pack_into(self._page, 0, *who)
 
     def stop(self) -> None:
         """Stop injecting faults."""
-        _WHO.pack_into(self._page, 0, 0, 0)
+        _PID_RANGE.pack_into(self._page, 0, 0, 0)
 
     @property
-    def seen(self) -> dict[str, int]:
-        """The number of calls of each kind that the targeted processes made since `order`."""
-        counts = _SEEN.unpack_from(self._page, _WHO.size + _FAULT.size)
+    def call_counts(self) -> dict[str, int]:
+        """The number of calls of each kind that the targeted processes made since `inject`."""
+        counts = _SEEN.unpack_from(self._page, _PID_RANGE.size + _FAULT.size)
         return dict(zip(CALLS, counts[1:-1], strict=True))
 
     @property
     def failed(self) -> int:
         """The number of calls that were made to fail."""
-        return int(_FAULT.unpack_from(self._page, _WHO.size)[4])
+        return int(_FAULT.unpack_from(self._page, _PID_RANGE.size)[4])
 
 
-def mean(path: str, who: Who) -> None:
+def target_pids(path: str, who: PidRange) -> None:
     """Select the range of PIDs to which the faults in a control file apply."""
     file = os.open(path, os.O_RDWR)
     try:
-        os.pwrite(file, _WHO.pack(*who), 0)
+        os.pwrite(file, _PID_RANGE.pack(*who), 0)
     finally:
         os.close(file)

@@ -11,6 +11,6 @@ COMMAND = (
 )
 
 
-def certify(folder: Path) -> None:
+def generate_certificate(folder: Path) -> None:
     """Generate `server.crt` and `server.key` in a directory."""
     subprocess.run(COMMAND.split(), cwd=folder, check=True, capture_output=True)

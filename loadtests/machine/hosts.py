@@ -16,7 +16,7 @@ from loadtests.machine.processes import children
 from loadtests.nodes.servers import ROOT, ServerFailed
 
 # Directories that these programs write to or read their settings from.
-OWN_FOLDERS: Final = (
+PRIVATE_DIRECTORIES: Final = (
     "/etc/corosync",
     "/var/lib/corosync",
     "/var/lib/pacemaker",
@@ -58,7 +58,7 @@ class Machine:
         names = [f"{static_address(each)} node{each}" for each in network.nodes]
         (self.disk / "hosts").write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
         (self.disk / "services").write_text(services)
-        boot = BOOT.replace("{folders}", " ".join(OWN_FOLDERS))
+        boot = BOOT.replace("{folders}", " ".join(PRIVATE_DIRECTORIES))
         (self.disk / "boot").write_text(boot)
 
     def start(self) -> None:
@@ -71,7 +71,7 @@ class Machine:
         command = ["unshare", "--fork", "--kill-child", *spaces, *map(str, script)]
         with (self.disk / "console").open("ab") as console:
             self.process = subprocess.Popen(
-                self.network.within(self.number, command),
+                self.network.command_in_namespace(self.number, command),
                 stdin=subprocess.DEVNULL,
                 stdout=console,
                 stderr=console,
@@ -102,11 +102,11 @@ class Machine:
     def cut_power(self) -> None:
         """Simulate a power failure: take the link down and kill all processes."""
         if self.process is not None and self.process.poll() is None:
-            self.cable("down")
+            self.set_link_state("down")
             self.process.kill()
             self.process.wait()
 
-    def cable(self, state: str) -> None:
+    def set_link_state(self, state: str) -> None:
         """Set the host's network link "up" or "down"."""
         self.network.ip(PHONES, "link", "set", f"node{self.number}", state)
 
@@ -114,4 +114,4 @@ class Machine:
         """Isolate the host from the other nodes only, or undo that."""
         state = "on" if is_cut else "off"
         bridge = ["bridge", "link", "set", "dev", f"node{self.number}", "isolated", state]
-        subprocess.run(self.network.within(PHONES, bridge), check=True)
+        subprocess.run(self.network.command_in_namespace(PHONES, bridge), check=True)

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final, Self
 
 PHONES: Final = "phones"
-HERE: Final = "10.77.0.1"  # address of the phones
-VIRTUAL: Final = "10.77.0.10"
+PHONES_IP: Final = "10.77.0.1"  # address of the phones
+VIRTUAL_IP: Final = "10.77.0.10"
 FOLDER: Final = Path("/run/netns")
 CLONE_NEWNET: Final = 0x40000000
 
@@ -66,7 +66,7 @@ class Network:
             ip("netns", "add", self.name(who))
             self.ip(who, "link", "set", "lo", "up")
         self.ip(PHONES, "link", "add", "br0", "type", "bridge")
-        self.ip(PHONES, "addr", "add", f"{HERE}/24", "dev", "br0")
+        self.ip(PHONES, "addr", "add", f"{PHONES_IP}/24", "dev", "br0")
         self.ip(PHONES, "link", "set", "br0", "up")
         for node in self.nodes:
             port = f"node{node}"
@@ -85,21 +85,21 @@ class Network:
         """Run `ip` in a namespace."""
         ip("-n", self.name(who), *words)
 
-    def within(self, who: int | str, command: Sequence[str]) -> list[str]:
+    def command_in_namespace(self, who: int | str, command: Sequence[str]) -> list[str]:
         """Return the command line that runs `command` in a namespace."""
         return ["ip", "netns", "exec", self.name(who), *command]
 
-    def move_to(self, node: int) -> None:
+    def move_virtual_ip(self, node: int) -> None:
         """Move the virtual IP to a node and flush the phones' ARP entry."""
         if self.holder:
-            self.ip(self.holder, "addr", "del", f"{VIRTUAL}/24", "dev", "eth0")
-        self.ip(node, "addr", "add", f"{VIRTUAL}/24", "dev", "eth0")
+            self.ip(self.holder, "addr", "del", f"{VIRTUAL_IP}/24", "dev", "eth0")
+        self.ip(node, "addr", "add", f"{VIRTUAL_IP}/24", "dev", "eth0")
         # same effect as the gratuitous ARP of a real failover
-        self.ip(PHONES, "neigh", "flush", "to", VIRTUAL)
+        self.ip(PHONES, "neigh", "flush", "to", VIRTUAL_IP)
         self.holder = node
 
     @contextmanager
-    def entered(self, who: int | str) -> Iterator[None]:
+    def in_namespace(self, who: int | str) -> Iterator[None]:
         """Switch this thread to a namespace, so that the sockets it opens belong there."""
         with Path("/proc/thread-self/ns/net").open("rb") as before:
             with (FOLDER / self.name(who)).open("rb") as there:

@@ -44,7 +44,7 @@ def free_port(run: int = 1) -> int:
             del _taken[port]
 
 
-def own_host(number: int) -> str:
+def unique_loopback_address(number: int) -> str:
     """Return a loopback address unique to this run, provided its port range is unique."""
     return f"127.{number}.{FIRST >> 8}.{FIRST & 0xFF}"
 

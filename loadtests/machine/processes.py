@@ -46,7 +46,7 @@ def cpu_seconds(pid: int) -> float:
     return sum(int(stat[11]) + int(stat[12]) for stat in stats) / TICK
 
 
-def cpu_seconds_alone(pid: int) -> float:
+def process_cpu_seconds(pid: int) -> float:
     """Return the CPU time of all threads of one process, with nanosecond resolution."""
     total_ns = 0
     for thread in Path(f"/proc/{pid}/task").glob("*"):

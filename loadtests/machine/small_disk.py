@@ -30,7 +30,7 @@ def small_disk(folder: Path, mebibytes: int) -> Iterator[None]:
         subprocess.run(["umount", "-l", str(folder)], check=True)
 
 
-def fill_up(folder: Path) -> int:
+def fill_disk(folder: Path) -> int:
     """Fill the file system completely and return the number of bytes allocated."""
     taken = 0
     descriptor = os.open(folder / FILLER, os.O_CREAT | os.O_WRONLY)
@@ -48,6 +48,6 @@ def fill_up(folder: Path) -> int:
     return taken
 
 
-def make_room(folder: Path) -> None:
-    """Free the space allocated by `fill_up`."""
+def free_disk_space(folder: Path) -> None:
+    """Free the space allocated by `fill_disk`."""
     (folder / FILLER).unlink()

@@ -17,31 +17,31 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
-from loadtests.machine.certificates import certify
+from loadtests.machine.certificates import generate_certificate
 from loadtests.nodes import counted_worker
-from loadtests.nodes.counted_worker import FORGOTTEN_S, Counter, World
-from loadtests.phones.streaming import MODES, StreamTelephone, refresh, trusting
-from proxy.constants import STREAM_LISTENERS, TCP, TLS
-from proxy.core.local_names import Identity
-from proxy.shm.flows import Flows, FlowTable
-from proxy.streams.admission import Admission, Bounds
+from loadtests.nodes.counted_worker import STATE_EXPIRY_S, ValgrindCounter, WorkerBenchmark
+from loadtests.phones.streaming import MODES, StreamTelephone, insecure_tls_context, refresh
+from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS
+from proxy.core.local_names import ServerIdentity
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.streams.admission import ConnectionAdmission, StreamLimits
 from workers.runtime.mailbox import Mailbox
-from workers.settings.certificates import Certificates
+from workers.settings.certificates import TlsContexts
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint
 from workers.streams import event_loop
-from workers.streams.handshake import Greeter
-from workers.streams.worker_dispatch import Delivery
+from workers.streams.handshake import Handshaker
+from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system.stream_listeners import StreamListener, open_socket
 from workers.testing.fake_worker import address
 from workers.udp import event_loop as worker_loop
 from workers.udp.stream_sender import StreamSender
 
-BEGUN: Final = 2  # waves that warm the caches before counting starts
-PLENTY: Final = 1 << 20
+WARMUP_WAVES: Final = 2  # waves that warm the caches before counting starts
+LARGE_LIMIT: Final = 1 << 20
 
 
-class Patient:
+class LoopDrivingSocket:
     """A phone's socket that runs the server's event loops while there is nothing to read."""
 
     def __init__(self, sock: socket.socket, tick: Any) -> None:
@@ -60,34 +60,36 @@ class Patient:
                 self.sock.setblocking(True)
 
 
-class StreamWorld(World):
+class StreamBenchmark(WorkerBenchmark):
     """Benchmark setup with a worker, a streams process and phones on TCP or TLS."""
 
     def __init__(self, folder: Path, transport: int, wave: int) -> None:
         super().__init__(folder, "register", wave)
         self.transport = transport
-        self.context = trusting() if transport == TLS else None
+        self.context = insecure_tls_context() if transport == TLS else None
         sock = open_socket(transport, Endpoint("127.0.0.1", 0))
         self.port = sock.getsockname()[1]
         endpoint = Endpoint("127.0.0.1", self.port)
-        self.listener = StreamListener(STREAM_LISTENERS, transport, endpoint, sock)
-        flows, self.mailbox = FlowTable.create(0, 7), Mailbox.open(PLENTY)
-        flows.begin()
+        self.listener = StreamListener(FIRST_STREAM_LISTENER, transport, endpoint, sock)
+        flows, self.mailbox = FlowTable.create(0, 7), Mailbox.open(LARGE_LIMIT)
+        flows.reset()
         worker = self.loop.worker
-        worker.identity = Identity([address(self.to)], (b"example.com",), (self.listener.address,))
-        worker.flows = Flows([flows])
+        worker.identity = ServerIdentity(
+            [address(self.to)], (b"example.com",), (self.listener.address,)
+        )
+        worker.flows = FlowTables([flows])
         streams: Any = SimpleNamespace(flows=worker.flows, mailboxes=[self.mailbox])
         self.loop.streams = StreamSender(streams)
         self.streams = self._streams(folder, flows)
-        self.streams.listen(True)
+        self.streams.set_accepting(True)
         self.streams.poller.register(self.mailbox.eventfd, select.EPOLLIN)
 
     def _streams(self, folder: Path, flows: FlowTable) -> event_loop.StreamLoop:
         counters, certificates = self.loop.worker.counters, None
         if self.transport == TLS:
-            certify(folder)
+            generate_certificate(folder)
             pair = TlsSettings(certificate=folder / "server.crt", key=folder / "server.key")
-            certificates = Certificates(pair)
+            certificates = TlsContexts(pair)
         tables = SimpleNamespace(
             places=None,
             inboxes=[self.loop.inbox],
@@ -96,14 +98,23 @@ class StreamWorld(World):
         )
         child: Any = SimpleNamespace(tables=tables, slot=0, inbox_eventfds=[self.loop.wake_fd])
         silent: Any = SimpleNamespace(debug=lambda *_, **__: None)
-        bounds = Bounds(PLENTY, PLENTY, PLENTY, lambda _: True, PLENTY, PLENTY, 600.0, 213.0)
+        bounds = StreamLimits(
+            LARGE_LIMIT,
+            LARGE_LIMIT,
+            LARGE_LIMIT,
+            lambda _: True,
+            LARGE_LIMIT,
+            LARGE_LIMIT,
+            600.0,
+            213.0,
+        )
         return event_loop.StreamLoop(
             flows,
             self.mailbox,
-            Delivery(child),
+            WorkerDispatcher(child),
             (self.listener,),
-            Admission(bounds),
-            Greeter(StreamSettings(), certificates),
+            ConnectionAdmission(bounds),
+            Handshaker(StreamSettings(), certificates),
             counters,
             silent,
         )
@@ -115,11 +126,11 @@ class StreamWorld(World):
 
     def tick(self) -> None:
         """Run one counted iteration of each event loop."""
-        self.counter.ask(Counter.TOGGLE)
-        self.streams.tick(self.streams.rest(0.0))
-        self.loop.rest(lambda *_: [])
-        self.loop.take()
-        self.counter.ask(Counter.TOGGLE)
+        self.counter.ask(ValgrindCounter.TOGGLE)
+        self.streams.run_iteration(self.streams.wait_for_events(0.0))
+        self.loop.wait_for_events(lambda *_: [])
+        self.loop.run_iteration()
+        self.counter.ask(ValgrindCounter.TOGGLE)
 
     def telephone(self) -> StreamTelephone:
         """Return a new connected phone."""
@@ -141,7 +152,7 @@ class StreamWorld(World):
                             world.tick()
                     sock.setblocking(True)
                 world.tick()
-                self.sock: Any = Patient(sock, world.tick)
+                self.sock: Any = LoopDrivingSocket(sock, world.tick)
                 self.address = "{}:{}".format(*sock.getsockname())
                 kind = self.transport.lower()
                 self.contact = f"<sip:{self.user}@{self.address};transport={kind}>"
@@ -157,19 +168,19 @@ class StreamWorld(World):
             one.close()
 
 
-def play(world: StreamWorld, mode: str, waves: int) -> None:
+def run_waves(world: StreamBenchmark, mode: str, waves: int) -> None:
     """Run the warm-up waves and then the counted waves."""
     phones = [world.telephone() for _ in range(world.wave * (2 if mode == "call" else 1))]
     refresh(phones)
-    for turn in range(waves + BEGUN):
-        if turn == BEGUN:
-            world.counter.ask(Counter.START)
+    for turn in range(waves + WARMUP_WAVES):
+        if turn == WARMUP_WAVES:
+            world.counter.ask(ValgrindCounter.START)
         MODES[mode](phones)
-        for _ in range(3):  # same as in `World.calls`
-            world.pass_time(FORGOTTEN_S if mode == "call" else 0.6)
+        for _ in range(3):  # same as in `WorkerBenchmark.calls`
+            world.pass_time(STATE_EXPIRY_S if mode == "call" else 0.6)
             world.tick()
-    world.counter.ask(Counter.DUMP)
-    world.counter.ask(Counter.STOP)
+    world.counter.ask(ValgrindCounter.DUMP)
+    world.counter.ask(ValgrindCounter.STOP)
     for phone in phones:
         phone.sock.close()
 
@@ -182,11 +193,11 @@ def count(operation: str, wave: int, waves: int) -> None:
         if not transport:
             operation, _, fewer = operation.partition("@")
             parts = wave // int(fewer or wave)
-            world = World(Path(name), operation, wave // parts)
-            counted_worker.play(world, operation, waves * parts, BEGUN * parts)
+            world = WorkerBenchmark(Path(name), operation, wave // parts)
+            counted_worker.run_waves(world, operation, waves * parts, WARMUP_WAVES * parts)
             return
-        world = StreamWorld(Path(name), {"tcp": TCP, "tls": TLS}[transport], wave)
-        play(world, mode, waves)
+        world = StreamBenchmark(Path(name), {"tcp": TCP, "tls": TLS}[transport], wave)
+        run_waves(world, mode, waves)
         world.close()
 
 

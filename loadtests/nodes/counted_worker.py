@@ -16,33 +16,34 @@ from typing import Any, Final
 from proxy.api.request import Policy
 from proxy.shm.changes import ChangeRing
 from proxy.shm.inbox import Inbox
-from proxy.shm.shards import Shards
+from proxy.shm.shards import ShardTable
 from proxy.shm.table_ids import LOCATION
 from proxy.sip.message import parse
-from workers.settings.policy_script import Script, load_policy
+from workers.settings.policy_script import RoutingScript, load_policy
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.system.wakeups import Readers
+from workers.system.wakeups import ChangeRingReaders
 from workers.testing import policy_kit
 from workers.testing.fake_worker import WALL_MS, FakeWorker
 from workers.udp import event_loop
 from workers.udp.datagrams import DatagramSocket
-from workers.udp.dispatch import Dispatch
+from workers.udp.dispatch import CallDispatcher
 
-FORGOTTEN_S: Final = 34.0  # slightly more than 64*T1
+STATE_EXPIRY_S: Final = 34.0  # slightly more than 64*T1
 EXPIRES_S: Final = 86_400  # longer than all waves of calls together
 SDP: Final = (
     "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
     "m=audio 49170 RTP/AVP 0 8 101\r\na=rtpmap:0 PCMU/8000\r\na=rtpmap:8 PCMA/8000\r\n"
     "a=rtpmap:101 telephone-event/8000\r\na=sendrecv\r\n"
 )
-MAKES: Final = {  # REGISTER template per phone vendor
+VENDOR_REGISTERS: Final = {  # REGISTER template per phone vendor
     path.stem: path.read_text().replace("\n", "\r\n")
     for path in sorted((Path(__file__).parents[1] / "phones" / "makes").glob("*.txt"))
 }
-HOME: Final = "192.168.1.17:5062"  # the phone's private address behind NAT
-KEPT: Final = re.compile("Via|Record-Route|From|To|Call-ID|CSeq")  # headers copied into a response
+PRIVATE_ADDRESS: Final = "192.168.1.17:5062"  # the phone's private address behind NAT
+# headers copied into a response
+COPIED_HEADERS: Final = re.compile("Via|Record-Route|From|To|Call-ID|CSeq")
 
 
 HIDING: Final = {  # call type -> what the policy does before routing
@@ -52,7 +53,7 @@ HIDING: Final = {  # call type -> what the policy does before routing
 CALLS: Final = ("call", "tracked", *HIDING)
 
 
-class Counter:
+class ValgrindCounter:
     """Valgrind client requests, which are no-ops outside Valgrind."""
 
     TOGGLE, DUMP, START, STOP = 2, 3, 4, 5
@@ -77,18 +78,18 @@ class Counter:
         self._call(self._at[request])
 
 
-class Silent:
+class UnusedResolver:
     """A DNS resolver stub that is never queried."""
 
     running: Final[dict[int, Any]] = {}
     waiting: Final[dict[int, Any]] = {}
 
 
-class World:
+class WorkerBenchmark:
     """Benchmark setup with a worker, a phone that registers and calls, and a callee."""
 
     def __init__(self, folder: Path, operation: str, wave: int) -> None:
-        self.counter, self.wave, self.now = Counter(), wave, 1_000.0
+        self.counter, self.wave, self.now = ValgrindCounter(), wave, 1_000.0
         self.server, self.phone, self.callee = (_socket() for _ in range(3))
         names = [one.getsockname() for one in (self.server, self.phone, self.callee)]
         self.to, self.me, self.other = (f"{host}:{port}" for host, port in names)
@@ -96,28 +97,30 @@ class World:
         dialogs = DialogSettings(enabled=True, capacity=2_000) if is_tracked else None
         policy = load_policy(DEFAULT_SCRIPT)
         if operation in HIDING:
-            policy = Script(hiding(HIDING[operation], policy.on_request))
+            policy = RoutingScript(hiding(HIDING[operation], policy.on_request))
         worker = FakeWorker(
             *(folder, policy, (self.to,)),
             capacity=100_000,
             dialogs=dialogs,
             max_expires=EXPIRES_S,
         )
-        if operation == "digest" or operation in MAKES:
-            users = policy_kit.Users({f"u{i}": "secret" for i in range(wave)})
-            policy_kit.guard(worker, users, Config(), folder)
+        if operation == "digest" or operation in VENDOR_REGISTERS:
+            users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(wave)})
+            policy_kit.enable_authentication(worker, users, Config(), folder)
         self.loop = self._loop(worker)
         self.pass_time(0.001)
 
     def _loop(self, worker: FakeWorker) -> event_loop.EventLoop:
         ring, inbox = ChangeRing.create(), Inbox.create()
         wake = os.eventfd(0, os.EFD_NONBLOCK)
-        worker.location.note_changes(ring, LOCATION)
-        shards = Shards.create(None, 1)
-        dispatch = Dispatch(0, shards, [inbox], [wake], worker.worker.counters)
+        worker.location.enable_change_log(ring, LOCATION)
+        shards = ShardTable.create(None, 1)
+        dispatch = CallDispatcher(0, shards, [inbox], [wake], worker.worker.counters)
         sockets = [DatagramSocket(self.server.fileno(), 0)]
-        readers = Readers(ring, [])
-        loop = event_loop.EventLoop(worker.core, sockets, dispatch, inbox, wake, readers, Silent())
+        readers = ChangeRingReaders(ring, [])
+        loop = event_loop.EventLoop(
+            worker.core, sockets, dispatch, inbox, wake, readers, UnusedResolver()
+        )
         loop.reading = loop.sockets
         return loop
 
@@ -132,18 +135,18 @@ class World:
         clock = {name: itertools.repeat(value).__next__ for name, value in read.items()}
         event_loop.time = type("Clock", (), clock)  # type: ignore[attr-defined]
         if seconds > 1:
-            self.counter.ask(Counter.TOGGLE)
-            self.loop.let_time_pass(self.now)
-            self.counter.ask(Counter.TOGGLE)
-            self.loop.taken_at = self.now
+            self.counter.ask(ValgrindCounter.TOGGLE)
+            self.loop.run_timers(self.now)
+            self.counter.ask(ValgrindCounter.TOGGLE)
+            self.loop.last_iteration_at = self.now
 
     def exchange(self, sent: list[str], by: socket.socket) -> tuple[list[str], list[str]]:
         """Send datagrams, run one loop iteration, and return what caller and callee received."""
         for text in sent:
             by.sendto(text.encode(), self.server.getsockname())
-        self.counter.ask(Counter.TOGGLE)
-        self.loop.take()
-        self.counter.ask(Counter.TOGGLE)
+        self.counter.ask(ValgrindCounter.TOGGLE)
+        self.loop.run_iteration()
+        self.counter.ask(ValgrindCounter.TOGGLE)
         return _arrived(self.phone), _arrived(self.callee)
 
     def request(
@@ -201,7 +204,7 @@ class World:
         ]
         return self.exchange(sent, self.phone)[0]
 
-    def register_make(
+    def register_as_vendor(
         self, make: str, cseq: int, proof: Callable[[int], str] = lambda i: ""
     ) -> list[str]:
         """Send a wave of REGISTERs from behind NAT in one vendor's format; return the responses."""
@@ -210,13 +213,13 @@ class World:
             known = {
                 "USER": f"u{i}",
                 "DOMAIN": "example.com",
-                "HOME": HOME,
+                "HOME": PRIVATE_ADDRESS,
                 "CSEQ": f"{cseq}",
                 "TAG": f"t{i}",
                 "CALL": f"c17f3{i}",
                 "BRANCH": f"z9hG4bK{i}.{cseq}",
             }
-            text = MAKES[make].replace("@AUTH@\r\n", proof(i))
+            text = VENDOR_REGISTERS[make].replace("@AUTH@\r\n", proof(i))
             for name, value in known.items():
                 text = text.replace(f"@{name}@", value)
             sent.append(text)
@@ -235,20 +238,20 @@ class World:
         ]
         contact = f";tag=uas\r\nContact: <sip:uas@{self.other}>"
         rung = [
-            _answer(one, status, contact, body)
+            _response(one, status, contact, body)
             for one in self.exchange(invites, self.phone)[1]
             for status, body in (("180 Ringing", ""), ("200 OK", SDP))
         ]
         taken = [one for one in self.exchange(rung, self.callee)[0] if " 200 OK" in one]
         for method, cseq in (("ACK", 1), ("BYE", 2)):
-            later = [self._within(one, method, cseq) for one in taken]
+            later = [self._in_dialog_request(one, method, cseq) for one in taken]
             arrived = self.exchange(later, self.phone)[1]
-        ended = self.exchange([_answer(one, "200 OK") for one in arrived], self.callee)[0]
+        ended = self.exchange([_response(one, "200 OK") for one in arrived], self.callee)[0]
         for _ in range(3):  # 64*T1, plus the timers started at that point
-            self.pass_time(FORGOTTEN_S)
+            self.pass_time(STATE_EXPIRY_S)
         return ended
 
-    def _within(self, answer: str, method: str, cseq: int) -> str:
+    def _in_dialog_request(self, answer: str, method: str, cseq: int) -> str:
         call = re.findall("c17f3-([^@]+)", answer)[0]
         uri, to = _value(answer, "Contact")[1:-1], _value(answer, "To")
         is_routed = "\r\nRecord-Route" in answer
@@ -287,20 +290,20 @@ def _value(message: str, name: str) -> str:
     return re.findall(rf"^{name}: (.*)\r$", message, re.MULTILINE)[0]
 
 
-def _answer(request: str, status: str, to: str = "", body: str = "") -> str:
+def _response(request: str, status: str, to: str = "", body: str = "") -> str:
     """Build the callee's response; `to` is appended to the To header."""
-    lines = [line for line in request.split("\r\n") if KEPT.match(line)]
+    lines = [line for line in request.split("\r\n") if COPIED_HEADERS.match(line)]
     kept = [line + (to if line.startswith("To:") else "") for line in lines]
     return "\r\n".join([f"SIP/2.0 {status}", *kept, f"Content-Length: {len(body)}", "", body])
 
 
-def play(world: World, operation: str, waves: int, begun: int = 2) -> None:
+def run_waves(world: WorkerBenchmark, operation: str, waves: int, begun: int = 2) -> None:
     """Run the warm-up waves and then the counted waves."""
     calls = operation in CALLS
     uri, register = "sip:example.com", world.register
-    if operation in MAKES:
-        uri = MAKES[operation].split()[1].replace("@DOMAIN@", "example.com")
-        register = partial(world.register_make, operation)
+    if operation in VENDOR_REGISTERS:
+        uri = VENDOR_REGISTERS[operation].split()[1].replace("@DOMAIN@", "example.com")
+        register = partial(world.register_as_vendor, operation)
     asked = world.register(1, world.other) if calls else register(1)
     challenges = {int(re.findall(r"sip:u(\d+)@", one)[0]): parse(one.encode()) for one in asked}
 
@@ -312,17 +315,17 @@ def play(world: World, operation: str, waves: int, begun: int = 2) -> None:
 
     for turn in range(waves + begun):
         if turn == begun:
-            world.counter.ask(Counter.START)
+            world.counter.ask(ValgrindCounter.START)
         if calls:
             answers = world.calls(turn)
         elif operation == "options":
             answers = world.options(turn)
-        elif operation == "digest" or operation in MAKES:
+        elif operation == "digest" or operation in VENDOR_REGISTERS:
             answers = register(turn + 2, proof=proof(turn))
         else:  # a phone uses a new Call-ID after a power cycle
             answers = world.register(turn + 2, call=f"{turn}" if operation == "restarted" else "r")
         done = sum(one.startswith("SIP/2.0 200") for one in answers)
         if done != world.wave:
             raise SystemExit(f"{operation}: {done} of {world.wave} came to their right end")
-    world.counter.ask(Counter.DUMP)
-    world.counter.ask(Counter.STOP)
+    world.counter.ask(ValgrindCounter.DUMP)
+    world.counter.ask(ValgrindCounter.STOP)

@@ -15,7 +15,7 @@ from loadtests.machine.bad_links import Links, link_address
 from loadtests.machine.namespaces import static_address
 from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
 from proxy.errors import SipherdError
-from workers.control.client import ask
+from workers.control.client import send_command
 
 SHIM: Final = Path(__file__).with_name("shifted_clock.c")
 PORT: Final = 7100
@@ -63,7 +63,7 @@ class FaultNode(Sipherd):
         self.links, self.number, self.shim = links, number, shim
         self.host = static_address(number)
         self.clock = folder / "clock"
-        self.turn_clock(0)
+        self.shift_clock(0)
 
     def configure(self, keys: dict[int, tuple[str, str]], capacity: int, more: str) -> None:
         """Write the configuration; `keys` maps each node to its public and secret key."""
@@ -87,7 +87,7 @@ class FaultNode(Sipherd):
 
     def command(self) -> list[str]:
         clock = [f"LD_PRELOAD={self.shim}", f"CLOCK_SHIFT_FILE={self.clock}"]
-        return self.links.within(self.number, ["env", *clock, *super().command()])
+        return self.links.command_in_namespace(self.number, ["env", *clock, *super().command()])
 
     def wait_ready(self, deadline: float) -> None:
         """Wait until the control socket responds."""
@@ -102,7 +102,7 @@ class FaultNode(Sipherd):
     def ask(self, method: str, **params: object) -> Any:
         """Run a control command without starting `sipherd ctl`; return None on no response."""
         try:
-            return ask(self.runtime_dir, method, params).get("result")
+            return send_command(self.runtime_dir, method, params).get("result")
         except SipherdError:
             return None
 
@@ -123,14 +123,14 @@ class FaultNode(Sipherd):
 
     # -- faults ------------------------------------------------------------------------------------
 
-    def turn_clock(self, milliseconds: int) -> None:
+    def shift_clock(self, milliseconds: int) -> None:
         """Set the wall clock offset of all the node's processes."""
         if not self.clock.exists():
             self.clock.write_bytes(bytes(8))
         with self.clock.open("r+b") as file:
             file.write(struct.pack("<q", milliseconds))
 
-    def kinds(self) -> dict[str, list[int]]:
+    def pids_by_role(self) -> dict[str, list[int]]:
         """Return the node's PIDs by role, including the supervisor."""
         found = {"supervisor": [self.pid]}
         for pid in processes.children(self.pid):
@@ -138,7 +138,7 @@ class FaultNode(Sipherd):
             found.setdefault(kind.partition(" (")[0], []).append(pid)
         return found
 
-    def forget_everything(self) -> None:
+    def delete_tables(self) -> None:
         """Delete the node's tables. The node must be stopped."""
         for path in self.runtime_dir.iterdir():
             path.unlink()
@@ -165,7 +165,7 @@ def are_equal(nodes: list[FaultNode]) -> bool:
     return all(each.get("synced") for each in found) and len({s["digest"] for s in found}) == 1
 
 
-def settle(nodes: list[FaultNode], patience: float = 30.0) -> None:
+def wait_for_convergence(nodes: list[FaultNode], patience: float = 30.0) -> None:
     """Wait until all nodes have the same data."""
     if not wait_until(lambda: are_equal(nodes), patience, 0.1):
         raise ServerFailed(f"the nodes do not agree: {[node.status() for node in nodes]}")

@@ -11,12 +11,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from loadtests.machine.bad_links import CUT, GOOD, Links, Quality
+from loadtests.machine.bad_links import CUT, GOOD, LinkQuality, Links
 from loadtests.nodes.fault_nodes import FaultNode
 
 Fault = Callable[[Links, list[FaultNode], float], None]
 SKEW_MS: Final = 300_000
-REPLACED_S: Final = 13.0  # hang_seconds plus a margin
+WORKER_REPLACED_S: Final = 13.0  # hang_seconds plus a margin
 BETWEEN_KILLS_S: Final = 0.7
 
 
@@ -26,18 +26,18 @@ class Scenario:
 
     name: str
     nodes: int
-    what: str
+    description: str
     fault: Fault
     roaming: bool = True  # phones use any node; if False, each sticks to one node
     settings: str = ""  # extra [cluster] settings
-    last_words: bool = False  # phones stop sending for good before the fault ends
+    phones_stop_early: bool = False  # phones stop sending for good before the fault ends
 
 
 def lossy(share: float, delay_ms: float = 0.0) -> Fault:
     """Return a fault in which all links lose this fraction of their packets."""
 
     def fault(links: Links, _nodes: list[FaultNode], seconds: float) -> None:
-        links.set_all(Quality(share, delay_ms))
+        links.set_all(LinkQuality(share, delay_ms))
         time.sleep(seconds)
         links.set_all(GOOD)
 
@@ -46,7 +46,7 @@ def lossy(share: float, delay_ms: float = 0.0) -> Fault:
 
 def one_way(links: Links, _nodes: list[FaultNode], seconds: float) -> None:
     """Drop all packets from node 1 to node 2, but not the other way."""
-    links.set_way(1, 2, CUT)
+    links.set_direction(1, 2, CUT)
     time.sleep(seconds)
     links.set_all(GOOD)
 
@@ -83,7 +83,7 @@ def frozen(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
 
 def frozen_clusterer(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
     """Freeze the last node's clusterer with SIGSTOP; it is replaced if it hangs too long."""
-    pid = nodes[-1].kinds()["clusterer"][0]
+    pid = nodes[-1].pids_by_role()["clusterer"][0]
     os.kill(pid, signal.SIGSTOP)
     time.sleep(seconds)
     with suppress(ProcessLookupError):
@@ -92,21 +92,21 @@ def frozen_clusterer(_links: Links, nodes: list[FaultNode], seconds: float) -> N
 
 def frozen_worker(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
     """Freeze a worker of the last node with SIGSTOP until it is replaced."""
-    pid = nodes[-1].kinds()["udp worker"][0]
+    pid = nodes[-1].pids_by_role()["udp worker"][0]
     os.kill(pid, signal.SIGSTOP)
-    time.sleep(max(seconds, REPLACED_S))
+    time.sleep(max(seconds, WORKER_REPLACED_S))
 
 
-def killing(kind: str) -> Fault:
+def kill_repeatedly(kind: str) -> Fault:
     """Return a fault that repeatedly kills processes of one role on each node, on lossy links."""
 
     def fault(links: Links, nodes: list[FaultNode], seconds: float) -> None:
         chance = random.Random(kind)
-        links.set_all(Quality(0.05))
+        links.set_all(LinkQuality(0.05))
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             for node in nodes:
-                pids = node.kinds().get(kind, [])
+                pids = node.pids_by_role().get(kind, [])
                 assert pids or node.process is None, f"node {node.number} has no {kind}"
                 with suppress(ProcessLookupError):
                     os.kill(chance.choice(pids), signal.SIGKILL)
@@ -118,7 +118,7 @@ def killing(kind: str) -> Fault:
 
 def killed_supervisor(links: Links, nodes: list[FaultNode], seconds: float) -> None:
     """Kill a supervisor and its children with SIGKILL, then restart the node."""
-    links.set_all(Quality(0.05))
+    links.set_all(LinkQuality(0.05))
     os.kill(nodes[0].pid, signal.SIGKILL)
     nodes[0].kill_everything()
     time.sleep(seconds / 2)
@@ -140,7 +140,7 @@ def emptied_node(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
     time.sleep(1.0)  # let it replicate what only this node has
     nodes[-1].kill_everything()
     time.sleep(seconds / 2)
-    nodes[-1].forget_everything()
+    nodes[-1].delete_tables()
     nodes[-1].start(30.0)
 
 
@@ -148,9 +148,9 @@ def wrong_clock(shift_ms: int) -> Fault:
     """Return a fault that shifts the last node's clock and then corrects it."""
 
     def fault(_links: Links, nodes: list[FaultNode], seconds: float) -> None:
-        nodes[-1].turn_clock(shift_ms)
+        nodes[-1].shift_clock(shift_ms)
         time.sleep(seconds)
-        nodes[-1].turn_clock(0)
+        nodes[-1].shift_clock(0)
 
     return fault
 
@@ -159,26 +159,26 @@ def skewed(shift_ms: int) -> Fault:
     """Return a fault that permanently shifts the last node's clock and partitions node 1."""
 
     def fault(links: Links, nodes: list[FaultNode], seconds: float) -> None:
-        nodes[-1].turn_clock(shift_ms)
+        nodes[-1].shift_clock(shift_ms)
         partition(links, nodes, seconds)
 
     return fault
 
 
-def everything(links: Links, nodes: list[FaultNode], seconds: float) -> None:
+def mixed_faults(links: Links, nodes: list[FaultNode], seconds: float) -> None:
     """Inject a random mix of packet loss, link cuts, kills and frozen nodes."""
     chance = random.Random(int(seconds))
     until = time.monotonic() + seconds
     while time.monotonic() < until:
-        links.set_all(Quality(chance.choice((0.0, 0.1, 0.3)), chance.choice((0.0, 20.0))))
+        links.set_all(LinkQuality(chance.choice((0.0, 0.1, 0.3)), chance.choice((0.0, 20.0))))
         one, other = chance.sample([node.number for node in nodes], 2)
-        links.set_way(one, other, CUT)
+        links.set_direction(one, other, CUT)
         node = chance.choice(nodes)
         kind = chance.choice(("clusterer", "udp worker", "frozen"))
         if kind == "frozen":
             frozen(links, [node], 1.5)
         else:
-            for pid in node.kinds().get(kind, []):
+            for pid in node.pids_by_role().get(kind, []):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         time.sleep(1.0)
@@ -186,7 +186,7 @@ def everything(links: Links, nodes: list[FaultNode], seconds: float) -> None:
 
 
 KINDS: Final = ("udp worker", "clusterer", "timekeeper", "control")
-FAR: Final = "max_clock_lead_seconds = 600"
+LARGE_CLOCK_LEAD: Final = "max_clock_lead_seconds = 600"
 ALL: Final = (
     Scenario("loss-10", 2, "links lose a tenth of their packets", lossy(0.1)),
     Scenario("loss-30", 2, "links lose 30 % of their packets, the rest is late", lossy(0.3, 10)),
@@ -198,13 +198,19 @@ ALL: Final = (
     Scenario("broken-link", 3, "nodes 1 and 2 reach each other over node 3", broken_link),
     Scenario("flapping", 2, "the link comes and goes", flapping),
     Scenario("frozen", 2, "SIGSTOP of a whole node", frozen),
-    Scenario("frozen-last-words", 2, "the same; nobody speaks after it", frozen, last_words=True),
-    Scenario("partition-last-words", 2, "no link; nobody speaks after", partition, last_words=True),
+    Scenario(
+        "frozen-last-words", 2, "the same; nobody speaks after it", frozen, phones_stop_early=True
+    ),
+    Scenario(
+        "partition-last-words", 2, "no link; nobody speaks after", partition, phones_stop_early=True
+    ),
     Scenario("frozen-of-3", 3, "SIGSTOP of a whole node", frozen),
     Scenario("frozen-clusterer", 2, "SIGSTOP of a clusterer alone", frozen_clusterer),
-    Scenario("frozen-worker", 2, "SIGSTOP of a worker", frozen_worker, last_words=True),
+    Scenario("frozen-worker", 2, "SIGSTOP of a worker", frozen_worker, phones_stop_early=True),
     *(
-        Scenario(f"kill-{kind.replace(' ', '-')}", 2, f"kill -9 of each {kind}", killing(kind))
+        Scenario(
+            f"kill-{kind.replace(' ', '-')}", 2, f"kill -9 of each {kind}", kill_repeatedly(kind)
+        )
         for kind in KINDS
     ),
     Scenario("kill-supervisor", 2, "kill -9 of a supervisor", killed_supervisor),
@@ -219,7 +225,7 @@ ALL: Final = (
         "300 s ahead for good, 600 s allowed, and a partition",
         skewed(SKEW_MS),
         False,
-        FAR,
+        LARGE_CLOCK_LEAD,
     ),
     Scenario(
         "skew-behind",
@@ -227,8 +233,8 @@ ALL: Final = (
         "300 s behind for good, 600 s allowed, and a partition",
         skewed(-SKEW_MS),
         False,
-        FAR,
+        LARGE_CLOCK_LEAD,
     ),
-    Scenario("everything", 3, "loss, cuts, kills, frozen nodes", everything),
+    Scenario("everything", 3, "loss, cuts, kills, frozen nodes", mixed_faults),
 )
 SCENARIOS: Final = {each.name: each for each in ALL}

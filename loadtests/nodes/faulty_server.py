@@ -22,10 +22,10 @@ from loadtests.nodes.warm_start import WarmSipherd, WarmStarter
 from loadtests.phones.phone import SDP, Phone
 from loadtests.phones.wire import Dialog, Packet, request
 from proxy.errors import SipherdError
-from proxy.shm.repair import check
-from workers.control.client import ask
-from workers.storage.setup import create
-from workers.tables.location import LOCATION
+from proxy.shm.repair import check_table_file
+from workers.control.client import send_command
+from workers.storage.setup import create_tables
+from workers.tables.location import LOCATION_FILE
 
 # -- A caller and a callee served by one loop -----------------------------------------------------
 #
@@ -33,12 +33,12 @@ from workers.tables.location import LOCATION
 # retransmitted every 100 ms.
 
 
-AGAIN_S: Final = 0.1
-PATIENCE_S: Final = 8.0
+RETRANSMIT_S: Final = 0.1
+TIMEOUT_S: Final = 8.0
 _numbers = itertools.count(1)
 
 
-class Booth:
+class PhonePair:
     """A caller and a callee: registers users with the callee's address and calls them."""
 
     def __init__(self, server: tuple[str, int]) -> None:
@@ -50,13 +50,13 @@ class Booth:
         self.caller.sock.close()
         self.callee.sock.close()
 
-    def ask(self, text: str, patience_s: float = PATIENCE_S) -> Packet | None:
+    def send_request(self, text: str, patience_s: float = TIMEOUT_S) -> Packet | None:
         """Retransmit a request until its final response arrives; return None on timeout."""
         asked = Packet(text.encode())
         deadline = time.monotonic() + patience_s
         while time.monotonic() < deadline:
             self.caller.send(text)
-            again_at = time.monotonic() + AGAIN_S
+            again_at = time.monotonic() + RETRANSMIT_S
             while (left := again_at - time.monotonic()) > 0:
                 for packet in self._received(left):
                     if packet.status >= 200 and packet.get("cseq") == asked.get("cseq"):
@@ -96,13 +96,13 @@ class Booth:
         return self._status(self.caller.request("OPTIONS"))
 
     def _status(self, text: str) -> int:
-        answer = self.ask(text)
+        answer = self.send_request(text)
         return answer.status if answer else 0
 
     def call(self, user: str) -> tuple[int, int]:
         """Make a call and return the statuses of INVITE and BYE, with 0 for no response."""
         invite = self.caller.invite(user)
-        final = self.ask(invite)
+        final = self.send_request(invite)
         if final is None:
             return 0, 0
         if final.status != 200:
@@ -119,11 +119,11 @@ class Booth:
 WORKERS: Final = 2
 RECOVERY_S: Final = 45.0  # 32 s timers may have to expire before an old worker exits
 UP_S: Final = 20.0
-FEW_DEATHS: Final = 3  # crashes per server; with more in quick succession, respawning is throttled
+MAX_CRASHES: Final = 3  # crashes per server; with more in quick succession, respawning is throttled
 PROBES: Final = 4
-ANSWER_S: Final = 5.0  # control command timeout
+COMMAND_TIMEOUT_S: Final = 5.0  # control command timeout
 # users registered once and never changed
-BEFORE: Final = [f"before{number}" for number in range(10)]
+INITIAL_USERS: Final = [f"before{number}" for number in range(10)]
 SETTINGS: Final = """
 [dialog]
 enabled = true
@@ -138,10 +138,10 @@ urls = ["sqlite:///{folder}/sipherd.db"]
 mode = "single-instance-sql-write-through"
 wait_seconds = 2
 """
-_SENTENCE: Final = re.compile(r"^\S+Z (error|warning) ", re.MULTILINE)
-_DEATH: Final = re.compile(r": process (replaced|ended) ")
+_PROBLEM_LINE: Final = re.compile(r"^\S+Z (error|warning) ", re.MULTILINE)
+_CRASH_LINE: Final = re.compile(r": process (replaced|ended) ")
 _TRACE: Final = "Traceback (most recent call last)"
-_NOT_OURS: Final = (
+_INTERPRETER_TRACEBACKS: Final = (
     "Exception ignored in",  # printed by the interpreter at a fork, which then continues
     "SystemError: error return without exception set",  # when compiling runs out of memory
 )
@@ -158,14 +158,14 @@ class Outcome:
     log: list[str] = field(default_factory=list)
 
 
-class Bench:
+class FaultBench:
     """A test bench that runs fault scenarios and reuses the server while it stays healthy."""
 
     def __init__(self, faults: CallFaults, starter: WarmStarter, folder: Path) -> None:
         self.faults, self._starter, self._folder = faults, starter, folder
         self.port = free_port()
         self.server: WarmSipherd | None = None
-        self.booth = Booth(("127.0.0.1", self.port))
+        self.booth = PhonePair(("127.0.0.1", self.port))
         self.stored = False
         self._deaths = 0
         self._mark = 0
@@ -174,7 +174,7 @@ class Bench:
 
     # -- servers -----------------------------------------------------------------------------------
 
-    def fresh(self, stored: bool = False, kept: Path | None = None) -> WarmSipherd:
+    def new_server(self, stored: bool = False, kept: Path | None = None) -> WarmSipherd:
         """Create an unstarted server in a new directory, optionally with existing tables."""
         self.discard()
         self._number += 1
@@ -182,30 +182,30 @@ class Bench:
         folder.mkdir()
         settings = (SETTINGS + (SQLITE if stored else "")).format(folder=folder)
         if stored:
-            create(f"sqlite:///{folder}/sipherd.db")
+            create_tables(f"sqlite:///{folder}/sipherd.db")
         self.server = WarmSipherd(self._starter, folder, settings, self.port)
         if kept is not None:
             shutil.copytree(kept, self.server.runtime_dir, dirs_exist_ok=True)
         self.stored, self._deaths, self._mark = stored, 0, 0
-        self.booth.registered = dict.fromkeys(BEFORE, True) if kept is not None else {}
+        self.booth.registered = dict.fromkeys(INITIAL_USERS, True) if kept is not None else {}
         return self.server
 
-    def ready(self, stored: bool) -> WarmSipherd:
+    def ensure_running(self, stored: bool) -> WarmSipherd:
         """Return a running server with some registered users, starting one if needed."""
-        if self.server is not None and self.stored == stored and self._deaths <= FEW_DEATHS:
+        if self.server is not None and self.stored == stored and self._deaths <= MAX_CRASHES:
             return self.server
-        server = self.fresh(stored)
+        server = self.new_server(stored)
         server.begin()
         assert server.is_up(UP_S), server.log
-        for user in BEFORE:
+        for user in INITIAL_USERS:
             assert self.booth.register(user) == 200, server.log
         return server
 
-    def left_behind(self) -> Path:
+    def killed_server_files(self) -> Path:
         """Return the runtime directory of a server that was killed with users registered."""
         if self._kept is None:
-            server = self.ready(stored=False)
-            server.put_down()
+            server = self.ensure_running(stored=False)
+            server.kill_supervisor()
             self._kept = self._folder / "kept"
             shutil.copytree(server.runtime_dir, self._kept, ignore=shutil.ignore_patterns("*.sock"))
             self.discard()
@@ -217,7 +217,7 @@ class Bench:
         server, self.server = self.server, None
         if server is not None:
             if not server.has_ended():
-                server.put_down()
+                server.kill_supervisor()
             shutil.rmtree(server.directory)
 
     # -- observations ------------------------------------------------------------------------------
@@ -232,7 +232,7 @@ class Bench:
         """Remember the current end of the log as the start of the next scenario."""
         self._mark = len(self.running.log)
 
-    def said(self) -> str:
+    def log_since_mark(self) -> str:
         """Return the log written since `mark`."""
         return self.running.log[self._mark :]
 
@@ -245,7 +245,7 @@ class Bench:
         """Return the PIDs of the UDP workers."""
         return [pid for title, pid in self.children().items() if title.startswith("udp worker")]
 
-    def is_whole(self, titles: set[str]) -> bool:
+    def are_expected_processes(self, titles: set[str]) -> bool:
         """Return True if these titles are exactly those of the expected child processes."""
         others = {title for title in titles if not title.startswith("udp worker")}
         wanted = {"timekeeper", "control", "notifier", "tracer"} | (
@@ -253,40 +253,40 @@ class Bench:
         )
         return others == wanted and len(titles - others) == WORKERS
 
-    def all_there(self) -> bool:
+    def has_all_processes(self) -> bool:
         """Return True if exactly the expected children run and the control process responds."""
         found = self.children()
-        if not self.is_whole(set(found)) or set(processes.children(self.running.pid)) != {
-            *found.values()
-        }:
+        if not self.are_expected_processes(set(found)) or set(
+            processes.children(self.running.pid)
+        ) != {*found.values()}:
             return False
         answer = self.control("ps", {})
         rows = answer["Processes"] if answer else []
-        return self.is_whole({row["Type"] for row in rows} - {"supervisor"})
+        return self.are_expected_processes({row["Type"] for row in rows} - {"supervisor"})
 
     # -- checks ------------------------------------------------------------------------------------
 
-    def judge(self, outcome: Outcome) -> None:
+    def check_recovery(self, outcome: Outcome) -> None:
         """Check that the server has recovered from a fault, and record problems in `outcome`."""
-        text = self.said()
-        deaths = len(_DEATH.findall(text))
+        text = self.log_since_mark()
+        deaths = len(_CRASH_LINE.findall(text))
         if has_traceback(text):
             outcome.problems.append("the log has a traceback")
         if self.running.has_ended():
             outcome.problems.append(f"the server ended with status {self.running.exit_status}")
         else:
-            outcome.problems += self._serves()
-            deaths = len(_DEATH.findall(self.said()))
+            outcome.problems += self._service_problems()
+            deaths = len(_CRASH_LINE.findall(self.log_since_mark()))
         # Log messages are rate-limited per cause, so an earlier line also counts.
-        if outcome.refused and not _SENTENCE.search(self.running.log):
+        if outcome.refused and not _PROBLEM_LINE.search(self.running.log):
             outcome.problems.append("something was not done, and no line says why")
         outcome.deaths = deaths
         self._deaths += deaths
-        outcome.log = self.said().splitlines()
+        outcome.log = self.log_since_mark().splitlines()
 
-    def _serves(self) -> list[str]:
+    def _service_problems(self) -> list[str]:
         deadline = time.monotonic() + RECOVERY_S
-        while not self.all_there():
+        while not self.has_all_processes():
             if time.monotonic() > deadline:
                 return [f"not all processes are there: {sorted(self.children())}"]
             if self.running.has_ended():
@@ -299,16 +299,16 @@ class Bench:
         while (status := self.booth.register("probe")) != 200:
             if time.monotonic() > deadline:
                 return [*problems, f"REGISTER was answered {status}"]
-        return problems + self._keeps(deadline)
+        return problems + self._table_problems(deadline)
 
-    def _keeps(self, deadline: float) -> list[str]:
+    def _table_problems(self, deadline: float) -> list[str]:
         """Check that the tables contain all confirmed registrations; return the problems."""
         problems = []
-        table = self.running.runtime_dir / LOCATION
-        if faults := check(str(table)).faults:
+        table = self.running.runtime_dir / LOCATION_FILE
+        if faults := check_table_file(str(table)).faults:
             problems.append(f"{table.name}: {faults}")
         bad = [path.name for path in table.parent.glob("*.bad-*")]
-        if bad and self.booth.registered.keys() >= {*BEFORE}:
+        if bad and self.booth.registered.keys() >= {*INITIAL_USERS}:
             problems.append(f"put aside: {bad}")
         while (answer := self.control("ul_dump", {})) is None:  # the control process may crash late
             if time.monotonic() > deadline:
@@ -329,10 +329,12 @@ class Bench:
     def control(self, method: str, params: dict[str, Any]) -> Any:
         """Run a control command and return its result, or None if it failed."""
         with suppress(SipherdError):
-            return ask(self.running.runtime_dir, method, params, ANSWER_S).get("result")
+            return send_command(self.running.runtime_dir, method, params, COMMAND_TIMEOUT_S).get(
+                "result"
+            )
         return None
 
 
 def has_traceback(text: str) -> bool:
     """Return True if the log contains an uncaught exception from sipherd's own code."""
-    return text.count(_TRACE) > sum(map(text.count, _NOT_OURS))
+    return text.count(_TRACE) > sum(map(text.count, _INTERPRETER_TRACEBACKS))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from loadtests.machine.namespaces import VIRTUAL
+from loadtests.machine.namespaces import VIRTUAL_IP
 from loadtests.nodes.servers import ROOT
 
 SHIPPED: Final = ROOT / "conf" / "failover" / "keepalived.conf"
@@ -30,7 +30,7 @@ def services(binary: Path) -> str:
     return SERVICES.format(binary=binary, failover=SHIPPED.parent)
 
 
-def settings(virtual: str = VIRTUAL, router: int = 77) -> str:
+def settings(virtual: str = VIRTUAL_IP, router: int = 77) -> str:
     """Return the shipped keepalived configuration with the test's virtual IP and router ID."""
     text = SHIPPED.read_text()
     for shipped, here in (

@@ -8,9 +8,9 @@ from typing import Final
 
 from loadtests.nodes.servers import Server, ServerFailed
 
-ALWAYS_THERE: Final = "tm.so"
+MARKER_MODULE: Final = "tm.so"
 # Relative to the binary: the source tree, distribution packages and `make install`.
-PLACES: Final = ("modules", "../lib*/opensips/modules", "../lib/*/opensips/modules")
+MODULE_DIRECTORIES: Final = ("modules", "../lib*/opensips/modules", "../lib/*/opensips/modules")
 
 
 class OpenSips(Server):
@@ -28,9 +28,9 @@ class OpenSips(Server):
     @property
     def modules(self) -> Path:
         """The directory of the OpenSIPS modules."""
-        for place in PLACES:
+        for place in MODULE_DIRECTORIES:
             for folder in sorted(self.program.parent.glob(place)):
-                if next(folder.rglob(ALWAYS_THERE), None):
+                if next(folder.rglob(MARKER_MODULE), None):
                     return folder.resolve()
         raise ServerFailed(f"no modules were found for {self.program}")
 

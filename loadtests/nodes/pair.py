@@ -11,7 +11,7 @@ import zmq
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
-from workers.control.client import ask
+from workers.control.client import send_command
 
 Status = dict[str, Any]
 
@@ -25,7 +25,7 @@ class ClusterNode(Sipherd):
         super().__init__(directory, capacity=capacity, settings=settings)
         self.host = f"127.0.0.{number}"
 
-    def share(
+    def configure_cluster(
         self,
         capacity: int,
         port: int,
@@ -50,13 +50,15 @@ class ClusterNode(Sipherd):
 
     def status(self) -> Status:
         """Return the node's cluster status, or {} if it is unavailable."""
-        answer = ask(self.runtime_dir, "cluster_status", {})
+        answer = send_command(self.runtime_dir, "cluster_status", {})
         found: list[Status] = answer.get("result", {}).get("Clusters", [])
         return found[0] if found else {}
 
     def registered(self) -> int:
         """Return the number of registered users on this node."""
-        answer = ask(self.runtime_dir, "get_statistics", {"statistics": ["registered_users"]})
+        answer = send_command(
+            self.runtime_dir, "get_statistics", {"statistics": ["registered_users"]}
+        )
         return int(answer["result"]["usrloc:registered_users"])
 
 
@@ -74,5 +76,5 @@ def make_pair(
     port = free_port(2)
     first, second = (ClusterNode(folder / f"node-{n}", n, capacity) for n in (1, 2))
     for node, more in zip((first, second), settings, strict=True):
-        node.share(capacity, port, keys, more, contents)
+        node.configure_cluster(capacity, port, keys, more, contents)
     return first, second

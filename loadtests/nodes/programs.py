@@ -11,7 +11,7 @@ from loadtests.nodes.servers import ROOT
 Edits = dict[str, tuple[str, str]]  # module (such as "control/process") -> (old text, new text)
 
 
-class Programs:
+class InstalledVersions:
     """A directory of sipherd versions. A start or upgrade runs the one `current` points to."""
 
     def __init__(self, folder: Path) -> None:
@@ -35,15 +35,15 @@ class Programs:
         (about / "METADATA").write_text(
             f"Metadata-Version: 2.1\nName: sipherd\nVersion: {version}\n"
         )
-        self.choose(version)
+        self.select_version(version)
         return root
 
-    def place(self, version: str, folder: Path) -> None:
+    def install_from(self, version: str, folder: Path) -> None:
         """Install and select a version that is already compiled in `folder`."""
         (self.folder / version).symlink_to(folder.resolve())
-        self.choose(version)
+        self.select_version(version)
 
-    def choose(self, version: str) -> None:
+    def select_version(self, version: str) -> None:
         """Atomically point `current` to a version."""
         link = self.folder / "link"
         link.symlink_to(version)

@@ -10,12 +10,12 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Self
 
-from loadtests.machine.ports import free_port, own_host, release_port
+from loadtests.machine.ports import free_port, release_port, unique_loopback_address
 from loadtests.nodes.servers import wait_until
-from proxy.features.media.bencode import decoded, encoded
+from proxy.features.media.bencode import bencode_dumps, bencode_loads
 
 # two relays on one address would use the same RTP ports
-HOST, OTHER_HOST = own_host(1), own_host(2)
+HOST, OTHER_HOST = unique_loopback_address(1), unique_loopback_address(2)
 RTP_PORTS = (30_000, 45_000)
 _cookies = count(1)
 
@@ -54,7 +54,7 @@ class Rtpengine:
         ]
         with self.log_path.open("wb") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log)
-        assert wait_until(lambda: self.ask("ping", 0.1) is not None, 20), self.log
+        assert wait_until(lambda: self.ng_command("ping", 0.1) is not None, 20), self.log
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -69,22 +69,24 @@ class Rtpengine:
         self.process.send_signal(signal.SIGSTOP)
         os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
 
-    def ask(self, command: str, timeout: float = 5.0, **more: Any) -> dict[bytes, Any] | None:
+    def ng_command(
+        self, command: str, timeout: float = 5.0, **more: Any
+    ) -> dict[bytes, Any] | None:
         """Send an ng command and return the response, or None if there is none."""
         cookie = f"test{os.getpid()}-{next(_cookies)}".encode()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
             sock.settimeout(timeout)
             sock.connect((self.host, self.port))
             try:
-                sock.send(cookie + b" " + encoded({"command": command, **more}))
-                found: dict[bytes, Any] = decoded(sock.recv(65_535).partition(b" ")[2])
+                sock.send(cookie + b" " + bencode_dumps({"command": command, **more}))
+                found: dict[bytes, Any] = bencode_loads(sock.recv(65_535).partition(b" ")[2])
             except OSError:
                 return None
             return found
 
     def calls(self) -> list[bytes]:
         """Return the Call-IDs of the calls whose media is being relayed."""
-        answer = self.ask("list")
+        answer = self.ng_command("list")
         assert answer is not None
         found: list[bytes] = answer[b"calls"]
         return found

@@ -19,11 +19,11 @@ from typing import Any, Self
 from loadtests.machine import processes
 from loadtests.machine.ports import free_port, release_port
 from proxy.errors import SipherdError
-from workers.control.client import ask
+from workers.control.client import send_command
 
 ROOT = Path(__file__).resolve().parents[2]
 DOMAIN = "example.com"
-PATIENT = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
+NO_LOAD_SHEDDING = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
 DRAIN_S = 1  # do not wait for transactions left over from a run
 RUNNING = " running udp="
 ALL_UP_S = 5.0  # counted from the first worker's response
@@ -188,13 +188,13 @@ class Sipherd(Server):
         workers: int = 2,
         capacity: int = 10_000,
         settings: str = "",
-        sheds: bool = False,
+        sheds_load: bool = False,
         streams: dict[str, list[str]] | None = None,
     ) -> None:
         super().__init__(directory, port, ipv6)
         self.streams = streams or {}  # addresses by transport, as in [listen]
         # load shedding; off by default, or a busy machine would reject test calls
-        self.sheds = sheds
+        self.sheds_load = sheds_load
         self.workers = workers
         self.config_path = directory / "sipherd.toml"
         self.runtime_dir = directory / "var"
@@ -210,7 +210,7 @@ class Sipherd(Server):
             f"[listen]\nudp = {json.dumps(listen)}\n{streams}[workers]\nudp = {self.workers}\n"
             f"drain_seconds = {DRAIN_S}\n"
             f"[location]\ncapacity = {capacity}\n"
-        ) + ("" if self.sheds else PATIENT)
+        ) + ("" if self.sheds_load else NO_LOAD_SHEDDING)
 
     def command(self) -> list[str]:
         return [sys.executable, "-m", "workers", "run", "-c", str(self.config_path)]
@@ -243,7 +243,7 @@ class Sipherd(Server):
     def ctl(self, method: str, **params: object) -> Any:
         """Run a control command without starting `sipherd ctl`; raise ServerFailed on error."""
         try:
-            answer = ask(self.runtime_dir, method, params)
+            answer = send_command(self.runtime_dir, method, params)
         except SipherdError as error:
             raise ServerFailed(f"ctl {method}: {error}") from None
         if "error" in answer:

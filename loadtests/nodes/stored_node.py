@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from loadtests.nodes.servers import PATIENT
+from loadtests.nodes.servers import NO_LOAD_SHEDDING
 from loadtests.nodes.warm_start import WarmServer
-from workers.control.client import ask
+from workers.control.client import send_command
 
 
 class Node(WarmServer):
@@ -22,7 +22,7 @@ class Node(WarmServer):
             f'[listen]\nudp = ["127.0.0.1:{self.port}"]\nreceive_buffer = 1048576\n'
             "[workers]\nudp = 2\ndrain_seconds = 1\ninbox_bytes = 262144\n"
             "[location]\ncapacity = 2000\n"
-            f"[registrar]\nexpires_jitter = 0\n[storage]\n{storage}\n{more}\n{PATIENT}"
+            f"[registrar]\nexpires_jitter = 0\n[storage]\n{storage}\n{more}\n{NO_LOAD_SHEDDING}"
         )
 
     def count(self, name: str) -> int:
@@ -33,5 +33,7 @@ class Node(WarmServer):
         return next((int(row["PID"]) for row in rows if row["Type"] == "storage"), 0)
 
     def is_registered(self, user: str) -> bool:
-        answer = ask(self.runtime, "ul_show_contact", {"table_name": "location", "aor": user})
+        answer = send_command(
+            self.runtime, "ul_show_contact", {"table_name": "location", "aor": user}
+        )
         return "result" in answer

@@ -33,8 +33,8 @@ from setproctitle import setproctitle
 from loadtests.machine import call_faults, processes
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import ROOT, ServerFailed, Sipherd, wait_for
-from workers.control.client import ask
-from workers.system.pure_python import choose_form
+from workers.control.client import send_command
+from workers.system.pure_python import select_module_variant
 
 PATIENCE_S = 30.0  # generous, because the machine may be busy
 START_S = 90.0  # a program may have to be compiled first
@@ -42,10 +42,10 @@ START_S = 90.0  # a program may have to be compiled first
 
 def main() -> None:
     """Serve requests on stdin: start a program and print its PID, or print an exit status."""
-    choose_form()
+    select_module_variant()
     from workers.cli import command_line, start  # noqa: F401
     from workers.settings.policy_script import compile_script, run_script
-    from workers.settings.script_lint import refuse_forgotten
+    from workers.settings.script_lint import reject_missing_awaits
     from workers.settings.value_types import Section
 
     for path in ROOT.glob("workers/*/process.py"):
@@ -55,7 +55,7 @@ def main() -> None:
     # checking a policy once loads the API information that checks need
     policy = ROOT / "conf/routing.py"
     code = compile_script(policy)
-    refuse_forgotten(code, run_script(code, policy), policy)
+    reject_missing_awaits(code, run_script(code, policy), policy)
     faulthandler.register(signal.SIGVTALRM)
     # setproctitle locates the title area once, from the initial environment
     setproctitle("warm start")
@@ -68,11 +68,11 @@ def main() -> None:
             import_module(asked["load"])
             answer = 0
         elif (answer := os.fork()) == 0:
-            be_program(asked)
+            run_in_child(asked)
         print(answer, flush=True)
 
 
-def be_program(asked: dict[str, Any]) -> None:
+def run_in_child(asked: dict[str, Any]) -> None:
     """Run the requested program in this forked process. Never returns."""
     status = 1
     try:
@@ -84,7 +84,7 @@ def be_program(asked: dict[str, Any]) -> None:
         if asked["environment"] is not None:
             os.environ.clear()
             os.environ.update(asked["environment"])
-        mean_these(asked["who"])
+        select_fault_targets(asked["who"])
         status = run(asked["words"])
     except SystemExit as end:
         status = end.code if isinstance(end.code, int) else 1
@@ -108,12 +108,12 @@ def run(words: list[str]) -> int:
     return 0
 
 
-def mean_these(who: str) -> None:
+def select_fault_targets(who: str) -> None:
     """Apply injected faults to this process ("itself") or to its "children"."""
     pid = os.getpid()
-    chosen = {"itself": (pid, pid), "children": (pid + 1, call_faults.LAST)}
+    chosen = {"itself": (pid, pid), "children": (pid + 1, call_faults.MAX_PID)}
     if who:
-        call_faults.mean(os.environ["FAILING_CALLS_FILE"], chosen[who])
+        call_faults.target_pids(os.environ["FAILING_CALLS_FILE"], chosen[who])
 
 
 class WarmProcess:
@@ -127,21 +127,21 @@ class WarmProcess:
 
     def poll(self) -> int | None:
         """Return the exit status, or None while the process is running."""
-        return self._look(0.0)
+        return self._wait_for_exit(0.0)
 
     def wait(self, timeout: float | None = None) -> int:
         """Wait for the process and return its exit status."""
-        status = self._look(timeout)
+        status = self._wait_for_exit(timeout)
         if status is None:
             raise subprocess.TimeoutExpired(f"process {self.pid}", timeout or 0.0)
         return status
 
-    def _look(self, patience_s: float | None) -> int | None:
+    def _wait_for_exit(self, patience_s: float | None) -> int | None:
         if self.returncode is None:
             end = select.poll()
             end.register(self._fd, select.POLLIN)
             if end.poll(None if patience_s is None else 1e3 * patience_s):
-                self.returncode = self._starter.say({"ended": self.pid})
+                self.returncode = self._starter.send_request({"ended": self.pid})
                 os.close(self._fd)
         return self.returncode
 
@@ -183,13 +183,13 @@ class WarmStarter:
     ) -> WarmProcess:
         """Start `python WORD…` with output to `log`; by default it inherits the environment."""
         asked = {"words": [*words], "log": str(log), "environment": environment, "who": who}
-        return WarmProcess(self, self.say(asked))
+        return WarmProcess(self, self.send_request(asked))
 
     def load(self, module: str) -> None:
         """Preload a module that later programs need, such as a database driver."""
-        self.say({"load": module})
+        self.send_request({"load": module})
 
-    def say(self, asked: Mapping[str, object]) -> int:
+    def send_request(self, asked: Mapping[str, object]) -> int:
         """Send a request to the fork server and return its integer result."""
         self._to.write(json.dumps(asked).encode() + b"\n")
         self._to.flush()
@@ -285,7 +285,7 @@ class WarmServer:
 
     def ctl(self, method: str, *values: Any, **params: Any) -> Any:
         """Run a control command, assert that it succeeds, and return its result."""
-        answer = ask(self.runtime, method, list(values) or params)
+        answer = send_command(self.runtime, method, list(values) or params)
         assert "error" not in answer, answer
         return answer["result"]
 
@@ -336,12 +336,12 @@ class WarmSipherd(Sipherd):
         """Send SIGTERM and return the exit status; raise ServerFailed on timeout."""
         self.signal(signal.SIGTERM)
         if not self.has_ended(patience_s):
-            self.put_down()
+            self.kill_supervisor()
             raise ServerFailed(f"no end {patience_s:.0f} s after SIGTERM")
         assert self.exit_status is not None
         return self.exit_status
 
-    def put_down(self) -> None:
+    def kill_supervisor(self) -> None:
         """Kill the supervisor with SIGKILL; the kernel then kills its children."""
         members = processes.tree(self.pid)
         self.signal(signal.SIGKILL)

@@ -20,7 +20,7 @@ class Credentials:
         self.count = 0
         self.field = "Authorization"
 
-    def learn(self, answer: Packet, choice: int = 0) -> bool:
+    def store_challenge(self, answer: Packet, choice: int = 0) -> bool:
         """Store a supported challenge from a 401 or 407; return False if there is none."""
         if answer.status not in (401, 407):
             return False
@@ -36,7 +36,7 @@ class Credentials:
             self.challenge, self.count = known[choice % len(known)], 0
         return bool(known)
 
-    def line(self, method: str, uri: str, cnonce: str) -> str:
+    def authorization_header(self, method: str, uri: str, cnonce: str) -> str:
         """Return the authorization header for the next request, or "" before any challenge."""
         if not self.challenge:
             return ""

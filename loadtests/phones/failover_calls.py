@@ -6,7 +6,7 @@ import asyncio
 import random
 from typing import ClassVar
 
-from loadtests.phones.agents import Call, Callee, Incoming, Tally
+from loadtests.phones.agents import Call, Callee, IncomingCall, Tally
 from loadtests.phones.wire import Line, Packet
 
 RINGING = ("answered", "repeated", "unheard", "cancelled")
@@ -35,7 +35,7 @@ REASONS = {
 BY_CALLER = ("Downstream BYE", 200)
 
 
-class Moment:
+class FailoverEvents:
     """The phases of a failover, as events that the phones wait for."""
 
     def __init__(self) -> None:
@@ -44,14 +44,14 @@ class Moment:
         self.release = asyncio.Event()
 
 
-class Numbers:
+class CseqChecker:
     """Checks that the CSeq of in-dialog requests never decreases (RFC 3261 §12.2.2)."""
 
     def __init__(self) -> None:
         self.last: dict[str, int] = {}
         self.seen: set[tuple[str, str]] = set()
 
-    def rise(self, packet: Packet, tally: Tally) -> bool:
+    def check_order(self, packet: Packet, tally: Tally) -> bool:
         """Return True if a request's CSeq is in order; otherwise record a failure."""
         if (packet.method, packet.branch) in self.seen:
             return True  # retransmission from a node that has not seen the response yet
@@ -67,33 +67,35 @@ class Numbers:
 class Phone(Callee):
     """A callee whose behaviour is selected by the first word of the Call-ID."""
 
-    def __init__(self, line: Line, tally: Tally, chance: random.Random, moment: Moment) -> None:
+    def __init__(
+        self, line: Line, tally: Tally, chance: random.Random, moment: FailoverEvents
+    ) -> None:
         super().__init__(line, tally, chance)
         self.moment = moment
-        self.numbers = Numbers()
+        self.numbers = CseqChecker()
 
     def handle(self, packet: Packet) -> None:
         if packet.tag("to") and packet.method != "ACK":  # in-dialog request
             is_hanging = packet.get("call-id").startswith("hanging")
             if packet.method == "BYE" and is_hanging and not self.moment.moved.is_set():
                 return
-            if not self.numbers.rise(packet, self.tally):
+            if not self.numbers.check_order(packet, self.tally):
                 return
         super().handle(packet)
 
-    def ring(self, call: Incoming) -> None:
+    def ring(self, call: IncomingCall) -> None:
         if call.kind != "unheard" or self.moment.moved.is_set():
             super().ring(call)
 
-    async def decide(self, call: Incoming) -> None:
+    async def answer_or_reject(self, call: IncomingCall) -> None:
         if call.kind in RINGING:
             await self.moment.moved.wait()
         if call.kind == "unheard":
             self.ring(call)
         await asyncio.sleep(self.chance.uniform(0.02, 0.4))
-        if call.kind == "cancelled" or not call.rings:
+        if call.kind == "cancelled" or not call.is_ringing:
             return
-        await self.insist(call)
+        await self.send_final_response(call)
         if call.kind == "callee":
             await self.moment.release.wait()
             await asyncio.sleep(self.chance.uniform(0.0, 0.5))
@@ -108,50 +110,50 @@ class Caller(Call):
     def __init__(self, line: Line, user: str, kind: str, phone: Phone) -> None:
         super().__init__(line, user, kind, phone.tally, phone.chance)
         self.moment, self.phone = phone.moment, phone
-        self.numbers = Numbers()
-        self.is_there = asyncio.Event()  # ringing or established: ready for the failover
+        self.numbers = CseqChecker()
+        self.ready_for_failover = asyncio.Event()  # ringing or established: ready for the failover
         self.is_up = False
 
     def handle(self, packet: Packet) -> None:
-        if packet.status or packet.method == "ACK" or self.numbers.rise(packet, self.tally):
+        if packet.status or packet.method == "ACK" or self.numbers.check_order(packet, self.tally):
             super().handle(packet)
 
     async def place(self) -> None:
-        self.inquiry.send()
+        self.transaction.send()
         if self.kind in RINGING:
             status = 100 if self.kind == "unheard" else 180
-            ringing = await self.inquiry.next(status)
+            ringing = await self.transaction.next(status)
             if ringing is None or ringing.status != status:
                 self.fail(ringing.first if ringing else "does not ring")
                 return
-            self.is_there.set()
+            self.ready_for_failover.set()
             await self.moment.moved.wait()
             if self.kind == "repeated":
-                self.inquiry.send()
+                self.transaction.send()
             if self.kind == "cancelled":
-                self.inquiry.answers.put_nowait(ringing)
+                self.transaction.responses.put_nowait(ringing)
                 if not await self.cancel():
                     return
-        await self.settle()
+        await self.await_final_response()
 
     async def talk(self, final: Packet) -> None:
         if self.kind == "unacked":
-            self.is_there.set()
+            self.ready_for_failover.set()
             await self.moment.moved.wait()
         self.acknowledge(final)
         self.is_up = True
-        self.is_there.set()
+        self.ready_for_failover.set()
         await (self.moment.leaving if self.kind in ENDING else self.moment.release).wait()
         await asyncio.sleep(self.chance.uniform(0.0, 0.1 if self.kind in ENDING else 0.5))
-        if self.kind == "reinvite" and await self.ask("INVITE") != 200:
+        if self.kind == "reinvite" and await self.send_request("INVITE") != 200:
             return
         if self.kind in ("callee", "forever", "operator"):
-            await self.wait_for_the_end()
-        elif await self.ask("BYE") == 200:
+            await self.wait_for_bye()
+        elif await self.send_request("BYE") == 200:
             self.tally.answered += 1
         self.is_up = False
 
-    async def wait_for_the_end(self) -> None:
+    async def wait_for_bye(self) -> None:
         """Wait for a BYE from the callee, or for the server's BYE to both parties."""
         try:
             await asyncio.wait_for(self.hung_up.wait(), 60.0)

@@ -158,7 +158,7 @@ class Mutator:
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
-        self.ways: list[Callable[[bytearray], bytes | bytearray]] = [
+        self.mutations: list[Callable[[bytearray], bytes | bytearray]] = [
             self.flip_bits,
             self.replace_bytes,
             self.delete_span,
@@ -187,7 +187,7 @@ class Mutator:
             found = data[:cut] + other[chance.randrange(len(other)) :]
         for _ in range(chance.choice((1, 1, 1, 2, 2, 3, 4))):
             if found:
-                found = chance.choice(self.ways)(bytearray(found))
+                found = chance.choice(self.mutations)(bytearray(found))
         return bytes(found[:65_507])
 
     def span(self, data: bytearray, longest: int = 60) -> tuple[int, int]:
@@ -276,7 +276,7 @@ class Mutator:
 HOSTS = re.compile(rb"(?i)sips?:([^\s;>,?\"]*)|/udp\s+([^\s;,]+)|(?:maddr|received)=([^\s;>,]*)")
 
 
-def stays_here(data: bytes) -> bool:
+def names_only_local_hosts(data: bytes) -> bool:
     """Return True if a message names only local test hosts, for runs without isolation."""
     for groups in HOSTS.findall(data):
         host = next((group for group in groups if group), b"").rpartition(b"@")[2]

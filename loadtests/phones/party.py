@@ -22,7 +22,7 @@ from proxy.streams.framing import Framer
 PATIENCE_S = 20.0
 REALM = "carrier"
 Seen = Callable[[Packet], None]
-Way = Callable[[bytes], object]  # sends data back to a message's source
+SendFunction = Callable[[bytes], object]  # sends data back to a message's source
 
 
 class Switch:
@@ -38,9 +38,10 @@ class Switch:
     ) -> None:
         self.host, self.port = host, port or free_port()
         self.address = f"{host}:{self.port}"
-        self.way: Way = lambda data: self.sock.sendto(data, server)
+        self.send_to_peer: SendFunction = lambda data: self.sock.sendto(data, server)
         self.parties: dict[str, Party] = {}
-        self.open: dict[tuple[str, ...], tuple[str, Way]] = {}  # messages being retransmitted
+        # messages being retransmitted
+        self.retransmitting: dict[tuple[str, ...], tuple[str, SendFunction]] = {}
         self.start()
 
     def start(self) -> None:
@@ -59,13 +60,13 @@ class Switch:
         self.thread.join()
         self.sock.close()
 
-    def send(self, text: str, way: Way | None = None) -> None:
+    def send(self, text: str, way: SendFunction | None = None) -> None:
         with suppress(OSError):
-            (way or self.way)(text.encode())
+            (way or self.send_to_peer)(text.encode())
 
-    def insist(self, name: tuple[str, ...], text: str) -> None:
+    def send_reliably(self, name: tuple[str, ...], text: str) -> None:
         """Send a message and retransmit it until its response or ACK arrives."""
-        self.open[name] = text, self.way
+        self.retransmitting[name] = text, self.send_to_peer
         self.send(text)
 
     def serve(self) -> None:
@@ -74,17 +75,17 @@ class Switch:
         while not self.ended:
             with suppress(TimeoutError, ConnectionRefusedError):
                 data, source = self.sock.recvfrom(65_535)
-                self.take(data, lambda answer, to=source: self.sock.sendto(answer, to))
+                self.dispatch(data, lambda answer, to=source: self.sock.sendto(answer, to))
             if time.monotonic() > again:
                 again = time.monotonic() + T1
-                for text, way in list(self.open.values()):
+                for text, way in list(self.retransmitting.values()):
                     self.send(text, way)
 
-    def take(self, data: bytes, way: Way) -> None:
+    def dispatch(self, data: bytes, way: SendFunction) -> None:
         """Deliver a message to the party that it is addressed to."""
-        self.way, got = way, Packet(data)
+        self.send_to_peer, got = way, Packet(data)
         if party := self.parties.get(addressee(got)) or self.parties.get(""):
-            party.take(got)
+            party.on_message(got)
 
 
 class StreamSwitch(Switch):
@@ -92,7 +93,7 @@ class StreamSwitch(Switch):
 
     def __init__(self, host: str, context: ssl.SSLContext | None = None) -> None:
         self.context, self.transport = context, "TLS" if context else "TCP"
-        self.turn = threading.RLock()  # a TLS connection is not thread-safe
+        self.lock = threading.RLock()  # a TLS connection is not thread-safe
         super().__init__(host=host)
 
     def start(self) -> None:
@@ -106,8 +107,8 @@ class StreamSwitch(Switch):
                 sock.shutdown(socket.SHUT_RDWR)  # wakes any blocked reader
             sock.close()
 
-    def send(self, text: str, way: Way | None = None) -> None:
-        with self.turn:
+    def send(self, text: str, way: SendFunction | None = None) -> None:
+        with self.lock:
             super().send(text, way)
 
     def serve(self) -> None:
@@ -127,14 +128,14 @@ class StreamSwitch(Switch):
                 self.connections.append(connection)
             while data := self.read(connection):
                 for message in framer.feed(data):
-                    with self.turn:
-                        self.take(message, connection.sendall)
+                    with self.lock:
+                        self.dispatch(message, connection.sendall)
 
     def read(self, connection: socket.socket) -> bytes:
         """Return the next data from a connection, or b"" at EOF."""
         if not (isinstance(connection, ssl.SSLSocket) and connection.pending()):
             select.select([connection], [], [])
-        with self.turn:
+        with self.lock:
             return connection.recv(65_535)
 
 
@@ -145,12 +146,12 @@ def addressee(got: Packet) -> str:
     return got.uri.removeprefix("sip:").partition("@")[0]
 
 
-def shows(login: Credentials, request: Packet) -> bool:
+def has_valid_credentials(login: Credentials, request: Packet) -> bool:
     """Return True if a request has a valid digest response for the credentials."""
     given = request.get("Authorization") or request.get("Proxy-Authorization")
     said = dict(re.findall(r'(\w+)="([^"]*)"', given))
     login.challenge = said and said | {"realm": REALM}
-    right = login.line(request.method, said.get("uri", ""), "")
+    right = login.authorization_header(request.method, said.get("uri", ""), "")
     names = ("username", "response")
     return bool(right) and all(f'{name}="{said.get(name)}"' in right for name in names)
 
@@ -178,13 +179,13 @@ class Party:
             f"<sip:{user}@{at}>" if user else f"<sip:{at}>" for at in (domain, switch.address)
         )
         self.seen: list[Packet] = []  # requests and final responses, without retransmissions
-        self.news = threading.Condition()
+        self.message_arrived = threading.Condition()
         self.before: Seen = lambda asked: None
         self.after: Seen = lambda asked: None
         self.number = 0
         self.sdp = SDP
         self.acks: dict[tuple[str, ...], str] = {}
-        self.refused: set[tuple[str, ...]] = set()  # transactions that were challenged
+        self.challenged: set[tuple[str, ...]] = set()  # transactions that were challenged
         self.targets: dict[str, str] = {}  # current remote target by Call-ID
         switch.parties[user] = self
 
@@ -193,14 +194,14 @@ class Party:
         number = got.get("CSeq").replace("ACK", "INVITE")
         return self.user, got.get("Call-ID"), number, got.tag("From")
 
-    def take(self, got: Packet) -> None:
+    def on_message(self, got: Packet) -> None:
         """Respond to a request, or record a response."""
         name = self.transaction(got)
         if got.status or got.method == "ACK":  # a provisional response also stops retransmission
-            self.switch.open.pop(name, None)
-        if 0 < got.status < 200 or self.refuses(got, name):
+            self.switch.retransmitting.pop(name, None)
+        if 0 < got.status < 200 or self.challenge_if_needed(got, name):
             return
-        is_new = self.note(got)
+        is_new = self.record_message(got)
         if got.status:
             if name in self.acks:  # the ACK was lost
                 self.switch.send(self.acks[name])
@@ -217,43 +218,54 @@ class Party:
             contact = f"{got.get('Contact')};expires={got.get('Expires')}"
         text = wire.respond(self, got, self.says, f"t{self.user}", body, contact)
         if body and is_new:
-            self.switch.insist(name, text)
+            self.switch.send_reliably(name, text)
         else:
             self.switch.send(text)
         if is_new:
             self.after(got)
 
-    def refuses(self, got: Packet, name: tuple[str, ...]) -> bool:
+    def challenge_if_needed(self, got: Packet, name: tuple[str, ...]) -> bool:
         """Challenge an unauthenticated request; return True for it and for the resulting ACK."""
         if got.method == "ACK":
-            return name in self.refused
-        if got.status or not self.login or got.method == "OPTIONS" or shows(self.login, got):
+            return name in self.challenged
+        if (
+            got.status
+            or not self.login
+            or got.method == "OPTIONS"
+            or has_valid_credentials(self.login, got)
+        ):
             return False
-        self.refused.add(name)
+        self.challenged.add(name)
         status, field = "407 Who?", "Proxy-Authenticate"
         if got.method == "REGISTER":
             status, field = "401 Who?", "WWW-Authenticate"
-        asked = f'{field}: Digest realm="{REALM}", nonce="{len(self.refused)}"\r\n'
+        asked = f'{field}: Digest realm="{REALM}", nonce="{len(self.challenged)}"\r\n'
         self.switch.send(wire.respond(self, got, status, "asking", extra=asked))
         return True
 
-    def note(self, got: Packet) -> bool:
+    def record_message(self, got: Packet) -> bool:
         """Record a message and return True unless it is a retransmission."""
-        with self.news:
+        with self.message_arrived:
             is_new = all(each.data != got.data for each in self.seen)
             if is_new:
                 self.seen.append(got)
-                self.news.notify_all()
+                self.message_arrived.notify_all()
         return is_new
 
     def wait(self, found: Callable[[], list[Packet]], *what: str) -> list[Packet]:
         """Wait until `found` returns some messages, and return them."""
-        with self.news:
-            assert self.news.wait_for(found, self.patience_s), (self.user, *what, self.seen)
+        with self.message_arrived:
+            assert self.message_arrived.wait_for(found, self.patience_s), (
+                self.user,
+                *what,
+                self.seen,
+            )
             return found()
 
-    def ask(self, method: str, dialog: Dialog | None = None, uri: str = "", extra: str = "") -> str:
-        """Send a request with retransmissions and return its text, to pass to `answer`."""
+    def send_request(
+        self, method: str, dialog: Dialog | None = None, uri: str = "", extra: str = ""
+    ) -> str:
+        """Send a request with retransmissions and return its text, to pass to `await_response`."""
         self.number += method != "ACK"  # an ACK has the CSeq of its INVITE
         branch = f"z9hG4bK-{self.number}{method}~{self.user}"
         via = f"SIP/2.0/{self.switch.transport} {self.address};branch={branch};rport"
@@ -272,79 +284,79 @@ class Party:
             self.acks[name] = text
             self.switch.send(text)
         else:
-            self.switch.insist(name, text)
+            self.switch.send_reliably(name, text)
         return text
 
-    def answer(self, text: str) -> Packet:
+    def await_response(self, text: str) -> Packet:
         """Wait for the final response to a request and return it."""
         cseq = Packet(text.encode()).get("CSeq")
         return self.wait(
             lambda: [each for each in self.seen if each.status and each.get("CSeq") == cseq], text
         )[0]
 
-    def asked(self, method: str, text: str = "") -> list[Packet]:
+    def received_requests(self, method: str, text: str = "") -> list[Packet]:
         """Return the received requests of a method that contain `text`."""
         found = [each for each in self.seen if not each.status and each.method == method]
         return [each for each in found if text in each.data.decode()]
 
     def expect(self, method: str, text: str = "", after: int = 0) -> Packet:
         """Wait for more than `after` requests of a method containing `text`; return the last."""
-        return self.wait(lambda: self.asked(method, text)[after:], method, text)[-1]
+        return self.wait(lambda: self.received_requests(method, text)[after:], method, text)[-1]
 
     # -- whole calls ------------------------------------------------------------------------------
 
     def register(self) -> None:
         """Register with the server, retrying after 503 with Retry-After (§20.33)."""
         uri = f"sip:{self.domain}"
-        while (answer := self.answer(self.ask("REGISTER", uri=uri))).status == 503:
+        while (answer := self.await_response(self.send_request("REGISTER", uri=uri))).status == 503:
             time.sleep(float(answer.get("Retry-After")))
         assert answer.status == 200, (self.user, answer)
 
     def call(self, uri: str) -> Dialog:
         """Call a URI, expect 200, send the ACK and return the dialog."""
-        invite = self.ask("INVITE", uri=uri)
-        answer = self.answer(invite)
+        invite = self.send_request("INVITE", uri=uri)
+        answer = self.await_response(invite)
         assert answer.status == 200, (self.user, uri, answer)
         made = Dialog.of_caller(invite, answer)
-        self.ask("ACK", made)
+        self.send_request("ACK", made)
         return made
 
-    def taken(self) -> Dialog:
+    def incoming_dialog(self) -> Dialog:
         """Return the dialog of the latest incoming call."""
         self.expect("INVITE")
-        begun = [each for each in self.asked("INVITE") if not each.tag("To")]
+        begun = [each for each in self.received_requests("INVITE") if not each.tag("To")]
         return Dialog.of_callee(begun[-1], f"t{self.user}")
 
     def talk_to(self, other: Party) -> tuple[Dialog, Dialog]:
         """Call a registered party and return the caller's and the callee's dialog."""
         call = self.call(f"sip:{other.user}@{other.domain}")
         other.expect("ACK")
-        return call, other.taken()
+        return call, other.incoming_dialog()
 
     def refer(self, call: Dialog, to: str, extra: str = "", instead: Dialog | None = None) -> None:
         """Transfer the remote party with REFER; `instead` makes it an attended transfer."""
         if instead is not None:
             tags = (each.partition("tag=")[2] for each in (instead.theirs, instead.ours))
             to += "?Replaces={}%3Bto-tag%3D{}%3Bfrom-tag%3D{}".format(instead.call_id, *tags)
-        asked = self.ask("REFER", call, extra=f"Refer-To: <sip:{to}>\r\n{extra}")
-        assert self.answer(asked).status == 202
+        asked = self.send_request("REFER", call, extra=f"Refer-To: <sip:{to}>\r\n{extra}")
+        assert self.await_response(asked).status == 202
 
-    def say(self, call: Dialog, method: str = "INFO") -> None:
+    def send_in_dialog(self, call: Dialog, method: str = "INFO") -> None:
         """Send an in-dialog request and expect 200."""
-        answer = self.answer(self.ask(method, call))
+        answer = self.await_response(self.send_request(method, call))
         assert answer.status == 200, (self.user, method, answer)
 
-    def reach(self, call: Dialog, other: Party) -> None:
+    def wait_until_bridged(self, call: Dialog, other: Party) -> None:
         """Send INFO until `other` receives one. The server responds itself while bridging."""
-        heard = len(other.asked("INFO"))
+        heard = len(other.received_requests("INFO"))
 
         def is_heard() -> bool:
-            self.say(call)
-            return len(other.asked("INFO")) > heard
+            self.send_in_dialog(call)
+            return len(other.received_requests("INFO")) > heard
 
         assert wait_until(is_heard, self.patience_s, 0.1), (self.user, other.user, other.seen)
 
     def hang_up(self, call: Dialog, other: Party) -> None:
         """Send BYE and expect `other` to receive it."""
-        self.say(call, "BYE")
+        self.send_in_dialog(call, "BYE")
         other.expect("BYE")

@@ -101,22 +101,22 @@ class Phone:
         assert got is not None, f"{self.user} expected a final response"
         return got
 
-    def ask(self, method: str, user: str, login: Credentials) -> Packet:
+    def send_authenticated(self, method: str, user: str, login: Credentials) -> Packet:
         """Send a request, authenticate if challenged, and return the final response."""
         uri = f"sip:{user}@{DOMAIN}" if user else f"sip:{DOMAIN}"
         to, call_id = f"<{uri}>" if user else "", f"ask-{next(_serial)}@{self.address}"
         contact = f"Contact: {self.contact}\r\n"
         while True:
-            headers = contact + login.line(method, uri, "once")
+            headers = contact + login.authorization_header(method, uri, "once")
             text = self.request(method, uri, to=to, headers=headers, call_id=call_id)
             self.send(text)
             answer = self.final(method)
             if method == "INVITE" and answer.status >= 300:
                 self.ack_failure(text, answer)
-            if login.challenge or not login.learn(answer):
+            if login.challenge or not login.store_challenge(answer):
                 return answer
 
-    def forget_the_rest(self) -> None:
+    def discard_received(self) -> None:
         """Discard all datagrams received so far."""
         while self.receive_raw(0.0) is not None:
             pass
@@ -221,10 +221,10 @@ Call = tuple[str, Packet, Packet]  # INVITE as sent, INVITE as received, and the
 def talk(caller: Phone, callee: Phone) -> None:
     """Make two calls: the callee hangs up the first and the caller the second."""
     for ends in (callee, caller):
-        hang_up(ends, caller, callee, answered(caller, callee))
+        hang_up(ends, caller, callee, establish_call(caller, callee))
 
 
-def answered(caller: Phone, callee: Phone, invite: str = "") -> Call:
+def establish_call(caller: Phone, callee: Phone, invite: str = "") -> Call:
     """Set up a call, up to and including the ACK."""
     invite = invite or caller.invite(callee.user)
     caller.send(invite)

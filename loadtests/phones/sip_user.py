@@ -21,34 +21,34 @@ import gevent
 from locust import User
 
 from loadtests.nodes.servers import hostport
-from loadtests.phones.agents import Call, Callee, Incoming, Registrant, Tally
+from loadtests.phones.agents import Call, Callee, IncomingCall, Registrant, Tally
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.wire import GIVE_UP, Line
+from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, Line
 
 KEEP_ALIVE_S = 25.0
-HANGS_UP = 0.25  # fraction of calls that the callee ends
+CALLEE_HANGUP_RATIO = 0.25  # fraction of calls that the callee ends
 LONGEST_S = 60.0
 LINGER_S = 40.0  # keep the socket open for late retransmissions
 EXPIRES = 600
-CROSSED = (481, 487, 408)  # acceptable statuses when a request crosses the peer's BYE
+CROSSED_STATUSES = (481, 487, 408)  # acceptable statuses when a request crosses the peer's BYE
 RUN = f"{os.getpid():x}{time.time_ns() // 1_000_000 & 0xFFFFFF:x}"
 _numbers = itertools.count()
 
 
 @functools.cache
-def life() -> asyncio.AbstractEventLoop:
+def phone_event_loop() -> asyncio.AbstractEventLoop:
     """Return the event loop shared by all phones, which runs in a greenlet like Locust's."""
     loop = asyncio.new_event_loop()
     gevent.spawn(loop.run_forever)
     return loop
 
 
-def lived(work: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+def on_phone_loop(work: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Wrap an async method so that Locust can call it; it runs on the phones' event loop."""
 
     @functools.wraps(work)
     def wait(self: SipUser, *values: object) -> None:
-        future = asyncio.run_coroutine_threadsafe(work(self, *values), life())
+        future = asyncio.run_coroutine_threadsafe(work(self, *values), phone_event_loop())
         try:
             future.result()
         finally:
@@ -77,21 +77,25 @@ class Answerer(Callee):
         super().__init__(line, Tally(), random.Random())
         self.user = user
 
-    async def decide(self, call: Incoming) -> None:
+    async def answer_or_reject(self, call: IncomingCall) -> None:
         is_busy = any(each is not call and not each.over.is_set() for each in self.calls.values())
         await asyncio.sleep(0 if is_busy else self.chance.uniform(0.1, 1.5))
-        if call.rings:
-            await self.insist(call, "486 Busy Here" if is_busy else "200 OK")
+        if call.is_ringing:
+            await self.send_final_response(call, "486 Busy Here" if is_busy else "200 OK")
         if self.tally.failures:
             with self.user.measured("ACK", "of our answer", self.tally):
                 pass
-        elif call.last.startswith("SIP/2.0 2"):
-            talk_s = self.chance.uniform(0.5, 3) if self.chance.random() < HANGS_UP else LONGEST_S
-            if not await happens(call.over, talk_s):
+        elif call.last_response.startswith("SIP/2.0 2"):
+            talk_s = (
+                self.chance.uniform(0.5, 3)
+                if self.chance.random() < CALLEE_HANGUP_RATIO
+                else LONGEST_S
+            )
+            if not await wait_for_event(call.over, talk_s):
                 with self.user.measured("BYE", "call", self.tally):
                     await self.hang_up(call)
         call.over.set()
-        await asyncio.sleep(GIVE_UP)  # keep the call for late retransmissions
+        await asyncio.sleep(TRANSACTION_TIMEOUT_S)  # keep the call for late retransmissions
         del self.calls[call.id]
 
 
@@ -100,12 +104,12 @@ class SipUser(User):
 
     abstract = True
     host = "sip://127.0.0.1:5060"
-    listed: ClassVar[dict[str, SipUser]] = {}  # users in this process that can be called
+    callable_users: ClassVar[dict[str, SipUser]] = {}  # users in this process that can be called
 
     def __init__(self, environment: object) -> None:
         super().__init__(environment)
         options = self.environment.parsed_options
-        self.server = server_of(self.host or SipUser.host)
+        self.server = parse_server_address(self.host or SipUser.host)
         self.name = f"{getattr(options, 'sip_user', '') or 'load-' + RUN + '-'}{next(_numbers)}"
         own = f"[{self.server[0]}]" if ":" in self.server[0] else self.server[0]
         self.domain = getattr(options, "sip_domain", "") or own
@@ -115,20 +119,20 @@ class SipUser(User):
 
     # -- what locust calls -------------------------------------------------------------------------
 
-    @lived
+    @on_phone_loop
     async def on_start(self) -> None:
         """Open a socket and register."""
-        self.line = await self.plug_in()
+        self.line = await self.open_socket()
         ours = self.line, Tally(), False, self.logins[0], self.domain
         self.phone = Registrant(self.name, *ours)
         await self.register("first")
 
-    @lived
+    @on_phone_loop
     async def on_stop(self) -> None:
         """Unregister and close the socket."""
-        self.listed.pop(self.name, None)
+        self.callable_users.pop(self.name, None)
         await self.register("unregister", 0)
-        self.unplug()
+        self.close_socket_later()
 
     @contextlib.contextmanager
     def measured(self, method: str, name: str, tally: Tally) -> Iterator[Stopwatch]:
@@ -149,24 +153,24 @@ class SipUser(User):
 
     # -- registering -------------------------------------------------------------------------------
 
-    async def plug_in(self) -> Line:
+    async def open_socket(self) -> Line:
         """Open a socket on a new port, connected to the server."""
         line = Line(None)  # a connected socket needs no destination
-        await life().create_datagram_endpoint(lambda: line, remote_addr=self.server)
+        await phone_event_loop().create_datagram_endpoint(lambda: line, remote_addr=self.server)
         assert line.transport is not None
         line.address = hostport(*line.transport.get_extra_info("sockname")[:2])
         Answerer(line, self)
         keep_alive(line)
         return line
 
-    def unplug(self) -> None:
+    def close_socket_later(self) -> None:
         """Close the socket after a delay, because the peer may still retransmit."""
-        life().call_later(LINGER_S, self.line.close)
+        phone_event_loop().call_later(LINGER_S, self.line.close)
 
-    async def move(self) -> None:
+    async def change_port(self) -> None:
         """Move the phone to a new local port."""
-        self.unplug()
-        self.line = self.phone.line = await self.plug_in()
+        self.close_socket_later()
+        self.line = self.phone.line = await self.open_socket()
 
     async def register(self, name: str, expires: int = EXPIRES) -> None:
         """Register, authenticating if challenged, and check the contacts in the 200."""
@@ -180,30 +184,32 @@ class SipUser(User):
         call = self.dial(user)
         if await self.connect(call, 486) != 200:
             return
-        if again and not await happens(call.hung_up, talk_s / 2):
-            await self.ask(call, "INVITE", "in the call")
-        if not await happens(call.hung_up, talk_s / 2 if again else talk_s):
-            await self.ask(call, "BYE", "call")
+        if again and not await wait_for_event(call.hung_up, talk_s / 2):
+            await self.send_request(call, "INVITE", "in the call")
+        if not await wait_for_event(call.hung_up, talk_s / 2 if again else talk_s):
+            await self.send_request(call, "BYE", "call")
 
-    async def call_in_vain(self, user: str, patience_s: float) -> None:
+    async def call_then_cancel(self, user: str, patience_s: float) -> None:
         """Make a call and cancel it while it rings. The callee may still answer first."""
         call = self.dial(user)
         cancels: list[asyncio.Task[None]] = []
 
         async def give_up() -> None:
             await asyncio.sleep(patience_s)
-            await self.ask(call, "CANCEL", "given up")
+            await self.send_request(call, "CANCEL", "given up")
 
         rings = lambda: cancels.append(asyncio.create_task(give_up()))  # noqa: E731
         status = await self.connect(call, 486, 487, rings=rings)
         await asyncio.gather(*cancels)
         if status == 200 and not call.hung_up.is_set():
-            await self.ask(call, "BYE", "call")
+            await self.send_request(call, "BYE", "call")
 
     def dial(self, user: str) -> Call:
         """Create a call to `user` without sending the INVITE yet."""
         call = Call(self.line, user, "call", Tally(), random.Random(), self.logins[1], self.domain)
-        life().call_later(LONGEST_S + GIVE_UP, self.line.owners.pop, call.call_id, None)
+        phone_event_loop().call_later(
+            LONGEST_S + TRANSACTION_TIMEOUT_S, self.line.owners.pop, call.call_id, None
+        )
         return call
 
     async def connect(
@@ -217,21 +223,23 @@ class SipUser(User):
                 rings()
 
             status = await call.connect(heard)
-            if call.user not in self.listed:  # the callee has unregistered in the meantime
+            if call.user not in self.callable_users:  # the callee has unregistered in the meantime
                 others += (404, 480)
             if status not in (200, *others):
                 call.fail(f"{status or 'no answer'}")
         return status
 
-    async def ask(self, call: Call, method: str, name: str) -> None:
+    async def send_request(self, call: Call, method: str, name: str) -> None:
         """Send a request in a call, allowing for a BYE or final response that crosses it."""
         with self.measured(method, name, call.tally):
-            status = await call.ask(method, *(CROSSED if method != "CANCEL" else (481,)))
+            status = await call.send_request(
+                method, *(CROSSED_STATUSES if method != "CANCEL" else (481,))
+            )
             if status != 200 and method != "CANCEL" and not call.hung_up.is_set():
                 call.fail(f"{status}")
 
 
-async def happens(event: asyncio.Event, seconds: float) -> bool:
+async def wait_for_event(event: asyncio.Event, seconds: float) -> bool:
     """Return True if the event is set within `seconds`."""
     with contextlib.suppress(TimeoutError):
         await asyncio.wait_for(event.wait(), seconds)
@@ -242,10 +250,10 @@ def keep_alive(line: Line) -> None:
     """Send NAT keepalives for as long as the socket is open."""
     if line.transport and not line.transport.is_closing():
         line.send("\r\n\r\n")
-        life().call_later(random.uniform(0.8, 1.0) * KEEP_ALIVE_S, keep_alive, line)
+        phone_event_loop().call_later(random.uniform(0.8, 1.0) * KEEP_ALIVE_S, keep_alive, line)
 
 
-def server_of(host: str) -> tuple[str, int]:
+def parse_server_address(host: str) -> tuple[str, int]:
     """Parse `sip:host:port` or Locust's `sip://host:port` into host and port."""
     hostport = host.partition(":")[2].strip("/") if host.startswith("sip:") else host
     name, colon, port = hostport.rpartition(":")

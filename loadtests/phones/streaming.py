@@ -20,7 +20,7 @@ END = b"\r\n\r\n"
 _numbers = count()  # unique users, so that contacts from earlier runs do not interfere
 
 
-def trusting() -> ssl.SSLContext:
+def insecure_tls_context() -> ssl.SSLContext:
     """Return a TLS client context that accepts any certificate and resumes no session."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -37,7 +37,7 @@ class StreamTelephone:
         self.user, self.port, self.context = f"c{next(_numbers)}", port, context
         self.transport = "TCP" if context is None else "TLS"
         self.cseq = 0
-        self.held = b""
+        self.buffer = b""
         self.connect()
 
     def connect(self) -> None:
@@ -49,21 +49,21 @@ class StreamTelephone:
         self.address = "{}:{}".format(*self.sock.getsockname()[:2])
         self.contact = f"<sip:{self.user}@{self.address};transport={self.transport.lower()}>"
 
-    def hear(self, what: bytes) -> str:
+    def expect_message(self, what: bytes) -> str:
         """Return the next message, which must start with `what`; skip provisional responses."""
         while True:
-            while (at := self.held.find(END) + len(END)) < len(END):
+            while (at := self.buffer.find(END) + len(END)) < len(END):
                 data = self.sock.recv(65_536)
                 if not data:
                     raise ConnectionResetError(f"{self.user} was disconnected")
-                self.held += data
-            message, self.held = self.held[:at], self.held[at:]
+                self.buffer += data
+            message, self.buffer = self.buffer[:at], self.buffer[at:]
             if message.startswith(what):
                 return message.decode()
             if not message.startswith(b"SIP/2.0 1"):
                 raise AssertionError(f"{self.user} expected {what!r}, got {message!r}")
 
-    def ask(self, method: str, uri: str, to: str, call: str, more: str = "") -> None:
+    def send_request(self, method: str, uri: str, to: str, call: str, more: str = "") -> None:
         self.cseq += method != "ACK"
         via = f"SIP/2.0/{self.transport} {self.address};branch=z9hG4bK{call}.{self.cseq}{method}"
         names = f"<sip:{self.user}@{DOMAIN}>;tag={self.user}", to
@@ -85,9 +85,9 @@ def refresh(phones: list[StreamTelephone]) -> int:
     """Register all phones and return their number."""
     for phone in phones:
         us = f"<sip:{phone.user}@{DOMAIN}>"
-        phone.ask("REGISTER", f"sip:{DOMAIN}", us, phone.user, "Expires: 3600\r\n")
+        phone.send_request("REGISTER", f"sip:{DOMAIN}", us, phone.user, "Expires: 3600\r\n")
     for phone in phones:
-        phone.hear(b"SIP/2.0 200")
+        phone.expect_message(b"SIP/2.0 200")
     return len(phones)
 
 
@@ -98,28 +98,28 @@ def call(phones: list[StreamTelephone]) -> int:
     calls = [f"{caller.user}-{caller.cseq}" for caller, _ in pairs]
     for (caller, callee), number in zip(pairs, calls, strict=True):
         uri = f"sip:{callee.user}@{DOMAIN}"
-        caller.ask("INVITE", uri, f"<{uri}>", number)
+        caller.send_request("INVITE", uri, f"<{uri}>", number)
     for _, callee in pairs:
-        invite = callee.hear(b"INVITE")
+        invite = callee.expect_message(b"INVITE")
         callee.answer(invite, "180 Ringing")
         callee.answer(invite, "200 OK")
     routes = []
     for (caller, _), number in zip(pairs, calls, strict=True):
-        caller.hear(b"SIP/2.0 180")
-        answer = caller.hear(b"SIP/2.0 200")
+        caller.expect_message(b"SIP/2.0 180")
+        answer = caller.expect_message(b"SIP/2.0 200")
         to = re.findall(r"(?m)^To: (.*)\r$", answer)[0]
         target = re.findall(r"(?m)^Contact: <(.*)>\r$", answer)[0]
         found = re.findall(r"(?m)^Record-Route: (.*)\r$", answer)
         more = "".join(f"Route: {route}\r\n" for route in reversed(found))
         routes.append((target, to, number, more))
-        caller.ask("ACK", target, to, number, more)
+        caller.send_request("ACK", target, to, number, more)
     for (caller, callee), route in zip(pairs, routes, strict=True):
-        callee.hear(b"ACK")
-        caller.ask("BYE", *route)
+        callee.expect_message(b"ACK")
+        caller.send_request("BYE", *route)
     for _, callee in pairs:
-        callee.answer(callee.hear(b"BYE"), "200 OK")
+        callee.answer(callee.expect_message(b"BYE"), "200 OK")
     for caller, _ in pairs:
-        caller.hear(b"SIP/2.0 200")
+        caller.expect_message(b"SIP/2.0 200")
     return half
 
 
@@ -131,7 +131,7 @@ def connect(phones: list[StreamTelephone]) -> int:
     return len(phones)
 
 
-def come_back(phones: list[StreamTelephone]) -> int:
+def resume_tls_sessions(phones: list[StreamTelephone]) -> int:
     """Reconnect every phone as desk phones do: TLS 1.2 with a session ticket."""
     for phone in phones:
         if phone.session is None:
@@ -144,12 +144,12 @@ def come_back(phones: list[StreamTelephone]) -> int:
     return connect(phones)
 
 
-MODES = {"refresh": refresh, "call": call, "connect": connect, "return": come_back}
+MODES = {"refresh": refresh, "call": call, "connect": connect, "return": resume_tls_sessions}
 
 
 def memory(server: Server, port: int) -> dict[str, Any]:
     """Measure the memory of an idle TLS phone in kB, reported under the CPU time key."""
-    context = trusting()
+    context = insecure_tls_context()
     some = [StreamTelephone(port, context) for _ in range(PHONES)]
     refresh(some)
     before = processes.pss_bytes(server.pid)
@@ -167,11 +167,11 @@ def stream(server: Server, mode: str, seconds: float) -> dict[str, Any]:
     port = server.streams_port + (transport == "tls")
     if what == "memory":  # not in a warm-up run, because the memory it frees would be reused
         return memory(server, port) if seconds >= 1 else {}
-    context = trusting() if transport == "tls" else None
+    context = insecure_tls_context() if transport == "tls" else None
     phones = [StreamTelephone(port, context) for _ in range(PHONES)]
     refresh(phones)
     if what == "return":  # obtain the session tickets first
-        come_back(phones)
+        resume_tls_sessions(phones)
     done, before, begun = 0, processes.cpu_seconds(server.pid), time.monotonic()
     while time.monotonic() - begun < seconds:
         done += MODES[what](phones)

@@ -17,10 +17,10 @@ from typing import Any
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.agents import Call, Callee, Registrant, Tally
 from loadtests.phones.generating import generate
-from loadtests.phones.wire import GIVE_UP, Line
+from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, Line
 
 LINES = 8
-FORGET_S = 2 * GIVE_UP
+FORGET_S = 2 * TRANSACTION_TIMEOUT_S
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class Traffic:
         self.calls: set[Call] = set()
         self.ended: list[str] = []  # Call-IDs of finished calls
         self.background: list[dict[str, Any]] = []
-        self.waited = 0  # runs of generator.c that failed to start
+        self.failed_generator_starts = 0  # runs of generator.c that failed to start
         self.stopping = False
         self.tasks: set[asyncio.Task[None]] = set()
 
@@ -142,7 +142,7 @@ class Traffic:
             try:
                 found = await asyncio.to_thread(generate, self.server, *words, strict=False)
             except RuntimeError as error:  # the generator could not even register its phones
-                self.waited += 1
+                self.failed_generator_starts += 1
                 if not self.load.may_wait:
                     self.tally.failures.append(f"background run {number}: {error}")
                 continue
@@ -157,13 +157,13 @@ class Traffic:
         return sum(run[what] for run in self.background)
 
 
-def report_of(traffic: Traffic) -> dict[str, Any]:
+def traffic_report(traffic: Traffic) -> dict[str, Any]:
     """Return the counters and failures of the traffic as a report."""
     tally = traffic.tally
     return {
         "registrations": tally.registered,
         "unregistrations": tally.unregistered,
-        "told_to_wait": tally.told_to_wait,
+        "told_to_wait": tally.retries_after_503,
         "unanswered": tally.unanswered,
         "calls_answered": tally.answered,
         "calls_busy": tally.busy,
@@ -175,7 +175,7 @@ def report_of(traffic: Traffic) -> dict[str, Any]:
         "background_gave_up": traffic.background_sum("gave_up"),
         "background_refused": traffic.background_sum("refused"),
         "background_skipped": traffic.background_sum("skipped"),
-        "background_waited": traffic.waited,
+        "background_waited": traffic.failed_generator_starts,
         "merged_invites": tally.merged,
         "failures": tally.failures[:50],
         "failure_count": len(tally.failures),

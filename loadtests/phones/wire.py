@@ -14,7 +14,7 @@ from typing import Protocol, cast
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 
-T1, T2, GIVE_UP = 0.5, 4.0, 32.0
+T1, T2, TRANSACTION_TIMEOUT_S = 0.5, 4.0, 32.0
 RINGING_S = 180.0  # how long an INVITE may ring after a provisional response
 BUFFER = 4 << 20  # receive buffer; many phones share a socket and the machine may be busy
 SDP = (
@@ -84,15 +84,16 @@ class Line(asyncio.DatagramProtocol):
     """A UDP socket shared by simulated phones.
 
     A response goes to its client transaction. Any other message goes to the owner of its Call-ID,
-    or else to `stranger`.
+    or else to `default_handler`.
     """
 
     def __init__(self, server: tuple[str, int]) -> None:
         self.server = server
         self.address = ""
-        self.asked: dict[tuple[str, str], Callable[[Packet], None]] = {}  # by branch and method
+        # by branch and method
+        self.transactions: dict[tuple[str, str], Callable[[Packet], None]] = {}
         self.owners: dict[str, Callable[[Packet], None]] = {}
-        self.stranger: Callable[[Packet], None] = lambda _: None
+        self.default_handler: Callable[[Packet], None] = lambda _: None
         self.transport: asyncio.DatagramTransport | None = None
         self.sent = 0
 
@@ -113,8 +114,8 @@ class Line(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: tuple[str | object, int]) -> None:
         packet = Packet(data)
-        asker = self.asked.get((packet.branch, packet.method)) if packet.status else None
-        (asker or self.owners.get(packet.get("call-id"), self.stranger))(packet)
+        asker = self.transactions.get((packet.branch, packet.method)) if packet.status else None
+        (asker or self.owners.get(packet.get("call-id"), self.default_handler))(packet)
 
     def send(self, text: str, to: tuple[str, int] | None = None) -> None:
         self.sent += 1
@@ -142,7 +143,7 @@ class Timers:
 
     began: float
     invite: bool = False
-    patience: float = GIVE_UP
+    patience: float = TRANSACTION_TIMEOUT_S
     interval: float = T1
     due: float | None = field(init=False)  # next retransmission; None if there is none
     deadline: float = field(init=False)
@@ -165,7 +166,7 @@ class Timers:
 
     def fire(self, now: float) -> bool:
         """Return True and advance the timer if a retransmission is due."""
-        if self.is_over(now) or self.due is None or now < self.due:
+        if self.has_timed_out(now) or self.due is None or now < self.due:
             return False
         doubled = self.interval * 2
         self.interval = doubled if self.invite else min(doubled, T2)
@@ -173,49 +174,51 @@ class Timers:
         self.repeated += 1
         return True
 
-    def is_over(self, now: float) -> bool:
+    def has_timed_out(self, now: float) -> bool:
         """Return True if the transaction has timed out (timer B, F or H)."""
         return now >= self.deadline
 
 
-class Inquiry:
+class UacTransaction:
     """A client transaction that retransmits on timer A or E and queues the responses."""
 
     def __init__(self, line: Line, text: str, to: tuple[str, int] | None = None) -> None:
         self.line, self.text, self.to = line, text, to
         sent = Packet(text.encode())
         self.name = sent.branch, sent.method
-        self.answers: asyncio.Queue[Packet] = asyncio.Queue()
+        self.responses: asyncio.Queue[Packet] = asyncio.Queue()
         self.repeated = 0
 
     def send(self) -> None:
         """Send the request, or force a retransmission."""
-        self.line.asked[self.name] = self.answers.put_nowait
+        self.line.transactions[self.name] = self.responses.put_nowait
         self.line.send(self.text, self.to)
 
-    async def next(self, wanted: int = 200, patience: float = GIVE_UP) -> Packet | None:
+    async def next(
+        self, wanted: int = 200, patience: float = TRANSACTION_TIMEOUT_S
+    ) -> Packet | None:
         """Return the next response with status >= `wanted`, or None on timeout."""
         timers = Timers(time.monotonic(), self.name[1] == "INVITE", patience)
         deadline = timers.deadline
-        while not timers.is_over(now := time.monotonic()):
+        while not timers.has_timed_out(now := time.monotonic()):
             try:
                 async with asyncio.timeout(timers.next() - now):
-                    packet = await self.answers.get()
+                    packet = await self.responses.get()
             except TimeoutError:
                 if timers.fire(time.monotonic()):
                     self.repeated += 1
                     self.line.send(self.text, self.to)
                 continue
             if packet.status >= 200:
-                self.line.asked.pop(self.name, None)
+                self.line.transactions.pop(self.name, None)
             if packet.status >= wanted:
                 return packet
             timers.provisional(time.monotonic())
             timers.deadline = deadline  # ringing does not extend the deadline
-        self.line.asked.pop(self.name, None)
+        self.line.transactions.pop(self.name, None)
         return None
 
-    async def final(self, patience: float = GIVE_UP) -> Packet | None:
+    async def final(self, patience: float = TRANSACTION_TIMEOUT_S) -> Packet | None:
         """Send the request and return its final response, or None on timeout."""
         self.send()
         return await self.next(200, patience)
@@ -269,7 +272,7 @@ def register(
     ).encode()
 
 
-def register_by(at: Addressed, user: str, way: str, cseq: int, more: str = "") -> str:
+def register_over_transport(at: Addressed, user: str, way: str, cseq: int, more: str = "") -> str:
     """Build a REGISTER over the given transport; `more` adds Contact URI parameters."""
     us, call = f"<sip:{user}@{DOMAIN}>", f"{way}-{user}"
     contact = f"Contact: <sip:{user}@{at.address};transport={way}{more}>\r\nExpires: 3600\r\n"

@@ -27,16 +27,16 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.machine.namespaces import HERE, PHONES, VIRTUAL, Network, static_address
+from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP, Network, static_address
 from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
 from loadtests.phones.agents import Registrant, Tally
-from loadtests.phones.failover_calls import BY_CALLER, REASONS, Caller, Moment, Phone
+from loadtests.phones.failover_calls import BY_CALLER, REASONS, Caller, FailoverEvents, Phone
 from loadtests.phones.wire import Line, Packet
 from loadtests.reliability import failover
 from loadtests.results.command import measure, options
 
 KINDS: Final = ("caller", "callee", "reinvite", "answered", "cancelled", "repeated", "unheard")
-TOLD_S: Final = 0.5  # time for registrations to reach all nodes
+REPLICATION_S: Final = 0.5  # time for registrations to reach all nodes
 TABLE: Final = 100  # routing table base; node N uses this plus N
 LINES: Final = 4
 STOPPED_S: Final = 0.3  # freeze time of a slow node; below the failure detection timeout
@@ -78,9 +78,9 @@ class Anycast(Network):
     def _build(self) -> None:
         super()._build()
         for node in self.nodes:
-            self.ip(node, "addr", "add", f"{VIRTUAL}/32", "dev", "lo")
+            self.ip(node, "addr", "add", f"{VIRTUAL_IP}/32", "dev", "lo")
             table = str(TABLE + node)
-            self.ip(PHONES, "route", "add", VIRTUAL, "via", static_address(node), "table", table)
+            self.ip(PHONES, "route", "add", VIRTUAL_IP, "via", static_address(node), "table", table)
             self.ip(PHONES, "rule", "add", "fwmark", str(node), "table", table)
 
 
@@ -94,7 +94,7 @@ class Node(failover.Node):
             id=number,
             own=static_address(number),
             peers=", ".join(f'{each} = "tcp://{static_address(each)}:6300"' for each in others),
-            virtual=VIRTUAL,
+            virtual=VIRTUAL_IP,
             domain=DOMAIN,
             capacity=max(64, 4 * calls),
         )
@@ -106,33 +106,33 @@ class Router:
 
     def __init__(self, nodes: list[Node], chance: random.Random) -> None:
         self.chance = chance
-        self.ways = [node.number for node in nodes]  # the nodes that it has a route to
-        self.taken: dict[str, set[int]] = defaultdict(set)  # nodes used, by Call-ID
+        self.reachable_nodes = [node.number for node in nodes]  # the nodes that it has a route to
+        self.nodes_by_call: dict[str, set[int]] = defaultdict(set)  # nodes used, by Call-ID
 
-    def way(self, text: str) -> int:
+    def pick_node(self, text: str) -> int:
         """Pick the node that receives a message."""
-        node = self.chance.choice(self.ways)
-        self.taken[Packet(text.encode()).get("call-id")].add(node)
+        node = self.chance.choice(self.reachable_nodes)
+        self.nodes_by_call[Packet(text.encode()).get("call-id")].add(node)
         return node
 
 
-class Routed(Line):
+class RoutedLine(Line):
     """A phone's socket whose datagrams go through the `Router`."""
 
     router: Router
 
     @classmethod
-    async def behind(cls, router: Router) -> Routed:
+    async def behind(cls, router: Router) -> RoutedLine:
         """Open a socket that sends through `router`."""
-        line = await cls.open((VIRTUAL, 5060), HERE)
-        assert isinstance(line, Routed)
+        line = await cls.open((VIRTUAL_IP, 5060), PHONES_IP)
+        assert isinstance(line, RoutedLine)
         line.router = router
         return line
 
     def send(self, text: str, to: tuple[str, int] | None = None) -> None:
         if self.transport is not None:
             own = self.transport.get_extra_info("socket")
-            own.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.way(text))
+            own.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.pick_node(text))
         super().send(text, to)
 
 
@@ -155,7 +155,7 @@ async def slowed(node: Node) -> AsyncIterator[None]:
         node.thaw()
 
 
-class Run:
+class AnycastRun:
     """The calls and results of one anycast run."""
 
     def __init__(self, nodes: list[Node], args: argparse.Namespace) -> None:
@@ -163,21 +163,21 @@ class Run:
         self.chance = random.Random(args.seed)
         self.router = Router(nodes, self.chance)
         self.tally = Tally()
-        self.moment = Moment()
+        self.moment = FailoverEvents()
         self.calls: list[Caller] = []
 
-    async def play_beside_slow(self) -> None:
+    async def run_calls_with_slow_node(self) -> None:
         """Run the calls while the last node is slow."""
         async with slowed(self.nodes[-1]):
-            await self.play()
+            await self.run_calls()
 
-    async def play(self) -> None:
+    async def run_calls(self) -> None:
         """Register and make the calls. Most are established or ringing when a node is lost."""
-        lines = [await Routed.behind(self.router) for _ in range(2 * LINES)]
+        lines = [await RoutedLine.behind(self.router) for _ in range(2 * LINES)]
         phones = [Phone(line, self.tally, self.chance, self.moment) for line in lines[:LINES]]
         users = [Registrant(f"callee{i}", one.line, self.tally) for i, one in enumerate(phones)]
         await asyncio.gather(*(user.register(3600) for user in users))
-        await asyncio.sleep(TOLD_S)
+        await asyncio.sleep(REPLICATION_S)
         self.moment.leaving.set()
         tasks = []
         for number in range(self.args.calls):
@@ -186,13 +186,13 @@ class Run:
             self.calls.append(Caller(lines[LINES + to], users[to].user, kind, phones[to]))
             tasks.append(asyncio.ensure_future(self.calls[-1].run()))
             await asyncio.sleep(1 / self.args.rate)
-        there = [asyncio.ensure_future(call.is_there.wait()) for call in self.calls]
+        there = [asyncio.ensure_future(call.ready_for_failover.wait()) for call in self.calls]
         await asyncio.wait(there, timeout=32.0)
-        await asyncio.sleep(TOLD_S)
+        await asyncio.sleep(REPLICATION_S)
         if self.args.lose:
             lost = self.nodes.pop()
             await asyncio.to_thread(lost.kill_everything)
-            self.router.ways.remove(lost.number)  # the router withdraws the route
+            self.router.reachable_nodes.remove(lost.number)  # the router withdraws the route
         self.moment.moved.set()
         self.moment.release.set()
         answering = {task for phone in phones for task in phone.tasks}
@@ -202,15 +202,15 @@ class Run:
         for line in lines:
             line.close()
 
-    def waited(self) -> dict[str, list[str]]:
+    def retransmitted_calls(self) -> dict[str, list[str]]:
         """Return the calls that needed retransmissions, split by whether they used the last
         node.
         """
         slow = self.nodes[-1].number
         found: dict[str, list[str]] = {"for it": [], "for others": []}
         for call in self.calls:
-            if call.has_repeated:
-                has_part = slow in self.router.taken[call.call_id]
+            if call.has_retransmitted:
+                has_part = slow in self.router.nodes_by_call[call.call_id]
                 found["for it" if has_part else "for others"].append(call.call_id)
         return found
 
@@ -218,13 +218,13 @@ class Run:
         """Return the CDRs of all nodes."""
         return [line for node in self.nodes for line in node.records()]
 
-    def written(self) -> set[str]:
+    def calls_with_cdr(self) -> set[str]:
         """Return the Call-IDs that have a CDR."""
         return {line["call_id"] for line in self.records()}
 
     def wrong_records(self) -> list[tuple[object, ...]]:
         """Return the calls that do not have exactly one CDR with the expected end reason."""
-        wait_until(lambda: len(self.written()) == len(self.calls), 60.0, 0.25)
+        wait_until(lambda: len(self.calls_with_cdr()) == len(self.calls), 60.0, 0.25)
         time.sleep(1.0)  # give duplicates time to appear
         count = Counter(line["call_id"] for line in self.records())
         told = {line["call_id"]: (line["reason"], line["code"]) for line in self.records()}
@@ -240,7 +240,7 @@ def start_all(nodes: Sequence[Node]) -> None:
     for node in nodes:
         node.start(30.0)
     for node in nodes:
-        if not wait_until(node.is_whole, 30.0, 0.1):
+        if not wait_until(node.is_synced, 30.0, 0.1):
             raise ServerFailed(f"node {node.number} is not synced:\n{node.log[-4000:]}")
 
 
@@ -253,11 +253,11 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
             nodes.append(Node(network, folder / str(number), number, args.calls))
         try:
             start_all(nodes)
-            run = Run(list(nodes), args)
-            with network.entered(PHONES):
-                asyncio.run(run.play_beside_slow() if args.slow else run.play())
+            run = AnycastRun(list(nodes), args)
+            with network.in_namespace(PHONES):
+                asyncio.run(run.run_calls_with_slow_node() if args.slow else run.run_calls())
             wrong = run.wrong_records()
-            left = {node.number: node.books() for node in run.nodes}
+            left = {node.number: node.dialog_counts() for node in run.nodes}
             errors = sum(node.log.count("internal error") for node in nodes)
         finally:
             for node in nodes:
@@ -270,7 +270,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
         "calls": args.calls,
         "ended": ended,
         "left": left,
-        "repeated": run.waited(),
+        "repeated": run.retransmitted_calls(),
         "wrong": wrong[:20],
         "internal_errors": errors,
         "failures": failures[:20],

@@ -26,7 +26,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.machine.namespaces import HERE, PHONES, VIRTUAL
+from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
 from loadtests.phones.credentials import Credentials
@@ -38,10 +38,10 @@ from loadtests.results.command import measure, options
 
 PASSWORD: Final = "correct-horse"
 CALLS: Final = 200  # dialog capacity
-THOUGHT_S: Final = 0.5  # policy delay for requests with a Subject header
+POLICY_DELAY_S: Final = 0.5  # policy delay for requests with a Subject header
 EARLY_S: Final = 0.15  # half the time that a CANCEL waits to learn which node has its INVITE
 SUBJECT: Final = "Subject: think about it\r\n"
-LOOKS: Final = 5  # checks for retransmissions; a transaction lives for 32 s
+QUIET_CHECKS: Final = 5  # checks for retransmissions; a transaction lives for 32 s
 SETTINGS: Final = """
 [auth]
 enabled = true
@@ -61,9 +61,9 @@ async def on_request(request):
     if request.in_dialog:
         request.relay()
     elif request.message.named(b"Subject"):
-        await request.sleep({THOUGHT_S})
+        await request.sleep({POLICY_DELAY_S})
         while request.method == "INVITE" and not request.cancelled:
-            await request.sleep({THOUGHT_S})
+            await request.sleep({POLICY_DELAY_S})
         request.relay(request.lookup())
     elif await request.authorize():
         if request.method == "REGISTER":
@@ -82,7 +82,7 @@ class Router:
     def __init__(self, nodes: int, seed: int) -> None:
         self.nodes, self.last = nodes, 0
         self.chance = random.Random(seed) if seed else None
-        self.taken: list[int] = []
+        self.chosen_nodes: list[int] = []
         self.avoided = 0  # a node to skip for now
 
     def next(self) -> int:
@@ -92,43 +92,43 @@ class Router:
             self.last = self.chance.randint(1, self.nodes)
         if self.last == self.avoided:
             return self.next()
-        self.taken.append(self.last)
+        self.chosen_nodes.append(self.last)
         return self.last
 
 
-class Scattered(Phone):
+class AnycastPhone(Phone):
     """A phone with digest credentials whose datagrams go through the `Router`."""
 
     def __init__(self, user: str, router: Router) -> None:
-        super().__init__(user, (VIRTUAL, 5060), HERE)
+        super().__init__(user, (VIRTUAL_IP, 5060), PHONES_IP)
         self.router = router
         self.login = Credentials(user, PASSWORD)
         self.calling = Credentials(user, PASSWORD)
-        self.given_up = ""  # Call-ID of an INVITE that must never arrive
-        self.taken_back = ""  # this phone's cancelled INVITE, whose 487 it has ACKed
+        self.cancelled_call_id = ""  # Call-ID of an INVITE that must never arrive
+        self.cancelled_invite = ""  # this phone's cancelled INVITE, whose 487 it has ACKed
 
     def send(self, data: str | bytes, to: tuple[str, int] | None = None) -> None:
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self.router.next())
         super().send(data, to)
 
     def receive_raw(self, timeout: float = 2.0) -> bytes | None:
-        """Return the next datagram, ignoring any CANCEL for the call in `given_up`.
+        """Return the next datagram, ignoring any CANCEL for the call in `cancelled_call_id`.
 
         A node that times out waiting to learn of the INVITE forwards such a CANCEL statelessly
         (§16.10).
         """
         while (data := super().receive_raw(timeout)) and data.startswith(b"CANCEL "):
-            if Packet(data).get("call-id") != self.given_up:
+            if Packet(data).get("call-id") != self.cancelled_call_id:
                 break
         return data
 
-    def forget_the_rest(self) -> None:
-        """Discard received datagrams, but ACK each retransmitted 487 for `taken_back`.
+    def discard_received(self) -> None:
+        """Discard received datagrams, but ACK each retransmitted 487 for `cancelled_invite`.
 
         That call was so short that the first ACK may have reached a node that did not know of it.
         """
         while (data := self.receive_raw(0.0)) is not None:
-            got, asked = Packet(data), self.taken_back
+            got, asked = Packet(data), self.cancelled_invite
             if got.status == 487 and f"Call-ID: {got.get('call-id')}\r\n" in asked:
                 self.ack_failure(asked, got)
 
@@ -137,12 +137,12 @@ class Scattered(Phone):
         headers = f"Contact: {self.contact}\r\nExpires: 3600\r\n{login}"
         return self.request("REGISTER", headers=headers, call_id=f"reg-{self.address}")
 
-    def log_in(self, times: int = 1) -> str:
+    def register_with_digest(self, times: int = 1) -> str:
         """Send an authenticated REGISTER `times` times and return its Authorization header."""
         if not self.login.challenge:
             self.send(self.registration(""))
-            assert self.login.learn(self.expect(401, "REGISTER"))
-        credentials = self.login.line("REGISTER", f"sip:{DOMAIN}", "once")
+            assert self.login.store_challenge(self.expect(401, "REGISTER"))
+        credentials = self.login.authorization_header("REGISTER", f"sip:{DOMAIN}", "once")
         text = self.registration(credentials)
         for _ in range(times):
             self.send(text)
@@ -157,8 +157,8 @@ class Scattered(Phone):
             self.send(text)
             answer = self.expect(407, "INVITE")
             self.ack_failure(text, answer)
-            assert self.calling.learn(answer)
-        headers += self.calling.line("INVITE", f"sip:{user}@{DOMAIN}", "once")
+            assert self.calling.store_challenge(answer)
+        headers += self.calling.authorization_header("INVITE", f"sip:{user}@{DOMAIN}", "once")
         text = self.invite(user, headers)
         self.send(text)
         return text
@@ -167,20 +167,20 @@ class Scattered(Phone):
 class Round:
     """One pass through all call scenarios, with its own phones."""
 
-    def __init__(self, router: Router, around: Around, number: int) -> None:
+    def __init__(self, router: Router, around: AnycastServers, number: int) -> None:
         self.nodes, self.pushes = around.nodes, around.pushes
         self.callee = f"bob{number}"
-        self.alice = Scattered(f"alice{number}", router)
-        self.bob, self.desk = (Scattered(self.callee, router) for _ in range(2))
-        self.asleep, self.awake = (Scattered(f"app{number}", router) for _ in range(2))
+        self.alice = AnycastPhone(f"alice{number}", router)
+        self.bob, self.desk = (AnycastPhone(self.callee, router) for _ in range(2))
+        self.asleep, self.awake = (AnycastPhone(f"app{number}", router) for _ in range(2))
         self.phones = [self.alice, self.bob, self.desk, self.awake]
         self.calls: dict[str, tuple[str, int]] = {}  # expected CDR reason and code, by Call-ID
 
-    def logins(self) -> None:
+    def check_nonce_sharing(self) -> None:
         """Check that a nonce is valid on every node, and each nonce count only once in total."""
         for phone in (self.alice, self.bob, self.desk):
-            used = phone.log_in()
-            phone.log_in(times=2)
+            used = phone.register_with_digest()
+            phone.register_with_digest(times=2)
             for _ in self.nodes:
                 phone.send(phone.registration(used))
                 refused = phone.expect(401, "REGISTER")
@@ -199,7 +199,7 @@ class Round:
         self.calls[Packet(text.encode()).get("call-id")] = ("Downstream BYE", 200)
         return text, asked
 
-    def end_other(self, phone: Phone, asked: Packet) -> None:
+    def expect_cancel(self, phone: Phone, asked: Packet) -> None:
         """Expect a CANCEL at a ringing phone and complete the INVITE with 487."""
         phone.respond(phone.expect(method="CANCEL"), 200, "OK")
         phone.respond(asked, 487, "Request Terminated")
@@ -214,15 +214,15 @@ class Round:
         tag = self.desk.address.replace(":", "-")
         self.desk.respond(there, 200, "OK", tag=tag, body=SDP)
         answer = self.alice.expect(200, "INVITE")
-        self.end_other(self.bob, here)
+        self.expect_cancel(self.bob, here)
         mine, other = Dialog.of_caller(text, answer), Dialog.of_callee(there, tag)
         self.alice.send(mine.request(self.alice, "ACK", via=self.alice.via()))
         self.desk.expect(method="ACK")
-        self.change(self.alice, mine, self.desk)
-        self.change(self.desk, other, self.alice)
+        self.send_reinvites(self.alice, mine, self.desk)
+        self.send_reinvites(self.desk, other, self.alice)
         hang_up(self.alice, self.alice, self.desk, (text, there, answer))
 
-    def change(self, asks: Phone, dialog: Dialog, answers: Phone) -> None:
+    def send_reinvites(self, asks: Phone, dialog: Dialog, answers: Phone) -> None:
         """Send three re-INVITEs: one accepted, one rejected and one cancelled."""
         for status, reason in ((200, "OK"), (488, "Not Acceptable Here"), (487, "Terminated")):
             dialog.cseq += 1
@@ -252,9 +252,9 @@ class Round:
         self.alice.expect(180, "INVITE")
         self.alice.cancel(text)
         self.alice.expect(200, "CANCEL")
-        self.end_other(self.bob, here)
+        self.expect_cancel(self.bob, here)
         self.desk.respond(there, 180, "Ringing")  # too late
-        self.end_other(self.desk, there)
+        self.expect_cancel(self.desk, there)
         self.alice.ack_failure(text, self.alice.expect(487, "INVITE", skip=(100, 180)))
 
     def prack(self) -> None:
@@ -273,23 +273,23 @@ class Round:
         self.alice.expect(200, "PRACK")
         self.bob.respond(asked, 200, "OK")
         answer = self.alice.expect(200, "INVITE")
-        self.end_other(self.desk, other)
+        self.expect_cancel(self.desk, other)
         self.alice.send(early.request(self.alice, "ACK", via=self.alice.via()))
         self.bob.expect(method="ACK")
         self.calls[asked.get("call-id")] = ("Upstream BYE", 200)
         hang_up(self.bob, self.alice, self.bob, (text, asked, answer))
 
-    def wake(self) -> None:
+    def call_with_push(self) -> None:
         """Call a suspended app, which gets a push notification and registers from a new port."""
         for app in (self.asleep, self.awake):
             push = f"pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid={app.user}"
             app.contact = f"<sip:{app.user}@{app.address};{push}>;+sip.pnsreg"
-        self.asleep.log_in()
+        self.asleep.register_with_digest()
         self.wait_until_known(self.asleep.user, 1)
         self.asleep.sock.close()
         text = self.alice.call(self.asleep.user)
         assert self.pushes.get(timeout=PATIENCE_S)["event"] == "call"
-        self.awake.log_in()
+        self.awake.register_with_digest()
         asked = self.awake.expect(method="INVITE")
         self.calls[asked.get("call-id")] = ("Downstream BYE", 200)
         self.awake.respond(asked, 200, "OK", body=SDP)
@@ -297,7 +297,7 @@ class Round:
         self.awake.expect(method="ACK")
         hang_up(self.alice, self.alice, self.awake, (text, asked, answer))
 
-    def hesitate(self) -> None:
+    def cancel_during_policy(self) -> None:
         """Cancel a call while its policy is still waiting, with the CANCEL sent to other nodes."""
         alice, text = self.alice, self.alice.invite(self.callee, SUBJECT)
         call = Packet(text.encode()).get("call-id")
@@ -307,7 +307,7 @@ class Round:
         if came := self.bob.find(lambda got: got.get("call-id") == call, EARLY_S):
             assert came.method == "CANCEL", came.data
             assert time.monotonic() - began >= EARLY_S, "it has not waited for news"
-        self.bob.given_up = self.desk.given_up = call
+        self.bob.cancelled_call_id = self.desk.cancelled_call_id = call
 
         def is_final(got: Packet) -> bool:
             return got.status >= 200 and got.get("call-id") == call
@@ -319,9 +319,9 @@ class Round:
         alice.seen.add(end.data)
         alice.router.avoided = 0
         alice.ack_failure(text, alice.expect(487, "INVITE"))
-        alice.taken_back = text
+        alice.cancelled_invite = text
 
-    def stutter(self) -> None:
+    def retransmit_to_other_node(self) -> None:
         """Send the same MESSAGE to two nodes before either has responded."""
         text = self.alice.request("MESSAGE", f"sip:{self.callee}@{DOMAIN}", headers=SUBJECT)
         self.alice.send(text)
@@ -335,11 +335,11 @@ class Round:
             phone.respond(first, 200, "OK")
         self.alice.expect(200, "MESSAGE")
 
-    def play(self) -> str:
+    def run_scenarios(self) -> str:
         """Run all scenarios and return the first failure, or "" if there is none."""
         steps: list[Callable[[], None]] = [
-            *(self.logins, self.fork, self.cancel, self.prack, self.wake),
-            *(self.hesitate, self.stutter),
+            *(self.check_nonce_sharing, self.fork, self.cancel, self.prack, self.call_with_push),
+            *(self.cancel_during_policy, self.retransmit_to_other_node),
         ]
         for step in steps:
             try:
@@ -358,16 +358,16 @@ def contacts(node: anycast.Node, user: str) -> int:
         return 0
 
 
-def repeated(rounds: list[Round]) -> list[str]:
+def late_retransmissions(rounds: list[Round]) -> list[str]:
     """Return what is still being retransmitted to phones that have responded to everything.
 
     Earlier retransmissions may be due to a busy machine and are ignored. Any further one arrives
     within T2.
     """
     phones = {each.sock: each for one in rounds for each in one.phones}
-    for _ in range(LOOKS):
+    for _ in range(QUIET_CHECKS):
         for phone in phones.values():
-            phone.forget_the_rest()
+            phone.discard_received()
         late, _, _ = select.select(list(phones), [], [], 1.1 * T2)
         if not late:
             return []
@@ -386,17 +386,17 @@ def wrong_records(nodes: list[anycast.Node], calls: dict[str, tuple[str, int]]) 
     return [] if records() == due else [records(), due]
 
 
-class Around:
+class AnycastServers:
     """The servers of a run: the nodes, a push service and, if installed, a media relay."""
 
     def __init__(self, network: anycast.Anycast, folder: Path, stack: ExitStack) -> None:
         self.network = network
-        with network.entered(PHONES):
-            service = stack.enter_context(PushService(HERE))
+        with network.in_namespace(PHONES):
+            service = stack.enter_context(PushService(PHONES_IP))
             self.engine = None
             if shutil.which("rtpengine"):
-                self.engine = stack.enter_context(Rtpengine(folder, HERE))
-        self.pushes = service.told
+                self.engine = stack.enter_context(Rtpengine(folder, PHONES_IP))
+        self.pushes = service.pushes
         engines = [self.engine.address] if self.engine else []
         self.settings = SETTINGS.format(push=service.url, engines=json.dumps(engines))
         self.policy = POLICY.replace("MEDIA", "request.anchor_media()" if engines else "pass")
@@ -411,21 +411,21 @@ class Around:
         node.run_command("db", "create", "-c", str(node.config_path))
         return node
 
-    def is_silent(self) -> bool:
+    def is_relay_idle(self) -> bool:
         """Return True if the media relay has no calls left."""
-        with self.network.entered(PHONES):
+        with self.network.in_namespace(PHONES):
             return self.engine is None or not self.engine.calls()
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     with anycast.Anycast(args.nodes) as network, ExitStack() as stack:
-        around = Around(network, folder, stack)
+        around = AnycastServers(network, folder, stack)
         nodes = around.nodes
         try:
             anycast.start_all(nodes)
-            failures, wrong = play(around, args)
-            if not wait_until(around.is_silent, 20.0, 0.1):
+            failures, wrong = run_rounds(around, args)
+            if not wait_until(around.is_relay_idle, 20.0, 0.1):
                 failures.append("media goes on after the calls")
             errors = sum(node.tracebacks() for node in nodes)
         finally:
@@ -435,19 +435,19 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
     return report, not (failures or wrong or errors)
 
 
-def play(around: Around, args: argparse.Namespace) -> tuple[list[str], list[object]]:
+def run_rounds(around: AnycastServers, args: argparse.Namespace) -> tuple[list[str], list[object]]:
     """Run all rounds and return the failures and the wrong CDRs."""
     calls: dict[str, tuple[str, int]] = {}
     rounds = []
     for number in range(args.rounds):
         router = Router(args.nodes, args.seed and args.seed + number)
         router.last = number
-        with around.network.entered(PHONES):
+        with around.network.in_namespace(PHONES):
             rounds.append(Round(router, around, number))
-        if failure := rounds[-1].play():
-            return [f"round {number}, nodes {router.taken}: {failure}"], []
+        if failure := rounds[-1].run_scenarios():
+            return [f"round {number}, nodes {router.chosen_nodes}: {failure}"], []
         calls |= rounds[-1].calls
-    return repeated(rounds), wrong_records(around.nodes, calls)
+    return late_retransmissions(rounds), wrong_records(around.nodes, calls)
 
 
 if __name__ == "__main__":

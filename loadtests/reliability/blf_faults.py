@@ -28,46 +28,46 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from loadtests.machine.namespaces import HERE, PHONES, VIRTUAL, Network
+from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP, Network
 from loadtests.nodes.servers import ROOT, ServerFailed, wait_until
 from loadtests.phones.wire import Line, Packet
 from loadtests.reliability.failover import Node
 from loadtests.results.command import Report, measure, options
 from loadtests.speed import blf
 
-SHARED_S: Final = 0.3  # long enough to replicate, too short for a retransmission
+REPLICATION_S: Final = 0.3  # long enough to replicate, too short for a retransmission
 SETTLED_S: Final = 40.0  # phones retransmit for up to 32 s
 
 
-class Lamps(blf.Lamps):
+class CumulativeBlfTracker(blf.BlfTracker):
     """A BLF tracker that keeps the earlier start time if a stale state changes again."""
 
     def change(self, phone: int, state: str) -> None:
-        _, since = self.wrong.get(phone, ("", time.monotonic()))
-        self.wrong[phone] = (state, since)
-        self.look(phone)
+        _, since = self.stale.get(phone, ("", time.monotonic()))
+        self.stale[phone] = (state, since)
+        self.check_phone(phone)
 
     def longest_s(self, first: int) -> float:
         """Return the longest stale time from sample `first` on, including ongoing ones."""
         now = time.monotonic()
-        lasting = [now - since for _, since in self.wrong.values()]
+        lasting = [now - since for _, since in self.stale.values()]
         return max([ms / 1_000 for ms in self.took_ms[first:]] + lasting, default=0.0)
 
 
-class Run(blf.Run):
+class BlfFaultRun(blf.BlfRun):
     """A run in which phones call each other while their server's processes are killed."""
 
     ring_s, talk_s = 1.5, 2.5
-    kind = Lamps
+    tracker_class = CumulativeBlfTracker
 
     def __init__(self, network: Network, nodes: list[Node], args: argparse.Namespace) -> None:
-        super().__init__(nodes[0], args, VIRTUAL, HERE)
+        super().__init__(nodes[0], args, VIRTUAL_IP, PHONES_IP)
         self.network, self.nodes = network, nodes
-        self.heard: dict[str, int] = {}  # the last CSeq of each subscription
+        self.last_cseqs: dict[str, int] = {}  # the last CSeq of each subscription
         self.longest_s: dict[str, float] = {}  # by the process that was killed
         self.over = False
 
-    async def play(self) -> None:
+    async def run_phases(self) -> None:
         await self.register()
         await self.subscribe()
         calls = asyncio.ensure_future(self.make_calls(lambda _: not self.over))
@@ -76,32 +76,32 @@ class Run(blf.Run):
             (row["Type"], partial(os.kill, row["PID"], signal.SIGKILL))
             for row in processes["Processes"][1:]
         ]
-        deaths += [("supervisor", self.restart), ("node", partial(self.network.move_to, 2))]
+        deaths += [("supervisor", self.restart), ("node", partial(self.network.move_virtual_ip, 2))]
         # until calls are starting and ending steadily
         await asyncio.sleep(self.ring_s + self.talk_s)
         for name, die in deaths:
             if self.args.only in ("", name):
-                await self.suffer(name, die)
+                await self.inject_fault(name, die)
         self.over = True
         await asyncio.wait_for(calls, SETTLED_S)
 
-    def notified(self, line: Line, packet: Packet) -> None:
+    def on_notify(self, line: Line, packet: Packet) -> None:
         """Handle a NOTIFY, ignoring one with an older CSeq as real phones do."""
         call, number = packet.get("call-id"), int(packet.get("cseq").split()[0])
-        if packet.status or number >= self.heard.get(call, 0):
-            self.heard[call] = number
-            super().notified(line, packet)
+        if packet.status or number >= self.last_cseqs.get(call, 0):
+            self.last_cseqs[call] = number
+            super().on_notify(line, packet)
 
-    async def suffer(self, what: str, happen: Callable[[], None]) -> None:
+    async def inject_fault(self, what: str, happen: Callable[[], None]) -> None:
         """Inject a fault, wait, and record the longest time that BLF state was stale."""
-        first = len(self.lamps.took_ms)
+        first = len(self.blf.took_ms)
         if what == "node":
             # block the event loop, so that no phone sends until the node is gone
-            time.sleep(SHARED_S)
+            time.sleep(REPLICATION_S)
             self.nodes[0].kill_everything()
         await asyncio.to_thread(happen)
         await asyncio.sleep(self.args.pause)
-        self.longest_s[what] = round(self.lamps.longest_s(first), 2)
+        self.longest_s[what] = round(self.blf.longest_s(first), 2)
 
     def restart(self) -> None:
         """Kill the first node's supervisor and its children, then restart the node."""
@@ -119,28 +119,28 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
             node = Node(network, folder / str(number), number, args.phones * args.watchers, 60)
             (node.directory / "policy.py").write_text((ROOT / "conf/routing.py").read_text())
             nodes.append(node)
-        network.move_to(1)
+        network.move_virtual_ip(1)
         with nodes[0], nodes[1]:
             for node in nodes:
-                if not wait_until(node.is_whole, 20.0, 0.1):
+                if not wait_until(node.is_synced, 20.0, 0.1):
                     raise ServerFailed(f"node {node.number} is not synced:\n{node.log[-4000:]}")
-            with network.entered(PHONES):
-                run = Run(network, nodes, args)
-                asyncio.run(run.play())
+            with network.in_namespace(PHONES):
+                run = BlfFaultRun(network, nodes, args)
+                asyncio.run(run.run_phases())
             internal = sum(node.log.count("internal error") for node in nodes)
-    lit = sum(state != blf.DARK for state in run.lamps.shown)
+    lit = sum(state != blf.IDLE_STATE for state in run.blf.shown)
     failures = run.tally.failures
     report = {
         "calls": run.tally.answered,
-        "notified": run.lamps.notified,
+        "notified": run.blf.notified,
         "longest_s": run.longest_s,
         "lit": lit,
-        "wrong": len(run.lamps.wrong),
+        "wrong": len(run.blf.stale),
         "internal_errors": internal,
         "failures": failures[:10],
     }
     late = max(run.longest_s.values()) > args.bar
-    return report, not (late or lit or run.lamps.wrong or internal or failures)
+    return report, not (late or lit or run.blf.stale or internal or failures)
 
 
 if __name__ == "__main__":

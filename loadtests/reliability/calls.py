@@ -31,7 +31,7 @@ from typing import Any, ClassVar
 
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.agents import Call, Callee, Incoming, Registrant, Tally
+from loadtests.phones.agents import Call, Callee, IncomingCall, Registrant, Tally
 from loadtests.phones.wire import SDP, T1, Line, Packet, respond
 from loadtests.results.command import measure, options
 
@@ -95,10 +95,10 @@ ENDINGS = {
 FAILURES = {"busy": "486 Busy Here", "decline": "603 Decline", "gone": "480 Gone"}
 
 
-class Answering(Callee):
+class ScriptedCallee(Callee):
     """A callee whose behaviour is selected by the first word of the Call-ID."""
 
-    ends = (200, 481)  # the call may already have ended
+    accepted_bye_statuses = (200, 481)  # the call may already have ended
 
     def __init__(
         self,
@@ -117,16 +117,16 @@ class Answering(Callee):
         if not is_dead and not packet.get("call-id").startswith("silent"):
             super().handle(packet)
 
-    async def decide(self, call: Incoming) -> None:
+    async def answer_or_reject(self, call: IncomingCall) -> None:
         await asyncio.sleep(self.chance.uniform(0.02, 0.4))
         if call.kind == "noack":
-            call.last = respond(self.line, call.invite, "200 OK", call.id, SDP)
+            call.last_response = respond(self.line, call.invite, "200 OK", call.id, SDP)
             for _ in range(int(NO_ACK_PATIENCE_S / T1)):
-                self.line.send(call.last)
+                self.line.send(call.last_response)
                 await asyncio.sleep(T1)
             await self.hang_up(call)
             return
-        await self.insist(call, FAILURES.get(call.kind, "200 OK"))
+        await self.send_final_response(call, FAILURES.get(call.kind, "200 OK"))
         if call.kind == "callee":
             await self.release.wait()
             await asyncio.sleep(self.chance.uniform(0.0, self.spread))
@@ -138,12 +138,12 @@ class Caller(Call):
 
     statuses: ClassVar = {kind: ending.status for kind, ending in ENDINGS.items()}
 
-    def __init__(self, line: Line, user: str, kind: str, callee: Answering) -> None:
+    def __init__(self, line: Line, user: str, kind: str, callee: ScriptedCallee) -> None:
         super().__init__(line, user, kind, callee.tally, callee.chance)
         self.release, self.spread = callee.release, callee.spread
 
-    async def settle(self, patience: float = 100.0) -> None:
-        await super().settle(patience)
+    async def await_final_response(self, patience: float = 100.0) -> None:
+        await super().await_final_response(patience)
 
     async def talk(self, final: Packet) -> None:
         if self.kind == "caller":
@@ -157,12 +157,12 @@ class Caller(Call):
         except TimeoutError:
             self.fail("nobody has hung up")
 
-    async def stay(self) -> None:
+    async def wait_call_duration(self) -> None:
         await self.release.wait()
         await asyncio.sleep(self.chance.uniform(0.0, self.spread))
 
 
-class Run:
+class CallEndingsRun:
     """The calls and results of one run."""
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
@@ -173,12 +173,14 @@ class Run:
         self.peak: dict[str, Any] = {}
         self.killed = 0
 
-    async def play(self) -> None:
+    async def run_calls(self) -> None:
         address = (self.server.host, self.server.port)
         lines = [await Line.open(address) for _ in range(16)]
         release = asyncio.Event()
         callees = [
-            Answering(await Line.open(address), self.tally, self.chance, release, self.args.spread)
+            ScriptedCallee(
+                await Line.open(address), self.tally, self.chance, release, self.args.spread
+            )
             for _ in range(16)
         ]
         users = [Registrant(f"callee{i}", one.line, self.tally) for i, one in enumerate(callees)]
@@ -195,7 +197,7 @@ class Run:
             tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(1 / self.args.rate)
         await asyncio.sleep(1.5)
-        await asyncio.to_thread(self.look)
+        await asyncio.to_thread(self.record_peak)
         release.set()
         answering = {task for callee in callees for task in callee.tasks}
         await asyncio.wait([*tasks, *answering], timeout=self.args.lifetime + 120)
@@ -206,7 +208,7 @@ class Run:
         for line in lines + [callee.line for callee in callees]:
             line.close()
 
-    def look(self) -> None:
+    def record_peak(self) -> None:
         """Record the dialog and profile counts while all calls are up."""
         self.peak = {
             "dialogs": self.server.statistics("dialog:active_dialogs", "dialog:early_dialogs"),
@@ -229,7 +231,7 @@ def records(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
-def books(run: Run, folder: Path, patience: float = 60.0) -> dict[str, Any]:
+def final_accounting(run: CallEndingsRun, folder: Path, patience: float = 60.0) -> dict[str, Any]:
     """Return the leftover dialogs and counts, and the calls without exactly one correct CDR."""
     deadline = time.monotonic() + patience
     server = run.server
@@ -270,9 +272,9 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
             engine = stack.enter_context(Rtpengine(folder))
             settings += f'[media]\nrtpengine = ["{engine.address}"]\n'
         server = stack.enter_context(Sipherd(folder, settings=settings))
-        run = Run(server, args)
-        asyncio.run(run.play())
-        found = books(run, folder)
+        run = CallEndingsRun(server, args)
+        asyncio.run(run.run_calls())
+        found = final_accounting(run, folder)
         if args.media:
             streams = engine.calls()
         counted = server.statistics("dialog:", "sipherd:dialog_byes", "sipherd:dialog_pings")

@@ -41,11 +41,11 @@ from functools import partial
 from pathlib import Path
 
 from loadtests.machine import processes
-from loadtests.machine.certificates import certify
+from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.streaming import trusting
-from loadtests.phones.wire import register, register_by
+from loadtests.phones.streaming import insecure_tls_context
+from loadtests.phones.wire import register, register_over_transport
 from loadtests.results.command import Report, measure, options
 from workers.settings.streams import SPARE_DESCRIPTORS
 
@@ -57,12 +57,12 @@ key = "server.key"
 trusted = ["127.0.0.0/8"]
 """
 PATIENCE_S = 120.0
-AT_A_TIME = 60  # concurrent handshakes, except in the storm
-RENEW = 100  # reloads between certificate renewals
-GREW = 1.1
+CONCURRENT_HANDSHAKES = 60  # concurrent handshakes, except in the storm
+RELOADS_PER_CERTIFICATE = 100  # reloads between certificate renewals
+MAX_MEMORY_GROWTH = 1.1
 NOISE_S = 0.005  # allowance for other load on the machine at the 99th percentile
-CROWDS = 2  # processes for the storm's phones; one cannot open enough connections
-PROMPT = 100  # concurrent handshakes per process; real phones each have their own CPU
+STORM_PROCESSES = 2  # processes for the storm's phones; one cannot open enough connections
+STORM_HANDSHAKES = 100  # concurrent handshakes per process; real phones each have their own CPU
 TRUNKS = 25
 ROUNDS = 3_000  # each has one REGISTER over TLS and one over UDP
 _crowd: list[Phone] = []  # this process's phones, connected until it exits
@@ -91,13 +91,15 @@ class Phone:
         assert self.writer is not None
         self.cseq += 1
         begun = time.perf_counter()
-        self.writer.write(register_by(self, f"s{self.number}", "TLS", self.cseq).encode())
+        self.writer.write(
+            register_over_transport(self, f"s{self.number}", "TLS", self.cseq).encode()
+        )
         answer = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), PATIENCE_S)
         if not answer.startswith(b"SIP/2.0 200"):
             raise AssertionError(answer.decode(errors="replace"))
         return time.perf_counter() - begun
 
-    async def insist(
+    async def register_with_retries(
         self, context: ssl.SSLContext, again_s: float, turn: asyncio.Semaphore | None = None
     ) -> None:
         """Connect and register, retrying until it succeeds."""
@@ -122,9 +124,9 @@ class Phone:
             self.writer.transport.abort()
 
 
-async def settle(phones: list[Phone]) -> None:
+async def connect_and_register(phones: list[Phone]) -> None:
     """Connect and register all phones, with limited concurrency."""
-    context, turn = trusting(), asyncio.Semaphore(AT_A_TIME)
+    context, turn = insecure_tls_context(), asyncio.Semaphore(CONCURRENT_HANDSHAKES)
 
     async def one(phone: Phone) -> None:
         async with turn:
@@ -139,7 +141,7 @@ def memory(server: Sipherd) -> int:
     return sum(map(processes.pss_bytes, processes.by_role(server.pid)["streams"]))
 
 
-async def until(server: Sipherd, count: Callable[[], int], times: int) -> None:
+async def wait_for_count(server: Sipherd, count: Callable[[], int], times: int) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while (found := count()) < times:
         if time.monotonic() > deadline:
@@ -149,7 +151,7 @@ async def until(server: Sipherd, count: Callable[[], int], times: int) -> None:
 
 async def reloads(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
     phones = [Phone(number, port) for number in range(args.phones)]
-    await settle(phones)
+    await connect_and_register(phones)
     idle = memory(server)
 
     def done(what: str) -> int:  # uses counters, because the log is rate-limited
@@ -159,16 +161,16 @@ async def reloads(server: Sipherd, port: int, args: argparse.Namespace) -> Repor
     number = 0
     while number < args.times and time.monotonic() - begun < 60 * args.minutes:
         number += 1
-        if number % RENEW == 0:
-            certify(server.directory)
+        if number % RELOADS_PER_CERTIFICATE == 0:
+            generate_certificate(server.directory)
         server.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
-        await until(server, partial(done, "reloads"), number)
+        await wait_for_count(server, partial(done, "reloads"), number)
         # measure after the first reload, whose memory is never freed
         before = before or memory(server)
     took, worked = time.monotonic() - begun, processes.cpu_seconds(server.pid) - worked
     after = memory(server)
     server.process.send_signal(signal.SIGUSR2)  # type: ignore[union-attr]
-    await until(server, partial(done, "upgrades"), 1)
+    await wait_for_count(server, partial(done, "upgrades"), 1)
     await asyncio.sleep(1)
     closed = sum(not phone.is_connected for phone in phones)
     answered = await asyncio.gather(*(phone.register() for phone in phones[:: args.phones // 100]))
@@ -181,17 +183,19 @@ async def reloads(server: Sipherd, port: int, args: argparse.Namespace) -> Repor
         "answered_after_upgrade": len(answered),
         "bytes_per_phone": idle // args.phones,
         "memory_grew": round(after / max(before, 1), 3),
-        "ok": closed == 0 and after <= before * GREW,
+        "ok": closed == 0 and after <= before * MAX_MEMORY_GROWTH,
     }
 
 
-def crowd(port: int, first: int, count: int) -> int:
+def run_storm_phones(port: int, first: int, count: int) -> int:
     """Run some of the storm's phones in this process; return the number of resets."""
     waits = itertools.cycle((0.5, 5.0))
 
     async def come() -> None:
-        context, turn = trusting(), asyncio.Semaphore(PROMPT)
-        await asyncio.gather(*(phone.insist(context, next(waits), turn) for phone in _crowd))
+        context, turn = insecure_tls_context(), asyncio.Semaphore(STORM_HANDSHAKES)
+        await asyncio.gather(
+            *(phone.register_with_retries(context, next(waits), turn) for phone in _crowd)
+        )
 
     _crowd.extend(Phone(first + number, port) for number in range(count))
     asyncio.run(come())
@@ -201,22 +205,22 @@ def crowd(port: int, first: int, count: int) -> int:
 async def storm(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
     trial = [Phone(args.phones + number, port) for number in range(500)]
     begun = time.monotonic()
-    await settle(trial)
+    await connect_and_register(trial)
     rate = len(trial) / (time.monotonic() - begun)
-    share, loop = args.phones // CROWDS, asyncio.get_running_loop()
-    with ProcessPoolExecutor(CROWDS, multiprocessing.get_context("spawn")) as pool:
+    share, loop = args.phones // STORM_PROCESSES, asyncio.get_running_loop()
+    with ProcessPoolExecutor(STORM_PROCESSES, multiprocessing.get_context("spawn")) as pool:
         begun = time.monotonic()
         resets = sum(
             await asyncio.gather(
                 *(
-                    loop.run_in_executor(pool, crowd, port, share * number, share)
-                    for number in range(CROWDS)
+                    loop.run_in_executor(pool, run_storm_phones, port, share * number, share)
+                    for number in range(STORM_PROCESSES)
                 )
             )
         )
         took = time.monotonic() - begun
     return {
-        "phones": share * CROWDS,
+        "phones": share * STORM_PROCESSES,
         "seconds": round(took, 1),
         "handshakes_per_second_before": round(rate),
         "resets": resets,
@@ -226,7 +230,7 @@ async def storm(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
 
 async def slow(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
     phones = [Phone(args.phones + number, port) for number in range(200)]
-    await settle(phones)
+    await connect_and_register(phones)
     quiet = sorted([await phone.register() for phone in phones])
     strangers = [Phone(number, port) for number in range(args.phones)]
     hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
@@ -237,7 +241,7 @@ async def slow(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
     begun = time.monotonic()
     busy = sorted([await phone.register() for phone in phones for _ in range(5)])
     newcomer = Phone(2 * args.phones, port)
-    await newcomer.insist(trusting(), 0.5)
+    await newcomer.register_with_retries(insecure_tls_context(), 0.5)
     return {
         "strangers": args.phones,
         "median_ms_before": round(1_000 * quiet[len(quiet) // 2], 2),
@@ -249,11 +253,11 @@ async def slow(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
 
 
 async def silent(server: Sipherd, port: int, _args: argparse.Namespace) -> Report:
-    phones = [Phone(number, port) for number in range(AT_A_TIME)]
-    await settle(phones)
-    before = await both_ways(server, phones)
+    phones = [Phone(number, port) for number in range(CONCURRENT_HANDSHAKES)]
+    await connect_and_register(phones)
+    before = await measure_register_latency(server, phones)
     with contextlib.ExitStack() as stack:
-        trunks = [stack.enter_context(deaf_listener()) for _ in range(TRUNKS)]
+        trunks = [stack.enter_context(blackhole_listener()) for _ in range(TRUNKS)]
         members = "".join(
             f't{port} = {{ uri = "sip:127.0.0.1:{port};transport=tcp" }}\n' for port in trunks
         )
@@ -262,8 +266,8 @@ async def silent(server: Sipherd, port: int, _args: argparse.Namespace) -> Repor
             f"[gateways.silent.members]\n{members}"
         )
         server.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
-        await until(server, lambda: server.log.count("gateway is down"), TRUNKS)
-        busy = await both_ways(server, phones)
+        await wait_for_count(server, lambda: server.log.count("gateway is down"), TRUNKS)
+        busy = await measure_register_latency(server, phones)
     quick = all(now < 2 * then + NOISE_S for then, now in zip(before, busy, strict=True))
     words = ("tls_median_ms", "tls_p99_ms", "udp_median_ms", "udp_p99_ms")
     return {
@@ -275,7 +279,7 @@ async def silent(server: Sipherd, port: int, _args: argparse.Namespace) -> Repor
 
 
 @contextlib.contextmanager
-def deaf_listener() -> Iterator[int]:
+def blackhole_listener() -> Iterator[int]:
     """Yield the port of a listener with a full backlog, so that the kernel drops each SYN."""
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
@@ -287,7 +291,9 @@ def deaf_listener() -> Iterator[int]:
         yield port
 
 
-async def both_ways(server: Sipherd, phones: list[Phone]) -> tuple[float, float, float, float]:
+async def measure_register_latency(
+    server: Sipherd, phones: list[Phone]
+) -> tuple[float, float, float, float]:
     """Return the median and 99th percentile of the REGISTER latency over TLS and over UDP."""
     times: list[list[float]] = [[], []]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -314,7 +320,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     """Start a server, run the selected test, and return the report and whether it passed."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    certify(folder)
+    generate_certificate(folder)
     port = free_port()
     listen = {"tls": [f"127.0.0.1:{port}"]}
     bounds = "connections = 100_000\n"

@@ -24,14 +24,16 @@ from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import PATIENCE_S, Phone
 from loadtests.phones.wire import register
 from loadtests.results.command import options
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 
 MODE = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
 USERS = 60
-Promised = dict[str, int]  # user -> highest CSeq that got a 200
+ConfirmedCseqs = dict[str, int]  # user -> highest CSeq that got a 200
 
 
-def take_promise(phone: Phone, promised: Promised, patience_s: float = PATIENCE_S) -> bool:
+def record_confirmation(
+    phone: Phone, promised: ConfirmedCseqs, patience_s: float = PATIENCE_S
+) -> bool:
     """Record the user and CSeq of the next response if it is a 200; False on timeout."""
     answer = phone.find(lambda got: got.status, patience_s)
     if answer is not None and answer.status == 200:
@@ -40,8 +42,13 @@ def take_promise(phone: Phone, promised: Promised, patience_s: float = PATIENCE_
     return answer is not None
 
 
-def one_death(
-    death: int, chance: random.Random, server: MariaDb, node: Node, phone: Phone, promised: Promised
+def run_kill_round(
+    death: int,
+    chance: random.Random,
+    server: MariaDb,
+    node: Node,
+    phone: Phone,
+    promised: ConfirmedCseqs,
 ) -> str:
     """Kill MariaDB, sipherd or both during a burst of REGISTERs, and return which."""
     victim = chance.choice(["MariaDB", "sipherd", "both"])
@@ -53,13 +60,13 @@ def one_death(
     for user in users:
         phone.send(register(user, phone.port, cseq=2 * death + 2))
     for _ in range(chance.randrange(1, USERS - 10)):  # kill in the middle of the burst
-        assert take_promise(phone, promised)
+        assert record_confirmation(phone, promised)
     time.sleep(chance.random() * 0.002)
     if victim != "sipherd":
         server.signal(signal.SIGKILL)
     if victim != "MariaDB":
         node.kill()
-    while take_promise(phone, promised, 0.3):
+    while record_confirmation(phone, promised, 0.3):
         pass
     if victim != "sipherd":
         server.start()
@@ -74,19 +81,19 @@ def main() -> int:
     folder = Path(tempfile.mkdtemp(prefix="sipherd-durability-"))
     server = MariaDb(folder)
     server.idle_s = arguments.idle
-    promised: Promised = {}
+    promised: ConfirmedCseqs = {}
     node = None
     try:
         server.start()
         url = server.url("durability")
-        create(url)
+        create_tables(url)
         node = Node(folder, f'urls = ["{url}"]\n{MODE}')
         node.file.write_text(node.file.read_text().replace("= 2000", "= 20000"))
         node.start()
         place = ("127.0.0.1", node.port)
         phone = Phone("durable", place)
         for death in range(arguments.deaths):
-            victim = one_death(death, chance, server, node, phone, promised)
+            victim = run_kill_round(death, chance, server, node, phone, promised)
             found = server.sql("SELECT username, cseq FROM location", "durability").split()
             held = dict(zip(found[::2], map(int, found[1::2]), strict=True))
             missing = [user for user, cseq in promised.items() if held.get(user, 0) < cseq]
@@ -95,7 +102,7 @@ def main() -> int:
                 return 1
             if victim != "MariaDB":
                 node.start()
-            phone.forget_the_rest()
+            phone.discard_received()
             with Phone("other", place) as other:
                 wait_for(lambda to=other, who=f"after{death}": to.try_register(who) == 200, 60)
         print(f"{arguments.deaths} deaths, {len(promised)} phones promised, all kept")

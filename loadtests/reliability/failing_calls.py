@@ -32,8 +32,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.machine.call_faults import CALLS, LAST, CallFaults, Who, build_library
-from loadtests.nodes.faulty_server import UP_S, WORKERS, Bench, Outcome, has_traceback
+from loadtests.machine.call_faults import CALLS, MAX_PID, CallFaults, PidRange, build_library
+from loadtests.nodes.faulty_server import UP_S, WORKERS, FaultBench, Outcome, has_traceback
 from loadtests.nodes.servers import ServerFailed
 from loadtests.nodes.warm_start import WarmStarter
 from loadtests.results.command import options
@@ -42,74 +42,76 @@ from proxy.errors import ExitStatus
 # Scenarios: the processes in which system calls fail, and what the server is doing meanwhile.
 
 
-NOT_NOW: Final = 1 << 60  # a call number that is never reached
+NEVER_REACHED: Final = 1 << 60  # a call number that is never reached
 DEADLINE_S: Final = 15.0
 GENERATION_S: Final = 60.0  # includes 30 s for a worker that never starts
 USERS: Final = 6
 
 
-def supervisor(bench: Bench) -> Who:
+def supervisor(bench: FaultBench) -> PidRange:
     return bench.running.pid, bench.running.pid
 
 
-def workers(bench: Bench) -> Who:
+def workers(bench: FaultBench) -> PidRange:
     return min(bench.workers()), max(bench.workers())
 
 
-def children(bench: Bench) -> Who:
+def children(bench: FaultBench) -> PidRange:
     pids = bench.children().values()
     return min(pids), max(pids)
 
 
-def newborn(bench: Bench) -> Who:
+def future_pids(bench: FaultBench) -> PidRange:
     """Return the PID range of processes forked from now on, allowing for PID wraparound."""
     last = int(Path("/proc/loadavg").read_text().split()[-1])
     family = [bench.running.pid, *bench.children().values()]
-    return last + 1, min((pid for pid in family if pid > last), default=LAST) - 1
+    return last + 1, min((pid for pid in family if pid > last), default=MAX_PID) - 1
 
 
-def control(bench: Bench) -> Who:
+def control(bench: FaultBench) -> PidRange:
     pid = bench.children()["control"]
     return pid, pid
 
 
-def storage(bench: Bench) -> Who:
+def storage(bench: FaultBench) -> PidRange:
     pid = bench.children()["storage"]
     return pid, pid
 
 
 @dataclass(frozen=True)
 class Scenario:
-    """An action on a running server during which a system call fails in the `who` processes."""
+    """An action on a running server during which a system call fails in the `target_pids`
+    processes.
+    """
 
     name: str
-    who: Callable[[Bench], Who]
-    act: Callable[[Bench], bool]  # returns True if the action succeeded completely
+    target_pids: Callable[[FaultBench], PidRange]
+    act: Callable[[FaultBench], bool]  # returns True if the action succeeded completely
     stored: bool = False
 
-    def play(self, bench: Bench, call: str, number: int) -> Outcome:
+    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> Outcome:
         """Run the scenario with one failing call and check that the server recovers."""
-        bench.ready(self.stored)
+        bench.ensure_running(self.stored)
         self._act(bench, call, number, outcome := Outcome())
-        bench.judge(outcome)
+        bench.check_recovery(outcome)
         return outcome
 
-    def survey(self, bench: Bench) -> dict[str, int]:
+    def count_calls(self, bench: FaultBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
-        bench.ready(self.stored)
-        self._act(bench, "", NOT_NOW, Outcome())
-        return bench.faults.seen
+        bench.ensure_running(self.stored)
+        self._act(bench, "", NEVER_REACHED, Outcome())
+        return bench.faults.call_counts
 
-    def _act(self, bench: Bench, call: str, number: int, outcome: Outcome) -> None:
+    def _act(self, bench: FaultBench, call: str, number: int, outcome: Outcome) -> None:
         bench.mark()
-        bench.faults.order(call, number)
-        bench.faults.mean(self.who(bench))
+        bench.faults.inject(call, number)
+        bench.faults.target_pids(self.target_pids(bench))
         outcome.refused = not self.act(bench)
         bench.faults.stop()
         outcome.failed = bool(bench.faults.failed)
 
 
-def reload(bench: Bench) -> bool:
+def reload(bench: FaultBench) -> bool:
     """Send SIGHUP and return True if the reload succeeds.
 
     The counters are used because the log is rate-limited.
@@ -124,7 +126,7 @@ def reload(bench: Bench) -> bool:
     return False
 
 
-def reloads(bench: Bench) -> dict[str, int]:
+def reloads(bench: FaultBench) -> dict[str, int]:
     """Return the counters of applied and rejected reloads."""
     names = ["reloads", "reloads_refused"]
     found: dict[str, int] | None = None
@@ -133,18 +135,18 @@ def reloads(bench: Bench) -> dict[str, int]:
     return found or {}
 
 
-def replacement(bench: Bench) -> bool:
+def replacement(bench: FaultBench) -> bool:
     """Kill a worker and return True if it is replaced and the server responds."""
     victim = bench.kill_worker()
     deadline = time.monotonic() + DEADLINE_S
     while time.monotonic() < deadline and not bench.running.has_ended():
-        if bench.is_whole(set(bench.children())) and victim not in bench.workers():
+        if bench.are_expected_processes(set(bench.children())) and victim not in bench.workers():
             return bench.booth.options() == 200
         time.sleep(0.005)
     return False
 
 
-def one_more_worker(bench: Bench) -> bool:
+def one_more_worker(bench: FaultBench) -> bool:
     """Add a worker with SIGTTIN, then remove it again with faults disabled."""
     if not generation_serves(bench, signal.SIGTTIN):
         return False
@@ -152,7 +154,7 @@ def one_more_worker(bench: Bench) -> bool:
     return generation_serves(bench, signal.SIGTTOU)
 
 
-def generation_serves(bench: Bench, number: int) -> bool:
+def generation_serves(bench: FaultBench, number: int) -> bool:
     """Send a signal and return True if the new generation of workers starts."""
     before = set(bench.workers())
     # not len(before), because a worker may be restarting
@@ -163,13 +165,13 @@ def generation_serves(bench: Bench, number: int) -> bool:
         now = set(bench.workers())
         if len(now) == wanted and not now & before:
             return True
-        if ": new workers aborted " in bench.said():
+        if ": new workers aborted " in bench.log_since_mark():
             return False
         time.sleep(0.005)
     return False
 
 
-def registrations_and_calls(bench: Bench) -> bool:
+def registrations_and_calls(bench: FaultBench) -> bool:
     """Register, refresh, unregister and call; return True if everything got a 200."""
     booth, statuses = bench.booth, []
     for number in range(USERS):
@@ -180,13 +182,13 @@ def registrations_and_calls(bench: Bench) -> bool:
     return {*statuses} == {200} and {*calls} == {(200, 200)}
 
 
-def commits(bench: Bench) -> bool:
+def commits(bench: FaultBench) -> bool:
     """Send REGISTERs whose responses wait for a database commit; True if all got a 200."""
     statuses = [bench.booth.register(f"user{number}") for number in range(3)]
     return {*statuses, bench.booth.register("user0", expires=0)} == {200}
 
 
-def commands(bench: Bench) -> bool:
+def commands(bench: FaultBench) -> bool:
     """Run some control commands and return True if all succeed."""
     asked = [
         bench.control("ul_dump", {}),
@@ -197,68 +199,68 @@ def commands(bench: Bench) -> bool:
 
 
 @dataclass(frozen=True)
-class Start(Scenario):
+class StartScenario(Scenario):
     """A start, fresh or after a kill, with faults in the supervisor or in its children."""
 
     of: str = "itself"
     again: bool = False
 
-    def play(self, bench: Bench, call: str, number: int) -> Outcome:
+    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> Outcome:
         """Make one call fail during startup; if the start fails, try once more."""
         outcome = Outcome()
-        server = bench.fresh(self.stored, bench.left_behind() if self.again else None)
-        bench.faults.order(call, number)
+        server = bench.new_server(self.stored, bench.killed_server_files() if self.again else None)
+        bench.faults.inject(call, number)
         server.begin(self.of)
         up = server.is_up(UP_S)
         bench.faults.stop()
         outcome.failed, outcome.refused = bool(bench.faults.failed), not up
         if not up:
-            self._look_at_refusal(bench, outcome)
+            self._check_failed_start(bench, outcome)
             bench.mark()
             server.begin()
             if not server.is_up(UP_S):
                 outcome.problems.append("the next start failed as well")
         seen = len(outcome.problems)
-        bench.judge(later := Outcome())
+        bench.check_recovery(later := Outcome())
         outcome.problems += later.problems
         outcome.deaths = later.deaths
         outcome.log = server.log.splitlines() if seen else later.log
         bench.discard()
         return outcome
 
-    def _look_at_refusal(self, bench: Bench, outcome: Outcome) -> None:
+    def _check_failed_start(self, bench: FaultBench, outcome: Outcome) -> None:
         server = bench.running
         if not server.has_ended(5.0):
             outcome.problems.append("it neither came up nor ended")
-            server.put_down()
+            server.kill_supervisor()
         elif server.exit_status not in set(ExitStatus):
             outcome.problems.append(f"it was refused with status {server.exit_status}")
         text = server.log
         if has_traceback(text) or not text.strip():
             outcome.problems.append(f"a refusal that is no sentence: {text[-1500:]!r}")
 
-    def survey(self, bench: Bench) -> dict[str, int]:
+    def count_calls(self, bench: FaultBench) -> dict[str, int]:
         """Return the count of each system call made until the server is up."""
-        server = bench.fresh(self.stored, bench.left_behind() if self.again else None)
-        bench.faults.order("", NOT_NOW)
+        server = bench.new_server(self.stored, bench.killed_server_files() if self.again else None)
+        bench.faults.inject("", NEVER_REACHED)
         server.begin(self.of)
         server.is_up(UP_S)
         bench.discard()
-        return bench.faults.seen
+        return bench.faults.call_counts
 
 
 @dataclass(frozen=True)
-class Stop(Scenario):
+class StopScenario(Scenario):
     """A shutdown with faults, after which a restarted server must have all the data."""
 
-    def play(self, bench: Bench, call: str, number: int) -> Outcome:
+    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> Outcome:
         """Make one call fail during shutdown, restart the server and check its data."""
-        server = bench.ready(self.stored)
+        server = bench.ensure_running(self.stored)
         self._act(bench, call, number, outcome := Outcome())
         problems = outcome.problems
         if outcome.refused:
             problems.append(f"it ended with status {server.exit_status}")
-        text = bench.said()
+        text = bench.log_since_mark()
         if has_traceback(text):
             problems.append("the log has a traceback")
         outcome.refused, outcome.log = False, text.splitlines()
@@ -266,45 +268,45 @@ class Stop(Scenario):
         server.begin()
         if not server.is_up(UP_S):
             problems.append("the next start failed")
-        bench.judge(later := Outcome())
+        bench.check_recovery(later := Outcome())
         problems += later.problems
         return outcome
 
-    def survey(self, bench: Bench) -> dict[str, int]:
+    def count_calls(self, bench: FaultBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
-        counts = super().survey(bench)
+        counts = super().count_calls(bench)
         bench.discard()
         return counts
 
 
-def end(bench: Bench) -> bool:
+def end(bench: FaultBench) -> bool:
     """Send SIGTERM and return True if the server exits in time with status 0 or 1."""
     with suppress(ServerFailed):
         return bench.running.finish() in {0, 1}
     return False
 
 
-def nobody_yet(bench: Bench) -> Who:
+def no_pids(bench: FaultBench) -> PidRange:
     return 0, 0
 
 
 SCENARIOS: Final = (
-    Start("start of the supervisor", nobody_yet, end),
-    Start("start of the children", nobody_yet, end, of="children"),
-    Start("restart of the supervisor", nobody_yet, end, again=True),
-    Start("restart of the children", nobody_yet, end, of="children", again=True),
+    StartScenario("start of the supervisor", no_pids, end),
+    StartScenario("start of the children", no_pids, end, of="children"),
+    StartScenario("restart of the supervisor", no_pids, end, again=True),
+    StartScenario("restart of the children", no_pids, end, of="children", again=True),
     Scenario("reload by the supervisor", supervisor, reload),
-    Scenario("reload by its trial", newborn, reload),
+    Scenario("reload by its trial", future_pids, reload),
     Scenario("reload by the children", children, reload),
     Scenario("replacement by the supervisor", supervisor, replacement),
-    Scenario("replacement by the new worker", newborn, replacement),
+    Scenario("replacement by the new worker", future_pids, replacement),
     Scenario("generation by the supervisor", supervisor, one_more_worker),
-    Scenario("generation by the new workers", newborn, one_more_worker),
+    Scenario("generation by the new workers", future_pids, one_more_worker),
     Scenario("registering and calling", workers, registrations_and_calls),
     Scenario("commit", storage, commits, stored=True),
     Scenario("commands", control, commands),
-    Stop("stop by the supervisor", supervisor, end),
-    Stop("stop by the children", children, end),
+    StopScenario("stop by the supervisor", supervisor, end),
+    StopScenario("stop by the children", children, end),
 )
 
 
@@ -314,10 +316,10 @@ SCENARIOS: Final = (
 MISSES = 2  # unreached call numbers in a row that end a series
 
 
-class Run:
+class FaultInjectionRun:
     """The counters and failures of a fault injection run."""
 
-    def __init__(self, bench: Bench, chance: random.Random) -> None:
+    def __init__(self, bench: FaultBench, chance: random.Random) -> None:
         self.bench, self.chance = bench, chance
         self.tried: Counter[str] = Counter()
         self.hit: Counter[str] = Counter()
@@ -327,7 +329,7 @@ class Run:
 
     def attempt(self, scenario: Scenario, call: str, number: int) -> bool:
         """Inject one fault and return True if the call was reached."""
-        outcome = scenario.play(self.bench, call, number)
+        outcome = scenario.run_with_fault(self.bench, call, number)
         self.tried[scenario.name] += 1
         self.hit[scenario.name] += outcome.failed
         self.refused[scenario.name] += outcome.refused
@@ -356,7 +358,7 @@ class Run:
         for scenario in SCENARIOS:
             names = {call: f"{scenario.name} {call}" for call in CALLS}
             wanted = [call for call in CALLS if any(word in names[call] for word in words or [""])]
-            counts = scenario.survey(self.bench) if wanted else {}
+            counts = scenario.count_calls(self.bench) if wanted else {}
             found.update({(scenario, call): counts[call] for call in wanted if counts[call]})
         return found
 
@@ -367,7 +369,9 @@ class Run:
             scenario, call = self.chance.choice(pairs)
             self.attempt(scenario, call, self.chance.randint(1, min(found[scenario, call], 2_000)))
 
-    def everything(self, found: dict[tuple[Scenario, str], int], args: argparse.Namespace) -> None:
+    def run_all_series(
+        self, found: dict[tuple[Scenario, str], int], args: argparse.Namespace
+    ) -> None:
         """Run all selected series and print a line for each."""
         for (scenario, call), seen in found.items():
             began, before = time.monotonic(), self.tried[scenario.name]
@@ -389,11 +393,11 @@ def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     if args.trace:
         environment["FAILING_CALLS_TRACE"] = "1"
     starter = WarmStarter({**environment, "PYTHONMALLOC": "malloc"})
-    bench = Bench(faults, starter, folder)
-    run = Run(bench, random.Random(args.seed))
+    bench = FaultBench(faults, starter, folder)
+    run = FaultInjectionRun(bench, random.Random(args.seed))
     try:
         found = run.survey(args.words)
-        (run.sample if args.sample else run.everything)(found, args)
+        (run.sample if args.sample else run.run_all_series)(found, args)
     finally:
         bench.discard()
         starter.close()

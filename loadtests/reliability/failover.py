@@ -25,11 +25,19 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from loadtests.machine.namespaces import HERE, PHONES, VIRTUAL, Network, static_address
+from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP, Network, static_address
 from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
 from loadtests.phones.agents import Registrant, Tally
-from loadtests.phones.failover_calls import BY_CALLER, ENDING, KINDS, REASONS, Caller, Moment, Phone
-from loadtests.phones.wire import GIVE_UP, Line
+from loadtests.phones.failover_calls import (
+    BY_CALLER,
+    ENDING,
+    KINDS,
+    REASONS,
+    Caller,
+    FailoverEvents,
+    Phone,
+)
+from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, Line
 from loadtests.results.command import measure, options
 
 # -- Two nodes that listen on one address, each in a namespace of its own -------------------------
@@ -103,7 +111,7 @@ class Node(Sipherd):
             other_id=other,
             own=static_address(number),
             other=static_address(other),
-            virtual=VIRTUAL,
+            virtual=VIRTUAL_IP,
             domain=DOMAIN,
             capacity=max(64, 4 * calls),
         )
@@ -112,7 +120,7 @@ class Node(Sipherd):
         (folder / "policy.py").write_text(policy)
 
     def command(self) -> list[str]:
-        return self.network.within(self.number, super().command())
+        return self.network.command_in_namespace(self.number, super().command())
 
     def wait_ready(self, deadline: float) -> None:
         """Wait until the control socket responds."""
@@ -127,7 +135,7 @@ class Node(Sipherd):
                 return
         raise ServerFailed(f"node {self.number} does not start:\n{self.log[-4000:]}")
 
-    def is_whole(self) -> bool:
+    def is_synced(self) -> bool:
         """Return True if the node reports that it is synced and all its peer links are up."""
         try:
             clusters = self.ctl("clusterer_list_cap")["Clusters"]
@@ -142,7 +150,7 @@ class Node(Sipherd):
         tags = self.ctl("clusterer_list_shtags")
         return any(tag["Tag"].startswith("vip") and tag["State"] == "active" for tag in tags)
 
-    def books(self) -> dict[str, Any]:
+    def dialog_counts(self) -> dict[str, Any]:
         """Return the node's dialog list summary, dialog counters and profile size."""
         dialogs = self.ctl("dlg_list")
         states = Counter(one["state"] for one in dialogs["Dialogs"])
@@ -165,7 +173,7 @@ class Node(Sipherd):
 # -- the run --------------------------------------------------------------------------------------
 
 
-class Run:
+class FailoverRun:
     """The calls of one run, with a failover in the middle."""
 
     def __init__(self, network: Network, nodes: list[Node], args: argparse.Namespace) -> None:
@@ -174,13 +182,13 @@ class Run:
         self.tally = Tally()
         self.calls: list[Caller] = []
         self.seen: dict[str, Any] = {}
-        self.moment = Moment()
+        self.moment = FailoverEvents()
 
-    async def play(self) -> None:
-        server = (VIRTUAL, 5060)
-        lines = [await Line.open(server, HERE) for _ in range(8)]
+    async def run_calls(self) -> None:
+        server = (VIRTUAL_IP, 5060)
+        lines = [await Line.open(server, PHONES_IP) for _ in range(8)]
         phones = [
-            Phone(await Line.open(server, HERE), self.tally, self.chance, self.moment)
+            Phone(await Line.open(server, PHONES_IP), self.tally, self.chance, self.moment)
             for _ in range(8)
         ]
         users = [Registrant(f"callee{i}", one.line, self.tally) for i, one in enumerate(phones)]
@@ -193,17 +201,17 @@ class Run:
             self.calls.append(call)
             tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(1 / self.args.rate)
-        ready = [asyncio.ensure_future(call.is_there.wait()) for call in self.calls]
-        await asyncio.wait(ready, timeout=GIVE_UP)
+        ready = [asyncio.ensure_future(call.ready_for_failover.wait()) for call in self.calls]
+        await asyncio.wait(ready, timeout=TRANSACTION_TIMEOUT_S)
         await asyncio.sleep(self.args.pause)
-        self.seen["before"] = await asyncio.to_thread(self.look, self.nodes)
+        self.seen["before"] = await asyncio.to_thread(self.counts_by_node, self.nodes)
         self.moment.leaving.set()
         await asyncio.to_thread(self.end_by_command)
         await asyncio.sleep(0.3)
         await asyncio.to_thread(self.fail_over)
         self.moment.moved.set()
         if self.args.how == "return":
-            await asyncio.to_thread(self.bring_back)
+            await asyncio.to_thread(self.fail_back)
         up = [call for call in self.calls if call.kind != "cancelled" and call.kind not in ENDING]
         for _ in range(400):
             if all(call.is_up for call in up):
@@ -223,14 +231,14 @@ class Run:
         for _ in range(20):
             await asyncio.sleep(0.25)
             live = sum(call.is_up and not call.hung_up.is_set() for call in self.calls)
-            after = await asyncio.to_thread(self.look, nodes)
+            after = await asyncio.to_thread(self.counts_by_node, nodes)
             self.seen |= {"live": live, "after": after}
             if all(one["dialogs"] == one["profile"] == live for one in after.values()):
                 return
 
-    def look(self, nodes: list[Node]) -> dict[int, dict[str, Any]]:
+    def counts_by_node(self, nodes: list[Node]) -> dict[int, dict[str, Any]]:
         """Return the dialog counts of each node."""
-        return {node.number: node.books() for node in nodes}
+        return {node.number: node.dialog_counts() for node in nodes}
 
     def end_by_command(self) -> None:
         """End the "operator" calls with a control command on the standby node."""
@@ -244,23 +252,23 @@ class Run:
         if self.args.how != "move":
             first.kill_everything()
         began = time.monotonic()
-        self.network.move_to(2)
+        self.network.move_virtual_ip(2)
         if not wait_until(second.is_active, 10.0):
             self.tally.failures.append("the second node does not act for the address")
         self.seen["seconds_to_active"] = round(time.monotonic() - began, 2)
 
-    def bring_back(self) -> None:
+    def fail_back(self) -> None:
         """Restart the first node with its old tables and move the virtual IP back to it."""
         first = self.nodes[0]
         first.start(30.0)
-        if not wait_until(first.is_whole, 20.0, 0.1):
+        if not wait_until(first.is_synced, 20.0, 0.1):
             self.tally.failures.append("the first node does not come back")
-        self.network.move_to(1)
+        self.network.move_virtual_ip(1)
         if not wait_until(first.is_active, 10.0):
             self.tally.failures.append("the first node does not act for the address")
 
 
-def endings(run: Run) -> dict[str, Any]:
+def check_call_endings(run: FailoverRun) -> dict[str, Any]:
     """Return the second node's leftover dialogs and the calls without one correct CDR."""
     second = run.nodes[1]
 
@@ -277,7 +285,12 @@ def endings(run: Run) -> dict[str, Any]:
         for call in run.calls
         if by_call[call.call_id] != 1 or told[call.call_id] != REASONS.get(call.kind, BY_CALLER)
     ]
-    return {"left": second.books(), "records": len(lines), "wrong": wrong[:20], "bad": len(wrong)}
+    return {
+        "left": second.dialog_counts(),
+        "records": len(lines),
+        "wrong": wrong[:20],
+        "bad": len(wrong),
+    }
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
@@ -291,15 +304,15 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
             Node(network, each, number, args.calls, args.lifetime)
             for number, each in enumerate(folders, 1)
         )
-        network.move_to(1)
+        network.move_virtual_ip(1)
         with first, second:
             for node in (first, second):
-                if not wait_until(node.is_whole, 20.0, 0.1):
+                if not wait_until(node.is_synced, 20.0, 0.1):
                     raise ServerFailed(f"node {node.number} is not synced:\n{node.log[-4000:]}")
-            run = Run(network, [first, second], args)
-            with network.entered(PHONES):
-                asyncio.run(run.play())
-            found = endings(run)
+            run = FailoverRun(network, [first, second], args)
+            with network.in_namespace(PHONES):
+                asyncio.run(run.run_calls())
+            found = check_call_endings(run)
             check = second.table_check()
             logs = first.log + second.log
     before = run.seen["before"]

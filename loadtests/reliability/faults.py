@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine.bad_links import Links
-from loadtests.machine.namespaces import HERE, NOT_PERMITTED, PHONES, NotPermitted
-from loadtests.nodes.fault_nodes import FaultNode, are_equal, make_nodes, settle
+from loadtests.machine.namespaces import NOT_PERMITTED, PHONES, PHONES_IP, NotPermitted
+from loadtests.nodes.fault_nodes import FaultNode, are_equal, make_nodes, wait_for_convergence
 from loadtests.nodes.fault_scenarios import SCENARIOS, Scenario
 from loadtests.phones.agents import Registrant, Tally
 from loadtests.phones.wire import Line
@@ -43,8 +43,8 @@ WAVE_S: Final = 1.2
 BUSY_S: Final = 0.6  # active part of each wave
 PATIENCE_S: Final = 5.0  # allows three retransmissions
 EXPIRES: Final = 3_600
-TOGETHER: Final = 50
-Place = tuple[str, int]
+BATCH_SIZE: Final = 50
+NodeAddress = tuple[str, int]
 
 
 @dataclass(frozen=True)
@@ -67,10 +67,10 @@ class Telephone(Registrant):
         self.unanswered: list[Operation] = []  # timed out since the last confirmed one
         self.history: list[str] = []
 
-    async def tell(self, binds: bool, node: int, place: Place) -> bool:
+    async def register_at_node(self, binds: bool, node: int, place: NodeAddress) -> bool:
         """Register or unregister at a node and return True if the response is 200."""
         operation = Operation(self.cseq + 1, binds, node, time.time())
-        answer = await self.ask(EXPIRES if binds else 0, PATIENCE_S, place)
+        answer = await self.send_register(EXPIRES if binds else 0, PATIENCE_S, place)
         status = answer.status if answer else 0
         self._note(operation, status)
         return status == 200
@@ -86,7 +86,7 @@ class Telephone(Registrant):
         elif not status:
             self.unanswered.append(operation)
 
-    def judge(self, cseq: int | None) -> str:
+    def classify_binding(self, cseq: int | None) -> str:
         """Classify a node's stored CSeq (None: no binding) as "well", "lost" or "resurrected"."""
         sure = self.confirmed
         if sure is None:
@@ -100,7 +100,7 @@ class Telephone(Registrant):
 class Load:
     """All phones of a run and their counters."""
 
-    def __init__(self, places: dict[int, Place], seed: int, roaming: bool) -> None:
+    def __init__(self, places: dict[int, NodeAddress], seed: int, roaming: bool) -> None:
         self.places, self.roaming = places, roaming
         self.chance = random.Random(seed)
         self.telephones: list[Telephone] = []
@@ -109,22 +109,24 @@ class Load:
 
     async def open(self, quiet: int, busy: int) -> None:
         """Create and register all phones. The `quiet` ones send nothing afterwards."""
-        lines = [await Line.open(next(iter(self.places.values())), HERE) for _ in range(8)]
+        lines = [await Line.open(next(iter(self.places.values())), PHONES_IP) for _ in range(8)]
         nodes = list(self.places)
         for number in range(quiet + busy):
             kind = "quiet" if number < quiet else "busy"
             home = nodes[number % len(nodes)]
             self.telephones.append(Telephone(f"{kind}{number}", lines[number % 8], home))
-        for start in range(0, len(self.telephones), TOGETHER):
-            some = self.telephones[start : start + TOGETHER]
-            await asyncio.gather(*(self._do(each, True, each.home) for each in some))
+        for start in range(0, len(self.telephones), BATCH_SIZE):
+            some = self.telephones[start : start + BATCH_SIZE]
+            await asyncio.gather(
+                *(self._register_and_count(each, True, each.home) for each in some)
+            )
 
     async def run(self) -> None:
         """Run each busy phone at its own pace, in waves, until stopped."""
         busy = [each for each in self.telephones if each.user.startswith("busy")]
-        await asyncio.gather(*(self._live(each) for each in busy))
+        await asyncio.gather(*(self._run_phone(each) for each in busy))
 
-    async def _live(self, telephone: Telephone) -> None:
+    async def _run_phone(self, telephone: Telephone) -> None:
         avoided = 0
         while not self.stopped.is_set():
             await asyncio.sleep(self.chance.uniform(0.1, 0.9))
@@ -135,11 +137,11 @@ class Load:
             node = telephone.home
             if self.roaming:
                 node = self.chance.choice([each for each in self.places if each != avoided])
-            done = await self._do(telephone, self.chance.random() < 0.6, node)
+            done = await self._register_and_count(telephone, self.chance.random() < 0.6, node)
             avoided = 0 if done else node
 
-    async def _do(self, telephone: Telephone, binds: bool, node: int) -> bool:
-        done = await telephone.tell(binds, node, self.places[node])
+    async def _register_and_count(self, telephone: Telephone, binds: bool, node: int) -> bool:
+        done = await telephone.register_at_node(binds, node, self.places[node])
         self.acknowledged += done
         if telephone.unanswered:
             self.unanswered += 1
@@ -153,7 +155,7 @@ class Load:
         for each in self.telephones:
             cseq = contacts.get(each.user)
             tale = f"{each.user} has {cseq}: {'; '.join(each.history[-5:])}"
-            found[each.judge(cseq)].append(tale)
+            found[each.classify_binding(cseq)].append(tale)
         return found
 
 
@@ -165,10 +167,10 @@ GIVE_UP_S: Final = 60.0
 REPORT_S: Final = 0.3  # maximum age of a node's status report
 AFTER_S: Final = 2.0  # minimum duration of load after the fault
 QUIET, BUSY = 300, 100
-Found = dict[str, Any]
+ScenarioResult = dict[str, Any]
 
 
-class Run:
+class ScenarioRun:
     """One run of a fault scenario."""
 
     def __init__(self, scenario: Scenario, links: Links, nodes: list[FaultNode], seed: int) -> None:
@@ -176,13 +178,13 @@ class Run:
         places = {node.number: (node.host, SIP_PORT) for node in nodes}
         self.load = Load(places, seed, scenario.roaming)
 
-    async def play(self, seconds: float) -> Found:
+    async def run_scenario(self, seconds: float) -> ScenarioResult:
         """Run the scenario under load and return the results."""
         await self.load.open(QUIET, BUSY)
-        await asyncio.to_thread(settle, self.nodes)
+        await asyncio.to_thread(wait_for_convergence, self.nodes)
         running = asyncio.create_task(self.load.run())
         await asyncio.sleep(1.5)
-        if self.scenario.last_words:
+        if self.scenario.phones_stop_early:
             wait_s = max(1.0, seconds - PATIENCE_S - 1.0)
             asyncio.get_running_loop().call_later(wait_s, self.load.stopped.set)
         await asyncio.to_thread(self.scenario.fault, self.links, self.nodes, seconds)
@@ -193,10 +195,10 @@ class Run:
         await running
         stopped = time.monotonic()
         last = await asyncio.to_thread(wait_equal, self.nodes, stopped)
-        found = await asyncio.to_thread(self.judge)
+        found = await asyncio.to_thread(self.check_bindings)
         return {"equal_s": first, "equal_after_load_s": last, **found}
 
-    def judge(self) -> Found:
+    def check_bindings(self) -> ScenarioResult:
         """Compare the nodes' bindings with what was confirmed to the phones."""
         verdicts = [self.load.verdict(node.contacts()) for node in self.nodes]
         lost = {tale for each in verdicts for tale in each["lost"]}
@@ -224,7 +226,7 @@ def wait_equal(nodes: list[FaultNode], since: float) -> float | None:
     return None
 
 
-def perform(scenario: Scenario, args: argparse.Namespace, folder: Path) -> Found:
+def perform(scenario: Scenario, args: argparse.Namespace, folder: Path) -> ScenarioResult:
     """Run one scenario on fresh nodes and return the results."""
     began = time.monotonic()
     with Links(scenario.nodes, args.seed) as links:
@@ -232,10 +234,10 @@ def perform(scenario: Scenario, args: argparse.Namespace, folder: Path) -> Found
         try:
             for node in nodes:
                 node.start(30.0)
-            settle(nodes)
-            run = Run(scenario, links, nodes, args.seed)
-            with links.entered(PHONES):
-                found = asyncio.run(run.play(args.seconds))
+            wait_for_convergence(nodes)
+            run = ScenarioRun(scenario, links, nodes, args.seed)
+            with links.in_namespace(PHONES):
+                found = asyncio.run(run.run_scenario(args.seconds))
             found["table_clean"] = all(node.table_check().returncode == 0 for node in nodes)
         finally:
             for node in nodes:
@@ -248,7 +250,7 @@ def perform(scenario: Scenario, args: argparse.Namespace, folder: Path) -> Found
     return found
 
 
-def is_good(found: Found) -> bool:
+def is_good(found: ScenarioResult) -> bool:
     """Return True if a scenario's results pass all checks."""
     equal_s = found["equal_s"]
     return (
@@ -278,9 +280,9 @@ def main() -> int:
     args = arguments()
     if args.list:
         for scenario in SCENARIOS.values():
-            print(f"{scenario.name:22} {scenario.nodes} nodes: {scenario.what}")
+            print(f"{scenario.name:22} {scenario.nodes} nodes: {scenario.description}")
         return 0
-    results: dict[str, Found] = {}
+    results: dict[str, ScenarioResult] = {}
     for name in args.scenarios or SCENARIOS:
         with tempfile.TemporaryDirectory(prefix="faults-") as folder:
             try:

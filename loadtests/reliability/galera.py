@@ -35,7 +35,7 @@ from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet, register
 from loadtests.results.command import options
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 
 # -- A Galera cluster of MariaDB servers on this machine, and haproxy in front of them ------------
 
@@ -44,7 +44,7 @@ PROVIDERS = ("/usr/lib/galera/libgalera_smm.so", "/usr/lib/libgalera_smm.so")
 START_S, SYNCED_S = 10.0, 60.0
 SYNC_WAIT = "SET%20SESSION%20wsrep_sync_wait=3"  # wait for commits made on other nodes
 # Faster failure detection than Galera's default of about five seconds.
-PATIENCE = (
+FAST_TIMEOUTS = (
     "evs.keepalive_period=PT0.3S;evs.suspect_timeout=PT1.5S;evs.inactive_check_period=PT0.3S;"
     "evs.inactive_timeout=PT3S;evs.install_timeout=PT3S"
 )
@@ -97,7 +97,7 @@ class GaleraNode(MariaDb):
             "--wsrep-sst-method=rsync",
             f"--wsrep-sst-receive-address={self.transfer}",
             f"--wsrep-provider-options=gmcast.listen_addr=tcp://{self.address_here};"
-            f"ist.recv_addr={self.increment};{PATIENCE}",
+            f"ist.recv_addr={self.increment};{FAST_TIMEOUTS}",
             "--binlog-format=ROW",
             "--innodb-autoinc-lock-mode=2",
             *(() if peers else ("--wsrep-new-cluster",)),
@@ -206,7 +206,7 @@ def is_installed() -> bool:
 ANSWER = re.compile(r"SIP/2.0 (\d+).*Call-ID: (\w+)-(\w+)\r.*CSeq: (\d+)", re.DOTALL)
 MODES = ("single-instance-sql-write-through", "sql-only")
 PATIENCE_S = 3.0  # response timeout of a round; longer than wait_seconds
-BACK_S = 60.0
+RECOVERY_S = 60.0
 
 
 def phone_of(node: Node) -> Phone:
@@ -222,7 +222,8 @@ class Writers:
         self.users = [f"u{number}" for number in range(users)]
         self.cseq = 0
         self.answers: Counter[int] = Counter()
-        self.promised: dict[tuple[str, str], int] = {}  # (user, server) -> last CSeq that got a 200
+        # (user, server) -> last CSeq that got a 200
+        self.confirmed: dict[tuple[str, str], int] = {}
         self.silence = self.longest = 0.0
 
     def round(self) -> None:
@@ -244,7 +245,7 @@ class Writers:
                 waiting -= int(cseq) == self.cseq
                 if status == "200":
                     good = True
-                    self.promised[user, server] = int(cseq)
+                    self.confirmed[user, server] = int(cseq)
         if waiting:
             self.answers[0] += waiting
         took = time.monotonic() - began
@@ -258,14 +259,14 @@ class Writers:
             self.round()
         return self.cseq - before
 
-    def broken(self, cluster: Cluster, alive: int) -> list[str]:
+    def lost_registrations(self, cluster: Cluster, alive: int) -> list[str]:
         """Return the confirmed registrations whose row on database node `alive` is too old."""
         cluster.wait_synced()
         query = "SELECT username, callid, cseq FROM location"
         lines = cluster.nodes[alive].sql(query, "sipherd").splitlines()
         rows = {user: (call_id, int(cseq)) for user, call_id, cseq in map(str.split, lines)}
         wrong = []
-        for (user, server), cseq in self.promised.items():
+        for (user, server), cseq in self.confirmed.items():
             call_id, stored = rows.get(user, ("", 0))
             by_another = call_id != f"{server}-{user}" and call_id
             if not by_another and stored < cseq:
@@ -294,12 +295,12 @@ def servers(folder: Path, url: str, mode: str) -> Iterator[list[Node]]:
             node.cleanup()
 
 
-def repeated(nodes: list[Node]) -> int:
+def retried_transactions(nodes: list[Node]) -> int:
     """Return the number of database transactions that the servers have retried."""
     return sum(int(node.ctl("db_status")["databases"][0]["repeated"]) for node in nodes)
 
 
-def visible(nodes: list[Node], tries: int) -> int:
+def count_missed_lookups(nodes: list[Node], tries: int) -> int:
     """Register at one server, call via the other, and return the number of failed lookups."""
     phones = [phone_of(node) for node in nodes]
     missed = 0
@@ -314,7 +315,7 @@ def visible(nodes: list[Node], tries: int) -> int:
                 status = Packet(other.receive_raw() or b"").status
         missed += status >= 200
         for phone in phones:
-            phone.forget_the_rest()
+            phone.discard_received()
     for phone in phones:
         phone.sock.close()
     return missed
@@ -328,24 +329,25 @@ def try_mode(folder: Path, cluster: Cluster, mode: str, args: argparse.Namespace
         writers = Writers(nodes, args.users)
 
         def part(name: str, seconds: float, alive: int = -1) -> None:
-            refused, before = cluster.conflicts(), repeated(nodes)
+            refused, before = cluster.conflicts(), retried_transactions(nodes)
             writers.answers.clear()
             writers.longest = 0.0
             rounds = writers.run(seconds)
-            broken = writers.broken(cluster, alive) if alive >= 0 else []
+            broken = writers.lost_registrations(cluster, alive) if alive >= 0 else []
             print(
                 f"{mode}, {name}: {rounds} rounds, answers {dict(writers.answers)}, "
                 f"refused by Galera {max(0, cluster.conflicts() - refused)}, repeated "
-                f"{repeated(nodes) - before}, longest without a 200 {writers.longest:.1f} s",
+                f"{retried_transactions(nodes) - before}, longest without a 200 "
+                f"{writers.longest:.1f} s",
                 flush=True,
             )
             failures.extend(f"{mode}, {name}: {each}" for each in broken)
 
-        wait_for(lambda: writers.run(0.01) and writers.answers[200], BACK_S)
+        wait_for(lambda: writers.run(0.01) and writers.answers[200], RECOVERY_S)
         part("both write", args.seconds, 0)
         if set(writers.answers) != {200}:
             failures.append(f"{mode}: conflicts are answered {dict(writers.answers)}")
-        if mode == "sql-only" and (missed := visible(nodes, 50)):
+        if mode == "sql-only" and (missed := count_missed_lookups(nodes, 50)):
             failures.append(f"{mode}: {missed} of 50 registrations were not seen by the other")
         for death in range(args.deaths):
             cluster.kill(death % 3)
@@ -360,7 +362,7 @@ def try_mode(folder: Path, cluster: Cluster, mode: str, args: argparse.Namespace
         cluster.revive(0)
         cluster.revive(1)
         writers.answers.clear()
-        wait_for(lambda: writers.run(0.01) and writers.answers[200], BACK_S)
+        wait_for(lambda: writers.run(0.01) and writers.answers[200], RECOVERY_S)
         part("all back", args.seconds / 2, 0)
         writers.close()
     return failures
@@ -376,7 +378,7 @@ def main() -> int:
     cluster = Cluster(folder, 3, args.idle)
     try:
         cluster.start()
-        create(cluster.url("sipherd"))
+        create_tables(cluster.url("sipherd"))
         failures = [wrong for mode in MODES for wrong in try_mode(folder, cluster, mode, args)]
     finally:
         cluster.stop()

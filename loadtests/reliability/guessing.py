@@ -41,7 +41,7 @@ class Guesser(Phone):
         self.answer = Packet(b"")
         self.last_line = ""
 
-    def present(self, line: str = "") -> int:
+    def send_credentials(self, line: str = "") -> int:
         """Send a REGISTER with the given Authorization header, if any; return the status."""
         self.last_line = line
         headers = f"Contact: {self.contact}\r\n{line}"
@@ -52,10 +52,12 @@ class Guesser(Phone):
     def guess(self, password: str, number: int) -> int:
         """Try to register with a password; `number` selects the digest algorithm."""
         if not self.login.challenge:
-            self.present()
-        self.login.learn(self.answer, number)
+            self.send_credentials()
+        self.login.store_challenge(self.answer, number)
         self.login.password = password
-        return self.present(self.login.line("REGISTER", f"sip:{DOMAIN}", "c"))
+        return self.send_credentials(
+            self.login.authorization_header("REGISTER", f"sip:{DOMAIN}", "c")
+        )
 
 
 def run(tries: int, users: int, lines: int) -> dict[str, object]:

@@ -43,22 +43,22 @@ from typing import Any
 from loadtests.machine import processes
 from loadtests.nodes.pair import ClusterNode, make_pair
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.traffic import Load, Traffic, compare_bindings, contacts, report_of
+from loadtests.phones.traffic import Load, Traffic, compare_bindings, contacts, traffic_report
 from loadtests.reliability.calls import records
 from loadtests.results.command import measure, options
-from loadtests.speed.replication import equal
+from loadtests.speed.replication import are_in_sync
 from proxy.shm import layout
-from workers.storage.setup import create
-from workers.tables.shared_files import PROCESSES
+from workers.storage.setup import create_tables
+from workers.tables.shared_files import PROCESSES_FILE
 
 # -- Kills a server's processes by role and measures how fast they are replaced -------------------
 
 
-LOOK_S = 0.002
-SOMETIMES_S = 0.02  # poll interval for several roles; faster polling would use half a CPU
+POLL_S = 0.002
+SLOW_POLL_S = 0.02  # poll interval for several roles; faster polling would use half a CPU
 PATIENCE_S = 5.0  # timeout for the replacement process to exist
 BOOT_S = 20.0  # timeout for its first heartbeat
-BORN_DEAD = 0.2  # fraction killed before their first heartbeat; the rest make progress
+EARLY_KILL_RATIO = 0.2  # fraction killed before their first heartbeat; the rest make progress
 ROW = struct.Struct("<I4xQQ104x")  # row of processes.table: pid, started_at, heartbeat
 
 
@@ -67,12 +67,14 @@ class Killer:
 
     def __init__(self, server: Sipherd, chance: random.Random, pause_s: float) -> None:
         self.server, self.chance, self.pause_s = server, chance, pause_s
-        self.usual = {role: len(pids) for role, pids in processes.by_role(server.pid).items()}
+        self.expected_counts = {
+            role: len(pids) for role, pids in processes.by_role(server.pid).items()
+        }
         self.replaced: dict[str, list[float]] = defaultdict(list)  # milliseconds
         self.up: dict[str, list[float]] = defaultdict(list)  # milliseconds to the first heartbeat
         self.not_replaced = 0
         self.kills = 0
-        self.look_s = LOOK_S
+        self.poll_s = POLL_S
         self._left = 0
         self._seen: dict[str, list[int]] = {}
         self._seen_at = 0.0
@@ -80,7 +82,7 @@ class Killer:
     async def kill(self, roles: list[str], kills: int, on_kill: Callable[[str], object]) -> None:
         """Kill processes of the given roles, `kills` times in total."""
         self._left = kills
-        self.look_s = LOOK_S if len(roles) == 1 else SOMETIMES_S
+        self.poll_s = POLL_S if len(roles) == 1 else SLOW_POLL_S
         await asyncio.gather(*(self._keep_killing(role, on_kill) for role in roles))
 
     async def _keep_killing(self, role: str, on_kill: Callable[[str], object]) -> None:
@@ -100,31 +102,31 @@ class Killer:
             self.kills += 1
             on_kill(role)
             await self._await_replacement(role, victim, killed)
-            if self.chance.random() > BORN_DEAD:
-                await self._await_life(role, killed)
+            if self.chance.random() > EARLY_KILL_RATIO:
+                await self._await_heartbeat(role, killed)
             pause_s = max(self.pause_s, time.monotonic() - killed)
 
     async def _await_replacement(self, role: str, victim: int, killed: float) -> None:
         while time.monotonic() < killed + PATIENCE_S:
-            pids = self._look().get(role, [])
-            if victim not in pids and len(pids) == self.usual[role]:
+            pids = self._children_by_role().get(role, [])
+            if victim not in pids and len(pids) == self.expected_counts[role]:
                 self.replaced[role].append(1e3 * (time.monotonic() - killed))
                 return
-            await asyncio.sleep(self.look_s)
+            await asyncio.sleep(self.poll_s)
         self.not_replaced += 1
 
-    async def _await_life(self, role: str, killed: float) -> None:
+    async def _await_heartbeat(self, role: str, killed: float) -> None:
         while time.monotonic() < killed + BOOT_S:
-            pids = set(self._look().get(role, []))
-            if len(pids) == self.usual[role] and pids <= alive(self.server):
+            pids = set(self._children_by_role().get(role, []))
+            if len(pids) == self.expected_counts[role] and pids <= alive(self.server):
                 self.up[role].append(1e3 * (time.monotonic() - killed))
                 return
-            await asyncio.sleep(2 * self.look_s)
+            await asyncio.sleep(2 * self.poll_s)
         self.not_replaced += 1
 
-    def _look(self) -> dict[str, list[int]]:
+    def _children_by_role(self) -> dict[str, list[int]]:
         """Return the children by role, cached briefly for concurrent callers."""
-        if time.monotonic() > self._seen_at + self.look_s / 2:
+        if time.monotonic() > self._seen_at + self.poll_s / 2:
             self._seen = processes.by_role(self.server.pid)
             self._seen_at = time.monotonic()
         return self._seen
@@ -135,7 +137,7 @@ def alive(server: Sipherd) -> set[int]:
 
     The table is read directly because the control process may be down.
     """
-    with (server.runtime_dir / PROCESSES).open("rb") as file:
+    with (server.runtime_dir / PROCESSES_FILE).open("rb") as file:
         file.seek(layout.HEADER_BYTES)
         rows = file.read(64 * ROW.size)
     found = ROW.iter_unpack(rows[: len(rows) // ROW.size * ROW.size])
@@ -146,7 +148,7 @@ def alive(server: Sipherd) -> set[int]:
 
 
 REPLACED_P99_MS = 100.0
-ENOUGH = 100  # kills needed for a 99th percentile
+MIN_KILLS_FOR_P99 = 100  # kills needed for a 99th percentile
 WORKER = "udp worker"
 ROLES = (
     *(WORKER, "storage", "clusterer", "timekeeper", "control", "lookups", "notifier", "tracer"),
@@ -155,7 +157,7 @@ PROBES = 12
 CAPACITY = 20_000
 DATABASE = "storm.db"
 DIALOGS = '[dialog]\nenabled = true\ncapacity = 20_000\ndelete_delay = 2\ncdr_file = "cdr.jsonl"\n'
-EVERYTHING = """
+ALL_ROLES_SETTINGS = """
 [registrar]
 retry_after = 1
 cseq_delay = 40  # whoever waits for a database that dies all the time may repeat for 32 s
@@ -237,13 +239,13 @@ def latency(values: list[float]) -> dict[str, float]:
     }
 
 
-def world(args: argparse.Namespace, folder: Path) -> tuple[Sipherd, ClusterNode | None]:
+def make_servers(args: argparse.Namespace, folder: Path) -> tuple[Sipherd, ClusterNode | None]:
     """Create the server under test and its cluster peer, if the roles need one."""
     if args.roles == [WORKER]:
         return Sipherd(folder, capacity=CAPACITY), None
     lookups = json.dumps("lookups" in args.roles)
-    settings = EVERYTHING.format(database=folder / DATABASE, lookups=lookups) + DIALOGS
-    create(f"sqlite:///{folder / DATABASE}")
+    settings = ALL_ROLES_SETTINGS.format(database=folder / DATABASE, lookups=lookups) + DIALOGS
+    create_tables(f"sqlite:///{folder / DATABASE}")
     return make_pair(folder, CAPACITY, (settings, DIALOGS), ("location", "dialogs"))
 
 
@@ -256,7 +258,7 @@ def in_database(file: Path) -> dict[str, set[str]]:
     return found
 
 
-def books(storm: Storm, folder: Path, other: ClusterNode | None) -> dict[str, Any]:
+def final_accounting(storm: Storm, folder: Path, other: ClusterNode | None) -> dict[str, Any]:
     """Check the bindings in every store, the CDRs and the leftover dialogs."""
     traffic, server = storm.traffic, storm.server
     found: dict[str, Any] = {"bindings": compare_bindings(traffic, contacts(server))}
@@ -264,7 +266,7 @@ def books(storm: Storm, folder: Path, other: ClusterNode | None) -> dict[str, An
         return found
     found["in_database"] = compare_bindings(traffic, in_database(folder / DATABASE))
     assert isinstance(server, ClusterNode)
-    found["nodes_equal"] = wait_until(lambda: equal(server, other), 30)
+    found["nodes_equal"] = wait_until(lambda: are_in_sync(server, other), 30)
     found["on_other_node"] = compare_bindings(traffic, contacts(other))
     wait_until(lambda: len(records_of(server, traffic)) >= len(traffic.ended), 30, 0.5)
     written = Counter(records_of(server, traffic))
@@ -291,7 +293,7 @@ def is_complete(found: dict[str, Any]) -> bool:
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    server, other = world(args, folder)
+    server, other = make_servers(args, folder)
     began = time.monotonic()
     with ExitStack() as stack:
         for node in filter(None, (server, other)):
@@ -300,7 +302,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         before = (processes.private_bytes(server.pid), processes.descriptors(server.pid))
         asyncio.run(storm.run())
         after = (processes.private_bytes(server.pid), processes.descriptors(server.pid))
-        found = books(storm, folder, other)
+        found = final_accounting(storm, folder, other)
         check = server.table_check()
         alive = processes.alive(server.pid) and len(server.workers_alive()) == server.workers
     replaced = {role: latency(values) for role, values in storm.killer.replaced.items()}
@@ -316,14 +318,14 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         "lost_probes": storm.lost_probes,
         **found,
         "in_setup_at_kills": storm.in_setup_at_kills,
-        **report_of(storm.traffic),
+        **traffic_report(storm.traffic),
         "supervisor_grew_bytes": after[0] - before[0],
         "supervisor_descriptors": [before[1], after[1]],
         "table_check": (check.stdout + check.stderr).strip(),
         "table_clean": check.returncode == 0,
         "alive": alive,
     }
-    is_timed = other is None and args.kills >= ENOUGH
+    is_timed = other is None and args.kills >= MIN_KILLS_FOR_P99
     good = (
         alive
         and check.returncode == 0

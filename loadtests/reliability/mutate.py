@@ -32,13 +32,14 @@ from loadtests.machine import processes
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.mutations import Mutator, corpus, message, numbered, stays_here
+from loadtests.phones.mutations import Mutator, corpus, message, names_only_local_hosts, numbered
 from loadtests.results.command import options
 
 BATCH = 50  # fewer than the smallest receive buffer holds
 REST = 190.0  # longer than any timer runs (Timer C: 181 s)
 SLOPE_LIMIT = 1_000_000
-JUDGING = 1_000_000  # messages; at 200,000, first use of pages still adds 3 to 8 MB per million
+# messages; at 200,000, first use of pages still adds 3 to 8 MB per million
+MIN_COUNT_FOR_MEMORY = 1_000_000
 
 
 class Sender:
@@ -51,7 +52,7 @@ class Sender:
         self.callee, self.callee_address = self.open()
         self.templates = corpus(self.local, f"{server.host}:{server.port}")
         self.options = message("OPTIONS", "x", self.local)
-        self.number = self.sent = self.left_out = self.unanswered = self.heard = 0
+        self.number = self.sent = self.left_out = self.unanswered = self.received = 0
         self.slowest = 0.0
 
     def open(self) -> tuple[socket.socket, str]:
@@ -76,7 +77,7 @@ class Sender:
             self.number += 1
             good = numbered(chance.choice(self.templates), self.number)
             mutant = self.mutator.mutate(good, chance.choice(self.templates))
-            if not self.private and not stays_here(mutant):
+            if not self.private and not names_only_local_hosts(mutant):
                 self.left_out += 1
                 continue
             with suppress(BlockingIOError, ConnectionRefusedError):
@@ -92,11 +93,11 @@ class Sender:
                 found.append(self.sock.recv(65_535))
         with suppress(BlockingIOError, ConnectionRefusedError):
             while True:
-                self.refuse(self.callee.recv(65_535))
-        self.heard += len(found)
+                self.respond_as_callee(self.callee.recv(65_535))
+        self.received += len(found)
         return found
 
-    def refuse(self, data: bytes) -> None:
+    def respond_as_callee(self, data: bytes) -> None:
         """Respond to a forwarded request, however malformed, by copying the required headers."""
         if data.startswith((b"ACK", b"SIP/2.0")):
             return
@@ -142,7 +143,7 @@ class Sender:
                 self.register_callee()
 
 
-def anonymous(server: Sipherd) -> int:
+def anonymous_memory(server: Sipherd) -> int:
     """Return the anonymous memory of all the server's processes."""
     return sum(processes.private_bytes(pid) for pid in processes.tree(server.pid))
 
@@ -159,11 +160,11 @@ def run(args: argparse.Namespace, folder: Path, private: bool) -> tuple[dict[str
         sender.run(warm)
         if args.rest:
             time.sleep(args.rest)
-        before = anonymous(server)
+        before = anonymous_memory(server)
         sender.run(args.count - warm)
         if args.rest:
             time.sleep(args.rest)
-        after = anonymous(server)
+        after = anonymous_memory(server)
         sender.fence()
         exited = [pid for pid in pids if not processes.alive(pid)]
         sender.sock.close()
@@ -172,7 +173,7 @@ def run(args: argparse.Namespace, folder: Path, private: bool) -> tuple[dict[str
     report = {
         "seed": args.seed,
         "sent": sender.sent,
-        "heard": sender.heard,
+        "heard": sender.received,
         "seconds": round(time.monotonic() - began, 1),
         "private_network": private,
         "left_out": sender.left_out,
@@ -186,7 +187,7 @@ def run(args: argparse.Namespace, folder: Path, private: bool) -> tuple[dict[str
         "slope_per_million": round(slope),
     }
     good = not (exited or sender.unanswered or report["tracebacks"])
-    judged = args.rest and args.count >= JUDGING
+    judged = args.rest and args.count >= MIN_COUNT_FOR_MEMORY
     return report, good and (not judged or slope < SLOPE_LIMIT)
 
 

@@ -31,7 +31,7 @@ from typing import Any
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.sql_server import USER
 from loadtests.databases.subscribers import PASSWORD, Subscribers, subscribers
-from loadtests.machine.small_disk import fill_up, make_room, may_mount
+from loadtests.machine.small_disk import fill_disk, free_disk_space, may_mount
 from loadtests.nodes.servers import DOMAIN, Sipherd, wait_until
 from loadtests.phones.generating import generate
 from loadtests.reliability.guessing import Guesser
@@ -39,7 +39,7 @@ from loadtests.results.command import options
 
 REGISTERS_PER_S, CALLS_PER_S = 200, 30
 LEAST_S = 1.0
-WORSE_BAR = 3.0  # allowed ratio of the p99 during an outage to the p99 before it
+MAX_P99_RATIO = 3.0  # allowed ratio of the p99 during an outage to the p99 before it
 NOISE_MS = 20.0  # allowance for other load on the machine
 DRAIN_S = 60.0
 POLICY = """
@@ -83,7 +83,7 @@ JUNK = (
 )
 
 
-class Run:
+class OutageRun:
     """A server with its databases, and the results of the outages."""
 
     def __init__(
@@ -94,7 +94,7 @@ class Run:
         (folder / "policy.py").write_text(POLICY)
         self.found: dict[str, Any] = {}
         self.failures: list[str] = []
-        self.strangers = 0
+        self.unknown_users = 0
 
     def load(self, name: str, seconds: float) -> dict[str, Any]:
         """Register and then call as known users for `seconds`, and return the latencies."""
@@ -112,7 +112,7 @@ class Run:
         self.found[name] = said
         return said
 
-    def trouble(
+    def run_outage(
         self,
         name: str,
         seconds: float,
@@ -126,17 +126,17 @@ class Run:
         ends = time.monotonic() + seconds
         during = self.load(name, seconds)
         if stranger:
-            self.stranger(name)
+            self.check_unknown_user(name)
         time.sleep(max(0.0, ends - time.monotonic()))
         during["pending"] = self.server.ctl("db_status")["pending"]
         end()
         started = time.monotonic()
-        if not self.drains():
+        if not self.wait_for_drain():
             self.failures.append(f"{name}: not drained: {self.server.ctl('db_status')}")
         during["drained_after_s"] = round(time.monotonic() - started, 1)
         for mode in ("refresh", "call"):
             had, has = before[mode]["p99_ms"], during[mode]["p99_ms"]
-            if has > max(WORSE_BAR * had, had + NOISE_MS):
+            if has > max(MAX_P99_RATIO * had, had + NOISE_MS):
                 self.failures.append(f"{name}: {mode}: p99 {had} ms before, {has} ms during")
 
     def state(self) -> dict[str, Any]:
@@ -144,7 +144,7 @@ class Run:
         row: dict[str, Any] = self.server.ctl("db_status")["databases"][0]
         return row
 
-    def drains(self) -> bool:
+    def wait_for_drain(self) -> bool:
         """Wait for the backlog to be written; return False on timeout."""
         return wait_until(self.has_drained, DRAIN_S, 0.2)
 
@@ -153,10 +153,10 @@ class Run:
         row = self.state()
         return bool(row["in_use"] and row["current"])
 
-    def stranger(self, name: str) -> None:
+    def check_unknown_user(self, name: str) -> None:
         """Check that an uncached user gets 503 while the database is down."""
-        self.strangers += 1
-        user = f"stranger{self.strangers}"
+        self.unknown_users += 1
+        user = f"stranger{self.unknown_users}"
         with Guesser((self.server.host, self.server.port), user) as guesser:
             status = guesser.guess(PASSWORD, 0)
         if status != 503 and self.state()["state"] == "down":
@@ -184,7 +184,7 @@ class Run:
 
 
 @contextmanager
-def server_on(run: Run) -> Iterator[None]:
+def server_on(run: OutageRun) -> Iterator[None]:
     """Run the server, then check the database and that no worker has been restarted."""
     with run.server:
         wait_until(run.has_drained)
@@ -197,7 +197,7 @@ def server_on(run: Run) -> Iterator[None]:
 
 def fill(database: MariaDb) -> None:
     """Fill the database's disk and then the free space in its tables."""
-    fill_up(database.folder)
+    fill_disk(database.folder)
     for row in JUNK:
         with suppress(subprocess.CalledProcessError):  # the client fails once the table is full
             while True:
@@ -206,12 +206,12 @@ def fill(database: MariaDb) -> None:
 
 def empty(database: MariaDb) -> None:
     """Free the disk space and delete the filler rows."""
-    make_room(database.folder)
+    free_disk_space(database.folder)
     database.sql("DELETE FROM dialog WHERE state = 9", "sipherd")
     database.sql("DELETE FROM location WHERE contact = 'x'", "sipherd")
 
 
-def troubles(run: Run, args: argparse.Namespace) -> None:
+def run_outages(run: OutageRun, args: argparse.Namespace) -> None:
     """Run each kind of outage in turn."""
     database = run.database
 
@@ -219,34 +219,34 @@ def troubles(run: Run, args: argparse.Namespace) -> None:
         change = f"ALTER USER '{USER}'@'127.0.0.1' IDENTIFIED BY 'another'; KILL USER {USER}"
         database.sql(change)
 
-    run.trouble("dead", args.dead, lambda: database.signal(signal.SIGKILL), database.start)
+    run.run_outage("dead", args.dead, lambda: database.signal(signal.SIGKILL), database.start)
     stop, go_on = signal.SIGSTOP, signal.SIGCONT
-    run.trouble("hung", args.hung, lambda: database.signal(stop), lambda: database.signal(go_on))
-    run.trouble("refused", args.other, refuse, database.start_users)
+    run.run_outage("hung", args.hung, lambda: database.signal(stop), lambda: database.signal(go_on))
+    run.run_outage("refused", args.other, refuse, database.create_user)
     if may_mount():
-        run.trouble("full", args.other, lambda: fill(database), lambda: empty(database))
+        run.run_outage("full", args.other, lambda: fill(database), lambda: empty(database))
 
 
 def measure(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]]:
     """Run all outages and the failover; return the results and the failures."""
-    from workers.storage.setup import create
+    from workers.storage.setup import create_tables
 
     with (
         subscribers(args.users, disk_mib=DISK_MIB, idle_s=args.idle) as users,
         tempfile.TemporaryDirectory() as folder,
     ):
-        run = Run(Path(folder), users.database, [users.url], args.users)
+        run = OutageRun(Path(folder), users.database, [users.url], args.users)
         with server_on(run):
-            troubles(run, args)
+            run_outages(run, args)
         spare = f"sqlite:///{folder}/spare.db"
-        create(spare)
-        second = Run(Path(folder), users.database, [users.url, spare], args.users)
+        create_tables(spare)
+        second = OutageRun(Path(folder), users.database, [users.url, spare], args.users)
         with server_on(second):
             failover(second, users, args.other)
         return run.found | second.found, run.failures + second.failures
 
 
-def failover(run: Run, users: Subscribers, seconds: float) -> None:
+def failover(run: OutageRun, users: Subscribers, seconds: float) -> None:
     """Kill the first database, check that the second takes over, and restart the first."""
     database = users.database
 
@@ -256,7 +256,7 @@ def failover(run: Run, users: Subscribers, seconds: float) -> None:
         database.start()
 
     begin = partial(database.signal, signal.SIGKILL)
-    run.trouble("failover", seconds, begin, end, stranger=False)
+    run.run_outage("failover", seconds, begin, end, stranger=False)
 
 
 def main() -> int:

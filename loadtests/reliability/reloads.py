@@ -26,9 +26,16 @@ from typing import Any
 from loadtests.machine import processes
 from loadtests.nodes.servers import ROOT, Sipherd
 from loadtests.phones.generating import generate
-from loadtests.phones.traffic import Load, Traffic, compare_bindings, contacts, report_of
+from loadtests.phones.traffic import Load, Traffic, compare_bindings, contacts, traffic_report
 from loadtests.results.command import measure, options
-from loadtests.results.samples import Sample, draw_samples, editions, figures_of, growths, take
+from loadtests.results.samples import (
+    Sample,
+    config_revisions,
+    draw_samples,
+    growths,
+    read_statistics,
+    take_sample,
+)
 
 CAPACITY = 20_000
 ROUTING = '[routing]\nscript = "policy.py"\n'
@@ -46,11 +53,11 @@ BROKEN_POLICIES = (
     "import os\nos.kill(os.getpid(), 9)\n",
     "async def on_request(request):\n    pass\n\ndef self_test():\n    raise ValueError('no')\n",
 )
-EVERY = 3  # every nth reload is broken
+BROKEN_EVERY = 3  # every nth reload is broken
 OUTCOMES = ("sipherd:reloads", "sipherd:reloads_refused")
 PATIENCE_S = 20.0
-LOOK_S = 0.01
-GREW_BYTES = 1 << 20
+POLL_S = 0.01
+MAX_GROWTH_BYTES = 1 << 20
 OPEN_FILES = 5  # allowance for control commands in progress
 SAMPLES = 100
 
@@ -71,9 +78,9 @@ class Reloads:
                 *(("", text) for text in BROKEN_POLICIES),
             ]
         )
-        self.edition = 1
+        self.revision = 1
         self.wrong: list[str] = []
-        self.taken_s: list[float] = []
+        self.durations_s: list[float] = []
         self.samples: list[Sample] = []
 
     def write(self, number: int, settings: str = "", policy: str = "") -> None:
@@ -85,7 +92,7 @@ class Reloads:
 
     async def reload(self, number: int) -> None:
         """Send SIGHUP and wait until the reload is rejected or applied in every process."""
-        broken = number % EVERY == EVERY - 1
+        broken = number % BROKEN_EVERY == BROKEN_EVERY - 1
         self.write(number, *(next(self.breaks) if broken else ()))
         before = self.outcomes()
         began = time.monotonic()
@@ -94,21 +101,21 @@ class Reloads:
             if time.monotonic() > began + PATIENCE_S:
                 self.wrong.append(f"reload {number}: neither taken nor refused")
                 return
-            await asyncio.sleep(LOOK_S)
-        self.taken_s.append(time.monotonic() - began)
+            await asyncio.sleep(POLL_S)
+        self.durations_s.append(time.monotonic() - began)
         taken, refused = (now - then for now, then in zip(after, before, strict=True))
         if (taken, refused) != ((0, 1) if broken else (1, 0)):
             self.wrong.append(f"reload {number}: {taken} taken, {refused} refused")
-        self.edition += taken
-        while set(editions(self.server).values()) != {self.edition}:
+        self.revision += taken
+        while set(config_revisions(self.server).values()) != {self.revision}:
             if time.monotonic() > began + PATIENCE_S:
-                self.wrong.append(f"reload {number}: editions {editions(self.server)}")
+                self.wrong.append(f"reload {number}: editions {config_revisions(self.server)}")
                 return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
     def outcomes(self) -> tuple[int, int]:
         """Return the numbers of applied and rejected reloads."""
-        found = figures_of(self.server, *OUTCOMES)
+        found = read_statistics(self.server, *OUTCOMES)
         return found[OUTCOMES[0]], found[OUTCOMES[1]]
 
     async def run(self) -> None:
@@ -120,7 +127,7 @@ class Reloads:
         for number in range(self.args.times):
             await self.reload(number)
             if number % every == 0:
-                self.samples.append(take(self.server, float(number)))
+                self.samples.append(take_sample(self.server, float(number)))
             if number % 50 == 49:
                 said = f"{number + 1} reloads, {len(self.wrong)} went wrong"
                 print(said, file=sys.stderr, flush=True)
@@ -135,7 +142,7 @@ def half_of_capacity(server: Sipherd) -> float:
     return float(found["per_second"]) / 2
 
 
-def repetitions(report: dict[str, Any]) -> int:
+def count_retransmissions(report: dict[str, Any]) -> int:
     """Return the total number of retransmissions in a report."""
     return int(report["repetitions"] + report["background_resent"])
 
@@ -150,22 +157,22 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         reloads = Reloads(server, args, rate)
         asyncio.run(reloads.run())
         bindings = compare_bindings(reloads.traffic, contacts(server))
-        restarts = figures_of(server, "sipherd:restarts", "sipherd:receive_drops")
+        restarts = read_statistics(server, "sipherd:restarts", "sipherd:receive_drops")
         alive = processes.alive(server.pid)
         tracebacks = server.tracebacks()
     grew = growths(reloads.samples, lambda each: each.memory)
     files = growths(reloads.samples, lambda each: each.descriptors)
-    ordered = sorted(reloads.taken_s)
+    ordered = sorted(reloads.durations_s)
     report = {
         "times": args.times,
         "seconds": round(time.monotonic() - began, 1),
         "rate": round(rate),
-        "edition": reloads.edition,
+        "edition": reloads.revision,
         "wrong": reloads.wrong[:20],
         "reload_p50_s": round(ordered[len(ordered) // 2], 3) if ordered else None,
         "reload_max_s": round(ordered[-1], 3) if ordered else None,
         "bindings": bindings,
-        **report_of(reloads.traffic),
+        **traffic_report(reloads.traffic),
         **restarts,
         "memory_growth_bytes": grew,
         "descriptor_growth": files,
@@ -179,9 +186,9 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         and not reloads.wrong
         and not reloads.traffic.tally.failures
         and not (bindings["missing"] or bindings["surplus"])
-        and repetitions(report) <= args.repetitions
+        and count_retransmissions(report) <= args.repetitions
         and not any(restarts.values())
-        and max(grew.values(), default=0) < GREW_BYTES
+        and max(grew.values(), default=0) < MAX_GROWTH_BYTES
         and max(files.values(), default=0) < OPEN_FILES
     )
     return report, good

@@ -92,8 +92,8 @@ interval_seconds = 0.3
 wait_seconds = 1.0
 """
 WAVES: Final = 4  # per round
-ANSWER_S: Final = 15.0  # response timeout; a running server always responds
-MENDED_S: Final = 240.0  # generous, because the machine may be busy
+RESPONSE_TIMEOUT_S: Final = 15.0  # response timeout; a running server always responds
+RECOVERY_S: Final = 240.0  # generous, because the machine may be busy
 SETTLED_S: Final = 10.0  # time for each server to learn of the other's removals
 
 
@@ -105,10 +105,10 @@ class Site:
         members = database.members
         urls = {each.port: each.prepared(self.name) for each in members}
         self.running = ExitStack()
-        self.cables = [[each.cable() for each in members] for _ in range(2)]
+        self.proxies = [[each.make_proxy() for each in members] for _ in range(2)]
         self.nodes: list[Node] = []
         self.events: Counter[str] = Counter()
-        for number, cables in enumerate(self.cables, 1):
+        for number, cables in enumerate(self.proxies, 1):
             place = folder / f"{mode}{number}"
             place.mkdir()
             by_cable = [
@@ -119,12 +119,12 @@ class Site:
             node.file.write_text(node.file.read_text().replace("[node]", f"[node]\nid = {number}"))
             self.nodes.append(node.start())
 
-    def life(self, at: int) -> int:
+    def server_pid(self, at: int) -> int:
         """Return the PID of a server, or 0 if it is not running."""
         process = self.nodes[at].process
         return process.pid if process is not None and process.poll() is None else 0
 
-    def fail(self, chance: random.Random) -> None:
+    def apply_random_event(self, chance: random.Random) -> None:
         """Apply one random failure or recovery."""
         at = chance.randrange(2)
         node = self.nodes[at]
@@ -133,8 +133,8 @@ class Site:
         if event in {"cut", "mend"}:
             self.cut(at, event == "cut")
         elif event == "server":
-            node.kill() if self.life(at) else node.start()
-        elif event == "storage" and self.life(at) and (pid := storage_of(node)):
+            node.kill() if self.server_pid(at) else node.start()
+        elif event == "storage" and self.server_pid(at) and (pid := storage_pid_of(node)):
             with suppress(ProcessLookupError):  # just killed, but still listed
                 os.kill(pid, signal.SIGKILL)
         elif event == "database" and self.database.is_up:
@@ -144,18 +144,18 @@ class Site:
 
     def cut(self, at: int, is_cut: bool) -> None:
         """Cut or restore a server's links to the database."""
-        for cable in self.cables[at]:
+        for cable in self.proxies[at]:
             cable.is_cut = is_cut
 
-    def mend(self) -> None:
+    def restore_all(self) -> None:
         """Restore everything and wait until both servers have flushed their writes."""
         self.database.revive()
         for at in range(2):
             self.cut(at, False)
-            if not self.life(at):
+            if not self.server_pid(at):
                 self.nodes[at].start()
         for node in self.nodes:
-            wait_for(lambda node=node: has_written(node), MENDED_S)
+            wait_for(lambda node=node: has_written(node), RECOVERY_S)
 
     def rows(self) -> dict[str, int]:
         """Return the CSeq of each user in the database."""
@@ -170,7 +170,7 @@ class Site:
         self.running.close()
 
 
-def storage_of(node: Node) -> int:
+def storage_pid_of(node: Node) -> int:
     """Return the PID of a server's storage process, or 0 if there is none at the moment."""
     with suppress(AssertionError, SipherdError):
         return node.storage_pid()
@@ -191,7 +191,7 @@ def has_synced(node: Node) -> bool:
     return False
 
 
-def known_to(node: Node) -> set[str]:
+def registered_users(node: Node) -> set[str]:
     """Return the users registered in a server's memory."""
     domains = node.ctl("ul_dump")["Domains"]
     return {each["AOR"].partition("@")[0] for domain in domains for each in domain["AORs"]}
@@ -207,7 +207,7 @@ class Phones:
         self.cseq = 0
         self.answers: Counter[int] = Counter()
         # Per user: the possible registration states, and the last CSeq that got a 200.
-        self.may_be = {user: {False} for user in self.users}
+        self.possible_states = {user: {False} for user in self.users}
         self.acknowledged = dict.fromkeys(self.users, 0)
 
     def wave(self) -> None:
@@ -215,38 +215,40 @@ class Phones:
         chance = self.chance
         comes = {user: chance.random() < 0.6 for user in self.users if chance.random() < 0.5}
         asked = {user: chance.randrange(2) for user in comes}
-        refused = self.ask(asked, comes, chance.randrange(3))
-        self.ask({user: 1 - asked[user] for user in refused}, comes, 0)
+        refused = self.send_registers(asked, comes, chance.randrange(3))
+        self.send_registers({user: 1 - asked[user] for user in refused}, comes, 0)
 
-    def ask(self, asked: dict[str, int], comes: dict[str, bool], failures: int) -> set[str]:
+    def send_registers(
+        self, asked: dict[str, int], comes: dict[str, bool], failures: int
+    ) -> set[str]:
         """Send the REGISTERs, inject `failures` faults, and return the users without a 200."""
         self.cseq += 1
-        lives = [self.site.life(at) for at in range(2)]
+        lives = [self.site.server_pid(at) for at in range(2)]
         for user, at in asked.items():
             expires = 3_600 if comes[user] else 0
             port = self.sockets[0].port
             self.sockets[at].send(register(user, port, cseq=self.cseq, expires=expires))
-            self.may_be[user].add(comes[user])
+            self.possible_states[user].add(comes[user])
         waiting, refused = set(asked), set[str]()
-        ends = time.monotonic() + ANSWER_S
+        ends = time.monotonic() + RESPONSE_TIMEOUT_S
         while waiting and time.monotonic() < ends:
-            while answer := self.answer():
+            while answer := self.next_response():
                 status, user = answer
                 if status == 200:
-                    self.may_be[user] = {comes[user]}
+                    self.possible_states[user] = {comes[user]}
                     self.acknowledged[user] = self.cseq if comes[user] else 0
                 else:
                     refused.add(user)
                 waiting.discard(user)
-            gone = {at for at in range(2) if self.site.life(at) != lives[at] or not lives[at]}
+            gone = {at for at in range(2) if self.site.server_pid(at) != lives[at] or not lives[at]}
             refused |= {user for user in waiting if asked[user] in gone}
             waiting -= refused
             if failures:
                 failures -= 1
-                self.site.fail(self.chance)
+                self.site.apply_random_event(self.chance)
         return refused | waiting
 
-    def answer(self) -> tuple[int, str] | None:
+    def next_response(self) -> tuple[int, str] | None:
         """Return the status and user of the next response to the current wave, or None."""
         sockets = {phone.sock: phone for phone in self.sockets}
         while ready := select.select(list(sockets), [], [], 0.05)[0]:
@@ -257,11 +259,11 @@ class Phones:
                 return found.status, found.get("call-id").removeprefix("call-")
         return None
 
-    def broken(self) -> list[str]:
+    def inconsistencies(self) -> list[str]:
         """Return a message for each user whose row contradicts a 200 response."""
         rows, wrong = self.site.rows(), []
         for user in self.users:
-            if (user in rows) not in self.may_be[user]:
+            if (user in rows) not in self.possible_states[user]:
                 wrong.append(f"{user} is {'back' if user in rows else 'missing'}")
             elif rows.get(user, self.cseq) < self.acknowledged[user]:
                 wrong.append(f"{user} has an old row")
@@ -278,13 +280,13 @@ def one_round(phones: Phones) -> list[str]:
     site = phones.site
     for _ in range(WAVES):
         phones.wave()
-    site.mend()
+    site.restore_all()
     ends = time.monotonic() + SETTLED_S
-    while (wrong := phones.broken()) and time.monotonic() < ends:
+    while (wrong := phones.inconsistencies()) and time.monotonic() < ends:
         time.sleep(0.1)
     for number, node in enumerate(site.nodes, 1):
-        wait_for(lambda node=node: has_synced(node), MENDED_S)
-        differs = known_to(node) ^ set(site.rows())
+        wait_for(lambda node=node: has_synced(node), RECOVERY_S)
+        differs = registered_users(node) ^ set(site.rows())
         wrong += [f"server {number} and the rows differ: {user}" for user in sorted(differs)]
     return wrong
 
@@ -297,7 +299,7 @@ def run(
     site = Site(folder, database, mode)
     phones = Phones(site, users, chance)
     try:
-        site.mend()
+        site.restore_all()
         for number in range(1, rounds + 1):
             if wrong := one_round(phones):
                 return [f"{mode}, round {number}: {each}" for each in wrong]

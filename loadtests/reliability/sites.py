@@ -35,12 +35,12 @@ from loadtests.machine.hosts import Machine
 from loadtests.machine.namespaces import Network, static_address
 from loadtests.nodes import keepalived
 from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
-from loadtests.phones.agents import Call, Callee, Incoming, Registrant, Tally
+from loadtests.phones.agents import Call, Callee, IncomingCall, Registrant, Tally
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import Line
-from loadtests.reliability.takeover import AT_HOME, HOME, behind_a_nat, binary
+from loadtests.reliability.takeover import HOME, HOME_IP, behind_a_nat, binary
 from loadtests.results.command import measure, options
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 
 # -- Authenticating phones that know the addresses of two sites -----------------------------------
 #
@@ -64,12 +64,12 @@ class Customer(Callee):
         self.registered_at = 0.0
         line.server = next(self.sites)
 
-    async def decide(self, call: Incoming) -> None:
-        await self.insist(call)
+    async def answer_or_reject(self, call: IncomingCall) -> None:
+        await self.send_final_response(call)
 
     async def register(self) -> bool:
         """Register once with digest authentication; return True on 200."""
-        answer = await self.home.ask(600, PATIENCE_S)
+        answer = await self.home.send_register(600, PATIENCE_S)
         if answer is None or answer.status != 200:
             return False
         self.registered_at = time.monotonic()
@@ -166,7 +166,7 @@ class Sites:
 
     def __init__(self, network: Network, folder: Path, limit: int, users: list[str]) -> None:
         everybody = folder / "users.db"
-        create(f"sqlite:///{everybody}")
+        create_tables(f"sqlite:///{everybody}")
         with closing(sqlite3.connect(everybody)) as database, database:
             database.executemany(
                 "INSERT INTO subscriber (username, domain, password) VALUES (?, ?, ?)",
@@ -187,14 +187,14 @@ class Sites:
         """Boot all hosts and wait until both sites are serving."""
         for machine in self.machines.values():
             machine.start()
-        if not wait_until(self.are_well, 240.0, 0.5):
-            said = {number: self.said(number, "health") for number in self.machines}
+        if not wait_until(self.are_serving, 240.0, 0.5):
+            said = {number: self.run_sipherd(number, "health") for number in self.machines}
             raise ServerFailed(f"the sites do not come up: {said}")
 
-    def are_well(self) -> bool:
-        return all(self.said(number, "health") == "serving" for number in self.machines) and all(
-            self.holder(site) for site in range(len(SITES))
-        )
+    def are_serving(self) -> bool:
+        return all(
+            self.run_sipherd(number, "health") == "serving" for number in self.machines
+        ) and all(self.holder(site) for site in range(len(SITES)))
 
     def holder(self, site: int) -> int:
         """Return the node that holds a site's virtual IP, or 0 if none does."""
@@ -204,21 +204,21 @@ class Sites:
                 return number
         return 0
 
-    def said(self, number: int, command: str, *words: str) -> str:
+    def run_sipherd(self, number: int, command: str, *words: str) -> str:
         """Run a `sipherd` command on a node and return its output."""
         words = (str(binary()), command, "-c", "/run/sipherd/sipherd.toml", *words)
         return self.machines[number].run(*words).strip()
 
-    def knows(self, number: int, phones: int) -> bool:
+    def has_registered_users(self, number: int, phones: int) -> bool:
         """Return True if a node has exactly this many registered users."""
-        found = json.loads(self.said(number, "ctl", "get_statistics", "registered_users"))
+        found = json.loads(self.run_sipherd(number, "ctl", "get_statistics", "registered_users"))
         return int(found["usrloc:registered_users"]) == phones
 
-    def sizes(self) -> list[int]:
+    def profile_sizes(self) -> list[int]:
         """Return each node's count of the customer's calls."""
         asked = ("profile_get_size", "profile=customer", "value=acme")
         return [
-            int(json.loads(self.said(number, "ctl", *asked))["Profile"]["count"])
+            int(json.loads(self.run_sipherd(number, "ctl", *asked))["Profile"]["count"])
             for number in self.machines
         ]
 
@@ -255,20 +255,20 @@ def settings(site: int, number: int) -> str:
     )
 
 
-class Watch:
+class SiteMonitor:
     """Monitors the second site with continuous OPTIONS pings and calls."""
 
     def __init__(self, phones: list[Customer]) -> None:
         self.phones = phones
-        self.begin()
+        self.reset()
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """Reset the measurements."""
         self.silence = self.slowest = 0.0
         self.calls = self.lost = 0
         self.answered_at = time.monotonic()
 
-    def seen(self) -> dict[str, Any]:
+    def results(self) -> dict[str, Any]:
         """Return the measurements since the last reset."""
         return {
             "silence_s": round(self.silence, 2),
@@ -277,9 +277,9 @@ class Watch:
             "slowest_answer_s": round(self.slowest, 2),
         }
 
-    async def ask(self, line: Line) -> None:
+    async def keep_pinging(self, line: Line) -> None:
         """Send 20 OPTIONS pings per second and record the longest gap between responses."""
-        line.stranger = self.answered
+        line.default_handler = self.answered
         self.answered_at = time.monotonic()
         for number in range(1_000_000):
             line.probe(f"p{number}")
@@ -297,22 +297,22 @@ class Watch:
             status, call = await caller.call(callee.user)
             self.slowest = max(self.slowest, time.monotonic() - began)
             self.calls += 1
-            self.lost += status != 200 or await call.ask("BYE") != 200
+            self.lost += status != 200 or await call.send_request("BYE") != 200
             await asyncio.sleep(0.05)
 
 
-async def everybody_calls(sites: Sites, phones: list[Customer]) -> dict[str, Any]:
+async def call_across_sites(sites: Sites, phones: list[Customer]) -> dict[str, Any]:
     """Make calls within and across sites up to the customer's limit, and check the counts."""
     wanted = len(phones)
     pairs = [(phones[n], phones[(n + 1 + n % 3) % wanted]) for n in range(wanted)]
     begun = await asyncio.gather(*(caller.call(callee.user) for caller, callee in pairs))
     up = [status == 200 for status, _ in begun].count(True)
-    counted = lambda: sites.sizes() == [wanted] * len(sites.machines)  # noqa: E731
+    counted = lambda: sites.profile_sizes() == [wanted] * len(sites.machines)  # noqa: E731
     await asyncio.to_thread(wait_until, counted, 10.0, 0.2)
-    sizes = await asyncio.to_thread(sites.sizes)
+    sizes = await asyncio.to_thread(sites.profile_sizes)
     asked = [phone.challenged for phone in phones].count(1)
     over = [(await phone.call(phones[0].user))[0] for phone in (phones[0], phones[-1])]
-    ended = await asyncio.gather(*(call.ask("BYE") for _, call in begun))
+    ended = await asyncio.gather(*(call.send_request("BYE") for _, call in begun))
     ids = [call.call_id for _, call in begun]
     recorded = lambda: [sites.records()[one] for one in ids].count(1)  # noqa: E731
     await asyncio.to_thread(wait_until, lambda: recorded() == wanted, 20.0, 0.2)
@@ -333,36 +333,43 @@ async def everybody_calls(sites: Sites, phones: list[Customer]) -> dict[str, Any
     }
 
 
-async def lose(sites: Sites, phones: list[Customer], args: argparse.Namespace) -> dict[str, Any]:
+async def power_off_first_site(
+    sites: Sites, phones: list[Customer], args: argparse.Namespace
+) -> dict[str, Any]:
     """Power off the first site's servers in turn and return the effects on both sites."""
     lost, spared = phones[::2], phones[1::2]
     staying = [asyncio.ensure_future(one.stay_registered(args.interval)) for one in phones]
     caller, *others = spared
-    watch = Watch(others)
-    line = await Line.open((ADDRESSES[1], 5060), AT_HOME)
-    staying += [asyncio.ensure_future(watch.ask(line)), asyncio.ensure_future(watch.call())]
+    watch = SiteMonitor(others)
+    line = await Line.open((ADDRESSES[1], 5060), HOME_IP)
+    staying += [
+        asyncio.ensure_future(watch.keep_pinging(line)),
+        asyncio.ensure_future(watch.call()),
+    ]
     holder = await asyncio.to_thread(sites.holder, 0)
     await asyncio.sleep(QUIET_S)
-    seen = {"other_site_before": watch.seen()}
-    watch.begin()
+    seen = {"other_site_before": watch.results()}
+    watch.reset()
     for what, number in (("server", holder), ("site", sum(SITES[0]) - holder)):
         await asyncio.to_thread(sites.machines[number].cut_power)
         began = time.monotonic()
         status, call = await caller.call(lost[0].user)
         seen[f"{what}_lost"] = {"call_to_it": status, "after_s": since(began)}
         if status == 200:
-            await call.ask("BYE")
+            await call.send_request("BYE")
         while any(one.registered_at < began for one in lost):
             await asyncio.sleep(0.05)
         seen[f"{what}_lost"]["registered_again_s"] = since(began)
         reached = [await caller.call(one.user) for one in lost]
         seen[f"{what}_lost"]["reached"] = [status for status, _ in reached].count(200)
-        await asyncio.gather(*(call.ask("BYE") for status, call in reached if status == 200))
+        await asyncio.gather(
+            *(call.send_request("BYE") for status, call in reached if status == 200)
+        )
     for task in staying:
         task.cancel()
     await asyncio.gather(*staying, return_exceptions=True)
     line.close()
-    return {**seen, "other_site": watch.seen()}
+    return {**seen, "other_site": watch.results()}
 
 
 def since(began: float) -> float:
@@ -370,21 +377,27 @@ def since(began: float) -> float:
     return round(time.monotonic() - began, 2)
 
 
-async def play(sites: Sites, users: list[str], args: argparse.Namespace) -> dict[str, Any]:
+async def run_phases(sites: Sites, users: list[str], args: argparse.Namespace) -> dict[str, Any]:
     """Register the phones, run the calls and the outages, and return the results."""
     both = [(address, 5060) for address in ADDRESSES]
     phones = []
     for number, user in enumerate(users):
         first = number % 2
         where = [both[first], both[1 - first]]
-        phones.append(Customer(user, await Line.open(where[0], AT_HOME), where))
+        phones.append(Customer(user, await Line.open(where[0], HOME_IP), where))
     if not all(await asyncio.gather(*(phone.register() for phone in phones))):
         raise ServerFailed("not everybody could register")
-    knows = lambda: all(sites.knows(number, len(phones)) for number in sites.machines)  # noqa: E731
+
+    def knows():
+        return all(sites.has_registered_users(number, len(phones)) for number in sites.machines)
+
     if not await asyncio.to_thread(wait_until, knows, 10.0, 0.1):
         raise ServerFailed("not every node knows everybody")
     try:
-        return {**await everybody_calls(sites, phones), **await lose(sites, phones, args)}
+        return {
+            **await call_across_sites(sites, phones),
+            **await power_off_first_site(sites, phones, args),
+        }
     finally:
         for phone in phones:
             phone.line.close()
@@ -398,8 +411,8 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
         sites = Sites(network, folder, args.phones, users)
         try:
             sites.start()
-            with network.entered(HOME):
-                seen = asyncio.run(play(sites, users, args))
+            with network.in_namespace(HOME):
+                seen = asyncio.run(run_phases(sites, users, args))
         finally:
             sites.stop()
     count, other = args.phones, seen["other_site"]

@@ -27,11 +27,18 @@ from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.agents import Registrant
-from loadtests.phones.traffic import LINES, Load, Traffic, compare_bindings, contacts, report_of
+from loadtests.phones.traffic import (
+    LINES,
+    Load,
+    Traffic,
+    compare_bindings,
+    contacts,
+    traffic_report,
+)
 from loadtests.reliability.mutate import Sender
 from loadtests.results.command import measure, options
 from loadtests.results.picture import Panel
-from loadtests.results.samples import MEGABYTE, Sample, draw_samples, growths, take
+from loadtests.results.samples import MEGABYTE, Sample, draw_samples, growths, take_sample
 
 SETTINGS = """
 [registrar]
@@ -41,15 +48,15 @@ enabled = true
 capacity = 50_000
 cdr_file = "cdr.jsonl"
 """
-FIGURES = {
+METRICS = {
     "usrloc:registered_users": "phones",
     "dialog:active_dialogs": "calls",
     "tm:inuse_transactions": "transactions",
 }
-FORGETFUL_S = 10
-FORGETFUL_PER_SECOND = 5.0
-GREW_BYTES_PER_HOUR = 2 * MEGABYTE  # per process, from the fitted line
-GREW_SHARE = 0.2  # fraction of the average in use
+ABANDONED_EXPIRES_S = 10
+ABANDONED_PER_SECOND = 5.0
+MAX_GROWTH_BYTES_PER_HOUR = 2 * MEGABYTE  # per process, from the fitted line
+MAX_GROWTH_RATIO = 0.2  # fraction of the average in use
 HOUR_S = 3_600.0
 
 
@@ -73,38 +80,38 @@ class Soak:
         await self.traffic.prepare()
         self.traffic.start()
         began = time.monotonic()
-        self.traffic.spawn(self._forget_phones())
-        self.traffic.spawn(self._spoil())
+        self.traffic.spawn(self._abandon_bindings())
+        self.traffic.spawn(self._send_mutated_messages())
         ports = ("-f", free_port(2))  # own ports, because the other generator runs concurrently
         self.traffic.spawn(
             self.traffic.keep_generating([("options", "-r", self.args.rate / 4, *ports)])
         )
         while (at := time.monotonic() - began) < 60 * self.args.minutes:
-            self.samples.append(take(self.server, at, tuple(FIGURES)))
+            self.samples.append(take_sample(self.server, at, tuple(METRICS)))
             self.busy.append(processes.cpu_seconds(self.server.pid))
-            self._say(at)
+            self._print_progress(at)
             await asyncio.sleep(self.args.every)
         await self.traffic.finish()
 
-    def _say(self, at: float) -> None:
+    def _print_progress(self, at: float) -> None:
         last = self.samples[-1]
         memory = sum(last.memory.values()) / MEGABYTE
-        figures = ", ".join(f"{last.figures.get(name, 0)} {word}" for name, word in FIGURES.items())
+        figures = ", ".join(f"{last.metrics.get(name, 0)} {word}" for name, word in METRICS.items())
         failures = len(self.traffic.tally.failures)
         line = f"{at:6.0f} s: {memory:.1f} MB, {figures}, {failures} failures"
         print(line, file=sys.stderr, flush=True)
 
-    async def _forget_phones(self) -> None:
+    async def _abandon_bindings(self) -> None:
         """Keep registering new phones with a short expiry that never refresh."""
         traffic = self.traffic
         while not traffic.stopping:
-            await asyncio.sleep(1 / FORGETFUL_PER_SECOND)
+            await asyncio.sleep(1 / ABANDONED_PER_SECOND)
             self.forgotten += 1
             line = traffic.lines[self.forgotten % LINES]
             phone = Registrant(f"ghost{self.forgotten}", line, traffic.tally)
-            traffic.spawn(phone.register(FORGETFUL_S))
+            traffic.spawn(phone.register(ABANDONED_EXPIRES_S))
 
-    async def _spoil(self) -> None:
+    async def _send_mutated_messages(self) -> None:
         """Send 50 mutated messages per second, each batch followed by valid requests."""
         while not self.traffic.stopping:
             await asyncio.to_thread(self.sender.send_batch)
@@ -112,21 +119,24 @@ class Soak:
             await asyncio.sleep(1.0)
 
 
-def judge(samples: list[Sample]) -> tuple[dict[str, Any], bool]:
+def check_growth(samples: list[Sample]) -> tuple[dict[str, Any], bool]:
     """Return the growth during the second half, and whether it is within the limits."""
     half = samples[len(samples) // 2 :]
     hours = max(1.0 / 60, (half[-1].at - half[0].at) / HOUR_S) if half else 1.0
     memory = growths(samples, lambda each: each.memory)
     files = growths(samples, lambda each: each.descriptors)
-    figures = growths(samples, lambda each: each.figures)
+    figures = growths(samples, lambda each: each.metrics)
     usual = {
-        name: sum(each.figures.get(name, 0) for each in half) / max(1, len(half))
-        for name in FIGURES
+        name: sum(each.metrics.get(name, 0) for each in half) / max(1, len(half))
+        for name in METRICS
     }
     flat = {
-        "memory": max(memory.values(), default=0) < max(MEGABYTE, GREW_BYTES_PER_HOUR * hours),
+        "memory": max(memory.values(), default=0)
+        < max(MEGABYTE, MAX_GROWTH_BYTES_PER_HOUR * hours),
         "descriptors": max(files.values(), default=0) < 1,
-        "in_use": all(grew <= GREW_SHARE * usual[name] + 20 for name, grew in figures.items()),
+        "in_use": all(
+            grew <= MAX_GROWTH_RATIO * usual[name] + 20 for name, grew in figures.items()
+        ),
     }
     found = {
         "memory_growth_bytes": memory,
@@ -150,13 +160,13 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         check = server.table_check()
         alive = processes.alive(server.pid) and len(server.workers_alive()) == server.workers
         tracebacks = server.tracebacks()
-    found, flat = judge(soak.samples)
+    found, flat = check_growth(soak.samples)
     report = {
         "date": datetime.now(UTC).date().isoformat(),
         "minutes": args.minutes,
         "samples": len(soak.samples),
         **found,
-        **report_of(soak.traffic),
+        **traffic_report(soak.traffic),
         "forgotten": soak.forgotten,
         "spoilt": soak.sender.sent,
         "good_unanswered": soak.sender.unanswered,
@@ -194,7 +204,7 @@ def print_table(soak: dict[str, Any]) -> None:
     for name, grew in sorted(soak["memory_growth_bytes"].items()):
         files = soak["descriptor_growth"].get(name, 0)
         print(f"{name.removeprefix('sipherd: '):24} {grew / 1024:28.0f} {files:12}")
-    for name, word in FIGURES.items():
+    for name, word in METRICS.items():
         average, grew = soak["in_use_on_average"][name], soak["in_use_growth"].get(name, 0)
         print(f"{word:24} {grew:28} of {average}")
 

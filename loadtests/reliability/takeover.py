@@ -38,10 +38,10 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.sql_server import USER
 from loadtests.machine.hosts import Machine
 from loadtests.machine.namespaces import (
-    HERE,
     NOT_PERMITTED,
     PHONES,
-    VIRTUAL,
+    PHONES_IP,
+    VIRTUAL_IP,
     Network,
     NotPermitted,
     ip,
@@ -49,9 +49,9 @@ from loadtests.machine.namespaces import (
 )
 from loadtests.nodes import keepalived
 from loadtests.nodes.servers import DOMAIN, ROOT, ServerFailed
-from loadtests.phones.agents import PATIENCE, Registrant, Tally, answer_within
-from loadtests.phones.failover_calls import Caller, Moment, Phone
-from loadtests.phones.wire import Inquiry, Line, Packet, request
+from loadtests.phones.agents import MAX_RETRIES, Registrant, Tally, respond_in_dialog
+from loadtests.phones.failover_calls import Caller, FailoverEvents, Phone
+from loadtests.phones.wire import Line, Packet, UacTransaction, request
 from loadtests.results.command import options
 
 # -- Phones that measure how long their server is unreachable -------------------------------------
@@ -68,17 +68,17 @@ STEADY_S: Final = 3.0  # time without a gap after which the outage is over
 PATIENCE_S: Final = 60.0
 
 
-class Crowd:
+class PhoneGroup:
     """All phones that use one virtual IP."""
 
     def __init__(self, server: tuple[str, int], host: str, calls: int) -> None:
         self.server, self.host, self.count = server, host, calls
-        self.tally, self.moment = Tally(), Moment()
+        self.tally, self.moment = Tally(), FailoverEvents()
         self.calls: list[Caller] = []
         self.tasks: list[asyncio.Task[Any]] = []
-        self.newcomers: list[Registrant] = []
+        self.new_users: list[Registrant] = []
         self.answered_at = self.gap_ended_at = time.monotonic()
-        self.silence = 0.0
+        self.longest_outage_s = 0.0
         self.refused: dict[int, int] = {}
 
     async def begin(self) -> None:
@@ -96,46 +96,46 @@ class Crowd:
             self.tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(0.02)
         await asyncio.wait_for(
-            asyncio.gather(*(call.is_there.wait() for call in self.calls)), PATIENCE_S
+            asyncio.gather(*(call.ready_for_failover.wait() for call in self.calls)), PATIENCE_S
         )
         self.tasks += [
             asyncio.ensure_future(self.probe(await open_line())),
-            asyncio.ensure_future(self.grow(await open_line())),
+            asyncio.ensure_future(self.register_new_users(await open_line())),
         ]
         await asyncio.sleep(1.0)
         self.begin_to_measure()
 
     def begin_to_measure(self) -> None:
         """Reset the outage measurements."""
-        self.silence, self.answered_at, self.refused = 0.0, time.monotonic(), {}
+        self.longest_outage_s, self.answered_at, self.refused = 0.0, time.monotonic(), {}
         self.gap_ended_at = self.answered_at
 
     async def probe(self, line: Line) -> None:
         """Send OPTIONS pings continuously."""
-        line.stranger = self.probed
+        line.default_handler = self.on_probe_response
         for number in range(1_000_000):
             line.probe(f"p{number}")
             await asyncio.sleep(PROBE_S)
 
-    def probed(self, answer: Packet) -> None:
+    def on_probe_response(self, answer: Packet) -> None:
         if answer.status != 200:
             self.refused[answer.status] = self.refused.get(answer.status, 0) + 1
             return
         now = time.monotonic()
         gap, self.answered_at = now - self.answered_at, now
-        self.silence = max(self.silence, gap)
+        self.longest_outage_s = max(self.longest_outage_s, gap)
         if gap > 0.3:
             self.gap_ended_at = now
 
-    async def grow(self, line: Line) -> None:
+    async def register_new_users(self, line: Line) -> None:
         """Register new users continuously."""
-        line.stranger = partial(answer_within, line, is_up=True)
+        line.default_handler = partial(respond_in_dialog, line, is_up=True)
         pending = set()
         for number in range(1_000_000):
             if self.moment.moved.is_set():
                 break
             one = Registrant(f"new{number}", line, self.tally)
-            self.newcomers.append(one)
+            self.new_users.append(one)
             pending.add(asyncio.ensure_future(one.register(3600)))
             await asyncio.sleep(REGISTER_S)
         await asyncio.gather(*pending)
@@ -148,7 +148,7 @@ class Crowd:
             if now - max(self.gap_ended_at, began) > STEADY_S and now - self.answered_at < 0.3:
                 break
             await asyncio.sleep(0.05)
-        silence = max(self.silence, time.monotonic() - self.answered_at)
+        silence = max(self.longest_outage_s, time.monotonic() - self.answered_at)
         self.moment.leaving.set()
         self.moment.moved.set()
         await asyncio.sleep(1.0)
@@ -156,9 +156,9 @@ class Crowd:
         probe, grow = self.tasks[-2:]
         await asyncio.wait([*self.tasks[:-2], grow], timeout=70)
         probe.cancel()
-        registered = [one for one in self.newcomers if one.bound]
+        registered = [one for one in self.new_users if one.bound]
         line = await Line.open(self.server, self.host)
-        reached = await asyncio.gather(*(self.reach(line, one.user) for one in registered))
+        reached = await asyncio.gather(*(self.is_reachable(line, one.user) for one in registered))
         return {
             "silence_s": round(silence, 2),
             "calls": self.count,
@@ -169,12 +169,12 @@ class Crowd:
             "failures": self.tally.failures[:5],
         }
 
-    async def reach(self, line: Line, user: str) -> bool:
+    async def is_reachable(self, line: Line, user: str) -> bool:
         """Return True if a MESSAGE reaches a registered user, retrying after 503."""
         uri, who = f"sip:{user}@{DOMAIN}", f"<sip:probe@{DOMAIN}>;tag=m"
-        for number in range(PATIENCE):
+        for number in range(MAX_RETRIES):
             text = request(line, "MESSAGE", uri, f"m{number}-{user}", 1, who, f"<{uri}>")
-            answer = await Inquiry(line, text).final(8.0)
+            answer = await UacTransaction(line, text).final(8.0)
             if answer is None or answer.status != 503:
                 return answer is not None and answer.status == 200
             await asyncio.sleep(float(answer.get("retry-after") or 1))
@@ -185,7 +185,7 @@ class Crowd:
 
 
 HOME: Final = "home"
-AT_HOME, ROUTER = "10.99.0.2", "10.99.0.1"
+HOME_IP, ROUTER = "10.99.0.2", "10.99.0.1"
 KEEPALIVED: Final = "keepalived"
 LAYOUTS: Final = ("address", KEEPALIVED, "database", "service")
 WITHOUT_DATABASE: Final = ("address", KEEPALIVED)
@@ -279,8 +279,8 @@ class Pair:
 
     def __init__(self, layout: str, network: Network, folder: Path, args: Any, database: str):
         self.layout, self.network, self.args = layout, network, args
-        # `moves`: Pacemaker moves sipherd itself
-        self.moves, self.has_database = layout == "service", bool(database)
+        # `moves_service`: Pacemaker moves sipherd itself
+        self.moves_service, self.has_database = layout == "service", bool(database)
         self.keepalived = layout == KEEPALIVED
         services = keepalived.services(binary()) if self.keepalived else SERVICES
         self.machines = {
@@ -288,13 +288,13 @@ class Pair:
         }
         for number, machine in self.machines.items():
             other = 3 - number
-            text = SETTINGS + (SHARED if database else "") + ("" if self.moves else CLUSTER)
+            text = SETTINGS + (SHARED if database else "") + ("" if self.moves_service else CLUSTER)
             known = {
                 "number": number,
                 "other_number": other,
                 "own": static_address(number),
                 "other": static_address(other),
-                "virtual": VIRTUAL,
+                "virtual": VIRTUAL_IP,
                 "domain": DOMAIN,
                 "database": database,
             }
@@ -316,7 +316,7 @@ class Pair:
         for machine in self.machines.values():
             machine.start()
         if self.keepalived:
-            self.wait(240, self.is_well, "one address, and sipherd well")
+            self.wait(240, self.is_serving, "one address, and sipherd well")
             return
         self.wait(90, lambda: "Online: [ node1 node2 ]" in self.status(), "both nodes online")
         first = self.machines[1]
@@ -327,9 +327,9 @@ class Pair:
         if self.has_database:
             file = "/run/sipherd/sipherd.toml"
             first.run(str(binary()), "db", "create", "-c", file, check=True)
-        (first.disk / "crm").write_text(resources(self.moves))
+        (first.disk / "crm").write_text(resources(self.moves_service))
         first.run("crm", "-F", "configure", "load", "replace", "/run/sipherd/crm", check=True)
-        self.wait(240, self.is_well, "one address, and sipherd well")
+        self.wait(240, self.is_serving, "one address, and sipherd well")
 
     def status(self) -> str:
         if self.keepalived:
@@ -350,7 +350,7 @@ class Pair:
             for number, machine in self.machines.items()
             if machine.process is not None
             and machine.process.poll() is None
-            and f" {VIRTUAL}/" in machine.run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
+            and f" {VIRTUAL_IP}/" in machine.run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
         ]
 
     def health(self, number: int) -> str:
@@ -358,9 +358,9 @@ class Pair:
         words = [str(binary()), "health", "-c", "/run/sipherd/sipherd.toml"]
         return self.machines[number].run(*words).strip()
 
-    def is_well(self) -> bool:
+    def is_serving(self) -> bool:
         holders = self.holders()
-        where = holders if self.moves else self.machines
+        where = holders if self.moves_service else self.machines
         return len(holders) == 1 and all(self.health(number) == "serving" for number in where)
 
     def signal(self, number: int, name: str) -> None:
@@ -379,7 +379,7 @@ def resources(moves: bool) -> str:
         f"params binary={binary()} config=/run/sipherd/sipherd.toml user=root log=/run/sipherd/log"
     )
     for shipped, here in (
-        ("ip=10.0.0.10 cidr_netmask=24", f"ip={VIRTUAL} cidr_netmask=24 nic=eth0"),
+        ("ip=10.0.0.10 cidr_netmask=24", f"ip={VIRTUAL_IP} cidr_netmask=24 nic=eth0"),
         ("ocf:sipherd:sipherd", f"ocf:sipherd:sipherd {server}"),
         ("start timeout=60s op stop timeout=20s", "start timeout=180s op stop timeout=60s"),
         ("interval=10s timeout=10s", "interval=10s timeout=30s"),
@@ -434,7 +434,7 @@ def split(pair: Pair, holder: int) -> None:
         machine.isolate(True)
 
 
-def mend(pair: Pair, holder: int) -> None:
+def restore_link(pair: Pair, holder: int) -> None:
     for machine in pair.machines.values():
         machine.isolate(False)
 
@@ -448,15 +448,15 @@ EVENTS: Final[dict[str, Callable[[Pair, int], None]]] = {
     "cannot start": break_and_kill,
     "power cut": cut_power,
     "link cut": split,
-    "link back": mend,
+    "link back": restore_link,
 }
 ONLY_PACEMAKER: Final = ("standby",)
 SPLIT_S: Final = 10.0
 
 
-async def watch(pair: Pair, event: str, calls: int) -> dict[str, Any]:
+async def observe_event(pair: Pair, event: str, calls: int) -> dict[str, Any]:
     """Trigger one event while the phones are active, and return what they observed."""
-    crowd = Crowd((VIRTUAL, 5060), AT_HOME, calls)
+    crowd = PhoneGroup((VIRTUAL_IP, 5060), HOME_IP, calls)
     await crowd.begin()
     (holder,) = await asyncio.to_thread(pair.holders)
     if event == "link back":
@@ -488,14 +488,14 @@ def behind_a_nat(network: Network) -> Iterator[None]:
         network.ip(PHONES, "link", "set", "home", "up")
         for words in (
             ("link", "set", "lo", "up"),
-            ("addr", "add", f"{AT_HOME}/24", "dev", "eth0"),
+            ("addr", "add", f"{HOME_IP}/24", "dev", "eth0"),
             ("link", "set", "eth0", "up"),
             ("route", "add", "default", "via", ROUTER),
         ):
             network.ip(HOME, *words)
         rules = (
             "table ip nat { chain out { type nat hook postrouting priority srcnat; "
-            f"ip saddr {AT_HOME} masquerade; }}; }}"
+            f"ip saddr {HOME_IP} masquerade; }}; }}"
         )
         run_in(network, PHONES, "sysctl", "-qw", "net.ipv4.ip_forward=1")
         run_in(network, PHONES, "nft", rules)
@@ -506,7 +506,7 @@ def behind_a_nat(network: Network) -> Iterator[None]:
 
 def run_in(network: Network, who: str, *words: str) -> None:
     """Run a command in a network namespace."""
-    subprocess.run(network.within(who, words), check=True)
+    subprocess.run(network.command_in_namespace(who, words), check=True)
 
 
 @contextmanager
@@ -517,7 +517,7 @@ def database(network: Network, folder: Path, layout: str) -> Iterator[str]:
         return
     place = folder / "db"
     place.mkdir()
-    with network.entered(PHONES):
+    with network.in_namespace(PHONES):
         server = MariaDb(place, "--bind-address=0.0.0.0")
         server.start()
     try:
@@ -525,7 +525,7 @@ def database(network: Network, folder: Path, layout: str) -> Iterator[str]:
             f"CREATE USER '{USER}'@'%' IDENTIFIED BY 'lab'; GRANT ALL ON *.* TO '{USER}'@'%';"
         )
         server.sql("CREATE DATABASE sipherd CHARACTER SET utf8mb4")
-        yield f"mysql://{USER}:lab@{HERE}:{server.port}/sipherd"
+        yield f"mysql://{USER}:lab@{PHONES_IP}:{server.port}/sipherd"
     finally:
         server.stop()
 
@@ -539,8 +539,8 @@ def perform(layout: str, event: str, args: argparse.Namespace) -> dict[str, Any]
             pair = Pair(layout, network, folder, args, url)
             try:
                 pair.start()
-                with network.entered(HOME):
-                    return asyncio.run(watch(pair, event, args.calls))
+                with network.in_namespace(HOME):
+                    return asyncio.run(observe_event(pair, event, args.calls))
             finally:
                 if args.keep:
                     with suppress(KeyboardInterrupt):

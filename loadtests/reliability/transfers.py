@@ -89,7 +89,7 @@ CARRIER: Final = "127.0.0.2"  # otherwise all phones would be identified as the 
 MEDIA: Final = "127.0.0.3"
 NUMBER: Final = re.compile(r"\d+")  # scenario number, part of each party's name
 WAIT_S: Final = 90.0  # timeout for a response and for the last CDR
-Side = tuple[Party, Dialog]  # one party of a call
+CallParty = tuple[Party, Dialog]  # one party of a call
 
 
 class Office:
@@ -102,7 +102,7 @@ class Office:
         self.switches = {name: Switch(at) for name in ("outside", "office", "colleagues")}
         self.switches["carrier"] = Switch(at, CARRIER, carrier)
         self.switches["media"] = Switch(at, MEDIA, carrier)
-        self.told: dict[int, str] = {}  # completed scenarios, by number
+        self.completed: dict[int, str] = {}  # completed scenarios, by number
         self.failures: list[str] = []
 
     def party(self, switch: str, user: str, says: str = "200 OK") -> Party:
@@ -117,7 +117,7 @@ class Office:
 
     # -- scenarios ---------------------------------------------------------------------------------
 
-    def begin(self, number: int) -> tuple[Side, Side]:
+    def begin(self, number: int) -> tuple[CallParty, CallParty]:
         """Set up a call from an external caller to Bob and return both parties."""
         self.party("media", f"music{number}")
         caller, bob = self.party("outside", f"caller{number}"), self.party("office", f"bob{number}")
@@ -131,8 +131,8 @@ class Office:
         caller, (bob, call) = self.begin(number)
         far = self.party("carrier", f"far{number}")
         bob.refer(call, f"{far.user}@{DOMAIN}")
-        self.leave(bob, call)
-        self.talk(caller, (far, far.taken()))
+        self.expect_transfer_done(bob, call)
+        self.talk(caller, (far, far.incoming_dialog()))
 
     def busy(self, number: int) -> None:
         """Run a blind transfer to a busy number, after which the original call continues."""
@@ -150,44 +150,44 @@ class Office:
         self.pause()
         bob.refer(call, f"{far.user}@{DOMAIN}", instead=asking)
         bob.expect("BYE", asking.call_id)
-        self.leave(bob, call)
-        self.talk(caller, (far, far.taken()))
+        self.expect_transfer_done(bob, call)
+        self.talk(caller, (far, far.incoming_dialog()))
 
     def parked(self, number: int) -> None:
         """Run a scenario in which Bob parks the caller and Carol retrieves the call."""
         (caller, ours), (bob, call) = self.begin(number)
         bob.refer(call, f"park{number}@{DOMAIN}")
-        self.leave(bob, call)
+        self.expect_transfer_done(bob, call)
         self.pause()
         carol = self.party("colleagues", f"carol{number}")
         hers = carol.call(f"sip:park{number}@{DOMAIN}")
-        caller.reach(ours, carol)
+        caller.wait_until_bridged(ours, carol)
         self.talk((caller, ours), (carol, hers))
 
-    def leave(self, party: Party, call: Dialog) -> None:
+    def expect_transfer_done(self, party: Party, call: Dialog) -> None:
         """Expect the transferor to get the final NOTIFY and a BYE."""
         party.expect("NOTIFY", "SIP/2.0 200")
         party.expect("BYE", call.call_id)
 
-    def talk(self, *sides: Side) -> None:
+    def talk(self, *sides: CallParty) -> None:
         """Check that INFO passes in both directions, then hang up from a random side."""
         for (speaker, call), (listener, _) in (sides, sides[::-1]):
-            heard = len(listener.asked("INFO"))
-            speaker.say(call)
+            heard = len(listener.received_requests("INFO"))
+            speaker.send_in_dialog(call)
             listener.expect("INFO", after=heard)
         self.pause()
         (first, call), (second, _) = self.chance.sample(sides, 2)
         first.hang_up(call, second)
 
-    def tell(self, kind: str, number: int) -> None:
+    def run_scenario(self, kind: str, number: int) -> None:
         """Run one scenario and record its success or failure."""
         try:
             getattr(self, kind)(number)
-            self.told[number] = kind
+            self.completed[number] = kind
         except AssertionError as error:
             self.failures.append(f"{kind} {number}: {error}")
 
-    async def play(self) -> int:
+    async def run_scenarios(self) -> int:
         """Run all scenarios while killing workers, and return the number of kills."""
         killer = Killer(self.server, self.chance, self.args.calls / self.args.rate / 50)
         killing = asyncio.ensure_future(killer.kill([WORKER], self.args.kills, lambda _: None))
@@ -195,7 +195,9 @@ class Office:
         with ThreadPoolExecutor(self.args.calls) as people:
             tasks = []
             for number, kind in zip(range(self.args.calls), kinds, strict=False):
-                told = asyncio.get_running_loop().run_in_executor(people, self.tell, kind, number)
+                told = asyncio.get_running_loop().run_in_executor(
+                    people, self.run_scenario, kind, number
+                )
                 tasks.append(told)
                 await asyncio.sleep(1 / self.args.rate)
             await asyncio.gather(*tasks)
@@ -205,18 +207,20 @@ class Office:
         return killer.kills
 
 
-def written(server: Sipherd) -> list[dict[str, Any]]:
+def cdrs_without_music(server: Sipherd) -> list[dict[str, Any]]:
     """Return the CDRs, excluding music on hold calls, which not every caller reaches."""
     lines = records(server.directory)
     return [line for line in lines if not line["callee"].startswith("sip:music")]
 
 
-def books(server: Sipherd, told: dict[int, str]) -> tuple[dict[str, Any], dict[str, Any]]:
+def final_accounting(
+    server: Sipherd, told: dict[int, str]
+) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the actual and the expected final counts."""
     wanted = sum(RECORDS[kind] for kind in told.values())
-    wait_until(lambda: len(written(server)) >= wanted, WAIT_S, 0.5)
+    wait_until(lambda: len(cdrs_without_music(server)) >= wanted, WAIT_S, 0.5)
     wait_until(lambda: not server.ctl("dlg_list")["count"], WAIT_S, 0.5)
-    lines = written(server)
+    lines = cdrs_without_music(server)
     calls = Counter(int(NUMBER.findall(line["call_id"])[0]) for line in lines)
     (carrier,) = server.ctl("gateway_list")["Gateways"]
     found = {
@@ -251,15 +255,15 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
     began = time.monotonic()
     with Sipherd(folder, settings=settings) as server:
         office = Office(args, server, carrier)
-        kills = asyncio.run(office.play())
-        found, right = books(server, office.told)
+        kills = asyncio.run(office.run_scenarios())
+        found, right = final_accounting(server, office.completed)
         tracebacks = server.tracebacks()
     report = {
         "seed": args.seed,
         "calls": args.calls,
         "kills": kills,
         "seconds": round(time.monotonic() - began, 1),
-        "told": Counter(office.told.values()),
+        "told": Counter(office.completed.values()),
         **found,
         "tracebacks": tracebacks,
         "failures": office.failures[:20],

@@ -25,8 +25,8 @@ from typing import Any
 
 from loadtests.nodes.pair import ClusterNode, make_pair
 from loadtests.nodes.servers import ServerFailed, wait_until
-from loadtests.phones.agents import Call, Callee, Incoming, Tally
-from loadtests.phones.wire import GIVE_UP, Line, Packet
+from loadtests.phones.agents import Call, Callee, IncomingCall, Tally
+from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, Line, Packet
 from loadtests.results.command import measure, options
 
 # -- A carrier with a concurrent call limit that records every violation --------------------------
@@ -46,22 +46,22 @@ class Carrier(Callee):
     def __init__(self, line: Line, tally: Tally, chance: random.Random, limit: int) -> None:
         super().__init__(line, tally, chance)
         self.limit = limit
-        self.up: set[Incoming] = set()
-        self.most = 0
-        self.taken = 0
+        self.up: set[IncomingCall] = set()
+        self.peak_calls = 0
+        self.total_calls = 0
         self.too_many: list[str] = []
 
     def handle(self, packet: Packet) -> None:
         super().handle(packet)
         self.up = {call for call in self.up if not call.over.is_set()}
 
-    async def decide(self, call: Incoming) -> None:
+    async def answer_or_reject(self, call: IncomingCall) -> None:
         self.up.add(call)
-        self.taken += 1
-        self.most = max(self.most, len(self.up))
+        self.total_calls += 1
+        self.peak_calls = max(self.peak_calls, len(self.up))
         if len(self.up) > self.limit:
             self.too_many.append(call.id)
-        await self.insist(call)
+        await self.send_final_response(call)
         if not call.acked.is_set():
             self.up.discard(call)
 
@@ -74,27 +74,28 @@ class Attempt(Call):
         self.is_refused = False
 
     async def place(self) -> None:
-        self.inquiry.send()
-        final = await self.inquiry.next(200, 2 * GIVE_UP)
+        self.transaction.send()
+        final = await self.transaction.next(200, 2 * TRANSACTION_TIMEOUT_S)
         if final is None:
             self.fail("no final answer")
         elif final.status == 200:
             await self.talk(final)
         else:
             self.is_refused = final.status == 503
-            self.refuse(final)
+            self.ack_failure(final)
             if not self.is_refused:
                 self.fail(final.first)
 
 
-class Rush:
+class CallBurst:
     """A burst of simultaneous attempts. Answered calls stay up until all have a response."""
 
     def __init__(self, lines: list[Line], attempts: int, tally: Tally, chance: random.Random):
         self.waiting = attempts
         self.answered = asyncio.Event()
         self.attempts = [
-            Rushing(self, lines[number % len(lines)], tally, chance) for number in range(attempts)
+            BurstAttempt(self, lines[number % len(lines)], tally, chance)
+            for number in range(attempts)
         ]
 
     async def run(self) -> int:
@@ -102,34 +103,34 @@ class Rush:
         await asyncio.gather(*(attempt.run() for attempt in self.attempts))
         return sum(attempt.is_refused for attempt in self.attempts)
 
-    def note(self) -> None:
+    def count_response(self) -> None:
         """Count one attempt that has received its final response."""
         self.waiting -= 1
         if self.waiting == 0:
             self.answered.set()
 
 
-class Rushing(Attempt):
-    """A call attempt that is part of a `Rush`."""
+class BurstAttempt(Attempt):
+    """A call attempt that is part of a `CallBurst`."""
 
-    def __init__(self, rush: Rush, line: Line, tally: Tally, chance: random.Random) -> None:
+    def __init__(self, rush: CallBurst, line: Line, tally: Tally, chance: random.Random) -> None:
         super().__init__(line, tally, chance)
         self.rush = rush
 
-    async def stay(self) -> None:
-        self.rush.note()
+    async def wait_call_duration(self) -> None:
+        self.rush.count_response()
         await self.rush.answered.wait()
 
-    def refuse(self, final: Packet) -> None:
-        super().refuse(final)
-        self.rush.note()
+    def ack_failure(self, final: Packet) -> None:
+        super().ack_failure(final)
+        self.rush.count_response()
 
     def fail(self, what: str) -> None:
         super().fail(what)
         self.rush.answered.set()
 
 
-async def dial_on(line: Line, tally: Tally, chance: random.Random, until: float) -> int:
+async def keep_dialling(line: Line, tally: Tally, chance: random.Random, until: float) -> int:
     """Redial from one phone until the deadline, and return the number of rejections."""
     refused = 0
     while time.monotonic() < until:
@@ -169,7 +170,7 @@ STILL_COUNTED = "calls are still counted"
 Report = dict[str, Any]
 
 
-class Run:
+class TrunkLimitRun:
     """The nodes, the carrier and the callers of one run."""
 
     def __init__(self, folder: Path, args: argparse.Namespace) -> None:
@@ -190,7 +191,7 @@ class Run:
             (node.directory / "policy.py").write_text(POLICY)
         try:
             await asyncio.to_thread(self.start)
-            await self.go_through()
+            await self.run_rounds()
         finally:
             for node in self.nodes:
                 await asyncio.to_thread(node.kill_everything)
@@ -201,21 +202,21 @@ class Run:
             node.start()
         self.wait("the nodes are not synced", lambda: all(n.status()["synced"] for n in self.nodes))
 
-    async def go_through(self) -> None:
+    async def run_rounds(self) -> None:
         """Run all rounds."""
         first, second = self.nodes
-        await self.play_round("both", self.nodes)
-        await self.play_round("worker killed", self.nodes, self.kill_worker)
-        await self.take_turns()
+        await self.run_round("both", self.nodes)
+        await self.run_round("worker killed", self.nodes, self.kill_worker)
+        await self.alternate_nodes()
         if self.args.brief:
             return
-        await self.play_round("node killed", self.nodes, self.kill_node)
+        await self.run_round("node killed", self.nodes, self.kill_node)
         await asyncio.to_thread(second.kill_everything)
-        await self.play_round("node 1 alone", (first,))
+        await self.run_round("node 1 alone", (first,))
         await asyncio.to_thread(second.start)
-        await self.play_round("node 2 back", self.nodes)
+        await self.run_round("node 2 back", self.nodes)
 
-    async def take_turns(self) -> None:
+    async def alternate_nodes(self) -> None:
         """Make single calls at alternating nodes, so that the quota has to follow them."""
         for node in 5 * self.nodes:
             await asyncio.to_thread(self.wait, STILL_COUNTED, lambda: not self.count(self.nodes))
@@ -241,7 +242,7 @@ class Run:
         await asyncio.sleep(3)
         await asyncio.to_thread(second.start)
 
-    async def play_round(
+    async def run_round(
         self,
         name: str,
         nodes: tuple[ClusterNode, ...],
@@ -250,16 +251,16 @@ class Run:
         """Wait until the quotas add up, run a burst, and wait until all counts are zero."""
         counted = time.monotonic()
         await asyncio.to_thread(
-            self.wait, "places are missing", lambda: sum(map(share_of, nodes)) == self.args.limit
+            self.wait, "places are missing", lambda: sum(map(quota_of, nodes)) == self.args.limit
         )
         seconds_to_divide = time.monotonic() - counted
-        self.carrier.most = self.carrier.taken = 0
+        self.carrier.peak_calls = self.carrier.total_calls = 0
         lines = [await Line.open((node.host, node.port)) for node in nodes for _ in range(LINES)]
         began = time.monotonic()
-        refused = await Rush(lines, self.args.attempts, self.tally, self.chance).run()
+        refused = await CallBurst(lines, self.args.attempts, self.tally, self.chance).run()
         until = time.monotonic() + self.args.seconds
         phones = [
-            asyncio.ensure_future(dial_on(line, self.tally, self.chance, until))
+            asyncio.ensure_future(keep_dialling(line, self.tally, self.chance, until))
             for line in lines
             for _ in range(PHONES // len(lines))
         ]
@@ -273,8 +274,8 @@ class Run:
         counted = time.monotonic()
         await asyncio.to_thread(self.wait, STILL_COUNTED, lambda: not self.count(nodes))
         self.rounds[name] = {
-            "most": self.carrier.most,
-            "taken": self.carrier.taken,
+            "most": self.carrier.peak_calls,
+            "taken": self.carrier.total_calls,
             "refused": refused,
             "seconds_to_divide": round(seconds_to_divide, 1),
             "seconds": round(seconds, 1),
@@ -295,14 +296,14 @@ def calls_of(node: ClusterNode) -> int:
     return int(node.ctl("gateway_list")["Gateways"][0]["calls"])
 
 
-def share_of(node: ClusterNode) -> int:
+def quota_of(node: ClusterNode) -> int:
     """Return a node's quota of calls on the gateway."""
     return node.ctl("gateway_list")["Gateways"][0]["share"] or 0
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     """Run the test and return the report and whether it passed."""
-    run = Run(folder, args)
+    run = TrunkLimitRun(folder, args)
     asyncio.run(run.play())
     report = {
         "seed": args.seed,

@@ -30,21 +30,21 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine import processes
-from loadtests.nodes.programs import Edits, Programs
+from loadtests.nodes.programs import Edits, InstalledVersions
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.traffic import Load, Traffic, compare_bindings, contacts, report_of
+from loadtests.phones.traffic import Load, Traffic, compare_bindings, contacts, traffic_report
 from loadtests.phones.wire import Line, Packet
 from loadtests.results.command import measure, options
-from loadtests.results.samples import Sample, draw_samples, figures_of, growths, take
+from loadtests.results.samples import Sample, draw_samples, growths, read_statistics, take_sample
 from proxy.errors import SipherdError
-from workers.control.client import ask
+from workers.control.client import send_command
 
 CAPACITY = 20_000
 PATIENCE_S = 90.0
 PROBE_S = 0.004
 LOST_S = 3.0
-LOOK_S = 0.02
-GREW_BYTES = 1 << 20
+POLL_S = 0.02
+MAX_GROWTH_BYTES = 1 << 20
 FAILING: Edits = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
 DRAINING_FDS = 20  # allowance for workers still draining at the end of a short run
 
@@ -56,7 +56,7 @@ class Upgradable(Sipherd):
         super().__init__(folder, capacity=CAPACITY)
         place = folder / "programs"
         place.mkdir()
-        self.programs = Programs(place)
+        self.programs = InstalledVersions(place)
 
     def spawn(self) -> None:
         """Start the server through the symlink, outside any version's directory."""
@@ -73,7 +73,7 @@ class Upgradable(Sipherd):
     def versions(self) -> dict[int, str]:
         """Return the version of each process by PID, or {} if the control process is down."""
         try:
-            rows = ask(self.runtime_dir, "ps", {})["result"]["Processes"]
+            rows = send_command(self.runtime_dir, "ps", {})["result"]["Processes"]
         except SipherdError:
             return {}
         return {row["PID"]: row["Version"] for row in rows}
@@ -129,11 +129,11 @@ class Upgrades:
         self.traffic = Traffic(server, load, random.Random(args.seed))
         self.prober = Prober()
         self.wrong: list[str] = []
-        self.taken_s: list[float] = []
+        self.durations_s: list[float] = []
         self.gaps_s: list[float] = []
         self.samples: list[Sample] = []
 
-    async def become(self, version: str, edits: Edits, outcome: str) -> float:
+    async def install_and_upgrade(self, version: str, edits: Edits, outcome: str) -> float:
         """Install a version, send SIGUSR2, and return the seconds until `outcome` is logged."""
         await asyncio.to_thread(self.server.programs.install, version, edits)
         before = self.server.log.count(outcome)
@@ -143,26 +143,28 @@ class Upgrades:
             if time.monotonic() > began + PATIENCE_S:
                 self.wrong.append(f"upgrade to {version}: {self.server.log[-600:]}")
                 break
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         return time.monotonic() - began
 
-    async def fail(self, number: int) -> None:
+    async def run_failing_upgrade(self, number: int) -> None:
         """Trigger a failing upgrade and wait until it has been rolled back."""
         before = set(self.server.versions().values())
-        await self.become(f"{number + 2}-failing", FAILING, "upgrade failed")
+        await self.install_and_upgrade(f"{number + 2}-failing", FAILING, "upgrade failed")
         until = time.monotonic() + PATIENCE_S
         while not (found := set(self.server.versions().values())) or found - before:
             if time.monotonic() > until:
                 self.wrong.append(f"not undone: {self.server.versions()}")
                 return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
     async def upgrade(self, number: int) -> None:
         """Upgrade once and check that all serving processes run the new version."""
         version, began = str(number + 2), time.monotonic()
         if self.args.failing:
-            await self.fail(number)
-        self.taken_s.append(await self.become(version, {}, f" upgraded version={version} "))
+            await self.run_failing_upgrade(number)
+        self.durations_s.append(
+            await self.install_and_upgrade(version, {}, f" upgraded version={version} ")
+        )
         found = list(self.server.versions().values())
         if found[0] != version or found.count(version) < 3 + self.server.workers:
             self.wrong.append(f"upgrade to {version}: {found}")
@@ -184,7 +186,7 @@ class Upgrades:
         await asyncio.sleep(1.0)
         for number in range(self.args.times):
             await self.upgrade(number)
-            self.samples.append(take(self.server, float(number)))
+            self.samples.append(take_sample(self.server, float(number)))
             print(f"{number + 1} upgrades, {len(self.wrong)} went wrong", file=sys.stderr)
             await asyncio.sleep(self.args.pause)
         if reloading is not None:
@@ -198,7 +200,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     server = Upgradable(folder)
     if args.first:
-        server.programs.place("1", args.first)
+        server.programs.install_from("1", args.first)
     else:
         server.programs.install("1")
     began = time.monotonic()
@@ -207,12 +209,12 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         asyncio.run(upgrades.run())
         bindings = compare_bindings(upgrades.traffic, contacts(server))
         counted = ("upgrades", "reloads", "restarts", "receive_drops")
-        figures = figures_of(server, *(f"sipherd:{name}" for name in counted))
+        figures = read_statistics(server, *(f"sipherd:{name}" for name in counted))
         alive = processes.alive(server.pid)
         tracebacks = server.tracebacks()
     grew = growths(upgrades.samples, lambda each: each.memory)
     files = growths(upgrades.samples, lambda each: each.descriptors)
-    gaps, taken = sorted(upgrades.gaps_s), sorted(upgrades.taken_s)
+    gaps, taken = sorted(upgrades.gaps_s), sorted(upgrades.durations_s)
     report = {
         "times": args.times,
         "seconds": round(time.monotonic() - began, 1),
@@ -224,7 +226,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         "probes": len(upgrades.prober.waits),
         "probes_lost": len(upgrades.prober.sent),
         "bindings": bindings,
-        **report_of(upgrades.traffic),
+        **traffic_report(upgrades.traffic),
         **figures,
         "memory_growth_bytes": grew,
         "descriptor_growth": files,
@@ -243,7 +245,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         and figures["sipherd:upgrades"] == args.times
         and not (figures["sipherd:restarts"] or figures["sipherd:receive_drops"])
         and gaps[-1] < args.gap
-        and grew.get(supervisor, 0) < GREW_BYTES
+        and grew.get(supervisor, 0) < MAX_GROWTH_BYTES
         and files.get(supervisor, 0) < max(args.times, DRAINING_FDS)
     )
     return report, good

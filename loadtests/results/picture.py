@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-SHARES = (0.5, 0.95, 0.99)
+QUANTILES = (0.5, 0.95, 0.99)
 
 
 def percentile(ordered: list[float], share: float) -> float:
@@ -17,7 +17,7 @@ def percentile(ordered: list[float], share: float) -> float:
 
 
 @dataclass(frozen=True)
-class Second:
+class SecondStats:
     """One second's operations, failures, latency percentiles in ms, and other events."""
 
     at: int
@@ -28,15 +28,15 @@ class Second:
 
 
 @dataclass
-class Course:
+class Timeline:
     """The per-second statistics of a run. Raw samples are kept only for the current second."""
 
-    seconds: list[Second] = field(default_factory=list)
+    seconds: list[SecondStats] = field(default_factory=list)
     _at: int = -1
     _latencies: list[float] = field(default_factory=list)
     _failed: int = 0
 
-    def note(self, at: float, milliseconds: float, failed: bool) -> None:
+    def record(self, at: float, milliseconds: float, failed: bool) -> None:
         """Record an operation that finished `at` seconds into the run."""
         if int(at) > self._at:
             self.close()
@@ -48,8 +48,8 @@ class Course:
         """Summarise the current second and append it to `seconds`."""
         if self._latencies:
             ordered = sorted(self._latencies)
-            shown = tuple(percentile(ordered, share) for share in SHARES)
-            self.seconds.append(Second(self._at, len(ordered), self._failed, shown))
+            shown = tuple(percentile(ordered, share) for share in QUANTILES)
+            self.seconds.append(SecondStats(self._at, len(ordered), self._failed, shown))
         self._latencies, self._failed = [], 0
 
 
@@ -64,12 +64,12 @@ class Panel:
     bars: bool = False
 
 
-def draw(course: Course, path: Path, title: str) -> None:
+def draw(course: Timeline, path: Path, title: str) -> None:
     """Draw rate, latency, failures and other events over time as a PNG file."""
     at = [each.at for each in course.seconds]
     latencies = {
         f"p{share * 100:.0f}": [each.latencies[number] for each in course.seconds]
-        for number, share in enumerate(SHARES)
+        for number, share in enumerate(QUANTILES)
     }
     panels = [
         Panel("operations / s", {"": [each.count for each in course.seconds]}, at),

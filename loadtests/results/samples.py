@@ -9,7 +9,7 @@ from pathlib import Path
 from loadtests.machine import processes
 from loadtests.nodes.servers import Sipherd
 from loadtests.results.picture import Panel, draw_panels
-from workers.control.client import ask
+from workers.control.client import send_command
 
 MEGABYTE = 1 << 20
 
@@ -21,14 +21,14 @@ class Sample:
     at: float
     memory: dict[str, int]
     descriptors: dict[str, int]
-    figures: dict[str, int]
+    metrics: dict[str, int]
 
 
-def take(server: Sipherd, at: float, names: Sequence[str] = ()) -> Sample:
+def take_sample(server: Sipherd, at: float, names: Sequence[str] = ()) -> Sample:
     """Sample all of the server's processes and the named statistics."""
     titles = {pid: processes.title(pid) for pid in processes.tree(server.pid)}
     ours = {pid: title for pid, title in titles.items() if title.startswith("sipherd: ")}
-    figures = figures_of(server, *names) if names else {}
+    figures = read_statistics(server, *names) if names else {}
     return Sample(
         at,
         {title: processes.private_bytes(pid) for pid, title in ours.items()},
@@ -37,16 +37,16 @@ def take(server: Sipherd, at: float, names: Sequence[str] = ()) -> Sample:
     )
 
 
-def figures_of(server: Sipherd, *names: str) -> dict[str, int]:
+def read_statistics(server: Sipherd, *names: str) -> dict[str, int]:
     """Return statistics over the control socket, without starting a process."""
-    answer = ask(server.runtime_dir, "get_statistics", {"statistics": list(names)})
+    answer = send_command(server.runtime_dir, "get_statistics", {"statistics": list(names)})
     found: dict[str, int] = answer["result"]
     return found
 
 
-def editions(server: Sipherd) -> dict[int, int]:
+def config_revisions(server: Sipherd) -> dict[int, int]:
     """Return the configuration revision of each process except the supervisor, by PID."""
-    rows = ask(server.runtime_dir, "ps", {})["result"]["Processes"]
+    rows = send_command(server.runtime_dir, "ps", {})["result"]["Processes"]
     return {row["PID"]: row["Edition"] for row in rows[1:]}
 
 
@@ -77,8 +77,8 @@ def draw_samples(samples: Sequence[Sample], path: Path, title: str, *more: Panel
     }
     files = {"": [float(sum(each.descriptors.values())) for each in samples]}
     figures = {
-        name: [float(each.figures.get(name, 0)) for each in samples]
-        for name in sorted({name for each in samples for name in each.figures})
+        name: [float(each.metrics.get(name, 0)) for each in samples]
+        for name in sorted({name for each in samples for name in each.metrics})
     }
     panels = [*more, Panel("MB of memory", memory, at), Panel("open files", files, at)]
     if figures:

@@ -26,7 +26,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, json_line
 from loadtests.phones.generating import build
 from loadtests.results.command import measure, options
-from loadtests.results.picture import ControllerState, Second, draw
+from loadtests.results.picture import ControllerState, SecondStats, draw
 
 EVENTS = ("challenged", "resent", "told_to_wait", "timed_out")
 SETTINGS = """
@@ -46,10 +46,10 @@ def prepare(args: argparse.Namespace, folder: Path) -> Sipherd:
     url = sqlite_subscribers(folder / "users.db", args.phones)
     room = int(args.phones * 1.25) + 1_000
     settings = SETTINGS.format(url=url, mode=args.mode, room=room)
-    return Sipherd(folder, capacity=room, settings=settings, workers=args.workers, sheds=True)
+    return Sipherd(folder, capacity=room, settings=settings, workers=args.workers, sheds_load=True)
 
 
-def let_loose(server: Sipherd, args: argparse.Namespace, course: Path) -> dict[str, Any]:
+def run_avalanche(server: Sipherd, args: argparse.Namespace, course: Path) -> dict[str, Any]:
     """Run avalanche.c, print its progress, and return its result."""
     words = {
         "-t": f"{server.host}:{server.port}",
@@ -66,7 +66,7 @@ def let_loose(server: Sipherd, args: argparse.Namespace, course: Path) -> dict[s
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:
         while running.poll() is None:
             time.sleep(1.0 if args.within > 10 else 0.1)
-            if seconds := seconds_of(course):
+            if seconds := read_progress(course):
                 done = sum(each["registered"] for each in seconds)
                 last = seconds[-1]
                 line = f"{last['at'] + 1:4} s: {done} registered, p99 {last['p99_ms']:.1f} ms"
@@ -76,17 +76,17 @@ def let_loose(server: Sipherd, args: argparse.Namespace, course: Path) -> dict[s
     return found
 
 
-def seconds_of(course: Path) -> list[dict[str, Any]]:
+def read_progress(course: Path) -> list[dict[str, Any]]:
     """Return the generator's per-second records so far, skipping an incomplete line."""
     lines = course.read_text().splitlines() if course.exists() else []
     return [json.loads(line) for line in lines if line.endswith("}")]
 
 
-def drawn(seconds: list[dict[str, Any]]) -> ControllerState:
+def to_timeline(seconds: list[dict[str, Any]]) -> ControllerState:
     """Convert the per-second records for charting, counting registrations as operations."""
     return ControllerState(
         [
-            Second(
+            SecondStats(
                 each["at"],
                 each["registered"],
                 each["refused"],
@@ -104,7 +104,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     course = folder / "course.json"
     with server:
         before = server.cpu_by_role()
-        found = let_loose(server, args, course)
+        found = run_avalanche(server, args, course)
         spent = {role: cpu - before[role] for role, cpu in server.cpu_by_role().items()}
         names = ("usrloc:registered_users", "sipherd:restarts", "sipherd:receive_drops")
         counted = server.statistics(*names)
@@ -130,7 +130,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     )
     if args.picture:
         title = f"{args.phones} telephones with digest within {args.seconds:.0f} s"
-        draw(drawn(seconds_of(course)), args.picture, title)
+        draw(to_timeline(read_progress(course)), args.picture, title)
     return report, good
 
 

@@ -25,20 +25,20 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.nodes.servers import DOMAIN, Sipherd
-from loadtests.phones.agents import Call, Callee, Incoming, Registrant, Tally
+from loadtests.phones.agents import Call, Callee, IncomingCall, Registrant, Tally
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import Line, Packet, request, respond
 from loadtests.results.command import Report, measure, options
 from loadtests.results.picture import percentile
-from proxy.subscriptions.notifier import PAUSE_S
+from proxy.subscriptions.notifier import MIN_NOTIFY_INTERVAL_S
 
-BAR_MS: Final = 1_000.0
+MAX_LATENCY_MS: Final = 1_000.0
 LINES: Final = 64  # sockets shared by all watchers
 REGISTERS, SUBSCRIBES = 100, 1_000  # batch sizes
 REPEAT_S: Final = 2.0
 SETTLE_S: Final = 10.0
 LONGEST_S: Final = 110.0  # timeout of the whole run
-DARK: Final = "terminated"
+IDLE_STATE: Final = "terminated"
 STATE: Final = re.compile(r"<state>(\w+)<")
 
 
@@ -49,13 +49,13 @@ async def until(condition: Callable[[], object], seconds: float) -> None:
         await asyncio.sleep(0.01)
 
 
-class Lamps:
+class BlfTracker:
     """Tracks the BLF state that each watcher shows, and which phones' state is stale."""
 
     def __init__(self, phones: int, watchers: int) -> None:
         self.watchers = watchers  # per phone
         self.shown = [""] * (phones * watchers)
-        self.wrong: dict[int, tuple[str, float]] = {}
+        self.stale: dict[int, tuple[str, float]] = {}
         self.took_ms: list[float] = []
         self.overtaken = 0  # still stale when the call changed again
         self.notified = 0
@@ -63,37 +63,37 @@ class Lamps:
     def change(self, phone: int, state: str) -> None:
         """Record the state that a phone's watchers must show from now on."""
         if self.watchers:
-            self.overtaken += phone in self.wrong
-            self.wrong[phone] = (state, time.monotonic())
+            self.overtaken += phone in self.stale
+            self.stale[phone] = (state, time.monotonic())
 
     def show(self, watcher: int, state: str) -> None:
         """Record the state that a watcher received in a NOTIFY."""
         self.notified += 1
         self.shown[watcher] = state
-        self.look(watcher // self.watchers)
+        self.check_phone(watcher // self.watchers)
 
-    def look(self, phone: int) -> None:
+    def check_phone(self, phone: int) -> None:
         """Record the latency if all of a phone's watchers now show the expected state."""
-        wanted, since = self.wrong.get(phone, ("", 0.0))
+        wanted, since = self.stale.get(phone, ("", 0.0))
         first = phone * self.watchers
         if all(each == wanted for each in self.shown[first : first + self.watchers]):
-            del self.wrong[phone]
+            del self.stale[phone]
             self.took_ms.append(1_000 * (time.monotonic() - since))
 
 
-class Run:
+class BlfRun:
     """The phones and the results of one BLF run."""
 
     # both longer than PAUSE_S, by which a notification may be delayed
     ring_s, talk_s = 2.0, 4.0
-    kind = Lamps
+    tracker_class = BlfTracker
 
     def __init__(
         self, server: Sipherd, args: argparse.Namespace, host: str = "", here: str = "127.0.0.1"
     ) -> None:
         self.server, self.args, self.here = server, args, here
         self.address = (host or server.host, server.port)
-        self.lamps = Lamps(args.phones, 0)
+        self.blf = BlfTracker(args.phones, 0)
         self.tally = Tally()
         self.chance = random.Random(1)
         self.pairs = args.phones // 2
@@ -101,20 +101,20 @@ class Run:
         self.cost_ms: dict[str, dict[str, float]] = {}
         self.subscribed_s = 0.0
 
-    async def play(self) -> None:
+    async def run_phases(self) -> None:
         """Run the calls without watchers and then with watchers."""
         await self.register()
         self.cost_ms["unwatched"] = await self.call()
         began = time.monotonic()
         await self.subscribe()
         self.subscribed_s = time.monotonic() - began
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(MIN_NOTIFY_INTERVAL_S)
         self.cost_ms["watched"] = await self.call()
 
     async def register(self) -> None:
         """Register all phones, with one socket for the callers and one for the callees."""
         self.line = await Line.open(self.address, self.here)
-        self.callee = Ringing(self, await Line.open(self.address, self.here))
+        self.callee = RingingCallee(self, await Line.open(self.address, self.here))
         lines = (self.line, self.callee.line)
         phones = [
             Registrant(f"u{number}", lines[number >= self.pairs], self.tally)
@@ -126,11 +126,11 @@ class Run:
 
     async def subscribe(self) -> None:
         """Subscribe all watchers, retransmitting until each has received a NOTIFY."""
-        self.lamps = self.kind(2 * self.pairs, self.args.watchers)
-        shown = self.lamps.shown
+        self.blf = self.tracker_class(2 * self.pairs, self.args.watchers)
+        shown = self.blf.shown
         lines = [await Line.open(self.address, self.here) for _ in range(LINES)]
         for line in lines:
-            line.stranger = partial(self.notified, line)
+            line.default_handler = partial(self.on_notify, line)
         for first in range(0, len(shown), SUBSCRIBES):
             some = range(first, min(first + SUBSCRIBES, len(shown)))
             while missing := [watcher for watcher in some if not shown[watcher]]:
@@ -139,12 +139,12 @@ class Run:
                     line.send(subscription(watcher, watcher // self.args.watchers, line))
                 await until(lambda some=some: all(shown[some.start : some.stop]), REPEAT_S)
 
-    def notified(self, line: Line, packet: Packet) -> None:
+    def on_notify(self, line: Line, packet: Packet) -> None:
         """Respond to a NOTIFY and record its state for the watcher."""
         if packet.method == "NOTIFY" and not packet.status:
             line.send(respond(line, packet, "200 OK", ""))
             watcher = int(packet.get("call-id").removeprefix("lamp-"))
-            self.lamps.show(watcher, STATE.findall(packet.body)[0])
+            self.blf.show(watcher, STATE.findall(packet.body)[0])
 
     async def call(self) -> dict[str, float]:
         """Make the calls and return the CPU time per call in milliseconds, by process role."""
@@ -165,11 +165,11 @@ class Run:
             await until(lambda: self.idle, SETTLE_S)
             tasks.append(asyncio.create_task(self.talk(self.idle.popleft())))
         await asyncio.gather(*tasks)
-        await until(lambda: not self.lamps.wrong, SETTLE_S)
+        await until(lambda: not self.blf.stale, SETTLE_S)
 
     async def talk(self, pair: int) -> None:
         """Make one call between a pair of idle phones."""
-        await Talk(self, pair).run()
+        await WatchedCall(self, pair).run()
         self.idle.append(pair)
 
 
@@ -181,38 +181,38 @@ def subscription(watcher: int, phone: int, line: Line) -> str:
     return request(line, "SUBSCRIBE", uri, f"lamp-{watcher}", 1, *names, extra)
 
 
-class Ringing(Callee):
+class RingingCallee(Callee):
     """The callees (second half of the phones), which ring and then answer."""
 
-    def __init__(self, run: Run, line: Line) -> None:
+    def __init__(self, run: BlfRun, line: Line) -> None:
         super().__init__(line, run.tally, run.chance)
         self.all = run  # for its BLF tracker
 
-    async def decide(self, call: Incoming) -> None:
+    async def answer_or_reject(self, call: IncomingCall) -> None:
         phone = int(call.invite.uri.removeprefix("sip:u").partition("@")[0])
-        self.all.lamps.change(phone, "early")
+        self.all.blf.change(phone, "early")
         await asyncio.sleep(self.all.ring_s)
-        self.all.lamps.change(phone, "confirmed")
-        await self.insist(call)
+        self.all.blf.change(phone, "confirmed")
+        await self.send_final_response(call)
 
 
-class Talk(Call):
+class WatchedCall(Call):
     """A call from a phone in the first half to its partner, ended by the caller."""
 
-    def __init__(self, run: Run, phone: int) -> None:
-        self.lamps, self.phones = run.lamps, (phone, phone + run.pairs)
+    def __init__(self, run: BlfRun, phone: int) -> None:
+        self.blf, self.phones = run.blf, (phone, phone + run.pairs)
         self.talk_s = run.talk_s
         user, login = f"u{phone + run.pairs}", Credentials(f"u{phone}", "")
         super().__init__(run.line, user, "answer", run.tally, run.chance, login)
 
     async def place(self) -> None:
-        self.lamps.change(self.phones[0], "confirmed")
+        self.blf.change(self.phones[0], "confirmed")
         await super().place()
 
-    async def stay(self) -> None:
+    async def wait_call_duration(self) -> None:
         await asyncio.sleep(self.talk_s)
         for phone in self.phones:
-            self.lamps.change(phone, DARK)
+            self.blf.change(phone, IDLE_STATE)
 
 
 def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
@@ -220,14 +220,14 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     watchers = args.phones * args.watchers
     settings = f"[dialog]\nenabled = true\ncapacity = {watchers + 10_000}\n"
     with Sipherd(folder, capacity=2 * args.phones, settings=settings) as server:
-        run = Run(server, args)
+        run = BlfRun(server, args)
         try:
-            asyncio.run(asyncio.wait_for(run.play(), LONGEST_S))
+            asyncio.run(asyncio.wait_for(run.run_phases(), LONGEST_S))
         except TimeoutError:
             run.tally.failures.append(f"not ready after {LONGEST_S:.0f} s")
-    lamps = run.lamps
+    lamps = run.blf
     took = sorted(lamps.took_ms) or [0.0]
-    lit = sum(state != DARK for state in lamps.shown)
+    lit = sum(state != IDLE_STATE for state in lamps.shown)
     failures = run.tally.failures
     report = {
         "phones": args.phones,
@@ -244,7 +244,7 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         "lit": lit,
         "failures": failures[:10],
     }
-    good = took[-1] <= BAR_MS and not (lit or lamps.overtaken or lamps.wrong or failures)
+    good = took[-1] <= MAX_LATENCY_MS and not (lit or lamps.overtaken or lamps.stale or failures)
     return report, good
 
 

@@ -23,19 +23,19 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.generating import generate
 from loadtests.results.command import Report, measure, options
-from proxy.shm.event_ring import bucket_of
-from proxy.shm.history import Event, EventKind, History
-from workers.tables.runtime_dir import HISTORY
+from proxy.shm.event_ring import bucket_for_name
+from proxy.shm.history import EventKind, History, HistoryEvent
+from workers.tables.runtime_dir import HISTORY_FILE
 
-BAR_MS: Final = 100.0
-HISTORY_BAR_MS: Final = 50.0
+MAX_HEALTH_MS: Final = 100.0
+MAX_HISTORY_MS: Final = 50.0
 HISTORY_BYTES: Final = 64 << 20
 EVENTS: Final = 450_000  # more than the history can hold
-ASKED: Final = 20
+HISTORY_QUERIES: Final = 20
 DUMP: Final = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "ul_dump"})
 
 
-def asked(port: int, method: str, path: str, body: str | None = None) -> tuple[float, int]:
+def timed_request(port: int, method: str, path: str, body: str | None = None) -> tuple[float, int]:
     """Make an HTTP request and return its duration in milliseconds and the body size."""
     began = time.perf_counter()
     client = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
@@ -51,8 +51,10 @@ def fill(path: Path, phones: int) -> None:
     for number in range(EVENTS):
         who, other = (b"u%d@example.com" % (each % phones) for each in (number, number * 7))
         names = (who, other, b"203.0.113.8:5060", b"c%d@192.0.2.1" % number)
-        event = Event(EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1)
-        history.ring.append(event.encode(), *map(bucket_of, event.names))
+        event = HistoryEvent(
+            EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1
+        )
+        history.ring.append(event.encode(), *map(bucket_for_name, event.search_keys))
     history.close()
 
 
@@ -64,7 +66,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     )
     settings += f"history_bytes = {HISTORY_BYTES}\n"
     server = Sipherd(folder, capacity=args.phones, settings=settings)
-    fill(server.runtime_dir / HISTORY, args.phones)
+    fill(server.runtime_dir / HISTORY_FILE, args.phones)
     with server:
         generate(server, "fill", "-u", args.phones, "-w", 256)
         until = time.monotonic() + args.seconds
@@ -72,7 +74,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         def repeat(port: int, pause: float, *request: str) -> list[tuple[float, int]]:
             found = []
             while time.monotonic() < until:
-                found.append(asked(port, *request))
+                found.append(timed_request(port, *request))
                 time.sleep(pause)
             return found
 
@@ -87,7 +89,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         times = [each for each, _ in health.result()]
         opened = [each for page in pages for each, _ in page.result()]
         past = []
-        for number in range(ASKED):
+        for number in range(HISTORY_QUERIES):
             began = time.perf_counter()
             assert server.ctl("history", about=f"u{number}")["events"]
             past.append((time.perf_counter() - began) * 1_000)
@@ -101,7 +103,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
             "history_ms": round(max(past), 1),
             "scrape_ms": round(statistics.median(each for each, _ in scrapes.result()), 1),
         }
-    return report, max(times) <= BAR_MS and max(past) <= HISTORY_BAR_MS
+    return report, max(times) <= MAX_HEALTH_MS and max(past) <= MAX_HISTORY_MS
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from loadtests.nodes.pair import make_pair
 from loadtests.nodes.servers import Server, Sipherd
 from loadtests.results.command import Report, measure, options
 
-BAR: Final = 0.5  # percent of one CPU
+MAX_CPU_PERCENT: Final = 0.5  # percent of one CPU
 SETTLED_S: Final = 10.0  # time for the nodes to connect and finish their startup work
 DIALOG: Final = "[dialog]\nenabled = true\n"
 
@@ -29,7 +29,7 @@ DIALOG: Final = "[dialog]\nenabled = true\n"
 def seconds_used(server: Server) -> Counter[str]:
     """Return the CPU time of each process by its title."""
     pids = processes.tree(server.pid)
-    return Counter({processes.title(pid): processes.cpu_seconds_alone(pid) for pid in pids})
+    return Counter({processes.title(pid): processes.process_cpu_seconds(pid) for pid in pids})
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
@@ -52,7 +52,11 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         name.removeprefix("sipherd: "): round(share, 3)
         for name, share in sorted(shares.items(), key=lambda each: -each[1])
     }
-    return {"per_cent": round(total, 2), "bar": BAR, "by_process": by_process}, total <= BAR
+    return {
+        "per_cent": round(total, 2),
+        "bar": MAX_CPU_PERCENT,
+        "by_process": by_process,
+    }, total <= MAX_CPU_PERCENT
 
 
 def main() -> int:

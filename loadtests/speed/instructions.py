@@ -19,10 +19,10 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from loadtests.nodes.counted_worker import MAKES
+from loadtests.nodes.counted_worker import VENDOR_REGISTERS
 from loadtests.results.command import options
 
-OPERATIONS = ("options", "register", "restarted", "digest", "call", "tracked", *MAKES)
+OPERATIONS = ("options", "register", "restarted", "digest", "call", "tracked", *VENDOR_REGISTERS)
 HIDDEN = ("hidden", "between")  # calls with topology hiding and in B2BUA mode
 SMALL = ("call@8", "call@2")  # smaller batches, as on a lightly loaded server
 BY_STREAMS = ("tcp-refresh", "tls-refresh", "tcp-call", "tls-call", "tls-connect")
@@ -36,7 +36,7 @@ Function = tuple[str, str]  # module, name
 Costs = collections.Counter[Function]
 
 
-def profiled(
+def run_profiler(
     operations: Sequence[str], waves: int, folder: Path, padding: int = 0
 ) -> dict[str, Path]:
     """Run Valgrind once and return the profile file of each operation."""
@@ -55,9 +55,9 @@ def profiled(
     return {each: folder / f"{pid}.1" for each, pid in zip(operations, processes, strict=True)}
 
 
-def measured(operations: Sequence[str], runs: int, folder: Path) -> dict[str, Path]:
+def best_profiles(operations: Sequence[str], runs: int, folder: Path) -> dict[str, Path]:
     """Return the profile with the lowest count for each operation over several runs."""
-    found = [profiled(operations, WAVES, folder, 1_000 * run) for run in range(runs)]
+    found = [run_profiler(operations, WAVES, folder, 1_000 * run) for run in range(runs)]
     return {each: min((run[each] for run in found), key=per_operation) for each in operations}
 
 
@@ -117,7 +117,7 @@ def main() -> None:
         raise SystemExit("valgrind is missing: apt-get install valgrind")
     result = {}
     with tempfile.TemporaryDirectory() as folder:
-        profiles = measured(given.only.split(","), given.runs, Path(folder))
+        profiles = best_profiles(given.only.split(","), given.runs, Path(folder))
         for operation, profile in profiles.items():
             result[operation] = per_operation(profile)
             print(f"{operation}: {result[operation]:,} instructions")

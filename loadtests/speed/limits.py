@@ -21,15 +21,15 @@ from pathlib import Path
 from loadtests.results.command import options
 from proxy.limits import algorithms
 from proxy.limits.feedback import ControllerState, Gains, step
-from proxy.limits.source import source_of
+from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
-from proxy.shm.pipe_layout import Timing
-from proxy.shm.pipes import ADMITTED, Pipes
-from proxy.shm.sources import Sources
+from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipes import ADMITTED, PipeTable
+from proxy.shm.sources import FloodSourceTable
 
 TIMES = (1, 2, 10)
 INTERVAL_MS = 1_000
-TIMING = Timing(INTERVAL_MS, INTERVAL_MS, 20, limit_per_interval=True)
+TIMING = PipeTiming(INTERVAL_MS, INTERVAL_MS, 20, limit_per_interval=True)
 CHECKS = 200_000
 
 
@@ -38,7 +38,7 @@ def now_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-def offer(pipes: Pipes, algorithm: int, limit: int, rate: float, until: int, log: Path) -> None:
+def offer(pipes: PipeTable, algorithm: int, limit: int, rate: float, until: int, log: Path) -> None:
     """Make `rate` checks per millisecond and write the times of the admitted ones to `log`."""
     admitted = bytearray()
     begin, sent = now_ms(), 0
@@ -52,13 +52,13 @@ def offer(pipes: Pipes, algorithm: int, limit: int, rate: float, until: int, log
     log.write_bytes(bytes(admitted))
 
 
-def surroundings(pipes: Pipes, times: int, until: int) -> None:
+def simulate_timekeeper(pipes: PipeTable, times: int, until: int) -> None:
     """Feed the rate limiter load samples five times per second, as the timekeeper does."""
     course = ControllerState()
     while (now := now_ms()) < until:
-        admitted = sum(pipe.counter for pipe in pipe_view.listing(pipes, now))
+        admitted = sum(pipe.counter for pipe in pipe_view.list_pipes(pipes, now))
         load = min(admitted / 2_000, 1.0)
-        pipe_view.sample(pipes, load, 1_000 * times, now)
+        pipe_view.store_load_sample(pipes, load, 1_000 * times, now)
         rate, course = step(Gains(), 0.1, load, course)
         pipe_view.set_drop_rate(pipes, b"load", rate)
         time.sleep(0.2)
@@ -66,7 +66,7 @@ def surroundings(pipes: Pipes, times: int, until: int) -> None:
 
 def run(algorithm: int, times: int, arguments: argparse.Namespace, folder: Path) -> bool:
     """Print one row of the table and return True if the limit held in every interval."""
-    pipes = Pipes.create(None, 16, TIMING, seed=7)
+    pipes = PipeTable.create(None, 16, TIMING, seed=7)
     limit = {algorithms.NETWORK: 5_000, algorithms.FEEDBACK: 10}.get(algorithm, arguments.limit)
     until = now_ms() + arguments.seconds * 1_000
     rate = arguments.limit * times / INTERVAL_MS / arguments.workers
@@ -77,14 +77,15 @@ def run(algorithm: int, times: int, arguments: argparse.Namespace, folder: Path)
             offer(pipes, algorithm, limit, rate, until, log)
             os._exit(0)
         children.append(pid)
-    surroundings(pipes, times, until)
+    simulate_timekeeper(pipes, times, until)
     for pid in children:
         os.waitpid(pid, 0)
     moments = sorted(m for log in logs for (m,) in struct.iter_unpack("=Q", log.read_bytes()))
     offered = arguments.limit * times * arguments.seconds
     most = max(Counter(moment // INTERVAL_MS for moment in moments).values(), default=0)
     print(
-        f"{algorithms.NAMES[algorithm]:9} {times:3}x offered {offered:7} admitted {len(moments):6} "
+        f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {times:3}x offered {offered:7} admitted "
+        f"{len(moments):6} "
         f"({len(moments) / offered:4.0%}) most in one interval {most:5}",
         flush=True,
     )
@@ -93,7 +94,7 @@ def run(algorithm: int, times: int, arguments: argparse.Namespace, folder: Path)
 
 def cost(algorithm: int) -> str:
     """Describe the cost in nanoseconds of an admitting and of a rejecting check."""
-    pipes = Pipes.create(None, 16, TIMING, seed=7)
+    pipes = PipeTable.create(None, 16, TIMING, seed=7)
     figures = []
     for limit in (2**31 - 1, 0):
         begin = time.perf_counter_ns()
@@ -101,20 +102,21 @@ def cost(algorithm: int) -> str:
             pipes.check(b"load", limit, algorithm, 1_000_000)
         figures.append((time.perf_counter_ns() - begin) / CHECKS)
     return (
-        f"{algorithms.NAMES[algorithm]:9} {figures[0]:4.0f} ns admits, {figures[1]:4.0f} ns refuses"
+        f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {figures[0]:4.0f} ns admits, "
+        f"{figures[1]:4.0f} ns refuses"
     )
 
 
 def cost_of_guard() -> str:
     """Describe the flood guard's cost per datagram for one, many and banned sources."""
-    sources = Sources.create(None, 65_536, unit=2_000, density=2**31, seed=7)
-    first, figures = source_of("10.0.0.1"), []
+    sources = FloodSourceTable.create(None, 65_536, unit=2_000, density=2**31, seed=7)
+    first, figures = parse_source_key("10.0.0.1"), []
     for spread, banned in ((1, False), (10_000, False), (1, True)):
         if banned:
             sources.ban(first, 2_000_000)
         begin = time.perf_counter_ns()
         for number in range(CHECKS):
-            sources.note(first + number % spread, 1_000_000)
+            sources.count_datagram(first + number % spread, 1_000_000)
         figures.append((time.perf_counter_ns() - begin) / CHECKS)
     return "flood guard {:.0f} ns one source, {:.0f} ns of 10,000 sources, {:.0f} ns banned".format(
         *figures
@@ -128,10 +130,10 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder:
         held = [
             run(algorithm, times, arguments, Path(folder))
-            for algorithm in range(len(algorithms.NAMES))
+            for algorithm in range(len(algorithms.ALGORITHM_NAMES))
             for times in TIMES
         ]
-    for algorithm in range(len(algorithms.NAMES)):
+    for algorithm in range(len(algorithms.ALGORITHM_NAMES)):
         print(cost(algorithm))
     print(cost_of_guard())
     return 0 if all(held) else 1

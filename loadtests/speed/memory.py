@@ -24,7 +24,7 @@ from loadtests.nodes.servers import Kamailio, Server, Sipherd
 from loadtests.phones.generating import generate
 from loadtests.results.command import options
 
-BAR = 600.0
+MAX_BYTES_PER_PHONE = 600.0
 
 
 def measure(args: argparse.Namespace, folder: Path, *extra: str) -> dict[str, Any]:
@@ -63,13 +63,13 @@ def main() -> int:
             {
                 "server": args.server,
                 "phones": args.phones,
-                "bar": BAR,
+                "bar": MAX_BYTES_PER_PHONE,
                 "plain": plain,
                 "with_instance": instance,
             }
         )
     )
-    return 0 if plain["bytes_per_phone"] <= BAR or args.server != "sipherd" else 1
+    return 0 if plain["bytes_per_phone"] <= MAX_BYTES_PER_PHONE or args.server != "sipherd" else 1
 
 
 if __name__ == "__main__":

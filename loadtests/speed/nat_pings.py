@@ -27,9 +27,9 @@ from loadtests.nodes.servers import Sipherd
 from loadtests.phones.wire import register
 from loadtests.results.command import options
 
-COST_BAR = 5.0  # percent of one core
-BURST_BAR = 1.5  # multiple of the normal pings per second
-WAY_S = (0.01, 0.06)  # round-trip time range
+MAX_CPU_PERCENT = 5.0  # percent of one core
+MAX_BURST_RATIO = 1.5  # multiple of the normal pings per second
+ROUND_TRIP_S = (0.01, 0.06)  # round-trip time range
 UNANSWERED = 200  # REGISTERs in flight
 COPIED = re.compile(rb"^(?:Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE)
 
@@ -80,7 +80,7 @@ class Phones:
                 self.pings[int(now)] += 1
                 lines = b"".join(COPIED.findall(data))
                 answer = b"SIP/2.0 200 OK\r\n" + lines + b"Content-Length: 0\r\n\r\n"
-                heapq.heappush(self.answers, (now + random.uniform(*WAY_S), answer))
+                heapq.heappush(self.answers, (now + random.uniform(*ROUND_TRIP_S), answer))
             elif data.startswith(b"SIP/2.0 200"):
                 self.registered += 1
 
@@ -147,7 +147,9 @@ def main() -> None:
     costs, burst = found["cost_percent"], found["most_after_a_death"]
     assert isinstance(costs, float)
     assert isinstance(burst, int)
-    raise SystemExit(costs > COST_BAR * given.phones / 100_000 or burst > BURST_BAR * fair)
+    raise SystemExit(
+        costs > MAX_CPU_PERCENT * given.phones / 100_000 or burst > MAX_BURST_RATIO * fair
+    )
 
 
 if __name__ == "__main__":

@@ -37,10 +37,10 @@ USERS: Final = 1_000
 CALL_EVERY: Final = 5
 HOLD_S: Final = 2
 WINDOW: Final = 128  # operations in flight: enough to saturate, too few for a standing queue
-PATIENT: Final = 16  # window with a slow policy
+SLOW_POLICY_WINDOW: Final = 16  # window with a slow policy
 GOODPUT: Final = 0.9
 P99_MS: Final = 100.0
-CALM_S: Final = 5.0
+MAX_RECOVERY_S: Final = 5.0
 GROWTH_BYTES: Final = 32 << 20
 SAMPLE_S: Final = 1.0
 OFFERS: Final = 20  # maximum number of untimed runs
@@ -66,7 +66,7 @@ async def on_request(request):
 """
 
 
-def halves() -> tuple[set[int], set[int]]:
+def split_cpus() -> tuple[set[int], set[int]]:
     """Split the CPUs between server and generator; a single CPU is shared."""
     every = sorted(os.sched_getaffinity(0))
     middle = len(every) // 2
@@ -74,7 +74,7 @@ def halves() -> tuple[set[int], set[int]]:
 
 
 @contextmanager
-def on(processors: set[int]) -> Iterator[None]:
+def pinned_to(processors: set[int]) -> Iterator[None]:
     """Pin the processes started in this context to the given CPUs."""
     before = os.sched_getaffinity(0)
     os.sched_setaffinity(0, processors)
@@ -85,7 +85,7 @@ def on(processors: set[int]) -> Iterator[None]:
 
 
 @dataclass
-class Memory:
+class MemorySampler:
     """Samples the workers' anonymous memory once per second."""
 
     server: Sipherd
@@ -98,7 +98,7 @@ class Memory:
             pids = self.server.workers_alive()
             self.samples.append(sum(map(processes.private_bytes, pids)))
 
-    def __enter__(self) -> Memory:
+    def __enter__(self) -> MemorySampler:
         self._thread = threading.Thread(target=self.watch)
         self._thread.start()
         return self
@@ -122,7 +122,7 @@ def server_for(folder: Path, policy_us: int) -> Sipherd:
         usual = str(ROOT / "conf" / "routing.py")
         script.write_text(BURN.format(usual=usual, seconds=policy_us / 1e6))
         settings = f"[routing]\nscript = {json.dumps(str(script))}\n"
-    return Sipherd(folder, capacity=20_000, settings=settings, sheds=True)
+    return Sipherd(folder, capacity=20_000, settings=settings, sheds_load=True)
 
 
 def capacity_of(server: Server, window: int, seconds: float) -> dict[str, float]:
@@ -140,7 +140,7 @@ def capacity_of(server: Server, window: int, seconds: float) -> dict[str, float]
     }
 
 
-def bars(found: dict[str, Any], untimed: bool) -> dict[str, bool]:
+def pass_criteria(found: dict[str, Any], untimed: bool) -> dict[str, bool]:
     """Return each pass criterion and whether it was met."""
     shed = found["shed"]
     always = {
@@ -159,7 +159,7 @@ def bars(found: dict[str, Any], untimed: bool) -> dict[str, bool]:
             found["setup_p99_ms"], found["refresh_p99_ms"]
         )
         <= P99_MS,
-        f"all is well after {CALM_S:.0f} s": found["calm_after_s"] <= CALM_S,
+        f"all is well after {MAX_RECOVERY_S:.0f} s": found["calm_after_s"] <= MAX_RECOVERY_S,
         "memory is flat": found["growth_bytes"] <= GROWTH_BYTES,
         "the generator kept up": found["generator_lag_ms"] < P99_MS and not found["skipped"],
     }
@@ -186,7 +186,7 @@ def offer_enough(server: Server, window: int, args: argparse.Namespace) -> dict[
 
 
 def measure(
-    server: Sipherd, window: int, args: argparse.Namespace, memory: Memory
+    server: Sipherd, window: int, args: argparse.Namespace, memory: MemorySampler
 ) -> dict[str, Any]:
     """Measure the capacity, then run the overload and recovery phases."""
     capacity = capacity_of(server, window, min(args.seconds / 4, 5))
@@ -203,13 +203,13 @@ def measure(
 
 def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     """Start a server, overload it, and return the results."""
-    theirs, ours = halves()
-    window = PATIENT if args.policy_us else WINDOW
-    with on(theirs):
+    theirs, ours = split_cpus()
+    window = SLOW_POLICY_WINDOW if args.policy_us else WINDOW
+    with pinned_to(theirs):
         server = server_for(folder, args.policy_us)
         server.start()
     try:
-        with on(ours), Memory(server) as memory:
+        with pinned_to(ours), MemorySampler(server) as memory:
             if args.untimed:
                 found = offer_enough(server, window, args)
             else:
@@ -239,7 +239,7 @@ def main() -> int:
         parser.error("--untimed needs a --rate, for nothing is measured")
     with tempfile.TemporaryDirectory(prefix="overload-") as folder:
         found = run(args, Path(folder))
-    verdict = bars(found, args.untimed)
+    verdict = pass_criteria(found, args.untimed)
     for what, met in verdict.items():
         print(f"{'met' if met else 'NOT MET':8}{what}", file=sys.stderr)
     print(json.dumps({**found, "bars": verdict}))

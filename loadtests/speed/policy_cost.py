@@ -17,10 +17,10 @@ from pathlib import Path
 
 from loadtests.results.command import options
 from tests.scenarios.telephone import Telephone
-from workers.settings.policy_script import Script, load_policy
+from workers.settings.policy_script import RoutingScript, load_policy
 from workers.testing.fake_worker import FakeWorker, address
 
-BAR_US = 2.5
+MAX_COST_US = 2.5
 MESSAGES = 5_000
 ROUNDS = 15
 SCRIPT = Path(__file__).resolve().parents[2] / "conf" / "routing.py"
@@ -30,14 +30,14 @@ SCRIPT = Path(__file__).resolve().parents[2] / "conf" / "routing.py"
 DONE = iter(())
 
 
-class Bare:
+class PolicyBenchmark:
     """A worker that handles one kind of request, with the policy or with only its final action."""
 
     KINDS = ("OPTIONS", "REGISTER", "INVITE")
 
     def __init__(self, folder: Path, kind: str, with_policy: bool) -> None:
         self.kind = kind
-        script = load_policy(SCRIPT) if with_policy else Script(self.decide)  # type: ignore[arg-type]
+        script = load_policy(SCRIPT) if with_policy else RoutingScript(self.decide)  # type: ignore[arg-type]
         self.world = FakeWorker(folder, script, capacity=10 * MESSAGES)
         self.phone = Telephone("alice", address("192.0.2.1:5060"))
         self.bob = Telephone("bob", address("192.0.2.2:5060"))
@@ -84,7 +84,7 @@ def cost(kind: str) -> tuple[float, float]:
         for with_policy in (False, True):
             place = Path(folder) / str(with_policy)
             place.mkdir()
-            pair.append(Bare(place, kind, with_policy))
+            pair.append(PolicyBenchmark(place, kind, with_policy))
         gc.disable()
         best = [float("inf"), float("inf")]
         for _ in range(ROUNDS):
@@ -99,13 +99,13 @@ def main() -> int:
     options(__doc__).parse_args()
     worst = 0.0
     print(f"{'request':10} {'without':>9} {'with':>9} {'policy':>9}   µs per message")
-    for kind in Bare.KINDS:
+    for kind in PolicyBenchmark.KINDS:
         without, with_policy = cost(kind)
         share = with_policy - without
         worst = max(worst, share)
         print(f"{kind:10} {without:9.2f} {with_policy:9.2f} {share:9.2f}")
-    print(f"at most {worst:.2f} of {BAR_US} µs")
-    return int(worst > BAR_US)
+    print(f"at most {worst:.2f} of {MAX_COST_US} µs")
+    return int(worst > MAX_COST_US)
 
 
 if __name__ == "__main__":

@@ -55,7 +55,7 @@ def race(workers: int, rounds: int, cap: int) -> bool:
         children.append(pid)
     for pid in children:
         os.waitpid(pid, 0)
-    exact = sum(table.size(b"trunk\0%d" % round_, NOW) == cap for round_ in range(rounds))
+    exact = sum(table.member_count(b"trunk\0%d" % round_, NOW) == cap for round_ in range(rounds))
     print(f"{exact} of {rounds} rounds admitted exactly {cap} of {workers * each}")
     return exact == rounds
 
@@ -71,7 +71,7 @@ def cost(size: int) -> str:
         table.join(b"all\0", who, 1, 10 * size, NOW)
     joined = time.perf_counter_ns()
     for _ in steps:
-        table.size(b"all\0", NOW)
+        table.member_count(b"all\0", NOW)
     asked = time.perf_counter_ns()
     for who in steps:
         table.leave(b"all\0", who, NOW)

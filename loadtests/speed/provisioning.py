@@ -21,7 +21,7 @@ from loadtests.machine import processes
 from loadtests.nodes.pair import ClusterNode, make_pair
 from loadtests.nodes.servers import DOMAIN, wait_until
 from loadtests.results.command import Report, measure, options
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 
 SETTINGS: Final = 'provisioned = true\n[storage]\nurls = ["sqlite:///{}"]\n'
 PATIENCE_S: Final = 900.0
@@ -38,7 +38,7 @@ def sql(file: Path, statement: str, *rows: tuple[str, ...]) -> list[tuple[str, .
         return database.execute(statement).fetchall()
 
 
-def storage_of(node: ClusterNode) -> int:
+def storage_pid_of(node: ClusterNode) -> int:
     """Return the PID of a node's storage process."""
     return processes.by_role(node.pid)["storage"][0]
 
@@ -47,10 +47,10 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     """Write to the first node's database and time the changes at the second."""
     one, other = (folder / f"{n}.db" for n in (1, 2))
     for file in (one, other):
-        create(f"sqlite:///{file}")
+        create_tables(f"sqlite:///{file}")
     first, second = make_pair(folder, 1_000, [SETTINGS.format(file) for file in (one, other)])
     with first, second:
-        pids = storage_of(first), storage_of(second)
+        pids = storage_pid_of(first), storage_pid_of(second)
         before = processes.private_bytes(pids[1])
         users = [(f"user{number}", DOMAIN, f"{number:064}") for number in range(args.users)]
         began = time.monotonic()

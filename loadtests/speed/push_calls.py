@@ -29,9 +29,9 @@ from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.agents import Call, Callee, Tally
 from loadtests.phones.generating import build, generate
 from loadtests.phones.streaming import StreamTelephone
-from loadtests.phones.wire import Addressed, Inquiry, Line, register_by
+from loadtests.phones.wire import Addressed, Line, UacTransaction, register_over_transport
 from loadtests.results.command import Report, measure, options
-from workers.system.descriptors import allow_descriptors
+from workers.system.descriptors import raise_open_file_limit
 
 SETTINGS: Final = """
 [lookups]
@@ -40,8 +40,8 @@ enabled = true
 url = "http://127.0.0.1:{}/push"
 seconds = 10
 """
-BAR_MS: Final = 100.0
-BAR_KB: Final = 32
+MAX_SETUP_P99_MS: Final = 100.0
+MAX_KB_PER_CALL: Final = 32
 ORDINARY: Final = ("call", "-u", 100, "-r", 100)
 AWAKE: Final = 100
 LINES: Final = 8  # sockets per side; asyncio reads one datagram per socket and iteration
@@ -52,17 +52,19 @@ COUNTED: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_l
 
 def register(at: Addressed, user: str, way: str) -> str:
     """Build the REGISTER of an app, with push notification parameters."""
-    return register_by(at, user, way, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}")
+    return register_over_transport(
+        at, user, way, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}"
+    )
 
 
-def put_to_sleep(server: Sipherd, port: int, users: list[str]) -> None:
+def register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> None:
     """Register all apps over one TCP connection and then close it."""
     site = StreamTelephone(port, None)
     for first in range(0, len(users), WINDOW):
         some = users[first : first + WINDOW]
         site.sock.sendall("".join(register(site, user, "TCP") for user in some).encode())
         for _ in some:
-            site.hear(b"SIP/2.0 200")
+            site.expect_message(b"SIP/2.0 200")
     site.sock.close()
     name = "sipherd:streams_open"
     wait_for(lambda: server.statistics(name)[name] == 0)
@@ -78,7 +80,7 @@ class Apps:
         self.under_way = self.most_under_way = 0
         self.waking: set[asyncio.Task[None]] = set()
 
-    async def play(self, port: int, sleepers: list[str]) -> dict[str, Report]:
+    async def run_phases(self, port: int, sleepers: list[str]) -> dict[str, Report]:
         """Call connected and then suspended apps, and return the results of both phases."""
         address = (self.server.host, self.server.port)
         self.callers = [await Line.open(address) for _ in range(LINES)]
@@ -117,7 +119,7 @@ class Apps:
     async def wake(self, user: str) -> None:
         """Re-register an app over UDP."""
         line = self.chance.choice(self.lines)
-        answer = await Inquiry(line, register(line, user, "UDP")).final()
+        answer = await UacTransaction(line, register(line, user, "UDP")).final()
         if answer is None or answer.status != 200:
             self.tally.failures.append(f"REGISTER {user}: {answer}")
 
@@ -169,10 +171,10 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
     settings = SETTINGS.format(service)
     sleepers = [f"asleep{number}" for number in range(args.phones)]
     with Sipherd(folder, capacity=2 * args.phones, settings=settings, streams=streams) as server:
-        put_to_sleep(server, port, sleepers)
+        register_and_disconnect(server, port, sleepers)
         apps = Apps(server, args)
-        allow_descriptors()  # for the push service; the server keeps the shell's limit
-        report = asyncio.run(apps.play(service, sleepers))
+        raise_open_file_limit()  # for the push service; the server keeps the shell's limit
+        report = asyncio.run(apps.run_phases(service, sleepers))
         counted = server.statistics("sipherd:")
     asleep, ordinary = report["asleep"], report["asleep"]["ordinary"]
     before, then, _ = asleep["memory_kb"]
@@ -188,8 +190,8 @@ def perform(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], boo
         apps.tally.failures
         or counted["sipherd:pushes_refused"]
         or ordinary["resent"] + ordinary["gave_up"] + ordinary["refused"]
-        or ordinary["setup_p99_ms"] > BAR_MS
-        or any(then[role] - before[role] > BAR_KB * asleep["under_way"] for role in ROLES)
+        or ordinary["setup_p99_ms"] > MAX_SETUP_P99_MS
+        or any(then[role] - before[role] > MAX_KB_PER_CALL * asleep["under_way"] for role in ROLES)
     )
 
 

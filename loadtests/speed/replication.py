@@ -45,10 +45,10 @@ from loadtests.results.command import options
 
 STEP_S = 0.0002
 LOST_S = 2.0
-Place = tuple[str, int]
+ServerAddress = tuple[str, int]
 
 
-def lag_of(phone: Phone, server: Place, user: str) -> float:
+def lag_of(phone: Phone, server: ServerAddress, user: str) -> float:
     """Return the seconds until `server` routes to a registered user, or -1 on timeout."""
     began, uri = time.monotonic(), f"sip:{user}@{DOMAIN}"
     called = f"OPTIONS sip:{user}@".encode()
@@ -62,7 +62,7 @@ def lag_of(phone: Phone, server: Place, user: str) -> float:
     return -1.0
 
 
-def measure_lag(first: Place, second: Place, count: int = 300) -> dict[str, Any]:
+def measure_lag(first: ServerAddress, second: ServerAddress, count: int = 300) -> dict[str, Any]:
     """Return lag percentiles in ms over `count` phones, and the number never replicated."""
     run = f"{time.time_ns():x}"
     with Phone("probe", first) as phone:
@@ -83,10 +83,10 @@ def measure_lag(first: Place, second: Place, count: int = 300) -> dict[str, Any]
 # -- the run --------------------------------------------------------------------------------------
 
 
-Found = dict[str, Any]
+Results = dict[str, Any]
 WINDOW = 128
 PATIENCE_S = 30.0
-BARS = {
+THRESHOLDS = {
     "first_to_alone": 1.25,
     "second_to_first": 0.6,
     "idle_p50_ms": 1.0,
@@ -97,7 +97,7 @@ BARS = {
 }
 
 
-def equal(first: ClusterNode, second: ClusterNode) -> bool:
+def are_in_sync(first: ClusterNode, second: ClusterNode) -> bool:
     """Return True if both nodes report that they are synced and have the same digest."""
     one, other = first.status(), second.status()
     return bool(
@@ -105,25 +105,25 @@ def equal(first: ClusterNode, second: ClusterNode) -> bool:
     )
 
 
-def settle(first: ClusterNode, second: ClusterNode) -> None:
+def wait_for_sync(first: ClusterNode, second: ClusterNode) -> None:
     """Wait until both nodes have the same data."""
-    if not wait_until(lambda: equal(first, second), PATIENCE_S):
+    if not wait_until(lambda: are_in_sync(first, second), PATIENCE_S):
         raise ServerFailed(f"the nodes do not agree: {first.status()} {second.status()}")
 
 
 # -- cost ------------------------------------------------------------------------------------------
 
 
-def refresh_cost(server: Server, args: argparse.Namespace) -> Found:
+def refresh_cost(server: Server, args: argparse.Namespace) -> Results:
     """Run one closed loop of REGISTERs and return the generator's result."""
     return generate(server, "refresh", "-u", args.users, "-d", args.seconds, "-w", WINDOW)
 
 
-def pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Found:
+def pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Results:
     """Run the REGISTER load on the first node and add the second node's CPU cost."""
     roles, before = first.cpu_by_role(), processes.cpu_seconds(second.pid)
     found = refresh_cost(first, args)
-    settle(first, second)
+    wait_for_sync(first, second)
     operations = found["done"] + args.users  # the generator fills the table first
     spent = processes.cpu_seconds(second.pid) - before
     found["second_us"] = spent * 1e6 / operations
@@ -136,7 +136,7 @@ def pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Namespace)
 
 def cost(
     alone: Sipherd, first: ClusterNode, second: ClusterNode, args: argparse.Namespace
-) -> Found:
+) -> Results:
     """Measure the standalone node and the pair in turns, so that noise affects both alike."""
     rows = [(refresh_cost(alone, args), pair_cost(first, second, args)) for _ in range(args.rounds)]
     alone_us = statistics.median(row[0]["server_cpu_us"] for row in rows)
@@ -157,7 +157,7 @@ def cost(
 # -- lag -------------------------------------------------------------------------------------------
 
 
-def busy_lag(first: ClusterNode, second: ClusterNode, rate: float, users: int) -> Found:
+def busy_lag(first: ClusterNode, second: ClusterNode, rate: float, users: int) -> Results:
     """Measure the lag while REGISTERs arrive at `rate` per second."""
     command = [str(build()), "refresh", "-t", f"{first.host}:{first.port}", "-p", str(first.pid)]
     command += ["-f", str(local_ports(first)), "-u", str(users), "-d", "20", "-r", str(rate)]
@@ -177,7 +177,7 @@ def donor_p99(first: ClusterNode, seconds: float, args: argparse.Namespace) -> f
     return float(generate(first, "refresh", *options)["p99_ms"])
 
 
-def sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Found:
+def sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Results:
     """Time a full sync to a newly enabled node under load, and then to an empty node."""
     second.ctl("clusterer_set_status", cluster_id=1, status=0)
     generate(first, "fill", "-u", args.phones, "-w", 256)
@@ -190,7 +190,7 @@ def sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> F
         busy_s = time.monotonic() - began
         out, _ = beside.communicate(timeout=60)
     loaded = json.loads(out.splitlines()[-1])["p99_ms"]
-    settle(first, second)
+    wait_for_sync(first, second)
     second.stop()
     for file in second.runtime_dir.iterdir():
         file.unlink()
@@ -198,7 +198,7 @@ def sync(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> F
     began = time.monotonic()
     wait_for_all(first, second, args.phones)
     idle_s = time.monotonic() - began
-    settle(first, second)
+    wait_for_sync(first, second)
     return {
         "sync_s": round(idle_s, 2),
         "sync_under_load_s": round(busy_s, 2),
@@ -232,12 +232,12 @@ def main() -> int:
     parser.add_argument("--only", choices=("cost", "lag", "sync"), help="one part alone")
     args = parser.parse_args()
     parts = (args.only,) if args.only else ("cost", "lag", "sync")
-    found: Found = {}
+    found: Results = {}
     with tempfile.TemporaryDirectory(prefix="replication-") as folder:
         first, second = make_pair(Path(folder), args.phones + 2 * args.users)
         alone = Sipherd(Path(folder), capacity=2 * args.users)
         with alone, first, second:
-            settle(first, second)
+            wait_for_sync(first, second)
             if "cost" in parts:
                 found |= cost(alone, first, second, args)
             if "lag" in parts:
@@ -248,9 +248,9 @@ def main() -> int:
                 found |= {f"busy_{name}": value for name, value in busy.items()}
             if "sync" in parts:
                 found |= sync(first, second, args)
-    missed = [name for name, bar in BARS.items() if name in found and found[name] > bar]
+    missed = [name for name, bar in THRESHOLDS.items() if name in found and found[name] > bar]
     lost = sum(found.get(f"{part}_lost", 0) for part in ("idle", "busy"))
-    print(json.dumps({**found, "bars": BARS, "missed": missed, "lost": lost}))
+    print(json.dumps({**found, "bars": THRESHOLDS, "missed": missed, "lost": lost}))
     return 1 if missed or lost else 0
 
 

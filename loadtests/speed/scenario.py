@@ -22,7 +22,7 @@ from pathlib import Path
 from loadtests.nodes.pair import make_pair
 from loadtests.nodes.servers import ROOT, Sipherd
 from loadtests.results.command import options
-from loadtests.speed.replication import settle
+from loadtests.speed.replication import wait_for_sync
 
 CAPACITY = 50_000
 CLASSES = {
@@ -42,7 +42,7 @@ def servers(scenario: str, folder: Path) -> Iterator[list[Sipherd]]:
         return
     pair = make_pair(folder, CAPACITY)
     with pair[0], pair[1]:
-        settle(*pair)
+        wait_for_sync(*pair)
         yield list(pair)
 
 

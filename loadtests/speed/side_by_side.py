@@ -42,7 +42,7 @@ from textwrap import wrap
 from typing import Any, Final
 
 from loadtests.databases.subscribers import PASSWORD, Subscribers, subscribers
-from loadtests.machine.certificates import certify
+from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import free_port
 from loadtests.nodes.opensips import OpenSips
 from loadtests.nodes.servers import Kamailio, Server, Sipherd
@@ -54,7 +54,7 @@ Modes = dict[str, tuple[str, float, tuple[object, ...]]]
 Runs = dict[str, dict[str, list[dict[str, Any]]]]
 
 TITLES: Final = {"sipherd": "sipherd", "kamailio": "Kamailio", "opensips": "OpenSIPS"}
-WARM: Final = ("-w", 64, "-u", 1_000, "-d", 15)
+WARMUP_OPTIONS: Final = ("-w", 64, "-u", 1_000, "-d", 15)
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class Setup:
         directory.mkdir()
         port = free_port(2) if self.streams else 0
         if port:
-            certify(directory)
+            generate_certificate(directory)
         server: Server
         if name == "sipherd":
             settings = self.settings + (users.settings() if users else "")
@@ -177,7 +177,7 @@ def measure(
                 place = folder / f"{label}-{number}-{name}".replace(" ", "-")
                 servers[name] = started.enter_context(setup.server(name, place, users))
                 if name == OpenSips.name:
-                    generate(servers[name], "call", *WARM, strict=False)
+                    generate(servers[name], "call", *WARMUP_OPTIONS, strict=False)
             for mode, extra in options.items():
                 # warm up buffers, caches and branch predictors
                 for name, server in servers.items():
@@ -246,9 +246,12 @@ def print_tables(costs: list[dict[str, Any]], latencies: list[dict[str, Any]], p
     heads = f"{'sipherd':>22} {TITLES[peer]:>22}"
     print(f"{'µs of processor time':34} {heads} {'ratio':>18} {'bar':>5}")
     for row in costs:
-        ours, theirs = shown(row, "sipherd_us", "{:.1f}"), shown(row, f"{peer}_us", "{:.1f}")
+        ours, theirs = (
+            format_median(row, "sipherd_us", "{:.1f}"),
+            format_median(row, f"{peer}_us", "{:.1f}"),
+        )
         print(
-            f"{row['what']:34} {ours:>22} {theirs:>22} {shown(row, 'ratio', '{:.2f}'):>18} "
+            f"{row['what']:34} {ours:>22} {theirs:>22} {format_median(row, 'ratio', '{:.2f}'):>18} "
             f"{row['bar']:5.2f} {'met' if row['met'] else 'NOT MET'}"
         )
     if not latencies:
@@ -257,8 +260,8 @@ def print_tables(costs: list[dict[str, Any]], latencies: list[dict[str, Any]], p
     print(f"\n{half:34} {heads} {'per s':>18}")
     for row in latencies:
         ours, theirs = (
-            shown(row, "sipherd_p99_ms", "{:.2f}"),
-            shown(row, f"{peer}_p99_ms", "{:.2f}"),
+            format_median(row, "sipherd_p99_ms", "{:.2f}"),
+            format_median(row, f"{peer}_p99_ms", "{:.2f}"),
         )
         print(
             f"{row['what']:34} {ours:>22} {theirs:>22} {row['rate']:18} "
@@ -266,7 +269,7 @@ def print_tables(costs: list[dict[str, Any]], latencies: list[dict[str, Any]], p
         )
 
 
-def shown(row: dict[str, Any], name: str, form: str) -> str:
+def format_median(row: dict[str, Any], name: str, form: str) -> str:
     """Format a median followed by its range in brackets."""
     low, high = (form.format(each) for each in row[f"{name.partition('_')[0]}_range"])
     return f"{form.format(row[name])} ({low}-{high})"

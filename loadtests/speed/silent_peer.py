@@ -24,13 +24,13 @@ from typing import Any, Final
 from loadtests.machine import processes
 from loadtests.machine.bad_links import CUT, GOOD, Links
 from loadtests.machine.namespaces import NOT_PERMITTED, NotPermitted
-from loadtests.nodes.fault_nodes import FaultNode, make_nodes, settle
+from loadtests.nodes.fault_nodes import FaultNode, make_nodes, wait_for_convergence
 from loadtests.phones.generating import generate
 from loadtests.reliability.faults import wait_equal
 from loadtests.results.command import options
 
 USERS: Final = 5_000
-BARS: Final = {"throughput": 0.95, "cost": 1.05, "memory_mb": 4.0, "equal_s": 5.0}
+THRESHOLDS: Final = {"throughput": 0.95, "cost": 1.05, "memory_mb": 4.0, "equal_s": 5.0}
 
 
 def burst(node: FaultNode, seconds: float) -> tuple[float, float]:
@@ -41,10 +41,10 @@ def burst(node: FaultNode, seconds: float) -> tuple[float, float]:
 
 def clusterer_memory(node: FaultNode) -> int:
     """Return the anonymous memory of a node's clusterer in bytes."""
-    return processes.private_bytes(node.kinds()["clusterer"][0])
+    return processes.private_bytes(node.pids_by_role()["clusterer"][0])
 
 
-def silence(links: Links, peer: FaultNode, how: str) -> None:
+def take_peer_down(links: Links, peer: FaultNode, how: str) -> None:
     """Kill, freeze or partition the peer."""
     if how == "dead":
         peer.kill_everything()
@@ -54,7 +54,7 @@ def silence(links: Links, peer: FaultNode, how: str) -> None:
         links.set_all(CUT)
 
 
-def bring_back(links: Links, peer: FaultNode, how: str) -> None:
+def restore_peer(links: Links, peer: FaultNode, how: str) -> None:
     """Restart, resume or reconnect the peer."""
     if how == "dead":
         peer.start(30.0)
@@ -68,19 +68,19 @@ def measure(links: Links, nodes: list[FaultNode], args: argparse.Namespace) -> d
     """Measure the first node before, during and after the peer's outage."""
     living, peer = nodes
     generate(living, "fill", "-u", USERS, "-w", 64)
-    settle(nodes)
+    wait_for_convergence(nodes)
     burst(living, 1.0)
     before = [burst(living, 2.0) for _ in range(5)]
-    settle(nodes)
+    wait_for_convergence(nodes)
     memory = [clusterer_memory(living)]
-    silence(links, peer, args.how)
+    take_peer_down(links, peer, args.how)
     until = time.monotonic() + args.seconds
     meanwhile = []
     while time.monotonic() < until:
         meanwhile.append(burst(living, 2.0))
         generate(living, "refresh", "-u", USERS, "-d", 5, "-r", args.rate)
         memory.append(clusterer_memory(living))
-    bring_back(links, peer, args.how)
+    restore_peer(links, peer, args.how)
     equal_s = wait_equal(nodes, time.monotonic())
     memory.append(clusterer_memory(living))
     after = [burst(living, 2.0) for _ in range(3)]
@@ -109,9 +109,9 @@ def perform(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
         try:
             for node in nodes:
                 node.start(30.0)
-            settle(nodes)
+            wait_for_convergence(nodes)
             nodes[0].host = "127.0.0.1"  # the generator runs in this node's namespace
-            with links.entered(1):
+            with links.in_namespace(1):
                 return measure(links, nodes, args)
         finally:
             for node in nodes:
@@ -134,11 +134,11 @@ def main() -> int:
             return NOT_PERMITTED
     print(json.dumps(found))
     good = (
-        found["throughput"] >= BARS["throughput"]
-        and found["cost"] <= BARS["cost"]
-        and found["memory_mb"] <= BARS["memory_mb"]
+        found["throughput"] >= THRESHOLDS["throughput"]
+        and found["cost"] <= THRESHOLDS["cost"]
+        and found["memory_mb"] <= THRESHOLDS["memory_mb"]
         and found["equal_s"] is not None
-        and found["equal_s"] <= BARS["equal_s"]
+        and found["equal_s"] <= THRESHOLDS["equal_s"]
     )
     return 0 if good else 1
 

@@ -34,9 +34,9 @@ from loadtests.nodes.stored_node import Node
 from loadtests.phones.generating import build
 from loadtests.results.command import options
 from workers.storage.database import make_engine
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 
-COMMITS_BAR, LOAD_BAR_S = 8.0, 3.0
+MIN_COMMIT_RATIO, MAX_LOAD_S = 8.0, 3.0
 
 
 def single_commits(url: str, seconds: float) -> float:
@@ -71,7 +71,7 @@ def registers(node: Node, phones: int, window: int, seconds: float) -> dict[str,
 def measure_commits(folder: Path, server: MariaDb, args: argparse.Namespace) -> bool:
     """Compare REGISTERs per second with single commits; return True if the target is met."""
     url = server.url("load")
-    create(url)
+    create_tables(url)
     single = single_commits(url, 3.0)
     node = node_on(folder, url, args.phones)
     try:
@@ -86,7 +86,7 @@ def measure_commits(folder: Path, server: MariaDb, args: argparse.Namespace) -> 
         rows = node.count("storage:rows_written") / max(1, node.count("storage:transactions"))
     finally:
         node.cleanup()
-    most, bar = max(single, again), args.bar or COMMITS_BAR
+    most, bar = max(single, again), args.bar or MIN_COMMIT_RATIO
     print(f"single-row commits/s   {single:8.0f} before, {again:.0f} after")
     print(f"REGISTERs/s            {rate:8.0f}")
     print(f"processor time, sipherd {float(said['server_cpu_us']):7.1f} us per REGISTER")
@@ -101,7 +101,7 @@ def measure_commits(folder: Path, server: MariaDb, args: argparse.Namespace) -> 
 def measure_load(folder: Path, server: MariaDb, args: argparse.Namespace) -> bool:
     """Time the loading of all rows at startup; return True if the target is met."""
     url = server.url("load")
-    create(url)
+    create_tables(url)
     phones, far = args.phones, int(time.time()) + 86_400
     columns = "contact_id, username, domain, contact, expires, callid, last_modified, kv_store"
     rows = (
@@ -122,7 +122,7 @@ def measure_load(folder: Path, server: MariaDb, args: argparse.Namespace) -> boo
         missing = [n for n in (1, phones // 2, phones) if not node.is_registered(f"u{n}")]
     finally:
         node.cleanup()
-    bar = args.bar or LOAD_BAR_S
+    bar = args.bar or MAX_LOAD_S
     print(f"rows                   {phones:8d}{'  MISSING ' + str(missing) if missing else ''}")
     print(f"seconds until loaded   {wall:8.2f}   (bar {bar})")
     print(f"processor seconds      {cpu:8.2f}")

@@ -16,13 +16,13 @@ from typing import Any, Final
 from proxy.api.server import Task
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
-from proxy.features.auth.user_lookup import Ask, Inquiry
-from proxy.features.auth.user_queries import SUBSCRIBER, Field, Rows, SubscriberQuestion
-from proxy.features.policy_tools.toolbox import Toolbox
-from proxy.limits.bounds import FETCH_SECONDS, PASSWORD_BYTES
-from proxy.sip.digest import ha1s_of
+from proxy.features.auth.user_lookup import PendingUserQuery, SendQuery
+from proxy.features.auth.user_queries import SUBSCRIBER, Field, Rows, SubscriberQuery
+from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.limits.bounds import PASSWORD_BYTES, USER_FETCH_TIMEOUT_SECONDS
+from proxy.sip.digest import compute_all_ha1s
 from proxy.sip.grammar import as_bytes
-from proxy.storage.queries import Status
+from proxy.storage.queries import QueryStatus
 
 FindPassword = Callable[[Any, bytes, bytes], Coroutine[Any, Any, str | bytes | None]]
 
@@ -30,7 +30,7 @@ _HA1: Final = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
 
 
 @dataclass(slots=True)
-class Found:
+class PasswordResult:
     """A `find_password` result in the format of a storage query result."""
 
     status: int
@@ -40,52 +40,58 @@ class Found:
 class PolicyPasswords:
     """Query router: subscriber queries go to `find_password` if defined, others to storage."""
 
-    def __init__(self, worker: WorkerContext, ask_storage: Ask) -> None:
+    def __init__(self, worker: WorkerContext, query_storage: SendQuery) -> None:
         self._worker = worker
-        self._ask_storage = ask_storage
+        self._query_storage = query_storage
 
-    def ask(self, kind: bytes, fields: list[Field], pending: Pending) -> None:
+    def send_query(self, kind: bytes, fields: list[Field], pending: Pending) -> None:
         """Send a user query to `find_password` or to storage (callback for `UserLookup`)."""
-        find: FindPassword | None = self._worker.features[Toolbox].find_password
-        if find is None or kind != SUBSCRIBER or not isinstance(pending, Inquiry):
-            self._ask_storage(kind, fields, pending)
-        elif self._worker.pendings.begin(pending, FETCH_SECONDS, self._worker.now):
-            Search(self._worker, find, pending).begin()
+        find: FindPassword | None = self._worker.features[PolicyServices].find_password
+        if find is None or kind != SUBSCRIBER or not isinstance(pending, PendingUserQuery):
+            self._query_storage(kind, fields, pending)
+        elif self._worker.pendings.begin(pending, USER_FETCH_TIMEOUT_SECONDS, self._worker.now):
+            PasswordLookup(self._worker, find, pending).begin()
 
 
-class Search(Task):
+class PasswordLookup(Task):
     """One invocation of the policy's `find_password`."""
 
-    def __init__(self, worker: WorkerContext, find: FindPassword, inquiry: Inquiry) -> None:
+    def __init__(
+        self, worker: WorkerContext, find_password: FindPassword, pending_query: PendingUserQuery
+    ) -> None:
         super().__init__(worker)
-        self._find = find
-        self._inquiry = inquiry
-        # keeps the script alive across a reload (see `Run`)
-        self._handler = find.__globals__.get("on_request")
-        assert isinstance(inquiry.question, SubscriberQuestion)
-        self._question = inquiry.question
+        self._find_password = find_password
+        self._pending_query = pending_query
+        # keeps the script alive across a reload (see `PeriodicJobRun`)
+        self._handler = find_password.__globals__.get("on_request")
+        assert isinstance(pending_query.query, SubscriberQuery)
+        self._query = pending_query.query
 
     def begin(self) -> None:
         """Start the `find_password` coroutine."""
-        self.start(Search._run)
+        self.start(PasswordLookup._run)
 
     async def _run(self) -> None:
-        question = self._question
-        password = await self._find(self, question.username, question.realm)
-        self._inquiry.finish(Found(Status.ANSWERED, rows_of(question, password)))
+        question = self._query
+        password = await self._find_password(self, question.username, question.realm)
+        self._pending_query.finish(
+            PasswordResult(QueryStatus.ANSWERED, subscriber_rows(question, password))
+        )
 
-    def mistaken(self, error: BaseException) -> None:
+    def on_policy_error(self, error: BaseException) -> None:
         """Handle an exception in `find_password` by failing the query."""
-        super().mistaken(error)
+        super().on_policy_error(error)
         is_away = type(error) is LookupError or isinstance(error, OSError)
-        self._inquiry.finish(Found(Status.UNAVAILABLE if is_away else Status.FAILED, []))
+        self._pending_query.finish(
+            PasswordResult(QueryStatus.UNAVAILABLE if is_away else QueryStatus.FAILED, [])
+        )
 
-    def concerned(self) -> dict[str, object]:
+    def log_context(self) -> dict[str, object]:
         """Return the context fields for log lines."""
         return {"work": "find_password"}
 
 
-def rows_of(question: SubscriberQuestion, password: str | bytes | None) -> Rows:
+def subscriber_rows(question: SubscriberQuery, password: str | bytes | None) -> Rows:
     """Build `subscriber` rows from a password, or from "0x" plus an HA1; no rows for None."""
     if password is None:
         return []
@@ -95,7 +101,7 @@ def rows_of(question: SubscriberQuestion, password: str | bytes | None) -> Rows:
     if not 0 < len(text) <= PASSWORD_BYTES:
         raise ValueError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
     name = question.full_name or question.username
-    hashes: tuple[Field, Field, Field] = ha1s_of(name, question.realm, text)
+    hashes: tuple[Field, Field, Field] = compute_all_ha1s(name, question.realm, text)
     if found := _HA1.fullmatch(text):
         hashes = (found[1], None, None) if len(found[1]) == 32 else (None, found[1], None)
     return [[question.username, question.domain, None, *hashes, *hashes]]

@@ -4,13 +4,13 @@ from proxy.constants cimport reason_phrase
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.registrar.save cimport RegisterResult
 from proxy.core.user cimport User
-from proxy.features.auth.fast_digest cimport usual_user
+from proxy.features.auth.fast_digest cimport authenticate_fast
 from proxy.api.slots cimport known
 from proxy.core.context cimport WorkerContext
 from proxy.dialog.dialog cimport Dialog
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.pending cimport Pending
-from proxy.core.privacy cimport caller_of, is_nobody, realm_shown
+from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credentials_realm
 from proxy.core.relay cimport Relay
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.features.auth.authentication cimport Authentication
@@ -23,7 +23,7 @@ from proxy.sip.headers cimport NameAddr
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, uri_with
 
-cdef list FORGOTTEN
+cdef list UNAWAITED_CALLS
 cdef bytes PIPE, REQUEST
 cdef int FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID, TO
 cdef int REGISTRAR_ACCEPTED_REGS, REGISTRAR_REJECTED_REGS
@@ -43,14 +43,14 @@ cdef class Request(ProxyRequest):
     @cython.locals(worker=WorkerContext, local=Address, result=RegisterResult, accepted=bint,
                    feature=Feature)
     cpdef save(self)
-    cpdef _rename(self, int header, object display, object uri, object user, object host)
+    cpdef _change_name_addr(self, int header, object display, object uri, object user, object host)
 
 @cython.final
-cdef class Authorizing:
+cdef class AuthorizeAwaitable:
     cdef Request request
     cdef bytes realm
     cdef object www
     cdef bint own
 
-@cython.locals(made=Authorizing)
-cdef Authorizing authorizing(Request request, bytes realm, object www, bint own)
+@cython.locals(made=AuthorizeAwaitable)
+cdef AuthorizeAwaitable make_authorize_awaitable(Request request, bytes realm, object www, bint own)

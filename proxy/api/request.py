@@ -16,40 +16,51 @@ from typing import Any
 import cython
 
 from proxy.api.server import Server
-from proxy.constants import TRANSPORTS
+from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body, check_value
-from proxy.core.policy_usage import FORGOTTEN, Asked, taking_text
-from proxy.core.privacy import IDENTITY, is_nobody
-from proxy.core.proxy_request import ProxyRequest, call_from
+from proxy.core.policy_usage import UNAWAITED_CALLS, CheckedAwaitable, accepting_str
+from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
+from proxy.core.proxy_request import ProxyRequest, make_billed_request
 from proxy.core.request import Outcome
 from proxy.core.runner import Text
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import MEDIA
 from proxy.dialog.rejection_sources import PIPE, REQUEST
-from proxy.dialog.topology_hiding import BETWEEN, NAMED, USERS, Hidden
+from proxy.dialog.topology_hiding import (
+    FLAG_B2BUA,
+    FLAG_KEEP_USER,
+    FLAG_PARAMS_IN_USER,
+    HidingState,
+)
 from proxy.dialog.validation import Validity
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups, AddressRow, source_group
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate, needs_authentication
-from proxy.features.auth.user_lookup import UserLookup, behind_alias
-from proxy.features.b2bua.parking import fetch, go_on_with, park
-from proxy.features.b2bua.refer_handler import accept
+from proxy.features.auth.user_lookup import UserLookup, resolve_alias
+from proxy.features.b2bua.parking import park, redirect_on_hang_up, retrieve_parked_call
+from proxy.features.b2bua.refer_handler import accept_refer
 from proxy.features.b2bua.remote_party import OtherSide
 from proxy.features.blf.subscribe import watch
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile, track_call
-from proxy.features.gateways.failover import TRY_NEXT, Tried, find_routes, relay_to, sending_gateway
-from proxy.features.media.anchor_options import Networks, anchor
+from proxy.features.gateways.failover import (
+    TRY_NEXT,
+    GatewayResult,
+    find_routes,
+    relay_to,
+    sending_gateway,
+)
+from proxy.features.media.anchor_options import Networks, anchor_request_media
 from proxy.features.media.quality_reports import take_report
 from proxy.features.path.edge_proxy import add_path
 from proxy.features.pickup.call_pickup import pick_up
 from proxy.features.policy_tools.auto_answer import remove_auto_answer
-from proxy.features.redirect.call_forwarding import follow
+from proxy.features.redirect.call_forwarding import follow_redirect
 from proxy.features.topology_hiding.b2bua_tags import PREFIX
 from proxy.features.topology_hiding.external_headers import CALL_ID_PREFIX, IS_WORD
-from proxy.features.topology_hiding.session_timers import check_interval
+from proxy.features.topology_hiding.session_timers import check_session_interval
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.routes import Routes
 from proxy.limits.counters import REGISTRAR_ACCEPTED_REGS, REGISTRAR_REJECTED_REGS
@@ -64,9 +75,9 @@ from proxy.sip.header_ids import (
     REMOTE_PARTY_ID,
     TO,
 )
-from proxy.sip.headers import NameAddr, parse_contacts, parse_name_addr, renamed
+from proxy.sip.headers import NameAddr, parse_contacts, parse_name_addr, rewrite_name_addr
 from proxy.sip.message import Message
-from proxy.sip.sdp import Description, read_description
+from proxy.sip.sdp import SessionDescription, parse_message_sdp
 from proxy.sip.uri import Uri, parse_uri, uri_with
 
 if cython.compiled:
@@ -77,7 +88,7 @@ else:
         """Add or replace a method of a class."""
         setattr(owner, name, method)
 
-    def usual_user(request: Request, auth: Any) -> User | None:
+    def authenticate_fast(request: Request, auth: Any) -> User | None:
         """Return None: the digest fast path exists only in compiled builds."""
         return None
 
@@ -96,7 +107,7 @@ for owner, name in (
     (NameAddr, "param"),
     (Uri, "param"),
 ):
-    put_method(owner, name, taking_text(getattr(owner, name)))
+    put_method(owner, name, accepting_str(getattr(owner, name)))
 
 
 class Request(ProxyRequest, Server):
@@ -107,7 +118,7 @@ class Request(ProxyRequest, Server):
     @property
     def is_anonymous(self) -> bool:
         """True if the From header is anonymous (caller ID withheld)."""
-        return is_nobody(parse_uri(self.message.from_uri))
+        return is_anonymous_uri(parse_uri(self.message.from_uri))
 
     @property
     def has_identity(self) -> bool:
@@ -126,13 +137,13 @@ class Request(ProxyRequest, Server):
         `lookup()` may still return none of them, if their connections are closed.
         """
         worker = self.worker
-        return len(worker.registrar.phones_of(self.uri, self.method, worker.wall)) > 0
+        return len(worker.registrar.lookup_targets(self.uri, self.method, worker.wall)) > 0
 
     @property
     def is_unsupported(self) -> bool:
         """True if the Request-URI has registered contacts, but none supports this method (405)."""
         worker = self.worker
-        phones = worker.registrar.phones_of(self.uri, "", worker.wall)
+        phones = worker.registrar.lookup_targets(self.uri, "", worker.wall)
         return len(phones) > 0 and not self.is_registered
 
     @property
@@ -142,10 +153,10 @@ class Request(ProxyRequest, Server):
         return is_behind_nat(self.message, self.source, contacts)
 
     @property
-    def description(self) -> Description:
+    def description(self) -> SessionDescription:
         """The request's parsed SDP."""
         if self._description is None:
-            self._description = read_description(self.message)
+            self._description = parse_message_sdp(self.message)
         return self._description
 
     @property
@@ -156,7 +167,7 @@ class Request(ProxyRequest, Server):
     @property
     def transport(self) -> str:
         """The transport on which the request arrived: "udp", "tcp", "tls", "ws" or "wss"."""
-        return TRANSPORTS[self.source.transport].decode()
+        return TRANSPORT_NAMES[self.source.transport].decode()
 
     @property
     def peer_names(self) -> tuple[str, ...]:
@@ -190,7 +201,7 @@ class Request(ProxyRequest, Server):
     def validate_dialog(self) -> Validity:
         """Check an in-dialog request's CSeq, Request-URI and Route against its dialog."""
         calls = self.worker.features.get(CallTracker)
-        return Validity.NO_DIALOG if calls is None else calls.validity(self.relaying)
+        return Validity.NO_DIALOG if calls is None else calls.validate_in_dialog(self.relaying)
 
     def pipe(self, name: Text, limit: int | None = None, algorithm: str | None = None) -> bool:
         """Check a rate limit; return True and count the request if it is within the limit.
@@ -219,19 +230,21 @@ class Request(ProxyRequest, Server):
             raise ValueError(f"{prefix!r} is not a valid Call-ID prefix")
         if not self.in_dialog and self.method != "REGISTER":  # a REGISTER must keep its Contact
             self.record_route()
-            flags = (USERS if user else b"") + (NAMED if did_in_user else b"")
-            self.relaying.hiding = Hidden(flags, prefix)
+            flags = (FLAG_KEEP_USER if user else b"") + (
+                FLAG_PARAMS_IN_USER if did_in_user else b""
+            )
+            self.relaying.hiding = HidingState(flags, prefix)
 
     def stand_between(self, user: bool = False) -> None:
         """Handle the call in B2BUA mode, for peers that do not accept a proxy; see `hide`.
 
         Each party gets a server-generated Call-ID, tags, CSeq numbers and session timers.
         """
-        check_interval(self.message)
+        check_session_interval(self.message)
         self.hide(PREFIX, user)
         hiding = self.relaying.hiding
-        if hiding is not None and not hiding.stands_between:
-            self.relaying.hiding = Hidden(hiding.flags + BETWEEN, hiding.prefix)
+        if hiding is not None and not hiding.is_b2bua:
+            self.relaying.hiding = HidingState(hiding.flags + FLAG_B2BUA, hiding.call_id_prefix)
 
     def create_dialog(self, flags: str = "", timeout: int = 0, tag: Text = "") -> bool:
         """Track the dialog that this INVITE creates; return False if the dialog table is full.
@@ -255,10 +268,11 @@ class Request(ProxyRequest, Server):
 
         If `codecs` are given, the callee is offered only those and the relay transcodes.
         """
-        if self.forwarder is not None and self.been is not None:  # decided before the redirect
+        # decided before the redirect
+        if self.forwarder is not None and self.visited_aors is not None:
             dialog = self._dialog()
             return dialog is not None and dialog.record().flags & MEDIA > 0
-        return anchor(self, caller, callee, networks, record, engines, codecs)
+        return anchor_request_media(self, caller, callee, networks, record, engines, codecs)
 
     def join_profile(self, name: Text, value: Text = "", limit: int | None = None) -> bool:
         """Add the dialog to a profile; return False if it already has `limit` dialogs.
@@ -277,14 +291,14 @@ class Request(ProxyRequest, Server):
 
         Only users of the same domain may subscribe, unless `strangers` is set.
         """
-        return Asked("watch", watch(self, strangers))
+        return CheckedAwaitable("watch", watch(self, strangers))
 
     def pick_up(self, user: Text, strangers: bool = False) -> Awaitable[bool]:
         """Pick up the call that is ringing at `user`; return False if none is ringing.
 
         Only users of the same domain may pick up, unless `strangers` is set.
         """
-        return Asked("pick_up", pick_up(self, as_bytes(user), strangers))
+        return CheckedAwaitable("pick_up", pick_up(self, as_bytes(user), strangers))
 
     def park(
         self, place: Text, seconds: int = 120, back_to: Text | None = None, music: Text = ""
@@ -298,14 +312,14 @@ class Request(ProxyRequest, Server):
 
     def on_hang_up(self, uri: Text) -> None:
         """Connect the caller to `uri` when the callee hangs up; call before `relay`."""
-        go_on_with(self, as_bytes(uri))
+        redirect_on_hang_up(self, as_bytes(uri))
 
     def fetch(self, place: Text, strangers: bool = False) -> Awaitable[bool]:
         """Retrieve the call parked in the slot `place`; return False if the slot is empty.
 
         Only users of the same domain may retrieve it, unless `strangers` is set.
         """
-        return Asked("fetch", fetch(self, as_bytes(place), strangers))
+        return CheckedAwaitable("fetch", retrieve_parked_call(self, as_bytes(place), strangers))
 
     def add_path(self) -> None:
         """Add a Path header to a REGISTER that is forwarded to another registrar (RFC 3327).
@@ -347,19 +361,21 @@ class Request(ProxyRequest, Server):
         `renegotiate` the transferee makes a new SDP offer once the target has answered, or at once
         if it is sent to a media server.
         """
-        return Asked("transfer", self._transfer(on_leave, notify, as_bytes(music), renegotiate))
+        return CheckedAwaitable(
+            "transfer", self._transfer(on_leave, notify, as_bytes(music), renegotiate)
+        )
 
     async def _transfer(
         self, on_leave: str, notify: str, music: bytes, renegotiate: bool
     ) -> Request | None:
-        accepted = await accept(self, on_leave, notify, music, renegotiate)
+        accepted = await accept_refer(self, on_leave, notify, music, renegotiate)
         if accepted is None:
             return None
         at = self.source, self.listener
-        call = call_from(self.worker, accepted.invite, *at, accepted.user)
+        call = make_billed_request(self.worker, accepted.invite, *at, accepted.user)
         if accepted.user is not None:
             call.relaying.referred_uri = accepted.invite.request_uri
-        await accepted.bring(self, call)
+        await accepted.continue_policy(self, call)
         assert isinstance(call, Request)
         return call
 
@@ -378,25 +394,25 @@ class Request(ProxyRequest, Server):
 
         They should be accepted only from trusted sources. Return the number of lines removed.
         """
-        return sum(self.relaying.amended().remove(name) for name in IDENTITY)
+        return sum(self.relaying.header_changes().remove(name) for name in IDENTITY_HEADERS)
 
     def remove_auto_answer(self) -> int:
         """Remove auto-answer (intercom) hints; return the number of header lines affected."""
-        return remove_auto_answer(self.relaying.amended())
+        return remove_auto_answer(self.relaying.header_changes())
 
     def remove_header(self, name: Text) -> int:
         """Remove all lines of a header from the forwarded request; return how many there were."""
-        return self.relaying.amended().remove(as_bytes(name))
+        return self.relaying.header_changes().remove(as_bytes(name))
 
     def replace_header(self, name: Text, value: Text) -> None:
         """Replace all lines of a header in the forwarded request with a single one."""
-        self.relaying.amended().replace(as_bytes(name), as_bytes(value))
+        self.relaying.header_changes().replace(as_bytes(name), as_bytes(value))
 
     def replace_body(self, body: Text, content_type: Text | None = None) -> None:
         """Replace the body of the forwarded request; an empty `body` removes it."""
         relay = self.relaying
         given = as_bytes(body), as_bytes(content_type or b"")
-        relay.message = change_body(self.message, relay.amended(), *given)
+        relay.message = change_body(self.message, relay.header_changes(), *given)
 
     def change_uri(
         self, user: Text | None = None, host: Text | None = None, port: int | None = None
@@ -417,7 +433,7 @@ class Request(ProxyRequest, Server):
 
         Changes from earlier calls of this method are kept.
         """
-        self._rename(FROM, display, uri, user, host)
+        self._change_name_addr(FROM, display, uri, user, host)
 
     def change_to(
         self,
@@ -427,7 +443,7 @@ class Request(ProxyRequest, Server):
         host: Text | None = None,
     ) -> None:
         """Change the display name or URI in the forwarded To header; not within a dialog."""
-        self._rename(TO, display, uri, user, host)
+        self._change_name_addr(TO, display, uri, user, host)
 
     def authorize(
         self, realm: Text | None = None, www: bool | None = None, own: bool = True
@@ -437,8 +453,8 @@ class Request(ProxyRequest, Server):
         The result is None if the request got a 401, 407, 403 or 503 instead. With `own`, the To of
         a REGISTER or the From of any other request must be the user's own address.
         """
-        self.unconfirmed = True
-        return authorizing(self, None if realm is None else as_bytes(realm), www, own)
+        self.auth_unawaited = True
+        return make_authorize_awaitable(self, None if realm is None else as_bytes(realm), www, own)
 
     def challenge(self, realm: Text | None = None, www: bool | None = None) -> None:
         """Send a digest challenge: 401 for a REGISTER, 407 for any other request."""
@@ -446,18 +462,18 @@ class Request(ProxyRequest, Server):
         if auth is None:
             raise RuntimeError("challenge() needs [auth] enabled = true")
         as_registrar = self.method == "REGISTER" if www is None else www
-        asked = as_bytes(realm) if realm else auth.realm_about(self, as_registrar)
+        asked = as_bytes(realm) if realm else auth.realm_for_request(self, as_registrar)
         auth.challenge(self, as_registrar, asked, False)
 
     def alias_lookup(self) -> Awaitable[bool]:
         """Replace an alias (`dbaliases`) in the Request-URI with its user; False if not an
         alias.
         """
-        return Asked("alias_lookup", self._alias_lookup())
+        return CheckedAwaitable("alias_lookup", self._alias_lookup())
 
     async def _alias_lookup(self) -> bool:
         user_lookup = self.worker.features.get(UserLookup)
-        found = None if user_lookup is None else await behind_alias(user_lookup, self.uri)
+        found = None if user_lookup is None else await resolve_alias(user_lookup, self.uri)
         if found is None:
             return False
         self.relaying.request_uri = found
@@ -466,14 +482,14 @@ class Request(ProxyRequest, Server):
 
     def save(self) -> None:
         """Store a REGISTER's bindings and send the response (RFC 3261 §10.3)."""
-        if self.unconfirmed or FORGOTTEN:
-            raise self.forgotten()
+        if self.auth_unawaited or UNAWAITED_CALLS:
+            raise self.missing_await_error()
         worker = self.worker
         for feature in worker.features.save_registration:
             if feature.save_registration(self):
                 return
         local: Address = worker.identity.listeners[self.listener]
-        result = worker.registrar.save(self.message, self.source, local.reach, worker.wall_ms)
+        result = worker.registrar.save(self.message, self.source, local.uri_target, worker.wall_ms)
         if not result.status:  # the phone will retransmit
             self.drop()
             return
@@ -481,21 +497,23 @@ class Request(ProxyRequest, Server):
         if not accepted:
             self.refuser = REQUEST
         if self.source.flow and accepted and worker.flows is not None:
-            worker.flows.bind(self.source.flow)
+            worker.flows.mark_registered(self.source.flow)
         worker.counters.add(REGISTRAR_ACCEPTED_REGS if accepted else REGISTRAR_REJECTED_REGS, 1)
         if accepted:
             for feature in worker.features.delay_register_response:
                 if feature.delay_register_response(self, result):
                     return
-        self.answer(result.status, result.reason, result.headers, b"")
+        self.send_response(result.status, result.reason, result.headers, b"")
 
-    def follow(self, outcome: Outcome | Tried, at_most: int = 5) -> Awaitable[Outcome | Tried]:
+    def follow(
+        self, outcome: Outcome | GatewayResult, at_most: int = 5
+    ) -> Awaitable[Outcome | GatewayResult]:
         """Follow a phone's 3xx redirect, if `on_request` allows its user to call the new URI.
 
         Await it to get the new outcome, or `outcome` itself if that is not a 3xx. Loops are
         prevented, and at most `at_most` redirects are followed per call.
         """
-        return Asked("follow", follow(self, outcome, at_most))
+        return CheckedAwaitable("follow", follow_redirect(self, outcome, at_most))
 
     def routes(self, number: str | bytes = "", *, group: int | None = None) -> Routes:
         """Return the dr_rules gateways for the called number, to pass to `relay_to`.
@@ -503,7 +521,7 @@ class Request(ProxyRequest, Server):
         The result is false if no rule matches. `group` is the rule group; the default is the
         caller's group in dr_groups.
         """
-        called = self.worker.emergency.dialled(parse_uri(self.relaying.request_uri))
+        called = self.worker.emergency.dialled_number(parse_uri(self.relaying.request_uri))
         dialled = as_text(number) or called.decode("utf-8", "replace")
         caller = parse_uri(self.message.from_addr.uri)
         return find_routes(self.worker, dialled, caller, group)
@@ -518,7 +536,7 @@ class Request(ProxyRequest, Server):
         timeout: float | None = None,
         silence: float | None = None,
         resource: Text = "",
-    ) -> Coroutine[Any, Any, Tried]:
+    ) -> Coroutine[Any, Any, GatewayResult]:
         """Forward the request to a set of [gateways] with failover; await it for the result.
 
         Gateway order and capacity limits are applied. Requests with the same `key` go to the same
@@ -530,7 +548,7 @@ class Request(ProxyRequest, Server):
         options = (key, at_most, try_next, timeout, silence, as_text(resource))
         return relay_to(self, where, *options)
 
-    def _rename(
+    def _change_name_addr(
         self,
         header: int,
         display: Text | None,
@@ -550,19 +568,20 @@ class Request(ProxyRequest, Server):
                 parse_uri(uri)
             except BadMessage as error:
                 raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
-        changed = self.relaying.amended().given(header)  # by an earlier call of this method
+        # by an earlier call of this method
+        changed = self.relaying.header_changes().changed_value(header)
         address = parse_name_addr(changed or self.message.value(self.message.first_of(header)))
         if user is not None or host is not None:
             user = None if user is None else as_bytes(user)
             host = None if host is None else as_bytes(host)
             uri = uri_with(parse_uri(address.uri if uri is None else uri), user, host, None)
-        self.relaying.rename(header, renamed(address, display, uri))
+        self.relaying.rewrite_dialog_header(header, rewrite_name_addr(address, display, uri))
 
 
 @cython.no_gc
 @cython.freelist(8)
 @cython.cclass
-class Authorizing:
+class AuthorizeAwaitable:
     """The awaitable that `authorize` returns; cheaper than a coroutine on the fast path."""
 
     request: Request
@@ -572,19 +591,21 @@ class Authorizing:
 
     def __await__(self) -> Generator[Any, Any, User | None]:
         request = self.request
-        request.unconfirmed = False
+        request.auth_unawaited = False
         auth = request.worker.features.get(Authentication)
         is_usual = self.own and self.realm is None and self.www is not False
         if is_usual and auth is not None and request.method == "REGISTER":
-            user = None if request.forwarder is not None else usual_user(request, auth)
+            user = None if request.forwarder is not None else authenticate_fast(request, auth)
             if user is not None:
                 return known(user)
         return authenticate(request, self.realm, self.www, self.own).__await__()
 
 
-def authorizing(request: Request, realm: bytes | None, www: bool | None, own: bool) -> Authorizing:
-    """Create an `Authorizing` without the overhead of calling the class."""
-    made = Authorizing.__new__(Authorizing)
+def make_authorize_awaitable(
+    request: Request, realm: bytes | None, www: bool | None, own: bool
+) -> AuthorizeAwaitable:
+    """Create an `AuthorizeAwaitable` without the overhead of calling the class."""
+    made = AuthorizeAwaitable.__new__(AuthorizeAwaitable)
     made.request = request
     made.realm = realm
     made.www = www

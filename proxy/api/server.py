@@ -8,31 +8,36 @@ from typing import TYPE_CHECKING, Any
 
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
-from proxy.core.policy_usage import Asked
+from proxy.core.policy_usage import CheckedAwaitable
 from proxy.core.runner import PolicyRunner, Text
 from proxy.features.dialog_tracking.profiles import call_tracker_of
-from proxy.features.home_nodes.forwarding import still_there
+from proxy.features.home_nodes.forwarding import live_bindings
 from proxy.features.lookups.http_lookup import (
     DISABLED,
-    HttpAnswer,
     HttpLookup,
-    Lookups,
-    check_question,
-    failed,
+    HttpLookupClient,
+    HttpResult,
+    failed_http_result,
+    validate_http_request,
 )
-from proxy.features.lookups.sql_query import SqlAnswer, SqlChange, SqlQueries, Value
+from proxy.features.lookups.sql_query import SqlChange, SqlQueries, SqlResult, Value
 from proxy.features.policy_tools.dialplan import Translation
 from proxy.features.policy_tools.ratelimit import Ratelimit
-from proxy.features.policy_tools.toolbox import Toolbox
-from proxy.features.uac.policy_requests import Answer, Sending, Wanted, checked
+from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.uac.policy_requests import (
+    PolicyRequestSender,
+    RequestSpec,
+    SendResult,
+    validate_request_spec,
+)
 from proxy.registrar.lookup import Target
 from proxy.script_tables.table import ScriptTable
 from proxy.sip.grammar import as_bytes, as_text
 from proxy.sip.uri import parse_uri
 
-LONGEST_S = 2_592_000  # longest interval of a periodic job: 30 days
-LEVELS = ("debug", "info", "warning", "error")
-Work = Callable[[Any], Coroutine[Any, Any, None]]
+MAX_INTERVAL_S = 2_592_000  # longest interval of a periodic job: 30 days
+LOG_LEVELS = ("debug", "info", "warning", "error")
+PolicyJob = Callable[[Any], Coroutine[Any, Any, None]]
 
 if TYPE_CHECKING:
     _Runner = PolicyRunner
@@ -40,15 +45,15 @@ else:
     _Runner = object  # a compiled class can have only one compiled base
 
 
-def every(seconds: float, tag: str = "") -> Callable[[Work], Work]:
+def every(seconds: float, tag: str = "") -> Callable[[PolicyJob], PolicyJob]:
     """Decorate `async def job(server)` to run every `seconds`, never overlapping itself.
 
     The job runs on every node or, with a sharing `tag`, only on the node that is active for it.
     """
-    if not 1 <= seconds <= LONGEST_S:
-        raise ValueError(f"every() takes 1 to {LONGEST_S} seconds, not {seconds!r}")
+    if not 1 <= seconds <= MAX_INTERVAL_S:
+        raise ValueError(f"every() takes 1 to {MAX_INTERVAL_S} seconds, not {seconds!r}")
 
-    def timed(work: Work) -> Work:
+    def timed(work: PolicyJob) -> PolicyJob:
         if not iscoroutinefunction(work):
             raise TypeError(f"@every({seconds}) must decorate an `async def`")
         work.every = seconds, tag  # type: ignore[attr-defined]
@@ -69,17 +74,19 @@ class Server(_Runner):
 
     def log(self, event: str, level: str = "info", **fields: object) -> None:
         """Write a log line; `event` is a constant phrase, and `fields` has the variable data."""
-        if level not in LEVELS:
-            raise ValueError(f"level must be one of {', '.join(LEVELS)}, not {level}")
-        getattr(self.worker.log, level)(event, **{**self.concerned(), **fields})
+        if level not in LOG_LEVELS:
+            raise ValueError(f"level must be one of {', '.join(LOG_LEVELS)}, not {level}")
+        getattr(self.worker.log, level)(event, **{**self.log_context(), **fields})
 
     def sleep(self, seconds: float) -> Awaitable[None]:
         """Suspend the policy for up to five minutes, without blocking the worker."""
-        return Asked("sleep", self.pause(seconds))
+        return CheckedAwaitable("sleep", self.pause(seconds))
 
-    def http_get(self, url: Text, timeout: float = 1.0) -> Awaitable[HttpAnswer]:
-        """Send an HTTP GET; await it for the `HttpAnswer`."""
-        return Asked("http_get", self._look_up(as_text(url), None, "", timeout))
+    def http_get(self, url: Text, timeout: float = 1.0) -> Awaitable[HttpResult]:
+        """Send an HTTP GET; await it for the `HttpResult`."""
+        return CheckedAwaitable(
+            "http_get", self._start_http_lookup(as_text(url), None, "", timeout)
+        )
 
     def http_post(
         self,
@@ -87,35 +94,39 @@ class Server(_Runner):
         body: Text,
         timeout: float = 1.0,
         content_type: Text = "application/json",
-    ) -> Awaitable[HttpAnswer]:
-        """Send an HTTP POST; await it for the `HttpAnswer`."""
-        return self._look_up(as_text(url), as_bytes(body), as_text(content_type), timeout)
+    ) -> Awaitable[HttpResult]:
+        """Send an HTTP POST; await it for the `HttpResult`."""
+        return self._start_http_lookup(as_text(url), as_bytes(body), as_text(content_type), timeout)
 
-    def _look_up(self, url: str, body: bytes | None, content_type: str, timeout: float) -> Pending:
-        check_question(url, body, content_type)
+    def _start_http_lookup(
+        self, url: str, body: bytes | None, content_type: str, timeout: float
+    ) -> Pending:
+        validate_http_request(url, body, content_type)
         if body is not None:
-            self.stay()
-        self.take_turn()
+            self.ensure_owner()
+        self.count_operation()
         worker = self.worker
-        if Lookups not in worker.features:
+        if HttpLookupClient not in worker.features:
             lookup = HttpLookup()
-            lookup.finish(failed(DISABLED))
+            lookup.finish(failed_http_result(DISABLED))
         else:
-            lookup = worker.features[Lookups].ask(url, body, content_type, timeout, worker.now)
+            lookup = worker.features[HttpLookupClient].start_lookup(
+                url, body, content_type, timeout, worker.now
+            )
         return lookup
 
     def sql_query(
         self, statement: Text, *, timeout: float = 1.0, **values: Value
-    ) -> Awaitable[SqlAnswer]:
-        """Run a read-only query on the [storage] databases; await it for the `SqlAnswer`.
+    ) -> Awaitable[SqlResult]:
+        """Run a read-only query on the [storage] databases; await it for the `SqlResult`.
 
         Each `:name` in the statement is bound to the keyword argument of that name. A failure is
         reported in the result.
         """
         if SqlQueries not in self.worker.features:
             raise RuntimeError("this node has no databases")
-        self.take_turn()
-        return Asked(
+        self.count_operation()
+        return CheckedAwaitable(
             "sql_query", self.worker.features[SqlQueries].query(as_text(statement), values, timeout)
         )
 
@@ -128,8 +139,8 @@ class Server(_Runner):
         """
         if SqlQueries not in self.worker.features:
             raise RuntimeError("this node has no databases")
-        self.stay()
-        self.take_turn()
+        self.ensure_owner()
+        self.count_operation()
         changing: Pending = self.worker.features[SqlQueries].change(
             as_text(statement), values, timeout
         )
@@ -146,13 +157,17 @@ class Server(_Runner):
     def table(self, name: Text) -> ScriptTable:
         """Return the key-value table [tables.NAME], which all workers and nodes share."""
         try:
-            return self.worker.features[Toolbox].tables[as_text(name)].used_by(self.stay)
+            return (
+                self.worker.features[PolicyServices]
+                .tables[as_text(name)]
+                .with_write_hook(self.ensure_owner)
+            )
         except KeyError:
             raise ValueError(f"there is no [tables.{as_text(name)}]") from None
 
     def ban(self, address: Text, seconds: float) -> bool:
         """Make all nodes drop an address's traffic for `seconds`; False if it is trusted."""
-        bans = self.worker.features[Toolbox].bans
+        bans = self.worker.features[PolicyServices].bans
         if bans is None:
             raise RuntimeError("ban() needs [flood] enabled = true")
         return bans.ban(as_text(address), seconds)
@@ -166,24 +181,26 @@ class Server(_Runner):
         body: Text = b"",
         caller: Text | None = None,
         timeout: float = 32.0,
-    ) -> Awaitable[Answer]:
-        """Send an out-of-dialog request; await it for the `Answer`.
+    ) -> Awaitable[SendResult]:
+        """Send an out-of-dialog request; await it for the `SendResult`.
 
         A request for a local user goes to all registered contacts. `headers` are complete lines,
         including CRLF.
         """
         sender = b"sip:" + self.worker.identity.host if caller is None else as_bytes(caller)
-        wanted = Wanted(method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body))
-        checked(wanted)
-        self.stay()
-        sending = Sending(self.worker, wanted, b"%d %b" % (self.turns, self.cause()))
+        wanted = RequestSpec(method, as_bytes(uri), sender, as_bytes(headers), as_bytes(body))
+        validate_request_spec(wanted)
+        self.ensure_owner()
+        sending = PolicyRequestSender(
+            self.worker, wanted, b"%d %b" % (self.operation_count, self.run_id())
+        )
         self.wait_for(sending, timeout)
         sending.send()
         return sending
 
     def translate(self, number: Text, plan: int = 1) -> Translation | None:
         """Translate a number by the `dialplan` table; return None if no rule matches."""
-        return self.worker.features[Toolbox].dialplan.translate(number, plan)
+        return self.worker.features[PolicyServices].dialplan.translate(number, plan)
 
     def count(self, name: Text, by: int = 1) -> None:
         """Increase a custom counter that is declared in `[metrics] counters`."""
@@ -191,7 +208,7 @@ class Server(_Runner):
             raise ValueError(
                 "a counter can only increase; use a profile for values that go up and down"
             )
-        figures = self.worker.features[Toolbox].figures
+        figures = self.worker.features[PolicyServices].custom_counters
         if figures is None:
             raise RuntimeError("this node has no custom counters")
         try:
@@ -207,8 +224,8 @@ class Server(_Runner):
     def lookup(self, uri: Text) -> list[Target]:
         """Return a user's registered contacts, ordered by q."""
         worker = self.worker
-        phones = worker.registrar.phones_of(parse_uri(as_bytes(uri)), "", worker.wall)
-        return still_there(worker, phones)
+        phones = worker.registrar.lookup_targets(parse_uri(as_bytes(uri)), "", worker.wall)
+        return live_bindings(worker, phones)
 
 
 class Task(Server, PolicyRunner):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from proxy.api.request import Request
 from proxy.core.context import EventLog, ReplyHandler, Resolve, WorkerContext
-from proxy.core.local_names import Identity
+from proxy.core.local_names import ServerIdentity
 from proxy.core.signing.signer import Signer
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.path.edge_proxy import EdgeProxy
-from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.toll_fraud.guard import TollFraudGuard
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.topology_hiding.filter import TopologyHiding
@@ -22,7 +22,7 @@ from proxy.transaction.layer import TransactionLayer
 def create_worker_context(
     layer: TransactionLayer,
     signer: Signer,
-    identity: Identity,
+    identity: ServerIdentity,
     location: LocationTable,
     rules: RegistrarRules,
     counters: Counters,
@@ -34,7 +34,7 @@ def create_worker_context(
     worker = WorkerContext(
         layer, signer, identity, location, rules, counters, log, resolve, timer_c, Request
     )
-    worker.features[Toolbox] = Toolbox()
+    worker.features[PolicyServices] = PolicyServices()
     groups = worker.features[AddressGroups] = AddressGroups()
     protected = worker.features[ProtectedAddresses] = ProtectedAddresses(groups)
     worker.features[TollFraudGuard] = TollFraudGuard(protected)

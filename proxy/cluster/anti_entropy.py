@@ -5,7 +5,8 @@ A node receives at most one snapshot at a time and sends at most one.
 A node has a *baseline* (a complete copy of the data at some point) if any of these is true:
 
 - It received a complete snapshot from a node with a baseline.
-- It is a seed, and no node with a baseline was reachable for 5 s (`Pace.seed_wait`, OpenSIPS'
+- It is a seed, and no node with a baseline was reachable for 5 s (`ClusterTimers.seed_wait_ms`,
+  OpenSIPS'
   seed_fallback_interval).
 - It is the only node, or an operator told it to start alone.
 - It restarted with the tables that it had when it was stopped.
@@ -22,21 +23,21 @@ nodes join.
 from __future__ import annotations
 
 from proxy.cluster.frames import Frame, decode_records
-from proxy.cluster.link import Link, LinkEvent, LinkState
+from proxy.cluster.link import LinkEvent, LinkState, PeerLink
 from proxy.cluster.membership import Membership
 from proxy.cluster.messages import (
     SNAPSHOT_HEAD,
     FrameKind,
     SnapshotEnd,
     SyncAck,
-    SyncAsk,
-    question_of,
+    SyncRequest,
+    decode_request_id,
     unpack,
 )
 from proxy.cluster.replication import Replication
-from proxy.cluster.settings import Settings
-from proxy.cluster.sync import Pull, Serving, choose_donor
-from proxy.cluster.wire import Wire
+from proxy.cluster.settings import ClusterProtocolSettings
+from proxy.cluster.sync import IncomingSnapshot, OutgoingSnapshot, choose_donor
+from proxy.cluster.wire import ClusterOutbox
 
 
 class AntiEntropy:
@@ -44,11 +45,11 @@ class AntiEntropy:
 
     def __init__(
         self,
-        settings: Settings,
+        settings: ClusterProtocolSettings,
         replication: Replication,
-        wire: Wire,
+        wire: ClusterOutbox,
         membership: Membership,
-        links: dict[int, Link],
+        links: dict[int, PeerLink],
         synced: bool,
     ) -> None:
         self.settings = settings
@@ -56,90 +57,95 @@ class AntiEntropy:
         self.wire = wire
         self.membership = membership
         self.links = links
-        self.baseline = synced  # True once this node has had a complete copy
+        self.has_baseline = synced  # True once this node has had a complete copy
         self.reason = "" if synced else "just started"
-        self.pull: Pull | None = None
-        self.serving: Serving | None = None
+        self.incoming: IncomingSnapshot | None = None
+        self.outgoing: OutgoingSnapshot | None = None
         # peer that got SYNC_LATER -> time until which it counts as load
-        self.waiting: dict[int, int] = {}
-        self._asked: tuple[int, SyncAsk] | None = None  # the peer to serve next, and its request
-        self._taken = (0, 0)  # donor and request ID of the last complete snapshot
+        self.deferred_peers: dict[int, int] = {}
+        # the peer to serve next, and its request
+        self._queued_request: tuple[int, SyncRequest] | None = None
+        self._last_completed = (0, 0)  # donor and request ID of the last complete snapshot
         # summary of the last snapshot received: node, records, new, at
-        self.last: dict[str, int] = {}
+        self.last_snapshot: dict[str, int] = {}
         self.started_at = -1
-        self._questions = 0
-        self._later: dict[int, int] = {}  # donor -> earliest time to ask it again
+        self._request_count = 0
+        self._donor_retry_at: dict[int, int] = {}  # donor -> earliest time to ask it again
 
     # -- sync state --------------------------------------------------------------------------------
 
     def is_synced(self) -> bool:
         """Return True if this node has a baseline and is up to date with all reachable peers."""
-        return self.baseline and not self.lacking()
+        return self.has_baseline and not self.unsynced_peers()
 
-    def lacking(self) -> list[int]:
+    def unsynced_peers(self) -> list[int]:
         """Return the responsive peers from which this node may be missing changes."""
         return [
             peer
             for peer, link in self.links.items()
-            if not link.is_mute
+            if not link.is_unresponsive
             and (
-                link.following.state in (LinkState.GREETING, LinkState.CATCHING_UP)
-                or (link.following.state == LinkState.FOLLOWING and link.following.quarantine)
+                link.receiver.state in (LinkState.GREETING, LinkState.CATCHING_UP)
+                or (
+                    link.receiver.state == LinkState.FOLLOWING and link.receiver.quarantined_version
+                )
             )
         ]
 
     @property
-    def is_waited_for(self) -> bool:
+    def is_transferring(self) -> bool:
         """True while a snapshot is being sent or received, so that a peer waits for this node."""
-        return self.pull is not None or self.serving is not None
+        return self.incoming is not None or self.outgoing is not None
 
     @property
-    def is_calm(self) -> bool:
+    def is_idle(self) -> bool:
         """True if this node has a baseline and no snapshot is running or requested."""
-        return self.baseline and self._asked is None and not self.is_waited_for
+        return self.has_baseline and self._queued_request is None and not self.is_transferring
 
-    def why(self) -> str:
+    def describe_sync_state(self) -> str:
         """Return a sentence for operators that explains why this node is or is not synced."""
-        if self.pull is not None and not self.baseline:
-            return f"a snapshot of node {self.pull.donor} is coming: {self.pull.count} records"
-        lacking = self.lacking()
-        troubles = "".join(f"; {t}" for t in (self.links[p].trouble for p in lacking) if t)
-        if not self.baseline:
+        if self.incoming is not None and not self.has_baseline:
+            return (
+                f"a snapshot of node {self.incoming.donor} is coming: {self.incoming.count} records"
+            )
+        lacking = self.unsynced_peers()
+        troubles = "".join(f"; {t}" for t in (self.links[p].stall_reason for p in lacking) if t)
+        if not self.has_baseline:
             return f"not synced: {self.reason}{troubles}"
         if lacking:
             nodes = ", ".join(str(peer) for peer in lacking)
             return f"comparing with node {nodes}{troubles}"
         return f"synced: {self.reason}" if self.reason else "synced"
 
-    def declare(self, reason: str) -> None:
+    def declare_baseline(self, reason: str) -> None:
         """Accept the local data as the baseline and log `reason`.
 
         Used after a complete snapshot, for a seed without a donor, and on an operator's command.
         """
-        self.baseline = True
+        self.has_baseline = True
         self.reason = reason
-        self.wire.note("synced", reason)
+        self.wire.log_event("synced", reason)
 
     def _consider_seeding(self, now: int) -> None:
-        if self.baseline or self.pull is not None:
+        if self.has_baseline or self.incoming is not None:
             return
         if not self.links:
-            self.declare("the only node")
+            self.declare_baseline("the only node")
         elif self._synced_peers():
-            if not self._later:  # otherwise keep the reason why the last attempt failed
+            if not self._donor_retry_at:  # otherwise keep the reason why the last attempt failed
                 self.reason = "waiting for a donor"
         elif not self.settings.seed:
             self.reason = "no node is synced, and this one is not a seed"
-        elif now - self.started_at >= self.settings.pace.seed_wait:
-            self.declare("a seed, and no node was synced")
+        elif now - self.started_at >= self.settings.timers.seed_wait_ms:
+            self.declare_baseline("a seed, and no node was synced")
         else:
             self.reason = "a seed, waiting for a donor"
 
     def _synced_peers(self) -> set[int]:
         found = set()
         for peer, link in self.links.items():
-            beat = self.membership.peers[peer].beat
-            if beat is not None and beat.synced and link.following.takes_changes:
+            beat = self.membership.peers[peer].heartbeat
+            if beat is not None and beat.synced and link.receiver.accepts_changes:
                 found.add(peer)
         return found
 
@@ -152,248 +158,269 @@ class AntiEntropy:
         """
         if self.started_at < 0:
             self.started_at = now
-        self._watch_pull(now)
+        self._check_incoming_timeouts(now)
         self._consider_seeding(now)
-        if self.pull is None and self.replication.is_scanned:
-            self._ask(now)
-        return self._serve(now)
+        if self.incoming is None and self.replication.is_scanned:
+            self._request_snapshot(now)
+        return self._serve_snapshot(now)
 
-    def _watch_pull(self, now: int) -> None:
-        pull = self.pull
+    def _check_incoming_timeouts(self, now: int) -> None:
+        pull = self.incoming
         if pull is None:
             return
-        if now - pull.progress_at >= self.settings.pace.sync_silence:
-            self._give_up(now, "it timed out")
-        elif not pull.answered and now - pull.asked_at >= 2 * self.settings.pace.resend:
-            self._send_question(pull, now)
+        if now - pull.progress_at >= self.settings.timers.snapshot_timeout_ms:
+            self._abort_incoming(now, "it timed out")
+        elif (
+            not pull.has_response
+            and now - pull.requested_at >= 2 * self.settings.timers.retransmit_ms
+        ):
+            self._send_sync_ask(pull, now)
 
-    def _give_up(self, now: int, why: str) -> None:
-        assert self.pull is not None
-        donor = self.pull.donor
-        self._hinder(f"the snapshot of node {donor} was aborted: {why}")
-        self.wire.tallies["snapshots_failed"] += 1
-        self._later[donor] = now + self.settings.pace.hello
-        self.pull = None
+    def _abort_incoming(self, now: int, why: str) -> None:
+        assert self.incoming is not None
+        donor = self.incoming.donor
+        self._set_unsynced_reason(f"the snapshot of node {donor} was aborted: {why}")
+        self.wire.counters["snapshots_failed"] += 1
+        self._donor_retry_at[donor] = now + self.settings.timers.hello_retry_ms
+        self.incoming = None
 
-    def _hinder(self, reason: str) -> None:
+    def _set_unsynced_reason(self, reason: str) -> None:
         """Record why this node has no baseline. If it has one, keep the existing reason."""
-        if not self.baseline:
+        if not self.has_baseline:
             self.reason = reason
 
-    def _ask(self, now: int) -> None:
+    def _request_snapshot(self, now: int) -> None:
         needy = [
             peer
             for peer, link in self.links.items()
-            if link.following.takes_changes and now >= link.following.compare_at
+            if link.receiver.accepts_changes and now >= link.receiver.resync_at
         ]
-        synced = {peer for peer in self._synced_peers() if now >= self._later.get(peer, 0)}
-        needy = [peer for peer in needy if now >= self._later.get(peer, 0)]
+        synced = {peer for peer in self._synced_peers() if now >= self._donor_retry_at.get(peer, 0)}
+        needy = [peer for peer in needy if now >= self._donor_retry_at.get(peer, 0)]
         load = {}
         for peer in self.links:
-            beat = self.membership.peers[peer].beat
-            load[peer] = beat.serving if beat is not None else 0
-        donor = choose_donor(self.settings.node, needy, synced, load, self.baseline)
+            beat = self.membership.peers[peer].heartbeat
+            load[peer] = beat.snapshot_load if beat is not None else 0
+        donor = choose_donor(self.settings.node, needy, synced, load, self.has_baseline)
         if not donor:
             return
-        beat = self.membership.peers[donor].beat
+        beat = self.membership.peers[donor].heartbeat
         donor_synced = beat is not None and beat.synced
-        self._questions += 1
-        question = now << 16 | self._questions & 0xFFFF
-        self.links[donor].following.has_missed = False
-        self.pull = Pull(donor, question, donor_synced, now, now)
-        self._send_question(self.pull, now)
+        self._request_count += 1
+        question = now << 16 | self._request_count & 0xFFFF
+        self.links[donor].receiver.has_missed = False
+        self.incoming = IncomingSnapshot(donor, question, donor_synced, now, now)
+        self._send_sync_ask(self.incoming, now)
 
-    def _send_question(self, pull: Pull, now: int) -> None:
-        pull.asked_at = now
-        ask = SyncAsk(pull.question, self.replication.digests.sums)
+    def _send_sync_ask(self, pull: IncomingSnapshot, now: int) -> None:
+        pull.requested_at = now
+        ask = SyncRequest(pull.request_id, self.replication.digests.checksums)
         link = self.links[pull.donor]
-        link.unanswered += 1
+        link.unanswered_requests += 1
         self.wire.send(link, FrameKind.SYNC_ASK, 0, ask.encode())
 
-    def on_later(self, link: Link, frame: Frame, now: int, wall: int) -> None:
+    def on_sync_later(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle SYNC_LATER: the donor is busy, so request the snapshot again later."""
-        if self._pull_of(link, question_of(frame.body)) is None:
+        if self._matching_incoming(link, decode_request_id(frame.body)) is None:
             return
-        pace = self.settings.pace
+        pace = self.settings.timers
         # Add a per-node delay so that deferred nodes do not all retry at the same time.
-        self._later[link.peer] = now + pace.hello + 97 * self.settings.node % pace.hello
-        self._hinder(f"node {link.peer} is busy with another snapshot")
-        self.pull = None
+        self._donor_retry_at[link.peer] = (
+            now + pace.hello_retry_ms + 97 * self.settings.node % pace.hello_retry_ms
+        )
+        self._set_unsynced_reason(f"node {link.peer} is busy with another snapshot")
+        self.incoming = None
 
-    def on_snapshot(self, link: Link, frame: Frame, now: int, wall: int) -> None:
+    def on_snapshot(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a SNAPSHOT frame: apply the donor's records if the frame is in order."""
         (question,) = unpack(SNAPSHOT_HEAD, frame.body, 0)
         records = decode_records(frame.body, SNAPSHOT_HEAD.size)
-        self.replication.check(records)
-        pull = self._pull_of(link, question)
+        self.replication.validate_records(records)
+        pull = self._matching_incoming(link, question)
         if pull is None:
             return
-        in_order = frame.sequence == pull.expected
+        in_order = frame.sequence == pull.next_frame
         if in_order:
-            done = self.replication.apply(link, records, wall)
+            done = self.replication.apply_records(link, records, wall)
             if done <= 0:
-                link.following.handle(LinkEvent.MISSED)
-                self._give_up(now, link.trouble)
-                link.following.compare_at = now + self.settings.pace.repair_soon
+                link.receiver.handle_event(LinkEvent.MISSED)
+                self._abort_incoming(now, link.stall_reason)
+                link.receiver.resync_at = now + self.settings.timers.first_resync_ms
                 return
-            pull.news += done - 1
-            pull.take(frame.sequence, records, now)
+            pull.changed_records += done - 1
+            pull.accept_frame(frame.sequence, records, now)
         pull.owes_ack = True
-        pull.gap |= frame.sequence > pull.expected
+        pull.has_gap |= frame.sequence > pull.next_frame
 
-    def _pull_of(self, link: Link, question: int) -> Pull | None:
-        pull = self.pull
-        is_meant = pull is not None and (pull.donor, pull.question) == (link.peer, question)
+    def _matching_incoming(self, link: PeerLink, question: int) -> IncomingSnapshot | None:
+        pull = self.incoming
+        is_meant = pull is not None and (pull.donor, pull.request_id) == (link.peer, question)
         return pull if is_meant else None
 
-    def acknowledge(self) -> None:
+    def send_pending_ack(self) -> None:
         """Send one SYNC_ACK for all snapshot frames received in this loop iteration."""
-        pull = self.pull
+        pull = self.incoming
         if pull is not None and pull.owes_ack:
-            gap, pull.owes_ack, pull.gap = pull.gap, False, False
-            self._acknowledge(self.links[pull.donor], pull.question, pull.expected, gap)
+            gap, pull.owes_ack, pull.has_gap = pull.has_gap, False, False
+            self._send_sync_ack(self.links[pull.donor], pull.request_id, pull.next_frame, gap)
 
-    def _acknowledge(self, link: Link, question: int, expected: int, gap: bool = False) -> None:
+    def _send_sync_ack(
+        self, link: PeerLink, question: int, expected: int, gap: bool = False
+    ) -> None:
         ack = SyncAck(question, gap)
         self.wire.send(link, FrameKind.SYNC_ACK, expected, ack.encode())
 
-    def on_snapshot_end(self, link: Link, frame: Frame, now: int, wall: int) -> None:
+    def on_snapshot_end(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle SNAPSHOT_END: verify the count and digest, then finish or abort the snapshot."""
         end = SnapshotEnd.decode(frame.body)
-        pull = self._pull_of(link, end.question)
+        pull = self._matching_incoming(link, end.request_id)
         if pull is None:
-            if self._taken == (link.peer, end.question):  # our final SYNC_ACK was lost
-                self._acknowledge(link, end.question, frame.sequence)
+            if self._last_completed == (link.peer, end.request_id):  # our final SYNC_ACK was lost
+                self._send_sync_ack(link, end.request_id, frame.sequence)
             return
-        if not pull.is_whole(frame.sequence, end):
-            self._give_up(now, "its record count or digest does not match the received data")
+        if not pull.is_complete(frame.sequence, end):
+            self._abort_incoming(now, "its record count or digest does not match the received data")
         else:
-            self._acknowledge(link, end.question, frame.sequence)
-            self._finish(link, pull, now)
+            self._send_sync_ack(link, end.request_id, frame.sequence)
+            self._finish_incoming(link, pull, now)
 
-    def _finish(self, link: Link, pull: Pull, now: int) -> None:
-        self.pull = None
-        self._taken = (pull.donor, pull.question)
+    def _finish_incoming(self, link: PeerLink, pull: IncomingSnapshot, now: int) -> None:
+        self.incoming = None
+        self._last_completed = (pull.donor, pull.request_id)
         # a change missed during the snapshot may not have been included in it
-        if not link.following.has_missed:
-            link.trouble = ""
-            link.following.quarantine = 0
-            link.following.handle(LinkEvent.COMPARED)
-            link.following.compare_at = now + self.settings.pace.repair
+        if not link.receiver.has_missed:
+            link.stall_reason = ""
+            link.receiver.quarantined_version = 0
+            link.receiver.handle_event(LinkEvent.COMPARED)
+            link.receiver.resync_at = now + self.settings.timers.resync_interval_ms
         link.owes_ack = True
-        self.last = {"node": pull.donor, "records": pull.count, "new": pull.news, "at": now}
-        self.wire.tallies["snapshots"] += 1
-        self.wire.tallies["repaired"] += pull.news
-        if pull.donor_synced and not self.baseline:
-            self.declare(f"by a snapshot of node {pull.donor}, {pull.count} records")
+        self.last_snapshot = {
+            "node": pull.donor,
+            "records": pull.count,
+            "new": pull.changed_records,
+            "at": now,
+        }
+        self.wire.counters["snapshots"] += 1
+        self.wire.counters["repaired"] += pull.changed_records
+        if pull.donor_synced and not self.has_baseline:
+            self.declare_baseline(f"by a snapshot of node {pull.donor}, {pull.count} records")
 
-    def verified(self, link: Link, root: int, now: int) -> None:
+    def on_peer_root_digest(self, link: PeerLink, root: int, now: int) -> None:
         """Compare the root digest in a peer's heartbeat with the local one.
 
         If they are equal, nothing is missing, so the next comparison is postponed.
         """
         if self.replication.is_scanned and root == self.replication.digests.root:
             link.verified_at = now
-            if link.following.quarantine:
-                link.following.quarantine = 0
-                link.trouble = ""
-            if link.following.state == LinkState.FOLLOWING:
-                link.following.compare_at = now + self.settings.pace.repair
+            if link.receiver.quarantined_version:
+                link.receiver.quarantined_version = 0
+                link.stall_reason = ""
+            if link.receiver.state == LinkState.FOLLOWING:
+                link.receiver.resync_at = now + self.settings.timers.resync_interval_ms
 
     # -- serving snapshots -------------------------------------------------------------------------
 
-    def on_ask(self, link: Link, frame: Frame, now: int, wall: int) -> None:
+    def on_sync_ask(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle SYNC_ASK: queue the snapshot for the next iteration, or send SYNC_LATER."""
-        ask = SyncAsk.decode(frame.body)
-        serving = self.serving
+        ask = SyncRequest.decode(frame.body)
+        serving = self.outgoing
         if serving is not None and serving.peer == link.peer:
-            if serving.question == ask.question:
-                self._send_again(link, serving)
+            if serving.request_id == ask.request_id:
+                self._retransmit(link, serving)
                 return
-            if ask.question > serving.question:
-                self.serving = None  # the peer abandoned its previous request
-        busy = self._asked is not None and self._asked[0] != link.peer
-        if self.serving is not None or busy or not self.replication.is_scanned:
-            self.waiting[link.peer] = now + 2 * self.settings.pace.hello
-            body = SNAPSHOT_HEAD.pack(ask.question)
+            if ask.request_id > serving.request_id:
+                self.outgoing = None  # the peer abandoned its previous request
+        busy = self._queued_request is not None and self._queued_request[0] != link.peer
+        if self.outgoing is not None or busy or not self.replication.is_scanned:
+            self.deferred_peers[link.peer] = now + 2 * self.settings.timers.hello_retry_ms
+            body = SNAPSHOT_HEAD.pack(ask.request_id)
             self.wire.send(link, FrameKind.SYNC_LATER, 0, body)
             return
-        self.waiting.pop(link.peer, None)
-        self._asked = (link.peer, ask)
+        self.deferred_peers.pop(link.peer, None)
+        self._queued_request = (link.peer, ask)
 
     def _begin_serving(self, now: int) -> None:
         """Start the requested snapshot once the digests include all local changes."""
-        if self._asked is None or not self.replication.is_drained:
+        if self._queued_request is None or not self.replication.is_drained:
             return
-        peer, ask = self._asked
-        self._asked = None
-        wanted = self.replication.digests.differing(ask.sums)
-        self.serving = Serving(peer, ask.question, wanted, self.replication.disabled, now)
+        peer, ask = self._queued_request
+        self._queued_request = None
+        wanted = self.replication.digests.differing_buckets(ask.checksums)
+        self.outgoing = OutgoingSnapshot(
+            peer, ask.request_id, wanted, self.replication.disabled, now
+        )
 
-    def on_sync_ack(self, link: Link, frame: Frame, now: int, wall: int) -> None:
+    def on_sync_ack(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle SYNC_ACK: release the acknowledged frames and retransmit after a gap."""
         ack = SyncAck.decode(frame.body)
-        serving = self.serving
-        if serving is None or serving.peer != link.peer or serving.question != ack.question:
+        serving = self.outgoing
+        if serving is None or serving.peer != link.peer or serving.request_id != ack.request_id:
             return
-        serving.acknowledge(frame.sequence, now)
-        if ack.gap and now - serving.sent_again_at >= self.settings.pace.resend // 4:
-            serving.sent_again_at = now
-            self._send_again(link, serving)
-        elif serving.is_over and frame.sequence >= serving.number and not ack.gap:
+        serving.on_ack(frame.sequence, now)
+        if ack.gap and now - serving.last_sent_at >= self.settings.timers.retransmit_ms // 4:
+            serving.last_sent_at = now
+            self._retransmit(link, serving)
+        elif serving.are_records_acked and frame.sequence >= serving.next_frame and not ack.gap:
             serving.acknowledged_end = serving.end_sent
 
-    def _serve(self, now: int) -> bool:
+    def _serve_snapshot(self, now: int) -> bool:
         self._begin_serving(now)
-        serving = self.serving
+        serving = self.outgoing
         if serving is None:
             return False
         link = self.links[serving.peer]
-        if not link.next_hop or now - serving.progress_at >= self.settings.pace.sync_silence:
-            self.serving = None
+        if (
+            not link.next_hop
+            or now - serving.progress_at >= self.settings.timers.snapshot_timeout_ms
+        ):
+            self.outgoing = None
             return False
-        frames = serving.fill(self.replication.store, self.settings.snapshot_window)
-        is_searching = serving.end is None and not serving.under_way
-        if is_searching and now - serving.progress_at >= self.settings.pace.sync_silence // 5:
-            frames.append(serving.cut())  # so that a long scan does not time out on either side
+        frames = serving.next_frames(self.replication.store, self.settings.snapshot_window)
+        is_searching = serving.end is None and not serving.frames_in_flight
+        if (
+            is_searching
+            and now - serving.progress_at >= self.settings.timers.snapshot_timeout_ms // 5
+        ):
+            # so that a long scan does not time out on either side
+            frames.append(serving.build_frame())
         for number, body in frames:
             self.wire.send(link, FrameKind.SNAPSHOT, number, body)
-            serving.sent_again_at = now
-        if serving.is_over and not serving.end_sent:
+            serving.last_sent_at = now
+        if serving.are_records_acked and not serving.end_sent:
             self._send_end(link, serving)
             serving.end_sent = True
-            serving.sent_again_at = now
+            serving.last_sent_at = now
         if serving.acknowledged_end:
-            self.serving = None
-        elif now - serving.sent_again_at >= self.settings.pace.resend:
-            serving.sent_again_at = now
-            self._send_again(link, serving)
-        return serving.end is None and len(serving.under_way) < self.settings.snapshot_window
+            self.outgoing = None
+        elif now - serving.last_sent_at >= self.settings.timers.retransmit_ms:
+            serving.last_sent_at = now
+            self._retransmit(link, serving)
+        return serving.end is None and len(serving.frames_in_flight) < self.settings.snapshot_window
 
-    def _send_again(self, link: Link, serving: Serving) -> None:
-        for number, body in serving.under_way:
+    def _retransmit(self, link: PeerLink, serving: OutgoingSnapshot) -> None:
+        for number, body in serving.frames_in_flight:
             self.wire.send(link, FrameKind.SNAPSHOT, number, body)
-        if serving.is_over:
+        if serving.are_records_acked:
             self._send_end(link, serving)
 
-    def _send_end(self, link: Link, serving: Serving) -> None:
+    def _send_end(self, link: PeerLink, serving: OutgoingSnapshot) -> None:
         assert serving.end is not None
-        self.wire.send(link, FrameKind.SNAPSHOT_END, serving.number, serving.end.encode())
+        self.wire.send(link, FrameKind.SNAPSHOT_END, serving.next_frame, serving.end.encode())
 
-    def load(self, now: int) -> int:
+    def snapshot_load(self, now: int) -> int:
         """Return the number of snapshots that this node is serving or has deferred.
 
         Joining nodes choose the donor with the lowest value.
         """
-        waiting = sum(until > now for until in self.waiting.values())
-        return waiting + (self.serving is not None)
+        waiting = sum(until > now for until in self.deferred_peers.values())
+        return waiting + (self.outgoing is not None)
 
-    def drop(self, peer: int) -> None:
+    def drop_peer(self, peer: int) -> None:
         """Abort any snapshot exchange with a peer that has restarted or is gone."""
-        if self.serving is not None and self.serving.peer == peer:
-            self.serving = None
-        if self._asked is not None and self._asked[0] == peer:
-            self._asked = None
-        if self.pull is not None and self.pull.donor == peer:
-            self.pull = None
-            self._hinder(f"node {peer} went down while sending its snapshot")
+        if self.outgoing is not None and self.outgoing.peer == peer:
+            self.outgoing = None
+        if self._queued_request is not None and self._queued_request[0] == peer:
+            self._queued_request = None
+        if self.incoming is not None and self.incoming.donor == peer:
+            self.incoming = None
+            self._set_unsynced_reason(f"node {peer} went down while sending its snapshot")

@@ -13,26 +13,26 @@ from collections import deque
 
 import cython
 
-from proxy.sip.draft import Draft
+from proxy.sip.draft import BytesBuilder
 
 if not cython.compiled:
     from proxy.shm.words import get_u16, put_u16
 
-Note = tuple[int, bytes]  # table, key
+BacklogEntry = tuple[int, bytes]  # table, key
 
-NOTE_HEAD = 3
-_HEAD = bytes(NOTE_HEAD)
-PAGE = 1_024  # entries per page (the last batch may exceed it); a page is searched linearly
+ENTRY_HEADER_BYTES = 3
+_HEAD = bytes(ENTRY_HEADER_BYTES)
+PAGE_ENTRIES = 1_024  # entries per page (the last batch may exceed it); a page is searched linearly
 
 
 class Backlog:
-    """The most recent `most` local changes.
+    """The most recent `capacity` local changes.
 
     The position of a change is the number of changes before it in this node's current epoch.
     """
 
-    def __init__(self, most: int) -> None:
-        self.most = most
+    def __init__(self, capacity: int) -> None:
+        self.capacity = capacity
         self.head = 0
         self.tail = 0  # the oldest position from which a peer can resume
         self._pages: deque[bytearray] = deque()
@@ -40,65 +40,65 @@ class Backlog:
 
     def extend(self, notes: bytes, count: int) -> None:
         """Append `count` encoded entries and discard the oldest ones beyond the capacity."""
-        if not self._pages or self.head - self._starts[-1] >= PAGE:
+        if not self._pages or self.head - self._starts[-1] >= PAGE_ENTRIES:
             self._pages.append(bytearray())
             self._starts.append(self.head)
         self._pages[-1] += notes
         self.head += count
-        self.tail = max(self.tail, self.head - self.most)
+        self.tail = max(self.tail, self.head - self.capacity)
         while len(self._starts) > 1 and self._starts[1] <= self.tail:
             self._starts.popleft()
             self._pages.popleft()
 
     def add(self, table: int, key: bytes) -> None:
         """Append the entry for one changed record."""
-        self.extend(note_of(table, key), 1)
+        self.extend(encode_backlog_entry(table, key), 1)
 
-    def skip(self) -> None:
+    def mark_gap(self) -> None:
         """Record that changes were lost, so that no peer can resume from an earlier position."""
         self.add(0, b"")
         self.tail = self.head
 
-    def since(self, position: int, limit: int) -> list[Note]:
+    def changes_since(self, position: int, limit: int) -> list[BacklogEntry]:
         """Return up to `limit` changes starting at `position`, which must not precede `tail`."""
         if position < self.tail:
             raise IndexError(f"position {position} has left the backlog")
-        found: list[Note] = []
+        found: list[BacklogEntry] = []
         limit = min(limit, self.head - position)
         number = bisect_right(self._starts, position) - 1
         while len(found) < limit:
             skipped = max(0, position - self._starts[number])
-            found += notes_in(bytes(self._pages[number]), skipped, limit - len(found))
+            found += decode_backlog_entries(bytes(self._pages[number]), skipped, limit - len(found))
             number += 1
         return found
 
 
-def note_of(table: int, key: bytes) -> bytes:
+def encode_backlog_entry(table: int, key: bytes) -> bytes:
     """Return the encoded backlog entry for a table and key."""
-    draft = Draft()
-    add_note(draft, table, key)
-    return draft.take()
+    draft = BytesBuilder()
+    append_backlog_entry(draft, table, key)
+    return draft.to_bytes()
 
 
-def add_note(to: Draft, table: int, key: bytes) -> int:
+def append_backlog_entry(to: BytesBuilder, table: int, key: bytes) -> int:
     """Append an encoded backlog entry to the buffer `to`."""
     at = to.used
     to.add(_HEAD)
-    p = to.room
+    p = to.buffer
     p[at] = table
     put_u16(p, at + 1, len(key))
     to.add(key)
     return 0
 
 
-def notes_in(notes: bytes, skipped: int, limit: int) -> list[Note]:
+def decode_backlog_entries(notes: bytes, skipped: int, limit: int) -> list[BacklogEntry]:
     """Decode up to `limit` backlog entries, skipping the first `skipped`."""
     p = notes
     size = len(notes)
     at = 0
-    found: list[Note] = []
+    found: list[BacklogEntry] = []
     while at < size and len(found) < limit:
-        key_at = at + NOTE_HEAD
+        key_at = at + ENTRY_HEADER_BYTES
         end = key_at + get_u16(p, at + 1)
         if skipped:
             skipped -= 1

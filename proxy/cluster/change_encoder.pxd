@@ -1,11 +1,11 @@
 cimport cython
 
-from proxy.cluster.backlog cimport add_note
+from proxy.cluster.backlog cimport append_backlog_entry
 from proxy.cluster.digests cimport Digests, hash_bytes
 from proxy.versions.record_codec cimport RecordCodec
 from proxy.cluster.frames cimport add_record
 from proxy.shm.packed cimport put_u32, put_u64
-from proxy.sip.draft cimport Draft
+from proxy.sip.draft cimport BytesBuilder
 
 cdef Py_ssize_t _COUNT_AT, _BATCH_RECORDS, _BATCH_BYTES
 cdef int _SAME_REST
@@ -17,21 +17,21 @@ cdef class ChangeEncoder:
     cdef readonly dict batches
     cdef readonly long long count, start
     cdef readonly Digests digests
-    cdef dict forms
+    cdef dict codecs
     cdef set disabled
-    cdef Draft _notes, _batch
+    cdef BytesBuilder _notes, _batch
     cdef long long _after
-    cdef unsigned int _records, _briefs, _table
+    cdef unsigned int _records, _delta_count, _table
     cdef RecordCodec _form
     cdef bytes _key
-    cdef unsigned long long _name
+    cdef unsigned long long _key_hash
 
     cpdef begin(self, long long start)
-    cpdef int name(self, unsigned int table, bytes key) except -1
+    cpdef int select_record(self, unsigned int table, bytes key) except -1
     @cython.locals(form=RecordCodec, rest="unsigned long long", found=int)
-    cpdef int state(self, bytes body) except -1
-    cdef int _tell(self, bytes body) except -1
+    cpdef int add_record_state(self, bytes body) except -1
+    cdef int _append_change(self, bytes body) except -1
     cpdef bytes end(self)
-    cdef int _open(self) except -1
+    cdef int _open_batch(self) except -1
     @cython.locals(upto="long long", p="unsigned char *", body=bytes)
-    cdef int _close(self) except -1
+    cdef int _close_batch(self) except -1

@@ -11,11 +11,11 @@ from zlib import crc32
 
 import cython
 
-from proxy.cluster.backlog import add_note
-from proxy.cluster.digests import SAME_REST, Digests, hash_bytes
+from proxy.cluster.backlog import append_backlog_entry
+from proxy.cluster.digests import SAME_STATIC_PART, Digests, hash_bytes
 from proxy.cluster.frames import add_record
 from proxy.limits import bounds
-from proxy.sip.draft import Draft
+from proxy.sip.draft import BytesBuilder
 from proxy.versions.record_codec import RecordCodec
 
 if not cython.compiled:
@@ -26,8 +26,8 @@ Batch = tuple[int, bytes, int, int, int]
 
 _HEAD = bytes(12)  # batch header: the preceding position and the record count
 _COUNT_AT = 8
-_SAME_REST = SAME_REST
-_BATCH_RECORDS = bounds.BATCH_RECORDS
+_SAME_REST = SAME_STATIC_PART
+_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
 _BATCH_BYTES = bounds.BATCH_BYTES
 
 
@@ -35,41 +35,41 @@ class ChangeEncoder:
     """Encoder of the local changes of one loop iteration into batches and backlog entries."""
 
     def __init__(
-        self, digests: Digests, forms: Mapping[int, RecordCodec], disabled: set[int]
+        self, digests: Digests, codecs: Mapping[int, RecordCodec], disabled: set[int]
     ) -> None:
         self.digests = digests
-        self.forms = forms
+        self.codecs = codecs
         self.disabled = disabled  # tables that are not replicated
         self.batches: dict[int, Batch] = {}
         self.count = 0  # number of changes
         self.start = 0  # backlog position of the first change
-        self._notes = Draft()
-        self._batch = Draft()
-        self._after = self._records = self._briefs = 0  # state of the open batch
+        self._notes = BytesBuilder()
+        self._batch = BytesBuilder()
+        self._after = self._records = self._delta_count = 0  # state of the open batch
         self._form: RecordCodec | None = None
         self._table = 0
         self._key = b""
-        self._name = 0
+        self._key_hash = 0
 
     def begin(self, start: int) -> None:
         """Start a loop iteration whose first change has backlog position `start`."""
         self.batches.clear()
-        self._notes.begin()
+        self._notes.reset()
         self.count = 0
         self.start = start
-        self._open()
+        self._open_batch()
 
-    def name(self, table: int, key: bytes) -> int:
+    def select_record(self, table: int, key: bytes) -> int:
         """Select the next record, and prefetch its digest entry while the caller reads its body."""
         if self._form is None or table != self._table:
-            self._form = self.forms[table]
+            self._form = self.codecs[table]
             self._table = table
         self._key = key
-        self._name = hash_bytes(key, table)
-        self.digests.warm(self._name)
+        self._key_hash = hash_bytes(key, table)
+        self.digests.prefetch(self._key_hash)
         return 0
 
-    def state(self, body: bytes | None) -> int:
+    def add_record_state(self, body: bytes | None) -> int:
         """Update the selected record's digest and encode `body` if the record has changed.
 
         `body` is None if the record no longer exists. Expiry is not replicated, because each node
@@ -78,21 +78,23 @@ class ChangeEncoder:
         form = self._form
         assert form is not None
         if body is None:
-            self.digests.put(self._name, 0, 0, 0)
+            self.digests.update_by_hash(self._key_hash, 0, 0, 0)
             return 0
-        form.look(body)
-        rest = form.rest(body)
-        found = self.digests.put(self._name, form.live, form.dead, rest)
+        form.compute_fingerprints(body)
+        rest = form.static_hash(body)
+        found = self.digests.update_by_hash(
+            self._key_hash, form.live_fingerprint, form.dead_fingerprint, rest
+        )
         if found == _SAME_REST:
             # count it before the batch can be closed
-            self._briefs += self._table not in self.disabled
-            self._tell(form.brief(body, rest))
+            self._delta_count += self._table not in self.disabled
+            self._append_change(form.to_delta(body, rest))
         elif found:
-            self._tell(body)
+            self._append_change(body)
         return 0
 
-    def _tell(self, body: bytes) -> int:
-        add_note(self._notes, self._table, self._key)
+    def _append_change(self, body: bytes) -> int:
+        append_backlog_entry(self._notes, self._table, self._key)
         self.count += 1
         if self._table not in self.disabled:
             add_record(self._batch, self._table, self._key, body)
@@ -101,29 +103,29 @@ class ChangeEncoder:
             self.start + self.count - self._after == _BATCH_RECORDS
             or self._batch.used >= _BATCH_BYTES
         ):
-            self._close()
+            self._close_batch()
         return 0
 
     def end(self) -> bytes:
         """Close the open batch and return this iteration's encoded backlog entries."""
         if self.start + self.count > self._after:
-            self._close()
-        return self._notes.take()
+            self._close_batch()
+        return self._notes.to_bytes()
 
-    def _open(self) -> int:
+    def _open_batch(self) -> int:
         self._after = self.start + self.count
-        self._records = self._briefs = 0
-        self._batch.begin()
+        self._records = self._delta_count = 0
+        self._batch.reset()
         self._batch.add(_HEAD)
         return 0
 
-    def _close(self) -> int:
+    def _close_batch(self) -> int:
         """Finish the open batch, store it in `batches` and open the next one."""
         upto = self.start + self.count
-        p = self._batch.room
+        p = self._batch.buffer
         put_u64(p, 0, self._after)
         put_u32(p, _COUNT_AT, self._records)
-        body = self._batch.take()
-        self.batches[self._after] = (upto, body, crc32(body), self._records, self._briefs)
-        self._open()
+        body = self._batch.to_bytes()
+        self.batches[self._after] = (upto, body, crc32(body), self._records, self._delta_count)
+        self._open_batch()
         return 0

@@ -12,79 +12,79 @@ from itertools import islice
 
 from proxy.limits import bounds
 
-Name = tuple[int, bytes]  # kind, name
+CountKey = tuple[int, bytes]  # kind, name
 PROFILE = 1
 PIPE = 2
 
 
-Told = tuple[int, int, bytes]  # node, kind, name
+PeerCountKey = tuple[int, int, bytes]  # node, kind, name
 
 
 @dataclass(slots=True)
-class _Slot:
+class _PeerCounts:
     """One peer's counts, as a map from name to (count, sequence number, receive time)."""
 
     epoch: int = 0
-    counts: dict[Name, tuple[int, int, int]] = field(default_factory=dict)
+    counts: dict[CountKey, tuple[int, int, int]] = field(default_factory=dict)
 
 
-class Counts:
+class SharedCounts:
     """This node's shared counts and the latest counts received from each peer."""
 
     def __init__(self, expire_ms: int) -> None:
         self.expire_ms = expire_ms
-        self.own: dict[Name, int] = {}
+        self.local_counts: dict[CountKey, int] = {}
         self.disabled: set[int] = set()  # kinds disabled by an operator
-        self._changed: dict[Name, int] = {}
+        self._changed: dict[CountKey, int] = {}
         # counts that fell to zero; sent once more in case a frame is lost
-        self._gone: set[Name] = set()
-        self._slots: dict[int, _Slot] = {}
+        self._zeroed: set[CountKey] = set()
+        self._slots: dict[int, _PeerCounts] = {}
         # Peer counts received since the last poll, in order: changed values, and unchanged
         # refreshes.
-        self._news: dict[Told, None] = {}
-        self._repeats: dict[Told, None] = {}
+        self._updates: dict[PeerCountKey, None] = {}
+        self._refreshes: dict[PeerCountKey, None] = {}
 
-    def put(self, kind: int, name: bytes, count: int) -> None:
+    def set_local(self, kind: int, name: bytes, count: int) -> None:
         """Set one of this node's counts."""
         if count < 0:
             raise ValueError("a count must not be negative")
         if kind in self.disabled:
             count = 0
-        if self.own.get((kind, name), 0) == count:
+        if self.local_counts.get((kind, name), 0) == count:
             return
         if count:
-            self.own[kind, name] = count
+            self.local_counts[kind, name] = count
         else:
-            self.own.pop((kind, name), None)
-            self._gone.add((kind, name))
+            self.local_counts.pop((kind, name), None)
+            self._zeroed.add((kind, name))
         self._changed[kind, name] = count
 
-    def changed(self) -> list[tuple[int, bytes, int]]:
+    def drain_changed(self) -> list[tuple[int, bytes, int]]:
         """Return the local counts that have changed since the last call."""
         found = [(kind, name, count) for (kind, name), count in self._changed.items()]
         self._changed.clear()
         return found
 
-    def all_own(self) -> list[tuple[int, bytes, int]]:
+    def drain_all_local(self) -> list[tuple[int, bytes, int]]:
         """Return all local counts, including those that fell to zero since the last call."""
-        told = {**dict.fromkeys(self._gone, 0), **self.own}
+        told = {**dict.fromkeys(self._zeroed, 0), **self.local_counts}
         self._changed.clear()
-        self._gone.clear()
+        self._zeroed.clear()
         return [(kind, name, count) for (kind, name), count in told.items()]
 
-    def hear(
+    def on_peer_counts(
         self, node: int, epoch: int, stamp: int, told: list[tuple[int, bytes, int]], now: int
     ) -> int:
         """Store the counts that a peer sent in `epoch`; a higher `stamp` is newer.
 
         Return the number of counts dropped because the per-node limit was reached.
         """
-        slot, refused = self._slots.setdefault(node, _Slot(epoch)), 0
+        slot, refused = self._slots.setdefault(node, _PeerCounts(epoch)), 0
         if epoch < slot.epoch:
             return 0
         if epoch > slot.epoch:
             slot.epoch = epoch
-            self.drop(node)
+            self.drop_node(node)
         for kind, name, count in told:
             if kind in self.disabled:
                 continue
@@ -96,7 +96,7 @@ class Counts:
                 continue
             slot.counts[kind, name] = (count, stamp, now)
             same = old is not None and old[0] == count
-            (self._repeats if same else self._news)[node, kind, name] = None
+            (self._refreshes if same else self._updates)[node, kind, name] = None
         return refused
 
     def set_enabled(self, kind: int, enabled: bool) -> None:
@@ -105,12 +105,12 @@ class Counts:
             self.disabled.discard(kind)
             return
         self.disabled.add(kind)
-        for known, name in list(self.own):
-            self.put(known, name, self.own[known, name])
+        for known, name in list(self.local_counts):
+            self.set_local(known, name, self.local_counts[known, name])
         for node, slot in self._slots.items():
             self._forget(node, [told for told in slot.counts if told[0] == kind])
 
-    def drop(self, node: int) -> None:
+    def drop_node(self, node: int) -> None:
         """Discard a node's counts because it has left or another node now handles its calls."""
         if node in self._slots:
             self._forget(node, list(self._slots[node].counts))
@@ -121,22 +121,22 @@ class Counts:
             over = [n for n, told in slot.counts.items() if now - told[2] >= self.expire_ms]
             self._forget(node, over)
 
-    def _forget(self, node: int, names: list[Name]) -> None:
+    def _forget(self, node: int, names: list[CountKey]) -> None:
         counts = self._slots[node].counts
         for kind, name in names:
             del counts[kind, name]
-            self._news[node, kind, name] = None
+            self._updates[node, kind, name] = None
 
-    def take_news(self, limit: int, now: int) -> list[tuple[int, int, bytes, int]]:
+    def drain_peer_updates(self, limit: int, now: int) -> list[tuple[int, int, bytes, int]]:
         """Return up to `limit` received counts as (node, kind, name, count), changes first."""
         found: list[tuple[int, int, bytes, int]] = []
-        for news in (self._news, self._repeats):
+        for news in (self._updates, self._refreshes):
             for told in list(islice(news, limit - len(found))):
                 del news[told]
-                found.append((*told, self.of(*told, now)))
+                found.append((*told, self.peer_count(*told, now)))
         return found
 
-    def of(self, node: int, kind: int, name: bytes, now: int) -> int:
+    def peer_count(self, node: int, kind: int, name: bytes, now: int) -> int:
         """Return a peer's count, or 0 if it is unknown or has expired."""
         slot = self._slots.get(node)
         told = slot.counts.get((kind, name)) if slot is not None else None
@@ -144,5 +144,5 @@ class Counts:
 
     def total(self, kind: int, name: bytes, now: int) -> int:
         """Return the sum of a count over this node and all peers."""
-        peers = sum(self.of(node, kind, name, now) for node in self._slots)
-        return self.own.get((kind, name), 0) + peers
+        peers = sum(self.peer_count(node, kind, name, now) for node in self._slots)
+        return self.local_counts.get((kind, name), 0) + peers

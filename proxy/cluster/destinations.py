@@ -15,36 +15,38 @@ from proxy.cluster import merge
 from proxy.errors import LockTimeout
 from proxy.limits import bounds
 from proxy.shm.destination_table import DestinationTable
-from proxy.shm.in_parts import in_parts
+from proxy.shm.in_parts import iter_batches
 from proxy.versions.hlc import HybridClock
 
 # Kinds of state records.
-FOUND: Final = b"found"  # per site and gateway: one byte (0 = up), then the reason why it is down
-WANTED: Final = b"wanted"  # per gateway: whether the operator enabled it, and the earlier setting
-SITE: Final = b"site"  # per node: the name of its site
+# per site and gateway: one byte (0 = up), then the reason why it is down
+HEALTH_RECORD: Final = b"found"
+# per gateway: whether the operator enabled it, and the earlier setting
+ADMIN_STATE_RECORD: Final = b"wanted"
+SITE_RECORD: Final = b"site"  # per node: the name of its site
 
-ATTEMPTS: Final = 64
-SCANNED_AT_ONCE: Final = 500
+MAX_COMMIT_ATTEMPTS: Final = 64
+SCAN_BATCH_SIZE: Final = 500
 TOMBSTONE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 NEVER: Final = 0xFFFF_FFFF_FFFF_FFFF
-FORM: Final = merge.WholeForm()
+CODEC: Final = merge.WholeRecordCodec()
 
 
-class Fact(NamedTuple):
+class GatewayStateRecord(NamedTuple):
     """The latest value of one replicated gateway state record."""
 
-    about: tuple[bytes, ...]
+    subject: tuple[bytes, ...]
     payload: bytes
     node: int  # the node that wrote it
     version: int
 
     @property
-    def at_ms(self) -> int:
+    def written_at_ms(self) -> int:
         """The wall clock time of the write, in milliseconds."""
         return self.version >> 16
 
 
-class Destinations:
+class GatewayStateStore:
     """One process's access to the shared, replicated table of gateway state."""
 
     def __init__(self, table: DestinationTable, node: int, clock: HybridClock) -> None:
@@ -52,81 +54,89 @@ class Destinations:
         self.node = node
         self.clock = clock
 
-    def tell(self, kind: bytes, about: bytes, payload: bytes, now_ms: int) -> bool:
+    def put(self, kind: bytes, about: bytes, payload: bytes, now_ms: int) -> bool:
         """Write a state record; return False if it already had this value.
 
         If `TableFull` is raised, nothing has changed.
         """
-        return self._write(key_of(kind, about), payload[: bounds.DESTINATION_REASON_BYTES], now_ms)
+        return self._write(
+            state_record_key(kind, about), payload[: bounds.DESTINATION_REASON_BYTES], now_ms
+        )
 
-    def forget(self, kind: bytes, about: bytes, now_ms: int) -> bool:
+    def remove(self, kind: bytes, about: bytes, now_ms: int) -> bool:
         """Replace a state record with a tombstone; return False if there was no record."""
-        return self._write(key_of(kind, about), None, now_ms)
+        return self._write(state_record_key(kind, about), None, now_ms)
 
-    def look(self, kind: bytes, about: bytes) -> Fact | None:
+    def get(self, kind: bytes, about: bytes) -> GatewayStateRecord | None:
         """Return the state record of one kind for a subject, or None if there is none."""
-        key = key_of(kind, about)
-        body = self.table.snapshot(key)[0]
-        return None if body is None else read(key, body)
+        key = state_record_key(kind, about)
+        body = self.table.read_with_stamp(key)[0]
+        return None if body is None else decode_state_record(key, body)
 
-    def all(self, kind: bytes) -> Iterator[Fact]:
+    def records_of_kind(self, kind: bytes) -> Iterator[GatewayStateRecord]:
         """Yield all state records of one kind."""
-        for records in in_parts(self.table.scan, SCANNED_AT_ONCE):
+        for records in iter_batches(self.table.scan, SCAN_BATCH_SIZE):
             for key, body in records:
-                found = read(key, body) if key.startswith(kind + b"\0") else None
+                found = decode_state_record(key, body) if key.startswith(kind + b"\0") else None
                 if found is not None:
                     yield found
 
     def _write(self, key: bytes, payload: bytes | None, now_ms: int) -> bool:
-        for _ in range(ATTEMPTS):
-            body, stamp = self.table.snapshot(key)
-            known = merge.payload_of(body) if body is not None and FORM.sound(body) else None
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            body, stamp = self.table.read_with_stamp(key)
+            known = (
+                merge.payload_of(body) if body is not None and CODEC.is_valid_body(body) else None
+            )
             if known == payload:
                 return False
-            floor = FORM.newest(body) if body is not None and FORM.sound(body) else 0
+            floor = (
+                CODEC.highest_version(body) if body is not None and CODEC.is_valid_body(body) else 0
+            )
             version = self.clock.tick(now_ms, floor)
             if payload is None:
                 made = merge.tombstone(version, self.node)
             else:
-                made = merge.make(version, self.node, payload)
-            if commit(self.table, key, stamp, made):
+                made = merge.encode_live_record(version, self.node, payload)
+            if commit_state_record(self.table, key, stamp, made):
                 return True
         raise LockTimeout(f"too many concurrent changes to the state of {key!r}")
 
 
-def key_of(kind: bytes, about: bytes) -> bytes:
+def state_record_key(kind: bytes, about: bytes) -> bytes:
     """Return the table key of a gateway state record."""
     return kind + b"\0" + about[: bounds.DESTINATION_URI_BYTES]
 
 
-def read(key: bytes, body: bytes) -> Fact | None:
+def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
     """Decode a gateway state record; return None for a tombstone or a malformed body."""
-    payload = merge.payload_of(body) if FORM.sound(body) else None
+    payload = merge.payload_of(body) if CODEC.is_valid_body(body) else None
     if payload is None:
         return None
     version, origin, _, _, _ = merge.HEAD.unpack_from(body)
-    return Fact(tuple(key.split(b"\0")[1:]), payload, origin, version)
+    return GatewayStateRecord(tuple(key.split(b"\0")[1:]), payload, origin, version)
 
 
-def commit(table: DestinationTable, key: bytes, stamp: int, body: bytes | None) -> bool:
+def commit_state_record(
+    table: DestinationTable, key: bytes, stamp: int, body: bytes | None
+) -> bool:
     """Replace the record that `stamp` identifies with `body`, or delete it if `body` is None.
 
-    Return False if the record has changed in the meantime (see `Table.commit`).
+    Return False if the record has changed in the meantime (see `SharedHashTable.commit`).
     """
     if body is None:
         return table.commit(key, stamp, None, 0, 0)
     if merge.payload_of(body) is not None:
         return table.commit(key, stamp, body, NEVER, 1)
-    due = (FORM.newest(body) >> 16) // 1_000 + TOMBSTONE_S
+    due = (CODEC.highest_version(body) >> 16) // 1_000 + TOMBSTONE_S
     return table.commit(key, stamp, body, due, 0)
 
 
-def sweep(table: DestinationTable, now_s: int, before: int) -> int:
+def sweep_tombstones(table: DestinationTable, now_s: int, before: int) -> int:
     """Delete the tombstones with versions below `before` and return their number."""
     dropped = 0
-    for keys in in_parts(partial(table.due, now_s), SCANNED_AT_ONCE):
+    for keys in iter_batches(partial(table.scan_expired, now_s), SCAN_BATCH_SIZE):
         for key in keys:
-            body, stamp = table.snapshot(key)
-            if body is not None and FORM.prune(body, 0, now_s, 0, before) is None:
-                dropped += commit(table, key, stamp, None)
+            body, stamp = table.read_with_stamp(key)
+            if body is not None and CODEC.prune(body, 0, now_s, 0, before) is None:
+                dropped += commit_state_record(table, key, stamp, None)
     return dropped

@@ -7,9 +7,9 @@ bucket whose checksums differ is sent in full.
 Tombstones are included because a node that lacks one could bring the deleted record back. Nodes
 discard tombstones at slightly different times, which briefly causes unnecessary transfers.
 
-The hash of a key is the 64-bit FNV-1a of its bytes, started with the offset basis XOR `mix(table)`,
-and then mixed. Its low 12 bits select the bucket. All arithmetic is modulo 2^64. `mix(x)` is the
-MurmurHash3 finalizer:
+The hash of a key is the 64-bit FNV-1a of its bytes, started with the offset basis XOR
+`mix64(table)`, and then mixed. Its low 12 bits select the bucket. All arithmetic is modulo 2^64.
+`mix64(x)` is the MurmurHash3 finalizer:
 
     x ^= x >> 33; x *= 0xFF51AFD7ED558CCD; x ^= x >> 33; x *= 0xC4CEB9FE1A85EC53; x ^= x >> 33
 
@@ -35,22 +35,22 @@ from collections.abc import Mapping, Sequence
 
 import cython
 
-from proxy.cluster.fingerprints import Stamps
+from proxy.cluster.fingerprints import FingerprintTable
 from proxy.cluster.frames import Record
-from proxy.shm.mixing import fnv1a, mix
+from proxy.shm.mixing import fnv1a, mix64
 from proxy.versions.record_codec import RecordCodec
 
 if not cython.compiled:
     from proxy.shm.words import get_u64, put_u64
 
 BUCKETS = 4096
-SUMS_BYTES = 8 * BUCKETS
-NEWS = 1  # result of `Digests.note`: the record has changed
-SAME_REST = 2  # it has changed, but its static part is the same as when it was last sent
-_NEWS = NEWS
-_SAME_REST = SAME_REST
+CHECKSUMS_BYTES = 8 * BUCKETS
+CHANGED = 1  # result of `Digests.update`: the record has changed
+SAME_STATIC_PART = 2  # it has changed, but its static part is the same as when it was last sent
+_CHANGED = CHANGED
+_SAME_STATIC_PART = SAME_STATIC_PART
 _BUCKET_MASK = BUCKETS - 1
-_ALL = 0xFFFFFFFFFFFFFFFF  # a literal this large would be compiled to a Python int
+_U64_MASK = 0xFFFFFFFFFFFFFFFF  # a literal this large would be compiled to a Python int
 
 
 def hash_bytes(data: bytes, start: int) -> int:
@@ -58,12 +58,12 @@ def hash_bytes(data: bytes, start: int) -> int:
 
     The seed is mixed first, because FNV would otherwise treat it like a change of the first byte.
     """
-    return mix(fnv1a(data, mix(start)))
+    return mix64(fnv1a(data, mix64(start)))
 
 
-def part_stamp(identity: int, version: int, origin: int) -> int:
+def part_fingerprint(identity: int, version: int, origin: int) -> int:
     """Return the 64-bit fingerprint of one part of a record, which changes with its version."""
-    return mix(mix(version ^ identity) ^ origin ^ identity)
+    return mix64(mix64(version ^ identity) ^ origin ^ identity)
 
 
 def bucket_of(table: int, key: bytes) -> int:
@@ -71,76 +71,78 @@ def bucket_of(table: int, key: bytes) -> int:
     return hash_bytes(key, table) & _BUCKET_MASK
 
 
-def record_sum(key_hash: int, live: int, dead: int) -> int:
+def record_checksum(key_hash: int, live: int, dead: int) -> int:
     """Return a record's contribution to its bucket's checksum, or 0 for an absent record."""
-    return mix(key_hash ^ live ^ mix(dead)) if live or dead else 0
+    return mix64(key_hash ^ live ^ mix64(dead)) if live or dead else 0
 
 
 class Digests:
     """Bucket checksums over one node's records, and the fingerprints of each record."""
 
     def __init__(self) -> None:
-        self._sums = bytearray(SUMS_BYTES)  # little-endian
+        self._sums = bytearray(CHECKSUMS_BYTES)  # little-endian
         self.root = 0
-        self._live = Stamps()
+        self._live = FingerprintTable()
         self._dead: dict[int, int] = {}  # only of records with tombstones
 
-    def note(self, table: int, key: bytes, live: int, dead: int, rest: int = 0) -> int:
+    def update(self, table: int, key: bytes, live: int, dead: int, rest: int = 0) -> int:
         """Store a record's current fingerprints (both 0 if it is gone) and update the checksums.
 
-        Return 0 if nothing changed, otherwise `NEWS` or `SAME_REST`. Pass a nonzero `rest`, the
-        hash of the record's static part, only for a state that is sent to every peer.
+        Return 0 if nothing changed, otherwise `CHANGED` or `SAME_STATIC_PART`. Pass a nonzero
+        `rest`, the hash of the record's static part, only for a state that is sent to every peer.
         """
-        return self.put(hash_bytes(key, table), live, dead, rest)
+        return self.update_by_hash(hash_bytes(key, table), live, dead, rest)
 
-    def warm(self, name: int) -> int:
+    def prefetch(self, name: int) -> int:
         """Prefetch the fingerprint entry for a key hash into the CPU cache."""
-        self._live.warm(name)
+        self._live.prefetch(name)
         return 0
 
-    def expect(self, records: Sequence[Record]) -> int:
+    def prefetch_records(self, records: Sequence[Record]) -> int:
         """Prefetch the fingerprint entries of records that are about to be updated."""
         for record in records:
             table, key, _ = record
-            self._live.warm(hash_bytes(key, table))
+            self._live.prefetch(hash_bytes(key, table))
         return 0
 
-    def put(self, name: int, live: int, dead: int, rest: int) -> int:
-        """Update a record's fingerprints by key hash; the result is as for `Digests.note`."""
+    def update_by_hash(self, name: int, live: int, dead: int, rest: int) -> int:
+        """Update a record's fingerprints by key hash; the result is as for `Digests.update`."""
         stamps = self._live
-        at = stamps.find(name)
+        at = stamps.find_cell(name)
         old_live = stamps.value_at(at)
         old_dead = self._dead.get(name, 0) if self._dead else 0
         if old_live == live and old_dead == dead:
             return 0
-        found = _SAME_REST if rest and stamps.rest_at(at) == rest else _NEWS
+        found = _SAME_STATIC_PART if rest and stamps.static_hash_at(at) == rest else _CHANGED
         stamps.put_at(at, name, live, rest)
         if dead:
             self._dead[name] = dead
         elif old_dead:
             del self._dead[name]
-        change = (record_sum(name, live, dead) - record_sum(name, old_live, old_dead)) & _ALL
+        change = (
+            record_checksum(name, live, dead) - record_checksum(name, old_live, old_dead)
+        ) & _U64_MASK
         at = 8 * (name & _BUCKET_MASK)
         p = self._sums
-        put_u64(p, at, (get_u64(p, at) + change) & _ALL)
-        self.root = (self.root + change) & _ALL
+        put_u64(p, at, (get_u64(p, at) + change) & _U64_MASK)
+        self.root = (self.root + change) & _U64_MASK
         return found
 
-    def knows(self, table: int, key: bytes, live: int, dead: int) -> bool:
+    def is_unchanged(self, table: int, key: bytes, live: int, dead: int) -> bool:
         """Return True if the stored fingerprints of a record equal `live` and `dead`."""
         name = hash_bytes(key, table)
         return self._live.get(name) == live and self._dead.get(name, 0) == dead
 
-    def learn(self, forms: Mapping[int, RecordCodec], records: Sequence[Record]) -> None:
+    def update_records(self, forms: Mapping[int, RecordCodec], records: Sequence[Record]) -> None:
         """Update the digests with records that not every peer has received."""
         for record in records:
             table, key, body = record
             form = forms[table]
-            form.look(body)
-            self.note(table, key, form.live, form.dead)
+            form.compute_fingerprints(body)
+            self.update(table, key, form.live_fingerprint, form.dead_fingerprint)
 
     @property
-    def sums(self) -> bytes:
+    def checksums(self) -> bytes:
         """The checksums of all buckets, as little-endian 64-bit integers."""
         return bytes(self._sums)
 
@@ -154,9 +156,9 @@ class Digests:
         """The number of records that contain a tombstone."""
         return len(self._dead)
 
-    def differing(self, sums: bytes) -> bytes:
+    def differing_buckets(self, sums: bytes) -> bytes:
         """Return one byte per bucket: 1 where `sums` differs from the local checksum, else 0."""
-        if len(sums) != SUMS_BYTES:
+        if len(sums) != CHECKSUMS_BYTES:
             raise ValueError(f"invalid checksum list of {len(sums)} bytes")
         p = self._sums
         q = sums
@@ -168,7 +170,7 @@ class Digests:
 
     def clear(self) -> None:
         """Reset all digests before a full rescan."""
-        self._sums = bytearray(SUMS_BYTES)
+        self._sums = bytearray(CHECKSUMS_BYTES)
         self.root = 0
-        self._live = Stamps()
+        self._live = FingerprintTable()
         self._dead.clear()

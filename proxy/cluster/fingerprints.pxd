@@ -1,12 +1,12 @@
 cimport cython
 
-from proxy.shm.packed cimport get_u64, put_u64, warm
+from proxy.shm.packed cimport get_u64, put_u64, prefetch
 
-cdef Py_ssize_t CELL, LEAST
+cdef Py_ssize_t CELL_BYTES, MIN_CELLS
 
 
 @cython.final
-cdef class Stamps:
+cdef class FingerprintTable:
     cdef readonly unsigned long long count
     cdef unsigned long long _mask
     cdef bytearray _cells
@@ -17,14 +17,14 @@ cdef class Stamps:
     @cython.locals(p="const unsigned char *")
     cpdef unsigned long long value_at(self, Py_ssize_t at) except? 0
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long rest_at(self, Py_ssize_t at) except? 0
+    cpdef unsigned long long static_hash_at(self, Py_ssize_t at) except? 0
     @cython.locals(p="unsigned char *")
     cdef put_at(self, Py_ssize_t at, unsigned long long name, unsigned long long value,
                 unsigned long long rest)
     @cython.locals(p="const unsigned char *", index="unsigned long long", at=Py_ssize_t)
-    cpdef Py_ssize_t find(self, unsigned long long name) except -1
+    cpdef Py_ssize_t find_cell(self, unsigned long long name) except -1
     @cython.locals(at=Py_ssize_t)
-    cdef int warm(self, unsigned long long name) except -1
+    cdef int prefetch(self, unsigned long long name) except -1
     @cython.locals(p="unsigned char *", hole="unsigned long long", index="unsigned long long",
                    name="unsigned long long")
     cdef _free(self, Py_ssize_t at)
@@ -34,5 +34,5 @@ cdef class Stamps:
 
 
 @cython.locals(word=Py_ssize_t)
-cdef void _copy(unsigned char *to, Py_ssize_t at, const unsigned char *cells,
+cdef void _copy_cell(unsigned char *to, Py_ssize_t at, const unsigned char *cells,
                 Py_ssize_t cell) noexcept

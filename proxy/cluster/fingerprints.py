@@ -10,40 +10,40 @@ from __future__ import annotations
 import cython
 
 if not cython.compiled:
-    from proxy.shm.words import get_u64, put_u64, warm
+    from proxy.shm.words import get_u64, prefetch, put_u64
 
-CELL = 24
-LEAST = 64  # initial number of cells
+CELL_BYTES = 24
+MIN_CELLS = 64  # initial number of cells
 
 
-class Stamps:
+class FingerprintTable:
     """Hash table from key hashes to record fingerprints; a value of 0 means absent."""
 
     def __init__(self) -> None:
         self.count = 0
-        self._mask = LEAST - 1
-        self._cells = bytearray(CELL * LEAST)
+        self._mask = MIN_CELLS - 1
+        self._cells = bytearray(CELL_BYTES * MIN_CELLS)
 
     def get(self, name: int) -> int:
         """Return the value for a key hash, or 0 if there is none."""
-        return self.value_at(self.find(name))
+        return self.value_at(self.find_cell(name))
 
     def put(self, name: int, value: int, rest: int = 0) -> None:
         """Store a value and a static-part hash for a key hash; a value of 0 deletes the entry."""
-        self.put_at(self.find(name), name, value, rest)
+        self.put_at(self.find_cell(name), name, value, rest)
 
     def value_at(self, at: int) -> int:
-        """Return the value in the cell at an offset returned by `find`."""
+        """Return the value in the cell at an offset returned by `find_cell`."""
         p = self._cells
         return get_u64(p, at + 8)
 
-    def rest_at(self, at: int) -> int:
-        """Return the static-part hash in the cell at an offset returned by `find`."""
+    def static_hash_at(self, at: int) -> int:
+        """Return the static-part hash in the cell at an offset returned by `find_cell`."""
         p = self._cells
         return get_u64(p, at + 16)
 
     def put_at(self, at: int, name: int, value: int, rest: int) -> None:
-        """Write the cell that `find` returned for `name`; a value of 0 deletes the entry."""
+        """Write the cell that `find_cell` returned for `name`; a value of 0 deletes the entry."""
         p = self._cells
         if value == 0:
             if get_u64(p, at):
@@ -58,56 +58,56 @@ class Stamps:
         if 8 * self.count > 5 * self._mask:
             self._grow()
 
-    def find(self, name: int) -> int:
+    def find_cell(self, name: int) -> int:
         """Return the offset of a key hash's cell, or of the free cell where it belongs."""
         p = self._cells
         name = name if name else 1  # 0 marks a free cell; this affects one hash in 2^64
         index = name & self._mask
-        at = CELL * index
+        at = CELL_BYTES * index
         while get_u64(p, at) != 0 and get_u64(p, at) != name:
             index = (index + 1) & self._mask
-            at = CELL * index
+            at = CELL_BYTES * index
         return at
 
-    def warm(self, name: int) -> int:
+    def prefetch(self, name: int) -> int:
         """Prefetch the cell of a key hash into the CPU cache."""
-        at = CELL * (name & self._mask)
-        warm(self._cells, at)
-        warm(self._cells, at + CELL - 1)  # some cells span two cache lines
+        at = CELL_BYTES * (name & self._mask)
+        prefetch(self._cells, at)
+        prefetch(self._cells, at + CELL_BYTES - 1)  # some cells span two cache lines
         return 0
 
     def _free(self, at: int) -> None:
         """Clear a cell and shift later entries back to keep their probe sequences intact."""
         p = self._cells
-        hole = at // CELL
+        hole = at // CELL_BYTES
         index = hole
         while True:
             index = (index + 1) & self._mask
-            name = get_u64(p, CELL * index)
+            name = get_u64(p, CELL_BYTES * index)
             if name == 0:
                 break
             # Move an entry into the hole if its home cell is at or before the hole.
             if ((index - name) & self._mask) >= ((index - hole) & self._mask):
-                _copy(p, CELL * hole, p, CELL * index)
+                _copy_cell(p, CELL_BYTES * hole, p, CELL_BYTES * index)
                 hole = index
-        put_u64(p, CELL * hole, 0)
-        put_u64(p, CELL * hole + 8, 0)
-        put_u64(p, CELL * hole + 16, 0)
+        put_u64(p, CELL_BYTES * hole, 0)
+        put_u64(p, CELL_BYTES * hole + 8, 0)
+        put_u64(p, CELL_BYTES * hole + 16, 0)
 
     def _grow(self) -> None:
         old = self._cells
         size = self._mask + 1
         self._mask = 2 * size - 1
-        self._cells = bytearray(2 * CELL * size)
+        self._cells = bytearray(2 * CELL_BYTES * size)
         p = old
         q = self._cells
         for number in range(size):
-            name = get_u64(p, CELL * number)
+            name = get_u64(p, CELL_BYTES * number)
             if name:
-                _copy(q, self.find(name), p, CELL * number)
+                _copy_cell(q, self.find_cell(name), p, CELL_BYTES * number)
 
 
-def _copy(to: bytearray, at: int, cells: bytearray, cell: int) -> None:
+def _copy_cell(to: bytearray, at: int, cells: bytearray, cell: int) -> None:
     """Copy the cell at offset `cell` of `cells` to offset `at` of `to`."""
-    for word in range(0, CELL, 8):
+    for word in range(0, CELL_BYTES, 8):
         put_u64(to, at + word, get_u64(cells, cell + word))

@@ -51,7 +51,7 @@ import cython
 
 from proxy.errors import BadFrame
 from proxy.limits import bounds
-from proxy.sip.draft import Draft
+from proxy.sip.draft import BytesBuilder
 
 if not cython.compiled:
     from proxy.shm.words import get_u32, put_u16, put_u32
@@ -59,16 +59,16 @@ if not cython.compiled:
 MAGIC = 0x5053  # "SP"
 VERSION = 1
 HEADER_BYTES = 44
-RECORD_HEAD = 12
-_RECORD_ROOM = bytes(RECORD_HEAD)
+RECORD_HEADER_BYTES = 12
+_EMPTY_RECORD_HEADER = bytes(RECORD_HEADER_BYTES)
 Record = tuple[int, bytes, bytes]  # table, key, body
 # the last two fields are the CRC-32 of the body and of the header
 HEADER = Struct("<HBBHHHHBBHIQQII")
 
 # Cython compiles these to C constants.
-MOST_RECORDS = bounds.FRAME_RECORDS
-LONGEST_KEY = bounds.REPLICA_KEY_BYTES
-LONGEST_BODY = bounds.REPLICA_BODY_BYTES
+MAX_FRAME_RECORDS = bounds.MAX_FRAME_RECORDS
+MAX_KEY_BYTES = bounds.REPLICA_KEY_BYTES
+MAX_BODY_BYTES = bounds.REPLICA_BODY_BYTES
 
 
 class Frame:
@@ -147,20 +147,20 @@ def decode(data: bytes) -> Frame:
 
 def encode_records(head: bytes, records: list[Record]) -> bytes:
     """Return a frame body made of `head`, the record count and each (table, key, body)."""
-    draft = Draft()
+    draft = BytesBuilder()
     draft.add(head)
     draft.add(len(records).to_bytes(4, "little"))
     for table, key, body in records:
         add_record(draft, table, key, body)
-    return draft.take()
+    return draft.to_bytes()
 
 
-def add_record(to: Draft, table: int, key: bytes, body: bytes) -> int:
+def add_record(to: BytesBuilder, table: int, key: bytes, body: bytes) -> int:
     """Append one encoded record to the buffer `to`."""
     at = to.used
-    to.add(_RECORD_ROOM)
-    p = to.room
-    put_u32(p, at, RECORD_HEAD + len(key) + len(body))
+    to.add(_EMPTY_RECORD_HEADER)
+    p = to.buffer
+    put_u32(p, at, RECORD_HEADER_BYTES + len(key) + len(body))
     p[at + 4] = table
     put_u16(p, at + 6, len(key))
     put_u32(p, at + 8, len(body))
@@ -177,20 +177,20 @@ def decode_records(data: bytes, at: int) -> list[Record]:
         raise BadFrame("a records frame is truncated before its record count")
     count = get_u32(p, at)
     at += 4
-    if count > MOST_RECORDS:
+    if count > MAX_FRAME_RECORDS:
         raise BadFrame(f"a frame of {count} records")
     found: list[Record] = []
     for _ in range(count):
-        if at + RECORD_HEAD > size:
+        if at + RECORD_HEADER_BYTES > size:
             raise BadFrame("a record starts beyond the end of its frame")
         length = get_u32(p, at)
         key_size = p[at + 6] | p[at + 7] << 8
         body_size = get_u32(p, at + 8)
-        if key_size > LONGEST_KEY or body_size > LONGEST_BODY:
+        if key_size > MAX_KEY_BYTES or body_size > MAX_BODY_BYTES:
             raise BadFrame(f"a record with a key of {key_size} and a body of {body_size} bytes")
-        if RECORD_HEAD + key_size + body_size > length or length > size - at:
+        if RECORD_HEADER_BYTES + key_size + body_size > length or length > size - at:
             raise BadFrame(f"a record of {length} bytes that does not fit")
-        key_at = at + RECORD_HEAD
+        key_at = at + RECORD_HEADER_BYTES
         body_at = key_at + key_size
         found.append((p[at + 4], data[key_at:body_at], data[body_at : body_at + body_size]))
         at += length

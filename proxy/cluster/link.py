@@ -13,11 +13,12 @@ from __future__ import annotations
 from collections import deque
 from enum import IntEnum
 
-from proxy.cluster.settings import Pace
+from proxy.cluster.settings import ClusterTimers
 
 NOT_WAITING = -1
-REFUSED_MS = 60_000  # minimum interval between log messages about one rejected peer
-MUTE = 8  # consecutive unanswered requests (a few seconds) that make a peer unresponsive
+REJECT_LOG_INTERVAL_MS = 60_000  # minimum interval between log messages about one rejected peer
+# consecutive unanswered requests (a few seconds) that make a peer unresponsive
+MAX_UNANSWERED_REQUESTS = 8
 
 
 class LinkState(IntEnum):
@@ -44,7 +45,7 @@ class LinkEvent(IntEnum):
 _D, _G, _C, _F = LinkState
 # fmt: off
 #                 UP  LOST REBORN RESUMED FRESH MISSED COMPARED
-TABLE = {
+LINK_TRANSITIONS = {
     _D:          (_G, _D,  _D,    _D,     _D,   _D,    _D),
     _G:          (_G, _D,  _G,    _F,     _C,   _G,    _G),
     _C:          (_C, _D,  _G,    _C,     _C,   _C,    _F),
@@ -53,72 +54,72 @@ TABLE = {
 # fmt: on
 
 
-class Following:
+class LinkReceiver:
     """Receive side of a link: this node's state and position in a peer's change stream."""
 
     def __init__(self) -> None:
         self.state = LinkState.DOWN
         self.epoch = 0  # the peer's latest known epoch
         self.position = 0
-        self.complete = False  # True if resuming from `position` would miss nothing
-        self.greeting = 0  # ID of the last HELLO sent
-        self.ask_at = 0  # when to resend HELLO; 0 means that a new one is due
-        self.compare_at = 0
+        self.can_resume = False  # True if resuming from `position` would miss nothing
+        self.hello_id = 0  # ID of the last HELLO sent
+        self.hello_retry_at = 0  # when to resend HELLO; 0 means that a new one is due
+        self.resync_at = 0
         self.has_missed = False  # a change was missed since the last snapshot request
-        self.quarantine = 0  # version that was too far ahead of the local clock, or 0
+        self.quarantined_version = 0  # version that was too far ahead of the local clock, or 0
 
-    def handle(self, event: LinkEvent) -> LinkState:
+    def handle_event(self, event: LinkEvent) -> LinkState:
         """Apply an event to the state machine and return the new state."""
-        self.state = TABLE[self.state][event]
+        self.state = LINK_TRANSITIONS[self.state][event]
         self.has_missed |= event == LinkEvent.MISSED
         if self.state == LinkState.FOLLOWING:
-            self.complete = True
+            self.can_resume = True
         elif event in (LinkEvent.REBORN, LinkEvent.FRESH, LinkEvent.MISSED):
-            self.complete = False
+            self.can_resume = False
         return self.state
 
     @property
-    def takes_changes(self) -> bool:
+    def accepts_changes(self) -> bool:
         """True if the peer's changes are accepted in the current state."""
         return self.state >= LinkState.CATCHING_UP
 
-    def judge(self, after: int, upto: int) -> int:
+    def classify_batch(self, after: int, upto: int) -> int:
         """Classify the batch (after, upto]: return 1 if it is next, 0 if duplicate, -1 on a gap."""
         if after > self.position or after > upto:
             return -1
         return 1 if upto > self.position else 0
 
 
-class Sending:
+class LinkSender:
     """Send side of a link: the peer's acknowledged position and the frames in flight."""
 
-    def __init__(self, pace: Pace, window: int) -> None:
+    def __init__(self, pace: ClusterTimers, window: int) -> None:
         self.pace = pace
         self.window = window
         self.started = False
         self.sent = 0
         self.acked = 0
-        self.whole = False  # the peer has confirmed that it lacks no older changes
+        self.is_peer_synced = False  # the peer has confirmed that it lacks no older changes
         self.progress_at = 0
         self.waits_since = NOT_WAITING  # not reset by retransmissions
         self.rewound_at = 0
-        self.wait = pace.resend
+        self.retransmit_timeout_ms = pace.retransmit_ms
         self._ends: deque[int] = deque()  # end positions of the frames in flight
 
     def begin(self, position: int, now: int) -> None:
         """Start sending changes from `position`."""
         self.started = True
         self.sent = self.acked = position
-        self.whole = False
+        self.is_peer_synced = False
         self.waits_since = NOT_WAITING
         self.progress_at = now
-        self.wait = self.pace.resend
+        self.retransmit_timeout_ms = self.pace.retransmit_ms
         self._ends.clear()
 
     def stop(self) -> None:
         """Stop sending changes, for example because the peer is unreachable."""
         self.started = False
-        self.whole = False
+        self.is_peer_synced = False
         self.waits_since = NOT_WAITING
         self._ends.clear()
 
@@ -127,11 +128,11 @@ class Sending:
         return self.started and self.sent < head and len(self._ends) < self.window
 
     @property
-    def under_way(self) -> int:
+    def frames_in_flight(self) -> int:
         """The number of unacknowledged frames."""
         return len(self._ends)
 
-    def note_sent(self, upto: int, now: int) -> None:
+    def on_frame_sent(self, upto: int, now: int) -> None:
         """Record that a frame ending at position `upto` was sent."""
         if not self._ends:
             self.progress_at = now
@@ -140,22 +141,22 @@ class Sending:
         self._ends.append(upto)
         self.sent = upto
 
-    def acknowledge(self, position: int, credit: int, whole: bool, now: int) -> None:
+    def on_ack(self, position: int, credit: int, whole: bool, now: int) -> None:
         """Record that the peer has committed all changes up to `position`."""
         self.window = credit
         if position >= self.acked:  # otherwise the peer does not yet know that changes were skipped
-            self.whole = whole
+            self.is_peer_synced = whole
         if position <= self.acked:
             return
         self.acked = position
         self.sent = max(self.sent, position)
         self.progress_at = now
-        self.wait = self.pace.resend
+        self.retransmit_timeout_ms = self.pace.retransmit_ms
         while self._ends and self._ends[0] <= position:
             self._ends.popleft()
         self.waits_since = now if self._ends else NOT_WAITING
 
-    def waits_ms(self, now: int) -> int:
+    def ack_wait_ms(self, now: int) -> int:
         """Return how long an acknowledgement has been outstanding, or 0 if none is."""
         return 0 if self.waits_since == NOT_WAITING else max(0, now - self.waits_since)
 
@@ -164,7 +165,11 @@ class Sending:
 
         Return False and do nothing if the same rewind happened very recently.
         """
-        if self._ends and position == self.acked and now - self.rewound_at < self.pace.resend // 4:
+        if (
+            self._ends
+            and position == self.acked
+            and now - self.rewound_at < self.pace.retransmit_ms // 4
+        ):
             return False
         if position >= self.sent:
             self.waits_since = NOT_WAITING
@@ -173,44 +178,50 @@ class Sending:
         self._ends.clear()
         return True
 
-    def overdue(self, now: int) -> bool:
+    def check_retransmit_timeout(self, now: int) -> bool:
         """Return True if the retransmission timeout has expired, and then double the timeout."""
-        if not self._ends or now - self.progress_at < self.wait:
+        if not self._ends or now - self.progress_at < self.retransmit_timeout_ms:
             return False
-        self.wait = min(2 * self.wait, self.pace.resend_most)
+        self.retransmit_timeout_ms = min(
+            2 * self.retransmit_timeout_ms, self.pace.max_retransmit_ms
+        )
         return True
 
 
-class Link:
+class PeerLink:
     """Replication state for one peer, in both directions."""
 
-    def __init__(self, peer: int, pace: Pace, window: int) -> None:
+    def __init__(self, peer: int, pace: ClusterTimers, window: int) -> None:
         self.peer = peer
-        self.following = Following()
-        self.sending = Sending(pace, window)
+        self.receiver = LinkReceiver()
+        self.sender = LinkSender(pace, window)
         self.next_hop = 0
-        self.waits_since = 0  # start of the wait for the peer's HELLO
+        self.hello_wait_since = 0  # start of the wait for the peer's HELLO
         self.owes_ack = False
-        self.gap = False  # the pending ACK requests a retransmission
-        self.refused_at = -REFUSED_MS  # when the rejection of its HELLO was last logged
-        self.knows_dids = True  # supports dialog IDs in OpenSIPS' format; version 0.1.0 does not
+        self.has_gap = False  # the pending ACK requests a retransmission
+        # when the rejection of its HELLO was last logged
+        self.reject_logged_at = -REJECT_LOG_INTERVAL_MS
+        # supports dialog IDs in OpenSIPS' format; version 0.1.0 does not
+        self.supports_opensips_dids = True
         # takes part in gateway quotas; None until its HELLO arrives
-        self.has_places: bool | None = None
+        self.supports_quotas: bool | None = None
         # optional tables that it supports and older versions may not
-        self.later: tuple[int, ...] | None = None
-        self.trouble = ""  # a sentence that explains why replication is stalled
+        self.optional_tables: tuple[int, ...] | None = None
+        self.stall_reason = ""  # a sentence that explains why replication is stalled
         self.verified_at = -1  # when its digests last matched the local ones
-        self.unanswered = 0  # requests sent since its last frame
+        self.unanswered_requests = 0  # requests sent since its last frame
 
     @property
-    def is_mute(self) -> bool:
+    def is_unresponsive(self) -> bool:
         """True if the peer is reachable but ignores requests; it may have removed this node."""
-        return self.unanswered >= MUTE
+        return self.unanswered_requests >= MAX_UNANSWERED_REQUESTS
 
     @property
-    def is_calm(self) -> bool:
+    def is_idle(self) -> bool:
         """True if the link needs no work until a frame arrives or the route changes."""
         if not self.next_hop:
-            return self.following.state == LinkState.DOWN
-        is_following = self.following.state == LinkState.FOLLOWING and not self.following.quarantine
-        return is_following and self.sending.whole and not self.sending.under_way
+            return self.receiver.state == LinkState.DOWN
+        is_following = (
+            self.receiver.state == LinkState.FOLLOWING and not self.receiver.quarantined_version
+        )
+        return is_following and self.sender.is_peer_synced and not self.sender.frames_in_flight

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from proxy.cluster.messages import Beat
+from proxy.cluster.messages import ClusterHeartbeat
 
 UNREACHABLE = 0
 NEVER = -(10**12)
-MENDED_LEAD_MS = 3_600_000  # how far ahead a clock may have been before it was corrected
-PRIORITY = 50  # default node priority, as in OpenSIPS' clusterer table
+CORRECTED_CLOCK_LEAD_MS = 3_600_000  # how far ahead a clock may have been before it was corrected
+DEFAULT_NODE_PRIORITY = 50  # default node priority, as in OpenSIPS' clusterer table
 
 
 @dataclass(slots=True)
@@ -22,17 +22,19 @@ class Peer:
 
     node: int
     epoch: int = 0
-    heard_at: int = NEVER
-    beat: Beat | None = None
+    last_seen_at: int = NEVER
+    heartbeat: ClusterHeartbeat | None = None
     offset_ms: int = 0  # its clock minus ours, including the network delay
 
 
 class Membership:
     """The peers of one cluster, as this node sees them."""
 
-    def __init__(self, node: int, peers: tuple[int, ...], silence_ms: int, rerouting: bool) -> None:
+    def __init__(
+        self, node: int, peers: tuple[int, ...], failure_timeout_ms: int, rerouting: bool
+    ) -> None:
         self.node = node
-        self.silence_ms = silence_ms
+        self.failure_timeout_ms = failure_timeout_ms
         self.rerouting = rerouting
         self.peers: dict[int, Peer] = {}
         self.set_peers(peers, {})
@@ -40,54 +42,60 @@ class Membership:
     def set_peers(self, peers: tuple[int, ...], priorities: dict[int, int]) -> None:
         """Replace the list of peers. Among equal routes, the lower priority value is preferred."""
         known = self.peers
-        order = sorted(peers, key=lambda peer: (priorities.get(peer, PRIORITY), peer))
+        order = sorted(peers, key=lambda peer: (priorities.get(peer, DEFAULT_NODE_PRIORITY), peer))
         self.peers = {peer: known.get(peer) or Peer(peer) for peer in order}
 
-    def hear(self, node: int, epoch: int, beat: Beat, now: int, wall: int) -> None:
+    def on_heartbeat(
+        self, node: int, epoch: int, beat: ClusterHeartbeat, now: int, wall: int
+    ) -> None:
         """Record a heartbeat received directly from a peer."""
         peer = self.peers[node]
         peer.epoch = epoch
-        peer.heard_at = now
-        peer.beat = beat
+        peer.last_seen_at = now
+        peer.heartbeat = beat
         peer.offset_ms = beat.wall_ms - wall
 
-    def forget(self, node: int) -> None:
+    def mark_down(self, node: int) -> None:
         """Mark a peer as down because it has sent BYE."""
-        self.peers[node].heard_at = NEVER
+        self.peers[node].last_seen_at = NEVER
 
-    def hears(self, node: int, now: int) -> bool:
+    def is_alive(self, node: int, now: int) -> bool:
         """Return True if a peer's heartbeat arrived within the failure timeout."""
         peer = self.peers.get(node)
-        return peer is not None and now - peer.heard_at < self.silence_ms
+        return peer is not None and now - peer.last_seen_at < self.failure_timeout_ms
 
-    def is_mutual(self, node: int, now: int) -> bool:
+    def is_two_way(self, node: int, now: int) -> bool:
         """Return True if this node and the peer receive each other's heartbeats."""
-        beat = self.peers[node].beat if self.hears(node, now) else None
+        beat = self.peers[node].heartbeat if self.is_alive(node, now) else None
         return beat is not None and any(heard == self.node for heard, _ in beat.neighbours)
 
     def neighbours(self, now: int) -> tuple[tuple[int, bool], ...]:
         """Return (node, is two-way) for each live peer, to be sent in this node's heartbeats."""
-        return tuple((n, self.is_mutual(n, now)) for n in self.peers if self.hears(n, now))
+        return tuple((n, self.is_two_way(n, now)) for n in self.peers if self.is_alive(n, now))
 
     def next_hop(self, node: int, now: int) -> int:
         """Return the next hop to `node`: the node itself, a relaying peer, or `UNREACHABLE`."""
         if node not in self.peers:
             return UNREACHABLE
-        if self.is_mutual(node, now):
+        if self.is_two_way(node, now):
             return node
         if not self.rerouting:
             return UNREACHABLE
         for other, peer in self.peers.items():
-            if other != node and self.is_mutual(other, now) and _reaches(peer.beat, node):
+            if (
+                other != node
+                and self.is_two_way(other, now)
+                and _can_relay_to(peer.heartbeat, node)
+            ):
                 return other
         return UNREACHABLE
 
     def is_enabled(self, node: int) -> bool:
         """Return False if a peer's last heartbeat says that it is disabled."""
-        beat = self.peers[node].beat
+        beat = self.peers[node].heartbeat
         return beat is None or beat.enabled
 
-    def lead_ms(self, node: int, most_ms: int) -> int:
+    def allowed_clock_lead_ms(self, node: int, most_ms: int) -> int:
         """Return how far a peer's versions may be ahead of the local clock, in milliseconds.
 
         The normal limit is `most_ms`. If the peer's clock is correct now, versions that it created
@@ -95,8 +103,8 @@ class Membership:
         block all later changes.
         """
         peer = self.peers[node]
-        is_right = peer.beat is not None and peer.offset_ms <= most_ms
-        return max(most_ms, MENDED_LEAD_MS) if is_right else most_ms
+        is_right = peer.heartbeat is not None and peer.offset_ms <= most_ms
+        return max(most_ms, CORRECTED_CLOCK_LEAD_MS) if is_right else most_ms
 
     def worst_offset_ms(self, node: int) -> int:
         """Return the absolute clock offset of a peer, or the largest offset if `node` is no
@@ -108,7 +116,7 @@ class Membership:
         return max((abs(each.offset_ms) for each in self.peers.values()), default=0)
 
 
-def _reaches(beat: Beat | None, node: int) -> bool:
+def _can_relay_to(beat: ClusterHeartbeat | None, node: int) -> bool:
     """Return True if the sender of a heartbeat is enabled and can relay frames to `node`."""
     if beat is None or not beat.enabled:
         return False

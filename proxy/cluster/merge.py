@@ -13,15 +13,15 @@ from __future__ import annotations
 from struct import Struct
 from zlib import crc32
 
-from proxy.cluster.digests import part_stamp
+from proxy.cluster.digests import part_fingerprint
 from proxy.versions.record_codec import RecordCodec
 
 HEAD = Struct("<QHBBI")
-HEAD_BYTES = 16
+RECORD_HEADER_BYTES = 16
 TOMBSTONE = 1
 
 
-def make(version: int, origin: int, payload: bytes, expires: int = 0) -> bytes:
+def encode_live_record(version: int, origin: int, payload: bytes, expires: int = 0) -> bytes:
     """Return the body of a live record with the given version and payload."""
     return HEAD.pack(version, origin, 0, 0, expires) + payload
 
@@ -33,29 +33,37 @@ def tombstone(version: int, origin: int) -> bytes:
 
 def payload_of(body: bytes) -> bytes | None:
     """Return the payload of a record body, or None if it is a tombstone."""
-    return None if body[10] & TOMBSTONE else body[HEAD_BYTES:]
+    return None if body[10] & TOMBSTONE else body[RECORD_HEADER_BYTES:]
 
 
-class WholeForm(RecordCodec):
+class WholeRecordCodec(RecordCodec):
     """Last-writer-wins codec for records that are replaced as a whole."""
 
-    def sound(self, body: bytes) -> bool:
+    def is_valid_body(self, body: bytes) -> bool:
         """Return True if `body` is a well-formed record body."""
-        if len(body) < HEAD_BYTES:
+        if len(body) < RECORD_HEADER_BYTES:
             return False
         version, origin, flags, _, _ = HEAD.unpack_from(body)
-        return version > 0 and origin > 0 and (not flags & TOMBSTONE or len(body) == HEAD_BYTES)
+        return (
+            version > 0
+            and origin > 0
+            and (not flags & TOMBSTONE or len(body) == RECORD_HEADER_BYTES)
+        )
 
-    def newest(self, body: bytes) -> int:
+    def highest_version(self, body: bytes) -> int:
         """Return the record's version."""
         version: int = HEAD.unpack_from(body)[0]
         return version
 
-    def look(self, body: bytes) -> int:
-        """Store the fingerprint in `RecordCodec.live`, or in `RecordCodec.dead` for a tombstone."""
+    def compute_fingerprints(self, body: bytes) -> int:
+        """Store the fingerprint in `RecordCodec.live_fingerprint`, or in
+        `RecordCodec.dead_fingerprint` for a tombstone.
+        """
         version, origin, flags, _, _ = HEAD.unpack_from(body)
-        stamp = part_stamp(crc32(body), version, origin)
-        self.live, self.dead = (0, stamp) if flags & TOMBSTONE else (stamp, 0)
+        stamp = part_fingerprint(crc32(body), version, origin)
+        self.live_fingerprint, self.dead_fingerprint = (
+            (0, stamp) if flags & TOMBSTONE else (stamp, 0)
+        )
         return 0
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:

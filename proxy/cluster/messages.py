@@ -94,7 +94,8 @@ its node leaves. The cluster's count is the sum over all nodes. A profile count 
 profile, a zero byte and the value. It is sent only in clusters that do not replicate dialogs, and
 covers only the calls for which the sender is active.
 
-PLACES (13) and ALLOT (14) distribute gateway channel quotas; see `PlacesTold` and `Allotting`.
+PLACES (13) and ALLOT (14) distribute gateway channel quotas; see `QuotaReportMessage` and
+`QuotaAssignmentMessage`.
 
 ROWS (20): messages between storage processes about provisioned rows; see
 `proxy/storage/row_messages.py`.
@@ -117,8 +118,8 @@ from enum import IntEnum
 from struct import Struct, error
 from typing import NamedTuple
 
-from proxy.cluster.digests import BUCKETS, SUMS_BYTES
-from proxy.cluster.settings import MARK_BYTES
+from proxy.cluster.digests import BUCKETS, CHECKSUMS_BYTES
+from proxy.cluster.settings import SECRET_FINGERPRINT_BYTES
 from proxy.errors import BadFrame
 from proxy.limits import bounds
 
@@ -131,7 +132,7 @@ _SYNC_ACK = Struct("<QB")
 _BEAT = Struct("<QQQQBBHBH")
 _BEAT_NEIGHBOUR = Struct("<HB")
 _BEAT_TAG = Struct("<QHB")
-_COUNTS_TOLD_ENTRY = Struct("<QBB")
+_COUNTS_ENTRY = Struct("<QBB")
 
 
 class FrameKind(IntEnum):
@@ -162,30 +163,43 @@ class FrameKind(IntEnum):
 class Hello(NamedTuple):
     """HELLO message: subscribes to a peer's changes, starting at the sender's position."""
 
-    greeting: int
+    hello_id: int
     epoch: int  # the recipient's epoch for which the sender has all changes, or 0
     position: int
     wall_ms: int
     tables: tuple[int, ...]
-    mark: bytes = b""  # fingerprint of the sender's secret; empty from earlier versions
-    knows_dids: bool = True  # dialog IDs in OpenSIPS' format
-    has_places: bool = False  # takes part in gateway channel quotas
-    later: tuple[int, ...] = ()  # tables that earlier versions lack
+    # fingerprint of the sender's secret; empty from earlier versions
+    secret_fingerprint: bytes = b""
+    supports_opensips_dids: bool = True  # dialog IDs in OpenSIPS' format
+    supports_quotas: bool = False  # takes part in gateway channel quotas
+    optional_tables: tuple[int, ...] = ()  # tables that earlier versions lack
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        head = _HELLO.pack(self.greeting, self.epoch, self.position, self.wall_ms, len(self.tables))
-        flags = bytes((self.knows_dids, self.has_places, len(self.later), *self.later))
-        return head + bytes(self.tables) + self.mark + (flags if self.mark else b"")
+        head = _HELLO.pack(self.hello_id, self.epoch, self.position, self.wall_ms, len(self.tables))
+        flags = bytes(
+            (
+                self.supports_opensips_dids,
+                self.supports_quotas,
+                len(self.optional_tables),
+                *self.optional_tables,
+            )
+        )
+        return (
+            head
+            + bytes(self.tables)
+            + self.secret_fingerprint
+            + (flags if self.secret_fingerprint else b"")
+        )
 
     @classmethod
     def decode(cls, body: bytes) -> Hello:
         """Parse a HELLO frame body."""
         greeting, epoch, position, wall_ms, count = unpack(_HELLO, body, 0)
-        tables = cut(body, _HELLO.size, count)
+        tables = read_bytes(body, _HELLO.size, count)
         at = _HELLO.size + count
-        mark = cut(body, at, MARK_BYTES) if len(body) > at else b""
-        flags = body[at + MARK_BYTES :].ljust(3, b"\0")
+        mark = read_bytes(body, at, SECRET_FINGERPRINT_BYTES) if len(body) > at else b""
+        flags = body[at + SECRET_FINGERPRINT_BYTES :].ljust(3, b"\0")
         known = flags[0] > 0, flags[1] > 0, tuple(flags[3 : 3 + flags[2]])
         return cls(greeting, epoch, position, wall_ms, tuple(tables), mark, *known)
 
@@ -193,17 +207,17 @@ class Hello(NamedTuple):
 class Welcome(NamedTuple):
     """WELCOME message: the sender's changes follow from `position`.
 
-    Unless `resumed` is set, the recipient must resynchronize. A `greeting` of 0 marks an
+    Unless `resumed` is set, the recipient must resynchronize. A `hello_id` of 0 marks an
     unsolicited WELCOME, for example when the recipient has fallen behind the backlog.
     """
 
-    greeting: int
+    hello_id: int
     position: int
     resumed: bool
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _WELCOME.pack(self.greeting, self.position, self.resumed)
+        return _WELCOME.pack(self.hello_id, self.position, self.resumed)
 
     @classmethod
     def decode(cls, body: bytes) -> Welcome:
@@ -222,7 +236,7 @@ class Ack(NamedTuple):
     epoch: int  # epoch of the acknowledged changes
     credit: int  # maximum number of frames in flight
     gap: bool  # changes are missing: retransmit from this position
-    whole: bool  # no older changes are missing either
+    synced: bool  # no older changes are missing either
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
@@ -235,29 +249,29 @@ class Ack(NamedTuple):
         return cls(epoch, credit, bool(gap), bool(whole))
 
 
-class SyncAsk(NamedTuple):
+class SyncRequest(NamedTuple):
     """SYNC_ASK message: requests all records of the buckets whose checksums differ."""
 
-    question: int
-    sums: bytes
+    request_id: int
+    checksums: bytes
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _SYNC_ASK.pack(self.question, BUCKETS) + self.sums
+        return _SYNC_ASK.pack(self.request_id, BUCKETS) + self.checksums
 
     @classmethod
-    def decode(cls, body: bytes) -> SyncAsk:
+    def decode(cls, body: bytes) -> SyncRequest:
         """Parse a SYNC_ASK frame body."""
         question, buckets = unpack(_SYNC_ASK, body, 0)
         if buckets != BUCKETS:
             raise BadFrame(f"checksums for {buckets} buckets instead of {BUCKETS}")
-        return cls(question, cut(body, _SYNC_ASK.size, SUMS_BYTES))
+        return cls(question, read_bytes(body, _SYNC_ASK.size, CHECKSUMS_BYTES))
 
 
 class SnapshotEnd(NamedTuple):
     """SNAPSHOT_END message: the record count and digest of the completed snapshot."""
 
-    question: int
+    request_id: int
     records: int
     digest: int
 
@@ -274,7 +288,7 @@ class SnapshotEnd(NamedTuple):
 class SyncAck(NamedTuple):
     """SYNC_ACK message: acknowledges the snapshot frames below the frame's sequence."""
 
-    question: int
+    request_id: int
     gap: bool
 
     def encode(self) -> bytes:
@@ -288,16 +302,16 @@ class SyncAck(NamedTuple):
         return cls(question, bool(gap))
 
 
-class Beat(NamedTuple):
+class ClusterHeartbeat(NamedTuple):
     """Heartbeat (BEAT) message, with the node state that peers need continuously."""
 
     wall_ms: int
     stable_ms: int  # the sender's changes before this time have reached every node
-    root: int
+    root_digest: int
     position: int  # end of the sender's change stream
     synced: bool
     seed: bool
-    serving: int  # snapshots that the sender is serving or has deferred
+    snapshot_load: int  # snapshots that the sender is serving or has deferred
     enabled: bool
     neighbours: tuple[tuple[int, bool], ...]  # live peers, and whether each link is two-way
     tags: tuple[tuple[str, int, int], ...]  # name, epoch, holder
@@ -308,11 +322,11 @@ class Beat(NamedTuple):
             _BEAT.pack(
                 self.wall_ms,
                 self.stable_ms,
-                self.root,
+                self.root_digest,
                 self.position,
                 self.synced,
                 self.seed,
-                self.serving,
+                self.snapshot_load,
                 self.enabled,
                 len(self.neighbours),
             )
@@ -325,10 +339,10 @@ class Beat(NamedTuple):
         return b"".join(pieces)
 
     @classmethod
-    def decode(cls, body: bytes) -> Beat:
+    def decode(cls, body: bytes) -> ClusterHeartbeat:
         """Parse a heartbeat frame body."""
         wall, stable, root, position, synced, seed, serving, enabled, count = unpack(_BEAT, body, 0)
-        if count > bounds.CLUSTER_NODES:
+        if count > bounds.MAX_CLUSTER_NODES:
             raise BadFrame(f"a node with {count} neighbours")
         at = _BEAT.size
         neighbours = []
@@ -336,7 +350,7 @@ class Beat(NamedTuple):
             node, mutual = unpack(_BEAT_NEIGHBOUR, body, at)
             neighbours.append((node, bool(mutual)))
             at += _BEAT_NEIGHBOUR.size
-        tags = cls._tags(body, at)
+        tags = cls._decode_tags(body, at)
         return cls(
             wall,
             stable,
@@ -351,21 +365,21 @@ class Beat(NamedTuple):
         )
 
     @classmethod
-    def _tags(cls, body: bytes, at: int) -> tuple[tuple[str, int, int], ...]:
-        count = int.from_bytes(cut(body, at, 2), "little")
-        if count > bounds.CLUSTER_TAGS:
+    def _decode_tags(cls, body: bytes, at: int) -> tuple[tuple[str, int, int], ...]:
+        count = int.from_bytes(read_bytes(body, at, 2), "little")
+        if count > bounds.MAX_SHARING_TAGS:
             raise BadFrame(f"a node with {count} sharing tags")
         at += 2
         found = []
         for _ in range(count):
             epoch, holder, length = unpack(_BEAT_TAG, body, at)
             at += _BEAT_TAG.size
-            found.append((text_of(cut(body, at, length)), epoch, holder))
+            found.append((decode_tag_name(read_bytes(body, at, length)), epoch, holder))
             at += length
         return tuple(found)
 
 
-class CountsTold(NamedTuple):
+class CountsReport(NamedTuple):
     """COUNTS message: the sender's absolute counts, as (kind, name, count) tuples.
 
     The frame's sequence determines which values are newer.
@@ -377,26 +391,26 @@ class CountsTold(NamedTuple):
         """Serialize the message to a frame body."""
         pieces = [len(self.counts).to_bytes(2, "little")]
         for kind, name, count in self.counts:
-            pieces += [_COUNTS_TOLD_ENTRY.pack(count, kind, len(name)), name]
+            pieces += [_COUNTS_ENTRY.pack(count, kind, len(name)), name]
         return b"".join(pieces)
 
     @classmethod
-    def decode(cls, body: bytes) -> CountsTold:
+    def decode(cls, body: bytes) -> CountsReport:
         """Parse a COUNTS frame body."""
-        number = int.from_bytes(cut(body, 0, 2), "little")
+        number = int.from_bytes(read_bytes(body, 0, 2), "little")
         if number > bounds.COUNTS_PER_FRAME:
             raise BadFrame(f"a frame of {number} counts")
         at = 2
         found = []
         for _ in range(number):
-            count, kind, length = unpack(_COUNTS_TOLD_ENTRY, body, at)
-            at += _COUNTS_TOLD_ENTRY.size
-            found.append((kind, cut(body, at, length), count))
+            count, kind, length = unpack(_COUNTS_ENTRY, body, at)
+            at += _COUNTS_ENTRY.size
+            found.append((kind, read_bytes(body, at, length), count))
             at += length
         return cls(tuple(found))
 
 
-def question_of(body: bytes) -> int:
+def decode_request_id(body: bytes) -> int:
     """Return the snapshot request ID in a SYNC_LATER or SNAPSHOT body."""
     question: int = unpack(SNAPSHOT_HEAD, body, 0)[0]
     return question
@@ -410,14 +424,14 @@ def unpack(form: Struct, body: bytes, at: int) -> tuple[int, ...]:
         raise BadFrame(f"a truncated body of {len(body)} bytes") from None
 
 
-def cut(body: bytes, at: int, length: int) -> bytes:
+def read_bytes(body: bytes, at: int, length: int) -> bytes:
     """Return `length` bytes at offset `at`; raise `BadFrame` if the body is too short."""
     if at + length > len(body):
         raise BadFrame(f"a truncated body of {len(body)} bytes")
     return body[at : at + length]
 
 
-def text_of(name: bytes) -> str:
+def decode_tag_name(name: bytes) -> str:
     """Decode a sharing tag name; raise `BadFrame` if it is invalid."""
     if not 0 < len(name) <= bounds.TAG_NAME_BYTES:
         raise BadFrame(f"a sharing tag name of {len(name)} bytes")

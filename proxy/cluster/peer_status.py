@@ -7,15 +7,15 @@ from typing import Final
 
 from proxy.cluster.backlog import Backlog
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.link import Link
+from proxy.cluster.link import PeerLink
 from proxy.cluster.membership import NEVER
 from proxy.shm import table_ids
 
-COMPLETE: Final = "has everything"
+UP_TO_DATE_TEXT: Final = "has everything"
 LATE_MS: Final = 1_000  # below this delay a change counts as in flight, not late
 STUCK_MS: Final = 5_000
-COUNTED: Final = 1_000  # up to this many missing changes are broken down by table
-NOUNS: Final = {
+MAX_ITEMIZED_CHANGES: Final = 1_000  # up to this many missing changes are broken down by table
+RECORD_NOUNS: Final = {
     table_ids.LOCATION: "contact",
     table_ids.DIALOGS: "call",
     table_ids.DESTINATIONS: "gateway",
@@ -25,39 +25,43 @@ NOUNS: Final = {
 }
 
 
-def standing(cluster: Cluster, link: Link, now: int) -> str:
+def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
     """Return a short description of a peer's replication status for operators."""
-    membership, sending = cluster.membership, link.sending
+    membership, sending = cluster.membership, link.sender
     peer = membership.peers[link.peer]
     if not membership.is_enabled(link.peer):
         return "switched off"
-    if not link.next_hop or link.is_mute:
-        return _silence(peer.heard_at, membership.hears(link.peer, now), now)
-    if link.trouble:
-        return link.trouble
-    quiet_ms = sending.waits_ms(now)
-    if quiet_ms >= LATE_MS or sending.under_way >= sending.window:
-        lacks = missing(cluster.replication.backlog, sending.acked)
+    if not link.next_hop or link.is_unresponsive:
+        return _describe_unreachable(peer.last_seen_at, membership.is_alive(link.peer, now), now)
+    if link.stall_reason:
+        return link.stall_reason
+    quiet_ms = sending.ack_wait_ms(now)
+    if quiet_ms >= LATE_MS or sending.frames_in_flight >= sending.window:
+        lacks = describe_missing_changes(cluster.replication.backlog, sending.acked)
         if quiet_ms < STUCK_MS:
             return f"{lacks} behind, catching up"
         return f"{lacks} behind, stalled for {quiet_ms // 1_000} s"
-    is_synced = peer.beat is None or peer.beat.synced
-    return COMPLETE if sending.started and sending.whole and is_synced else "compares, catching up"
+    is_synced = peer.heartbeat is None or peer.heartbeat.synced
+    return (
+        UP_TO_DATE_TEXT
+        if sending.started and sending.is_peer_synced and is_synced
+        else "compares, catching up"
+    )
 
 
-def _silence(heard_at: int, is_heard: bool, now: int) -> str:
+def _describe_unreachable(heard_at: int, is_heard: bool, now: int) -> str:
     if is_heard:
         return "does not receive this node's heartbeats"
     return "silent" if heard_at == NEVER else f"silent for {(now - heard_at) // 1_000} s"
 
 
-def missing(backlog: Backlog, position: int) -> str:
+def describe_missing_changes(backlog: Backlog, position: int) -> str:
     """Describe the changes since `position`: counts per table, or a total if there are many."""
     count = backlog.head - position
-    if count > COUNTED or position < backlog.tail:
+    if count > MAX_ITEMIZED_CHANGES or position < backlog.tail:
         return f"{count} changes"
-    kinds = Counter(table for table, _ in {*backlog.since(position, count)})
+    kinds = Counter(table for table, _ in {*backlog.changes_since(position, count)})
     return ", ".join(
-        f"{number} {NOUNS.get(table, 'record')}{'s' if number > 1 else ''}"
+        f"{number} {RECORD_NOUNS.get(table, 'record')}{'s' if number > 1 else ''}"
         for table, number in sorted(kinds.items())
     )

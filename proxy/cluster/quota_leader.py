@@ -11,158 +11,178 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from proxy.cluster.link import Link
+from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.quota_division import Need, allot
-from proxy.cluster.quota_messages import Allotted, Allotting, PlacesTold, ToldPlaces
-from proxy.cluster.wire import Wire
+from proxy.cluster.quota_division import ChannelDemand, grantable_quotas
+from proxy.cluster.quota_messages import (
+    GatewayQuotaReport,
+    QuotaAssignment,
+    QuotaAssignmentMessage,
+    QuotaReportMessage,
+)
+from proxy.cluster.wire import ClusterOutbox
 from proxy.limits import bounds
 
-NOBODY = 0
+NO_LEADER = 0
 
 
-class Trunk(NamedTuple):
+class GatewayUsage(NamedTuple):
     """One node's usage of a gateway that has a concurrent call limit."""
 
     limit: int
     calls: int  # active calls that this node routed to the gateway
-    wanted: int = 0  # calls that found no free channel since the last poll
-    left: int = 0  # calls still active that were routed by nodes that are gone
+    rejected_calls: int = 0  # calls that found no free channel since the last poll
+    orphaned_calls: int = 0  # calls still active that were routed by nodes that are gone
 
 
 @dataclass(slots=True)
-class Own:
+class LocalQuota:
     """This node's quota and usage for one gateway."""
 
-    trunk: Trunk
-    share: int = 0
+    usage: GatewayUsage
+    quota: int = 0
     serial: int = 0  # serial number of the last assignment applied
-    is_news: bool = True
+    needs_report: bool = True
 
-    def told(self, name: bytes) -> ToldPlaces:
+    def to_report(self, name: bytes) -> GatewayQuotaReport:
         """Return this node's quota and usage in the format that peers report to the leader."""
-        limit, calls, wanted, left = self.trunk
-        return ToldPlaces(name, self.serial, limit, Need(self.share, calls, wanted), left)
+        limit, calls, wanted, left = self.usage
+        return GatewayQuotaReport(
+            name, self.serial, limit, ChannelDemand(self.quota, calls, wanted), left
+        )
 
 
 @dataclass(slots=True)
-class PeerState:
+class PeerQuotaState:
     """A peer's quota reports and the assignments sent to it in its current session."""
 
     session: int
-    leader: int = NOBODY
+    leader: int = NO_LEADER
     leader_epoch: int = 0
-    total: int = 0
-    told: dict[bytes, ToldPlaces] = field(default_factory=dict)
-    orders: dict[bytes, Allotted] = field(default_factory=dict)
+    gateway_count: int = 0
+    reports: dict[bytes, GatewayQuotaReport] = field(default_factory=dict)
+    assignments: dict[bytes, QuotaAssignment] = field(default_factory=dict)
 
-    def hear(self, told: PlacesTold) -> None:
+    def on_report(self, told: QuotaReportMessage) -> None:
         """Store a quota report from the peer, ignoring entries with an older serial number."""
         self.leader, self.leader_epoch = told.leader, told.leader_epoch
-        self.total = max(self.total, told.total)
-        for each in told.places:
-            known = self.told.get(each.name)
-            if known is None and len(self.told) >= bounds.GATEWAYS:
+        self.gateway_count = max(self.gateway_count, told.gateway_count)
+        for each in told.gateways:
+            known = self.reports.get(each.name)
+            if known is None and len(self.reports) >= bounds.MAX_GATEWAYS:
                 continue
             if known is None or known.serial <= each.serial:
-                self.told[each.name] = each
+                self.reports[each.name] = each
 
-    def follows(self, leader: int, epoch: int) -> bool:
+    def follows_leader(self, leader: int, epoch: int) -> bool:
         """Return True if the peer follows this leader and has reported all its gateways."""
         is_led = (self.leader, self.leader_epoch) == (leader, epoch)
-        return is_led and len(self.told) >= min(self.total, bounds.GATEWAYS)
+        return is_led and len(self.reports) >= min(self.gateway_count, bounds.MAX_GATEWAYS)
 
-    def is_open(self, name: bytes) -> bool:
+    def has_pending_assignment(self, name: bytes) -> bool:
         """Return True if the peer has not yet confirmed its last assignment for a gateway."""
-        order = self.orders.get(name)
-        return order is not None and self.told[name].serial < order.serial
+        order = self.assignments.get(name)
+        return order is not None and self.reports[name].serial < order.serial
 
-    def held(self, name: bytes) -> int:
+    def reserved_channels(self, name: bytes) -> int:
         """Return the number of a gateway's channels that the peer uses or is allowed to use."""
-        told = self.told.get(name)
+        told = self.reports.get(name)
         if told is None:
             return 0
-        return max(told.need.held, self.orders[name].share if self.is_open(name) else 0)
+        return max(
+            told.demand.reserved_channels,
+            self.assignments[name].quota if self.has_pending_assignment(name) else 0,
+        )
 
 
-class Standing(NamedTuple):
+class PeerGroups(NamedTuple):
     """Peers grouped by whether the leader can change their quotas."""
 
-    near: list[int]  # reachable and following this leader
-    away: list[int]  # unreachable followers whose lease has not expired
-    strangers: list[int]  # not seen since this node started
+    reachable: list[int]  # reachable and following this leader
+    unreachable: list[int]  # unreachable followers whose lease has not expired
+    never_seen: list[int]  # not seen since this node started
 
 
-class Allotment:
+class QuotaAllocator:
     """The leader's allocator, which divides gateway channels among the nodes."""
 
-    def __init__(self, node: int, wire: Wire, links: dict[int, Link]) -> None:
+    def __init__(self, node: int, wire: ClusterOutbox, links: dict[int, PeerLink]) -> None:
         self.node = node
         self.wire = wire
         self.links = links
-        self.peers: dict[int, PeerState] = {}
+        self.peers: dict[int, PeerQuotaState] = {}
 
-    def divide(
+    def assign_quotas(
         self,
         names: Iterable[bytes],
-        standing: Standing,
-        own: dict[bytes, Own],
-        take: Callable[[bytes, Own, int], None],
+        standing: PeerGroups,
+        own: dict[bytes, LocalQuota],
+        take: Callable[[bytes, LocalQuota, int], None],
     ) -> None:
         """Recompute the quotas for the named gateways and send the changes to the peers.
 
         `take` is called to apply a new quota on this node.
         """
-        orders: dict[int, list[Allotted]] = {}
+        orders: dict[int, list[QuotaAssignment]] = {}
         for name in sorted(names):
-            for peer, share in self._shares(name, standing, own.get(name), take).items():
-                serial = self.peers[peer].told[name].serial + 1
-                order = self.peers[peer].orders[name] = Allotted(name, serial, share)
+            for peer, share in self._changed_quotas(name, standing, own.get(name), take).items():
+                serial = self.peers[peer].reports[name].serial + 1
+                order = self.peers[peer].assignments[name] = QuotaAssignment(name, serial, share)
                 orders.setdefault(peer, []).append(order)
         for peer, allotted in orders.items():
-            self._send(peer, allotted)
+            self._send_assignments(peer, allotted)
 
-    def _shares(
+    def _changed_quotas(
         self,
         name: bytes,
-        standing: Standing,
-        own: Own | None,
-        take: Callable[[bytes, Own, int], None],
+        standing: PeerGroups,
+        own: LocalQuota | None,
+        take: Callable[[bytes, LocalQuota, int], None],
     ) -> dict[int, int]:
         """Return the new quota of each peer whose quota for one gateway must change."""
-        near = {p: self.peers[p].told[name] for p in standing.near if name in self.peers[p].told}
-        if any(self.peers[peer].is_open(name) for peer in near):
+        near = {
+            p: self.peers[p].reports[name]
+            for p in standing.reachable
+            if name in self.peers[p].reports
+        }
+        if any(self.peers[peer].has_pending_assignment(name) for peer in near):
             return {}
-        told = near if own is None else {**near, self.node: own.told(name)}
+        told = near if own is None else {**near, self.node: own.to_report(name)}
         if not told:
             return {}
         limit = min(each.limit for each in told.values())
-        places = limit - max(each.left for each in told.values())
-        places -= sum(self.peers[peer].held(name) for peer in standing.away)
-        places -= sum(self._even_part(limit, peer) for peer in standing.strangers)
-        given = allot(max(0, places), [each.need for each in told.values()])
+        places = limit - max(each.orphaned_calls for each in told.values())
+        places -= sum(self.peers[peer].reserved_channels(name) for peer in standing.unreachable)
+        places -= sum(self._even_quota(limit, peer) for peer in standing.never_seen)
+        given = grantable_quotas(max(0, places), [each.demand for each in told.values()])
         shares = dict(zip(told, given, strict=True))
-        changed = {peer: share for peer, share in shares.items() if share != told[peer].need.share}
+        changed = {
+            peer: share for peer, share in shares.items() if share != told[peer].demand.quota
+        }
         mine = changed.pop(self.node, None)
         if own is None or mine is None:
             return changed
-        gives = mine < own.share
+        gives = mine < own.quota
         take(name, own, mine)
-        return self._shares(name, standing, own, take) if gives else changed
+        return self._changed_quotas(name, standing, own, take) if gives else changed
 
-    def _even_part(self, limit: int, peer: int) -> int:
+    def _even_quota(self, limit: int, peer: int) -> int:
         """Return the quota that `peer` gets if `limit` is split evenly among all nodes."""
         nodes = sorted([self.node, *self.links])
         return len(range(nodes.index(peer), limit, len(nodes)))
 
-    def repeat(self) -> None:
+    def resend_unconfirmed(self) -> None:
         """Resend the assignments that peers have not confirmed."""
         for number, peer in self.peers.items():
-            if number in self.links and (waiting := [*filter(peer.is_open, peer.orders)]):
-                self._send(number, [peer.orders[name] for name in waiting])
+            if number in self.links and (
+                waiting := [*filter(peer.has_pending_assignment, peer.assignments)]
+            ):
+                self._send_assignments(number, [peer.assignments[name] for name in waiting])
 
-    def _send(self, peer: int, orders: list[Allotted]) -> None:
+    def _send_assignments(self, peer: int, orders: list[QuotaAssignment]) -> None:
         session = self.peers[peer].session
         for start in range(0, len(orders), bounds.COUNTS_PER_FRAME):
-            body = Allotting(session, tuple(orders[start : start + bounds.COUNTS_PER_FRAME]))
+            body = QuotaAssignmentMessage(
+                session, tuple(orders[start : start + bounds.COUNTS_PER_FRAME])
+            )
             self.wire.send(self.links[peer], FrameKind.ALLOT, 0, body.encode())

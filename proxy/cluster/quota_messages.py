@@ -16,7 +16,7 @@ ALLOT (14) carries the leader's assignments to one node:
     u32  that node's session
     u16  number of entries (at most 1024); each: u32 serial, u32 quota, u8 name length, name
 
-`Sharing` handles both messages.
+`QuotaCoordinator` handles both messages.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from __future__ import annotations
 from struct import Struct
 from typing import NamedTuple
 
-from proxy.cluster.messages import cut, unpack
-from proxy.cluster.quota_division import Need
+from proxy.cluster.messages import read_bytes, unpack
+from proxy.cluster.quota_division import ChannelDemand
 from proxy.errors import BadFrame
 from proxy.limits import bounds
 
@@ -35,34 +35,34 @@ _ALLOT = Struct("<IH")
 _ALLOT_ENTRY = Struct("<IIB")
 
 
-class ToldPlaces(NamedTuple):
+class GatewayQuotaReport(NamedTuple):
     """One node's quota and usage for one gateway, as reported to the leader."""
 
     name: bytes
     serial: int  # serial number of the last assignment applied
     limit: int  # the gateway's total call limit, as the node knows it
-    need: Need
-    left: int  # calls still active that were routed by nodes that are gone
+    demand: ChannelDemand
+    orphaned_calls: int  # calls still active that were routed by nodes that are gone
 
 
-class PlacesTold(NamedTuple):
+class QuotaReportMessage(NamedTuple):
     """PLACES message: the sender's leader, and its quota and usage for each gateway."""
 
     leader: int  # 0 if none
     leader_epoch: int
     session: int  # incremented each time the sender chooses a leader
-    total: int  # number of gateways for which the sender has a quota
-    places: tuple[ToldPlaces, ...]
+    gateway_count: int  # number of gateways for which the sender has a quota
+    gateways: tuple[GatewayQuotaReport, ...]
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        pieces = [_PLACES.pack(*self[:4], len(self.places))]
-        for name, serial, limit, need, left in self.places:
+        pieces = [_PLACES.pack(*self[:4], len(self.gateways))]
+        for name, serial, limit, need, left in self.gateways:
             pieces += [_PLACES_ENTRY.pack(serial, limit, *need, left, len(name)), name]
         return b"".join(pieces)
 
     @classmethod
-    def decode(cls, body: bytes) -> PlacesTold:
+    def decode(cls, body: bytes) -> QuotaReportMessage:
         """Parse a PLACES frame body."""
         leader, leader_epoch, session, total, number = unpack(_PLACES, body, 0)
         if number > bounds.COUNTS_PER_FRAME:
@@ -72,35 +72,35 @@ class PlacesTold(NamedTuple):
         for _ in range(number):
             serial, limit, share, calls, wanted, left, size = unpack(_PLACES_ENTRY, body, at)
             at += _PLACES_ENTRY.size
-            need = Need(share, calls, wanted)
-            found.append(ToldPlaces(cut(body, at, size), serial, limit, need, left))
+            need = ChannelDemand(share, calls, wanted)
+            found.append(GatewayQuotaReport(read_bytes(body, at, size), serial, limit, need, left))
             at += size
         return cls(leader, leader_epoch, session, total, tuple(found))
 
 
-class Allotted(NamedTuple):
+class QuotaAssignment(NamedTuple):
     """The leader's assignment of a channel quota on one gateway to one node."""
 
     name: bytes
     serial: int
-    share: int
+    quota: int
 
 
-class Allotting(NamedTuple):
+class QuotaAssignmentMessage(NamedTuple):
     """ALLOT message: the leader's quota assignments for the recipient's current session."""
 
     session: int
-    orders: tuple[Allotted, ...]
+    assignments: tuple[QuotaAssignment, ...]
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        pieces = [_ALLOT.pack(self.session, len(self.orders))]
-        for name, serial, share in self.orders:
+        pieces = [_ALLOT.pack(self.session, len(self.assignments))]
+        for name, serial, share in self.assignments:
             pieces += [_ALLOT_ENTRY.pack(serial, share, len(name)), name]
         return b"".join(pieces)
 
     @classmethod
-    def decode(cls, body: bytes) -> Allotting:
+    def decode(cls, body: bytes) -> QuotaAssignmentMessage:
         """Parse an ALLOT frame body."""
         session, number = unpack(_ALLOT, body, 0)
         if number > bounds.COUNTS_PER_FRAME:
@@ -110,6 +110,6 @@ class Allotting(NamedTuple):
         for _ in range(number):
             serial, share, size = unpack(_ALLOT_ENTRY, body, at)
             at += _ALLOT_ENTRY.size
-            found.append(Allotted(cut(body, at, size), serial, share))
+            found.append(QuotaAssignment(read_bytes(body, at, size), serial, share))
             at += size
         return cls(session, tuple(found))

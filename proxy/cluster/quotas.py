@@ -5,12 +5,14 @@ report their usage and demand, and change their quotas only when the leader assi
 
 - **No channel is assigned twice.** The leader assigns a channel only if the sum of what all nodes
   may hold leaves one free, and not while a reachable node follows no leader or a different one.
-- **An unreachable node keeps its quota** for `Pace.lease`, and so does a node that has lost its
+- **An unreachable node keeps its quota** for `ClusterTimers.quota_lease_ms`, and so does a node
+  that has lost its
   leader. Until then, the two halves of a split cluster never exceed the limit together. Afterwards
   each half considers the other dead and reclaims its channels, except those of calls known to be
   active.
 - **A node starts with only the channels of its active calls.** It gets more once all peers have
-  responded or `Pace.silence` has passed. An even quota is reserved for a node that was never seen,
+  responded or `ClusterTimers.failure_timeout_ms` has passed. An even quota is reserved for a node
+  that was never seen,
   until its lease expires.
 
 If no leader is reachable, the node with the lowest ID leads. If two leaders meet, the lower ID
@@ -25,212 +27,235 @@ from collections.abc import Iterable, Mapping
 from typing import Protocol
 
 from proxy.cluster.frames import Frame
-from proxy.cluster.link import Link
+from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.quota_leader import NOBODY, Allotment, Own, PeerState, Standing, Trunk
-from proxy.cluster.quota_messages import Allotting, PlacesTold
-from proxy.cluster.settings import Settings
-from proxy.cluster.wire import Wire
+from proxy.cluster.quota_leader import (
+    NO_LEADER,
+    GatewayUsage,
+    LocalQuota,
+    PeerGroups,
+    PeerQuotaState,
+    QuotaAllocator,
+)
+from proxy.cluster.quota_messages import QuotaAssignmentMessage, QuotaReportMessage
+from proxy.cluster.settings import ClusterProtocolSettings
+from proxy.cluster.wire import ClusterOutbox
 from proxy.limits import bounds
 
-FEW = 100  # up to this many gateways, poll faster: a call may be waiting for a channel
-SOON_MS = 50
+# up to this many gateways, poll faster: a call may be waiting for a channel
+FAST_POLL_MAX_GATEWAYS = 100
+FAST_POLL_MS = 50
 
 
-class Places(Protocol):
+class ChannelCounters(Protocol):
     """Interface to this node's gateway channel counters, which the workers update."""
 
-    def trunks(self, gone: frozenset[int]) -> Mapping[bytes, Trunk] | None:
+    def gateway_usage(self, gone: frozenset[int]) -> Mapping[bytes, GatewayUsage] | None:
         """Return the usage of each gateway with a call limit, or None while it is unknown.
 
         `gone` are the nodes that route no more calls but may have left active ones.
         """
 
-    def allow(self, name: bytes, share: int) -> int:
+    def set_quota(self, name: bytes, share: int) -> int:
         """Set this node's quota for a gateway and return the number of channels in use."""
 
 
-class Sharing:
+class QuotaCoordinator:
     """One node's part in the gateway quota protocol, as leader or follower."""
 
     def __init__(
-        self, settings: Settings, wire: Wire, links: dict[int, Link], places: Places | None
+        self,
+        settings: ClusterProtocolSettings,
+        wire: ClusterOutbox,
+        links: dict[int, PeerLink],
+        counters: ChannelCounters | None,
     ) -> None:
         self.settings = settings
         self.wire = wire
         self.links = links
-        self.places = places
-        self.leader = NOBODY
-        self.own: dict[bytes, Own] = {}
-        self.due = -1
-        self.allotment = Allotment(settings.node, wire, links)
-        self._peers = self.allotment.peers
+        self.counters = counters
+        self.leader = NO_LEADER
+        self.local_quotas: dict[bytes, LocalQuota] = {}
+        self.next_tick_at = -1
+        self.allocator = QuotaAllocator(settings.node, wire, links)
+        self._peers = self.allocator.peers
         self._epoch = 0  # the leader's epoch
         self._session = 0
         self._began_at = -1
-        self._all_at = -1  # when the next full report is due
+        self._full_report_at = -1  # when the next full report is due
         self._seen: dict[int, int] = {}  # when each peer was last reachable
         self._stopped: set[int] = set()  # peers that announced that they accept no more calls
 
     def tick(self, now: int) -> None:
         """Elect a leader, poll the local usage, assign quotas if leading, and send reports."""
-        self.due = now + (SOON_MS if len(self.own) <= FEW else self.settings.pace.counts)
-        if self.places is None:
+        self.next_tick_at = now + (
+            FAST_POLL_MS
+            if len(self.local_quotas) <= FAST_POLL_MAX_GATEWAYS
+            else self.settings.timers.counts_interval_ms
+        )
+        if self.counters is None:
             return
         if self._began_at < 0:
             self._began_at = now
         self._seen.update((peer, now) for peer, link in self.links.items() if link.next_hop)
-        self._choose(now)
-        if not self._look(self.places, now):
+        self._elect_leader(now)
+        if not self._poll_usage(self.counters, now):
             return
-        everything = now >= self._all_at
+        everything = now >= self._full_report_at
         if everything:
-            self._all_at = now + self.settings.pace.places_refresh
+            self._full_report_at = now + self.settings.timers.quota_refresh_ms
         if self.leader == self.settings.node:
-            self._lead({*self.own, *(name for p in self._peers.values() for name in p.told)}, now)
+            self._assign_quotas(
+                {*self.local_quotas, *(name for p in self._peers.values() for name in p.reports)},
+                now,
+            )
             if everything:
-                self.allotment.repeat()
-        self._tell(everything)
+                self.allocator.resend_unconfirmed()
+        self._send_reports(everything)
 
-    def _look(self, places: Places, now: int) -> bool:
+    def _poll_usage(self, places: ChannelCounters, now: int) -> bool:
         """Poll this node's gateway usage; return False while it is unknown."""
         known = {*self._seen, *self.links}
         gone = (peer for peer in known if peer not in self.links or self._is_gone(peer, now))
-        trunks = places.trunks(frozenset(gone))
+        trunks = places.gateway_usage(frozenset(gone))
         if trunks is None:
             return False
         for name, trunk in trunks.items():
-            own = self.own.get(name)
+            own = self.local_quotas.get(name)
             if own is None:
-                self.own[name] = own = Own(trunk)
-                self._take(name, own, 0)
-            elif own.trunk != trunk:
-                own.trunk = trunk
-                own.is_news = True
+                self.local_quotas[name] = own = LocalQuota(trunk)
+                self._apply_quota(name, own, 0)
+            elif own.usage != trunk:
+                own.usage = trunk
+                own.needs_report = True
         return True
 
-    def _take(self, name: bytes, own: Own, share: int) -> None:
+    def _apply_quota(self, name: bytes, own: LocalQuota, share: int) -> None:
         """Apply a new quota for one gateway on this node."""
-        assert self.places is not None
-        own.share = share
-        own.trunk = own.trunk._replace(calls=self.places.allow(name, share), wanted=0)
-        own.is_news = True
+        assert self.counters is not None
+        own.quota = share
+        own.usage = own.usage._replace(calls=self.counters.set_quota(name, share), rejected_calls=0)
+        own.needs_report = True
 
     # -- leader election ---------------------------------------------------------------------------
 
-    def _choose(self, now: int) -> None:
+    def _elect_leader(self, now: int) -> None:
         me = self.settings.node
         there = {peer: link for peer, link in self.links.items() if peer not in self._stopped}
-        near = [peer for peer, link in there.items() if link.next_hop and link.has_places]
+        near = [peer for peer, link in there.items() if link.next_hop and link.supports_quotas]
         leaders = [p for p in near if p in self._peers and self._peers[p].leader == p]
-        leading = min(leaders, default=NOBODY)
-        if self.leader not in (NOBODY, me) and self._has_lost_leader(now):
-            self.leader = NOBODY
-        if leading and (self.leader == NOBODY or leading < self.leader == me):
-            self._follow(leading)
-        elif self.leader == NOBODY and me < min(near, default=me + 1) and self._has_looked(now):
-            self._follow(me)
+        leading = min(leaders, default=NO_LEADER)
+        if self.leader not in (NO_LEADER, me) and self._has_lost_leader(now):
+            self.leader = NO_LEADER
+        if leading and (self.leader == NO_LEADER or leading < self.leader == me):
+            self._set_leader(leading)
+        elif (
+            self.leader == NO_LEADER
+            and me < min(near, default=me + 1)
+            and self._is_discovery_done(now)
+        ):
+            self._set_leader(me)
 
     def _has_lost_leader(self, now: int) -> bool:
         link = self.links.get(self.leader)
         if link is None or self._is_gone(self.leader, now):
             return True
-        if link.following.epoch != self._epoch:  # the leader has restarted and lost our state
+        if link.receiver.epoch != self._epoch:  # the leader has restarted and lost our state
             return True
         told = self._peers.get(self.leader)  # None if it was disabled and enabled again
         return link.next_hop > 0 and told is not None and told.leader != self.leader
 
-    def _has_looked(self, now: int) -> bool:
+    def _is_discovery_done(self, now: int) -> bool:
         """Return True if every peer has sent HELLO or has had enough time to do so."""
         links = self.links.values()
-        is_complete = all(link.next_hop and link.has_places is not None for link in links)
-        return is_complete or now - self._began_at >= self.settings.pace.silence
+        is_complete = all(link.next_hop and link.supports_quotas is not None for link in links)
+        return is_complete or now - self._began_at >= self.settings.timers.failure_timeout_ms
 
-    def _follow(self, leader: int) -> None:
+    def _set_leader(self, leader: int) -> None:
         is_me = leader == self.settings.node
         self.leader = leader
-        self._epoch = self.wire.epoch if is_me else self.links[leader].following.epoch
+        self._epoch = self.wire.epoch if is_me else self.links[leader].receiver.epoch
         self._session += 1
-        self._all_at = -1
-        for own in self.own.values():
+        self._full_report_at = -1
+        for own in self.local_quotas.values():
             own.serial = 0
-        self.wire.note("gateway quota leader changed", f"node {leader} assigns the quotas")
+        self.wire.log_event("gateway quota leader changed", f"node {leader} assigns the quotas")
 
     def _is_gone(self, peer: int, now: int) -> bool:
         """Return True if a peer has stopped accepting calls or its lease has expired."""
         if peer in self._stopped:
             return True
         away = now - self._seen.get(peer, self._began_at)
-        return not self.links[peer].next_hop and away >= self.settings.pace.lease
+        return not self.links[peer].next_hop and away >= self.settings.timers.quota_lease_ms
 
-    def _lead(self, names: Iterable[bytes], now: int) -> None:
+    def _assign_quotas(self, names: Iterable[bytes], now: int) -> None:
         """Assign quotas for the named gateways, provided that every node's quota is known."""
-        standing = Standing([], [], [])
+        standing = PeerGroups([], [], [])
         for number, link in self.links.items():
             peer = self._peers.get(number)
-            if link.has_places is False or self._is_gone(number, now):
+            if link.supports_quotas is False or self._is_gone(number, now):
                 continue
-            if peer is not None and peer.follows(self.leader, self._epoch):
-                (standing.near if link.next_hop else standing.away).append(number)
+            if peer is not None and peer.follows_leader(self.leader, self._epoch):
+                (standing.reachable if link.next_hop else standing.unreachable).append(number)
             elif link.next_hop or number in self._seen:
                 return
             else:
-                standing.strangers.append(number)
-        self.allotment.divide(names, standing, self.own, self._take)
+                standing.never_seen.append(number)
+        self.allocator.assign_quotas(names, standing, self.local_quotas, self._apply_quota)
 
     # -- frames ------------------------------------------------------------------------------------
 
-    def _tell(self, everything: bool) -> None:
+    def _send_reports(self, everything: bool) -> None:
         """Report changed usage to the leader.
 
         If `everything` is set, report all gateways and announce the leader to all other peers.
         """
-        news = [name for name, own in self.own.items() if own.is_news or everything]
+        news = [name for name, own in self.local_quotas.items() if own.needs_report or everything]
         for peer, link in self.links.items():
             if peer == self.leader and (news or everything):
                 for start in range(0, max(1, len(news)), bounds.COUNTS_PER_FRAME):
-                    self._say(link, news[start : start + bounds.COUNTS_PER_FRAME])
+                    self._send_report(link, news[start : start + bounds.COUNTS_PER_FRAME])
             elif everything:
-                self._say(link, [])
+                self._send_report(link, [])
         for name in news:
-            self.own[name].is_news = False
+            self.local_quotas[name].needs_report = False
 
-    def _say(self, link: Link, names: list[bytes]) -> None:
-        entries = tuple(self.own[name].told(name) for name in names)
-        total = len(self.own) if link.peer == self.leader else 0
-        told = PlacesTold(self.leader, self._epoch, self._session, total, entries)
+    def _send_report(self, link: PeerLink, names: list[bytes]) -> None:
+        entries = tuple(self.local_quotas[name].to_report(name) for name in names)
+        total = len(self.local_quotas) if link.peer == self.leader else 0
+        told = QuotaReportMessage(self.leader, self._epoch, self._session, total, entries)
         self.wire.send(link, FrameKind.PLACES, 0, told.encode())
 
-    def on_places(self, link: Link, frame: Frame, now: int, wall: int) -> None:
+    def on_quota_report(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a PLACES frame: store the peer's leader, quotas and demand."""
-        told = PlacesTold.decode(frame.body)
+        told = QuotaReportMessage.decode(frame.body)
         known = self._peers.get(link.peer)
         if known is not None and told.session < known.session:
             return
         if known is None or told.session > known.session:
-            known = self._peers[link.peer] = PeerState(told.session)
-        known.hear(told)
+            known = self._peers[link.peer] = PeerQuotaState(told.session)
+        known.on_report(told)
         if self.leader == told.leader == self.settings.node:
-            self._lead([each.name for each in told.places], now)
+            self._assign_quotas([each.name for each in told.gateways], now)
 
-    def on_allot(self, link: Link, frame: Frame, now: int, wall: int) -> None:
+    def on_quota_assignment(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle an ALLOT frame: apply the leader's quota assignments."""
-        allotting = Allotting.decode(frame.body)
+        allotting = QuotaAssignmentMessage.decode(frame.body)
         is_leader = (link.peer, frame.epoch) == (self.leader, self._epoch)
         if not is_leader or allotting.session != self._session:
             return
-        for order in allotting.orders:
-            own = self.own.get(order.name)
+        for order in allotting.assignments:
+            own = self.local_quotas.get(order.name)
             if own is not None and order.serial > own.serial:
                 own.serial = order.serial
-                self._take(order.name, own, order.share)
-        self._tell(False)
+                self._apply_quota(order.name, own, order.quota)
+        self._send_reports(False)
 
-    def forget(self, peer: int) -> None:
+    def on_peer_restart(self, peer: int) -> None:
         """Discard the quota state of a peer that has restarted."""
         self._peers.pop(peer, None)
         self._stopped.discard(peer)
 
-    def stopped(self, peer: int) -> None:
+    def on_peer_stopped(self, peer: int) -> None:
         """Record that a peer has announced that it accepts no more calls."""
         self._stopped.add(peer)

@@ -6,7 +6,7 @@ from proxy.cluster.frames cimport encode_records
 from proxy.versions.hlc cimport HybridClock
 from proxy.cluster.change_encoder cimport ChangeEncoder
 
-cdef Py_ssize_t TAKEN_AT_ONCE, SCANNED_AT_ONCE, BATCH_RECORDS, BATCH_BYTES, INCOMPLETE
+cdef Py_ssize_t CHANGE_BATCH_SIZE, SCAN_BATCH_SIZE, MAX_BATCH_RECORDS, BATCH_BYTES, INCOMPLETE
 
 
 @cython.final
@@ -15,26 +15,28 @@ cdef class Replication:
     cdef readonly HybridClock clock
     cdef readonly dict links
     cdef readonly Digests digests
-    cdef readonly ChangeEncoder telling
-    cdef readonly set disabled, hidden
-    cdef readonly long long scanning, stable_ms
+    cdef readonly ChangeEncoder encoder
+    cdef readonly set disabled, unsupported_tables
+    cdef readonly long long scan_cursor, stable_ms
     cdef readonly bint is_drained
-    cdef public bint crowded, has_places
-    cdef object _marks
+    cdef public bint is_low_on_space, supports_quotas
+    cdef object _checkpoints
     cdef dict _batches
-    cdef long long _greetings
+    cdef long long _hello_count
 
     @cython.locals(more=bint)
-    cpdef bint pump(self, long long now, long long wall) except *
+    cpdef bint process_local_changes(self, long long now, long long wall) except *
     @cython.locals(telling=ChangeEncoder, taken=Py_ssize_t)
-    cdef bint _take(self, long long now) except *
-    cdef tuple _batch(self, long long after, bint may_be_brief)
+    cdef bint _read_changes(self, long long now) except *
+    cdef tuple _get_batch(self, long long after, bint may_be_brief)
     @cython.locals(limit="long long", records=dict, told=list, note=tuple, size=Py_ssize_t,
                    upto="long long", key=bytes, body=bytes, data=bytes, table=int)
-    cdef tuple _again(self, long long after, bint up_to_now)
+    cdef tuple _build_full_batch(self, long long after, bint up_to_now)
     @cython.locals(forms=dict, key=bytes, body=bytes, table=int, form=RecordCodec)
-    cpdef check(self, list records)
+    cpdef validate_records(self, list records)
     @cython.locals(forms=dict, form=RecordCodec, newest="unsigned long long", table=int, key=bytes,
                    body=bytes, stored=bytes, outcome=Py_ssize_t, news=Py_ssize_t)
-    cpdef Py_ssize_t apply(self, object link, list records, long long wall) except -2
-    cdef object _learn(self, RecordCodec form, int table, bytes key, bytes old, bytes new)
+    cpdef Py_ssize_t apply_records(self, object link, list records, long long wall) except -2
+    cdef object _update_digests_after_merge(
+        self, RecordCodec form, int table, bytes key, bytes old, bytes new
+    )

@@ -8,32 +8,32 @@ from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import Record
 from proxy.versions.record_codec import RecordCodec
 
-LOST = -1  # result of `ReplicatedTables.take` when a full rescan is needed
+CHANGES_LOST = -1  # result of `ReplicatedTables.read_changes` when a full rescan is needed
 
 
-class Horizon(NamedTuple):
+class ReplicationHorizon(NamedTuple):
     """Cutoffs that decide which records and tombstones are too old to accept or keep."""
 
     node: int  # this node's ID
     now_s: int
     grace_s: int  # records from other nodes expire this much later
-    before: int  # tombstones with lower versions can be dropped
+    tombstone_cutoff: int  # tombstones with lower versions can be dropped
 
 
 class ReplicatedTables(Protocol):
     """Interface to one node's tables that the cluster replicates."""
 
-    forms: dict[int, RecordCodec]
-    was: bytes | None  # the record body before the last `ReplicatedTables.apply`
+    codecs: dict[int, RecordCodec]
+    previous_body: bytes | None  # the record body before the last `ReplicatedTables.apply`
 
-    def hide(self, tables: set[int]) -> None:
+    def exclude_tables(self, tables: set[int]) -> None:
         """Exclude exactly these tables from replication, in both directions."""
 
-    def take(self, limit: int, now: int, telling: ChangeEncoder) -> int:
-        """Pass the current state of the next changed records to the encoder `telling`.
+    def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
+        """Pass the current state of the next changed records to the encoder `encoder`.
 
         Return the number of change ring entries read; `limit` means that there may be more. Return
-        `LOST` if changes were lost and a full rescan is needed.
+        `CHANGES_LOST` if changes were lost and a full rescan is needed.
 
         Changes made by `apply` may be omitted, because the caller already knows them.
         """
@@ -41,13 +41,15 @@ class ReplicatedTables(Protocol):
     def fetch(self, table: int, key: bytes) -> bytes | None:
         """Return a record's current body, or None if it does not exist."""
 
-    def warm(self, records: list[Record]) -> int:
+    def prefetch(self, records: list[Record]) -> int:
         """Prefetch the table memory for records that are about to be applied."""
 
-    def apply(self, table: int, key: bytes, body: bytes, horizon: Horizon) -> bytes | None:
+    def apply(
+        self, table: int, key: bytes, body: bytes, horizon: ReplicationHorizon
+    ) -> bytes | None:
         """Merge a peer's `body` into the local record and return the stored result.
 
-        Return None if nothing changed. `TableFull`, `LockTimeout` and `RestMissing` leave the
+        Return None if nothing changed. `TableFull`, `LockTimeout` and `DeltaBaseMissing` leave the
         record unchanged.
         """
 

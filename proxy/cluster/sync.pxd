@@ -1,14 +1,14 @@
 cimport cython
 
 from proxy.cluster.digests cimport bucket_of, hash_bytes
-from proxy.shm.mixing cimport hash_words, mix
+from proxy.shm.mixing cimport hash_words, mix64
 
-cdef unsigned long long _ALL
+cdef unsigned long long _U64_MASK
 cdef Py_ssize_t _BATCH_RECORDS, _SNAPSHOT_BYTES
 
 @cython.locals(total="unsigned long long", table="unsigned int", key=bytes, body=bytes)
-cpdef unsigned long long content_sum(list records) except? 0
+cpdef unsigned long long snapshot_checksum(list records) except? 0
 @cython.locals(found=list, p="const unsigned char *", record=tuple, table="unsigned int", key=bytes)
-cpdef list those_wanted(list records, bytes wanted)
+cpdef list filter_by_bucket(list records, bytes wanted)
 @cython.locals(size=Py_ssize_t, taken=Py_ssize_t, key=bytes, body=bytes)
-cpdef Py_ssize_t fitting(list records) except -1
+cpdef Py_ssize_t records_per_frame(list records) except -1

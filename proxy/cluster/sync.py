@@ -9,7 +9,7 @@ few buckets. This is the only catch-up and repair mechanism.
 - SNAPSHOT (7): the sequence is the frame number, from 0 · `u64` request ID · records of the
   differing buckets, including tombstones.
 - SNAPSHOT_END (8): the sequence is the number of frames · `u64` request ID · `u64` number of
-  records · `u64` digest, the sum of `mix(key hash ^ body hash)` over the records sent.
+  records · `u64` digest, the sum of `mix64(key hash ^ body hash)` over the records sent.
 - SYNC_ACK (9): the sequence is the next expected frame · `u64` request ID · `u8` gap.
 
 Rules:
@@ -39,26 +39,26 @@ from proxy.cluster.frames import Record, encode_records
 from proxy.cluster.messages import SNAPSHOT_HEAD, SnapshotEnd
 from proxy.cluster.store import ReplicatedTables
 from proxy.limits import bounds
-from proxy.shm.mixing import hash_words, mix
+from proxy.shm.mixing import hash_words, mix64
 
 # Kept small because this work delays other processes that wait for the CPU.
-SCANNED_AT_ONCE = 64
-SCANS_PER_TURN = 8
-FRAMES_PER_TURN = 1
-_BATCH_RECORDS = bounds.BATCH_RECORDS
+SCAN_BATCH_SIZE = 64
+SCANS_PER_ITERATION = 8
+FRAMES_PER_ITERATION = 1
+_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
 _SNAPSHOT_BYTES = bounds.SNAPSHOT_BYTES
-_ALL = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
+_U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
 
-def content_sum(records: list[Record]) -> int:
+def snapshot_checksum(records: list[Record]) -> int:
     """Return the order-independent checksum of snapshot records."""
     total = 0
     for table, key, body in records:
-        total = (total + mix(hash_bytes(key, table) ^ hash_words(body, 0))) & _ALL
+        total = (total + mix64(hash_bytes(key, table) ^ hash_words(body, 0))) & _U64_MASK
     return total
 
 
-def those_wanted(records: list[Record], wanted: bytes) -> list[Record]:
+def filter_by_bucket(records: list[Record], wanted: bytes) -> list[Record]:
     """Return the records whose bucket is marked with 1 in `wanted`."""
     found: list[Record] = []
     p = wanted
@@ -69,7 +69,7 @@ def those_wanted(records: list[Record], wanted: bytes) -> list[Record]:
     return found
 
 
-def fitting(records: list[Record]) -> int:
+def records_per_frame(records: list[Record]) -> int:
     """Return the number of leading records that fit into one snapshot frame."""
     size = 0
     taken = 0
@@ -82,107 +82,109 @@ def fitting(records: list[Record]) -> int:
 
 
 @dataclass(slots=True)
-class Pull:
+class IncomingSnapshot:
     """Progress of a snapshot that this node has requested from a donor."""
 
     donor: int
-    question: int
+    request_id: int
     donor_synced: bool
-    asked_at: int
+    requested_at: int
     progress_at: int
-    expected: int = 0  # the number of the next frame
+    next_frame: int = 0  # the number of the next frame
     count: int = 0
     digest: int = 0
-    news: int = 0  # number of records that changed local data
-    answered: bool = False
+    changed_records: int = 0  # number of records that changed local data
+    has_response: bool = False
     owes_ack: bool = False
-    gap: bool = False  # the pending SYNC_ACK requests a retransmission
+    has_gap: bool = False  # the pending SYNC_ACK requests a retransmission
 
-    def take(self, number: int, records: list[Record], now: int) -> bool:
+    def accept_frame(self, number: int, records: list[Record], now: int) -> bool:
         """Count a snapshot frame; return False if it is out of order and must be ignored."""
-        if number != self.expected:
+        if number != self.next_frame:
             return False
-        self.expected += 1
+        self.next_frame += 1
         self.count += len(records)
-        self.digest = (self.digest + content_sum(records)) & _ALL
+        self.digest = (self.digest + snapshot_checksum(records)) & _U64_MASK
         self.progress_at = now
-        self.answered = True
+        self.has_response = True
         return True
 
-    def is_whole(self, number: int, end: SnapshotEnd) -> bool:
+    def is_complete(self, number: int, end: SnapshotEnd) -> bool:
         """Return True if the frames, records and digest received match SNAPSHOT_END."""
-        return (number, end.records, end.digest) == (self.expected, self.count, self.digest)
+        return (number, end.records, end.digest) == (self.next_frame, self.count, self.digest)
 
 
 @dataclass(slots=True)
-class Serving:
+class OutgoingSnapshot:
     """Progress of a snapshot that this node is sending to a peer."""
 
     peer: int
-    question: int
-    wanted: bytes  # one byte per bucket
-    left_out: set[int]  # tables that are not replicated
+    request_id: int
+    bucket_mask: bytes  # one byte per bucket
+    excluded_tables: set[int]  # tables that are not replicated
     progress_at: int
     cursor: int = 0
     scanned: bool = False
-    number: int = 0
+    next_frame: int = 0
     count: int = 0
     digest: int = 0
-    rest: list[Record] = field(default_factory=list)
-    under_way: deque[tuple[int, bytes]] = field(default_factory=deque)
+    unsent_records: list[Record] = field(default_factory=list)
+    frames_in_flight: deque[tuple[int, bytes]] = field(default_factory=deque)
     end: SnapshotEnd | None = None
     end_sent: bool = False
     acknowledged_end: bool = False
-    sent_again_at: int = 0
+    last_sent_at: int = 0
 
-    def fill(self, store: ReplicatedTables, window: int) -> list[tuple[int, bytes]]:
+    def next_frames(self, store: ReplicatedTables, window: int) -> list[tuple[int, bytes]]:
         """Return the next snapshot frames to send, as (number, body), within the window."""
         fresh: list[tuple[int, bytes]] = []
         scans = 0
         while (
             self.end is None
-            and len(self.under_way) < window
-            and len(fresh) < FRAMES_PER_TURN
-            and scans < SCANS_PER_TURN
+            and len(self.frames_in_flight) < window
+            and len(fresh) < FRAMES_PER_ITERATION
+            and scans < SCANS_PER_ITERATION
         ):
-            if not self.scanned and fitting(self.rest) == len(self.rest):
+            if not self.scanned and records_per_frame(self.unsent_records) == len(
+                self.unsent_records
+            ):
                 self._scan(store)
                 scans += 1
-            elif self.rest:
-                fresh.append(self.cut())
+            elif self.unsent_records:
+                fresh.append(self.build_frame())
             else:
-                self.end = SnapshotEnd(self.question, self.count, self.digest)
+                self.end = SnapshotEnd(self.request_id, self.count, self.digest)
         return fresh
 
     def _scan(self, store: ReplicatedTables) -> None:
-        records, self.cursor = store.scan(self.cursor, SCANNED_AT_ONCE)
+        records, self.cursor = store.scan(self.cursor, SCAN_BATCH_SIZE)
         self.scanned = self.cursor == 0
-        if self.left_out:
-            records = [record for record in records if record[0] not in self.left_out]
-        self.rest += those_wanted(records, self.wanted)
+        if self.excluded_tables:
+            records = [record for record in records if record[0] not in self.excluded_tables]
+        self.unsent_records += filter_by_bucket(records, self.bucket_mask)
 
-    def cut(self) -> tuple[int, bytes]:
+    def build_frame(self) -> tuple[int, bytes]:
         """Build the next snapshot frame from the records scanned so far."""
-        taken = fitting(self.rest)
-        records = self.rest[:taken]
-        del self.rest[:taken]
-        frame = (self.number, encode_records(SNAPSHOT_HEAD.pack(self.question), records))
-        self.number += 1
+        taken = records_per_frame(self.unsent_records)
+        records = self.unsent_records[:taken]
+        del self.unsent_records[:taken]
+        frame = (self.next_frame, encode_records(SNAPSHOT_HEAD.pack(self.request_id), records))
+        self.next_frame += 1
         self.count += taken
-        self.digest = (self.digest + content_sum(records)) & _ALL
-        self.under_way.append(frame)
+        self.digest = (self.digest + snapshot_checksum(records)) & _U64_MASK
+        self.frames_in_flight.append(frame)
         return frame
 
-    def acknowledge(self, number: int, now: int) -> None:
+    def on_ack(self, number: int, now: int) -> None:
         """Release the frames below `number`, which the peer has acknowledged."""
-        while self.under_way and self.under_way[0][0] < number:
-            self.under_way.popleft()
+        while self.frames_in_flight and self.frames_in_flight[0][0] < number:
+            self.frames_in_flight.popleft()
             self.progress_at = now
 
     @property
-    def is_over(self) -> bool:
+    def are_records_acked(self) -> bool:
         """True if the peer has acknowledged all records and only SNAPSHOT_END may remain."""
-        return self.end is not None and not self.under_way
+        return self.end is not None and not self.frames_in_flight
 
 
 def choose_donor(

@@ -29,7 +29,7 @@ class TagState:
     holder: int = 0
 
 
-class Tags:
+class SharingTags:
     """This node's view of the sharing tags of one cluster."""
 
     def __init__(self, node: int, names: tuple[str, ...], max_lead_ms: int) -> None:
@@ -46,18 +46,18 @@ class Tags:
         """Return a sharing tag's state; raise `KeyError` if the tag is not configured."""
         return self._tags[name]
 
-    def acts(self, name: str) -> bool:
+    def is_active(self, name: str) -> bool:
         """Return True if this node is active for a sharing tag; False for an unknown tag."""
         tag = self._tags.get(name)
         return tag is not None and tag.holder == self.node
 
     def state(self, name: str) -> str:
         """Return this node's state for a sharing tag as in OpenSIPS: "active" or "backup"."""
-        return ACTIVE if self.acts(name) else BACKUP
+        return ACTIVE if self.is_active(name) else BACKUP
 
     def activate(self, name: str, wall: int) -> int:
         """Make this node active for a sharing tag and return the new epoch."""
-        return self._claim(name, wall, self.node)
+        return self._set_holder(name, wall, self.node)
 
     def restore(self, name: str, epoch: int, holder: int) -> None:
         """Restore a sharing tag's saved state after the clusterer process restarts.
@@ -72,14 +72,14 @@ class Tags:
 
         No node is active until one is activated. Nothing changes if this node was not active.
         """
-        return self._claim(name, wall, 0) if self.acts(name) else self._tags[name].epoch
+        return self._set_holder(name, wall, 0) if self.is_active(name) else self._tags[name].epoch
 
-    def _claim(self, name: str, wall: int, holder: int) -> int:
+    def _set_holder(self, name: str, wall: int, holder: int) -> int:
         stamp = max(wall, (self._tags[name].epoch >> NODE_BITS) + 1)
         self._tags[name] = TagState(stamp << NODE_BITS | self.node, holder)
         return self._tags[name].epoch
 
-    def hear(self, name: str, epoch: int, holder: int, wall: int, lead_ms: int = 0) -> bool:
+    def on_peer_tag(self, name: str, epoch: int, holder: int, wall: int, lead_ms: int = 0) -> bool:
         """Apply the tag state from a peer's heartbeat; return True if the local state changed.
 
         `lead_ms` can raise the limit on how far the epoch may be ahead of the local clock.
@@ -93,13 +93,13 @@ class Tags:
         self._tags[name] = TagState(epoch, holder)
         if holder == self.node:
             # This node held the tag before it restarted and has not been activated since.
-            self._claim(name, wall, 0)
+            self._set_holder(name, wall, 0)
         return True
 
     def is_newer(self, epoch: int, known: int) -> bool:
         """Return True if `epoch` supersedes `known`: the higher epoch wins."""
         return epoch > known
 
-    def told(self) -> list[tuple[str, int, int]]:
+    def heartbeat_entries(self) -> list[tuple[str, int, int]]:
         """Return (name, epoch, holder) of every tag that ever had a holder, for heartbeats."""
         return [(name, tag.epoch, tag.holder) for name, tag in self._tags.items() if tag.epoch]

@@ -6,50 +6,55 @@ from collections import Counter
 from zlib import crc32
 
 from proxy.cluster.frames import Frame, encode
-from proxy.cluster.link import Link
+from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.settings import Settings
+from proxy.cluster.settings import ClusterProtocolSettings
 
-DATA = 0  # channels: the data socket, and a separate one so that heartbeats are never delayed
-BEAT = 1
-EVENTS_KEPT = 256
+# channels: the data socket, and a separate one so that heartbeats are never delayed
+DATA_CHANNEL = 0
+HEARTBEAT_CHANNEL = 1
+MAX_QUEUED_EVENTS = 256
 
 
-class Wire:
+class ClusterOutbox:
     """Outgoing frames, log events and frame counters of one cluster."""
 
-    def __init__(self, settings: Settings, epoch: int) -> None:
+    def __init__(self, settings: ClusterProtocolSettings, epoch: int) -> None:
         self.settings = settings
         self.epoch = epoch
         self.outbox: list[tuple[int, int, bytes]] = []  # next hop, channel, frame
         self.events: list[tuple[str, str]] = []
-        self.tallies: Counter[str] = Counter()
+        self.counters: Counter[str] = Counter()
 
     def send(
-        self, link: Link, kind: FrameKind, sequence: int, body: bytes, body_sum: int = -1
+        self, link: PeerLink, kind: FrameKind, sequence: int, body: bytes, body_sum: int = -1
     ) -> None:
         """Queue a frame for a peer through its current next hop; drop it if there is none."""
         if link.next_hop:
-            self._put(link.next_hop, DATA, kind, link.peer, sequence, body, body_sum)
+            self._queue_frame(
+                link.next_hop, DATA_CHANNEL, kind, link.peer, sequence, body, body_sum
+            )
 
-    def beat(self, peers: tuple[int, ...], sequence: int, body: bytes) -> None:
+    def send_heartbeat(self, peers: tuple[int, ...], sequence: int, body: bytes) -> None:
         """Queue a heartbeat directly to every peer."""
         body_sum = crc32(body)
         for peer in peers:
-            self._put(peer, BEAT, FrameKind.BEAT, peer, sequence, body, body_sum)
+            self._queue_frame(
+                peer, HEARTBEAT_CHANNEL, FrameKind.BEAT, peer, sequence, body, body_sum
+            )
 
-    def leave(self, peers: tuple[int, ...], body: bytes) -> None:
+    def send_bye(self, peers: tuple[int, ...], body: bytes) -> None:
         """Queue a BYE frame directly to every peer."""
         for peer in peers:
-            self._put(peer, BEAT, FrameKind.BYE, peer, 0, body, -1)
+            self._queue_frame(peer, HEARTBEAT_CHANNEL, FrameKind.BYE, peer, 0, body, -1)
 
     def relay(self, frame: Frame) -> None:
         """Queue a frame for relaying between two nodes that have no direct link."""
         frame.hops += 1
-        self.outbox.append((frame.destination, DATA, encode(frame)))
-        self.tallies["relayed"] += 1
+        self.outbox.append((frame.destination, DATA_CHANNEL, encode(frame)))
+        self.counters["relayed"] += 1
 
-    def _put(
+    def _queue_frame(
         self,
         hop: int,
         channel: int,
@@ -63,7 +68,7 @@ class Wire:
         frame = Frame(kind, settings.cluster, settings.node, peer, self.epoch, sequence, body)
         self.outbox.append((hop, channel, encode(frame, body_sum)))
 
-    def note(self, event: str, detail: str) -> None:
+    def log_event(self, event: str, detail: str) -> None:
         """Queue an event for the log, unless the event queue is full."""
-        if len(self.events) < EVENTS_KEPT:
+        if len(self.events) < MAX_QUEUED_EVENTS:
             self.events.append((event, detail))

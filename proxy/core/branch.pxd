@@ -1,6 +1,6 @@
 cimport cython
-from proxy.dialog.nat cimport reached_at
-from proxy.dialog.route_set cimport target_of
+from proxy.dialog.nat cimport real_address_for_contact
+from proxy.dialog.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target
 from proxy.core.relay cimport Relay
 from proxy.core.reply cimport ReplyRewriter
@@ -8,62 +8,62 @@ from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
-from proxy.sip.uri cimport names_host, parse_uri
+from proxy.sip.uri cimport uri_has_host, parse_uri
 from proxy.transaction.layer cimport Transaction, TransactionLayer, TransactionUser
 
-cdef int BRANCHES, CALLING, CANCEL_PATIENCE, CONTACT, FINAL, LOCATING, PROXY_AUTHENTICATE
-cdef int SILENCE, SIP_PORT, TIMER_C, TIMER_C_FIRED, TM_TIMEOUT_FINALRESPONSE_INV
+cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT, CONTACT, FINAL, LOCATING, PROXY_AUTHENTICATE
+cdef int RESPONSE_TIMEOUT, SIP_PORT, TIMER_C, TIMER_C_FIRED, TM_TIMEOUT_FINALRESPONSE_INV
 cdef int WWW_AUTHENTICATE
 
 cdef class BranchUser:
     cdef readonly WorkerContext worker
     cdef readonly Relay relay
     cdef public int final_status
-    cdef public int unheeded
+    cdef public int ignored_ring_status
     cdef public bint cancelled
-    cdef readonly unsigned int number
+    cdef readonly unsigned int original_cseq
     cdef bytes dialog_key, did
     cdef public ReplyRewriter rewriter
-    cpdef receive(self, Branch branch, Message message, double now)
-    cpdef spoil(self, Branch branch, Message message, object error, double now)
-    cpdef located(self, Branch branch, object located)
-    cpdef assure(self, double now)
-    cpdef fail(self, Branch branch, int status, double now)
-    cpdef fall_silent(self, Branch branch, double now)
-    cpdef give_up_on(self, Branch branch, double now)
+    cpdef on_branch_response(self, Branch branch, Message message, double now)
+    cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)
+    cpdef on_branch_resolved(self, Branch branch, object located)
+    cpdef on_slow_response(self, double now)
+    cpdef on_branch_failed(self, Branch branch, int status, double now)
+    cpdef on_response_timeout(self, Branch branch, double now)
+    cpdef abandon_branch(self, Branch branch, double now)
     cpdef on_timer_c(self, Branch branch, double now)
 
 @cython.final
 cdef class Branch(TransactionUser):
     cdef readonly Target target
     cdef public int status
-    cdef public unsigned int number
+    cdef public unsigned int outgoing_cseq
     cdef public Message response
     cdef public bytes datagram
-    cdef public bytes reached
+    cdef public bytes responder_address
     cdef public tuple edits
-    cdef public bint heard
+    cdef public bint has_provisional
     cdef public double rang_at
     cdef public BranchUser context
     cdef readonly int breadth
     cdef public int state
     cdef public Transaction client
-    cdef public bint cancel_wanted
-    cdef public bint given_up
-    cdef public bint written_off
+    cdef public bint cancel_pending
+    cdef public bint is_abandoned
+    cdef public bint is_expired
     cdef public double timer_c_at
-    cdef public double silent_at
+    cdef public double response_deadline
     cdef public Address address
     cdef public tuple addresses
     cdef public int attempt
     cdef begin(self, BranchUser context, Target target, int breadth)
     @cython.locals(context=BranchUser)
-    cdef int hear(self, int status, double now) except -1
+    cdef int record_provisional(self, int status, double now) except -1
     @cython.locals(left=double, layer=TransactionLayer)
-    cpdef watch(self, WorkerContext worker, double now)
+    cpdef schedule_timer_c(self, WorkerContext worker, double now)
 
 @cython.locals(target=Target, groups=list)
-cpdef list grouped(list targets)
+cpdef list group_by_q(list targets)
 @cython.locals(value=bytes)
-cpdef bytes where_is(Message response, Target target, Address seen)
-cpdef bytes still_at(Message response, Target target, Address seen)
+cpdef bytes responder_nat_address(Message response, Target target, Address seen)
+cpdef bytes address_after_rebinding(Message response, Target target, Address seen)

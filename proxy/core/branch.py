@@ -10,34 +10,34 @@ from collections.abc import Sequence
 from proxy.constants import SIP_PORT
 from proxy.core.branch_states import (
     CALLING,
-    CANCEL_PATIENCE,
+    CANCEL_TIMEOUT,
     FINAL,
     LOCATING,
-    SILENCE,
+    RESPONSE_TIMEOUT,
     TIMER_C,
 )
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.locate import Located
+from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.relay import Relay
 from proxy.core.reply import ReplyRewriter
-from proxy.dialog.nat import reached_at
-from proxy.dialog.route_set import target_of
+from proxy.dialog.nat import real_address_for_contact
+from proxy.dialog.route_set import remote_target
 from proxy.errors import BadMessage
-from proxy.limits.bounds import BRANCHES
+from proxy.limits.bounds import MAX_BRANCHES
 from proxy.limits.counters import TIMER_C_FIRED, TM_TIMEOUT_FINALRESPONSE_INV
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT, PROXY_AUTHENTICATE, WWW_AUTHENTICATE
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
-from proxy.sip.uri import names_host, parse_uri
+from proxy.sip.uri import parse_uri, uri_has_host
 from proxy.transaction.layer import Transaction, TransactionUser
 
 # Preferred 4xx responses: they tell the caller how to resubmit (§16.7 step 6).
-HELPFUL = (401, 407, 415, 420, 484)
+PREFERRED_4XX = (401, 407, 415, 420, 484)
 CHALLENGES = (401, 407)
 FLOW_FAILED = 430  # RFC 5626 §11.6
-UNREACHED = (408, FLOW_FAILED)
+UNREACHED_STATUSES = (408, FLOW_FAILED)
 
 
 class BranchUser:
@@ -47,31 +47,33 @@ class BranchUser:
     relay: Relay
     final_status: int  # the final status sent upstream, 0 if none yet
     cancelled: bool
-    unheeded: int  # an 18x status that does not count as ringing, 0 for none
-    number: int  # the original CSeq if the request was forwarded with another, else 0
+    ignored_ring_status: int  # an 18x status that does not count as ringing, 0 for none
+    original_cseq: int  # the original CSeq if the request was forwarded with another, else 0
     dialog_key: bytes  # key of the tracked dialog, set after the first 2xx
     did: bytes
     rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
 
-    def receive(self, branch: Branch, message: Message, now: float) -> None:
+    def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
         """Handle a branch's response; raise BadMessage, changing nothing, if it has one Via."""
 
-    def spoil(self, branch: Branch, message: Message, error: BadMessage, now: float) -> None:
+    def on_unusable_response(
+        self, branch: Branch, message: Message, error: BadMessage, now: float
+    ) -> None:
         """Handle a response that cannot be forwarded."""
 
-    def located(self, branch: Branch, located: Located) -> None:
+    def on_branch_resolved(self, branch: Branch, located: NextHopResult) -> None:
         """Handle the result of a branch's DNS lookup."""
 
-    def assure(self, now: float) -> None:
+    def on_slow_response(self, now: float) -> None:
         """Handle a request that is still waiting for a response after some time."""
 
-    def fail(self, branch: Branch, status: int, now: float) -> None:
+    def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a branch's transaction timeout or transport error."""
 
-    def fall_silent(self, branch: Branch, now: float) -> None:
+    def on_response_timeout(self, branch: Branch, now: float) -> None:
         """Handle a branch that got no response within its response timeout."""
 
-    def give_up_on(self, branch: Branch, now: float) -> None:
+    def abandon_branch(self, branch: Branch, now: float) -> None:
         """Abandon a branch that a CANCEL did not end."""
 
     def on_timer_c(self, branch: Branch, now: float) -> None:
@@ -85,91 +87,91 @@ class Branch(TransactionUser):
         """Initialise the branch; this is cheaper than passing arguments to `__init__`."""
         self.target = target
         self.status = 0
-        self.number = 0  # the outgoing CSeq if it differs from the incoming one, else 0
+        self.outgoing_cseq = 0  # the outgoing CSeq if it differs from the incoming one, else 0
         self.response: Message | None = None  # the failure response, kept until the best is chosen
         self.datagram = b""  # the response as it will be forwarded upstream
-        self.reached = b""  # the responder's real address if its Contact is not reachable
+        self.responder_address = b""  # the responder's real address if its Contact is not reachable
         self.edits: tuple[tuple[int, bytes | None], ...] = ()  # header edits that pass it on
-        self.heard = False  # a provisional response was received
+        self.has_provisional = False  # a provisional response was received
         self.rang_at = 0.0  # time of the first 18x that counts as ringing
         self.context: BranchUser | None = context
         self.breadth = breadth
         self.state = LOCATING
         self.client: Transaction | None = None
-        self.cancel_wanted = False
-        self.given_up = False  # no further address or flow is tried
-        self.written_off = False  # timed out: no longer counted as open
+        self.cancel_pending = False
+        self.is_abandoned = False  # no further address or flow is tried
+        self.is_expired = False  # timed out: no longer counted as open
         self.timer_c_at = 0.0
-        self.silent_at = 0.0  # deadline for the first response
+        self.response_deadline = 0.0  # deadline for the first response
         self.address: Address | None = None  # the destination if no DNS lookup was needed
         self.addresses: tuple[Address, ...] = ()
         self.attempt = 0
 
-    def hear(self, status: int, now: float) -> int:
+    def record_provisional(self, status: int, now: float) -> int:
         """Record a provisional response and the start of ringing; return `status`."""
-        self.heard = True
+        self.has_provisional = True
         context = self.context
         if self.rang_at == 0 and 180 <= status < 190 and context is not None:
-            self.rang_at = 0.0 if status == context.unheeded else now
+            self.rang_at = 0.0 if status == context.ignored_ring_status else now
         return status
 
-    def response_received(self, client: Transaction, response: Message, now: float) -> None:
+    def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Pass a response to the fork, unless it comes from an abandoned address."""
         context = self.context
         if client is not self.client or context is None:
             return
         try:
-            context.receive(self, response, now)
+            context.on_branch_response(self, response, now)
         except BadMessage as error:
-            context.spoil(self, response, error, now)
+            context.on_unusable_response(self, response, error, now)
 
-    def located(self, located: Located) -> None:
+    def on_resolved(self, located: NextHopResult) -> None:
         """Pass the DNS result to the fork."""
         context = self.context  # local reference: the call below may release it
         if context is not None and self.state == LOCATING:
-            context.located(self, located)
+            context.on_branch_resolved(self, located)
 
-    def lagging(self, client: Transaction, now: float) -> None:
+    def on_slow_response(self, client: Transaction, now: float) -> None:
         """Notify the fork that the client transaction still has no response."""
         context = self.context
         if client is self.client and context is not None:
-            context.assure(now)
+            context.on_slow_response(now)
 
-    def released(self, transaction: Transaction) -> None:
+    def on_transaction_released(self, transaction: Transaction) -> None:
         """Drop the reference to the fork when the client transaction ends."""
         if transaction is self.client:
             self.context = None
 
-    def timed_out(self, transaction: Transaction, now: float) -> None:
+    def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
         """Handle a transaction timeout: next address (RFC 3263 §4.3), else 408 (§16.8)."""
         context = self.context
         if transaction is self.client and context is not None:
-            context.fail(self, 408, now)
+            context.on_branch_failed(self, 408, now)
 
-    def transport_failed(self, transaction: Transaction, now: float) -> None:
+    def on_transport_error(self, transaction: Transaction, now: float) -> None:
         """Treat a transport error as 503 (§16.9), or as 430 for a closed flow (RFC 5626 §5.3)."""
         context = self.context
         if transaction is self.client and context is not None:
-            context.fail(self, FLOW_FAILED if transaction.address.flow else 503, now)
+            context.on_branch_failed(self, FLOW_FAILED if transaction.address.flow else 503, now)
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Handle the response timeout, the CANCEL timeout or timer C."""
         context = self.context
         if self.state == FINAL or context is None:
             return
-        if timer == SILENCE:
-            if self.state <= CALLING and not self.written_off and now >= self.silent_at:
-                context.fall_silent(self, now)
-        elif timer == CANCEL_PATIENCE:
-            context.give_up_on(self, now)
+        if timer == RESPONSE_TIMEOUT:
+            if self.state <= CALLING and not self.is_expired and now >= self.response_deadline:
+                context.on_response_timeout(self, now)
+        elif timer == CANCEL_TIMEOUT:
+            context.abandon_branch(self, now)
         elif now + 0.002 < self.timer_c_at:  # a shorter rest would restart a 0 s timer repeatedly
-            self.watch(context.worker, now)
+            self.schedule_timer_c(context.worker, now)
         else:
             context.worker.counters.add(TIMER_C_FIRED, 1)
             context.worker.counters.add(TM_TIMEOUT_FINALRESPONSE_INV, 1)
             context.on_timer_c(self, now)
 
-    def watch(self, worker: WorkerContext, now: float) -> None:
+    def schedule_timer_c(self, worker: WorkerContext, now: float) -> None:
         """Schedule the next check of timer C, at most 64*T1 ahead.
 
         Timers cannot be cancelled, and a short call should not stay in memory for the three minutes
@@ -182,12 +184,12 @@ class Branch(TransactionUser):
         layer.timers.start(now, left, self, TIMER_C)
 
 
-def grouped(targets: list[Target]) -> list[list[Target]]:
+def group_by_q(targets: list[Target]) -> list[list[Target]]:
     """Group the BRANCHES highest-q targets by q, with the best group last."""
-    if len(targets) > BRANCHES:
-        targets = sorted(targets, key=wanted, reverse=True)[:BRANCHES]
+    if len(targets) > MAX_BRANCHES:
+        targets = sorted(targets, key=target_q, reverse=True)[:MAX_BRANCHES]
     groups: list[list[Target]] = []
-    for target in sorted(targets, key=wanted):
+    for target in sorted(targets, key=target_q):
         if groups and groups[-1][0].q == target.q:
             groups[-1].append(target)
         else:
@@ -195,29 +197,29 @@ def grouped(targets: list[Target]) -> list[list[Target]]:
     return groups
 
 
-def wanted(target: Target) -> int:
+def target_q(target: Target) -> int:
     """Return a target's q value, as a sort key."""
     return target.q
 
 
-def rank(status: int) -> tuple[int, int]:
+def response_rank(status: int) -> tuple[int, int]:
     """Return a status's sort key, best first: 2xx, 6xx, then by class, 408 and 503 last in it."""
     if status < 300:
         return (0, status)
     if status >= 600:
         return (1, status)
-    if status in HELPFUL:
-        return (status // 100 + 1, HELPFUL.index(status))
-    if status in UNREACHED:
+    if status in PREFERRED_4XX:
+        return (status // 100 + 1, PREFERRED_4XX.index(status))
+    if status in UNREACHED_STATUSES:
         return (5, 999)  # only a timeout: any other 4xx is more informative
     if status == 503:
         return (6, 999)
     return (status // 100 + 1, status)
 
 
-def best(statuses: Sequence[int]) -> int:
+def best_response_index(statuses: Sequence[int]) -> int:
     """Return the index of the best status to forward; the first one wins a tie."""
-    return min(range(len(statuses)), key=lambda index: rank(statuses[index]))
+    return min(range(len(statuses)), key=lambda index: response_rank(statuses[index]))
 
 
 def merged_challenges(chosen: Message, others: Sequence[Message]) -> bytes:
@@ -235,33 +237,39 @@ def merged_challenges(chosen: Message, others: Sequence[Message]) -> bytes:
     return b"".join(lines)
 
 
-def where_is(response: Message, target: Target, seen: Address) -> bytes:
+def responder_nat_address(response: Message, target: Target, seen: Address) -> bytes:
     """Return a responder's real address, or empty bytes if its Contact is reachable."""
     value = response.header(CONTACT)
-    if value is None or target.path or (not target.received and names_host(value, seen.host)):
+    if value is None or target.path or (not target.received and uri_has_host(value, seen.host)):
         return b""
-    return reached_at(contact_uri(value), target.uri if target.received else b"", seen)
+    return real_address_for_contact(
+        contact_uri(value), target.uri if target.received else b"", seen
+    )
 
 
-def still_at(response: Message, target: Target, seen: Address) -> bytes:
+def address_after_rebinding(response: Message, target: Target, seen: Address) -> bytes:
     """Return the address that was called if the response's Contact names another port there.
 
     The phone's NAT assigned a new port during the call, unknown to the phone. Otherwise the result
     is empty.
     """
-    contact = target_of(response)
-    if not contact or parse_uri(contact).host != seen.host or not is_at(target.uri, seen):
+    contact = remote_target(response)
+    if (
+        not contact
+        or parse_uri(contact).host != seen.host
+        or not uri_matches_address(target.uri, seen)
+    ):
         return b""
-    return b"" if is_at(contact, seen) else seen.reach
+    return b"" if uri_matches_address(contact, seen) else seen.uri_target
 
 
-def is_at(uri: bytes, address: Address) -> bool:
+def uri_matches_address(uri: bytes, address: Address) -> bool:
     """Return True if a URI's host and port equal `address`."""
     named = parse_uri(uri)
     return (named.host, named.port or SIP_PORT) == (address.host, address.port)
 
 
-def set_aside(branch: Branch) -> None:
+def suppress_challenge(branch: Branch) -> None:
     """Turn a branch's challenge into a local 503, so that the caller never sees it."""
     branch.response = None
     branch.status = 503

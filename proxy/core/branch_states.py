@@ -9,5 +9,5 @@ FINAL: Final = 3
 
 TIMER_C: Final = 0
 # §9.1: 64*T1 after a CANCEL the branch counts as cancelled, even without a response
-CANCEL_PATIENCE: Final = 1
-SILENCE: Final = 2
+CANCEL_TIMEOUT: Final = 1
+RESPONSE_TIMEOUT: Final = 2

@@ -9,27 +9,27 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.locate import Located, next_hop, spoken_as
+from proxy.core.next_hop.locate import NextHopResult, next_hop, with_default_transport
 from proxy.errors import BadMessage, LocateError
 from proxy.limits.counters import TM_UAC_TRANSACTIONS, TRANSACTIONS_REFUSED
-from proxy.sip.address import Address, address_reached
+from proxy.sip.address import Address, address_from_uri_target
 from proxy.sip.message import Message, parse
-from proxy.sip.patching import cancel_for
+from proxy.sip.patching import build_cancel
 from proxy.sip.uri import parse_uri
 from proxy.transaction.layer import Transaction, TransactionUser
-from proxy.transaction.states import State
+from proxy.transaction.states import TransactionState
 
-UNANSWERED = 408
-UNREACHABLE = 503
+STATUS_TIMEOUT = 408
+STATUS_UNREACHABLE = 503
 FORBIDDEN = 403
-NOBODY = TransactionUser()
-CANCEL_PATIENCE = 1  # timer ID
+NULL_TRANSACTION_USER = TransactionUser()
+CANCEL_TIMEOUT = 1  # timer ID
 
 # Builds a request from (method, Via line, our Contact URI without `sip:`).
-Build = Callable[[str, bytes, bytes], bytes]
+BuildRequest = Callable[[str, bytes, bytes], bytes]
 
 
-def ignore(status: int) -> None:
+def ignore_status(status: int) -> None:
     """Discard a final status; the report callback for requests whose result is unused."""
 
 
@@ -45,7 +45,7 @@ class ClientRequest(TransactionUser):
         worker: WorkerContext,
         method: str,
         name: bytes,
-        build: Build,
+        build: BuildRequest,
         report: Callable[[int], None],
     ) -> None:
         self.worker = worker
@@ -53,25 +53,25 @@ class ClientRequest(TransactionUser):
         self.name = name
         self.build = build
         self.report = report
-        self.preferred = -1
+        self.preferred_listener = -1
         self.our_name = b""
         # next-hop addresses; if preset, no DNS lookup is made
-        self.places: tuple[Address, ...] = ()
-        self.turn = 0  # index of the address to use
+        self.addresses: tuple[Address, ...] = ()
+        self.address_index = 0  # index of the address to use
         self.client: Transaction | None = None
-        self.acknowledgement = b""
+        self.ack_datagram = b""
         self.finished = False
         self.may_reach: Callable[[Address], bool] | None = None  # asked before it is sent
 
     @property
     def branch(self) -> bytes:
         """The request's Via branch, derived from `name`."""
-        return self.worker.signer.own_branch(self.name)
+        return self.worker.signer.local_branch(self.name)
 
     @property
-    def is_under_way(self) -> bool:
+    def is_in_flight(self) -> bool:
         """True if a client transaction with this branch and method already exists."""
-        return self.worker.layer.client_of(self.branch, self.method) is not None
+        return self.worker.layer.find_client(self.branch, self.method) is not None
 
     def send_to(self, uri: bytes, socket: bytes, our_name: bytes = b"") -> None:
         """Send the request to the next hop `uri`, preferably from the listener `socket`.
@@ -81,28 +81,30 @@ class ClientRequest(TransactionUser):
         """
         identity = self.worker.identity
         self.our_name = our_name
-        self.preferred = identity.sockets.get(socket, -1)
-        if self.places:
-            self._located(Located(self.places))
+        self.preferred_listener = identity.sockets.get(socket, -1)
+        if self.addresses:
+            self._on_resolved(NextHopResult(self.addresses))
             return
-        address = address_reached(uri.removeprefix(b"sip:"))
+        address = address_from_uri_target(uri.removeprefix(b"sip:"))
         if address is not None and address.flow:
             self._send(address)
             return
         try:
-            named = spoken_as(parse_uri(uri), identity.way_of(self.preferred))
+            named = with_default_transport(
+                parse_uri(uri), identity.outbound_transport(self.preferred_listener)
+            )
             hop = next_hop(named, identity.transports)
         except (BadMessage, LocateError):
-            self.finish(UNREACHABLE)
+            self.finish(STATUS_UNREACHABLE)
             return
-        self.worker.resolve(hop.host, hop.port, hop.transport, self._located)
+        self.worker.resolve(hop.host, hop.port, hop.transport, self._on_resolved)
 
-    def _located(self, located: Located) -> None:
-        self.places = located.targets
-        if self.places:
-            self._send(self.places[self.turn % len(self.places)])
+    def _on_resolved(self, located: NextHopResult) -> None:
+        self.addresses = located.targets
+        if self.addresses:
+            self._send(self.addresses[self.address_index % len(self.addresses)])
         else:
-            self.finish(UNREACHABLE)
+            self.finish(STATUS_UNREACHABLE)
 
     def _send(self, address: Address) -> None:
         worker = self.worker
@@ -110,66 +112,77 @@ class ClientRequest(TransactionUser):
         if self.may_reach is not None and not self.may_reach(address):
             self.finish(FORBIDDEN)
             return
-        listener = worker.identity.listener_by(address, self.preferred, 0)
-        if layer.full():
+        listener = worker.identity.select_listener(address, self.preferred_listener, 0)
+        if layer.is_full():
             worker.counters.add(TRANSACTIONS_REFUSED, 1)
-        if listener < 0 or layer.full():
-            self.finish(UNREACHABLE)
+        if listener < 0 or layer.is_full():
+            self.finish(STATUS_UNREACHABLE)
             return
-        here = worker.identity.named(listener, self.our_name)
+        here = worker.identity.contact_address(listener, self.our_name)
         datagram = self.build(self.method, self._via(listener, b""), here)
         self.client = layer.send_request(
             self.branch, self.method, datagram, address, listener, self, worker.now
         )
         worker.counters.add(TM_UAC_TRANSACTIONS, 1)
         if self.method == "INVITE":
-            self.acknowledgement = self.build("ACK", self._via(listener, b"ACK"), here)
+            self.ack_datagram = self.build("ACK", self._via(listener, b"ACK"), here)
             layer.timers.start(worker.now, layer.transaction_timeout, self, 0)
 
     def _via(self, listener: int, suffix: bytes) -> bytes:
         """Build the Via line; `suffix` gives the ACK for a 2xx its own branch (§17.1.1.3)."""
-        via = self.worker.identity.via_by(listener, self.our_name)
+        via = self.worker.identity.via_prefix(listener, self.our_name)
         return via + self.branch + suffix + b"\r\n"
 
     # -- transaction events -------------------------------------------------------------------
 
-    def response_received(self, client: Transaction, response: Message, now: float) -> None:
+    def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Report a final response, and ACK every 2xx to an INVITE (§13.2.2.4)."""
         status = response.status
-        if self.acknowledgement and 200 <= status < 300:
-            self.worker.layer.send(self.acknowledgement, client.address, client.listener)
+        if self.ack_datagram and 200 <= status < 300:
+            self.worker.layer.send_stateless(self.ack_datagram, client.address, client.listener)
         if status >= 200:
             self.finish(status)
 
-    def timed_out(self, transaction: Transaction, now: float) -> None:
+    def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
         """Report 408 because the transaction timed out."""
-        self.finish(UNANSWERED)
+        self.finish(STATUS_TIMEOUT)
 
-    def transport_failed(self, transaction: Transaction, now: float) -> None:
+    def on_transport_error(self, transaction: Transaction, now: float) -> None:
         """Report 503 because the request could not be sent."""
-        self.finish(UNREACHABLE)
+        self.finish(STATUS_UNREACHABLE)
 
-    def released(self, transaction: Transaction) -> None:
+    def on_transaction_released(self, transaction: Transaction) -> None:
         """Drop the reference to the terminated transaction."""
         self.client = None
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Cancel an INVITE that has been ringing too long; abandon it if the CANCEL fails."""
         client, layer = self.client, self.worker.layer
-        if client is not None and timer == CANCEL_PATIENCE and client.state == State.PROCEEDING:
+        if (
+            client is not None
+            and timer == CANCEL_TIMEOUT
+            and client.state == TransactionState.PROCEEDING
+        ):
             layer.abandon(client)  # no transaction timer would ever end it (§9.1)
         if self.finished or client is None:
             return
         self.finish(0)
-        cancel = cancel_for(parse(client.datagram))
+        cancel = build_cancel(parse(client.datagram))
         layer.send_request(
-            client.key, "CANCEL", cancel, client.address, client.listener, NOBODY, now, client.call
+            client.key,
+            "CANCEL",
+            cancel,
+            client.address,
+            client.listener,
+            NULL_TRANSACTION_USER,
+            now,
+            client.call_id_hash,
         )
-        layer.timers.start(now, layer.transaction_timeout, self, CANCEL_PATIENCE)
+        layer.timers.start(now, layer.transaction_timeout, self, CANCEL_TIMEOUT)
 
     def finish(self, status: int) -> None:
         """Call `report` with the final status, at most once."""
         if not self.finished:
             self.finished = True
-            report, self.report = self.report, ignore  # break a possible reference cycle
+            report, self.report = self.report, ignore_status  # break a possible reference cycle
             report(status)

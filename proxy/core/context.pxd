@@ -1,13 +1,13 @@
 cimport cython
 from proxy.versions.hlc cimport HybridClock
-from proxy.dialog.tracker cimport Tracker
-from proxy.limits.overload cimport Shedder
+from proxy.dialog.tracker cimport DialogTracker
+from proxy.limits.overload cimport LoadShedder
 from proxy.registrar.save cimport Registrar
 from proxy.core.signing.signer cimport Signer
-from proxy.core.local_names cimport Identity
-from proxy.core.pending cimport Pendings
+from proxy.core.local_names cimport ServerIdentity
+from proxy.core.pending cimport PendingOperations
 from proxy.core.registry cimport Features
-from proxy.shm.flows cimport Flows
+from proxy.shm.flows cimport FlowTables
 from proxy.shm.process_table cimport Counters
 from proxy.transaction.layer cimport TransactionLayer
 
@@ -15,7 +15,7 @@ from proxy.transaction.layer cimport TransactionLayer
 cdef class WorkerContext:
     cdef readonly TransactionLayer layer
     cdef readonly Signer signer
-    cdef public Identity identity
+    cdef public ServerIdentity identity
     cdef readonly Registrar registrar
     cdef readonly Counters counters
     cdef readonly object log
@@ -23,22 +23,22 @@ cdef class WorkerContext:
     cdef readonly type request_class
     cdef readonly Features features
     cdef public double timer_c
-    cdef public double failover
+    cdef public double dns_failover_s
     cdef public double trying_after
-    cdef public double answer_time
+    cdef public double invite_timeout_s
     cdef public object emergency
-    cdef readonly Pendings pendings
-    cdef readonly object mistakes
-    cdef readonly Shedder shedder
+    cdef readonly PendingOperations pendings
+    cdef readonly object policy_errors
+    cdef readonly LoadShedder shedder
     cdef public object on_reply
     cdef readonly dict internal_messages
-    cdef public object hand_over, tell_nodes
+    cdef public object hand_over, send_to_anycast_peers
     cdef public object nat_pings
-    cdef public Tracker dialogs
-    cdef public Flows flows
+    cdef public DialogTracker dialogs
+    cdef public FlowTables flows
     cdef public object large_requests
     cdef readonly HybridClock clock
-    cdef readonly dict literals
+    cdef readonly dict address_cache
     cdef readonly double now
     cdef readonly long long wall
     cdef readonly long long wall_ms

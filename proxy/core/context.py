@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from proxy.core.emergency import EMERGENCY, EmergencyNames
-from proxy.core.local_names import Identity
-from proxy.core.pending import Pendings
-from proxy.core.policy_errors import PolicyFaults
+from proxy.core.emergency import DEFAULT_EMERGENCY_NAMES, EmergencyMatcher
+from proxy.core.local_names import ServerIdentity
+from proxy.core.pending import PendingOperations
+from proxy.core.policy_errors import PolicyErrors
 from proxy.core.registry import Features
 from proxy.core.signing.signer import Signer
-from proxy.dialog.tracker import Tracker
-from proxy.limits.overload import OverloadRules, Shedder
-from proxy.registrar.binding import Faults
-from proxy.registrar.history_events import Witness
+from proxy.dialog.tracker import DialogTracker
+from proxy.limits.overload import LoadShedder, OverloadRules
+from proxy.registrar.binding import LocationErrorCounts
+from proxy.registrar.history_events import RegistrationEventLogger
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import Registrar
-from proxy.shm.flows import Flows
-from proxy.shm.history import Event
+from proxy.shm.flows import FlowTables
+from proxy.shm.history import HistoryEvent
 from proxy.shm.location_table import LocationTable
 from proxy.shm.process_table import Counters
 from proxy.sip.address import Address
@@ -27,17 +27,17 @@ from proxy.versions.hlc import HybridClock
 
 if TYPE_CHECKING:
     from proxy.core.next_hop.large_requests import LargeRequests
-    from proxy.registrar.nat_pings import NatPings
+    from proxy.registrar.nat_pings import NatPingScheduler
 
 
 class EventLog(Protocol):
     """The logging interface; `event` is a constant phrase, and variable data goes into fields."""
 
     @property
-    def remembers(self) -> bool:
-        """True if the event history is enabled; check this before building an `Event`."""
+    def has_history(self) -> bool:
+        """True if the event history is enabled; check this before building an `HistoryEvent`."""
 
-    def keep(self, event: Event) -> None:
+    def add_to_history(self, event: HistoryEvent) -> None:
         """Add an event to the history."""
 
     def debug(self, event: str, **fields: object) -> None:
@@ -54,7 +54,7 @@ class EventLog(Protocol):
 
 
 ReplyHandler = Callable[[Any, Any], None]  # (request, reply)
-# resolve(host, port, transport, callback): callback gets one `Located`, possibly at once
+# resolve(host, port, transport, callback): callback gets one `NextHopResult`, possibly at once
 Resolve = Callable[[bytes, int, bytes, Callable[[Any], None]], None]
 
 
@@ -65,7 +65,7 @@ class WorkerContext:
         self,
         layer: TransactionLayer,
         signer: Signer,
-        identity: Identity,
+        identity: ServerIdentity,
         location: LocationTable,
         rules: RegistrarRules,
         counters: Counters,
@@ -83,31 +83,38 @@ class WorkerContext:
         self.resolve = resolve
         self.request_class = request_class  # the subclass of ProxyRequest that policies receive
         self.features = Features()
-        self.literals: dict[bytes, Address] = {}  # cache of IP literal targets
+        self.address_cache: dict[bytes, Address] = {}  # cache of IP literal targets
         # handlers for messages from this node's other processes, by first byte
         self.internal_messages: dict[int, Callable[[bytes], None]] = {}
         # hand_over(listener, sockaddr, data): True if it was passed to its owning worker
         self.hand_over: Callable[[int, bytes, bytes], bool] | None = None
-        self.tell_nodes: Callable[[bytes], None] | None = None  # sends a message to anycast peers
+        # sends a message to anycast peers
+        self.send_to_anycast_peers: Callable[[bytes], None] | None = None
         # the time of this loop iteration, and timeouts
         self.now, self.wall, self.wall_ms, self.timer_c = 0.0, 0, 0, timer_c
-        self.answer_time = 0.0  # default INVITE timeout in seconds; 0: none
+        self.invite_timeout_s = 0.0  # default INVITE timeout in seconds; 0: none
         self.trying_after = 0.2  # seconds until 100 Trying (§17.2.1)
-        self.failover = 4.0  # seconds without a response until DNS failover
+        self.dns_failover_s = 4.0  # seconds without a response until DNS failover
         # admission control
-        self.emergency = EmergencyNames(EMERGENCY)
-        self.shedder = Shedder(OverloadRules())
+        self.emergency = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
+        self.shedder = LoadShedder(OverloadRules())
         # the policy, and what it waits for
         self.on_reply: ReplyHandler | None = None  # the policy's function, if defined
-        self.mistakes = PolicyFaults()
-        self.pendings = Pendings(layer.timers, counters)
+        self.policy_errors = PolicyErrors()
+        self.pendings = PendingOperations(layer.timers, counters)
         # registrar and reachability of phones
         self.clock = HybridClock()
-        self.registrar = Registrar(location, rules, self.clock, Faults(), Witness(log).tell)
-        self.nat_pings: NatPings | None = None  # set if NAT keepalives are sent
-        self.flows: Flows | None = None  # open connections; None: UDP only
+        self.registrar = Registrar(
+            location,
+            rules,
+            self.clock,
+            LocationErrorCounts(),
+            RegistrationEventLogger(log).log_change,
+        )
+        self.nat_pings: NatPingScheduler | None = None  # set if NAT keepalives are sent
+        self.flows: FlowTables | None = None  # open connections; None: UDP only
         self.large_requests: LargeRequests | None = None  # switches large requests to TCP
-        self.dialogs: Tracker | None = None  # None: dialog tracking is off
+        self.dialogs: DialogTracker | None = None  # None: dialog tracking is off
 
     def set_time(self, monotonic: float, wall_ms: int) -> None:
         """Set the time of this loop iteration: monotonic seconds and wall-clock milliseconds."""

@@ -7,23 +7,23 @@ from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message, parse
 
 
-def raise_number(relay: Relay, by: int) -> None:
+def increase_cseq(relay: Relay, by: int) -> None:
     """Increase the CSeq of a forwarded request by `by`, e.g. to resend it with credentials.
 
     0 undoes the increase; responses with the higher CSeq are still translated back.
     """
     message = relay.message
-    relay.number = message.cseq
+    relay.original_cseq = message.cseq
     value = b"%d %b" % (message.cseq + by, message.method.encode())
-    relay.amended().edit(message.first_of(CSEQ), value)
+    relay.header_changes().edit(message.first_of(CSEQ), value)
 
 
-def number_sent(relay: Relay) -> int:
+def outgoing_cseq(relay: Relay) -> int:
     """Return the outgoing CSeq number of a request whose CSeq was changed."""
-    return int(relay.amended().given(CSEQ).split()[0])
+    return int(relay.header_changes().changed_value(CSEQ).split()[0])
 
 
-def answered_as(message: Message, number: int) -> Message:
+def response_with_cseq(message: Message, number: int) -> Message:
     """Return a copy of a response with its CSeq number set to `number`."""
     index = message.first_of(CSEQ)
     start, end = message.value_start[index], message.value_end[index]

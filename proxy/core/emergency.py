@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri
 
-EMERGENCY = (b"112", b"911", b"urn:service:sos", b"esnet")  # default
+DEFAULT_EMERGENCY_NAMES = (b"112", b"911", b"urn:service:sos", b"esnet")  # default
 SOS = re.compile(rb"urn:service:sos(?![\w-])", re.IGNORECASE)  # RFC 5031
-LOOKED_AT = 2_048  # bytes searched in an unparsed datagram
+RAW_SCAN_BYTES = 2_048  # bytes searched in an unparsed datagram
 
 
-class EmergencyNames:
+class EmergencyMatcher:
     """Matcher for the configured emergency numbers, service URNs and priority namespaces."""
 
     def __init__(self, names: Sequence[bytes]) -> None:
@@ -27,40 +27,42 @@ class EmergencyNames:
         spaces = [word for word in words if word not in self.numbers and word not in urns]
         called = [rb"(?:sips?|tel):\+?%b(?=[@;>\s]|$)" % number for number in self.numbers]
         called += [rb"%b(?=[.;>\s]|$)" % re.escape(urn) for urn in urns]  # and its subservices
-        self._called = re.compile(b"|".join(called) or b"(?!)", re.IGNORECASE)
+        self._uri_pattern = re.compile(b"|".join(called) or b"(?!)", re.IGNORECASE)
         marked = b"|".join(re.escape(space) for space in spaces) or b"(?!)"
-        self._space = re.compile(rb"(?:^|[\s,])(?:%b)\." % marked, re.IGNORECASE)
+        self._namespace_pattern = re.compile(rb"(?:^|[\s,])(?:%b)\." % marked, re.IGNORECASE)
         line = rb"\nResource-Priority[ \t]*:[^\r\n]*?(?:%b)\." % marked
         to = rb"\n(?:To|t)[ \t]*:[^\r\n]*?(?:%b)" % (b"|".join(called) or b"(?!)")
         first = rb"^\S+ (?:%b)" % (b"|".join(called) or b"(?!)")
-        self._unread = re.compile(b"|".join((first, to, line)), re.IGNORECASE)
+        self._datagram_pattern = re.compile(b"|".join((first, to, line)), re.IGNORECASE)
 
-    def has(self, request: Message) -> bool:
+    def matches_request(self, request: Message) -> bool:
         """Return True if a request belongs to an emergency call."""
-        if self._called.match(request.request_uri) or self._called.match(request.to_uri):
+        if self._uri_pattern.match(request.request_uri) or self._uri_pattern.match(request.to_uri):
             return True
         data = request.data  # cheap pre-check: this runs for every request about to be rejected
         if data.find(b"esource-") < 0 and data.find(b"ESOURCE-") < 0:
             return False
-        return any(self._space.search(value) for value in request.named(b"Resource-Priority"))
+        return any(
+            self._namespace_pattern.search(value) for value in request.named(b"Resource-Priority")
+        )
 
     def is_dialled(self, request: Message) -> bool:
         """Return True if the Request-URI, as it was received, is an emergency number or URN."""
-        return self._called.match(request.request_uri) is not None
+        return self._uri_pattern.match(request.request_uri) is not None
 
-    def dialled(self, uri: Uri) -> bytes:
+    def dialled_number(self, uri: Uri) -> bytes:
         """Return the number to route on: the user part, or the first emergency number for a URN."""
-        is_sos = uri.scheme == b"urn" and (SOS.match(uri.raw) or self._called.match(uri.raw))
+        is_sos = uri.scheme == b"urn" and (SOS.match(uri.raw) or self._uri_pattern.match(uri.raw))
         return self.numbers[0] if is_sos and self.numbers else uri.user
 
-    def is_number(self, user: bytes) -> bool:
+    def is_emergency_number(self, user: bytes) -> bool:
         """Return True if a user part is an emergency number, which gateways never rewrite."""
         return user.partition(b";")[0].removeprefix(b"+") in self.numbers
 
-    def addresses(self, domain: bytes) -> list[bytes]:
+    def number_uris(self, domain: bytes) -> list[bytes]:
         """Return a SIP URI in `domain` for each emergency number."""
         return [b"sip:" + number + b"@" + domain for number in self.numbers]
 
-    def are_in(self, datagram: bytes) -> bool:
+    def matches_datagram(self, datagram: bytes) -> bool:
         """Return True if an unparsed datagram appears to belong to an emergency call."""
-        return self._unread.search(datagram[:LOOKED_AT]) is not None
+        return self._datagram_pattern.search(datagram[:RAW_SCAN_BYTES]) is not None

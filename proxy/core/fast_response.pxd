@@ -3,5 +3,5 @@
 from proxy.core.context cimport WorkerContext
 
 
-cdef bint is_awaited(WorkerContext worker, bytes data, int listener) except -1
-cpdef bint passed_on(WorkerContext worker, bytes data, int listener) except -1
+cdef bint may_use_response_fast_path(WorkerContext worker, bytes data, int listener) except -1
+cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener) except -1

@@ -1,10 +1,10 @@
 """Fast path that forwards an ordinary 1xx or 2xx by comparing it with its request, unparsed.
 
 Such a response repeats the request's Vias, From, Call-ID and CSeq, and identical bytes need no
-parser. `passed_on` finds the branch in the first header line, compares those headers, scans the
-others for anything that a proxy must act on, and forwards everything but our Via. For dialog
-tracking it builds a `Message` from the same scan. In any other case it stops without side effects,
-and the general path starts over.
+parser. `forward_response_fast` finds the branch in the first header line, compares those headers,
+scans the others for anything that a proxy must act on, and forwards everything but our Via. For
+dialog tracking it builds a `Message` from the same scan. In any other case it stops without side
+effects, and the general path starts over.
 """
 
 cimport cython
@@ -22,11 +22,11 @@ from proxy.sip.grammar cimport (
     PRINTABLE,
     TOKEN,
     Bytes,
-    cut,
+    slice_bytes,
     find_byte,
     header_id_at,
     name_length,
-    same_bytes,
+    ranges_equal,
     scan_number,
     span_param,
     span_printable,
@@ -35,7 +35,12 @@ from proxy.sip.grammar cimport (
 from proxy.sip.message cimport Message
 from proxy.sip.values cimport scan_via
 from proxy.transaction.layer cimport Transaction, TransactionLayer
-from proxy.transaction.matching cimport Matched, Matching, fetch, spread
+from proxy.transaction.matching cimport (
+    TransactionEntry,
+    TransactionTable,
+    prefetch_bucket,
+    hash_random_bytes,
+)
 
 from proxy import constants
 from proxy.limits import bounds, counters
@@ -45,7 +50,7 @@ from proxy.transaction import states
 cdef int BRANCH_BYTES = constants.BRANCH_BYTES
 cdef int COOKIE_BYTES = len(constants.BRANCH_COOKIE)
 cdef int DATAGRAM_BYTES = bounds.DATAGRAM_BYTES
-cdef int HEADER_LINES = bounds.HEADER_LINES
+cdef int MAX_HEADER_LINES = bounds.MAX_HEADER_LINES
 cdef int HEADER_LINE_BYTES = bounds.HEADER_LINE_BYTES
 cdef int HEADER_NAME_BYTES = bounds.HEADER_NAME_BYTES
 cdef int TAG_BYTES = bounds.TAG_BYTES
@@ -111,48 +116,48 @@ cdef inline int branch_at(WorkerContext worker, Bytes p, int end, int listener) 
     return line if ends_line(p, size) or p[size] == c";" else 0
 
 
-cdef inline int behind_way(Bytes p, int i, int end, Address source) noexcept:
+cdef inline int via_end_after_flow(Bytes p, int i, int end, Address source) noexcept:
     """Return the end of our Via, whose branch ends at `i`; 0 if its flow is not `source`'s."""
     cdef int size
     if source.flow == 0:
         return i if ends_line(p, i) else 0
-    size = <int>PyBytes_GET_SIZE(source.way)
+    size = <int>PyBytes_GET_SIZE(source.via_flow_text)
     if i + size + 6 > end or p[i] != c";" or p[i + 1] != c"i" or p[i + 2] != c"=":
         return 0
     i += 3
-    if size == 0 or memcmp(p + i, PyBytes_AS_STRING(source.way), size) != 0:
+    if size == 0 or memcmp(p + i, PyBytes_AS_STRING(source.via_flow_text), size) != 0:
         return 0
     return i + size if ends_line(p, i + size) else 0
 
 
-cdef bint is_awaited(WorkerContext worker, bytes data, int listener) except -1:
+cdef bint may_use_response_fast_path(WorkerContext worker, bytes data, int listener) except -1:
     """Return True if the fast path may apply, and prefetch the transaction's hash bucket."""
     cdef Bytes p = data
     cdef int at = branch_at(worker, p, <int>PyBytes_GET_SIZE(data), listener)
-    cdef Matching clients
+    cdef TransactionTable clients
     if at == 0:
         return False
     clients = worker.layer.clients
-    fetch(clients.places, spread(p + at, COOKIE_BYTES) & clients.mask)
+    prefetch_bucket(clients.buckets, hash_random_bytes(p + at, COOKIE_BYTES) & clients.mask)
     return True
 
 
-cdef Transaction client_of(Matching clients, Bytes branch):
+cdef Transaction client_of(TransactionTable clients, Bytes branch):
     """Return the latest client transaction with this branch, or None."""
-    cdef Py_hash_t mark = spread(branch, COOKIE_BYTES)
-    cdef Matched one = clients.places[mark & clients.mask]
+    cdef Py_hash_t mark = hash_random_bytes(branch, COOKIE_BYTES)
+    cdef TransactionEntry one = clients.buckets[mark & clients.mask]
     while one is not None:
         if (
-            one.mark == mark
+            one.key_hash == mark
             and PyBytes_GET_SIZE(one.key) == BRANCH_BYTES
             and memcmp(PyBytes_AS_STRING(one.key), branch, BRANCH_BYTES) == 0
         ):
             return <Transaction>one
-        one = one.beside
+        one = one.next_in_bucket
     return None
 
 
-cpdef bint passed_on(WorkerContext worker, bytes data, int listener) except -1:
+cpdef bint forward_response_fast(WorkerContext worker, bytes data, int listener) except -1:
     """Forward a response upstream by the fast path; False (no side effects) if it cannot."""
     cdef Bytes p = data
     cdef int end = <int>PyBytes_GET_SIZE(data)
@@ -180,10 +185,10 @@ cpdef bint passed_on(WorkerContext worker, bytes data, int listener) except -1:
     if branch.client is not client or type(branch.context) is not Fork:
         return False
     context = <Fork>branch.context
-    if context.relay is None or context.number or context.rewriter is not None:
+    if context.relay is None or context.original_cseq or context.rewriter is not None:
         return False
     line = span_printable(p, 11, end, PRINTABLE)
-    after = behind_way(p, at + BRANCH_BYTES, end, context.relay.source) + 2
+    after = via_end_after_flow(p, at + BRANCH_BYTES, end, context.relay.source) + 2
     if after == 2:
         return False
     if p[11] != c" " or p[line] != c"\r" or p[line + 1] != c"\n" or line > HEADER_LINE_BYTES:
@@ -191,39 +196,40 @@ cpdef bint passed_on(WorkerContext worker, bytes data, int listener) except -1:
     line += 2
     if context.calls is not None and context.invite and status > 100:
         message = Message.__new__(Message)
-        message._begin(data)
-        enter(message, 0, VIA, line, line + 5, after - 2)
-    if not repeats(p, after, end, context.relay, &found, message):
+        message._init_fields(data)
+        record_header_line(message, 0, VIA, line, line + 5, after - 2)
+    if not headers_match_request(p, after, end, context.relay, &found, message):
         return False
-    if found.contact and status > 100 and not is_reached(p, &found, context, branch, client):
+    if found.contact and status > 100 and not is_contact_reachable(p, &found, context, branch,
+        client):
         return False
     if message is not None:
-        fill_in(message, status, context.relay.message, client.key)
+        complete_message(message, status, context.relay.message, client.key)
 
     counts = worker.counters
     counts.add(RCV_REPLIES, 1)
     counts.add(TM_RECEIVED_REPLIES, 1)
-    layer.admit(client, end)
+    layer.reserve_slots(client, end)
     if status > 100:
         datagram = PyBytes_FromStringAndSize(NULL, line + found.body_end - after)
         room = PyBytes_AS_STRING(datagram)
         memcpy(room, p, line)
         memcpy(room + line, p + after, found.body_end - after)
-    if layer.drive(client, PROVISIONAL if status < 200 else SUCCESS, None, worker.now):
+    if layer.run_transition(client, PROVISIONAL if status < 200 else SUCCESS, None, worker.now):
         branch.datagram = datagram
         branch.edits = ()
         if message is None or (found.contact and not branch.target.received):
-            branch.reached = b""  # already checked by `is_reached`
+            branch.responder_address = b""  # already checked by `is_contact_reachable`
         elif found.contact:
-            context.find_callee(message, branch, client)
+            context.record_callee_address(message, branch, client)
         if status < 200:
-            context.progress(branch, status, message, worker.now)
+            context.on_provisional(branch, status, message, worker.now)
         else:
-            context.succeed(branch, status, message, worker.now)
+            context.on_2xx(branch, status, message, worker.now)
     return True
 
 
-cdef inline void enter(
+cdef inline void record_header_line(
     Message made, int index, int number, int start, int value, int end
 ) noexcept:
     """Record a header line's offsets in a `Message`, as `parse` does."""
@@ -239,7 +245,7 @@ cdef inline void enter(
         made._last[number] = index + 1
 
 
-cdef inline void shift(int *to, int *at, int by) noexcept:
+cdef inline void copy_shifted_offsets(int *to, int *at, int by) noexcept:
     """Copy the offsets of a scanned name-addr, shifted by `by` bytes."""
     cdef int slot
     for slot in range(18):
@@ -247,7 +253,7 @@ cdef inline void shift(int *to, int *at, int by) noexcept:
     to[8] = at[8]
 
 
-cdef int fill_in(Message made, int status, Message sent, bytes branch) except -1:
+cdef int complete_message(Message made, int status, Message sent, bytes branch) except -1:
     """Complete a response's `Message` fields from its request `sent`, as `parse` would."""
     cdef Bytes p = made.data
     cdef int at = made._first[FROM] - 1
@@ -259,20 +265,21 @@ cdef int fill_in(Message made, int status, Message sent, bytes branch) except -1
     made.branch = branch
     made.via_count = sent.via_count + 1
     scan_via(p, made.value_start[0], made.value_end[0], made.via_at)
-    shift(
+    copy_shifted_offsets(
         made.from_at, sent.from_at, made.value_start[at] - sent.value_start[sent._first[FROM] - 1]
     )
-    shift(made.to_at, sent.to_at, made.value_start[to] - sent.value_start[sent._first[TO] - 1])
+    copy_shifted_offsets(made.to_at, sent.to_at,
+        made.value_start[to] - sent.value_start[sent._first[TO] - 1])
     made.from_tag = sent.from_tag
     made.to_tag = sent.to_tag
     if sent.to_at[6] < 0 and made.value_end[to] > made.to_at[5]:
         made.to_at[6] = made.to_at[5] + 5  # ;tag=
         made.to_at[5] = made.to_at[7] = made.value_end[to]
-        made.to_tag = cut(made.data, made.to_at[6], made.to_at[7])
+        made.to_tag = slice_bytes(made.data, made.to_at[6], made.to_at[7])
     return 0
 
 
-cdef inline int usual_name(Bytes p, int *i, int end) noexcept:
+cdef inline int match_common_header(Bytes p, int *i, int end) noexcept:
     """Return the ID of a common header at the offset and skip its colon; 0 for any other."""
     cdef unsigned long long word
     if i[0] + 8 > end:
@@ -299,13 +306,13 @@ cdef inline int usual_name(Bytes p, int *i, int end) noexcept:
     return 0
 
 
-cdef inline int behind(Bytes p, int i, int end, Bytes text, int start, int stop) noexcept:
+cdef inline int skip_if_equal(Bytes p, int i, int end, Bytes text, int start, int stop) noexcept:
     """Return the end offset if `p` at `i` equals text[start:stop], else -1."""
     cdef int after = i + stop - start
-    return after if after <= end and same_bytes(p, i, text, start, stop - start) else -1
+    return after if after <= end and ranges_equal(p, i, text, start, stop - start) else -1
 
 
-cdef bint repeats(
+cdef bint headers_match_request(
     Bytes p, int i, int end, Relay relay, Found *found, Message made
 ) except -1:
     """Return True if the headers from `i` on match the request's and the rest are well-formed.
@@ -326,7 +333,7 @@ cdef bint repeats(
     found.body_start = found.body_end = 0
     while p[i] != c"\r":
         start = i
-        number = usual_name(p, &i, end)
+        number = match_common_header(p, &i, end)
         if number == 0:
             size = name_length(p, i, end)
             number = header_id_at(p, i, i + size, end) if size else 0
@@ -346,15 +353,15 @@ cdef bint repeats(
             if via < 0:
                 return False
             if via == sent._first[VIA] - 1:
-                i = behind(p, i, end, relay.top_via, 0, <int>PyBytes_GET_SIZE(relay.top_via))
+                i = skip_if_equal(p, i, end, relay.top_via, 0, <int>PyBytes_GET_SIZE(relay.top_via))
             else:
-                i = behind(p, i, end, q, sent.value_start[via], sent.value_end[via])
+                i = skip_if_equal(p, i, end, q, sent.value_start[via], sent.value_end[via])
             if i < 0:
                 return False
             via = sent._next[via] - 1
         elif number and number <= CSEQ:  # From, To, Call-ID, CSeq
             index = sent._first[number] - 1
-            i = behind(p, i, end, q, sent.value_start[index], sent.value_end[index])
+            i = skip_if_equal(p, i, end, q, sent.value_start[index], sent.value_end[index])
             if i < 0:
                 return False
             if (
@@ -381,10 +388,10 @@ cdef bint repeats(
                 return False
         if not ends_line(p, i):
             return False
-        if count == HEADER_LINES:
+        if count == MAX_HEADER_LINES:
             return False
         if made is not None:
-            enter(made, count, number, start, value, i)
+            record_header_line(made, count, number, start, value, i)
         i += 2
         count += 1
         if i - start > HEADER_LINE_BYTES:
@@ -403,7 +410,7 @@ cdef bint repeats(
         return False
     found.body_end = found.body_start + <int>length
     if made is not None:
-        made._seen = seen
+        made._header_bits = seen
         made.header_count = count
         made.name_start[count] = made.headers_end = i
         made.first_line_end = made.name_start[0]
@@ -413,7 +420,7 @@ cdef bint repeats(
     return True
 
 
-cdef bint is_reached(
+cdef bint is_contact_reachable(
     Bytes p, Found *found, Fork context, Branch branch, Transaction client
 ) except -1:
     """Return True if the callee's Contact is reachable or the caller has its real address."""
@@ -421,9 +428,9 @@ cdef bint is_reached(
     cdef Address seen = client.address
     cdef bytes text
     cdef int at, size
-    if target.path or (context.within and context.calls is not None):
+    if target.path or (context.is_in_dialog and context.calls is not None):
         return False
-    if target.received or context.within:
+    if target.received or context.is_in_dialog:
         text = target.uri
         size = <int>PyBytes_GET_SIZE(text)
         at = found.contact + 1

@@ -14,34 +14,34 @@ from proxy.core.branch import (
     FLOW_FAILED,
     Branch,
     BranchUser,
-    best,
-    grouped,
+    address_after_rebinding,
+    best_response_index,
+    group_by_q,
     merged_challenges,
-    still_at,
-    where_is,
+    responder_nat_address,
 )
 from proxy.core.branch_states import (
     CALLING,
-    CANCEL_PATIENCE,
+    CANCEL_TIMEOUT,
     FINAL,
     LOCATING,
     PROCEEDING,
-    SILENCE,
+    RESPONSE_TIMEOUT,
 )
 from proxy.core.context import WorkerContext
-from proxy.core.cseq import answered_as, number_sent
+from proxy.core.cseq import outgoing_cseq, response_with_cseq
 from proxy.core.hooks import DialogObserver, topology_of
-from proxy.core.loop_detection import visits
-from proxy.core.next_hop.flows import address_now
-from proxy.core.next_hop.locate import Located
-from proxy.core.pending import rounded
-from proxy.core.privacy import may_withhold, withheld_lines
+from proxy.core.loop_detection import spiral_count
+from proxy.core.next_hop.flows import current_address
+from proxy.core.next_hop.locate import NextHopResult
+from proxy.core.pending import round_timeout
+from proxy.core.privacy import has_privacy_header, identity_removal_edits
 from proxy.core.relay import Relay
-from proxy.core.signing.flow_token import contact_at, tell_caller
+from proxy.core.signing.flow_token import callee_token_edits, contact_with_address
 from proxy.core.targets import destination_status
-from proxy.dialog.route_set import names_target, target_of
+from proxy.dialog.route_set import has_contact_uri, remote_target
 from proxy.errors import BadMessage, LocateError
-from proxy.limits.bounds import BRANCHES, LOCATED_TARGETS
+from proxy.limits.bounds import MAX_BRANCHES, MAX_RESOLVED_TARGETS
 from proxy.limits.counters import (
     DROP_REPLIES,
     FWD_REPLIES,
@@ -55,32 +55,32 @@ from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.message import Message, parse
-from proxy.sip.patching import cancel_for, forwarded_response, response
+from proxy.sip.patching import build_cancel, build_forwarded_response, build_response
 from proxy.transaction.layer import Transaction, TransactionUser
-from proxy.transaction.timers import Timed
+from proxy.transaction.timers import TimerOwner
 
-NOBODY = TransactionUser()
+NULL_TRANSACTION_USER = TransactionUser()
 NOTHING = b""
 MAX_FORWARDS = 70  # for locally generated requests
 
 # Reason headers for CANCEL; without them a phone lists a missed call (RFC 3326 §3.1).
-ELSEWHERE = b'Reason: SIP;cause=200;text="Call completed elsewhere"\r\n'
-REFUSED = b'Reason: SIP;cause=%d;text="%b"\r\n'
+REASON_COMPLETED_ELSEWHERE = b'Reason: SIP;cause=200;text="Call completed elsewhere"\r\n'
+REASON_REJECTED = b'Reason: SIP;cause=%d;text="%b"\r\n'
 
 # Replaces the request after its 2xx: kept for 64*T1, it would be most of a call's memory.
-SPENT = cast("Relay", None)
+RELEASED_RELAY = cast("Relay", None)
 
 
 class ForkUser(TransactionUser):
     """Interface of the owner of a fork, which is notified of the fork's outcome."""
 
-    def settled(self, context: Fork, now: float) -> None:
+    def on_all_branches_failed(self, context: Fork, now: float) -> None:
         """Handle the failure of all branches; `Fork.forward_best` has not been called yet."""
 
-    def succeeded(self, context: Fork, now: float) -> None:
+    def on_fork_succeeded(self, context: Fork, now: float) -> None:
         """Handle the success of the fork, after its first 2xx was forwarded."""
 
-    def left(self) -> None:
+    def on_peer_takeover(self) -> None:
         """Handle the takeover of the request by another node."""
 
 
@@ -97,21 +97,22 @@ class Fork(BranchUser):
         self.branches: list[Branch] = []
         self.final_status = 0
         self.cancelled = False
-        self.reason = b""  # Reason header lines for our CANCELs (RFC 3326)
-        self.number = relay.number
+        self.cancel_reason = b""  # Reason header lines for our CANCELs (RFC 3326)
+        self.original_cseq = relay.original_cseq
         self.invite = relay.invite
-        self.within = len(relay.message.to_tag) > 0  # True for an in-dialog request
+        self.is_in_dialog = len(relay.message.to_tag) > 0  # True for an in-dialog request
         self.dialog_key = self.did = NOTHING
         self.calls: DialogObserver | None = None  # set if the dialog is tracked
         self.rewriter = None
         self.user: ForkUser | None = user
-        self.waiting: list[list[Target]] | None = None  # untried groups of equal q, the best last
-        self.turns = 1  # number of serial groups that share Max-Breadth
-        self.open = 0
-        self.unheeded = 0
-        self.rings_on = False  # if True, a 6xx does not cancel the other branches
-        self.hides = relay.hiding is not None  # topology hiding is on
-        self.silence = 0.0  # per-address response timeout in seconds, set by the policy
+        # untried groups of equal q, the best last
+        self.untried_groups: list[list[Target]] | None = None
+        self.breadth_divisor = 1  # number of serial groups that share Max-Breadth
+        self.open_branches = 0
+        self.ignored_ring_status = 0
+        self.continues_after_6xx = False  # if True, a 6xx does not cancel the other branches
+        self.hides_topology = relay.hiding is not None  # topology hiding is on
+        self.response_timeout = 0.0  # per-address response timeout in seconds, set by the policy
 
     # -- starting ---------------------------------------------------------------------------
 
@@ -120,51 +121,51 @@ class Fork(BranchUser):
 
         A NOTIFY goes to all targets at once.
         """
-        groups = grouped(targets)
+        groups = group_by_q(targets)
         if len(groups) > 1 and self.relay.message.method == "NOTIFY":
             groups = [[target for group in reversed(groups) for target in group]]
-        if len(targets) > BRANCHES:
-            left_out = len(targets) - BRANCHES
+        if len(targets) > MAX_BRANCHES:
+            left_out = len(targets) - MAX_BRANCHES
             self.worker.log.warning(
-                "too many targets", to=self.relay.request_uri, tried=BRANCHES, left_out=left_out
+                "too many targets", to=self.relay.request_uri, tried=MAX_BRANCHES, left_out=left_out
             )
-        self.waiting = self.waiting + groups if self.waiting else groups
-        if len(groups) > 1 and visits(self.relay):
-            self.turns = len(groups)
-        self.start_next(now)
+        self.untried_groups = self.untried_groups + groups if self.untried_groups else groups
+        if len(groups) > 1 and spiral_count(self.relay):
+            self.breadth_divisor = len(groups)
+        self.start_next_group(now)
 
-    def start_one(self, target: Target, now: float) -> None:
+    def start_single_target(self, target: Target, now: float) -> None:
         """Start a branch to a single target; a shortcut for `start` in the common case."""
-        breadth = self.relay.breadth()
-        self.open += 1
-        if breadth < self.open:
-            self.shut_out(target, now)
+        breadth = self.relay.max_breadth()
+        self.open_branches += 1
+        if breadth < self.open_branches:
+            self.fail_max_breadth(target, now)
         else:
             self.start_branch(target, breadth, now)
 
-    def start_next(self, now: float) -> None:
+    def start_next_group(self, now: float) -> None:
         """Start the branches of the next q group, each with an equal share of Max-Breadth.
 
         If the request has spiralled, the serial groups share the breadth too, because bindings that
         point at each other multiply requests in serial forking just as in parallel forking.
         """
-        breadth = self.relay.breadth() // self.turns
-        if not self.waiting:
+        breadth = self.relay.max_breadth() // self.breadth_divisor
+        if not self.untried_groups:
             return
-        group = self.waiting.pop()
-        if breadth < self.open + len(group):
-            self.waiting = None
-            self.open += 1
-            self.shut_out(group[0], now)
+        group = self.untried_groups.pop()
+        if breadth < self.open_branches + len(group):
+            self.untried_groups = None
+            self.open_branches += 1
+            self.fail_max_breadth(group[0], now)
             return
-        self.open += len(group)
+        self.open_branches += len(group)
         for target in group:
             self.start_branch(target, breadth // len(group), now)
 
-    def shut_out(self, target: Target, now: float) -> None:
+    def fail_max_breadth(self, target: Target, now: float) -> None:
         """Fail a target with 440 because Max-Breadth is used up (RFC 5393 §5.3.3.3)."""
         branch = self.add_branch(target, 0)
-        self.close(branch, 440, None, now)
+        self.close_branch(branch, 440, None, now)
 
     def add_branch(self, target: Target, breadth: int) -> Branch:
         """Create a branch for a target and add it to the fork, without sending it."""
@@ -173,7 +174,7 @@ class Fork(BranchUser):
         self.branches.append(branch)
         return branch
 
-    def tried_before(self, branch: Branch) -> int:
+    def count_earlier_attempts(self, branch: Branch) -> int:
         """Count the earlier branches to the same target, so that each gets a unique Via branch."""
         times = 0
         target = branch.target
@@ -197,38 +198,38 @@ class Fork(BranchUser):
                 if feature.delay_branch(branch, now):
                     return
         try:
-            address = self.relay.find(target, branch)
+            address = self.relay.resolve_target(target, branch)
         except (BadMessage, LocateError) as error:
             self.worker.log.debug("target unusable", target=target.uri, error=str(error))
             known = self.relay.request_uri[:4].lower() == b"sip:"
-            self.close(branch, 503 if known else 416, None, now)  # §16.3 step 2
+            self.close_branch(branch, 503 if known else 416, None, now)  # §16.3 step 2
             return
         if address is not None:
             branch.address = address
-            self.call(branch, now)
+            self.send_branch(branch, now)
         elif branch.state == LOCATING:
-            self.listen_for(branch, self.silence, now)
+            self.start_response_timer(branch, self.response_timeout, now)
 
-    def listen_for(self, branch: Branch, seconds: float, now: float) -> None:
+    def start_response_timer(self, branch: Branch, seconds: float, now: float) -> None:
         """Start a branch's response timeout; 0 leaves it to the transaction's timers."""
         if seconds > 0:
-            seconds = rounded(seconds)
-            branch.silent_at = now + seconds
-            self.worker.layer.timers.start(now, seconds, branch, SILENCE)
+            seconds = round_timeout(seconds)
+            branch.response_deadline = now + seconds
+            self.worker.layer.timers.start(now, seconds, branch, RESPONSE_TIMEOUT)
 
-    def located(self, branch: Branch, located: Located) -> None:
+    def on_branch_resolved(self, branch: Branch, located: NextHopResult) -> None:
         """Send a branch once its DNS lookup completes, or fail it with 503."""
         now = self.worker.now
-        if self.final_status or branch.given_up:  # an INVITE branch would already be closed
-            self.close(branch, 487, None, now)
+        if self.final_status or branch.is_abandoned:  # an INVITE branch would already be closed
+            self.close_branch(branch, 487, None, now)
         elif located.targets:
             branch.addresses = located.targets
-            self.call(branch, now)
+            self.send_branch(branch, now)
         else:
             self.worker.log.debug("host name not resolved", failure=located.failure)
-            self.close(branch, 503, None, now)
+            self.close_branch(branch, 503, None, now)
 
-    def call(self, branch: Branch, now: float) -> None:
+    def send_branch(self, branch: Branch, now: float) -> None:
         """Send a branch's request to its current address."""
         worker = self.worker
         relay = self.relay
@@ -237,37 +238,37 @@ class Fork(BranchUser):
             address = branch.addresses[branch.attempt]
         denied = destination_status(relay, branch.target, address, branch.address is None)
         if denied:
-            self.close(branch, denied, None, now)
+            self.close_branch(branch, denied, None, now)
             return
-        listener = relay.way_out(branch.target, address)
+        listener = relay.select_listener(branch.target, address)
         if listener < 0:
-            self.fail(branch, 503, now)
+            self.on_branch_failed(branch, 503, now)
             return
-        if worker.layer.full():
+        if worker.layer.is_full():
             worker.counters.add(TRANSACTIONS_REFUSED, 1)
-            self.close(branch, 503, None, now)
+            self.close_branch(branch, 503, None, now)
             return
-        self.number = relay.number
-        if self.number:
-            branch.number = number_sent(relay)
+        self.original_cseq = relay.original_cseq
+        if self.original_cseq:
+            branch.outgoing_cseq = outgoing_cseq(relay)
         if self.calls is not None:
             self.calls.on_branch_sent(self)
         attempt = branch.attempt
         if len(self.branches) > 1:
-            attempt += LOCATED_TARGETS * self.tried_before(branch)
+            attempt += MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
         name = relay.branch(branch.target, attempt)
-        worker.layer.clients.expect(name)
+        worker.layer.clients.prefetch(name)
         datagram = relay.build(branch.target, name, listener, branch.breadth)
         large = worker.large_requests
         if large is not None and len(datagram) > large.limit:
             if branch.attempt == 1 and branch.addresses[0].transport != address.transport:
-                large.give_up_on(address, now)
-            elif branch.attempt == 0 and self.go_by_stream(branch, address, now):
+                large.mark_no_tcp(address, now)
+            elif branch.attempt == 0 and self.try_tcp_first(branch, address, now):
                 return
         branch.state = CALLING
         method = relay.message.method
         # topology hiding may change the Call-ID
-        call = self.server.call if relay.hiding is None else 0
+        call = self.server.call_id_hash if relay.hiding is None else 0
         branch.client = worker.layer.send_request(
             name, method, datagram, address, listener, branch, now, call
         )
@@ -275,29 +276,29 @@ class Fork(BranchUser):
         worker.counters.add(TM_UAC_TRANSACTIONS, 1)
         if self.invite:
             branch.timer_c_at = now + worker.timer_c
-            branch.watch(worker, now)
-        if self.silence > 0:
-            self.listen_for(branch, self.silence, now)
+            branch.schedule_timer_c(worker, now)
+        if self.response_timeout > 0:
+            self.start_response_timer(branch, self.response_timeout, now)
         elif self.invite and branch.target.silence > 0:
-            self.listen_for(branch, branch.target.silence, now)
+            self.start_response_timer(branch, branch.target.silence, now)
         elif branch.attempt + 1 < len(branch.addresses) or branch.target.other_flow is not None:
-            self.listen_for(branch, worker.failover, now)
+            self.start_response_timer(branch, worker.dns_failover_s, now)
 
-    def go_by_stream(self, branch: Branch, address: Address, now: float) -> bool:
+    def try_tcp_first(self, branch: Branch, address: Address, now: float) -> bool:
         """Try TCP first for a large request; return False if it should go by UDP."""
         large_requests = self.worker.large_requests
         assert large_requests is not None
-        way = large_requests.way(self.relay.message, branch.target, address, now)
+        way = large_requests.tcp_address(self.relay.message, branch.target, address, now)
         if way is None:
             return False
         branch.addresses = (way, *(branch.addresses or (address,)))
         branch.address = None
-        self.call(branch, now)
+        self.send_branch(branch, now)
         return True
 
     # -- responses --------------------------------------------------------------------------
 
-    def receive(self, branch: Branch, message: Message, now: float) -> None:
+    def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
         """Handle a response on a branch (§16.7).
 
         Raises BadMessage, without changing state, if the response has only our Via.
@@ -305,88 +306,92 @@ class Fork(BranchUser):
         status = message.status
         if message.via_count == 1:
             message = topology_of(self.worker).restore_response(message)
-            self.hides = self.hides or message.via_count > 1
-        if self.number:
-            message = answered_as(message, self.number)
+            self.hides_topology = self.hides_topology or message.via_count > 1
+        if self.original_cseq:
+            message = response_with_cseq(message, self.original_cseq)
         if status > 100:
             client = branch.client
             branch.edits = ()  # earlier edits refer to the previous response's lines
             if status < 300 and client is not None and message.has(CONTACT):
-                self.find_callee(message, branch, client)
-            if may_withhold(message):
-                hidden = withheld_lines(self.worker, message, self.server.address)
+                self.record_callee_address(message, branch, client)
+            if has_privacy_header(message):
+                hidden = identity_removal_edits(self.worker, message, self.server.address)
                 branch.edits = (*branch.edits, *hidden)
-            branch.datagram = forwarded_response(message, branch.edits)
+            branch.datagram = build_forwarded_response(message, branch.edits)
         if status < 200:
-            self.progress(branch, status, message, now)
+            self.on_provisional(branch, status, message, now)
         elif status < 300:
-            self.succeed(branch, status, message, now)
+            self.on_2xx(branch, status, message, now)
         elif branch.state != FINAL:
             if status == 503 and self.try_next_address(branch, now):
                 return
-            self.close(branch, status, message, now)
+            self.close_branch(branch, status, message, now)
 
-    def spoil(self, branch: Branch, message: Message, error: BadMessage, now: float) -> None:
+    def on_unusable_response(
+        self, branch: Branch, message: Message, error: BadMessage, now: float
+    ) -> None:
         """Drop a response that has no Via but ours; a final one fails its branch with 502."""
         self.worker.counters.add(DROP_REPLIES, 1)
         self.worker.log.debug("response unusable", target=branch.target.uri, error=error.reason)
         if message.status >= 200 and branch.state != FINAL:
-            self.close(branch, 502, None, now)
+            self.close_branch(branch, 502, None, now)
 
-    def progress(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
+    def on_provisional(
+        self, branch: Branch, status: int, message: Message | None, now: float
+    ) -> None:
         """Handle a provisional response: forward it, reset timer C, send any pending CANCEL."""
         if branch.state == FINAL:
             return
         branch.state = PROCEEDING
-        branch.hear(status, now)
+        branch.record_provisional(status, now)
         if status > 100:
             branch.timer_c_at = now + self.worker.timer_c
-            if self.invite and not self.final_status and not branch.written_off:  # RFC 4320 §4.1
-                self.forward(status, message, branch, now)
+            if self.invite and not self.final_status and not branch.is_expired:  # RFC 4320 §4.1
+                self.forward_response(status, message, branch, now)
                 if self.calls is not None:
                     self.calls.on_response(self, status, message, branch)
-        if branch.cancel_wanted:
+        if branch.cancel_pending:
             self.cancel_branch(branch, now)
 
-    def succeed(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
+    def on_2xx(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
         """Forward a 2xx upstream (every one for an INVITE) and cancel the other branches."""
         first = self.final_status == 0
         if first or self.invite:
-            self.forward(status, message, branch, now)
+            self.forward_response(status, message, branch, now)
         if self.calls is not None:
             self.calls.on_response(self, status, message, branch)
         if branch.state != FINAL:
             branch.state = FINAL
             branch.status = status
-            if not branch.written_off:
-                self.open -= 1
+            if not branch.is_expired:
+                self.open_branches -= 1
         if first:
-            self.waiting = None
-            if self.open:
-                self.reason = ELSEWHERE
-                self.cancel_open(now)
+            self.untried_groups = None
+            if self.open_branches:
+                self.cancel_reason = REASON_COMPLETED_ELSEWHERE
+                self.cancel_open_branches(now)
             user = self.user
             self.user = None
             if user is not None:
-                user.succeeded(self, now)
+                user.on_fork_succeeded(self, now)
             if self.calls is not None:
                 self.calls.on_fork_succeeded(self)
-            self.relay = SPENT
+            self.relay = RELEASED_RELAY
 
-    def fail(self, branch: Branch, status: int, now: float) -> None:
+    def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a timeout or transport error: try the next address, or close the branch."""
-        if branch.state == FINAL or (branch.client is not None and self.leave(now)):
+        if branch.state == FINAL or (branch.client is not None and self.yield_to_peer(now)):
             return
         if not self.try_next_address(branch, now):
-            self.close(branch, status, None, now)
+            self.close_branch(branch, status, None, now)
 
     def try_next_address(self, branch: Branch, now: float) -> bool:
         """Fail over to the next address as a new transaction (RFC 3263 §4.3); False if none."""
-        if branch.attempt + 1 >= len(branch.addresses) or branch.given_up or self.final_status:
+        if branch.attempt + 1 >= len(branch.addresses) or branch.is_abandoned or self.final_status:
             return False
         branch.attempt += 1
-        branch.silent_at = float("inf")  # the previous address's timeout no longer applies
-        self.call(branch, now)
+        branch.response_deadline = float("inf")  # the previous address's timeout no longer applies
+        self.send_branch(branch, now)
         return True
 
     def try_other_flow(self, branch: Branch, now: float) -> None:
@@ -394,96 +399,103 @@ class Fork(BranchUser):
         other = branch.target.other_flow
         if other is not None and not self.final_status:
             other.headers = branch.target.headers
-            self.open += 1
+            self.open_branches += 1
             self.start_branch(other, branch.breadth, now)
 
-    def close(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
+    def close_branch(
+        self, branch: Branch, status: int, message: Message | None, now: float
+    ) -> None:
         """Close a branch that failed with `status`; `message` is None for a local failure."""
         branch.state = FINAL
         if branch.client is None:
             branch.context = None
-        if branch.written_off:
-            self.tell_silent(branch, message)
+        if branch.is_expired:
+            self.report_branch_ended(branch, message)
             return
         branch.status = status
         if not self.final_status:
             branch.response = message
-        if (message is None or status == FLOW_FAILED) and not branch.given_up:
+        if (message is None or status == FLOW_FAILED) and not branch.is_abandoned:
             if branch.target.other_flow is not None:
                 self.try_other_flow(branch, now)
             elif branch.target.sleeper is not None:
                 for feature in self.worker.features.on_branch_unreachable:
                     feature.on_branch_unreachable(branch, status, now)
-        self.open -= 1
-        if status >= 600 and not self.rings_on and not self.final_status:
-            self.waiting = None
-            if self.open > 0:
-                self.reason = REFUSED % (status, reason_phrase(status))
-                self.cancel_open(now)
-        if self.open == 0 and not self.final_status:
-            if self.unheard():
-                self.tell_silent(branch, message)  # before `leave`, which stops dialog updates
-                if self.leave(now):
+        self.open_branches -= 1
+        if status >= 600 and not self.continues_after_6xx and not self.final_status:
+            self.untried_groups = None
+            if self.open_branches > 0:
+                self.cancel_reason = REASON_REJECTED % (status, reason_phrase(status))
+                self.cancel_open_branches(now)
+        if self.open_branches == 0 and not self.final_status:
+            if self.unresponsive_branches():
+                # before `yield_to_peer`, which stops dialog updates
+                self.report_branch_ended(branch, message)
+                if self.yield_to_peer(now):
                     return
-            self.exhausted(now)
-        self.tell_silent(branch, message)
+            self.on_no_open_branches(now)
+        self.report_branch_ended(branch, message)
 
-    def tell_silent(self, branch: Branch, message: Message | None) -> None:
+    def report_branch_ended(self, branch: Branch, message: Message | None) -> None:
         """Report an ended INVITE branch to dialog tracking (for BLF) while the fork continues."""
         if self.calls is not None and self.invite and not self.final_status:
             self.calls.on_branch_ended(self, branch, message)
 
-    def exhausted(self, now: float) -> None:
+    def on_no_open_branches(self, now: float) -> None:
         """With no branch open, start the next q group or notify the fork's owner."""
-        if self.waiting and not self.cancelled:
-            self.start_next(now)
+        if self.untried_groups and not self.cancelled:
+            self.start_next_group(now)
             return
         user = self.user
         if user is not None:
-            user.settled(self, now)
+            user.on_all_branches_failed(self, now)
 
     # -- upstream ---------------------------------------------------------------------------
 
-    def assure(self, now: float) -> None:
+    def on_slow_response(self, now: float) -> None:
         """Send one 100 Trying upstream for a slow non-INVITE request (RFC 4320 §4.1).
 
         For an INVITE, which already had its 100, check before retransmitting whether another node
         receives the responses.
         """
         if self.invite:
-            self.leave(now)
+            self.yield_to_peer(now)
         elif not self.final_status and not self.server.datagram:
             relay = self.relay
-            trying = response(relay.message, 100, b"Trying", b"", b"", b"", relay.top_via, False)
+            trying = build_response(
+                relay.message, 100, b"Trying", b"", b"", b"", relay.top_via, False
+            )
             if relay.hiding is not None:
                 trying = topology_of(self.worker).rewrite_local_response(relay, trying)
             self.server.respond(100, trying, now)
 
-    def find_callee(self, message: Message, branch: Branch, client: Transaction) -> None:
+    def record_callee_address(self, message: Message, branch: Branch, client: Transaction) -> None:
         """Record a responder's real address, and the header edits that tell the caller of it."""
         target = branch.target
-        reached = where_is(message, target, client.address)
-        if not reached and self.within and self.calls is None:
-            reached = still_at(message, target, client.address)
-        branch.reached = reached
-        if not reached or (target.received and names_target(message, target.uri)):
+        reached = responder_nat_address(message, target, client.address)
+        if not reached and self.is_in_dialog and self.calls is None:
+            reached = address_after_rebinding(message, target, client.address)
+        branch.responder_address = reached
+        if not reached or (target.received and has_contact_uri(message, target.uri)):
             return  # its Contact is reachable, or the caller already has the address
-        contact = target_of(message)
-        if not self.within:
-            route = self.worker.identity.route_by(client.listener, target.our_name)
-            branch.edits = tell_caller(self.worker.signer, route, message, contact, reached)
+        contact = remote_target(message)
+        if not self.is_in_dialog:
+            route = self.worker.identity.record_route_prefix(client.listener, target.our_name)
+            branch.edits = callee_token_edits(self.worker.signer, route, message, contact, reached)
         elif self.calls is None and contact:
-            branch.edits = ((message.first_of(CONTACT), contact_at(contact, reached)),)
+            branch.edits = ((message.first_of(CONTACT), contact_with_address(contact, reached)),)
 
-    def forward(self, status: int, message: Message | None, branch: Branch, now: float) -> None:
+    def forward_response(
+        self, status: int, message: Message | None, branch: Branch, now: float
+    ) -> None:
         """Forward a branch's response upstream without our Via (§16.7 steps 3 and 9)."""
         datagram = branch.datagram
         branch.datagram = b""
         if self.rewriter is not None and message is not None:
-            datagram = self.rewriter.revised(message, branch.target, b"", branch.edits)
+            datagram = self.rewriter.rewrite(message, branch.target, b"", branch.edits)
             if not datagram:
                 return
-        if self.hides and message is not None:
+        if self.hides_topology and message is not None:
             dialog = None if self.relay is None else self.relay.dialog
             datagram = topology_of(self.worker).rewrite_response(message, datagram, dialog)
         if status >= 200:
@@ -491,7 +503,7 @@ class Fork(BranchUser):
         sent = self.server.respond(status, datagram, now)
         if not sent and 200 <= status < 300:
             # §16.7 step 5: a 2xx to an INVITE is forwarded even after another final response
-            self.worker.layer.send(datagram, self.server.address, self.server.listener)
+            self.worker.layer.send_stateless(datagram, self.server.address, self.server.listener)
         self.worker.counters.add(FWD_REPLIES, 1)
         self.worker.counters.add(TM_RELAYED_REPLIES, 1)
 
@@ -499,11 +511,11 @@ class Fork(BranchUser):
         """Forward the best failure response upstream after all branches have failed."""
         self.user = None
         if not self.final_status:
-            chosen = self.chosen()
+            chosen = self.best_branch()
             self.send_failure(chosen, now)
             if self.calls is not None:
                 self.calls.on_fork_failed(self, chosen)
-            self.forget_failures()
+            self.free_failure_responses()
         self.rewriter = None
 
     def send_failure(self, chosen: Branch, now: float) -> None:
@@ -511,31 +523,31 @@ class Fork(BranchUser):
         message = chosen.response
         if message is None or message.status == 503 or (message.status == 408 and not self.invite):
             # a downstream 503 must not be forwarded (§16.7 step 6)
-            self.refuse(self.local_status(chosen.status), now)
+            self.send_local_failure(self.local_status(chosen.status), now)
             return
         others = [one.response for one in self.branches if one.response is not None]
         challenges = merged_challenges(message, others) if len(others) > 1 else b""
         if not challenges:
-            self.forward(message.status, message, chosen, now)
+            self.forward_response(message.status, message, chosen, now)
             return
         self.final_status = message.status
         if self.rewriter is not None:
-            datagram = self.rewriter.revised(message, chosen.target, challenges, chosen.edits)
+            datagram = self.rewriter.rewrite(message, chosen.target, challenges, chosen.edits)
         else:
-            datagram = forwarded_response(message, chosen.edits, challenges)
-        if self.hides:
+            datagram = build_forwarded_response(message, chosen.edits, challenges)
+        if self.hides_topology:
             datagram = topology_of(self.worker).rewrite_response(message, datagram, None)
         self.server.respond(message.status, datagram, now)
         self.worker.counters.add(FWD_REPLIES, 1)
         self.worker.counters.add(TM_RELAYED_REPLIES, 1)
 
-    def forget_failures(self) -> None:
+    def free_failure_responses(self) -> None:
         """Free the stored failure responses, because timer C keeps branches for minutes."""
         for branch in self.branches:
             branch.response = None
             branch.datagram = b""
 
-    def chosen(self, first: int = 0) -> Branch:
+    def best_branch(self, first: int = 0) -> Branch:
         """Return the branch with the best failure response; prefer 487 if the caller cancelled.
 
         Only branches from index `first` on are considered, if there are any: those of a later
@@ -548,11 +560,11 @@ class Fork(BranchUser):
             for branch in branches:
                 if branch.status == 487:
                     return branch
-        return branches[best([one.status for one in branches])]
+        return branches[best_response_index([one.status for one in branches])]
 
     def best_status(self, first: int = 0) -> int:
         """Return the status that `forward_best` would send for the branches from `first` on."""
-        chosen = self.chosen(first)
+        chosen = self.best_branch(first)
         if chosen.response is None or chosen.status == 503:
             return self.local_status(chosen.status)
         return chosen.status
@@ -565,7 +577,7 @@ class Fork(BranchUser):
             return FLOW_FAILED if b";phone=" in self.relay.tokens else 480
         return 500 if status == 503 else status
 
-    def refuse(self, status: int, now: float) -> None:
+    def send_local_failure(self, status: int, now: float) -> None:
         """Send a locally generated failure response upstream."""
         self.final_status = status
         if status == 408 and not self.invite:
@@ -573,8 +585,8 @@ class Fork(BranchUser):
             self.worker.layer.abandon(self.server)
             return
         relay = self.relay
-        tag = self.worker.signer.own_tag(relay.message)
-        datagram = response(
+        tag = self.worker.signer.local_to_tag(relay.message)
+        datagram = build_response(
             relay.message, status, reason_phrase(status), tag, b"", b"", relay.top_via, False
         )
         if relay.hiding is not None:
@@ -589,9 +601,9 @@ class Fork(BranchUser):
         if self.final_status or self.cancelled:
             return
         self.cancelled = True
-        self.reason = reason
-        self.waiting = None
-        self.cancel_open(now)
+        self.cancel_reason = reason
+        self.untried_groups = None
+        self.cancel_open_branches(now)
 
     def end(self, status: int, now: float) -> None:
         """Cancel all branches because the request got the final `status` outside this fork."""
@@ -599,14 +611,14 @@ class Fork(BranchUser):
         if not self.final_status:
             self.final_status = status
             if status < 300:
-                self.reason = ELSEWHERE
+                self.cancel_reason = REASON_COMPLETED_ELSEWHERE
             if self.calls is not None:
-                self.calls.on_fork_failed(self, self.chosen() if self.branches else None)
-            self.forget_failures()
-            self.waiting = None
-            self.cancel_open(now)
+                self.calls.on_fork_failed(self, self.best_branch() if self.branches else None)
+            self.free_failure_responses()
+            self.untried_groups = None
+            self.cancel_open_branches(now)
 
-    def leave(self, now: float) -> bool:
+    def yield_to_peer(self, now: float) -> bool:
         """End the fork silently and return True if another anycast node has the responses.
 
         Two nodes that share an address may forward the same INVITE with the same branch. A phone
@@ -620,14 +632,15 @@ class Fork(BranchUser):
         heard = [
             one
             for one in self.branches
-            if (one.heard and one.state != FINAL) or (one.status >= 600 and not self.rings_on)
+            if (one.has_provisional and one.state != FINAL)
+            or (one.status >= 600 and not self.continues_after_6xx)
         ]
-        if not calls.is_handled_elsewhere(self.relay, len(heard) > 0, self.unheard()):
+        if not calls.is_handled_elsewhere(self.relay, len(heard) > 0, self.unresponsive_branches()):
             return False
-        self.give_away(200, now)
+        self.end_silently(200, now)
         return True
 
-    def unheard(self) -> list[Branch]:
+    def unresponsive_branches(self) -> list[Branch]:
         """Return the sent branches without a response, which another anycast node may have got."""
         tracker = self.worker.dialogs
         if self.calls is None or tracker is None or not tracker.store.rules.anycast:
@@ -635,10 +648,10 @@ class Fork(BranchUser):
         return [
             one
             for one in self.branches
-            if one.client is not None and not one.heard and one.response is None
+            if one.client is not None and not one.has_provisional and one.response is None
         ]
 
-    def give_away(self, status: int, now: float) -> None:
+    def end_silently(self, status: int, now: float) -> None:
         """End the fork silently because another node owns the call and its dialog record."""
         user = self.user
         self.calls = None
@@ -649,60 +662,60 @@ class Fork(BranchUser):
         self.end(status, now)
         self.worker.layer.abandon(self.server)
         if user is not None:
-            user.left()
+            user.on_peer_takeover()
 
     def time_out(self, now: float) -> None:
         """Give up all open branches because the policy's timeout has expired."""
-        if self.final_status or self.leave(now):
+        if self.final_status or self.yield_to_peer(now):
             return
-        self.waiting = None
+        self.untried_groups = None
         for branch in list(self.branches):
-            if branch.state != FINAL and not branch.written_off:
-                self.write_off(branch, now)
-        if self.open == 0:
-            self.exhausted(now)
+            if branch.state != FINAL and not branch.is_expired:
+                self.expire_branch(branch, now)
+        if self.open_branches == 0:
+            self.on_no_open_branches(now)
 
-    def fall_silent(self, branch: Branch, now: float) -> None:
+    def on_response_timeout(self, branch: Branch, now: float) -> None:
         """Handle a branch's response timeout: try the next address or flow, but accept a late
         2xx.
         """
-        if self.final_status or self.leave(now):
+        if self.final_status or self.yield_to_peer(now):
             return
-        is_wanted = not branch.given_up  # no CANCEL or 6xx has arrived meanwhile
+        is_wanted = not branch.is_abandoned  # no CANCEL or 6xx has arrived meanwhile
         follows = branch.state == CALLING and branch.attempt + 1 < len(branch.addresses)
-        self.write_off(branch, now)
+        self.expire_branch(branch, now)
         if is_wanted and follows:
             client = branch.client
             if client is not None and not self.invite:
                 branch.state = FINAL
                 # otherwise both addresses would get the request once this one is up again
                 self.worker.layer.abandon(client)
-            self.open += 1
+            self.open_branches += 1
             successor = self.add_branch(branch.target, branch.breadth)
             successor.addresses = branch.addresses
             successor.attempt = branch.attempt + 1
-            self.call(successor, now)
+            self.send_branch(successor, now)
         elif is_wanted:
             self.try_other_flow(branch, now)
-        if self.open == 0:
-            self.exhausted(now)
+        if self.open_branches == 0:
+            self.on_no_open_branches(now)
 
-    def write_off(self, branch: Branch, now: float) -> None:
+    def expire_branch(self, branch: Branch, now: float) -> None:
         """Stop waiting for a branch and cancel it if it is an INVITE; a 2xx is still forwarded."""
-        branch.written_off = branch.given_up = True
+        branch.is_expired = branch.is_abandoned = True
         branch.status = 408
-        self.open -= 1
+        self.open_branches -= 1
         if self.invite or branch.state == LOCATING:
             self.cancel_branch(branch, now)
 
-    def give_up_on(self, branch: Branch, now: float) -> None:
+    def abandon_branch(self, branch: Branch, now: float) -> None:
         """Abandon a branch that CANCEL did not end (§9.1); a late 2xx is forwarded statelessly."""
         client = branch.client
-        self.close(branch, 487 if self.cancelled else 408, None, now)
+        self.close_branch(branch, 487 if self.cancelled else 408, None, now)
         if client is not None:
             self.worker.layer.abandon(client)
 
-    def cancel_open(self, now: float) -> None:
+    def cancel_open_branches(self, now: float) -> None:
         """Cancel every branch without a final response (§16.7 step 10).
 
         Only an INVITE can be cancelled. For other methods, no further address or flow is tried
@@ -713,52 +726,61 @@ class Fork(BranchUser):
             for branch in list(self.branches):
                 if branch.state != FINAL:
                     self.cancel_branch(branch, now)
-                    unheard = unheard or branch.cancel_wanted
+                    unheard = unheard or branch.cancel_pending
             # another node may have received the 1xx
-            if unheard and self.worker.tell_nodes is not None:
-                told = cancel_for(self.relay.message, MAX_FORWARDS, self.reason)
-                self.worker.tell_nodes(told)
+            if unheard and self.worker.send_to_anycast_peers is not None:
+                told = build_cancel(self.relay.message, MAX_FORWARDS, self.cancel_reason)
+                self.worker.send_to_anycast_peers(told)
         else:
             for branch in self.branches:
-                branch.given_up = True
+                branch.is_abandoned = True
 
     def on_timer_c(self, branch: Branch, now: float) -> None:
         """Handle timer C (§16.8): cancel a ringing branch, or fail it with 408."""
-        if self.leave(now):
+        if self.yield_to_peer(now):
             return
         if branch.state == PROCEEDING:
             self.cancel_branch(branch, now)
         else:
-            self.close(branch, 408, None, now)
+            self.close_branch(branch, 408, None, now)
 
     def cancel_branch(self, branch: Branch, now: float) -> None:
         """Cancel one branch, now or after its first provisional response (§9.1)."""
-        branch.given_up = True
+        branch.is_abandoned = True
         if branch.state == LOCATING:
-            self.close(branch, 487, None, now)
+            self.close_branch(branch, 487, None, now)
             return
-        branch.cancel_wanted = branch.state == CALLING
+        branch.cancel_pending = branch.state == CALLING
         client = branch.client
         if client is None or (branch.state != PROCEEDING and not client.address.flow):
             return
         try:
             asked = parse(client.datagram)
-            address = address_now(self.worker, asked, client.address)
+            address = current_address(self.worker, asked, client.address)
             if address is None:  # the phone's connection is gone
-                self.give_up_on(branch, now)
+                self.abandon_branch(branch, now)
             elif branch.state == PROCEEDING:
                 self.send_cancel(client, asked, address, branch, now)
         except BadMessage:  # the request that was sent exceeds our own parser limits
-            self.give_up_on(branch, now)
+            self.abandon_branch(branch, now)
 
     def send_cancel(
-        self, client: Transaction, asked: Message, address: Address, owner: Timed, now: float
+        self, client: Transaction, request: Message, address: Address, owner: TimerOwner, now: float
     ) -> None:
         """Send a CANCEL once (§9.1), and start a 64*T1 timer that fires on `owner`."""
         layer = self.worker.layer
         key = client.key
-        if layer.client_of(key, "CANCEL") is None:
-            datagram = cancel_for(asked, MAX_FORWARDS, self.reason)
-            way = self.worker.identity.listener_towards(address, client.listener)
-            layer.send_request(key, "CANCEL", datagram, address, way, NOBODY, now, client.call)
-            layer.timers.start(now, layer.transaction_timeout, owner, CANCEL_PATIENCE)
+        if layer.find_client(key, "CANCEL") is None:
+            datagram = build_cancel(request, MAX_FORWARDS, self.cancel_reason)
+            way = self.worker.identity.compatible_listener(address, client.listener)
+            layer.send_request(
+                key,
+                "CANCEL",
+                datagram,
+                address,
+                way,
+                NULL_TRANSACTION_USER,
+                now,
+                client.call_id_hash,
+            )
+            layer.timers.start(now, layer.transaction_timeout, owner, CANCEL_TIMEOUT)

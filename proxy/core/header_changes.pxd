@@ -1,10 +1,10 @@
 cimport cython
-from proxy.core.local_names cimport Identity
+from proxy.core.local_names cimport ServerIdentity
 from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef frozenset PROTECTED
+cdef frozenset PROTECTED_HEADERS
 cdef int CONTACT
 cdef Py_ssize_t DIALOG_CONTACT_BYTES
 
@@ -13,7 +13,7 @@ cdef class HeaderChanges:
     cdef readonly Message message
     cdef readonly list lines
     cdef readonly tuple edits
-    cpdef bytes insert(self)
+    cpdef bytes added_lines(self)
     @cython.locals(line=bytes)
     cpdef add(self, bytes name, bytes value)
     @cython.locals(kept=list, gone=set, removed=int)
@@ -22,12 +22,12 @@ cdef class HeaderChanges:
     cpdef replace(self, bytes name, bytes value)
     cpdef edit(self, int index, bytes value)
     @cython.locals(made=HeaderChanges)
-    cpdef HeaderChanges without(self, tuple names)
+    cpdef HeaderChanges copy_without(self, tuple names)
 
     @cython.locals(first=int, index=int, value=bytes, line=bytes, name=bytes)
-    cpdef bytes given(self, int header)
+    cpdef bytes changed_value(self, int header)
 
 @cython.locals(value=bytes, uri=bytes, ours=bint)
-cpdef bytes contact_given(HeaderChanges changes, Identity identity)
+cpdef bytes policy_contact(HeaderChanges changes, ServerIdentity identity)
 cpdef check_name(bytes name)
 cpdef check_value(bytes value)

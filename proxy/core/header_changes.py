@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import re
 
-from proxy.core.local_names import Identity
+from proxy.core.local_names import ServerIdentity
 from proxy.errors import BadMessage
 from proxy.limits.bounds import (
-    CHANGED_BYTES,
-    CHANGED_LINES,
+    ADDED_HEADERS_BYTES,
     DATAGRAM_BYTES,
     DIALOG_CONTACT_BYTES,
+    MAX_ADDED_HEADERS,
 )
 from proxy.sip.body import with_body
 from proxy.sip.header_ids import (
@@ -37,7 +37,7 @@ from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
-PROTECTED = frozenset(
+PROTECTED_HEADERS = frozenset(
     {
         CALL_ID,
         CONTENT_LENGTH,
@@ -66,7 +66,7 @@ class HeaderChanges:
         self.lines: list[bytes] = []
         self.edits: tuple[tuple[int, bytes | None], ...] = ()
 
-    def insert(self) -> bytes:
+    def added_lines(self) -> bytes:
         """Return the added header lines as one byte string."""
         return b"".join(self.lines)
 
@@ -75,17 +75,21 @@ class HeaderChanges:
         check_name(name)
         check_value(value)
         line = name + b": " + value + b"\r\n"
-        if len(self.lines) >= CHANGED_LINES or len(self.insert()) + len(line) > CHANGED_BYTES:
+        if (
+            len(self.lines) >= MAX_ADDED_HEADERS
+            or len(self.added_lines()) + len(line) > ADDED_HEADERS_BYTES
+        ):
             raise ValueError(
-                f"at most {CHANGED_LINES} header lines and {CHANGED_BYTES} bytes may be added"
+                f"at most {MAX_ADDED_HEADERS} header lines and {ADDED_HEADERS_BYTES} bytes "
+                "may be added"
             )
         self.lines.append(line)
 
     def remove(self, name: bytes) -> int:
         """Remove all lines of a header, including added ones; return how many were removed."""
         check_name(name)
-        wanted = named_alike(name)
-        kept = [line for line in self.lines if named_alike(line.partition(b":")[0]) != wanted]
+        wanted = header_name_key(name)
+        kept = [line for line in self.lines if header_name_key(line.partition(b":")[0]) != wanted]
         removed = len(self.lines) - len(kept)
         self.lines = kept
         gone = {index for index, value in self.edits if value is None}
@@ -111,7 +115,7 @@ class HeaderChanges:
         others = [edit for edit in self.edits if edit[0] != index]
         self.edits = (*others, (index, value))
 
-    def without(self, names: tuple[bytes, ...]) -> HeaderChanges:
+    def copy_without(self, names: tuple[bytes, ...]) -> HeaderChanges:
         """Return a copy of these changes that also removes the headers in `names`."""
         made = HeaderChanges(self.message)
         made.lines = list(self.lines)
@@ -120,18 +124,18 @@ class HeaderChanges:
             made.remove(name)
         return made
 
-    def final(self, name: bytes) -> list[bytes]:
+    def final_values(self, name: bytes) -> list[bytes]:
         """Return the values of a header's lines after all changes are applied."""
-        wanted = named_alike(name)
+        wanted = header_name_key(name)
         edits = dict(self.edits)
         found = [edits.get(i, self.message.value(i)) for i in self.message.lines_named(name)]
         for line in self.lines:
             own, _, value = line.partition(b":")
-            if named_alike(own) == wanted:
+            if header_name_key(own) == wanted:
                 found.append(value.strip())
         return [value for value in found if value is not None]
 
-    def given(self, header: int) -> bytes:
+    def changed_value(self, header: int) -> bytes:
         """Return the new value of a header's first line, or empty bytes if it is unchanged."""
         first = self.message.first_of(header)
         for index, value in self.edits:
@@ -154,7 +158,7 @@ def change_body(
     """
     check_value(content_type)
     index = message.first_of(CONTENT_TYPE)
-    content_type = content_type or changes.given(CONTENT_TYPE)
+    content_type = content_type or changes.changed_value(CONTENT_TYPE)
     kind = content_type or (message.value(index) if index >= 0 else b"")
     if body and not kind:
         raise ValueError("content_type is required when adding a body to a message that has none")
@@ -166,12 +170,12 @@ def change_body(
     return with_body(message, body, content_type if body else b"")
 
 
-def contact_given(changes: HeaderChanges | None, identity: Identity) -> bytes:
+def policy_contact(changes: HeaderChanges | None, identity: ServerIdentity) -> bytes:
     """Return the URI that the policy put into Contact, or empty bytes if there is none.
 
     A URI that points to this server is ignored too, because only the policy can route it.
     """
-    value = b"" if changes is None else changes.given(CONTACT)
+    value = b"" if changes is None else changes.changed_value(CONTACT)
     uri = contact_uri(value) if value else b""
     try:
         ours = len(uri) > DIALOG_CONTACT_BYTES or identity.is_ours(parse_uri(uri))
@@ -180,7 +184,7 @@ def contact_given(changes: HeaderChanges | None, identity: Identity) -> bytes:
     return b"" if ours else uri
 
 
-def named_alike(name: bytes) -> object:
+def header_name_key(name: bytes) -> object:
     """Return a key that is equal for a header's full and compact names, ignoring case."""
     return header_id(name) or name.lower()
 
@@ -189,7 +193,7 @@ def check_name(name: bytes) -> None:
     """Raise ValueError if a header name is invalid or the header is protected."""
     if not _NAME.fullmatch(name):
         raise ValueError(f"{name!r} is not a valid header name")
-    if header_id(name) in PROTECTED:
+    if header_id(name) in PROTECTED_HEADERS:
         raise ValueError(
             f"{name.decode()} is a protected header that a policy cannot change directly"
         )

@@ -19,7 +19,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.registry import HOOKS, Features
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.topology_hiding import Hidden
+from proxy.dialog.topology_hiding import HidingState
 from proxy.registrar.lookup import Target
 from proxy.registrar.save import RegisterResult
 from proxy.sip.address import Address
@@ -216,7 +216,7 @@ class TopologyFilter:
         """Become the topology filter of a worker."""
         features.topology = self
 
-    def restore_request(self, request: Message) -> tuple[Message, Hidden | None] | None:
+    def restore_request(self, request: Message) -> tuple[Message, HidingState | None] | None:
         """Return the internal form of a request and its call's state; None if it has no other."""
         return None
 
@@ -228,7 +228,7 @@ class TopologyFilter:
         """Return the internal form of a Replaces header value."""
         return value
 
-    def state_of_invite(self, request: Message) -> Hidden | None:
+    def state_of_invite(self, request: Message) -> HidingState | None:
         """Return the state with which the INVITE of an ACK or CANCEL was sent; None if none."""
         return None
 

@@ -3,16 +3,16 @@ from proxy.registrar.domains cimport Domains
 from proxy.sip.address cimport Address
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef int KNOWN, KNOWN_BYTES, SIP_PORT, STREAM_LISTENERS, UDP
+cdef int URI_CACHE_SIZE, URI_CACHE_ENTRY_BYTES, SIP_PORT, FIRST_STREAM_LISTENER, UDP
 
 @cython.final
-cdef class Identity:
+cdef class ServerIdentity:
     cdef readonly tuple listeners
-    cdef readonly tuple shown
+    cdef readonly tuple advertised_addresses
     cdef readonly Domains domains
-    cdef readonly object ways
+    cdef readonly object routable_listeners
     cdef readonly set hosts
-    cdef readonly dict sides
+    cdef readonly dict listener_by_endpoint
     cdef readonly set ports
     cdef readonly dict names
     cdef readonly bytes host
@@ -21,29 +21,29 @@ cdef class Identity:
     cdef readonly tuple routes
     cdef readonly tuple streams
     cdef readonly tuple transports
-    cdef dict _known
-    cdef frozenset _known_by
+    cdef dict _uri_cache
+    cdef frozenset _cached_for_domains
     cdef readonly int v4
     cdef readonly int v6
     cpdef bint is_listener(self, bytes host, int port) except *
     cpdef bint serves(self, bytes host) except *
     cpdef bint is_ours(self, Uri uri) except *
-    cpdef Uri known(self, bytes text)
-    cpdef remember(self, Uri uri)
-    cpdef bint names_us(self, Uri uri) except *
-    cpdef int side_of(self, Uri uri, int other) except -2
+    cpdef Uri cached_uri(self, bytes text)
+    cpdef cache_uri(self, Uri uri)
+    cpdef bint is_local_user_uri(self, Uri uri) except *
+    cpdef int listener_of_route(self, Uri uri, int other) except -2
     cpdef add_names(self, names)
     cdef add_name(self, bytes name, Uri uri)
     @cython.locals(shown=Address)
-    cpdef bytes named(self, int listener, bytes name)
+    cpdef bytes contact_address(self, int listener, bytes name)
     @cython.locals(route=bytes)
-    cpdef bytes route_by(self, int listener, bytes name)
+    cpdef bytes record_route_prefix(self, int listener, bytes name)
     @cython.locals(via=bytes)
-    cpdef bytes via_by(self, int listener, bytes name)
+    cpdef bytes via_prefix(self, int listener, bytes name)
     @cython.locals(one=Address)
-    cpdef bytes way_of(self, int listener)
-    cpdef int listener_by(self, Address address, int chosen, int came_by) except -2
+    cpdef bytes outbound_transport(self, int listener)
+    cpdef int select_listener(self, Address address, int chosen, int came_by) except -2
     @cython.locals(found=int, able=int, number=int, wanted=Address, listener=Address)
-    cpdef int listener_for(self, Address address, int preferred) except -2
+    cpdef int routable_listener(self, Address address, int preferred) except -2
     @cython.locals(listener=Address, other=Address, index=int)
-    cpdef int listener_towards(self, Address address, int preferred) except -2
+    cpdef int compatible_listener(self, Address address, int preferred) except -2

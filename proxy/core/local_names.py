@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from proxy.constants import SIP_PORT, STREAM_LISTENERS, TRANSPORTS, UDP, WAYS
+from proxy.constants import FIRST_STREAM_LISTENER, SIP_PORT, TRANSPORT_NAMES, TRANSPORT_SPECS, UDP
 from proxy.registrar.domains import Domains
 from proxy.sip.address import Address
 from proxy.sip.uri import Uri, parse_uri
 
-KNOWN = 64  # maximum number of cached local URIs
-KNOWN_BYTES = 128  # maximum length of a cached URI
+URI_CACHE_SIZE = 64  # maximum number of cached local URIs
+URI_CACHE_ENTRY_BYTES = 128  # maximum length of a cached URI
 
 
-class Identity:
+class ServerIdentity:
     """The server's listening addresses and served domains.
 
     `listeners` are the UDP addresses in index order; `streams`, those of other transports, have the
     indexes from STREAM_LISTENERS on. `domains` are in lower case. `advertised` has the public
-    addresses of all listeners if they differ, and `hosts` the machine's own names. `ways(address)`
-    returns a bitmask of the listeners that have a route to an address, or 0 if unknown. `names`
-    maps host and port to the names by which gateways know this server. `node` is the node ID if
-    other nodes share the addresses (anycast).
+    addresses of all listeners if they differ, and `hosts` the machine's own names.
+    `routable_listeners(address)` returns a bitmask of the listeners that have a route to an
+    address, or 0 if unknown. `names` maps host and port to the names by which gateways know this
+    server. `node` is the node ID if other nodes share the addresses (anycast).
     """
 
     def __init__(
@@ -30,7 +30,7 @@ class Identity:
         domains: tuple[bytes, ...],
         streams: tuple[Address, ...] = (),
         advertised: Sequence[Address] = (),
-        ways: object = None,
+        routable_listeners: object = None,
         hosts: Sequence[bytes] = (),
         node: int = 0,
     ) -> None:
@@ -39,38 +39,43 @@ class Identity:
         shown = shown[: len(listeners)]
         known = [
             *enumerate(shown),
-            *enumerate(shown_streams, STREAM_LISTENERS),
+            *enumerate(shown_streams, FIRST_STREAM_LISTENER),
             *enumerate(listeners),
-            *enumerate(streams, STREAM_LISTENERS),
+            *enumerate(streams, FIRST_STREAM_LISTENER),
         ]
         if streams:
-            fill = STREAM_LISTENERS - len(listeners)
+            fill = FIRST_STREAM_LISTENER - len(listeners)
             listeners = [*listeners, *listeners[:1] * fill, *streams]
             shown = [*shown, *shown[:1] * fill, *shown_streams]
         self.listeners = tuple(listeners)
-        self.shown = tuple(shown)
+        self.advertised_addresses = tuple(shown)
         self.streams = streams
         self.domains = Domains(domains, hosts=hosts)
-        self.ways = ways
+        self.routable_listeners = routable_listeners
         self.hosts = {(one.host, one.port) for _, one in known}
         self.host = domains[0] if domains else self.listeners[0].host  # for users without a domain
-        self.sides = {(one.host, one.port, TRANSPORTS[one.transport]): i for i, one in known}
+        self.listener_by_endpoint = {
+            (one.host, one.port, TRANSPORT_NAMES[one.transport]): i for i, one in known
+        }
         self.names: dict[tuple[bytes, int], bytes] = {}
         self.ports = {one.port for _, one in known}
-        self.sockets = {one.reach: i for i, one in known}
+        self.sockets = {one.uri_target: i for i, one in known}
         self.vias = tuple(
             b"Via: SIP/2.0/%b %b%b;branch="
             % (
-                TRANSPORTS[one.transport].upper(),
+                TRANSPORT_NAMES[one.transport].upper(),
                 one.hostport,
                 b";node=%d" % node if node and one.transport == UDP else b"",
             )
             for one in shown
         )
-        self.routes = tuple(b"<sip:" + one.reach + b";lr" for one in shown)
-        self._known: dict[bytes, Uri] = {}
-        self._known_by = self.domains.served
-        self.transports = (TRANSPORTS[UDP], *{TRANSPORTS[one.transport] for one in streams})
+        self.routes = tuple(b"<sip:" + one.uri_target + b";lr" for one in shown)
+        self._uri_cache: dict[bytes, Uri] = {}
+        self._cached_for_domains = self.domains.served
+        self.transports = (
+            TRANSPORT_NAMES[UDP],
+            *{TRANSPORT_NAMES[one.transport] for one in streams},
+        )
         self.v4 = next((i for i, one in enumerate(listeners) if not one.is_v6), -1)
         self.v6 = next((i for i, one in enumerate(listeners) if one.is_v6), -1)
 
@@ -89,9 +94,9 @@ class Identity:
         self.ports.add(uri.port)
         place = (uri.host, uri.port or SIP_PORT)
         self.hosts.add(place)
-        self.sides[(*place, TRANSPORTS[UDP])] = -1
-        for index, one in reversed([*enumerate(self.streams, STREAM_LISTENERS)]):
-            self.sides[(*place, TRANSPORTS[one.transport])] = index
+        self.listener_by_endpoint[(*place, TRANSPORT_NAMES[UDP])] = -1
+        for index, one in reversed([*enumerate(self.streams, FIRST_STREAM_LISTENER)]):
+            self.listener_by_endpoint[(*place, TRANSPORT_NAMES[one.transport])] = index
 
     def is_listener(self, host: bytes, port: int) -> bool:
         """Return True if host and port (0: the default port) belong to a local listener."""
@@ -107,69 +112,71 @@ class Identity:
             return uri.port == 0 or uri.port == SIP_PORT or uri.port in self.ports
         return self.is_listener(uri.host, uri.port)
 
-    def known(self, text: bytes) -> Uri | None:
+    def cached_uri(self, text: bytes) -> Uri | None:
         """Return a cached local URI, or None; the cache is cleared when the domains change."""
-        if self.domains.served is not self._known_by:
-            self._known_by = self.domains.served
-            self._known.clear()
-        return self._known.get(text)
+        if self.domains.served is not self._cached_for_domains:
+            self._cached_for_domains = self.domains.served
+            self._uri_cache.clear()
+        return self._uri_cache.get(text)
 
-    def remember(self, uri: Uri) -> None:
+    def cache_uri(self, uri: Uri) -> None:
         """Cache a local URI that has no user part; a full cache is cleared first."""
-        if len(uri.raw) <= KNOWN_BYTES:
-            if len(self._known) >= KNOWN:
-                self._known.clear()
-            self._known[uri.raw] = uri
+        if len(uri.raw) <= URI_CACHE_ENTRY_BYTES:
+            if len(self._uri_cache) >= URI_CACHE_SIZE:
+                self._uri_cache.clear()
+            self._uri_cache[uri.raw] = uri
 
-    def names_us(self, uri: Uri) -> bool:
+    def is_local_user_uri(self, uri: Uri) -> bool:
         """Return True if a URI's host is local, so that its sender claims to be a local user."""
         return self.domains.serves(uri.host) or self.is_ours(uri)
 
-    def side_of(self, uri: Uri, other: int) -> int:
+    def listener_of_route(self, uri: Uri, other: int) -> int:
         """Return the index of the listener that one of our Route entries names, else `other`."""
-        key = (uri.host, uri.port or SIP_PORT, uri.transport or TRANSPORTS[UDP])
-        found: int = self.sides.get(key, other)
+        key = (uri.host, uri.port or SIP_PORT, uri.transport or TRANSPORT_NAMES[UDP])
+        found: int = self.listener_by_endpoint.get(key, other)
         return found
 
-    def named(self, listener: int, name: bytes) -> bytes:
+    def contact_address(self, listener: int, name: bytes) -> bytes:
         """Return a listener's URI without `sip:`; `name`, if given, replaces its address."""
-        shown: Address = self.shown[listener]
-        return name + shown.reach[len(shown.hostport) :] if name else shown.reach
+        shown: Address = self.advertised_addresses[listener]
+        return name + shown.uri_target[len(shown.hostport) :] if name else shown.uri_target
 
-    def route_by(self, listener: int, name: bytes) -> bytes:
+    def record_route_prefix(self, listener: int, name: bytes) -> bytes:
         """Return the start of a listener's Record-Route entry, using the host `name` if given."""
         route: bytes = self.routes[listener]
-        return b"<sip:" + self.named(listener, name) + b";lr" if name else route
+        return b"<sip:" + self.contact_address(listener, name) + b";lr" if name else route
 
-    def via_by(self, listener: int, name: bytes) -> bytes:
+    def via_prefix(self, listener: int, name: bytes) -> bytes:
         """Return the start of a listener's Via line; `name` is used only for stream transports."""
         via: bytes = self.vias[listener]
-        if not name or listener < STREAM_LISTENERS:
+        if not name or listener < FIRST_STREAM_LISTENER:
             return via
         return via[: via.rindex(b" ") + 1] + name + b";branch="
 
-    def way_of(self, listener: int) -> bytes:
+    def outbound_transport(self, listener: int) -> bytes:
         """Return the transport for new requests from a listener; empty for UDP and WebSocket.
 
         WebSocket clients can be reached only over their own connections.
         """
-        if listener < STREAM_LISTENERS:
+        if listener < FIRST_STREAM_LISTENER:
             return b""
         one: Address = self.listeners[listener]
-        return b"" if WAYS[one.transport].is_web else TRANSPORTS[one.transport]
+        return (
+            b"" if TRANSPORT_SPECS[one.transport].is_websocket else TRANSPORT_NAMES[one.transport]
+        )
 
-    def listener_by(self, address: Address, chosen: int, came_by: int) -> int:
+    def select_listener(self, address: Address, chosen: int, came_by: int) -> int:
         """Return the listener to send from: `chosen` if set, else one with a route to `address`."""
         if chosen >= 0:
-            return self.listener_towards(address, chosen)
-        return self.listener_for(address, came_by)
+            return self.compatible_listener(address, chosen)
+        return self.routable_listener(address, came_by)
 
-    def listener_for(self, address: Address, preferred: int) -> int:
+    def routable_listener(self, address: Address, preferred: int) -> int:
         """Return a listener with a route to `address`, `preferred` if possible; -1 if none."""
-        found = self.listener_towards(address, preferred)
-        if self.ways is None or found < 0:
+        found = self.compatible_listener(address, preferred)
+        if self.routable_listeners is None or found < 0:
             return found
-        leading = self.ways(address)  # type: ignore[operator]
+        leading = self.routable_listeners(address)  # type: ignore[operator]
         if not leading or leading >> found & 1:
             return found
         able = -1
@@ -183,7 +190,7 @@ class Identity:
                 able = number if able < 0 else able
         return found if able < 0 else able
 
-    def listener_towards(self, address: Address, preferred: int) -> int:
+    def compatible_listener(self, address: Address, preferred: int) -> int:
         """Return a listener with the address's transport and IP version, `preferred` first, or
         -1.
         """
@@ -192,7 +199,7 @@ class Identity:
             return preferred
         if address.transport == UDP:
             return self.v6 if address.is_v6 else self.v4
-        for index, other in enumerate(self.streams, STREAM_LISTENERS):
+        for index, other in enumerate(self.streams, FIRST_STREAM_LISTENER):
             if other.is_v6 == address.is_v6 and other.transport == address.transport:
                 return index
         return -1

@@ -7,7 +7,7 @@ from proxy.sip.address cimport Address
 from proxy.sip.headers cimport Via
 from proxy.sip.message cimport Message
 
-cdef int BRANCH_BYTES, SPIRALS, VIA
+cdef int BRANCH_BYTES, MAX_SPIRALS, VIA
 
 @cython.locals(message=Message, loop=bytes, values=list, index=Py_ssize_t, via=Via, below=Via,
                ours=bint)
@@ -15,7 +15,7 @@ cpdef bint has_looped(Relay relay, Address source) except *
 @cython.locals(origin=bytes)
 cdef bint is_same_sender(Via before, Via now, Address source) except *
 @cython.locals(count=int, via=Via)
-cpdef int visits(Relay relay) except -1
+cpdef int spiral_count(Relay relay) except -1
 @cython.locals(worker=WorkerContext, values=list, via=Via, below=Via, origin=bytes,
                index=Py_ssize_t)
-cpdef bytes first_branch(Relay relay)
+cpdef bytes first_pass_branch(Relay relay)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.constants import BRANCH_BYTES
-from proxy.core.next_hop.flows import way_back
+from proxy.core.next_hop.flows import response_destination
 from proxy.core.relay import Relay
 from proxy.core.signing.signer import hex_digits
 from proxy.limits import bounds
@@ -11,7 +11,7 @@ from proxy.sip.address import Address
 from proxy.sip.header_ids import VIA
 from proxy.sip.headers import Via, parse_via
 
-SPIRALS = bounds.SPIRALS
+MAX_SPIRALS = bounds.MAX_SPIRALS
 
 
 def has_looped(relay: Relay, source: Address) -> bool:
@@ -24,9 +24,9 @@ def has_looped(relay: Relay, source: Address) -> bool:
     message = relay.message
     if message.via_count == 1:
         return False  # a request that passed here has at least two Vias
-    if message.via_count > SPIRALS and visits(relay) > SPIRALS:
+    if message.via_count > MAX_SPIRALS and spiral_count(relay) > MAX_SPIRALS:
         return True
-    loop = hex_digits(relay.sign(), 8)
+    loop = hex_digits(relay.get_loop_hash(), 8)
     values = message.values(VIA)
     for index in range(len(values) - 1):
         if loop in values[index]:
@@ -45,7 +45,7 @@ def is_same_sender(before: Via, now: Via, source: Address) -> bool:
     return before.host == now.host and before.port == now.port and origin == source.host
 
 
-def visits(relay: Relay) -> int:
+def spiral_count(relay: Relay) -> int:
     """Return how many times a request has passed this server before."""
     count = 0
     if relay.message.via_count > 1:
@@ -56,7 +56,7 @@ def visits(relay: Relay) -> int:
     return count
 
 
-def first_branch(relay: Relay) -> bytes:
+def first_pass_branch(relay: Relay) -> bytes:
     """Return the branch with which a request first reached this server; b"" if it is new.
 
     Our Via can be forged, so its signed branch is verified.
@@ -67,7 +67,7 @@ def first_branch(relay: Relay) -> bytes:
         via = parse_via(values[index - 1])
         if worker.identity.is_listener(via.host, via.port):
             below = parse_via(values[index])
-            _, origin = way_back(via, below)
-            if worker.signer.is_ours(via.branch, below.branch, origin, relay.message):
+            _, origin = response_destination(via, below)
+            if worker.signer.verify_branch(via.branch, below.branch, origin, relay.message):
                 return below.branch
     return b""

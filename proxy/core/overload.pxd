@@ -1,22 +1,24 @@
 cimport cython
-from proxy.limits.overload cimport Shedder, draw
+from proxy.limits.overload cimport LoadShedder, shedding_hash
 from proxy.core.context cimport WorkerContext
 from proxy.shm.location_table cimport LocationTable
 from proxy.sip.address cimport Address
 from proxy.core.hooks cimport Feature
-from proxy.core.proxy_request cimport request_from
+from proxy.core.proxy_request cimport make_request
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int ADMIT, REFUSE, ESTABLISHED, REGISTER, REFRESH, OTHER, LOWER
+cdef int ADMIT, REFUSE, ESTABLISHED, REGISTER, REFRESH, OTHER, JITTER_MASK
 cdef int SHED_ANSWERED, SHED_LATE
-cdef dict KINDS, COUNTED
+cdef dict CLASS_BY_METHOD, SHED_COUNTERS
 
-@cython.locals(shedder=Shedder, kind=int, drawn="unsigned int", verdict=int)
-cpdef bint turns_away(WorkerContext worker, Message message, Address source, int listener) except -1
+@cython.locals(shedder=LoadShedder, kind=int, drawn="unsigned int", verdict=int)
+cpdef bint rejects_for_overload(
+    WorkerContext worker, Message message, Address source, int listener
+) except -1
 @cython.locals(earliest="unsigned int")
-cpdef bytes come_back(Shedder shedder, unsigned int drawn)
+cpdef bytes retry_after_header(LoadShedder shedder, unsigned int drawn)
 @cython.locals(kind=int)
-cpdef int kind_of(WorkerContext worker, Message message, Address source) except -1
+cpdef int shedding_class(WorkerContext worker, Message message, Address source) except -1
 @cython.locals(feature=Feature)
-cpdef bint is_known(WorkerContext worker, Message message, Address source) except -1
+cpdef bint is_known_registrant(WorkerContext worker, Message message, Address source) except -1

@@ -7,7 +7,7 @@ It runs after transaction matching, so retransmissions of accepted requests are 
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
-from proxy.core.proxy_request import request_from
+from proxy.core.proxy_request import make_request
 from proxy.errors import BadMessage
 from proxy.limits import overload
 from proxy.limits.counters import (
@@ -19,7 +19,7 @@ from proxy.limits.counters import (
     SHED_REFRESHES,
     SHED_REGISTERS,
 )
-from proxy.limits.overload import Shedder, draw
+from proxy.limits.overload import LoadShedder, shedding_hash
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
@@ -30,10 +30,10 @@ ESTABLISHED = overload.ESTABLISHED
 REGISTER = overload.REGISTER
 REFRESH = overload.REFRESH
 OTHER = overload.OTHER
-LOWER = 0xFFFF  # low half of the hash; the high half decided on admission
+JITTER_MASK = 0xFFFF  # low half of the hash; the high half decided on admission
 
 # BYE and similar methods without a To tag are not new work: the policy rejects them.
-KINDS = {
+CLASS_BY_METHOD = {
     "ACK": overload.ESTABLISHED,
     "BYE": overload.ESTABLISHED,
     "CANCEL": overload.ESTABLISHED,
@@ -43,7 +43,7 @@ KINDS = {
     "REGISTER": overload.REGISTER,
     "UPDATE": overload.ESTABLISHED,
 }
-COUNTED = {
+SHED_COUNTERS = {
     overload.INVITE: SHED_INVITES,
     overload.OPTIONS: SHED_OPTIONS,
     overload.OTHER: SHED_OTHERS,
@@ -52,36 +52,40 @@ COUNTED = {
 }
 
 
-def turns_away(worker: WorkerContext, message: Message, source: Address, listener: int) -> bool:
+def rejects_for_overload(
+    worker: WorkerContext, message: Message, source: Address, listener: int
+) -> bool:
     """Return True if a new request is shed; it is counted and, if time allows, gets a 503."""
     shedder = worker.shedder
-    kind = kind_of(worker, message, source)
-    drawn = draw(message.data, shedder.salt)
-    verdict = shedder.verdict(kind, drawn)
-    if verdict == ADMIT or worker.emergency.has(message):
+    kind = shedding_class(worker, message, source)
+    drawn = shedding_hash(message.data, shedder.salt)
+    verdict = shedder.decide_admission(kind, drawn)
+    if verdict == ADMIT or worker.emergency.matches_request(message):
         return False
-    worker.counters.add(SHED_LATE if shedder.late else COUNTED[kind], 1)
+    worker.counters.add(SHED_LATE if shedder.is_late else SHED_COUNTERS[kind], 1)
     if verdict == REFUSE:
         worker.counters.add(SHED_ANSWERED, 1)
-        request_from(worker, message, source, listener).refuse(503, come_back(shedder, drawn))
+        make_request(worker, message, source, listener).reject(
+            503, retry_after_header(shedder, drawn)
+        )
     return True
 
 
-def come_back(shedder: Shedder, drawn: int) -> bytes:
+def retry_after_header(shedder: LoadShedder, drawn: int) -> bytes:
     """Return a Retry-After line of up to twice the minimum, to spread out the retries."""
     earliest = shedder.retry_after
-    return b"Retry-After: %d\r\n" % (earliest + (drawn & LOWER) % (earliest + 1))
+    return b"Retry-After: %d\r\n" % (earliest + (drawn & JITTER_MASK) % (earliest + 1))
 
 
-def kind_of(worker: WorkerContext, message: Message, source: Address) -> int:
+def shedding_class(worker: WorkerContext, message: Message, source: Address) -> int:
     """Return a request's load shedding class; a REGISTER needs a location table lookup."""
-    kind: int = KINDS.get(message.method, OTHER)
+    kind: int = CLASS_BY_METHOD.get(message.method, OTHER)
     if kind == REGISTER:
-        return REFRESH if is_known(worker, message, source) else REGISTER
+        return REFRESH if is_known_registrant(worker, message, source) else REGISTER
     return ESTABLISHED if message.to_tag else kind
 
 
-def is_known(worker: WorkerContext, message: Message, source: Address) -> bool:
+def is_known_registrant(worker: WorkerContext, message: Message, source: Address) -> bool:
     """Return True if a REGISTER is for a registered AoR or responds to our challenge."""
     try:
         aor = worker.registrar.rules.domains.aor(parse_uri(message.to_addr.uri))

@@ -1,24 +1,24 @@
 cimport cython
 
-from proxy.transaction.timers cimport Timed
+from proxy.transaction.timers cimport TimerOwner
 
-cdef class Pending(Timed):
-    cdef public bint under_way
+cdef class Pending(TimerOwner):
+    cdef public bint in_progress
     cdef public bint done
     cdef public object result
     cdef public object waiter
-    cdef public Pendings queue
-    cdef promise(self)
+    cdef public PendingOperations queue
+    cdef init_state(self)
     cpdef object outcome(self)
-    @cython.locals(queue=Pendings)
+    @cython.locals(queue=PendingOperations)
     cpdef finish(self, object result)
-    @cython.locals(queue=Pendings)
-    cpdef fire(self, int timer, double now)
+    @cython.locals(queue=PendingOperations)
+    cpdef on_timer(self, int timer, double now)
 
-cdef class Pendings:
+cdef class PendingOperations:
     cdef readonly object timers
     cdef readonly object counters
-    cdef readonly int open
+    cdef readonly int count
     cpdef bint begin(self, Pending pending, double seconds, double now) except *
-    cpdef left(self)
-    cpdef too_late(self)
+    cpdef on_finished(self)
+    cpdef on_timed_out(self)

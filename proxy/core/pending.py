@@ -9,21 +9,21 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import Any, Protocol
 
-from proxy.limits.bounds import PENDING_SECONDS, PENDINGS
+from proxy.limits.bounds import MAX_LOOKUP_SECONDS, MAX_PENDING_LOOKUPS
 from proxy.limits.counters import PENDINGS_LATE, PENDINGS_REFUSED
 from proxy.shm.process_table import Counters
-from proxy.transaction.timers import Timed, Timers
+from proxy.transaction.timers import TimerOwner, Timers
 
 
-class Late:
+class TimedOut:
     """The result of an operation that timed out or could not be started; always false."""
 
     def __bool__(self) -> bool:
         return False
 
 
-LATE = Late()
-QUICK_SECONDS = 10.0  # shorter deadlines are rounded to tenths of a second
+TIMED_OUT = TimedOut()
+FINE_TIMER_SECONDS = 10.0  # shorter deadlines are rounded to tenths of a second
 
 
 class Waiter(Protocol):
@@ -33,19 +33,19 @@ class Waiter(Protocol):
         """Continue now that `pending` has completed."""
 
 
-class Pending(Timed):
-    """A future that a policy can await; `under_way` is True while its completion is expected."""
+class Pending(TimerOwner):
+    """A future that a policy can await; `in_progress` is True while its completion is expected."""
 
     def __init__(self) -> None:
-        self.promise()
+        self.init_state()
 
-    def promise(self) -> None:
+    def init_state(self) -> None:
         """Initialise the state; subclasses call this directly because `super()` is slow."""
-        self.under_way = False
+        self.in_progress = False
         self.done = False
         self.result: Any = None
         self.waiter: Waiter | None = None
-        self.queue: Pendings | None = None
+        self.queue: PendingOperations | None = None
 
     def __await__(self) -> Generator[Pending, None, Any]:
         if not self.done:
@@ -61,62 +61,62 @@ class Pending(Timed):
         if self.done:
             return
         self.done = True
-        self.under_way = False
+        self.in_progress = False
         self.result = result
         queue = self.queue
         self.queue = None
         if queue is not None:
-            queue.left()
+            queue.on_finished()
         waiter = self.waiter
         self.waiter = None
         if waiter is not None:
             waiter.resume(self)
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Complete with LATE because the deadline has passed."""
         if not self.done:
             queue = self.queue
             if queue is not None:
-                queue.too_late()
-            self.finish(LATE)
+                queue.on_timed_out()
+            self.finish(TIMED_OUT)
 
 
-class Pendings:
+class PendingOperations:
     """One worker's pending operations, limited in number and duration."""
 
     def __init__(self, timers: Timers, counters: Counters) -> None:
         self.timers = timers
         self.counters = counters
-        self.open = 0
+        self.count = 0
 
     def begin(self, pending: Pending, seconds: float, now: float) -> bool:
         """Start a deadline for `pending`; if too many are pending, finish it and return False.
 
         The duration is rounded, because the timers keep one queue per distinct duration.
         """
-        if self.open >= PENDINGS:
+        if self.count >= MAX_PENDING_LOOKUPS:
             self.counters.add(PENDINGS_REFUSED, 1)
-            pending.finish(LATE)
+            pending.finish(TIMED_OUT)
             return False
-        self.open += 1
-        pending.under_way = True
+        self.count += 1
+        pending.in_progress = True
         pending.queue = self
-        self.timers.start(now, rounded(seconds), pending, 0)
+        self.timers.start(now, round_timeout(seconds), pending, 0)
         return True
 
-    def left(self) -> None:
+    def on_finished(self) -> None:
         """Count one pending operation as finished."""
-        self.open -= 1
+        self.count -= 1
 
-    def too_late(self) -> None:
+    def on_timed_out(self) -> None:
         """Count one pending operation as timed out."""
         self.counters.add(PENDINGS_LATE, 1)
 
 
-def rounded(seconds: float) -> float:
+def round_timeout(seconds: float) -> float:
     """Round a timeout to tenths of a second below QUICK_SECONDS, else to whole seconds."""
-    if seconds >= PENDING_SECONDS:
-        return float(PENDING_SECONDS)
-    if seconds < QUICK_SECONDS:
+    if seconds >= MAX_LOOKUP_SECONDS:
+        return float(MAX_LOOKUP_SECONDS)
+    if seconds < FINE_TIMER_SECONDS:
         return max(1, round(seconds * 10)) / 10
     return float(round(seconds))

@@ -5,43 +5,43 @@ from __future__ import annotations
 from traceback import clear_frames, format_tb
 from types import TracebackType
 
-from proxy.limits.bounds import POLICY_FAULTS
+from proxy.limits.bounds import MAX_POLICY_ERROR_KINDS
 
-FRAMES = 8  # innermost frames that identify an error
+SIGNATURE_FRAMES = 8  # innermost frames that identify an error
 TRACE_CHARACTERS = 2_500
 
 
-class PolicyFaults:
+class PolicyErrors:
     """Counts of each distinct policy error in this worker."""
 
     def __init__(self) -> None:
-        self.times: dict[tuple[object, ...], int] = {}
+        self.counts: dict[tuple[object, ...], int] = {}
 
-    def note(self, error: BaseException) -> tuple[int, str]:
+    def record_error(self, error: BaseException) -> tuple[int, str]:
         """Count an exception; return its count and, only the first time, its traceback.
 
         Once the limit of distinct errors is reached, all new ones share a single count.
         """
         clear_frames(error.__traceback__)  # frees memory for logging after a MemoryError
-        key = cause(error)
-        if key not in self.times and len(self.times) >= POLICY_FAULTS:
+        key = error_signature(error)
+        if key not in self.counts and len(self.counts) >= MAX_POLICY_ERROR_KINDS:
             key = ()
-        times = self.times[key] = self.times.get(key, 0) + 1
+        times = self.counts[key] = self.counts.get(key, 0) + 1
         trace = "".join(format_tb(error.__traceback__))[-TRACE_CHARACTERS:] if times == 1 else ""
         return times, trace
 
 
-def cause(error: BaseException) -> tuple[object, ...]:
+def error_signature(error: BaseException) -> tuple[object, ...]:
     """Return the key that groups exceptions: class and traceback lines, not the message."""
     lines: list[tuple[str, int]] = []
     trace: TracebackType | None = error.__traceback__
     while trace is not None:
         lines.append((trace.tb_frame.f_code.co_filename, trace.tb_lineno))
         trace = trace.tb_next
-    return (type(error).__name__, *lines[-FRAMES:])
+    return (type(error).__name__, *lines[-SIGNATURE_FRAMES:])
 
 
-def place_of(error: BaseException) -> str:
+def policy_error_location(error: BaseException) -> str:
     """Return the policy file and line from which an exception came, skipping server frames."""
     place = "end of the policy"  # a missing await is detected when the policy ends
     trace: TracebackType | None = error.__traceback__
@@ -53,7 +53,7 @@ def place_of(error: BaseException) -> str:
     return place
 
 
-def is_told(times: int) -> bool:
+def should_log_occurrence(times: int) -> bool:
     """Return True if occurrence number `times` is logged: the 1st, 10th, 100th and so on."""
     while times >= 10 and times % 10 == 0:
         times //= 10

@@ -21,35 +21,35 @@ from proxy.sip.grammar import as_bytes
 if TYPE_CHECKING:
     from proxy.core.pending import Pending
 
-MOST: Final = 16
-FORGOTTEN: Final[list[str]] = []  # discarded by the currently running policy
+MAX_UNAWAITED: Final = 16
+UNAWAITED_CALLS: Final[list[str]] = []  # discarded by the currently running policy
 
 
-class Unawaited(RuntimeError):
+class MissingAwaitError(RuntimeError):
     """Raised when a policy continues without awaiting a result that it requested."""
 
 
-class Asked:
+class CheckedAwaitable:
     """Wrapper for an awaitable of the policy API that reports if it is never awaited."""
 
-    __slots__ = ("_code", "_is_awaited", "_name", "_promise")
+    __slots__ = ("_awaitable", "_code", "_is_awaited", "_name")
 
-    def __init__(self, name: str, promise: Pending | Coroutine[Any, Any, Any]) -> None:
+    def __init__(self, name: str, awaitable: Pending | Coroutine[Any, Any, Any]) -> None:
         frame = sys._getframe(1)
         while frame.f_back and str(frame.f_globals.get("__name__")).startswith("proxy."):
             frame = frame.f_back  # server frames exist only in uncompiled builds
         self._code = frame.f_code
         self._is_awaited = False
         self._name = name
-        self._promise = promise
+        self._awaitable = awaitable
 
     def __await__(self) -> Generator[Any, Any, Any]:
         self._is_awaited = True
-        return self._promise.__await__()
+        return self._awaitable.__await__()
 
     def __bool__(self) -> bool:
         self._is_awaited = True  # the exception below reports it
-        raise Unawaited(f"missing await for {self._name}()")
+        raise MissingAwaitError(f"missing await for {self._name}()")
 
     def __getattr__(self, name: str) -> Any:
         self._is_awaited = True
@@ -58,14 +58,14 @@ class Asked:
     def __del__(self) -> None:
         if self._is_awaited:
             return
-        if isinstance(self._promise, Coroutine):
-            self._promise.close()
-        if not keeps_for_later(self._code) and len(FORGOTTEN) < MOST:
-            FORGOTTEN.append(self._name)
+        if isinstance(self._awaitable, Coroutine):
+            self._awaitable.close()
+        if not awaits_variable(self._code) and len(UNAWAITED_CALLS) < MAX_UNAWAITED:
+            UNAWAITED_CALLS.append(self._name)
 
 
 @lru_cache(256)
-def keeps_for_later(code: CodeType) -> bool:
+def awaits_variable(code: CodeType) -> bool:
     """Return True if a function awaits a variable, so it may validly skip that await."""
     steps = pairwise(step for step in dis.get_instructions(code) if step.opname != "CACHE")
     return any(
@@ -73,17 +73,17 @@ def keeps_for_later(code: CodeType) -> bool:
     )
 
 
-def note_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
+def record_unawaited_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
     """Record a coroutine that Python reports as never awaited."""
-    if len(FORGOTTEN) < MOST:
-        FORGOTTEN.append(getattr(coroutine, "__qualname__", "a coroutine"))
+    if len(UNAWAITED_CALLS) < MAX_UNAWAITED:
+        UNAWAITED_CALLS.append(getattr(coroutine, "__qualname__", "a coroutine"))
 
 
 # Python's own warning would appear only once, unseen, and would not fail the request.
-warnings._warn_unawaited_coroutine = note_coroutine  # type: ignore[attr-defined]
+warnings._warn_unawaited_coroutine = record_unawaited_coroutine  # type: ignore[attr-defined]
 
 
-def taking_text(method: Callable[..., Any]) -> Callable[..., Any]:
+def accepting_str(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a method that takes bytes arguments so that it also accepts str."""
 
     def called(self: Any, *texts: str | bytes) -> Any:

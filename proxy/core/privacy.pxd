@@ -8,12 +8,12 @@ from proxy.sip.uri cimport Uri, parse_uri
 
 cdef int P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, PRIVACY, PROXY_AUTHORIZATION
 cdef int REMOTE_PARTY_ID
-cdef tuple WISHES, NOBODY
+cdef tuple PRIVACY_VALUES, ANONYMOUS_USERS
 
-cpdef bint may_withhold(Message message) except *
+cpdef bint has_privacy_header(Message message) except *
 cpdef bint withholds_identity(Message message, HeaderChanges changes) except *
-cpdef bint is_nobody(Uri uri) except *
+cpdef bint is_anonymous_uri(Uri uri) except *
 @cython.locals(uri=Uri, value=bytes, said=bytes)
-cpdef Uri caller_of(Message message)
+cpdef Uri claimed_caller_uri(Message message)
 @cython.locals(given=Credentials)
-cpdef bytes realm_shown(Message message)
+cpdef bytes credentials_realm(Message message)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from proxy.core.header_changes import HeaderChanges, named_alike
+from proxy.core.header_changes import HeaderChanges, header_name_key
 from proxy.sip.address import Address
 from proxy.sip.credentials import parse_credentials
 from proxy.sip.header_ids import (
@@ -31,45 +31,46 @@ from proxy.sip.uri import Uri, parse_uri
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
 
-IDENTITY = (b"P-Asserted-Identity", b"P-Preferred-Identity", b"Remote-Party-ID")
-WISHES = (b"id", b"user", b"header", b"full")  # Privacy values; "full" predates RFC 3323
-HIDES = re.compile(rb"""; *privacy *= *"?(?!off\b)[a-z]""", re.IGNORECASE)  # in Remote-Party-ID
-NOBODY = (b"", b"anonymous", b"restricted", b"unavailable", b"unknown")
+IDENTITY_HEADERS = (b"P-Asserted-Identity", b"P-Preferred-Identity", b"Remote-Party-ID")
+PRIVACY_VALUES = (b"id", b"user", b"header", b"full")  # Privacy values; "full" predates RFC 3323
+# in Remote-Party-ID
+RPID_PRIVACY_PATTERN = re.compile(rb"""; *privacy *= *"?(?!off\b)[a-z]""", re.IGNORECASE)
+ANONYMOUS_USERS = (b"", b"anonymous", b"restricted", b"unavailable", b"unknown")
 
 
-def may_withhold(message: Message) -> bool:
+def has_privacy_header(message: Message) -> bool:
     """Return True if a message has a Privacy or Remote-Party-ID header."""
     return message.has(PRIVACY) or message.has(REMOTE_PARTY_ID)
 
 
 def withholds_identity(message: Message, changes: HeaderChanges | None) -> bool:
     """Return True if a message, with `changes` applied, asks for identity privacy."""
-    if not may_withhold(message) and (changes is None or not changes.lines):
+    if not has_privacy_header(message) and (changes is None or not changes.lines):
         return False
     if changes is None:
         lines, parties = message.headers(PRIVACY), message.headers(REMOTE_PARTY_ID)
     else:
-        lines, parties = changes.final(b"Privacy"), changes.final(b"Remote-Party-ID")
+        lines, parties = changes.final_values(b"Privacy"), changes.final_values(b"Remote-Party-ID")
     wishes = {wish.strip().lower() for line in lines for wish in re.split(b"[;,]", line)}
-    return not wishes.isdisjoint(WISHES) or any(map(HIDES.search, parties))
+    return not wishes.isdisjoint(PRIVACY_VALUES) or any(map(RPID_PRIVACY_PATTERN.search, parties))
 
 
 def without_identity(lines: bytes) -> bytes:
     """Return a target's added header lines without any identity headers."""
-    hidden = [named_alike(name) for name in IDENTITY]
+    hidden = [header_name_key(name) for name in IDENTITY_HEADERS]
     kept = lines.splitlines(keepends=True)
-    return b"".join(one for one in kept if named_alike(one.partition(b":")[0]) not in hidden)
+    return b"".join(one for one in kept if header_name_key(one.partition(b":")[0]) not in hidden)
 
 
-def is_nobody(uri: Uri) -> bool:
+def is_anonymous_uri(uri: Uri) -> bool:
     """Return True if a From URI denotes an anonymous caller."""
-    return uri.host.endswith(b".invalid") or uri.user.lower() in NOBODY
+    return uri.host.endswith(b".invalid") or uri.user.lower() in ANONYMOUS_USERS
 
 
-def caller_of(message: Message) -> Uri | None:
+def claimed_caller_uri(message: Message) -> Uri | None:
     """Return the caller's claimed URI from From or an identity header; None if anonymous."""
     uri = parse_uri(message.from_uri)
-    if not is_nobody(uri):
+    if not is_anonymous_uri(uri):
         return uri
     for header in (P_PREFERRED_IDENTITY, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID):
         value = message.header(header)
@@ -79,7 +80,7 @@ def caller_of(message: Message) -> Uri | None:
     return None
 
 
-def realm_shown(message: Message) -> bytes:
+def credentials_realm(message: Message) -> bytes:
     """Return the realm of a request's Proxy-Authorization, or b"" if there is none."""
     for value in message.headers(PROXY_AUTHORIZATION):
         given = parse_credentials(value)
@@ -93,10 +94,10 @@ def is_trusted(worker: WorkerContext, address: Address) -> bool:
     return any(feature.is_trusted(address) for feature in worker.features.is_trusted)
 
 
-def withheld_lines(
+def identity_removal_edits(
     worker: WorkerContext, answer: Message, caller: Address
 ) -> tuple[tuple[int, None], ...]:
     """Return the edits that remove a withheld identity from a response to an untrusted peer."""
     if not withholds_identity(answer, None) or is_trusted(worker, caller):
         return ()
-    return tuple((index, None) for name in IDENTITY for index in answer.lines_named(name))
+    return tuple((index, None) for name in IDENTITY_HEADERS for index in answer.lines_named(name))

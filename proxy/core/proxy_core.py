@@ -13,9 +13,14 @@ import cython
 from proxy.constants import INTERNAL_LISTENER
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Handler, topology_of
-from proxy.core.overload import turns_away
-from proxy.core.proxy_request import ProxyRequest, request_from
-from proxy.core.stateless import ack_passed_on, send_ack, send_back, send_on
+from proxy.core.overload import rejects_for_overload
+from proxy.core.proxy_request import ProxyRequest, make_request
+from proxy.core.stateless import (
+    forward_ack_fast,
+    forward_stateless_request,
+    handle_unmatched_ack,
+    handle_unmatched_response,
+)
 from proxy.errors import BadMessage, BadUri
 from proxy.limits.counters import (
     BAD_MSG_HDR,
@@ -37,35 +42,35 @@ from proxy.limits.counters import (
     TM_RECEIVED_REPLIES,
 )
 from proxy.sip import scanner
-from proxy.sip.address import Address, address_from
+from proxy.sip.address import Address, address_from_sockaddr
 from proxy.sip.message import Message, parse
-from proxy.sip.parse_error_response import refusal, refusal_address
+from proxy.sip.parse_error_response import build_parse_error_response, parse_error_destination
 from proxy.sip.patching import reason_lines
-from proxy.sip.scanner import classify
+from proxy.sip.scanner import classify_datagram
 from proxy.sip.stun import stun_binding_response
-from proxy.transaction.states import Found
+from proxy.transaction.states import MatchResult
 
 if not cython.compiled:
 
-    def is_awaited(worker: WorkerContext, data: bytes, listener: int) -> bool:
+    def may_use_response_fast_path(worker: WorkerContext, data: bytes, listener: int) -> bool:
         """Return False: the response fast path exists only in compiled builds."""
         return False
 
-    def passed_on(worker: WorkerContext, data: bytes, listener: int) -> bool:
+    def forward_response_fast(worker: WorkerContext, data: bytes, listener: int) -> bool:
         """Return False: without the compiled fast path, no response is forwarded by it."""
         return False
 
 
-ABSORBED = int(Found.ABSORBED)
-NEW_REQUEST = int(Found.NEW_REQUEST)
-SPARE_RESPONSE = int(Found.SPARE_RESPONSE)
-STRAY_ACK = int(Found.STRAY_ACK)
-STRAY_RESPONSE = int(Found.STRAY_RESPONSE)
+ABSORBED = int(MatchResult.ABSORBED)
+NEW_REQUEST = int(MatchResult.NEW_REQUEST)
+SPARE_RESPONSE = int(MatchResult.SPARE_RESPONSE)
+STRAY_ACK = int(MatchResult.STRAY_ACK)
+STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
 KIND_SIP = scanner.SIP
 KIND_STUN = scanner.STUN
 TRACE_CHARACTERS = 2_500
-UNREAD = object()  # placeholder for a response that the fast path may forward without parsing
-STAGE = 32  # messages parsed together before any is handled (see ARCHITECTURE.md)
+UNPARSED = object()  # placeholder for a response that the fast path may forward without parsing
+PARSE_GROUP_SIZE = 32  # messages parsed together before any is handled (see ARCHITECTURE.md)
 
 
 class ProxyCore:
@@ -74,7 +79,7 @@ class ProxyCore:
     def __init__(self, worker: WorkerContext, policy: Handler) -> None:
         self.worker = worker
         self.policy = policy
-        self.renames = False  # whether the policy ever rewrites the caller's identity
+        self.rewrites_caller = False  # whether the policy ever rewrites the caller's identity
 
     def receive_batch(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Process a batch of (listener, sockaddr, receive time in ns, data) datagrams.
@@ -86,59 +91,63 @@ class ProxyCore:
         layer = self.worker.layer
         start = 0
         while start < len(batch):
-            part = batch[start : start + STAGE]
+            part = batch[start : start + PARSE_GROUP_SIZE]
             found = [
-                UNREAD if is_awaited(self.worker, data, listener) else read(listener, data)
+                UNPARSED
+                if may_use_response_fast_path(self.worker, data, listener)
+                else parse_datagram(listener, data)
                 for listener, _, _, data in part
             ]
             answers = 0  # bitmask of the datagrams that are responses
             for index in range(len(found)):
                 one = found[index]
-                if one is UNREAD:
+                if one is UNPARSED:
                     answers |= 1 << index
                 elif isinstance(one, Message):
                     message = one
                     if not message.is_request:
                         answers |= 1 << index
-                    layer.expect(message)
+                    layer.prefetch(message)
             if answers:
-                self.take_some(part, found, answers)
-            self.take_some(part, found, ~answers)
-            start += STAGE
+                self.handle_selected(part, found, answers)
+            self.handle_selected(part, found, ~answers)
+            start += PARSE_GROUP_SIZE
 
-    def take_some(
-        self, part: list[tuple[int, bytes, int, bytes]], found: list[object], which: int
+    def handle_selected(
+        self, part: list[tuple[int, bytes, int, bytes]], parsed: list[object], mask: int
     ) -> None:
-        """Handle the parsed datagrams that are selected by the bitmask `which`."""
+        """Handle the parsed datagrams that are selected by the bitmask `mask`."""
         shedder = self.worker.shedder
         for index in range(len(part)):
-            if not which >> index & 1:
+            if not mask >> index & 1:
                 continue
             listener, sockaddr, received_ns, data = part[index]
             if shedder.aged_before_ns:
-                shedder.note_age(received_ns)
-            self.take(found[index], data, sockaddr, listener)
+                shedder.classify_age(received_ns)
+            self.handle_datagram(parsed[index], data, sockaddr, listener)
 
-    def take(self, found: object, data: bytes, sockaddr: bytes, listener: int) -> None:
-        """Handle one result of `read`; an exception affects only this datagram."""
+    def handle_datagram(self, parsed: object, data: bytes, sockaddr: bytes, listener: int) -> None:
+        """Handle one result of `parse_datagram`; an exception affects only this datagram."""
         try:
             if listener == INTERNAL_LISTENER:
                 self.run_internal_message(data)
-            elif found is UNREAD:
-                self.receive(data, address_from(sockaddr), listener)
+            elif parsed is UNPARSED:
+                self.receive(data, address_from_sockaddr(sockaddr), listener)
             else:
-                self.act(found, data, address_from(sockaddr), listener)
+                self.dispatch_parsed(parsed, data, address_from_sockaddr(sockaddr), listener)
         except Exception as error:  # noqa: BLE001 - a datagram must not cost a worker its calls
-            self.apologise(error, data, sockaddr, listener)
+            self.on_internal_error(error, data, sockaddr, listener)
 
-    def apologise(self, error: Exception, data: bytes, sockaddr: bytes, listener: int) -> None:
+    def on_internal_error(
+        self, error: Exception, data: bytes, sockaddr: bytes, listener: int
+    ) -> None:
         """Log an exception raised while handling a datagram, and reply 500 statelessly."""
-        self.survive(error, data[:80].partition(b"\r\n")[0])
+        self.log_internal_error(error, data[:80].partition(b"\r\n")[0])
         if listener != INTERNAL_LISTENER:
             apology = BadMessage("Internal Error", 500)
-            self.answer_without_state(data, apology, address_from(sockaddr), listener)
+            self.reply_stateless(data, apology, address_from_sockaddr(sockaddr), listener)
 
-    def survive(self, error: Exception, message: bytes = b"") -> None:
+    def log_internal_error(self, error: Exception, message: bytes = b"") -> None:
         """Count and log an internal error raised by a datagram or timer."""
         self.worker.counters.add(INTERNAL_ERRORS, 1)
         trace = "".join(format_tb(error.__traceback__))[-TRACE_CHARACTERS:]
@@ -153,67 +162,69 @@ class ProxyCore:
 
     def receive(self, data: bytes, source: Address, listener: int) -> None:
         """Handle one datagram from the network, trying the response fast path first."""
-        if not passed_on(self.worker, data, listener):
-            self.act(read(listener, data), data, source, listener)
+        if not forward_response_fast(self.worker, data, listener):
+            self.dispatch_parsed(parse_datagram(listener, data), data, source, listener)
 
-    def act(self, found: object, data: bytes, source: Address, listener: int) -> None:
-        """Dispatch a result of `read` as a request, a response or a non-SIP datagram."""
+    def dispatch_parsed(self, parsed: object, data: bytes, source: Address, listener: int) -> None:
+        """Dispatch a result of `parse_datagram` as a request, a response or a non-SIP datagram."""
         try:
-            if not isinstance(found, Message):
-                self.answer_other(found, data, source, listener)
+            if not isinstance(parsed, Message):
+                self.handle_non_sip(parsed, data, source, listener)
                 return
-            message = found
+            message = parsed
             if message.is_request:
                 self.receive_request(message, source, listener)
             else:
                 self.receive_response(message, source, listener)
         except BadMessage as error:
-            self.refuse(data, error, source, listener)
+            self.reject_malformed(data, error, source, listener)
 
-    def answer_other(self, found: object, data: bytes, source: Address, listener: int) -> None:
+    def handle_non_sip(self, parsed: object, data: bytes, source: Address, listener: int) -> None:
         """Handle a parse error or a keepalive; STUN binding requests get a response.
 
         A CRLF keepalive gets none, because RFC 5626 §3.5.1 defines no pong for UDP.
         """
         # re-raising would create a reference cycle via the traceback
-        if isinstance(found, BadMessage):
-            self.refuse(data, found, source, listener)
-        elif isinstance(found, Exception):
-            self.apologise(found, data, source.sockaddr, listener)
-        elif classify(data) == KIND_STUN:
+        if isinstance(parsed, BadMessage):
+            self.reject_malformed(data, parsed, source, listener)
+        elif isinstance(parsed, Exception):
+            self.on_internal_error(parsed, data, source.sockaddr, listener)
+        elif classify_datagram(data) == KIND_STUN:
             self.worker.counters.add(STUN, 1)
             answer = stun_binding_response(data, source)
             if answer:
-                self.worker.layer.send(answer, source, listener)
+                self.worker.layer.send_stateless(answer, source, listener)
         else:
             self.worker.counters.add(KEEPALIVES, 1)
 
-    def refuse(self, data: bytes, error: BadMessage, source: Address, listener: int) -> None:
+    def reject_malformed(
+        self, data: bytes, error: BadMessage, source: Address, listener: int
+    ) -> None:
         """Count a malformed message, and reply 4xx if it is a request that can be replied to."""
         counters = self.worker.counters
         counters.add(BAD_MSG_HDR, 1)
         if isinstance(error, BadUri):
             counters.add(BAD_URIS_RCVD, 1)
         self.worker.log.debug("malformed message", source=source.hostport, error=error.reason)
-        if self.answer_without_state(data, error, source, listener):
+        if self.reply_stateless(data, error, source, listener):
             counters.add(ERR_REQUESTS, 1)
         else:
             counters.add(DROPPED_MALFORMED, 1)
             if data.startswith(b"SIP/2.0 "):
                 counters.add(ERR_REPLIES, 1)
 
-    def answer_without_state(
+    def reply_stateless(
         self, data: bytes, error: BadMessage, source: Address, listener: int
     ) -> bool:
         """Send a stateless error response to raw data; return False if none can be built."""
-        answer = refusal(data, error, source)
+        answer = build_parse_error_response(data, error, source)
         if answer is None:
             return False
         counters = self.worker.counters
         counters.add(SL_SENT_REPLIES, 1)
         counters.add(SL_SENT_ERR_REPLIES, 1)
         counters.add(SL_CLASS_REPLIES + error.status // 100, 1)
-        self.worker.layer.send(answer, refusal_address(answer, source), listener)
+        self.worker.layer.send_stateless(answer, parse_error_destination(answer, source), listener)
         return True
 
     def receive_request(self, message: Message, source: Address, listener: int) -> None:
@@ -225,14 +236,16 @@ class ProxyCore:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
         elif found == STRAY_ACK:
-            if not ack_passed_on(worker, message, source, listener):
-                send_ack(request_from(worker, message, source, listener), self.renames)
+            if not forward_ack_fast(worker, message, source, listener):
+                handle_unmatched_ack(
+                    make_request(worker, message, source, listener), self.rewrites_caller
+                )
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
-            self.cancel(request_from(worker, message, source, listener))
+            self.receive_cancel(make_request(worker, message, source, listener))
         elif found == NEW_REQUEST and not (
-            worker.shedder.active and turns_away(worker, message, source, listener)
+            worker.shedder.active and rejects_for_overload(worker, message, source, listener)
         ):
-            request_from(worker, message, source, listener).run(self.policy)
+            make_request(worker, message, source, listener).run(self.policy)
 
     def receive_response(self, message: Message, source: Address, listener: int) -> None:
         """Pass a response to its client transaction, or forward it if our Via branch is valid."""
@@ -240,26 +253,26 @@ class ProxyCore:
         worker.counters.add(RCV_REPLIES, 1)
         found = worker.layer.receive(message, worker.now)
         if found == STRAY_RESPONSE:
-            send_back(worker, message, source, listener)
+            handle_unmatched_response(worker, message, source, listener)
             return
         worker.counters.add(TM_RECEIVED_REPLIES, 1)
-        if found == SPARE_RESPONSE and worker.tell_nodes is not None:
-            worker.tell_nodes(message.data)
+        if found == SPARE_RESPONSE and worker.send_to_anycast_peers is not None:
+            worker.send_to_anycast_peers(message.data)
 
-    def cancel(self, request: ProxyRequest) -> None:
+    def receive_cancel(self, request: ProxyRequest) -> None:
         """Reply to a CANCEL and cancel its INVITE, or forward it statelessly (§9.2, §16.10)."""
         worker = self.worker
-        server = worker.layer.invite_of(request.message)
+        server = worker.layer.find_cancelled_invite(request.message)
         if server is None:
-            if not send_on(request, self.renames):
+            if not forward_stateless_request(request, self.rewrites_caller):
                 request.reply(481)
             return
         invite = server.user
         came = request.message
         if (
             isinstance(invite, ProxyRequest)
-            and not is_of_call(came, invite.message)
-            and not is_of_call(meant(worker, came), invite.message)
+            and not cancel_matches_invite(came, invite.message)
+            and not cancel_matches_invite(unhide_cancel(worker, came), invite.message)
         ):
             worker.counters.add(DROP_REQUESTS, 1)  # forged CANCEL with a guessed branch
             return
@@ -268,13 +281,13 @@ class ProxyCore:
             invite.cancel(reason_lines(request.message), worker.now)
 
 
-def meant(worker: WorkerContext, cancel: Message) -> Message:
+def unhide_cancel(worker: WorkerContext, cancel: Message) -> Message:
     """Return a CANCEL with topology hiding undone."""
     found = topology_of(worker).restore_request(cancel)
     return cancel if found is None else found[0]
 
 
-def is_of_call(cancel: Message, invite: Message) -> bool:
+def cancel_matches_invite(cancel: Message, invite: Message) -> bool:
     """Return True if a CANCEL has its INVITE's Call-ID, From tag and CSeq (§9.1).
 
     The source address is not compared: mobile phones change it during a call, and carriers send
@@ -287,9 +300,9 @@ def is_of_call(cancel: Message, invite: Message) -> bool:
     )
 
 
-def read(listener: int, data: bytes) -> object:
+def parse_datagram(listener: int, data: bytes) -> object:
     """Parse a datagram. Return the message, the parse exception, or None if it is not SIP."""
-    if listener == INTERNAL_LISTENER or classify(data) != KIND_SIP:
+    if listener == INTERNAL_LISTENER or classify_datagram(data) != KIND_SIP:
         return None
     try:
         return parse(data)

@@ -3,19 +3,19 @@ from proxy.constants cimport reason_phrase
 from proxy.core.context cimport WorkerContext
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.hooks cimport DialogObserver
-from proxy.core.privacy cimport caller_of, is_nobody, realm_shown
+from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credentials_realm
 from proxy.core.request cimport Outcome, ServerRequest
-from proxy.core.targets cimport ways_to
+from proxy.core.targets cimport reachable_targets
 from proxy.core.user cimport User
 from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address
-from proxy.sip.grammar cimport cut, holds
+from proxy.sip.grammar cimport slice_bytes, contains_text
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef list FORGOTTEN
+cdef list UNAWAITED_CALLS
 cdef bytes NO_PHONE
 
 cdef class ProxyRequest(ServerRequest):
@@ -38,4 +38,4 @@ cdef class ProxyRequest(ServerRequest):
 @cython.locals(target=Target)
 cdef check_targets(WorkerContext worker, list targets)
 @cython.locals(made=ProxyRequest, kind=type)
-cpdef ProxyRequest request_from(WorkerContext worker, Message message, Address source, int listener)
+cpdef ProxyRequest make_request(WorkerContext worker, Message message, Address source, int listener)

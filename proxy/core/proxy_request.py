@@ -7,11 +7,11 @@ import cython
 from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
-from proxy.core.policy_usage import FORGOTTEN
-from proxy.core.privacy import caller_of, is_nobody, is_trusted, realm_shown
+from proxy.core.policy_usage import UNAWAITED_CALLS
+from proxy.core.privacy import claimed_caller_uri, credentials_realm, is_anonymous_uri, is_trusted
 from proxy.core.request import Outcome, ServerRequest
 from proxy.core.runner import Text
-from proxy.core.targets import ways_to
+from proxy.core.targets import reachable_targets
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.rejection_sources import NO_PHONE
@@ -22,7 +22,7 @@ from proxy.sip.message import Message
 from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
-    from proxy.sip.grammar import cut, holds
+    from proxy.sip.grammar import contains_text, slice_bytes
 
 
 class ProxyRequest(ServerRequest):
@@ -44,15 +44,15 @@ class ProxyRequest(ServerRequest):
         """True if the Request-URI names a local domain or listener, or an emergency service."""
         identity = self.worker.identity
         text = self.relaying.request_uri
-        plain = not holds(text, b"@")  # typical of keepalives, which reuse a few URIs
+        plain = not contains_text(text, b"@")  # typical of keepalives, which reuse a few URIs
         if plain and self._uri is None:
-            self._uri = identity.known(text)
+            self._uri = identity.cached_uri(text)
             if self._uri is not None:
                 return True
         uri = self._parsed_uri()
         if identity.is_ours(uri):
             if plain:
-                identity.remember(uri)
+                identity.cache_uri(uri)
             return True
         return not uri.is_sip and self.is_emergency
 
@@ -64,7 +64,7 @@ class ProxyRequest(ServerRequest):
         For a new call these headers therefore count only from a gateway or a trusted address.
         """
         emergency, message = self.worker.emergency, self.message
-        if not emergency.has(message):
+        if not emergency.matches_request(message):
             return False
         if self.in_dialog or emergency.is_dialled(message):
             return True
@@ -81,14 +81,14 @@ class ProxyRequest(ServerRequest):
             return True
         identity = self.worker.identity
         uri = parse_uri(self.message.from_uri)
-        if identity.names_us(uri):
+        if identity.is_local_user_uri(uri):
             return True
-        if not is_nobody(uri):
+        if not is_anonymous_uri(uri):
             return False
-        caller = caller_of(self.message)
+        caller = claimed_caller_uri(self.message)
         if caller is not None:
-            return identity.names_us(caller)
-        realm = realm_shown(self.message)
+            return identity.is_local_user_uri(caller)
+        realm = credentials_realm(self.message)
         if not realm:
             return False
         for feature in self.worker.features.serves_realm:
@@ -104,22 +104,22 @@ class ProxyRequest(ServerRequest):
     def _is_from_colleague(self) -> bool:
         """Compute `is_from_colleague`, quickly if From and Request-URI have the same host."""
         domains, host = self.worker.registrar.rules.domains, self._parsed_uri().host
-        home = domains.home_of(host)
+        home = domains.local_domain_of(host)
         if self.forwarder is not None:
             return home is not None and home == self.forwarder.domain
         if home is None:
             return False
         data, start, end = self.message.data, self.message.from_at[2], self.message.from_at[3]
-        is_alike = cut(data, end - len(host) - 1, end) == b"@" + host
+        is_alike = slice_bytes(data, end - len(host) - 1, end) == b"@" + host
         # With another scheme the host is not a local domain, and would not be authenticated.
         if (
             is_alike
-            and cut(data, start, start + 4) == b"sip:"
+            and slice_bytes(data, start, start + 4) == b"sip:"
             and self.worker.identity.serves(host)
         ):
             return True
-        caller = caller_of(self.message)
-        return caller is not None and is_colleague(self.worker, caller, home)
+        caller = claimed_caller_uri(self.message)
+        return caller is not None and is_same_tenant(self.worker, caller, home)
 
     @property
     def has_route(self) -> bool:
@@ -140,13 +140,13 @@ class ProxyRequest(ServerRequest):
         worker = self.worker
         uri = None if uri is None else as_bytes(uri)
         called = self._parsed_uri() if uri is None else parse_uri(uri)
-        found = worker.registrar.phones_of(called, self.method, worker.wall)
+        found = worker.registrar.lookup_targets(called, self.method, worker.wall)
         if not found and uri is None and self.is_emergency:
-            for number in worker.emergency.addresses(worker.identity.host):
+            for number in worker.emergency.number_uris(worker.identity.host):
                 found += self.lookup(number)
         if not found:
             self.refuser = NO_PHONE
-        return ways_to(worker, self, uri or self.relaying.request_uri, found)
+        return reachable_targets(worker, self, uri or self.relaying.request_uri, found)
 
     @property
     def dialog(self) -> Dialog | None:
@@ -165,11 +165,11 @@ class ProxyRequest(ServerRequest):
     def add_header(self, name: Text, value: Text, target: Target | None = None) -> None:
         """Add a header line to the forwarded request, or only to the branch for `target`."""
         if target is None:
-            self.relaying.amended().add(as_bytes(name), as_bytes(value))
+            self.relaying.header_changes().add(as_bytes(name), as_bytes(value))
             return
         lines = HeaderChanges(self.message)
         lines.add(as_bytes(name), as_bytes(value))
-        target.headers += lines.insert()
+        target.headers += lines.added_lines()
 
     def reply(self, status: int, reason: Text = "", headers: Text = b"", body: Text = b"") -> None:
         """Send a response to the request; `headers` are complete lines, including CRLF."""
@@ -184,13 +184,15 @@ class ProxyRequest(ServerRequest):
         if headers and (not headers.endswith(b"\r\n") or b"\0" in headers):
             raise ValueError("headers must be complete lines, each ending in CRLF")
         phrase = reason.encode() if reason else reason_phrase(status)
-        if status >= 200 and (self.unconfirmed or FORGOTTEN):
-            raise self.forgotten()
-        forwarded = self.forwarder is not None and self.been is not None
+        if status >= 200 and (self.auth_unawaited or UNAWAITED_CALLS):
+            raise self.missing_await_error()
+        forwarded = self.forwarder is not None and self.visited_aors is not None
         if status >= 300 and forwarded:  # a redirect's failure is not sent to the caller
-            self.unplaced = status
+            self.fallback_status = status
             return
-        self.answer(status, phrase, headers, body if isinstance(body, bytes) else as_bytes(body))
+        self.send_response(
+            status, phrase, headers, body if isinstance(body, bytes) else as_bytes(body)
+        )
 
     def drop(self) -> None:
         """Do not answer at all."""
@@ -212,8 +214,8 @@ class ProxyRequest(ServerRequest):
         With `ring_on`, a 6xx does not cancel the other branches. If an earlier relay is still
         running, the targets are added to it.
         """
-        if self.unconfirmed or FORGOTTEN:
-            raise self.forgotten()
+        if self.auth_unawaited or UNAWAITED_CALLS:
+            raise self.missing_await_error()
         if targets is not None:
             check_targets(self.worker, targets)
         return self.forward(targets, timeout, silence, ring_on)
@@ -229,18 +231,18 @@ def check_targets(worker: WorkerContext, targets: list[Target]) -> None:
             raise ValueError(f"{target.socket!r} is not one of the listeners: {names}")
 
 
-def is_colleague(worker: WorkerContext, user: Uri, home: bytes) -> bool:
+def is_same_tenant(worker: WorkerContext, user: Uri, home: bytes) -> bool:
     """Return True if `user` is in the domain `home`; without `use_domain`, any local domain.
 
     A URI with a local address but a foreign port does not count, because it is never challenged.
     """
     domains = worker.registrar.rules.domains
-    own = domains.home_of(user.host)
-    is_one = own is not None and (not domains.apart or own == home)
-    return is_one and worker.identity.names_us(user)
+    own = domains.local_domain_of(user.host)
+    is_one = own is not None and (not domains.has_separate_users or own == home)
+    return is_one and worker.identity.is_local_user_uri(user)
 
 
-def request_from(
+def make_request(
     worker: WorkerContext, message: Message, source: Address, listener: int
 ) -> ProxyRequest:
     """Create a `Request` without calling the class, which costs as much as most policies."""
@@ -250,10 +252,10 @@ def request_from(
     return made
 
 
-def call_from(
+def make_billed_request(
     worker: WorkerContext, invite: Message, source: Address, listener: int, user: User | None
 ) -> ProxyRequest:
     """Create a `Request` for a server-generated INVITE that is billed to `user`."""
-    made = request_from(worker, invite, source, listener)
+    made = make_request(worker, invite, source, listener)
     made.forwarder = user
     return made

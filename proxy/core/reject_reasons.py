@@ -11,12 +11,12 @@ from proxy.core.relay import Relay
 from proxy.dialog.rejection_sources import (
     FORBIDDEN_TARGET,
     GATEWAY,
-    KINDS,
     MEDIA,
     NO_ANSWER,
     NO_PHONE,
     PHONE,
     POLICY,
+    REJECTION_SOURCES,
     SERVER,
 )
 from proxy.errors import BadMessage
@@ -26,57 +26,57 @@ from proxy.registrar.lookup import Target
 from proxy.sip.uri import parse_uri
 
 # only these statuses are attributed to an empty lookup
-OF_NO_PHONE = frozenset({404, 410, 480, 604})
-LONGEST = 200  # maximum bytes kept of values from the network
+NO_CONTACT_STATUSES = frozenset({404, 410, 480, 604})
+MAX_FIELD_BYTES = 200  # maximum bytes kept of values from the network
 COUNTERS = {
     kind.strip(): BY_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]
-    for kind in KINDS
+    for kind in REJECTION_SOURCES
 }
 
-Told = dict[bytes, bytes]  # extension fields of a dialog record
+CdrFields = dict[bytes, bytes]  # extension fields of a dialog record
 
 
-def refusal(
+def record_rejection(
     relay: Relay, branch: Branch | None, refuser: bytes, status: int, phrase: bytes
-) -> Told:
+) -> CdrFields:
     """Count a rejected call and return its CDR fields; `branch` is the branch tried, if any."""
-    if refuser == NO_PHONE and status not in OF_NO_PHONE:
+    if refuser == NO_PHONE and status not in NO_CONTACT_STATUSES:
         refuser = POLICY
-    told = {} if branch is None else way(relay, branch.target)
+    told = {} if branch is None else route_cdr_fields(relay, branch.target)
     if not refuser:
-        refuser = POLICY if branch is None else decider(relay, branch)
+        refuser = POLICY if branch is None else failure_source(relay, branch)
     kind = refuser if refuser in COUNTERS else refuser.partition(b" ")[0]
     relay.worker.counters.add(COUNTERS[kind])
-    return {**told, b"refuser": refuser[:LONGEST], b"phrase": phrase[:LONGEST]}
+    return {**told, b"refuser": refuser[:MAX_FIELD_BYTES], b"phrase": phrase[:MAX_FIELD_BYTES]}
 
 
-def failure(relay: Relay, branch: Branch) -> Told:
+def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
     """Count a branch failure that is forwarded upstream, and return its CDR fields."""
     phrase = b"" if branch.response is None else branch.response.reason
-    return refusal(relay, branch, decider(relay, branch), branch.status, phrase)
+    return record_rejection(relay, branch, failure_source(relay, branch), branch.status, phrase)
 
 
-def decider(relay: Relay, branch: Branch) -> bytes:
+def failure_source(relay: Relay, branch: Branch) -> bytes:
     """Return the cause of a branch's failure: a gateway, phone, server, media or no response."""
     target, client = branch.target, branch.client
     if target.provenance & DENIED:
         return FORBIDDEN_TARGET
     if branch.response is None or client is None:
         return NO_ANSWER if relay.has_media or branch.status != 503 else MEDIA
-    for other, name in relay.brought or ():
+    for other, name in relay.gateways_tried or ():
         if other is target:
             return GATEWAY + name
     return PHONE if target.methods else SERVER + client.address.hostport
 
 
-def way(relay: Relay, target: Target) -> Told:
+def route_cdr_fields(relay: Relay, target: Target) -> CdrFields:
     """Return the CDR fields for the gateways tried (`target`'s last) and the number sent."""
     told = {}
-    if relay.brought is not None:
-        tried = sorted(relay.brought, key=lambda one: one[0] is target)
+    if relay.gateways_tried is not None:
+        tried = sorted(relay.gateways_tried, key=lambda one: one[0] is target)
         told[b"gateways"] = b" ".join(name for _, name in tried)
     try:
         number = b"" if target.methods else parse_uri(target.uri).user
     except BadMessage:
         number = b""
-    return {**told, b"number": number[:LONGEST]} if number else told
+    return {**told, b"number": number[:MAX_FIELD_BYTES]} if number else told

@@ -1,36 +1,41 @@
 cimport cython
 from proxy.registrar.lookup cimport Target
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.nat cimport caller_reached_at
+from proxy.dialog.nat cimport caller_real_address
 from proxy.core.signing.signer cimport Signer
-from proxy.core.signing.flow_token cimport contact_at, flow_token, reach_in
+from proxy.core.signing.flow_token cimport contact_with_address, flow_token, flow_token_address
 from proxy.core.next_hop.flows cimport flow_name
 from proxy.core.header_changes cimport HeaderChanges
-from proxy.core.next_hop.locate cimport NextHop, known_hop, next_hop, spoken_as
+from proxy.core.next_hop.locate cimport (
+    NextHop,
+    literal_hop_address,
+    next_hop,
+    with_default_transport,
+)
 from proxy.core.privacy cimport withholds_identity
-from proxy.core.local_names cimport Identity
+from proxy.core.local_names cimport ServerIdentity
 from proxy.core.context cimport WorkerContext
-from proxy.sip.address cimport Address, address_reached
-from proxy.sip.draft cimport Draft
-from proxy.sip.grammar cimport holds
+from proxy.sip.address cimport Address, address_from_uri_target
+from proxy.sip.draft cimport BytesBuilder
+from proxy.sip.grammar cimport contains_text
 from proxy.sip.headers cimport Via, contact_uri
 from proxy.sip.message cimport Message
-from proxy.sip.patching cimport forwarded_request, top_via_fixed
+from proxy.sip.patching cimport build_forwarded_request, top_via_with_received
 from proxy.sip.uri cimport Uri, parse_uri
-from proxy.sip.fast_request cimport sent_on
+from proxy.sip.fast_request cimport fast_forwarded_request
 
 cdef int DEFAULT_MAX_FORWARDS
 cdef int DEFAULT_BREADTH
-cdef Py_ssize_t REMEMBERED_BYTES
-cdef int LITERALS
-cdef int STREAM_LISTENERS
+cdef Py_ssize_t MAX_CACHED_TEXT_BYTES
+cdef int LITERAL_CACHE_SIZE
+cdef int FIRST_STREAM_LISTENER
 cdef bytes FULL_BREADTH
 cdef dict NO_ORIGINALS
 cdef list NO_ROUTES
-cdef Draft _draft
+cdef BytesBuilder _draft
 cdef int CONTACT, FROM, MAX_BREADTH, ROUTE, TO
-cdef tuple IDENTITY, REFRESHING
-cdef bytes CALLEE, CALLER, CALLER_AT, NAMES
+cdef tuple IDENTITY_HEADERS, TARGET_REFRESH_METHODS
+cdef bytes CALLEE_PARAM, CALLER_PARAM, CALLER_CONTACT_PARAM, NAMES_PARAM
 
 @cython.final
 cdef class Relay:
@@ -47,16 +52,16 @@ cdef class Relay:
     cdef public bint record_route
     cdef public HeaderChanges changes
     cdef readonly dict originals
-    cdef public int leave_by
-    cdef public long long loop
-    cdef public list left
+    cdef public int outgoing_listener
+    cdef public long long loop_hash
+    cdef public list remaining_routes
     cdef public bytes did
     cdef public Dialog dialog
-    cdef public unsigned int number
+    cdef public unsigned int original_cseq
     cdef public bytes tokens
     cdef public bint from_caller
     cdef bytes caller_token
-    cdef public list brought
+    cdef public list gateways_tried
     cdef public bint has_media
     cdef public bytes account
     cdef public bytes party_tokens, referred_uri
@@ -66,53 +71,55 @@ cdef class Relay:
     cpdef begin(self, WorkerContext worker, Message message, Address source, int listener)
     @cython.locals(source=Address)
     cpdef bytes fix_via(self)
-    cpdef HeaderChanges amended(self)
-    cpdef rename(self, int header, bytes value)
+    cpdef HeaderChanges header_changes(self)
+    cpdef rewrite_dialog_header(self, int header, bytes value)
     cpdef redirect(self, bytes uri)
-    cdef take_whole_route(self, bytes did, bytes tokens)
-    cpdef bytes other_side(self, bytes contact)
+    cdef consume_only_route(self, bytes did, bytes tokens)
+    cpdef bytes other_party_address(self, bytes contact)
     @cython.locals(message=Message, index=int, reach=bytes, contact=bytes)
-    cpdef tell_new_address(self)
+    cpdef fix_moved_contact(self)
     @cython.locals(values=list)
     cpdef list routes(self)
     @cython.locals(routes=list, joined=bytes)
-    cpdef long long sign(self) except *
+    cpdef long long get_loop_hash(self) except *
     @cython.locals(address=Address, hop=NextHop)
-    cpdef Address find(self, Target target, object asking)
+    cpdef Address resolve_target(self, Target target, object receiver)
     @cython.locals(found=Address)
-    cpdef Address known_address(self, Target target)
+    cpdef Address cached_address(self, Target target)
     @cython.locals(text=bytes)
-    cpdef remember(self, Target target, Address address)
-    cdef bytes named(self, Target target)
+    cpdef cache_address(self, Target target, Address address)
+    cdef bytes address_cache_key(self, Target target)
     @cython.locals(routes=list, found=Uri)
     cpdef Uri next_hop(self, Target target)
-    @cython.locals(identity=Identity, chosen=int)
-    cpdef int way_out(self, Target target, Address address) except -2
+    @cython.locals(identity=ServerIdentity, chosen=int)
+    cpdef int select_listener(self, Target target, Address address) except -2
     @cython.locals(signer=Signer, aim="unsigned long long")
     cpdef bytes branch(self, Target target, int attempt)
-    @cython.locals(identity=Identity, changes=HeaderChanges, insert=Draft, request_uri=bytes,
+    @cython.locals(identity=ServerIdentity, changes=HeaderChanges, insert=BytesBuilder,
+                   request_uri=bytes,
                    drop=int, edits=tuple, message=Message, hops=int, routes=list, strict=bint,
                    own_lines=bytes, via=bytes, top_via=bytes, lines=bytes, usual=bytes,
                    place=bytes, contact=bytes)
     cpdef bytes build(self, Target target, bytes branch, int listener, int breadth)
     @cython.locals(index=int)
-    cdef tuple limit_breadth(self, tuple edits, Draft insert, int breadth)
+    cdef tuple limit_breadth(self, tuple edits, BytesBuilder insert, int breadth)
     @cython.locals(value=bytes)
-    cpdef int breadth(self) except -1
-    @cython.locals(identity=Identity, message=Message, cookie=bytes, tokens=bytes, called=bytes,
+    cpdef int max_breadth(self) except -1
+    @cython.locals(identity=ServerIdentity, message=Message, cookie=bytes, tokens=bytes,
+                   called=bytes,
                    route=bytes)
-    cdef add_path(self, Draft insert, int listener, Target target)
-    cdef add_record_routes(self, Draft insert, int listener, Target target)
+    cdef add_path(self, BytesBuilder insert, int listener, Target target)
+    cdef add_record_routes(self, BytesBuilder insert, int listener, Target target)
     @cython.locals(uri=Uri, name=bytes)
-    cdef bytes called_by(self)
+    cdef bytes local_name_for_sender(self)
     @cython.locals(message=Message)
-    cdef bint names_us(self, Target target) except -1
+    cdef bint replaces_contact(self, Target target) except -1
     @cython.locals(uri=Uri)
-    cdef find_caller(self)
+    cdef restore_caller_contact(self)
     @cython.locals(signer=Signer, call_id=bytes, reach=bytes, contact=bytes, tokens=bytes)
     cdef bytes flow_tokens(self, Target target)
     @cython.locals(message=Message, names=list)
-    cpdef show_names(self)
+    cpdef translate_from_to(self)
     cdef add_own_route(
-        self, Draft insert, bytes route, bytes double, bytes tokens, bytes cookie
+        self, BytesBuilder insert, bytes route, bytes double, bytes tokens, bytes cookie
     )

@@ -6,43 +6,55 @@ from typing import Any
 
 import cython
 
-from proxy.constants import STREAM_LISTENERS
+from proxy.constants import FIRST_STREAM_LISTENER
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.next_hop.flows import flow_name
-from proxy.core.next_hop.locate import known_hop, next_hop, spoken_as
-from proxy.core.privacy import IDENTITY, withholds_identity, without_identity
-from proxy.core.signing.flow_token import CALLEE, CALLER, contact_at, flow_token, reach_in
-from proxy.core.signing.name_token import CALLER_AT, NAMES, contact_by, names_in, names_token
+from proxy.core.next_hop.locate import literal_hop_address, next_hop, with_default_transport
+from proxy.core.privacy import IDENTITY_HEADERS, withholds_identity, without_identity
+from proxy.core.signing.flow_token import (
+    CALLEE_PARAM,
+    CALLER_PARAM,
+    contact_with_address,
+    flow_token,
+    flow_token_address,
+)
+from proxy.core.signing.name_token import (
+    CALLER_CONTACT_PARAM,
+    NAMES_PARAM,
+    contact_with_host,
+    decode_names_token,
+    names_token,
+)
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.nat import caller_reached_at
-from proxy.dialog.topology_hiding import Hidden
+from proxy.dialog.nat import caller_real_address
+from proxy.dialog.topology_hiding import HidingState
 from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.registrar.lookup import Target
-from proxy.sip.address import Address, address_reached
-from proxy.sip.draft import Draft
+from proxy.sip.address import Address, address_from_uri_target
+from proxy.sip.draft import BytesBuilder
 from proxy.sip.header_ids import CONTACT, FROM, MAX_BREADTH, ROUTE, TO
 from proxy.sip.headers import contact_uri, parse_name_addr, split_commas
 from proxy.sip.message import Message
-from proxy.sip.patching import forwarded_request, top_via_fixed
+from proxy.sip.patching import build_forwarded_request, top_via_with_received
 from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
-    from proxy.sip.fast_request_pure import sent_on
-    from proxy.sip.grammar import holds
+    from proxy.sip.fast_request_pure import fast_forwarded_request
+    from proxy.sip.grammar import contains_text
 
 DEFAULT_MAX_FORWARDS = 70
-LITERALS = 65_536
+LITERAL_CACHE_SIZE = 65_536
 DEFAULT_BREADTH = bounds.MAX_BREADTH
-REMEMBERED_BYTES = bounds.REMEMBERED_BYTES
+MAX_CACHED_TEXT_BYTES = bounds.MAX_CACHED_TEXT_BYTES
 NO_ORIGINALS: dict[int, bytes] = {}
 NO_ROUTES: list[bytes] = []
-NOBODY = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §4.1.1.3
+ANONYMOUS_FROM = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §4.1.1.3
 # target refresh methods: RFC 3261 §12.2, RFC 6665
-REFRESHING = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")
+TARGET_REFRESH_METHODS = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")
 FULL_BREADTH = b"Max-Breadth: %d\r\n" % DEFAULT_BREADTH
-_draft = Draft()
+_draft = BytesBuilder()
 
 
 @cython.freelist(64)
@@ -72,149 +84,156 @@ class Relay:
         self.record_route = False
         self.changes: HeaderChanges | None = None
         self.originals: dict[int, bytes] = NO_ORIGINALS
-        self.leave_by = -1  # the outgoing listener, if the Route names one (RFC 5658)
-        self.loop = -1
-        self.left: list[bytes] | None = None
+        self.outgoing_listener = -1  # the outgoing listener, if the Route names one (RFC 5658)
+        self.loop_hash = -1
+        self.remaining_routes: list[bytes] | None = None
         self.did = b""  # ID of the dialog that the request belongs to or creates
         self.dialog: Dialog | None = None  # that dialog, if the call is tracked
-        self.number = 0  # the received CSeq if it is forwarded with another, else 0
+        self.original_cseq = 0  # the received CSeq if it is forwarded with another, else 0
         self.tokens = b""  # flow tokens from our Route, with both parties' real addresses
         self.from_caller = True  # whether the caller sent the request
         self.caller_token: bytes | None = None
         # gateway targets tried, with their names
-        self.brought: list[tuple[Target, bytes]] | None = None
+        self.gateways_tried: list[tuple[Target, bytes]] | None = None
         self.has_media = True  # False if no media relay accepted the call
         self.account = b""  # the authenticated caller as user@domain
         self.party_tokens = b""  # for the Record-Route of the next branch (toll_fraud/guard.py)
         self.referred_uri = b""  # the 3xx Contact or Refer-To that the policy is routing
         self.path = b""  # flow tokens for a Path header to another registrar
         self.hides_path = False  # remove Path from the response
-        self.hiding: Hidden | None = None  # topology hiding state
+        self.hiding: HidingState | None = None  # topology hiding state
 
     def fix_via(self) -> bytes:
         """Return the request's top Via with received and rport filled in (§18.2.1, RFC 3581)."""
         if not self.top_via:
-            self.top_via = top_via_fixed(self.message, self.source)
+            self.top_via = top_via_with_received(self.message, self.source)
         return self.top_via
 
-    def amended(self) -> HeaderChanges:
+    def header_changes(self) -> HeaderChanges:
         """Return the request's `HeaderChanges`, creating it on first use."""
         if self.changes is None:
             self.changes = HeaderChanges(self.message)
         return self.changes
 
-    def rename(self, header: int, value: bytes) -> None:
+    def rewrite_dialog_header(self, header: int, value: bytes) -> None:
         """Rewrite From, To or Call-ID; `ReplyRewriter` restores the original in responses."""
         index = self.message.first_of(header)
         if not self.originals:
             self.originals = {}
         self.originals[header] = self.message.value(index)
         self.caller_token = None  # the token includes From and To
-        self.amended().edit(index, value)
+        self.header_changes().edit(index, value)
 
     def redirect(self, uri: bytes) -> None:
         """Change the Request-URI; the loop hash stays that of the received request (R4)."""
-        self.sign()
+        self.get_loop_hash()
         self.request_uri = uri
 
-    def take_whole_route(self, did: bytes, tokens: bytes) -> None:
+    def consume_only_route(self, did: bytes, tokens: bytes) -> None:
         """Record that the only Route value is our own entry for this dialog."""
         self.drop_routes = 1
-        self.leave_by = self.listener
-        self.left = NO_ROUTES
+        self.outgoing_listener = self.listener
+        self.remaining_routes = NO_ROUTES
         self.did = did
         self.tokens = tokens
 
-    def other_side(self, contact: bytes) -> bytes:
+    def other_party_address(self, contact: bytes) -> bytes:
         """Return the other party's real address from our Route's flow token; empty if none."""
-        side = CALLEE if self.from_caller else CALLER
-        return reach_in(self.worker.signer, self.tokens, side, self.message.call_id, contact)
+        side = CALLEE_PARAM if self.from_caller else CALLER_PARAM
+        return flow_token_address(
+            self.worker.signer, self.tokens, side, self.message.call_id, contact
+        )
 
-    def tell_new_address(self) -> None:
+    def fix_moved_contact(self) -> None:
         """Rewrite the Contact of a sender whose address no longer matches its flow token."""
         message = self.message
         index = message.first_of(CONTACT)
-        if index < 0 or message.method not in REFRESHING:
+        if index < 0 or message.method not in TARGET_REFRESH_METHODS:
             return
-        reach = caller_reached_at(message, self.source)
-        if not reach or (self.changes is not None and self.changes.given(CONTACT)):
+        reach = caller_real_address(message, self.source)
+        if not reach or (self.changes is not None and self.changes.changed_value(CONTACT)):
             return
         contact = contact_uri(message.value(index))
-        side = CALLER if self.from_caller else CALLEE
-        if reach_in(self.worker.signer, self.tokens, side, message.call_id, contact) != reach:
-            self.amended().edit(index, contact_at(contact, reach))
+        side = CALLER_PARAM if self.from_caller else CALLEE_PARAM
+        if (
+            flow_token_address(self.worker.signer, self.tokens, side, message.call_id, contact)
+            != reach
+        ):
+            self.header_changes().edit(index, contact_with_address(contact, reach))
 
     def routes(self) -> list[bytes]:
         """Return the Route values that remain after our own are removed."""
-        if self.left is None:
-            self.left = NO_ROUTES
+        if self.remaining_routes is None:
+            self.remaining_routes = NO_ROUTES
             if self.message.has(ROUTE):
                 values = self.message.values(ROUTE)
                 if self.drop_last:
                     values.pop()
-                self.left = values[self.drop_routes :]
-        return self.left
+                self.remaining_routes = values[self.drop_routes :]
+        return self.remaining_routes
 
-    def sign(self) -> int:
+    def get_loop_hash(self) -> int:
         """Return the loop detection hash used in every branch of this request (RFC 5393 §4.2)."""
-        if self.loop < 0:
+        if self.loop_hash < 0:
             routes = self.routes()
             joined = b",".join(routes) if routes else b""
-            self.loop = self.worker.signer.loop_hash(self.message, self.request_uri, joined)
-        return self.loop
+            self.loop_hash = self.worker.signer.loop_hash(self.message, self.request_uri, joined)
+        return self.loop_hash
 
-    def unsupported(self) -> bytes:
+    def unsupported_options(self) -> bytes:
         """Return the unsupported Proxy-Require options, comma-separated (§16.3 step 5).
 
         A policy supports an option by removing it from the header. `privacy` (RFC 3323) is built
         in.
         """
-        lines = self.amended().final(b"Proxy-Require")
+        lines = self.header_changes().final_values(b"Proxy-Require")
         wanted = [option for line in lines for option in split_commas(line)]
         return b", ".join(option for option in wanted if option.lower() != b"privacy")
 
-    def find(self, target: Target, asking: Any) -> Address | None:
+    def resolve_target(self, target: Target, receiver: Any) -> Address | None:
         """Return a target's address, or None if a DNS lookup was started for it.
 
-        The lookup's result goes to `asking`. Raises BadMessage or LocateError if the target is
+        The lookup's result goes to `receiver`. Raises BadMessage or LocateError if the target is
         unusable.
         """
-        address = self.known_address(target)
+        address = self.cached_address(target)
         if address is None:
             hop = next_hop(self.next_hop(target), self.worker.identity.transports)
-            address = known_hop(hop)
+            address = literal_hop_address(hop)
             if address is None:
-                self.worker.resolve(hop.host, hop.port, hop.transport, asking.located)
+                self.worker.resolve(hop.host, hop.port, hop.transport, receiver.on_resolved)
             else:
-                self.remember(target, address)
+                self.cache_address(target, address)
         return address
 
-    def known_address(self, target: Target) -> Address | None:
+    def cached_address(self, target: Target) -> Address | None:
         """Return a target's address from the cache of IP literals (the fast path), or None."""
         if len(target.path) > 0 or len(target.next_hop) > 0 or len(self.routes()) > 0:
             return None
-        found = self.worker.literals.get(target.received if target.received else self.named(target))
+        found = self.worker.address_cache.get(
+            target.received if target.received else self.address_cache_key(target)
+        )
         if found is None and target.received:
-            found = address_reached(target.received)
+            found = address_from_uri_target(target.received)
             if found is not None:
-                self.remember(target, found)
+                self.cache_address(target, found)
         return found
 
-    def remember(self, target: Target, address: Address) -> None:
-        """Cache a target's address for `known_address`; a full cache is cleared first."""
-        text = target.received or self.named(target)
+    def cache_address(self, target: Target, address: Address) -> None:
+        """Cache a target's address for `cached_address`; a full cache is cleared first."""
+        text = target.received or self.address_cache_key(target)
         if target.next_hop:
             return
-        if not target.path and not self.routes() and len(text) <= REMEMBERED_BYTES:
-            if len(self.worker.literals) >= LITERALS:
-                self.worker.literals.clear()
-            self.worker.literals[text] = address
+        if not target.path and not self.routes() and len(text) <= MAX_CACHED_TEXT_BYTES:
+            if len(self.worker.address_cache) >= LITERAL_CACHE_SIZE:
+                self.worker.address_cache.clear()
+            self.worker.address_cache[text] = address
 
-    def named(self, target: Target) -> bytes:
+    def address_cache_key(self, target: Target) -> bytes:
         """Return a target's address cache key: its URI, plus the listener for stream transports."""
-        if self.leave_by < STREAM_LISTENERS:
+        if self.outgoing_listener < FIRST_STREAM_LISTENER:
             return target.uri
-        return b"%d %b" % (self.leave_by, target.uri)
+        return b"%d %b" % (self.outgoing_listener, target.uri)
 
     def next_hop(self, target: Target) -> Uri:
         """Return the next-hop URI of a branch (§16.6 step 7).
@@ -233,27 +252,29 @@ class Relay:
             return parse_uri(b"sip:" + target.received)
         else:
             found = parse_uri(target.uri)
-        return spoken_as(found, self.worker.identity.way_of(self.leave_by))
+        return with_default_transport(
+            found, self.worker.identity.outbound_transport(self.outgoing_listener)
+        )
 
-    def way_out(self, target: Target, address: Address) -> int:
+    def select_listener(self, target: Target, address: Address) -> int:
         """Return the listener to send from, or -1 if none fits.
 
         Preference goes to the target's socket (from its registration or the policy), then the
         dialog's, then any with a route to the address.
         """
         identity = self.worker.identity
-        chosen = self.leave_by
+        chosen = self.outgoing_listener
         if target.socket:
             chosen = identity.sockets.get(target.socket, chosen)
-        return identity.listener_by(address, chosen, self.listener)
+        return identity.select_listener(address, chosen, self.listener)
 
     def branch(self, target: Target, attempt: int) -> bytes:
         """Return the Via branch for a target; each attempted address gets its own."""
         signer, source = self.worker.signer, self.source
         if not self.origin:
             self.origin = source.host + flow_name(source) if source.flow else source.host
-        aim = signer.aim_hash(target.uri, target.received, target.path, attempt)
-        return signer.branch(self.message, self.origin, self.sign(), aim)
+        aim = signer.target_hash(target.uri, target.received, target.path, attempt)
+        return signer.branch(self.message, self.origin, self.get_loop_hash(), aim)
 
     def build(self, target: Target, branch: bytes, listener: int, breadth: int) -> bytes:
         """Build the request for one branch, sent from `listener`; `breadth` 0 omits Max-Breadth."""
@@ -268,12 +289,12 @@ class Relay:
         own_lines = target.headers
         # phones are outside the trust domain
         if target.methods and withholds_identity(message, changes):
-            changes = self.amended().without(IDENTITY)
+            changes = self.header_changes().copy_without(IDENTITY_HEADERS)
             own_lines = without_identity(own_lines)
         insert = _draft
-        insert.begin()
+        insert.reset()
         if changes is not None:
-            insert.add(changes.insert())
+            insert.add(changes.added_lines())
         if own_lines:
             insert.add(own_lines)
         if self.record_route:
@@ -301,23 +322,25 @@ class Relay:
         hops = message.max_forwards - 1 if message.max_forwards >= 0 else DEFAULT_MAX_FORWARDS
         if self.source.flow:
             branch += b";i=" + flow_name(self.source)
-        via, top_via, lines = identity.vias[listener], self.top_via, insert.take()
+        via, top_via, lines = identity.vias[listener], self.top_via, insert.to_bytes()
         if target.our_name:
-            via = identity.via_by(listener, target.our_name)
-            if self.names_us(target):
-                place = identity.named(listener, target.our_name)
-                contact = contact_by(message.header(CONTACT) or b"", place)
+            via = identity.via_prefix(listener, target.our_name)
+            if self.replaces_contact(target):
+                place = identity.contact_address(listener, target.our_name)
+                contact = contact_with_host(message.header(CONTACT) or b"", place)
                 edits = (*edits, (message.first_of(CONTACT), contact))
         if not edits:
-            usual = sent_on(message, request_uri, via, top_via, hops, drop, lines, branch)
+            usual = fast_forwarded_request(
+                message, request_uri, via, top_via, hops, drop, lines, branch
+            )
             if usual is not None:
                 return usual
-        return forwarded_request(
+        return build_forwarded_request(
             message, request_uri, via, top_via, hops, drop, lines, edits, branch
         )
 
     def limit_breadth(
-        self, edits: tuple[tuple[int, bytes | None], ...], insert: Draft, breadth: int
+        self, edits: tuple[tuple[int, bytes | None], ...], insert: BytesBuilder, breadth: int
     ) -> tuple[tuple[int, bytes | None], ...]:
         """Set Max-Breadth for downstream proxies (RFC 5393 §5.3.3); return the updated edits."""
         index = self.message.first_of(MAX_BREADTH)
@@ -326,7 +349,7 @@ class Relay:
         insert.add(FULL_BREADTH if breadth == DEFAULT_BREADTH else b"Max-Breadth: %d\r\n" % breadth)
         return edits
 
-    def breadth(self) -> int:
+    def max_breadth(self) -> int:
         """Return the request's Max-Breadth, capped at the default."""
         value = self.message.header(MAX_BREADTH)
         if value is None:
@@ -335,33 +358,33 @@ class Relay:
             raise BadMessage("Max-Breadth is not a number")
         return min(int(value), DEFAULT_BREADTH)
 
-    def add_record_routes(self, insert: Draft, listener: int, target: Target) -> None:
+    def add_record_routes(self, insert: BytesBuilder, listener: int, target: Target) -> None:
         """Add our Record-Route; two entries if the sides see different addresses (RFC 5658)."""
         message = self.message
         cookie = self.worker.signer.route_cookie(message.call_id, message.from_tag, self.did)
         tokens = self.flow_tokens(target)
         insert.add(b"Record-Route: ")
         identity = self.worker.identity
-        called = self.called_by() if identity.names else b""
-        route = identity.route_by(listener, target.our_name)
+        called = self.local_name_for_sender() if identity.names else b""
+        route = identity.record_route_prefix(listener, target.our_name)
         if listener != self.listener or target.our_name != called:
             self.add_own_route(insert, route, b";r2=on", tokens, cookie)
             insert.add(b", ")
-            route = identity.route_by(self.listener, called)
+            route = identity.record_route_prefix(self.listener, called)
             self.add_own_route(insert, route, b";r2=on", b"", cookie)
         else:
             self.add_own_route(insert, route, b"", tokens, cookie)
         insert.add(b"\r\n")
 
-    def add_path(self, insert: Draft, listener: int, target: Target) -> None:
+    def add_path(self, insert: BytesBuilder, listener: int, target: Target) -> None:
         """Add our Path; two entries if phone and registrar use different listeners."""
-        insert.add(b"Path: " + self.worker.identity.route_by(listener, target.our_name))
+        insert.add(b"Path: " + self.worker.identity.record_route_prefix(listener, target.our_name))
         insert.add(self.path)
         if listener != self.listener:
             insert.add(b">, " + self.worker.identity.routes[self.listener])
         insert.add(b">\r\n")
 
-    def called_by(self) -> bytes:
+    def local_name_for_sender(self) -> bytes:
         """Return the host name by which the sending gateway knows this server, or empty bytes."""
         worker = self.worker
         uri = parse_uri(self.message.request_uri)
@@ -371,26 +394,28 @@ class Relay:
             name = name or feature.local_name_for(self.source, listener.hostport)
         return name
 
-    def names_us(self, target: Target) -> bool:
+    def replaces_contact(self, target: Target) -> bool:
         """Return True if Contact is replaced by our host name for this target.
 
         That requires our Route to carry the caller's real Contact.
         """
         message = self.message
         contact = message.header(CONTACT)
-        if contact is None or (self.changes is not None and self.changes.given(CONTACT)):
+        if contact is None or (self.changes is not None and self.changes.changed_value(CONTACT)):
             return False
         if not message.to_tag:
             return self.record_route
-        known = names_in(self.worker.signer, message.call_id, self.tokens, CALLER_AT)
+        known = decode_names_token(
+            self.worker.signer, message.call_id, self.tokens, CALLER_CONTACT_PARAM
+        )
         return self.from_caller and known == [contact_uri(contact)]
 
-    def find_caller(self) -> None:
+    def restore_caller_contact(self) -> None:
         """Restore the caller's real Contact in a Request-URI that has our substitute for it."""
         uri = parse_uri(self.request_uri)
         if (uri.host, uri.port) in self.worker.identity.names:
             signer, call_id = self.worker.signer, self.message.call_id
-            for contact in names_in(signer, call_id, self.tokens, CALLER_AT):
+            for contact in decode_names_token(signer, call_id, self.tokens, CALLER_CONTACT_PARAM):
                 self.request_uri = contact
 
     def flow_tokens(self, target: Target) -> bytes:
@@ -403,37 +428,37 @@ class Relay:
         if self.caller_token is None:
             self.caller_token = b""
             if self.originals:
-                self.caller_token = names_token(signer, call_id, self.names())
-            reach = caller_reached_at(self.message, self.source)
+                self.caller_token = names_token(signer, call_id, self.from_to_pairs())
+            reach = caller_real_address(self.message, self.source)
             if reach:
                 contact = contact_uri(self.message.header(CONTACT) or b"")
-                self.caller_token += flow_token(signer, CALLER, call_id, contact, reach)
+                self.caller_token += flow_token(signer, CALLER_PARAM, call_id, contact, reach)
         tokens = self.caller_token
         if self.party_tokens:
             tokens += self.party_tokens
         if target.received and not target.path:
-            tokens += flow_token(signer, CALLEE, call_id, target.uri, target.received)
-        if target.our_name and self.names_us(target):
+            tokens += flow_token(signer, CALLEE_PARAM, call_id, target.uri, target.received)
+        if target.our_name and self.replaces_contact(target):
             contact = contact_uri(self.message.header(CONTACT) or b"")
-            tokens += names_token(signer, call_id, [contact], CALLER_AT)
+            tokens += names_token(signer, call_id, [contact], CALLER_CONTACT_PARAM)
         return tokens
 
-    def names(self) -> list[bytes]:
+    def from_to_pairs(self) -> list[bytes]:
         """Return [original From, new From, original To, new To]; unchanged ones are empty."""
         found = [b"", b"", b"", b""]
         for at, header in ((0, FROM), (2, TO)):
             if header in self.originals and self.changes is not None:
                 found[at] = b"<" + parse_name_addr(self.originals[header]).uri + b">"
-                given = parse_name_addr(self.changes.given(header))
+                given = parse_name_addr(self.changes.changed_value(header))
                 found[at + 1] = given.raw[: len(given.raw) - len(given.params) - bool(given.params)]
         return found
 
-    def show_names(self) -> None:
+    def translate_from_to(self) -> None:
         """Rewrite an in-dialog request's From and To to the values that its receiver knows."""
-        if not holds(self.tokens, NAMES):
+        if not contains_text(self.tokens, NAMES_PARAM):
             return
         message = self.message
-        names = names_in(self.worker.signer, message.call_id, self.tokens)
+        names = decode_names_token(self.worker.signer, message.call_id, self.tokens)
         if len(names) != 4:
             return
         caller, shown_caller, callee, shown_callee = names
@@ -443,15 +468,17 @@ class Relay:
             wanted = ((FROM, message.from_addr, callee), (TO, message.to_addr, caller))
         for header, address, name in wanted:
             if name:
-                self.rename(header, name + (b";" + address.params if address.params else b""))
+                self.rewrite_dialog_header(
+                    header, name + (b";" + address.params if address.params else b"")
+                )
 
-    def hide_caller(self) -> None:
+    def anonymize_from(self) -> None:
         """Replace From with the anonymous URI, keeping the caller's tag."""
         params = self.message.from_addr.params
-        self.rename(FROM, NOBODY + (b";" + params if params else b""))
+        self.rewrite_dialog_header(FROM, ANONYMOUS_FROM + (b";" + params if params else b""))
 
     def add_own_route(
-        self, insert: Draft, route: bytes, double: bytes, tokens: bytes, cookie: bytes
+        self, insert: BytesBuilder, route: bytes, double: bytes, tokens: bytes, cookie: bytes
     ) -> None:
         """Append one Record-Route entry with this dialog's ID, flow tokens and cookie."""
         insert.add(route)

@@ -1,10 +1,10 @@
 cimport cython
 from proxy.registrar.lookup cimport Target
-from proxy.core.header_changes cimport HeaderChanges, contact_given
-from proxy.core.local_names cimport Identity
+from proxy.core.header_changes cimport HeaderChanges, policy_contact
+from proxy.core.local_names cimport ServerIdentity
 from proxy.core.relay cimport Relay
 from proxy.sip.message cimport Message
-from proxy.sip.patching cimport forwarded_response
+from proxy.sip.patching cimport build_forwarded_response
 
 cdef int FROM, REQUIRE, TO
 
@@ -23,10 +23,10 @@ cdef class Reply:
 @cython.final
 cdef class ReplyRewriter:
     cdef readonly Relay relay
-    cdef readonly Identity identity
-    cdef readonly object show
+    cdef readonly ServerIdentity identity
+    cdef readonly object on_reply
     cdef readonly bytes contact
     @cython.locals(reply=Reply, changes=HeaderChanges)
-    cpdef bytes revised(self, Message message, Target target, bytes lines, tuple edits)
+    cpdef bytes rewrite(self, Message message, Target target, bytes lines, tuple edits)
     @cython.locals(message=Message, originals=dict, to=bytes)
-    cpdef restore(self, Reply reply)
+    cpdef restore_headers(self, Reply reply)

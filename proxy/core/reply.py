@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proxy.core.header_changes import HeaderChanges, change_body, contact_given
-from proxy.core.local_names import Identity
+from proxy.core.header_changes import HeaderChanges, change_body, policy_contact
+from proxy.core.local_names import ServerIdentity
 from proxy.core.relay import Relay
 from proxy.registrar.lookup import Target
 from proxy.sip.grammar import as_bytes
 from proxy.sip.header_ids import CALL_ID, FROM, REQUIRE, TO
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
-from proxy.sip.patching import forwarded_response
+from proxy.sip.patching import build_forwarded_response
 
 
 class Reply:
@@ -73,19 +73,21 @@ class Reply:
         self.dropped = b"100rel" not in needed
 
 
-Show = Callable[[Reply], bool]  # calls the policy's on_reply; False if it raised
+OnReplyHook = Callable[[Reply], bool]  # calls the policy's on_reply; False if it raised
 
 
 class ReplyRewriter:
     """Passes each response to the policy's `on_reply` and restores From and To."""
 
-    def __init__(self, relay: Relay, identity: Identity, show: Show | None) -> None:
+    def __init__(
+        self, relay: Relay, identity: ServerIdentity, on_reply: OnReplyHook | None
+    ) -> None:
         self.relay = relay
         self.identity = identity
-        self.show = show
+        self.on_reply = on_reply
         self.contact = b""  # the Contact that the policy set in the last response
 
-    def revised(
+    def rewrite(
         self,
         message: Message,
         target: Target,
@@ -98,17 +100,17 @@ class ReplyRewriter:
         """
         reply = Reply(message, target)
         reply.changes.edits = edits
-        if self.show is not None and not self.show(reply):
+        if self.on_reply is not None and not self.on_reply(reply):
             reply = Reply(message, target)
             reply.changes.edits = edits
         changes = reply.changes
-        self.contact = contact_given(changes, self.identity)
+        self.contact = policy_contact(changes, self.identity)
         if reply.dropped:
             return b""
-        self.restore(reply)
-        return forwarded_response(reply.sent, changes.edits, changes.insert() + lines)
+        self.restore_headers(reply)
+        return build_forwarded_response(reply.sent, changes.edits, changes.added_lines() + lines)
 
-    def restore(self, reply: Reply) -> None:
+    def restore_headers(self, reply: Reply) -> None:
         """Restore the request's From, To (plus tag) and Call-ID, and remove Path if unsupported."""
         message = reply.message
         if self.relay.hides_path:

@@ -3,34 +3,34 @@ from proxy.core.hooks cimport DialogObserver, Feature, topology_of
 from proxy.constants cimport reason_phrase
 from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.lookup cimport Target
-from proxy.core.targets cimport target_within
+from proxy.core.targets cimport target_for_request_uri
 from proxy.core.pending cimport Pending
-from proxy.core.privacy cimport may_withhold
+from proxy.core.privacy cimport has_privacy_header
 from proxy.core.relay cimport Relay
 from proxy.core.reply cimport ReplyRewriter
 from proxy.core.fork cimport Fork
 from proxy.core.branch cimport Branch
-from proxy.core.route cimport is_shown, prepare_routes
+from proxy.core.route cimport is_masked_contact, prepare_routes
 from proxy.core.runner cimport PolicyRunner
 from proxy.core.loop_detection cimport has_looped
 from proxy.core.context cimport WorkerContext
-from proxy.sip.address cimport Address, address_of
+from proxy.sip.address cimport Address, parse_address
 from proxy.sip.message cimport Message
-from proxy.sip.patching cimport is_sent_by, response
-from proxy.sip.scanner cimport stands_alone
+from proxy.sip.patching cimport via_matches_source, build_response
+from proxy.sip.scanner cimport is_stateless_request
 from proxy.sip.uri cimport Uri
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 
-cdef int LOOKS
+cdef int MAX_TRYING_DELAYS
 cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, RELAYED_HEADER_LINES, ROUTE, SIP_PORT
 cdef int SL_1XX_REPLIES, SL_SENT_REPLIES, TM_UAS_TRANSACTIONS, TOO_MANY_HOPS
-cdef int TRANSACTIONS_REFUSED, TRYING
-cdef bytes CAPABILITIES, FAULT, NOTHING, OVERLOAD, REQUEST
+cdef int TRANSACTIONS_REFUSED, TRYING_TIMER
+cdef bytes CAPABILITY_HEADERS, FAULT, NOTHING, OVERLOAD, REQUEST
 
 @cython.locals(feature=Feature, fork=Fork)
 cdef Fork new_fork(Relay relay)
 @cython.locals(target=Target, feature=Feature)
-cdef Target usual_target(Relay relay, bint own_route)
+cdef Target default_target(Relay relay, bint own_route)
 
 @cython.final
 cdef class Outcome(Pending):
@@ -38,7 +38,7 @@ cdef class Outcome(Pending):
     cdef public Message response
     cdef public Fork context
     cdef public double timeout
-    cdef public bytes kept
+    cdef public bytes stored_key
     cdef begin(self)
     @cython.locals(context=Fork)
     cpdef end(self, int status)
@@ -54,43 +54,43 @@ cdef class ServerRequest(PolicyRunner):
     cdef public Fork context
     cdef public int answered
     cdef public bint dropped
-    cdef readonly bint elsewhere
+    cdef readonly bint is_handed_over
     cdef public bint cancelled
     cdef public bint waiting
-    cdef public bint own_route, from_home
+    cdef public bint own_route, is_from_peer_node
     cdef readonly object last_hop, in_dialog  # objects, for slots.pyx
     cdef public Outcome outcome
-    cdef public int tried
-    cdef public int unplaced
+    cdef public int earlier_branch_count
+    cdef public int fallback_status
     cdef public bytes refuser
     cdef public object forwarder
-    cdef public list been
+    cdef public list visited_aors
     cdef Uri _uri
     cdef dict _values
     cdef object _description
     cdef begin(self, WorkerContext worker, Message message, Address source, int listener)
     cpdef redirect(self, bytes uri)
     @cython.locals(feature=Feature)
-    cpdef prepare(self)
-    cpdef bint uncover(self) except *
-    cpdef bint passes(self) except *
+    cpdef preprocess_route(self)
+    cpdef bint undo_topology_hiding(self) except *
+    cpdef bint passes_loop_checks(self) except *
     @cython.locals(message=Message)
     cpdef bint may_be_relayed(self) except *
     @cython.locals(worker=WorkerContext, layer=TransactionLayer)
-    cpdef bint hold(self) except *
+    cpdef bint ensure_transaction(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay, calls=DialogObserver, context=Fork)
-    cdef bint fork(self) except *
+    cdef bint create_fork(self) except *
     @cython.locals(port=int)
-    cpdef bint handed_over(self) except *
+    cpdef bint hand_over_to_owner(self) except *
     @cython.locals(context=Fork, branch=Branch)
-    cdef bint is_here_alone(self) except *
+    cdef bint is_unrecoverable(self) except *
     cpdef Address reply_address(self)
     @cython.locals(worker=WorkerContext, tag=bytes, via=bytes, source=Address, datagram=bytes)
-    cpdef answer(self, int status, bytes reason, bytes headers, bytes body)
-    cdef explain(self, int status, bytes reason)
-    cdef pass_on(self, Fork context)
-    cpdef refuse(self, int status, bytes headers=*)
-    cdef turn_away(self, int status)
+    cpdef send_response(self, int status, bytes reason, bytes headers, bytes body)
+    cdef record_rejection_reason(self, int status, bytes reason)
+    cdef forward_best_failure(self, Fork context)
+    cpdef reject(self, int status, bytes headers=*)
+    cdef reject_no_capacity(self, int status)
     @cython.locals(status=int)
     cdef bint is_admitted(self, DialogObserver calls) except *
     @cython.locals(context=Fork, dialog=Dialog)
@@ -99,20 +99,20 @@ cdef class ServerRequest(PolicyRunner):
     cpdef run(self, object policy)
     cpdef bint may_await(self, Pending pending) except *
     cdef bint can_wait(self) except *
-    cdef refused(self, object error)
+    cdef on_bad_message(self, object error)
     @cython.locals(calls=DialogObserver)
     cpdef fail(self, int status, str reason, bytes headers=*)
-    cpdef mistaken(self, object error)
-    cpdef dict concerned(self)
+    cpdef on_policy_error(self, object error)
+    cpdef dict log_context(self)
     @cython.locals(outcome=Outcome, context=Fork, now=double, feature=Feature)
     cdef Outcome forward(self, list targets, object timeout, object silence, bint ring_on=*)
     @cython.locals(context=Fork, relay=Relay, calls=DialogObserver)
-    cdef bint go_on(self) except *
+    cdef bint reuse_fork(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay)
     cpdef ReplyRewriter reply_rewriter(self)
     @cython.locals(context=Fork, calls=DialogObserver)
-    cpdef ended(self)
+    cpdef on_policy_returned(self)
     @cython.locals(feature=Feature)
-    cpdef settled(self, Fork context, double now)
+    cpdef on_all_branches_failed(self, Fork context, double now)
     @cython.locals(feature=Feature)
-    cpdef succeeded(self, Fork context, double now)
+    cpdef on_fork_succeeded(self, Fork context, double now)

@@ -10,25 +10,25 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from proxy.constants import CAPABILITIES, SIP_PORT, reason_phrase
+from proxy.constants import CAPABILITY_HEADERS, SIP_PORT, reason_phrase
 from proxy.core import history
-from proxy.core.branch import CHALLENGES, set_aside
+from proxy.core.branch import CHALLENGES, suppress_challenge
 from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
 from proxy.core.hooks import DialogObserver, topology_of
 from proxy.core.loop_detection import has_looped
-from proxy.core.next_hop.locate import known_hop, next_hop
-from proxy.core.next_hop.route_names import after_names
-from proxy.core.pending import Pending, rounded
-from proxy.core.privacy import IDENTITY, is_trusted, may_withhold, withholds_identity
-from proxy.core.reject_reasons import refusal
+from proxy.core.next_hop.locate import literal_hop_address, next_hop
+from proxy.core.next_hop.route_names import resolve_routes_then_run
+from proxy.core.pending import Pending, round_timeout
+from proxy.core.privacy import IDENTITY_HEADERS, has_privacy_header, is_trusted, withholds_identity
+from proxy.core.reject_reasons import record_rejection
 from proxy.core.relay import Relay
 from proxy.core.reply import Reply, ReplyRewriter
-from proxy.core.route import is_shown, prepare_routes
+from proxy.core.route import is_masked_contact, prepare_routes
 from proxy.core.runner import PolicyRunner
-from proxy.core.targets import target_within
+from proxy.core.targets import target_for_request_uri
 from proxy.dialog.rejection_sources import FAULT, OVERLOAD, REQUEST
-from proxy.errors import BadMessage, BadUri, Dispatched, LocateError, Refused
+from proxy.errors import BadMessage, BadUri, LocateError, PolicyAborted, RequestRejected
 from proxy.limits import bounds
 from proxy.limits import counters as ids
 from proxy.limits.counters import (
@@ -40,26 +40,27 @@ from proxy.limits.counters import (
     TRANSACTIONS_REFUSED,
 )
 from proxy.registrar.lookup import Target
-from proxy.sip.address import Address, address_of
+from proxy.sip.address import Address, parse_address
 from proxy.sip.header_ids import PROXY_REQUIRE, REPLACES, ROUTE
 from proxy.sip.message import Message
-from proxy.sip.patching import is_sent_by, response
-from proxy.sip.scanner import stands_alone
+from proxy.sip.patching import build_response, via_matches_source
+from proxy.sip.scanner import is_stateless_request
 from proxy.sip.uri import Uri
 from proxy.transaction.layer import Transaction
 
 if TYPE_CHECKING:
     from proxy.core.user import User
-    from proxy.sip.sdp import Description
+    from proxy.sip.sdp import SessionDescription
 
 NOTHING = b""
-TRYING = 0
-TIME_OUT = 0  # timer IDs of an `Outcome`
-KEEPING = 1
-KEPT_AFTER = 1.0  # seconds; calls answered sooner are never stored
-LOOKS = 15  # postponements of 100 Trying: after three seconds peers may consider us down
+TRYING_TIMER = 0
+TIMEOUT_TIMER = 0  # timer IDs of an `Outcome`
+STORE_TIMER = 1
+STORE_AFTER_S = 1.0  # seconds; calls answered sooner are never stored
+# postponements of 100 Trying: after three seconds peers may consider us down
+MAX_TRYING_DELAYS = 15
 # leaves room for lines that the core and the policy add
-RELAYED_HEADER_LINES = bounds.HEADER_LINES - 16
+RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
 
 
 class Outcome(Pending):
@@ -73,13 +74,13 @@ class Outcome(Pending):
 
     def begin(self) -> None:
         """Initialise the state; cheaper than calling the class."""
-        self.promise()
+        self.init_state()
         self.status = 0
-        self.under_way = True
+        self.in_progress = True
         self.response: Message | None = None
         self.context: Fork | None = None  # set if the relay has a timeout
         self.timeout = 0.0
-        self.kept = NOTHING  # key of the stored request, for recovery by another worker
+        self.stored_key = NOTHING  # key of the stored request, for recovery by another worker
 
     def outcome(self) -> Outcome:
         """Return the outcome itself as the value of `await`."""
@@ -88,37 +89,37 @@ class Outcome(Pending):
     def end(self, status: int) -> None:
         """Complete the outcome with `status` and remove the stored request."""
         context = self.context
-        if self.kept and context is not None:
+        if self.stored_key and context is not None:
             for feature in context.worker.features.on_wait_ended:
-                feature.on_wait_ended(self.kept)
+                feature.on_wait_ended(self.stored_key)
         self.status = status
         self.context = None
         self.finish(None)
 
-    def bound(self, context: Fork, timeout: float, now: float) -> None:
+    def set_timeout(self, context: Fork, timeout: float, now: float) -> None:
         """Start the relay's timeout and, for an initial INVITE, the timer that stores it."""
         self.context = context
-        self.timeout = rounded(timeout)
+        self.timeout = round_timeout(timeout)
         timers = context.worker.layer.timers
-        timers.start(now, self.timeout, self, TIME_OUT)
-        if context.invite and not context.within:
-            timers.start(now, KEPT_AFTER, self, KEEPING)
+        timers.start(now, self.timeout, self, TIMEOUT_TIMER)
+        if context.invite and not context.is_in_dialog:
+            timers.start(now, STORE_AFTER_S, self, STORE_TIMER)
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Handle the relay's timeout, or store a request that has been ringing for a while."""
         context = self.context
-        if context is not None and timer == KEEPING:
-            self.keep(context)
+        if context is not None and timer == STORE_TIMER:
+            self.store_request(context)
         elif context is not None:
             context.time_out(now)
 
-    def keep(self, context: Fork) -> None:
+    def store_request(self, context: Fork) -> None:
         """Store the request, so that another worker can rerun the policy after a crash (R20)."""
         worker, relay = context.worker, context.relay
         if self.waiter is not None:
             until = worker.wall + int(self.timeout)
             for feature in worker.features.on_long_wait:
-                self.kept = feature.on_long_wait(relay, until) or self.kept
+                self.stored_key = feature.on_long_wait(relay, until) or self.stored_key
 
 
 def new_fork(relay: Relay) -> Fork:
@@ -130,13 +131,13 @@ def new_fork(relay: Relay) -> Fork:
     return Fork.__new__(Fork)
 
 
-def usual_target(relay: Relay, own_route: bool) -> Target:
+def default_target(relay: Relay, own_route: bool) -> Target:
     """Return the default target (Route or Request-URI), applying in-dialog identity privacy."""
-    target = target_within(relay)
+    target = target_for_request_uri(relay)
     for feature in relay.worker.features.on_default_target:
         feature.on_default_target(relay, target, own_route)
-    if may_withhold(relay.message) and len(relay.message.to_tag) > 0:
-        withhold(relay, target)
+    if has_privacy_header(relay.message) and len(relay.message.to_tag) > 0:
+        strip_identity_if_untrusted(relay, target)
     return target
 
 
@@ -152,7 +153,7 @@ class ServerRequest(PolicyRunner):
         self, worker: WorkerContext, message: Message, source: Address, listener: int
     ) -> None:
         """Initialise the state; cheaper than calling the class."""
-        self.serve(worker)
+        self.init_server(worker)
         self.message = message
         self.source = source
         self.listener = listener
@@ -164,24 +165,24 @@ class ServerRequest(PolicyRunner):
         self.context: Fork | None = None
         self.answered = 0  # the final status sent upstream, 0 if none yet
         self.dropped = False
-        self.elsewhere = False  # handed over to another worker or node
+        self.is_handed_over = False  # handed over to another worker or node
         self.cancelled = False
         self.waiting = False  # the response is sent after a database write, without the policy
         self.own_route = False
-        self.from_home = False  # another node of the cluster has already run the policy
+        self.is_from_peer_node = False  # another node of the cluster has already run the policy
         # read by nearly every policy; slots.pyx makes these fast
         self.last_hop = message.max_forwards == 0
         self.in_dialog = len(message.to_tag) > 0
         self.outcome: Outcome | None = None
-        self.tried = 0  # number of branches before the latest `relay()`
-        self.unplaced = 0  # status to send if the policy does nothing else, e.g. no gateway
+        self.earlier_branch_count = 0  # number of branches before the latest `relay()`
+        self.fallback_status = 0  # status to send if the policy does nothing else, e.g. no gateway
         self.refuser = NOTHING  # the last check that denied the request, for the CDR
         self.forwarder: User | None = None  # the user who redirected or transferred the call
-        self.been: list[bytes] | None = None  # AoRs already tried while following redirects
+        self.visited_aors: list[bytes] | None = None  # AoRs already tried while following redirects
         # created on first use
         self._uri: Uri | None = None
         self._values: dict[Any, Any] | None = None
-        self._description: Description | None = None
+        self._description: SessionDescription | None = None
 
     # -- running the policy ---------------------------------------------------------------------
 
@@ -193,14 +194,14 @@ class ServerRequest(PolicyRunner):
             message.has(ROUTE)
             or self.in_dialog
             or message.has(REPLACES)
-            or is_shown(message.request_uri)
+            or is_masked_contact(message.request_uri)
         ):
-            self.prepare()
+            self.preprocess_route()
             if self.in_dialog:
                 for feature in self.worker.features.on_in_dialog_request:
                     policy = feature.on_in_dialog_request(self.relaying, policy)
             if not self.own_route and len(self.relaying.routes()) > 0:
-                policy = partial(after_names, policy)
+                policy = partial(resolve_routes_then_run, policy)
         for feature in self.worker.features.on_request:
             handler = feature.on_request(self, policy)
             if handler is None:
@@ -212,40 +213,45 @@ class ServerRequest(PolicyRunner):
         """Return True if `pending` is going to complete and has no other waiter."""
         if isinstance(pending, Outcome) and pending is not self.outcome:
             return False
-        return pending.under_way and pending.waiter is None
+        return pending.in_progress and pending.waiter is None
 
     def can_wait(self) -> bool:
         """Ensure a transaction before the policy suspends; False if rejected or handed over."""
-        return self.server is not None or self.answered > 0 or self.dropped or self.hold()
+        return (
+            self.server is not None
+            or self.answered > 0
+            or self.dropped
+            or self.ensure_transaction()
+        )
 
-    def refused(self, error: BadMessage) -> None:
+    def on_bad_message(self, error: BadMessage) -> None:
         """Reply with the status of a BadMessage that the policy raised."""
         if isinstance(error, BadUri):
             self.worker.counters.add(ids.BAD_URIS_RCVD, 1)
-        headers = error.headers if isinstance(error, Refused) else b""
+        headers = error.headers if isinstance(error, RequestRejected) else b""
         self.fail(error.status, error.reason, headers)
 
     def fail(self, status: int, reason: str, headers: bytes = b"") -> None:
         """Send an error response on behalf of a failed policy, and end any fork."""
         self.refuser = FAULT if not reason else OVERLOAD if status == 503 else REQUEST
-        self.answer(status, reason.encode() or reason_phrase(status), headers, b"")
+        self.send_response(status, reason.encode() or reason_phrase(status), headers, b"")
         calls = self.worker.features.dialogs
         if self.context is not None:
             self.end_fork(self.context, status)
         elif calls is not None:
             calls.on_rejected(self.relaying, status)
 
-    def mistaken(self, error: BaseException) -> None:
+    def on_policy_error(self, error: BaseException) -> None:
         """Log an exception in the policy and reply 500."""
-        PolicyRunner.mistaken(self, error)
+        PolicyRunner.on_policy_error(self, error)
         self.fail(500, "")
 
-    def cause(self) -> bytes:
+    def run_id(self) -> bytes:
         """Return an ID for the request that is the same for its retransmissions."""
         message = self.message
         return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)
 
-    def concerned(self) -> dict[str, object]:
+    def log_context(self) -> dict[str, object]:
         """Return the Call-ID and method as context fields for log lines."""
         return {"call_id": self.message.call_id, "method": self.method}
 
@@ -256,15 +262,15 @@ class ServerRequest(PolicyRunner):
         self.relaying.redirect(uri)
         self._uri = None
 
-    def prepare(self) -> None:
+    def preprocess_route(self) -> None:
         """Remove our own Route entries (§16.4) and undo topology hiding."""
         relay = self.relaying
         self.own_route = prepare_routes(relay)
-        if not self.own_route and self.uncover():
+        if not self.own_route and self.undo_topology_hiding():
             self.own_route = prepare_routes(relay)
         if self.own_route:
             if relay.tokens:
-                relay.show_names()
+                relay.translate_from_to()
             # This NOTIFY may create the subscription's dialog (RFC 6665 §4.3).
             if self.method == "NOTIFY" and not relay.did:
                 relay.record_route = True
@@ -272,7 +278,7 @@ class ServerRequest(PolicyRunner):
             for feature in self.worker.features.on_foreign_route:
                 feature.on_foreign_route(self)
 
-    def uncover(self) -> bool:
+    def undo_topology_hiding(self) -> bool:
         """Undo topology hiding for a request to a masked Contact; return True if it was one."""
         found = topology_of(self.worker).restore_request(self.message)
         if found is None:
@@ -288,7 +294,7 @@ class ServerRequest(PolicyRunner):
         relay.hiding = hidden
         return True
 
-    def passes(self) -> bool:
+    def passes_loop_checks(self) -> bool:
         """Return True if Max-Forwards and loop detection allow forwarding; sends no response."""
         return self.message.max_forwards != 0 and not has_looped(self.relaying, self.source)
 
@@ -299,20 +305,20 @@ class ServerRequest(PolicyRunner):
         message = self.message
         self.refuser = REQUEST
         if message.max_forwards == 0:
-            self.refuse(483)
+            self.reject(483)
         elif has_looped(self.relaying, self.source):
             self.worker.counters.add(LOOPS_DETECTED, 1)
-            self.refuse(482)
-        elif message.has(PROXY_REQUIRE) and (unknown := self.relaying.unsupported()):
-            self.refuse(420, b"Unsupported: " + unknown + b"\r\n")
+            self.reject(482)
+        elif message.has(PROXY_REQUIRE) and (unknown := self.relaying.unsupported_options()):
+            self.reject(420, b"Unsupported: " + unknown + b"\r\n")
         elif message.header_count > RELAYED_HEADER_LINES:
-            self.refuse(513)
+            self.reject(513)
         else:
             self.refuser = NOTHING
             return True
         return False
 
-    def hold(self) -> bool:
+    def ensure_transaction(self) -> bool:
         """Create the server transaction, which absorbs retransmissions; return True if it exists.
 
         If the transaction table is full, the request gets 503. A so far stateless request may be on
@@ -321,32 +327,32 @@ class ServerRequest(PolicyRunner):
         """
         if self.server is not None:
             return True
-        if stands_alone(self.message.data) and self.handed_over():
+        if is_stateless_request(self.message.data) and self.hand_over_to_owner():
             return False
         worker = self.worker
         layer = worker.layer
-        if layer.crowded():
+        if layer.is_nearly_full():
             worker.counters.add(TRANSACTIONS_REFUSED, 1)
-            self.turn_away(503)
+            self.reject_no_capacity(503)
             return False
         self.relaying.fix_via()
-        self.server = layer.serve(self.message, self.reply_address(), self.listener, self)
+        self.server = layer.create_server(self.message, self.reply_address(), self.listener, self)
         worker.counters.add(TM_UAS_TRANSACTIONS, 1)
         if self.relaying.invite:
             if worker.trying_after > 0:
-                layer.timers.start(worker.now, worker.trying_after, self, TRYING)
+                layer.timers.start(worker.now, worker.trying_after, self, TRYING_TIMER)
             else:
-                self.answer(100, b"Trying", b"", b"")
+                self.send_response(100, b"Trying", b"", b"")
         return True
 
-    def handed_over(self) -> bool:
+    def hand_over_to_owner(self) -> bool:
         """Hand the request to the worker that owns its Call-ID; False if that is this worker."""
         hand_over = self.worker.hand_over
         if hand_over is None:
             return False
-        self.elsewhere = hand_over(self.listener, self.source.sockaddr, self.message.data)
-        self.dropped = self.elsewhere
-        return self.elsewhere
+        self.is_handed_over = hand_over(self.listener, self.source.sockaddr, self.message.data)
+        self.dropped = self.is_handed_over
+        return self.is_handed_over
 
     # -- forwarding -----------------------------------------------------------------------------
 
@@ -361,52 +367,57 @@ class ServerRequest(PolicyRunner):
 
         With `ring_on`, a 6xx does not cancel the other branches.
         """
-        self.take_turn()
+        self.count_operation()
         outcome = self.outcome
         if outcome is None or outcome.status:
             outcome = self.outcome = Outcome.__new__(Outcome)
             outcome.begin()
         if self.cancelled:
-            self.refuse(487)
+            self.reject(487)
         for feature in self.worker.features.before_relay:
             feature.before_relay(self, targets)
-        if self.answered or self.dropped or not self.may_be_relayed() or not self.hold():
-            if self.elsewhere:
-                raise Dispatched
+        if (
+            self.answered
+            or self.dropped
+            or not self.may_be_relayed()
+            or not self.ensure_transaction()
+        ):
+            if self.is_handed_over:
+                raise PolicyAborted
             outcome.end(self.answered or 500)
             return outcome
-        if not (self.fork() if self.context is None else self.go_on()):
+        if not (self.create_fork() if self.context is None else self.reuse_fork()):
             outcome.end(self.answered)
             return outcome
         context, now = self.context, self.worker.now
         assert context is not None
         if context.rewriter is None:
             context.rewriter = self.reply_rewriter()
-        if timeout is None and self.worker.answer_time > 0 and self.relaying.invite:
-            timeout = self.worker.answer_time
+        if timeout is None and self.worker.invite_timeout_s > 0 and self.relaying.invite:
+            timeout = self.worker.invite_timeout_s
         if timeout is not None:
-            outcome.bound(context, timeout, now)
-        context.silence = 0.0 if silence is None else silence
-        context.rings_on = ring_on
+            outcome.set_timeout(context, timeout, now)
+        context.response_timeout = 0.0 if silence is None else silence
+        context.continues_after_6xx = ring_on
         if targets is None:
-            context.start_one(usual_target(self.relaying, self.own_route), now)
+            context.start_single_target(default_target(self.relaying, self.own_route), now)
         elif len(targets) == 1:
-            context.start_one(targets[0], now)
+            context.start_single_target(targets[0], now)
         elif targets:
             context.start(targets, now)
-        elif not context.open:
-            self.refuse(480)
+        elif not context.open_branches:
+            self.reject(480)
             outcome.end(480)
         return outcome
 
-    def fork(self) -> bool:
+    def create_fork(self) -> bool:
         """Create the request's `Fork`; return False if dialog tracking rejects the request."""
         worker, relay = self.worker, self.relaying
         calls = worker.features.dialogs
-        if calls is not None and not self.from_home and not self.is_admitted(calls):
+        if calls is not None and not self.is_from_peer_node and not self.is_admitted(calls):
             return False
         if self.own_route and relay.dialog is None:
-            relay.tell_new_address()
+            relay.fix_moved_contact()
         assert self.server is not None
         context = self.context = new_fork(relay)
         context.begin(self, worker, relay, self.server)
@@ -415,7 +426,7 @@ class ServerRequest(PolicyRunner):
             context.calls = calls
         return True
 
-    def go_on(self) -> bool:
+    def reuse_fork(self) -> bool:
         """Prepare the existing fork for another `relay()`; return False if the call is rejected.
 
         The policy's new changes are applied to the dialog, and earlier 3xx responses are no longer
@@ -423,13 +434,13 @@ class ServerRequest(PolicyRunner):
         """
         context, relay, calls = self.context, self.relaying, self.worker.features.dialogs
         assert context is not None
-        if not context.open:  # otherwise this relay joins the running one
-            self.tried = len(context.branches)
-            context.reason = b""  # the Reason for cancelling the earlier branches
+        if not context.open_branches:  # otherwise this relay joins the running one
+            self.earlier_branch_count = len(context.branches)
+            context.cancel_reason = b""  # the Reason for cancelling the earlier branches
             for branch in context.branches:
                 if 300 <= branch.status < 400:
-                    set_aside(branch)
-        if calls is None or not relay.invite or self.from_home or self.in_dialog:
+                    suppress_challenge(branch)
+        if calls is None or not relay.invite or self.is_from_peer_node or self.in_dialog:
             return True
         if not self.is_admitted(calls):
             return False
@@ -441,7 +452,7 @@ class ServerRequest(PolicyRunner):
         """Pass the request to dialog tracking; reply and return False if that rejects it."""
         status = calls.before_forward(self.relaying)
         if status:
-            self.turn_away(status)
+            self.reject_no_capacity(status)
         return status == 0
 
     def reply_rewriter(self) -> ReplyRewriter | None:
@@ -450,9 +461,9 @@ class ServerRequest(PolicyRunner):
         if worker.on_reply is None:
             changes = relay.originals or relay.hides_path
             return ReplyRewriter(relay, worker.identity, None) if changes else None
-        return ReplyRewriter(relay, worker.identity, self.show_reply)
+        return ReplyRewriter(relay, worker.identity, self.call_on_reply)
 
-    def show_reply(self, reply: Reply) -> bool:
+    def call_on_reply(self, reply: Reply) -> bool:
         """Call the policy's `on_reply` for a response; return False if it raised."""
         handler = self.worker.on_reply
         if handler is None:  # removed by a reload
@@ -460,7 +471,7 @@ class ServerRequest(PolicyRunner):
         try:
             handler(self, reply)
         except BaseException as error:  # noqa: BLE001 - as in step
-            self.report_mistake(error)
+            self.log_policy_error(error)
             return False
         return True
 
@@ -473,24 +484,24 @@ class ServerRequest(PolicyRunner):
         context = self.context
         if context is not None:
             context.cancel(reason, now)
-            if context.open == 0 and not context.final_status and not self.answered:
-                self.refuse(487)  # no branch is open, and the policy awaits something else
+            if context.open_branches == 0 and not context.final_status and not self.answered:
+                self.reject(487)  # no branch is open, and the policy awaits something else
                 self.end_fork(context, 487)
         elif not self.answered:
-            self.refuse(487)
+            self.reject(487)
 
-    def ended(self) -> None:
+    def on_policy_returned(self) -> None:
         """Make sure that the request gets a final response after the policy has returned."""
         context = self.context
         self.outcome = None
         if context is None:
             if self.dropped and self.server is not None:
                 self.worker.layer.abandon(self.server)
-            elif self.unplaced and not self.answered and not self.dropped:
-                self.turn_away(self.unplaced)
+            elif self.fallback_status and not self.answered and not self.dropped:
+                self.reject_no_capacity(self.fallback_status)
             elif not self.answered and not self.dropped and not self.waiting:
                 self.worker.log.warning("policy gave no answer", method=self.method)
-                self.refuse(500)
+                self.reject(500)
             calls = self.worker.features.dialogs
             if calls is not None:
                 calls.on_rejected(self.relaying, self.answered)
@@ -500,8 +511,8 @@ class ServerRequest(PolicyRunner):
             self.end_fork(context, 500)
             if self.server is not None:
                 self.worker.layer.abandon(self.server)
-        elif context.open == 0 and not context.final_status:
-            self.pass_on(context)
+        elif context.open_branches == 0 and not context.final_status:
+            self.forward_best_failure(context)
 
     def end_fork(self, context: Fork, status: int) -> None:
         """Cancel the fork's branches because the request was replied to locally or dropped."""
@@ -510,13 +521,13 @@ class ServerRequest(PolicyRunner):
             context.calls = self.worker.features.dialogs
         context.end(status, self.worker.now)
 
-    def let_go(self) -> None:
+    def on_dispatched(self) -> None:
         """Abandon the server transaction after the policy run was dispatched elsewhere."""
         if self.server is not None and self.context is None:
             self.dropped = True
             self.worker.layer.abandon(self.server)
 
-    def settled(self, context: Fork, now: float) -> None:
+    def on_all_branches_failed(self, context: Fork, now: float) -> None:
         """Handle a failed fork: resume a waiting policy, else forward the best failure."""
         for feature in self.worker.features.on_fork_failed:
             if feature.on_fork_failed(self, context, now):
@@ -524,37 +535,37 @@ class ServerRequest(PolicyRunner):
         outcome = self.outcome
         waited_for = outcome is not None and self.awaited is outcome
         if outcome is not None:
-            tried = self.tried
-            outcome.response = context.chosen(tried).response if context.branches else None
+            tried = self.earlier_branch_count
+            outcome.response = context.best_branch(tried).response if context.branches else None
             outcome.end(context.best_status(tried) if context.branches else 500)
         if not waited_for and self.coroutine is None:
-            self.pass_on(context)
+            self.forward_best_failure(context)
 
-    def pass_on(self, context: Fork) -> None:
+    def forward_best_failure(self, context: Fork) -> None:
         """Forward the fork's best failure upstream, and record it in the CDR or history."""
         if not self.in_dialog and self.relaying.dialog is None:
-            history.failed(self)
+            history.add_failed_call_event(self)
         elif not self.in_dialog:
             # the dialog may have been created after the fork
             context.calls = self.worker.features.dialogs
         context.forward_best(self.worker.now)
 
-    def succeeded(self, context: Fork, now: float) -> None:
+    def on_fork_succeeded(self, context: Fork, now: float) -> None:
         """Complete the outcome after the fork has forwarded its first 2xx."""
         self.answered = context.final_status
         self.context = None  # the fork stays alive for 2xx retransmissions
         if context.calls is None and self.relaying.dialog is not None and not self.in_dialog:
             # A dialog created while the call was ringing would never see the call end.
-            self.relaying.dialog.failed(self.answered)
+            self.relaying.dialog.on_failure(self.answered)
         for feature in self.worker.features.on_fork_succeeded:
             feature.on_fork_succeeded(self.relaying)
         outcome = self.outcome
         if outcome is not None:
             outcome.end(context.final_status)
 
-    def left(self) -> None:
+    def on_peer_takeover(self) -> None:
         """Stop the policy and the relay, because another node has taken over the call."""
-        self.dropped = self.elsewhere = True
+        self.dropped = self.is_handed_over = True
         self.coroutine = self.awaited = self.context = None
         outcome = self.outcome
         if outcome is not None:
@@ -562,7 +573,7 @@ class ServerRequest(PolicyRunner):
 
     # -- responses ------------------------------------------------------------------------------
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Send 100 Trying for an INVITE after 200 ms (§17.2.1), but only once it is forwarded.
 
         Until then the caller keeps retransmitting, so another worker gets the INVITE if this one
@@ -571,15 +582,15 @@ class ServerRequest(PolicyRunner):
         server = self.server
         if server is None or server.datagram or self.answered or self.dropped:
             return
-        if timer < LOOKS and self.is_here_alone():
+        if timer < MAX_TRYING_DELAYS and self.is_unrecoverable():
             worker = self.worker
-            if timer == TRYING and worker.tell_nodes is not None:
-                worker.tell_nodes(self.message.data)
+            if timer == TRYING_TIMER and worker.send_to_anycast_peers is not None:
+                worker.send_to_anycast_peers(self.message.data)
             worker.layer.timers.start(now, worker.trying_after, self, timer + 1)
         else:
-            self.answer(100, b"Trying", b"", b"")
+            self.send_response(100, b"Trying", b"", b"")
 
-    def is_here_alone(self) -> bool:
+    def is_unrecoverable(self) -> bool:
         """Return True while no branch is sent or stored, so a crash would lose the request."""
         context = self.context
         if context is not None:
@@ -598,21 +609,23 @@ class ServerRequest(PolicyRunner):
         port = self.message.sent_by_port() or SIP_PORT
         if port == self.source.port or self.message.wants_rport() or self.source.transport:
             return self.source
-        if not is_sent_by(self.message, self.source):
+        if not via_matches_source(self.message, self.source):
             return self.source
-        return address_of(self.source.host, port)
+        return parse_address(self.source.host, port)
 
-    def answer(self, status: int, reason: bytes, headers: bytes, body: bytes) -> None:
+    def send_response(self, status: int, reason: bytes, headers: bytes, body: bytes) -> None:
         """Send a response to the request; a second final response is ignored."""
         if self.answered or self.dropped:
             return
         worker = self.worker
         if status == 200 and self.method == "OPTIONS":
-            headers += lines_missing(headers)
-        tag = worker.signer.own_tag(self.message) if status > 100 else b""
+            headers += missing_capability_headers(headers)
+        tag = worker.signer.local_to_tag(self.message) if status > 100 else b""
         via = self.relaying.top_via or None
         source = self.source if via is None else None
-        datagram = response(self.message, status, reason, tag, headers, body, via, False, source)
+        datagram = build_response(
+            self.message, status, reason, tag, headers, body, via, False, source
+        )
         if self.relaying.hiding is not None:
             datagram = topology_of(worker).rewrite_local_response(self.relaying, datagram)
         if status >= 200:
@@ -620,17 +633,17 @@ class ServerRequest(PolicyRunner):
             if status == 483:
                 worker.counters.add(TOO_MANY_HOPS, 1)
             elif status == 403 and not self.in_dialog:
-                self.tell_refused(reason)
+                self.log_forbidden(reason)
             if status >= 300 and not self.in_dialog:
-                self.explain(status, reason)
+                self.record_rejection_reason(status, reason)
         if self.server is not None:
             self.server.respond(status, datagram, worker.now)
             return
-        worker.layer.send(datagram, self.reply_address(), self.listener)
+        worker.layer.send_stateless(datagram, self.reply_address(), self.listener)
         worker.counters.add(SL_SENT_REPLIES, 1)
         worker.counters.add(SL_1XX_REPLIES + status // 100 - 1, 1)
 
-    def explain(self, status: int, reason: bytes) -> None:
+    def record_rejection_reason(self, status: int, reason: bytes) -> None:
         """Record in the CDR or history which check or policy rejected the request.
 
         A digest challenge does not count as a rejection.
@@ -638,14 +651,18 @@ class ServerRequest(PolicyRunner):
         context, dialog = self.context, self.relaying.dialog
         if self.cancelled or (not self.refuser and status in CHALLENGES):
             return
-        branch = None if context is None or not context.branches else context.chosen(self.tried)
-        told = refusal(self.relaying, branch, self.refuser, status, reason)
+        branch = (
+            None
+            if context is None or not context.branches
+            else context.best_branch(self.earlier_branch_count)
+        )
+        told = record_rejection(self.relaying, branch, self.refuser, status, reason)
         if dialog is None:
-            history.refused(self, told, status)
+            history.add_rejection_event(self, told, status)
         else:
-            dialog.told = told
+            dialog.pending_extensions = told
 
-    def tell_refused(self, reason: bytes) -> None:
+    def log_forbidden(self, reason: bytes) -> None:
         """Log a warning for a request that was rejected with 403."""
         self.worker.log.warning(
             "request refused",
@@ -655,34 +672,34 @@ class ServerRequest(PolicyRunner):
             user=self.message.from_uri,
         )
 
-    def refuse(self, status: int, headers: bytes = b"") -> None:
+    def reject(self, status: int, headers: bytes = b"") -> None:
         """Send a final response with the standard reason phrase."""
-        self.answer(status, reason_phrase(status), headers, b"")
+        self.send_response(status, reason_phrase(status), headers, b"")
 
-    def turn_away(self, status: int) -> None:
+    def reject_no_capacity(self, status: int) -> None:
         """Reject the request for lack of capacity; a 503 gets Retry-After."""
         self.refuser = self.refuser or OVERLOAD
-        self.refuse(status, b"Retry-After: 5\r\n" if status == 503 else b"")
+        self.reject(status, b"Retry-After: 5\r\n" if status == 503 else b"")
 
 
-def lines_missing(headers: bytes) -> bytes:
+def missing_capability_headers(headers: bytes) -> bytes:
     """Return the capability headers for a 200 to OPTIONS (RFC 3261 §11.2) not in `headers`."""
     if not headers:
-        return CAPABILITIES
+        return CAPABILITY_HEADERS
     given = {line.partition(b":")[0].strip().lower() for line in headers.split(b"\r\n")}
-    lines = CAPABILITIES.splitlines(keepends=True)
+    lines = CAPABILITY_HEADERS.splitlines(keepends=True)
     return b"".join(line for line in lines if line.partition(b":")[0].lower() not in given)
 
 
-def withhold(relay: Relay, target: Target) -> None:
+def strip_identity_if_untrusted(relay: Relay, target: Target) -> None:
     """Remove a withheld identity from an in-dialog request to an untrusted next hop."""
     if not withholds_identity(relay.message, relay.changes):
         return
     worker = relay.worker
     try:
-        address = known_hop(next_hop(relay.next_hop(target), worker.identity.transports))
+        address = literal_hop_address(next_hop(relay.next_hop(target), worker.identity.transports))
     except (BadMessage, LocateError):
         return
     if address is None or not is_trusted(worker, address):
-        for name in IDENTITY:
-            relay.amended().remove(name)
+        for name in IDENTITY_HEADERS:
+            relay.header_changes().remove(name)

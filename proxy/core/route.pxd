@@ -1,26 +1,26 @@
 cimport cython
 from proxy.core.signing.signer cimport Signer
-from proxy.core.local_names cimport Identity
+from proxy.core.local_names cimport ServerIdentity
 from proxy.core.relay cimport Relay
-from proxy.sip.grammar cimport Bytes, cut, find_byte, holds, same_text
+from proxy.sip.grammar cimport Bytes, slice_bytes, find_byte, contains_text, slice_equals
 from proxy.sip.headers cimport NameAddr
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
 cdef int COOKIE_BYTES, ROUTE, SIP_PORT
-cdef bytes CALLER_AT
+cdef bytes CALLER_CONTACT_PARAM
 
-@cython.locals(routes=list, identity=Identity, request_uri=Uri, uri=Uri, route=NameAddr,
+@cython.locals(routes=list, identity=ServerIdentity, request_uri=Uri, uri=Uri, route=NameAddr,
                cookie_seen=bint)
 cpdef bint prepare_routes(Relay relay) except *
 @cython.locals(message=Message, index=int, data=bytes, route=bytes, start=Py_ssize_t,
                own_end=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t, did=bytes,
                did_end=Py_ssize_t, tokens=bytes)
-cdef bint took_our_own(Relay relay) except -1
+cdef bint consume_route_fast(Relay relay) except -1
 @cython.locals(p=Bytes, end=Py_ssize_t)
-cpdef bint is_shown(bytes uri) except *
-cdef bint is_own_record_route(Identity identity, Uri uri) except *
+cpdef bint is_masked_contact(bytes uri) except *
+cdef bint is_own_record_route(ServerIdentity identity, Uri uri) except *
 @cython.locals(cookie=bytes, did=bytes)
 cdef bint has_cookie(Relay relay, Uri uri) except *
 @cython.locals(message=Message, signer=Signer, call_id=bytes)
-cdef bint is_cookie(Relay relay, bytes data, Py_ssize_t at, bytes did) except -1
+cdef bint verify_route_cookie(Relay relay, bytes data, Py_ssize_t at, bytes did) except -1

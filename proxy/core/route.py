@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import cython
 
-from proxy.core.local_names import Identity
+from proxy.core.local_names import ServerIdentity
 from proxy.core.relay import Relay
-from proxy.core.signing.name_token import CALLER_AT
+from proxy.core.signing.name_token import CALLER_CONTACT_PARAM
 from proxy.sip.header_ids import ROUTE
 from proxy.sip.headers import NameAddr, parse_routes
 from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
-    from proxy.sip.grammar import cut, find_byte, holds, same_text
+    from proxy.sip.grammar import contains_text, find_byte, slice_bytes, slice_equals
 
 COOKIE_BYTES = 16
 
@@ -22,7 +22,7 @@ def prepare_routes(relay: Relay) -> bool:
 
     Return True if one of them has this dialog's cookie or belongs to a tracked dialog.
     """
-    if took_our_own(relay):
+    if consume_route_fast(relay):
         return True
     cookie_seen = False
     did: bytes | None = None
@@ -44,29 +44,29 @@ def prepare_routes(relay: Relay) -> bool:
             did = did or uri.param(b"did")
         if cookie_seen:
             # the second of our two Record-Routes names the outgoing listener (RFC 5658)
-            relay.leave_by = identity.side_of(uri, relay.listener)
+            relay.outgoing_listener = identity.listener_of_route(uri, relay.listener)
         if (
-            holds(uri.params, b"calle")
-            or holds(uri.params, b"names=")
-            or holds(uri.params, b"phone=")
+            contains_text(uri.params, b"calle")
+            or contains_text(uri.params, b"names=")
+            or contains_text(uri.params, b"phone=")
         ):
             relay.tokens += b";" + uri.params
         # the second of two Path entries names the phone's listener
-        if holds(relay.tokens, b";phone="):
-            relay.leave_by = identity.side_of(uri, relay.listener)
-    if cookie_seen and holds(relay.tokens, CALLER_AT):
-        relay.find_caller()
-    return cookie_seen or (relay.drop_routes > 0 and is_tracked(relay, did or b""))
+        if contains_text(relay.tokens, b";phone="):
+            relay.outgoing_listener = identity.listener_of_route(uri, relay.listener)
+    if cookie_seen and contains_text(relay.tokens, CALLER_CONTACT_PARAM):
+        relay.restore_caller_contact()
+    return cookie_seen or (relay.drop_routes > 0 and matches_tracked_dialog(relay, did or b""))
 
 
-def took_our_own(relay: Relay) -> bool:
+def consume_route_fast(relay: Relay) -> bool:
     """Consume a single Route that is exactly our entry for this dialog, without parsing.
 
     This is the fast path; return False in any other case.
     """
     message = relay.message
     index = message.first_of(ROUTE)
-    if message.next_of(index) >= 0 or holds(relay.request_uri, b";k="):
+    if message.next_of(index) >= 0 or contains_text(relay.request_uri, b";k="):
         return False
     data = message.data
     route = relay.worker.identity.routes[relay.listener]
@@ -74,33 +74,33 @@ def took_our_own(relay: Relay) -> bool:
     own_end = start + len(route)
     end = message.value_end[index]
     at = end - 20  # ;k=, sixteen digits, >
-    if at < own_end or not same_text(data, start, own_end, route):
+    if at < own_end or not slice_equals(data, start, own_end, route):
         return False
-    if not same_text(data, at, at + 3, b";k=") or data[end - 1] != ord(">"):
+    if not slice_equals(data, at, at + 3, b";k=") or data[end - 1] != ord(">"):
         return False
     did = tokens = b""
     did_end = own_end
-    if at > own_end + 5 and same_text(data, own_end, own_end + 5, b";did="):
+    if at > own_end + 5 and slice_equals(data, own_end, own_end + 5, b";did="):
         did_end = find_byte(data, own_end + 5, at + 1, ord(";"))
-        did = cut(data, own_end + 5, did_end)
+        did = slice_bytes(data, own_end + 5, did_end)
     if at > did_end:
-        tokens = cut(data, did_end, at)
-        if not tokens.startswith((b";calle", b";names")) or holds(tokens, b">"):
+        tokens = slice_bytes(data, did_end, at)
+        if not tokens.startswith((b";calle", b";names")) or contains_text(tokens, b">"):
             return False
-    if not is_cookie(relay, data, at + 3, did):
+    if not verify_route_cookie(relay, data, at + 3, did):
         return False
-    relay.take_whole_route(did, tokens)
+    relay.consume_only_route(did, tokens)
     return True
 
 
-def is_shown(uri: bytes) -> bool:
+def is_masked_contact(uri: bytes) -> bool:
     """Return True if a Request-URI looks like a Contact masked by topology hiding."""
     p = uri
     end = len(uri) - 1
-    return end > 4 and p[end - 1] == ord("=") and same_text(uri, end - 4, end, b";th=")
+    return end > 4 and p[end - 1] == ord("=") and slice_equals(uri, end - 4, end, b";th=")
 
 
-def is_own_record_route(identity: Identity, uri: Uri) -> bool:
+def is_own_record_route(identity: ServerIdentity, uri: Uri) -> bool:
     """Return True if a Request-URI is one of our Record-Route URIs."""
     return (
         not uri.user
@@ -116,13 +116,13 @@ def has_cookie(relay: Relay, uri: Uri) -> bool:
     if cookie is None or len(cookie) != COOKIE_BYTES:
         return False
     did = uri.param(b"did") or b""
-    if not is_cookie(relay, cookie, 0, did):
+    if not verify_route_cookie(relay, cookie, 0, did):
         return False
     relay.did = did
     return True
 
 
-def is_tracked(relay: Relay, did: bytes) -> bool:
+def matches_tracked_dialog(relay: Relay, did: bytes) -> bool:
     """Return True if our Route entry has no valid cookie but belongs to a tracked dialog.
 
     Such a dialog was created by OpenSIPS, which has no cookies, or under another secret. Knowing
@@ -132,7 +132,7 @@ def is_tracked(relay: Relay, did: bytes) -> bool:
     tracker = relay.worker.dialogs
     if tracker is None:
         return False
-    found = tracker.find(relay.message, did)
+    found = tracker.match_dialog(relay.message, did)
     if found is None or (not did and found.record().epoch):
         return False
     relay.did = found.did
@@ -140,10 +140,10 @@ def is_tracked(relay: Relay, did: bytes) -> bool:
     return True
 
 
-def is_cookie(relay: Relay, data: bytes, at: int, did: bytes) -> bool:
+def verify_route_cookie(relay: Relay, data: bytes, at: int, did: bytes) -> bool:
     """Return True if the cookie at offset `at` is valid for this dialog, in either direction."""
     message = relay.message
     signer = relay.worker.signer
     call_id = message.call_id
-    relay.from_caller = signer.is_cookie(data, at, call_id, message.from_tag, did)
-    return relay.from_caller or signer.is_cookie(data, at, call_id, message.to_tag, did)
+    relay.from_caller = signer.verify_cookie(data, at, call_id, message.from_tag, did)
+    return relay.from_caller or signer.verify_cookie(data, at, call_id, message.to_tag, did)

@@ -18,34 +18,34 @@ cdef inline object advance(object coroutine, object ended):
     Py_XDECREF(given)
     return result
 
-cdef int POLICY_ERRORS, POLICY_TURNS
+cdef int POLICY_ERRORS, MAX_POLICY_STEPS
 
 @cython.final
 cdef class Sleep(Pending):
     pass
 
-cdef Pending ENDED
+cdef Pending POLICY_FINISHED
 
 cdef class PolicyRunner(ForkUser):
     cdef readonly WorkerContext worker
     cdef public object coroutine
     cdef public Pending awaited
-    cdef public int turns
-    cdef bint unconfirmed
-    cdef serve(self, WorkerContext worker)
-    cpdef bytes cause(self)
-    cpdef stay(self)
+    cdef public int operation_count
+    cdef bint auth_unawaited
+    cdef init_server(self, WorkerContext worker)
+    cpdef bytes run_id(self)
+    cpdef ensure_owner(self)
     cpdef start(self, object policy)
     cpdef step(self)
-    cdef run_on(self)
+    cdef advance_policy(self)
     cpdef bint may_await(self, Pending pending) except *
     cdef bint can_wait(self) except *
     cpdef resume(self, Pending pending)
-    cpdef take_turn(self)
+    cpdef count_operation(self)
     cpdef Pending wait_for(self, Pending pending, double seconds)
-    cpdef ended(self)
-    cdef refused(self, object error)
-    cpdef mistaken(self, object error)
-    cdef forgotten(self)
-    cpdef report_mistake(self, object error)
-    cpdef dict concerned(self)
+    cpdef on_policy_returned(self)
+    cdef on_bad_message(self, object error)
+    cpdef on_policy_error(self, object error)
+    cdef missing_await_error(self)
+    cpdef log_policy_error(self, object error)
+    cpdef dict log_context(self)

@@ -14,10 +14,10 @@ import cython
 from proxy.core.context import WorkerContext
 from proxy.core.fork import ForkUser
 from proxy.core.pending import Pending
-from proxy.core.policy_errors import is_told, place_of
-from proxy.core.policy_usage import FORGOTTEN, Unawaited
-from proxy.errors import BadMessage, Dispatched, Refused
-from proxy.limits.bounds import POLICY_TURNS
+from proxy.core.policy_errors import policy_error_location, should_log_occurrence
+from proxy.core.policy_usage import UNAWAITED_CALLS, MissingAwaitError
+from proxy.errors import BadMessage, PolicyAborted, RequestRejected
+from proxy.limits.bounds import MAX_POLICY_STEPS
 from proxy.limits.counters import POLICY_ERRORS
 
 Text = str | bytes  # policies may pass names and values as either
@@ -35,38 +35,38 @@ if not cython.compiled:
 class Sleep(Pending):
     """An awaitable delay."""
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """End the delay."""
         self.finish(None)
 
 
-ENDED = Pending()  # returned instead of an awaitable when the policy has finished
+POLICY_FINISHED = Pending()  # returned instead of an awaitable when the policy has finished
 
 
 class PolicyRunner(ForkUser):
     """Drives one coroutine of the policy, and reports its errors."""
 
     def __init__(self, worker: WorkerContext) -> None:
-        self.serve(worker)
+        self.init_server(worker)
 
-    def serve(self, worker: WorkerContext) -> None:
+    def init_server(self, worker: WorkerContext) -> None:
         """Initialise the state; subclasses call this because `super()` is slow when compiled."""
         self.worker = worker
         self.coroutine: Coroutine[Pending, None, None] | None = None
         self.awaited: Pending | None = None
-        self.turns = 0
-        self.unconfirmed = False  # authorize() was called, and not awaited yet
+        self.operation_count = 0
+        self.auth_unawaited = False  # authorize() was called, and not awaited yet
 
-    def cause(self) -> bytes:
+    def run_id(self) -> bytes:
         """Return a unique ID for this policy run, from which generated requests derive theirs."""
         worker = self.worker
         version = worker.clock.tick(worker.wall_ms)
         return b"%d %d %d" % (worker.registrar.rules.node, worker.counters.at, version)
 
-    def stay(self) -> None:
+    def ensure_owner(self) -> None:
         """Ensure that this worker owns the run before a side effect; else raise Dispatched."""
         if not self.can_wait():
-            raise Dispatched
+            raise PolicyAborted
 
     def start(self, policy: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
         """Create the policy coroutine and run it to its first await."""
@@ -75,36 +75,36 @@ class PolicyRunner(ForkUser):
 
     def step(self) -> None:
         """Resume the policy; an awaitable that it discards without `await` is a policy error."""
-        if FORGOTTEN:  # left over from another run
-            FORGOTTEN.clear()
-        self.run_on()
-        if FORGOTTEN or (self.unconfirmed and self.coroutine is None):
+        if UNAWAITED_CALLS:  # left over from another run
+            UNAWAITED_CALLS.clear()
+        self.advance_policy()
+        if UNAWAITED_CALLS or (self.auth_unawaited and self.coroutine is None):
             self.coroutine = None
-            self.mistaken(self.forgotten())
+            self.on_policy_error(self.missing_await_error())
 
-    def run_on(self) -> None:
+    def advance_policy(self) -> None:
         """Run the policy coroutine to its next await or its end, handling its exceptions."""
         coroutine = self.coroutine
         if coroutine is None:
             return
         try:
-            awaited = advance(coroutine, ENDED)
+            awaited = advance(coroutine, POLICY_FINISHED)
         except BadMessage as error:
             self.coroutine = None
-            self.refused(error)
-        except Dispatched:
+            self.on_bad_message(error)
+        except PolicyAborted:
             self.coroutine = None
-            self.let_go()
+            self.on_dispatched()
         except BaseException as error:  # noqa: BLE001 - a policy may raise anything, or sys.exit()
             self.coroutine = None
-            self.mistaken(error)
+            self.on_policy_error(error)
         else:
-            if awaited is ENDED:
+            if awaited is POLICY_FINISHED:
                 self.coroutine = None
-                self.ended()
+                self.on_policy_returned()
             elif not isinstance(awaited, Pending) or not self.may_await(awaited):
                 self.coroutine = None
-                self.mistaken(
+                self.on_policy_error(
                     TypeError("the policy awaited an object that sipherd cannot complete")
                 )
             elif self.can_wait():
@@ -115,7 +115,7 @@ class PolicyRunner(ForkUser):
 
     def may_await(self, pending: Pending) -> bool:
         """Return True if `pending` is going to complete and has no other waiter."""
-        return pending.under_way and pending.waiter is None
+        return pending.in_progress and pending.waiter is None
 
     def can_wait(self) -> bool:
         """Return True if the policy may be suspended and resumed later."""
@@ -127,12 +127,12 @@ class PolicyRunner(ForkUser):
             self.awaited = None
             self.step()
 
-    def take_turn(self) -> None:
+    def count_operation(self) -> None:
         """Count one relay, lookup or wait; raise RuntimeError above POLICY_TURNS."""
-        self.turns += 1
-        if self.turns > POLICY_TURNS:
+        self.operation_count += 1
+        if self.operation_count > MAX_POLICY_STEPS:
             raise RuntimeError(
-                f"the policy reached the limit of {POLICY_TURNS} relays, lookups and waits"
+                f"the policy reached the limit of {MAX_POLICY_STEPS} relays, lookups and waits"
             )
 
     def pause(self, seconds: float) -> Pending:
@@ -141,47 +141,47 @@ class PolicyRunner(ForkUser):
 
     def wait_for(self, pending: Pending, seconds: float) -> Pending:
         """Give `pending` a deadline of `seconds`; raise Refused (503) if too many are pending."""
-        self.take_turn()
+        self.count_operation()
         if not self.worker.pendings.begin(pending, seconds, self.worker.now):
-            raise Refused("Too Many Pending Requests", 503, b"Retry-After: 5\r\n")
+            raise RequestRejected("Too Many Pending Requests", 503, b"Retry-After: 5\r\n")
         return pending
 
-    def ended(self) -> None:
+    def on_policy_returned(self) -> None:
         """Handle the normal return of the policy."""
 
-    def let_go(self) -> None:
+    def on_dispatched(self) -> None:
         """Clean up after the policy run was handed to another worker."""
 
-    def refused(self, error: BadMessage) -> None:
+    def on_bad_message(self, error: BadMessage) -> None:
         """Handle a BadMessage from the policy: malformed SIP or an exceeded limit."""
-        self.mistaken(error)
+        self.on_policy_error(error)
 
-    def mistaken(self, error: BaseException) -> None:
+    def on_policy_error(self, error: BaseException) -> None:
         """Log an exception in the policy, and clear any record of missing awaits."""
-        self.report_mistake(error)
-        self.unconfirmed = False
-        FORGOTTEN.clear()
+        self.log_policy_error(error)
+        self.auth_unawaited = False
+        UNAWAITED_CALLS.clear()
 
-    def forgotten(self) -> Unawaited:
+    def missing_await_error(self) -> MissingAwaitError:
         """Return the exception that names the calls which the policy has not awaited."""
-        names = ["authorize"] if self.unconfirmed else FORGOTTEN
-        return Unawaited("missing await for " + ", ".join([f"{name}()" for name in names]))
+        names = ["authorize"] if self.auth_unawaited else UNAWAITED_CALLS
+        return MissingAwaitError("missing await for " + ", ".join([f"{name}()" for name in names]))
 
-    def report_mistake(self, error: BaseException) -> None:
+    def log_policy_error(self, error: BaseException) -> None:
         """Count a policy error and log it, with a traceback the first time."""
         worker = self.worker
         worker.counters.add(POLICY_ERRORS, 1)
-        times, trace = worker.mistakes.note(error)
-        if is_told(times):
+        times, trace = worker.policy_errors.record_error(error)
+        if should_log_occurrence(times):
             worker.log.error(
                 "policy failed",
-                at=place_of(error),
+                at=policy_error_location(error),
                 error=repr(error),
-                **self.concerned(),
+                **self.log_context(),
                 times=times,
                 trace=trace,
             )
 
-    def concerned(self) -> dict[str, object]:
+    def log_context(self) -> dict[str, object]:
         """Return the context fields for log lines."""
         return {}

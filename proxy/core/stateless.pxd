@@ -1,19 +1,19 @@
 cimport cython
-from proxy.core.proxy_request cimport ProxyRequest, request_from
+from proxy.core.proxy_request cimport ProxyRequest, make_request
 from proxy.core.hooks cimport DialogObserver, topology_of
-from proxy.dialog.nat cimport reached_at
-from proxy.dialog.route_set cimport target_of
+from proxy.dialog.nat cimport real_address_for_contact
+from proxy.dialog.route_set cimport remote_target
 from proxy.registrar.lookup cimport Target, target_for
-from proxy.core.targets cimport target_within
-from proxy.core.signing.flow_token cimport contact_at, tell_caller
+from proxy.core.targets cimport target_for_request_uri
+from proxy.core.signing.flow_token cimport contact_with_address, callee_token_edits
 from proxy.core.relay cimport Relay
-from proxy.core.route cimport took_our_own
+from proxy.core.route cimport consume_route_fast
 from proxy.core.targets cimport destination_status
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport Via
 from proxy.sip.message cimport Message
-from proxy.sip.patching cimport forwarded_response
+from proxy.sip.patching cimport build_forwarded_response
 from proxy.sip.uri cimport parse_uri
 
 cdef int CONTACT, DROP_REPLIES, DROP_REQUESTS, FWD_REPLIES, FWD_REQUESTS, MAX_BREADTH
@@ -21,29 +21,32 @@ cdef int OWN_TAG_BYTES, RECORD_ROUTE, ROUTE, SL_RECEIVED_ACKS, STATELESS_REQUEST
 cdef int STATELESS_RESPONSES, VIA
 
 @cython.locals(calls=DialogObserver, top=Via, below=Via, address=Address, towards=int, vias=list)
-cpdef send_back(WorkerContext worker, Message message, Address source, int listener)
+cpdef handle_unmatched_response(WorkerContext worker, Message message, Address source, int listener)
 @cython.locals(calls=DialogObserver)
-cpdef pass_back(WorkerContext worker, Address address, int towards, Address source, int listener,
+cpdef forward_stateless_response(WorkerContext worker, Address address, int out_listener,
+    Address source, int listener,
                 Message message)
 @cython.locals(calls=DialogObserver)
-cpdef pass_ack(ProxyRequest request, bint renames)
+cpdef forward_ack(ProxyRequest request, bint rewrites_caller)
 @cython.locals(status=int)
-cdef bint is_wanted(Message response) except *
+cdef bint is_forwardable_status(Message response) except *
 @cython.locals(upstream=Message)
-cdef bint is_overtaken(WorkerContext worker, Message response) except *
+cdef bint is_abandoned_branch(WorkerContext worker, Message response) except *
 @cython.locals(contact=bytes, reached=bytes, route=bytes)
-cdef tuple edits_of(WorkerContext worker, Message response, Address source, int listener)
+cdef tuple responder_nat_edits(WorkerContext worker, Message response, Address source, int listener)
 @cython.locals(relay=Relay, calls=DialogObserver, target=Target, address=Address, way=int,
                branch=bytes)
-cpdef bint ack_passed_on(WorkerContext worker, Message ack, Address source, int listener) except -1
+cpdef bint forward_ack_fast(
+    WorkerContext worker, Message ack, Address source, int listener
+) except -1
 @cython.locals(worker=WorkerContext, tag=bytes)
-cpdef send_ack(ProxyRequest request, bint renames)
+cpdef handle_unmatched_ack(ProxyRequest request, bint rewrites_caller)
 @cython.locals(calls=DialogObserver, targets=list, target=Target, breadth=int)
-cpdef bint send_on(ProxyRequest request, bint renames) except *
-cpdef list targets_of(ProxyRequest request)
+cpdef bint forward_stateless_request(ProxyRequest request, bint rewrites_caller) except *
+cpdef list stateless_targets(ProxyRequest request)
 @cython.locals(worker=WorkerContext, host=bytes, phones=list, phone=Target, where=bytes)
-cpdef bint is_from_phone(ProxyRequest request) except *
+cpdef bint is_from_registered_host(ProxyRequest request) except *
 @cython.locals(address=Address)
-cpdef send_to(ProxyRequest request, Target target, int breadth)
+cpdef send_to_target(ProxyRequest request, Target target, int breadth)
 @cython.locals(worker=WorkerContext, relay=Relay, listener=int, branch=bytes)
-cpdef send_at(ProxyRequest request, Target target, Address address, int breadth)
+cpdef send_to_address(ProxyRequest request, Target target, Address address, int breadth)

@@ -15,16 +15,16 @@ import cython
 from proxy.constants import OWN_TAG_BYTES
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import topology_of
-from proxy.core.next_hop.flows import reachable, way_back
-from proxy.core.next_hop.locate import Located
-from proxy.core.next_hop.route_names import take_off_known
-from proxy.core.privacy import withheld_lines
-from proxy.core.proxy_request import ProxyRequest, request_from
+from proxy.core.next_hop.flows import filter_reachable, response_destination
+from proxy.core.next_hop.locate import NextHopResult
+from proxy.core.next_hop.route_names import pop_cached_local_routes
+from proxy.core.privacy import identity_removal_edits
+from proxy.core.proxy_request import ProxyRequest, make_request
 from proxy.core.relay import Relay
-from proxy.core.signing.flow_token import contact_at, tell_caller
-from proxy.core.targets import destination_status, target_within, ways_to
-from proxy.dialog.nat import reached_at
-from proxy.dialog.route_set import target_of
+from proxy.core.signing.flow_token import callee_token_edits, contact_with_address
+from proxy.core.targets import destination_status, reachable_targets, target_for_request_uri
+from proxy.dialog.nat import real_address_for_contact
+from proxy.dialog.route_set import remote_target
 from proxy.errors import LocateError
 from proxy.limits.counters import (
     DROP_REPLIES,
@@ -40,11 +40,11 @@ from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT, MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
 from proxy.sip.headers import parse_via
 from proxy.sip.message import Message, parse
-from proxy.sip.patching import forwarded_response
+from proxy.sip.patching import build_forwarded_response
 from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
-    from proxy.core.route import took_our_own
+    from proxy.core.route import consume_route_fast
 
 
 def _is_delayed(
@@ -61,27 +61,35 @@ def _is_delayed(
 # -- responses ------------------------------------------------------------------------------------
 
 
-def send_back(worker: WorkerContext, message: Message, source: Address, listener: int) -> None:
+def handle_unmatched_response(
+    worker: WorkerContext, message: Message, source: Address, listener: int
+) -> None:
     """Forward a response without a transaction (§16.7) if its Via branch is ours (R4)."""
     calls = worker.features.dialogs
     pings = worker.nat_pings if message.via_count == 1 else None
-    if pings is not None and pings.answered(message.branch, worker.wall_ms):
+    if pings is not None and pings.on_response(message.branch, worker.wall_ms):
         return
     if message.via_count == 1:
         message = topology_of(worker).restore_response(message)
     vias = message.values(VIA)
     top = message.via
-    if len(vias) > 1 and is_wanted(message) and worker.identity.is_listener(top.host, top.port):
+    if (
+        len(vias) > 1
+        and is_forwardable_status(message)
+        and worker.identity.is_listener(top.host, top.port)
+    ):
         below = parse_via(vias[1])
-        address, origin = way_back(top, below)
+        address, origin = response_destination(top, below)
         if calls is not None:
             message = calls.restore_response(message)
-        if address is not None and worker.signer.is_ours(
+        if address is not None and worker.signer.verify_branch(
             message.branch, below.branch, origin, message
         ):
-            towards = worker.identity.listener_for(address, listener)
-            if towards >= 0 and not is_overtaken(worker, message):
-                go_on = partial(pass_back, worker, address, towards, source, listener)
+            towards = worker.identity.routable_listener(address, listener)
+            if towards >= 0 and not is_abandoned_branch(worker, message):
+                go_on = partial(
+                    forward_stateless_response, worker, address, towards, source, listener
+                )
                 if not _is_delayed(worker, message, go_on, address):
                     go_on(message)
                 return
@@ -90,10 +98,10 @@ def send_back(worker: WorkerContext, message: Message, source: Address, listener
     worker.counters.add(DROP_REPLIES, 1)
 
 
-def pass_back(
+def forward_stateless_response(
     worker: WorkerContext,
     address: Address,
-    towards: int,
+    out_listener: int,
     source: Address,
     listener: int,
     message: Message,
@@ -103,57 +111,59 @@ def pass_back(
     if calls is not None:
         calls.on_stateless_response(message, source, listener)
         topology_of(worker).on_stateless_response(message)
-    edits = edits_of(worker, message, source, listener) + withheld_lines(worker, message, address)
-    datagram = forwarded_response(message, edits, b"")
+    edits = responder_nat_edits(worker, message, source, listener) + identity_removal_edits(
+        worker, message, address
+    )
+    datagram = build_forwarded_response(message, edits, b"")
     datagram = topology_of(worker).rewrite_response(message, datagram, None)
-    worker.layer.send(datagram, address, towards)
+    worker.layer.send_stateless(datagram, address, out_listener)
     worker.counters.add(STATELESS_RESPONSES, 1)
     worker.counters.add(FWD_REPLIES, 1)
 
 
-def is_wanted(response: Message) -> bool:
+def is_forwardable_status(response: Message) -> bool:
     """Return False for a non-INVITE 408 or 1xx other than 100 (RFC 4320 §4), else True."""
     status = response.status
     return response.cseq_method == "INVITE" or status == 100 or (status >= 200 and status != 408)
 
 
-def is_overtaken(worker: WorkerContext, response: Message) -> bool:
+def is_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
     """Return True for a failure response on a branch that this worker has abandoned.
 
     The server transaction still exists then, and gets its final response from another branch.
     """
     if response.status < 300:
         return False
-    upstream = parse(forwarded_response(response, (), b""))
-    return worker.layer.server_of(upstream, response.cseq_method) is not None
+    upstream = parse(build_forwarded_response(response, (), b""))
+    return worker.layer.find_server(upstream, response.cseq_method) is not None
 
 
-def edits_of(
+def responder_nat_edits(
     worker: WorkerContext, response: Message, source: Address, listener: int
 ) -> tuple[tuple[int, bytes | None], ...]:
     """Return the edits that give the caller the real address of a responder behind NAT."""
     if response.status >= 300 or response.cseq_method not in ("INVITE", "UPDATE"):
         return ()
-    contact = target_of(response)
-    reached = reached_at(contact, b"", source)
+    contact = remote_target(response)
+    reached = real_address_for_contact(contact, b"", source)
     if not reached or not contact:
         return ()
     if not response.has(RECORD_ROUTE):  # in-dialog: the route set still has the old address
         if worker.features.dialogs is not None:
             return ()
-        return ((response.first_of(CONTACT), contact_at(contact, reached)),)
+        return ((response.first_of(CONTACT), contact_with_address(contact, reached)),)
     route = worker.identity.routes[listener]
-    return tell_caller(worker.signer, route, response, contact, reached)
+    return callee_token_edits(worker.signer, route, response, contact, reached)
 
 
 # -- requests -------------------------------------------------------------------------------------
 
 
-def ack_passed_on(worker: WorkerContext, ack: Message, source: Address, listener: int) -> bool:
+def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, listener: int) -> bool:
     """Forward the ACK of an ordinary call along our Route (fast path); False otherwise.
 
     No policy runs, so no `Request` is created. An ACK without our Route, or one that has passed a
-    proxy before, is left unchanged for `send_ack`.
+    proxy before, is left unchanged for `handle_unmatched_ack`.
     """
     if ack.via_count > 1 or ack.max_forwards == 0 or ack.has(MAX_BREADTH):
         return False
@@ -171,23 +181,23 @@ def ack_passed_on(worker: WorkerContext, ack: Message, source: Address, listener
     relay = Relay.__new__(Relay)
     relay.begin(worker, ack, source, listener)
     relay.hiding = hidden
-    if not took_our_own(relay):
+    if not consume_route_fast(relay):
         return False
     if relay.tokens:
-        relay.show_names()
+        relay.translate_from_to()
     calls = worker.features.dialogs
     if calls is not None and not calls.before_stateless_request(relay):
         return True
-    target = target_within(relay)
-    address = relay.known_address(target)
-    way = -1 if address is None else relay.way_out(target, address)
+    target = target_for_request_uri(relay)
+    address = relay.cached_address(target)
+    way = -1 if address is None else relay.select_listener(target, address)
     if address is None or way < 0:
         return False
     if destination_status(relay, target, address, False):
         return True
     relay.fix_via()
     branch = relay.branch(target, 0)
-    worker.layer.send(relay.build(target, branch, way, relay.breadth()), address, way)
+    worker.layer.send_stateless(relay.build(target, branch, way, relay.max_breadth()), address, way)
     worker.counters.add(STATELESS_REQUESTS, 1)
     worker.counters.add(FWD_REQUESTS, 1)
     if calls is not None:
@@ -195,39 +205,39 @@ def ack_passed_on(worker: WorkerContext, ack: Message, source: Address, listener
     return True
 
 
-def send_ack(request: ProxyRequest, renames: bool) -> None:
+def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     """Handle an ACK without a transaction (§16.11): for a 2xx, or after a worker crash."""
     worker = request.worker
-    request.uncover()
+    request.undo_topology_hiding()
     tag = request.message.to_tag
-    if len(tag) == OWN_TAG_BYTES and tag == worker.signer.own_tag(request.message):
+    if len(tag) == OWN_TAG_BYTES and tag == worker.signer.local_to_tag(request.message):
         worker.counters.add(SL_RECEIVED_ACKS, 1)  # for our own stateless rejection
         return
-    go_on = partial(pass_seen, request, renames)
+    go_on = partial(forward_rewritten_ack, request, rewrites_caller)
     if not _is_delayed(worker, request.message, go_on, None):
-        pass_ack(request, renames)
+        forward_ack(request, rewrites_caller)
 
 
-def pass_seen(request: ProxyRequest, renames: bool, ack: Message) -> None:
+def forward_rewritten_ack(request: ProxyRequest, rewrites_caller: bool, ack: Message) -> None:
     """Forward an ACK whose SDP the media relay has rewritten."""
-    seen = request_from(request.worker, ack, request.source, request.listener)
+    seen = make_request(request.worker, ack, request.source, request.listener)
     seen.relaying.hiding = request.relaying.hiding
-    pass_ack(seen, renames)
+    forward_ack(seen, rewrites_caller)
 
 
-def pass_ack(request: ProxyRequest, renames: bool) -> None:
+def forward_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     """Forward an ACK statelessly and record it in its dialog."""
     calls = request.worker.features.dialogs
-    if send_on(request, renames) and calls is not None:
+    if forward_stateless_request(request, rewrites_caller) and calls is not None:
         calls.on_ack_sent(request.relaying)
 
 
-def send_on(request: ProxyRequest, renames: bool) -> bool:
+def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> bool:
     """Forward an ACK or CANCEL statelessly; return False if it has no destination."""
     if request.message.has(ROUTE) or request.in_dialog:
-        request.prepare()
+        request.preprocess_route()
         if not request.own_route and len(request.relaying.routes()) > 0:
-            take_off_known(request)
+            pop_cached_local_routes(request)
     calls = request.worker.features.dialogs
     if not request.own_route:
         request.relaying.hiding = topology_of(request.worker).state_of_invite(request.message)
@@ -237,76 +247,78 @@ def send_on(request: ProxyRequest, renames: bool) -> bool:
         and not calls.before_stateless_request(request.relaying)
     ):
         return False
-    targets = targets_of(request)
-    if renames and not request.own_route:  # the From that the callee saw is no longer known
-        request.relaying.hide_caller()
+    targets = stateless_targets(request)
+    if rewrites_caller and not request.own_route:  # the From that the callee saw is no longer known
+        request.relaying.anonymize_from()
     # RFC 5393 §5.3: bindings that point at each other must not multiply an ACK
-    breadth = request.relaying.breadth() // len(targets) if targets else 0
-    if breadth < 1 or not request.passes():
+    breadth = request.relaying.max_breadth() // len(targets) if targets else 0
+    if breadth < 1 or not request.passes_loop_checks():
         request.worker.counters.add(DROP_REQUESTS, 1)
         return False
     for target in targets:
-        send_to(request, target, breadth)
+        send_to_target(request, target, breadth)
     return True
 
 
-def targets_of(request: ProxyRequest) -> list[Target]:
+def stateless_targets(request: ProxyRequest) -> list[Target]:
     """Return the targets of a stateless ACK or CANCEL: those that its INVITE would have.
 
     It may follow its dialog's Route, go to local bindings, or leave the domain if a registered
     phone sent it.
     """
     if request.own_route:
-        return [target_within(request.relaying)]
+        return [target_for_request_uri(request.relaying)]
     if request.has_route:
         return []
     if request.is_for_us:
-        phones = request.worker.registrar.phones_of(request.uri, "INVITE", request.worker.wall)
-        return ways_to(request.worker, request, request.relaying.request_uri, phones)
-    if request.is_from_us and is_from_phone(request):
+        phones = request.worker.registrar.lookup_targets(request.uri, "INVITE", request.worker.wall)
+        return reachable_targets(request.worker, request, request.relaying.request_uri, phones)
+    if request.is_from_us and is_from_registered_host(request):
         return [target_for(request.relaying.request_uri)]
     return []
 
 
-def is_from_phone(request: ProxyRequest) -> bool:
+def is_from_registered_host(request: ProxyRequest) -> bool:
     """Return True if a request comes from a host at which its From user is registered."""
     worker, host = request.worker, request.source.host
     caller = parse_uri(request.message.from_addr.uri)
-    phones = worker.registrar.phones_of(caller, "INVITE", worker.wall)
-    for phone in reachable(worker, phones):
+    phones = worker.registrar.lookup_targets(caller, "INVITE", worker.wall)
+    for phone in filter_reachable(worker, phones):
         where = b"sip:" + phone.received if phone.received else phone.uri
         if parse_uri(where).host == host:
             return True
     return False
 
 
-def send_to(request: ProxyRequest, target: Target, breadth: int) -> None:
+def send_to_target(request: ProxyRequest, target: Target, breadth: int) -> None:
     """Forward an ACK or CANCEL to one target, resolving a host name first."""
     try:
-        address = request.relaying.find(target, Straggler(request, target, breadth))
+        address = request.relaying.resolve_target(
+            target, PendingStatelessSend(request, target, breadth)
+        )
     except LocateError:
         request.worker.counters.add(DROP_REQUESTS, 1)
         return
     if address is not None:
-        send_at(request, target, address, breadth)
+        send_to_address(request, target, address, breadth)
 
 
-def send_at(request: ProxyRequest, target: Target, address: Address, breadth: int) -> None:
+def send_to_address(request: ProxyRequest, target: Target, address: Address, breadth: int) -> None:
     """Send an ACK or CANCEL to an address statelessly, with its INVITE's branch (§16.11)."""
     worker = request.worker
     relay = request.relaying
-    listener = relay.way_out(target, address)
+    listener = relay.select_listener(target, address)
     if listener < 0 or destination_status(relay, target, address, False):
         worker.counters.add(DROP_REQUESTS, 1)
         return
     relay.fix_via()
     branch = relay.branch(target, 0)
-    worker.layer.send(relay.build(target, branch, listener, breadth), address, listener)
+    worker.layer.send_stateless(relay.build(target, branch, listener, breadth), address, listener)
     worker.counters.add(STATELESS_REQUESTS, 1)
     worker.counters.add(FWD_REQUESTS, 1)
 
 
-class Straggler:
+class PendingStatelessSend:
     """An ACK or CANCEL that is waiting for the DNS lookup of its target."""
 
     def __init__(self, request: ProxyRequest, target: Target, breadth: int) -> None:
@@ -314,7 +326,7 @@ class Straggler:
         self.target = target
         self.breadth = breadth
 
-    def located(self, located: Located) -> None:
+    def on_resolved(self, located: NextHopResult) -> None:
         """Send the request to the first resolved address, if any."""
         if located.targets:
-            send_at(self.request, self.target, located.targets[0], self.breadth)
+            send_to_address(self.request, self.target, located.targets[0], self.breadth)

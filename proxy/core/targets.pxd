@@ -3,27 +3,32 @@ cimport cython
 from proxy.sip.address cimport Address
 from proxy.core.hooks cimport Feature, topology_of
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.nat cimport is_inside
-from proxy.dialog.record cimport find_leg, key_of, leg_string, string
-from proxy.dialog.validation cimport remote_target, same_place
+from proxy.dialog.nat cimport is_private_address
+from proxy.dialog.record cimport find_leg, dialog_key, leg_string, dialog_string
+from proxy.dialog.validation cimport recipient_target, is_same_user_and_host
 from proxy.registrar.lookup cimport Target, is_sips, is_tls, lookup, target_for
-from proxy.core.next_hop.flows cimport find_again, is_reachable, reachable, reached_now
+from proxy.core.next_hop.flows cimport (
+    switch_to_current_flow,
+    is_reachable,
+    filter_reachable,
+    current_received,
+)
 from proxy.core.relay cimport Relay
 from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, aor_key, parse_uri, uri_with
 
 cdef int IN_DIALOG
-cdef int CONTACT, FROM_URI, LEG_CONTACT, LEG_REACHED, REACHED, REPLACES, SIP_PORT, TO_URI
+cdef int CONTACT, FROM_URI, LEG_CONTACT, LEG_REAL_ADDRESS, REAL_ADDRESS, REPLACES, SIP_PORT, TO_URI
 
 @cython.locals(target=Target, found=Target, dialog=Dialog, feature=Feature)
-cpdef Target target_within(Relay relay)
-cpdef follow_phone(Relay relay, Target target)
+cpdef Target target_for_request_uri(Relay relay)
+cpdef update_closed_flow(Relay relay, Target target)
 @cython.locals(uri=Uri, caller=Uri, known=Uri, key=bytes, phone=Target)
-cpdef Target target_called(WorkerContext worker, Message request, bytes request_uri)
+cpdef Target out_of_dialog_target(WorkerContext worker, Message request, bytes request_uri)
 @cython.locals(dialog=Dialog, leg=Py_ssize_t, contact=bytes, reached=bytes, target=Target)
-cdef Target side_replaced(WorkerContext worker, bytes replaces, bytes request_uri)
+cdef Target target_from_replaces(WorkerContext worker, bytes replaces, bytes request_uri)
 @cython.locals(phone=Target, each=Target, feature=Feature)
-cpdef list ways_to(WorkerContext worker, object request, bytes called, list phones)
+cpdef list reachable_targets(WorkerContext worker, object request, bytes called, list phones)
 @cython.locals(feature=Feature, status=int)
 cpdef int destination_status(Relay relay, Target target, Address address, bint by_dns) except -1

@@ -12,13 +12,25 @@ from typing import Any
 from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import topology_of
-from proxy.core.next_hop.flows import find_again, is_reachable, reachable, reached_now
+from proxy.core.next_hop.flows import (
+    current_received,
+    filter_reachable,
+    is_reachable,
+    switch_to_current_flow,
+)
 from proxy.core.relay import Relay
-from proxy.dialog.bridge import is_joint
-from proxy.dialog.layout import CONTACT, FROM_URI, LEG_CONTACT, LEG_REACHED, REACHED, TO_URI
-from proxy.dialog.nat import is_inside
-from proxy.dialog.record import find_leg, key_of, leg_string, string
-from proxy.dialog.validation import remote_target, same_place
+from proxy.dialog.bridge import has_bridge_state
+from proxy.dialog.layout import (
+    CONTACT,
+    FROM_URI,
+    LEG_CONTACT,
+    LEG_REAL_ADDRESS,
+    REAL_ADDRESS,
+    TO_URI,
+)
+from proxy.dialog.nat import is_private_address
+from proxy.dialog.record import dialog_key, dialog_string, find_leg, leg_string
+from proxy.dialog.validation import is_same_user_and_host, recipient_target
 from proxy.registrar.layout import IN_DIALOG
 from proxy.registrar.lookup import Target, is_sips, is_tls, lookup, target_for
 from proxy.registrar.methods import ALL_METHODS
@@ -26,11 +38,11 @@ from proxy.sip.address import Address
 from proxy.sip.header_ids import REPLACES, ROUTE
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
-from proxy.sip.references import parts_of_name
+from proxy.sip.references import split_dialog_ref
 from proxy.sip.uri import aor_key, parse_uri, uri_with
 
 
-def target_within(relay: Relay) -> Target:
+def target_for_request_uri(relay: Relay) -> Target:
     """Return the target of a request that is forwarded to its Request-URI (§16.5).
 
     If the Request-URI is the Contact of a directly connected phone behind NAT, the real address
@@ -43,41 +55,45 @@ def target_within(relay: Relay) -> Target:
                 found = feature.find_target(relay)
                 if found is not None:
                     return found
-        return target_called(relay.worker, relay.message, relay.request_uri)
+        return out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
     target = target_for(relay.request_uri)
     if relay.message.to_tag:
         target.provenance = IN_DIALOG
     if relay.worker.identity.names and relay.message.to_tag:
-        target.our_name = name_there(relay)
+        target.our_name = local_name_from_route(relay)
     if relay.routes():
         return target
     dialog = relay.dialog
-    if dialog is not None and dialog.leg >= 0 and same_place(remote_target(dialog), target.uri):
+    if (
+        dialog is not None
+        and dialog.leg >= 0
+        and is_same_user_and_host(recipient_target(dialog), target.uri)
+    ):
         if dialog.from_caller:
-            target.received = leg_string(dialog.payload, dialog.leg, LEG_REACHED)
+            target.received = leg_string(dialog.payload, dialog.leg, LEG_REAL_ADDRESS)
         else:
-            target.received = string(dialog.payload, REACHED)
+            target.received = dialog_string(dialog.payload, REAL_ADDRESS)
     if not target.received and relay.tokens:
-        target.received = relay.other_side(target.uri)
-    follow_phone(relay, target)
+        target.received = relay.other_party_address(target.uri)
+    update_closed_flow(relay, target)
     return target
 
 
-def follow_phone(relay: Relay, target: Target) -> None:
+def update_closed_flow(relay: Relay, target: Target) -> None:
     """If the target's connection has closed, switch to the phone's current connection."""
     if not is_reachable(relay.worker, target):
-        find_again(relay.worker, user_asked(relay), target)
+        switch_to_current_flow(relay.worker, addressed_aor(relay), target)
 
 
-def user_asked(relay: Relay) -> bytes:
+def addressed_aor(relay: Relay) -> bytes:
     """Return the AoR that a request is for. After a transfer, To still names the old party."""
     dialog = relay.dialog
-    if dialog is None or not relay.message.to_tag or not is_joint(dialog.payload):
+    if dialog is None or not relay.message.to_tag or not has_bridge_state(dialog.payload):
         return relay.message.to_addr.uri
-    return string(dialog.payload, TO_URI if dialog.from_caller else FROM_URI)
+    return dialog_string(dialog.payload, TO_URI if dialog.from_caller else FROM_URI)
 
 
-def name_there(relay: Relay) -> bytes:
+def local_name_from_route(relay: Relay) -> bytes:
     """Return the host name by which the other party knows this server, from our Route."""
     routes = relay.message.values(ROUTE)[: relay.drop_routes]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
@@ -85,18 +101,18 @@ def name_there(relay: Relay) -> bytes:
     return b"" if uri is None else names.get((uri.host, uri.port), b"")
 
 
-def target_called(worker: WorkerContext, request: Message, request_uri: bytes) -> Target:
+def out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: bytes) -> Target:
     """Return the target of an out-of-dialog request that is not for a local domain."""
     if request.has(REPLACES):
-        target = side_replaced(worker, request.header(REPLACES) or b"", request_uri)
+        target = target_from_replaces(worker, request.header(REPLACES) or b"", request_uri)
         if target is not None:
             return target
     uri = parse_uri(request_uri)
     caller = parse_uri(request.from_uri)
-    if uri.is_sip and uri.user and caller.is_sip and is_inside(uri.host):
+    if uri.is_sip and uri.user and caller.is_sip and is_private_address(uri.host):
         key = aor_key(parse_uri(uri_with(caller, uri.user, None, None)))
         registrar, now = worker.registrar, worker.wall
-        for phone in lookup(registrar.table, key, request.method, now, registrar.faults):
+        for phone in lookup(registrar.table, key, request.method, now, registrar.error_counts):
             known = parse_uri(phone.uri)
             if (known.host, known.port or SIP_PORT) == (uri.host, uri.port or SIP_PORT):
                 phone.uri = request_uri
@@ -104,21 +120,23 @@ def target_called(worker: WorkerContext, request: Message, request_uri: bytes) -
     return target_for(request_uri)
 
 
-def target_reached(contact: bytes, reached: bytes, socket: bytes) -> Target:
+def target_from_source(contact: bytes, reached: bytes, socket: bytes) -> Target:
     """Build a target for an unregistered phone from the source and socket of its call."""
     target = target_for(contact, b"", socket)
     target.received = reached
     return target
 
 
-def side_replaced(worker: WorkerContext, replaces: bytes, request_uri: bytes) -> Target | None:
+def target_from_replaces(
+    worker: WorkerContext, replaces: bytes, request_uri: bytes
+) -> Target | None:
     """Return the target for a Contact in the dialog that Replaces names, or None."""
     tracker = worker.dialogs
     if tracker is None:
         return None
-    call_id, own, other = parts_of_name(topology_of(worker).restore_replaces(replaces))
+    call_id, own, other = split_dialog_ref(topology_of(worker).restore_replaces(replaces))
     for caller_tag, callee_tag in ((other, own), (own, other)):
-        dialog = tracker.open(key_of(call_id, caller_tag))
+        dialog = tracker.get_dialog(dialog_key(call_id, caller_tag))
         if dialog is None:
             continue
         leg = find_leg(dialog.payload, callee_tag)
@@ -126,20 +144,23 @@ def side_replaced(worker: WorkerContext, replaces: bytes, request_uri: bytes) ->
             continue
         if callee_tag == own:
             contact = leg_string(dialog.payload, leg, LEG_CONTACT)
-            reached = leg_string(dialog.payload, leg, LEG_REACHED)
-            aor = string(dialog.payload, TO_URI)
+            reached = leg_string(dialog.payload, leg, LEG_REAL_ADDRESS)
+            aor = dialog_string(dialog.payload, TO_URI)
         else:
-            contact, reached = string(dialog.payload, CONTACT), string(dialog.payload, REACHED)
-            aor = string(dialog.payload, FROM_URI)
-        if same_place(contact, request_uri):
+            contact, reached = (
+                dialog_string(dialog.payload, CONTACT),
+                dialog_string(dialog.payload, REAL_ADDRESS),
+            )
+            aor = dialog_string(dialog.payload, FROM_URI)
+        if is_same_user_and_host(contact, request_uri):
             target = target_for(request_uri)
             target.methods = ALL_METHODS  # it is a phone
-            target.received = reached_now(worker, aor, contact, reached)
+            target.received = current_received(worker, aor, contact, reached)
             return target
     return None
 
 
-def ways_to(
+def reachable_targets(
     worker: WorkerContext, request: Any, called: bytes, phones: list[Target]
 ) -> list[Target]:
     """Return the reachable targets for these bindings, via their home nodes where needed.
@@ -147,16 +168,16 @@ def ways_to(
     For a sips: URI only bindings with TLS are used.
     """
     if is_sips(called):
-        phones = [phone for phone in phones if is_private(phone)]
+        phones = [phone for phone in phones if is_secure_target(phone)]
     for feature in worker.features.select_contacts:
         phones = feature.select_contacts(request, called, phones)
     for feature in worker.features.can_wake:
         if feature.can_wake(request.method):
             return [each for each in phones if each.sleeper or is_reachable(worker, each)]
-    return reachable(worker, phones)
+    return filter_reachable(worker, phones)
 
 
-def is_private(phone: Target) -> bool:
+def is_secure_target(phone: Target) -> bool:
     """Return True if a phone is reached over TLS, by its own connection or at its Contact."""
     return is_tls(phone.received) or (is_sips(phone.uri) and not phone.received)
 

@@ -10,20 +10,20 @@ These functions only modify a record; `Dialog` commits it.
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import AT_FLAGS, JOINT, LATER
-from proxy.dialog.record import string
+from proxy.dialog.layout import AT_FLAGS, EXTENSIONS, HAS_BRIDGE_STATE
+from proxy.dialog.record import dialog_string
 from proxy.dialog.states import DialogState
-from proxy.shm.named_values import listed, pairs
+from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.shm.words import get_u32
 
 CALLER: Final = b"caller"
 CALLEE: Final = b"callee"
 
 
-class End(NamedTuple):
+class CallEnd(NamedTuple):
     """Reference to the caller's or the callee's end of the dialog with callee tag `tag`."""
 
     key: bytes
@@ -32,14 +32,18 @@ class End(NamedTuple):
     is_caller: bool
 
     @property
-    def other(self) -> End:
+    def opposite(self) -> CallEnd:
         """The other party's end of the same dialog."""
         return self._replace(is_caller=not self.is_caller)
 
 
 @dataclass(slots=True)
-class Kept:
+class StoredFields:
     """Base class for state stored as name/value pairs in a dialog record's extension field."""
+
+    # Field name -> name in the stored record, where they differ. Stored names never change,
+    # because other versions read them during an upgrade and in a cluster.
+    STORED_NAMES: ClassVar[dict[str, str]] = {}
 
     def encode(self) -> bytes:
         """Serialize the fields as name/value pairs, omitting empty ones."""
@@ -48,192 +52,264 @@ class Kept:
             value = getattr(self, each.name)
             text = value if isinstance(value, bytes) else b"%d" % value
             if value:
-                found.append((each.name.encode(), text))
-        return listed(found)
+                found.append((self.STORED_NAMES.get(each.name, each.name).encode(), text))
+        return encode_pairs(found)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Parse serialized name/value pairs, ignoring fields added by later versions."""
-        kinds = {each.name: each.type for each in fields(cls)}
+        known = {cls.STORED_NAMES.get(each.name, each.name): each for each in fields(cls)}
         found: dict[str, Any] = {}
-        for key, value in pairs(data):
-            name = key.decode("ascii", "replace")
-            if name in kinds:
-                found[name] = value if kinds[name] == "bytes" else int(value)
+        for key, value in decode_pairs(data):
+            if field := known.get(key.decode("ascii", "replace")):
+                found[field.name] = value if field.type == "bytes" else int(value)
         return cls(**found)
 
 
 @dataclass(slots=True)
-class Joint(Kept):
+class Bridge(StoredFields):
     """A call's vacant end, and the vacant end of the call that is bridged to it."""
 
-    tag: bytes = b""  # callee tag of the dialog with the vacant end
-    is_caller: int = 0  # 1 if the caller's end is the vacant one
-    key: bytes = b""  # key of the bridged call; empty if there is none yet
-    did: bytes = b""
-    other_tag: bytes = b""
-    other_is_caller: int = 0
-    call: bytes = b""  # `DialogRecord.whole_did` of the bridged call
-    asked_in: bytes = b""  # key of the call whose transfer involves this call
+    callee_tag: bytes = b""  # callee tag of the dialog with the vacant end
+    is_caller_vacant: int = 0  # 1 if the caller's end is the vacant one
+    partner_key: bytes = b""  # key of the bridged call; empty if there is none yet
+    partner_did: bytes = b""
+    partner_tag: bytes = b""
+    partner_is_caller: int = 0
+    partner_unique_did: bytes = b""  # `DialogRecord.unique_did` of the bridged call
+    transfer_call_key: bytes = b""  # key of the call whose transfer involves this call
+
+    STORED_NAMES: ClassVar[dict[str, str]] = {
+        "callee_tag": "tag",
+        "is_caller_vacant": "is_caller",
+        "partner_key": "key",
+        "partner_did": "did",
+        "partner_tag": "other_tag",
+        "partner_is_caller": "other_is_caller",
+        "partner_unique_did": "call",
+        "transfer_call_key": "asked_in",
+    }
 
     @property
-    def partner(self) -> End | None:
+    def partner(self) -> CallEnd | None:
         """The vacant end of the bridged call, or None if no call is bridged."""
-        if not self.key:
+        if not self.partner_key:
             return None
-        return End(self.key, self.did, self.other_tag, bool(self.other_is_caller))
+        return CallEnd(
+            self.partner_key, self.partner_did, self.partner_tag, bool(self.partner_is_caller)
+        )
 
 
 @dataclass(slots=True)
-class Plan(Kept):
+class TransferState(StoredFields):
     """State of a transfer in progress, stored in the call in which it was requested."""
 
     step: bytes = b""
     refer: bytes = b""  # the REFER as received, or a synthetic one for a control command
     source: bytes = b""  # source of the REFER, as a sockaddr
     listener: int = 0
-    number: int = 0  # CSeq of the REFER
-    tag: bytes = b""  # callee tag of the REFER's dialog
-    is_caller: int = 0  # 1 if the caller sent the REFER
-    user: bytes = b""  # the billed user: name, realm and domain, separated by zero bytes
-    cancels: int = 0  # cancel the new call if the transferor hangs up
-    left: int = 0  # the transferor has hung up
-    hung_up: int = 0  # the call is ending, but the BYE has no response yet
-    silent: int = 0  # send no NOTIFY (RFC 4488)
-    brief: int = 0  # send only the final NOTIFY
-    dismisses: int = 0  # send BYE to the transferor at once
-    outcome: bytes = b""  # why the transfer failed
-    told: bytes = b""  # status code and reason phrase in the last NOTIFY
-    told_as: int = 0  # CSeq of that NOTIFY
-    offered: bytes = b""  # the transferee's SDP as offered to the transfer target
-    said: bytes = b""  # the transferee's changed SDP, sent to the target in a re-INVITE
-    agreed_as: int = 0  # CSeq of that re-INVITE
-    asks: int = 0  # ask the transferee for an SDP offer
+    refer_cseq: int = 0  # CSeq of the REFER
+    callee_tag: bytes = b""  # callee tag of the REFER's dialog
+    transferor_is_caller: int = 0  # 1 if the caller sent the REFER
+    billed_user: bytes = b""  # the billed user: name, realm and domain, separated by zero bytes
+    cancel_on_hangup: int = 0  # cancel the new call if the transferor hangs up
+    transferor_left: int = 0  # the transferor has hung up
+    bye_pending: int = 0  # the call is ending, but the BYE has no response yet
+    suppress_notify: int = 0  # send no NOTIFY (RFC 4488)
+    final_notify_only: int = 0  # send only the final NOTIFY
+    release_transferor: int = 0  # send BYE to the transferor at once
+    failure_reason: bytes = b""  # why the transfer failed
+    notified_status: bytes = b""  # status code and reason phrase in the last NOTIFY
+    notify_cseq: int = 0  # CSeq of that NOTIFY
+    sdp_offered_to_target: bytes = b""  # the transferee's SDP as offered to the transfer target
+    # the transferee's changed SDP, sent to the target in a re-INVITE
+    transferee_updated_sdp: bytes = b""
+    target_reinvite_cseq: int = 0  # CSeq of that re-INVITE
+    needs_transferee_offer: int = 0  # ask the transferee for an SDP offer
     target: bytes = b""  # the transfer target
     replaces: bytes = b""  # the target's dialog to replace (Replaces)
-    new: bytes = b""  # key of the call to the target
-    callee: bytes = b""  # callee tag in the call to the target
-    is_known: int = 0  # attended transfer: the call to the target already existed
-    open_callee: int = 0  # the transferor was the callee of that call
-    offer: bytes = b""  # the target's SDP offer or answer
-    acked_as: int = 0  # CSeq of the ACK to the target
-    moved_as: int = 0  # CSeq of the re-INVITE to the transferee
-    answer: bytes = b""  # the transferee's SDP answer, which is the body of the ACK
-    tries: int = 0  # number of times started without an external REFER
+    target_call_key: bytes = b""  # key of the call to the target
+    target_call_tag: bytes = b""  # callee tag in the call to the target
+    is_attended: int = 0  # attended transfer: the call to the target already existed
+    target_is_caller: int = 0  # the transferor was the callee of that call
+    target_sdp: bytes = b""  # the target's SDP offer or answer
+    target_ack_cseq: int = 0  # CSeq of the ACK to the target
+    transferee_reinvite_cseq: int = 0  # CSeq of the re-INVITE to the transferee
+    transferee_sdp: bytes = b""  # the transferee's SDP answer, which is the body of the ACK
+    attempts: int = 0  # number of times started without an external REFER
     command: bytes = b""  # the control command that requested the transfer, if no party did
-    then: bytes = b""  # the follow-up transfer, when connecting two parties that are in no call
-    held: bytes = b""  # interim SDP answer sent to the transferee in an ACK
-    held_as: int = 0  # CSeq of that ACK; 0 while the transferee's offer is unanswered
-    music: bytes = b""  # URI of the music on hold source for the transferee
-    waits: bytes = b""  # key of the transferee's music on hold call
-    brought_as: int = 0  # CSeq of the re-INVITE that connected the transferee to the music
-    asked_as: int = 0  # CSeq of the re-INVITE to the transferor who gets the transferee back
-    returned_as: int = 0  # CSeq of the re-INVITE that returns the transferee
-    held_off_as: int = 0  # CSeq of the re-INVITE that puts the transferor on hold meanwhile
-    brought: bytes = b""  # the SDP offer that connected the transferee to the music
-    renewed_as: int = 0  # CSeq of a re-INVITE that refreshes the transferee's session
+    # the follow-up transfer, when connecting two parties that are in no call
+    next_transfer: bytes = b""
+    interim_answer_sdp: bytes = b""  # interim SDP answer sent to the transferee in an ACK
+    interim_ack_cseq: int = 0  # CSeq of that ACK; 0 while the transferee's offer is unanswered
+    moh_uri: bytes = b""  # URI of the music on hold source for the transferee
+    moh_call_key: bytes = b""  # key of the transferee's music on hold call
+    moh_reinvite_cseq: int = 0  # CSeq of the re-INVITE that connected the transferee to the music
+    # CSeq of the re-INVITE to the transferor who gets the transferee back
+    transferor_reinvite_cseq: int = 0
+    return_reinvite_cseq: int = 0  # CSeq of the re-INVITE that returns the transferee
+    # CSeq of the re-INVITE that puts the transferor on hold meanwhile
+    transferor_hold_cseq: int = 0
+    moh_offer_sdp: bytes = b""  # the SDP offer that connected the transferee to the music
+    session_refresh_cseq: int = 0  # CSeq of a re-INVITE that refreshes the transferee's session
+
+    STORED_NAMES: ClassVar[dict[str, str]] = {
+        "refer_cseq": "number",
+        "callee_tag": "tag",
+        "transferor_is_caller": "is_caller",
+        "billed_user": "user",
+        "cancel_on_hangup": "cancels",
+        "transferor_left": "left",
+        "bye_pending": "hung_up",
+        "suppress_notify": "silent",
+        "final_notify_only": "brief",
+        "release_transferor": "dismisses",
+        "failure_reason": "outcome",
+        "notified_status": "told",
+        "notify_cseq": "told_as",
+        "sdp_offered_to_target": "offered",
+        "transferee_updated_sdp": "said",
+        "target_reinvite_cseq": "agreed_as",
+        "needs_transferee_offer": "asks",
+        "target_call_key": "new",
+        "target_call_tag": "callee",
+        "is_attended": "is_known",
+        "target_is_caller": "open_callee",
+        "target_sdp": "offer",
+        "target_ack_cseq": "acked_as",
+        "transferee_reinvite_cseq": "moved_as",
+        "transferee_sdp": "answer",
+        "attempts": "tries",
+        "next_transfer": "then",
+        "interim_answer_sdp": "held",
+        "interim_ack_cseq": "held_as",
+        "moh_uri": "music",
+        "moh_call_key": "waits",
+        "moh_reinvite_cseq": "brought_as",
+        "transferor_reinvite_cseq": "asked_as",
+        "return_reinvite_cseq": "returned_as",
+        "transferor_hold_cseq": "held_off_as",
+        "moh_offer_sdp": "brought",
+        "session_refresh_cseq": "renewed_as",
+    }
 
     @property
-    def newcomer(self) -> End:
+    def target_end(self) -> CallEnd:
         """The transfer target's end of its call."""
-        return End(self.new, b"", self.callee, bool(self.open_callee))
+        return CallEnd(self.target_call_key, b"", self.target_call_tag, bool(self.target_is_caller))
 
     @property
-    def has_both(self) -> bool:
+    def has_both_parties(self) -> bool:
         """True if neither the transferor nor the transferee has hung up."""
-        return not self.left and not self.hung_up
+        return not self.transferor_left and not self.bye_pending
 
-    def has_new_caller(self, key: bytes) -> bool:
+    def is_caller_replaced(self, key: bytes) -> bool:
         """Return True if the caller of consultation call `key` is replaced and need only leave."""
-        return self.step == JOINED and self.new == key and bool(self.is_caller)
+        return (
+            self.step == STEP_BRIDGED
+            and self.target_call_key == key
+            and bool(self.transferor_is_caller)
+        )
 
-    def leaver(self, key: bytes) -> End:
+    def transferor_end(self, key: bytes) -> CallEnd:
         """Return the transferor's end of call `key`, the call that stores this transfer."""
-        return End(key, b"", self.tag, bool(self.is_caller))
+        return CallEnd(key, b"", self.callee_tag, bool(self.transferor_is_caller))
 
 
 @dataclass(slots=True)
-class Parked(Kept):
+class ParkingState(StoredFields):
     """State of a caller whose callee is this server or a music on hold source.
 
     The caller is either parked and waiting to be retrieved, or is retrieving a parked call.
     """
 
-    tag: bytes = b""  # our To tag; empty if another UA is the callee
-    place: bytes = b""  # the parking slot, as user@domain
-    seconds: int = 0  # time until each recall
-    until: int = 0
-    back_to: bytes = b""  # URI to call on recall
-    wanted: bytes = b""  # key of the parked call that this caller retrieves
-    offer: bytes = b""  # the caller's SDP offer, if it has already been sent an answer
-    told: bytes = b""  # the SDP answer sent to the caller
+    local_tag: bytes = b""  # our To tag; empty if another UA is the callee
+    slot: bytes = b""  # the parking slot, as user@domain
+    recall_after_s: int = 0  # time until each recall
+    expires_at: int = 0
+    recall_uri: bytes = b""  # URI to call on recall
+    retrieved_call_key: bytes = b""  # key of the parked call that this caller retrieves
+    offer_sdp: bytes = b""  # the caller's SDP offer, if it has already been sent an answer
+    answer_sdp: bytes = b""  # the SDP answer sent to the caller
+
+    STORED_NAMES: ClassVar[dict[str, str]] = {
+        "local_tag": "tag",
+        "slot": "place",
+        "recall_after_s": "seconds",
+        "expires_at": "until",
+        "recall_uri": "back_to",
+        "retrieved_call_key": "wanted",
+        "offer_sdp": "offer",
+        "answer_sdp": "told",
+    }
 
 
-# Transfer steps, in order. `OFFERING` is the step of the call whose party is asked for an offer.
-OFFERING: Final = b"offering"
-STARTING: Final = b"starting"  # the transferee has yet to be called
-CALLING: Final = b"calling"
-ASKING: Final = b"asking"  # waiting for the offer of an already consulted target
-MOVING: Final = b"moving"
-AGREEING: Final = b"agreeing"  # the target is sent the transferee's changed SDP
-JOINING: Final = b"joining"  # both have accepted; the records are being updated
-JOINED: Final = b"joined"
-FAILED: Final = b"failed"
+# Transfer steps, in order. `STEP_OFFERING` is the step of the call whose party is asked for an
+# offer.
+STEP_OFFERING: Final = b"offering"
+STEP_STARTING: Final = b"starting"  # the transferee has yet to be called
+STEP_CALLING_TARGET: Final = b"calling"
+STEP_AWAITING_OFFER: Final = b"asking"  # waiting for the offer of an already consulted target
+STEP_MOVING_TRANSFEREE: Final = b"moving"
+STEP_UPDATING_TARGET: Final = b"agreeing"  # the target is sent the transferee's changed SDP
+STEP_BRIDGING: Final = b"joining"  # both have accepted; the records are being updated
+STEP_BRIDGED: Final = b"joined"
+STEP_FAILED: Final = b"failed"
 
 
-def is_joint(payload: bytes) -> bool:
+def has_bridge_state(payload: bytes) -> bool:
     """Return True if an encoded record has bridge, transfer or parking state."""
-    return get_u32(payload, AT_FLAGS) & JOINT != 0
+    return get_u32(payload, AT_FLAGS) & HAS_BRIDGE_STATE != 0
 
 
-def later_field(payload: bytes, name: bytes) -> bytes:
+def read_extension_field(payload: bytes, name: bytes) -> bytes:
     """Return an extension field of an encoded dialog record, or empty bytes."""
-    return dict(pairs(string(payload, LATER))).get(name, b"")
+    return dict(decode_pairs(dialog_string(payload, EXTENSIONS))).get(name, b"")
 
 
-def joint_in(payload: bytes) -> Joint | None:
+def read_bridge(payload: bytes) -> Bridge | None:
     """Return the bridge state of an encoded record, or None if neither end is vacant."""
-    found = later_field(payload, b"joined")
-    return Joint.decode(found) if found else None
+    found = read_extension_field(payload, b"joined")
+    return Bridge.decode(found) if found else None
 
 
-def plan_in(payload: bytes) -> Plan | None:
+def read_transfer_state(payload: bytes) -> TransferState | None:
     """Return the transfer in progress in an encoded record, or None."""
-    found = later_field(payload, b"plan")
-    return Plan.decode(found) if found else None
+    found = read_extension_field(payload, b"plan")
+    return TransferState.decode(found) if found else None
 
 
-def parked_in(payload: bytes) -> Parked | None:
+def read_parking_state(payload: bytes) -> ParkingState | None:
     """Return the parking state of an encoded record, or None if it has none."""
-    found = later_field(payload, b"parked")
-    return Parked.decode(found) if found else None
+    found = read_extension_field(payload, b"parked")
+    return ParkingState.decode(found) if found else None
 
 
 def is_own_leg(record: DialogRecord, leg: Leg) -> bool:
     """Return True if this server itself is the callee of `leg`."""
-    return bool(record.parked) and Parked.decode(record.parked).tag == leg.tag
+    return bool(record.parked) and ParkingState.decode(record.parked).local_tag == leg.tag
 
 
-def open_end(record: DialogRecord) -> bool | None:
+def vacant_end(record: DialogRecord) -> bool | None:
     """Return True if the caller's end is vacant, False if the callee's, None if neither."""
-    return bool(Joint.decode(record.joined).is_caller) if record.joined else None
+    return bool(Bridge.decode(record.bridge).is_caller_vacant) if record.bridge else None
 
 
-def is_there(record: DialogRecord, to_caller: bool) -> bool:
+def is_party_present(record: DialogRecord, to_caller: bool) -> bool:
     """Return True if the caller (`to_caller`) or else the callee is still in the call."""
-    return open_end(record) is not to_caller
+    return vacant_end(record) is not to_caller
 
 
-def keep_plan(record: DialogRecord, plan: Plan | None) -> None:
+def store_transfer_state(record: DialogRecord, plan: TransferState | None) -> None:
     """Store the transfer state in a record; None clears it."""
-    record.plan = b"" if plan is None else plan.encode()
-    mark(record)
+    record.transfer = b"" if plan is None else plan.encode()
+    update_bridge_flag(record)
 
 
-def leave_open(
+def vacate_end(
     record: DialogRecord,
-    end: End,
-    partner: End | None = None,
+    end: CallEnd,
+    partner: CallEnd | None = None,
     call: bytes = b"",
     asked_in: bytes = b"",
 ) -> None:
@@ -241,38 +317,46 @@ def leave_open(
 
     `call` is the CDR ID of the partner call, or of the call that was bridged last.
     """
-    joint = Joint(end.tag, int(end.is_caller), call=call, asked_in=asked_in)
+    joint = Bridge(end.tag, int(end.is_caller), partner_unique_did=call, transfer_call_key=asked_in)
     if partner is not None:
-        joint.key, joint.did, joint.other_tag = partner.key, partner.did, partner.tag
-        joint.other_is_caller = int(partner.is_caller)
-    record.joined = joint.encode()
-    mark(record)
+        joint.partner_key, joint.partner_did, joint.partner_tag = (
+            partner.key,
+            partner.did,
+            partner.tag,
+        )
+        joint.partner_is_caller = int(partner.is_caller)
+    record.bridge = joint.encode()
+    update_bridge_flag(record)
 
 
-def mark(record: DialogRecord) -> None:
-    """Set the `JOINT` flag if the record has bridge, transfer or parking state, else clear it."""
-    record.flags &= ~JOINT
-    if record.joined or record.plan or record.parked:
-        record.flags |= JOINT
+def update_bridge_flag(record: DialogRecord) -> None:
+    """Set the `HAS_BRIDGE_STATE` flag if the record has bridge, transfer or parking state, else
+    clear it.
+    """
+    record.flags &= ~HAS_BRIDGE_STATE
+    if record.bridge or record.transfer or record.parked:
+        record.flags |= HAS_BRIDGE_STATE
 
 
-def confirm(leg: Leg, record: DialogRecord) -> None:
+def confirm_leg(leg: Leg, record: DialogRecord) -> None:
     """Mark a callee leg and its dialog as confirmed when the ACK is sent."""
     leg.state = DialogState.CONFIRMED
     record.state = DialogState.CONFIRMED
 
 
-def names_shown(record: DialogRecord, callee: Leg, to_caller: bool) -> tuple[bytes, bytes]:
+def from_and_to_values(record: DialogRecord, callee: Leg, to_caller: bool) -> tuple[bytes, bytes]:
     """Return the From and To values for a request to one party, as that party knows them."""
     if to_caller:
-        return shown(record.to_uri, callee.tag), shown(record.from_uri, record.caller.tag)
+        return name_addr_with_tag(record.to_uri, callee.tag), name_addr_with_tag(
+            record.from_uri, record.caller.tag
+        )
     caller = record.mangled_from_uri or record.from_uri
-    return shown(caller, record.caller.tag), shown(
+    return name_addr_with_tag(caller, record.caller.tag), name_addr_with_tag(
         record.mangled_to_uri or record.to_uri, callee.tag
     )
 
 
-def shown(uri: bytes, tag: bytes) -> bytes:
+def name_addr_with_tag(uri: bytes, tag: bytes) -> bytes:
     """Format a URI and a tag as a From or To header value."""
     return b"<%b>;tag=%b" % (uri, tag)
 
@@ -280,20 +364,20 @@ def shown(uri: bytes, tag: bytes) -> bytes:
 # -- CSeq numbers ---------------------------------------------------------------------------------
 
 
-def heard(leg: Leg, from_caller: bool) -> int:
+def last_received_cseq(leg: Leg, from_caller: bool) -> int:
     """Return the last CSeq received from the caller or the callee, before any shift."""
     return leg.caller_cseq if from_caller else leg.cseq
 
 
-def last_sent(leg: Leg, to_caller: bool) -> int:
+def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
     """Return the highest CSeq sent to one party, whether forwarded or locally generated."""
-    last, generated, since = leg.caller_cseq, leg.generated, leg.since
+    last, generated, since = leg.caller_cseq, leg.generated_cseq, leg.shift_base_cseq
     if to_caller:
-        last, generated, since = leg.cseq, leg.caller_generated, leg.caller_since
+        last, generated, since = leg.cseq, leg.caller_generated_cseq, leg.caller_shift_base_cseq
     return generated + max(last - since, 0) if generated else last
 
 
-def count_from(leg: Leg, to_caller: bool, last: int, since: int) -> None:
+def rebase_cseq(leg: Leg, to_caller: bool, last: int, since: int) -> None:
     """Rebase the CSeq shift towards one party for a new peer whose last CSeq is `since`.
 
     `last` is the highest CSeq that the party has seen. Numbers may be skipped but never shifted
@@ -301,8 +385,8 @@ def count_from(leg: Leg, to_caller: bool, last: int, since: int) -> None:
     """
     last = max(last, since)
     if to_caller:
-        leg.cseq = leg.caller_since = since
-        leg.caller_generated, leg.caller_before = last, 0
+        leg.cseq = leg.caller_shift_base_cseq = since
+        leg.caller_generated_cseq, leg.caller_previous_shift = last, 0
     else:
-        leg.caller_cseq = leg.since = since
-        leg.generated, leg.before = last, 0
+        leg.caller_cseq = leg.shift_base_cseq = since
+        leg.generated_cseq, leg.previous_shift = last, 0

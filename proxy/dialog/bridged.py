@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from proxy.dialog.bridge import joint_in
+from proxy.dialog.bridge import read_bridge
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.record import find_leg
-from proxy.dialog.tracker import Tracker
+from proxy.dialog.tracker import DialogTracker
 
 
-def bridged_dialog(tracker: Tracker, dialog: Dialog) -> Dialog | None:
+def bridged_dialog(tracker: DialogTracker, dialog: Dialog) -> Dialog | None:
     """Return the other dialog of a bridge, seen from its bridged leg; None if there is none."""
-    joint = joint_in(dialog.payload)
+    joint = read_bridge(dialog.payload)
     end = None if joint is None else joint.partner
     if end is None:
         return None
-    found = tracker.open(end.key)
+    found = tracker.get_dialog(end.key)
     if found is None or found.did != end.did:
         return None
     leg = find_leg(found.payload, end.tag)

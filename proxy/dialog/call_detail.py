@@ -10,15 +10,15 @@ from contextlib import suppress
 
 import orjson
 
-from proxy.dialog.bridge import Joint
+from proxy.dialog.bridge import Bridge
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.ended_call import account_of
-from proxy.dialog.rejection_sources import CALLEES
+from proxy.dialog.ended_call import caller_account
+from proxy.dialog.rejection_sources import REMOTE_SOURCES
 from proxy.dialog.states import EndReason
 
-Detail = dict[str, object]
+CdrDict = dict[str, object]
 
-HUNG_UP = {
+ENDING_PARTY_BY_REASON = {
     EndReason.DOWNSTREAM_BYE: "caller",  # OpenSIPS names the direction in which the BYE travels
     EndReason.UPSTREAM_BYE: "callee",
     EndReason.CANCELLED: "caller",
@@ -27,68 +27,74 @@ HUNG_UP = {
 SUCCESS = 200
 
 
-def call_detail(record: DialogRecord, variables: Iterable[bytes] = ()) -> Detail:
+def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
     """Return the CDR of a call; `variables` names the dialog variables to include."""
-    leg = answering(record)
+    leg = answering_leg(record)
     answered_ms, ended_ms = record.answered_ms, record.ended_ms
-    detail: Detail = {
-        "did": record.whole_did,
+    detail: CdrDict = {
+        "did": record.unique_did,
         "node": record.node,
-        "call_id": shown(record.call_id),
-        "caller_tag": shown(record.caller.tag),
-        "callee_tag": shown(leg.tag),
-        "caller": shown(record.from_uri),
-        "callee": shown(record.to_uri),
-        "account": shown(account_of(record)),
-        "forwarded_by": shown(record.forwarded_by),
-        "transferred_by": shown(record.transferred_by),
-        "billed_to": shown(billed_to(record)),
-        "joined": shown(Joint.decode(record.joined).call),
-        "source": shown(record.source),
-        "destination": shown(leg.destination),
-        "start": seconds(record.created_ms),
-        "answer": seconds(answered_ms) if answered_ms else None,
-        "end": seconds(ended_ms),
-        "setup_time": _between(record.created_ms, answered_ms or ended_ms),
-        "duration": _between(answered_ms, ended_ms) if answered_ms else 0.0,
+        "call_id": decode_for_json(record.call_id),
+        "caller_tag": decode_for_json(record.caller.tag),
+        "callee_tag": decode_for_json(leg.tag),
+        "caller": decode_for_json(record.from_uri),
+        "callee": decode_for_json(record.to_uri),
+        "account": decode_for_json(caller_account(record)),
+        "forwarded_by": decode_for_json(record.forwarded_by),
+        "transferred_by": decode_for_json(record.transferred_by),
+        "billed_to": decode_for_json(billed_to(record)),
+        "joined": decode_for_json(Bridge.decode(record.bridge).partner_unique_did),
+        "source": decode_for_json(record.source),
+        "destination": decode_for_json(leg.destination),
+        "start": ms_to_seconds(record.created_ms),
+        "answer": ms_to_seconds(answered_ms) if answered_ms else None,
+        "end": ms_to_seconds(ended_ms),
+        "setup_time": _elapsed_seconds(record.created_ms, answered_ms or ended_ms),
+        "duration": _elapsed_seconds(answered_ms, ended_ms) if answered_ms else 0.0,
         "code": SUCCESS if answered_ms else record.end_code,
-        "reason": record.end_words,
-        "hung_up": hung_up(record),
-        "refused_by": "" if answered_ms else shown(record.refuser),
-        "phrase": "" if answered_ms else shown(record.phrase),
-        "gateways": shown(record.gateways),
-        "number": shown(record.sent_number),
-        "profiles": [[shown(name), shown(value)] for name, value in record.profiles],
+        "reason": record.end_reason_text,
+        "hung_up": ending_party(record),
+        "refused_by": "" if answered_ms else decode_for_json(record.rejected_by),
+        "phrase": "" if answered_ms else decode_for_json(record.phrase),
+        "gateways": decode_for_json(record.gateways),
+        "number": decode_for_json(record.sent_number),
+        "profiles": [
+            [decode_for_json(name), decode_for_json(value)] for name, value in record.profiles
+        ],
         "variables": {
-            shown(name): shown(record.variables[name])
+            decode_for_json(name): decode_for_json(record.variables[name])
             for name in variables
             if name in record.variables
         },
     }
-    if record.heard:
+    if record.media_stats:
         with suppress(orjson.JSONDecodeError):  # a record from another node may hold invalid JSON
-            detail["media"] = orjson.loads(record.heard)
+            detail["media"] = orjson.loads(record.media_stats)
     others = [other for other in record.callees if other.answered_ms and other is not leg]
     if others:
-        detail["forks"] = [_fork(other) for other in others]
+        detail["forks"] = [_fork_entry(other) for other in others]
     return detail
 
 
 def billed_to(record: DialogRecord) -> bytes:
     """Return who pays for a call: a user as user@domain, or else the IP address it came from."""
     host = record.source.partition(b";")[0].rpartition(b":")[0].strip(b"[]")
-    return record.forwarded_by or account_of(record) or host
+    return record.forwarded_by or caller_account(record) or host
 
 
-def hung_up(record: DialogRecord) -> str:
+def ending_party(record: DialogRecord) -> str:
     """Return which party ended or rejected the call: "caller", "callee" or "proxy"."""
     reason = EndReason(record.end_reason)
-    if reason is EndReason.FAILED and record.refuser and not record.refuser.startswith(CALLEES):
+    if (
+        reason is EndReason.FAILED
+        and record.rejected_by
+        and not record.rejected_by.startswith(REMOTE_SOURCES)
+    ):
         return "proxy"
-    return HUNG_UP.get(reason, "proxy")
+    return ENDING_PARTY_BY_REASON.get(reason, "proxy")
 
 
-def answering(record: DialogRecord) -> Leg:
+def answering_leg(record: DialogRecord) -> Leg:
     """Return the callee leg for the CDR: the first that answered, else the last one added."""
     answered = [leg for leg in record.callees if leg.answered_ms]
     if answered:
@@ -96,25 +102,25 @@ def answering(record: DialogRecord) -> Leg:
     return record.callees[-1] if record.callees else Leg()
 
 
-def _fork(leg: Leg) -> Detail:
+def _fork_entry(leg: Leg) -> CdrDict:
     """Return the CDR entry for an additional forked callee that also answered."""
     return {
-        "callee_tag": shown(leg.tag),
-        "destination": shown(leg.destination),
-        "answer": seconds(leg.answered_ms),
-        "end": seconds(leg.ended_ms) if leg.ended_ms else None,
+        "callee_tag": decode_for_json(leg.tag),
+        "destination": decode_for_json(leg.destination),
+        "answer": ms_to_seconds(leg.answered_ms),
+        "end": ms_to_seconds(leg.ended_ms) if leg.ended_ms else None,
     }
 
 
-def _between(first_ms: int, last_ms: int) -> float:
+def _elapsed_seconds(first_ms: int, last_ms: int) -> float:
     return max(0, last_ms - first_ms) / 1000
 
 
-def seconds(milliseconds: int) -> float:
+def ms_to_seconds(milliseconds: int) -> float:
     """Convert a Unix time in milliseconds to seconds."""
     return milliseconds / 1000
 
 
-def shown(text: bytes) -> str:
+def decode_for_json(text: bytes) -> str:
     """Decode bytes from a SIP message for JSON output, escaping invalid UTF-8."""
     return text.decode("utf-8", "backslashreplace")

@@ -4,9 +4,9 @@ A locally generated request takes the CSeq after the last one sent in that direc
 from that party are therefore forwarded with a higher CSeq, and their responses get the original
 back. Three values per direction define the shift:
 
-- `Leg.generated`: the CSeq of the last locally generated request.
-- `Leg.since`: the party's last CSeq at that time.
-- `Leg.before`: the shift for CSeqs up to that one, whose ACK may still arrive.
+- `Leg.generated_cseq`: the CSeq of the last locally generated request.
+- `Leg.shift_base_cseq`: the party's last CSeq at that time.
+- `Leg.previous_shift`: the shift for CSeqs up to that one, whose ACK may still arrive.
 
 Every worker thus shifts a request, and its retransmissions, by the same amount.
 """
@@ -17,42 +17,42 @@ import cython
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import (
-    LEG_BEFORE,
-    LEG_CALLER_BEFORE,
     LEG_CALLER_GENERATED,
-    LEG_CALLER_SINCE,
+    LEG_CALLER_PREV_SHIFT,
+    LEG_CALLER_SHIFT_BASE,
     LEG_GENERATED,
-    LEG_SINCE,
+    LEG_PREV_SHIFT,
+    LEG_SHIFT_BASE,
 )
-from proxy.limits.bounds import CSEQ
+from proxy.limits.bounds import MAX_CSEQ
 
 if not cython.compiled:
     from proxy.shm.words import get_u32
 
 
-def sent_as(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
+def forwarded_cseq(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
     """Return the CSeq with which to forward a request that was received with CSeq `number`."""
     generated = get_u32(payload, leg + (LEG_CALLER_GENERATED if to_caller else LEG_GENERATED))
     if generated == 0:
         return number
-    since = get_u32(payload, leg + (LEG_CALLER_SINCE if to_caller else LEG_SINCE))
+    since = get_u32(payload, leg + (LEG_CALLER_SHIFT_BASE if to_caller else LEG_SHIFT_BASE))
     if number > since:
         return number + generated - since
-    return number + get_u32(payload, leg + (LEG_CALLER_BEFORE if to_caller else LEG_BEFORE))
+    return number + get_u32(payload, leg + (LEG_CALLER_PREV_SHIFT if to_caller else LEG_PREV_SHIFT))
 
 
-def came_as(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
+def original_cseq(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
     """Return the original CSeq of a request that was forwarded with CSeq `number`."""
     generated = get_u32(payload, leg + (LEG_CALLER_GENERATED if to_caller else LEG_GENERATED))
     if generated == 0:
         return number
     if number > generated:
-        since = get_u32(payload, leg + (LEG_CALLER_SINCE if to_caller else LEG_SINCE))
+        since = get_u32(payload, leg + (LEG_CALLER_SHIFT_BASE if to_caller else LEG_SHIFT_BASE))
         return number - generated + since
-    return number - get_u32(payload, leg + (LEG_CALLER_BEFORE if to_caller else LEG_BEFORE))
+    return number - get_u32(payload, leg + (LEG_CALLER_PREV_SHIFT if to_caller else LEG_PREV_SHIFT))
 
 
-def take_number(leg: Leg, to_caller: bool, number: int = 0) -> int:
+def allocate_cseq(leg: Leg, to_caller: bool, number: int = 0) -> int:
     """Allocate a CSeq for a locally generated request; return 0 if none is left.
 
     Pass `number` to resend a request that was received with that CSeq; its ACK is then shifted by
@@ -60,33 +60,40 @@ def take_number(leg: Leg, to_caller: bool, number: int = 0) -> int:
     """
     if to_caller:
         last = max(leg.cseq, number)
-        taken = _after(last, leg.caller_generated, leg.caller_since, leg.caller_before)
+        taken = _next_shift_state(
+            last, leg.caller_generated_cseq, leg.caller_shift_base_cseq, leg.caller_previous_shift
+        )
     else:
-        taken = _after(max(leg.caller_cseq, number), leg.generated, leg.since, leg.before)
-    if taken[0] > CSEQ:
+        taken = _next_shift_state(
+            max(leg.caller_cseq, number),
+            leg.generated_cseq,
+            leg.shift_base_cseq,
+            leg.previous_shift,
+        )
+    if taken[0] > MAX_CSEQ:
         return 0
     if number:
         taken = (*taken[:2], taken[0] - number)
     if to_caller:
-        leg.caller_generated, leg.caller_since, leg.caller_before = taken
+        leg.caller_generated_cseq, leg.caller_shift_base_cseq, leg.caller_previous_shift = taken
     else:
-        leg.generated, leg.since, leg.before = taken
+        leg.generated_cseq, leg.shift_base_cseq, leg.previous_shift = taken
     return taken[0]
 
 
-def count_on(record: DialogRecord, tag: bytes, number: int, sent: int) -> bool:
+def set_initial_cseq_shift(record: DialogRecord, tag: bytes, number: int, sent: int) -> bool:
     """Record that the INVITE with CSeq `number` reached a callee with CSeq `sent`.
 
     Later requests get the same shift. Return False if the leg is unknown or already shifted.
     """
-    leg = record.callee(tag)
-    if leg is None or leg.generated:
+    leg = record.find_callee(tag)
+    if leg is None or leg.generated_cseq:
         return False
-    leg.generated, leg.since, leg.before = sent, number, sent - number
+    leg.generated_cseq, leg.shift_base_cseq, leg.previous_shift = sent, number, sent - number
     return True
 
 
-def _after(last: int, generated: int, since: int, before: int) -> tuple[int, int, int]:
+def _next_shift_state(last: int, generated: int, since: int, before: int) -> tuple[int, int, int]:
     """Return the next (`generated`, `since`, `before`) given the last received CSeq."""
     if generated == 0:
         return last + 1, last, 0

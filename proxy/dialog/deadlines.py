@@ -1,7 +1,8 @@
 """Dialog deadlines: pure functions that decide from a record when to ping or end a call.
 
 Pings are due at multiples of their interval after the answer, so the time of the last ping is not
-stored. `DialogRecord.due` holds the next multiple, and the process that sends the ping advances it.
+stored. `DialogRecord.next_check_at` holds the next multiple, and the process that sends the ping
+advances it.
 """
 
 from __future__ import annotations
@@ -9,28 +10,36 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from proxy.dialog import layout as at
-from proxy.dialog.bridge import Parked, is_there
+from proxy.dialog.bridge import ParkingState, is_party_present
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.session_timers import timers_of
+from proxy.dialog.session_timers import active_session_timers
 from proxy.dialog.states import DialogState, EndReason
 
-BYE_PATIENCE_S = 40  # how long an ended dialog waits for BYE responses: a little over 64*T1
-BYE_AGAIN_S = 3  # interval for checking that our BYEs are still in progress
-MEDIA_PATIENCE_S = 300  # how long an ended dialog waits for an unresponsive media relay
-NEWS_PATIENCE_S = 5  # how long an ended dialog waits for its bridged call to be notified
-ACK_PATIENCE_S = 60  # an answered call without an ACK is ended after this time, as in Kamailio
-PLAN_S = 2  # interval for checking that a transfer is still in progress
-LATE_S = 10  # delay before another node with the same anycast address handles a call
+BYE_TIMEOUT_S = 40  # how long an ended dialog waits for BYE responses: a little over 64*T1
+BYE_RECHECK_S = 3  # interval for checking that our BYEs are still in progress
+MEDIA_RELEASE_TIMEOUT_S = 300  # how long an ended dialog waits for an unresponsive media relay
+BRIDGE_NOTIFY_TIMEOUT_S = 5  # how long an ended dialog waits for its bridged call to be notified
+ACK_TIMEOUT_S = 60  # an answered call without an ACK is ended after this time, as in Kamailio
+TRANSFER_RECHECK_S = 2  # interval for checking that a transfer is still in progress
+ANYCAST_TAKEOVER_S = 10  # delay before another node with the same anycast address handles a call
 ADOPTION_S = 600  # a dialog overdue for this long is assumed to be abandoned by its node
 OPTIONS_PING = at.PING_CALLER | at.PING_CALLEE
 REINVITE_PING = at.REINVITE_PING_CALLER | at.REINVITE_PING_CALLEE
-DESCRIBED = REINVITE_PING | at.TIMED  # these flags may require us to send a re-INVITE
+# these flags may require us to send a re-INVITE
+NEEDS_SDP_FLAGS = REINVITE_PING | at.HAS_SESSION_TIMER
 # Flags that require a check of the dialog before its lifetime expires.
-WATCHED = OPTIONS_PING | REINVITE_PING | at.END_ON_RACE | at.END_WANTED | at.JOINT | at.TIMED
+NEEDS_CHECK_FLAGS = (
+    OPTIONS_PING
+    | REINVITE_PING
+    | at.END_ON_RACE
+    | at.END_REQUESTED
+    | at.HAS_BRIDGE_STATE
+    | at.HAS_SESSION_TIMER
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Intervals:
+class DialogIntervals:
     """Configured dialog timer intervals, in seconds."""
 
     options_ping: int = 30
@@ -40,38 +49,41 @@ class Intervals:
 
 
 @dataclass(frozen=True, slots=True)
-class Ping:
+class DialogPing:
     """An in-dialog request that checks whether one party still has the dialog."""
 
     to_caller: bool
     method: str
 
 
-def end_due(record: DialogRecord, now: int, intervals: Intervals) -> EndReason:
+def due_end_reason(record: DialogRecord, now: int, intervals: DialogIntervals) -> EndReason:
     """Return the reason why a live dialog must end now, or `EndReason.NONE`."""
     if record.state == DialogState.DELETED:
         return EndReason.NONE
-    if record.flags & at.END_WANTED:
+    if record.flags & at.END_REQUESTED:
         return EndReason(record.end_reason)
     if record.state not in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED):
         return EndReason.NONE
     if record.timeout_at and now >= record.timeout_at:
         return EndReason.LIFETIME_TIMEOUT
-    if has_raced(record) and now >= record.answered_ms // 1000 + intervals.race_condition:
+    if has_cancel_race(record) and now >= record.answered_ms // 1000 + intervals.race_condition:
         return EndReason.SIP_RACE_CONDITION
-    if 0 < ack_due(record) <= now:
+    if 0 < ack_deadline(record) <= now:
         return EndReason.SETUP_TIMEOUT
-    if any(not timer.method and timer.due <= now for timer in timers_of(record).values()):
+    if any(
+        not timer.refresh_method and timer.deadline <= now
+        for timer in active_session_timers(record).values()
+    ):
         return EndReason.PING_TIMEOUT
     return EndReason.NONE
 
 
-def has_raced(record: DialogRecord) -> bool:
+def has_cancel_race(record: DialogRecord) -> bool:
     """Return True if a CANCEL and a 2xx crossed and the policy wants such calls ended."""
     return bool(record.flags & at.RACE) and bool(record.flags & at.END_ON_RACE)
 
 
-def ack_due(record: DialogRecord) -> int:
+def ack_deadline(record: DialogRecord) -> int:
     """Return the deadline for the ACK of an answered call, or 0 if none is outstanding.
 
     See RFC 3261 §13.2.2.4. After forking, the only remaining callee may be one that never got its
@@ -81,7 +93,7 @@ def ack_due(record: DialogRecord) -> int:
     if DialogState.CONFIRMED in states or DialogState.CONFIRMED_NA not in {*states, record.state}:
         return 0
     answered_ms = max([record.answered_ms, *(leg.answered_ms for leg in record.callees)])
-    return answered_ms // 1000 + ACK_PATIENCE_S
+    return answered_ms // 1000 + ACK_TIMEOUT_S
 
 
 def presume_ack(record: DialogRecord) -> None:
@@ -93,15 +105,15 @@ def presume_ack(record: DialogRecord) -> None:
             leg.state = DialogState.CONFIRMED
 
 
-def pings_due(record: DialogRecord, now: int, intervals: Intervals) -> list[Ping]:
+def pings_due(record: DialogRecord, now: int, intervals: DialogIntervals) -> list[DialogPing]:
     """Return the pings that are due. A re-INVITE or refresh replaces OPTIONS to that party."""
-    if record.state != DialogState.CONFIRMED or not 0 < record.due <= now:
+    if record.state != DialogState.CONFIRMED or not 0 < record.next_check_at <= now:
         return []
     answered = record.answered_ms // 1000
     found = {
-        to_caller: timer.method.decode()
-        for to_caller, timer in timers_of(record).items()
-        if timer.method and timer.due <= now
+        to_caller: timer.refresh_method.decode()
+        for to_caller, timer in active_session_timers(record).items()
+        if timer.refresh_method and timer.deadline <= now
     }
     for bit, to_caller, method, interval in (
         (at.PING_CALLER, True, "OPTIONS", intervals.options_ping),
@@ -110,72 +122,72 @@ def pings_due(record: DialogRecord, now: int, intervals: Intervals) -> list[Ping
         (at.REINVITE_PING_CALLEE, False, "INVITE", intervals.reinvite_ping),
     ):
         rounds = (now - answered) // interval
-        is_turn = rounds > 0 and answered + rounds * interval >= record.due
+        is_turn = rounds > 0 and answered + rounds * interval >= record.next_check_at
         is_wanted = method == "INVITE" or to_caller not in found
-        if record.flags & bit and is_turn and is_wanted and is_there(record, to_caller):
+        if record.flags & bit and is_turn and is_wanted and is_party_present(record, to_caller):
             found[to_caller] = method
-    return [Ping(to_caller, method) for to_caller, method in found.items()]
+    return [DialogPing(to_caller, method) for to_caller, method in found.items()]
 
 
-def has_waited(record: DialogRecord, now: int) -> bool:
+def is_parking_due(record: DialogRecord, now: int) -> bool:
     """Return True if a parked call needs attention now."""
-    return bool(record.parked) and waits_until(record) <= now
+    return bool(record.parked) and parking_deadline(record) <= now
 
 
-def waits_until(record: DialogRecord) -> int:
+def parking_deadline(record: DialogRecord) -> int:
     """Return when a parked call must be checked next.
 
     This is early while the caller's ACK is missing, because it may have been lost with a worker.
     """
-    parked = Parked.decode(record.parked)
+    parked = ParkingState.decode(record.parked)
     if not lacks_ack(record, parked):
-        return parked.until
-    return min(parked.until, record.answered_ms // 1000 + PLAN_S)
+        return parked.expires_at
+    return min(parked.expires_at, record.answered_ms // 1000 + TRANSFER_RECHECK_S)
 
 
-def lacks_ack(record: DialogRecord, parked: Parked) -> bool:
+def lacks_ack(record: DialogRecord, parked: ParkingState) -> bool:
     """Return True if a parked caller has not yet acknowledged this server's 2xx."""
-    is_new = record.state == DialogState.CONFIRMED_NA and parked.tag != b""
-    return is_new and is_there(record, True)
+    is_new = record.state == DialogState.CONFIRMED_NA and parked.local_tag != b""
+    return is_new and is_party_present(record, True)
 
 
-def next_due(record: DialogRecord, now: int, intervals: Intervals) -> int:
+def next_check_time(record: DialogRecord, now: int, intervals: DialogIntervals) -> int:
     """Return when an answered or ended dialog must be checked next, as Unix time."""
     if record.state == DialogState.DELETED:
-        if record.flags & at.UNFINISHED:
-            return now + BYE_AGAIN_S
+        if record.flags & at.CLEANUP_PENDING:
+            return now + BYE_RECHECK_S
         return record.ended_ms // 1000 + intervals.delete_delay
-    if record.flags & at.END_WANTED:
+    if record.flags & at.END_REQUESTED:
         return now
     moments = [record.timeout_at] if record.timeout_at else []
-    if record.plan:
-        moments.append(now + PLAN_S)
+    if record.transfer:
+        moments.append(now + TRANSFER_RECHECK_S)
     elif record.parked:
-        moments.append(waits_until(record))
-    moments += [timer.due for timer in timers_of(record).values()]
+        moments.append(parking_deadline(record))
+    moments += [timer.deadline for timer in active_session_timers(record).values()]
     answered = record.answered_ms // 1000
-    if has_raced(record):
+    if has_cancel_race(record):
         moments.append(answered + intervals.race_condition)
-    if ack_due(record):
-        moments.append(ack_due(record))
+    if ack_deadline(record):
+        moments.append(ack_deadline(record))
     for bits, interval in (
         (OPTIONS_PING, intervals.options_ping),
         (REINVITE_PING, intervals.reinvite_ping),
     ):
         if record.flags & bits:
             moments.append(answered + ((now - answered) // interval + 1) * interval)
-    return min(moments, default=record.due)
+    return min(moments, default=record.next_check_at)
 
 
-def may_be_removed(record: DialogRecord, now: int, intervals: Intervals) -> bool:
+def may_be_removed(record: DialogRecord, now: int, intervals: DialogIntervals) -> bool:
     """Return True if an ended dialog has been kept long enough to be deleted."""
     if record.state != DialogState.DELETED:
         return False
     ended = record.ended_ms // 1000
-    if record.flags & at.BYES_OPEN and now < ended + BYE_PATIENCE_S:
+    if record.flags & at.BYES_PENDING and now < ended + BYE_TIMEOUT_S:
         return False
-    if record.flags & at.MEDIA and now < ended + MEDIA_PATIENCE_S:
+    if record.flags & at.MEDIA and now < ended + MEDIA_RELEASE_TIMEOUT_S:
         return False
-    if record.flags & at.JOINT and now < ended + NEWS_PATIENCE_S:
+    if record.flags & at.HAS_BRIDGE_STATE and now < ended + BRIDGE_NOTIFY_TIMEOUT_S:
         return False
     return now >= ended + intervals.delete_delay

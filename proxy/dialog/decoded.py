@@ -1,9 +1,9 @@
 """Dialog records as objects, for commands, CDRs, replication and infrequent changes.
 
 The two dataclasses define everything that is known about a call. A field added to either is stored,
-merged, written to the database and replicated without further code. `number` and `text` fields have
-fixed positions in the binary layout. Fields added after version 0.1.0 are extension fields
-(`later`), stored by name.
+merged, written to the database and replicated without further code. `int_field` and `string_field`
+fields have fixed positions in the binary layout. Fields added after version 0.1.0 are extension
+fields (`extension_field`), stored by name.
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from proxy.dialog import layout as at
-from proxy.dialog.record import is_sound, leg_string, string
-from proxy.dialog.states import END_WORDS, DialogState, EndReason
+from proxy.dialog.record import dialog_string, is_well_formed, leg_string
+from proxy.dialog.states import END_REASON_TEXTS, DialogState, EndReason
 from proxy.errors import CorruptRecord
-from proxy.shm.named_values import Pairs, listed, pairs
+from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.shm.words import put_u16, put_u32
 
 
-def number(where: int, size: int, default: int = 0) -> Any:
+def int_field(where: int, size: int, default: int = 0) -> Any:
     """Declare an integer field of `size` bytes at offset `where` in the record header."""
     return field(default=default, metadata={"number": slice(where, where + size)})
 
 
-def text(index: int) -> Any:
+def string_field(index: int) -> Any:
     """Declare a string field by its index in the record's list of strings."""
     return field(default=b"", metadata={"text": index})
 
 
-def later(name: bytes) -> Any:
+def extension_field(name: bytes) -> Any:
     """Declare an extension field, stored by name. Versions that do not know it preserve it."""
     return field(default=b"", metadata={"later": name})
 
@@ -41,33 +41,37 @@ def later(name: bytes) -> Any:
 class Leg:
     """One party of a dialog. A callee's leg also holds the caller's CSeq state towards it."""
 
-    tag: bytes = text(at.LEG_TAG)
-    contact: bytes = text(at.LEG_CONTACT)  # remote target (RFC 3261 §12.1)
+    tag: bytes = string_field(at.LEG_TAG)
+    contact: bytes = string_field(at.LEG_CONTACT)  # remote target (RFC 3261 §12.1)
     # route set to this party, in sending order, without our own entry
-    routes: bytes = text(at.LEG_ROUTES)
-    socket: bytes = text(at.LEG_SOCKET)  # our listening socket facing this party
-    state: int = number(at.LEG_STATE, 1, DialogState.UNCONFIRMED)
-    flags: int = number(at.LEG_FLAGS, 1)
-    cseq: int = number(at.LEG_CSEQ, 4)  # last CSeq that this party sent, or 0
+    routes: bytes = string_field(at.LEG_ROUTES)
+    socket: bytes = string_field(at.LEG_SOCKET)  # our listening socket facing this party
+    state: int = int_field(at.LEG_STATE, 1, DialogState.UNCONFIRMED)
+    flags: int = int_field(at.LEG_FLAGS, 1)
+    cseq: int = int_field(at.LEG_CSEQ, 4)  # last CSeq that this party sent, or 0
     # last CSeq that the caller sent to this callee
-    caller_cseq: int = number(at.LEG_CALLER_CSEQ, 4)
-    generated: int = number(at.LEG_GENERATED, 4)  # CSeq of our last own request to this callee
+    caller_cseq: int = int_field(at.LEG_CALLER_CSEQ, 4)
+    # CSeq of our last own request to this callee
+    generated_cseq: int = int_field(at.LEG_GENERATED, 4)
     # CSeq of our last own request to the caller on this callee's behalf
-    caller_generated: int = number(at.LEG_CALLER_GENERATED, 4)
-    answered_ms: int = number(at.LEG_ANSWERED, 8)
-    ended_ms: int = number(at.LEG_ENDED, 8)
-    end_reason: int = number(at.LEG_END_REASON, 2, EndReason.NONE)
-    end_code: int = number(at.LEG_END_CODE, 2)
-    since: int = number(at.LEG_SINCE, 4)  # value of `caller_cseq` when `generated` was assigned
-    # offset added to the caller's CSeqs up to `since`
-    before: int = number(at.LEG_BEFORE, 4)
-    # value of `cseq` when `caller_generated` was assigned
-    caller_since: int = number(at.LEG_CALLER_SINCE, 4)
-    caller_before: int = number(at.LEG_CALLER_BEFORE, 4)
-    destination: bytes = text(at.LEG_DESTINATION)  # the address to which the INVITE was sent
-    reached: bytes = text(at.LEG_REACHED)  # its real address, if it differs from its Contact (NAT)
-    sdp: bytes = text(at.LEG_SDP)  # its latest SDP, stored only if it may be needed
-    unknown: Pairs = field(default_factory=list)  # extension fields of later versions
+    caller_generated_cseq: int = int_field(at.LEG_CALLER_GENERATED, 4)
+    answered_ms: int = int_field(at.LEG_ANSWERED, 8)
+    ended_ms: int = int_field(at.LEG_ENDED, 8)
+    end_reason: int = int_field(at.LEG_END_REASON, 2, EndReason.NONE)
+    end_code: int = int_field(at.LEG_END_CODE, 2)
+    # value of `caller_cseq` when `generated_cseq` was assigned
+    shift_base_cseq: int = int_field(at.LEG_SHIFT_BASE, 4)
+    # offset added to the caller's CSeqs up to `shift_base_cseq`
+    previous_shift: int = int_field(at.LEG_PREV_SHIFT, 4)
+    # value of `cseq` when `caller_generated_cseq` was assigned
+    caller_shift_base_cseq: int = int_field(at.LEG_CALLER_SHIFT_BASE, 4)
+    caller_previous_shift: int = int_field(at.LEG_CALLER_PREV_SHIFT, 4)
+    # the address to which the INVITE was sent
+    destination: bytes = string_field(at.LEG_DESTINATION)
+    # its real address, if it differs from its Contact (NAT)
+    reached: bytes = string_field(at.LEG_REAL_ADDRESS)
+    sdp: bytes = string_field(at.LEG_SDP)  # its latest SDP, stored only if it may be needed
+    unknown: NameValuePairs = field(default_factory=list)  # extension fields of later versions
 
     @property
     def is_confirmed(self) -> bool:
@@ -80,55 +84,62 @@ class DialogRecord:
     """Decoded state of all dialogs created by one INVITE, with one leg per forked callee."""
 
     key: bytes
-    node: int = number(at.AT_NODE, 2)
-    epoch: int = number(at.AT_EPOCH, 4)
-    counter: int = number(at.AT_DID, 8)
-    state: int = number(at.AT_STATE, 1, DialogState.UNCONFIRMED)
-    version: int = number(at.AT_VERSION, 8)
-    owner: int = number(at.AT_OWNER, 2)
-    created_ms: int = number(at.AT_CREATED, 8)
-    answered_ms: int = number(at.AT_ANSWERED, 8)
-    ended_ms: int = number(at.AT_ENDED, 8)
-    timeout_at: int = number(at.AT_TIMEOUT, 4)
-    lifetime: int = number(at.AT_LIFETIME, 4)
-    due: int = number(at.AT_DUE, 4)
-    flags: int = number(at.AT_FLAGS, 4)
-    user_flags: int = number(at.AT_USER_FLAGS, 4)
-    branch: int = number(at.AT_BRANCH, 4)  # hash of the INVITE's Via branch
-    invite_cseq: int = number(at.AT_INVITE_CSEQ, 4)
-    end_reason: int = number(at.AT_END_REASON, 2, EndReason.NONE)
-    end_code: int = number(at.AT_END_CODE, 2)
-    from_uri: bytes = text(at.FROM_URI)
-    to_uri: bytes = text(at.TO_URI)
-    sharing_tag: bytes = text(at.SHARING_TAG)
-    source: bytes = text(at.SOURCE)  # source address of the INVITE
+    node: int = int_field(at.AT_NODE, 2)
+    epoch: int = int_field(at.AT_EPOCH, 4)
+    did_number: int = int_field(at.AT_DID, 8)
+    state: int = int_field(at.AT_STATE, 1, DialogState.UNCONFIRMED)
+    version: int = int_field(at.AT_VERSION, 8)
+    owner: int = int_field(at.AT_OWNER, 2)
+    created_ms: int = int_field(at.AT_CREATED, 8)
+    answered_ms: int = int_field(at.AT_ANSWERED, 8)
+    ended_ms: int = int_field(at.AT_ENDED, 8)
+    timeout_at: int = int_field(at.AT_TIMEOUT, 4)
+    lifetime: int = int_field(at.AT_LIFETIME, 4)
+    next_check_at: int = int_field(at.AT_DUE, 4)
+    flags: int = int_field(at.AT_FLAGS, 4)
+    user_flags: int = int_field(at.AT_USER_FLAGS, 4)
+    branch: int = int_field(at.AT_BRANCH, 4)  # hash of the INVITE's Via branch
+    invite_cseq: int = int_field(at.AT_INVITE_CSEQ, 4)
+    end_reason: int = int_field(at.AT_END_REASON, 2, EndReason.NONE)
+    end_code: int = int_field(at.AT_END_CODE, 2)
+    from_uri: bytes = string_field(at.FROM_URI)
+    to_uri: bytes = string_field(at.TO_URI)
+    sharing_tag: bytes = string_field(at.SHARING_TAG)
+    source: bytes = string_field(at.SOURCE)  # source address of the INVITE
     # From and To URIs as forwarded, if they were rewritten
-    mangled_from_uri: bytes = text(at.MANGLED_FROM)
-    mangled_to_uri: bytes = text(at.MANGLED_TO)
-    media: bytes = later(b"media")  # media relay state of the call (proxy/features/media)
-    heard: bytes = later(b"heard")  # JSON: RTP statistics per party, set when the call has ended
+    mangled_from_uri: bytes = string_field(at.MANGLED_FROM)
+    mangled_to_uri: bytes = string_field(at.MANGLED_TO)
+    media: bytes = extension_field(b"media")  # media relay state of the call (proxy/features/media)
+    # JSON: RTP statistics per party, set when the call has ended
+    media_stats: bytes = extension_field(b"heard")
     variables: dict[bytes, bytes] = field(default_factory=dict)
-    profiles: Pairs = field(default_factory=list)
-    gateways: bytes = later(b"gateways")  # names of the gateways that were tried
+    profiles: NameValuePairs = field(default_factory=list)
+    gateways: bytes = extension_field(b"gateways")  # names of the gateways that were tried
     # the number as sent, unless the callee is a registered phone
-    sent_number: bytes = later(b"number")
-    refuser: bytes = later(b"refuser")  # the source of the rejection (proxy/core/reject_reasons.py)
-    phrase: bytes = later(b"phrase")  # reason phrase of the rejection
-    hidden_account: bytes = later(b"account")  # the caller's user@domain, if From does not show it
+    sent_number: bytes = extension_field(b"number")
+    # the source of the rejection (proxy/core/reject_reasons.py)
+    rejected_by: bytes = extension_field(b"refuser")
+    phrase: bytes = extension_field(b"phrase")  # reason phrase of the rejection
+    # the caller's user@domain, if From does not show it
+    hidden_account: bytes = extension_field(b"account")
     # user@domain of the user whose phone redirected the call
-    forwarded_by: bytes = later(b"forwarded_by")
-    hidden: bytes = later(b"hidden")  # topology hiding state (see `Hidden`)
-    callee_call_id: bytes = later(b"call_id")  # the Call-ID that callees see, if it was rewritten
-    timers: bytes = later(b"timers")  # session timers of both legs (see `SessionTimer`)
-    asked: bytes = later(b"asked")  # the last re-INVITE, in B2BUA mode
-    transferred_by: bytes = later(b"transferred_by")  # user@domain of the transferor
-    joined: bytes = later(b"joined")  # which end is vacant and the call bridged to it (see `Joint`)
-    plan: bytes = later(b"plan")  # state of a transfer in progress (see `Plan`)
-    parked: bytes = later(b"parked")  # state of a parked call (see `Parked`)
-    answered_by: bytes = later(b"answered_by")  # AoR of the binding that answered, if not To's
+    forwarded_by: bytes = extension_field(b"forwarded_by")
+    topology_hiding: bytes = extension_field(b"hidden")  # topology hiding state (see `HidingState`)
+    # the Call-ID that callees see, if it was rewritten
+    callee_call_id: bytes = extension_field(b"call_id")
+    timers: bytes = extension_field(b"timers")  # session timers of both legs (see `SessionTimer`)
+    last_reinvite: bytes = extension_field(b"asked")  # the last re-INVITE, in B2BUA mode
+    transferred_by: bytes = extension_field(b"transferred_by")  # user@domain of the transferor
+    # which end is vacant and the call bridged to it (see `Bridge`)
+    bridge: bytes = extension_field(b"joined")
+    # state of a transfer in progress (see `TransferState`)
+    transfer: bytes = extension_field(b"plan")
+    parked: bytes = extension_field(b"parked")  # state of a parked call (see `ParkingState`)
+    # AoR of the binding that answered, if not To's
+    answered_by: bytes = extension_field(b"answered_by")
     caller: Leg = field(default_factory=Leg)
     callees: list[Leg] = field(default_factory=list)
-    unknown: Pairs = field(default_factory=list)  # extension fields of later versions
+    unknown: NameValuePairs = field(default_factory=list)  # extension fields of later versions
 
     @property
     def call_id(self) -> bytes:
@@ -138,12 +149,12 @@ class DialogRecord:
     @property
     def did(self) -> str:
         """The dialog ID that is carried in Record-Route."""
-        return did_words(self.node, self.epoch, self.counter)
+        return format_did(self.node, self.epoch, self.did_number)
 
     @property
-    def whole_did(self) -> str:
+    def unique_did(self) -> str:
         """A dialog ID that is never reused; an ID in OpenSIPS' format can recur after years."""
-        return f"{self.node:x}.{self.epoch:x}.{self.counter:x}"
+        return f"{self.node:x}.{self.epoch:x}.{self.did_number:x}"
 
     @property
     def db_id(self) -> int:
@@ -152,37 +163,37 @@ class DialogRecord:
         OpenSIPS crashes on an index beyond its table, so a dialog ID from version 0.1.0 is mapped
         using the default table size.
         """
-        if self.counter & at.AS_OPENSIPS:
-            return self.counter ^ at.AS_OPENSIPS
+        if self.did_number & at.OPENSIPS_DID_BIT:
+            return self.did_number ^ at.OPENSIPS_DID_BIT
         low = blake2b(self.did.encode(), digest_size=4).digest()
         return (opensips_hash(self.call_id) & 0xFFF) << 32 | int.from_bytes(low, "big") >> 1
 
     @property
-    def end_words(self) -> str:
+    def end_reason_text(self) -> str:
         """The reason why the dialog ended, as OpenSIPS words it."""
-        return END_WORDS[EndReason(self.end_reason)]
+        return END_REASON_TEXTS[EndReason(self.end_reason)]
 
-    def callee(self, tag: bytes) -> Leg | None:
+    def find_callee(self, tag: bytes) -> Leg | None:
         """Return the callee leg with this To tag, or None."""
         return next((leg for leg in self.callees if leg.tag == tag), None)
 
 
-def did_words(node: int, epoch: int, counter: int) -> str:
+def format_did(node: int, epoch: int, counter: int) -> str:
     """Format a dialog ID as text, as `did_text` does for an encoded record."""
-    if not counter & at.AS_OPENSIPS:
+    if not counter & at.OPENSIPS_DID_BIT:
         return f"{node:x}.{epoch:x}.{counter:x}"
-    theirs = counter ^ at.AS_OPENSIPS
+    theirs = counter ^ at.OPENSIPS_DID_BIT
     return f"{theirs >> 32:x}"[::-1] + "." + f"{theirs & 0xFFFF_FFFF:x}"[::-1]
 
 
-class Form:
+class RecordLayout:
     """Binary layout of a dataclass: integers in a fixed header, followed by strings."""
 
     def __init__(self, kind: type[Any], strings: int) -> None:
         said = [(each.name, each.metadata) for each in fields(kind)]
         self.numbers: dict[str, slice] = {n: how["number"] for n, how in said if "number" in how}
         self.texts: dict[str, int] = {n: how["text"] for n, how in said if "text" in how}
-        self.later: dict[bytes, str] = {how["later"]: n for n, how in said if "later" in how}
+        self.extensions: dict[bytes, str] = {how["later"]: n for n, how in said if "later" in how}
         self.strings = strings  # the last string holds the extension fields
 
     def read(self, header: bytes, text_at: Callable[[int], bytes]) -> dict[str, Any]:
@@ -192,9 +203,9 @@ class Form:
         }
         for name, index in self.texts.items():
             found[name] = text_at(index)
-        if rest := pairs(text_at(self.strings - 1)):
-            found["unknown"] = [(key, value) for key, value in rest if key not in self.later]
-            found |= {self.later[key]: value for key, value in rest if key in self.later}
+        if rest := decode_pairs(text_at(self.strings - 1)):
+            found["unknown"] = [(key, value) for key, value in rest if key not in self.extensions]
+            found |= {self.extensions[key]: value for key, value in rest if key in self.extensions}
         return found
 
     def write(self, header: bytearray, record: Any) -> list[bytes]:
@@ -204,67 +215,71 @@ class Form:
         strings = [b""] * self.strings
         for name, index in self.texts.items():
             strings[index] = getattr(record, name)
-        known = [(key, getattr(record, name)) for key, name in self.later.items()]
-        strings[-1] = listed([(key, value) for key, value in known if value] + record.unknown)
+        known = [(key, getattr(record, name)) for key, name in self.extensions.items()]
+        strings[-1] = encode_pairs([(key, value) for key, value in known if value] + record.unknown)
         return strings
 
 
-CALL: Final = Form(DialogRecord, at.STRINGS)
-LEG: Final = Form(Leg, at.LEG_STRINGS)
-CALLER: Final = {  # the caller's strings are stored among those of the dialog
+DIALOG_LAYOUT: Final = RecordLayout(DialogRecord, at.STRING_COUNT)
+LEG_LAYOUT: Final = RecordLayout(Leg, at.LEG_STRING_COUNT)
+CALLER_STRING_INDEXES: Final = {  # the caller's strings are stored among those of the dialog
     "contact": at.CONTACT,
     "routes": at.ROUTES,
     "socket": at.SOCKET,
     "sdp": at.SDP,
-    "reached": at.REACHED,
+    "reached": at.REAL_ADDRESS,
 }
 
 
 def decode(key: bytes, payload: bytes) -> DialogRecord:
     """Decode a stored dialog record; raise `CorruptRecord` if it is malformed."""
-    if not is_sound(payload):
+    if not is_well_formed(payload):
         raise CorruptRecord(f"corrupt dialog record of {len(payload)} bytes")
     p = payload
     caller = Leg([*key.split(b"\0", 2), b""][1], state=p[at.AT_STATE])
-    for name, index in CALLER.items():
-        setattr(caller, name, string(p, index))
+    for name, index in CALLER_STRING_INDEXES.items():
+        setattr(caller, name, dialog_string(p, index))
     return DialogRecord(
         key=key,
-        variables=dict(pairs(string(p, at.VARIABLES))),
-        profiles=pairs(string(p, at.PROFILES)),
+        variables=dict(decode_pairs(dialog_string(p, at.VARIABLES))),
+        profiles=decode_pairs(dialog_string(p, at.PROFILES)),
         caller=caller,
-        callees=[_decode_leg(p, at.HEAD + index * at.LEG) for index in range(p[at.AT_LEGS])],
-        **CALL.read(p, lambda index: string(p, index)),
+        callees=[
+            _decode_leg(p, at.HEADER_BYTES + index * at.LEG_BYTES) for index in range(p[at.AT_LEGS])
+        ],
+        **DIALOG_LAYOUT.read(p, lambda index: dialog_string(p, index)),
     )
 
 
 def _decode_leg(p: bytes, leg: int) -> Leg:
-    return Leg(**LEG.read(p[leg : leg + at.LEG], lambda index: leg_string(p, leg, index)))
+    return Leg(
+        **LEG_LAYOUT.read(p[leg : leg + at.LEG_BYTES], lambda index: leg_string(p, leg, index))
+    )
 
 
 def encode(record: DialogRecord) -> bytes:
     """Serialize a dialog record to its stored binary form."""
     if len(record.callees) > 0xFF or len(record.profiles) > 0xFF:
         raise CorruptRecord("a dialog has more than 255 legs or profiles")
-    head = bytearray(at.HEAD)
-    strings = CALL.write(head, record)
-    for name, index in CALLER.items():
+    head = bytearray(at.HEADER_BYTES)
+    strings = DIALOG_LAYOUT.write(head, record)
+    for name, index in CALLER_STRING_INDEXES.items():
         strings[index] = getattr(record.caller, name)
-    strings[at.VARIABLES] = listed(list(record.variables.items()))
-    strings[at.PROFILES] = listed(record.profiles)
+    strings[at.VARIABLES] = encode_pairs(list(record.variables.items()))
+    strings[at.PROFILES] = encode_pairs(record.profiles)
     head[0] = at.FORMAT
     head[at.AT_LEGS] = len(record.callees)
     head[at.AT_PROFILES] = len(record.profiles)
     _put_lengths(head, at.AT_LENGTHS, strings)
     legs = []
     for callee in record.callees:
-        leg = bytearray(at.LEG)
+        leg = bytearray(at.LEG_BYTES)
         put_u32(leg, at.LEG_AT_STRINGS, sum(map(len, strings)))
-        texts = LEG.write(leg, callee)
+        texts = LEG_LAYOUT.write(leg, callee)
         _put_lengths(leg, at.LEG_LENGTHS, texts)
         legs.append(leg)
         strings += texts
-    put_u32(head, at.AT_LENGTH, at.HEAD + at.LEG * len(legs) + sum(map(len, strings)))
+    put_u32(head, at.AT_LENGTH, at.HEADER_BYTES + at.LEG_BYTES * len(legs) + sum(map(len, strings)))
     return b"".join([head, *legs, *strings])
 
 

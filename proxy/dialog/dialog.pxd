@@ -1,25 +1,27 @@
 cimport cython
 
 from proxy.dialog.record cimport (
-    did_of, did_text, find_leg, key_of, leg_string, string, with_string,
+    did_of, did_text, find_leg, dialog_key, leg_string, dialog_string, with_string,
 )
 from proxy.dialog.transitions cimport (
-    Callee, after_bye, after_provisional, after_success, answered_unheard, as_sent, close, is_fresh,
-    moved, watch,
+    CalleeResponse, after_bye, after_provisional, after_success, with_implied_answer,
+    with_rewritten_uris, mark_ended, is_setup_deadline_fresh,
+    with_remote_target, schedule_early_check,
 )
 from proxy.dialog.store cimport DialogStore, version_of
-from proxy.shm.packed cimport drafted, get_u32, put_u16, put_u32
+from proxy.shm.packed cimport mutable_copy, get_u32, put_u16, put_u32
 from proxy.sip.message cimport Message
-from proxy.shm.named_values cimport listed, pairs
+from proxy.shm.named_values cimport encode_pairs, decode_pairs
 
 cdef bytes TABLE
-cdef int EVENTS, EARLY, CONFIRMED, DELETED, ACK, FAILURE, TIMEOUT, FAILED, BY_CANCEL, ATTEMPTS
+cdef int EVENT_COUNT, EARLY, CONFIRMED, DELETED, ACK, FAILURE, TIMEOUT, FAILED, BY_CANCEL
+cdef int MAX_COMMIT_ATTEMPTS
 cdef int AT_DUE, AT_END_CODE, AT_FLAGS, AT_PROFILES, AT_STATE, AT_TIMEOUT
-cdef int LATER, LEG_CALLER_CSEQ, LEG_CSEQ, LEG_STATE, LEG_TAG, PROFILES, VARIABLES
+cdef int EXTENSIONS, LEG_CALLER_CSEQ, LEG_CSEQ, LEG_STATE, LEG_TAG, PROFILES, VARIABLES
 cdef bytes NOTHING
-cdef unsigned long long AWAITED, REFUSED
-cdef long long AWAITED_MS
-cdef int DIALOG_PROFILES, VARIABLE_ROOM
+cdef unsigned long long UNREPLICATED, WRITE_FAILED
+cdef long long REPLICATION_WAIT_MS
+cdef int MAX_DIALOG_PROFILES, MAX_VARIABLES_BYTES
 cdef int EXPIRED_DIALOGS, FAILED_DIALOGS, PROFILE_REFUSALS, PROFILES_FULL
 
 
@@ -29,44 +31,46 @@ cdef class Dialog:
     cdef public bytes key, payload, did
     cdef public unsigned long long stamp
     cdef public Py_ssize_t leg
-    cdef public bint from_caller, cancelled, refused
-    cdef public unsigned long long asked_ms
-    cdef public dict told
+    cdef public bint from_caller, cancelled, commit_failed
+    cdef public unsigned long long request_received_ms
+    cdef public dict pending_extensions
 
-    @cython.locals(draft=bytearray, _=int, callee=Callee)
-    cpdef provisional(self, Message response, bytes socket, bytes destination,
+    @cython.locals(draft=bytearray, _=int, callee=CalleeResponse)
+    cpdef on_provisional(self, Message response, bytes socket, bytes destination,
                       bytes contact=*, bytes reached=*, int flags=*)
-    @cython.locals(draft=bytearray, _=int, revived=bint, callee=Callee)
-    cpdef answered(self, Message response, bytes socket, bytes destination,
+    @cython.locals(draft=bytearray, _=int, revived=bint, callee=CalleeResponse)
+    cpdef on_answer(self, Message response, bytes socket, bytes destination,
                    bytes contact=*, bytes reached=*, int flags=*)
     @cython.locals(draft=bytearray, _=int, leg=Py_ssize_t, p="const unsigned char *", payload=bytes)
-    cpdef acknowledged(self, bint to_success=*)
+    cpdef on_ack(self, bint to_success=*)
     @cython.locals(draft=bytearray, _=int, was_live=bint, ended=bint)
-    cpdef bint hung_up(self, unsigned int cseq, int status) except *
+    cpdef bint on_bye_response(self, unsigned int cseq, int status) except *
     @cython.locals(draft=bytearray, _=int, leg=Py_ssize_t, at=Py_ssize_t)
-    cpdef requested(self, Message request)
+    cpdef on_in_dialog_request(self, Message request)
     @cython.locals(payload=bytes, _=int, leg=Py_ssize_t)
-    cpdef refreshed(self, bytes contact, bytes reached, bytes other_contact, bytes other_reached)
+    cpdef on_target_refresh(
+        self, bytes contact, bytes reached, bytes other_contact, bytes other_reached
+    )
     @cython.locals(payload=bytes, _=int)
-    cpdef sent_as(self, bytes contact, bytes from_uri, bytes to_uri)
+    cpdef store_rewritten_uris(self, bytes contact, bytes from_uri, bytes to_uri)
     @cython.locals(reason=int)
-    cpdef bint failed(self, int status) except *
+    cpdef bint on_failure(self, int status) except *
     @cython.locals(draft=bytearray, _=int, p="const unsigned char *")
-    cpdef keep(self)
+    cpdef extend_setup_deadline(self)
     @cython.locals(draft=bytearray, _=int, state=int, p="const unsigned char *")
     cpdef bint end(self, int event, int reason, int code, unsigned int flags=*) except *
     @cython.locals(store=DialogStore, payload=bytes, stamp="unsigned long long", found=bytes,
                    leg=Py_ssize_t, is_awaited=bint, tag=bytes, key=bytes, caller=bytes,
                    call_id=bytes)
     cdef bint _commit(self, bytearray draft) except *
-    cdef _come_again(self, object change)
-    cdef bytearray _with_told(self, bytearray draft)
+    cdef _retry_later(self, object change)
+    cdef bytearray _with_pending_extensions(self, bytearray draft)
     cdef _count_end(self, int event, int state)
     @cython.locals(store=DialogStore, did=bytes, hash32="unsigned int")
-    cdef bint _enter(self, bytes key, unsigned int limit) except *
-    cdef _exit(self, bytes key)
-    cdef _leave_all(self)
-    cdef _join_again(self)
+    cdef bint _add_profile_member(self, bytes key, unsigned int limit) except *
+    cdef _remove_profile_member(self, bytes key)
+    cdef _leave_all_profiles(self)
+    cdef _rejoin_profiles(self)
 
 
 @cython.locals(made=Dialog)

@@ -22,9 +22,9 @@ from proxy.dialog.layout import (
     AT_PROFILES,
     AT_STATE,
     AT_TIMEOUT,
-    HEAD,
-    LATER,
-    LEG,
+    EXTENSIONS,
+    HEADER_BYTES,
+    LEG_BYTES,
     LEG_CALLER_CSEQ,
     LEG_CSEQ,
     LEG_FLAGS,
@@ -32,48 +32,58 @@ from proxy.dialog.layout import (
     LEG_STATE,
     LEG_TAG,
     PROFILES,
-    REFUSED,
     VARIABLES,
+    WRITE_FAILED,
 )
 from proxy.dialog.record import (
+    dialog_key,
+    dialog_string,
     did_of,
     did_text,
     find_leg,
-    key_of,
     leg_string,
-    string,
     with_leg,
     with_string,
 )
-from proxy.dialog.states import EVENTS, DialogEvent, DialogState, EndReason, flatten
+from proxy.dialog.states import (
+    EVENT_COUNT,
+    DialogEvent,
+    DialogState,
+    EndReason,
+    flatten_transitions,
+)
 from proxy.dialog.store import DialogStore, version_of
 from proxy.dialog.transitions import (
-    Callee,
+    CalleeResponse,
     after_bye,
     after_provisional,
     after_success,
-    answered_unheard,
-    as_sent,
-    close,
-    is_fresh,
-    moved,
-    watch,
+    is_setup_deadline_fresh,
+    mark_ended,
+    schedule_early_check,
+    with_implied_answer,
+    with_remote_target,
+    with_rewritten_uris,
 )
 from proxy.errors import ShmError, TableFull
-from proxy.limits.bounds import DIALOG_PROFILES, DIALOG_VARIABLES_BYTES, DIALOG_VARIABLES_LISTED
+from proxy.limits.bounds import (
+    DIALOG_VARIABLES_BYTES,
+    DIALOG_VARS_ENCODED_BYTES,
+    MAX_DIALOG_PROFILES,
+)
 from proxy.limits.counters import (
     EXPIRED_DIALOGS,
     FAILED_DIALOGS,
     PROFILE_REFUSALS,
     PROFILES_FULL,
 )
-from proxy.shm.named_values import listed, pairs
+from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.shm.words import drafted, get_u32, put_u16, put_u32
+    from proxy.shm.words import get_u32, mutable_copy, put_u16, put_u32
 
-TABLE = flatten()
+TABLE = flatten_transitions()
 EARLY = int(DialogState.EARLY)
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
@@ -83,11 +93,11 @@ TIMEOUT = int(DialogEvent.TIMEOUT)
 FAILED = int(EndReason.FAILED)
 BY_CANCEL = int(EndReason.CANCELLED)
 NOTHING = b""
-ATTEMPTS = 8  # maximum consecutive commits lost to other processes
+MAX_COMMIT_ATTEMPTS = 8  # maximum consecutive commits lost to other processes
 # special stamp: the record has not yet been replicated from another node
-UNTOLD = 0xFFFFFFFFFFFFFFFF
-AWAITED = UNTOLD  # C constant for compiled code
-AWAITED_MS = 30_000  # long enough to cover a brief outage of the cluster link
+UNREPLICATED_STAMP = 0xFFFFFFFFFFFFFFFF
+UNREPLICATED = UNREPLICATED_STAMP  # C constant for compiled code
+REPLICATION_WAIT_MS = 30_000  # long enough to cover a brief outage of the cluster link
 
 
 @cython.freelist(64)
@@ -107,9 +117,9 @@ class Dialog:
     leg: int  # offset of the callee leg's header in the record, or -1 if unknown
     from_caller: bool
     cancelled: bool  # a CANCEL was received for the INVITE
-    asked_ms: int  # when the BYE being handled arrived; 0 if this node has not seen it
-    refused: bool  # the last change could not be committed
-    told: dict[bytes, bytes] | None  # extension fields to write with the next commit
+    request_received_ms: int  # when the BYE being handled arrived; 0 if this node has not seen it
+    commit_failed: bool  # the last change could not be committed
+    pending_extensions: dict[bytes, bytes] | None  # extension fields to write with the next commit
 
     # -- queries ------------------------------------------------------------------------------
 
@@ -135,15 +145,15 @@ class Dialog:
 
     def variable(self, name: bytes) -> bytes | None:
         """Return the value of a dialog variable, or None if it is not set."""
-        return dict(pairs(string(self.payload, VARIABLES))).get(name)
+        return dict(decode_pairs(dialog_string(self.payload, VARIABLES))).get(name)
 
     def profiles(self) -> list[tuple[bytes, bytes]]:
         """Return the (name, value) pairs of the profiles that the dialog belongs to."""
-        return pairs(string(self.payload, PROFILES))
+        return decode_pairs(dialog_string(self.payload, PROFILES))
 
     # -- changes caused by SIP messages -------------------------------------------------------
 
-    def provisional(
+    def on_provisional(
         self,
         response: Message,
         socket: bytes,
@@ -158,13 +168,13 @@ class Dialog:
         was rewritten, `reached` is its real address if that differs from the Contact, and `flags`
         are the leg's flags.
         """
-        callee = Callee(response, socket, destination, contact, reached, flags)
-        for _ in range(ATTEMPTS):
+        callee = CalleeResponse(response, socket, destination, contact, reached, flags)
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             draft = after_provisional(self.payload, self.store, self.did, callee)
             if draft is None or self._commit(draft):
                 return
 
-    def answered(
+    def on_answer(
         self,
         response: Message,
         socket: bytes,
@@ -174,34 +184,34 @@ class Dialog:
         flags: int = 0,
     ) -> None:
         """Record a 2xx to the INVITE that is forwarded upstream."""
-        callee = Callee(response, socket, destination, contact, reached, flags)
-        for _ in range(ATTEMPTS):
+        callee = CalleeResponse(response, socket, destination, contact, reached, flags)
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             revived = self.payload[AT_STATE] == DELETED
             draft = after_success(self.payload, self.store, self.did, callee, self.cancelled)
             if draft is None:
                 return
             if self._commit(draft):
-                if self.refused:
+                if self.commit_failed:
                     answer = (response, socket, destination, contact, reached, flags)
-                    self.store.owe(partial(self.answered, *answer))
+                    self.store.queue_retry(partial(self.on_answer, *answer))
                 elif self.payload[AT_STATE] == DELETED:
-                    self._leave_all()
+                    self._leave_all_profiles()
                 elif revived:
-                    self._join_again()
+                    self._rejoin_profiles()
                 return
 
-    def acknowledged(self, to_success: bool = False) -> None:
+    def on_ack(self, to_success: bool = False) -> None:
         """Record the ACK for a 2xx.
 
         `to_success` means that a 2xx was certainly sent, even if this node has not seen it.
         """
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             leg = self.leg
             payload = self.payload
             if to_success and leg >= 0 and payload[leg + LEG_STATE] == EARLY:
-                payload = answered_unheard(payload, self.store, leg, self.store.wall_ms)
+                payload = with_implied_answer(payload, self.store, leg, self.store.wall_ms)
             p = payload
-            if leg < 0 or not TABLE[p[leg + LEG_STATE] * EVENTS + ACK]:
+            if leg < 0 or not TABLE[p[leg + LEG_STATE] * EVENT_COUNT + ACK]:
                 return
             if payload is not self.payload and payload[leg + LEG_FLAGS] & LEG_HAS_BYE:
                 # the BYE arrived first, through another node
@@ -211,25 +221,25 @@ class Dialog:
                     return
                 draft = over
             else:
-                draft = drafted(payload)
+                draft = mutable_copy(payload)
                 draft[leg + LEG_STATE] = CONFIRMED
-                if TABLE[p[AT_STATE] * EVENTS + ACK]:
+                if TABLE[p[AT_STATE] * EVENT_COUNT + ACK]:
                     draft[AT_STATE] = CONFIRMED
                     put_u32(draft, AT_DUE, get_u32(draft, AT_TIMEOUT))
-                    watch(draft, self.store)
+                    schedule_early_check(draft, self.store)
             if self._commit(draft):
                 if self.payload[AT_STATE] == DELETED:
-                    self._leave_all()
-                if self.refused:
-                    self._come_again(partial(self.acknowledged, to_success))
+                    self._leave_all_profiles()
+                if self.commit_failed:
+                    self._retry_later(partial(self.on_ack, to_success))
                 return
 
-    def hung_up(self, cseq: int, status: int) -> bool:
+    def on_bye_response(self, cseq: int, status: int) -> bool:
         """Record the final response (408 on timeout) to either party's BYE with this CSeq.
 
         Return True if it ended the last dialog of the call.
         """
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             was_live = self.payload[AT_STATE] != DELETED
             draft = after_bye(
                 self.payload,
@@ -238,35 +248,35 @@ class Dialog:
                 self.from_caller,
                 cseq,
                 status,
-                self.asked_ms or self.store.wall_ms,
+                self.request_received_ms or self.store.wall_ms,
                 self.cancelled,
             )
             if draft is None:
                 return False
             if self._commit(draft):
-                if self.refused:
-                    self._come_again(partial(self.hung_up, cseq, status))
+                if self.commit_failed:
+                    self._retry_later(partial(self.on_bye_response, cseq, status))
                 ended = was_live and self.payload[AT_STATE] == DELETED
                 if ended:
-                    self._leave_all()
+                    self._leave_all_profiles()
                 return ended
         return False
 
-    def requested(self, request: Message) -> None:
+    def on_in_dialog_request(self, request: Message) -> None:
         """Record the CSeq of an in-dialog request other than ACK or BYE."""
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             leg = self.leg
             if leg < 0:
                 return
             at = leg + (LEG_CALLER_CSEQ if self.from_caller else LEG_CSEQ)
             if request.cseq <= get_u32(self.payload, at):
                 return
-            draft = drafted(self.payload)
+            draft = mutable_copy(self.payload)
             put_u32(draft, at, request.cseq)
             if self._commit(draft):
                 return
 
-    def refreshed(
+    def on_target_refresh(
         self, contact: bytes, reached: bytes, other_contact: bytes, other_reached: bytes
     ) -> None:
         """Update both remote targets after a 2xx to a re-INVITE or UPDATE (RFC 3261 §12.2).
@@ -274,34 +284,36 @@ class Dialog:
         `contact` and `reached` belong to the party whose message this handle was looked up for. An
         empty contact, which this node has not seen, leaves that party's target unchanged.
         """
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             leg = self.leg
             if leg < 0:
                 return
-            payload = moved(self.payload, leg, self.from_caller, contact, reached)
-            payload = moved(payload, leg, not self.from_caller, other_contact, other_reached)
+            payload = with_remote_target(self.payload, leg, self.from_caller, contact, reached)
+            payload = with_remote_target(
+                payload, leg, not self.from_caller, other_contact, other_reached
+            )
             if payload is self.payload or self._commit(bytearray(payload)):
                 return
 
-    def sent_as(self, contact: bytes, from_uri: bytes, to_uri: bytes) -> None:
+    def store_rewritten_uris(self, contact: bytes, from_uri: bytes, to_uri: bytes) -> None:
         """Store the Contact, From and To URIs of the forwarded INVITE; empty means unchanged."""
-        for _ in range(ATTEMPTS):
-            payload = as_sent(self.payload, contact, from_uri, to_uri)
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            payload = with_rewritten_uris(self.payload, contact, from_uri, to_uri)
             if payload is self.payload or self._commit(bytearray(payload)):
                 return
 
-    def failed(self, status: int) -> bool:
+    def on_failure(self, status: int) -> bool:
         """End the dialog after a final response of 300 or more; return True if it ended now."""
         reason = BY_CANCEL if self.cancelled else FAILED
         return self.end(FAILURE, reason, status)
 
-    def keep(self) -> None:
+    def extend_setup_deadline(self) -> None:
         """Extend the setup deadline, so that the sweep does not assume that the worker died."""
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.payload
-            if p[AT_STATE] > EARLY or is_fresh(self.payload, self.store):
+            if p[AT_STATE] > EARLY or is_setup_deadline_fresh(self.payload, self.store):
                 return
-            draft = drafted(self.payload)
+            draft = mutable_copy(self.payload)
             put_u32(draft, AT_DUE, self.store.wall + self.store.rules.setup_seconds)
             if self._commit(draft):
                 return
@@ -313,32 +325,32 @@ class Dialog:
 
         `flags` are set in the record by the same commit.
         """
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.payload
             state = p[AT_STATE]
-            if TABLE[state * EVENTS + event] != DELETED:
+            if TABLE[state * EVENT_COUNT + event] != DELETED:
                 return False
-            draft = drafted(self.payload)
+            draft = mutable_copy(self.payload)
             if code:
                 put_u16(draft, AT_END_CODE, code)
             put_u32(draft, AT_FLAGS, get_u32(p, AT_FLAGS) | flags)
-            close(draft, self.store, reason, self.store.wall_ms, self.cancelled)
+            mark_ended(draft, self.store, reason, self.store.wall_ms, self.cancelled)
             if self._commit(draft):
-                if self.refused:
-                    self.store.owe(partial(self.end, event, reason, code, flags))
+                if self.commit_failed:
+                    self.store.queue_retry(partial(self.end, event, reason, code, flags))
                 if self.payload[AT_STATE] != DELETED:
                     return False
                 self._count_end(event, state)
-                self._leave_all()
+                self._leave_all_profiles()
                 return True
         return False
 
-    def change(self, edit: Callable[[DialogRecord], bool]) -> bool:
+    def edit_record(self, edit: Callable[[DialogRecord], bool]) -> bool:
         """Apply an infrequent change by calling `edit` on the decoded record and committing it.
 
         If `edit` returns False, the record is left unchanged and False is returned.
         """
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             record = self.record()
             if not edit(record):
                 return False
@@ -346,31 +358,34 @@ class Dialog:
                 return True
         return False
 
-    def tell(self, fields: Callable[[bytes], dict[bytes, bytes]]) -> None:
-        """Update only extension fields, which is cheaper than `change`.
+    def update_extensions(self, fields: Callable[[bytes], dict[bytes, bytes]]) -> None:
+        """Update only extension fields, which is cheaper than `edit_record`.
 
         `fields` returns the new values for the current encoded record.
         """
-        for _ in range(ATTEMPTS):
-            self.told = fields(self.payload) or None
-            if self.told is None or self._commit(drafted(self.payload)):
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            self.pending_extensions = fields(self.payload) or None
+            if self.pending_extensions is None or self._commit(mutable_copy(self.payload)):
                 return
 
     def set_variable(self, name: bytes, value: bytes) -> bool:
         """Set a dialog variable; return False if it does not fit or the dialog is gone."""
-        for _ in range(ATTEMPTS):
-            variables = dict(pairs(string(self.payload, VARIABLES)))
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            variables = dict(decode_pairs(dialog_string(self.payload, VARIABLES)))
             variables[name] = value
-            if len(name) > 0xFF or sum(map(len, (*variables, *variables.values()))) > VARIABLE_ROOM:
+            if (
+                len(name) > 0xFF
+                or sum(map(len, (*variables, *variables.values()))) > MAX_VARIABLES_BYTES
+            ):
                 return False
-            blob = listed(list(variables.items()))
-            if len(blob) > DIALOG_VARIABLES_LISTED:
+            blob = encode_pairs(list(variables.items()))
+            if len(blob) > DIALOG_VARS_ENCODED_BYTES:
                 return False
             if self._commit(bytearray(with_string(self.payload, VARIABLES, blob))):
                 return variables[name] == self.variable(name)
         return False
 
-    def join(self, name: bytes, value: bytes, limit: int) -> bool:
+    def join_profile(self, name: bytes, value: bytes, limit: int) -> bool:
         """Add the dialog to a profile unless that already has `limit` members (0 = unlimited).
 
         The check is atomic across workers. Return True if the dialog is a member afterwards. If the
@@ -381,39 +396,39 @@ class Dialog:
         mine = self.profiles()
         if (name, value) in mine:
             return True
-        if len(mine) >= DIALOG_PROFILES or not self._enter(key, limit):
+        if len(mine) >= MAX_DIALOG_PROFILES or not self._add_profile_member(key, limit):
             return False
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = self.payload
             if payload[AT_STATE] != DELETED:
-                blob = string(payload, PROFILES) + listed([(name, value)])
+                blob = dialog_string(payload, PROFILES) + encode_pairs([(name, value)])
                 draft = bytearray(with_string(payload, PROFILES, blob))
                 draft[AT_PROFILES] += 1
                 if not self._commit(draft):
                     mine = self.profiles()
-                    if (name, value) not in mine and len(mine) < DIALOG_PROFILES:
+                    if (name, value) not in mine and len(mine) < MAX_DIALOG_PROFILES:
                         continue
                     # another process has added the membership or used the last entry
-                    self._exit(key)
+                    self._remove_profile_member(key)
                     return (name, value) in mine
                 if (name, value) in self.profiles():
                     return True
             break
-        self._exit(key)
+        self._remove_profile_member(key)
         return False
 
-    def leave(self, name: bytes, value: bytes) -> bool:
+    def leave_profile(self, name: bytes, value: bytes) -> bool:
         """Remove the dialog from a profile; return False if it was not a member."""
         key = self.store.profiles.key(name, value)
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             mine = self.profiles()
             if (name, value) not in mine:
                 return False
             mine.remove((name, value))
-            draft = bytearray(with_string(self.payload, PROFILES, listed(mine)))
+            draft = bytearray(with_string(self.payload, PROFILES, encode_pairs(mine)))
             draft[AT_PROFILES] = len(mine)
             if self._commit(draft):
-                self._exit(key)
+                self._remove_profile_member(key)
                 return True
         return False
 
@@ -423,44 +438,49 @@ class Dialog:
         """Commit a modified record; return False if the caller must retry on the reloaded one.
 
         Also return True if nothing can be done now: the record is gone, or the write failed and
-        `refused` is set.
+        `commit_failed` is set.
         """
         store = self.store
-        is_awaited = self.stamp == AWAITED
+        is_awaited = self.stamp == UNREPLICATED
         # A failed change is retried, in this case until the record should have been replicated.
-        self.refused = is_awaited and store.wall_ms - self.asked_ms < AWAITED_MS
+        self.commit_failed = (
+            is_awaited and store.wall_ms - self.request_received_ms < REPLICATION_WAIT_MS
+        )
         if not is_awaited:
-            if self.told is not None:
-                draft = self._with_told(draft)
-            payload = store.sealed(draft, version_of(self.payload))
+            if self.pending_extensions is not None:
+                draft = self._with_pending_extensions(draft)
+            payload = store.with_new_version(draft, version_of(self.payload))
             stamp = store.write(self.key, self.stamp, payload)
-            if stamp > REFUSED:
-                if store.watcher is not None and payload[AT_STATE] != self.payload[AT_STATE]:
-                    store.watcher(self.key, self.payload[AT_STATE], payload)
+            if stamp > WRITE_FAILED:
+                if (
+                    store.on_state_change is not None
+                    and payload[AT_STATE] != self.payload[AT_STATE]
+                ):
+                    store.on_state_change(self.key, self.payload[AT_STATE], payload)
                 self.payload = payload
                 self.stamp = stamp
-                self.told = None
+                self.pending_extensions = None
                 return True
             if stamp:
-                self.refused = True
+                self.commit_failed = True
                 return True
         tag = leg_string(self.payload, self.leg, LEG_TAG) if self.leg >= 0 else NOTHING
         found, stamp = store.read(self.key)
         if found is None and not self.did:
             # The lookup was for a response, which does not show which party created the dialog.
             call_id, caller = self.key.split(b"\0")
-            key = key_of(call_id, tag)
+            key = dialog_key(call_id, tag)
             found, stamp = store.read(key)
             if found is not None:
                 self.key, tag, self.from_caller = key, caller, not self.from_caller
         if found is None or (self.did and did_text(found) != self.did):
             return True
-        self.refused = False
+        self.commit_failed = False
         if self.leg >= 0:  # the leg may have moved, or be gone if the record is a tombstone
             leg = find_leg(found, tag)
             if leg < 0 and is_awaited and found[AT_STATE] != DELETED:
                 # no other node has seen a response from this callee either
-                leg = HEAD + found[AT_LEGS] * LEG
+                leg = HEADER_BYTES + found[AT_LEGS] * LEG_BYTES
                 cseq = get_u32(found, AT_INVITE_CSEQ)
                 found = with_leg(found, EARLY, cseq, 0, tag, b"", b"", b"", b"", b"")
             if leg < 0:
@@ -470,16 +490,18 @@ class Dialog:
         self.stamp = stamp
         return False
 
-    def _come_again(self, change: Callable[[], object]) -> None:
-        if self.stamp == AWAITED:
-            self.store.await_record(change)
+    def _retry_later(self, change: Callable[[], object]) -> None:
+        if self.stamp == UNREPLICATED:
+            self.store.retry_until_replicated(change)
         else:
-            self.store.owe(change)
+            self.store.queue_retry(change)
 
-    def _with_told(self, draft: bytearray) -> bytearray:
+    def _with_pending_extensions(self, draft: bytearray) -> bytearray:
         payload = bytes(draft)
-        fields = dict(pairs(string(payload, LATER))) | (self.told or {})
-        return bytearray(with_string(payload, LATER, listed(list(fields.items()))))
+        fields = dict(decode_pairs(dialog_string(payload, EXTENSIONS))) | (
+            self.pending_extensions or {}
+        )
+        return bytearray(with_string(payload, EXTENSIONS, encode_pairs(list(fields.items()))))
 
     def _count_end(self, event: int, state: int) -> None:
         if event == TIMEOUT:
@@ -487,35 +509,35 @@ class Dialog:
         elif state <= EARLY:
             self.store.counters.add(FAILED_DIALOGS, 1)
 
-    def _enter(self, key: bytes, limit: int) -> bool:
+    def _add_profile_member(self, key: bytes, limit: int) -> bool:
         store = self.store
         did = did_of(self.payload)
         try:
             hash32 = store.table.hash_of(self.key)
-            if store.profiles.enter(key, did, hash32, limit, store.wall):
+            if store.profiles.add_member(key, did, hash32, limit, store.wall):
                 return True
             store.counters.add(PROFILE_REFUSALS, 1)
         except TableFull:
             store.counters.add(PROFILES_FULL, 1)
         except ShmError as error:
-            store.count(error)
+            store.count_commit_error(error)
         return False
 
-    def _exit(self, key: bytes) -> None:
+    def _remove_profile_member(self, key: bytes) -> None:
         try:
-            self.store.profiles.leave(key, did_of(self.payload), self.store.wall)
+            self.store.profiles.remove_member(key, did_of(self.payload), self.store.wall)
         except ShmError as error:
-            self.store.count(error)  # the sweep removes the member later
+            self.store.count_commit_error(error)  # the sweep removes the member later
 
-    def _leave_all(self) -> None:
+    def _leave_all_profiles(self) -> None:
         if self.payload[AT_PROFILES]:
             for name, value in self.profiles():
-                self._exit(name + b"\0" + value)
+                self._remove_profile_member(name + b"\0" + value)
 
-    def _join_again(self) -> None:
+    def _rejoin_profiles(self) -> None:
         """Rejoin all profiles, ignoring their limits, after a late 2xx revived the dialog."""
         for name, value in self.profiles():
-            self._enter(name + b"\0" + value, 0)
+            self._add_profile_member(name + b"\0" + value, 0)
 
 
 def make_dialog(store: DialogStore, key: bytes, payload: bytes, stamp: int) -> Dialog:
@@ -529,10 +551,10 @@ def make_dialog(store: DialogStore, key: bytes, payload: bytes, stamp: int) -> D
     made.leg = -1
     made.from_caller = True
     made.cancelled = False
-    made.asked_ms = 0
-    made.refused = False
-    made.told = None
+    made.request_received_ms = 0
+    made.commit_failed = False
+    made.pending_extensions = None
     return made
 
 
-VARIABLE_ROOM = DIALOG_VARIABLES_BYTES
+MAX_VARIABLES_BYTES = DIALOG_VARIABLES_BYTES

@@ -1,15 +1,24 @@
 cimport cython
 
-from proxy.dialog.record cimport string
-from proxy.shm.event_ring cimport EventRing, bucket_in
-from proxy.shm.packed cimport blank, fixed, get_u16, get_u64, put_u16, put_u32, put_u64
+from proxy.dialog.record cimport dialog_string
+from proxy.shm.event_ring cimport EventRing, bucket_for_slice
+from proxy.shm.packed cimport (
+    zeroed_buffer,
+    frozen_copy,
+    get_u16,
+    get_u64,
+    put_u16,
+    put_u32,
+    put_u64,
+)
 from proxy.sip.draft cimport put_bytes
 
-cdef int AT_ANSWERED, AT_CREATED, AT_ENDED, AT_LENGTHS, FROM_URI, LATER, SOURCE, TO_URI
+cdef int AT_ANSWERED, AT_CREATED, AT_ENDED, AT_LENGTHS, FROM_URI, EXTENSIONS, SOURCE, TO_URI
 cdef bytes NOTHING
-cdef int AT_SIZES, BRACKET, CALL, COLON, FIXED, LONGEST_TEXT, QUESTION, SEMICOLON
+cdef int AT_SIZES, BRACKET, CALL, COLON, EVENT_HEADER_BYTES, MAX_EVENT_TEXT_BYTES, QUESTION_MARK
+cdef int SEMICOLON
 cdef int SUCCESS
-cdef unsigned long long LONGEST_MS
+cdef unsigned long long MAX_DURATION_MS
 
 @cython.locals(p="const unsigned char *", q="unsigned char *", made=bytearray, caller=bytes,
                callee=bytes, source=bytes, body=bytes, answered="unsigned long long",
@@ -17,12 +26,12 @@ cdef unsigned long long LONGEST_MS
                callers="unsigned int", callees="unsigned int", who=Py_ssize_t, other=Py_ssize_t,
                who_size=Py_ssize_t, other_size=Py_ssize_t, source_size=Py_ssize_t,
                call_size=Py_ssize_t)
-cpdef bytes keep_answered(EventRing ring, bytes key, bytes payload, unsigned int node)
+cpdef bytes log_answered_call(EventRing ring, bytes key, bytes payload, unsigned int node)
 cdef unsigned int bucket_of_host(const unsigned char *p, Py_ssize_t end) noexcept
 cdef Py_ssize_t index_of(const unsigned char *p, Py_ssize_t at, Py_ssize_t end, int byte) noexcept
 cdef Py_ssize_t address_at(const unsigned char *p, Py_ssize_t end) noexcept
 @cython.locals(stop=Py_ssize_t, port=Py_ssize_t)
 cdef Py_ssize_t end_of_address(const unsigned char *p, Py_ssize_t at, Py_ssize_t end) noexcept
-cdef Py_ssize_t at_most(Py_ssize_t size) noexcept
+cdef Py_ssize_t clamp_text_length(Py_ssize_t size) noexcept
 @cython.locals(at=Py_ssize_t)
-cpdef bytes address_in(bytes uri)
+cpdef bytes user_at_host(bytes uri)

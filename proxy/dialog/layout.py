@@ -27,7 +27,7 @@ times in ms or s, and 0 means "not yet".
         44  u16 lengths of: tag, Contact, route set, socket, destination address, SDP,
             real address (NAT), extension fields
         60  u32 the caller's last CSeq at our last own request to the callee
-        64  u32 shift applied to CSeqs up to that one (see `take_number`)
+        64  u32 shift applied to CSeqs up to that one (see `allocate_cseq`)
         68  u32 the callee's last CSeq at our last own request to the caller
         72  u32 shift applied to CSeqs up to that one
         76  u32 zero
@@ -44,8 +44,8 @@ record, drops them when it re-encodes one, and leaves their length without the d
 from typing import Final
 
 FORMAT: Final = 2
-HEAD: Final = 120
-LEG: Final = 80
+HEADER_BYTES: Final = 120
+LEG_BYTES: Final = 80
 
 AT_LEGS: Final = 1
 AT_STATE: Final = 2
@@ -56,7 +56,7 @@ AT_DID: Final = 16
 AT_EPOCH: Final = 24
 AT_NODE: Final = 28
 DID_END: Final = 32
-AS_OPENSIPS: Final = 1 << 63  # bit in a dialog ID's number that marks OpenSIPS' format
+OPENSIPS_DID_BIT: Final = 1 << 63  # bit in a dialog ID's number that marks OpenSIPS' format
 AT_CREATED: Final = 32
 AT_ANSWERED: Final = 40
 AT_ENDED: Final = 48
@@ -82,11 +82,11 @@ VARIABLES: Final = 6
 PROFILES: Final = 7
 SOURCE: Final = 8
 SDP: Final = 9
-REACHED: Final = 10
+REAL_ADDRESS: Final = 10
 MANGLED_FROM: Final = 11
 MANGLED_TO: Final = 12
-LATER: Final = 13
-STRINGS: Final = 14
+EXTENSIONS: Final = 13
+STRING_COUNT: Final = 14
 
 LEG_STATE: Final = 0
 LEG_FLAGS: Final = 1
@@ -100,10 +100,10 @@ LEG_ANSWERED: Final = 24
 LEG_ENDED: Final = 32
 LEG_AT_STRINGS: Final = 40
 LEG_LENGTHS: Final = 44
-LEG_SINCE: Final = 60
-LEG_BEFORE: Final = 64
-LEG_CALLER_SINCE: Final = 68
-LEG_CALLER_BEFORE: Final = 72
+LEG_SHIFT_BASE: Final = 60
+LEG_PREV_SHIFT: Final = 64
+LEG_CALLER_SHIFT_BASE: Final = 68
+LEG_CALLER_PREV_SHIFT: Final = 72
 
 LEG_TAG: Final = 0
 LEG_CONTACT: Final = 1
@@ -111,9 +111,9 @@ LEG_ROUTES: Final = 2
 LEG_SOCKET: Final = 3
 LEG_DESTINATION: Final = 4
 LEG_SDP: Final = 5
-LEG_REACHED: Final = 6
-LEG_LATER: Final = 7
-LEG_STRINGS: Final = 8
+LEG_REAL_ADDRESS: Final = 6
+LEG_EXTENSIONS: Final = 7
+LEG_STRING_COUNT: Final = 8
 
 # Dialog flags. The first six are OpenSIPS' create_dialog flags B, P, p, R, r and E.
 BYE_ON_TIMEOUT: Final = 1
@@ -122,7 +122,7 @@ PING_CALLEE: Final = 4
 REINVITE_PING_CALLER: Final = 8
 REINVITE_PING_CALLEE: Final = 16
 END_ON_RACE: Final = 32
-LETTERS: Final = {
+FLAGS_BY_LETTER: Final = {
     "B": BYE_ON_TIMEOUT,
     "P": PING_CALLER,
     "p": PING_CALLEE,
@@ -132,25 +132,25 @@ LETTERS: Final = {
 }
 RACE: Final = 512  # a CANCEL and a 2xx crossed
 CANCELLED: Final = 1024
-END_WANTED: Final = 2048  # termination was requested, with the stored end reason
-BYES_OPEN: Final = 4096  # this server ended the call, and one of its BYEs may still be pending
-SEALED: Final = 8192  # the CDR is being written, so the dialog cannot be revived
-WRITTEN: Final = 32768  # the CDR has been written; the record is only a tombstone for peers
+END_REQUESTED: Final = 2048  # termination was requested, with the stored end reason
+BYES_PENDING: Final = 4096  # this server ended the call, and one of its BYEs may still be pending
+CDR_STARTED: Final = 8192  # the CDR is being written, so the dialog cannot be revived
+CDR_WRITTEN: Final = 32768  # the CDR has been written; the record is only a tombstone for peers
 MEDIA: Final = 65536  # a media relay has streams for the call
-SIGNED_FROM: Final = 1 << 17  # the user in From has passed digest authentication
-WITHHELD_FROM: Final = 1 << 18  # From is anonymous
-JOINT: Final = 1 << 19  # the record has bridge, transfer or parking state
-TIMED: Final = 1 << 20  # a leg has a session timer with this server
-CALLER_DESCRIBED: Final = 1 << 21  # the caller's SDP is stored, starting with the INVITE
+AUTHENTICATED_FROM: Final = 1 << 17  # the user in From has passed digest authentication
+ANONYMOUS_FROM: Final = 1 << 18  # From is anonymous
+HAS_BRIDGE_STATE: Final = 1 << 19  # the record has bridge, transfer or parking state
+HAS_SESSION_TIMER: Final = 1 << 20  # a leg has a session timer with this server
+STORE_CALLER_SDP: Final = 1 << 21  # the caller's SDP is stored, starting with the INVITE
 CALLER_CERTIFIED: Final = 1 << 22  # the caller is a gateway, known by its TLS certificate
-UNFINISHED: Final = BYES_OPEN | MEDIA  # cleanup that an ended call must wait for
+CLEANUP_PENDING: Final = BYES_PENDING | MEDIA  # cleanup that an ended call must wait for
 
 # Leg flags.
 LEG_HAS_BYE: Final = 1  # a BYE was seen, possibly before the answer
 BYE_TO_CALLEE: Final = 2  # our own BYE has no final response yet
 BYE_TO_CALLER: Final = 4
-LEG_ELSEWHERE: Final = 8  # the callee is not a registered phone (voicemail, gateway)
-LEG_DESCRIBED: Final = 16  # the callee's SDP is stored, starting with its answer
+LEG_NOT_REGISTERED: Final = 8  # the callee is not a registered phone (voicemail, gateway)
+LEG_STORE_SDP: Final = 16  # the callee's SDP is stored, starting with its answer
 LEG_LOST: Final = 32  # the leg was ringing when its worker or node died
 
 # A record's weight in the table's gauge: early dialogs in the low half, active ones in the high
@@ -160,4 +160,4 @@ UNITS_ACTIVE: Final = 1 << 16
 
 NEVER: Final = 0xFFFF_FFFF  # as a deadline: no check is needed
 
-REFUSED: Final = 1  # special stamp: the write to the table failed
+WRITE_FAILED: Final = 1  # special stamp: the write to the table failed

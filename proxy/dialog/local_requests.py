@@ -6,7 +6,12 @@ import re
 from dataclasses import dataclass
 
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, contact_here, hidden_with
+from proxy.dialog.topology_hiding import (
+    TO_CALLEE,
+    TO_CALLER,
+    build_hiding_contact,
+    hiding_state_of_leg,
+)
 from proxy.errors import BadMessage
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.uri import parse_uri
@@ -17,7 +22,7 @@ HEADER_LINES = re.compile(rb"(?:[A-Za-z0-9.!%*_+`'~-]+:[^\r\n\0]*\r\n)+")
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class DialogRouting:
     """Routing of an in-dialog request to one party: Request-URI, Route, next hop and socket."""
 
     request_uri: bytes
@@ -27,7 +32,7 @@ class Way:
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
+class RequestContent:
     """Extra header lines and body for a generated in-dialog request."""
 
     headers: bytes = b""
@@ -35,10 +40,10 @@ class Content:
     content_type: bytes = b"application/sdp"
 
 
-NOTHING = Content()
+NO_CONTENT = RequestContent()
 
 
-def way_to(side: Leg) -> Way:
+def routing_to_party(side: Leg) -> DialogRouting:
     """Return the routing to one party; raise `BadMessage` if its remote target is unknown.
 
     A party behind a NAT is sent to its real address instead of the private one in Contact.
@@ -48,23 +53,23 @@ def way_to(side: Leg) -> Way:
     routes = tuple(split_commas(side.routes)) if side.routes else ()
     if not routes:
         next_hop = b"sip:" + side.reached if side.reached else side.contact
-        return Way(side.contact, (), next_hop, side.socket)
+        return DialogRouting(side.contact, (), next_hop, side.socket)
     first = parse_name_addr(routes[0]).uri
     if parse_uri(first).lr:
-        return Way(side.contact, routes, first, side.socket)
+        return DialogRouting(side.contact, routes, first, side.socket)
     # A strict router goes into the Request-URI, and the remote target last into Route.
-    return Way(first, (*routes[1:], b"<" + side.contact + b">"), first, side.socket)
+    return DialogRouting(first, (*routes[1:], b"<" + side.contact + b">"), first, side.socket)
 
 
-def request_within(
+def build_in_dialog_request(
     record: DialogRecord,
     callee: Leg,
     to_caller: bool,
     method: str,
     cseq: int,
-    way: Way,
+    way: DialogRouting,
     via: bytes,
-    content: Content = NOTHING,
+    content: RequestContent = NO_CONTENT,
 ) -> bytes:
     """Build an in-dialog request to the caller or `callee`; `via` is our complete Via line.
 
@@ -73,11 +78,11 @@ def request_within(
     name = method.encode()
     call_id = record.call_id if to_caller else record.callee_call_id or record.call_id
     if to_caller:
-        sender = _party(record.to_uri, callee.tag)
-        receiver = _party(record.from_uri, record.caller.tag)
+        sender = _name_addr_line(record.to_uri, callee.tag)
+        receiver = _name_addr_line(record.from_uri, record.caller.tag)
     else:
-        sender = _party(record.mangled_from_uri or record.from_uri, record.caller.tag)
-        receiver = _party(record.mangled_to_uri or record.to_uri, callee.tag)
+        sender = _name_addr_line(record.mangled_from_uri or record.from_uri, record.caller.tag)
+        receiver = _name_addr_line(record.mangled_to_uri or record.to_uri, callee.tag)
     lines = [
         b"%b %b SIP/2.0\r\n" % (name, way.request_uri),
         via,
@@ -87,7 +92,7 @@ def request_within(
         b"To: " + receiver,
         b"Call-ID: " + call_id + b"\r\n",
         b"CSeq: %d %b\r\n" % (cseq, name),
-        _contact(record, callee, to_caller, method),
+        _contact_line(record, callee, to_caller, method),
         content.headers,
         b"Content-Type: " + content.content_type + b"\r\n" if content.body else b"",
         b"Content-Length: %d\r\n\r\n" % len(content.body),
@@ -96,17 +101,17 @@ def request_within(
     return b"".join(lines)
 
 
-def _party(uri: bytes, tag: bytes) -> bytes:
+def _name_addr_line(uri: bytes, tag: bytes) -> bytes:
     return b"<%b>;tag=%b\r\n" % (uri, tag) if tag else b"<%b>\r\n" % uri
 
 
-def _contact(record: DialogRecord, callee: Leg, to_caller: bool, method: str) -> bytes:
+def _contact_line(record: DialogRecord, callee: Leg, to_caller: bool, method: str) -> bytes:
     """Return the Contact line, which must not change the remote target (RFC 3261 §12.2.1.1)."""
     contact = callee.contact if to_caller else record.caller.contact
-    hidden = hidden_with(record, callee) if record.hidden else None
+    hidden = hiding_state_of_leg(record, callee) if record.topology_hiding else None
     if hidden is not None:
         side = TO_CALLEE if to_caller else TO_CALLER
-        return b"Contact: %b\r\n" % contact_here(hidden, side, contact)
+        return b"Contact: %b\r\n" % build_hiding_contact(hidden, side, contact)
     if method == "BYE" or method == "ACK":
         return b""
     return b"Contact: <%b>\r\n" % contact if contact else b""

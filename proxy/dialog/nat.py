@@ -13,55 +13,55 @@ from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
-from proxy.sip.uri import names_host, parse_uri
+from proxy.sip.uri import parse_uri, uri_has_host
 
 # RFC 4193, RFC 4291 §2.5.6: unique local and link-local addresses.
-INSIDE_V6 = (b"fc", b"fd", b"fe8", b"fe9", b"fea", b"feb")
+PRIVATE_IPV6_PREFIXES = (b"fc", b"fd", b"fe8", b"fe9", b"fea", b"feb")
 
 
-def reached_at(contact: bytes, told: bytes, seen: Address) -> bytes:
+def real_address_for_contact(contact: bytes, known_private_uri: bytes, source: Address) -> bytes:
     """Return the address to use instead of `contact`, or empty bytes if `contact` is usable.
 
-    The source address `seen` is used in three cases:
+    The source address `source` is used in three cases:
 
     - The message came over a connection that the party opened.
-    - `contact` names the same address as `told`, a URI already known to be wrong.
-    - `contact` has a private address and `seen` does not.
+    - `contact` names the same address as `known_private_uri`, a URI already known to be wrong.
+    - `contact` has a private address and `source` does not.
 
     Without a connection, a sips: Contact is always used as it is, over TLS.
     """
-    if seen.flow:
-        return seen.reach
+    if source.flow:
+        return source.uri_target
     if contact[:5].lower() == b"sips:":
         return b""
     try:
         here = parse_uri(contact)
         port = here.port or SIP_PORT
-        if not contact or (here.host, port) == (seen.host, seen.port):
+        if not contact or (here.host, port) == (source.host, source.port):
             return b""
-        if told:
-            before = parse_uri(told)
+        if known_private_uri:
+            before = parse_uri(known_private_uri)
             same_port = port == (before.port or SIP_PORT)
-            if here.host == before.host and (here.host != seen.host or same_port):
-                return seen.reach
-        hidden = is_inside(here.host) and not is_inside(seen.host)
+            if here.host == before.host and (here.host != source.host or same_port):
+                return source.uri_target
+        hidden = is_private_address(here.host) and not is_private_address(source.host)
     except BadMessage:
         return b""
-    return seen.reach if hidden else b""
+    return source.uri_target if hidden else b""
 
 
-def caller_reached_at(request: Message, source: Address) -> bytes:
+def caller_real_address(request: Message, source: Address) -> bytes:
     """Return the real address of an adjacent caller, or empty bytes if its Contact is usable."""
     value = request.header(CONTACT)
     if value is None or request.via_count > 1 or request.has(RECORD_ROUTE):
         return b""
     port = request.sent_by_port() or SIP_PORT
-    if not source.flow and port == source.port and names_host(value, source.host):
+    if not source.flow and port == source.port and uri_has_host(value, source.host):
         return b""
-    return sender_reached_at(contact_uri(value), request, source)
+    return sender_real_address(contact_uri(value), request, source)
 
 
-def sender_reached_at(contact: bytes, request: Message, seen: Address) -> bytes:
+def sender_real_address(contact: bytes, request: Message, seen: Address) -> bytes:
     """Return the real address of a request's direct sender, using its Via to detect NAT.
 
     Return empty bytes if `contact` is usable or the request came through another proxy.
@@ -69,22 +69,22 @@ def sender_reached_at(contact: bytes, request: Message, seen: Address) -> bytes:
     if request.via_count > 1:
         return b""
     if seen.flow:
-        return reached_at(contact, b"", seen)
+        return real_address_for_contact(contact, b"", seen)
     via = request.via
     port = request.sent_by_port() or SIP_PORT
     elsewhere = via.host != seen.host or (request.wants_rport() and port != seen.port)
     told = b"sip:%b:%d" % (b"[%b]" % via.host if b":" in via.host else via.host, port)
-    return reached_at(contact, told if elsewhere else b"", seen)
+    return real_address_for_contact(contact, told if elsewhere else b"", seen)
 
 
-def is_inside(host: bytes) -> bool:
+def is_private_address(host: bytes) -> bool:
     """Return True if `host` is an IP address that is not routable outside its own network.
 
     This covers RFC 1918, RFC 6598 (carrier-grade NAT), link-local and loopback addresses.
     """
     if b":" in host:
         host = host.strip(b"[]")
-        return host == b"::1" or host.startswith(INSIDE_V6)
+        return host == b"::1" or host.startswith(PRIVATE_IPV6_PREFIXES)
     if host.count(b".") != 3 or not host[-1:].isdigit():
         return False  # a host name
     first, _, rest = host.partition(b".")

@@ -11,29 +11,33 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-KEPT: Final = b"_opensips"
-SDPS: Final = (b"uCSDP", b"ucSDP")  # variables with the caller's and the callee's SDP
+OPENSIPS_DATA_VARIABLE: Final = b"_opensips"
+SDP_VARIABLES: Final = (b"uCSDP", b"ucSDP")  # variables with the caller's and the callee's SDP
 # Contacts advertised by OpenSIPS' topology hiding; must be present
-CONTACTS: Final = (b"Cct", b"cct")
-OWN: Final = frozenset((*SDPS, b"aCSDP", b"acSDP", *CONTACTS))  # OpenSIPS' internal variables
+CONTACT_VARIABLES: Final = (b"Cct", b"cct")
+# OpenSIPS' internal variables
+OPENSIPS_VARIABLES: Final = frozenset((*SDP_VARIABLES, b"aCSDP", b"acSDP", *CONTACT_VARIABLES))
 COLUMNS: Final = ("script_flags", "module_flags", "rt_on_answer", "rt_on_timeout", "rt_on_hangup")
-NUMBERS: Final = b"numbers"
+INTEGER_NAMES_KEY: Final = b"numbers"
 PROFILES: Final = b"profiles"
 FLAGS: Final = b"flags"
-PASSING: Final = 1 << 0 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 9  # transient flags, meaningless in a row
+# transient flags, meaningless in a row
+TRANSIENT_FLAGS: Final = 1 << 0 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 9
 
-Typed = tuple[bytes, bytes, bytes]  # name, type, value
+TypedVariable = tuple[bytes, bytes, bytes]  # name, type, value
 
 
-TEXT: Final = b"1"
-NUMBER: Final = b"2"
+TYPE_STRING: Final = b"1"
+TYPE_INTEGER: Final = b"2"
 _FIELD: Final = re.compile(rb"([^\\#|]*+(?:\\.[^\\#|]*+)*+)([#|])", re.DOTALL)
 _ESCAPED: Final = re.compile(rb"\\(.)", re.DOTALL)
-_SIGN: Final = re.compile(rb"[\\#|]")
+_SPECIAL_CHARACTER: Final = re.compile(rb"[\\#|]")
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,10}")
 
 
-def joined(pairs: Iterable[tuple[bytes, bytes]], numbers: Iterable[bytes] = ()) -> bytes:
+def encode_opensips_list(
+    pairs: Iterable[tuple[bytes, bytes]], numbers: Iterable[bytes] = ()
+) -> bytes:
     """Serialize name/value pairs in OpenSIPS' format, `name#type#value|`.
 
     `numbers` names the values to write with the integer type. A backslash escapes separators in
@@ -42,17 +46,17 @@ def joined(pairs: Iterable[tuple[bytes, bytes]], numbers: Iterable[bytes] = ()) 
     """
     pieces = []
     for name, value in pairs:
-        kind = NUMBER if name in numbers and _INTEGER.fullmatch(value) else TEXT
+        kind = TYPE_INTEGER if name in numbers and _INTEGER.fullmatch(value) else TYPE_STRING
         pieces.append(b"%b#%b#%b|" % (_escaped(name), kind, _escaped(value)))
     return b"".join(pieces)
 
 
-def split(blob: bytes) -> Iterator[tuple[bytes, bytes]]:
+def parse_opensips_list(blob: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Parse an OpenSIPS list into (name, value) pairs, dropping a truncated last entry."""
-    return ((name, value) for name, _, value in typed(blob))
+    return ((name, value) for name, _, value in parse_typed_list(blob))
 
 
-def typed(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
+def parse_typed_list(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
     """Parse an OpenSIPS list into (name, type, value) tuples."""
     fields: list[bytes] = []
     at = 0
@@ -60,70 +64,77 @@ def typed(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes]]:
         at = found.end()
         fields.append(found[1])
         if found[2] == b"|":
-            name, value = _plain(fields[0]), _plain(fields[-1])
+            name, value = _unescape(fields[0]), _unescape(fields[-1])
             if name and len(fields) == 2:
-                yield name, TEXT, value
-            elif name and len(fields) == 3 and fields[1] in (TEXT, NUMBER):
+                yield name, TYPE_STRING, value
+            elif name and len(fields) == 3 and fields[1] in (TYPE_STRING, TYPE_INTEGER):
                 yield name, fields[1], value
             fields.clear()
 
 
 def _escaped(text: bytes) -> bytes:
-    return _SIGN.sub(rb"\\\g<0>", text)
+    return _SPECIAL_CHARACTER.sub(rb"\\\g<0>", text)
 
 
-def _plain(text: bytes) -> bytes:
+def _unescape(text: bytes) -> bytes:
     return _ESCAPED.sub(rb"\1", text) if b"\\" in text else text
 
 
-def kept_of(
-    row: Mapping[str, Any], ours: int, variables: Sequence[Typed], profiles: bytes
+def extract_opensips_data(
+    row: Mapping[str, Any], ours: int, variables: Sequence[TypedVariable], profiles: bytes
 ) -> bytes:
     """Serialize the OpenSIPS-only data of a row; `ours` masks the flags that sipherd uses."""
     found = [(name.encode(), str(row[name] or "").encode()) for name in COLUMNS]
     found = [(name, value) for name, value in found if value not in (b"", b"0")]
-    flags = _whole(row["flags"]) & ~(ours | PASSING)
+    flags = _to_u32(row["flags"]) & ~(ours | TRANSIENT_FLAGS)
     if flags:
         found.append((FLAGS, b"%d" % flags))
-    numbers = sorted(name for name, kind, _ in variables if kind == NUMBER)
+    numbers = sorted(name for name, kind, _ in variables if kind == TYPE_INTEGER)
     if numbers:
-        found.append((NUMBERS, joined((name, b"") for name in numbers)))
-    shared = dict(name.split(b"/", 1) for name, _ in split(profiles) if b"/" in name)
+        found.append((INTEGER_NAMES_KEY, encode_opensips_list((name, b"") for name in numbers)))
+    shared = dict(name.split(b"/", 1) for name, _ in parse_opensips_list(profiles) if b"/" in name)
     if shared:
-        found.append((PROFILES, joined(sorted(shared.items()))))
-    found += [(name, value) for name, _, value in variables if name in CONTACTS and value]
-    return joined(found)
+        found.append((PROFILES, encode_opensips_list(sorted(shared.items()))))
+    found += [(name, value) for name, _, value in variables if name in CONTACT_VARIABLES and value]
+    return encode_opensips_list(found)
 
 
-def numbers_in(kept: bytes) -> frozenset[bytes]:
+def integer_variable_names(kept: bytes) -> frozenset[bytes]:
     """Return the names of the variables that OpenSIPS stores as integers."""
-    return frozenset(name for name, _ in split(dict(split(kept)).get(NUMBERS, b"")))
+    return frozenset(
+        name
+        for name, _ in parse_opensips_list(
+            dict(parse_opensips_list(kept)).get(INTEGER_NAMES_KEY, b"")
+        )
+    )
 
 
-def contacts_in(kept: bytes) -> list[tuple[bytes, bytes]]:
+def contact_variables(kept: bytes) -> list[tuple[bytes, bytes]]:
     """Return the Contact variables that OpenSIPS requires in every row."""
-    found = dict(split(kept)) if kept else {}
-    return [(name, found.get(name, b"")) for name in CONTACTS]
+    found = dict(parse_opensips_list(kept)) if kept else {}
+    return [(name, found.get(name, b"")) for name in CONTACT_VARIABLES]
 
 
-def added(row: dict[str, Any], kept: bytes, profiles: Sequence[tuple[bytes, bytes]]) -> None:
+def restore_opensips_data(
+    row: dict[str, Any], kept: bytes, profiles: Sequence[tuple[bytes, bytes]]
+) -> None:
     """Write the preserved OpenSIPS-only data back into a row."""
-    found = dict(split(kept))
+    found = dict(parse_opensips_list(kept))
     for name in COLUMNS:
         value = found.get(name.encode())
         if value is not None:
-            row[name] = _whole(value) if name == "module_flags" else value.decode(errors="replace")
-    row["flags"] |= _whole(found.get(FLAGS))
-    shared = dict(split(found.get(PROFILES, b"")))
+            row[name] = _to_u32(value) if name == "module_flags" else value.decode(errors="replace")
+    row["flags"] |= _to_u32(found.get(FLAGS))
+    shared = dict(parse_opensips_list(found.get(PROFILES, b"")))
     if shared and profiles:
         pairs = [
             (b"%b/%b" % (name, shared[name]) if name in shared else name, value)
             for name, value in profiles
         ]
-        row["profiles"] = joined(pairs).decode("utf-8", "replace")
+        row["profiles"] = encode_opensips_list(pairs).decode("utf-8", "replace")
 
 
-def _whole(value: Any) -> int:
+def _to_u32(value: Any) -> int:
     try:
         return min(max(int(value or 0), 0), 0xFFFF_FFFF)
     except (ValueError, TypeError, OverflowError):

@@ -4,8 +4,8 @@ from libc.stdint cimport uint32_t, uint64_t
 from proxy.shm.profile_table cimport ProfileTable
 
 cdef Py_ssize_t PROFILE_VALUE_BYTES
-cdef bytes _ON_A_GATEWAY, _PLACES
-cdef uint32_t _MOST_PLACES
+cdef bytes _GATEWAY_KEY_PREFIX, _QUOTA_KEY_PREFIX
+cdef uint32_t _QUOTA_BASE
 
 
 @cython.final
@@ -13,10 +13,10 @@ cdef class Profiles:
     cdef readonly ProfileTable table
     cdef readonly tuple with_value
     cdef readonly dict names
-    cdef readonly bint divided
+    cdef readonly bint uses_quotas
 
     cpdef bytes key(self, bytes name, bytes value)
     @cython.locals(table=ProfileTable, place=bytes, entered=bint)
-    cpdef bint enter(self, bytes key, bytes did, uint32_t dialog_hash, uint32_t limit,
+    cpdef bint add_member(self, bytes key, bytes did, uint32_t dialog_hash, uint32_t limit,
                      uint64_t now) except -1
-    cpdef bint leave(self, bytes key, bytes did, uint64_t now) except -1
+    cpdef bint remove_member(self, bytes key, bytes did, uint64_t now) except -1

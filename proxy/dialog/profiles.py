@@ -12,16 +12,16 @@ from proxy.shm.profile_table import ProfileTable
 
 GATEWAY = b"gateway"  # built-in profile of the calls on each gateway
 PARKED = b"parked"  # built-in profile of the calls in each parking slot
-UNDECLARED = (GATEWAY, PARKED)
+BUILTIN_PROFILES = (GATEWAY, PARKED)
 # Key prefix for the group of calls that this node has routed to a gateway. With cluster quotas, the
-# group is limited to this node's quota, which is stored as `MOST_PLACES` minus the channels
+# group is limited to this node's quota, which is stored as `QUOTA_BASE` minus the channels
 # attributed to other nodes.
-PLACES = b"@"
-MOST_PLACES = 1 << 30
+QUOTA_KEY_PREFIX = b"@"
+QUOTA_BASE = 1 << 30
 
-_ON_A_GATEWAY = GATEWAY + b"\0"
-_PLACES = PLACES  # C constant for compiled code
-_MOST_PLACES = MOST_PLACES
+_GATEWAY_KEY_PREFIX = GATEWAY + b"\0"
+_QUOTA_KEY_PREFIX = QUOTA_KEY_PREFIX  # C constant for compiled code
+_QUOTA_BASE = QUOTA_BASE
 
 
 class Profiles:
@@ -32,14 +32,14 @@ class Profiles:
         table: ProfileTable,
         with_value: tuple[str, ...],
         no_value: tuple[str, ...],
-        divided: bool = False,
+        uses_quotas: bool = False,
     ) -> None:
         self.table = table
-        self.divided = divided  # gateway channels are divided among the nodes
+        self.uses_quotas = uses_quotas  # gateway channels are divided among the nodes
         self.with_value = tuple(name.encode() for name in with_value)
         self.names = {name.encode(): True for name in with_value}
         self.names.update({name.encode(): False for name in no_value})
-        for name in UNDECLARED:
+        for name in BUILTIN_PROFILES:
             self.names.setdefault(name, True)
 
     def key(self, name: bytes, value: bytes) -> bytes:
@@ -54,18 +54,18 @@ class Profiles:
             raise ProfileUnknown(f"a profile value must not exceed {PROFILE_VALUE_BYTES} bytes")
         return name + b"\0" + value
 
-    def enter(self, key: bytes, did: bytes, dialog_hash: int, limit: int, now: int) -> bool:
+    def add_member(self, key: bytes, did: bytes, dialog_hash: int, limit: int, now: int) -> bool:
         """Add a local dialog to a profile group; return False if the group is at its limit.
 
         A `limit` of 0 means unlimited.
         """
         table = self.table
-        if not self.divided or not key.startswith(_ON_A_GATEWAY):
+        if not self.uses_quotas or not key.startswith(_GATEWAY_KEY_PREFIX):
             return table.join(key, did, dialog_hash, limit, now)
-        place = _PLACES + key
-        if not table.has(place):  # the gateway has no limit, or this node has no quota yet
+        place = _QUOTA_KEY_PREFIX + key
+        if not table.has_group(place):  # the gateway has no limit, or this node has no quota yet
             return limit == 0 and table.join(key, did, dialog_hash, 0, now)
-        if not table.join(place, did, dialog_hash, _MOST_PLACES if limit else 0, now):
+        if not table.join(place, did, dialog_hash, _QUOTA_BASE if limit else 0, now):
             return False
         entered = False
         try:
@@ -75,17 +75,19 @@ class Profiles:
                 table.leave(place, did, now)
         return entered
 
-    def leave(self, key: bytes, did: bytes, now: int) -> bool:
+    def remove_member(self, key: bytes, did: bytes, now: int) -> bool:
         """Remove any node's dialog from a profile group; return False if it was not a member."""
-        if self.divided and key.startswith(_ON_A_GATEWAY):
-            self.table.leave(_PLACES + key, did, now)
+        if self.uses_quotas and key.startswith(_GATEWAY_KEY_PREFIX):
+            self.table.leave(_QUOTA_KEY_PREFIX + key, did, now)
         return self.table.leave(key, did, now)
 
     def size(self, name: bytes, value: bytes | None, now: int) -> int:
         """Return the number of dialogs in a profile; without `value`, the total of all values."""
         if not value and self.names.get(name):
-            return sum(own + others for _, own, others in self.table.counts(name + b"\0", now))
-        return self.table.size(self.key(name, value or b""), now)
+            return sum(
+                own + others for _, own, others in self.table.counts_by_prefix(name + b"\0", now)
+            )
+        return self.table.member_count(self.key(name, value or b""), now)
 
     def values(self, name: bytes, now: int) -> list[tuple[bytes, int]]:
         """Return (value, size) pairs of a profile; one without values has one empty value."""
@@ -93,7 +95,7 @@ class Profiles:
             raise ProfileUnknown(f"[dialog] declares no profile {name.decode('ascii', 'replace')}")
         return [
             (key[len(name) + 1 :], own + others)
-            for key, own, others in self.table.counts(name + b"\0", now)
+            for key, own, others in self.table.counts_by_prefix(name + b"\0", now)
         ]
 
     def members(self, name: bytes, value: bytes) -> list[bytes]:
@@ -101,14 +103,14 @@ class Profiles:
         return self.table.list_members(self.key(name, value))
 
 
-def place_of(gateway: bytes) -> bytes:
+def gateway_quota_key(gateway: bytes) -> bytes:
     """Return the key of the group that counts this node's calls against its gateway quota."""
-    return PLACES + _ON_A_GATEWAY + gateway
+    return QUOTA_KEY_PREFIX + _GATEWAY_KEY_PREFIX + gateway
 
 
-def share_of(table: ProfileTable, gateway: bytes, now: int) -> int | None:
+def gateway_quota(table: ProfileTable, gateway: bytes, now: int) -> int | None:
     """Return this node's call quota for a gateway, or None if only the shared limit applies."""
-    place = place_of(gateway)
-    if not table.has(place):
+    place = gateway_quota_key(gateway)
+    if not table.has_group(place):
         return None
-    return MOST_PLACES - table.size(place, now) + len(table.list_members(place))
+    return QUOTA_BASE - table.member_count(place, now) + len(table.list_members(place))

@@ -26,18 +26,18 @@ from proxy.dialog.layout import (
     AT_STATE,
     AT_VERSION,
     DID_END,
+    EXTENSIONS,
     FORMAT,
-    HEAD,
-    LATER,
-    LEG,
+    HEADER_BYTES,
     LEG_ANSWERED,
     LEG_AT_STRINGS,
+    LEG_BYTES,
     LEG_CALLER_CSEQ,
     LEG_END_REASON,
     LEG_ENDED,
     LEG_LENGTHS,
     LEG_STATE,
-    LEG_STRINGS,
+    LEG_STRING_COUNT,
     LEG_TAG,
     UNITS_ACTIVE,
     UNITS_EARLY,
@@ -46,10 +46,19 @@ from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 
 if not cython.compiled:
-    from proxy.shm.words import blank, fixed, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+    from proxy.shm.words import (
+        frozen_copy,
+        get_u16,
+        get_u32,
+        get_u64,
+        put_u16,
+        put_u32,
+        put_u64,
+        zeroed_buffer,
+    )
     from proxy.sip.draft import put_bytes
 
-    def joined(one: bytes, other: bytes) -> bytes:
+    def join_with_nul(one: bytes, other: bytes) -> bytes:
         """Concatenate two byte strings with a NUL between them."""
         return one + b"\0" + other
 
@@ -59,47 +68,47 @@ CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
 LAST_STATE = int(max(DialogState))
-LONGEST_STRING = 0xFFFF
+MAX_STRING_BYTES = 0xFFFF
 HEX = b"0123456789abcdef"
 NO_SDP = b""
-DID_TEXT = 32  # maximum length of a dialog ID as text
+MAX_DID_TEXT_BYTES = 32  # maximum length of a dialog ID as text
 
 
-def key_of(call_id: bytes, caller_tag: bytes) -> bytes:
+def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
     """Return the dialog table key for a Call-ID and the caller's tag."""
-    return joined(call_id, caller_tag)
+    return join_with_nul(call_id, caller_tag)
 
 
-def units_of(state: int) -> int:
+def gauge_units(state: int) -> int:
     """Return the weight that a record in `state` adds to the table's dialog gauges."""
     if state in (CONFIRMED, CONFIRMED_NA):
         return UNITS_ACTIVE
     return UNITS_EARLY if state == EARLY else 0
 
 
-def is_sound(payload: bytes) -> bool:
+def is_well_formed(payload: bytes) -> bool:
     """Return True if all lengths and offsets in an encoded dialog record are within it."""
     p = payload
     size = len(payload)
-    if size < HEAD or p[0] != FORMAT or get_u32(p, AT_LENGTH) != size:
+    if size < HEADER_BYTES or p[0] != FORMAT or get_u32(p, AT_LENGTH) != size:
         return False
-    strings = HEAD + p[AT_LEGS] * LEG
+    strings = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
     if strings > size or not 0 < p[AT_STATE] <= LAST_STATE:
         return False
     end = strings
-    for field in range(LATER):
+    for field in range(EXTENSIONS):
         end += get_u16(p, AT_LENGTHS + 2 * field)
     # a tombstone from 0.1.0 keeps this length without the data
-    if end > size or end + get_u16(p, AT_LENGTHS + 2 * LATER) > size > HEAD:
+    if end > size or end + get_u16(p, AT_LENGTHS + 2 * EXTENSIONS) > size > HEADER_BYTES:
         return False
-    at = HEAD
+    at = HEADER_BYTES
     while at < strings:
         end = strings + get_u32(p, at + LEG_AT_STRINGS)
-        for field in range(LEG_STRINGS):
+        for field in range(LEG_STRING_COUNT):
             end += get_u16(p, at + LEG_LENGTHS + 2 * field)
         if end > size or not 0 < p[at + LEG_STATE] <= LAST_STATE:
             return False
-        at += LEG
+        at += LEG_BYTES
     return True
 
 
@@ -118,7 +127,7 @@ def did_text(payload: bytes) -> bytes:
     half = cython.declare(cython.uint, 0)
     p = payload
     if not cython.compiled:
-        out = bytearray(DID_TEXT)
+        out = bytearray(MAX_DID_TEXT_BYTES)
     if p[AT_DID + 7] & 0x80:
         half = get_u32(p, AT_DID + 4) & 0x7FFFFFFF
         at = 0
@@ -137,12 +146,12 @@ def did_text(payload: bytes) -> bytes:
         out[at] = HEX[half]
         text = out[: at + 1]
         return text if cython.compiled else bytes(text)  # type: ignore[return-value]
-    at = put_hex(out, DID_TEXT, get_u64(p, AT_DID)) - 1
+    at = put_hex(out, MAX_DID_TEXT_BYTES, get_u64(p, AT_DID)) - 1
     out[at] = ord(".")
     at = put_hex(out, at, get_u32(p, AT_EPOCH)) - 1
     out[at] = ord(".")
     at = put_hex(out, at, get_u16(p, AT_NODE))
-    text = out[at:DID_TEXT]
+    text = out[at:MAX_DID_TEXT_BYTES]
     return text if cython.compiled else bytes(text)  # type: ignore[return-value]
 
 
@@ -157,10 +166,10 @@ def put_hex(p: bytearray, end: int, value: int) -> int:
             return end
 
 
-def string(payload: bytes, field: int) -> bytes:
+def dialog_string(payload: bytes, field: int) -> bytes:
     """Return the dialog-level string with index `field` from an encoded record."""
     p = payload
-    start = HEAD + p[AT_LEGS] * LEG
+    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
     for before in range(field):
         start += get_u16(p, AT_LENGTHS + 2 * before)
     end = start + get_u16(p, AT_LENGTHS + 2 * field)
@@ -170,7 +179,7 @@ def string(payload: bytes, field: int) -> bytes:
 def leg_string(payload: bytes, leg: int, field: int) -> bytes:
     """Return the string with index `field` of the leg whose header is at offset `leg`."""
     p = payload
-    start = HEAD + p[AT_LEGS] * LEG + get_u32(p, leg + LEG_AT_STRINGS)
+    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_AT_STRINGS)
     for before in range(field):
         start += get_u16(p, leg + LEG_LENGTHS + 2 * before)
     return p[start : start + get_u16(p, leg + LEG_LENGTHS + 2 * field)]
@@ -181,8 +190,8 @@ def find_leg(payload: bytes, tag: bytes) -> int:
     p = payload
     t = tag
     length = len(tag)
-    strings = HEAD + p[AT_LEGS] * LEG
-    at = HEAD
+    strings = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
+    at = HEADER_BYTES
     while at < strings:
         if get_u16(p, at + LEG_LENGTHS + 2 * LEG_TAG) == length:
             start = strings + get_u32(p, at + LEG_AT_STRINGS)
@@ -191,11 +200,11 @@ def find_leg(payload: bytes, tag: bytes) -> int:
                 index += 1
             if index == length:
                 return at
-        at += LEG
+        at += LEG_BYTES
     return -1
 
 
-def begin(
+def new_dialog_record(
     did: bytes,
     version: int,
     owner: int,
@@ -208,8 +217,8 @@ def begin(
     strings: tuple[bytes, ...],
 ) -> bytes:
     """Return a new encoded record for an INVITE; `strings` must be in layout order."""
-    size = HEAD + checked_lengths(strings)
-    record = blank(size)
+    size = HEADER_BYTES + checked_lengths(strings)
+    record = zeroed_buffer(size)
     p = record
     p[0] = FORMAT
     p[AT_STATE] = 1
@@ -224,14 +233,14 @@ def begin(
     put_u16(p, AT_OWNER, owner)
     put_u32(p, AT_LENGTH, size)
     at = AT_LENGTHS
-    end = HEAD
+    end = HEADER_BYTES
     for text in strings:
         length = len(text)
         put_u16(p, at, length)
         put_bytes(p, end, text, 0, length)
         at += 2
         end += length
-    return fixed(record)
+    return frozen_copy(record)
 
 
 def with_leg(
@@ -247,13 +256,13 @@ def with_leg(
     reached: bytes,
 ) -> bytes:
     """Return a copy of an encoded record with one more callee leg."""
-    grown = grown_by_leg(
+    grown = draft_with_leg(
         payload, state, cseq, answered_ms, tag, contact, routes, socket, destination, reached
     )
-    return fixed(grown)
+    return frozen_copy(grown)
 
 
-def grown_by_leg(
+def draft_with_leg(
     payload: bytes,
     state: int,
     cseq: int,
@@ -268,14 +277,14 @@ def grown_by_leg(
     """Return a mutable copy of an encoded record with one more callee leg."""
     p = payload
     legs = p[AT_LEGS]
-    leg = HEAD + legs * LEG
+    leg = HEADER_BYTES + legs * LEG_BYTES
     size = len(payload)
     strings = (tag, contact, routes, socket, destination, NO_SDP, reached)
-    end = size + LEG + checked_lengths(strings)
-    grown = blank(end)
+    end = size + LEG_BYTES + checked_lengths(strings)
+    grown = zeroed_buffer(end)
     q = grown
     put_bytes(q, 0, payload, 0, leg)
-    put_bytes(q, leg + LEG, payload, leg, size - leg)
+    put_bytes(q, leg + LEG_BYTES, payload, leg, size - leg)
     q[AT_LEGS] = legs + 1
     put_u32(q, AT_LENGTH, end)
     q[leg + LEG_STATE] = state
@@ -283,7 +292,7 @@ def grown_by_leg(
     put_u64(q, leg + LEG_ANSWERED, answered_ms)
     put_u32(q, leg + LEG_AT_STRINGS, size - leg)
     at = leg + LEG_LENGTHS
-    end = size + LEG
+    end = size + LEG_BYTES
     for text in strings:
         length = len(text)
         put_u16(q, at, length)
@@ -296,42 +305,42 @@ def grown_by_leg(
 def with_string(payload: bytes, field: int, value: bytes) -> bytes:
     """Return a copy of an encoded record with one dialog-level string replaced."""
     p = payload
-    start = HEAD + p[AT_LEGS] * LEG
+    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
     for before in range(field):
         start += get_u16(p, AT_LENGTHS + 2 * before)
-    return _replaced(payload, AT_LENGTHS + 2 * field, start, value)
+    return _replace_string(payload, AT_LENGTHS + 2 * field, start, value)
 
 
 def with_leg_string(payload: bytes, leg: int, field: int, value: bytes) -> bytes:
     """Return a copy of an encoded record with one string of a leg replaced."""
     p = payload
-    start = HEAD + p[AT_LEGS] * LEG + get_u32(p, leg + LEG_AT_STRINGS)
+    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_AT_STRINGS)
     for before in range(field):
         start += get_u16(p, leg + LEG_LENGTHS + 2 * before)
-    return _replaced(payload, leg + LEG_LENGTHS + 2 * field, start, value)
+    return _replace_string(payload, leg + LEG_LENGTHS + 2 * field, start, value)
 
 
-def _replaced(payload: bytes, length_at: int, start: int, value: bytes) -> bytes:
+def _replace_string(payload: bytes, length_at: int, start: int, value: bytes) -> bytes:
     """Return a copy of a record with one string replaced and later leg offsets adjusted."""
     p = payload
     old = get_u16(p, length_at)
     size = len(payload)
     length = checked_length(value)
-    grown = blank(size + length - old)
+    grown = zeroed_buffer(size + length - old)
     q = grown
     put_bytes(q, 0, payload, 0, start)
     put_bytes(q, start, value, 0, length)
     put_bytes(q, start + length, payload, start + old, size - start - old)
     put_u16(q, length_at, length)
     put_u32(q, AT_LENGTH, size + length - old)
-    strings = HEAD + p[AT_LEGS] * LEG
-    at = HEAD
+    strings = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
+    at = HEADER_BYTES
     while at < strings:
         if length_at < at:  # strings are stored in the same order as their length fields
             offset = get_u32(p, at + LEG_AT_STRINGS)
             put_u32(q, at + LEG_AT_STRINGS, offset + length - old)
-        at += LEG
-    return fixed(grown)
+        at += LEG_BYTES
+    return frozen_copy(grown)
 
 
 def checked_lengths(strings: tuple[bytes, ...]) -> int:
@@ -339,7 +348,7 @@ def checked_lengths(strings: tuple[bytes, ...]) -> int:
     size = 0
     for text in strings:
         size += len(text)
-    if size > LONGEST_STRING:
+    if size > MAX_STRING_BYTES:
         for text in strings:
             checked_length(text)
     return size
@@ -348,21 +357,21 @@ def checked_lengths(strings: tuple[bytes, ...]) -> int:
 def checked_length(text: bytes) -> int:
     """Return the length of `text`; raise `CorruptRecord` if it exceeds 65535 bytes."""
     length = len(text)
-    if length > LONGEST_STRING:
+    if length > MAX_STRING_BYTES:
         raise CorruptRecord("a string of a dialog is longer than 65535 bytes")
     return length
 
 
-def end_all(draft: bytearray, reason: int, ended_ms: int) -> None:
+def end_all_legs(draft: bytearray, reason: int, ended_ms: int) -> None:
     """Mark a call as ended, together with all its remaining legs, including ringing ones."""
     p = draft
-    at = HEAD
-    while at < HEAD + p[AT_LEGS] * LEG:
+    at = HEADER_BYTES
+    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
         if p[at + LEG_STATE] != DELETED:
             draft[at + LEG_STATE] = DELETED
             put_u64(p, at + LEG_ENDED, ended_ms)
             put_u16(p, at + LEG_END_REASON, reason)
-        at += LEG
+        at += LEG_BYTES
     draft[AT_STATE] = DELETED
     put_u64(p, AT_ENDED, ended_ms)
     put_u16(p, AT_END_REASON, reason)

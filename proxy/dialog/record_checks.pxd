@@ -1,18 +1,19 @@
 cimport cython
 
-from proxy.dialog.record cimport is_sound
+from proxy.dialog.record cimport is_well_formed
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
-from proxy.shm.named_values cimport pairs_in
+from proxy.shm.named_values cimport count_valid_pairs
 
 cdef int AT_CREATED, AT_END_REASON, AT_INVITE_CSEQ, AT_LEGS, AT_LENGTHS
-cdef int AT_PROFILES, HEAD, LEG, LEG_ANSWERED, LEG_AT_STRINGS, LEG_END_REASON
-cdef int LATER, LEG_LATER, LEG_LENGTHS, LEG_SDP, PROFILES, SDP, VARIABLES, LATER_BYTES
-cdef int DIALOG_LEGS, DIALOG_PROFILES, PROFILE_NAME_BYTES, PROFILE_VALUE_BYTES
+cdef int AT_PROFILES, HEADER_BYTES, LEG_BYTES, LEG_ANSWERED, LEG_AT_STRINGS, LEG_END_REASON
+cdef int EXTENSIONS, LEG_EXTENSIONS, LEG_LENGTHS, LEG_SDP, PROFILES, SDP, VARIABLES
+cdef int MAX_EXTENSION_BYTES
+cdef int MAX_DIALOG_LEGS, MAX_DIALOG_PROFILES, PROFILE_NAME_BYTES, PROFILE_VALUE_BYTES
 cdef unsigned int LAST_REASON
-cdef int LONGEST_NAME, ALL_VARIABLES, TAB, SPACE, DELETE
-cdef unsigned long long LAST_MOMENT
+cdef int MAX_NAME_BYTES, MAX_VARIABLES_BYTES, TAB, SPACE, DELETE
+cdef unsigned long long MAX_TIMESTAMP_MS
 cdef unsigned int HIGHEST_CSEQ
-cdef tuple MOST, MOST_OF_LEG, NUMBERS
+cdef tuple MAX_STRING_LENGTHS, MAX_LEG_STRING_LENGTHS, LEG_CSEQ_OFFSETS
 
 cpdef bint is_plausible(bytes key, bytes payload) except -1
 @cython.locals(parts=list, part=bytes)
@@ -22,6 +23,6 @@ cpdef bint is_plausible_key(bytes key) except -1
 cpdef bint is_plausible_record(bytes payload) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, field=int, at=int)
 cdef bint _is_plausible_leg(bytes payload, Py_ssize_t leg) except -1
-cdef bint _are_moments(bytes payload, Py_ssize_t at, int count) except -1
+cdef bint _are_valid_timestamps(bytes payload, Py_ssize_t at, int count) except -1
 @cython.locals(p="const unsigned char *", index=Py_ssize_t)
-cpdef bint is_text(bytes payload, Py_ssize_t start, Py_ssize_t end) except -1
+cpdef bint is_header_safe(bytes payload, Py_ssize_t start, Py_ssize_t end) except -1

@@ -24,8 +24,8 @@ POLICY: Final = b"policy"
 FORBIDDEN_TARGET: Final = b"forbidden target"
 FORBIDDEN_REFER: Final = b"forbidden REFER"  # only in the history: it ends no call
 
-KINDS: Final = (
+REJECTION_SOURCES: Final = (
     *(PHONE, GATEWAY, SERVER, NO_ANSWER, NO_PHONE, NO_GATEWAY, LIMIT, PIPE, PASSWORD, OTHER_USER),
     *(DATABASE, OVERLOAD, MEDIA, REQUEST, FAULT, POLICY, FORBIDDEN_TARGET),
 )
-CALLEES: Final = (PHONE, GATEWAY, SERVER)  # all other rejections come from this server
+REMOTE_SOURCES: Final = (PHONE, GATEWAY, SERVER)  # all other rejections come from this server

@@ -5,9 +5,9 @@ It counts as one part. Its version and its owner, the node that changed it last,
 and origin.
 
 A dialog that has finally ended becomes a tombstone: a 120-byte header in state 5 with the flags
-`SEALED` and `WRITTEN`, no legs and empty strings. It stays until every node has it, so that no node
-treats the call as live or writes its CDR again. A record in state 5 without `WRITTEN` also counts
-as dead in the digests, but is not pruned.
+`CDR_STARTED` and `CDR_WRITTEN`, no legs and empty strings. It stays until every node has it, so
+that no node treats the call as live or writes its CDR again. A record in state 5 without
+`CDR_WRITTEN` also counts as dead in the digests, but is not pruned.
 
 Of two records with the same key, the later INVITE wins: the higher creation time, then the higher
 dialog ID as bytes. A new INVITE that replaces an old record is given a higher creation time; for
@@ -45,9 +45,11 @@ from proxy.dialog.layout import (
     AT_PROFILES,
     AT_STATE,
     AT_VERSION,
-    HEAD,
-    LEG,
+    CDR_STARTED,
+    CDR_WRITTEN,
+    HEADER_BYTES,
     LEG_ANSWERED,
+    LEG_BYTES,
     LEG_CALLER_CSEQ,
     LEG_CONTACT,
     LEG_DESTINATION,
@@ -55,30 +57,28 @@ from proxy.dialog.layout import (
     LEG_ENDED,
     LEG_FLAGS,
     LEG_HAS_BYE,
-    LEG_REACHED,
+    LEG_REAL_ADDRESS,
     LEG_ROUTES,
     LEG_SOCKET,
     LEG_STATE,
     LEG_TAG,
     NEVER,
-    SEALED,
-    STRINGS,
-    WRITTEN,
+    STRING_COUNT,
 )
-from proxy.dialog.record import did_of, end_all, find_leg, leg_string, with_leg
+from proxy.dialog.record import did_of, end_all_legs, find_leg, leg_string, with_leg
 from proxy.dialog.record_checks import is_plausible_key, is_plausible_record
 from proxy.dialog.states import DialogState
-from proxy.limits.bounds import DIALOG_LEGS
-from proxy.shm.mixing import mix
+from proxy.limits.bounds import MAX_DIALOG_LEGS
+from proxy.shm.mixing import mix64
 from proxy.versions.record_codec import RecordCodec
 
 if not cython.compiled:
     from proxy.shm.words import (
-        drafted,
-        fixed,
+        frozen_copy,
         get_u16,
         get_u32,
         get_u64,
+        mutable_copy,
         put_u16,
         put_u32,
         put_u64,
@@ -89,36 +89,36 @@ EARLY = int(DialogState.EARLY)
 CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
-KEPT_S = 5  # how long a call that ends through a merge is kept, for late messages
+MERGED_END_LINGER_S = 5  # how long a call that ends through a merge is kept, for late messages
 NO_DUE = NEVER
-CLOSED = SEALED | WRITTEN
+TOMBSTONE_FLAGS = CDR_STARTED | CDR_WRITTEN
 
 
-def buried(payload: bytes) -> bytearray:
+def make_dialog_tombstone(payload: bytes) -> bytearray:
     """Return a mutable tombstone for an ended dialog: only its header, marked as finished."""
-    draft = bytearray(payload[:HEAD])
+    draft = bytearray(payload[:HEADER_BYTES])
     p = draft
     p[AT_LEGS] = 0
     p[AT_PROFILES] = 0
-    put_u32(p, AT_LENGTH, HEAD)
+    put_u32(p, AT_LENGTH, HEADER_BYTES)
     put_u32(p, AT_DUE, NO_DUE)
-    put_u32(p, AT_FLAGS, get_u32(p, AT_FLAGS) | CLOSED)
-    for field in range(STRINGS):
+    put_u32(p, AT_FLAGS, get_u32(p, AT_FLAGS) | TOMBSTONE_FLAGS)
+    for field in range(STRING_COUNT):
         put_u16(p, AT_LENGTHS + 2 * field, 0)
     return draft
 
 
-def is_buried(payload: bytes) -> bool:
+def is_dialog_tombstone(payload: bytes) -> bool:
     """Return True if a record is a tombstone: the dialog has ended and its CDR is written."""
     p = payload
-    return p[AT_STATE] == DELETED and get_u32(p, AT_FLAGS) & WRITTEN != 0
+    return p[AT_STATE] == DELETED and get_u32(p, AT_FLAGS) & CDR_WRITTEN != 0
 
 
 def is_newer(theirs: bytes, ours: bytes) -> bool:
     """Return True if the peer's record `theirs` wins over the local record `ours`."""
     did = did_of(theirs)
     our_did = did_of(ours)
-    if did == our_did or not are_one_call(theirs, ours):
+    if did == our_did or not is_same_call(theirs, ours):
         left = get_u64(theirs, AT_CREATED)
         right = get_u64(ours, AT_CREATED)
         if left != right:
@@ -127,8 +127,8 @@ def is_newer(theirs: bytes, ours: bytes) -> bool:
             return did > our_did
     elif theirs[AT_STATE] + ours[AT_STATE] == UNCONFIRMED + EARLY:
         return theirs[AT_STATE] == EARLY
-    left = certainty(theirs)
-    right = certainty(ours)
+    left = progress_rank(theirs)
+    right = progress_rank(ours)
     if left != right:
         return left > right
     left = get_u64(theirs, AT_VERSION)
@@ -142,7 +142,7 @@ def is_newer(theirs: bytes, ours: bytes) -> bool:
     return theirs > ours
 
 
-def are_one_call(theirs: bytes, ours: bytes) -> bool:
+def is_same_call(theirs: bytes, ours: bytes) -> bool:
     """Return True if two records belong to the same INVITE, even if two nodes handled it."""
     number = get_u64(theirs, AT_DID)
     if number != get_u64(ours, AT_DID):
@@ -150,16 +150,16 @@ def are_one_call(theirs: bytes, ours: bytes) -> bool:
     return theirs[AT_DID + 7] & 0x80 != 0 or did_of(theirs) == did_of(ours)
 
 
-def certainty(payload: bytes) -> int:
+def progress_rank(payload: bytes) -> int:
     """Return a rank for a dialog's irreversible progress: answered, CDR started, CDR written."""
     flags = get_u32(payload, AT_FLAGS)
-    known = 4 if flags & WRITTEN else 0
-    if flags & SEALED:
+    known = 4 if flags & CDR_WRITTEN else 0
+    if flags & CDR_STARTED:
         known += 2
     return known + (get_u64(payload, AT_ANSWERED) > 0)
 
 
-def with_ends(winner: bytes, loser: bytes) -> bytes:
+def merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
     """Return the winning record, updated with any ACK or BYE that only the loser has seen.
 
     Messages of one call can reach different nodes within milliseconds. The node that saw the ACK or
@@ -167,38 +167,38 @@ def with_ends(winner: bytes, loser: bytes) -> bytes:
     change.
     """
     p = loser
-    if winner[AT_STATE] == DELETED or p[AT_LEGS] == 0 or not are_one_call(winner, loser):
+    if winner[AT_STATE] == DELETED or p[AT_LEGS] == 0 or not is_same_call(winner, loser):
         return winner
-    winner = with_hung_up(winner, loser)
+    winner = add_hung_up_legs(winner, loser)
     w = winner
     draft = None
-    at = HEAD
-    while at < HEAD + p[AT_LEGS] * LEG:
+    at = HEADER_BYTES
+    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
         if p[at + LEG_STATE] >= CONFIRMED or p[at + LEG_FLAGS] & LEG_HAS_BYE:
             leg = find_leg(winner, leg_string(loser, at, LEG_TAG))
-            if leg >= 0 and has_gone_on(w, leg, p, at):
+            if leg >= 0 and is_leg_further(w, leg, p, at):
                 if draft is None:
-                    draft = drafted(winner)
-                copy_end(draft, leg, p, at)
-        at += LEG
+                    draft = mutable_copy(winner)
+                copy_leg_progress(draft, leg, p, at)
+        at += LEG_BYTES
     if draft is None:
         return winner
-    settle(draft)
-    return fixed(draft)
+    derive_state_from_legs(draft)
+    return frozen_copy(draft)
 
 
-def with_hung_up(winner: bytes, loser: bytes) -> bytes:
+def add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
     """Return the winner plus the legs that only the loser has and that have seen a BYE.
 
     The 2xx of such a leg may still be on its way to the winner's node.
     """
     p = loser
-    at = HEAD
-    while at < HEAD + p[AT_LEGS] * LEG:
+    at = HEADER_BYTES
+    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
         tag = leg_string(loser, at, LEG_TAG)
         if (
             p[at + LEG_FLAGS] & LEG_HAS_BYE
-            and winner[AT_LEGS] < DIALOG_LEGS
+            and winner[AT_LEGS] < MAX_DIALOG_LEGS
             and find_leg(winner, tag) < 0
         ):
             winner = with_leg(
@@ -211,13 +211,13 @@ def with_hung_up(winner: bytes, loser: bytes) -> bytes:
                 leg_string(loser, at, LEG_ROUTES),
                 leg_string(loser, at, LEG_SOCKET),
                 leg_string(loser, at, LEG_DESTINATION),
-                leg_string(loser, at, LEG_REACHED),
+                leg_string(loser, at, LEG_REAL_ADDRESS),
             )
-        at += LEG
+        at += LEG_BYTES
     return winner
 
 
-def has_gone_on(w: bytes, leg: int, p: bytes, at: int) -> bool:
+def is_leg_further(w: bytes, leg: int, p: bytes, at: int) -> bool:
     """Return True if the leg at `at` in record `p` is further advanced than `leg` in `w`.
 
     A leg that has seen a BYE stays ended. Otherwise the state after the later answer wins.
@@ -233,7 +233,7 @@ def has_gone_on(w: bytes, leg: int, p: bytes, at: int) -> bool:
     return p[at + LEG_STATE] > state and 0 < get_u64(w, leg + LEG_ANSWERED) <= answered
 
 
-def copy_end(draft: bytearray, leg: int, p: bytes, at: int) -> int:
+def copy_leg_progress(draft: bytearray, leg: int, p: bytes, at: int) -> int:
     """Copy a leg's state, BYE flag, end time and end reason from record `p` into `draft`."""
     state = p[at + LEG_STATE]
     if draft[leg + LEG_STATE] != EARLY:  # an early leg still waits for its 2xx
@@ -244,70 +244,74 @@ def copy_end(draft: bytearray, leg: int, p: bytes, at: int) -> int:
     return 0
 
 
-def settle(draft: bytearray) -> int:
+def derive_state_from_legs(draft: bytearray) -> int:
     """Derive a call's state from its legs: it ends with the last leg that was answered."""
     p = draft
     if not get_u64(p, AT_ANSWERED):
         return 0
-    most, last = 0, HEAD
-    at = HEAD
-    while at < HEAD + p[AT_LEGS] * LEG:
+    most, last = 0, HEADER_BYTES
+    at = HEADER_BYTES
+    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
         state = p[at + LEG_STATE]
         if state in (CONFIRMED_NA, CONFIRMED):
             most = max(most, state)
         if get_u64(p, at + LEG_ENDED) > get_u64(p, last + LEG_ENDED):
             last = at
-        at += LEG
+        at += LEG_BYTES
     if most:
         draft[AT_STATE] = most
         return 0
     ended_ms, reason = get_u64(p, last + LEG_ENDED), get_u16(p, last + LEG_END_REASON)
-    end_all(draft, reason, ended_ms)
-    put_u32(draft, AT_DUE, ended_ms // 1000 + KEPT_S)
+    end_all_legs(draft, reason, ended_ms)
+    put_u32(draft, AT_DUE, ended_ms // 1000 + MERGED_END_LINGER_S)
     return 0
 
 
 class DialogCodec(RecordCodec):
     """Codec that validates and merges dialog records for replication."""
 
-    def names(self, key: bytes) -> bool:
+    def is_valid_key(self, key: bytes) -> bool:
         """Return True if `key` is a valid dialog key (Call-ID and tag)."""
         return is_plausible_key(key)
 
-    def sound(self, body: bytes) -> bool:
+    def is_valid_body(self, body: bytes) -> bool:
         """Return True if `body` is a valid dialog record or a header-only tombstone."""
         if not is_plausible_record(body) or get_u64(body, AT_VERSION) == 0:
             return False
         if get_u16(body, AT_OWNER) == 0 or get_u16(body, AT_NODE) == 0:
             return False
         flags = get_u32(body, AT_FLAGS)
-        if flags & WRITTEN:
-            return flags & SEALED != 0 and is_buried(body) and len(body) == HEAD
-        return flags & SEALED == 0 or body[AT_STATE] == DELETED
+        if flags & CDR_WRITTEN:
+            return (
+                flags & CDR_STARTED != 0 and is_dialog_tombstone(body) and len(body) == HEADER_BYTES
+            )
+        return flags & CDR_STARTED == 0 or body[AT_STATE] == DELETED
 
-    def newest(self, body: bytes) -> int:
+    def highest_version(self, body: bytes) -> int:
         """Return the record's version."""
         return get_u64(body, AT_VERSION)
 
-    def look(self, body: bytes) -> int:
-        """Store the fingerprint in `RecordCodec.live`, or in `RecordCodec.dead` if ended."""
+    def compute_fingerprints(self, body: bytes) -> int:
+        """Store the fingerprint in `RecordCodec.live_fingerprint`, or in
+        `RecordCodec.dead_fingerprint` if ended.
+        """
         told = crc32(body)
         version = get_u64(body, AT_VERSION)
-        stamp = mix(mix(version ^ told) ^ get_u16(body, AT_OWNER) ^ told)
+        stamp = mix64(mix64(version ^ told) ^ get_u16(body, AT_OWNER) ^ told)
         ended = body[AT_STATE] == DELETED
-        self.live = 0 if ended else stamp
-        self.dead = stamp if ended else 0
+        self.live_fingerprint = 0 if ended else stamp
+        self.dead_fingerprint = stamp if ended else 0
         return 0
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
         """Return the winning record, updated with any ACK or BYE that only the other has seen."""
         if is_newer(theirs, ours):
-            return with_ends(theirs, ours)
-        return with_ends(ours, theirs)
+            return merge_leg_progress(theirs, ours)
+        return merge_leg_progress(ours, theirs)
 
     def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
         """Return `body`, or None if it is a tombstone that every node has.
 
         A call whose lifetime has expired is not dropped here; the active node ends it.
         """
-        return None if is_buried(body) and get_u64(body, AT_VERSION) < before else body
+        return None if is_dialog_tombstone(body) and get_u64(body, AT_VERSION) < before else body

@@ -1,21 +1,21 @@
 cimport cython
 
-from proxy.sip.grammar cimport URI, Bytes, cut, find_byte, same_text, span_uri
+from proxy.sip.grammar cimport URI, Bytes, slice_bytes, find_byte, slice_equals, span_uri
 from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 
 cdef int CONTACT, RECORD_ROUTE
 cdef Py_ssize_t COOKIE_BYTES, DIALOG_CONTACT_BYTES, DIALOG_ROUTES_BYTES
-cdef bytes DID_IS
+cdef bytes DID_PARAMETER
 
 @cython.locals(index=int, data=bytes, start=int, end=int, uri=bytes)
-cpdef bytes target_of(Message message)
+cpdef bytes remote_target(Message message)
 @cython.locals(index=int, data="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t)
-cpdef bint names_target(Message message, bytes uri) except -1
+cpdef bint has_contact_uri(Message message, bytes uri) except -1
 cpdef bytes routes_to_caller(Message request)
 @cython.locals(first=int, ours=bytes, above=list, each=bytes)
 cpdef bytes routes_to_callee(Message response, bytes did)
 @cython.locals(data=bytes, start=Py_ssize_t, at=Py_ssize_t, end=Py_ssize_t)
-cdef bint is_ours(Message response, int first, bytes did) except -1
+cdef bint is_own_record_route(Message response, int first, bytes did) except -1
 @cython.locals(line=bytes)
-cdef bytes bounded(list values)
+cdef bytes join_route_values(list values)

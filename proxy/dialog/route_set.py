@@ -10,14 +10,14 @@ from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.sip.grammar import URI, cut, find_byte, same_text, span_uri
+    from proxy.sip.grammar import URI, find_byte, slice_bytes, slice_equals, span_uri
 
 # length between the dialog ID and the end of our Record-Route URI
 COOKIE_BYTES = len(";k=0123456789abcdef")
-DID_IS = b";did="
+DID_PARAMETER = b";did="
 
 
-def target_of(message: Message) -> bytes:
+def remote_target(message: Message) -> bytes:
     """Return the remote target URI in a message's Contact, or empty bytes if unusable."""
     index = message.first_of(CONTACT)
     if index < 0:
@@ -25,18 +25,18 @@ def target_of(message: Message) -> bytes:
     data = message.data
     start, end = message.value_start[index] + 1, message.value_end[index] - 1
     if (
-        same_text(data, start - 1, start + 4, b"<sip:")
+        slice_equals(data, start - 1, start + 4, b"<sip:")
         and end > start + 4
         and data[end] == ord(">")
         and span_uri(data, start, end, URI) == end
     ):
-        uri = cut(data, start, end)  # the common case: a bare <sip:...>
+        uri = slice_bytes(data, start, end)  # the common case: a bare <sip:...>
     else:
         uri = contact_uri(message.value(index))
     return uri if len(uri) <= DIALOG_CONTACT_BYTES else b""
 
 
-def names_target(message: Message, uri: bytes) -> bool:
+def has_contact_uri(message: Message, uri: bytes) -> bool:
     """Return True if a message's Contact is exactly `<uri>`; a fast check for a common case."""
     index = message.first_of(CONTACT)
     if index < 0:
@@ -45,7 +45,9 @@ def names_target(message: Message, uri: bytes) -> bool:
     start = message.value_start[index] + 1
     end = message.value_end[index] - 1
     return (
-        data[start - 1] == ord("<") and data[end] == ord(">") and same_text(data, start, end, uri)
+        data[start - 1] == ord("<")
+        and data[end] == ord(">")
+        and slice_equals(data, start, end, uri)
     )
 
 
@@ -53,7 +55,7 @@ def routes_to_caller(request: Message) -> bytes:
     """Return the route set towards the caller: the INVITE's Record-Route values, in order."""
     if not request.has(RECORD_ROUTE):
         return b""
-    return bounded(request.values(RECORD_ROUTE))
+    return join_route_values(request.values(RECORD_ROUTE))
 
 
 def routes_to_callee(response: Message, did: bytes) -> bytes:
@@ -61,28 +63,32 @@ def routes_to_callee(response: Message, did: bytes) -> bytes:
     first = response.first_of(RECORD_ROUTE)
     if first < 0:
         return b""
-    if is_ours(response, first, did):  # the common case
+    if is_own_record_route(response, first, did):  # the common case
         return b""
     ours = b";did=" + did
     above: list[bytes] = []
     for each in response.values(RECORD_ROUTE):
         if each.find(ours) >= 0:
             above.reverse()
-            return bounded(above)
+            return join_route_values(above)
         above.append(each)
     return b""
 
 
-def is_ours(response: Message, first: int, did: bytes) -> bool:
+def is_own_record_route(response: Message, first: int, did: bytes) -> bool:
     """Return True if the first value of header number `first` is our own Record-Route."""
     data = response.data
     start = response.value_start[first]
     end = find_byte(data, start, response.value_end[first], ord(">")) - COOKIE_BYTES
     at = end - len(did)
-    return at > start + 5 and same_text(data, at, end, did) and same_text(data, at - 5, at, DID_IS)
+    return (
+        at > start + 5
+        and slice_equals(data, at, end, did)
+        and slice_equals(data, at - 5, at, DID_PARAMETER)
+    )
 
 
-def bounded(values: list[bytes]) -> bytes:
+def join_route_values(values: list[bytes]) -> bytes:
     """Join Route values with commas; return empty bytes if the result is too long to store."""
     line = b", ".join(values)
     return line if len(line) <= DIALOG_ROUTES_BYTES else b""

@@ -16,37 +16,41 @@ from typing import Any, Final
 from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.opensips_fields import (
-    KEPT,
-    OWN,
-    SDPS,
-    added,
-    contacts_in,
-    joined,
-    kept_of,
-    numbers_in,
-    split,
-    typed,
+    OPENSIPS_DATA_VARIABLE,
+    OPENSIPS_VARIABLES,
+    SDP_VARIABLES,
+    contact_variables,
+    encode_opensips_list,
+    extract_opensips_data,
+    integer_variable_names,
+    parse_opensips_list,
+    parse_typed_list,
+    restore_opensips_data,
 )
 from proxy.dialog.record_checks import PAIR_OVERHEAD, is_plausible
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
-from proxy.sip.socket_names import socket_name, socket_reach
+from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 
 Row = dict[str, Any]
 
-MARK: Final = b"_v#1#"  # prefix of `vars` in a row written by sipherd
-FORMER_MARK: Final = b"_v#"  # the prefix used by version 0.1.0
-VERSION: Final = b"_v"
+VARS_PREFIX: Final = b"_v#1#"  # prefix of `vars` in a row written by sipherd
+LEGACY_VARS_PREFIX: Final = b"_v#"  # the prefix used by version 0.1.0
+VERSION_VARIABLE: Final = b"_v"
 HEX: Final = b"0123456789abcdefABCDEF"
-RECORD: Final = b"_sipherd"
+RECORD_VARIABLE: Final = b"_sipherd"
 # extra headers for a BYE; not accepted from the database, which others can write
 END_HEADERS: Final = b"end_headers"
-RESERVED: Final = OWN | {VERSION, RECORD, KEPT}
-HIDDEN: Final = RESERVED | {END_HEADERS}
+RESERVED_VARIABLES: Final = OPENSIPS_VARIABLES | {
+    VERSION_VARIABLE,
+    RECORD_VARIABLE,
+    OPENSIPS_DATA_VARIABLE,
+}
+NOT_IMPORTED_VARIABLES: Final = RESERVED_VARIABLES | {END_HEADERS}
 VARS_BYTES: Final = 65_535  # capacity of a BLOB column
 U32: Final = 0xFFFF_FFFF
-STORED: Final = (DialogState.CONFIRMED_NA, DialogState.CONFIRMED)
+STORED_STATES: Final = (DialogState.CONFIRMED_NA, DialogState.CONFIRMED)
 FLAGS: Final = {  # OpenSIPS' bit in the `flags` column -> our flag
     1 << 3: at.BYE_ON_TIMEOUT,
     1 << 5: at.PING_CALLER,
@@ -60,11 +64,11 @@ FLAGS: Final = {  # OpenSIPS' bit in the `flags` column -> our flag
 ALL_FLAGS: Final = sum(FLAGS.values())
 # OpenSIPS' flags for "started" and "SDP seen". Without them it looks for SDP in the response to a
 # BYE, for a call that it has just deleted.
-ENGAGED: Final = 1 << 4 | 1 << 13 | 1 << 14
-THEIR_FLAGS: Final = sum(FLAGS) | ENGAGED
-PINGED_BY_THEM: Final = 1 << 11 | 1 << 12
-PINGED: Final = at.REINVITE_PING_CALLER | at.REINVITE_PING_CALLEE
-WIDTHS: Final = {
+OPENSIPS_REQUIRED_FLAGS: Final = 1 << 4 | 1 << 13 | 1 << 14
+KNOWN_OPENSIPS_FLAGS: Final = sum(FLAGS) | OPENSIPS_REQUIRED_FLAGS
+OPENSIPS_REINVITE_PING: Final = 1 << 11 | 1 << 12
+REINVITE_PING_FLAGS: Final = at.REINVITE_PING_CALLER | at.REINVITE_PING_CALLEE
+COLUMN_WIDTHS: Final = {
     "callid": 255,
     "from_uri": 255,
     "from_tag": 64,
@@ -91,42 +95,43 @@ def dialog_row(record: DialogRecord) -> Row:
     leg = main_leg(record)
     row = {
         "dlg_id": record.db_id,
-        "callid": _fitting("callid", record.call_id),
-        "from_uri": _fitting("from_uri", record.from_uri),
-        "from_tag": _fitting("from_tag", record.caller.tag),
-        "to_uri": _fitting("to_uri", record.to_uri),
-        "to_tag": _fitting("to_tag", leg.tag),
-        "mangled_from_uri": _fitting("from_uri", record.mangled_from_uri) or None,
-        "mangled_to_uri": _fitting("to_uri", record.mangled_to_uri) or None,
+        "callid": _truncate_to_column("callid", record.call_id),
+        "from_uri": _truncate_to_column("from_uri", record.from_uri),
+        "from_tag": _truncate_to_column("from_tag", record.caller.tag),
+        "to_uri": _truncate_to_column("to_uri", record.to_uri),
+        "to_tag": _truncate_to_column("to_tag", leg.tag),
+        "mangled_from_uri": _truncate_to_column("from_uri", record.mangled_from_uri) or None,
+        "mangled_to_uri": _truncate_to_column("to_uri", record.mangled_to_uri) or None,
         # for each party, the last CSeq sent to it
         "caller_cseq": str(leg.cseq),
         "callee_cseq": str(leg.caller_cseq),
-        "caller_ping_cseq": leg.caller_generated,
-        "callee_ping_cseq": leg.generated,
-        "caller_route_set": _fitting("caller_route_set", record.caller.routes) or None,
-        "callee_route_set": _fitting("callee_route_set", leg.routes) or None,
-        "caller_contact": _fitting("caller_contact", record.caller.contact) or None,
-        "callee_contact": _fitting("callee_contact", leg.contact) or None,
-        "caller_sock": _fitting("caller_sock", socket_name(record.caller.socket)),
-        "callee_sock": _fitting("callee_sock", socket_name(leg.socket)),
+        "caller_ping_cseq": leg.caller_generated_cseq,
+        "callee_ping_cseq": leg.generated_cseq,
+        "caller_route_set": _truncate_to_column("caller_route_set", record.caller.routes) or None,
+        "callee_route_set": _truncate_to_column("callee_route_set", leg.routes) or None,
+        "caller_contact": _truncate_to_column("caller_contact", record.caller.contact) or None,
+        "callee_contact": _truncate_to_column("callee_contact", leg.contact) or None,
+        "caller_sock": _truncate_to_column("caller_sock", to_opensips_socket(record.caller.socket)),
+        "callee_sock": _truncate_to_column("callee_sock", to_opensips_socket(leg.socket)),
         "state": int(record.state),
         "start_time": (record.answered_ms or record.created_ms) // 1_000 & U32,
         "timeout": record.timeout_at,
-        "vars": _vars(record),
-        "profiles": _fitting("profiles", joined(record.profiles)) or None,
+        "vars": _encode_vars(record),
+        "profiles": _truncate_to_column("profiles", encode_opensips_list(record.profiles)) or None,
         "script_flags": None,
         "module_flags": 0,
-        "flags": ENGAGED | sum(theirs for theirs, ours in FLAGS.items() if record.flags & ours),
+        "flags": OPENSIPS_REQUIRED_FLAGS
+        | sum(theirs for theirs, ours in FLAGS.items() if record.flags & ours),
         "rt_on_answer": None,
         "rt_on_timeout": None,
         "rt_on_hangup": None,
     }
-    if KEPT in record.variables:
-        added(row, record.variables[KEPT], record.profiles)
+    if OPENSIPS_DATA_VARIABLE in record.variables:
+        restore_opensips_data(row, record.variables[OPENSIPS_DATA_VARIABLE], record.profiles)
     return row
 
 
-def plain_row(row: Row) -> Row:
+def ascii_only_row(row: Row) -> Row:
     """Return an ASCII-only copy of a row, for databases that reject other characters.
 
     The original text is preserved in `vars`.
@@ -140,19 +145,19 @@ def plain_row(row: Row) -> Row:
 def version_of(row: Mapping[str, Any]) -> int:
     """Return the version at the start of a row's `vars`, or 0 if another program wrote it."""
     blob = _bytes(row["vars"])
-    for mark in (MARK, FORMER_MARK):
+    for mark in (VARS_PREFIX, LEGACY_VARS_PREFIX):
         digits = blob[len(mark) : len(mark) + 16]
         if blob.startswith(mark) and len(digits) == 16 and not digits.strip(HEX):
             return int(digits, 16)
     return 0
 
 
-def basis_of(row: Mapping[str, Any]) -> int:
+def base_version_of(row: Mapping[str, Any]) -> int:
     """Return the version variable from anywhere in `vars`, or 0 if it was removed.
 
     It identifies the version on which another program based its change.
     """
-    digits = dict(split(_bytes(row["vars"]))).get(VERSION, b"")
+    digits = dict(parse_opensips_list(_bytes(row["vars"]))).get(VERSION_VARIABLE, b"")
     return 0 if len(digits) != 16 or digits.strip(HEX) else int(digits, 16)
 
 
@@ -163,35 +168,39 @@ def read_row(row: Mapping[str, Any], known: DialogRecord | None = None) -> Dialo
     record, needed because OpenSIPS sometimes empties `vars` and `profiles`. Raise `CorruptRecord`
     if the row is not a valid dialog or contains text that is unsafe in a SIP message.
     """
-    listed = list(typed(_bytes(row["vars"])))
+    listed = list(parse_typed_list(_bytes(row["vars"])))
     texts = {name: value for name, _, value in listed}
-    record = _own(texts.get(RECORD, b""))
+    record = _decode_embedded_record(texts.get(RECORD_VARIABLE, b""))
     wrote = record is not None
     if record is None:
-        record = _foreign(row, texts) if known is None else known
+        record = _record_from_opensips_row(row, texts) if known is None else known
     said: Mapping[str, Any] = dialog_row(record) if wrote or known else {}
     before = encode(record) if wrote else b""
     is_emptied = record is known and not listed
     leg = main_leg(record)
-    for column, take in _COLUMNS.items():
+    for column, take in _COLUMN_READERS.items():
         value, expected = row[column], said.get(column, "\0")
         if is_emptied and column == "profiles":
             continue
-        if _text(value) not in (_text(expected), _ascii(expected)):
+        if _comparable_text(value) not in (_comparable_text(expected), _ascii(expected)):
             take(record, leg, value)
     if not is_emptied:
-        variables = {name: value for name, value in texts.items() if name not in HIDDEN}
-        if kept := kept_of(row, THEIR_FLAGS, listed, _bytes(row["profiles"])):
-            variables[KEPT] = kept
-        variables = _bounded(variables.items())
+        variables = {
+            name: value for name, value in texts.items() if name not in NOT_IMPORTED_VARIABLES
+        }
+        if kept := extract_opensips_data(
+            row, KNOWN_OPENSIPS_FLAGS, listed, _bytes(row["profiles"])
+        ):
+            variables[OPENSIPS_DATA_VARIABLE] = kept
+        variables = _limit_variables(variables.items())
         if variables != record.variables:
             record.variables = variables
-    if _checked(record) != before:
+    if _encode_validated(record) != before:
         record.version = 0
     return record
 
 
-def _own(text: bytes) -> DialogRecord | None:
+def _decode_embedded_record(text: bytes) -> DialogRecord | None:
     """Decode the record embedded in `vars`; return None if it is absent or invalid."""
     try:
         blob = b64decode(text, validate=True)
@@ -201,25 +210,27 @@ def _own(text: bytes) -> DialogRecord | None:
         return None
 
 
-def _foreign(row: Mapping[str, Any], texts: Mapping[bytes, bytes]) -> DialogRecord:
+def _record_from_opensips_row(row: Mapping[str, Any], texts: Mapping[bytes, bytes]) -> DialogRecord:
     call_id, tag, to_tag = (_bytes(row[name]) for name in ("callid", "from_tag", "to_tag"))
     if not call_id or not tag or not to_tag:
         raise CorruptRecord("a row of dialog has no Call-ID or tag")
     started = _number(row["start_time"]) * 1_000
     record = DialogRecord(
         key=call_id + b"\0" + tag,
-        counter=at.AS_OPENSIPS | _number(row["dlg_id"], at.AS_OPENSIPS - 1),
+        did_number=at.OPENSIPS_DID_BIT | _number(row["dlg_id"], at.OPENSIPS_DID_BIT - 1),
         created_ms=started,
         answered_ms=started,
         from_uri=_bytes(row["from_uri"])[: bounds.DIALOG_URI_BYTES],
         to_uri=_bytes(row["to_uri"])[: bounds.DIALOG_URI_BYTES],
         mangled_from_uri=_bytes(row["mangled_from_uri"])[: bounds.DIALOG_URI_BYTES],
         mangled_to_uri=_bytes(row["mangled_to_uri"])[: bounds.DIALOG_URI_BYTES],
-        caller=Leg(tag=tag, socket=socket_reach(_bytes(row["caller_sock"]))),
+        caller=Leg(tag=tag, socket=from_opensips_socket(_bytes(row["caller_sock"]))),
     )
-    leg = Leg(tag=to_tag, socket=socket_reach(_bytes(row["callee_sock"])), answered_ms=started)
-    if _number(row["flags"]) & PINGED_BY_THEM:
-        for side, name in zip((record.caller, leg), SDPS, strict=True):
+    leg = Leg(
+        tag=to_tag, socket=from_opensips_socket(_bytes(row["callee_sock"])), answered_ms=started
+    )
+    if _number(row["flags"]) & OPENSIPS_REINVITE_PING:
+        for side, name in zip((record.caller, leg), SDP_VARIABLES, strict=True):
             side.sdp = (
                 texts.get(name, b"")
                 if len(texts.get(name, b"")) <= bounds.DIALOG_SDP_BYTES
@@ -229,102 +240,108 @@ def _foreign(row: Mapping[str, Any], texts: Mapping[bytes, bytes]) -> DialogReco
     return record
 
 
-def _state(record: DialogRecord, leg: Leg, value: Any) -> None:
+def _read_state(record: DialogRecord, leg: Leg, value: Any) -> None:
     record.state = leg.state = _number(value)
 
 
-def _timeout(record: DialogRecord, _leg: Leg, value: Any) -> None:
+def _read_timeout(record: DialogRecord, _leg: Leg, value: Any) -> None:
     record.timeout_at = _number(value) or 1  # 0 would mean no timeout
     record.lifetime = max(record.timeout_at - record.answered_ms // 1_000, 1)
 
 
-def _caller_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.cseq = _number(value, bounds.CSEQ)
+def _read_caller_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
+    leg.cseq = _number(value, bounds.MAX_CSEQ)
 
 
-def _callee_cseq(record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.caller_cseq = _number(value, bounds.CSEQ)
+def _read_callee_cseq(record: DialogRecord, leg: Leg, value: Any) -> None:
+    leg.caller_cseq = _number(value, bounds.MAX_CSEQ)
     record.invite_cseq = record.invite_cseq or leg.caller_cseq
 
 
-def _caller_ping(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.caller_generated = _number(value, bounds.CSEQ)
+def _read_caller_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
+    leg.caller_generated_cseq = _number(value, bounds.MAX_CSEQ)
 
 
-def _callee_ping(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.generated = _number(value, bounds.CSEQ)
+def _read_callee_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
+    leg.generated_cseq = _number(value, bounds.MAX_CSEQ)
 
 
-def _caller_routes(record: DialogRecord, _leg: Leg, value: Any) -> None:
+def _read_caller_routes(record: DialogRecord, _leg: Leg, value: Any) -> None:
     record.caller.routes = _bytes(value)
 
 
-def _callee_routes(_record: DialogRecord, leg: Leg, value: Any) -> None:
+def _read_callee_routes(_record: DialogRecord, leg: Leg, value: Any) -> None:
     leg.routes = _bytes(value)
 
 
-def _caller_contact(record: DialogRecord, _leg: Leg, value: Any) -> None:
+def _read_caller_contact(record: DialogRecord, _leg: Leg, value: Any) -> None:
     record.caller.contact = _uri(value)
 
 
-def _callee_contact(_record: DialogRecord, leg: Leg, value: Any) -> None:
+def _read_callee_contact(_record: DialogRecord, leg: Leg, value: Any) -> None:
     leg.contact = _uri(value)
 
 
-def _profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    pairs = [(name.partition(b"/")[0], each) for name, each in split(_bytes(value))]
+def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
+    pairs = [(name.partition(b"/")[0], each) for name, each in parse_opensips_list(_bytes(value))]
     record.profiles = [
         (name, each)
         for name, each in dict.fromkeys(pairs)
         if len(name) <= bounds.PROFILE_NAME_BYTES and len(each) <= bounds.PROFILE_VALUE_BYTES
-    ][: bounds.DIALOG_PROFILES]
+    ][: bounds.MAX_DIALOG_PROFILES]
 
 
-def _flags(record: DialogRecord, _leg: Leg, value: Any) -> None:
+def _read_flags(record: DialogRecord, _leg: Leg, value: Any) -> None:
     theirs = _number(value)
     record.flags &= ~ALL_FLAGS
     record.flags |= sum(ours for bit, ours in FLAGS.items() if theirs & bit)
 
 
-_COLUMNS: Final[dict[str, Callable[[DialogRecord, Leg, Any], None]]] = {
-    "state": _state,
-    "timeout": _timeout,
-    "caller_cseq": _caller_cseq,
-    "callee_cseq": _callee_cseq,
-    "caller_ping_cseq": _caller_ping,
-    "callee_ping_cseq": _callee_ping,
-    "caller_route_set": _caller_routes,
-    "callee_route_set": _callee_routes,
-    "caller_contact": _caller_contact,
-    "callee_contact": _callee_contact,
-    "profiles": _profiles,
-    "flags": _flags,
+_COLUMN_READERS: Final[dict[str, Callable[[DialogRecord, Leg, Any], None]]] = {
+    "state": _read_state,
+    "timeout": _read_timeout,
+    "caller_cseq": _read_caller_cseq,
+    "callee_cseq": _read_callee_cseq,
+    "caller_ping_cseq": _read_caller_ping_cseq,
+    "callee_ping_cseq": _read_callee_ping_cseq,
+    "caller_route_set": _read_caller_routes,
+    "callee_route_set": _read_callee_routes,
+    "caller_contact": _read_caller_contact,
+    "callee_contact": _read_callee_contact,
+    "profiles": _read_profiles,
+    "flags": _read_flags,
 }
 
 
 # -- the `vars` column -----------------------------------------------------------------------------
 
 
-def _vars(record: DialogRecord) -> bytes:
+def _encode_vars(record: DialogRecord) -> bytes:
     """Return the `vars` column: version, encoded record and variables, trimmed to fit."""
-    mark = b"%b%016x|" % (MARK, record.version)
-    kept = record.variables.get(KEPT, b"")
-    pairs = [(name, value) for name, value in record.variables.items() if name not in RESERVED]
-    if record.flags & PINGED:
-        sdps = zip(SDPS, (record.caller.sdp, main_leg(record).sdp), strict=True)
+    mark = b"%b%016x|" % (VARS_PREFIX, record.version)
+    kept = record.variables.get(OPENSIPS_DATA_VARIABLE, b"")
+    pairs = [
+        (name, value) for name, value in record.variables.items() if name not in RESERVED_VARIABLES
+    ]
+    if record.flags & REINVITE_PING_FLAGS:
+        sdps = zip(SDP_VARIABLES, (record.caller.sdp, main_leg(record).sdp), strict=True)
         pairs += [(name, sdp) for name, sdp in sdps if sdp]
-    variables = joined(contacts_in(kept) + pairs, numbers_in(kept) if kept else ())
+    variables = encode_opensips_list(
+        contact_variables(kept) + pairs, integer_variable_names(kept) if kept else ()
+    )
     payload = encode(record)
-    room = (VARS_BYTES - len(mark) - len(variables) - len(RECORD) - 16) // 4 * 3 - len(record.key)
+    room = (VARS_BYTES - len(mark) - len(variables) - len(RECORD_VARIABLE) - 16) // 4 * 3 - len(
+        record.key
+    )
     if len(payload) > room:
-        payload = encode(_lean(record, payload))
+        payload = encode(_trimmed_copy(record, payload))
     if len(payload) > room:
         raise CorruptRecord(f"a dialog of {len(payload)} bytes is too large for a row")
     blob = len(record.key).to_bytes(2, "big") + record.key + payload
-    return b"%b%b#1#%b|%b" % (mark, RECORD, b64encode(blob), variables)
+    return b"%b%b#1#%b|%b" % (mark, RECORD_VARIABLE, b64encode(blob), variables)
 
 
-def _lean(record: DialogRecord, payload: bytes) -> DialogRecord:
+def _trimmed_copy(record: DialogRecord, payload: bytes) -> DialogRecord:
     """Return a copy of a record without SDP and without unconfirmed callee legs."""
     lean = decode(record.key, payload)
     lean.callees = [leg for leg in lean.callees if leg.is_confirmed] or lean.callees[:1]
@@ -336,7 +353,7 @@ def _lean(record: DialogRecord, payload: bytes) -> DialogRecord:
 # -- validation of untrusted database values ------------------------------------------------------
 
 
-def _checked(record: DialogRecord) -> bytes:
+def _encode_validated(record: DialogRecord) -> bytes:
     """Encode a record read from a row; raise `CorruptRecord` if it is invalid."""
     try:
         payload = encode(record)
@@ -348,23 +365,23 @@ def _checked(record: DialogRecord) -> bytes:
     return payload
 
 
-def _bounded(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
+def _limit_variables(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, bytes]:
     """Return the variables that fit within a record's size limits."""
     kept: dict[bytes, bytes] = {}
     size = 0
     for name, value in pairs:
         grown = size + len(name) + len(value)
-        fits = grown + PAIR_OVERHEAD * (len(kept) + 1) <= bounds.DIALOG_VARIABLES_LISTED
+        fits = grown + PAIR_OVERHEAD * (len(kept) + 1) <= bounds.DIALOG_VARS_ENCODED_BYTES
         if fits and grown <= bounds.DIALOG_VARIABLES_BYTES and len(name) <= 0xFF:
             kept[name], size = value, grown
     return kept
 
 
-def _fitting(column: str, value: bytes) -> str:
-    return value.decode("utf-8", "replace").replace("\0", "\ufffd")[: WIDTHS[column]]
+def _truncate_to_column(column: str, value: bytes) -> str:
+    return value.decode("utf-8", "replace").replace("\0", "\ufffd")[: COLUMN_WIDTHS[column]]
 
 
-def _text(value: Any) -> str:
+def _comparable_text(value: Any) -> str:
     """Normalize a column value for comparison: strip CHAR padding and treat NULL as empty."""
     if isinstance(value, bytes):
         value = value.decode("utf-8", "replace")
@@ -372,7 +389,7 @@ def _text(value: Any) -> str:
 
 
 def _ascii(value: Any) -> str:
-    return _text(value).encode("ascii", "replace").decode()
+    return _comparable_text(value).encode("ascii", "replace").decode()
 
 
 def _bytes(value: Any) -> bytes:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from proxy.dialog.deadlines import Intervals
-from proxy.dialog.layout import LETTERS
+from proxy.dialog.deadlines import DialogIntervals
+from proxy.dialog.layout import FLAGS_BY_LETTER
 
 
 class DialogRules:
@@ -20,7 +20,7 @@ class DialogRules:
         automatic: bool = True,
         refuse_when_full: bool = False,
         default_timeout: int = 43_200,
-        intervals: Intervals | None = None,
+        intervals: DialogIntervals | None = None,
         refuse_late: bool = True,
         setup_seconds: int = 301,
         tag: bytes = b"",
@@ -31,7 +31,7 @@ class DialogRules:
         self.automatic = automatic
         self.refuse_when_full = refuse_when_full
         self.default_timeout = default_timeout
-        self.intervals = intervals or Intervals()
+        self.intervals = intervals or DialogIntervals()
         self.refuse_late = refuse_late
         self.delete_delay = self.intervals.delete_delay
         self.setup_seconds = setup_seconds
@@ -42,10 +42,12 @@ class DialogRules:
 
 def flag_bits(letters: str) -> int:
     """Convert OpenSIPS' create_dialog flag letters to the stored flag bits."""
-    unknown = set(letters) - set(LETTERS)
+    unknown = set(letters) - set(FLAGS_BY_LETTER)
     if unknown:
-        raise ValueError(f"valid dialog flags are {''.join(LETTERS)}, not {''.join(unknown)}")
+        raise ValueError(
+            f"valid dialog flags are {''.join(FLAGS_BY_LETTER)}, not {''.join(unknown)}"
+        )
     bits = 0
     for letter in letters:
-        bits |= LETTERS[letter]
+        bits |= FLAGS_BY_LETTER[letter]
     return bits

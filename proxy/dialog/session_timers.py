@@ -9,77 +9,79 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from proxy.dialog.bridge import is_there
+from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord
-from proxy.shm.named_values import listed, pairs
+from proxy.shm.named_values import decode_pairs, encode_pairs
 
 SIDES: Final = {b"caller": True, b"callee": False}
-GRACE_S: Final = 32  # an unrefreshed session is ended this long before it expires (§10)
+EXPIRY_MARGIN_S: Final = 32  # an unrefreshed session is ended this long before it expires (§10)
 
 
 class SessionTimer(NamedTuple):
     """Session timer of one leg: interval, time of the last refresh and our refresh method."""
 
-    seconds: int
-    since: int = 0
-    method: bytes = b""
+    interval_s: int
+    refreshed_at: int = 0
+    refresh_method: bytes = b""
 
     @property
-    def due(self) -> int:
+    def deadline(self) -> int:
         """The time at which this server must refresh the session or end the call."""
-        if self.method:
-            return self.since + self.seconds // 2
-        return self.since + self.seconds - min(GRACE_S, self.seconds // 3)
+        if self.refresh_method:
+            return self.refreshed_at + self.interval_s // 2
+        return self.refreshed_at + self.interval_s - min(EXPIRY_MARGIN_S, self.interval_s // 3)
 
-    def line(self, ours: bytes, theirs: bytes) -> bytes:
+    def header_line(self, ours: bytes, theirs: bytes) -> bytes:
         """Return the Session-Expires header line.
 
         Its `refresher` parameter is `ours` if this server refreshes, otherwise `theirs`.
         """
-        who = ours if self.method else theirs
-        return b"Session-Expires: %d;refresher=%b\r\n" % (self.seconds, who)
+        who = ours if self.refresh_method else theirs
+        return b"Session-Expires: %d;refresher=%b\r\n" % (self.interval_s, who)
 
     def encode(self) -> bytes:
         """Serialize the timer for the dialog record."""
         return b"%d %d %b" % self
 
 
-Timers = dict[bool, SessionTimer]  # key: True for the caller's leg
+SessionTimersByLeg = dict[bool, SessionTimer]  # key: True for the caller's leg
 
 
-def timer_from(text: bytes) -> SessionTimer:
+def decode_session_timer(text: bytes) -> SessionTimer:
     """Parse a session timer serialized by `SessionTimer.encode`."""
     seconds, since, method = text.split(b" ")
     return SessionTimer(int(seconds), int(since), method)
 
 
-def timers_in(text: bytes) -> Timers:
+def decode_session_timers(text: bytes) -> SessionTimersByLeg:
     """Parse the session timers of both legs from a dialog record's field."""
-    return {SIDES[side]: timer_from(value) for side, value in pairs(text)}
+    return {SIDES[side]: decode_session_timer(value) for side, value in decode_pairs(text)}
 
 
-def timers_text(timers: Timers) -> bytes:
+def encode_session_timers(timers: SessionTimersByLeg) -> bytes:
     """Serialize the session timers of both legs for a dialog record."""
-    return listed([(side, timers[own].encode()) for side, own in SIDES.items() if own in timers])
+    return encode_pairs(
+        [(side, timers[own].encode()) for side, own in SIDES.items() if own in timers]
+    )
 
 
-def timers_of(record: DialogRecord) -> Timers:
+def active_session_timers(record: DialogRecord) -> SessionTimersByLeg:
     """Return the session timers of the parties that are still in the call."""
-    timers = timers_in(record.timers) if record.timers else {}
-    return {side: timer for side, timer in timers.items() if is_there(record, side)}
+    timers = decode_session_timers(record.timers) if record.timers else {}
+    return {side: timer for side, timer in timers.items() if is_party_present(record, side)}
 
 
-def note_refresh(record: DialogRecord, to_caller: bool, now: int, soon: int = 0) -> bool:
+def record_session_refresh(record: DialogRecord, to_caller: bool, now: int, soon: int = 0) -> bool:
     """Record that this server refreshes one leg's session; return False if it has no timer.
 
     If `soon` is set, schedule the next refresh that many seconds from now instead, to retry after
     glare.
     """
-    timers = timers_in(record.timers)
+    timers = decode_session_timers(record.timers)
     timer = timers.get(to_caller)
     if timer is None:
         return False
-    since = now + soon - timer.seconds // 2 if soon else now
-    timers[to_caller] = timer._replace(since=since)
-    record.timers = timers_text(timers)
+    since = now + soon - timer.interval_s // 2 if soon else now
+    timers[to_caller] = timer._replace(refreshed_at=since)
+    record.timers = encode_session_timers(timers)
     return True

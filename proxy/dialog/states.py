@@ -41,7 +41,7 @@ class DialogEvent(IntEnum):
 
 
 class EndReason(IntEnum):
-    """Reason why a dialog ended; `END_WORDS` maps it to OpenSIPS' text."""
+    """Reason why a dialog ended; `END_REASON_TEXTS` maps it to OpenSIPS' text."""
 
     NONE = 0
     UPSTREAM_BYE = 1
@@ -56,7 +56,7 @@ class EndReason(IntEnum):
     SETUP_TIMEOUT = 10
 
 
-END_WORDS: dict[EndReason, str] = {
+END_REASON_TEXTS: dict[EndReason, str] = {
     EndReason.NONE: "",
     EndReason.UPSTREAM_BYE: "Upstream BYE",
     EndReason.DOWNSTREAM_BYE: "Downstream BYE",
@@ -141,13 +141,13 @@ TABLE: dict[DialogState, dict[DialogEvent, DialogState | None]] = {
         _E.TERMINATE: IGNORE,
     },
 }
-EVENTS = len(DialogEvent)
+EVENT_COUNT = len(DialogEvent)
 
 
-def flatten() -> bytes:
+def flatten_transitions() -> bytes:
     """Return the transition table as bytes indexed by state * EVENTS + event; 0 is IGNORE."""
-    flat = bytearray((max(DialogState) + 1) * EVENTS)
+    flat = bytearray((max(DialogState) + 1) * EVENT_COUNT)
     for state, row in TABLE.items():
         for event, to in row.items():
-            flat[state * EVENTS + event] = to or 0
+            flat[state * EVENT_COUNT + event] = to or 0
     return bytes(flat)

@@ -2,22 +2,22 @@ cimport cython
 
 from proxy.versions.hlc cimport HybridClock
 from proxy.dialog.profiles cimport Profiles
-from proxy.dialog.record cimport is_sound, string, units_of
-from proxy.dialog.replica cimport buried
+from proxy.dialog.record cimport is_well_formed, dialog_string, gauge_units
+from proxy.dialog.replica cimport make_dialog_tombstone
 from proxy.dialog.rules cimport DialogRules
 from proxy.shm.cluster_page cimport ClusterPage
 from proxy.shm.dialog_table cimport DialogTable
 from proxy.shm.process_table cimport Counters
 from proxy.shm.packed cimport (
-    blank, fixed, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
+    zeroed_buffer, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
 
 cdef int AT_DUE, AT_FLAGS, AT_NODE, AT_OWNER, AT_STATE, AT_TIMEOUT, AT_VERSION, SHARING_TAG
-cdef int UNFINISHED, END_WANTED, SEALED
+cdef int CLEANUP_PENDING, END_REQUESTED, CDR_STARTED
 cdef int CONFIRMED_NA, CONFIRMED, DELETED
-cdef long long PATIENCE_S, LATE_S
+cdef long long ABANDONED_AFTER_S, ANYCAST_TAKEOVER_S
 cdef int CORRUPT_RECORDS, DIALOG_COMMITS_REFUSED, LOCK_TIMEOUTS
-cdef unsigned long long BLOCK, REFUSED
+cdef unsigned long long BLOCK, WRITE_FAILED
 
 
 @cython.final
@@ -28,11 +28,11 @@ cdef class DialogStore:
     cdef readonly HybridClock clock
     cdef readonly Counters counters
     cdef readonly ClusterPage cluster
-    cdef public object watcher
+    cdef public object on_state_change
     cdef readonly long long wall, wall_ms
     cdef unsigned long long next_id, ids_end
-    cdef readonly object owed, awaiting
-    cdef public double pay_at
+    cdef readonly object retry_queue, replication_waiters
+    cdef public double next_retry_at
 
     cpdef set_time(self, long long wall_ms)
     @cython.locals(made=bytearray, p="unsigned char *")
@@ -40,21 +40,21 @@ cdef class DialogStore:
     @cython.locals(payload=bytes)
     cpdef tuple read(self, bytes key)
     @cython.locals(tag=bytes, p="const unsigned char *", owner="unsigned int")
-    cpdef bint acts(self, bytes payload) except *
-    cpdef unsigned long long acting_since(self, bytes payload) except? 0
+    cpdef bint is_responsible_for(self, bytes payload) except *
+    cpdef unsigned long long sharing_tag_epoch(self, bytes payload) except? 0
     @cython.locals(p="unsigned char *")
-    cpdef bytes sealed(self, bytearray draft, unsigned long long floor)
+    cpdef bytes with_new_version(self, bytearray draft, unsigned long long floor)
     @cython.locals(p="const unsigned char *")
     cpdef unsigned long long write(self, bytes key, unsigned long long stamp,
                                    bytes payload) except? 2
-    cpdef bint let_go(self, bytes key, unsigned long long stamp, bytes payload) except *
+    cpdef bint release_ended(self, bytes key, unsigned long long stamp, bytes payload) except *
     cpdef bint remove(self, bytes key, unsigned long long stamp) except *
     @cython.locals(payload=bytes, stamp="unsigned long long")
-    cpdef bint clear(self, bytes key) except *
-    cpdef owe(self, object change)
-    cpdef await_record(self, object change)
-    cpdef pay(self, double now)
-    cpdef count(self, object error)
+    cpdef bint release_if_finished(self, bytes key) except *
+    cpdef queue_retry(self, object change)
+    cpdef retry_until_replicated(self, object change)
+    cpdef run_retries(self, double now)
+    cpdef count_commit_error(self, object error)
 
 
 @cython.locals(p="const unsigned char *", due="long long", answered=bint)

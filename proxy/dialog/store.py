@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import cython
 
-from proxy.dialog.deadlines import ADOPTION_S, LATE_S
+from proxy.dialog.deadlines import ADOPTION_S, ANYCAST_TAKEOVER_S
 from proxy.dialog.layout import (
     AT_DUE,
     AT_FLAGS,
@@ -16,15 +16,15 @@ from proxy.dialog.layout import (
     AT_STATE,
     AT_TIMEOUT,
     AT_VERSION,
-    END_WANTED,
-    REFUSED,
-    SEALED,
+    CDR_STARTED,
+    CLEANUP_PENDING,
+    END_REQUESTED,
     SHARING_TAG,
-    UNFINISHED,
+    WRITE_FAILED,
 )
 from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import is_sound, string, units_of
-from proxy.dialog.replica import buried
+from proxy.dialog.record import dialog_string, gauge_units, is_well_formed
+from proxy.dialog.replica import make_dialog_tombstone
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError
@@ -39,16 +39,25 @@ from proxy.shm.process_table import Counters
 from proxy.versions.hlc import HybridClock
 
 if not cython.compiled:
-    from proxy.shm.words import blank, fixed, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+    from proxy.shm.words import (
+        frozen_copy,
+        get_u16,
+        get_u32,
+        get_u64,
+        put_u16,
+        put_u32,
+        put_u64,
+        zeroed_buffer,
+    )
 
 BLOCK = ID_BLOCK
-PAY_AGAIN_S = 0.25
-TRIED_AT_ONCE = 1_000  # changes waiting for replication that are retried per round
-OWED = 10_000  # maximum queued retries per process; the oldest are dropped first
+RETRY_INTERVAL_S = 0.25
+RETRY_BATCH_SIZE = 1_000  # changes waiting for replication that are retried per round
+MAX_QUEUED_RETRIES = 10_000  # maximum queued retries per process; the oldest are dropped first
 CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
-PATIENCE_S = ADOPTION_S
+ABANDONED_AFTER_S = ADOPTION_S
 
 
 class DialogStore:
@@ -73,14 +82,14 @@ class DialogStore:
         self.counters = counters
         self.cluster = cluster  # sharing tag state; None if this node is active for everything
         # Called on each state change with the key, the old state and the new record.
-        self.watcher: Callable[[bytes, int, bytes], None] | None = None
+        self.on_state_change: Callable[[bytes, int, bytes], None] | None = None
         self.wall = 0
         self.wall_ms = 0
         self.next_id = 0
         self.ids_end = 0
-        self.owed: deque[Callable[[], object]] = deque(maxlen=OWED)
-        self.awaiting: deque[Callable[[], object]] = deque(maxlen=OWED)
-        self.pay_at = 0.0
+        self.retry_queue: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_RETRIES)
+        self.replication_waiters: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_RETRIES)
+        self.next_retry_at = 0.0
 
     def set_time(self, wall_ms: int) -> None:
         """Set the wall clock time for the current loop iteration."""
@@ -90,25 +99,25 @@ class DialogStore:
     def new_did(self) -> bytes:
         """Return a new unique dialog ID, as the 16 bytes stored in a record."""
         if self.next_id == self.ids_end:
-            self.next_id = self.table.take_ids()
+            self.next_id = self.table.reserve_id_block()
             self.ids_end = self.next_id + BLOCK
-        made = blank(16)
+        made = zeroed_buffer(16)
         p = made
         put_u64(p, 0, self.next_id)
         put_u32(p, 8, self.table.id_epoch())
         put_u16(p, 12, self.rules.node)
         self.next_id += 1
-        return fixed(made)
+        return frozen_copy(made)
 
     def read(self, key: bytes) -> tuple[bytes | None, int]:
         """Return a key's encoded record and commit stamp, or (None, 0) if absent or corrupt."""
         payload = self.table.read(key)
-        if payload is not None and not is_sound(payload):
+        if payload is not None and not is_well_formed(payload):
             self.counters.add(CORRUPT_RECORDS, 1)
             return None, 0
-        return payload, self.table.seen
+        return payload, self.table.last_read_stamp
 
-    def acts(self, payload: bytes) -> bool:
+    def is_responsible_for(self, payload: bytes) -> bool:
         """Return True if this node is responsible for a dialog's pings, timeout, CDR and removal.
 
         A dialog with a sharing tag belongs to the node that is active for the tag. One without a
@@ -120,52 +129,65 @@ class DialogStore:
         """
         if self.cluster is None:
             return True
-        tag = string(payload, SHARING_TAG)
+        tag = dialog_string(payload, SHARING_TAG)
         p = payload
         owner = get_u16(p, AT_OWNER)
-        is_open = self.rules.anycast and not get_u32(p, AT_FLAGS) & SEALED
-        if is_open and get_u32(p, AT_DUE) > self.wall - LATE_S:
+        is_open = self.rules.anycast and not get_u32(p, AT_FLAGS) & CDR_STARTED
+        if is_open and get_u32(p, AT_DUE) > self.wall - ANYCAST_TAKEOVER_S:
             owner = get_u16(p, AT_NODE)
-        if self.cluster.acts_for(tag, owner):
+        if self.cluster.is_responsible_for(tag, owner):
             return True
         return is_abandoned(payload, self.wall) and not self.cluster.has_tag(tag)
 
-    def acting_since(self, payload: bytes) -> int:
+    def sharing_tag_epoch(self, payload: bytes) -> int:
         """Return the epoch of a dialog's sharing tag, which changes when another node takes
         over.
         """
-        return 0 if self.cluster is None else self.cluster.epoch(string(payload, SHARING_TAG))
+        return (
+            0
+            if self.cluster is None
+            else self.cluster.tag_epoch(dialog_string(payload, SHARING_TAG))
+        )
 
-    def sealed(self, draft: bytearray, floor: int) -> bytes:
+    def with_new_version(self, draft: bytearray, floor: int) -> bytes:
         """Return a modified record with a new version above `floor` and this node as its owner."""
         p = draft
         put_u16(p, AT_OWNER, self.rules.node)
         put_u64(p, AT_VERSION, self.clock.tick(self.wall_ms, floor))
-        return fixed(draft)
+        return frozen_copy(draft)
 
     def write(self, key: bytes, stamp: int, payload: bytes) -> int:
-        """Commit a record and return its new stamp, 0 on a conflict, or `REFUSED` on an error."""
+        """Commit a record and return its new stamp, 0 on a conflict, or `WRITE_FAILED` on an
+        error.
+        """
         p = payload
         try:
             if not self.table.commit(
-                key, stamp, payload, get_u32(p, AT_DUE), units_of(p[AT_STATE])
+                key, stamp, payload, get_u32(p, AT_DUE), gauge_units(p[AT_STATE])
             ):
                 return 0
         except ShmError as error:
-            self.count(error)
-            return REFUSED
-        return self.table.committed
+            self.count_commit_error(error)
+            return WRITE_FAILED
+        return self.table.last_commit_stamp
 
-    def let_go(self, key: bytes, stamp: int, payload: bytes) -> bool:
+    def release_ended(self, key: bytes, stamp: int, payload: bytes) -> bool:
         """Remove an ended dialog, or replace it with a tombstone if dialogs are replicated.
 
         Return False if the record has changed in the meantime.
         """
         if not self.rules.replicated:
             return self.remove(key, stamp)
-        return self.write(key, stamp, self.sealed(buried(payload), version_of(payload))) > REFUSED
+        return (
+            self.write(
+                key,
+                stamp,
+                self.with_new_version(make_dialog_tombstone(payload), version_of(payload)),
+            )
+            > WRITE_FAILED
+        )
 
-    def clear(self, key: bytes) -> bool:
+    def release_if_finished(self, key: bytes) -> bool:
         """Release an ended dialog that needs no cleanup; return False if it needs attention.
 
         True does not guarantee removal, because the record may have changed in the meantime.
@@ -173,32 +195,32 @@ class DialogStore:
         payload, stamp = self.read(key)
         if payload is None or payload[AT_STATE] != DELETED:
             return False
-        if get_u32(payload, AT_FLAGS) & UNFINISHED or not self.acts(payload):
+        if get_u32(payload, AT_FLAGS) & CLEANUP_PENDING or not self.is_responsible_for(payload):
             return False
-        self.let_go(key, stamp, payload)
+        self.release_ended(key, stamp, payload)
         return True
 
-    def owe(self, change: Callable[[], object]) -> None:
+    def queue_retry(self, change: Callable[[], object]) -> None:
         """Queue a change whose commit failed, to be retried later."""
-        self.owed.append(change)
+        self.retry_queue.append(change)
 
-    def await_record(self, change: Callable[[], object]) -> None:
+    def retry_until_replicated(self, change: Callable[[], object]) -> None:
         """Queue a change to be retried until its dialog has been replicated to this node."""
-        self.awaiting.append(change)
+        self.replication_waiters.append(change)
 
-    def pay(self, now: float) -> None:
+    def run_retries(self, now: float) -> None:
         """Retry the queued changes, stopping at the first failed commit because lock waits are
         slow.
         """
-        if now < self.pay_at or not (self.owed or self.awaiting):
+        if now < self.next_retry_at or not (self.retry_queue or self.replication_waiters):
             return
-        self.pay_at = now + PAY_AGAIN_S
-        for _ in range(min(len(self.awaiting), TRIED_AT_ONCE)):
-            self.awaiting.popleft()()
-        for _ in range(len(self.owed)):
-            before = len(self.owed)
-            self.owed.popleft()()
-            if len(self.owed) == before:
+        self.next_retry_at = now + RETRY_INTERVAL_S
+        for _ in range(min(len(self.replication_waiters), RETRY_BATCH_SIZE)):
+            self.replication_waiters.popleft()()
+        for _ in range(len(self.retry_queue)):
+            before = len(self.retry_queue)
+            self.retry_queue.popleft()()
+            if len(self.retry_queue) == before:
                 return
 
     def remove(self, key: bytes, stamp: int) -> bool:
@@ -206,10 +228,10 @@ class DialogStore:
         try:
             return self.table.commit(key, stamp, None, 0, 0)
         except ShmError as error:
-            self.count(error)
+            self.count_commit_error(error)
             return False
 
-    def count(self, error: ShmError) -> None:
+    def count_commit_error(self, error: ShmError) -> None:
         """Increment the counter for a failed commit."""
         timeout = isinstance(error, LockTimeout)
         self.counters.add(LOCK_TIMEOUTS if timeout else DIALOG_COMMITS_REFUSED, 1)
@@ -225,6 +247,6 @@ def is_abandoned(payload: bytes, wall: int) -> bool:
     p = payload
     due = get_u32(p, AT_DUE)
     answered = p[AT_STATE] == CONFIRMED or p[AT_STATE] == CONFIRMED_NA
-    if answered and not get_u32(p, AT_FLAGS) & END_WANTED:
+    if answered and not get_u32(p, AT_FLAGS) & END_REQUESTED:
         due = get_u32(p, AT_TIMEOUT)
-    return 0 < due <= wall - PATIENCE_S
+    return 0 < due <= wall - ABANDONED_AFTER_S

@@ -7,90 +7,90 @@ from __future__ import annotations
 
 from functools import partial
 
-from proxy.dialog.bridge import plan_in
+from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AT_FLAGS, END_WANTED, JOINT
-from proxy.dialog.record import is_sound
-from proxy.dialog.replica import is_buried
+from proxy.dialog.layout import AT_FLAGS, END_REQUESTED, HAS_BRIDGE_STATE
+from proxy.dialog.record import is_well_formed
+from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import version_of
-from proxy.dialog.tracker import Tracker
+from proxy.dialog.tracker import DialogTracker
 from proxy.errors import LockTimeout
 from proxy.limits.counters import DIALOGS_FORGOTTEN, LOCK_TIMEOUTS, PROFILE_MEMBERS_SWEPT
-from proxy.shm.in_parts import in_parts
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.words import get_u32
 
-KEYS_AT_A_TIME = 64
-MEMBERS_AT_A_TIME = 200
-GROUPS_AT_A_TIME = 5_000
-GRAVES_AT_A_TIME = 200
-CROWDED = 4  # the table is nearly full when less than 1/4 of it is free
-CROWDED_S = 1  # minimum tombstone age, to give reachable nodes time to receive it
+KEY_BATCH_SIZE = 64
+MEMBER_BATCH_SIZE = 200
+GROUP_BATCH_SIZE = 5_000
+TOMBSTONE_BATCH_SIZE = 200
+MIN_FREE_DIVISOR = 4  # the table is nearly full when less than 1/4 of it is free
+MIN_TOMBSTONE_AGE_S = 1  # minimum tombstone age, to give reachable nodes time to receive it
 VERSIONS_PER_SECOND = 1000 << 16
-SETTLING_S = 5  # newer members are skipped, because their dialog may not be stored yet
+NEW_MEMBER_GRACE_S = 5  # newer members are skipped, because their dialog may not be stored yet
 REQUEST_TIMEOUT = 408
 
 
-class Sweep:
+class DialogSweep:
     """Incremental sweep over the dialogs and the profile members.
 
     Subclasses decide what happens to due dialogs. By default a dialog ends when its lifetime
     expires, and an ended dialog is removed.
     """
 
-    def __init__(self, tracker: Tracker) -> None:
+    def __init__(self, tracker: DialogTracker) -> None:
         self.tracker = tracker
         self.member_cursor = 0
-        self.grave_cursor = 0
+        self.tombstone_cursor = 0
         self.group_cursor = 0
 
-    def acts(self, dialog: Dialog) -> bool:
+    def is_responsible_for(self, dialog: Dialog) -> bool:
         """Return True if this node is responsible for a dialog."""
-        return self.tracker.store.acts(dialog.payload)
+        return self.tracker.store.is_responsible_for(dialog.payload)
 
-    def due_live(self, dialog: Dialog) -> None:
+    def on_live_dialog_due(self, dialog: Dialog) -> None:
         """Handle a live dialog that is due; by default, end it with a lifetime timeout."""
         dialog.end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0)
 
-    def due_ended(self, dialog: Dialog) -> None:
+    def on_ended_dialog_due(self, dialog: Dialog) -> None:
         """Handle an ended dialog that has been kept long enough; by default, release it."""
-        self.tracker.store.let_go(dialog.key, dialog.stamp, dialog.payload)
+        self.tracker.store.release_ended(dialog.key, dialog.stamp, dialog.payload)
 
-    def take_breath(self) -> None:
+    def on_batch_done(self) -> None:
         """Hook called after each batch of dialogs; does nothing by default."""
 
     def sweep(self) -> int:
         """Process all dialogs that are due and return their number."""
         store = self.tracker.store
         seen = 0
-        for keys in in_parts(partial(store.table.due, store.wall), KEYS_AT_A_TIME):
+        for keys in iter_batches(partial(store.table.scan_expired, store.wall), KEY_BATCH_SIZE):
             for key in keys:
-                self.see_to(key)
+                self.process_due_dialog(key)
             seen += len(keys)
-            self.take_breath()
+            self.on_batch_done()
         return seen
 
-    def see_to(self, key: bytes) -> None:
+    def process_due_dialog(self, key: bytes) -> None:
         """Process one dialog that is due."""
-        dialog = self.tracker.open(key)
+        dialog = self.tracker.get_dialog(key)
         if dialog is None:
-            self.tracker.discard(key)
-        elif not self.acts(dialog):
+            self.tracker.discard_corrupt(key)
+        elif not self.is_responsible_for(dialog):
             return  # the responsible node advances its deadline
-        elif dialog.state <= DialogState.EARLY and not is_seen_to(dialog):
+        elif dialog.state <= DialogState.EARLY and not needs_worker(dialog):
             dialog.end(DialogEvent.GONE, EndReason.SETUP_TIMEOUT, REQUEST_TIMEOUT)
         elif dialog.is_live:
-            self.due_live(dialog)
+            self.on_live_dialog_due(dialog)
         else:
-            self.due_ended(dialog)
+            self.on_ended_dialog_due(dialog)
 
     @property
-    def is_crowded(self) -> bool:
+    def is_table_nearly_full(self) -> bool:
         """True if more than three quarters of the dialog table is in use."""
         table = self.tracker.store.table
-        return CROWDED * table.count > (CROWDED - 1) * table.capacity
+        return MIN_FREE_DIVISOR * table.count > (MIN_FREE_DIVISOR - 1) * table.capacity
 
-    def sweep_graves(self, before: int) -> int:
+    def sweep_tombstones(self, before: int) -> int:
         """Delete a batch of dialog tombstones with versions below `before`; return the count.
 
         If the table is nearly full, newer tombstones are deleted too. A node that was unreachable
@@ -99,12 +99,12 @@ class Sweep:
         store = self.tracker.store
         table = store.table
         settled = before
-        if self.is_crowded:
-            before = max(before, (store.wall - CROWDED_S) * VERSIONS_PER_SECOND)
-        rows, self.grave_cursor = table.scan(self.grave_cursor, GRAVES_AT_A_TIME)
+        if self.is_table_nearly_full:
+            before = max(before, (store.wall - MIN_TOMBSTONE_AGE_S) * VERSIONS_PER_SECOND)
+        rows, self.tombstone_cursor = table.scan(self.tombstone_cursor, TOMBSTONE_BATCH_SIZE)
         removed = 0
         for key, seen in rows:
-            if is_sound(seen) and is_buried(seen) and version_of(seen) < before:
+            if is_well_formed(seen) and is_dialog_tombstone(seen) and version_of(seen) < before:
                 payload, stamp = store.read(key)
                 if payload == seen and store.remove(key, stamp):
                     removed += 1
@@ -116,17 +116,19 @@ class Sweep:
         """Remove profile members whose dialog has ended and return their number."""
         store = self.tracker.store
         table = store.profiles.table
-        rows, self.member_cursor = table.rows(self.member_cursor, MEMBERS_AT_A_TIME)
+        rows, self.member_cursor = table.scan_members(self.member_cursor, MEMBER_BATCH_SIZE)
         removed = 0
         try:
             for member, key, did, dialog_hash, joined_at in rows:
                 if not key:
-                    table.mend_member(member)
-                elif joined_at + SETTLING_S <= store.wall and not self.tracker.is_live(
+                    table.free_abandoned_slot(member)
+                elif joined_at + NEW_MEMBER_GRACE_S <= store.wall and not self.tracker.is_live(
                     did, dialog_hash
                 ):
                     removed += table.leave(key, did, store.wall)
-            self.group_cursor = table.mend_groups(self.group_cursor, GROUPS_AT_A_TIME, store.wall)
+            self.group_cursor = table.free_empty_groups(
+                self.group_cursor, GROUP_BATCH_SIZE, store.wall
+            )
         except LockTimeout:  # the next sweep retries
             store.counters.add(LOCK_TIMEOUTS, 1)
         if removed:
@@ -134,7 +136,9 @@ class Sweep:
         return removed
 
 
-def is_seen_to(dialog: Dialog) -> bool:
+def needs_worker(dialog: Dialog) -> bool:
     """Return True if a worker must handle a dialog: its end was requested or it has a transfer."""
     flags = get_u32(dialog.payload, AT_FLAGS)
-    return bool(flags & END_WANTED) or (flags & JOINT > 0 and plan_in(dialog.payload) is not None)
+    return bool(flags & END_REQUESTED) or (
+        flags & HAS_BRIDGE_STATE > 0 and read_transfer_state(dialog.payload) is not None
+    )

@@ -14,190 +14,214 @@ import cython
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import (
-    LATER,
+    EXTENSIONS,
     LEG_CALLER_GENERATED,
     LEG_ROUTES,
     LEG_TAG,
     ROUTES,
 )
-from proxy.dialog.record import find_leg, leg_string, string
-from proxy.limits.bounds import DIALOG_LEGS
-from proxy.shm.named_values import listed, pairs, value_of
+from proxy.dialog.record import dialog_string, find_leg, leg_string
+from proxy.limits.bounds import MAX_DIALOG_LEGS
+from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
 from proxy.sip.headers import split_commas
 from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
     from proxy.shm.words import get_u32
-    from proxy.sip.grammar import PARAM, cut, find_text, holds, span_param
+    from proxy.sip.grammar import PARAM, contains_text, find_text, slice_bytes, span_param
 
-TRACKED = b"t"  # flag: the call has a dialog record
-USERS = b"u"  # flag: Contacts keep their user part
-NAMED = b"n"  # flag: our parameters are encoded in the user part
-BETWEEN = b"b"  # flag: B2BUA mode, with our own tags and CSeq numbers
-LETTERS = TRACKED + USERS + NAMED + BETWEEN
-USED = b"\0"  # key suffix after a callee's tag: its CSeq offset, set by its first request
+FLAG_TRACKED = b"t"  # flag: the call has a dialog record
+FLAG_KEEP_USER = b"u"  # flag: Contacts keep their user part
+FLAG_PARAMS_IN_USER = b"n"  # flag: our parameters are encoded in the user part
+FLAG_B2BUA = b"b"  # flag: B2BUA mode, with our own tags and CSeq numbers
+FLAG_LETTERS = FLAG_TRACKED + FLAG_KEEP_USER + FLAG_PARAMS_IN_USER + FLAG_B2BUA
+# key suffix after a callee's tag: its CSeq offset, set by its first request
+CSEQ_OFFSET_SUFFIX = b"\0"
 TO_CALLER = b"1"
 TO_CALLEE = b"2"
-HIDDEN_TEXTS = 5
+HIDING_FIELD_COUNT = 5
 
 
-class Hidden:
+class HidingState:
     """Topology hiding state of one dialog.
 
     `flags` holds the flag letters, then the caller's CSeq offset, then a slash and the callee's
     CSeq offset. The offsets make each party's first request appear with CSeq 1.
 
-    `prefix` is the prefix of the callee's Call-ID, if it gets a separate one. `ours` holds our own
-    Route values, the one facing the callee first. `to_caller` and `to_callee` are the route sets
-    beyond this server. These three are comma-separated header values.
+    `call_id_prefix` is the prefix of the callee's Call-ID, if it gets a separate one. `own_routes`
+    holds our own Route values, the one facing the callee first. `routes_to_caller` and
+    `routes_to_callee` are the route sets beyond this server. These three are comma-separated header
+    values.
     """
 
     def __init__(
         self,
         flags: bytes = b"",
-        prefix: bytes = b"",
-        ours: bytes = b"",
-        to_caller: bytes = b"",
-        to_callee: bytes = b"",
+        call_id_prefix: bytes = b"",
+        own_routes: bytes = b"",
+        routes_to_caller: bytes = b"",
+        routes_to_callee: bytes = b"",
     ) -> None:
         self.flags = flags
-        self.prefix = prefix
-        self.ours = ours
-        self.to_caller = to_caller
-        self.to_callee = to_callee
-        self.is_tracked = holds(flags, TRACKED)
-        self.stands_between = holds(flags, BETWEEN)  # we use our own tags and CSeq numbers
+        self.call_id_prefix = call_id_prefix
+        self.own_routes = own_routes
+        self.routes_to_caller = routes_to_caller
+        self.routes_to_callee = routes_to_callee
+        self.is_tracked = contains_text(flags, FLAG_TRACKED)
+        self.is_b2bua = contains_text(flags, FLAG_B2BUA)  # we use our own tags and CSeq numbers
         # Each leg has its own session timer, which needs a dialog record to store the refresher.
-        self.has_timers = self.stands_between and self.is_tracked
+        self.has_timers = self.is_b2bua and self.is_tracked
 
-    def texts(self) -> list[bytes]:
+    def to_fields(self) -> list[bytes]:
         """Return the constructor arguments, for serialization."""
-        return [self.flags, self.prefix, self.ours, self.to_caller, self.to_callee]
+        return [
+            self.flags,
+            self.call_id_prefix,
+            self.own_routes,
+            self.routes_to_caller,
+            self.routes_to_callee,
+        ]
 
     def did(self) -> bytes:
         """Return the dialog ID carried in our Route."""
-        return parameter_in(self.ours, b";did=")
+        return find_parameter_value(self.own_routes, b";did=")
 
-    def is_uncounted(self) -> bool:
+    def needs_callee_cseq_offset(self) -> bool:
         """Return True if the callee's CSeq offset still has to be set by its first request."""
-        return self.has_timers and not holds(self.flags, b"/")
+        return self.has_timers and not contains_text(self.flags, b"/")
 
-    def shift(self, to_callee: bool) -> int:
+    def cseq_offset(self, to_callee: bool) -> int:
         """Return the offset subtracted from CSeq numbers sent to the callee or the caller."""
-        if not self.stands_between:
+        if not self.is_b2bua:
             return 0
-        of_caller, _, of_callee = self.flags.strip(LETTERS).partition(b"/")
+        of_caller, _, of_callee = self.flags.strip(FLAG_LETTERS).partition(b"/")
         return int((of_caller if to_callee else of_callee) or 0)
 
 
-def hidden_with(record: DialogRecord, callee: Leg) -> Hidden | None:
+def hiding_state_of_leg(record: DialogRecord, callee: Leg) -> HidingState | None:
     """Return the topology hiding state of a callee leg, or None if hiding is not used."""
-    return _hidden(record.hidden, callee.tag, record.caller.routes, callee.routes)
+    return _parse_hiding_state(
+        record.topology_hiding, callee.tag, record.caller.routes, callee.routes
+    )
 
 
-def hidden_in(payload: bytes, leg: int) -> Hidden | None:
+def read_hiding_state(payload: bytes, leg: int) -> HidingState | None:
     """Return a leg's topology hiding state from an encoded record, or None if not used."""
-    notes = notes_in(payload)
+    notes = read_hiding_field(payload)
     if not notes:
         return None
-    ways = string(payload, ROUTES), leg_string(payload, leg, LEG_ROUTES)
-    return _hidden(notes, leg_string(payload, leg, LEG_TAG), ways[0], ways[1])
+    ways = dialog_string(payload, ROUTES), leg_string(payload, leg, LEG_ROUTES)
+    return _parse_hiding_state(notes, leg_string(payload, leg, LEG_TAG), ways[0], ways[1])
 
 
-def is_between(payload: bytes) -> bool:
+def is_b2bua_record(payload: bytes) -> bool:
     """Return True if an encoded dialog record is in B2BUA mode."""
-    return holds((value_of(notes_in(payload), b"") or b"").partition(b" ")[0], BETWEEN)
+    return contains_text(
+        (find_pair_value(read_hiding_field(payload), b"") or b"").partition(b" ")[0], FLAG_B2BUA
+    )
 
 
-def notes_in(payload: bytes) -> bytes:
+def read_hiding_field(payload: bytes) -> bytes:
     """Return the topology hiding field of an encoded record.
 
     It is a list keyed by callee tag; the entry with an empty key applies to all callees.
     """
-    return value_of(string(payload, LATER), b"hidden") or b""
+    return find_pair_value(dialog_string(payload, EXTENSIONS), b"hidden") or b""
 
 
-def _hidden(notes: bytes, tag: bytes, to_caller: bytes, to_callee: bytes) -> Hidden | None:
-    ours = value_of(notes, tag)
+def _parse_hiding_state(
+    notes: bytes, tag: bytes, to_caller: bytes, to_callee: bytes
+) -> HidingState | None:
+    ours = find_pair_value(notes, tag)
     if ours is None:
         return None
-    flags, _, prefix = (value_of(notes, b"") or b"").partition(b" ")
-    used = value_of(notes, tag + USED) or b""
-    return Hidden(flags + used, prefix, ours, to_caller, to_callee)
+    flags, _, prefix = (find_pair_value(notes, b"") or b"").partition(b" ")
+    used = find_pair_value(notes, tag + CSEQ_OFFSET_SUFFIX) or b""
+    return HidingState(flags + used, prefix, ours, to_caller, to_callee)
 
 
-def nameless(hidden: Hidden) -> Hidden:
+def hiding_state_for_bridge(hidden: HidingState) -> HidingState:
     """Return a copy of the hiding state for a party in a bridged call.
 
     The routes stay hidden, but the party keeps its own Call-ID, tags and CSeq numbers.
     """
-    return Hidden(TRACKED, b"", hidden.ours, hidden.to_caller, hidden.to_callee)
+    return HidingState(
+        FLAG_TRACKED, b"", hidden.own_routes, hidden.routes_to_caller, hidden.routes_to_callee
+    )
 
 
-def noted(payload: bytes, tag: bytes, hidden: Hidden, call_id: bytes) -> dict[bytes, bytes]:
+def hiding_state_update(
+    payload: bytes, tag: bytes, hidden: HidingState, call_id: bytes
+) -> dict[bytes, bytes]:
     """Return the extension fields that store a callee's hiding state and rewritten Call-ID.
 
     Return an empty dict if the record already contains them.
     """
-    notes = notes_in(payload)
-    if value_of(notes, tag) == hidden.ours:
+    notes = read_hiding_field(payload)
+    if find_pair_value(notes, tag) == hidden.own_routes:
         return {}
-    known = dict(pairs(notes))
+    known = dict(decode_pairs(notes))
     # drop untracked early dialogs so that they cannot fill the record
-    if len(known) > 2 * DIALOG_LEGS:
+    if len(known) > 2 * MAX_DIALOG_LEGS:
         for name in list(known):
-            if find_leg(payload, name.removesuffix(USED)) < 0:
+            if find_leg(payload, name.removesuffix(CSEQ_OFFSET_SUFFIX)) < 0:
                 del known[name]
-    known |= {b"": hidden.flags + b" " + hidden.prefix, tag: hidden.ours}
-    return {b"hidden": listed([*known.items()])} | ({b"call_id": call_id} if call_id else {})
+    known |= {b"": hidden.flags + b" " + hidden.call_id_prefix, tag: hidden.own_routes}
+    return {b"hidden": encode_pairs([*known.items()])} | ({b"call_id": call_id} if call_id else {})
 
 
-def counted(payload: bytes, leg: int, number: int) -> dict[bytes, bytes]:
+def cseq_offset_update(payload: bytes, leg: int, number: int) -> dict[bytes, bytes]:
     """Return the extension fields that store a callee's CSeq offset from its first request.
 
     If this server has already sent a request on the callee's behalf, the offset is 0.
     """
-    known = dict(pairs(notes_in(payload)))
-    name = leg_string(payload, leg, LEG_TAG) + USED
+    known = dict(decode_pairs(read_hiding_field(payload)))
+    name = leg_string(payload, leg, LEG_TAG) + CSEQ_OFFSET_SUFFIX
     if name in known:
         return {}
     is_first = get_u32(payload, leg + LEG_CALLER_GENERATED) == 0
-    return {b"hidden": listed([*known.items(), (name, b"/%d" % (number - 1 if is_first else 0))])}
+    return {
+        b"hidden": encode_pairs([*known.items(), (name, b"/%d" % (number - 1 if is_first else 0))])
+    }
 
 
-def contact_here(hidden: Hidden, side: bytes, contact: bytes, info: bytes = b"") -> bytes:
+def build_hiding_contact(
+    hidden: HidingState, side: bytes, contact: bytes, info: bytes = b""
+) -> bytes:
     """Return the Contact that points to this server and replaces `contact` of party `side`.
 
     `info` is the URI parameter that identifies the call if there is no dialog record.
     """
-    route = hidden.ours
-    if holds(route, b","):  # use the address that the recipient knows us by
+    route = hidden.own_routes
+    if contains_text(route, b","):  # use the address that the recipient knows us by
         route = split_commas(route)[0 if side == TO_CALLER else -1]
     place = route[len(b"<sip:") : route.index(b";lr")].removesuffix(b":5060")
-    user = parse_uri(contact).user if contact and holds(hidden.flags, USERS) else b""
-    if info or not hidden.stands_between:
+    user = (
+        parse_uri(contact).user if contact and contains_text(hidden.flags, FLAG_KEEP_USER) else b""
+    )
+    if info or not hidden.is_b2bua:
         info = (info or b";did=" + hidden.did()) + b";th=" + side
-    if holds(hidden.flags, NAMED):
+    if contains_text(hidden.flags, FLAG_PARAMS_IN_USER):
         named = info.replace(b";", b".").replace(b"=", b".")
         user, info = (user + named).removeprefix(b"."), b""
     return b"<sip:" + (user + b"@" if user else b"") + place + info + b">"
 
 
-def parameter_in(text: bytes, name: bytes) -> bytes:
+def find_parameter_value(text: bytes, name: bytes) -> bytes:
     """Return the value that follows `name` (such as `;did=`) in `text`, or empty bytes."""
     start = find_text(text, name)
     if start < 0:
         return b""
     start += len(name)
-    return cut(text, start, span_param(text, start, len(text), PARAM))
+    return slice_bytes(text, start, span_param(text, start, len(text), PARAM))
 
 
-def with_parameters(uri: bytes) -> bytes:
+def restore_hiding_parameters(uri: bytes) -> bytes:
     """Move hiding parameters from a URI's user part back into URI parameters.
 
     Any other URI is returned unchanged.
     """
-    if not holds(uri, b".th."):
+    if not contains_text(uri, b".th."):
         return uri
     named, _, place = uri.partition(b"@")
     named, _, side = named.rpartition(b".th.")

@@ -24,41 +24,49 @@ from proxy.dialog.layout import (
     AT_FLAGS,
     AT_INVITE_CSEQ,
     AT_STATE,
-    CALLER_DESCRIBED,
     CANCELLED,
-    JOINT,
-    REFUSED,
-    SEALED,
-    WRITTEN,
+    CDR_STARTED,
+    CDR_WRITTEN,
+    HAS_BRIDGE_STATE,
+    STORE_CALLER_SDP,
+    WRITE_FAILED,
 )
-from proxy.dialog.record import begin, did_of, did_text, find_leg, is_sound, key_of
-from proxy.dialog.route_set import routes_to_caller, target_of
+from proxy.dialog.record import (
+    dialog_key,
+    did_of,
+    did_text,
+    find_leg,
+    is_well_formed,
+    new_dialog_record,
+)
+from proxy.dialog.route_set import remote_target, routes_to_caller
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import DialogStore, version_of
-from proxy.dialog.transitions import description_kept
-from proxy.dialog.unreplicated import untold_call
-from proxy.errors import Dispatched
+from proxy.dialog.transitions import storable_sdp
+from proxy.dialog.unreplicated import placeholder_dialog
+from proxy.errors import PolicyAborted
 from proxy.limits.bounds import DIALOG_URI_BYTES
 from proxy.limits.counters import DIALOGS_UNTRACKED, PROCESSED_DIALOGS
-from proxy.shm.mixing import fnv1a, mix
-from proxy.shm.opensips_hash import shared_did
+from proxy.shm.mixing import fnv1a, mix64
+from proxy.shm.opensips_hash import shared_dialog_id
 from proxy.sip.message import Message
 
 if not cython.compiled:
     from proxy.shm.words import get_u32, get_u64
-    from proxy.sip.grammar import cut
+    from proxy.sip.grammar import slice_bytes
 
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
 URI_BYTES = DIALOG_URI_BYTES
 NOTHING = b""
 COOKIE = b"z9hG4bK"
-LOW = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
-ATTEMPTS = 8
-REPEATED_MS = 32_000  # 64*T1: how long an INVITE may be retransmitted after its response
+U32_MASK = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
+MAX_COMMIT_ATTEMPTS = 8
+# 64*T1: how long an INVITE may be retransmitted after its response
+RETRANSMISSION_WINDOW_MS = 32_000
 
 
-class Tracker:
+class DialogTracker:
     """Creates and looks up the dialogs of the calls that one process handles."""
 
     def __init__(self, store: DialogStore) -> None:
@@ -85,39 +93,43 @@ class Tracker:
         failed meanwhile, it restarts with the same dialog ID. Any other INVITE is a separate call
         even with the same Call-ID and tag, including a second branch forked upstream.
 
-        Raise `Dispatched` for a late retransmission that needs no response.
+        Raise `PolicyAborted` for a late retransmission that needs no response.
         """
         store = self.store
-        key = key_of(invite.call_id, invite.from_tag)
+        key = dialog_key(invite.call_id, invite.from_tag)
         branch = self.branch_hash(invite.branch, invite.request_uri)
-        for _ in range(ATTEMPTS):
-            did = store.table.for_opensips(store.new_did(), invite.call_id)
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            did = store.table.to_opensips_id(store.new_did(), invite.call_id)
             if store.rules.anycast:
-                did = shared_did(did, mix(fnv1a(invite.call_id, branch ^ invite.cseq)) & LOW)
+                did = shared_dialog_id(
+                    did, mix64(fnv1a(invite.call_id, branch ^ invite.cseq)) & U32_MASK
+                )
             beside = False
             payload, stamp = store.read(key)
             if payload is not None:
-                if not flags & JOINT and is_late(payload, invite.cseq, branch, store.wall_ms):
-                    raise Dispatched
-                if is_same(payload, invite.cseq, branch):
+                if not flags & HAS_BRIDGE_STATE and is_late_retransmission(
+                    payload, invite.cseq, branch, store.wall_ms
+                ):
+                    raise PolicyAborted
+                if is_retransmitted_invite(payload, invite.cseq, branch):
                     if payload[AT_STATE] != DELETED:
                         return make_dialog(store, key, payload, stamp)
                     did = did_of(payload)
                 elif payload[AT_STATE] != DELETED:
                     beside = True  # a live call must never be overwritten
                     stamp = 0
-                elif get_u32(payload, AT_FLAGS) & WRITTEN:
+                elif get_u32(payload, AT_FLAGS) & CDR_WRITTEN:
                     pass  # a tombstone can be overwritten
-                elif self._put_aside(key, payload, stamp):
+                elif self._move_ended_dialog(key, payload, stamp):
                     stamp = 0
                 else:
                     break
-            made = self._begun(
+            made = self._build_record(
                 invite, did, payload, branch, socket, flags, lifetime, source, reached, tag, later
             )
             place = key + b"\0" + did_text(made) if beside else key
             stamp = store.write(place, stamp, made)
-            if stamp > REFUSED:
+            if stamp > WRITE_FAILED:
                 store.counters.add(PROCESSED_DIALOGS, 1)
                 return make_dialog(store, place, made, stamp)
             if stamp:
@@ -125,27 +137,27 @@ class Tracker:
         store.counters.add(DIALOGS_UNTRACKED, 1)
         return None
 
-    def find(self, message: Message, did: bytes = NOTHING) -> Dialog | None:
+    def match_dialog(self, message: Message, did: bytes = NOTHING) -> Dialog | None:
         """Return the dialog and leg that an in-dialog message belongs to, or None.
 
         If `did` is given, only the dialog with that ID matches.
         """
         if not message.to_tag:
             return None
-        found = self._leg_of(message, message.from_tag, message.to_tag, True, did)
+        found = self._match_leg(message, message.from_tag, message.to_tag, True, did)
         if found is None:
-            found = self._leg_of(message, message.to_tag, message.from_tag, False, did)
-        if found is None and self.store.rules.replicated and is_end(message):
+            found = self._match_leg(message, message.to_tag, message.from_tag, False, did)
+        if found is None and self.store.rules.replicated and is_final_bye_response(message):
             tags = message.from_tag, message.to_tag
-            return untold_call(self.store, message.call_id, *tags)
+            return placeholder_dialog(self.store, message.call_id, *tags)
         return found
 
-    def of_invite(self, message: Message, branch: bytes, did: bytes = NOTHING) -> Dialog | None:
+    def match_invite(self, message: Message, branch: bytes, did: bytes = NOTHING) -> Dialog | None:
         """Return the dialog created by the INVITE with this `branch` or dialog ID, or None.
 
         `message` is a response to that INVITE, or the INVITE itself in a spiral.
         """
-        key = key_of(message.call_id, message.from_tag)
+        key = dialog_key(message.call_id, message.from_tag)
         payload, stamp = self.store.read(key)
         if did and (payload is None or did_text(payload) != did):
             key = key + b"\0" + did
@@ -164,28 +176,28 @@ class Tracker:
         """
         if not branch.startswith(COOKIE):
             branch = request_uri
-        return mix(fnv1a(branch, 0)) & LOW
+        return mix64(fnv1a(branch, 0)) & U32_MASK
 
-    def open(self, key: bytes) -> Dialog | None:
+    def get_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under a key, or None."""
         payload, stamp = self.store.read(key)
         return None if payload is None else make_dialog(self.store, key, payload, stamp)
 
-    def discard(self, key: bytes) -> bool:
+    def discard_corrupt(self, key: bytes) -> bool:
         """Delete the record under a key if it is corrupt; return True if it was deleted."""
-        payload, stamp = self.store.table.snapshot(key)
-        if payload is None or is_sound(payload):
+        payload, stamp = self.store.table.read_with_stamp(key)
+        if payload is None or is_well_formed(payload):
             return False
         return self.store.remove(key, stamp)
 
     def is_live(self, did: bytes, hash32: int) -> bool:
         """Return True if the dialog with this 16-byte ID and key hash exists and has not ended."""
-        for _, payload, _ in self.store.table.alike(hash32):
+        for _, payload, _ in self.store.table.bucket_records(hash32):
             if did_of(payload) == did and payload[AT_STATE] != DELETED:
                 return True
         return False
 
-    def _begun(
+    def _build_record(
         self,
         invite: Message,
         did: bytes,
@@ -213,7 +225,7 @@ class Tracker:
                 created = get_u64(before, AT_CREATED)
             elif get_u64(before, AT_CREATED) >= created:
                 created = get_u64(before, AT_CREATED) + 1
-        return begin(
+        return new_dialog_record(
             did,
             store.clock.tick(store.wall_ms, floor),
             rules.node,
@@ -224,16 +236,16 @@ class Tracker:
             invite.cseq,
             branch,
             (
-                at_most(cut(invite.data, invite.from_at[2], invite.from_at[3])),
-                at_most(cut(invite.data, invite.to_at[2], invite.to_at[3])),
-                target_of(invite),
+                truncate_uri(slice_bytes(invite.data, invite.from_at[2], invite.from_at[3])),
+                truncate_uri(slice_bytes(invite.data, invite.to_at[2], invite.to_at[3])),
+                remote_target(invite),
                 routes_to_caller(invite),
                 socket,
                 tag or rules.tag,
                 NOTHING,
                 NOTHING,
                 source,
-                description_kept(invite) if flags & CALLER_DESCRIBED else NOTHING,
+                storable_sdp(invite) if flags & STORE_CALLER_SDP else NOTHING,
                 reached,
                 NOTHING,
                 NOTHING,
@@ -241,7 +253,7 @@ class Tracker:
             ),
         )
 
-    def _leg_of(
+    def _match_leg(
         self,
         message: Message,
         caller_tag: bytes,
@@ -249,10 +261,10 @@ class Tracker:
         from_caller: bool,
         did: bytes,
     ) -> Dialog | None:
-        key = key_of(message.call_id, caller_tag)
-        found = self.open(key)
+        key = dialog_key(message.call_id, caller_tag)
+        found = self.get_dialog(key)
         if did and (found is None or found.did != did):
-            found = self.open(key + b"\0" + did)
+            found = self.get_dialog(key + b"\0" + did)
         if found is None:
             return None
         leg = find_leg(found.payload, callee_tag)
@@ -262,7 +274,7 @@ class Tracker:
         found.from_caller = from_caller
         return found
 
-    def _put_aside(self, key: bytes, payload: bytes, stamp: int) -> bool:
+    def _move_ended_dialog(self, key: bytes, payload: bytes, stamp: int) -> bool:
         """Move an ended dialog to a key of its own, so that a retried INVITE can use its key.
 
         A caller retries with the same Call-ID and tag after a 407, for example (RFC 3261 §8.1.3.5).
@@ -271,10 +283,10 @@ class Tracker:
         """
         store = self.store
         aside = store.write(key + b"\0" + did_text(payload), 0, payload)
-        return aside != REFUSED and store.remove(key, stamp)
+        return aside != WRITE_FAILED and store.remove(key, stamp)
 
 
-def is_same(payload: bytes, cseq: int, branch: int) -> bool:
+def is_retransmitted_invite(payload: bytes, cseq: int, branch: int) -> bool:
     """Return True if an INVITE with this CSeq and branch retransmits the record's INVITE.
 
     A caller that has sent the ACK does not retransmit. An ended record that was answered, or whose
@@ -287,10 +299,10 @@ def is_same(payload: bytes, cseq: int, branch: int) -> bool:
         return False
     if p[AT_STATE] != DELETED:
         return True
-    return get_u64(p, AT_ANSWERED) == 0 and not get_u32(p, AT_FLAGS) & SEALED
+    return get_u64(p, AT_ANSWERED) == 0 and not get_u32(p, AT_FLAGS) & CDR_STARTED
 
 
-def is_late(payload: bytes, cseq: int, branch: int, now_ms: int) -> bool:
+def is_late_retransmission(payload: bytes, cseq: int, branch: int, now_ms: int) -> bool:
     """Return True for a late INVITE retransmission of a recently answered or cancelled call.
 
     The worker or node that saw the response would absorb it (RFC 6026 §7.1), but may have died.
@@ -302,14 +314,14 @@ def is_late(payload: bytes, cseq: int, branch: int, now_ms: int) -> bool:
     if p[AT_STATE] == DELETED and get_u32(p, AT_FLAGS) & CANCELLED:
         since = get_u64(p, AT_ENDED)
     is_over = p[AT_STATE] == CONFIRMED or p[AT_STATE] == DELETED
-    return is_over and since + REPEATED_MS > now_ms
+    return is_over and since + RETRANSMISSION_WINDOW_MS > now_ms
 
 
-def is_end(message: Message) -> bool:
+def is_final_bye_response(message: Message) -> bool:
     """Return True if `message` is a final response to a BYE."""
     return message.status >= 200 and message.cseq_method == "BYE"
 
 
-def at_most(uri: bytes) -> bytes:
+def truncate_uri(uri: bytes) -> bytes:
     """Truncate a URI to the maximum length that a dialog record stores."""
     return uri if len(uri) <= URI_BYTES else uri[:URI_BYTES]

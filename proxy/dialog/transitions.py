@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.deadlines import ACK_PATIENCE_S, BYE_AGAIN_S, WATCHED, next_due
+from proxy.dialog.deadlines import ACK_TIMEOUT_S, BYE_RECHECK_S, NEEDS_CHECK_FLAGS, next_check_time
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import (
     AT_ANSWERED,
@@ -23,54 +23,69 @@ from proxy.dialog.layout import (
     AT_STATE,
     AT_TIMEOUT,
     CANCELLED,
+    CDR_STARTED,
+    CLEANUP_PENDING,
     CONTACT,
-    END_WANTED,
-    HEAD,
-    LEG,
+    END_REQUESTED,
+    HEADER_BYTES,
     LEG_ANSWERED,
+    LEG_BYTES,
     LEG_CALLER_CSEQ,
     LEG_CONTACT,
     LEG_CSEQ,
-    LEG_DESCRIBED,
     LEG_DESTINATION,
     LEG_END_REASON,
     LEG_ENDED,
     LEG_FLAGS,
     LEG_HAS_BYE,
-    LEG_REACHED,
+    LEG_REAL_ADDRESS,
     LEG_ROUTES,
     LEG_SDP,
     LEG_SOCKET,
     LEG_STATE,
+    LEG_STORE_SDP,
     LEG_TAG,
     MANGLED_FROM,
     MANGLED_TO,
     RACE,
-    REACHED,
-    SEALED,
-    UNFINISHED,
+    REAL_ADDRESS,
 )
 from proxy.dialog.record import (
-    end_all,
+    dialog_string,
+    draft_with_leg,
+    end_all_legs,
     find_leg,
-    grown_by_leg,
     leg_string,
-    string,
     with_leg,
     with_leg_string,
     with_string,
 )
-from proxy.dialog.route_set import names_target, routes_to_callee, target_of
-from proxy.dialog.states import EVENTS, DialogEvent, DialogState, EndReason, flatten
+from proxy.dialog.route_set import has_contact_uri, remote_target, routes_to_callee
+from proxy.dialog.states import (
+    EVENT_COUNT,
+    DialogEvent,
+    DialogState,
+    EndReason,
+    flatten_transitions,
+)
 from proxy.dialog.store import DialogStore
-from proxy.limits.bounds import DIALOG_LEGS, DIALOG_SDP_BYTES, DIALOG_URI_BYTES
+from proxy.limits.bounds import DIALOG_SDP_BYTES, DIALOG_URI_BYTES, MAX_DIALOG_LEGS
 from proxy.sip.message import Message
-from proxy.sip.sdp import description_of
+from proxy.sip.sdp import extract_sdp
 
 if not cython.compiled:
-    from proxy.shm.words import drafted, fixed, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
+    from proxy.shm.words import (
+        frozen_copy,
+        get_u16,
+        get_u32,
+        get_u64,
+        mutable_copy,
+        put_u16,
+        put_u32,
+        put_u64,
+    )
 
-TABLE = flatten()
+TABLE = flatten_transitions()
 EARLY = int(DialogState.EARLY)
 CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
 CONFIRMED = int(DialogState.CONFIRMED)
@@ -83,18 +98,21 @@ UPSTREAM_BYE = int(EndReason.UPSTREAM_BYE)
 DOWNSTREAM_BYE = int(EndReason.DOWNSTREAM_BYE)
 # Responses to a BYE that end the dialog or its INVITE usage (RFC 5057 §5.1; for 408 and 481, RFC
 # 3261 §15.1.1). After any other failure the sender may retry.
-DIALOG_GONE = frozenset({403, 404, 405, 408, 410, 416, 480, 481, 482, 483, 484, 485, 501, 502, 604})
+DIALOG_ENDING_STATUSES = frozenset(
+    {403, 404, 405, 408, 410, 416, 480, 481, 482, 483, 484, 485, 501, 502, 604}
+)
 OK = 200
-VERSION = ord("v")  # every SDP starts with the v= line (RFC 4566 §5.1)
+SDP_FIRST_BYTE = ord("v")  # every SDP starts with the v= line (RFC 4566 §5.1)
 NOTHING = b""
-SIGN_OF_LIFE_S = 60  # minimum interval between writes that only keep an early dialog alive
+# minimum interval between writes that only keep an early dialog alive
+SETUP_REFRESH_INTERVAL_S = 60
 
 
-class Callee:
+class CalleeResponse:
     """A callee's response to an INVITE, with the socket and destination of its branch.
 
-    `contact` is the callee's Contact if it was rewritten, `reached` is its real address if that
-    differs from the Contact, and `flags` are the leg's flags.
+    `contact` is the callee's Contact if it was rewritten, `real_address` is its real address if
+    that differs from the Contact, and `flags` are the leg's flags.
     """
 
     def __init__(
@@ -103,109 +121,109 @@ class Callee:
         socket: bytes,
         destination: bytes,
         contact: bytes,
-        reached: bytes,
+        real_address: bytes,
         flags: int,
     ) -> None:
         self.response = response
         self.socket = socket
         self.destination = destination
         self.contact = contact
-        self.reached = reached
+        self.real_address = real_address
         self.flags = flags
 
 
-def description_kept(message: Message) -> bytes:
+def storable_sdp(message: Message) -> bytes:
     """Return a message's SDP, or empty bytes if it has none or it is too long to store."""
     start, end = message.body_start, message.body_end
     if start == end:
         return NOTHING
     data = message.data
-    is_whole = data[start] == VERSION  # a multipart body starts with a boundary instead
-    text = data[start:end] if is_whole else description_of(message)
+    is_whole = data[start] == SDP_FIRST_BYTE  # a multipart body starts with a boundary instead
+    text = data[start:end] if is_whole else extract_sdp(message)
     return text if len(text) <= DIALOG_SDP_BYTES else NOTHING
 
 
-def is_fresh(payload: bytes, store: DialogStore) -> bool:
+def is_setup_deadline_fresh(payload: bytes, store: DialogStore) -> bool:
     """Return True if an early dialog's setup deadline does not need extending yet."""
-    rest = store.rules.setup_seconds - SIGN_OF_LIFE_S
+    rest = store.rules.setup_seconds - SETUP_REFRESH_INTERVAL_S
     return get_u32(payload, AT_DUE) > store.wall + rest
 
 
 def after_provisional(
-    payload: bytes, store: DialogStore, did: bytes, callee: Callee
+    payload: bytes, store: DialogStore, did: bytes, callee: CalleeResponse
 ) -> bytearray | None:
     """Return the record updated for a forwarded 1xx, or None if nothing changes."""
     p = payload
     response = callee.response
     state = p[AT_STATE]
-    to = TABLE[state * EVENTS + PROVISIONAL]
+    to = TABLE[state * EVENT_COUNT + PROVISIONAL]
     tag = response.to_tag
     if not to:
         return None
     leg = find_leg(payload, tag) if tag else -1
-    if leg < 0 and tag and p[AT_LEGS] < DIALOG_LEGS:
-        draft = grown_by_leg(
+    if leg < 0 and tag and p[AT_LEGS] < MAX_DIALOG_LEGS:
+        draft = draft_with_leg(
             payload,
             EARLY,
             get_u32(p, AT_INVITE_CSEQ),
             0,
             tag,
-            callee.contact or target_of(response),
+            callee.contact or remote_target(response),
             routes_to_callee(response, did),
             callee.socket,
             callee.destination,
-            callee.reached,
+            callee.real_address,
         )
-        draft[HEAD + p[AT_LEGS] * LEG + LEG_FLAGS] = callee.flags
+        draft[HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + LEG_FLAGS] = callee.flags
     # the callee had rejected the call and is called again
     elif leg >= 0 and p[leg + LEG_STATE] == DELETED:
-        draft = drafted(payload)
+        draft = mutable_copy(payload)
         draft[leg + LEG_STATE] = EARLY
-    elif to == state and is_fresh(payload, store):
+    elif to == state and is_setup_deadline_fresh(payload, store):
         return None
     else:
-        draft = drafted(payload)
+        draft = mutable_copy(payload)
     draft[AT_STATE] = to
     put_u32(draft, AT_DUE, store.wall + store.rules.setup_seconds)
     return draft
 
 
 def after_success(
-    payload: bytes, store: DialogStore, did: bytes, callee: Callee, cancelled: bool
+    payload: bytes, store: DialogStore, did: bytes, callee: CalleeResponse, cancelled: bool
 ) -> bytearray | None:
     """Return the record updated for a forwarded 2xx, or None if nothing changes."""
     p = payload
-    response, contact, reached = callee.response, callee.contact, callee.reached
+    response, contact, reached = callee.response, callee.contact, callee.real_address
     socket, destination = callee.socket, callee.destination
     leg = find_leg(payload, response.to_tag)
-    if not contact and not (leg >= 0 and names_target(response, contact_of(payload, leg))):
-        contact = target_of(response)
+    if not contact and not (leg >= 0 and has_contact_uri(response, leg_contact(payload, leg))):
+        contact = remote_target(response)
     routes = routes_to_callee(response, did)
     event = SUCCESS
-    if get_u32(p, AT_FLAGS) & SEALED:  # the dialog can no longer be revived
+    if get_u32(p, AT_FLAGS) & CDR_STARTED:  # the dialog can no longer be revived
         return None
     if leg >= 0:
         if p[leg + LEG_FLAGS] & LEG_HAS_BYE:
             event = SUCCESS_AFTER_BYE
         if get_u64(p, leg + LEG_ANSWERED):
             return None  # a retransmission, possibly crossing the BYE
-        if not TABLE[p[leg + LEG_STATE] * EVENTS + event]:
+        if not TABLE[p[leg + LEG_STATE] * EVENT_COUNT + event]:
             return None
-        if contact and contact_of(payload, leg) != contact:
+        if contact and leg_contact(payload, leg) != contact:
             payload = with_leg_string(payload, leg, LEG_CONTACT, contact)
         if leg_string(payload, leg, LEG_ROUTES) != routes:
             payload = with_leg_string(payload, leg, LEG_ROUTES, routes)
-        if reached and leg_string(payload, leg, LEG_REACHED) != reached:
-            payload = with_leg_string(payload, leg, LEG_REACHED, reached)
-    elif p[AT_LEGS] < DIALOG_LEGS:
-        leg = HEAD + p[AT_LEGS] * LEG
+        if reached and leg_string(payload, leg, LEG_REAL_ADDRESS) != reached:
+            payload = with_leg_string(payload, leg, LEG_REAL_ADDRESS, reached)
+    elif p[AT_LEGS] < MAX_DIALOG_LEGS:
+        leg = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
         cseq = get_u32(p, AT_INVITE_CSEQ)
         tag = response.to_tag
         payload = with_leg(
             payload, CONFIRMED_NA, cseq, 0, tag, contact, routes, socket, destination, reached
         )
     else:
-        leg = spare_leg(payload)
+        leg = find_reusable_leg(payload)
         if leg < 0:
             return None
         for field, text in (
@@ -214,43 +232,43 @@ def after_success(
             (LEG_ROUTES, routes),
             (LEG_SOCKET, socket),
             (LEG_DESTINATION, destination),
-            (LEG_REACHED, reached),
+            (LEG_REAL_ADDRESS, reached),
         ):
             payload = with_leg_string(payload, leg, field, text)
-    if callee.flags & LEG_DESCRIBED:
-        payload = with_leg_string(payload, leg, LEG_SDP, description_kept(response))
-    draft = drafted(payload)
+    if callee.flags & LEG_STORE_SDP:
+        payload = with_leg_string(payload, leg, LEG_SDP, storable_sdp(response))
+    draft = mutable_copy(payload)
     draft[leg + LEG_STATE] = CONFIRMED_NA
     draft[leg + LEG_FLAGS] |= callee.flags
     put_u64(draft, leg + LEG_ANSWERED, store.wall_ms)
-    to = TABLE[p[AT_STATE] * EVENTS + event]
+    to = TABLE[p[AT_STATE] * EVENT_COUNT + event]
     if to:
-        open_up(draft, store, response.status, cancelled)
+        mark_answered(draft, store, response.status, cancelled)
     if event == SUCCESS_AFTER_BYE and store.rules.replicated:
         # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
-        return after_bye(fixed(draft), store, leg, True, 0, OK, store.wall_ms, cancelled)
+        return after_bye(frozen_copy(draft), store, leg, True, 0, OK, store.wall_ms, cancelled)
     return draft
 
 
-def contact_of(payload: bytes, leg: int) -> bytes:
+def leg_contact(payload: bytes, leg: int) -> bytes:
     """Return the stored remote target of a callee leg."""
     return leg_string(payload, leg, LEG_CONTACT)
 
 
-def spare_leg(payload: bytes) -> int:
+def find_reusable_leg(payload: bytes) -> int:
     """Return the offset of an unanswered leg that a 2xx can reuse in a full record, or -1.
 
     Otherwise a callee could create many early dialogs and then answer without being tracked or
     billed.
     """
     p = payload
-    at = HEAD + p[AT_LEGS] * LEG - LEG
-    while at >= HEAD and get_u64(p, at + LEG_ANSWERED):
-        at -= LEG
-    return at if at >= HEAD else -1
+    at = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES - LEG_BYTES
+    while at >= HEADER_BYTES and get_u64(p, at + LEG_ANSWERED):
+        at -= LEG_BYTES
+    return at if at >= HEADER_BYTES else -1
 
 
-def open_up(draft: bytearray, store: DialogStore, status: int, cancelled: bool) -> None:
+def mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled: bool) -> None:
     """Mark a call as answered by its first 2xx and start its lifetime."""
     p = draft
     draft[AT_STATE] = CONFIRMED_NA
@@ -258,20 +276,20 @@ def open_up(draft: bytearray, store: DialogStore, status: int, cancelled: bool) 
     put_u64(p, AT_ANSWERED, store.wall_ms)
     put_u64(p, AT_ENDED, 0)
     put_u32(p, AT_TIMEOUT, until)
-    put_u32(p, AT_DUE, min(until, store.wall + ACK_PATIENCE_S))
-    if not get_u32(p, AT_FLAGS) & END_WANTED:
+    put_u32(p, AT_DUE, min(until, store.wall + ACK_TIMEOUT_S))
+    if not get_u32(p, AT_FLAGS) & END_REQUESTED:
         put_u16(p, AT_END_REASON, 0)
     put_u16(p, AT_END_CODE, status)
     if cancelled:
         put_u32(p, AT_FLAGS, get_u32(p, AT_FLAGS) | RACE | CANCELLED)
-    watch(draft, store)
+    schedule_early_check(draft, store)
 
 
-def watch(draft: bytearray, store: DialogStore) -> None:
+def schedule_early_check(draft: bytearray, store: DialogStore) -> None:
     """Schedule an earlier check if the dialog needs pings, race handling or termination."""
-    if get_u32(draft, AT_FLAGS) & WATCHED:
+    if get_u32(draft, AT_FLAGS) & NEEDS_CHECK_FLAGS:
         record = decode(b"", bytes(draft))
-        put_u32(draft, AT_DUE, next_due(record, store.wall, store.rules.intervals))
+        put_u32(draft, AT_DUE, next_check_time(record, store.wall, store.rules.intervals))
 
 
 def after_bye(
@@ -281,28 +299,28 @@ def after_bye(
     from_caller: bool,
     cseq: int,
     status: int,
-    asked_ms: int,
+    bye_received_ms: int,
     cancelled: bool,
 ) -> bytearray | None:
     """Return the record updated for a BYE's final response, or None if nothing changes.
 
-    The BYE arrived at `asked_ms`; `status` is 408 on timeout. The leg ends if the BYE was accepted
-    or the response says that the dialog is gone, and the call ends with its last leg (RFC 3261
-    §15.1.1). Any other failure leaves the leg up, because the sender may have been challenged or
-    used a stale CSeq.
+    The BYE arrived at `bye_received_ms`; `status` is 408 on timeout. The leg ends if the BYE was
+    accepted or the response says that the dialog is gone, and the call ends with its last leg (RFC
+    3261 §15.1.1). Any other failure leaves the leg up, because the sender may have been challenged
+    or used a stale CSeq.
     """
     if leg < 0:
         return None
-    over = status < 300 or status in DIALOG_GONE
-    if over and is_behind(payload, store, leg, from_caller):
-        payload = answered_unheard(payload, store, leg, asked_ms)
+    over = status < 300 or status in DIALOG_ENDING_STATUSES
+    if over and has_missed_answer(payload, store, leg, from_caller):
+        payload = with_implied_answer(payload, store, leg, bye_received_ms)
     p = payload
     at = leg + (LEG_CALLER_CSEQ if from_caller else LEG_CSEQ)
     rises = cseq > get_u32(p, at)
-    ends = over and TABLE[p[leg + LEG_STATE] * EVENTS + BYE] != 0
+    ends = over and TABLE[p[leg + LEG_STATE] * EVENT_COUNT + BYE] != 0
     if not ends and not rises and (not over or p[leg + LEG_FLAGS] & LEG_HAS_BYE):
         return None
-    draft = drafted(payload)
+    draft = mutable_copy(payload)
     q = draft
     if rises:
         put_u32(q, at, cseq)
@@ -310,22 +328,22 @@ def after_bye(
         draft[leg + LEG_FLAGS] |= LEG_HAS_BYE
         # needed when merging with a node that saw the 2xx (replica.py)
         if p[leg + LEG_STATE] == EARLY:
-            put_u64(q, leg + LEG_ENDED, asked_ms)
+            put_u64(q, leg + LEG_ENDED, bye_received_ms)
             put_u16(q, leg + LEG_END_REASON, DOWNSTREAM_BYE)
     if ends:
         reason = DOWNSTREAM_BYE if from_caller else UPSTREAM_BYE
-        ended_ms = max(asked_ms, get_u64(p, leg + LEG_ANSWERED))
+        ended_ms = max(bye_received_ms, get_u64(p, leg + LEG_ANSWERED))
         draft[leg + LEG_STATE] = DELETED
         put_u64(q, leg + LEG_ENDED, ended_ms)
         put_u16(q, leg + LEG_END_REASON, reason)
-        if not confirmed_legs(draft):
-            close(draft, store, reason, ended_ms, cancelled)
-        elif get_u32(q, AT_DUE) > store.wall + ACK_PATIENCE_S:  # the remaining leg may lack its ACK
-            put_u32(q, AT_DUE, store.wall + ACK_PATIENCE_S)
+        if not count_confirmed_legs(draft):
+            mark_ended(draft, store, reason, ended_ms, cancelled)
+        elif get_u32(q, AT_DUE) > store.wall + ACK_TIMEOUT_S:  # the remaining leg may lack its ACK
+            put_u32(q, AT_DUE, store.wall + ACK_TIMEOUT_S)
     return draft
 
 
-def is_behind(payload: bytes, store: DialogStore, leg: int, from_caller: bool) -> bool:
+def has_missed_answer(payload: bytes, store: DialogStore, leg: int, from_caller: bool) -> bool:
     """Return True if a BYE implies a 2xx that passed through another node unreplicated.
 
     A callee sends BYE only after answering (RFC 3261 §15). A caller may also end an early dialog,
@@ -337,62 +355,64 @@ def is_behind(payload: bytes, store: DialogStore, leg: int, from_caller: bool) -
     return not from_caller or get_u16(p, AT_OWNER) != store.rules.node
 
 
-def answered_unheard(payload: bytes, store: DialogStore, leg: int, wall_ms: int) -> bytes:
+def with_implied_answer(payload: bytes, store: DialogStore, leg: int, wall_ms: int) -> bytes:
     """Return the record with a leg marked as answered at `wall_ms` through another node."""
     p = payload
-    draft = drafted(payload)
+    draft = mutable_copy(payload)
     draft[leg + LEG_STATE] = CONFIRMED_NA
     put_u64(draft, leg + LEG_ANSWERED, wall_ms)
-    if TABLE[p[AT_STATE] * EVENTS + SUCCESS]:
-        open_up(draft, store, OK, False)
+    if TABLE[p[AT_STATE] * EVENT_COUNT + SUCCESS]:
+        mark_answered(draft, store, OK, False)
         put_u64(draft, AT_ANSWERED, wall_ms)
-    return fixed(draft)
+    return frozen_copy(draft)
 
 
-def close(
+def mark_ended(
     draft: bytearray, store: DialogStore, reason: int, ended_ms: int, cancelled: bool
 ) -> None:
     """End a call and all its legs, keeping the record for a while for late messages."""
     p = draft
-    end_all(draft, reason, ended_ms)
-    unanswered = get_u32(p, AT_FLAGS) & UNFINISHED
-    put_u32(p, AT_DUE, store.wall + (BYE_AGAIN_S if unanswered else store.rules.delete_delay))
+    end_all_legs(draft, reason, ended_ms)
+    unanswered = get_u32(p, AT_FLAGS) & CLEANUP_PENDING
+    put_u32(p, AT_DUE, store.wall + (BYE_RECHECK_S if unanswered else store.rules.delete_delay))
     if cancelled:
         put_u32(p, AT_FLAGS, get_u32(p, AT_FLAGS) | CANCELLED)
 
 
-def moved(payload: bytes, leg: int, caller: bool, contact: bytes, reached: bytes) -> bytes:
+def with_remote_target(
+    payload: bytes, leg: int, caller: bool, contact: bytes, reached: bytes
+) -> bytes:
     """Return the record with a new remote target and real address for one party."""
     if not contact:
         return payload
     if caller:
-        if string(payload, CONTACT) != contact:
+        if dialog_string(payload, CONTACT) != contact:
             payload = with_string(payload, CONTACT, contact)
-        if string(payload, REACHED) != reached:
-            payload = with_string(payload, REACHED, reached)
+        if dialog_string(payload, REAL_ADDRESS) != reached:
+            payload = with_string(payload, REAL_ADDRESS, reached)
         return payload
     if leg_string(payload, leg, LEG_CONTACT) != contact:
         payload = with_leg_string(payload, leg, LEG_CONTACT, contact)
-    if leg_string(payload, leg, LEG_REACHED) != reached:
-        payload = with_leg_string(payload, leg, LEG_REACHED, reached)
+    if leg_string(payload, leg, LEG_REAL_ADDRESS) != reached:
+        payload = with_leg_string(payload, leg, LEG_REAL_ADDRESS, reached)
     return payload
 
 
-def as_sent(payload: bytes, contact: bytes, from_uri: bytes, to_uri: bytes) -> bytes:
+def with_rewritten_uris(payload: bytes, contact: bytes, from_uri: bytes, to_uri: bytes) -> bytes:
     """Return the record with the INVITE's rewritten Contact, From and To URIs, if not empty."""
     for field, value in ((CONTACT, contact), (MANGLED_FROM, from_uri), (MANGLED_TO, to_uri)):
-        if value and len(value) <= DIALOG_URI_BYTES and string(payload, field) != value:
+        if value and len(value) <= DIALOG_URI_BYTES and dialog_string(payload, field) != value:
             payload = with_string(payload, field, value)
     return payload
 
 
-def confirmed_legs(payload: bytearray) -> int:
+def count_confirmed_legs(payload: bytearray) -> int:
     """Return the number of callee legs that are answered and have not ended."""
     p = payload
     count = 0
-    at = HEAD
-    while at < HEAD + p[AT_LEGS] * LEG:
+    at = HEADER_BYTES
+    while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
         if p[at + LEG_STATE] == CONFIRMED or p[at + LEG_STATE] == CONFIRMED_NA:
             count += 1
-        at += LEG
+        at += LEG_BYTES
     return count

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.dialog import UNTOLD, Dialog, make_dialog
-from proxy.dialog.layout import HEAD
-from proxy.dialog.record import key_of
+from proxy.dialog.dialog import UNREPLICATED_STAMP, Dialog, make_dialog
+from proxy.dialog.layout import HEADER_BYTES
+from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import DialogStore
 
 
-def untold_call(
+def placeholder_dialog(
     store: DialogStore,
     call_id: bytes,
     caller: bytes,
@@ -20,12 +20,12 @@ def untold_call(
 ) -> Dialog:
     """Return a placeholder `Dialog` whose changes are retried until the record arrives.
 
-    Retries stop after `AWAITED_MS`. Without a dialog ID, the two tags may be swapped.
+    Retries stop after `REPLICATION_WAIT_MS`. Without a dialog ID, the two tags may be swapped.
     """
-    key = key_of(call_id, caller)
+    key = dialog_key(call_id, caller)
     ringing = Leg(callee, state=DialogState.EARLY)
     payload = encode(DialogRecord(key, state=DialogState.EARLY, callees=[ringing]))
-    call = make_dialog(store, key, payload, UNTOLD)
-    call.did, call.leg, call.from_caller = did, HEAD, from_caller
-    call.asked_ms = store.wall_ms
+    call = make_dialog(store, key, payload, UNREPLICATED_STAMP)
+    call.did, call.leg, call.from_caller = did, HEADER_BYTES, from_caller
+    call.request_received_ms = store.wall_ms
     return call

@@ -15,7 +15,7 @@ from proxy.dialog.layout import (
     LEG_ROUTES,
     ROUTES,
 )
-from proxy.dialog.record import leg_string, string
+from proxy.dialog.record import dialog_string, leg_string
 from proxy.errors import BadMessage
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
@@ -35,20 +35,20 @@ class Validity(IntEnum):
     NO_DIALOG = -4
 
 
-def remote_target(dialog: Dialog) -> bytes:
+def recipient_target(dialog: Dialog) -> bytes:
     """Return the Contact of the recipient of the request that `dialog` was matched for."""
     if dialog.from_caller:
         return leg_string(dialog.payload, dialog.leg, LEG_CONTACT)
-    return string(dialog.payload, CONTACT)
+    return dialog_string(dialog.payload, CONTACT)
 
 
-def other_side(dialog: Dialog) -> tuple[bytes, list[bytes]]:
+def recipient_target_and_routes(dialog: Dialog) -> tuple[bytes, list[bytes]]:
     """Return the remote target and route set of the matched request's recipient."""
     if dialog.from_caller:
         routes = leg_string(dialog.payload, dialog.leg, LEG_ROUTES)
     else:
-        routes = string(dialog.payload, ROUTES)
-    return remote_target(dialog), split_commas(routes)
+        routes = dialog_string(dialog.payload, ROUTES)
+    return recipient_target(dialog), split_commas(routes)
 
 
 def validate(dialog: Dialog, request: Message, request_uri: bytes, routes: list[bytes]) -> Validity:
@@ -60,23 +60,23 @@ def validate(dialog: Dialog, request: Message, request_uri: bytes, routes: list[
     last = get_u32(dialog.payload, dialog.leg + at)
     if request.method != "ACK" and (request.cseq < last or request.cseq == 0):
         return Validity.BAD_CSEQ
-    target, expected = other_side(dialog)
-    if target and not same_place(target, request_uri):
+    target, expected = recipient_target_and_routes(dialog)
+    if target and not is_same_user_and_host(target, request_uri):
         return Validity.BAD_TARGET
     if len(expected) != len(routes):
         return Validity.BAD_ROUTES
     for one, other in zip(expected, routes, strict=True):
-        if one != other and not same_place(uri_of(one), uri_of(other)):
+        if one != other and not is_same_user_and_host(route_uri(one), route_uri(other)):
             return Validity.BAD_ROUTES
     return Validity.VALID
 
 
-def uri_of(route: bytes) -> bytes:
+def route_uri(route: bytes) -> bytes:
     """Return the URI of a Route value."""
     return parse_name_addr(route).uri
 
 
-def same_place(one: bytes, other: bytes) -> bool:
+def is_same_user_and_host(one: bytes, other: bytes) -> bool:
     """Return True if two URIs have the same user, host and port."""
     if one == other:
         return True

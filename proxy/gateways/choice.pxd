@@ -4,40 +4,40 @@ from libc.stdint cimport uint64_t
 
 from proxy.gateways.gateway cimport Gateway
 from proxy.shm.gateway_table cimport GatewayTable
-from proxy.shm.mixing cimport fnv1a, mix
+from proxy.shm.mixing cimport fnv1a, mix64
 
-cdef int _WEIGHT, _LISTED, _BY_KEY, _NEVER, _FEW
-cdef double _PART
+cdef int _WEIGHT, _LISTED, _BY_KEY, _NO_PRIORITY, _MAX_FULL_COMPARISON
+cdef double _UNIT_SCALE
 
 
 @cython.final
-cdef class Selection:
-    cdef readonly list members, first, sums
+cdef class GatewaySelector:
+    cdef readonly list members, first_choices, cumulative_weights
     cdef readonly int order
-    cdef readonly bint by_turns
+    cdef readonly bint first_ignores_priority
     cdef readonly GatewayTable table
     cdef readonly object uniform, load
     cdef readonly uint64_t hash
-    cdef readonly list seen
-    cdef readonly bint any
+    cdef readonly list tried
+    cdef readonly bint ignores_health
 
     @cython.locals(gateway=Gateway)
-    cpdef bint has_ready(self, uint64_t wall_ms) except *
+    cpdef bint has_available_gateway(self, uint64_t wall_ms) except *
     @cython.locals(best=list, priority=int, level=int, gateway=Gateway, chosen=Gateway,
                    usual=Gateway)
-    cpdef Gateway next(self, uint64_t wall_ms)
+    cpdef Gateway next_gateway(self, uint64_t wall_ms)
     @cython.locals(first=list, last=int, mark=double, low=int, high=int, middle=int)
-    cpdef Gateway usual(self)
+    cpdef Gateway pick_first_choice(self)
     @cython.locals(size=Py_ssize_t, one=Py_ssize_t, other=Py_ssize_t)
-    cpdef list two_of(self, list among)
+    cpdef list sample_two(self, list among)
     @cython.locals(total=double, mark=double, gateway=Gateway)
-    cpdef Gateway draw(self, list among)
+    cpdef Gateway pick_by_weight(self, list among)
     @cython.locals(chosen=Gateway, highest=double, equals=int, score=double, gateway=Gateway)
-    cpdef Gateway highest(self, list among)
+    cpdef Gateway pick_best_score(self, list among)
     @cython.locals(calls=int)
-    cpdef double free_part(self, Gateway gateway) except *
+    cpdef double free_capacity_score(self, Gateway gateway) except *
     @cython.locals(chosen=Gateway, highest=uint64_t, drawn=uint64_t, gateway=Gateway)
-    cpdef Gateway kept_by_key(self, list among)
+    cpdef Gateway pick_by_key(self, list among)
 
 
-cdef double score_of(uint64_t drawn, int weight) except *
+cdef double rendezvous_score(uint64_t drawn, int weight) except *

@@ -13,7 +13,7 @@ import cython
 
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.mixing import fnv1a, mix
+from proxy.shm.mixing import fnv1a, mix64
 
 if not cython.compiled:
     from math import log
@@ -25,16 +25,16 @@ ORDERS = {"weight": WEIGHT, "free": FREE, "listed": LISTED}
 BY_KEY = 3  # the same key always selects the same gateway
 
 _WEIGHT, _LISTED, _BY_KEY = WEIGHT, LISTED, BY_KEY  # C constants for compiled code
-_PART = 1.0 / (1 << 53)
-_NEVER = 1 << 30  # a value above every real priority
-_FEW = 4  # up to this many gateways, all are compared by free capacity
+_UNIT_SCALE = 1.0 / (1 << 53)
+_NO_PRIORITY = 1 << 30  # a value above every real priority
+_MAX_FULL_COMPARISON = 4  # up to this many gateways, all are compared by free capacity
 
 Uniform = Callable[[], float]
-Load = Callable[[Gateway], int]
+GatewayLoadFunction = Callable[[Gateway], int]
 
 
 @cython.cclass
-class Selection:
+class GatewaySelector:
     """Iterator over the gateways of a set for one request, in failover order.
 
     Requests with the same `key` go to the same gateway: each member is scored by a hash of the key
@@ -47,24 +47,24 @@ class Selection:
         members: GatewaySet,
         table: GatewayTable,
         uniform: Uniform,
-        load: Load,
+        load: GatewayLoadFunction,
         wall_ms: int,
         key: bytes | None = None,
     ) -> None:
-        self.first = members.first or members.rank()
-        self.sums = members.sums
+        self.first_choices = members.first_choices or members.compute_first_choices()
+        self.cumulative_weights = members.cumulative_weights
         self.members = members.members
         self.order = members.order if key is None else _BY_KEY
-        self.by_turns = members.by_turns
+        self.first_ignores_priority = members.first_ignores_priority
         self.table = table
         self.uniform = uniform
         self.load = load
-        self.hash = 0 if key is None else mix(fnv1a(key, 0))
-        self.seen: list[Gateway] = []
+        self.hash = 0 if key is None else mix64(fnv1a(key, 0))
+        self.tried: list[Gateway] = []
         # if all seem down, try them anyway: the health checks are more likely wrong
-        self.any = not self.has_ready(wall_ms)
+        self.ignores_health = not self.has_available_gateway(wall_ms)
 
-    def has_ready(self, wall_ms: int) -> bool:
+    def has_available_gateway(self, wall_ms: int) -> bool:
         """Return True if any gateway is enabled and available."""
         for gateway in self.members:
             if not self.table.is_disabled(gateway.row) and self.table.is_ready(
@@ -73,24 +73,24 @@ class Selection:
                 return True
         return False
 
-    def next(self, wall_ms: int) -> Gateway | None:
+    def next_gateway(self, wall_ms: int) -> Gateway | None:
         """Return the next gateway to try, or None when all have been tried or are unavailable."""
-        if not self.seen and self.first:
-            usual = self.usual()
+        if not self.tried and self.first_choices:
+            usual = self.pick_first_choice()
             if not self.table.is_disabled(usual.row) and (
-                self.any or self.table.is_ready(usual.row, wall_ms)
+                self.ignores_health or self.table.is_ready(usual.row, wall_ms)
             ):
-                self.seen.append(usual)
+                self.tried.append(usual)
                 return usual
         best: list[Gateway] = []
-        priority = _NEVER
+        priority = _NO_PRIORITY
         for gateway in self.members:
-            level = 0 if self.by_turns and not self.seen else gateway.priority
-            if level > priority or gateway in self.seen:
+            level = 0 if self.first_ignores_priority and not self.tried else gateway.priority
+            if level > priority or gateway in self.tried:
                 continue
             if self.table.is_disabled(gateway.row):
                 continue
-            if not self.any and not self.table.is_ready(gateway.row, wall_ms):
+            if not self.ignores_health and not self.table.is_ready(gateway.row, wall_ms):
                 continue
             if level < priority:
                 priority = level
@@ -100,29 +100,31 @@ class Selection:
             return None
         chosen = best[0]
         if len(best) > 1 and self.order != _LISTED:
-            chosen = self.draw(best) if self.order == _WEIGHT else self.highest(best)
-        self.seen.append(chosen)
+            chosen = (
+                self.pick_by_weight(best) if self.order == _WEIGHT else self.pick_best_score(best)
+            )
+        self.tried.append(chosen)
         return chosen
 
-    def usual(self) -> Gateway:
+    def pick_first_choice(self) -> Gateway:
         """Return the first-choice gateway, assuming that all gateways are available."""
-        first = self.first
+        first = self.first_choices
         last = len(first) - 1
         if last == 0 or self.order == _LISTED:
             return first[0]
         if self.order != _WEIGHT:
-            return self.highest(first)
-        mark = self.uniform() * self.sums[last]
+            return self.pick_best_score(first)
+        mark = self.uniform() * self.cumulative_weights[last]
         low, high = 0, last
         while low < high:
             middle = (low + high) // 2
-            if self.sums[middle] > mark:
+            if self.cumulative_weights[middle] > mark:
                 high = middle
             else:
                 low = middle + 1
         return first[low]
 
-    def draw(self, among: list[Gateway]) -> Gateway:
+    def pick_by_weight(self, among: list[Gateway]) -> Gateway:
         """Return a random gateway from `among`, in proportion to its weight."""
         total = 0
         for gateway in among:
@@ -134,21 +136,21 @@ class Selection:
                 return gateway
         return among[len(among) - 1]
 
-    def highest(self, among: list[Gateway]) -> Gateway:
+    def pick_best_score(self, among: list[Gateway]) -> Gateway:
         """Return the gateway with the best key score or the most free capacity.
 
         Ties in capacity are broken at random. In a large set only two random gateways are compared,
         which is faster and still balances a hundred gateways about evenly.
         """
         if self.order == _BY_KEY:
-            return self.kept_by_key(among)
-        if len(among) > _FEW:
-            among = self.two_of(among)
+            return self.pick_by_key(among)
+        if len(among) > _MAX_FULL_COMPARISON:
+            among = self.sample_two(among)
         chosen = among[0]
         highest = -1.0e300
         equals = 0
         for gateway in among:
-            score = self.free_part(gateway)
+            score = self.free_capacity_score(gateway)
             if score > highest:
                 highest = score
                 chosen = gateway
@@ -159,28 +161,30 @@ class Selection:
                     chosen = gateway
         return chosen
 
-    def kept_by_key(self, among: list[Gateway]) -> Gateway:
+    def pick_by_key(self, among: list[Gateway]) -> Gateway:
         """Return the gateway with the highest rendezvous hash score for the request's key."""
         chosen = among[0]
-        highest = mix(self.hash ^ chosen.hash)
+        highest = mix64(self.hash ^ chosen.hash)
         for gateway in among:
-            drawn = mix(self.hash ^ gateway.hash)
+            drawn = mix64(self.hash ^ gateway.hash)
             if gateway.weight == chosen.weight:
                 if drawn <= highest:
                     continue
-            elif score_of(drawn, gateway.weight) <= score_of(highest, chosen.weight):
+            elif rendezvous_score(drawn, gateway.weight) <= rendezvous_score(
+                highest, chosen.weight
+            ):
                 continue
             chosen, highest = gateway, drawn
         return chosen
 
-    def two_of(self, among: list[Gateway]) -> list[Gateway]:
+    def sample_two(self, among: list[Gateway]) -> list[Gateway]:
         """Return two different gateways chosen at random."""
         size = len(among)
         one = int(self.uniform() * size)
         other = int(self.uniform() * (size - 1))
         return [among[one], among[other + (other >= one)]]
 
-    def free_part(self, gateway: Gateway) -> float:
+    def free_capacity_score(self, gateway: Gateway) -> float:
         """Return a gateway's fraction of free capacity.
 
         Without a call limit, return minus its calls per unit of weight, so that fewer calls score
@@ -192,8 +196,8 @@ class Selection:
         return -float(calls) / max(gateway.weight, 1)
 
 
-def score_of(drawn: int, weight: int) -> float:
+def rendezvous_score(drawn: int, weight: int) -> float:
     """Return the weighted rendezvous score of a hash; twice the weight wins twice as often."""
     if weight < 1:
         return -1.0
-    return -weight / log(((drawn >> 11) + 0.5) * _PART)
+    return -weight / log(((drawn >> 11) + 0.5) * _UNIT_SCALE)

@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport uint64_t
 
 from proxy.registrar.lookup cimport Target, target_for
-from proxy.shm.mixing cimport fnv1a, mix
+from proxy.shm.mixing cimport fnv1a, mix64
 
 
 @cython.final
@@ -18,7 +18,7 @@ cdef class Gateway:
     cdef readonly str attrs
     cdef readonly bytes username, password, our_name
     cdef readonly uint64_t hash
-    cdef readonly bytes place
+    cdef readonly bytes address
 
     @cython.locals(target=Target)
     cpdef Target target(self, bytes request_uri, bytes user, bint as_dialled=*)

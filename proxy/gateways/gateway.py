@@ -8,14 +8,15 @@ from typing import Any, Final, NamedTuple
 import cython
 
 from proxy.registrar.lookup import Target, target_for
-from proxy.shm.mixing import fnv1a, mix
+from proxy.shm.mixing import fnv1a, mix64
 
 # When a gateway from a database table is health-checked, according to its probe_mode.
-ASKED_ALWAYS: Final = 0
-ASKED_WHILE_DOWN: Final = 1
-ASKED_NEVER: Final = 2
-RELEASED: Final = 21  # number of `GatewayEntry` fields that earlier versions know
-ACCOUNT: Final = (  # fields for outbound registration, in the order used by messages and checksums
+PROBE_ALWAYS: Final = 0
+PROBE_WHILE_DOWN: Final = 1
+PROBE_NEVER: Final = 2
+LEGACY_FIELD_COUNT: Final = 21  # number of `GatewayEntry` fields that earlier versions know
+# fields for outbound registration, in the order used by messages and checksums
+REGISTRATION_FIELDS: Final = (
     *("registrar", "uri", "aor", "contact", "contact_params", "third_party_registrant"),
     *("register", "socket", "username", "password"),
 )
@@ -50,7 +51,7 @@ class GatewayEntry(NamedTuple):
     tag: str = ""  # sharing tag; the node that is active for it registers
     contact_params: str = ""  # Contact header parameters, including semicolons
     third_party_registrant: str = ""  # registrant for third-party registration
-    probing: int = ASKED_ALWAYS  # when it gets OPTIONS pings
+    probing: int = PROBE_ALWAYS  # when it gets OPTIONS pings
     our_name: str = ""  # the host and port that we advertise to it
 
     @property
@@ -60,26 +61,30 @@ class GatewayEntry(NamedTuple):
         return {name.strip(): int(most or self.calls) for name, _, most in parts}
 
     @property
-    def counted_apart(self) -> dict[bytes, int]:
+    def resource_limits(self) -> dict[bytes, int]:
         """The call limits by profile value for each resource; empty if there is only one."""
         if "=" not in self.resource:
             return {}
-        return {counted_as(self.name, each).encode(): n for each, n in self.resources.items()}
+        return {
+            gateway_profile_value(self.name, each).encode(): n for each, n in self.resources.items()
+        }
 
     @property
-    def account(self) -> tuple[Any, ...]:
+    def registration_values(self) -> tuple[Any, ...]:
         """The registration fields; a change in any of them requires a new REGISTER."""
-        return tuple(getattr(self, each) for each in ACCOUNT)
+        return tuple(getattr(self, each) for each in REGISTRATION_FIELDS)
 
     @property
-    def row(self) -> tuple[Any, ...]:
+    def legacy_fields(self) -> tuple[Any, ...]:
         """The fields that earlier versions can read, as a tuple for publishing."""
-        return tuple(self)[:RELEASED]
+        return tuple(self)[:LEGACY_FIELD_COUNT]
 
     @property
-    def later(self) -> dict[str, Any]:
+    def extension_fields(self) -> dict[str, Any]:
         """The non-empty fields that earlier versions do not know, by name."""
-        known = zip(self._fields[RELEASED:], tuple(self)[RELEASED:], strict=True)
+        known = zip(
+            self._fields[LEGACY_FIELD_COUNT:], tuple(self)[LEGACY_FIELD_COUNT:], strict=True
+        )
         return {name: value for name, value in known if value}
 
 
@@ -107,8 +112,8 @@ class Gateway:
         self.username = entry.username.encode()
         self.password = entry.password.encode()
         self.our_name = entry.our_name.encode()
-        self.hash = mix(fnv1a(entry.name.encode(), 0))
-        self.place = place_of(self.uri)
+        self.hash = mix64(fnv1a(entry.name.encode(), 0))
+        self.address = address_of_uri(self.uri)
 
     def __repr__(self) -> str:
         return f"<Gateway {self.name} {self.uri.decode('ascii', 'replace')}>"
@@ -117,22 +122,22 @@ class Gateway:
         """Return the target for a request to this gateway; `as_dialled` skips strip and prefix."""
         if self.keeps_uri:
             target = target_for(request_uri)
-            target.received = self.place
+            target.received = self.address
         else:
             if not as_dialled:
                 user = self.prefix + user[self.strip :]
-            target = target_for(b"sip:" + (user + b"@" if user else b"") + self.place)
+            target = target_for(b"sip:" + (user + b"@" if user else b"") + self.address)
         target.socket = self.socket
         target.our_name = self.our_name
         return target
 
 
-def counted_as(name: str, resource: str) -> str:
+def gateway_profile_value(name: str, resource: str) -> str:
     """Return the profile value that counts the calls on a gateway or on one of its resources."""
     return f"{name} {resource}" if resource else name
 
 
-def place_of(uri: bytes) -> bytes:
+def address_of_uri(uri: bytes) -> bytes:
     """Return a URI's host, port and parameters, adding transport=tls for a sips: URI.
 
     See RFC 3261 §26.2.2.
@@ -149,21 +154,25 @@ def place_of(uri: bytes) -> bytes:
 class GatewaySet:
     """A set of interchangeable gateways; `order` is one of `ORDERS`.
 
-    With `by_turns`, any member can be the first choice and priority only orders the failover, as in
-    OpenSIPS' dispatcher.
+    With `first_ignores_priority`, any member can be the first choice and priority only orders the
+    failover, as in OpenSIPS' dispatcher.
     """
 
-    def __init__(self, members: list[Gateway], order: int, by_turns: bool = False) -> None:
+    def __init__(
+        self, members: list[Gateway], order: int, first_ignores_priority: bool = False
+    ) -> None:
         self.members = members
         self.order = order
-        self.by_turns = by_turns
+        self.first_ignores_priority = first_ignores_priority
         # members with the lowest priority value; computed on first use
-        self.first: list[Gateway] = []
-        self.sums: list[int] = []  # cumulative weights of those members
+        self.first_choices: list[Gateway] = []
+        self.cumulative_weights: list[int] = []  # cumulative weights of those members
 
-    def rank(self) -> list[Gateway]:
+    def compute_first_choices(self) -> list[Gateway]:
         """Compute and return the members that are tried first when all are up."""
         lowest = min((each.priority for each in self.members), default=0)
-        self.first = [each for each in self.members if self.by_turns or each.priority == lowest]
-        self.sums = list(accumulate(each.weight for each in self.first))
-        return self.first
+        self.first_choices = [
+            each for each in self.members if self.first_ignores_priority or each.priority == lowest
+        ]
+        self.cumulative_weights = list(accumulate(each.weight for each in self.first_choices))
+        return self.first_choices

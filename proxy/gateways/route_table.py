@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 
 from proxy.errors import ShmError
 from proxy.shm import layout
-from proxy.shm.arena import Arena, fold
+from proxy.shm.arena import Arena, hash64
 
 KIND = b"routes"
 LAYOUT = (
@@ -22,16 +22,16 @@ LAYOUT = (
 _SEED = 1
 _TIMES_AT = layout.HEADER_BYTES
 _HEAD = 8
-LONGEST = 63  # maximum digits in a prefix
+MAX_PREFIX_DIGITS = 63  # maximum digits in a prefix
 
 
-class RouteBook:
+class RouteTable:
     """The routing rules and gateways from one load of the dynamic routing tables."""
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        words = layout.read(arena, KIND, LAYOUT).geometry
-        self.times, self._slots, self._slots_at, self._records_at = words[:4]
+        words = layout.read_header(arena, KIND, LAYOUT).geometry
+        self.recurrence_count, self._slots, self._slots_at, self._records_at = words[:4]
         self._text_at, self._text_bytes, self._lengths = words[4:7]
         if self._text_at + self._text_bytes > arena.size:
             raise ShmError(f"{arena.path} has an inconsistent header")
@@ -39,7 +39,7 @@ class RouteBook:
     @staticmethod
     def write(
         path: str | None, rules: Mapping[tuple[int, bytes], bytes], times: int, text: bytes
-    ) -> RouteBook:
+    ) -> RouteTable:
         """Create the table from values keyed by (group, prefix) and an accompanying `text`.
 
         All `times` recurrences start as active.
@@ -50,7 +50,7 @@ class RouteBook:
         slots_at = _TIMES_AT + (4 * times + 7) // 8 * 8
         records_at = slots_at + 8 * count
         text_at = records_at + sum(
-            _padded(len(_key(*key)) + len(value)) for key, value in rules.items()
+            _record_size(len(_key(*key)) + len(value)) for key, value in rules.items()
         )
         size = text_at + len(text) + 8
         arena = Arena.anonymous(size) if path is None else Arena.create(path, size)
@@ -61,38 +61,38 @@ class RouteBook:
         lengths = 0
         for (group, prefix), value in rules.items():
             key = _key(group, prefix)
-            hashed = fold(key, _SEED)
+            hashed = hash64(key, _SEED)
             index = hashed % count
             while slots[index]:
                 index = (index + 1) % count
             slots[index] = hashed >> 32 << 32 | (at - records_at) // 8 + 1
             head = len(key).to_bytes(4, "little") + len(value).to_bytes(4, "little")
             arena.put(at, head + key + value)
-            at += _padded(len(key) + len(value))
+            at += _record_size(len(key) + len(value))
             lengths |= 1 << len(prefix)
         arena.put(slots_at, slots.tobytes())
         arena.put(text_at, text)
         words = (times, count, slots_at, records_at, text_at, len(text), lengths)
-        layout.write(arena, KIND, LAYOUT, words)
-        return RouteBook(arena)
+        layout.write_header(arena, KIND, LAYOUT, words)
+        return RouteTable(arena)
 
     @property
     def text(self) -> bytes:
         """The text stored together with the rules."""
         return self.arena.copy(self._text_at, self._text_bytes)
 
-    def matches(self, group: int, number: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def matching_prefixes(self, group: int, number: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield (prefix, value) for each prefix of `number` in a group, longest first."""
-        for length in range(min(len(number), LONGEST), -1, -1):
+        for length in range(min(len(number), MAX_PREFIX_DIGITS), -1, -1):
             if self._lengths >> length & 1:
-                found = self.find(group, number[:length])
+                found = self.lookup_prefix(group, number[:length])
                 if found is not None:
                     yield number[:length], found
 
-    def find(self, group: int, prefix: bytes) -> bytes | None:
+    def lookup_prefix(self, group: int, prefix: bytes) -> bytes | None:
         """Return the value stored for exactly this group and prefix, or None."""
         key = _key(group, prefix)
-        hashed = fold(key, _SEED)
+        hashed = hash64(key, _SEED)
         index = hashed % self._slots
         while word := self.arena.u64(self._slots_at + 8 * index):
             if word >> 32 == hashed >> 32:
@@ -103,11 +103,11 @@ class RouteBook:
             index = (index + 1) % self._slots
         return None
 
-    def holds(self, time: int) -> bool:
+    def is_recurrence_active(self, time: int) -> bool:
         """Return True if the time recurrence with index `time` currently applies."""
         return self.arena.u32(_TIMES_AT + 4 * time) != 0
 
-    def set_holds(self, time: int, holds: bool) -> None:
+    def set_recurrence_active(self, time: int, holds: bool) -> None:
         """Set whether a time recurrence currently applies. Only the timekeeper calls this."""
         self.arena.put_u32(_TIMES_AT + 4 * time, holds)
 
@@ -116,6 +116,6 @@ def _key(group: int, prefix: bytes) -> bytes:
     return b"%d %b" % (group, prefix)
 
 
-def _padded(length: int) -> int:
+def _record_size(length: int) -> int:
     """Return the size of a record with `length` bytes of data, with header and padding."""
     return (_HEAD + length + 7) // 8 * 8

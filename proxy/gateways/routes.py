@@ -11,13 +11,13 @@ from typing import NamedTuple
 
 from proxy.gateways.choice import LISTED
 from proxy.gateways.gateway import Gateway, GatewaySet
-from proxy.gateways.route_table import RouteBook
+from proxy.gateways.route_table import RouteTable
 
 BY_WEIGHT = "W"
 ALWAYS = -1
 
 Uniform = Callable[[], float]
-Listed = list[tuple[str, int]]  # (name, weight) pairs; a carrier's name starts with #
+WeightedNames = list[tuple[str, int]]  # (name, weight) pairs; a carrier's name starts with #
 
 
 class Rule(NamedTuple):
@@ -27,7 +27,7 @@ class Rule(NamedTuple):
     priority: int
     time: int  # index of its time recurrence, or `ALWAYS`
     order: str  # "W" = by weight; otherwise in listed order
-    listed: Listed
+    listed: WeightedNames
     attrs: str = ""
 
 
@@ -37,7 +37,7 @@ class Carrier(NamedTuple):
     enabled: bool
     only_first: bool
     order: str
-    listed: Listed
+    listed: WeightedNames
     attrs: str = ""
 
 
@@ -54,19 +54,19 @@ class Routes(GatewaySet):
         return bool(self.members)
 
 
-class Router:
-    """Dynamic routing lookup in a `RouteBook`; `decode` parses a stored value into rules."""
+class DynamicRouter:
+    """Dynamic routing lookup in a `RouteTable`; `decode` parses a stored value into rules."""
 
     def __init__(
         self,
-        book: RouteBook,
+        route_table: RouteTable,
         gateways: dict[str, Gateway],
         carriers: dict[str, Carrier],
         groups: dict[str, int],
         decode: Callable[[bytes], list[Rule]],
         is_enabled: Callable[[str], bool] | None = None,
     ) -> None:
-        self.book = book
+        self.route_table = route_table
         self.gateways = gateways
         self.carriers = carriers
         self.groups = groups  # group ID by user@domain or by user name
@@ -81,11 +81,11 @@ class Router:
     def rule_for(self, number: str, group: int) -> tuple[str, Rule] | None:
         """Return (matched prefix, rule) for a number, or None if no rule applies."""
         digits = number.encode()
-        for prefix, value in self.book.matches(group, digits):
+        for prefix, value in self.route_table.matching_prefixes(group, digits):
             if not prefix and digits.startswith(b"+"):
                 break  # no rule matched with the +, so retry without it
             for rule in self._decode(value):  # in order of decreasing priority
-                if rule.time == ALWAYS or self.book.holds(rule.time):
+                if rule.time == ALWAYS or self.route_table.is_recurrence_active(rule.time):
                     return prefix.decode(), rule
         return self.rule_for(number.lstrip("+"), group) if digits.startswith(b"+") else None
 
@@ -96,13 +96,13 @@ class Router:
             return Routes([])
         prefix, rule = found
         members: list[Gateway] = []
-        for name in ordered(rule.listed, rule.order, uniform):
-            for each in self._behind(name, uniform):
+        for name in order_destinations(rule.listed, rule.order, uniform):
+            for each in self._expand_destination(name, uniform):
                 if each not in members:
                     members.append(each)
         return Routes(members, prefix, rule)
 
-    def _behind(self, name: str, uniform: Uniform) -> Iterator[Gateway]:
+    def _expand_destination(self, name: str, uniform: Uniform) -> Iterator[Gateway]:
         if not name.startswith("#"):
             if name in self.gateways:
                 yield self.gateways[name]
@@ -110,13 +110,13 @@ class Router:
         carrier = self.carriers.get(name[1:])
         if carrier is None or not self._is_enabled(name[1:]):
             return
-        names = ordered(carrier.listed, carrier.order, uniform)
+        names = order_destinations(carrier.listed, carrier.order, uniform)
         for each in names[:1] if carrier.only_first else names:
             if each in self.gateways:
                 yield self.gateways[each]
 
 
-def ordered(listed: Listed, order: str, uniform: Uniform) -> list[str]:
+def order_destinations(listed: WeightedNames, order: str, uniform: Uniform) -> list[str]:
     """Return the names in listed order, or in weighted random order if `order` is "W"."""
     if order != BY_WEIGHT:
         return [name for name, _ in listed]

@@ -9,13 +9,15 @@ NETWORK: Final = 3
 FEEDBACK: Final = 4
 SECOND: Final = 5  # sipherd only: at most N requests in any one second
 
-NAMES: Final = ("TAILDROP", "RED", "SBT", "NETWORK", "FEEDBACK", "SECOND")
-NUMBERS: Final = {name: number for number, name in enumerate(NAMES)} | {"HISTORY": SBT}
+ALGORITHM_NAMES: Final = ("TAILDROP", "RED", "SBT", "NETWORK", "FEEDBACK", "SECOND")
+ALGORITHM_IDS: Final = {name: number for number, name in enumerate(ALGORITHM_NAMES)} | {
+    "HISTORY": SBT
+}
 
 
-def number_of(name: str) -> int:
+def algorithm_id(name: str) -> int:
     """Return the ID of a rate limit algorithm by case-insensitive name, or raise ValueError."""
-    number = NUMBERS.get(name.upper())
+    number = ALGORITHM_IDS.get(name.upper())
     if number is None:
-        raise ValueError(f"unknown algorithm {name}: use one of {', '.join(NUMBERS)}")
+        raise ValueError(f"unknown algorithm {name}: use one of {', '.join(ALGORITHM_IDS)}")
     return number

@@ -17,9 +17,9 @@ MEASURES: Final = 1_320  # number of reserved columns
 _names: list[str] = []
 
 
-def column_of(place: int) -> int:
+def column_of(index: int) -> int:
     """Return the shared memory column of the counter at this index of `NAMES`."""
-    return place if place < MEASURES_AT else place + MEASURES
+    return index if index < MEASURES_AT else index + MEASURES
 
 
 def counter(name: str) -> int:

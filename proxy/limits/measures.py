@@ -32,26 +32,27 @@ METHODS: Final = (
 )
 METHOD_COUNT: Final = len(METHODS)
 FIRST_CODE: Final = 100
-CODES: Final = 600  # 100 to 699
+STATUS_CODE_COUNT: Final = 600  # 100 to 699
 
 # Message classes with their own processing time histogram.
-CLASSES: Final = ("REGISTER", "INVITE", "OPTIONS", "other request", "response")
-CLASS_COUNT: Final = len(CLASSES)
+MESSAGE_CLASSES: Final = ("REGISTER", "INVITE", "OPTIONS", "other request", "response")
+CLASS_COUNT: Final = len(MESSAGE_CLASSES)
 # Upper bounds of the histogram buckets in microseconds; one more bucket holds the rest.
-STEPS_US: Final = (
+BUCKET_BOUNDS_US: Final = (
     *(100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000),
     *(100_000, 250_000, 500_000, 1_000_000),
 )
 SLOW_US: Final = 100_000  # a bucket bound; messages and queries that take longer count as slow
-STEPS: Final = len(STEPS_US) + 1
-HISTOGRAM: Final = STEPS + 1  # buckets plus the sum in microseconds
+BUCKET_COUNT: Final = len(BUCKET_BOUNDS_US) + 1
+HISTOGRAM_COLUMNS: Final = BUCKET_COUNT + 1  # buckets plus the sum in microseconds
 
 RECEIVED_METHOD: Final = counters.MEASURES_AT
 SENT_METHOD: Final = RECEIVED_METHOD + METHOD_COUNT
 RECEIVED_CODE: Final = SENT_METHOD + METHOD_COUNT
-SENT_CODE: Final = RECEIVED_CODE + CODES
-WAITED: Final = SENT_CODE + CODES  # first column of the queue time histogram
-TAKEN: Final = WAITED + HISTOGRAM  # first column of the histograms, one per message class
-END: Final = TAKEN + CLASS_COUNT * HISTOGRAM
+SENT_CODE: Final = RECEIVED_CODE + STATUS_CODE_COUNT
+QUEUE_TIME_COLUMN: Final = SENT_CODE + STATUS_CODE_COUNT  # first column of the queue time histogram
+# first column of the histograms, one per message class
+PROCESSING_TIME_COLUMN: Final = QUEUE_TIME_COLUMN + HISTOGRAM_COLUMNS
+END_COLUMN: Final = PROCESSING_TIME_COLUMN + CLASS_COUNT * HISTOGRAM_COLUMNS
 # total, including the counters
-COLUMNS: Final = max(END, *(column + 1 for column in counters.BY_NAME.values()))
+TOTAL_COLUMNS: Final = max(END_COLUMN, *(column + 1 for column in counters.BY_NAME.values()))

@@ -3,43 +3,44 @@ cimport cython
 ctypedef const unsigned char *Bytes
 
 cdef int _ADMIT, _REFUSE, _DROP
-cdef int AGED
-cdef double INTERVAL, INTEGRAL, PROPORTIONAL, EASING, LONGEST, AGES
-cdef tuple _ORDER, _RANKS
+cdef int AGED_DELAY_FACTOR
+cdef double UPDATE_INTERVAL_S, INTEGRAL_GAIN, PROPORTIONAL_GAIN, PRESSURE_DECAY, MAX_INTERVAL_S
+cdef double INFINITE_DELAY_S
+cdef tuple _SHED_ORDER, _PRIORITY_GROUPS
 cdef dict _COSTS
-cdef int _KINDS, _EVERYTHING
-cdef Py_ssize_t _DRAWN_BYTES
-cdef unsigned int _FACTOR, _MASK
+cdef int _REQUEST_KIND_COUNT, _HASH_RANGE
+cdef Py_ssize_t _HASHED_BYTES
+cdef unsigned int _HASH_MULTIPLIER, _MASK
 
 @cython.locals(p=Bytes, size=Py_ssize_t, at=Py_ssize_t, value="unsigned int", word="unsigned int")
-cpdef unsigned int draw(bytes data, unsigned int salt) except? 0
+cpdef unsigned int shedding_hash(bytes data, unsigned int salt) except? 0
 
 @cython.final
-cdef class Shedder:
+cdef class LoadShedder:
     cdef public unsigned int salt
-    cdef readonly double target, stale, answers
+    cdef readonly double target_delay, stale_after, max_reject_rate
     cdef readonly unsigned int retry_after
-    cdef public double pressure, silent
+    cdef public double pressure, silent_drop_fraction
     cdef public bint active
-    cdef public bint aged, late
+    cdef public bint is_aged, is_late
     cdef public long long aged_before_ns, late_before_ns
     cdef readonly double delay
-    cdef public long long turned_away
-    cdef double _least, _before, _looked_at
+    cdef public long long shed_count
+    cdef double _min_delay, _previous_min_delay, _updated_at
     cdef int thresholds[6]
-    cdef long long offered[6]
-    cdef double shares[6]
-    cpdef use_rules(self, object rules)
-    cpdef observe(self, double waited, double standing, double now)
-    cpdef date(self, double waited, double standing, long long now_ns)
-    cpdef note_age(self, long long received_ns)
+    cdef long long offered_counts[6]
+    cdef double smoothed_loads[6]
+    cpdef apply_settings(self, object rules)
+    cpdef observe_delay(self, double waited, double standing, double now)
+    cpdef set_age_cutoffs(self, double waited, double standing, long long now_ns)
+    cpdef classify_age(self, long long received_ns)
     @cython.locals(elapsed=double, delay=double, change=double)
-    cpdef look(self, double now)
+    cpdef update_pressure(self, double now)
     @cython.locals(granted=double, unsaid=double)
-    cdef budget(self, double elapsed)
+    cdef update_drop_fraction(self, double elapsed)
     @cython.locals(total=double, left=double, load=double, part=double, kind=int)
-    cdef share_out(self)
+    cdef update_thresholds(self)
     @cython.locals(place=int, threshold=int)
-    cpdef int verdict(self, int kind, unsigned int drawn) except -1
+    cpdef int decide_admission(self, int kind, unsigned int request_hash) except -1
     cpdef int threshold(self, int kind) except -1
-    cpdef unread(self, long long count)
+    cpdef count_kernel_drops(self, long long count)

@@ -26,51 +26,51 @@ REGISTER: Final = 2  # from an unknown user agent
 INVITE: Final = 3
 OTHER: Final = 4
 REFRESH: Final = 5  # REGISTER from a registered phone, or with credentials
-KINDS: Final = 6
+REQUEST_KIND_COUNT: Final = 6
 
-AGED: Final = 5  # requests older than this multiple of the target are shed first
+AGED_DELAY_FACTOR: Final = 5  # requests older than this multiple of the target are shed first
 
 ADMIT: Final = 0
 REFUSE: Final = 1  # with a 503
 DROP: Final = 2  # the request is stale, or there is no capacity to respond
 
-INTERVAL: Final = 0.05  # seconds between controller updates
-INTEGRAL: Final = 12.5  # pressure change per second, per second of excess delay
-PROPORTIONAL: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
-EASING: Final = 0.93  # pressure factor after an interval without a queue, as in PIE
-LONGEST: Final = 0.2  # cap on the elapsed time used in an update
-EVERYTHING: Final = 65_536  # exclusive upper bound of the 16-bit hash value
-DRAWN_BYTES: Final = 256  # the first line and the topmost Via, with its branch
-AGES: Final = 1_000.0  # seconds; longer than any real queueing delay
-FACTOR: Final = 0x9E3779B1
+UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller updates
+INTEGRAL_GAIN: Final = 12.5  # pressure change per second, per second of excess delay
+PROPORTIONAL_GAIN: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
+PRESSURE_DECAY: Final = 0.93  # pressure factor after an interval without a queue, as in PIE
+MAX_INTERVAL_S: Final = 0.2  # cap on the elapsed time used in an update
+HASH_RANGE: Final = 65_536  # exclusive upper bound of the 16-bit hash value
+HASHED_BYTES: Final = 256  # the first line and the topmost Via, with its branch
+INFINITE_DELAY_S: Final = 1_000.0  # seconds; longer than any real queueing delay
+HASH_MULTIPLIER: Final = 0x9E3779B1
 MASK: Final = 0xFFFFFFFF
 
 # Shedding order, and the cost of each request class relative to an OPTIONS.
-_ORDER = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
-_RANKS = ((OPTIONS,), (REGISTER, INVITE, OTHER), (REFRESH,))
+_SHED_ORDER = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
+_PRIORITY_GROUPS = ((OPTIONS,), (REGISTER, INVITE, OTHER), (REFRESH,))
 _COSTS = {OPTIONS: 1, REGISTER: 1, INVITE: 7, OTHER: 3, REFRESH: 1}
 _ADMIT = ADMIT
 _REFUSE = REFUSE
 _DROP = DROP
-_KINDS = KINDS
-_EVERYTHING = EVERYTHING
-_DRAWN_BYTES = DRAWN_BYTES
-_FACTOR = FACTOR
+_REQUEST_KIND_COUNT = REQUEST_KIND_COUNT
+_HASH_RANGE = HASH_RANGE
+_HASHED_BYTES = HASHED_BYTES
+_HASH_MULTIPLIER = HASH_MULTIPLIER
 _MASK = MASK
 
 
-def draw(data: bytes, salt: int) -> int:
+def shedding_hash(data: bytes, salt: int) -> int:
     """Return a 32-bit hash of a request's first bytes, the same for each retransmission.
 
     The upper 16 bits decide whether the request is shed.
     """
     p = data
-    size = min(len(data), _DRAWN_BYTES) & ~3
+    size = min(len(data), _HASHED_BYTES) & ~3
     value = salt
     at = 0
     while at < size:
         word = p[at] << 24 | p[at + 1] << 16 | p[at + 2] << 8 | p[at + 3]
-        value = ((value ^ word) * _FACTOR) & _MASK
+        value = ((value ^ word) * _HASH_MULTIPLIER) & _MASK
         value ^= value >> 15
         at += 4
     return value
@@ -79,17 +79,17 @@ def draw(data: bytes, salt: int) -> int:
 class OverloadRules(NamedTuple):
     """Overload control settings.
 
-    `answers` is the maximum number of 503 responses per second and worker. The other fields are in
-    seconds.
+    `max_reject_rate` is the maximum number of 503 responses per second and worker. The other fields
+    are in seconds.
     """
 
-    target: float = 0.005  # acceptable queueing delay
-    stale: float = 0.5  # age at which the sender has already retransmitted
-    answers: float = 10_000.0
+    target_delay: float = 0.005  # acceptable queueing delay
+    stale_after: float = 0.5  # age at which the sender has already retransmitted
+    max_reject_rate: float = 10_000.0
     retry_after: int = 10
 
 
-class Shedder:
+class LoadShedder:
     """The overload controller of one worker, which decides whether to shed a new request.
 
     It receives the queueing delay in every loop iteration. A message received before
@@ -100,121 +100,125 @@ class Shedder:
     def __init__(self, rules: OverloadRules, salt: int = 0) -> None:
         self.salt = salt & MASK
         self.pressure = 0.0
-        self.silent = 0.0  # fraction of shed requests that get no response
+        self.silent_drop_fraction = 0.0  # fraction of shed requests that get no response
         self.active = False  # True if requests may be shed now
-        self.aged = self.late = False  # for the current message
+        self.is_aged = self.is_late = False  # for the current message
         self.aged_before_ns = self.late_before_ns = 0
         self.delay = 0.0  # standing queue delay in seconds
-        self.turned_away = 0  # since the last controller update
-        self._least = AGES
-        self._before = 0.0
-        self._looked_at = 0.0
+        self.shed_count = 0  # since the last controller update
+        self._min_delay = INFINITE_DELAY_S
+        self._previous_min_delay = 0.0
+        self._updated_at = 0.0
         if not cython.compiled:
-            self.thresholds = [0] * KINDS
-            self.offered = [0] * KINDS
-            self.shares = [0.0] * KINDS
-        for kind in range(KINDS):
+            self.thresholds = [0] * REQUEST_KIND_COUNT
+            self.offered_counts = [0] * REQUEST_KIND_COUNT
+            self.smoothed_loads = [0.0] * REQUEST_KIND_COUNT
+        for kind in range(REQUEST_KIND_COUNT):
             self.thresholds[kind] = 0
-            self.offered[kind] = 0
-            self.shares[kind] = 0.0
-        self.use_rules(rules)
+            self.offered_counts[kind] = 0
+            self.smoothed_loads[kind] = 0.0
+        self.apply_settings(rules)
 
-    def use_rules(self, rules: OverloadRules) -> None:
+    def apply_settings(self, rules: OverloadRules) -> None:
         """Apply new overload settings."""
-        self.target = rules.target
-        self.stale = rules.stale
-        self.answers = rules.answers
+        self.target_delay = rules.target_delay
+        self.stale_after = rules.stale_after
+        self.max_reject_rate = rules.max_reject_rate
         self.retry_after = rules.retry_after
 
-    def observe(self, waited: float, standing: float, now: float) -> None:
+    def observe_delay(self, waited: float, standing: float, now: float) -> None:
         """Record the queueing delays of one loop iteration, and update the controller if due.
 
         `waited` is the age of the oldest message, and `standing` the age of the oldest message of a
         queue that was not drained, both in seconds.
         """
-        if standing < self._least:
-            self._least = standing
-        if now >= self._looked_at + INTERVAL:
-            self.look(now)
-        self.active = self.pressure > 0 or standing > self.target or waited > self.stale
+        if standing < self._min_delay:
+            self._min_delay = standing
+        if now >= self._updated_at + UPDATE_INTERVAL_S:
+            self.update_pressure(now)
+        self.active = self.pressure > 0 or standing > self.target_delay or waited > self.stale_after
 
-    def date(self, waited: float, standing: float, now_ns: int) -> None:
+    def set_age_cutoffs(self, waited: float, standing: float, now_ns: int) -> None:
         """Compute the receive times before which messages are too old in this iteration.
 
-        `waited` and `standing` are the values passed to `observe`.
+        `waited` and `standing` are the values passed to `observe_delay`.
         """
-        self.aged = self.late = False
-        self.late_before_ns = now_ns - int(self.stale * 1e9) if waited > self.stale else 0
+        self.is_aged = self.is_late = False
+        self.late_before_ns = (
+            now_ns - int(self.stale_after * 1e9) if waited > self.stale_after else 0
+        )
         self.aged_before_ns = self.late_before_ns
-        if self.pressure > 0 and standing > AGED * self.target:
-            self.aged_before_ns = now_ns - int(AGED * self.target * 1e9)
+        if self.pressure > 0 and standing > AGED_DELAY_FACTOR * self.target_delay:
+            self.aged_before_ns = now_ns - int(AGED_DELAY_FACTOR * self.target_delay * 1e9)
 
-    def note_age(self, received_ns: int) -> None:
+    def classify_age(self, received_ns: int) -> None:
         """Classify the current message by its receive time; 0 means no kernel timestamp."""
-        self.aged = 0 < received_ns < self.aged_before_ns
-        self.late = 0 < received_ns < self.late_before_ns
+        self.is_aged = 0 < received_ns < self.aged_before_ns
+        self.is_late = 0 < received_ns < self.late_before_ns
 
-    def look(self, now: float) -> None:
+    def update_pressure(self, now: float) -> None:
         """Run one PI controller step, then update the drop fraction and the thresholds."""
-        elapsed = min(now - self._looked_at, LONGEST)
-        delay = min(self._least, self._before)
-        if self.pressure > 0 or delay > self.target:
-            change = INTEGRAL * elapsed * (delay - self.target)
-            change += PROPORTIONAL * (delay - self.delay)
+        elapsed = min(now - self._updated_at, MAX_INTERVAL_S)
+        delay = min(self._min_delay, self._previous_min_delay)
+        if self.pressure > 0 or delay > self.target_delay:
+            change = INTEGRAL_GAIN * elapsed * (delay - self.target_delay)
+            change += PROPORTIONAL_GAIN * (delay - self.delay)
             if delay <= 0 and self.delay <= 0:
-                self.pressure *= EASING
+                self.pressure *= PRESSURE_DECAY
             self.pressure = min(max(self.pressure + change, 0.0), 1.0)
         self.delay = delay
-        self._before = self._least
-        self._least = AGES
-        self._looked_at = now
-        self.budget(elapsed)
-        self.share_out()
+        self._previous_min_delay = self._min_delay
+        self._min_delay = INFINITE_DELAY_S
+        self._updated_at = now
+        self.update_drop_fraction(elapsed)
+        self.update_thresholds()
 
-    def budget(self, elapsed: float) -> None:
+    def update_drop_fraction(self, elapsed: float) -> None:
         """Compute the fraction of shed requests to drop silently to stay within the 503 rate."""
-        granted = self.answers * elapsed
-        unsaid = 1.0 - granted / self.turned_away if self.turned_away > granted else 0.0
-        self.silent = (self.silent + unsaid) / 2 if unsaid else 0.0
-        self.turned_away = 0
+        granted = self.max_reject_rate * elapsed
+        unsaid = 1.0 - granted / self.shed_count if self.shed_count > granted else 0.0
+        self.silent_drop_fraction = (self.silent_drop_fraction + unsaid) / 2 if unsaid else 0.0
+        self.shed_count = 0
 
-    def share_out(self) -> None:
+    def update_thresholds(self) -> None:
         """Compute the shedding threshold of each request class from its recent load."""
         total = 0.0
-        for kind in _ORDER:
-            self.shares[kind] = (self.shares[kind] + self.offered[kind] * _COSTS[kind]) / 2
-            self.offered[kind] = 0
-            total += self.shares[kind]
+        for kind in _SHED_ORDER:
+            self.smoothed_loads[kind] = (
+                self.smoothed_loads[kind] + self.offered_counts[kind] * _COSTS[kind]
+            ) / 2
+            self.offered_counts[kind] = 0
+            total += self.smoothed_loads[kind]
         left = self.pressure * total
-        for rank in _RANKS:
+        for rank in _PRIORITY_GROUPS:
             load = 0.0
             for kind in rank:
-                load += self.shares[kind]
+                load += self.smoothed_loads[kind]
             part = 0.0
             if left > 0:
                 part = 1.0 if left >= load else left / load
             for kind in rank:
-                self.thresholds[kind] = int(part * _EVERYTHING)
+                self.thresholds[kind] = int(part * _HASH_RANGE)
             left -= load
 
-    def verdict(self, kind: int, drawn: int) -> int:
+    def decide_admission(self, kind: int, request_hash: int) -> int:
         """Return ADMIT, REFUSE or DROP for a new request with this class and hash."""
-        if kind <= 0 or kind >= _KINDS:
+        if kind <= 0 or kind >= _REQUEST_KIND_COUNT:
             return _ADMIT
-        self.offered[kind] += 1
-        if self.late:
+        self.offered_counts[kind] += 1
+        if self.is_late:
             return _DROP
-        place = drawn >> 16
-        threshold = _EVERYTHING if self.aged else self.thresholds[kind]
+        place = request_hash >> 16
+        threshold = _HASH_RANGE if self.is_aged else self.thresholds[kind]
         if place >= threshold:
             return _ADMIT
-        self.turned_away += 1
-        return _DROP if place < threshold * self.silent else _REFUSE
+        self.shed_count += 1
+        return _DROP if place < threshold * self.silent_drop_fraction else _REFUSE
 
     def threshold(self, kind: int) -> int:
         """Return the hash value below which requests of this class are shed."""
         return self.thresholds[kind]
 
-    def unread(self, count: int) -> None:
+    def count_kernel_drops(self, count: int) -> None:
         """Count requests that the kernel dropped on this worker's behalf as shed."""
-        self.turned_away += count
+        self.shed_count += count

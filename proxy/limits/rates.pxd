@@ -1,7 +1,7 @@
 from libc.stdint cimport uint64_t
 
-cdef uint64_t _GOLDEN, _LOW
+cdef uint64_t _GOLDEN_RATIO_32, _MASK32
 
-cpdef uint64_t estimate(uint64_t previous, uint64_t current, uint64_t passed,
+cpdef uint64_t sliding_window_count(uint64_t previous, uint64_t current, uint64_t elapsed,
                         uint64_t period) noexcept
-cpdef bint is_among(uint64_t number, uint64_t part, uint64_t whole) noexcept
+cpdef bint is_sampled(uint64_t number, uint64_t part, uint64_t whole) noexcept

@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-_GOLDEN = 2_654_435_769  # 2**32 divided by the golden ratio
-_LOW = 0xFFFFFFFF
+_GOLDEN_RATIO_32 = 2_654_435_769  # 2**32 divided by the golden ratio
+_MASK32 = 0xFFFFFFFF
 
 
-def estimate(previous: int, current: int, passed: int, period: int) -> int:
+def sliding_window_count(previous: int, current: int, elapsed: int, period: int) -> int:
     """Estimate the number of events in a sliding window of length `period`.
 
-    `previous` and `current` are the counts of the last two fixed periods, and `passed` is the time
+    `previous` and `current` are the counts of the last two fixed periods, and `elapsed` is the time
     elapsed in the current one. The previous count is assumed to be evenly spread, so the estimate
     does not drop to zero at a period boundary. An event that may just have left the window is not
     counted, so a steady stream exactly at the limit is never rejected.
     """
     if previous == 0:
         return current
-    return current + (previous * (period - passed) - 1) // period
+    return current + (previous * (period - elapsed) - 1) // period
 
 
-def is_among(number: int, part: int, whole: int) -> bool:
+def is_sampled(number: int, part: int, whole: int) -> bool:
     """Return True for an evenly spread `part`/`whole` fraction of consecutive numbers.
 
     Multiples of the golden ratio cover the unit interval evenly for any fraction, even while the
     fraction changes.
     """
-    return ((number * _GOLDEN) & _LOW) * whole < part << 32
+    return ((number * _GOLDEN_RATIO_32) & _MASK32) * whole < part << 32

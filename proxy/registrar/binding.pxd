@@ -1,19 +1,25 @@
 cimport cython
 
-from proxy.registrar.record cimport binding_count, end_of_strings, string, string_at
+from proxy.registrar.record cimport (
+    binding_count,
+    end_of_strings,
+    binding_string,
+    binding_string_offset,
+)
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
-from proxy.shm.named_values cimport listed, pairs, pairs_in
+from proxy.shm.named_values cimport encode_pairs, decode_pairs, count_valid_pairs
 
-cdef int AT_CSEQ, AT_EXPIRES, AT_FLAGS, AT_LENGTHS, AT_METHODS, AT_MODIFIED, AT_ORIGIN, AT_Q, AT_REG_ID, AT_SILENT, AT_STRINGS, AT_VERSION, BINDING, FORMAT, HEAD
-cdef int CALL_ID, CONTACT, INSTANCE, PATH, RECEIVED, SOCKET, STRINGS, TAG, USER_AGENT
+cdef int AT_CSEQ, AT_EXPIRES, AT_FLAGS, AT_LENGTHS, AT_METHODS, AT_MODIFIED, AT_ORIGIN, AT_Q
+cdef int AT_REG_ID, AT_UNRESPONSIVE, AT_STRINGS, AT_VERSION, BINDING_BYTES, FORMAT, HEADER_BYTES
+cdef int CALL_ID, CONTACT, INSTANCE, PATH, RECEIVED, SOCKET, STRING_COUNT, TAG, USER_AGENT
 cdef unsigned int NO_Q
 cdef unsigned long long LAST_VERSION
 
-cdef int MOST_BINDINGS, LONGEST_STRING
+cdef int MAX_BINDINGS, MAX_STRING_BYTES
 
 
 @cython.final
-cdef class Faults:
+cdef class LocationErrorCounts:
     cdef public unsigned long long corrupt
     cdef public unsigned long long conflicts
     cdef public unsigned long long full
@@ -27,8 +33,8 @@ cdef class Binding:
     cdef public unsigned int cseq, expires, modified, methods, reg_id
     cdef public unsigned short flags, origin
     cdef public int q
-    cdef public bint silent
-    cdef public dict later
+    cdef public bint is_unresponsive
+    cdef public dict extensions
 
     cpdef bint is_live(self, unsigned int now)
 
@@ -37,11 +43,11 @@ cdef class Binding:
 cpdef list decode(bytes payload)
 @cython.locals(p="const unsigned char *", binding=Binding, q="unsigned int", start=Py_ssize_t,
                end=Py_ssize_t)
-cdef Binding _decode_one(bytes payload, Py_ssize_t at)
+cdef Binding _decode_binding(bytes payload, Py_ssize_t at)
 @cython.locals(head=bytearray, pieces=list, size=Py_ssize_t, at=Py_ssize_t, count=Py_ssize_t,
                binding=Binding)
 cpdef bytes encode(list bindings)
 @cython.locals(p="unsigned char *", field=Py_ssize_t, length=Py_ssize_t, text=bytes,
                later=bytes)
-cdef Py_ssize_t _encode_one(bytearray head, list pieces, Py_ssize_t at, Py_ssize_t size,
+cdef Py_ssize_t _encode_binding(bytearray head, list pieces, Py_ssize_t at, Py_ssize_t size,
                             Binding binding) except -1

@@ -15,36 +15,41 @@ from proxy.registrar.layout import (
     AT_ORIGIN,
     AT_Q,
     AT_REG_ID,
-    AT_SILENT,
     AT_STRINGS,
+    AT_UNRESPONSIVE,
     AT_VERSION,
-    BINDING,
+    BINDING_BYTES,
     CALL_ID,
     CONTACT,
     FORMAT,
-    HEAD,
+    HEADER_BYTES,
     INSTANCE,
     LAST_VERSION,
     NO_Q,
     PATH,
     RECEIVED,
     SOCKET,
-    STRINGS,
+    STRING_COUNT,
     TAG,
     USER_AGENT,
 )
-from proxy.registrar.record import binding_count, end_of_strings, string, string_at
-from proxy.shm.named_values import listed, pairs
+from proxy.registrar.record import (
+    binding_count,
+    binding_string,
+    binding_string_offset,
+    end_of_strings,
+)
+from proxy.shm.named_values import decode_pairs, encode_pairs
 
 if not cython.compiled:
-    from proxy.shm.named_values import pairs_in
+    from proxy.shm.named_values import count_valid_pairs
     from proxy.shm.words import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
 
-MOST_BINDINGS = 255  # the count is stored in one byte
-LONGEST_STRING = 0xFFFF
+MAX_BINDINGS = 255  # the count is stored in one byte
+MAX_STRING_BYTES = 0xFFFF
 
 
-class Faults:
+class LocationErrorCounts:
     """Counts of location table errors, which the owner periodically adds to its counters."""
 
     def __init__(self) -> None:
@@ -77,8 +82,8 @@ class Binding:
         self.q = -1  # in thousandths; -1 = not given
         self.flags = 0
         self.origin = 0
-        self.silent = False  # it does not respond to NAT pings
-        self.later: dict[bytes, bytes] = {}  # extension fields by name (layout.py)
+        self.is_unresponsive = False  # it does not respond to NAT pings
+        self.extensions: dict[bytes, bytes] = {}  # extension fields by name (layout.py)
 
     def is_live(self, now: int) -> bool:
         """Return True if the binding has not expired at `now`."""
@@ -100,10 +105,12 @@ def decode(payload: bytes) -> list[Binding]:
     count = binding_count(payload)
     if count < 0:
         raise CorruptRecord(f"corrupt location record of {len(payload)} bytes")
-    return [_decode_one(payload, HEAD + index * BINDING) for index in range(count)]
+    return [
+        _decode_binding(payload, HEADER_BYTES + index * BINDING_BYTES) for index in range(count)
+    ]
 
 
-def _decode_one(payload: bytes, at: int) -> Binding:
+def _decode_binding(payload: bytes, at: int) -> Binding:
     p = payload
     binding = Binding(b"")
     binding.version = get_u64(p, at + AT_VERSION)
@@ -116,34 +123,34 @@ def _decode_one(payload: bytes, at: int) -> Binding:
     binding.q = -1 if q == NO_Q else q
     binding.flags = get_u16(p, at + AT_FLAGS)
     binding.origin = get_u16(p, at + AT_ORIGIN)
-    binding.silent = get_u16(p, at + AT_SILENT) != 0
-    binding.contact = string(payload, at, CONTACT)
-    binding.received = string(payload, at, RECEIVED)
-    binding.path = string(payload, at, PATH)
-    binding.socket = string(payload, at, SOCKET)
-    binding.call_id = string(payload, at, CALL_ID)
-    binding.instance = string(payload, at, INSTANCE)
-    binding.user_agent = string(payload, at, USER_AGENT)
-    binding.tag = string(payload, at, TAG)
-    start = string_at(p, at, STRINGS)
+    binding.is_unresponsive = get_u16(p, at + AT_UNRESPONSIVE) != 0
+    binding.contact = binding_string(payload, at, CONTACT)
+    binding.received = binding_string(payload, at, RECEIVED)
+    binding.path = binding_string(payload, at, PATH)
+    binding.socket = binding_string(payload, at, SOCKET)
+    binding.call_id = binding_string(payload, at, CALL_ID)
+    binding.instance = binding_string(payload, at, INSTANCE)
+    binding.user_agent = binding_string(payload, at, USER_AGENT)
+    binding.tag = binding_string(payload, at, TAG)
+    start = binding_string_offset(p, at, STRING_COUNT)
     end = end_of_strings(payload, at)
-    if end > start and pairs_in(payload, start, end, 0xFF, 0xFFFF) >= 0:
-        binding.later = dict(pairs(payload[start:end]))
+    if end > start and count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) >= 0:
+        binding.extensions = dict(decode_pairs(payload[start:end]))
     return binding
 
 
 def encode(bindings: list[Binding]) -> bytes:
     """Serialize bindings into a location record, preserving their order."""
     count = len(bindings)
-    if not 0 < count <= MOST_BINDINGS:
+    if not 0 < count <= MAX_BINDINGS:
         raise CorruptRecord(f"a location record cannot hold {count} bindings")
-    head = bytearray(HEAD + count * BINDING)
+    head = bytearray(HEADER_BYTES + count * BINDING_BYTES)
     pieces = [b""]
     size = len(head)
-    at = HEAD
+    at = HEADER_BYTES
     for binding in bindings:
-        size = _encode_one(head, pieces, at, size, binding)
-        at += BINDING
+        size = _encode_binding(head, pieces, at, size, binding)
+        at += BINDING_BYTES
     head[0] = FORMAT
     head[1] = count
     put_u32(head, 4, size)
@@ -151,7 +158,9 @@ def encode(bindings: list[Binding]) -> bytes:
     return b"".join(pieces)
 
 
-def _encode_one(head: bytearray, pieces: list[bytes], at: int, size: int, binding: Binding) -> int:
+def _encode_binding(
+    head: bytearray, pieces: list[bytes], at: int, size: int, binding: Binding
+) -> int:
     if binding.version >= LAST_VERSION:
         raise CorruptRecord("a binding has the reserved maximum version")
     p = head
@@ -165,7 +174,7 @@ def _encode_one(head: bytearray, pieces: list[bytes], at: int, size: int, bindin
     put_u16(p, at + AT_Q, NO_Q if binding.q < 0 else binding.q)
     put_u16(p, at + AT_FLAGS, binding.flags)
     put_u16(p, at + AT_ORIGIN, binding.origin)
-    put_u16(p, at + AT_SILENT, binding.silent)
+    put_u16(p, at + AT_UNRESPONSIVE, binding.is_unresponsive)
     field = at + AT_LENGTHS
     for text in (
         binding.contact,
@@ -178,14 +187,14 @@ def _encode_one(head: bytearray, pieces: list[bytes], at: int, size: int, bindin
         binding.tag,
     ):
         length = len(text)
-        if length > LONGEST_STRING:
+        if length > MAX_STRING_BYTES:
             raise CorruptRecord("a string of a binding is longer than 65535 bytes")
         put_u16(p, field, length)
         pieces.append(text)
         field += 2
         size += length
-    if binding.later:
-        later = listed(sorted(binding.later.items()))
+    if binding.extensions:
+        later = encode_pairs(sorted(binding.extensions.items()))
         pieces.append(later)
         size += len(later)
     return size

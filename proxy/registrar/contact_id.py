@@ -10,7 +10,7 @@ from zlib import crc32
 from proxy.shm.opensips_hash import opensips_hash
 
 MASK: Final = 2**63 - 1  # SQLite integers are signed
-CONTACTS: Final = 0x3FFF
+CONTACT_BITS_MASK: Final = 0x3FFF
 
 
 def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
@@ -22,7 +22,7 @@ def contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
     same for all contacts of a user, because OpenSIPS uses them to find contacts when it pings.
     """
     number: int = (opensips_hash(aor) & 0xFFFF) << 46 | crc32(aor) << 14
-    return number | crc32(call_id, crc32(contact)) & CONTACTS
+    return number | crc32(call_id, crc32(contact)) & CONTACT_BITS_MASK
 
 
 def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int]:
@@ -34,12 +34,12 @@ def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int
     for contact, call_id in contacts:
         number = contact_id(aor, contact, call_id)
         while number in found:
-            number = number & ~CONTACTS | number + 1 & CONTACTS
+            number = number & ~CONTACT_BITS_MASK | number + 1 & CONTACT_BITS_MASK
         found.append(number)
     return found
 
 
-def former_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
+def legacy_contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
     """Return the contact ID used by version 0.1.0, which old removal records still carry."""
     digest = blake2b(b"%d:%b%b\0%b" % (len(aor), aor, contact, call_id), digest_size=8).digest()
     return int.from_bytes(digest, "big") & MASK or 1

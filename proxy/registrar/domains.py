@@ -9,25 +9,28 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from proxy.limits.bounds import DOMAINS_SEARCHED
-from proxy.sip.uri import Uri, aor_key, canonical_v6, former_aor_key
+from proxy.limits.bounds import MAX_DOMAINS_SEARCHED
+from proxy.sip.uri import Uri, aor_key, canonical_v6, legacy_aor_key
 
 
 class Domains:
     """The domains that this server is responsible for, checked on every request.
 
-    `replace` loads the rows of the `domain` table at runtime. `configured` may include our IP
-    addresses. If `apart` is set, alice in one domain and alice in another are different users.
-    `hosts` are names of this machine, treated like its addresses.
+    `load_rows` loads the rows of the `domain` table at runtime. `configured` may include our IP
+    addresses. If `has_separate_users` is set, alice in one domain and alice in another are
+    different users. `hosts` are names of this machine, treated like its addresses.
     """
 
     def __init__(
-        self, configured: Iterable[bytes], apart: bool = True, hosts: Iterable[bytes] = ()
+        self,
+        configured: Iterable[bytes],
+        has_separate_users: bool = True,
+        hosts: Iterable[bytes] = (),
     ) -> None:
-        self.configured = [plain_domain(domain) for domain in configured]
+        self.configured = [normalize_domain(domain) for domain in configured]
         self.hosts: list[bytes] = []
-        self.first = next((name for name in self.configured if not is_address(name)), b"")
-        self.apart = apart
+        self.default_domain = next((name for name in self.configured if not is_address(name)), b"")
+        self.has_separate_users = has_separate_users
         self.rows: Sequence[Sequence[bytes | None]] = ()
         self.add_hosts(hosts)
 
@@ -35,79 +38,79 @@ class Domains:
         """Add host names of this machine."""
         known = (*self.configured, *self.hosts)
         self.hosts += [host for host in dict.fromkeys(hosts) if host not in known]
-        self.replace(self.rows)
+        self.load_rows(self.rows)
 
-    def replace(self, rows: Sequence[Sequence[bytes | None]]) -> None:
+    def load_rows(self, rows: Sequence[Sequence[bytes | None]]) -> None:
         """Replace the database domains with rows of (domain, attrs, accept_subdomain)."""
         self.rows = rows
         parents = set()
         listed = []
         for row in rows:
-            name = plain_domain(row[0] or b"")
+            name = normalize_domain(row[0] or b"")
             if name:
                 listed.append(name)
                 if (row[2] or b"0") != b"0":
                     parents.add(name)
-        self.parents = frozenset(parents)  # domains whose subdomains are local too
-        homes = dict.fromkeys(self.hosts, self.first or b"".join(self.configured[:1]))
+        self.wildcard_domains = frozenset(parents)  # domains whose subdomains are local too
+        homes = dict.fromkeys(self.hosts, self.default_domain or b"".join(self.configured[:1]))
         for name in (*self.configured, *listed):
-            homes[name] = self.first if self.first and is_address(name) else name
-        self.homes = homes
+            homes[name] = self.default_domain if self.default_domain and is_address(name) else name
+        self.domain_by_host = homes
         self.served = frozenset(homes)  # replaced by a new object on every change
         # Other hosts under which a user may be registered: addresses, and domains unless they have
         # separate users.
         others = [name for name in homes if homes[name] == name]
-        if self.apart:
+        if self.has_separate_users:
             others = [name for name in others if is_address(name)]
-        self.others = others[:DOMAINS_SEARCHED]
+        self.fallback_domains = others[:MAX_DOMAINS_SEARCHED]
 
     def serves(self, host: bytes) -> bool:
         """Return True if `host` is a local domain or address."""
-        return self.home_of(host) is not None
+        return self.local_domain_of(host) is not None
 
-    def home_of(self, host: bytes) -> bytes | None:
+    def local_domain_of(self, host: bytes) -> bytes | None:
         """Return the local domain that a URI's host maps to, or None if the host is not local."""
-        home = self.homes.get(host)
-        return self._odd_home(host) if home is None else home
+        home = self.domain_by_host.get(host)
+        return self._resolve_variant(host) if home is None else home
 
-    def _odd_home(self, host: bytes) -> bytes | None:
+    def _resolve_variant(self, host: bytes) -> bytes | None:
         """Return the local domain for a subdomain or a non-canonical spelling, or None."""
         if b":" in host:
-            return self.homes.get(canonical_v6(host))
+            return self.domain_by_host.get(canonical_v6(host))
         if host.endswith(b"."):  # a fully qualified name (RFC 1034 §3.1)
             host = host[:-1]
-        home = self.homes.get(host)
-        if home is None and self.parents and self.is_below(host):
+        home = self.domain_by_host.get(host)
+        if home is None and self.wildcard_domains and self.is_local_subdomain(host):
             return host
         return home
 
-    def is_below(self, host: bytes) -> bool:
+    def is_local_subdomain(self, host: bytes) -> bool:
         """Return True if `host` is a subdomain of a domain that accepts subdomains."""
         while True:
             _, dot, host = host.partition(b".")
             if not dot:
                 return False
-            if host in self.parents:
+            if host in self.wildcard_domains:
                 return True
 
     def aor(self, uri: Uri) -> bytes:
         """Return the location table key (AoR) for a URI."""
-        return aor_key(uri, self.home_of(uri.host) or b"")
+        return aor_key(uri, self.local_domain_of(uri.host) or b"")
 
-    def elsewhere(self, uri: Uri) -> list[bytes]:
+    def fallback_aors(self, uri: Uri) -> list[bytes]:
         """Return the other AoR keys to try for a user who has no binding under the main key."""
         found: list[bytes] = []
-        if not uri.is_sip or not uri.user or self.home_of(uri.host) is None:
+        if not uri.is_sip or not uri.user or self.local_domain_of(uri.host) is None:
             return found
         aor = self.aor(uri)
-        keys = [former_aor_key(uri)] + [aor_key(uri, other) for other in self.others]
+        keys = [legacy_aor_key(uri)] + [aor_key(uri, other) for other in self.fallback_domains]
         for key in keys:
             if key != aor and key not in found:
                 found.append(key)
         return found
 
 
-def plain_domain(written: bytes) -> bytes:
+def normalize_domain(written: bytes) -> bytes:
     """Normalize a domain name: strip whitespace and a trailing dot, and lower-case it."""
     return written.strip().lower().removesuffix(b".")
 

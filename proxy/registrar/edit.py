@@ -5,31 +5,31 @@ from __future__ import annotations
 from proxy.errors import CorruptRecord, LockTimeout
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.layout import PUSH, REMOVED
-from proxy.registrar.push import keep_token
+from proxy.registrar.layout import PUSH_TOKEN, REMOVED
+from proxy.registrar.push import set_push_token
 from proxy.registrar.rules import RegistrarRules
-from proxy.registrar.tombstones import all_of_them, buried, tombstones_of
-from proxy.shm.table import Table
+from proxy.registrar.tombstones import tombstones_of, wildcard_bindings, with_tombstones
+from proxy.shm.table import SharedHashTable
 from proxy.versions.hlc import HybridClock
 
-ATTEMPTS = 64  # high, so that an operator's command wins against a busy phone
+MAX_COMMIT_ATTEMPTS = 64  # high, so that an operator's command wins against a busy phone
 
 
-class Editor:
+class LocationEditor:
     """Adds, changes and removes bindings in this node's location table outside REGISTER."""
 
-    def __init__(self, table: Table, rules: RegistrarRules, clock: HybridClock) -> None:
+    def __init__(self, table: SharedHashTable, rules: RegistrarRules, clock: HybridClock) -> None:
         self.table = table
         self.rules = rules
         self.clock = clock
 
-    def add(self, aor: bytes, binding: Binding, now: int, now_ms: int) -> None:
+    def add_binding(self, aor: bytes, binding: Binding, now: int, now_ms: int) -> None:
         """Add a binding to an AoR, replacing any binding with the same contact."""
-        for _ in range(ATTEMPTS):
-            stored, stamp = self._look(aor)
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            stored, stamp = self._read_bindings(aor)
             live = [old for old in stored if old.is_live(now)]
             kept = [old for old in live if old.contact != binding.contact]
-            binding.version = self._version(stored, now_ms)
+            binding.version = self._next_version(stored, now_ms)
             binding.modified = now
             gone = [old for old in live if old.contact == binding.contact]
             if self._commit(aor, stamp, stored, [*kept, binding], gone, binding.version):
@@ -43,76 +43,76 @@ class Editor:
 
         If `received` is given, remove only the binding with that source address.
         """
-        for _ in range(ATTEMPTS):
-            stored, stamp = self._look(aor)
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            stored, stamp = self._read_bindings(aor)
             live = [binding for binding in stored if binding.is_live(now)]
-            gone = [binding for binding in live if _is_meant(binding, contact, received)]
+            gone = [binding for binding in live if _matches_contact(binding, contact, received)]
             if not gone:
                 return False
-            kept = [binding for binding in live if not _is_meant(binding, contact, received)]
-            if self._commit(aor, stamp, stored, kept, gone, self._version(stored, now_ms)):
+            kept = [binding for binding in live if not _matches_contact(binding, contact, received)]
+            if self._commit(aor, stamp, stored, kept, gone, self._next_version(stored, now_ms)):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
 
-    def mark_silent(
+    def set_unresponsive(
         self, aor: bytes, contact: bytes, silent: bool, now_ms: int, received: bytes | None = None
     ) -> bool:
         """Set whether a contact is unresponsive to NAT pings; return False if it is not bound."""
-        for _ in range(ATTEMPTS):
-            stored, stamp = self._look(aor)
-            version = self._version(stored, now_ms)
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            stored, stamp = self._read_bindings(aor)
+            version = self._next_version(stored, now_ms)
             found = False
             for binding in stored:
-                if _is_meant(binding, contact, received) and not binding.flags & REMOVED:
-                    binding.silent, binding.version, found = silent, version, True
+                if _matches_contact(binding, contact, received) and not binding.flags & REMOVED:
+                    binding.is_unresponsive, binding.version, found = silent, version, True
             if not found:
                 return False
             if commit_bindings(self.table, aor, stamp, stored):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to mark a binding")
 
-    def forget_token(self, aor: bytes, token: bytes, now_ms: int) -> None:
+    def remove_push_token(self, aor: bytes, token: bytes, now_ms: int) -> None:
         """Remove a push token from an AoR's bindings and cap their expiry at the normal maximum."""
         latest = now_ms // 1_000 + self.rules.max_expires
-        for _ in range(ATTEMPTS):
-            stored, stamp = self._look(aor)
-            found = [each for each in stored if each.later.get(PUSH) == token]
-            version = self._version(stored, now_ms)
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            stored, stamp = self._read_bindings(aor)
+            found = [each for each in stored if each.extensions.get(PUSH_TOKEN) == token]
+            version = self._next_version(stored, now_ms)
             for each in found:
-                keep_token(each, b"")
+                set_push_token(each, b"")
                 each.expires, each.version = min(each.expires, latest), version
             if not found or commit_bindings(self.table, aor, stamp, stored):
                 return
         raise LockTimeout(f"the record of {aor!r} is changing too fast to forget a token")
 
-    def remove(self, aor: bytes, now_ms: int) -> bool:
+    def remove_aor(self, aor: bytes, now_ms: int) -> bool:
         """Remove all bindings of an AoR; return False if it has none on this node."""
-        for _ in range(ATTEMPTS):
-            stored, stamp = self._look(aor)
+        for _ in range(MAX_COMMIT_ATTEMPTS):
+            stored, stamp = self._read_bindings(aor)
             gone = [binding for binding in stored if not binding.flags & REMOVED]
             if stamp == 0 or (stored and not gone):
                 return False
-            version = self._version(stored, now_ms)
-            if self._commit(aor, stamp, stored, [], all_of_them(), version):
+            version = self._next_version(stored, now_ms)
+            if self._commit(aor, stamp, stored, [], wildcard_bindings(), version):
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
-    def move(self, former: bytes, aor: bytes, now: int, now_ms: int) -> None:
+    def move_bindings(self, former: bytes, aor: bytes, now: int, now_ms: int) -> None:
         """Move the live bindings from AoR key `former` to `aor`, keeping contacts already there."""
-        for binding in self._look(former)[0]:
-            known = [old.contact for old in self._look(aor)[0]]
+        for binding in self._read_bindings(former)[0]:
+            known = [old.contact for old in self._read_bindings(aor)[0]]
             if binding.is_live(now) and binding.contact not in known:
-                self.add(aor, binding, now, now_ms)
-        self.remove(former, now_ms)
+                self.add_binding(aor, binding, now, now_ms)
+        self.remove_aor(former, now_ms)
 
-    def _look(self, aor: bytes) -> tuple[list[Binding], int]:
-        payload, stamp = self.table.snapshot(aor)
+    def _read_bindings(self, aor: bytes) -> tuple[list[Binding], int]:
+        payload, stamp = self.table.read_with_stamp(aor)
         try:
             return ([] if payload is None else decode(payload)), stamp
         except CorruptRecord:
             return [], stamp  # a corrupt record is overwritten
 
-    def _version(self, stored: list[Binding], now_ms: int) -> int:
+    def _next_version(self, stored: list[Binding], now_ms: int) -> int:
         return self.clock.tick(now_ms, max([old.version for old in stored], default=0))
 
     def _commit(
@@ -126,11 +126,11 @@ class Editor:
     ) -> bool:
         if self.rules.replicated:
             now = (version >> 16) // 1_000
-            kept = buried(kept, stored, tombstones_of(gone, now, self.rules.node), version)
+            kept = with_tombstones(kept, stored, tombstones_of(gone, now, self.rules.node), version)
         return commit_bindings(self.table, aor, stamp, kept)
 
 
-def _is_meant(binding: Binding, contact: bytes, received: bytes | None) -> bool:
+def _matches_contact(binding: Binding, contact: bytes, received: bytes | None) -> bool:
     """Return True if a binding has this contact and, if given, this source address.
 
     Several bindings can share a contact: flows (RFC 5626 §6), or Call-IDs with `match_call_id`.

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from proxy.registrar.binding import Faults
+from proxy.registrar.binding import LocationErrorCounts
 from proxy.registrar.commit import commit_record
 from proxy.registrar.layout import LAST_VERSION
-from proxy.registrar.record import binding_count, units_of
+from proxy.registrar.record import binding_count, gauge_units
 from proxy.registrar.replica import BindingsCodec
-from proxy.shm.layout import NOBODY
-from proxy.shm.table import Table
+from proxy.shm.layout import TOMBSTONE_UNITS
+from proxy.shm.table import SharedHashTable
 
-ATTEMPTS = 8  # a record that changes this often is being refreshed, not expiring
-FORM = BindingsCodec()
+MAX_COMMIT_ATTEMPTS = 8  # a record that changes this often is being refreshed, not expiring
+CODEC = BindingsCodec()
 
 
 class ExpiryHorizon(NamedTuple):
@@ -21,23 +21,28 @@ class ExpiryHorizon(NamedTuple):
 
     node: int  # this node's ID
     now: int  # Unix time
-    grace: int  # bindings registered on other nodes expire this many seconds later
-    before: int  # tombstones with lower versions can be dropped
+    grace_s: int  # bindings registered on other nodes expire this many seconds later
+    tombstone_cutoff: int  # tombstones with lower versions can be dropped
 
-    def is_over(self, expires: int, origin: int) -> bool:
+    def is_expired(self, expires: int, origin: int) -> bool:
         """Return True if a binding registered on node `origin` has expired."""
-        return 0 < expires <= self.now - (0 if origin == self.node else self.grace)
+        return 0 < expires <= self.now - (0 if origin == self.node else self.grace_s)
 
 
-def alone(node: int, now: int) -> ExpiryHorizon:
+def standalone_horizon(node: int, now: int) -> ExpiryHorizon:
     """Return the expiry cutoffs for a standalone server, which needs no tombstones."""
     return ExpiryHorizon(node, now, 0, LAST_VERSION)
 
 
-def expire(table: Table, key: bytes, horizon: ExpiryHorizon, faults: Faults | None = None) -> int:
+def expire_bindings(
+    table: SharedHashTable,
+    key: bytes,
+    horizon: ExpiryHorizon,
+    faults: LocationErrorCounts | None = None,
+) -> int:
     """Remove the expired bindings of one AoR and return their number."""
-    for _ in range(ATTEMPTS):
-        payload, stamp = table.snapshot(key)
+    for _ in range(MAX_COMMIT_ATTEMPTS):
+        payload, stamp = table.read_with_stamp(key)
         if payload is None:
             return 0
         if binding_count(payload) < 0:
@@ -47,15 +52,15 @@ def expire(table: Table, key: bytes, horizon: ExpiryHorizon, faults: Faults | No
             if table.commit(key, stamp, None, 0, 0):
                 return 0
             continue
-        kept = FORM.prune(payload, *horizon)
+        kept = CODEC.prune(payload, *horizon)
         if kept is payload:
             return 0
         if commit_record(table, key, stamp, kept):
-            return _bindings(payload) - _bindings(kept)
+            return _count_bindings(payload) - _count_bindings(kept)
         if faults is not None:
             faults.conflicts += 1
     return 0
 
 
-def _bindings(record: bytes | None) -> int:
-    return 0 if record is None else units_of(record, binding_count(record)) % NOBODY
+def _count_bindings(record: bytes | None) -> int:
+    return 0 if record is None else gauge_units(record, binding_count(record)) % TOMBSTONE_UNITS

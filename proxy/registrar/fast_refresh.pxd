@@ -4,7 +4,7 @@ cimport cython
 
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.rules cimport RegistrarRules
-from proxy.shm.table cimport Table
+from proxy.shm.table cimport SharedHashTable
 from proxy.sip.address cimport Address
 from proxy.sip.grammar cimport Bytes
 from proxy.sip.message cimport Message
@@ -12,7 +12,7 @@ from proxy.versions.hlc cimport HybridClock
 
 
 @cython.final
-cdef class UsualRefresh:
+cdef class FastRefresh:
     cdef readonly bytes aor  # AoR of the last refresh
     cdef public int conflicts  # commits lost to another process, not yet counted
     cdef Domains domains  # the object from which `home` was cached
@@ -21,12 +21,12 @@ cdef class UsualRefresh:
     cdef bytes allow  # cached Allow value of the last request, and its bit mask
     cdef unsigned int methods
 
-    cdef bytes refreshed(
-        self, Table table, Message message, Address source, bytes listener, long long now,
+    cdef bytes try_refresh(
+        self, SharedHashTable table, Message message, Address source, bytes listener, long long now,
         long long now_ms, RegistrarRules rules, HybridClock clock)
-    cdef bint is_plain(self, Message message, Address source) noexcept
-    cdef bytes key_of(self, Message message, Domains domains)
-    cdef unsigned int methods_of(self, Message message, RegistrarRules rules) except? 0
-    cdef bint is_same(
+    cdef bint is_simple_register(self, Message message, Address source) noexcept
+    cdef bytes simple_aor(self, Message message, Domains domains)
+    cdef unsigned int allowed_methods(self, Message message, RegistrarRules rules) except? 0
+    cdef bint matches_binding(
         self, Message message, Bytes stored, int *contact, Address source, bytes listener,
         bytes tag) except -1

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 
-class UsualRefresh:
+class FastRefresh:
     """Stub fast path that leaves every REGISTER to the general code."""
 
     aor = b""
     conflicts = 0
 
-    def refreshed(self, *request: object) -> bytes | None:
+    def try_refresh(self, *request: object) -> bytes | None:
         """Return None, so that the general code handles the REGISTER."""
         return None

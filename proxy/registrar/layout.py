@@ -18,9 +18,9 @@ All integers are little-endian.
 from typing import Final
 
 FORMAT: Final = 1
-BRIEF: Final = 2  # format of a delta record between nodes, without strings (replica.py)
-HEAD: Final = 8
-BINDING: Final = 56
+DELTA_FORMAT: Final = 2  # format of a delta record between nodes, without strings (replica.py)
+HEADER_BYTES: Final = 8
+BINDING_BYTES: Final = 56
 
 AT_VERSION: Final = 0
 AT_EXPIRES: Final = 8
@@ -33,7 +33,7 @@ AT_Q: Final = 32
 AT_FLAGS: Final = 34
 AT_ORIGIN: Final = 36
 AT_LENGTHS: Final = 38
-AT_SILENT: Final = 54
+AT_UNRESPONSIVE: Final = 54
 
 CONTACT: Final = 0
 RECEIVED: Final = 1
@@ -43,7 +43,7 @@ CALL_ID: Final = 4
 INSTANCE: Final = 5
 USER_AGENT: Final = 6
 TAG: Final = 7
-STRINGS: Final = 8
+STRING_COUNT: Final = 8
 
 NO_Q: Final = 0xFFFF
 NEVER: Final = 0xFFFF_FFFF  # due time of a record that never expires
@@ -53,12 +53,13 @@ BEHIND_NAT = 1  # flag: send requests to the source address of the REGISTER
 FLAG_SHIFT: Final = 1  # the bits from here up to `REMOVED` are for the operator's flags
 REMOVED: Final = 0x8000  # flag: the binding is a tombstone (replica.py)
 ALL_CONTACTS: Final = b"*"  # contact of a tombstone for all older bindings (`Contact: *`)
-REMOVED_EXPIRES: Final = 1  # expiry time of a tombstone, so that it never looks live
-REMOVED_S: Final = 600  # minimum age of a tombstone before it is considered for removal
+TOMBSTONE_EXPIRES: Final = 1  # expiry time of a tombstone, so that it never looks live
+MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 
 # Extension fields. A new one needs only a name here and code that sets it.
-SINCE: Final = b"since"  # Unix time since which the contact has been continuously registered
-PUSH: Final = b"push"  # push token: provider, param and prid (push.py)
+# Unix time since which the contact has been continuously registered
+REGISTERED_SINCE: Final = b"since"
+PUSH_TOKEN: Final = b"push"  # push token: provider, param and prid (push.py)
 REGISTERED_FROM: Final = b"registered_from"  # hosts that the REGISTER passed (provenance.py)
 
 # Values of `Target.provenance`: who supplied a target's URI. 0: the policy or the operator, or it

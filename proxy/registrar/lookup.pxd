@@ -1,18 +1,24 @@
 cimport cython
 
-from proxy.shm.table cimport Table
-from proxy.registrar.binding cimport Faults
-from proxy.shm.named_values cimport pairs_in
+from proxy.shm.table cimport SharedHashTable
+from proxy.registrar.binding cimport LocationErrorCounts
+from proxy.shm.named_values cimport count_valid_pairs
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
-from proxy.registrar.record cimport binding_count, end_of_strings, is_live, string, string_at
+from proxy.registrar.record cimport (
+    binding_count,
+    end_of_strings,
+    is_live,
+    binding_string,
+    binding_string_offset,
+)
 
-cdef int AT_FLAGS, AT_METHODS, AT_ORIGIN, AT_Q, AT_REG_ID, AT_SILENT, AT_VERSION
-cdef int BINDING, CONTACT, HEAD, INSTANCE, PATH, RECEIVED, SOCKET, STRINGS
+cdef int AT_FLAGS, AT_METHODS, AT_ORIGIN, AT_Q, AT_REG_ID, AT_UNRESPONSIVE, AT_VERSION
+cdef int BINDING_BYTES, CONTACT, HEADER_BYTES, INSTANCE, PATH, RECEIVED, SOCKET, STRING_COUNT
 cdef int BINDING_URI, SHORTEST_REGISTERED_FROM
 cdef unsigned int NO_Q
 
-cdef bytes MARK
-cdef int DEFAULT_Q, SILENT_Q
+cdef bytes PUSH_MARKER
+cdef int DEFAULT_Q, UNRESPONSIVE_Q
 cdef dict METHOD_BITS
 cdef unsigned int OTHER_METHOD
 
@@ -37,9 +43,11 @@ cdef class Target:
 @cython.locals(payload=bytes, targets=list, count=Py_ssize_t, _=Py_ssize_t, at=Py_ssize_t,
                flows=int, wanted="unsigned int", methods="unsigned int", target=Target,
                q="unsigned int")
-cpdef list lookup(Table table, bytes aor_key, str method, unsigned int now, Faults faults=*)
+cpdef list lookup(
+    SharedHashTable table, bytes aor_key, str method, unsigned int now, LocationErrorCounts faults=*
+)
 @cython.locals(last=dict, others=list, target=Target, newer=Target)
-cdef list _one_for_each_phone(list targets)
+cdef list _one_flow_per_phone(list targets)
 @cython.locals(target=Target, q="unsigned int")
 cdef Target target_at(bytes payload, Py_ssize_t at, unsigned int methods)
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t)
@@ -47,6 +55,6 @@ cpdef bytes registered_from(bytes payload, Py_ssize_t at)
 @cython.locals(p="const unsigned char *")
 cpdef bint is_sips(bytes uri) except -1
 cpdef bint is_tls(bytes reach) except -1
-cpdef bint registered(Table table, bytes aor_key, unsigned int now) except -1
+cpdef bint has_live_binding(SharedHashTable table, bytes aor_key, unsigned int now) except -1
 @cython.locals(target=Target)
 cpdef Target target_for(bytes uri, bytes next_hop=*, bytes socket=*)

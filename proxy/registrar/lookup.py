@@ -4,46 +4,46 @@ from __future__ import annotations
 
 import cython
 
-from proxy.registrar.binding import Faults
+from proxy.registrar.binding import LocationErrorCounts
 from proxy.registrar.layout import (
     AT_FLAGS,
     AT_METHODS,
     AT_ORIGIN,
     AT_Q,
     AT_REG_ID,
-    AT_SILENT,
+    AT_UNRESPONSIVE,
     AT_VERSION,
-    BINDING,
+    BINDING_BYTES,
     BINDING_URI,
     CONTACT,
-    HEAD,
+    HEADER_BYTES,
     INSTANCE,
     NO_Q,
     PATH,
     RECEIVED,
     REGISTERED_FROM,
     SOCKET,
-    STRINGS,
+    STRING_COUNT,
 )
 from proxy.registrar.methods import METHOD_BITS, OTHER_METHOD
-from proxy.registrar.push import MARK, Sleeper, sleeper_at
+from proxy.registrar.push import PUSH_MARKER, PushClient, push_client_at
 from proxy.registrar.record import (
     binding_count,
+    binding_string,
+    binding_string_offset,
     end_of_strings,
     is_live,
-    string,
-    string_at,
 )
-from proxy.shm.named_values import pairs
-from proxy.shm.table import Table
+from proxy.shm.named_values import decode_pairs
+from proxy.shm.table import SharedHashTable
 
 if not cython.compiled:
-    from proxy.shm.named_values import pairs_in
+    from proxy.shm.named_values import count_valid_pairs
     from proxy.shm.words import get_u16, get_u32, get_u64
 
 DEFAULT_Q = 1000  # RFC 3261 §20.10 gives no default, but §16.6 needs an order
 SHORTEST_REGISTERED_FROM = len(REGISTERED_FROM) + 4  # as a later field, with its lengths
-SILENT_Q = -1  # a contact that fails its NAT pings is tried last
+UNRESPONSIVE_Q = -1  # a contact that fails its NAT pings is tried last
 
 
 @cython.freelist(64)
@@ -76,7 +76,7 @@ class Target:
     silence: float
     other_flow: Target | None
     headers: bytes
-    sleeper: Sleeper | None
+    sleeper: PushClient | None
     aor: bytes  # of the binding; empty for any other target
     registered_from: bytes  # the hosts that its REGISTER passed, unless it leads back to its source
     provenance: int  # who supplied the URI (layout.py)
@@ -86,7 +86,11 @@ class Target:
 
 
 def lookup(
-    table: Table, aor_key: bytes, method: str, now: int, faults: Faults | None = None
+    table: SharedHashTable,
+    aor_key: bytes,
+    method: str,
+    now: int,
+    faults: LocationErrorCounts | None = None,
 ) -> list[Target]:
     """Return targets for an AoR's live contacts that allow `method`, highest q first.
 
@@ -104,7 +108,7 @@ def lookup(
     # Many phones accept an MWI NOTIFY without listing NOTIFY in Allow.
     wanted = METHOD_BITS.get(method, OTHER_METHOD) if method and method != "NOTIFY" else 0
     flows = 0
-    at = HEAD
+    at = HEADER_BYTES
     for _ in range(count):
         if is_live(payload, at, now):
             methods = get_u32(payload, at + AT_METHODS)
@@ -112,28 +116,29 @@ def lookup(
                 target = target_at(payload, at, methods)
                 target.aor = aor_key
                 if get_u32(payload, at + AT_REG_ID):
-                    target.phone = string(payload, at, INSTANCE).lower()
+                    target.phone = binding_string(payload, at, INSTANCE).lower()
                     target.version = get_u64(payload, at + AT_VERSION)
                     flows += 1
-                if target.uri.endswith(MARK):
-                    target.sleeper = sleeper_at(payload, at, aor_key)
-                    if target.q == SILENT_Q:  # a push client may ignore pings, so it keeps its q
+                if target.uri.endswith(PUSH_MARKER):
+                    target.sleeper = push_client_at(payload, at, aor_key)
+                    # a push client may ignore pings, so it keeps its q
+                    if target.q == UNRESPONSIVE_Q:
                         q = get_u16(payload, at + AT_Q)
                         target.q = DEFAULT_Q if q == NO_Q else q
                 targets.append(target)
-        at += BINDING
+        at += BINDING_BYTES
     if flows > 1:
-        targets = _one_for_each_phone(targets)
+        targets = _one_flow_per_phone(targets)
     if len(targets) > 1:
-        targets.sort(key=_preference)
+        targets.sort(key=_q_sort_key)
     return targets
 
 
-def _one_for_each_phone(targets: list[Target]) -> list[Target]:
+def _one_flow_per_phone(targets: list[Target]) -> list[Target]:
     """Keep each phone's newest flow and chain the others as fallbacks (RFC 5626 §7)."""
     last: dict[bytes, Target] = {}
     others: list[Target] = []
-    for target in sorted(targets, key=_newness, reverse=True):
+    for target in sorted(targets, key=_flow_sort_key, reverse=True):
         if target.phone:
             newer = last.get(target.phone)
             if newer is not None:
@@ -146,16 +151,16 @@ def _one_for_each_phone(targets: list[Target]) -> list[Target]:
 def target_at(payload: bytes, at: int, methods: int) -> Target:
     """Return the target for the binding at offset `at` of a valid location record."""
     target = Target.__new__(Target)
-    target.uri = string(payload, at, CONTACT)
-    target.received = string(payload, at, RECEIVED)
+    target.uri = binding_string(payload, at, CONTACT)
+    target.received = binding_string(payload, at, RECEIVED)
     if is_sips(target.uri) and b";flow=" not in target.received:
         target.received = b""  # use TLS to the contact, unless the phone has opened a connection
-    target.path = string(payload, at, PATH)
-    target.socket = string(payload, at, SOCKET)
+    target.path = binding_string(payload, at, PATH)
+    target.socket = binding_string(payload, at, SOCKET)
     q = get_u16(payload, at + AT_Q)
     target.q = DEFAULT_Q if q == NO_Q else q
-    if get_u16(payload, at + AT_SILENT):
-        target.q = SILENT_Q
+    if get_u16(payload, at + AT_UNRESPONSIVE):
+        target.q = UNRESPONSIVE_Q
     target.methods = methods
     target.flags = get_u16(payload, at + AT_FLAGS)
     target.origin = get_u16(payload, at + AT_ORIGIN)
@@ -172,10 +177,13 @@ def target_at(payload: bytes, at: int, methods: int) -> Target:
 
 def registered_from(payload: bytes, at: int) -> bytes:
     """Return the later field REGISTERED_FROM of the binding at `at`; empty if it has none."""
-    start, end = string_at(payload, at, STRINGS), end_of_strings(payload, at)
-    if end - start < SHORTEST_REGISTERED_FROM or pairs_in(payload, start, end, 0xFF, 0xFFFF) < 0:
+    start, end = binding_string_offset(payload, at, STRING_COUNT), end_of_strings(payload, at)
+    if (
+        end - start < SHORTEST_REGISTERED_FROM
+        or count_valid_pairs(payload, start, end, 0xFF, 0xFFFF) < 0
+    ):
         return b""
-    return dict(pairs(payload[start:end])).get(REGISTERED_FROM, b"")
+    return dict(decode_pairs(payload[start:end])).get(REGISTERED_FROM, b"")
 
 
 def is_sips(uri: bytes) -> bool:
@@ -189,15 +197,15 @@ def is_tls(reach: bytes) -> bool:
     return b";transport=tls" in reach or b";transport=wss" in reach
 
 
-def _preference(target: Target) -> int:
+def _q_sort_key(target: Target) -> int:
     return -target.q
 
 
-def _newness(target: Target) -> tuple[bool, int]:
-    return target.q != SILENT_Q, target.version
+def _flow_sort_key(target: Target) -> tuple[bool, int]:
+    return target.q != UNRESPONSIVE_Q, target.version
 
 
-def registered(table: Table, aor_key: bytes, now: int) -> bool:
+def has_live_binding(table: SharedHashTable, aor_key: bytes, now: int) -> bool:
     """Return True if the AoR has at least one live contact."""
     return len(lookup(table, aor_key, "", now)) > 0
 

@@ -13,57 +13,63 @@ from contextlib import suppress
 import cython
 
 from proxy.errors import ShmError
-from proxy.registrar.edit import Editor
+from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
     AT_EXPIRES,
     AT_FLAGS,
     AT_MODIFIED,
     AT_ORIGIN,
-    AT_SILENT,
+    AT_UNRESPONSIVE,
     BEHIND_NAT,
-    BINDING,
+    BINDING_BYTES,
     CONTACT,
-    HEAD,
+    HEADER_BYTES,
     RECEIVED,
     SOCKET,
     TAG,
 )
-from proxy.registrar.push import MARK as WAKES
-from proxy.registrar.record import binding_count, is_live, string
+from proxy.registrar.push import PUSH_MARKER as WAKES
+from proxy.registrar.record import binding_count, binding_string, is_live
 from proxy.shm.cluster_page import ClusterPage
-from proxy.shm.table import Table
-from proxy.sip.address import Address, address_of
-from proxy.sip.draft import Draft
+from proxy.shm.table import SharedHashTable
+from proxy.sip.address import Address, parse_address
+from proxy.sip.draft import BytesBuilder
 from proxy.sip.scanner import hash_call_id
 
 if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32
-    from proxy.sip.grammar import find_byte, same_text
+    from proxy.sip.grammar import find_byte, slice_equals
 
-COOKIE = b"z9hG4bKnat"
-MARK = b";branch=" + COOKIE
-LEAST = 80  # minimum response size, and search limit for the status line and the Via
-BRANCH_BYTES = len(COOKIE) + 8
-MISSED = 3  # consecutive missed pings after which a contact is tried last
-OVERDUE = 0.99  # fraction of the granted expiry; some phones refresh only 30 s before it ends
-PAUSE_MS = 1_000  # after a longer pause, skipped pings wait for the next round
-_draft = Draft()
+BRANCH_PREFIX = b"z9hG4bKnat"
+BRANCH_PARAMETER = b";branch=" + BRANCH_PREFIX
+MIN_RESPONSE_BYTES = 80  # minimum response size, and search limit for the status line and the Via
+BRANCH_BYTES = len(BRANCH_PREFIX) + 8
+MAX_MISSED_PINGS = 3  # consecutive missed pings after which a contact is tried last
+# fraction of the granted expiry; some phones refresh only 30 s before it ends
+OVERDUE_FRACTION = 0.99
+MAX_CATCH_UP_MS = 1_000  # after a longer pause, skipped pings wait for the next round
+_draft = BytesBuilder()
 
-Ping = tuple[bytes, Address, int]  # datagram, destination, listener index
+NatPing = tuple[bytes, Address, int]  # datagram, destination, listener index
 
 
-def pong_of(data: bytes) -> int:
+def parse_ping_response(data: bytes) -> int:
     """Return `status << 32 | ping ID` for a response to a NAT ping, or -1 for anything else.
 
-    This fast path expects our Via to be echoed unchanged. `NatPings.answered` handles other forms.
+    This fast path expects our Via to be echoed unchanged. `NatPingScheduler.on_response` handles
+    other forms.
     """
-    if len(data) < LEAST or not same_text(data, 0, 8, b"SIP/2.0 "):
+    if len(data) < MIN_RESPONSE_BYTES or not slice_equals(data, 0, 8, b"SIP/2.0 "):
         return -1
-    line = find_byte(data, 12, LEAST, ord("\n"))
-    at = -1 if line < 0 else find_byte(data, line, min(len(data), line + LEAST), ord(";"))
-    digits = at + len(MARK)
+    line = find_byte(data, 12, MIN_RESPONSE_BYTES, ord("\n"))
+    at = (
+        -1
+        if line < 0
+        else find_byte(data, line, min(len(data), line + MIN_RESPONSE_BYTES), ord(";"))
+    )
+    digits = at + len(BRANCH_PARAMETER)
     end = digits + 8
-    if at < 0 or len(data) <= end or not same_text(data, at, digits, MARK):
+    if at < 0 or len(data) <= end or not slice_equals(data, at, digits, BRANCH_PARAMETER):
         return -1
     if data[end] != ord(";") and data[end] != ord("\r"):
         return -1
@@ -84,13 +90,13 @@ def pong_of(data: bytes) -> int:
     return status << 32 | number
 
 
-class NatPings:
+class NatPingScheduler:
     """One worker's NAT keepalive pings; `listeners` maps our host:port to a listener index."""
 
     def __init__(
         self,
-        table: Table,
-        editor: Editor,
+        table: SharedHashTable,
+        editor: LocationEditor,
         listeners: dict[bytes, int],
         cluster: ClusterPage | None = None,
     ) -> None:
@@ -98,20 +104,20 @@ class NatPings:
         self.editor = editor
         self.listeners = listeners
         self.cluster = cluster
-        self.node = b""  # `;node=` and this node's ID, if other nodes share our addresses
+        self.node_parameter = b""  # `;node=` and this node's ID, if other nodes share our addresses
         self.bucket = 0  # the next table bucket to ping
-        self.turned_ms = 0
+        self.last_run_ms = 0
         self.round = 0
         # Consecutive unanswered pings by ping ID, for this round and the previous one.
-        self.open: dict[int, int] = {}
-        self.open_before: dict[int, int] = {}
+        self.unanswered: dict[int, int] = {}
+        self.previous_unanswered: dict[int, int] = {}
         # Unresponsive contacts by ping ID, to be restored if a response arrives.
-        self.silent: dict[int, tuple[bytes, bytes, bytes]] = {}
-        self.silent_before: dict[int, tuple[bytes, bytes, bytes]] = {}
+        self.unresponsive: dict[int, tuple[bytes, bytes, bytes]] = {}
+        self.previous_unresponsive: dict[int, tuple[bytes, bytes, bytes]] = {}
 
-    def due(
+    def due_pings(
         self, wall_ms: int, interval: int, share: int, shares: int, call_id: bytes
-    ) -> list[Ping]:
+    ) -> list[NatPing]:
         """Return the pings that are now due in part `share` of `shares` equal parts of the
         table.
         """
@@ -120,36 +126,36 @@ class NatPings:
         last = buckets * (share + 1) // shares
         round_ms = interval * 1_000
         now_at = first + (last - first) * (wall_ms % round_ms) // round_ms
-        pings: list[Ping] = []
-        if wall_ms - self.turned_ms > PAUSE_MS or not first <= self.bucket <= last:
+        pings: list[NatPing] = []
+        if wall_ms - self.last_run_ms > MAX_CATCH_UP_MS or not first <= self.bucket <= last:
             self.bucket = now_at
         elif wall_ms // round_ms != self.round:
             self._ping_until(last, wall_ms // 1_000, interval, call_id, pings)
             self.bucket = first
         if wall_ms // round_ms != self.round:
             self._begin_round(wall_ms // round_ms)
-        self.turned_ms = wall_ms
+        self.last_run_ms = wall_ms
         self._ping_until(now_at, wall_ms // 1_000, interval, call_id, pings)
         return pings
 
     def _begin_round(self, number: int) -> None:
         self.round = number
-        self.open_before, self.open = self.open, {}
-        self.silent_before, self.silent = self.silent, {}
+        self.previous_unanswered, self.unanswered = self.unanswered, {}
+        self.previous_unresponsive, self.unresponsive = self.unresponsive, {}
 
     def _ping_until(
-        self, end: int, now: int, interval: int, call_id: bytes, pings: list[Ping]
+        self, end: int, now: int, interval: int, call_id: bytes, pings: list[NatPing]
     ) -> None:
         while self.bucket < end:
-            for aor, payload in self.table.in_bucket(self.bucket):
-                at = HEAD
+            for aor, payload in self.table.scan_bucket(self.bucket):
+                at = HEADER_BYTES
                 for _ in range(binding_count(payload)):
-                    if self._wants_ping(payload, at, now, interval):
+                    if self._needs_ping(payload, at, now, interval):
                         self._ping(aor, payload, at, now, call_id, pings)
-                    at += BINDING
+                    at += BINDING_BYTES
             self.bucket += 1
 
-    def _wants_ping(self, payload: bytes, at: int, now: int, interval: int) -> bool:
+    def _needs_ping(self, payload: bytes, at: int, now: int, interval: int) -> bool:
         """Return True for a live NAT binding of this node that was not refreshed recently."""
         return (
             get_u16(payload, at + AT_FLAGS) & BEHIND_NAT != 0
@@ -157,34 +163,39 @@ class NatPings:
             and get_u32(payload, at + AT_MODIFIED) + interval <= now
             and (
                 self.cluster is None
-                or self.cluster.acts_for(string(payload, at, TAG), get_u16(payload, at + AT_ORIGIN))
+                or self.cluster.is_responsible_for(
+                    binding_string(payload, at, TAG), get_u16(payload, at + AT_ORIGIN)
+                )
             )
         )
 
     def _ping(
-        self, aor: bytes, payload: bytes, at: int, now: int, call_id: bytes, pings: list[Ping]
+        self, aor: bytes, payload: bytes, at: int, now: int, call_id: bytes, pings: list[NatPing]
     ) -> None:
         """Queue a ping from the socket that the contact registered on, as its NAT requires."""
-        socket = string(payload, at, SOCKET)
+        socket = binding_string(payload, at, SOCKET)
         listener = self.listeners.get(socket, -1)
-        contact, received = string(payload, at, CONTACT), string(payload, at, RECEIVED)
+        contact, received = (
+            binding_string(payload, at, CONTACT),
+            binding_string(payload, at, RECEIVED),
+        )
         host, _, port = received.rpartition(b":")
         if listener < 0 or not port.isdigit():  # connections have their own keepalive
             return
         try:
-            address = address_of(host, int(port))
+            address = parse_address(host, int(port))
         except (ValueError, OverflowError):  # a database row may hold an invalid address
             return
         number = hash_call_id(aor + received + contact)
-        missed = self.open_before.pop(number, 0)
-        self.open[number] = missed + 1
-        if missed >= MISSED or get_u16(payload, at + AT_SILENT):
-            self.silent[number] = (aor, contact, received)
-            if self._look_after(aor, contact, payload, at, missed, now):
+        missed = self.previous_unanswered.pop(number, 0)
+        self.unanswered[number] = missed + 1
+        if missed >= MAX_MISSED_PINGS or get_u16(payload, at + AT_UNRESPONSIVE):
+            self.unresponsive[number] = (aor, contact, received)
+            if self._on_unresponsive(aor, contact, payload, at, missed, now):
                 return
-        pings.append((self.options(contact, socket, number, call_id), address, listener))
+        pings.append((self.build_options(contact, socket, number, call_id), address, listener))
 
-    def _look_after(
+    def _on_unresponsive(
         self, aor: bytes, contact: bytes, payload: bytes, at: int, missed: int, now: int
     ) -> bool:
         """Mark a contact as unresponsive, or remove it if its re-registration is overdue too.
@@ -192,27 +203,27 @@ class NatPings:
         Return True if it was removed.
         """
         modified, expires = get_u32(payload, at + AT_MODIFIED), get_u32(payload, at + AT_EXPIRES)
-        received = string(payload, at, RECEIVED)
-        is_overdue = expires != 0 and now > modified + (expires - modified) * OVERDUE
+        received = binding_string(payload, at, RECEIVED)
+        is_overdue = expires != 0 and now > modified + (expires - modified) * OVERDUE_FRACTION
         with suppress(ShmError):  # the record is locked; the next ping retries
             # a push client may be asleep
-            if missed >= MISSED and is_overdue and not contact.endswith(WAKES):
+            if missed >= MAX_MISSED_PINGS and is_overdue and not contact.endswith(WAKES):
                 self.editor.remove_contact(aor, contact, now, now * 1_000, received)
                 return True
-            if not get_u16(payload, at + AT_SILENT):
-                self.editor.mark_silent(aor, contact, True, now * 1_000, received)
+            if not get_u16(payload, at + AT_UNRESPONSIVE):
+                self.editor.set_unresponsive(aor, contact, True, now * 1_000, received)
         return False
 
-    def options(self, contact: bytes, socket: bytes, number: int, call_id: bytes) -> bytes:
+    def build_options(self, contact: bytes, socket: bytes, number: int, call_id: bytes) -> bytes:
         """Build an OPTIONS ping whose branch carries the ping ID `number`."""
         name = b"%08x" % number
         draft = _draft
-        draft.begin()
+        draft.reset()
         draft.add(b"OPTIONS ")
         draft.add(contact)
         draft.add(b" SIP/2.0\r\nVia: SIP/2.0/UDP ")
         draft.add(socket)
-        draft.add(self.node)
+        draft.add(self.node_parameter)
         draft.add(b";branch=z9hG4bKnat")
         draft.add(name)
         draft.add(b";rport\r\nMax-Forwards: 70\r\nFrom: <sip:")
@@ -226,23 +237,23 @@ class NatPings:
         draft.add(b"\r\nCSeq: ")
         draft.add_number(self.round)
         draft.add(b" OPTIONS\r\nContent-Length: 0\r\n\r\n")
-        return draft.take()
+        return draft.to_bytes()
 
-    def answered(self, branch: bytes, wall_ms: int) -> bool:
+    def on_response(self, branch: bytes, wall_ms: int) -> bool:
         """Handle a response by its Via branch; return True if it is for a NAT ping.
 
         Any status code shows that the contact is alive.
         """
-        if len(branch) != BRANCH_BYTES or not branch.startswith(COOKIE):
+        if len(branch) != BRANCH_BYTES or not branch.startswith(BRANCH_PREFIX):
             return False
         try:
             number = int(branch[-8:], 16)
         except ValueError:
             return False
-        self.hear([number], wall_ms)
+        self.record_responses([number], wall_ms)
         return True
 
-    def hear(self, numbers: list[int], wall_ms: int) -> list[int]:
+    def record_responses(self, numbers: list[int], wall_ms: int) -> list[int]:
         """Record responses by ping ID and return the IDs of pings that this worker did not send.
 
         Bits above the low 32 of each number are ignored.
@@ -250,12 +261,14 @@ class NatPings:
         others: list[int] = []
         for one in numbers:
             number = one & 0xFFFFFFFF
-            if self.open.pop(number, 0) + self.open_before.pop(number, 0) == 0:
+            if self.unanswered.pop(number, 0) + self.previous_unanswered.pop(number, 0) == 0:
                 others.append(number)
                 continue
-            found = self.silent.pop(number, None) or self.silent_before.pop(number, None)
+            found = self.unresponsive.pop(number, None) or self.previous_unresponsive.pop(
+                number, None
+            )
             if found is not None:
                 aor, contact, received = found
                 with suppress(ShmError):  # retried on the next response
-                    self.editor.mark_silent(aor, contact, False, wall_ms, received)
+                    self.editor.set_unresponsive(aor, contact, False, wall_ms, received)
         return others

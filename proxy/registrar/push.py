@@ -2,7 +2,7 @@
 
 The token is enough to wake the phone, so it is removed from the widely visible contact URI and
 stored in an extension field of the binding, as provider, param and prid separated by spaces. The
-URI ends in `MARK` instead, which shows a lookup that there is a token.
+URI ends in `PUSH_MARKER` instead, which shows a lookup that there is a token.
 """
 
 from __future__ import annotations
@@ -12,30 +12,30 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote, unquote_to_bytes
 
-from proxy.errors import BadMessage, Refused
-from proxy.limits.bounds import PUSH_BYTES
+from proxy.errors import BadMessage, RequestRejected
+from proxy.limits.bounds import PUSH_PARAMS_BYTES
 from proxy.registrar.layout import (
     AT_CSEQ,
     AT_MODIFIED,
-    AT_SILENT,
+    AT_UNRESPONSIVE,
     CALL_ID,
-    PUSH,
+    PUSH_TOKEN,
     RECEIVED,
-    STRINGS,
+    STRING_COUNT,
 )
-from proxy.registrar.record import end_of_strings, string, string_at
-from proxy.shm.named_values import pairs
+from proxy.registrar.record import binding_string, binding_string_offset, end_of_strings
+from proxy.shm.named_values import decode_pairs
 
 if TYPE_CHECKING:
     from proxy.registrar.binding import Binding
     from proxy.sip.headers import ContactValue
 
-MARK: Final = b";wakes"  # phones never send this, so their refreshes bypass the fast path
-REFRESHED_S: Final = 130  # how long before expiry a phone refreshes; RFC 8599 requires over 120
-LEAST_S: Final = 2 * REFRESHED_S  # minimum registration expiry (§5.6.1)
+PUSH_MARKER: Final = b";wakes"  # phones never send this, so their refreshes bypass the fast path
+REFRESH_LEAD_S: Final = 130  # how long before expiry a phone refreshes; RFC 8599 requires over 120
+MIN_PUSH_EXPIRES_S: Final = 2 * REFRESH_LEAD_S  # minimum registration expiry (§5.6.1)
 
 # Parameter names from RFC 8599, and the parameter and service names that Linphone used before it.
-NAMES: Final = {
+TOKEN_PARAMETERS: Final = {
     b"pn-provider": 0,
     b"pn-param": 1,
     b"pn-prid": 2,
@@ -43,8 +43,8 @@ NAMES: Final = {
     b"app-id": 1,
     b"pn-tok": 2,
 }
-OTHERS: Final = (b"pn-purr", b"pn-timeout", b"pn-silent", b"pn-msg-str", b"pn-call-str")
-OLD_SERVICES: Final = {
+DROPPED_PARAMETERS: Final = (b"pn-purr", b"pn-timeout", b"pn-silent", b"pn-msg-str", b"pn-call-str")
+LEGACY_PROVIDERS: Final = {
     b"apple": b"apns",
     b"android": b"fcm",
     b"firebase": b"fcm",
@@ -53,9 +53,9 @@ OLD_SERVICES: Final = {
 
 # Characters allowed in provider, param and prid after unescaping, because they go into URLs and
 # headers.
-_FITTING: Final = re.compile(rb"[A-Za-z0-9._~:/?&=+,;@!$*-]*")
-_TEAM: Final = re.compile(r"[A-Z0-9]{10}\.")  # Apple team ID, which precedes the bundle ID
-_KINDS: Final = frozenset({"remote", "voip"})  # types of Apple push tokens
+_TOKEN_CHARACTERS: Final = re.compile(rb"[A-Za-z0-9._~:/?&=+,;@!$*-]*")
+_APPLE_TEAM_ID: Final = re.compile(r"[A-Z0-9]{10}\.")  # Apple team ID, which precedes the bundle ID
+_APPLE_TOKEN_TYPES: Final = frozenset({"remote", "voip"})  # types of Apple push tokens
 
 
 class PushRules(NamedTuple):
@@ -63,31 +63,31 @@ class PushRules(NamedTuple):
 
     providers: tuple[bytes, ...]
     max_expires: int
-    patience: float = 20.0  # seconds that a call waits for the phone to register
+    timeout_s: float = 20.0  # seconds that a call waits for the phone to register
 
-    def granted(self, seconds: int) -> int:
+    def granted_expires(self, seconds: int) -> int:
         """Return the expiry granted to a push registration that requests `seconds` > 0."""
-        return min(max(seconds, LEAST_S), self.max_expires)
+        return min(max(seconds, MIN_PUSH_EXPIRES_S), self.max_expires)
 
 
-class Push(NamedTuple):
+class PushContact(NamedTuple):
     """Push data of one Contact: the URI to store, the token and Feature-Caps lines for the 200."""
 
     contact: bytes
     token: bytes
-    features: bytes
+    feature_caps: bytes
 
 
-class Sleeper(NamedTuple):
+class PushClient(NamedTuple):
     """A phone that can be woken by push: its AoR, its token and the ID of its last REGISTER."""
 
     aor: bytes
     token: bytes
-    last: bytes
-    is_lost: bool = False  # it was unreachable at its registered address
+    last_register_id: bytes
+    is_unreachable: bool = False  # it was unreachable at its registered address
 
     @property
-    def name(self) -> bytes:
+    def token_hash(self) -> bytes:
         """A hash of the token, which identifies the phone but cannot be used to wake it."""
         return blake2b(self.token, digest_size=8).hexdigest().encode()
 
@@ -108,12 +108,12 @@ def _apple_destination(provider: str, param: str, prid: str, event: str) -> tupl
     8599 it sent no team ID and put the environment last: `org.example.voip.dev`.
     """
     app, _, last = param.rpartition(".")
-    if last in ("prod", "dev") and not _TEAM.match(param):
+    if last in ("prod", "dev") and not _APPLE_TEAM_ID.match(param):
         provider = "apns.dev" if last == "dev" else "apns"
         param = app
         app, _, last = param.rpartition(".")
     kinds = set(last.split("&"))
-    if not kinds <= _KINDS:
+    if not kinds <= _APPLE_TOKEN_TYPES:
         app, kinds = param, {"remote"}
     usual = "voip" if "voip" in kinds else "remote"
     tokens = {}
@@ -126,7 +126,9 @@ def _apple_destination(provider: str, param: str, prid: str, event: str) -> tupl
     return provider, f"{app}.voip" if kind == "voip" else app, tokens[kind]
 
 
-def read_push(contact: ContactValue, seconds: int, refuses: bool, rules: PushRules) -> Push:
+def parse_push_contact(
+    contact: ContactValue, seconds: int, refuses: bool, rules: PushRules
+) -> PushContact:
     """Extract the push parameters from a contact that requests an expiry of `seconds`.
 
     Raise 555 for an unsupported provider and 400 for an invalid token. If `refuses` is set, raise
@@ -138,42 +140,46 @@ def read_push(contact: ContactValue, seconds: int, refuses: bool, rules: PushRul
     kept = [contact.uri[:at] + head]
     for param in params:
         name, _, value = param.partition(b"=")
-        if name.lower() in NAMES:
-            found[NAMES[name.lower()]] = value
-        elif name.lower() not in OTHERS:
+        if name.lower() in TOKEN_PARAMETERS:
+            found[TOKEN_PARAMETERS[name.lower()]] = value
+        elif name.lower() not in DROPPED_PARAMETERS:
             kept.append(param)
     plain = b";".join(kept)
     named = found[0].lower()
-    named = found[0] = OLD_SERVICES.get(named, named)
+    named = found[0] = LEGACY_PROVIDERS.get(named, named)
     if not seconds:
-        return Push(plain, b" ".join(found) if found[2] else b"", b"")
+        return PushContact(plain, b" ".join(found) if found[2] else b"", b"")
     if named and named not in rules.providers:
-        raise Refused("Push Notification Service Not Supported", 555)
-    features = features_of(
+        raise RequestRejected("Push Notification Service Not Supported", 555)
+    features = feature_caps_lines(
         (named,) if named else rules.providers, contact.param(b"+sip.pnsreg") is not None
     )
     if not named or not found[2]:  # only a query for push support
-        return Push(plain, b"", features)
+        return PushContact(plain, b"", features)
     token = b" ".join(found)
-    if len(token) > PUSH_BYTES:
+    if len(token) > PUSH_PARAMS_BYTES:
         raise BadMessage("Push parameters too long", 400)
-    if not all(_FITTING.fullmatch(unquote_to_bytes(part)) for part in found):
+    if not all(_TOKEN_CHARACTERS.fullmatch(unquote_to_bytes(part)) for part in found):
         raise BadMessage("Invalid characters in push parameters", 400)
-    if refuses and seconds < LEAST_S:
-        raise Refused("Interval Too Brief", 423, b"Min-Expires: %d\r\n" % LEAST_S)
-    return Push(plain + MARK, token, features)
+    if refuses and seconds < MIN_PUSH_EXPIRES_S:
+        raise RequestRejected(
+            "Interval Too Brief", 423, b"Min-Expires: %d\r\n" % MIN_PUSH_EXPIRES_S
+        )
+    return PushContact(plain + PUSH_MARKER, token, features)
 
 
-def features_of(providers: tuple[bytes, ...], renews: bool) -> bytes:
+def feature_caps_lines(providers: tuple[bytes, ...], renews: bool) -> bytes:
     """Return Feature-Caps lines (RFC 6809) for the providers, with `sip.pnsreg` if `renews`."""
-    when = b';+sip.pnsreg="%d"' % REFRESHED_S if renews else b""
+    when = b';+sip.pnsreg="%d"' % REFRESH_LEAD_S if renews else b""
     return b"".join(b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (each, when) for each in providers)
 
 
-def find_phone(bindings: list[Binding], contact: ContactValue, token: bytes) -> Binding | None:
+def find_push_binding(
+    bindings: list[Binding], contact: ContactValue, token: bytes
+) -> Binding | None:
     """Return the push binding with this token or, if `token` is empty, the same instance."""
     for binding in bindings:
-        known = binding.later.get(PUSH)
+        known = binding.extensions.get(PUSH_TOKEN)
         if known and (
             known == token
             or (not token and contact.instance.lower() == binding.instance.lower() != b"")
@@ -182,20 +188,29 @@ def find_phone(bindings: list[Binding], contact: ContactValue, token: bytes) -> 
     return None
 
 
-def sleeper_at(payload: bytes, at: int, aor: bytes) -> Sleeper | None:
+def push_client_at(payload: bytes, at: int, aor: bytes) -> PushClient | None:
     """Return the push data of the binding at offset `at`, or None if it has no token."""
-    later = dict(pairs(payload[string_at(payload, at, STRINGS) : end_of_strings(payload, at)]))
-    token = later.get(PUSH)
+    later = dict(
+        decode_pairs(
+            payload[binding_string_offset(payload, at, STRING_COUNT) : end_of_strings(payload, at)]
+        )
+    )
+    token = later.get(PUSH_TOKEN)
     if token is None:
         return None
     cseq, modified = payload[at + AT_CSEQ :][:4], payload[at + AT_MODIFIED :][:4]
-    last = cseq + modified + string(payload, at, RECEIVED) + string(payload, at, CALL_ID)
-    return Sleeper(aor, token, last, payload[at + AT_SILENT] != 0)
+    last = (
+        cseq
+        + modified
+        + binding_string(payload, at, RECEIVED)
+        + binding_string(payload, at, CALL_ID)
+    )
+    return PushClient(aor, token, last, payload[at + AT_UNRESPONSIVE] != 0)
 
 
-def keep_token(binding: Binding, token: bytes) -> None:
+def set_push_token(binding: Binding, token: bytes) -> None:
     """Store a push token in a binding, or remove it if `token` is empty."""
     if token:
-        binding.later[PUSH] = token
+        binding.extensions[PUSH_TOKEN] = token
     else:
-        binding.later.pop(PUSH, None)
+        binding.extensions.pop(PUSH_TOKEN, None)

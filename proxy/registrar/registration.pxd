@@ -4,47 +4,47 @@ from proxy.registrar.domains cimport Domains, is_address
 from proxy.registrar.provenance cimport hosts_passed, leads_to_source
 from proxy.registrar.rules cimport RegistrarRules
 from proxy.sip.address cimport Address
-from proxy.sip.grammar cimport cut, holds
+from proxy.sip.grammar cimport slice_bytes, contains_text
 from proxy.sip.headers cimport (
     ContactValue, NameAddr, parse_contacts, parse_expires, parse_routes,
 )
 from proxy.sip.message cimport Message
-from proxy.sip.patching cimport is_sent_by
-from proxy.sip.uri cimport Uri, aor_key, former_aor_key, names_host, parse_uri
+from proxy.sip.patching cimport via_matches_source
+from proxy.sip.uri cimport Uri, aor_key, legacy_aor_key, uri_has_host, parse_uri
 
 cdef int ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORTED, USER_AGENT, VIA, SIP_PORT
 cdef dict NO_PUSHES
 cdef int CONTACT_BYTES, INSTANCE_BYTES, PATH_BYTES
 cdef int USER_AGENT_BYTES
 cdef int TO_URI
-cdef long long CSEQ, LAST_SECOND
+cdef long long MAX_CSEQ, MAX_EXPIRY_TIME
 cdef unsigned int ALL_METHODS
 
 
 @cython.final
 cdef class Registration:
-    cdef readonly bytes call_id, received, socket, aor, former, path, user_agent
+    cdef readonly bytes call_id, received, socket, aor, legacy_aor, path, user_agent
     cdef readonly Address source
     cdef readonly RegistrarRules rules
     cdef readonly list contacts
-    cdef readonly long long now, now_ms, seconds, cseq
+    cdef readonly long long now, now_ms, default_expires, cseq
     cdef readonly unsigned int methods
     cdef readonly bint star, supports_path
-    cdef readonly dict pushes
-    cdef readonly bytes features
+    cdef readonly dict push_tokens
+    cdef readonly bytes feature_caps
     cdef readonly Message request
 
     cpdef bytes registered_from(self, ContactValue contact)
-    cpdef long long wish(self, ContactValue contact)
+    cpdef long long requested_expires(self, ContactValue contact)
     @cython.locals(expires="long long", seconds="long long")
-    cpdef long long until(self, ContactValue contact) except? 0
+    cpdef long long expiry_time(self, ContactValue contact) except? 0
 
 
 @cython.locals(wanted=Registration, to=Uri, to_uri=bytes)
 cpdef Registration read_registration(Message request, Address source, bytes listener,
                                      long long now, long long now_ms, RegistrarRules rules)
 @cython.locals(home=bytes, former=bytes)
-cdef int _read_user(Registration wanted, Uri to) except -1
+cdef int _read_aor(Registration wanted, Uri to) except -1
 cdef int _check_registrar(Uri asked, bytes domain, RegistrarRules rules) except -1
 @cython.locals(contact=ContactValue, uri=Uri)
 cpdef bint is_behind_nat(Message request, Address source, list contacts) except *

@@ -5,30 +5,30 @@ from __future__ import annotations
 import cython
 
 from proxy.constants import SIP_PORT
-from proxy.errors import BadMessage, Refused
+from proxy.errors import BadMessage, RequestRejected
 from proxy.limits.bounds import (
     CONTACT_BYTES,
-    CSEQ,
     INSTANCE_BYTES,
+    MAX_CSEQ,
     PATH_BYTES,
     USER_AGENT_BYTES,
 )
 from proxy.registrar.domains import is_address
 from proxy.registrar.methods import ALL_METHODS
 from proxy.registrar.provenance import hosts_passed, leads_to_source
-from proxy.registrar.push import read_push
+from proxy.registrar.push import parse_push_contact
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.address import Address
 from proxy.sip.header_ids import ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORTED, USER_AGENT, VIA
 from proxy.sip.headers import ContactValue, parse_contacts, parse_expires, parse_routes
 from proxy.sip.message import Message
-from proxy.sip.patching import is_sent_by
-from proxy.sip.uri import Uri, aor_key, former_aor_key, names_host, parse_uri
+from proxy.sip.patching import via_matches_source
+from proxy.sip.uri import Uri, aor_key, legacy_aor_key, parse_uri, uri_has_host
 
 if not cython.compiled:
-    from proxy.sip.grammar import cut, holds
+    from proxy.sip.grammar import contains_text, slice_bytes
 
-LAST_SECOND = 0xFFFF_FFFF  # the latest expiry time that a record can store
+MAX_EXPIRY_TIME = 0xFFFF_FFFF  # the latest expiry time that a record can store
 NO_PUSHES: dict[bytes, bytes] = {}
 
 TO_URI = 2  # index into `Message.to_at`, as defined in proxy/sip/values.py
@@ -48,16 +48,16 @@ class Registration:
     call_id: bytes
     cseq: int
     aor: bytes
-    former: bytes  # the AoR key used by version 0.1.0, if it differs
+    legacy_aor: bytes  # the AoR key used by version 0.1.0, if it differs
     contacts: list[ContactValue]
     star: bool
-    seconds: int  # expiry for contacts without an expires parameter
+    default_expires: int  # expiry for contacts without an expires parameter
     path: bytes
     supports_path: bool
     methods: int
     user_agent: bytes
-    pushes: dict[bytes, bytes]  # push token (or b"") for each contact with push parameters
-    features: bytes  # Feature-Caps lines for the response
+    push_tokens: dict[bytes, bytes]  # push token (or b"") for each contact with push parameters
+    feature_caps: bytes  # Feature-Caps lines for the response
     request: Message
 
     def registered_from(self, contact: ContactValue) -> bytes:
@@ -66,20 +66,20 @@ class Registration:
             return b""
         return hosts_passed(self.request, self.source)
 
-    def wish(self, contact: ContactValue) -> int:
+    def requested_expires(self, contact: ContactValue) -> int:
         """Return the expiry in seconds requested for `contact` (RFC 3261 §10.2.1.1)."""
-        return self.seconds if contact.expires < 0 else contact.expires
+        return self.default_expires if contact.expires < 0 else contact.expires
 
-    def until(self, contact: ContactValue) -> int:
+    def expiry_time(self, contact: ContactValue) -> int:
         """Return the Unix time at which the binding of `contact` will expire."""
         push = self.rules.push
-        if push is not None and self.pushes.get(contact.uri):
-            return self.now + push.granted(self.wish(contact))
-        seconds = self.rules.granted(self.wish(contact))
+        if push is not None and self.push_tokens.get(contact.uri):
+            return self.now + push.granted_expires(self.requested_expires(contact))
+        seconds = self.rules.granted_expires(self.requested_expires(contact))
         if self.received and 0 < self.rules.nat_expires < seconds:
             seconds = self.rules.nat_expires
         expires = self.now + seconds
-        return expires if expires < LAST_SECOND else LAST_SECOND
+        return expires if expires < MAX_EXPIRY_TIME else MAX_EXPIRY_TIME
 
 
 def read_registration(
@@ -90,7 +90,7 @@ def read_registration(
     now_ms: int,
     rules: RegistrarRules,
 ) -> Registration:
-    """Parse and validate a REGISTER; raise `BadMessage` or `Refused` to reject it."""
+    """Parse and validate a REGISTER; raise `BadMessage` or `RequestRejected` to reject it."""
     # Bypass the constructor: a call with six arguments has a measurable cost per REGISTER.
     wanted = Registration.__new__(Registration)
     wanted.now = now
@@ -104,41 +104,41 @@ def read_registration(
     wanted.cseq = request.cseq
     wanted.contacts = []
     wanted.star = False
-    wanted.seconds = 0
-    wanted.former = wanted.path = b""
+    wanted.default_expires = 0
+    wanted.legacy_aor = wanted.path = b""
     wanted.supports_path = False
     wanted.methods = ALL_METHODS
-    wanted.user_agent = wanted.features = b""
-    wanted.pushes = NO_PUSHES
+    wanted.user_agent = wanted.feature_caps = b""
+    wanted.push_tokens = NO_PUSHES
     if request.has(REQUIRE):
         _check_required(request.values(REQUIRE), rules)
-    if request.has(PATH) and rules.takes_path:
+    if request.has(PATH) and rules.accepts_path:
         _read_path(wanted, request)
-    to_uri = cut(request.data, request.to_at[TO_URI], request.to_at[TO_URI + 1])
+    to_uri = slice_bytes(request.data, request.to_at[TO_URI], request.to_at[TO_URI + 1])
     to = parse_uri(to_uri)
-    _read_user(wanted, to)
-    if not names_host(request.request_uri, to.host):
+    _read_aor(wanted, to)
+    if not uri_has_host(request.request_uri, to.host):
         _check_registrar(request.uri, to.host, rules)
     if request.has(CONTACT):
         _read_contacts(wanted, request)
         if not wanted.path and (
             source.transport or is_behind_nat(request, source, wanted.contacts)
         ):
-            wanted.received = source.reach
+            wanted.received = source.uri_target
     return wanted
 
 
-def _read_user(wanted: Registration, to: Uri) -> None:
+def _read_aor(wanted: Registration, to: Uri) -> None:
     """Set the AoR from the To URI; raise 404 if it is not local (RFC 3261 §10.3, step 5)."""
     if not to.is_sip or not to.user:
         raise BadMessage("Not Found", 404)
-    home = wanted.rules.domains.home_of(to.host)
+    home = wanted.rules.domains.local_domain_of(to.host)
     if home is None:
         raise BadMessage("Domain Not Served Here", 404)
     wanted.aor = aor_key(to, home)
-    if to.port or home != to.host or holds(to.user, b"%"):
-        former = former_aor_key(to)
-        wanted.former = b"" if former == wanted.aor else former
+    if to.port or home != to.host or contains_text(to.user, b"%"):
+        former = legacy_aor_key(to)
+        wanted.legacy_aor = b"" if former == wanted.aor else former
 
 
 def _check_registrar(asked: Uri, domain: bytes, rules: RegistrarRules) -> None:
@@ -148,7 +148,10 @@ def _check_registrar(asked: Uri, domain: bytes, rules: RegistrarRules) -> None:
     """
     if not asked.is_sip:
         raise BadMessage("Unsupported URI Scheme", 416)
-    if not names_host(b"sip:" + asked.host, domain) and rules.domains.home_of(asked.host) is None:
+    if (
+        not uri_has_host(b"sip:" + asked.host, domain)
+        and rules.domains.local_domain_of(asked.host) is None
+    ):
         raise BadMessage("Not the Registrar of This Domain", 404)
 
 
@@ -159,7 +162,7 @@ def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue
     if the phone asked for rport (RFC 3581 §3). Contacts are not compared if the REGISTER came
     through another proxy, because the source is then that proxy.
     """
-    if not is_sent_by(request, source):
+    if not via_matches_source(request, source):
         return True
     if request.wants_rport() and (request.sent_by_port() or SIP_PORT) != source.port:
         return True
@@ -168,22 +171,24 @@ def is_behind_nat(request: Message, source: Address, contacts: list[ContactValue
     for contact in contacts:
         if contact.star:
             continue
-        if names_host(contact.uri, source.host) and not holds(contact.uri, b":0"):
+        if uri_has_host(contact.uri, source.host) and not contains_text(contact.uri, b":0"):
             continue
         uri = parse_uri(contact.uri)
         if uri.host != source.host:
             if is_address(uri.host):
                 return True
-        elif uri.port == 0 and holds(contact.uri, b"]:0" if source.is_v6 else b":0"):
+        elif uri.port == 0 and contains_text(contact.uri, b"]:0" if source.is_v6 else b":0"):
             return True  # the phone does not know its own port
     return False
 
 
 def _check_required(options: list[bytes], rules: RegistrarRules) -> None:
-    unknown = [option for option in options if not (option.lower() == b"path" and rules.takes_path)]
+    unknown = [
+        option for option in options if not (option.lower() == b"path" and rules.accepts_path)
+    ]
     if unknown:
         lines = b"Unsupported: " + b", ".join(unknown) + b"\r\n"
-        raise Refused("Bad Extension", 420, lines)
+        raise RequestRejected("Bad Extension", 420, lines)
 
 
 def _read_path(wanted: Registration, request: Message) -> None:
@@ -195,9 +200,9 @@ def _read_path(wanted: Registration, request: Message) -> None:
     wanted.path = b", ".join(values)
     supported = [option.lower() for option in request.values(SUPPORTED)]
     wanted.supports_path = b"path" in supported
-    if wanted.rules.demands_path and not wanted.supports_path:
+    if wanted.rules.requires_path_support and not wanted.supports_path:
         lines = b"Unsupported: path\r\nPath: " + wanted.path + b"\r\n"
-        raise Refused("Bad Extension", 420, lines)
+        raise RequestRejected("Bad Extension", 420, lines)
     if len(wanted.path) > PATH_BYTES:
         raise BadMessage("Path too long", 400)
     parse_routes(values)
@@ -207,25 +212,25 @@ def _read_contacts(wanted: Registration, request: Message) -> None:
     rules = wanted.rules
     contacts = parse_contacts(request.headers(CONTACT))
     expires = request.header(EXPIRES)
-    wanted.seconds = rules.default_expires if expires is None else parse_expires(expires)
+    wanted.default_expires = rules.default_expires if expires is None else parse_expires(expires)
     wanted.contacts = contacts
     for contact in contacts:
-        if rules.push is not None and holds(contact.uri, b";pn-"):
+        if rules.push is not None and contains_text(contact.uri, b";pn-"):
             _read_push(wanted, contact)
         if contact.star:
             # `*` may only remove all bindings (§10.3, step 6). The parser has checked that it is
             # alone.
-            if expires is None or wanted.seconds != 0:
+            if expires is None or wanted.default_expires != 0:
                 raise BadMessage("Contact * needs Expires 0 and no other Contact", 400)
             wanted.star = True
-        elif rules.is_brief(wanted.wish(contact)):
+        elif rules.is_too_brief(wanted.requested_expires(contact)):
             lines = b"Min-Expires: " + str(rules.min_expires).encode() + b"\r\n"
-            raise Refused("Interval Too Brief", 423, lines)
+            raise RequestRejected("Interval Too Brief", 423, lines)
     allow = request.header(ALLOW)
     if allow is not None:
         if request.next_of(request.first_of(ALLOW)) >= 0:
             allow = b",".join(request.headers(ALLOW))
-        wanted.methods = rules.methods_of(allow)
+        wanted.methods = rules.allowed_methods(allow)
     agent = request.header(USER_AGENT)
     if agent is not None:
         wanted.user_agent = agent if len(agent) <= USER_AGENT_BYTES else agent[:USER_AGENT_BYTES]
@@ -235,12 +240,14 @@ def _read_push(wanted: Registration, contact: ContactValue) -> None:
     """Separate the push parameters (RFC 8599) from a contact's URI."""
     rules = wanted.rules
     assert rules.push is not None
-    push = read_push(contact, wanted.wish(contact), rules.refuse_brief, rules.push)
+    push = parse_push_contact(
+        contact, wanted.requested_expires(contact), rules.rejects_too_brief, rules.push
+    )
     contact.uri = push.contact
-    if not wanted.pushes:
-        wanted.pushes = {}
-    wanted.pushes[push.contact] = push.token
-    wanted.features = push.features or wanted.features
+    if not wanted.push_tokens:
+        wanted.push_tokens = {}
+    wanted.push_tokens[push.contact] = push.token
+    wanted.feature_caps = push.feature_caps or wanted.feature_caps
 
 
 def check_contact(contact: ContactValue) -> Uri:
@@ -258,4 +265,4 @@ def check_contact(contact: ContactValue) -> Uri:
 
 def reg_id_of(contact: ContactValue) -> int:
     """Return a contact's reg-id if it also has an instance (RFC 5626 §4.2), otherwise 0."""
-    return contact.reg_id if contact.instance and 0 < contact.reg_id <= CSEQ else 0
+    return contact.reg_id if contact.instance and 0 < contact.reg_id <= MAX_CSEQ else 0

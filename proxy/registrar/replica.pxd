@@ -1,32 +1,37 @@
 cimport cython
 
-from proxy.shm.named_values cimport pairs_in
+from proxy.shm.named_values cimport count_valid_pairs
 from proxy.versions.record_codec cimport RecordCodec
-from proxy.registrar.record cimport binding_count, end_of_strings, string, string_at
-from proxy.shm.mixing cimport fnv1a, fnv1a_part, hash_words, mix
+from proxy.registrar.record cimport (
+    binding_count,
+    end_of_strings,
+    binding_string,
+    binding_string_offset,
+)
+from proxy.shm.mixing cimport fnv1a, fnv1a_slice, hash_words, mix64
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u32, put_u64
-from proxy.sip.draft cimport Draft
+from proxy.sip.draft cimport BytesBuilder
 
-cdef int AT_CSEQ, AT_EXPIRES, AT_FLAGS, AT_LENGTHS, AT_ORIGIN, AT_REG_ID, AT_STRINGS, BINDING
-cdef int CONTACT, FORMAT, HEAD, INSTANCE, REMOVED, STRINGS
-cdef int BRIEF, HASH, MOST_BINDINGS, MOST_BYTES
-cdef unsigned long long ALL
-cdef Draft _draft
+cdef int AT_CSEQ, AT_EXPIRES, AT_FLAGS, AT_LENGTHS, AT_ORIGIN, AT_REG_ID, AT_STRINGS, BINDING_BYTES
+cdef int CONTACT, FORMAT, HEADER_BYTES, INSTANCE, REMOVED, STRING_COUNT
+cdef int DELTA_FORMAT, HASH_BYTES, MAX_BINDINGS, MAX_RECORD_BYTES
+cdef unsigned long long U64_MASK
+cdef BytesBuilder _draft
 
 @cython.locals(reg_id="unsigned int")
-cpdef bytes identity(bytes payload, Py_ssize_t at)
+cpdef bytes binding_identity(bytes payload, Py_ssize_t at)
 @cython.locals(value="unsigned long long", version="unsigned long long",
                told="unsigned long long", start=Py_ssize_t)
-cpdef unsigned long long binding_stamp(bytes payload, Py_ssize_t at) except? 0
+cpdef unsigned long long binding_fingerprint(bytes payload, Py_ssize_t at) except? 0
 @cython.locals(left="unsigned long long", right="unsigned long long", origin="unsigned int",
                our_origin="unsigned int")
 cpdef bint is_newer(bytes theirs, Py_ssize_t at, bytes ours, Py_ssize_t our_at) except *
-cdef tuple _rest(bytes payload, Py_ssize_t at)
+cdef tuple _tie_breaker(bytes payload, Py_ssize_t at)
 cdef bytes _strings(bytes payload, Py_ssize_t at)
 @cython.locals(count=Py_ssize_t, index=Py_ssize_t, news=Py_ssize_t, chosen=dict)
 cpdef bytes merge(bytes ours, bytes theirs)
 @cython.locals(name=bytes, held=tuple)
-cdef bint _choose(dict chosen, bytes payload, Py_ssize_t at) except *
+cdef bint _keep_newer(dict chosen, bytes payload, Py_ssize_t at) except *
 @cython.locals(everything=bytes, everything_at=Py_ssize_t, payload=bytes, at=Py_ssize_t,
                from_ours=Py_ssize_t)
 cdef bytes _without_removed(dict chosen, bytes ours, bytes theirs)
@@ -34,31 +39,32 @@ cdef bytes _without_removed(dict chosen, bytes ours, bytes theirs)
 cpdef bint precedes(bytes payload, Py_ssize_t at, bytes other, Py_ssize_t other_at) except -1
 @cython.locals(count=Py_ssize_t, head=bytearray, pieces=list, size=Py_ssize_t, to=Py_ssize_t,
                payload=bytes, at=Py_ssize_t, text=bytes)
-cpdef bytes record_of(list bindings)
+cpdef bytes build_location_record(list bindings)
 @cython.locals(expires="unsigned int")
-cdef bint _is_over(bytes payload, Py_ssize_t at, unsigned int me, unsigned long long now_s,
+cdef bint _is_expired(bytes payload, Py_ssize_t at, unsigned int me, unsigned long long now_s,
                    unsigned long long grace_s, unsigned long long before) except *
 
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, index=Py_ssize_t,
                version="unsigned long long")
-cdef bint _is_sound_brief(bytes body) except *
+cdef bint _is_valid_delta(bytes body) except *
 
 
 cdef class BindingsCodec(RecordCodec):
     @cython.locals(count=Py_ssize_t, index=Py_ssize_t, at=Py_ssize_t, later=Py_ssize_t)
-    cpdef bint sound(self, bytes body) except -1
+    cpdef bint is_valid_body(self, bytes body) except -1
     @cython.locals(p="const unsigned char *", index=Py_ssize_t, highest="unsigned long long",
                    version="unsigned long long")
-    cpdef unsigned long long newest(self, bytes body) except? 0
+    cpdef unsigned long long highest_version(self, bytes body) except? 0
     @cython.locals(index=Py_ssize_t, at=Py_ssize_t, live="unsigned long long",
                    dead="unsigned long long")
-    cpdef int look(self, bytes body) except -1
+    cpdef int compute_fingerprints(self, bytes body) except -1
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long rest(self, bytes body) except? 0
-    @cython.locals(p="const unsigned char *", end=Py_ssize_t, draft=Draft, q="unsigned char *")
-    cpdef bytes brief(self, bytes body, unsigned long long rest)
-    @cython.locals(end=Py_ssize_t, draft=Draft, q="unsigned char *", whole=bytes)
-    cpdef bytes restored(self, bytes body, bytes ours)
+    cpdef unsigned long long static_hash(self, bytes body) except? 0
+    @cython.locals(p="const unsigned char *", end=Py_ssize_t, draft=BytesBuilder,
+                   q="unsigned char *")
+    cpdef bytes to_delta(self, bytes body, unsigned long long rest)
+    @cython.locals(end=Py_ssize_t, draft=BytesBuilder, q="unsigned char *", whole=bytes)
+    cpdef bytes expand_delta(self, bytes body, bytes ours)
     cpdef bytes merge(self, bytes ours, bytes theirs)
     @cython.locals(count=Py_ssize_t, index=Py_ssize_t, over=Py_ssize_t, at=Py_ssize_t, kept=list)
     cpdef bytes prune(self, bytes body, unsigned int me, unsigned long long now_s,

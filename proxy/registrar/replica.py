@@ -36,56 +36,61 @@ from proxy.registrar.layout import (
     AT_ORIGIN,
     AT_REG_ID,
     AT_STRINGS,
-    BINDING,
-    BRIEF,
+    BINDING_BYTES,
     CONTACT,
+    DELTA_FORMAT,
     FORMAT,
-    HEAD,
+    HEADER_BYTES,
     INSTANCE,
     REMOVED,
-    STRINGS,
+    STRING_COUNT,
 )
-from proxy.registrar.record import binding_count, end_of_strings, string, string_at
-from proxy.shm.mixing import fnv1a, fnv1a_part, hash_words, mix
-from proxy.sip.draft import Draft
+from proxy.registrar.record import (
+    binding_count,
+    binding_string,
+    binding_string_offset,
+    end_of_strings,
+)
+from proxy.shm.mixing import fnv1a, fnv1a_slice, hash_words, mix64
+from proxy.sip.draft import BytesBuilder
 from proxy.versions.record_codec import RecordCodec
 
 if not cython.compiled:
-    from proxy.shm.named_values import pairs_in
+    from proxy.shm.named_values import count_valid_pairs
     from proxy.shm.words import get_u16, get_u32, get_u64, put_u32, put_u64
 
 # A delta record has the header, the binding headers and a hash of the strings. Most changes are
 # refreshes, which leave the strings unchanged.
-HASH = 8
-MOST_BINDINGS = 255
-MOST_BYTES = 60_000  # slightly less than a table slot can hold
-_draft = Draft()
-ALL = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
+HASH_BYTES = 8
+MAX_BINDINGS = 255
+MAX_RECORD_BYTES = 60_000  # slightly less than a table slot can hold
+_draft = BytesBuilder()
+U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
 
-def identity(payload: bytes, at: int) -> bytes:
+def binding_identity(payload: bytes, at: int) -> bytes:
     """Return the identity of a binding: its flow (RFC 5626 §6), else its contact URI."""
     reg_id = get_u32(payload, at + AT_REG_ID)
     if reg_id == 0:
-        return string(payload, at, CONTACT)
-    return string(payload, at, INSTANCE).lower() + b"\0%d" % reg_id
+        return binding_string(payload, at, CONTACT)
+    return binding_string(payload, at, INSTANCE).lower() + b"\0%d" % reg_id
 
 
-def binding_stamp(payload: bytes, at: int) -> int:
+def binding_fingerprint(payload: bytes, at: int) -> int:
     """Return a binding's fingerprint, which changes with its version and is equal on all nodes.
 
     It also covers the expiry and CSeq, because a node that lost its tables and whose clock went
     back may reuse a version.
     """
     if get_u32(payload, at + AT_REG_ID):
-        value = fnv1a(identity(payload, at), 0)
+        value = fnv1a(binding_identity(payload, at), 0)
     else:
         start = get_u32(payload, at + AT_STRINGS)
-        value = fnv1a_part(payload, start, start + get_u16(payload, at + AT_LENGTHS), 0)
+        value = fnv1a_slice(payload, start, start + get_u16(payload, at + AT_LENGTHS), 0)
     told = get_u32(payload, at + AT_EXPIRES)
     told = told << 32 | get_u32(payload, at + AT_CSEQ)
     version = get_u64(payload, at)
-    return mix(mix(version ^ value ^ mix(told)) ^ get_u16(payload, at + AT_ORIGIN) ^ value)
+    return mix64(mix64(version ^ value ^ mix64(told)) ^ get_u16(payload, at + AT_ORIGIN) ^ value)
 
 
 def is_newer(theirs: bytes, at: int, ours: bytes, our_at: int) -> bool:
@@ -98,13 +103,13 @@ def is_newer(theirs: bytes, at: int, ours: bytes, our_at: int) -> bool:
     our_origin = get_u16(ours, our_at + AT_ORIGIN)
     if origin != our_origin:
         return origin > our_origin
-    return _rest(theirs, at) > _rest(ours, our_at)
+    return _tie_breaker(theirs, at) > _tie_breaker(ours, our_at)
 
 
-def _rest(payload: bytes, at: int) -> tuple[bool, bytes, bytes]:
+def _tie_breaker(payload: bytes, at: int) -> tuple[bool, bytes, bytes]:
     """Return the tie-breaker for two states with the same version, which only an error causes."""
     removed = get_u16(payload, at + AT_FLAGS) & REMOVED != 0
-    head = payload[at : at + AT_STRINGS] + payload[at + AT_STRINGS + 4 : at + BINDING]
+    head = payload[at : at + AT_STRINGS] + payload[at + AT_STRINGS + 4 : at + BINDING_BYTES]
     return removed, head, _strings(payload, at)
 
 
@@ -121,10 +126,10 @@ def merge(ours: bytes, theirs: bytes) -> bytes:
         return ours
     chosen: dict[bytes, tuple[bytes, int]] = {}
     for index in range(binding_count(ours)):
-        _choose(chosen, ours, HEAD + index * BINDING)
+        _keep_newer(chosen, ours, HEADER_BYTES + index * BINDING_BYTES)
     news = 0
     for index in range(count):
-        news += _choose(chosen, theirs, HEAD + index * BINDING)
+        news += _keep_newer(chosen, theirs, HEADER_BYTES + index * BINDING_BYTES)
     if news == 0:
         return ours
     if ALL_CONTACTS in chosen:
@@ -161,8 +166,8 @@ def precedes(payload: bytes, at: int, other: bytes, other_at: int) -> bool:
     return get_u16(payload, at + AT_ORIGIN) < get_u16(other, other_at + AT_ORIGIN)
 
 
-def _choose(chosen: dict[bytes, tuple[bytes, int]], payload: bytes, at: int) -> bool:
-    name = identity(payload, at)
+def _keep_newer(chosen: dict[bytes, tuple[bytes, int]], payload: bytes, at: int) -> bool:
+    name = binding_identity(payload, at)
     held = chosen.get(name)
     if held is not None and not is_newer(payload, at, held[0], held[1]):
         return False
@@ -173,42 +178,45 @@ def _choose(chosen: dict[bytes, tuple[bytes, int]], payload: bytes, at: int) -> 
 def _assemble(chosen: dict[bytes, tuple[bytes, int]]) -> bytes:
     """Build a record from the chosen bindings; if not all fit, prefer live and newer ones."""
     names = sorted(chosen)
-    if _fitting(chosen, names) < len(names):
-        names.sort(key=lambda name: _wantedness(*chosen[name]), reverse=True)
-        names = sorted(names[: _fitting(chosen, names)])
-    return record_of([chosen[name] for name in names])
+    if _count_fitting(chosen, names) < len(names):
+        names.sort(key=lambda name: _retention_rank(*chosen[name]), reverse=True)
+        names = sorted(names[: _count_fitting(chosen, names)])
+    return build_location_record([chosen[name] for name in names])
 
 
-def _fitting(chosen: dict[bytes, tuple[bytes, int]], names: list[bytes]) -> int:
+def _count_fitting(chosen: dict[bytes, tuple[bytes, int]], names: list[bytes]) -> int:
     """Return the number of leading bindings that fit into one record, at least 1."""
-    size = HEAD
+    size = HEADER_BYTES
     for number, name in enumerate(names):
         payload, at = chosen[name]
-        size += BINDING + len(_strings(payload, at))
-        if number == MOST_BINDINGS or (number and size > MOST_BYTES):
+        size += BINDING_BYTES + len(_strings(payload, at))
+        if number == MAX_BINDINGS or (number and size > MAX_RECORD_BYTES):
             return number
     return len(names)
 
 
-def _wantedness(payload: bytes, at: int) -> tuple[bool, int, int]:
-    live = get_u16(payload, at + AT_FLAGS) & REMOVED == 0 or identity(payload, at) == ALL_CONTACTS
+def _retention_rank(payload: bytes, at: int) -> tuple[bool, int, int]:
+    live = (
+        get_u16(payload, at + AT_FLAGS) & REMOVED == 0
+        or binding_identity(payload, at) == ALL_CONTACTS
+    )
     return live, get_u64(payload, at), get_u16(payload, at + AT_ORIGIN)
 
 
-def record_of(bindings: list[tuple[bytes, int]]) -> bytes:
+def build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
     """Build a location record from bindings given as (source record, offset) pairs."""
     count = len(bindings)
-    head = bytearray(HEAD + count * BINDING)
+    head = bytearray(HEADER_BYTES + count * BINDING_BYTES)
     pieces = [b""]
     size = len(head)
-    to = HEAD
+    to = HEADER_BYTES
     for payload, at in bindings:
-        head[to : to + BINDING] = payload[at : at + BINDING]
+        head[to : to + BINDING_BYTES] = payload[at : at + BINDING_BYTES]
         text = _strings(payload, at)
         put_u32(head, to + AT_STRINGS, size)
         pieces.append(text)
         size += len(text)
-        to += BINDING
+        to += BINDING_BYTES
     head[0] = FORMAT
     head[1] = count
     put_u32(head, 4, size)
@@ -216,16 +224,16 @@ def record_of(bindings: list[tuple[bytes, int]]) -> bytes:
     return b"".join(pieces)
 
 
-def _is_sound_brief(body: bytes) -> bool:
+def _is_valid_delta(body: bytes) -> bool:
     p = body
     size = len(body)
-    if size < HEAD + BINDING + HASH or get_u32(p, 4) != size:
+    if size < HEADER_BYTES + BINDING_BYTES + HASH_BYTES or get_u32(p, 4) != size:
         return False
-    if size != HEAD + p[1] * BINDING + HASH:
+    if size != HEADER_BYTES + p[1] * BINDING_BYTES + HASH_BYTES:
         return False
     for index in range(p[1]):
-        version = get_u64(p, HEAD + index * BINDING)
-        if version == 0 or version == ALL:
+        version = get_u64(p, HEADER_BYTES + index * BINDING_BYTES)
+        if version == 0 or version == U64_MASK:
             return False
     return True
 
@@ -233,89 +241,89 @@ def _is_sound_brief(body: bytes) -> bool:
 class BindingsCodec(RecordCodec):
     """Codec that validates and merges location records for replication."""
 
-    def sound(self, body: bytes) -> bool:
+    def is_valid_body(self, body: bytes) -> bool:
         """Return True if `body` is a valid full or delta location record.
 
         Each binding needs a version, an origin, and a contact or reg-id.
         """
-        if len(body) > 0 and body[0] == BRIEF:
-            return _is_sound_brief(body)
+        if len(body) > 0 and body[0] == DELTA_FORMAT:
+            return _is_valid_delta(body)
         count = binding_count(body)
         for index in range(count):
-            at = HEAD + index * BINDING
+            at = HEADER_BYTES + index * BINDING_BYTES
             if get_u64(body, at) == 0 or get_u16(body, at + AT_ORIGIN) == 0:
                 return False
             if get_u32(body, at + AT_REG_ID) == 0 and get_u16(body, at + AT_LENGTHS) == 0:
                 return False
-            later = string_at(body, at, STRINGS)
-            if pairs_in(body, later, end_of_strings(body, at), 0xFF, 0xFFFF) < 0:
+            later = binding_string_offset(body, at, STRING_COUNT)
+            if count_valid_pairs(body, later, end_of_strings(body, at), 0xFF, 0xFFFF) < 0:
                 return False
         return count > 0
 
-    def newest(self, body: bytes) -> int:
+    def highest_version(self, body: bytes) -> int:
         """Return the highest version among the record's bindings."""
         p = body
         highest = 0
         for index in range(p[1]):
-            version = get_u64(body, HEAD + index * BINDING)
+            version = get_u64(body, HEADER_BYTES + index * BINDING_BYTES)
             if version > highest:
                 highest = version
         return highest
 
-    def look(self, body: bytes) -> int:
+    def compute_fingerprints(self, body: bytes) -> int:
         """Compute the fingerprint sums of the live bindings and of the tombstones."""
         live = 0
         dead = 0
         for index in range(binding_count(body)):
-            at = HEAD + index * BINDING
+            at = HEADER_BYTES + index * BINDING_BYTES
             if get_u16(body, at + AT_FLAGS) & REMOVED:
-                dead = (dead + binding_stamp(body, at)) & ALL
+                dead = (dead + binding_fingerprint(body, at)) & U64_MASK
             else:
-                live = (live + binding_stamp(body, at)) & ALL
-        self.live = live
-        self.dead = dead
+                live = (live + binding_fingerprint(body, at)) & U64_MASK
+        self.live_fingerprint = live
+        self.dead_fingerprint = dead
         return 0
 
-    def rest(self, body: bytes) -> int:
+    def static_hash(self, body: bytes) -> int:
         """Return the hash of the record's strings, which a refresh does not change."""
         p = body
-        return hash_words(body, HEAD + p[1] * BINDING)
+        return hash_words(body, HEADER_BYTES + p[1] * BINDING_BYTES)
 
-    def brief(self, body: bytes, rest: int) -> bytes:
+    def to_delta(self, body: bytes, rest: int) -> bytes:
         """Return the delta record, with the hash `rest` in place of the strings."""
         p = body
-        end = HEAD + p[1] * BINDING
+        end = HEADER_BYTES + p[1] * BINDING_BYTES
         draft = _draft
-        draft.begin()
-        draft.add_part(body, 0, end)
-        draft.add_part(body, 0, HASH)  # placeholder for the hash
-        q = draft.room
-        q[0] = BRIEF
-        put_u32(q, 4, end + HASH)
+        draft.reset()
+        draft.add_slice(body, 0, end)
+        draft.add_slice(body, 0, HASH_BYTES)  # placeholder for the hash
+        q = draft.buffer
+        q[0] = DELTA_FORMAT
+        put_u32(q, 4, end + HASH_BYTES)
         put_u64(q, end, rest)
-        return draft.take()
+        return draft.to_bytes()
 
-    def restored(self, body: bytes, ours: bytes | None) -> bytes | None:
+    def expand_delta(self, body: bytes, ours: bytes | None) -> bytes | None:
         """Expand a delta record with the local strings; return None if they do not match.
 
         A full record is returned unchanged.
         """
-        if body[0] != BRIEF:
+        if body[0] != DELTA_FORMAT:
             return body
-        end = len(body) - HASH
+        end = len(body) - HASH_BYTES
         if ours is None or binding_count(ours) != body[1]:
             return None
         if get_u64(body, end) != hash_words(ours, end):
             return None
         draft = _draft
-        draft.begin()
-        draft.add_part(body, 0, end)
-        draft.add_part(ours, end, len(ours))
-        q = draft.room
+        draft.reset()
+        draft.add_slice(body, 0, end)
+        draft.add_slice(ours, end, len(ours))
+        q = draft.buffer
         q[0] = FORMAT
         put_u32(q, 4, len(ours))
-        whole = draft.take()
-        return whole if self.sound(whole) else None
+        whole = draft.to_bytes()
+        return whole if self.is_valid_body(whole) else None
 
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
         """Merge two location records; return `ours` itself if `theirs` has nothing newer."""
@@ -329,18 +337,20 @@ class BindingsCodec(RecordCodec):
         count = binding_count(body)
         over = 0
         for index in range(count):
-            over += _is_over(body, HEAD + index * BINDING, me, now_s, grace_s, before)
+            over += _is_expired(
+                body, HEADER_BYTES + index * BINDING_BYTES, me, now_s, grace_s, before
+            )
         if over == 0 and count > 0:
             return body
         kept: list[tuple[bytes, int]] = []
         for index in range(count):
-            at = HEAD + index * BINDING
-            if not _is_over(body, at, me, now_s, grace_s, before):
+            at = HEADER_BYTES + index * BINDING_BYTES
+            if not _is_expired(body, at, me, now_s, grace_s, before):
                 kept.append((body, at))
-        return record_of(kept) if kept else None
+        return build_location_record(kept) if kept else None
 
 
-def _is_over(payload: bytes, at: int, me: int, now_s: int, grace_s: int, before: int) -> bool:
+def _is_expired(payload: bytes, at: int, me: int, now_s: int, grace_s: int, before: int) -> bool:
     if get_u16(payload, at + AT_FLAGS) & REMOVED:
         return get_u64(payload, at) < before
     expires = get_u32(payload, at + AT_EXPIRES)

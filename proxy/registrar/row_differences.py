@@ -10,10 +10,16 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from proxy.registrar.binding import Binding
-from proxy.registrar.contact_id import contact_id, former_id
+from proxy.registrar.contact_id import contact_id, legacy_contact_id
 from proxy.registrar.layout import REMOVED
-from proxy.registrar.rows import AsTime, Row, identities, location_row, split_aor
-from proxy.registrar.tombstones import name_of, stands_for_all
+from proxy.registrar.rows import (
+    DatetimeConverter,
+    Row,
+    binding_contact_ids,
+    location_row,
+    split_aor,
+)
+from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
 
 IN_DOUBT: Final = -1  # special digest: the outcome of the last transaction is unknown
 
@@ -21,14 +27,14 @@ IN_DOUBT: Final = -1  # special digest: the outcome of the last transaction is u
 class KnownRows(NamedTuple):
     """The database rows of one AoR, as far as this node has read or written them.
 
-    `rows` alternates row IDs and versions, in one flat tuple to save memory per phone. `rest` is
-    the digest (`rest_of`) of a single row's other columns, or 0 if unknown. `told` is the version
-    of the last removal written to the database.
+    `rows` alternates row IDs and versions, in one flat tuple to save memory per phone.
+    `static_digest` is the digest (`static_fields_digest`) of a single row's other columns, or 0 if
+    unknown. `removal_version` is the version of the last removal written to the database.
     """
 
     rows: tuple[int, ...]
-    rest: int = 0
-    told: int = 0
+    static_digest: int = 0
+    removal_version: int = 0
 
     @property
     def versions(self) -> dict[int, int]:
@@ -36,7 +42,7 @@ class KnownRows(NamedTuple):
         return dict(zip(self.rows[::2], self.rows[1::2], strict=True))
 
 
-class Difference(NamedTuple):
+class RowChanges(NamedTuple):
     """The database writes needed for one AoR.
 
     `rows` are written. `deleted` maps row IDs to versions; a row is deleted unless it is newer.
@@ -50,22 +56,22 @@ class Difference(NamedTuple):
     known: KnownRows | None
 
 
-NOTHING: Final = KnownRows(())
+NO_ROWS: Final = KnownRows(())
 
 
-def known_of(versions: Iterable[tuple[int, int]], rest: int = 0, told: int = 0) -> KnownRows:
+def make_known_rows(versions: Iterable[tuple[int, int]], rest: int = 0, told: int = 0) -> KnownRows:
     """Return a `KnownRows` for (row ID, version) pairs."""
     return KnownRows(tuple(each for pair in versions for each in pair), rest, told)
 
 
-def difference(
+def compute_row_changes(
     key: bytes,
     known: KnownRows | None,
     bindings: list[Binding],
-    as_time: AsTime,
+    as_time: DatetimeConverter,
     by_call_id: bool,
     home: bytes = b"",
-) -> Difference | None:
+) -> RowChanges | None:
     """Return the writes that bring an AoR's rows up to date, or None if none are needed.
 
     `home` is the domain to omit from rows when OpenSIPS runs without domains.
@@ -73,21 +79,21 @@ def difference(
     Every change raises a binding's version, so a row with an equal version is current. A row with a
     higher version comes from a wrong clock; it is deleted first, or it would never be replaced.
     """
-    before = known or NOTHING
+    before = known or NO_ROWS
     had = before.versions
     live = [binding for binding in bindings if not binding.flags & REMOVED]
     dead = [binding for binding in bindings if binding.flags & REMOVED]
-    removed = [tombstone for tombstone in dead if tombstone.version > before.told]
+    removed = [tombstone for tombstone in dead if tombstone.version > before.removal_version]
     is_equal = sorted(had.values()) == sorted(binding.version for binding in live)
-    if is_equal and not removed and before.rest != IN_DOUBT:
+    if is_equal and not removed and before.static_digest != IN_DOUBT:
         return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
     name = user if home else key
-    now = dict(zip(identities(name, live, by_call_id), live, strict=True))
+    now = dict(zip(binding_contact_ids(name, live, by_call_id), live, strict=True))
     rows = [
         location_row(key, binding, identity, as_time)
         for identity, binding in now.items()
-        if binding.version != had.get(identity) or before.rest == IN_DOUBT
+        if binding.version != had.get(identity) or before.static_digest == IN_DOUBT
     ]
     if home and domain == home:
         for row in rows:
@@ -98,30 +104,32 @@ def difference(
         if identity not in now or version > now[identity].version
     }
     for each in removed:
-        guesses = [contact_id(name, each.contact), former_id(key, each.contact)]
-        gone = list(deleted) if stands_for_all(each) else guesses
+        guesses = [contact_id(name, each.contact), legacy_contact_id(key, each.contact)]
+        gone = list(deleted) if is_wildcard_tombstone(each) else guesses
         for identity in gone:
             if identity not in now and each.contact:
                 deleted[identity] = max(each.version, deleted.get(identity, 0))
     held = [(identity, each.version) for identity, each in now.items()]
     told = max([each.version for each in dead], default=0)
-    return Difference(rows, deleted, removed, known_of(held, 0, told) if held or dead else None)
+    return RowChanges(
+        rows, deleted, removed, make_known_rows(held, 0, told) if held or dead else None
+    )
 
 
 def is_removed_by(tombstone: Binding, binding: Binding) -> bool:
     """Return True if a tombstone removes `binding`."""
     if binding.version >= tombstone.version:
         return False
-    return stands_for_all(tombstone) or name_of(tombstone) == name_of(binding)
+    return is_wildcard_tombstone(tombstone) or binding_key(tombstone) == binding_key(binding)
 
 
-def uncertain(before: KnownRows | None, after: KnownRows | None) -> KnownRows:
+def rows_in_doubt(before: KnownRows | None, after: KnownRows | None) -> KnownRows:
     """Return the assumed rows after a transaction with unknown outcome: those of both states."""
-    old, new = (before or NOTHING), (after or NOTHING)
+    old, new = (before or NO_ROWS), (after or NO_ROWS)
     rows = old.versions
     for identity, version in new.versions.items():
         rows[identity] = max(version, rows.get(identity, 0))
-    return known_of(rows.items(), IN_DOUBT, old.told)
+    return make_known_rows(rows.items(), IN_DOUBT, old.removal_version)
 
 
 def merge_loaded(
@@ -137,7 +145,7 @@ def merge_loaded(
     """
     merged = list(stored)
     changed = False
-    removed = max([old.version for old in stored if stands_for_all(old)], default=0)
+    removed = max([old.version for old in stored if is_wildcard_tombstone(old)], default=0)
     for row in loaded:
         if row.version <= removed:
             continue

@@ -18,33 +18,33 @@ from proxy.registrar.layout import (
     AT_MODIFIED,
     AT_ORIGIN,
     AT_VERSION,
-    HEAD,
+    HEADER_BYTES,
 )
 from proxy.registrar.record import binding_count
 from proxy.registrar.row_differences import KnownRows
-from proxy.registrar.rows import OURS, AsTime
-from proxy.shm.table import Table
+from proxy.registrar.rows import KV_STORE_PREFIX, DatetimeConverter
+from proxy.shm.table import SharedHashTable
 
 if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64, put_u32, put_u64
 
 # Parameters of the UPDATE. "known" and "now" are the old and new versions with their prefix.
-REFRESH = ("identity", "known", "expires", "cseq", "modified", "now")
-Refresh = tuple[int, str, int, int, str, str]
+REFRESH_PARAMETERS = ("identity", "known", "expires", "cseq", "modified", "now")
+RefreshValues = tuple[int, str, int, int, str, str]
 
-MARK = OURS
-MOST_CSEQ = 0x7FFF_FFFF  # cseq is signed in OpenSIPS' table
+VERSION_PREFIX = KV_STORE_PREFIX
+MAX_DB_CSEQ = 0x7FFF_FFFF  # cseq is signed in OpenSIPS' table
 
 
-class Sorted(NamedTuple):
+class ClassifiedChanges(NamedTuple):
     """Changed records, split into plain refreshes (with the resulting row state) and others."""
 
-    refreshed: list[Refresh]
+    refreshed: list[RefreshValues]
     known: dict[bytes, KnownRows]
     others: list[tuple[bytes, bytes | None]]
 
 
-def rest_of(payload: bytes) -> int:
+def static_fields_digest(payload: bytes) -> int:
     """Return a digest of the fields that a refresh leaves unchanged; 0 unless one binding.
 
     The hash is seeded randomly in each process, so a phone cannot craft a collision.
@@ -53,59 +53,59 @@ def rest_of(payload: bytes) -> int:
         return 0
     copy = bytearray(payload)
     p = copy
-    put_u64(p, HEAD + AT_VERSION, 0)
-    put_u32(p, HEAD + AT_EXPIRES, 0)
-    put_u32(p, HEAD + AT_CSEQ, 0)
-    put_u32(p, HEAD + AT_MODIFIED, 0)
+    put_u64(p, HEADER_BYTES + AT_VERSION, 0)
+    put_u32(p, HEADER_BYTES + AT_EXPIRES, 0)
+    put_u32(p, HEADER_BYTES + AT_CSEQ, 0)
+    put_u32(p, HEADER_BYTES + AT_MODIFIED, 0)
     return hash(bytes(copy))
 
 
-def sort_out(
+def classify_changes(
     keys: Iterable[bytes],
-    table: Table,
+    table: SharedHashTable,
     known: Mapping[bytes, KnownRows],
     node: int,
-    as_time: AsTime,
-) -> Sorted:
+    as_time: DatetimeConverter,
+) -> ClassifiedChanges:
     """Separate the plain refreshes received by this node from all other changed records."""
-    refreshed: list[Refresh] = []
+    refreshed: list[RefreshValues] = []
     after: dict[bytes, KnownRows] = {}
     others: list[tuple[bytes, bytes | None]] = []
     last_time = -1
     when = ""
     for key in keys:
-        payload = table.snapshot(key)[0]
+        payload = table.read_with_stamp(key)[0]
         had = known.get(key)
         if payload is None or had is None:
             others.append((key, payload))
             continue
-        rest = had.rest
-        if not rest or rest != rest_of(payload):
+        rest = had.static_digest
+        if not rest or rest != static_fields_digest(payload):
             others.append((key, payload))
             continue
         rows = had.rows
         version = rows[1]
         p = payload
-        new_version = get_u64(p, HEAD + AT_VERSION)
+        new_version = get_u64(p, HEADER_BYTES + AT_VERSION)
         if new_version == version:
             continue  # already written
-        if get_u16(p, HEAD + AT_ORIGIN) != node:
+        if get_u16(p, HEADER_BYTES + AT_ORIGIN) != node:
             others.append((key, payload))  # another node may have written it first
             continue
-        modified = get_u32(p, HEAD + AT_MODIFIED)
+        modified = get_u32(p, HEADER_BYTES + AT_MODIFIED)
         if modified != last_time:
             last_time = modified
             when = as_time(modified)
-        cseq = get_u32(p, HEAD + AT_CSEQ)
+        cseq = get_u32(p, HEADER_BYTES + AT_CSEQ)
         refreshed.append(
             (
                 rows[0],
-                f"{MARK}{version:016x}",
-                get_u32(p, HEAD + AT_EXPIRES),
-                cseq if cseq < MOST_CSEQ else MOST_CSEQ,
+                f"{VERSION_PREFIX}{version:016x}",
+                get_u32(p, HEADER_BYTES + AT_EXPIRES),
+                cseq if cseq < MAX_DB_CSEQ else MAX_DB_CSEQ,
                 when,
-                f"{MARK}{new_version:016x}",
+                f"{VERSION_PREFIX}{new_version:016x}",
             )
         )
-        after[key] = KnownRows((rows[0], new_version), rest, had.told)
-    return Sorted(refreshed, after, others)
+        after[key] = KnownRows((rows[0], new_version), rest, had.removal_version)
+    return ClassifiedChanges(refreshed, after, others)

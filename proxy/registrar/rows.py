@@ -20,22 +20,22 @@ import orjson
 from proxy.errors import CorruptRecord
 from proxy.registrar.binding import Binding
 from proxy.registrar.contact_id import contact_ids
-from proxy.registrar.domains import plain_domain
+from proxy.registrar.domains import normalize_domain
 from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, REMOVED
-from proxy.registrar.opensips_fields import NAT, OWN_FLAGS
-from proxy.shm.named_values import pairs
-from proxy.sip.socket_names import socket_name, socket_reach
+from proxy.registrar.opensips_fields import NAT, OWN_FLAGS_KEY
+from proxy.shm.named_values import decode_pairs
+from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 
 Row = dict[str, Any]
-AsTime = Callable[[int], Any]  # converts Unix time to the database's DATETIME value
+DatetimeConverter = Callable[[int], Any]  # converts Unix time to the database's DATETIME value
 
 ALL_METHODS: Final = 0xFFFF_FFFF
-OURS: Final = '{"_v":"'  # prefix of kv_store in a row written by sipherd
+KV_STORE_PREFIX: Final = '{"_v":"'  # prefix of kv_store in a row written by sipherd
 HEX: Final = "0123456789abcdefABCDEF"
-LAST_TIME: Final = 0xFFFF_FFFF
+MAX_TIMESTAMP: Final = 0xFFFF_FFFF
 VERSIONS_PER_SECOND: Final = 1_000 << 16  # of the hybrid clock
 DEFAULT_CALL_ID: Final = "Default-Call-ID"
-WIDTHS: Final = {
+COLUMN_WIDTHS: Final = {
     "username": 64,
     "domain": 64,
     "contact": 16_000,
@@ -46,10 +46,10 @@ WIDTHS: Final = {
     "socket": 64,
     "sip_instance": 255,
 }
-NUL: Final = "\u2400"  # replaces a zero byte, which OpenSIPS treats as an error
+NUL_PLACEHOLDER: Final = "\u2400"  # replaces a zero byte, which OpenSIPS treats as an error
 NUL_ESCAPED: Final = "\\u2400"
 # kv_store key for each column's full value
-WHOLE: Final = {column: f"_{column}" for column in WIDTHS}
+FULL_VALUE_KEYS: Final = {column: f"_{column}" for column in COLUMN_WIDTHS}
 
 
 def split_aor(key: bytes) -> tuple[bytes, bytes]:
@@ -60,7 +60,7 @@ def split_aor(key: bytes) -> tuple[bytes, bytes]:
     return user, domain
 
 
-def location_row(key: bytes, binding: Binding, identity: int, as_time: AsTime) -> Row:
+def location_row(key: bytes, binding: Binding, identity: int, as_time: DatetimeConverter) -> Row:
     """Return the row for one binding of the AoR `key`; `identity` is its contact_id."""
     user, domain = split_aor(key)
     behind_nat = binding.flags & BEHIND_NAT
@@ -74,65 +74,69 @@ def location_row(key: bytes, binding: Binding, identity: int, as_time: AsTime) -
     # always set: OpenSIPS moves it first, which `version_of` detects
     more["_on"] = str(binding.origin)
     if binding.flags >> FLAG_SHIFT:
-        more[OWN_FLAGS] = str(binding.flags)
+        more[OWN_FLAGS_KEY] = str(binding.flags)
     row: Row = {
         "contact_id": identity,
-        "username": fitting("username", user, more),
-        "domain": fitting("domain", domain, more) if domain else None,
-        "contact": fitting("contact", binding.contact, more),
-        "received": fitting("received", b"sip:" + binding.received, more) if behind_nat else None,
-        "path": fitting("path", binding.path, more) if binding.path else None,
+        "username": fit_to_column("username", user, more),
+        "domain": fit_to_column("domain", domain, more) if domain else None,
+        "contact": fit_to_column("contact", binding.contact, more),
+        "received": fit_to_column("received", b"sip:" + binding.received, more)
+        if behind_nat
+        else None,
+        "path": fit_to_column("path", binding.path, more) if binding.path else None,
         "expires": binding.expires,
         "q": binding.q / 1_000 if binding.q >= 0 else -1.0,
-        "callid": fitting("callid", binding.call_id, more),
+        "callid": fit_to_column("callid", binding.call_id, more),
         "cseq": min(binding.cseq, 0x7FFF_FFFF),
         "last_modified": as_time(binding.modified),
         "flags": 0,
         "cflags": NAT if behind_nat else None,
-        "user_agent": fitting("user_agent", binding.user_agent, more),
-        "socket": fitting("socket", socket_name(binding.socket), more) if binding.socket else None,
+        "user_agent": fit_to_column("user_agent", binding.user_agent, more),
+        "socket": fit_to_column("socket", to_opensips_socket(binding.socket), more)
+        if binding.socket
+        else None,
         "methods": None if binding.methods == ALL_METHODS else binding.methods & 0x7FFF_FFFF,
-        "sip_instance": fitting("sip_instance", binding.instance, more)
+        "sip_instance": fit_to_column("sip_instance", binding.instance, more)
         if binding.instance
         else None,
         "attr": None,
     }
-    if binding.later:
-        said = sorted(binding.later.items())
+    if binding.extensions:
+        said = sorted(binding.extensions.items())
         texts = {name.decode("latin-1"): value.decode("latin-1") for name, value in said}
         more["_la"] = json.dumps(texts, separators=(",", ":"))
     if binding.tag:
         more["_st"] = binding.tag.decode("latin-1")
-    row["kv_store"] = key_values(binding.version, more)
+    row["kv_store"] = encode_kv_store(binding.version, more)
     return row
 
 
-def key_values(version: int, more: Mapping[str, str]) -> str:
+def encode_kv_store(version: int, more: Mapping[str, str]) -> str:
     """Return the kv_store JSON for a row, with the version first; `more` must not be empty."""
     texts = orjson.dumps(more).decode()
     if "\\u0000" in texts:
-        more = {name: text.replace("\0", NUL) for name, text in more.items()}
+        more = {name: text.replace("\0", NUL_PLACEHOLDER) for name, text in more.items()}
         texts = orjson.dumps(more).decode()
     if not texts.isascii():  # the column may accept only ASCII
         texts = json.dumps(more, separators=(",", ":"))
-    return f'{OURS}{version:016x}",{texts[1:]}'
+    return f'{KV_STORE_PREFIX}{version:016x}",{texts[1:]}'
 
 
-def fitting(column: str, value: bytes, more: dict[str, str]) -> str:
+def fit_to_column(column: str, value: bytes, more: dict[str, str]) -> str:
     """Return `value` as its column can store it; if that is lossy, add it in full to `more`."""
     text = value.decode("utf-8", "replace")
     is_whole = "\0" not in text and "\ufffd" not in text
-    if is_whole and len(text) <= WIDTHS[column] and text[-1:] != " ":
+    if is_whole and len(text) <= COLUMN_WIDTHS[column] and text[-1:] != " ":
         return text
     more[f"_{column}"] = value.decode("latin-1")
-    return text.replace("\0", "\ufffd")[: WIDTHS[column]]
+    return text.replace("\0", "\ufffd")[: COLUMN_WIDTHS[column]]
 
 
-def plain_row(row: Row) -> Row:
+def ascii_only_row(row: Row) -> Row:
     """Return an ASCII-only copy of a row, with the original strings preserved in kv_store."""
-    more = parse_key_values(row["kv_store"])
+    more = parse_kv_store(row["kv_store"])
     version = more.pop("_v", "0")
-    for column in WIDTHS:
+    for column in COLUMN_WIDTHS:
         value = row[column]
         if isinstance(value, str) and not value.isascii() and f"_{column}" not in more:
             more[f"_{column}"] = value.encode().decode("latin-1")
@@ -140,19 +144,19 @@ def plain_row(row: Row) -> Row:
         name: value.encode("ascii", "replace").decode() if isinstance(value, str) else value
         for name, value in row.items()
     }
-    plain["kv_store"] = key_values(int(version, 16), more)
+    plain["kv_store"] = encode_kv_store(int(version, 16), more)
     return plain
 
 
 def version_of(kv_store: Any) -> int:
     """Return the version at the start of a row's kv_store, or 0 if another program wrote it."""
-    if not isinstance(kv_store, str) or not kv_store.startswith(OURS):
+    if not isinstance(kv_store, str) or not kv_store.startswith(KV_STORE_PREFIX):
         return 0
-    digits = kv_store[len(OURS) : len(OURS) + 16]
+    digits = kv_store[len(KV_STORE_PREFIX) : len(KV_STORE_PREFIX) + 16]
     return int(digits, 16) if len(digits) == 16 and not digits.strip(HEX) else 0
 
 
-def parse_key_values(kv_store: Any) -> dict[str, str]:
+def parse_kv_store(kv_store: Any) -> dict[str, str]:
     """Return the string values of a row's kv_store, ignoring everything else."""
     if not isinstance(kv_store, str):
         return {}
@@ -163,74 +167,74 @@ def parse_key_values(kv_store: Any) -> dict[str, str]:
     if not isinstance(parsed, dict):
         return {}
     found = {name: value for name, value in parsed.items() if isinstance(value, str)}
-    if NUL in kv_store or NUL_ESCAPED in kv_store:
-        found = {name: value.replace(NUL, "\0") for name, value in found.items()}
+    if NUL_PLACEHOLDER in kv_store or NUL_ESCAPED in kv_store:
+        found = {name: value.replace(NUL_PLACEHOLDER, "\0") for name, value in found.items()}
     return found
 
 
-class RowReader:
+class LocationRowReader:
     """Converter from `location` rows of sipherd or OpenSIPS to bindings; tolerates bad values."""
 
     def __init__(
-        self, default_domain: bytes, as_seconds: Callable[[Any], int], names_domains: bool = True
+        self, default_domain: bytes, as_seconds: Callable[[Any], int], stores_domains: bool = True
     ) -> None:
         self.default_domain = default_domain
         # an empty domain in a row written by sipherd means no domain
-        self.names_domains = names_domains
+        self.stores_domains = stores_domains
         self.as_seconds = as_seconds
 
-    def aor(self, row: Mapping[str, Any]) -> bytes:
+    def read_aor(self, row: Mapping[str, Any]) -> bytes:
         """Return a row's AoR key. OpenSIPS leaves `domain` empty when it does not use domains."""
-        return self._aor(row, parse_key_values(row["kv_store"]))
+        return self._aor(row, parse_kv_store(row["kv_store"]))
 
     def _aor(self, row: Mapping[str, Any], more: dict[str, str]) -> bytes:
-        user = _bytes("username", row, more)
-        domain = plain_domain(_bytes("domain", row, more))
-        if not domain and not ("_v" in more and self.names_domains):
+        user = _column_bytes("username", row, more)
+        domain = normalize_domain(_column_bytes("domain", row, more))
+        if not domain and not ("_v" in more and self.stores_domains):
             domain = self.default_domain
         return user + b"@" + domain if domain else user
 
-    def binding(self, row: Mapping[str, Any]) -> tuple[bytes, Binding]:
+    def read_binding(self, row: Mapping[str, Any]) -> tuple[bytes, Binding]:
         """Return the AoR key and the binding of a row."""
-        more = parse_key_values(row["kv_store"])
-        made = Binding(_bytes("contact", row, more))
-        made.call_id = _bytes("callid", row, more) or DEFAULT_CALL_ID.encode()
+        more = parse_kv_store(row["kv_store"])
+        made = Binding(_column_bytes("contact", row, more))
+        made.call_id = _column_bytes("callid", row, more) or DEFAULT_CALL_ID.encode()
         made.cseq = _number(row["cseq"], 0x7FFF_FFFF)
-        made.expires = _expiry(row["expires"])
-        made.path = _bytes("path", row, more)
-        made.user_agent = _bytes("user_agent", row, more)
-        made.instance = _bytes("sip_instance", row, more).strip(b'"')
-        made.socket = socket_reach(_bytes("socket", row, more))
+        made.expires = _parse_expires(row["expires"])
+        made.path = _column_bytes("path", row, more)
+        made.user_agent = _column_bytes("user_agent", row, more)
+        made.instance = _column_bytes("sip_instance", row, more).strip(b'"')
+        made.socket = from_opensips_socket(_column_bytes("socket", row, more))
         made.methods = ALL_METHODS if row["methods"] is None else _number(row["methods"])
         made.version = version_of(row["kv_store"])
         # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
         changed = made.version // VERSIONS_PER_SECOND or self.as_seconds(row["last_modified"])
-        made.modified = min(max(changed, 0), LAST_TIME)
+        made.modified = min(max(changed, 0), MAX_TIMESTAMP)
         made.tag = more.get("_st", "").encode("latin-1", "ignore")
-        made.later = _later(more.get("_la", ""))
-        made.reg_id = _number(more.get("_ri"), LAST_TIME)
+        made.extensions = _parse_extensions(more.get("_la", ""))
+        made.reg_id = _number(more.get("_ri"), MAX_TIMESTAMP)
         made.origin = _number(more.get("_on"), 0xFFFF)
-        made.q = _q(row["q"], more)
-        made.flags = _number(more.get(OWN_FLAGS), 0xFFFF)
-        if "_v" in more and OWN_FLAGS not in more:  # 0.1.0 stored them in OpenSIPS' column
+        made.q = _parse_q(row["q"], more)
+        made.flags = _number(more.get(OWN_FLAGS_KEY), 0xFFFF)
+        if "_v" in more and OWN_FLAGS_KEY not in more:  # 0.1.0 stored them in OpenSIPS' column
             made.flags = _number(row["flags"], 0x7FFF) << FLAG_SHIFT
         made.flags &= ~REMOVED  # a contact row is never a tombstone
-        received = _bytes("received", row, more)
+        received = _column_bytes("received", row, more)
         if received or NAT in str(row["cflags"] or "").split():
             made.flags |= BEHIND_NAT
-        made.received = _reach(received)
+        made.received = _received_address(received)
         # no other program has rewritten the row
-        if not received and str(row["kv_store"]).startswith(OURS):
+        if not received and str(row["kv_store"]).startswith(KV_STORE_PREFIX):
             made.received = more.get("_rc", "").encode("latin-1", "ignore")
         return self._aor(row, more), made
 
 
-def _bytes(column: str, row: Mapping[str, Any], more: dict[str, str]) -> bytes:
+def _column_bytes(column: str, row: Mapping[str, Any], more: dict[str, str]) -> bytes:
     value = row[column]
-    whole = more.get(WHOLE[column])
+    whole = more.get(FULL_VALUE_KEYS[column])
     if whole is not None:
         meant = whole.encode("latin-1", "ignore")
-        text = fitting(column, meant, {}).rstrip(" ")
+        text = fit_to_column(column, meant, {}).rstrip(" ")
         if str(value or "").rstrip(" ") in (text, text.encode("ascii", "replace").decode()):
             return meant
     if not value:
@@ -238,10 +242,10 @@ def _bytes(column: str, row: Mapping[str, Any], more: dict[str, str]) -> bytes:
     return value if isinstance(value, bytes) else str(value).encode("utf-8", "replace")
 
 
-def _later(text: str) -> dict[bytes, bytes]:
+def _parse_extensions(text: str) -> dict[bytes, bytes]:
     try:
         if not text.startswith("{"):  # earlier versions used the binary list format
-            return dict(pairs(text.encode("latin-1")))
+            return dict(decode_pairs(text.encode("latin-1")))
         said = orjson.loads(text)
         return {name.encode("latin-1"): value.encode("latin-1") for name, value in said.items()}
     except (AttributeError, ValueError, CorruptRecord):
@@ -255,15 +259,15 @@ def _number(value: Any, most: int = ALL_METHODS) -> int:
         return 0
 
 
-def _expiry(value: Any) -> int:
+def _parse_expires(value: Any) -> int:
     """Parse the `expires` column; an invalid value counts as expired rather than permanent."""
     try:
-        return min(max(int(value or 0), 0), LAST_TIME)
+        return min(max(int(value or 0), 0), MAX_TIMESTAMP)
     except (ValueError, OverflowError, TypeError):
         return 1
 
 
-def _q(value: Any, more: dict[str, str]) -> int:
+def _parse_q(value: Any, more: dict[str, str]) -> int:
     try:
         rounded = round(float(value) * 1_000)
         exact = int(more.get("_q", rounded))
@@ -274,12 +278,12 @@ def _q(value: Any, more: dict[str, str]) -> int:
     return exact if 0 <= exact <= 1_000 else -1
 
 
-def _reach(uri: bytes) -> bytes:
+def _received_address(uri: bytes) -> bytes:
     """Return the address in a `received` URI such as sip:192.0.2.1:5060;transport=udp."""
     return uri.rpartition(b"@")[2].removeprefix(b"sip:").replace(b";transport=udp", b"")
 
 
-def identities(key: bytes, bindings: list[Binding], by_call_id: bool) -> list[int]:
+def binding_contact_ids(key: bytes, bindings: list[Binding], by_call_id: bool) -> list[int]:
     """Return the contact_id of each binding; `by_call_id` includes the Call-ID in it."""
     return contact_ids(
         key, [(each.contact, each.call_id if by_call_id else b"") for each in bindings]

@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.registrar.domains cimport Domains
 
-cdef Py_ssize_t KNOWN_ALLOWS, BRIEF_LIMIT
+cdef Py_ssize_t ALLOW_CACHE_SIZE, TOO_BRIEF_LIMIT_S
 
 
 @cython.final
@@ -12,13 +12,13 @@ cdef class RegistrarRules:
     cdef readonly double expires_jitter
     cdef readonly object uniform
     cdef readonly long long max_contacts, cseq_delay, node
-    cdef readonly bint replace_when_full, refuse_brief, match_call_id, replicated
-    cdef readonly bint takes_path, echoes_path, demands_path
+    cdef readonly bint replace_when_full, rejects_too_brief, match_call_id, replicated
+    cdef readonly bint accepts_path, echoes_path, requires_path_support
     cdef readonly bytes retry_after, tag
     cdef readonly object push
     cdef dict _masks
 
-    cpdef unsigned int methods_of(self, bytes allow) except? 0
-    cpdef bint is_brief(self, long long seconds)
+    cpdef unsigned int allowed_methods(self, bytes allow) except? 0
+    cpdef bint is_too_brief(self, long long seconds)
     @cython.locals(shortened="long long", share=double, cut=double)
-    cpdef long long granted(self, long long seconds) except? 0
+    cpdef long long granted_expires(self, long long seconds) except? 0

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 
 from proxy.limits.bounds import (
     CONTACTS_PER_REGISTER,
-    EXPIRES_SECONDS,
-    REMEMBERED_BYTES,
+    MAX_CACHED_TEXT_BYTES,
+    MAX_EXPIRES_SECONDS,
     TAG_NAME_BYTES,
 )
 from proxy.registrar.domains import Domains
@@ -15,8 +15,8 @@ from proxy.registrar.methods import methods_mask
 from proxy.registrar.push import PushRules
 
 PATH_MODES = ("none", "off", "lazy", "strict")
-BRIEF_LIMIT = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
-KNOWN_ALLOWS = 1024
+TOO_BRIEF_LIMIT_S = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "too brief"
+ALLOW_CACHE_SIZE = 1024
 
 
 def no_jitter() -> float:
@@ -54,18 +54,18 @@ class RegistrarRules:
         self.domains = Domains(domains, use_domain, hosts)
         self.default_expires = default_expires
         self.min_expires = min_expires
-        self.max_expires = max_expires or EXPIRES_SECONDS
+        self.max_expires = max_expires or MAX_EXPIRES_SECONDS
         self.nat_expires = nat_expires  # maximum expiry behind a NAT; 0 = no separate limit
         self.expires_jitter = expires_jitter
         self.uniform = uniform
         self.max_contacts = max_contacts or CONTACTS_PER_REGISTER
         self.replace_when_full = when_full == "replace"
         self.retry_after = b"Retry-After: %d\r\n" % retry_after
-        self.refuse_brief = short_expires == "refuse"
+        self.rejects_too_brief = short_expires == "refuse"
         self.cseq_delay = cseq_delay
-        self.takes_path = path_mode != "none"
+        self.accepts_path = path_mode != "none"
         self.echoes_path = path_mode in ("lazy", "strict")
-        self.demands_path = path_mode == "strict"
+        self.requires_path_support = path_mode == "strict"
         self.match_call_id = match_call_id
         self.replicated = replicated  # removed bindings leave tombstones
         self.node = node
@@ -78,7 +78,7 @@ class RegistrarRules:
         longest = self.max_expires
         for holds, sentence in (
             (0 <= self.min_expires <= longest, "min_expires must be between 0 and max_expires"),
-            (longest <= EXPIRES_SECONDS, f"max_expires must be at most {EXPIRES_SECONDS}"),
+            (longest <= MAX_EXPIRES_SECONDS, f"max_expires must be at most {MAX_EXPIRES_SECONDS}"),
             (
                 self.min_expires <= self.default_expires <= longest,
                 "default_expires must be between min_expires and max_expires",
@@ -100,23 +100,27 @@ class RegistrarRules:
             if not holds:
                 raise ValueError(sentence)
 
-    def methods_of(self, allow: bytes) -> int:
+    def allowed_methods(self, allow: bytes) -> int:
         """Return the bit mask for an Allow value, cached because few distinct values occur."""
         mask = self._masks.get(allow)
         if mask is None:
             mask = methods_mask(allow)
-            if len(allow) > REMEMBERED_BYTES:
+            if len(allow) > MAX_CACHED_TEXT_BYTES:
                 return mask
-            if len(self._masks) >= KNOWN_ALLOWS:
+            if len(self._masks) >= ALLOW_CACHE_SIZE:
                 self._masks.clear()
             self._masks[allow] = mask
         return mask
 
-    def is_brief(self, seconds: int) -> bool:
+    def is_too_brief(self, seconds: int) -> bool:
         """Return True if an expiry of `seconds` is rejected with 423 (RFC 3261 §10.3, step 7)."""
-        return self.refuse_brief and 0 < seconds < self.min_expires and seconds < BRIEF_LIMIT
+        return (
+            self.rejects_too_brief
+            and 0 < seconds < self.min_expires
+            and seconds < TOO_BRIEF_LIMIT_S
+        )
 
-    def granted(self, seconds: int) -> int:
+    def granted_expires(self, seconds: int) -> int:
         """Return the expiry granted for a requested `seconds` > 0: clamped, then cut by jitter."""
         if seconds < self.min_expires:
             return self.min_expires

@@ -1,27 +1,27 @@
 cimport cython
 
-from proxy.shm.table cimport Table
+from proxy.shm.table cimport SharedHashTable
 from proxy.versions.hlc cimport HybridClock
-from proxy.registrar.binding cimport Binding, Faults, decode, encode
+from proxy.registrar.binding cimport Binding, LocationErrorCounts, decode, encode
 from proxy.registrar.commit cimport commit_record
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport lookup, registered_from
-from proxy.registrar.binding_update cimport Plan, make_plan
+from proxy.registrar.binding_update cimport BindingUpdate, compute_binding_update
 from proxy.shm.packed cimport get_u32
 from proxy.registrar.record cimport (
-    binding_count, contact_lines, due_at, find_contact, highest_version, is_live,
-    patched, same_string, units_of,
+    binding_count, contact_lines, next_expiry, find_contact, highest_version, is_live,
+    with_refreshed_binding, binding_string_equals, gauge_units,
 )
 from proxy.registrar.registration cimport Registration, read_registration, reg_id_of
 from proxy.registrar.rules cimport RegistrarRules
-from proxy.registrar.tombstones cimport buried, tombstones_of
-from proxy.registrar.fast_refresh cimport UsualRefresh
+from proxy.registrar.tombstones cimport with_tombstones, tombstones_of
+from proxy.registrar.fast_refresh cimport FastRefresh
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport ContactValue
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
-cdef int ATTEMPTS
+cdef int MAX_COMMIT_ATTEMPTS
 cdef int AT_CSEQ, AT_REG_ID, CALL_ID, INSTANCE, PATH, RECEIVED, SOCKET, TAG, USER_AGENT
 
 
@@ -35,34 +35,37 @@ cdef class RegisterResult:
 @cython.locals(result=RegisterResult)
 cpdef RegisterResult make_result(int status, bytes reason, bytes headers, bytes aor)
 @cython.locals(contact=ContactValue, at=Py_ssize_t)
-cdef Py_ssize_t _plain_refresh(bytes payload, Py_ssize_t count, Registration wanted) except -1
+cdef Py_ssize_t _find_refreshed_binding(
+    bytes payload, Py_ssize_t count, Registration wanted
+) except -1
 @cython.locals(headers=bytes)
-cdef RegisterResult _answer(Registration wanted, bytes record, Py_ssize_t count)
+cdef RegisterResult _ok_result(Registration wanted, bytes record, Py_ssize_t count)
 
 
 @cython.final
 cdef class Registrar:
-    cdef readonly Table table
+    cdef readonly SharedHashTable table
     cdef public RegistrarRules rules
     cdef readonly HybridClock clock
-    cdef readonly Faults faults
-    cdef UsualRefresh usual
-    cdef public object witness
-    @cython.locals(table=Table, rules=RegistrarRules, faults=Faults, usual=UsualRefresh,
+    cdef readonly LocationErrorCounts error_counts
+    cdef FastRefresh fast_refresh
+    cdef public object on_binding_event
+    @cython.locals(table=SharedHashTable, rules=RegistrarRules, faults=LocationErrorCounts,
+                   usual=FastRefresh,
                    wanted=Registration, refreshed=RegisterResult, result=RegisterResult,
                    aor=bytes, headers=bytes, now="long long", _=int)
     cpdef RegisterResult save(self, Message request, Address source, bytes listener,
                               long long now_ms)
     @cython.locals(domains=Domains, targets=list, key=bytes)
-    cpdef list phones_of(self, Uri uri, str method, unsigned int now)
+    cpdef list lookup_targets(self, Uri uri, str method, unsigned int now)
     @cython.locals(payload=bytes, count=Py_ssize_t, at=Py_ssize_t, single=bint)
-    cdef RegisterResult attempt(self, Registration wanted)
+    cdef RegisterResult try_register(self, Registration wanted)
     @cython.locals(contact=ContactValue, record=bytes, due="unsigned int",
                    units="unsigned int", result=RegisterResult)
-    cdef RegisterResult refresh(self, Registration wanted, bytes payload, Py_ssize_t count,
+    cdef RegisterResult refresh_binding(self, Registration wanted, bytes payload, Py_ssize_t count,
                                 unsigned long long stamp, Py_ssize_t at)
     @cython.locals(stored=list, live=list, rules=RegistrarRules, each_leaves_one=bint, gone=list,
-                   plan=Plan, record=bytes, version="unsigned long long", binding=Binding,
+                   plan=BindingUpdate, record=bytes, version="unsigned long long", binding=Binding,
                    kept=list, result=RegisterResult, has_room=bint)
-    cdef RegisterResult replace(self, Registration wanted, bytes payload, Py_ssize_t count,
+    cdef RegisterResult update_bindings(self, Registration wanted, bytes payload, Py_ssize_t count,
                                 unsigned long long stamp)

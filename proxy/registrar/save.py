@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 import cython
 
-from proxy.errors import BadMessage, LockTimeout, Refused, ShmError
-from proxy.registrar.binding import Binding, Faults, decode, encode
-from proxy.registrar.binding_update import make_plan
+from proxy.errors import BadMessage, LockTimeout, RequestRejected, ShmError
+from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
+from proxy.registrar.binding_update import compute_binding_update
 from proxy.registrar.commit import commit_record
-from proxy.registrar.edit import Editor
+from proxy.registrar.edit import LocationEditor
 from proxy.registrar.layout import (
     AT_CSEQ,
     AT_REG_ID,
@@ -25,30 +25,30 @@ from proxy.registrar.layout import (
 from proxy.registrar.lookup import Target, lookup, registered_from
 from proxy.registrar.record import (
     binding_count,
+    binding_string_equals,
     contact_lines,
-    due_at,
     find_contact,
+    gauge_units,
     highest_version,
     is_live,
-    patched,
-    same_string,
-    units_of,
+    next_expiry,
+    with_refreshed_binding,
 )
 from proxy.registrar.registration import Registration, read_registration, reg_id_of
 from proxy.registrar.rules import RegistrarRules
-from proxy.registrar.tombstone_collection import is_crowded
-from proxy.registrar.tombstones import buried, tombstones_of
-from proxy.shm.table import Table
+from proxy.registrar.tombstone_collection import has_excess_tombstones
+from proxy.registrar.tombstones import tombstones_of, with_tombstones
+from proxy.shm.table import SharedHashTable
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri
 from proxy.versions.hlc import HybridClock
 
 if not cython.compiled:
-    from proxy.registrar.fast_refresh_pure import UsualRefresh
+    from proxy.registrar.fast_refresh_pure import FastRefresh
     from proxy.shm.words import get_u32
 
-ATTEMPTS = 8  # commit conflicts in a row before replying 503
+MAX_COMMIT_ATTEMPTS = 8  # commit conflicts in a row before replying 503
 
 
 @cython.freelist(16)
@@ -83,19 +83,19 @@ class Registrar:
 
     def __init__(
         self,
-        table: Table,
+        table: SharedHashTable,
         rules: RegistrarRules,
         clock: HybridClock,
-        faults: Faults,
-        witness: Callable[[int, Registration], None] | None = None,
+        error_counts: LocationErrorCounts,
+        on_binding_event: Callable[[int, Registration], None] | None = None,
     ) -> None:
         self.table = table
         self.rules = rules
         self.clock = clock
-        self.faults = faults
-        self.usual = UsualRefresh()
+        self.error_counts = error_counts
+        self.fast_refresh = FastRefresh()
         # Called before the commit when a contact is added (1), moved (2) or removed (3).
-        self.witness = witness
+        self.on_binding_event = on_binding_event
 
     def save(
         self, request: Message, source: Address, listener: bytes, now_ms: int
@@ -105,11 +105,11 @@ class Registrar:
         An invalid request yields an error response, not an exception. Status 0 means that the
         record is locked and no response should be sent; the phone retransmits after half a second.
         """
-        table, rules, faults, usual = self.table, self.rules, self.faults, self.usual
+        table, rules, faults, usual = self.table, self.rules, self.error_counts, self.fast_refresh
         now = now_ms // 1_000
         aor = b""
         try:
-            headers = usual.refreshed(
+            headers = usual.try_refresh(
                 table, request, source, listener, now, now_ms, rules, self.clock
             )
             if headers is not None:
@@ -121,14 +121,16 @@ class Registrar:
                 usual.conflicts = 0
             wanted = read_registration(request, source, listener, now, now_ms, rules)
             aor = wanted.aor
-            if wanted.former and table.read(wanted.former) is not None:
-                Editor(table, rules, self.clock).move(wanted.former, aor, now, now_ms)
-            for _ in range(ATTEMPTS):
-                result = self.attempt(wanted)
+            if wanted.legacy_aor and table.read(wanted.legacy_aor) is not None:
+                LocationEditor(table, rules, self.clock).move_bindings(
+                    wanted.legacy_aor, aor, now, now_ms
+                )
+            for _ in range(MAX_COMMIT_ATTEMPTS):
+                result = self.try_register(wanted)
                 if result is not None:
                     return result
                 faults.conflicts += 1
-        except Refused as error:
+        except RequestRejected as error:
             return make_result(error.status, error.reason.encode(), error.headers, aor)
         except BadMessage as error:
             return make_result(error.status, error.reason.encode(), b"", aor)
@@ -139,136 +141,137 @@ class Registrar:
             faults.full += 1
         return make_result(503, b"Service Unavailable", rules.retry_after, aor)
 
-    def phones_of(self, uri: Uri, method: str, now: int) -> list[Target]:
+    def lookup_targets(self, uri: Uri, method: str, now: int) -> list[Target]:
         """Return the live contacts of the user in `uri` that allow `method`, highest q first.
 
         The user may have registered under any local domain or address. An empty `method` matches
         every contact.
         """
         domains = self.rules.domains
-        targets = lookup(self.table, domains.aor(uri), method, now, self.faults)
+        targets = lookup(self.table, domains.aor(uri), method, now, self.error_counts)
         if not targets:
-            for key in domains.elsewhere(uri):
-                targets = lookup(self.table, key, method, now, self.faults)
+            for key in domains.fallback_aors(uri):
+                targets = lookup(self.table, key, method, now, self.error_counts)
                 if targets:
                     break
         return targets
 
-    def attempt(self, wanted: Registration) -> RegisterResult | None:
+    def try_register(self, wanted: Registration) -> RegisterResult | None:
         """Try once to read, update and commit the AoR; return None on a commit conflict."""
-        payload, stamp = self.table.snapshot(wanted.aor)
+        payload, stamp = self.table.read_with_stamp(wanted.aor)
         count = 0
         if payload is not None:
             count = binding_count(payload)
             if count < 0:
-                self.faults.corrupt += 1
+                self.error_counts.corrupt += 1
                 count = 0
-        single = len(wanted.contacts) == 1 and not wanted.star and not wanted.pushes
+        single = len(wanted.contacts) == 1 and not wanted.star and not wanted.push_tokens
         if payload is not None and count and single:
-            at = _plain_refresh(payload, count, wanted)
+            at = _find_refreshed_binding(payload, count, wanted)
             if at:
-                return self.refresh(wanted, payload, count, stamp, at)
+                return self.refresh_binding(wanted, payload, count, stamp, at)
         if not wanted.contacts:
-            return _answer(wanted, payload, count)
-        return self.replace(wanted, payload, count, stamp)
+            return _ok_result(wanted, payload, count)
+        return self.update_bindings(wanted, payload, count, stamp)
 
-    def refresh(
+    def refresh_binding(
         self, wanted: Registration, payload: bytes, count: int, stamp: int, at: int
     ) -> RegisterResult | None:
         """Refresh the binding at offset `at`; return None on a commit conflict."""
         contact = wanted.contacts[0]
-        record = patched(
+        record = with_refreshed_binding(
             payload,
             at,
             self.clock.tick(wanted.now_ms, highest_version(payload, count)),
-            wanted.until(contact),
+            wanted.expiry_time(contact),
             wanted.cseq,
             wanted.now,
             wanted.methods,
             contact.q,
             wanted.rules.node,
         )
-        due, units = due_at(record, count), units_of(record, count)
+        due, units = next_expiry(record, count), gauge_units(record, count)
         if not self.table.commit(wanted.aor, stamp, record, due, units):
             return None
-        result = _answer(wanted, record, count)
+        result = _ok_result(wanted, record, count)
         result.changed = True
         return result
 
-    def replace(
+    def update_bindings(
         self, wanted: Registration, payload: bytes | None, count: int, stamp: int
     ) -> RegisterResult | None:
         """Decode the record, apply the whole REGISTER and commit; return None on a conflict."""
         stored = decode(payload) if count and payload is not None else []
         live = [binding for binding in stored if binding.is_live(wanted.now)]
         rules = wanted.rules
-        # Create the tombstones first, because `make_plan` modifies the bindings in place.
+        # Create the tombstones first, because `compute_binding_update` modifies the bindings in
+        # place.
         each_leaves_one = rules.replicated and not wanted.star
         gone = tombstones_of(live, wanted.now, rules.node) if each_leaves_one else []
-        plan = make_plan(live, wanted)
-        if not plan.written:
-            return _answer(wanted, payload, count)
-        if payload is None and not plan.changes and is_crowded(self.table):
-            return _answer(
+        plan = compute_binding_update(live, wanted)
+        if not plan.needs_write:
+            return _ok_result(wanted, payload, count)
+        if payload is None and not plan.has_changes and has_excess_tombstones(self.table):
+            return _ok_result(
                 wanted, None, 0
             )  # no room for a tombstone of a binding that only other nodes may have
-        version = self.clock.tick(wanted.now_ms, _floor(stored))
+        version = self.clock.tick(wanted.now_ms, _highest_version(stored))
         for binding in plan.changed:
             binding.version = version
         kept = plan.bindings
         if rules.replicated:
-            gone += tombstones_of(plan.missed, wanted.now, rules.node)
-            kept = buried(kept, stored, gone, version)
+            gone += tombstones_of(plan.unknown_removals, wanted.now, rules.node)
+            kept = with_tombstones(kept, stored, gone, version)
         record = encode(kept) if kept else None
-        witness = self.witness if plan.news else None
+        witness = self.on_binding_event if plan.history_event else None
         has_room = payload is not None or self.table.count < self.table.capacity
         if witness is not None and has_room:
             # before the commit, so that a crash here causes a retransmission
-            witness(plan.news, wanted)
+            witness(plan.history_event, wanted)
         if not commit_record(self.table, wanted.aor, stamp, record):
             return None
         if witness is not None and not has_room:
             # a full table can accept one more record after a writer died
-            witness(plan.news, wanted)
-        result = _answer(wanted, record, len(kept))
+            witness(plan.history_event, wanted)
+        result = _ok_result(wanted, record, len(kept))
         result.changed = True
         return result
 
 
-def _plain_refresh(payload: bytes, count: int, wanted: Registration) -> int:
+def _find_refreshed_binding(payload: bytes, count: int, wanted: Registration) -> int:
     """Return the offset of the binding that a REGISTER only refreshes, or 0 otherwise."""
     contact = wanted.contacts[0]
     at = find_contact(payload, count, contact.uri)
     if (
         at > 0
-        and wanted.wish(contact) > 0
+        and wanted.requested_expires(contact) > 0
         and is_live(payload, at, wanted.now)
         and wanted.cseq > get_u32(payload, at + AT_CSEQ)
-        and same_string(payload, at, CALL_ID, wanted.call_id)
-        and same_string(payload, at, RECEIVED, wanted.received)
-        and same_string(payload, at, SOCKET, wanted.socket)
-        and same_string(payload, at, PATH, wanted.path)
-        and same_string(payload, at, INSTANCE, contact.instance)
+        and binding_string_equals(payload, at, CALL_ID, wanted.call_id)
+        and binding_string_equals(payload, at, RECEIVED, wanted.received)
+        and binding_string_equals(payload, at, SOCKET, wanted.socket)
+        and binding_string_equals(payload, at, PATH, wanted.path)
+        and binding_string_equals(payload, at, INSTANCE, contact.instance)
         and get_u32(payload, at + AT_REG_ID) == reg_id_of(contact)
-        and same_string(payload, at, USER_AGENT, wanted.user_agent)
-        and same_string(payload, at, TAG, wanted.rules.tag)
+        and binding_string_equals(payload, at, USER_AGENT, wanted.user_agent)
+        and binding_string_equals(payload, at, TAG, wanted.rules.tag)
         and registered_from(payload, at) == wanted.registered_from(contact)
     ):
         return at
     return 0
 
 
-def _floor(stored: list[Binding]) -> int:
+def _highest_version(stored: list[Binding]) -> int:
     return max([binding.version for binding in stored], default=0)
 
 
-def _answer(wanted: Registration, record: bytes | None, count: int) -> RegisterResult:
+def _ok_result(wanted: Registration, record: bytes | None, count: int) -> RegisterResult:
     """Return the 200 with all live bindings, and the Path if the phone supports it."""
     headers = b""
     if record is not None and count:
         headers = contact_lines(record, count, wanted.now)
     if wanted.path and wanted.supports_path and wanted.rules.echoes_path:
         headers += b"Path: " + wanted.path + b"\r\nSupported: path\r\n"
-    if wanted.features:
-        headers += wanted.features
+    if wanted.feature_caps:
+        headers += wanted.feature_caps
     return make_result(200, b"OK", headers, wanted.aor)

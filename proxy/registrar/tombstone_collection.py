@@ -9,39 +9,39 @@ binding back until it expires.
 from __future__ import annotations
 
 from proxy.errors import LockTimeout
-from proxy.registrar.record import binding_count, highest_version, units_of
-from proxy.shm.layout import NOBODY
-from proxy.shm.table import Table
+from proxy.registrar.record import binding_count, gauge_units, highest_version
+from proxy.shm.layout import TOMBSTONE_UNITS
+from proxy.shm.table import SharedHashTable
 
-SHARE = 4  # tombstone-only records may fill 1/4 of the table
-LAST = 16  # and none may remain once the last 1/16 is in use
+MAX_TOMBSTONE_DIVISOR = 4  # tombstone-only records may fill 1/4 of the table
+RESERVE_DIVISOR = 16  # and none may remain once the last 1/16 is in use
 
 
-def is_crowded(table: Table) -> bool:
+def has_excess_tombstones(table: SharedHashTable) -> bool:
     """Return True if a location table has more tombstone-only records than allowed."""
-    return surplus(table) > 0
+    return excess_tombstones(table) > 0
 
 
-def surplus(table: Table) -> int:
+def excess_tombstones(table: SharedHashTable) -> int:
     """Return how many tombstone-only records must be deleted; 0 or less means none."""
-    graves = table.units // NOBODY
-    most = table.capacity // SHARE
-    room = table.capacity - table.capacity // LAST - table.count
+    graves = table.units // TOMBSTONE_UNITS
+    most = table.capacity // MAX_TOMBSTONE_DIVISOR
+    room = table.capacity - table.capacity // RESERVE_DIVISOR - table.count
     return max(graves - most, -room)
 
 
 class TombstoneCollector:
     """Incremental collector of tombstones: one scan finds the age cutoff, the next deletes."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: SharedHashTable) -> None:
         self.table = table
-        self.forgotten = 0  # deleted tombstones that some node may lack
+        self.dropped_early = 0  # deleted tombstones that some node may lack
         self._cursor = 0
         self._before = 0  # tombstones with lower versions are deleted
         self._versions: list[int] = []  # versions of the tombstones kept in the current scan
 
     @property
-    def under_way(self) -> bool:
+    def is_scanning(self) -> bool:
         """True while a scan of the table is in progress."""
         return self._cursor != 0
 
@@ -51,7 +51,7 @@ class TombstoneCollector:
         `settled` is the version below which every node has all changes.
         """
         table = self.table
-        if not is_crowded(table) or table.units < NOBODY:
+        if not has_excess_tombstones(table) or table.units < TOMBSTONE_UNITS:
             self._cursor = self._before = 0
             self._versions.clear()
             return 0
@@ -59,25 +59,25 @@ class TombstoneCollector:
         removed = 0
         for key, payload in rows:
             count = binding_count(payload)
-            if count > 0 and units_of(payload, count) == NOBODY:
+            if count > 0 and gauge_units(payload, count) == TOMBSTONE_UNITS:
                 version = highest_version(payload, count)
                 if version >= max(settled, self._before):
                     self._versions.append(version)
                 elif self._remove(key, payload):
                     removed += 1
-                    self.forgotten += version >= settled
+                    self.dropped_early += version >= settled
         if self._cursor == 0:
-            self._before = self._oldest(surplus(table))
+            self._before = self._cutoff_version(excess_tombstones(table))
         return removed
 
     def _remove(self, key: bytes, seen: bytes) -> bool:
-        payload, stamp = self.table.snapshot(key)
+        payload, stamp = self.table.read_with_stamp(key)
         try:
             return payload == seen and self.table.commit(key, stamp, None, 0, 0)
         except LockTimeout:  # the next scan retries
             return False
 
-    def _oldest(self, count: int) -> int:
+    def _cutoff_version(self, count: int) -> int:
         """Return the version cutoff that covers the `count` oldest tombstones scanned."""
         versions, self._versions = sorted(self._versions), []
         if count <= 0 or not versions:

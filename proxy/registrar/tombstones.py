@@ -8,7 +8,8 @@ from a peer is accepted only if it replaces an older one.
 
 A tombstone can be dropped when either condition holds:
 
-- `Pace.longest_life_s` (the longest registration, 7200 s), the grace time and twice `max_lead_ms`
+- `ClusterTimers.max_record_lifetime_s` (the longest registration, 7200 s), the grace time and twice
+  `max_lead_ms`
   have passed since its version, so everything that it could delete has expired.
 - Every node's `stable` time, less `max_lead_ms`, shows that all nodes have it, and it is ten
   minutes old, so that no earlier frame can still be in flight.
@@ -22,20 +23,20 @@ enough, the oldest are dropped anyway and counted (`removals_forgotten`), becaus
 have priority. Meanwhile a REGISTER that removes a contact unknown to this node succeeds without
 leaving a tombstone, so that such requests cannot fill the table.
 
-If records can live forever, set `Pace.longest_life_s` to 0. Only the second condition then applies,
-and a node that is down for long keeps tombstones alive on the others.
+If records can live forever, set `ClusterTimers.max_record_lifetime_s` to 0. Only the second
+condition then applies, and a node that is down for long keeps tombstones alive on the others.
 """
 
 from __future__ import annotations
 
-from proxy.limits.bounds import REMOVED_CONTACTS
+from proxy.limits.bounds import MAX_CONTACT_TOMBSTONES
 from proxy.registrar.binding import Binding
-from proxy.registrar.layout import ALL_CONTACTS, REMOVED, REMOVED_EXPIRES
+from proxy.registrar.layout import ALL_CONTACTS, REMOVED, TOMBSTONE_EXPIRES
 
-MOST = REMOVED_CONTACTS
+MAX_TOMBSTONES = MAX_CONTACT_TOMBSTONES
 
 
-def name_of(binding: Binding) -> bytes:
+def binding_key(binding: Binding) -> bytes:
     """Return the identity of a binding, as `identity` does for an encoded record."""
     if binding.reg_id == 0:
         return binding.contact
@@ -49,18 +50,18 @@ def tombstone_of(binding: Binding, now: int, node: int) -> Binding:
         made.instance = binding.instance
         made.reg_id = binding.reg_id
     made.flags = REMOVED
-    made.expires = REMOVED_EXPIRES
+    made.expires = TOMBSTONE_EXPIRES
     made.modified = now
     made.origin = node
     return made
 
 
-def all_of_them() -> list[Binding]:
+def wildcard_bindings() -> list[Binding]:
     """Return the `*` binding that represents all of an AoR's bindings on every node."""
     return [Binding(ALL_CONTACTS)]
 
 
-def stands_for_all(binding: Binding) -> bool:
+def is_wildcard_tombstone(binding: Binding) -> bool:
     """Return True if `binding` is a `*` tombstone, which removes all older bindings."""
     return binding.flags & REMOVED != 0 and binding.contact == ALL_CONTACTS
 
@@ -70,29 +71,29 @@ def tombstones_of(bindings: list[Binding], now: int, node: int) -> list[Binding]
     return [tombstone_of(binding, now, node) for binding in bindings]
 
 
-def buried(
+def with_tombstones(
     kept: list[Binding], stored: list[Binding], gone: list[Binding], version: int
 ) -> list[Binding]:
     """Return `kept` plus the tombstones in `stored` and `gone` that no kept binding replaces.
 
     A `*` tombstone replaces all older ones. If there are too many, only the newest are kept.
     """
-    names = {name_of(binding) for binding in kept}
+    names = {binding_key(binding) for binding in kept}
     dead: dict[bytes, Binding] = {}
     for old in stored:
         if old.flags & REMOVED:
-            dead[name_of(old)] = old
+            dead[binding_key(old)] = old
     for each in gone:
         each.version = version
-        dead[name_of(each)] = each
+        dead[binding_key(each)] = each
     everything = dead.get(ALL_CONTACTS)
     least = 0 if everything is None else everything.version
     tombstones = [
         each for name, each in dead.items() if name not in names and each.version >= least
     ]
-    if len(tombstones) > MOST:
+    if len(tombstones) > MAX_TOMBSTONES:
         tombstones.sort(key=_newest_first)
-        del tombstones[MOST:]
+        del tombstones[MAX_TOMBSTONES:]
     return kept + tombstones
 
 

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-from proxy.limits.source import Trusted, source_of
-from proxy.script_tables.table import read
-from proxy.shm.sources import Sources
+from proxy.limits.source import TrustedNetworks, parse_source_key
+from proxy.script_tables.table import decode_or_empty
+from proxy.shm.sources import FloodSourceTable
 
 
-def follow(
-    sources: Sources, trusted: Trusted, name: bytes, body: bytes | None, wall_ms: int, now_ms: int
+def apply_ban_record(
+    sources: FloodSourceTable,
+    trusted: TrustedNetworks,
+    name: bytes,
+    body: bytes | None,
+    wall_ms: int,
+    now_ms: int,
 ) -> bool:
     """Apply a replicated ban record to the local flood guard; return True if banned.
 
     The record expires in wall-clock time (`wall_ms`); `now_ms` is the clock of `sources`.
     """
     try:
-        source = source_of(name[1:].decode())  # skip the leading zero byte
+        source = parse_source_key(name[1:].decode())  # skip the leading zero byte
     except ValueError:
         return False
-    live = read(body).live(wall_ms)
+    live = decode_or_empty(body).live_parts(wall_ms)
     if not live or source in trusted:
-        sources.lift(source, now_ms)
+        sources.lift_ban(source, now_ms)
         return False
-    return sources.keep_out(source, now_ms + live[-1].ends_ms - wall_ms, now_ms)
+    return sources.insert_and_ban(source, now_ms + live[-1].expires_ms - wall_ms, now_ms)

@@ -22,25 +22,25 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from proxy.errors import CorruptRecord
-from proxy.limits.bounds import SCRIPT_NUMBER, SCRIPT_PARTS, SCRIPT_VALUE_BYTES
+from proxy.limits.bounds import MAX_SCRIPT_NUMBER, MAX_SCRIPT_RECORD_PARTS, SCRIPT_VALUE_BYTES
 
 Value = bytes | int
-Mark = tuple[int, int]  # (version, node ID)
+NodeVersion = tuple[int, int]  # (version, node ID)
 
-FOR_EVER: Final = 0xFFFF_FFFF_FFFF_FFFF
+NEVER_EXPIRES: Final = 0xFFFF_FFFF_FFFF_FFFF
 _HEAD: Final = Struct("<QHHQ")
 _PART: Final = Struct("<QHHIQ")
 _NUMBER: Final = Struct("<q")
-_WHOLE: Final = re.compile(rb"-?[0-9]{1,18}")
+_INTEGER_PATTERN: Final = re.compile(rb"-?[0-9]{1,18}")
 _IS_NUMBER: Final = 0xFFFF
 
 
-class Part(NamedTuple):
+class RecordPart(NamedTuple):
     """One node's contribution to a script table record."""
 
-    begun: Mark
-    changes: int
-    ends_ms: int
+    created: NodeVersion
+    change_count: int
+    expires_ms: int
     value: Value
 
     @property
@@ -49,31 +49,31 @@ class Part(NamedTuple):
         return isinstance(self.value, int)
 
     @property
-    def rank(self) -> tuple[int, int, bool, Value]:
+    def merge_key(self) -> tuple[int, int, bool, Value]:
         """The sort key for merging two states of the same part: the higher one wins."""
-        return self.changes, self.ends_ms, self.is_number, self.value
+        return self.change_count, self.expires_ms, self.is_number, self.value
 
 
-class Record(NamedTuple):
+class ScriptRecord(NamedTuple):
     """The replicated state of one key in a script table."""
 
-    cut: Mark = (0, 0)
-    until_ms: int = 0
-    parts: tuple[Part, ...] = ()
+    cutoff: NodeVersion = (0, 0)
+    cutoff_expires_ms: int = 0
+    parts: tuple[RecordPart, ...] = ()
 
     @property
-    def newest(self) -> int:
+    def newest_version(self) -> int:
         """The highest version in the record."""
-        return (self.parts[-1].begun if self.parts else self.cut)[0]
+        return (self.parts[-1].created if self.parts else self.cutoff)[0]
 
     @property
-    def ends_ms(self) -> int:
+    def expires_ms(self) -> int:
         """The wall-clock time in ms at which all parts and the cutoff have expired."""
-        return max((self.until_ms, *(part.ends_ms for part in self.parts)))
+        return max((self.cutoff_expires_ms, *(part.expires_ms for part in self.parts)))
 
     def value(self, now_ms: int) -> Value | None:
         """Return the current text or sum, or None if the key has no value."""
-        live = self.live(now_ms)
+        live = self.live_parts(now_ms)
         if not live:
             return None
         last = live[-1].value
@@ -81,87 +81,98 @@ class Record(NamedTuple):
             return last
         return sum(part.value for part in live if isinstance(part.value, int))
 
-    def live(self, now_ms: int) -> list[Part]:
+    def live_parts(self, now_ms: int) -> list[RecordPart]:
         """Return the parts that have not expired."""
-        return [part for part in self.parts if part.ends_ms > now_ms]
+        return [part for part in self.parts if part.expires_ms > now_ms]
 
-    def set(self, value: Value, ends_ms: int, mark: Mark, now_ms: int) -> Record:
+    def with_value(
+        self, value: Value, ends_ms: int, mark: NodeVersion, now_ms: int
+    ) -> ScriptRecord:
         """Return a record in which `value` replaces all earlier parts."""
-        part = Part(mark, 1, ends_ms, value)
-        return self.removed((mark[0], mark[1] - 1), now_ms)._replace(parts=(part,))
+        part = RecordPart(mark, 1, ends_ms, value)
+        return self.as_tombstone((mark[0], mark[1] - 1), now_ms)._replace(parts=(part,))
 
-    def removed(self, mark: Mark, now_ms: int) -> Record:
+    def as_tombstone(self, mark: NodeVersion, now_ms: int) -> ScriptRecord:
         """Return a tombstone that invalidates all parts up to `mark`."""
-        until_ms = max((self.until_ms, *(part.ends_ms for part in self.live(now_ms))))
-        return Record(mark, until_ms)
+        until_ms = max(
+            (self.cutoff_expires_ms, *(part.expires_ms for part in self.live_parts(now_ms)))
+        )
+        return ScriptRecord(mark, until_ms)
 
-    def increased(self, by: int, ends_ms: int, mark: Mark, now_ms: int) -> Record:
+    def incremented(self, by: int, ends_ms: int, mark: NodeVersion, now_ms: int) -> ScriptRecord:
         """Return the record incremented by `by`; an existing number keeps its expiry time."""
-        live = self.live(now_ms)
+        live = self.live_parts(now_ms)
         text = live[-1].value if live else 0
         if isinstance(text, bytes):  # an external program may have stored a number as text
-            if not _WHOLE.fullmatch(text):
+            if not _INTEGER_PATTERN.fullmatch(text):
                 raise ValueError("the stored value is a string, not a number")
-            return self.set(_bounded(int(text) + by), live[-1].ends_ms, mark, now_ms)
+            return self.with_value(_check_range(int(text) + by), live[-1].expires_ms, mark, now_ms)
         counting = [part for part in live if part.is_number]
-        own = next((part for part in reversed(counting) if part.begun[1] == mark[1]), None)
+        own = next((part for part in reversed(counting) if part.created[1] == mark[1]), None)
         if own is None:
-            ends_ms = max((part.ends_ms for part in counting), default=ends_ms)
-            part = Part(mark, 1, ends_ms, by)
+            ends_ms = max((part.expires_ms for part in counting), default=ends_ms)
+            part = RecordPart(mark, 1, ends_ms, by)
         else:
-            part = own._replace(changes=own.changes + 1, value=_whole(own.value) + by)
-        _bounded(_whole(part.value))
-        first = min(each.begun for each in (*live, part))
-        over = [each.begun for each in self.parts if each.begun < first]  # these have all expired
-        parts = {each.begun: each for each in self.parts if each.begun >= first}
-        parts[part.begun] = part
-        return Record(max((self.cut, *over)), self.until_ms, _in_order(parts))
+            part = own._replace(
+                change_count=own.change_count + 1, value=_int_or_zero(own.value) + by
+            )
+        _check_range(_int_or_zero(part.value))
+        first = min(each.created for each in (*live, part))
+        # these have all expired
+        over = [each.created for each in self.parts if each.created < first]
+        parts = {each.created: each for each in self.parts if each.created >= first}
+        parts[part.created] = part
+        return ScriptRecord(max((self.cutoff, *over)), self.cutoff_expires_ms, _sorted_parts(parts))
 
-    def merged(self, other: Record) -> Record:
+    def merged_with(self, other: ScriptRecord) -> ScriptRecord:
         """Return the merge of this record with another node's copy."""
-        cut = max(self.cut, other.cut)
-        parts = {part.begun: part for part in self.parts if part.begun > cut}
+        cut = max(self.cutoff, other.cutoff)
+        parts = {part.created: part for part in self.parts if part.created > cut}
         for part in other.parts:
-            if part.begun > cut:
-                parts[part.begun] = max(parts.get(part.begun, part), part, key=_rank)
-        return Record(cut, max(self.until_ms, other.until_ms), _in_order(parts))
+            if part.created > cut:
+                parts[part.created] = max(parts.get(part.created, part), part, key=_merge_key)
+        return ScriptRecord(
+            cut, max(self.cutoff_expires_ms, other.cutoff_expires_ms), _sorted_parts(parts)
+        )
 
 
-def _rank(part: Part) -> tuple[int, int, bool, Value]:
-    return part.rank
+def _merge_key(part: RecordPart) -> tuple[int, int, bool, Value]:
+    return part.merge_key
 
 
-def _bounded(value: int) -> int:
-    if abs(value) > SCRIPT_NUMBER:
-        raise ValueError(f"a number in a table must not exceed {SCRIPT_NUMBER}")
+def _check_range(value: int) -> int:
+    if abs(value) > MAX_SCRIPT_NUMBER:
+        raise ValueError(f"a number in a table must not exceed {MAX_SCRIPT_NUMBER}")
     return value
 
 
-def _whole(value: Value) -> int:
+def _int_or_zero(value: Value) -> int:
     return value if isinstance(value, int) else 0
 
 
-def _in_order(parts: dict[Mark, Part]) -> tuple[Part, ...]:
-    return tuple(parts[begun] for begun in sorted(parts)[-SCRIPT_PARTS:])
+def _sorted_parts(parts: dict[NodeVersion, RecordPart]) -> tuple[RecordPart, ...]:
+    return tuple(parts[begun] for begun in sorted(parts)[-MAX_SCRIPT_RECORD_PARTS:])
 
 
-def encode(record: Record) -> bytes:
+def encode(record: ScriptRecord) -> bytes:
     """Serialize a record for storage and replication."""
-    pieces = [_HEAD.pack(*record.cut, len(record.parts), record.until_ms)]
+    pieces = [_HEAD.pack(*record.cutoff, len(record.parts), record.cutoff_expires_ms)]
     for part in record.parts:
         value = part.value
         size = len(value) if isinstance(value, bytes) else _IS_NUMBER
-        pieces.append(_PART.pack(*part.begun, size, part.changes & 0xFFFF_FFFF, part.ends_ms))
+        pieces.append(
+            _PART.pack(*part.created, size, part.change_count & 0xFFFF_FFFF, part.expires_ms)
+        )
         pieces.append(value if isinstance(value, bytes) else _NUMBER.pack(value))
     return b"".join(pieces)
 
 
-def decode(body: bytes) -> Record:
+def decode(body: bytes) -> ScriptRecord:
     """Parse a serialized record; raise CorruptRecord if it is invalid."""
     if len(body) < _HEAD.size:
         raise CorruptRecord("a table record is too short")
     cut_version, cut_node, count, until_ms = _HEAD.unpack_from(body)
-    parts: list[Part] = []
+    parts: list[RecordPart] = []
     at, before = _HEAD.size, (cut_version, cut_node)
     for _ in range(count):
         if at + _PART.size > len(body):
@@ -177,5 +188,5 @@ def decode(body: bytes) -> Record:
         if len(text) > SCRIPT_VALUE_BYTES:
             raise CorruptRecord("a table record has a string that is too long")
         before = (version, node)
-        parts.append(Part(before, changes, ends_ms, value))
-    return Record((cut_version, cut_node), until_ms, tuple(parts))
+        parts.append(RecordPart(before, changes, ends_ms, value))
+    return ScriptRecord((cut_version, cut_node), until_ms, tuple(parts))

@@ -1,7 +1,7 @@
-"""Cython declaration of `AnswerTable`, which adds no C members."""
+"""Cython declaration of `QueryCacheTable`, which adds no C members."""
 
 from proxy.shm.attach cimport FileTable
 
 
-cdef class AnswerTable(FileTable):
+cdef class QueryCacheTable(FileTable):
     pass

@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.shm.attach import FileTable
 
 
-class AnswerTable(FileTable):
+class QueryCacheTable(FileTable):
     """Cache of database results. Units count negative results; expiry is in Unix seconds."""
 
     KIND = b"answers"

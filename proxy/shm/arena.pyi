@@ -11,7 +11,7 @@ LOCKED: Final[int]
 OWNER_DIED: Final[int]
 BUSY: Final[int]
 
-def fold(data: bytes, seed: int) -> int:
+def hash64(data: bytes, seed: int) -> int:
     """Return a seeded 64-bit multiply-fold hash of `data`."""
 
 def arm_crash(stores: int) -> int:
@@ -33,15 +33,15 @@ class Arena:
         """Create and map a zero-filled file; raise ShmError if it exists or the disk is full."""
 
     @staticmethod
-    def own(path: str) -> Arena:
+    def open_exclusive(path: str) -> Arena:
         """Map an existing file under an exclusive file lock, which child processes inherit."""
 
     @staticmethod
-    def join(path: str) -> Arena:
+    def open_shared(path: str) -> Arena:
         """Map a file that another process owns, without locking it."""
 
     @staticmethod
-    def peek(path: str) -> Arena:
+    def open_private(path: str) -> Arena:
         """Map a file copy-on-write; raise ShmError if another process owns it."""
 
     @staticmethod
@@ -61,25 +61,25 @@ class Arena:
     def add_u64(self, at: int, amount: int) -> int:
         """Atomically add `amount` to a 64-bit word, wrapping on overflow."""
 
-    def count_u64(self, at: int, amount: int) -> int:
+    def add_unshared_u64(self, at: int, amount: int) -> int:
         """Add `amount` to a 64-bit word that only the caller writes, wrapping on overflow."""
 
-    def swap_u32(self, at: int, expected: int, value: int) -> bool:
+    def compare_swap_u32(self, at: int, expected: int, value: int) -> bool:
         """Compare and swap a 32-bit word; return True if it held `expected`."""
 
-    def claim_u64(self, at: int, amount: int) -> int:
+    def fetch_add_u64(self, at: int, amount: int) -> int:
         """Atomically add `amount` to a 64-bit word and return its previous value."""
 
-    def swap_u64(self, at: int, expected: int, value: int) -> bool:
+    def compare_swap_u64(self, at: int, expected: int, value: int) -> bool:
         """Compare and swap a 64-bit word (sequentially consistent); True if it held `expected`."""
 
-    def sum_fresh(self, at: int, words: int, oldest: int, span: int) -> int:
+    def sum_recent_counts(self, at: int, words: int, oldest: int, span: int) -> int:
         """Sum the counts of the (u32 epoch, u32 count) words whose epoch is recent.
 
         An epoch is recent if it is between `oldest` and `oldest + span`, modulo 2**32.
         """
 
-    def unchanged(self, at: int, value: int) -> bool:
+    def is_unchanged(self, at: int, value: int) -> bool:
         """Return True if a 32-bit word still equals `value`; validates a lock-free copy."""
 
     def fence(self) -> int:
@@ -88,34 +88,35 @@ class Arena:
     def put(self, at: int, data: bytes) -> int: ...
     def zero(self, at: int, length: int) -> int: ...
     def is_zero(self, at: int, length: int) -> bool: ...
-    def next_written(self, at: int) -> int:
+    def next_data_offset(self, at: int) -> int:
         """Return the offset of the next data at or after `at`, skipping file holes (SEEK_DATA)."""
 
     def copy(self, at: int, length: int) -> bytes: ...
     def equals(self, at: int, data: bytes) -> bool: ...
-    def warm(self, at: int, length: int) -> int:
+    def prefetch(self, at: int, length: int) -> int:
         """Prefetch a range of the mapping into the CPU cache."""
 
-    def fold(self, at: int, length: int, seed: int) -> int:
+    def hash_range(self, at: int, length: int, seed: int) -> int:
         """Return the seeded 64-bit hash of a range of the mapping."""
 
-    def make_lock(self, at: int) -> int:
+    def init_lock(self, at: int) -> int:
         """Initialise a robust process-shared mutex of LOCK_BYTES. It must not be in use."""
 
     def lock(self, at: int) -> bool:
         """Acquire a mutex; raise LockTimeout if it stays busy.
 
         Return True if the previous holder died. The caller must then repair the data and call
-        `adopt`.
+        `mark_consistent`.
         """
 
     def try_lock(self, at: int) -> int:
         """Try to acquire a mutex without waiting; return LOCKED, OWNER_DIED or BUSY.
 
-        With OWNER_DIED the lock is held, and the caller must repair the data and call `adopt`.
+        With OWNER_DIED the lock is held, and the caller must repair the data and call
+        `mark_consistent`.
         """
 
-    def adopt(self, at: int) -> int:
+    def mark_consistent(self, at: int) -> int:
         """Mark a mutex whose holder died as consistent after repair. The lock stays held."""
 
     def unlock(self, at: int) -> int: ...

@@ -10,7 +10,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes
 from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t
 from libc.string cimport memcmp, memset, strerror
 
-from proxy.errors import LockTimeout, ShmError, ShmRefused
+from proxy.errors import LockTimeout, ShmError, ShmUnavailable
 
 cdef extern from *:
     """
@@ -73,9 +73,9 @@ cdef extern from *:
         memcpy(to, from, length);
     }
 
-    static inline uint64_t shm_read64(const unsigned char *p) { uint64_t v; memcpy(&v, p, 8); return v; }
-    static inline uint64_t shm_read32(const unsigned char *p) { uint32_t v; memcpy(&v, p, 4); return v; }
-    static inline uint64_t shm_mix(uint64_t a, uint64_t b) {
+    static inline uint64_t shm_read64(const unsigned char *p) { uint64_t v; memcpy(&v, p, 8); return
+    v; } static inline uint64_t shm_read32(const unsigned char *p) { uint32_t v; memcpy(&v, p, 4);
+    return v; } static inline uint64_t shm_mix(uint64_t a, uint64_t b) {
         __uint128_t product = (__uint128_t)a * b;
         return (uint64_t)product ^ (uint64_t)(product >> 64);
     }
@@ -143,7 +143,8 @@ cdef extern from *:
         return error;
     }
 
-    static int shm_adopt(void *at) { CRASHPOINT(); return pthread_mutex_consistent((pthread_mutex_t *)at); }
+    static int shm_adopt(void *at) { CRASHPOINT(); return pthread_mutex_consistent((pthread_mutex_t
+    *)at); }
 
     /* Where the next byte lies that was ever written; the rest of the file holds zeros. */
     static size_t shm_next_written(int fd, size_t at, size_t size) {
@@ -229,7 +230,7 @@ if SIZEOF_LOCK > 48:
     raise ImportError("pthread_mutex_t does not fit the 48 bytes that the files give it")
 
 
-cpdef uint64_t fold(bytes data, uint64_t seed):
+cpdef uint64_t hash64(bytes data, uint64_t seed):
     return shm_fold(<const unsigned char *>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data), seed)
 
 
@@ -248,13 +249,13 @@ cdef Arena _map(str path, int mode, size_t size, int handed=-1):
     if error == EEXIST:
         raise ShmError(f"{path} exists already")
     if error == EWOULDBLOCK:
-        raise ShmRefused(f"{path} is in use by another running server")
+        raise ShmUnavailable(f"{path} is in use by another running server")
     if error == EINVAL:
         raise ShmError(f"{path} is not a shared memory file: shorter than its header")
     if error == ENOSPC:
-        raise ShmRefused(f"{path} needs {size} bytes and its file system has no room for them")
+        raise ShmUnavailable(f"{path} needs {size} bytes and its file system has no room for them")
     if error:
-        raise ShmRefused(f"{path} cannot be mapped: {strerror(error).decode()}")
+        raise ShmUnavailable(f"{path} cannot be mapped: {strerror(error).decode()}")
     arena.base = <unsigned char *>base
     arena.size = size
     arena.path = path
@@ -276,15 +277,15 @@ cdef class Arena:
         return _map(path, SHM_CREATE, size)
 
     @staticmethod
-    def own(str path):
+    def open_exclusive(str path):
         return _map(path, SHM_OWN, 0)
 
     @staticmethod
-    def join(str path):
+    def open_shared(str path):
         return _map(path, SHM_JOIN, 0)
 
     @staticmethod
-    def peek(str path):
+    def open_private(str path):
         return _map(path, SHM_PEEK, 0)
 
     @staticmethod
@@ -310,67 +311,67 @@ cdef class Arena:
         if self.descriptor >= 0:
             close_descriptor(self.descriptor)
 
-    cdef int _within(self, size_t at, size_t length, size_t align) except -1:
+    cdef int _check_bounds(self, size_t at, size_t length, size_t align) except -1:
         if length > self.size or at > self.size - length or at & (align - 1):
             raise ShmError(f"{self.path}: {length} bytes at {at} are outside or not aligned")
         return 0
 
     cpdef uint16_t u16(self, size_t at) except? 65535:
-        self._within(at, 2, 2)
+        self._check_bounds(at, 2, 2)
         return load_u16(<uint16_t *>(self.base + at))
 
     cpdef uint32_t u32(self, size_t at) except? 4294967295:
-        self._within(at, 4, 4)
+        self._check_bounds(at, 4, 4)
         return load_u32(<uint32_t *>(self.base + at))
 
     cpdef uint64_t u64(self, size_t at) except? 18446744073709551615:
-        self._within(at, 8, 8)
+        self._check_bounds(at, 8, 8)
         return load_u64(<uint64_t *>(self.base + at))
 
     cpdef int put_u16(self, size_t at, uint16_t value) except -1:
-        self._within(at, 2, 2)
+        self._check_bounds(at, 2, 2)
         store_u16(<uint16_t *>(self.base + at), value)
         return 0
 
     cpdef int put_u32(self, size_t at, uint32_t value) except -1:
-        self._within(at, 4, 4)
+        self._check_bounds(at, 4, 4)
         store_u32(<uint32_t *>(self.base + at), value)
         return 0
 
     cpdef int put_u64(self, size_t at, uint64_t value) except -1:
-        self._within(at, 8, 8)
+        self._check_bounds(at, 8, 8)
         store_u64(<uint64_t *>(self.base + at), value)
         return 0
 
     cpdef int add_u64(self, size_t at, int64_t amount) except -1:
-        self._within(at, 8, 8)
+        self._check_bounds(at, 8, 8)
         SHM_CLAIM(<uint64_t *>(self.base + at), <uint64_t>amount)
         return 0
 
-    cpdef int count_u64(self, size_t at, int64_t amount) except -1:
-        self._within(at, 8, 8)
+    cpdef int add_unshared_u64(self, size_t at, int64_t amount) except -1:
+        self._check_bounds(at, 8, 8)
         store_u64(<uint64_t *>(self.base + at), load_u64(<uint64_t *>(self.base + at)) + amount)
         return 0
 
-    cpdef bint swap_u32(self, size_t at, uint32_t expected, uint32_t value) except -1:
-        self._within(at, 4, 4)
+    cpdef bint compare_swap_u32(self, size_t at, uint32_t expected, uint32_t value) except -1:
+        self._check_bounds(at, 4, 4)
         return shm_swap_u32(<uint32_t *>(self.base + at), expected, value)
 
-    cpdef uint64_t claim_u64(self, size_t at, uint64_t amount) except? 18446744073709551615:
-        self._within(at, 8, 8)
+    cpdef uint64_t fetch_add_u64(self, size_t at, uint64_t amount) except? 18446744073709551615:
+        self._check_bounds(at, 8, 8)
         return SHM_CLAIM(<uint64_t *>(self.base + at), amount)
 
-    cpdef bint swap_u64(self, size_t at, uint64_t expected, uint64_t value) except -1:
-        self._within(at, 8, 8)
+    cpdef bint compare_swap_u64(self, size_t at, uint64_t expected, uint64_t value) except -1:
+        self._check_bounds(at, 8, 8)
         return shm_swap_u64(<uint64_t *>(self.base + at), expected, value)
 
-    cpdef uint64_t sum_fresh(self, size_t at, size_t words, uint32_t oldest,
+    cpdef uint64_t sum_recent_counts(self, size_t at, size_t words, uint32_t oldest,
                              uint32_t span) except? 0:
-        self._within(at, 8 * words, 8)
+        self._check_bounds(at, 8 * words, 8)
         return shm_sum_fresh(<uint64_t *>(self.base + at), words, oldest, span)
 
-    cpdef bint unchanged(self, size_t at, uint32_t value) except -1:
-        self._within(at, 4, 4)
+    cpdef bint is_unchanged(self, size_t at, uint32_t value) except -1:
+        self._check_bounds(at, 4, 4)
         SHM_FENCE_ACQUIRE()
         return load_u32(<uint32_t *>(self.base + at)) == value
 
@@ -380,47 +381,47 @@ cdef class Arena:
 
     cpdef int put(self, size_t at, bytes data) except -1:
         cdef size_t length = PyBytes_GET_SIZE(data)
-        self._within(at, length, 1)
+        self._check_bounds(at, length, 1)
         shm_put(self.base + at, PyBytes_AS_STRING(data), length)
         return 0
 
     cpdef int zero(self, size_t at, size_t length) except -1:
-        self._within(at, length, 1)
+        self._check_bounds(at, length, 1)
         CRASHPOINT()
         memset(self.base + at, 0, length)
         return 0
 
     cpdef bint is_zero(self, size_t at, size_t length) except -1:
-        self._within(at, length, 1)
+        self._check_bounds(at, length, 1)
         if length == 0:
             return True
         return self.base[at] == 0 and memcmp(self.base + at, self.base + at + 1, length - 1) == 0
 
-    def next_written(self, size_t at):
+    def next_data_offset(self, size_t at):
         return shm_next_written(self.descriptor, at, self.size)
 
     cpdef bytes copy(self, size_t at, size_t length):
-        self._within(at, length, 1)
+        self._check_bounds(at, length, 1)
         return PyBytes_FromStringAndSize(<char *>self.base + at, length)
 
     cpdef bint equals(self, size_t at, bytes data) except -1:
         cdef size_t length = PyBytes_GET_SIZE(data)
-        self._within(at, length, 1)
+        self._check_bounds(at, length, 1)
         return memcmp(self.base + at, PyBytes_AS_STRING(data), length) == 0
 
-    cpdef int warm(self, size_t at, size_t length) except -1:
+    cpdef int prefetch(self, size_t at, size_t length) except -1:
         cdef size_t line
-        self._within(at, length, 1)
+        self._check_bounds(at, length, 1)
         for line in range(0, length, 64):
             SHM_WARM(self.base + at + line)
         return 0
 
-    cpdef uint64_t fold(self, size_t at, size_t length, uint64_t seed) except? 0:
-        self._within(at, length, 1)
+    cpdef uint64_t hash_range(self, size_t at, size_t length, uint64_t seed) except? 0:
+        self._check_bounds(at, length, 1)
         return shm_fold(self.base + at, length, seed)
 
-    cpdef int make_lock(self, size_t at) except -1:
-        self._within(at, 48, 8)
+    cpdef int init_lock(self, size_t at) except -1:
+        self._check_bounds(at, 48, 8)
         memset(self.base + at, 0, SIZEOF_LOCK)
         if shm_make_lock(self.base + at):
             raise ShmError(f"{self.path}: this system has no robust process-shared mutex")
@@ -428,7 +429,7 @@ cdef class Arena:
 
     cpdef bint lock(self, size_t at) except -1:
         cdef int error
-        self._within(at, 48, 8)
+        self._check_bounds(at, 48, 8)
         error = shm_lock(self.base + at, self.lock_wait_ns)
         if error == 0 or error == EOWNERDEAD:
             return error == EOWNERDEAD
@@ -438,7 +439,7 @@ cdef class Arena:
 
     cpdef int try_lock(self, size_t at) except -1:
         cdef int error
-        self._within(at, 48, 8)
+        self._check_bounds(at, 48, 8)
         error = shm_try_lock(self.base + at)
         if error == 0:
             return 0
@@ -448,14 +449,14 @@ cdef class Arena:
             return 2
         raise ShmError(f"{self.path}: the lock at {at} is unusable: {strerror(error).decode()}")
 
-    cpdef int adopt(self, size_t at) except -1:
-        self._within(at, 48, 8)
+    cpdef int mark_consistent(self, size_t at) except -1:
+        self._check_bounds(at, 48, 8)
         if shm_adopt(self.base + at):
             raise ShmError(f"{self.path}: the lock at {at} cannot be adopted")
         return 0
 
     cpdef int unlock(self, size_t at) except -1:
-        self._within(at, 48, 8)
+        self._check_bounds(at, 48, 8)
         if shm_unlock(self.base + at):
             raise ShmError(f"{self.path}: the lock at {at} is not held by this process")
         return 0

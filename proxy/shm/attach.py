@@ -15,28 +15,29 @@ from typing import Self, TypeVar
 
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.table import Table
+from proxy.shm.table import SharedHashTable
 
-TableType = TypeVar("TableType", bound=Table)
+TableType = TypeVar("TableType", bound=SharedHashTable)
 
 _FREE = layout.FREE
 _NEXT = layout.NEXT
 _STATE = layout.STATE
 _HASH = layout.HASH
-_LINE = layout.LINE
+_LINE = layout.CACHE_LINE_BYTES
 _PAGE = layout.PAGE_BYTES
 _CLASSES = len(layout.SLOT_SIZES)
-_LISTS = layout.LISTS
-_SMALLEST = 8 << 20
+_LISTS = layout.FREE_LISTS_PER_CLASS
+_MIN_TABLE_BYTES = 8 << 20
 
 
-class FileTable(Table):
+class FileTable(SharedHashTable):
     """A shared hash table backed by a file.
 
-    `KIND` identifies the contents, and `BYTES` is the space per record, including overhead.
+    `KIND` identifies the contents, and `BYTES_PER_RECORD` is the space per record, including
+    overhead.
     """
 
-    BYTES = 400
+    BYTES_PER_RECORD = 400
 
     @classmethod
     def create(
@@ -54,12 +55,14 @@ class FileTable(Table):
         Even the smallest file has pages for every size class. Otherwise a nearly empty table could
         have no space for its first large record.
         """
-        least = _SMALLEST // max(capacity, 1)
-        geometry, size = layout.plan_table(capacity, max(bytes_per_record or cls.BYTES, least))
+        least = _MIN_TABLE_BYTES // max(capacity, 1)
+        geometry, size = layout.plan_table(
+            capacity, max(bytes_per_record or cls.BYTES_PER_RECORD, least)
+        )
         arena = Arena.create(path, size)
         table = cls(arena, geometry, seed)
-        make_locks(table)
-        layout.write(
+        init_locks(table)
+        layout.write_header(
             *(arena, cls.KIND, layout.TABLE_LAYOUT, geometry),
             seed=seed,
             boot_id=boot_id,
@@ -74,63 +77,67 @@ class FileTable(Table):
 
         Raise ShmError if the file cannot be trusted.
         """
-        arena = Arena.own(path)
-        header = layout.read(arena, cls.KIND, layout.TABLE_LAYOUT)
+        arena = Arena.open_exclusive(path)
+        header = layout.read_header(arena, cls.KIND, layout.TABLE_LAYOUT)
         table = open_table(cls, arena, header)
         layout.set_clean(arena, False)
         layout.set_boot_id(arena, boot_id)
-        found = load(table)
-        table.loaded = found._replace(was_clean=header.clean, same_boot=header.boot_id == boot_id)
+        found = recover_table(table)
+        table.recovery_result = found._replace(
+            was_clean=header.clean, same_boot=header.boot_id == boot_id
+        )
         return table
 
     @classmethod
-    def over(cls, arena: Arena) -> Self:
+    def from_arena(cls, arena: Arena) -> Self:
         """Return a table over a mapping that other processes are using, without changing it."""
-        return open_table(cls, arena, layout.read(arena, cls.KIND, layout.TABLE_LAYOUT))
+        return open_table(cls, arena, layout.read_header(arena, cls.KIND, layout.TABLE_LAYOUT))
 
 
-def open_table(kind: type[TableType], arena: Arena, header: layout.Header) -> TableType:
+def open_table(kind: type[TableType], arena: Arena, header: layout.FileHeader) -> TableType:
     """Check the geometry in `header` and return a table over the unchanged mapping."""
     planned, size = layout.plan_table(header.geometry[0], header.geometry[9])
-    layout.refuse_if(arena, planned != header.geometry or size != arena.size)
+    layout.reject_header_if(arena, planned != header.geometry or size != arena.size)
     return kind(arena, header.geometry, header.seed)
 
 
-def make_locks(table: Table) -> int:
+def init_locks(table: SharedHashTable) -> int:
     """Initialise all locks of a table. No other process may have the file open."""
     for stripe in range(table.stripe_mask + 1):
-        table.arena.make_lock(table.stripes_at + stripe * _LINE)
+        table.arena.init_lock(table.stripes_at + stripe * _LINE)
     for size_class in range(_CLASSES):
         for free_list in range(_LISTS):
-            table.arena.make_lock(table.slabs.lock_of(size_class, free_list))
+            table.arena.init_lock(table.slabs.lock_offset(size_class, free_list))
     return 0
 
 
-def load(table: Table) -> layout.Loaded:
+def recover_table(table: SharedHashTable) -> layout.RecoveryResult:
     """Verify every record, repair the chains, and rebuild the free lists and counts."""
     kept = bytearray((table.arena.size >> 5) + 1)
     damaged = bytearray(table.bucket_mask + 1)
-    make_locks(table)
+    init_locks(table)
     _clear_pages(table)
-    dropped = _keep_reachable(table, kept, damaged)
-    freed, adopted = _settle_slots(table, kept, damaged)
+    dropped = _mark_reachable(table, kept, damaged)
+    freed, adopted = _sweep_unlinked_slots(table, kept, damaged)
     for page in range(table.slabs.page_count):
         if table.slabs.page_class(page) >= 0:
-            table.slabs.release(page)  # the free lists are rebuilt below
+            table.slabs.release_page(page)  # the free lists are rebuilt below
     for size_class in range(_CLASSES):
         for free_list in range(_LISTS):
-            table.slabs.rebuild(size_class, free_list)
+            table.slabs.rebuild_free_list(size_class, free_list)
     for stripe in range(table.stripe_mask + 1):
-        table.repair(stripe)
+        table.repair_stripe(stripe)
     table.recount()
     records = table.count
-    return layout.Loaded(records, dropped - adopted, freed, was_clean=False, same_boot=False)
+    return layout.RecoveryResult(
+        records, dropped - adopted, freed, was_clean=False, same_boot=False
+    )
 
 
-def _clear_pages(table: Table) -> int:
+def _clear_pages(table: SharedHashTable) -> int:
     """Zero all unassigned pages, because a zeroed slot counts as free."""
     slabs = table.slabs
-    for page in _unowned_written(table):
+    for page in _dirty_unassigned_pages(table):
         at = slabs.pages_at + page * _PAGE
         if not table.arena.is_zero(at, _PAGE):
             table.arena.zero(at, _PAGE)
@@ -141,7 +148,7 @@ def _clear_pages(table: Table) -> int:
     return 0
 
 
-def _unowned_written(table: Table) -> list[int]:
+def _dirty_unassigned_pages(table: SharedHashTable) -> list[int]:
     """List the unassigned pages that may contain data, without reading any page.
 
     Reading a file hole would make the kernel allocate memory for it and for the pages around it.
@@ -152,13 +159,13 @@ def _unowned_written(table: Table) -> list[int]:
     for page in range(slabs.page_count):
         at = slabs.pages_at + page * _PAGE
         if written_at < at:
-            written_at = table.arena.next_written(at)
+            written_at = table.arena.next_data_offset(at)
         if written_at < at + _PAGE and slabs.page_class(page) < 0:
             found.append(page)
     return found
 
 
-def _keep_reachable(table: Table, kept: bytearray, damaged: bytearray) -> int:
+def _mark_reachable(table: SharedHashTable, kept: bytearray, damaged: bytearray) -> int:
     """Repair all chains and mark their slots in `kept`; return the number of dropped records.
 
     For each damaged bucket, `damaged` is set to 1 plus the number of records dropped from it.
@@ -168,18 +175,20 @@ def _keep_reachable(table: Table, kept: bytearray, damaged: bytearray) -> int:
         link_at = table.bucket_at(bucket)
         if table.arena.u32(link_at) == 0:
             continue
-        bad = table.mend_chain(bucket)
-        at = table.slabs.follow(link_at)
+        bad = table.repair_chain(bucket)
+        at = table.slabs.follow_link(link_at)
         while at != 0:
             kept[at >> 5] = 1
-            at = table.slabs.follow(at + _NEXT)
+            at = table.slabs.follow_link(at + _NEXT)
         if bad:
             dropped += bad
             damaged[bucket] = 1 + min(bad, 254)
     return dropped
 
 
-def _settle_slots(table: Table, kept: bytearray, damaged: bytearray) -> tuple[int, int]:
+def _sweep_unlinked_slots(
+    table: SharedHashTable, kept: bytearray, damaged: bytearray
+) -> tuple[int, int]:
     """Relink the valid records of damaged buckets and free all other unlinked slots.
 
     Return the number of freed slots and of recovered records.
@@ -191,7 +200,7 @@ def _settle_slots(table: Table, kept: bytearray, damaged: bytearray) -> tuple[in
         size_class = slabs.page_class(page)
         if size_class < 0:
             continue
-        size = slabs.size_of(size_class)
+        size = slabs.class_slot_size(size_class)
         at = slabs.pages_at + page * _PAGE
         end = at + _PAGE
         while at + size <= end:
@@ -208,16 +217,16 @@ def _settle_slots(table: Table, kept: bytearray, damaged: bytearray) -> tuple[in
     return freed, adopted
 
 
-def _relink(table: Table, slot_at: int, bucket: int) -> bool:
+def _relink(table: SharedHashTable, slot_at: int, bucket: int) -> bool:
     """Relink a valid orphaned record unless its key is in the chain; True if relinked."""
-    if not table.sound(slot_at, bucket):
+    if not table.is_valid_record(slot_at, bucket):
         return False
     key = table.key_at(slot_at)
-    at = table.slabs.follow(table.bucket_at(bucket))
+    at = table.slabs.follow_link(table.bucket_at(bucket))
     while at != 0:
         if table.key_at(at) == key:
             return False
-        at = table.slabs.follow(at + _NEXT)
+        at = table.slabs.follow_link(at + _NEXT)
     table.arena.put_u32(slot_at + _NEXT, table.arena.u32(table.bucket_at(bucket)))
     table.arena.put_u32(table.bucket_at(bucket), slot_at >> 5)
     return True

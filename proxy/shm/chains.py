@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from proxy.errors import ShmError
 from proxy.shm import layout
-from proxy.shm.arena import Arena, fold
+from proxy.shm.arena import Arena, hash64
 from proxy.shm.changes import ChangeRing
-from proxy.shm.slabs import Slabs
+from proxy.shm.slabs import SlabAllocator
 
-_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
+_MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _LIVE = layout.LIVE
 _MAX_CHAIN = layout.MAX_CHAIN
 _GENERATION = layout.GENERATION
@@ -23,18 +23,18 @@ _PAYLOAD_LENGTH = layout.PAYLOAD_LENGTH
 _UNITS = layout.UNITS
 _KEY_LENGTH = layout.KEY_LENGTH
 _HEADER = layout.SLOT_HEADER
-_LINE = layout.LINE
+_LINE = layout.CACHE_LINE_BYTES
 # Offsets in a stripe's cache line, after its lock.
-_EPOCH = layout.BESIDE_LOCK
-_COUNT = layout.BESIDE_LOCK + 4
-_UNITS_SUM = layout.BESIDE_LOCK + 8
+_EPOCH = layout.AFTER_LOCK
+_COUNT = layout.AFTER_LOCK + 4
+_UNITS_SUM = layout.AFTER_LOCK + 8
 # Offsets of the table's words in the file header, after the page hint.
-_RECORDS_AT = layout.OWN_WORDS + 8
-_REPAIRS_AT = layout.OWN_WORDS + 16
+_RECORDS_AT = layout.KIND_WORDS_AT + 8
+_REPAIRS_AT = layout.KIND_WORDS_AT + 16
 _BROKEN = 1  # sentinel: never a valid slot offset
 
 
-class Chains:
+class HashChains:
     """The buckets, stripes and slots of a shared hash table. Lock-free unless stated."""
 
     def __init__(self, arena: Arena, geometry: tuple[int, ...], seed: int) -> None:
@@ -47,21 +47,23 @@ class Chains:
         self.stripes_at = stripes_at
         self.buckets_at = buckets_at
         self.seed = seed
-        self.slabs = Slabs(arena, lists_at, table_at, geometry[8], pages)
+        self.slabs = SlabAllocator(arena, lists_at, table_at, geometry[8], pages)
         self.changes: ChangeRing | None = None
         self.table_id = 0
-        self.changed_at = 0
+        self.last_change_position = 0
         self._link_at = 0
         self._steps = 0
 
-    def note_changes(self, ring: ChangeRing, table_id: int) -> None:
-        """Log every future commit in `ring`; `changed_at` holds the position of the last one."""
+    def enable_change_log(self, ring: ChangeRing, table_id: int) -> None:
+        """Log every future commit in `ring`; `last_change_position` holds the position of the last
+        one.
+        """
         self.changes = ring
         self.table_id = table_id
 
     def hash_of(self, key: bytes) -> int:
         """Return the keyed 32-bit hash that selects a key's stripe and bucket."""
-        return fold(key, self.seed) & _LOW
+        return hash64(key, self.seed) & _MASK32
 
     def stripe_at(self, hash32: int) -> int:
         """Return the offset of the lock of the stripe for a hash."""
@@ -71,26 +73,26 @@ class Chains:
         """Return the offset of the bucket head for a hash."""
         return self.buckets_at + (hash32 & self.bucket_mask) * 4
 
-    def acquire(self, stripe: int) -> int:
+    def lock_stripe(self, stripe: int) -> int:
         """Lock a stripe, repairing it if the previous holder died. May raise LockTimeout."""
         at = self.stripes_at + stripe * _LINE
         if self.arena.lock(at):
-            self.take_over(stripe)
+            self.recover_stripe(stripe)
         return 0
 
-    def take_over(self, stripe: int) -> int:
+    def recover_stripe(self, stripe: int) -> int:
         """Repair a stripe whose lock holder died, and mark the lock as consistent."""
-        self.repair(stripe)
-        self.arena.adopt(self.stripes_at + stripe * _LINE)
+        self.repair_stripe(stripe)
+        self.arena.mark_consistent(self.stripes_at + stripe * _LINE)
         self.arena.add_u64(_REPAIRS_AT, 1)
         return 0
 
-    def _find(self, key: bytes, hash32: int) -> int:
+    def _find_slot(self, key: bytes, hash32: int) -> int:
         """Return the slot offset of a key, 0 if absent, or `_BROKEN` if the chain is corrupt."""
         link_at = self.bucket_at(hash32)
         key_length = len(key)
         steps = 0
-        at = self.slabs.follow(link_at)
+        at = self.slabs.follow_link(link_at)
         while at != 0:
             if steps == _MAX_CHAIN or self.slabs.slot_size(at) == 0:
                 return _BROKEN
@@ -102,16 +104,16 @@ class Chains:
                 break
             steps += 1
             link_at = at + _NEXT
-            at = self.slabs.follow(link_at)
+            at = self.slabs.follow_link(link_at)
         self._link_at = link_at
         self._steps = steps
         return at
 
-    def _find_locked(self, key: bytes, hash32: int) -> int:
-        at = self._find(key, hash32)
+    def _find_slot_locked(self, key: bytes, hash32: int) -> int:
+        at = self._find_slot(key, hash32)
         if at == _BROKEN:
-            self.repair(hash32 & self.stripe_mask)
-            at = self._find(key, hash32)
+            self.repair_stripe(hash32 & self.stripe_mask)
+            at = self._find_slot(key, hash32)
             if at == _BROKEN:
                 raise ShmError(f"{self.arena.path}: a bucket is damaged beyond repair")
         return at
@@ -126,9 +128,9 @@ class Chains:
 
     def checksum(self, at: int, length: int) -> int:
         """Compute the checksum of the record at `at`; `length` covers key and payload."""
-        return self.arena.fold(at + _HASH, _HEADER - _HASH + length, self.seed) & _LOW
+        return self.arena.hash_range(at + _HASH, _HEADER - _HASH + length, self.seed) & _MASK32
 
-    def sound(self, at: int, bucket: int) -> bool:
+    def is_valid_record(self, at: int, bucket: int) -> bool:
         """Return True if the slot at `at` holds an intact, live record of `bucket`."""
         size = self.slabs.slot_size(at)
         if size == 0 or self.arena.u32(at + _STATE) != _LIVE:
@@ -141,35 +143,35 @@ class Chains:
             return False
         return self.arena.u32(at + _CHECKSUM) == self.checksum(at, key_length + length)
 
-    def repair(self, stripe: int) -> int:
+    def repair_stripe(self, stripe: int) -> int:
         """Unlink corrupt records from a stripe and recount it. The lock must be held."""
         stripe_at = self.stripes_at + stripe * _LINE
         records = 0
         units = 0
-        self.arena.put_u32(stripe_at + _EPOCH, (self.arena.u32(stripe_at + _EPOCH) + 1) & _LOW)
+        self.arena.put_u32(stripe_at + _EPOCH, (self.arena.u32(stripe_at + _EPOCH) + 1) & _MASK32)
         for bucket in range(stripe, self.bucket_mask + 1, self.stripe_mask + 1):
             if self.arena.u32(self.bucket_at(bucket)) == 0:
                 continue  # most buckets of a sparse table are empty
-            self.mend_chain(bucket)
-            at = self.slabs.follow(self.bucket_at(bucket))
+            self.repair_chain(bucket)
+            at = self.slabs.follow_link(self.bucket_at(bucket))
             while at != 0:
                 records += 1
                 units += self.arena.u32(at + _UNITS)
-                at = self.slabs.follow(at + _NEXT)
+                at = self.slabs.follow_link(at + _NEXT)
         self.arena.put_u32(stripe_at + _COUNT, records)
         self.arena.put_u64(stripe_at + _UNITS_SUM, units)
         if self.changes is not None:  # records were dropped, or a crashed writer logged nothing
-            self.changes.note_stripe(self.table_id, stripe)
+            self.changes.append_stripe_change(self.table_id, stripe)
         return 0
 
-    def mend_chain(self, bucket: int) -> int:
+    def repair_chain(self, bucket: int) -> int:
         """Unlink corrupt records and everything after a broken link; return the number dropped."""
         link_at = self.bucket_at(bucket)
         steps = 0
         dropped = 0
-        at = self.slabs.follow(link_at)
+        at = self.slabs.follow_link(link_at)
         while at != 0:
-            if self.sound(at, bucket):
+            if self.is_valid_record(at, bucket):
                 link_at = at + _NEXT
             else:
                 follows = self.arena.u32(at + _NEXT) if self.slabs.slot_size(at) else 0
@@ -179,7 +181,7 @@ class Chains:
             if steps > 2 * _MAX_CHAIN:
                 self.arena.put_u32(self.bucket_at(bucket), 0)
                 return dropped + 1
-            at = self.slabs.follow(link_at)
+            at = self.slabs.follow_link(link_at)
         return dropped
 
     def recount(self) -> int:

@@ -1,22 +1,22 @@
 cimport cython
 from libc.stdint cimport uint64_t
 
-from proxy.shm.changes cimport ChangeRing, units_of
+from proxy.shm.changes cimport ChangeRing, units_for_key
 
 cdef int _OVERRUN, _PASSED, _STRIPE, _WAITING
-cdef long long _PATIENCE_MS
+cdef long long _PUBLISH_TIMEOUT_MS
 
 
 @cython.final
-cdef class Change:
+cdef class TableChange:
     cdef readonly int table
     cdef readonly bytes key
     cdef readonly long long stripe
-    cdef readonly uint64_t ends
+    cdef readonly uint64_t end_position
 
 
-@cython.locals(change=Change)
-cpdef Change change_of(int table, bytes key, long long stripe=*, uint64_t ends=*)
+@cython.locals(change=TableChange)
+cpdef TableChange make_change(int table, bytes key, long long stripe=*, uint64_t ends=*)
 
 
 @cython.final
@@ -25,12 +25,12 @@ cdef class ChangeReader:
     cdef readonly uint64_t position
     cdef readonly bint overrun
     cdef uint64_t _lost
-    cdef long long _waits_since
+    cdef long long _waiting_since_ms
 
     cpdef resume(self)
     @cython.locals(found=list, ring=ChangeRing, state=int)
-    cpdef list take(self, Py_ssize_t limit, long long now_ms)
+    cpdef list read_changes(self, Py_ssize_t limit, long long now_ms)
     @cython.locals(ring=ChangeRing, state=int)
     cpdef int advance(self, long long now_ms) except -1
-    cpdef bint pass_own(self, bytes key, uint64_t ends) except -1
-    cdef bint _lost_patience(self, long long now_ms) except *
+    cpdef bint skip_own_change(self, bytes key, uint64_t ends) except -1
+    cdef bint _has_wait_expired(self, long long now_ms) except *

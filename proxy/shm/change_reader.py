@@ -4,30 +4,30 @@ from __future__ import annotations
 
 import cython
 
-from proxy.shm.changes import OVERRUN, PASSED, STRIPE, WAITING, ChangeRing, units_of
+from proxy.shm.changes import OVERRUN, PASSED, STRIPE, WAITING, ChangeRing, units_for_key
 
-PATIENCE_MS = 20  # wait for a stalled writer to publish a reserved entry
+PUBLISH_TIMEOUT_MS = 20  # wait for a stalled writer to publish a reserved entry
 _OVERRUN = OVERRUN
 _PASSED = PASSED
 _STRIPE = STRIPE
 _WAITING = WAITING
-_PATIENCE_MS = PATIENCE_MS
+_PUBLISH_TIMEOUT_MS = PUBLISH_TIMEOUT_MS
 
 
 @cython.freelist(256)
 @cython.cclass
-class Change:
+class TableChange:
     """A committed change to one record or, if `stripe` >= 0, to any record of that stripe."""
 
-    __slots__ = ("ends", "key", "stripe", "table")
+    __slots__ = ("end_position", "key", "stripe", "table")
 
     table: int
     key: bytes
     stripe: int
-    ends: int  # ring position after this entry
+    end_position: int  # ring position after this entry
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Change):
+        if not isinstance(other, TableChange):
             return NotImplemented
         return (self.table, self.key, self.stripe) == (other.table, other.key, other.stripe)
 
@@ -37,13 +37,13 @@ class Change:
         return f"<Change of {self.key or self.stripe!r} in table {self.table}>"
 
 
-def change_of(table: int, key: bytes, stripe: int = -1, ends: int = 0) -> Change:
-    """Create a `Change` without a constructor call, for speed: every REGISTER needs one."""
-    change = Change.__new__(Change)
+def make_change(table: int, key: bytes, stripe: int = -1, ends: int = 0) -> TableChange:
+    """Create a `TableChange` without a constructor call, for speed: every REGISTER needs one."""
+    change = TableChange.__new__(TableChange)
     change.table = table
     change.key = key
     change.stripe = stripe
-    change.ends = ends
+    change.end_position = ends
     return change
 
 
@@ -54,19 +54,19 @@ class ChangeReader:
         self.ring = ring
         self.position = ring.head
         self.overrun = False
-        self._lost = ring.lost
-        self._waits_since = -1
+        self._lost = ring.lost_count
+        self._waiting_since_ms = -1
 
     def resume(self) -> None:
         """Skip to the head of the ring. Call this before a full resync so no change is missed."""
-        self._lost = self.ring.lost
+        self._lost = self.ring.lost_count
         self.position = self.ring.head
         self.overrun = False
-        self._waits_since = -1
+        self._waiting_since_ms = -1
 
-    def take(self, limit: int, now_ms: int) -> list[Change]:
+    def read_changes(self, limit: int, now_ms: int) -> list[TableChange]:
         """Return up to `limit` changes; fewer at the end of the ring or on an overrun."""
-        found: list[Change] = []
+        found: list[TableChange] = []
         ring = self.ring
         while len(found) < limit:
             state = self.advance(now_ms)
@@ -74,9 +74,9 @@ class ChangeReader:
                 break
             if state == _STRIPE:
                 stripe = int.from_bytes(ring.key, "little")
-                found.append(change_of(ring.table, b"", stripe, ring.following))
+                found.append(make_change(ring.table, b"", stripe, ring.next_position))
             else:
-                found.append(change_of(ring.table, ring.key, -1, ring.following))
+                found.append(make_change(ring.table, ring.key, -1, ring.next_position))
         return found
 
     def advance(self, now_ms: int) -> int:
@@ -86,31 +86,31 @@ class ChangeReader:
         lost.
         """
         ring = self.ring
-        if ring.lost != self._lost:
+        if ring.lost_count != self._lost:
             self.overrun = True
         while not self.overrun:
             state = ring.read(self.position)
             if state == _OVERRUN:
                 self.overrun = True
             elif state == _WAITING:
-                if self.position == ring.head or not self._lost_patience(now_ms):
+                if self.position == ring.head or not self._has_wait_expired(now_ms):
                     return _WAITING
                 ring.skip(self.position)  # on the next read it is either skipped or published
             else:
-                self.position = ring.following
-                self._waits_since = -1
+                self.position = ring.next_position
+                self._waiting_since_ms = -1
                 if state != _PASSED:
                     return state
         return _OVERRUN
 
-    def pass_own(self, key: bytes, ends: int) -> bool:
+    def skip_own_change(self, key: bytes, ends: int) -> bool:
         """Skip an entry that this process wrote, if it is the next one; True if skipped."""
-        if self.position + units_of(key) != ends:
+        if self.position + units_for_key(key) != ends:
             return False
         self.position = ends
         return True
 
-    def _lost_patience(self, now_ms: int) -> bool:
-        if self._waits_since < 0:
-            self._waits_since = now_ms
-        return now_ms - self._waits_since >= _PATIENCE_MS
+    def _has_wait_expired(self, now_ms: int) -> bool:
+        if self._waiting_since_ms < 0:
+            self._waiting_since_ms = now_ms
+        return now_ms - self._waiting_since_ms >= _PUBLISH_TIMEOUT_MS

@@ -34,9 +34,9 @@ from __future__ import annotations
 
 from proxy.errors import ShmError
 from proxy.shm import layout
-from proxy.shm.arena import Arena, fold
+from proxy.shm.arena import Arena, hash64
 
-_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
+_MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 KIND = b"changes"
 LAYOUT = (
     "head | lost | readers: sleeping done | units of 64: "
@@ -44,8 +44,8 @@ LAYOUT = (
     "u64 position << 2 + state, 56 of the key"
 )
 WHOLE_STRIPE = 0xFFFF  # special key length: the key is a stripe number
-LONGEST_KEY = 1_000
-READERS = 4
+MAX_KEY_BYTES = 1_000
+MAX_READERS = 4
 # Results of `ChangeRing.read`.
 WAITING = 0  # no entry yet
 READ = 1  # the key of a changed record
@@ -54,31 +54,31 @@ PASSED = 3  # a skipped or continuation unit
 OVERRUN = 4  # the entry has been overwritten
 
 _HEAD_AT = layout.HEADER_BYTES
-_LOST_AT = _HEAD_AT + layout.LINE
-_READERS_AT = _LOST_AT + layout.LINE
+_LOST_AT = _HEAD_AT + layout.CACHE_LINE_BYTES
+_READERS_AT = _LOST_AT + layout.CACHE_LINE_BYTES
 _DONE = 8
-_READERS = READERS
-_LINE = layout.LINE
+_MAX_READERS = MAX_READERS
+_LINE = layout.CACHE_LINE_BYTES
 _UNITS_AT = 2 * layout.HEADER_BYTES
 _UNIT = 64
 _CHECK = 8
 _TABLE = 12
 _LENGTH = 14
 _KEY = 16
-_FIRST = 48
-_MORE = 56
+_FIRST_UNIT_KEY_BYTES = 48
+_NEXT_UNIT_KEY_BYTES = 56
 _PUBLISHED = 1
 _CONTINUED = 2
 _SKIPPED = 3
 _WHOLE_STRIPE = WHOLE_STRIPE
-_LONGEST_KEY = LONGEST_KEY
+_MAX_KEY_BYTES = MAX_KEY_BYTES
 _WAITING = WAITING
 _READ = READ
 _STRIPE = STRIPE
 _PASSED = PASSED
 _OVERRUN = OVERRUN
 _ATTEMPTS = 8
-_STATES = 2
+_STATE_BITS = 2
 
 
 class ChangeRing:
@@ -88,9 +88,9 @@ class ChangeRing:
         self.arena = arena
         self.table = 0  # result of the last `read`
         self.key = b""
-        self.following = 0
-        self.noted = 0  # position after this process's last entry
-        self._seen = 0  # cached head, to avoid reading a contended cache line
+        self.next_position = 0
+        self.last_appended = 0  # position after this process's last entry
+        self._cached_head = 0  # cached head, to avoid reading a contended cache line
         self.units = (arena.size - _UNITS_AT) // _UNIT
 
     @staticmethod
@@ -101,67 +101,67 @@ class ChangeRing:
         total = _UNITS_AT + units * _UNIT
         arena = layout.allocate(path, total)
         arena.put_u64(_HEAD_AT, units)  # puts never-written units before every position
-        layout.write(arena, KIND, LAYOUT, (units,))
+        layout.write_header(arena, KIND, LAYOUT, (units,))
         return ChangeRing(arena)
 
     @staticmethod
-    def over(arena: Arena) -> ChangeRing:
+    def from_arena(arena: Arena) -> ChangeRing:
         """Return the change ring in an existing mapping, without modifying it."""
-        header = layout.read(arena, KIND, LAYOUT)
-        layout.refuse_if(arena, _UNITS_AT + header.geometry[0] * _UNIT != arena.size)
+        header = layout.read_header(arena, KIND, LAYOUT)
+        layout.reject_header_if(arena, _UNITS_AT + header.geometry[0] * _UNIT != arena.size)
         return ChangeRing(arena)
 
     # -- writers ---------------------------------------------------------------------------------
 
-    def note(self, table: int, key: bytes) -> int:
+    def append_change(self, table: int, key: bytes) -> int:
         """Log that the record of `key` changed; return the position after the entry."""
         return self._append(table, len(key), key)
 
-    def note_stripe(self, table: int, stripe: int) -> int:
+    def append_stripe_change(self, table: int, stripe: int) -> int:
         """Log that any record of a stripe may have changed; return the position after the entry."""
         return self._append(table, _WHOLE_STRIPE, stripe.to_bytes(4, "little"))
 
     def _append(self, table: int, length: int, key: bytes) -> int:
         size = len(key)
-        if size > _LONGEST_KEY:
-            return self._lose()
-        units = units_of(key)
+        if size > _MAX_KEY_BYTES:
+            return self._record_lost_change()
+        units = units_for_key(key)
         for _attempt in range(_ATTEMPTS):
-            position = self.arena.claim_u64(_HEAD_AT, units)
-            at = self._at(position)
+            position = self.arena.fetch_add_u64(_HEAD_AT, units)
+            at = self._unit_offset(position)
             held = self.arena.u64(at)
-            self.arena.put_u32(at + _CHECK, self._check(position, table, length, key))
+            self.arena.put_u32(at + _CHECK, self._checksum(position, table, length, key))
             self.arena.put_u16(at + _TABLE, table)
             self.arena.put_u16(at + _LENGTH, length)
             if units == 1:
                 self.arena.put(at + _KEY, key)
             else:
-                self._put_long(position, key)
-            if held >> _STATES < position and self.arena.swap_u64(
-                at, held, position << _STATES | _PUBLISHED
+                self._write_long_key(position, key)
+            if held >> _STATE_BITS < position and self.arena.compare_swap_u64(
+                at, held, position << _STATE_BITS | _PUBLISHED
             ):  # commit point
-                self.noted = position + units
+                self.last_appended = position + units
                 return position + units
             if self.arena.u64(_HEAD_AT) > position + self.units:
                 break  # stalled for a whole lap; may have overwritten other entries
-        return self._lose()
+        return self._record_lost_change()
 
-    def _put_long(self, position: int, key: bytes) -> int:
-        self.arena.put(self._at(position) + _KEY, key[:_FIRST])
-        done = _FIRST
+    def _write_long_key(self, position: int, key: bytes) -> int:
+        self.arena.put(self._unit_offset(position) + _KEY, key[:_FIRST_UNIT_KEY_BYTES])
+        done = _FIRST_UNIT_KEY_BYTES
         while done < len(key):
             position += 1
-            at = self._at(position)
-            self.arena.put(at + 8, key[done : done + _MORE])
-            self.arena.put_u64(at, position << _STATES | _CONTINUED)
-            done += _MORE
+            at = self._unit_offset(position)
+            self.arena.put(at + 8, key[done : done + _NEXT_UNIT_KEY_BYTES])
+            self.arena.put_u64(at, position << _STATE_BITS | _CONTINUED)
+            done += _NEXT_UNIT_KEY_BYTES
         return 0
 
-    def _lose(self) -> int:
+    def _record_lost_change(self) -> int:
         """Count a change that could not be logged, which forces every reader to resync."""
         self.arena.add_u64(_LOST_AT, 1)
-        self.noted = self.arena.claim_u64(_HEAD_AT, 1) + 1
-        return self.noted
+        self.last_appended = self.arena.fetch_add_u64(_HEAD_AT, 1) + 1
+        return self.last_appended
 
     # -- readers ---------------------------------------------------------------------------------
 
@@ -171,36 +171,36 @@ class ChangeRing:
         return self.arena.u64(_HEAD_AT)
 
     @property
-    def lost(self) -> int:
+    def lost_count(self) -> int:
         """The number of changes that could not be logged."""
         return self.arena.u64(_LOST_AT)
 
     def read(self, position: int) -> int:
         """Read the entry at `position`; return WAITING, READ, STRIPE, PASSED or OVERRUN.
 
-        READ and STRIPE set `table`, `key` and `following`. For STRIPE, the key is the stripe
-        number. PASSED sets only `following`.
+        READ and STRIPE set `table`, `key` and `next_position`. For STRIPE, the key is the stripe
+        number. PASSED sets only `next_position`.
         """
-        if position >= self._seen:
-            self._seen = self.arena.u64(_HEAD_AT)
-            if position >= self._seen:
+        if position >= self._cached_head:
+            self._cached_head = self.arena.u64(_HEAD_AT)
+            if position >= self._cached_head:
                 return _WAITING
-        at = self._at(position)
+        at = self._unit_offset(position)
         word = self.arena.u64(at)
-        if word >> _STATES != position:
-            return _OVERRUN if word >> _STATES > position else _WAITING
-        self.following = position + 1
+        if word >> _STATE_BITS != position:
+            return _OVERRUN if word >> _STATE_BITS > position else _WAITING
+        self.next_position = position + 1
         if word & 3 != _PUBLISHED:
             return _PASSED
         table = self.arena.u16(at + _TABLE)
         length = self.arena.u16(at + _LENGTH)
         size = 4 if length == _WHOLE_STRIPE else length
-        if size > _LONGEST_KEY:
+        if size > _MAX_KEY_BYTES:
             return _OVERRUN
-        key = self._key(position, size)
-        if self.arena.u32(at + _CHECK) != self._check(position, table, length, key):
+        key = self._read_key(position, size)
+        if self.arena.u32(at + _CHECK) != self._checksum(position, table, length, key):
             return _OVERRUN
-        self.following = position + units_of(key)
+        self.next_position = position + units_for_key(key)
         self.table = table
         self.key = key
         return _STRIPE if length == _WHOLE_STRIPE else _READ
@@ -210,26 +210,28 @@ class ChangeRing:
 
         If its writer is still alive, it appends the entry again.
         """
-        at = self._at(position)
+        at = self._unit_offset(position)
         held = self.arena.u64(at)
-        if held >> _STATES >= position:
+        if held >> _STATE_BITS >= position:
             return False
-        return self.arena.swap_u64(at, held, position << _STATES | _SKIPPED)
+        return self.arena.compare_swap_u64(at, held, position << _STATE_BITS | _SKIPPED)
 
-    def _key(self, position: int, size: int) -> bytes:
-        key = self.arena.copy(self._at(position) + _KEY, min(size, _FIRST))
-        done = _FIRST
+    def _read_key(self, position: int, size: int) -> bytes:
+        key = self.arena.copy(self._unit_offset(position) + _KEY, min(size, _FIRST_UNIT_KEY_BYTES))
+        done = _FIRST_UNIT_KEY_BYTES
         while done < size:
             position += 1
-            key += self.arena.copy(self._at(position) + 8, min(size - done, _MORE))
-            done += _MORE
+            key += self.arena.copy(
+                self._unit_offset(position) + 8, min(size - done, _NEXT_UNIT_KEY_BYTES)
+            )
+            done += _NEXT_UNIT_KEY_BYTES
         return key
 
-    def _at(self, position: int) -> int:
+    def _unit_offset(self, position: int) -> int:
         return _UNITS_AT + (position & (self.units - 1)) * _UNIT
 
-    def _check(self, position: int, table: int, length: int, key: bytes) -> int:
-        return fold(key, position << 32 | table << 16 | length) & _LOW
+    def _checksum(self, position: int, table: int, length: int, key: bytes) -> int:
+        return hash64(key, position << 32 | table << 16 | length) & _MASK32
 
     # -- reader wake-up and progress -------------------------------------------------------------
 
@@ -243,32 +245,36 @@ class ChangeRing:
         self.arena.put_u32(at, 0)
         return False
 
-    def awake(self, reader: int) -> int:
+    def mark_awake(self, reader: int) -> int:
         """Cancel a reader's request to be woken."""
         self.arena.put_u32(self._reader_at(reader), 0)
         return 0
 
-    def sleeps(self, reader: int) -> bool:
+    def is_sleeping(self, reader: int) -> bool:
         """Return True if a reader has asked to be woken. Writers check this after appending."""
         self.arena.fence()
         return self.arena.u32(self._reader_at(reader)) != 0
 
-    def set_done(self, reader: int, position: int) -> int:
+    def set_done_position(self, reader: int, position: int) -> int:
         """Record that a reader has stored or sent all changes before `position`."""
         self.arena.put_u64(self._reader_at(reader) + _DONE, position)
         return 0
 
-    def done(self, reader: int) -> int:
+    def done_position(self, reader: int) -> int:
         """Return the position up to which a reader has processed the changes."""
         return self.arena.u64(self._reader_at(reader) + _DONE)
 
     def _reader_at(self, reader: int) -> int:
-        if reader >= _READERS:
+        if reader >= _MAX_READERS:
             raise ShmError(f"there is no reader {reader} of the change ring")
         return _READERS_AT + reader * _LINE
 
 
-def units_of(key: bytes) -> int:
+def units_for_key(key: bytes) -> int:
     """Return the number of ring units that an entry for `key` occupies."""
     size = len(key)
-    return 1 if size <= _FIRST else 1 + (size - _FIRST + _MORE - 1) // _MORE
+    return (
+        1
+        if size <= _FIRST_UNIT_KEY_BYTES
+        else 1 + (size - _FIRST_UNIT_KEY_BYTES + _NEXT_UNIT_KEY_BYTES - 1) // _NEXT_UNIT_KEY_BYTES
+    )

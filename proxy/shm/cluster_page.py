@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from proxy.errors import ShmError
-from proxy.limits.bounds import CLUSTER_TAGS, CLUSTERS
+from proxy.limits.bounds import MAX_CLUSTERS, MAX_SHARING_TAGS
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 
@@ -32,15 +32,15 @@ LAYOUT = (
 )
 
 _INCARNATION = layout.HEADER_BYTES
-_BEFORE = layout.HEADER_BYTES + 8
+_TOMBSTONE_HORIZON = layout.HEADER_BYTES + 8
 _SETTLED = layout.HEADER_BYTES + 16
 _GRACE = layout.HEADER_BYTES + 24
 _CHANGES = layout.HEADER_BYTES + 32
-_CLUSTERS_AT = layout.HEADER_BYTES + layout.LINE
-_TAGS_AT = _CLUSTERS_AT + layout.LINE
-_SIZE = _TAGS_AT + 8 * CLUSTER_TAGS
-_CLUSTERS = CLUSTERS
-_TAGS = CLUSTER_TAGS
+_CLUSTERS_AT = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
+_TAGS_AT = _CLUSTERS_AT + layout.CACHE_LINE_BYTES
+_SIZE = _TAGS_AT + 8 * MAX_SHARING_TAGS
+_CLUSTERS = MAX_CLUSTERS
+_TAGS = MAX_SHARING_TAGS
 _SYNCED = 1 << 32  # Cython would compile a literal over 31 bits to a Python int
 _ACTIVE = 1 << 63
 _EPOCH = _ACTIVE - 1
@@ -50,15 +50,17 @@ class ClusterPage:
     """Shared cluster state: created by the supervisor, written by the clusterer, read by all."""
 
     def __init__(
-        self, arena: Arena, node: int, tags: Sequence[str], clusters: Sequence[int]
+        self, arena: Arena, node: int, tags: Sequence[str], cluster_offsets: Sequence[int]
     ) -> None:
-        if len(tags) > _TAGS or len(clusters) > _CLUSTERS:
+        if len(tags) > _TAGS or len(cluster_offsets) > _CLUSTERS:
             raise ShmError(f"at most {_TAGS} sharing tags and {_CLUSTERS} clusters")
         self.arena = arena
         self.node = node
         self.tags = tuple(tags)
-        self.places = {tag.encode(): _TAGS_AT + 8 * place for place, tag in enumerate(tags)}
-        self.clusters = {number: _CLUSTERS_AT + 8 * at for at, number in enumerate(clusters)}
+        self.tag_offsets = {tag.encode(): _TAGS_AT + 8 * place for place, tag in enumerate(tags)}
+        self.cluster_offsets = {
+            number: _CLUSTERS_AT + 8 * at for at, number in enumerate(cluster_offsets)
+        }
 
     @staticmethod
     def create(
@@ -70,51 +72,53 @@ class ClusterPage:
     ) -> ClusterPage:
         """Create the page with all tags in backup state, no cluster synced and a zero horizon."""
         arena = layout.allocate(path, _SIZE)
-        layout.write(arena, KIND, LAYOUT, (_TAGS, _CLUSTERS))
+        layout.write_header(arena, KIND, LAYOUT, (_TAGS, _CLUSTERS))
         page = ClusterPage(arena, node, tags, clusters)
-        page.set_horizon(0, 0, grace_s)
+        page.set_expiry_horizon(0, 0, grace_s)
         return page
 
     @staticmethod
-    def over(
+    def from_arena(
         arena: Arena, node: int, tags: Sequence[str] = (), clusters: Sequence[int] = (1,)
     ) -> ClusterPage:
         """Return the cluster page in an existing mapping, without modifying it."""
-        header = layout.read(arena, KIND, LAYOUT)
-        layout.refuse_if(arena, header.geometry[:2] != (_TAGS, _CLUSTERS) or arena.size != _SIZE)
+        header = layout.read_header(arena, KIND, LAYOUT)
+        layout.reject_header_if(
+            arena, header.geometry[:2] != (_TAGS, _CLUSTERS) or arena.size != _SIZE
+        )
         return ClusterPage(arena, node, tags, clusters)
 
     # -- sharing tags ------------------------------------------------------------------------------
 
-    def acts(self, tag: bytes) -> bool:
+    def is_active(self, tag: bytes) -> bool:
         """Return True if a sharing tag is configured on this node and active here."""
-        at = self.places.get(tag)
+        at = self.tag_offsets.get(tag)
         if at is None:
             return False
         return self.arena.u64(at) & _ACTIVE != 0
 
-    def acts_for(self, tag: bytes, owner: int) -> bool:
+    def is_responsible_for(self, tag: bytes, owner: int) -> bool:
         """Return True if this node is responsible for a record with this tag and owner node.
 
         If the tag is empty or not configured on this node, the owner node is responsible.
         """
-        at = self.places.get(tag)
+        at = self.tag_offsets.get(tag)
         if at is None:
             return owner == self.node
         return self.arena.u64(at) & _ACTIVE != 0
 
     def has_tag(self, tag: bytes) -> bool:
         """Return True if the sharing tag is configured on this node."""
-        return tag in self.places
+        return tag in self.tag_offsets
 
-    def epoch(self, tag: bytes) -> int:
+    def tag_epoch(self, tag: bytes) -> int:
         """Return the epoch of a sharing tag's last change, or 0 if it has not changed yet."""
-        at = self.places.get(tag)
+        at = self.tag_offsets.get(tag)
         return 0 if at is None else self.arena.u64(at) & _EPOCH
 
     def set_tag(self, tag: bytes, epoch: int, active: bool) -> None:
         """Set a sharing tag to active or backup. Only the clusterer may call this."""
-        at = self.places.get(tag)
+        at = self.tag_offsets.get(tag)
         if at is None or epoch > _EPOCH:
             raise ShmError(f"there is no sharing tag {tag!r} with an epoch of {epoch}")
         word = epoch
@@ -123,13 +127,13 @@ class ClusterPage:
         self.arena.put_u64(at, word)
         self.arena.add_u64(_CHANGES, 1)
 
-    def tag_changes(self) -> int:
+    def tag_change_count(self) -> int:
         """Return a counter that increases whenever a sharing tag changes."""
         return self.arena.u64(_CHANGES)
 
     # -- expiry horizon ----------------------------------------------------------------------------
 
-    def horizon(self, tag: bytes = b"") -> tuple[int, int, int]:
+    def expiry_horizon(self, tag: bytes = b"") -> tuple[int, int, int]:
         """Return the parameters for expiring records: (own node ID, grace seconds, version).
 
         Records created by another node outlive their expiry by the grace period, because that
@@ -138,21 +142,21 @@ class ClusterPage:
         """
         me = self.node
         grace_s = self.arena.u64(_GRACE)
-        at = self.places.get(tag)
+        at = self.tag_offsets.get(tag)
         if at is not None:
             if self.arena.u64(at) & _ACTIVE != 0:
                 grace_s = 0
             else:
                 me = 0
-        return me, grace_s, self.arena.u64(_BEFORE)
+        return me, grace_s, self.arena.u64(_TOMBSTONE_HORIZON)
 
-    def settled(self) -> int:
+    def settled_version(self) -> int:
         """Return the version below which all nodes have every change and no frame is in flight."""
         return self.arena.u64(_SETTLED)
 
-    def set_horizon(self, before: int, settled: int, grace_s: int) -> None:
+    def set_expiry_horizon(self, before: int, settled: int, grace_s: int) -> None:
         """Publish the expiry horizon. Only the clusterer may call this."""
-        self.arena.put_u64(_BEFORE, before)
+        self.arena.put_u64(_TOMBSTONE_HORIZON, before)
         self.arena.put_u64(_SETTLED, settled)
         self.arena.put_u64(_GRACE, grace_s)
 
@@ -160,12 +164,12 @@ class ClusterPage:
 
     def is_synced(self, cluster: int) -> bool:
         """Return True if this node has all the data of the reachable nodes in a cluster."""
-        at = self.clusters.get(cluster)
+        at = self.cluster_offsets.get(cluster)
         return at is not None and self.arena.u64(at) & _SYNCED != 0
 
     def set_synced(self, cluster: int, synced: bool) -> None:
         """Publish whether this node is in sync with a cluster. Only the clusterer may call this."""
-        at = self.clusters.get(cluster)
+        at = self.cluster_offsets.get(cluster)
         if at is None:
             raise ShmError(f"there is no cluster {cluster}")
         word = cluster

@@ -9,57 +9,58 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.shm import layout
-from proxy.shm.table import Table
+from proxy.shm.table import SharedHashTable
 
-_SINCE: Final = layout.OWN_WORDS + 40  # rounded up to seconds, for older versions
-_FAREWELL: Final = layout.OWN_WORDS + 48
-_LEFT_AT: Final = layout.OWN_WORDS + 56
-_SINCE_MS: Final = layout.OWN_WORDS + 80
+_SINCE: Final = layout.KIND_WORDS_AT + 40  # rounded up to seconds, for older versions
+_SHUTDOWN_TOKEN: Final = layout.KIND_WORDS_AT + 48
+_SHUTDOWN_TIME: Final = layout.KIND_WORDS_AT + 56
+_SINCE_MS: Final = layout.KIND_WORDS_AT + 80
 
 
-def whole_since(table: Table) -> int:
+def complete_since_ms(table: SharedHashTable) -> int:
     """Return the wall-clock ms since which a table has lost no records; 0 if unknown."""
     second, exact = table.arena.u64(_SINCE), table.arena.u64(_SINCE_MS)
     since: int = exact if exact // 1_000 + 1 == second else second * 1_000
     return since
 
 
-def vouch(table: Table, now: float) -> None:
+def mark_complete(table: SharedHashTable, now: float) -> None:
     """Mark a table as complete from `now` on, unless it already has such a start time."""
-    if whole_since(table) == 0:
+    if complete_since_ms(table) == 0:
         exact = int(now * 1_000)
         table.arena.put_u64(_SINCE_MS, exact)
         table.arena.put_u64(_SINCE, exact // 1_000 + 1)
-    table.touch(0)  # older versions delete database rows that predate this and are not in the table
+    # older versions delete database rows that predate this and are not in the table
+    table.set_legacy_timestamp(0)
 
 
-def resume(table: Table, now: float) -> None:
+def resume_continuity(table: SharedHashTable, now: float) -> None:
     """Mark a table as complete at startup, from `now` if a power cut or damage lost records."""
-    if not _survived(table):
+    if not _is_intact(table):
         table.arena.put_u64(_SINCE, 0)
-    vouch(table, now)
+    mark_complete(table, now)
 
 
-def hand_on(table: Table, larger: Table) -> None:
+def copy_continuity(table: SharedHashTable, larger: SharedHashTable) -> None:
     """Copy the completeness time and shutdown token to the table that replaces this one."""
-    leave(larger, *farewell_of(table))
-    for word in (_SINCE, _SINCE_MS) if _survived(table) else ():
+    record_shutdown(larger, *last_shutdown(table))
+    for word in (_SINCE, _SINCE_MS) if _is_intact(table) else ():
         larger.arena.put_u64(word, table.arena.u64(word))
 
 
-def leave(table: Table, farewell: int, now: int) -> None:
+def record_shutdown(table: SharedHashTable, token: int, now: int) -> None:
     """Record a shutdown: a database that has the same token holds all of the table's records."""
-    table.arena.put_u64(_LEFT_AT, now)
-    table.arena.put_u64(_FAREWELL, farewell)
+    table.arena.put_u64(_SHUTDOWN_TIME, now)
+    table.arena.put_u64(_SHUTDOWN_TOKEN, token)
 
 
-def farewell_of(table: Table) -> tuple[int, int]:
+def last_shutdown(table: SharedHashTable) -> tuple[int, int]:
     """Return the last shutdown token and its time; zeros if the table was used since or lost."""
-    if not _survived(table):
+    if not _is_intact(table):
         return 0, 0
-    return table.arena.u64(_FAREWELL), table.arena.u64(_LEFT_AT)
+    return table.arena.u64(_SHUTDOWN_TOKEN), table.arena.u64(_SHUTDOWN_TIME)
 
 
-def _survived(table: Table) -> bool:
-    loaded = table.loaded
+def _is_intact(table: SharedHashTable) -> bool:
+    loaded = table.recovery_result
     return loaded is None or ((loaded.was_clean or loaded.same_boot) and not loaded.dropped)

@@ -9,12 +9,12 @@ cdef unsigned long long _FIELD
 
 @cython.final
 cdef class DialogTable(FileTable):
-    cpdef uint32_t begin_epoch(self, long long now) except? 0
+    cpdef uint32_t begin_id_epoch(self, long long now) except? 0
     cpdef uint32_t id_epoch(self) except? 0
     @cython.locals(block="uint32_t")
-    cpdef uint64_t take_ids(self) except? 1
+    cpdef uint64_t reserve_id_block(self) except? 1
     @cython.locals(size="uint32_t")
-    cpdef bytes for_opensips(self, bytes did, bytes call_id)
+    cpdef bytes to_opensips_id(self, bytes did, bytes call_id)
     @cython.locals(line="size_t", units="uint64_t", early="uint64_t", active="uint64_t")
     cpdef tuple gauges(self)
-    cpdef list alike(self, uint32_t hash32)
+    cpdef list bucket_records(self, uint32_t hash32)

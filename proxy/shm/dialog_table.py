@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from proxy.shm import layout
 from proxy.shm.attach import FileTable
-from proxy.shm.opensips_hash import opensips_did
+from proxy.shm.opensips_hash import opensips_dialog_id
 
-_LINE = layout.LINE
-_UNITS_SUM = layout.BESIDE_LOCK + 8
+_LINE = layout.CACHE_LINE_BYTES
+_UNITS_SUM = layout.AFTER_LOCK + 8
 # Header words of the dialog table, after those common to all tables.
-_EPOCH_AT = layout.OWN_WORDS + 64
-_BLOCK_AT = layout.OWN_WORDS + 68
-_HASH_SIZE_AT = layout.OWN_WORDS + 72
+_EPOCH_AT = layout.KIND_WORDS_AT + 64
+_BLOCK_AT = layout.KIND_WORDS_AT + 68
+_HASH_SIZE_AT = layout.KIND_WORDS_AT + 72
 _FIELD = 0xFFFF
 ID_BLOCK = 4_096  # dialog IDs that a process reserves at a time
 
@@ -20,9 +20,9 @@ class DialogTable(FileTable):
     """The shared table of dialogs. A record's units pack its early and active dialog counts."""
 
     KIND = b"dialog"
-    BYTES = 1_500
+    BYTES_PER_RECORD = 1_500
 
-    def begin_epoch(self, now: int) -> int:
+    def begin_id_epoch(self, now: int) -> int:
         """Start a new epoch of dialog IDs from `now` (seconds), before any ID is reserved.
 
         The ID counter is not reset. An ID can repeat only if two servers start in the same second
@@ -36,11 +36,11 @@ class DialogTable(FileTable):
         """Return the current epoch of dialog IDs."""
         return self.arena.u32(_EPOCH_AT)
 
-    def take_ids(self) -> int:
+    def reserve_id_block(self) -> int:
         """Reserve `ID_BLOCK` dialog IDs and return the first. A crash wastes at most one block."""
         while True:
             block = self.arena.u32(_BLOCK_AT)
-            if self.arena.swap_u32(_BLOCK_AT, block, block + 1):
+            if self.arena.compare_swap_u32(_BLOCK_AT, block, block + 1):
                 return block * ID_BLOCK
 
     @property
@@ -56,10 +56,10 @@ class DialogTable(FileTable):
         """Set the OpenSIPS dialog hash size. Called at startup and by the clusterer."""
         self.arena.put_u32(_HASH_SIZE_AT, size)
 
-    def for_opensips(self, did: bytes, call_id: bytes) -> bytes:
+    def to_opensips_id(self, did: bytes, call_id: bytes) -> bytes:
         """Return the dialog ID `did` converted so that OpenSIPS accepts it as a `dlg_id`."""
         size = self.arena.u32(_HASH_SIZE_AT)
-        return opensips_did(did, call_id, size) if size else did
+        return opensips_dialog_id(did, call_id, size) if size else did
 
     def gauges(self) -> tuple[int, int]:
         """Return the numbers of early and active dialogs, summed over all stripes.
@@ -73,6 +73,6 @@ class DialogTable(FileTable):
             active += units >> 16
         return early, active
 
-    def alike(self, hash32: int) -> list[tuple[bytes, bytes, int]]:
+    def bucket_records(self, hash32: int) -> list[tuple[bytes, bytes, int]]:
         """Return (key, payload, expiry) for every record in the bucket of a key hash."""
-        return self._rows(hash32 & self.bucket_mask, False, 0)
+        return self._read_bucket(hash32 & self.bucket_mask, False, 0)

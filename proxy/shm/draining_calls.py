@@ -15,14 +15,14 @@ from proxy.shm.arena import Arena
 KIND = b"kept"
 LAYOUT = "2^18 x u32 hash of a Call-ID, 0 free, 1 removed"
 SLOTS = 1 << 18
-MOST = 3 * SLOTS // 4  # a fuller set makes failed lookups slow
+MAX_ENTRIES = 3 * SLOTS // 4  # a fuller set makes failed lookups slow
 
 _SLOTS_AT = layout.HEADER_BYTES
 _BYTES = 4 * SLOTS
 _MASK = SLOTS - 1
 _SHIFT = 32 - 18
-_WORD = 0xFFFFFFFF  # Cython would compile literals this large to Python ints
-_SPREAD = 0x9E3779B1
+_MASK32 = 0xFFFFFFFF  # Cython would compile literals this large to Python ints
+_HASH_MULTIPLIER = 0x9E3779B1
 _FREE = 0
 _REMOVED = 1
 
@@ -42,19 +42,21 @@ class DrainingCalls:
         """Create an empty set; anonymous shared memory if `path` is None."""
         size = _SLOTS_AT + _BYTES
         arena = layout.allocate(path, size)
-        layout.write(arena, KIND, LAYOUT, (SLOTS,))
+        layout.write_header(arena, KIND, LAYOUT, (SLOTS,))
         return DrainingCalls(arena)
 
     @staticmethod
-    def join(path: str) -> DrainingCalls:
+    def open_shared(path: str) -> DrainingCalls:
         """Open a set that another process created."""
-        return DrainingCalls.over(Arena.join(path))
+        return DrainingCalls.from_arena(Arena.open_shared(path))
 
     @staticmethod
-    def over(arena: Arena) -> DrainingCalls:
+    def from_arena(arena: Arena) -> DrainingCalls:
         """Return the set in an existing mapping, without modifying it."""
-        header = layout.read(arena, KIND, LAYOUT)
-        layout.refuse_if(arena, header.geometry[0] != SLOTS or arena.size != _SLOTS_AT + _BYTES)
+        header = layout.read_header(arena, KIND, LAYOUT)
+        layout.reject_header_if(
+            arena, header.geometry[0] != SLOTS or arena.size != _SLOTS_AT + _BYTES
+        )
         return DrainingCalls(arena)
 
     def clear(self) -> None:
@@ -64,16 +66,16 @@ class DrainingCalls:
 
     def has(self, call: int) -> bool:
         """Return True if the draining worker still handles the call with this hash."""
-        call = _key(call)
-        return self.arena.u32(self._find(call)) == call
+        call = _stored_hash(call)
+        return self.arena.u32(self._find_slot(call)) == call
 
     def add(self, call: int) -> bool:
         """Add a Call-ID hash; return False if the set is full. Only the owner may write."""
-        call = _key(call)
-        at = self._find(call)
+        call = _stored_hash(call)
+        at = self._find_slot(call)
         if self.arena.u32(at) == call:
             return True
-        if self.used >= MOST:
+        if self.used >= MAX_ENTRIES:
             return False
         self.used += 1
         self.arena.put_u32(at, call)
@@ -81,17 +83,17 @@ class DrainingCalls:
 
     def remove(self, call: int) -> None:
         """Remove a Call-ID hash if it is present."""
-        call = _key(call)
-        at = self._find(call)
+        call = _stored_hash(call)
+        at = self._find_slot(call)
         if self.arena.u32(at) == call:
             self.arena.put_u32(at, _REMOVED)
 
-    def _find(self, call: int) -> int:
+    def _find_slot(self, call: int) -> int:
         """Return the offset of a hash's slot, or of the free slot that ends the search.
 
-        `MOST` guarantees that a free slot exists.
+        `MAX_ENTRIES` guarantees that a free slot exists.
         """
-        place = _place(call)
+        place = _first_slot(call)
         for _ in range(SLOTS):
             found = self.arena.u32(_SLOTS_AT + 4 * place)
             if found in (call, _FREE):
@@ -100,14 +102,14 @@ class DrainingCalls:
         return _SLOTS_AT + 4 * place
 
 
-def _key(call: int) -> int:
+def _stored_hash(call: int) -> int:
     """Map a Call-ID hash to a value other than the free and removed markers."""
     return call if call > _REMOVED else call + 2
 
 
-def _place(call: int) -> int:
+def _first_slot(call: int) -> int:
     """Return the first slot to probe.
 
     The hash is mixed first: its low bits select the worker, so many calls share them.
     """
-    return (call * _SPREAD & _WORD) >> _SHIFT
+    return (call * _HASH_MULTIPLIER & _MASK32) >> _SHIFT

@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport uint32_t, uint64_t
 
-from proxy.shm.table cimport Table
+from proxy.shm.table cimport SharedHashTable
 
 cdef uint64_t _NEVER
 cdef uint32_t _MAX_CHAIN
@@ -9,4 +9,4 @@ cdef size_t _NEXT, _EXPIRES_AT
 
 @cython.locals(bucket=Py_ssize_t, end=Py_ssize_t, first=uint64_t, expires_at=uint64_t, at=size_t,
                steps=uint32_t)
-cpdef tuple earliest(Table table, Py_ssize_t cursor, Py_ssize_t limit)
+cpdef tuple earliest_expiry(SharedHashTable table, Py_ssize_t cursor, Py_ssize_t limit)

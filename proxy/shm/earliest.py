@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.shm import layout
-from proxy.shm.table import Table
+from proxy.shm.table import SharedHashTable
 
 NEVER = 0xFFFF_FFFF_FFFF_FFFF
 _NEVER = NEVER
@@ -12,16 +12,17 @@ _NEXT = layout.NEXT
 _EXPIRES_AT = layout.EXPIRES_AT
 
 
-def earliest(table: Table, cursor: int, limit: int) -> tuple[int, int]:
+def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[int, int]:
     """Return the earliest expiry in `limit` buckets (NEVER if empty) and the next cursor.
 
-    Cursors work as in `Table.scan`. No lock is taken; the change ring reports concurrent changes.
+    Cursors work as in `SharedHashTable.scan`. No lock is taken; the change ring reports concurrent
+    changes.
     """
     bucket = cursor
     end = min(bucket + limit, table.bucket_mask + 1)
     first = _NEVER
     while bucket < end:
-        at = table.slabs.follow(table.bucket_at(bucket))
+        at = table.slabs.follow_link(table.bucket_at(bucket))
         steps = 0
         while at != 0 and steps < _MAX_CHAIN:
             if table.slabs.slot_size(at) == 0:
@@ -30,6 +31,6 @@ def earliest(table: Table, cursor: int, limit: int) -> tuple[int, int]:
             if expires_at < first:
                 first = expires_at
             steps += 1
-            at = table.slabs.follow(at + _NEXT)
+            at = table.slabs.follow_link(at + _NEXT)
         bucket += 1
     return first, 0 if bucket > table.bucket_mask else bucket

@@ -7,12 +7,12 @@ from typing import Final, Self
 
 from proxy.errors import ShmError
 from proxy.shm.arena import Arena
-from proxy.shm.event_ring import PREFIX, EventRing
+from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing
 
-SMALLEST: Final = 1 << 20
+MIN_FILE_BYTES: Final = 1 << 20
 
 
-def texts_in(body: bytes, at: int, sizes: Iterable[int]) -> list[bytes]:
+def split_text_fields(body: bytes, at: int, sizes: Iterable[int]) -> list[bytes]:
     """Split consecutive fields of the given sizes out of an event; ShmError if truncated."""
     texts = []
     for size in sizes:
@@ -32,48 +32,50 @@ class EventFile:
     @classmethod
     def create(cls, path: str | None, size: int) -> Self:
         """Create an empty event file of `size` bytes."""
-        return cls(EventRing.create(path, max(size, SMALLEST)))
+        return cls(EventRing.create(path, max(size, MIN_FILE_BYTES)))
 
     @classmethod
-    def own(cls, path: str) -> Self:
+    def open_exclusive(cls, path: str) -> Self:
         """Open an event file for writing; raise ShmError if it is invalid or has a writer."""
-        ring = EventRing.over(Arena.own(path))
-        ring.mend()
+        ring = EventRing.from_arena(Arena.open_exclusive(path))
+        ring.relink_last_event()
         return cls(ring)
 
     @classmethod
-    def join(cls, path: str) -> Self:
+    def open_shared(cls, path: str) -> Self:
         """Open an event file for reading."""
-        return cls(EventRing.over(Arena.join(path)))
+        return cls(EventRing.from_arena(Arena.open_shared(path)))
 
     @property
     def file_bytes(self) -> int:
         """The size of the file in bytes."""
         return self.ring.arena.size
 
-    def bodies(self, bucket: int) -> Iterator[tuple[int, bytes]]:
+    def bucket_events(self, bucket: int) -> Iterator[tuple[int, bytes]]:
         """Yield (position, encoded event) for the events in a hash bucket, newest first."""
-        position = self.ring.newest(bucket)
-        while self.ring.has(position):
-            before = self.ring.before(position, bucket)
-            body = self.ring.body(position)
+        position = self.ring.newest_in_bucket(bucket)
+        while self.ring.has_event(position):
+            before = self.ring.previous_in_bucket(position, bucket)
+            body = self.ring.read_body(position)
             if not body:
                 return
             yield position, body
             position = before
 
-    def drop(self, is_old: Callable[[bytes], bool], most: int) -> None:
+    def drop_oldest(self, is_old: Callable[[bytes], bool], most: int) -> None:
         """Erase up to `most` of the oldest events, stopping at the first that fails `is_old`."""
         ring = self.ring
         for _ in range(most):
-            position = ring.oldest()
-            if not position or not is_old(ring.body(position)):
+            position = ring.oldest_position()
+            if not position or not is_old(ring.read_body(position)):
                 return
             size = ring.size_at(position)
-            ring.give_up(position + 1)
-            ring.arena.zero(ring.at(position) + PREFIX, size - PREFIX)
+            ring.discard_before(position + 1)
+            ring.arena.zero(
+                ring.file_offset(position) + EVENT_HEADER_BYTES, size - EVENT_HEADER_BYTES
+            )
 
-    def take_over(self, before: Self) -> None:
+    def copy_from(self, before: Self) -> None:
         """Copy the events from the file that this one replaces."""
         raise NotImplementedError
 

@@ -2,11 +2,11 @@ cimport cython
 from libc.stdint cimport uint16_t, uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
-from proxy.shm.mixing cimport mix
-from proxy.shm.packed cimport blank, fixed, put_u16, put_u32
+from proxy.shm.mixing cimport mix64
+from proxy.shm.packed cimport zeroed_buffer, frozen_copy, put_u16, put_u32
 
-cdef size_t _BUCKETS_AT, _RING_AT, _HEAD_AT, _FLOOR_AT, _LAST_AT, _PREFIX
-cdef uint64_t _MASK, _ALL, _OFFSET, _PRIME
+cdef size_t _BUCKETS_AT, _RING_AT, _HEAD_AT, _FLOOR_AT, _LAST_AT, _EVENT_HEADER_BYTES
+cdef uint64_t _MASK, _MASK64, _OFFSET, _PRIME
 cdef int _PLUS, _AT_SIGN
 
 
@@ -15,33 +15,35 @@ cdef class EventRing:
     cdef readonly Arena arena
     cdef readonly uint64_t size
     @cython.locals(last=uint64_t)
-    cpdef mend(self)
+    cpdef relink_last_event(self)
     @cython.locals(arena=Arena, head=uint64_t, size=size_t, left=uint64_t, position=uint64_t,
                    made=bytearray, p="unsigned char *")
     cpdef append(self, bytes body, unsigned int who, unsigned int other, unsigned int source,
                  unsigned int call)
     @cython.locals(floor=uint64_t)
-    cpdef give_up(self, uint64_t least)
+    cpdef discard_before(self, uint64_t least)
     @cython.locals(before=uint64_t)
-    cdef unsigned int _step(self, unsigned int bucket, uint64_t position) except? 4294967295
+    cdef unsigned int _distance_to_previous(
+        self, unsigned int bucket, uint64_t position
+    ) except? 4294967295
     @cython.locals(field=int, bucket=size_t)
     cdef _link(self, uint64_t position)
-    cpdef bint has(self, uint64_t position) except -1
-    cpdef uint64_t newest(self, unsigned int bucket) except? 1
+    cpdef bint has_event(self, uint64_t position) except -1
+    cpdef uint64_t newest_in_bucket(self, unsigned int bucket) except? 1
     @cython.locals(at=size_t, field=int, step=uint64_t)
-    cpdef uint64_t before(self, uint64_t position, unsigned int bucket) except? 1
+    cpdef uint64_t previous_in_bucket(self, uint64_t position, unsigned int bucket) except? 1
     @cython.locals(size=uint64_t, body=bytes)
-    cpdef bytes body(self, uint64_t position)
-    cpdef uint64_t oldest(self) except? 1
-    cpdef uint64_t after(self, uint64_t position) except? 1
-    cdef uint64_t _or_next(self, uint64_t position) except? 1
+    cpdef bytes read_body(self, uint64_t position)
+    cpdef uint64_t oldest_position(self) except? 1
+    cpdef uint64_t next_position(self, uint64_t position) except? 1
+    cdef uint64_t _skip_padding(self, uint64_t position) except? 1
     @cython.locals(left=uint64_t, size=uint64_t)
     cpdef uint64_t size_at(self, uint64_t position) except? 1
-    cpdef size_t at(self, uint64_t position) except? 1
+    cpdef size_t file_offset(self, uint64_t position) except? 1
 
 
-cpdef unsigned int bucket_of(bytes name) except? 4294967295
+cpdef unsigned int bucket_for_name(bytes name) except? 4294967295
 @cython.locals(value=uint64_t, byte=int)
-cpdef unsigned int bucket_in(const unsigned char *p, Py_ssize_t at, Py_ssize_t end) noexcept
-cpdef bytes stem(bytes name)
+cpdef unsigned int bucket_for_slice(const unsigned char *p, Py_ssize_t at, Py_ssize_t end) noexcept
+cpdef bytes search_key(bytes name)
 cpdef bytes without_port(bytes source)

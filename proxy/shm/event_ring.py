@@ -25,23 +25,23 @@ import cython
 from proxy.constants import FNV_OFFSET, FNV_PRIME
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.mixing import mix
+from proxy.shm.mixing import mix64
 
 if not cython.compiled:
-    from proxy.shm.words import blank, fixed, put_u16, put_u32
+    from proxy.shm.words import frozen_copy, put_u16, put_u32, zeroed_buffer
 
 KIND = b"events"
 LAYOUT = "head floor last | buckets | size 0 buckets*4 before*4 body"
-PREFIX = 32
+EVENT_HEADER_BYTES = 32
 BUCKETS = 65_536
 _BUCKETS_AT = layout.HEADER_BYTES
 _RING_AT = _BUCKETS_AT + 8 * BUCKETS
-_HEAD_AT = layout.OWN_WORDS
+_HEAD_AT = layout.KIND_WORDS_AT
 _FLOOR_AT = _HEAD_AT + 8
 _LAST_AT = _HEAD_AT + 16
-_PREFIX = PREFIX
+_EVENT_HEADER_BYTES = EVENT_HEADER_BYTES
 _MASK = BUCKETS - 1
-_ALL = 0xFFFFFFFFFFFFFFFF
+_MASK64 = 0xFFFFFFFFFFFFFFFF
 _OFFSET = FNV_OFFSET
 _PRIME = FNV_PRIME
 _PLUS = ord("+")
@@ -61,19 +61,19 @@ class EventRing:
         ring = EventRing(layout.allocate(path, size))
         ring.arena.put_u64(_HEAD_AT, ring.size)  # position 0 is reserved to mean "none"
         ring.arena.put_u64(_FLOOR_AT, ring.size)
-        layout.write(ring.arena, KIND, LAYOUT, ())
+        layout.write_header(ring.arena, KIND, LAYOUT, ())
         return ring
 
     @staticmethod
-    def over(arena: Arena) -> EventRing:
+    def from_arena(arena: Arena) -> EventRing:
         """Return the event ring in an existing mapping."""
-        layout.read(arena, KIND, LAYOUT)
+        layout.read_header(arena, KIND, LAYOUT)
         return EventRing(arena)
 
-    def mend(self) -> None:
+    def relink_last_event(self) -> None:
         """Index the last event again, in case its writer died before indexing it."""
         last = self.arena.u64(_LAST_AT)
-        if self.has(last):
+        if self.has_event(last):
             self._link(last)
 
     # -- writing ----------------------------------------------------------------------------------
@@ -82,113 +82,117 @@ class EventRing:
         """Append an event and index it in four buckets, overwriting the oldest events if needed."""
         arena = self.arena
         head = arena.u64(_HEAD_AT)
-        size = (_PREFIX + len(body) + 7) & ~7
+        size = (_EVENT_HEADER_BYTES + len(body) + 7) & ~7
         left = self.size - head % self.size
         position = head + left if left < size else head
-        self.give_up(position + size - self.size)
+        self.discard_before(position + size - self.size)
         if position > head:
-            arena.put_u32(self.at(head), 0)
-        made = blank(_PREFIX)
+            arena.put_u32(self.file_offset(head), 0)
+        made = zeroed_buffer(_EVENT_HEADER_BYTES)
         p = made
         put_u32(p, 0, size)
         put_u16(p, 8, who)
         put_u16(p, 10, other)
         put_u16(p, 12, source)
         put_u16(p, 14, call)
-        put_u32(p, 16, self._step(who, position))
-        put_u32(p, 20, self._step(other, position))
-        put_u32(p, 24, self._step(source, position))
-        put_u32(p, 28, self._step(call, position))
-        arena.put(self.at(position), fixed(made) + body)
+        put_u32(p, 16, self._distance_to_previous(who, position))
+        put_u32(p, 20, self._distance_to_previous(other, position))
+        put_u32(p, 24, self._distance_to_previous(source, position))
+        put_u32(p, 28, self._distance_to_previous(call, position))
+        arena.put(self.file_offset(position), frozen_copy(made) + body)
         arena.put_u64(_LAST_AT, position)
         arena.put_u64(_HEAD_AT, position + size)  # commit point
         self._link(position)
 
-    def give_up(self, least: int) -> None:
+    def discard_before(self, least: int) -> None:
         """Discard the oldest events until none starts before position `least`."""
         floor = self.arena.u64(_FLOOR_AT)
         while floor < least:
             floor += self.size_at(floor)
         self.arena.put_u64(_FLOOR_AT, floor)
 
-    def _step(self, bucket: int, position: int) -> int:
-        before = self.newest(bucket)
-        return (position - before) // 8 if self.has(before) else 0
+    def _distance_to_previous(self, bucket: int, position: int) -> int:
+        before = self.newest_in_bucket(bucket)
+        return (position - before) // 8 if self.has_event(before) else 0
 
     def _link(self, position: int) -> None:
         for field in range(4):
-            bucket = self.arena.u16(self.at(position) + 8 + 2 * field)
+            bucket = self.arena.u16(self.file_offset(position) + 8 + 2 * field)
             self.arena.put_u64(_BUCKETS_AT + 8 * bucket, position)
 
     # -- reading ----------------------------------------------------------------------------------
 
-    def has(self, position: int) -> bool:
+    def has_event(self, position: int) -> bool:
         """Return True if the event at `position` is committed and not yet overwritten."""
         return self.arena.u64(_FLOOR_AT) <= position < self.arena.u64(_HEAD_AT)
 
-    def newest(self, bucket: int) -> int:
+    def newest_in_bucket(self, bucket: int) -> int:
         """Return the position of a bucket's newest event, which may have been overwritten."""
         return self.arena.u64(_BUCKETS_AT + 8 * bucket)
 
-    def before(self, position: int, bucket: int) -> int:
+    def previous_in_bucket(self, position: int, bucket: int) -> int:
         """Return the position of the previous event in a bucket (maybe overwritten); 0 if none."""
-        at = self.at(position)
+        at = self.file_offset(position)
         for field in range(4):
             if self.arena.u16(at + 8 + 2 * field) == bucket:
                 step = self.arena.u32(at + 16 + 4 * field)
                 return position - 8 * step if step else 0
         return 0
 
-    def body(self, position: int) -> bytes:
+    def read_body(self, position: int) -> bytes:
         """Return the body of the event at `position`, or b"" if it has been overwritten."""
         size = self.size_at(position)
         body = (
-            self.arena.copy(self.at(position) + _PREFIX, size - _PREFIX) if size > _PREFIX else b""
+            self.arena.copy(
+                self.file_offset(position) + _EVENT_HEADER_BYTES, size - _EVENT_HEADER_BYTES
+            )
+            if size > _EVENT_HEADER_BYTES
+            else b""
         )
-        return body if self.has(position) else b""
+        return body if self.has_event(position) else b""
 
-    def oldest(self) -> int:
+    def oldest_position(self) -> int:
         """Return the position of the oldest event, or 0 if the ring is empty."""
-        return self._or_next(self.arena.u64(_FLOOR_AT))
+        return self._skip_padding(self.arena.u64(_FLOOR_AT))
 
-    def after(self, position: int) -> int:
+    def next_position(self, position: int) -> int:
         """Return the position of the event after `position`, or 0 if there is none."""
-        return self._or_next(position + self.size_at(position))
+        return self._skip_padding(position + self.size_at(position))
 
-    def _or_next(self, position: int) -> int:
-        if self.has(position) and self.arena.u32(self.at(position)) == 0:
+    def _skip_padding(self, position: int) -> int:
+        if self.has_event(position) and self.arena.u32(self.file_offset(position)) == 0:
             position += self.size - position % self.size
-        return position if self.has(position) else 0
+        return position if self.has_event(position) else 0
 
     def size_at(self, position: int) -> int:
         """Return the size of the event at `position`, or of the padding at the end of the ring."""
         left = self.size - position % self.size
-        size = self.arena.u32(self.at(position))
+        size = self.arena.u32(self.file_offset(position))
         return size if 0 < size < left else left
 
-    def at(self, position: int) -> int:
+    def file_offset(self, position: int) -> int:
         """Convert a ring position to a file offset."""
         return _RING_AT + position % self.size
 
 
-def bucket_of(name: bytes) -> int:
+def bucket_for_name(name: bytes) -> int:
     """Return the index bucket for a user, number, host or Call-ID."""
-    return bucket_in(name, 0, len(name))
+    return bucket_for_slice(name, 0, len(name))
 
 
-def bucket_in(p: bytes, at: int, end: int) -> int:
-    """Return the index bucket for the name in `p[at:end]`, normalised as by `stem`."""
+def bucket_for_slice(p: bytes, at: int, end: int) -> int:
+    """Return the index bucket for the name in `p[at:end]`, normalised as by `search_key`."""
     value = _OFFSET
     if at < end and p[at] == _PLUS:
         at += 1
     while at < end and p[at] != _AT_SIGN:
         byte = p[at] | 32 if 65 <= p[at] <= 90 else p[at]
-        value = (value ^ byte) * _PRIME & _ALL
+        value = (value ^ byte) * _PRIME & _MASK64
         at += 1
-    return mix(value) & _MASK
+    return mix64(value) & _MASK
 
 
-def stem(name: bytes) -> bytes:
+def search_key(name: bytes) -> bytes:
     """Normalise a name for lookup: lower case, without the domain or a leading "+"."""
     return name.partition(b"@")[0].removeprefix(b"+").lower()
 

@@ -7,22 +7,22 @@ from collections.abc import Iterable
 from proxy.shm.named_words import NamedWords
 
 
-class Figures:
+class PolicyCounters:
     """The custom policy counters declared in the configuration."""
 
     def __init__(self, words: NamedWords, names: Iterable[str]) -> None:
         self._arena = words.arena
         in_use = [name.encode() for name in names]
-        self._places = {name.decode(): words.enter(name, in_use) for name in in_use}
+        self._offsets = {name.decode(): words.find_or_allocate(name, in_use) for name in in_use}
 
     def count(self, name: str, by: int) -> None:
         """Add `by` to a counter; raise KeyError if the name is not configured."""
-        self._arena.add_u64(self._places[name], by)
+        self._arena.add_u64(self._offsets[name], by)
 
     def values(self) -> dict[str, int]:
         """Return the current value of every counter, by name."""
-        return {name: self._arena.u64(at) for name, at in self._places.items()}
+        return {name: self._arena.u64(at) for name, at in self._offsets.items()}
 
     def reset(self, name: str) -> None:
         """Reset a counter to zero."""
-        self._arena.put_u64(self._places[name], 0)
+        self._arena.put_u64(self._offsets[name], 0)

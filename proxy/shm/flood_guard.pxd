@@ -2,26 +2,26 @@ cimport cython
 from libc.stdint cimport uint64_t
 
 from proxy.shm.process_table cimport Counters
-from proxy.shm.sources cimport Sources
+from proxy.shm.sources cimport FloodSourceTable
 
-cdef int _OVER, _BANNED, _DISPLACED, LOOKS_PER_MS, SPARED_PER_SECOND
+cdef int _OVER, _BANNED, _DISPLACED, INSPECTIONS_PER_MS, EXEMPTIONS_PER_SECOND
 
 
 @cython.final
 cdef class FloodGuard:
-    cdef readonly Sources sources
+    cdef readonly FloodSourceTable sources
     cdef readonly Counters counters
-    cdef readonly int stopped
-    cdef readonly int displaced
-    cdef readonly object over
-    cdef readonly object urgent
-    cdef uint64_t looked_ms, spared_s
-    cdef int looked, spared
+    cdef readonly int dropped_column
+    cdef readonly int evicted_column
+    cdef readonly object on_limit_exceeded
+    cdef readonly object is_emergency
+    cdef uint64_t inspected_ms, exempted_s
+    cdef int inspected_count, exempted_count
     cdef public uint64_t now_ms
 
     @cython.locals(answer=int)
-    cpdef bint stops(self, uint64_t source) except *
-    cpdef bint may_look(self) except *
+    cpdef bint should_drop(self, uint64_t source) except *
+    cpdef bint may_inspect(self) except *
     @cython.locals(second=uint64_t)
-    cpdef bint spares(self, bytes datagram) except *
-    cpdef drop(self)
+    cpdef bint is_exempt(self, bytes datagram) except *
+    cpdef count_drop(self)

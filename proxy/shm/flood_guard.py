@@ -6,75 +6,77 @@ from collections.abc import Callable
 
 from proxy.shm import sources as answers
 from proxy.shm.process_table import Counters
-from proxy.shm.sources import Sources
+from proxy.shm.sources import FloodSourceTable
 
-_OVER = answers.OVER
+_OVER = answers.OVER_LIMIT
 _BANNED = answers.BANNED
-_DISPLACED = answers.DISPLACED
-LOOKS_PER_MS = 4
-SPARED_PER_SECOND = 50  # per worker: enough for a few calls, but not for a flood
+_DISPLACED = answers.EVICTED_OTHER
+INSPECTIONS_PER_MS = 4
+EXEMPTIONS_PER_SECOND = 50  # per worker: enough for a few calls, but not for a flood
 
 
 class FloodGuard:
     """One worker's flood filter, which counts datagrams in the shared source table.
 
-    The worker sets `now_ms` in every loop iteration. `stopped` and `displaced` are the counter
-    columns for dropped datagrams and evicted sources. `over(source, now_ms)` is called when a
-    source exceeds the limit, and may ban it. `urgent(datagram)` returns True for an emergency call.
-    A limited number of those pass despite a ban, and only a few datagrams of a flood are inspected.
+    The worker sets `now_ms` in every loop iteration. `dropped_column` and `evicted_column` are the
+    counter columns for dropped datagrams and evicted sources. `on_limit_exceeded(source, now_ms)`
+    is called when a source exceeds the limit, and may ban it. `is_emergency(datagram)` returns True
+    for an emergency call. A limited number of those pass despite a ban, and only a few datagrams of
+    a flood are inspected.
     """
 
     def __init__(
         self,
-        sources: Sources,
+        sources: FloodSourceTable,
         counters: Counters,
-        stopped: int,
-        displaced: int,
-        over: Callable[[int, int], object],
-        urgent: Callable[[bytes], bool] | None = None,
+        dropped_column: int,
+        evicted_column: int,
+        on_limit_exceeded: Callable[[int, int], object],
+        is_emergency: Callable[[bytes], bool] | None = None,
     ) -> None:
         self.sources = sources
         self.counters = counters
-        self.stopped = stopped
-        self.displaced = displaced
-        self.over = over
-        self.urgent = urgent
-        self.looked_ms = self.spared_s = 0
-        self.looked = self.spared = 0  # counts for that millisecond and that second
+        self.dropped_column = dropped_column
+        self.evicted_column = evicted_column
+        self.on_limit_exceeded = on_limit_exceeded
+        self.is_emergency = is_emergency
+        self.inspected_ms = self.exempted_s = 0
+        # counts for that millisecond and that second
+        self.inspected_count = self.exempted_count = 0
         self.now_ms = 0
 
-    def stops(self, source: int) -> bool:
+    def should_drop(self, source: int) -> bool:
         """Count a datagram from `source`; return True if the source is banned."""
-        answer = self.sources.note(source, self.now_ms)
+        answer = self.sources.count_datagram(source, self.now_ms)
         if answer == 0:
             return False
         if answer & _DISPLACED:
-            self.counters.add(self.displaced, 1)
+            self.counters.add(self.evicted_column, 1)
         if answer & _OVER:
-            self.over(source, self.now_ms)
+            self.on_limit_exceeded(source, self.now_ms)
         return answer & _BANNED != 0
 
-    def may_look(self) -> bool:
+    def may_inspect(self) -> bool:
         """Return True if the budget allows inspecting one more datagram from a banned source."""
-        if self.urgent is None:
+        if self.is_emergency is None:
             return False
-        if self.looked_ms != self.now_ms:
-            self.looked_ms = self.now_ms
-            self.looked = 0
-        self.looked += 1
-        return self.looked <= LOOKS_PER_MS
+        if self.inspected_ms != self.now_ms:
+            self.inspected_ms = self.now_ms
+            self.inspected_count = 0
+        self.inspected_count += 1
+        return self.inspected_count <= INSPECTIONS_PER_MS
 
-    def spares(self, datagram: bytes) -> bool:
+    def is_exempt(self, datagram: bytes) -> bool:
         """Return True if a banned source's datagram is an emergency call that may pass."""
-        if self.urgent is None or not self.urgent(datagram):
+        if self.is_emergency is None or not self.is_emergency(datagram):
             return False
         second = self.now_ms // 1000
-        if self.spared_s != second:
-            self.spared_s = second
-            self.spared = 0
-        self.spared += 1
-        return self.spared <= SPARED_PER_SECOND
+        if self.exempted_s != second:
+            self.exempted_s = second
+            self.exempted_count = 0
+        self.exempted_count += 1
+        return self.exempted_count <= EXEMPTIONS_PER_SECOND
 
-    def drop(self) -> None:
+    def count_drop(self) -> None:
         """Count a dropped datagram."""
-        self.counters.add(self.stopped, 1)
+        self.counters.add(self.dropped_column, 1)

@@ -18,23 +18,23 @@ LAYOUT: Final = (
     "u16 length, sockaddr"
 )
 SLOTS: Final = 1 << 17  # per process
-NOBODY: Final = 0  # process state: not running
+NO_PROCESS: Final = 0  # process state: not running
 OPEN: Final = 1
 
 _SERIAL_AT = layout.HEADER_BYTES
 _STATE_AT = layout.HEADER_BYTES + 4
 _TOP_AT = layout.HEADER_BYTES + 8
-_SLOTS_AT = layout.HEADER_BYTES + layout.LINE
-_SLOT = layout.LINE
+_SLOTS_AT = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
+_SLOT = layout.CACHE_LINE_BYTES
 _BOUND = 4
 _OPENED = 8
 _LISTENER = 12
 _TRANSPORT = 14
 _LENGTH = 16
 _SOCKADDR = 20
-_ENDING = 60  # copy of the serial while half-closed: only responses are sent
-_WORD = 0xFFFFFFFF
-_NOBODY = NOBODY
+_HALF_CLOSED = 60  # copy of the serial while half-closed: only responses are sent
+_MASK32 = 0xFFFFFFFF
+_NO_PROCESS = NO_PROCESS
 _MASK = 0xFFFFFF
 
 
@@ -43,123 +43,125 @@ class Flow(NamedTuple):
 
     number: int
     opened_at: int  # wall-clock seconds
-    is_bound: bool  # a contact is registered over this connection
+    has_registration: bool  # a contact is registered over this connection
     listener: int
     transport: int
-    is_ours: bool  # opened by this server
+    is_outbound: bool  # opened by this server
     sockaddr: bytes
 
 
 class FlowTable:
-    """The shared connection table of one streams process, whose index is `place`."""
+    """The shared connection table of one streams process, whose index is `process_index`."""
 
-    def __init__(self, arena: Arena, place: int) -> None:
+    def __init__(self, arena: Arena, process_index: int) -> None:
         self.arena = arena
-        self.place = place
+        self.process_index = process_index
 
     @staticmethod
     def create(place: int, serial: int) -> FlowTable:
         """Create an empty table in anonymous shared memory, with any initial `serial`."""
         arena = Arena.anonymous(_SLOTS_AT + SLOTS * _SLOT)
-        layout.write(arena, KIND, LAYOUT, (SLOTS, place))
-        arena.put_u32(_SERIAL_AT, serial & _WORD)
+        layout.write_header(arena, KIND, LAYOUT, (SLOTS, place))
+        arena.put_u32(_SERIAL_AT, serial & _MASK32)
         return FlowTable(arena, place)
 
     @staticmethod
-    def over(arena: Arena) -> FlowTable:
+    def from_arena(arena: Arena) -> FlowTable:
         """Return the flow table in an existing mapping, without modifying it."""
-        slots, place = layout.read(arena, KIND, LAYOUT).geometry[:2]
-        layout.refuse_if(arena, slots != SLOTS or arena.size != _SLOTS_AT + SLOTS * _SLOT)
+        slots, place = layout.read_header(arena, KIND, LAYOUT).geometry[:2]
+        layout.reject_header_if(arena, slots != SLOTS or arena.size != _SLOTS_AT + SLOTS * _SLOT)
         return FlowTable(arena, place)
 
     # -- used by the owning process ------------------------------------------------------------
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """Clear all connections when a new streams process starts, and set the state to OPEN."""
-        self.enter(NOBODY)
+        self.set_state(NO_PROCESS)
         self.arena.zero(_SLOTS_AT, self.arena.u32(_TOP_AT) * _SLOT)
         self.arena.put_u32(_TOP_AT, 0)
-        self.enter(OPEN)
+        self.set_state(OPEN)
 
-    def enter(self, state: int) -> None:
-        """Set the process state. OPEN accepts connections; `NOBODY` marks them all as closed."""
+    def set_state(self, state: int) -> None:
+        """Set the process state. OPEN accepts connections; `NO_PROCESS` marks them all as
+        closed.
+        """
         self.arena.put_u32(_STATE_AT, state)
 
     def open(
         self, slot: int, listener: int, transport: int, is_ours: bool, now: int, sockaddr: bytes
     ) -> int:
         """Store a new connection in `slot` and return its flow ID."""
-        arena, at = self.arena, _at(slot)
-        serial = (arena.u32(_SERIAL_AT) + 1) & _WORD or 1
+        arena, at = self.arena, _slot_offset(slot)
+        serial = (arena.u32(_SERIAL_AT) + 1) & _MASK32 or 1
         arena.put_u32(_SERIAL_AT, serial)
         arena.put_u32(at + _OPENED, now)
         arena.put_u16(at + _LISTENER, listener)
         arena.put_u16(at + _TRANSPORT, transport | is_ours << 8)
-        self.name(slot, sockaddr)
+        self.set_peer_address(slot, sockaddr)
         if slot >= arena.u32(_TOP_AT):
             arena.put_u32(_TOP_AT, slot + 1)
         arena.put_u32(at, serial)
-        return self.place << 56 | slot << 32 | serial
+        return self.process_index << 56 | slot << 32 | serial
 
-    def name(self, slot: int, sockaddr: bytes) -> None:
+    def set_peer_address(self, slot: int, sockaddr: bytes) -> None:
         """Store the peer address of the connection in `slot`."""
-        self.arena.put_u16(_at(slot) + _LENGTH, len(sockaddr))
-        self.arena.put(_at(slot) + _SOCKADDR, sockaddr)
+        self.arena.put_u16(_slot_offset(slot) + _LENGTH, len(sockaddr))
+        self.arena.put(_slot_offset(slot) + _SOCKADDR, sockaddr)
 
-    def end(self, slot: int) -> None:
+    def mark_half_closed(self, slot: int) -> None:
         """Mark a connection as half-closed by the peer, so that only responses are sent on it."""
-        self.arena.put_u32(_at(slot) + _ENDING, self.arena.u32(_at(slot)))
-        self.arena.put_u32(_at(slot), 0)
+        self.arena.put_u32(_slot_offset(slot) + _HALF_CLOSED, self.arena.u32(_slot_offset(slot)))
+        self.arena.put_u32(_slot_offset(slot), 0)
 
     def close(self, slot: int) -> None:
         """Mark the connection in `slot` as closed."""
-        self.arena.put_u32(_at(slot), 0)
-        self.arena.put_u32(_at(slot) + _ENDING, 0)
+        self.arena.put_u32(_slot_offset(slot), 0)
+        self.arena.put_u32(_slot_offset(slot) + _HALF_CLOSED, 0)
 
     # -- used by any process -------------------------------------------------------------------
 
     @property
     def state(self) -> int:
-        """The state of the streams process: OPEN or `NOBODY`."""
+        """The state of the streams process: OPEN or `NO_PROCESS`."""
         return self.arena.u32(_STATE_AT)
 
     def is_open(self, number: int) -> bool:
         """Return True if the connection with this flow ID is open."""
         slot = number >> 32 & _MASK
-        if slot >= SLOTS or self.arena.u32(_STATE_AT) == _NOBODY:
+        if slot >= SLOTS or self.arena.u32(_STATE_AT) == _NO_PROCESS:
             return False
-        return 0 < self.arena.u32(_at(slot)) == number & _WORD
+        return 0 < self.arena.u32(_slot_offset(slot)) == number & _MASK32
 
-    def takes_answers(self, number: int) -> bool:
+    def accepts_responses(self, number: int) -> bool:
         """Return True if responses can still be sent on this flow (open or half-closed)."""
         if self.is_open(number):
             return True
         slot = number >> 32 & _MASK
-        if slot >= SLOTS or self.state == NOBODY:
+        if slot >= SLOTS or self.state == NO_PROCESS:
             return False
-        return 0 < self.arena.u32(_at(slot) + _ENDING) == number & _WORD
+        return 0 < self.arena.u32(_slot_offset(slot) + _HALF_CLOSED) == number & _MASK32
 
-    def bind(self, number: int) -> None:
+    def mark_registered(self, number: int) -> None:
         """Record that a contact has registered over this open flow."""
-        self.arena.put_u32(_at(number >> 32 & _MASK) + _BOUND, number & _WORD)
+        self.arena.put_u32(_slot_offset(number >> 32 & _MASK) + _BOUND, number & _MASK32)
 
-    def is_bound(self, number: int) -> bool:
+    def has_registration(self, number: int) -> bool:
         """Return True if a contact has registered over this flow."""
-        return self.arena.u32(_at(number >> 32 & _MASK) + _BOUND) == number & _WORD
+        return self.arena.u32(_slot_offset(number >> 32 & _MASK) + _BOUND) == number & _MASK32
 
-    def flows(self) -> list[Flow]:
+    def open_flows(self) -> list[Flow]:
         """Return all open connections. One that changes during the call may be inconsistent."""
-        top = self.arena.u32(_TOP_AT) if self.state != NOBODY else 0
+        top = self.arena.u32(_TOP_AT) if self.state != NO_PROCESS else 0
         return [found for slot in range(top) if (found := self._flow(slot)) is not None]
 
     def _flow(self, slot: int) -> Flow | None:
-        arena, at = self.arena, _at(slot)
+        arena, at = self.arena, _slot_offset(slot)
         serial = arena.u32(at)
         if not serial:
             return None
         kind = arena.u16(at + _TRANSPORT)
         return Flow(
-            self.place << 56 | slot << 32 | serial,
+            self.process_index << 56 | slot << 32 | serial,
             arena.u32(at + _OPENED),
             arena.u32(at + _BOUND) == serial,
             arena.u16(at + _LISTENER),
@@ -169,7 +171,7 @@ class FlowTable:
         )
 
 
-class Flows:
+class FlowTables:
     """The connection tables of all streams processes on this node."""
 
     def __init__(self, tables: list[FlowTable]) -> None:
@@ -183,17 +185,17 @@ class Flows:
         table: FlowTable = self.tables[place]
         return table.is_open(number)
 
-    def takes_answers(self, number: int) -> bool:
+    def accepts_responses(self, number: int) -> bool:
         """Return True if responses can still be sent on this flow (open or half-closed)."""
         place = number >> 56
-        return place < len(self.tables) and self.tables[place].takes_answers(number)
+        return place < len(self.tables) and self.tables[place].accepts_responses(number)
 
-    def bind(self, number: int) -> None:
+    def mark_registered(self, number: int) -> None:
         """Record that a contact has registered over this flow, if it is open."""
         if self.is_open(number):
             table: FlowTable = self.tables[number >> 56]
-            table.bind(number)
+            table.mark_registered(number)
 
 
-def _at(slot: int) -> int:
+def _slot_offset(slot: int) -> int:
     return _SLOTS_AT + slot * _SLOT

@@ -2,14 +2,14 @@ cimport cython
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
-from proxy.shm.mixing cimport fnv1a, mix
+from proxy.shm.mixing cimport fnv1a, mix64
 
-cdef uint64_t _LOW
+cdef uint64_t _MASK32
 cdef size_t _GENERATION, _LOADS
 cdef size_t _LOCK, _ROWS, _ROW, _LENGTH, _HASH, _USED_AT, _NAME, _REASON, _COUNTS, _CODES
 cdef size_t _CODE_CELLS
 cdef int _CODE_BIT, _TRIES
-cdef size_t _DISABLED, _DOWN, _RESTS_UNTIL, _RETRY_AT
+cdef size_t _DISABLED, _DOWN, _PAUSED_UNTIL, _RETRY_AT
 cdef size_t _OTHER_CODES
 cdef Py_ssize_t _NAME_BYTES, _REASON_BYTES
 
@@ -20,30 +20,32 @@ cdef class GatewayTable:
     cdef readonly uint32_t rows
 
     @cython.locals(hash32=uint32_t, length=uint32_t, step=uint32_t, row=uint32_t, at=size_t)
-    cpdef int64_t find(self, bytes name) except -2
+    cpdef int64_t find_row(self, bytes name) except -2
     @cython.locals(row=int64_t)
-    cpdef int64_t claim(self, bytes name, uint64_t now_s) except -1
+    cpdef int64_t claim_row(self, bytes name, uint64_t now_s) except -1
     @cython.locals(left=int)
-    cdef int _lock_patiently(self) except -1
+    cdef int _lock_with_retries(self) except -1
     @cython.locals(hash32=uint32_t, step=uint32_t, row=uint32_t, at=size_t, oldest=int64_t,
                    since=uint64_t, used_at=uint32_t)
-    cdef int64_t _make(self, bytes name, uint64_t now_s) except -1
+    cdef int64_t _allocate_row(self, bytes name, uint64_t now_s) except -1
     cpdef bytes name_of(self, uint32_t row)
-    cpdef uint32_t get(self, uint32_t row, size_t fact) except? 4294967295
-    cpdef int put(self, uint32_t row, size_t fact, uint32_t value) except -1
-    cpdef bint exchange(self, uint32_t row, size_t fact, uint32_t before, uint32_t after) except -1
-    cpdef uint64_t time(self, uint32_t row, size_t fact) except? 18446744073709551615
-    cpdef int put_time(self, uint32_t row, size_t fact, uint64_t value) except -1
+    cpdef uint32_t read_u32(self, uint32_t row, size_t field) except? 4294967295
+    cpdef int write_u32(self, uint32_t row, size_t field, uint32_t value) except -1
+    cpdef bint compare_swap_u32(
+        self, uint32_t row, size_t field, uint32_t before, uint32_t after
+    ) except -1
+    cpdef uint64_t read_u64(self, uint32_t row, size_t field) except? 18446744073709551615
+    cpdef int write_u64(self, uint32_t row, size_t field, uint64_t value) except -1
     cpdef bint is_disabled(self, uint32_t row) except -1
     @cython.locals(at=size_t)
     cpdef bint is_ready(self, uint32_t row, uint64_t wall_ms) except -1
-    cpdef bytes reason(self, uint32_t row)
-    cpdef int give_reason(self, uint32_t row, bytes reason) except -1
-    cpdef int add(self, uint32_t row, size_t count, int64_t n=*) except -1
-    cpdef uint64_t count(self, uint32_t row, size_t count) except? 18446744073709551615
+    cpdef bytes down_reason(self, uint32_t row)
+    cpdef int set_down_reason(self, uint32_t row, bytes reason) except -1
+    cpdef int increment_counter(self, uint32_t row, size_t count, int64_t n=*) except -1
+    cpdef uint64_t read_counter(self, uint32_t row, size_t count) except? 18446744073709551615
     @cython.locals(start=size_t, at=size_t, word=uint64_t)
-    cpdef int add_code(self, uint32_t row, uint64_t code) except -1
-    cdef size_t _at(self, uint32_t row) except 0
+    cpdef int count_failure(self, uint32_t row, uint64_t code) except -1
+    cdef size_t _row_offset(self, uint32_t row) except 0
 
 
 cdef uint32_t _hash_of(bytes name) except 0

@@ -10,7 +10,7 @@ from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.limits import bounds
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.mixing import fnv1a, mix
+from proxy.shm.mixing import fnv1a, mix64
 
 KIND = b"gateways"
 LAYOUT = (
@@ -18,13 +18,13 @@ LAYOUT = (
     "rests retry changed heard u64; name 64; reason 48; 8 x u64 counts; "
     "28 x u64 code at bit 48, count; registration cseq u32, sent until u64"
 )
-_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_GENERATION = layout.OWN_WORDS  # generation of the current gateway snapshot file
-_LOADS = layout.OWN_WORDS + 8  # database load attempts, successful or not
-_READING = layout.OWN_WORDS + 16  # 1 while a database load is in progress
+_MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
+_GENERATION = layout.KIND_WORDS_AT  # generation of the current gateway snapshot file
+_LOADS = layout.KIND_WORDS_AT + 8  # database load attempts, successful or not
+_READING = layout.KIND_WORDS_AT + 16  # 1 while a database load is in progress
 _LOCK = layout.HEADER_BYTES
 _TRIES = 50
-_ROWS = layout.HEADER_BYTES + layout.LINE
+_ROWS = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
 _ROW = 512
 _NAME_BYTES = bounds.GATEWAY_NAME_BYTES
 _REASON_BYTES = 48
@@ -41,33 +41,33 @@ _CODE_BIT = 48
 # Field offsets within a row. 32-bit fields:
 DISABLED = 12  # 1: disabled by the operator
 DOWN = 16  # 1: the gateway does not respond
-MISSES = 20  # consecutive attempts without a response
-ANSWERS = 24  # consecutive responses since it went down
-ANSWERS_PROBES = 28  # 1: it has responded to an OPTIONS ping
-RESIZED = 32  # call limit set by the operator, plus one; 0: as configured
+CONSECUTIVE_TIMEOUTS = 20  # consecutive attempts without a response
+CONSECUTIVE_RESPONSES = 24  # consecutive responses since it went down
+RESPONDS_TO_OPTIONS = 28  # 1: it has responded to an OPTIONS ping
+CALL_LIMIT_OVERRIDE = 32  # call limit set by the operator, plus one; 0: as configured
 # 64-bit fields:
-RESTS_UNTIL = 40  # wall-clock ms; from Retry-After
+PAUSED_UNTIL = 40  # wall-clock ms; from Retry-After
 RETRY_AT = 48  # wall-clock ms from which one call may test whether it is up again
 CHANGED_AT = 56  # wall-clock seconds of the last up/down change
-HEARD_AT = 64  # monotonic ms of the last response
+LAST_RESPONSE_AT = 64  # monotonic ms of the last response
 # Fields for outbound registration at the gateway:
-REGISTRATION = 480  # 32 bits: registration state
+REGISTRATION_STATE = 480  # 32 bits: registration state
 REGISTER_CSEQ = 484  # 32 bits
 REGISTERED_AT = 488  # wall-clock seconds of the last REGISTER
 REGISTERED_UNTIL = 496  # wall-clock seconds
-REGISTERED_AS = 504  # hash of the account and the registrar address
+REGISTRATION_HASH = 504  # hash of the account and the registrar address
 # Counter indexes:
-TRIED = 0  # calls sent to the gateway
-ANSWERED = 1  # calls answered
-RANG = 2  # calls that rang, or were answered without ringing
-RING_MS = 3  # total post-dial delay of those calls
-FULL = 4  # calls not sent because of the concurrent call limit
-TOO_FAST = 5  # calls not sent because of the CPS limit
-UNHEARD = 6  # attempts without any response
+CALLS_ATTEMPTED = 0  # calls sent to the gateway
+CALLS_ANSWERED = 1  # calls answered
+CALLS_RINGING = 2  # calls that rang, or were answered without ringing
+POST_DIAL_DELAY_MS = 3  # total post-dial delay of those calls
+OVER_CALL_LIMIT = 4  # calls not sent because of the concurrent call limit
+OVER_CPS_LIMIT = 5  # calls not sent because of the CPS limit
+RESPONSE_TIMEOUTS = 6  # attempts without any response
 OTHER_CODES = 7  # failures whose status code got no counter cell
 
 # C-level copies for the compiled module; these are not visible to other modules.
-_DISABLED, _DOWN, _RESTS_UNTIL, _RETRY_AT = DISABLED, DOWN, RESTS_UNTIL, RETRY_AT
+_DISABLED, _DOWN, _PAUSED_UNTIL, _RETRY_AT = DISABLED, DOWN, PAUSED_UNTIL, RETRY_AT
 _OTHER_CODES = OTHER_CODES
 
 
@@ -83,15 +83,15 @@ class GatewayTable:
         """Create an empty table; anonymous shared memory if `path` is None."""
         size = _ROWS + rows * _ROW
         arena = layout.allocate(path, size)
-        arena.make_lock(_LOCK)
-        layout.write(arena, KIND, LAYOUT, (rows,))
+        arena.init_lock(_LOCK)
+        layout.write_header(arena, KIND, LAYOUT, (rows,))
         return GatewayTable(arena, rows)
 
     @staticmethod
-    def over(arena: Arena) -> GatewayTable:
+    def from_arena(arena: Arena) -> GatewayTable:
         """Return the gateway table in an existing mapping, without modifying it."""
-        rows = layout.read(arena, KIND, LAYOUT).geometry[0]
-        layout.refuse_if(arena, _ROWS + rows * _ROW != arena.size)
+        rows = layout.read_header(arena, KIND, LAYOUT).geometry[0]
+        layout.reject_header_if(arena, _ROWS + rows * _ROW != arena.size)
         return GatewayTable(arena, rows)
 
     @property
@@ -100,30 +100,30 @@ class GatewayTable:
         return self.arena.u64(_GENERATION)
 
     @property
-    def loads(self) -> int:
+    def load_count(self) -> int:
         """The number of attempts to load the gateway tables from the database."""
         return self.arena.u64(_LOADS)
 
-    def publish(self, generation: int) -> None:
+    def publish_generation(self, generation: int) -> None:
         """Make the gateway snapshot file with this generation the current one."""
         self.arena.put_u64(_GENERATION, generation)
 
-    def note_load(self) -> None:
+    def count_load(self) -> None:
         """Count an attempt to load the gateway tables, whether or not it succeeded."""
-        self.arena.put_u64(_LOADS, self.loads + 1)
+        self.arena.put_u64(_LOADS, self.load_count + 1)
 
     @property
-    def is_being_read(self) -> bool:
+    def is_loading(self) -> bool:
         """True while a database load is running, whose result may predate recent changes."""
         return self.arena.u64(_READING) != 0
 
-    def note_reading(self, begins: bool) -> None:
+    def set_loading(self, begins: bool) -> None:
         """Record that a load of the gateway tables has started (True) or ended (False)."""
         self.arena.put_u64(_READING, int(begins))
 
     # -- rows ---------------------------------------------------------------------------------
 
-    def find(self, name: bytes) -> int:
+    def find_row(self, name: bytes) -> int:
         """Return the row of the named gateway, or -1 if it has none."""
         hash32 = _hash_of(name)
         length = len(name)
@@ -140,26 +140,26 @@ class GatewayTable:
                 return row
         return -1
 
-    def claim(self, name: bytes, now_s: int) -> int:
+    def claim_row(self, name: bytes, now_s: int) -> int:
         """Return the row of the named gateway, allocating one if needed; may raise TableFull.
 
         If no row is free, the least recently claimed row is reused.
         """
         if not 0 < len(name) <= _NAME_BYTES:
             raise ShmError(f"the name of a gateway has 1 to {_NAME_BYTES} bytes")
-        row = self.find(name)  # lock-free first: every process looks up thousands at once
+        row = self.find_row(name)  # lock-free first: every process looks up thousands at once
         if row < 0:
-            self._lock_patiently()
+            self._lock_with_retries()
             try:
-                row = self.find(name)
+                row = self.find_row(name)
                 if row < 0:
-                    row = self._make(name, now_s)
+                    row = self._allocate_row(name, now_s)
             finally:
                 self.arena.unlock(_LOCK)
-        self.arena.put_u32(_ROWS + row * _ROW + _USED_AT, now_s & _LOW)
+        self.arena.put_u32(_ROWS + row * _ROW + _USED_AT, now_s & _MASK32)
         return row
 
-    def _lock_patiently(self) -> int:
+    def _lock_with_retries(self) -> int:
         """Acquire the table lock, retrying after timeouts.
 
         On a busy machine the holder may be descheduled, and no process can start without its rows.
@@ -167,14 +167,15 @@ class GatewayTable:
         for left in range(_TRIES, 0, -1):
             try:
                 if self.arena.lock(_LOCK):
-                    self.arena.adopt(_LOCK)  # no repair needed: an incomplete row has length 0
+                    # no repair needed: an incomplete row has length 0
+                    self.arena.mark_consistent(_LOCK)
                 return 0
             except LockTimeout:
                 if left == 1:
                     raise
         return 0
 
-    def _make(self, name: bytes, now_s: int) -> int:
+    def _allocate_row(self, name: bytes, now_s: int) -> int:
         hash32 = _hash_of(name)
         oldest = -1
         since = now_s
@@ -194,96 +195,97 @@ class GatewayTable:
         self.arena.put_u32(at + _LENGTH, 0)
         self.arena.put_u32(at + _HASH, hash32)
         self.arena.zero(at + _USED_AT, _ROW - _USED_AT)
-        self.arena.put_u32(at + _USED_AT, now_s & _LOW)  # or the row would be the next to be reused
+        # or the row would be the next to be reused
+        self.arena.put_u32(at + _USED_AT, now_s & _MASK32)
         self.arena.put(at + _NAME, name)
         self.arena.put_u32(at + _LENGTH, len(name))  # commit point
         return oldest
 
     def name_of(self, row: int) -> bytes:
         """Return the name of the gateway in `row`, or b"" if the row is unused."""
-        at = self._at(row)
+        at = self._row_offset(row)
         return self.arena.copy(at + _NAME, self.arena.u32(at + _LENGTH))
 
     # -- fields -------------------------------------------------------------------------------
 
-    def get(self, row: int, fact: int) -> int:
+    def read_u32(self, row: int, field: int) -> int:
         """Read a 32-bit field of a row."""
-        return self.arena.u32(self._at(row) + fact)
+        return self.arena.u32(self._row_offset(row) + field)
 
-    def put(self, row: int, fact: int, value: int) -> int:
+    def write_u32(self, row: int, field: int, value: int) -> int:
         """Write a 32-bit field of a row."""
-        self.arena.put_u32(self._at(row) + fact, value)
+        self.arena.put_u32(self._row_offset(row) + field, value)
         return 0
 
-    def exchange(self, row: int, fact: int, before: int, after: int) -> bool:
+    def compare_swap_u32(self, row: int, field: int, before: int, after: int) -> bool:
         """Compare and swap a 32-bit field; return True if this call changed it."""
-        return self.arena.swap_u32(self._at(row) + fact, before, after)
+        return self.arena.compare_swap_u32(self._row_offset(row) + field, before, after)
 
-    def time(self, row: int, fact: int) -> int:
+    def read_u64(self, row: int, field: int) -> int:
         """Read a 64-bit field of a row."""
-        return self.arena.u64(self._at(row) + fact)
+        return self.arena.u64(self._row_offset(row) + field)
 
-    def put_time(self, row: int, fact: int, value: int) -> int:
+    def write_u64(self, row: int, field: int, value: int) -> int:
         """Write a 64-bit field of a row."""
-        self.arena.put_u64(self._at(row) + fact, value)
+        self.arena.put_u64(self._row_offset(row) + field, value)
         return 0
 
     def is_disabled(self, row: int) -> bool:
         """Return True if the operator has disabled the gateway."""
-        return self.arena.u32(self._at(row) + _DISABLED) != 0
+        return self.arena.u32(self._row_offset(row) + _DISABLED) != 0
 
     def is_ready(self, row: int, wall_ms: int) -> bool:
         """Return True if the gateway is up and not paused by Retry-After, or due for a retry."""
-        at = self._at(row)
+        at = self._row_offset(row)
         if self.arena.u32(at + _DOWN):
             return self.arena.u64(at + _RETRY_AT) <= wall_ms
-        return self.arena.u64(at + _RESTS_UNTIL) <= wall_ms
+        return self.arena.u64(at + _PAUSED_UNTIL) <= wall_ms
 
-    def reason(self, row: int) -> bytes:
+    def down_reason(self, row: int) -> bytes:
         """Return a short text that says why the gateway is down."""
-        return self.arena.copy(self._at(row) + _REASON, _REASON_BYTES).rstrip(b"\0")
+        return self.arena.copy(self._row_offset(row) + _REASON, _REASON_BYTES).rstrip(b"\0")
 
-    def give_reason(self, row: int, reason: bytes) -> int:
+    def set_down_reason(self, row: int, reason: bytes) -> int:
         """Store a short text that says why the gateway is down."""
         text = reason[:_REASON_BYTES].ljust(_REASON_BYTES, b"\0")
-        self.arena.put(self._at(row) + _REASON, text)
+        self.arena.put(self._row_offset(row) + _REASON, text)
         return 0
 
     # -- counts -------------------------------------------------------------------------------
 
-    def add(self, row: int, count: int, n: int = 1) -> int:
+    def increment_counter(self, row: int, count: int, n: int = 1) -> int:
         """Add `n` to one of the gateway's counters."""
-        self.arena.add_u64(self._at(row) + _COUNTS + 8 * count, n)
+        self.arena.add_u64(self._row_offset(row) + _COUNTS + 8 * count, n)
         return 0
 
-    def count(self, row: int, count: int) -> int:
+    def read_counter(self, row: int, count: int) -> int:
         """Return the value of one of the gateway's counters."""
-        return self.arena.u64(self._at(row) + _COUNTS + 8 * count)
+        return self.arena.u64(self._row_offset(row) + _COUNTS + 8 * count)
 
-    def add_code(self, row: int, code: int) -> int:
+    def count_failure(self, row: int, code: int) -> int:
         """Count a failed call by its status code."""
-        start = self._at(row) + _CODES
+        start = self._row_offset(row) + _CODES
         for at in range(start, start + 8 * _CODE_CELLS, 8):
             word = self.arena.u64(at)
-            if word == 0 and self.arena.swap_u64(at, 0, (code << _CODE_BIT) + 1):
+            if word == 0 and self.arena.compare_swap_u64(at, 0, (code << _CODE_BIT) + 1):
                 return 0
             if self.arena.u64(at) >> _CODE_BIT == code:
                 self.arena.add_u64(at, 1)
                 return 0
-        self.add(row, _OTHER_CODES)
+        self.increment_counter(row, _OTHER_CODES)
         return 0
 
-    def codes(self, row: int) -> dict[int, int]:
+    def failures_by_code(self, row: int) -> dict[int, int]:
         """Return the gateway's failure counts by status code."""
-        start = self._at(row) + _CODES
+        start = self._row_offset(row) + _CODES
         words = [self.arena.u64(at) for at in range(start, start + 8 * _CODE_CELLS, 8)]
         return {word >> _CODE_BIT: word % (1 << _CODE_BIT) for word in words if word}
 
-    def _at(self, row: int) -> int:
+    def _row_offset(self, row: int) -> int:
         if row >= self.rows:
             raise ShmError(f"there is no row {row} for a gateway")
         return _ROWS + row * _ROW
 
 
 def _hash_of(name: bytes) -> int:
-    return (mix(fnv1a(name, 0)) & _LOW) or 1
+    return (mix64(fnv1a(name, 0)) & _MASK32) or 1

@@ -8,13 +8,13 @@ cdef size_t _INDEX, _GROUP, _GENERATION, _COUNT
 
 
 @cython.final
-cdef class GroupCounts:
+cdef class ProfileCountTracker:
     cdef readonly ProfileTable table
-    cdef readonly bytearray seen
+    cdef readonly bytearray last_counts
     cdef readonly dict keys
-    cdef readonly uint32_t used
+    cdef readonly uint32_t groups_in_use
 
     @cython.locals(table=ProfileTable, p="unsigned char *", found=dict, gone=list, used=uint32_t,
                    group=uint32_t, generation=uint32_t, count=uint32_t, before=uint32_t,
                    at=size_t, key=bytes)
-    cpdef dict changed(self)
+    cpdef dict changed_counts(self)

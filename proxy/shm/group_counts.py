@@ -44,19 +44,19 @@ _GENERATION = GENERATION_AT
 _COUNT = COUNT_AT
 
 
-class GroupCounts:
-    """The member count of each profile group at the last call of `changed`."""
+class ProfileCountTracker:
+    """The member count of each profile group at the last call of `changed_counts`."""
 
     def __init__(self, table: ProfileTable) -> None:
         self.table = table
-        self.seen = bytearray(8 * table.groups)  # generation, count
+        self.last_counts = bytearray(8 * table.groups)  # generation, count
         self.keys: dict[int, bytes] = {}  # keys of the groups that had members
-        self.used = 0  # groups in use, with local or remote members
+        self.groups_in_use = 0  # groups in use, with local or remote members
 
-    def changed(self) -> dict[bytes, int]:
+    def changed_counts(self) -> dict[bytes, int]:
         """Return the local member count, by key, of each group whose count has changed."""
         table = self.table
-        p = self.seen
+        p = self.last_counts
         found: dict[bytes, int] = {}
         gone: list[bytes] = []
         used = 0
@@ -81,7 +81,7 @@ class GroupCounts:
                     found[key] = count
             put_u32(p, 8 * group, generation)
             put_u32(p, 8 * group + 4, count)
-        self.used = used
+        self.groups_in_use = used
         for key in gone:
             found.setdefault(key, 0)
         return found

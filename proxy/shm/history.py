@@ -14,21 +14,21 @@ from struct import Struct
 from typing import Final, NamedTuple, Self
 
 from proxy.errors import ShmError
-from proxy.shm.event_file import EventFile, texts_in
-from proxy.shm.event_ring import PREFIX, bucket_of, stem, without_port
-from proxy.shm.layout import OWN_WORDS
+from proxy.shm.event_file import EventFile, split_text_fields
+from proxy.shm.event_ring import EVENT_HEADER_BYTES, bucket_for_name, search_key, without_port
+from proxy.shm.layout import KIND_WORDS_AT
 
-FIXED: Final = Struct("<BBHHBxQIII8B")
-TIMES_AT: Final = PREFIX + 20
-UNTIL_AT: Final = PREFIX + 24
-THREAD_AT: Final = 4
-HEADS_AT: Final = OWN_WORDS + 24  # after the ring's own header words
-LONGEST: Final = 120  # maximum size of each text field
-LONGEST_NUMBER: Final = 15  # digits
+EVENT_STRUCT: Final = Struct("<BBHHBxQIII8B")
+TIMES_AT: Final = EVENT_HEADER_BYTES + 20
+UNTIL_AT: Final = EVENT_HEADER_BYTES + 24
+CATEGORY_LINK_AT: Final = 4
+HEADS_AT: Final = KIND_WORDS_AT + 24  # after the ring's own header words
+MAX_TEXT_BYTES: Final = 120  # maximum size of each text field
+MAX_NUMBER_DIGITS: Final = 15  # digits
 DIGITS: Final = b"0123456789"
-PART: Final = 8 << 20  # bytes of the file searched at a time
-LOOKED_AT: Final = 16  # recent events of a user that are checked for duplicates
-REPEATS_MS: Final = 4 * 3_600_000  # repeats within this time are merged into the first event
+SCAN_CHUNK_BYTES: Final = 8 << 20  # bytes of the file searched at a time
+DUPLICATE_SEARCH_DEPTH: Final = 16  # recent events of a user that are checked for duplicates
+MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into the first event
 
 
 class EventKind(IntEnum):
@@ -47,7 +47,7 @@ class EventKind(IntEnum):
     NODE_BACK = 11
 
 
-class Thread(IntEnum):
+class EventCategory(IntEnum):
     """A category of history events that can be listed without a search key, newest first."""
 
     NONE = 0
@@ -56,15 +56,22 @@ class Thread(IntEnum):
     CARRIED = 3  # calls routed through a gateway
 
 
-NO_FAILURES: Final = frozenset((0, 200, 408, 486, 487, 600, 603))  # busy, cancelled, declined …
-OWN_LIMITS: Final = (b"limit ", b"pipe ")  # … unless one of our own limits caused them
-TROUBLES: Final = {EventKind.REFUSED, EventKind.BANNED, EventKind.GATEWAY_DOWN, EventKind.NODE_LOST}
+# busy, cancelled, declined …
+NON_FAILURE_CODES: Final = frozenset((0, 200, 408, 486, 487, 600, 603))
+# … unless one of our own limits caused them
+LIMIT_REJECTION_PREFIXES: Final = (b"limit ", b"pipe ")
+FAILURE_KINDS: Final = {
+    EventKind.REFUSED,
+    EventKind.BANNED,
+    EventKind.GATEWAY_DOWN,
+    EventKind.NODE_LOST,
+}
 
 
-GONE: Final = {EventKind.EXPIRED, EventKind.UNREGISTERED}
+UNREGISTERED_KINDS: Final = {EventKind.EXPIRED, EventKind.UNREGISTERED}
 
 
-class Event(NamedTuple):
+class HistoryEvent(NamedTuple):
     """A registration, call or system event in the history, with its repeat count."""
 
     kind: int
@@ -87,22 +94,22 @@ class Event(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the event for storage and replication."""
-        texts = [each[:LONGEST] for each in self[2:10]]
+        texts = [each[:MAX_TEXT_BYTES] for each in self[2:10]]
         duration_ms = min(self.duration_ms, 0xFFFF_FFFF)
         # These fields come last because older versions do not know them.
-        later = [self.account[:LONGEST], self.transferred_by[:LONGEST]]
+        later = [self.account[:MAX_TEXT_BYTES], self.transferred_by[:MAX_TEXT_BYTES]]
         numbers = (self.kind, len(later[0]), self.code, self.node, len(later[1]), self.at_ms)
-        fixed = FIXED.pack(*numbers, duration_ms, self.times, self.until_s, *map(len, texts))
+        fixed = EVENT_STRUCT.pack(*numbers, duration_ms, self.times, self.until_s, *map(len, texts))
         return b"".join([fixed, *texts, *later])
 
     @classmethod
-    def decode(cls, body: bytes) -> Event:
+    def decode(cls, body: bytes) -> HistoryEvent:
         """Parse a serialized event, ignoring fields from newer versions; ShmError if truncated."""
-        if len(body) < FIXED.size:
+        if len(body) < EVENT_STRUCT.size:
             raise ShmError("truncated event")
-        kind, account, code, node, by, at_ms, *numbers = FIXED.unpack_from(body)
+        kind, account, code, node, by, at_ms, *numbers = EVENT_STRUCT.unpack_from(body)
         sizes = [*numbers[3:], account, by]
-        *texts, account, by = texts_in(body, FIXED.size, sizes)
+        *texts, account, by = split_text_fields(body, EVENT_STRUCT.size, sizes)
         return cls._make([kind, at_ms, *texts, code, *numbers[:3], node, account, by])
 
     @property
@@ -116,15 +123,15 @@ class Event(NamedTuple):
         return self.at_ms + self.until_s * 1_000
 
     @property
-    def thread(self) -> Thread:
+    def category(self) -> EventCategory:
         """The category under which this event is listed."""
-        if self.kind in TROUBLES or self.code not in NO_FAILURES:
-            return Thread.FAILURES
-        if self.refuser.startswith(OWN_LIMITS):
-            return Thread.FAILURES
+        if self.kind in FAILURE_KINDS or self.code not in NON_FAILURE_CODES:
+            return EventCategory.FAILURES
+        if self.refuser.startswith(LIMIT_REJECTION_PREFIXES):
+            return EventCategory.FAILURES
         if self.gateways:
-            return Thread.CARRIED
-        return Thread.GONE if self.kind in GONE else Thread.NONE
+            return EventCategory.CARRIED
+        return EventCategory.GONE if self.kind in UNREGISTERED_KINDS else EventCategory.NONE
 
     @property
     def caller(self) -> bytes:
@@ -137,134 +144,146 @@ class Event(NamedTuple):
         return b"sip:" + self.other
 
     @property
-    def names(self) -> tuple[bytes, bytes, bytes, bytes]:
+    def search_keys(self) -> tuple[bytes, bytes, bytes, bytes]:
         """The search keys of the event: user, other party, source host and Call-ID."""
-        return stem(self.who), stem(self.other), without_port(self.source), stem(self.call_id)
+        return (
+            search_key(self.who),
+            search_key(self.other),
+            without_port(self.source),
+            search_key(self.call_id),
+        )
 
     @property
-    def found_by(self) -> tuple[bytes, bytes, bytes, bytes]:
+    def index_keys(self) -> tuple[bytes, bytes, bytes, bytes]:
         """The four keys under which the event is indexed.
 
-        These are `names`, except that a transferring user replaces the source host.
+        These are `search_keys`, except that a transferring user replaces the source host.
         """
-        who, other, source, call = self.names
-        by = stem(self.transferred_by) if b"@" in self.transferred_by else source
+        who, other, source, call = self.search_keys
+        by = search_key(self.transferred_by) if b"@" in self.transferred_by else source
         return who, other, by, call
 
-    def is_about(self, text: bytes) -> bool:
+    def matches_search(self, text: bytes) -> bool:
         """Return True if the event matches a search for this user, number, address or Call-ID."""
         users = (self.who, self.other, self.account, self.transferred_by)
         if text in (*users, self.source, self.call_id):
             return True
-        return b"@" not in text and stem(text) in (*self.names, *map(stem, users[2:]))
+        return b"@" not in text and search_key(text) in (
+            *self.search_keys,
+            *map(search_key, users[2:]),
+        )
 
-    def is_known_as(self, before: Event) -> bool:
+    def is_duplicate_of(self, before: HistoryEvent) -> bool:
         """Return True if `before` is the very same event, reported twice."""
         is_same = self[:4] == before[:4] and self.call_id == before.call_id
         if is_same and not self.call_id:  # several contacts of a user may expire in one second
-            is_same = self.names == before.names and self.phrase == before.phrase
+            is_same = self.search_keys == before.search_keys and self.phrase == before.phrase
         return is_same and self.kind != EventKind.REFUSED  # rejections can be simultaneous
 
-    def repeats(self, before: Event) -> bool:
+    def is_repeat_of(self, before: HistoryEvent) -> bool:
         """Return True if this event is a recurrence of `before`. Answered calls never are."""
         return (
             (self.kind, self.who, self.other) == (before.kind, before.who, before.other)
             and without_port(self.source) == without_port(before.source)
             and self.code == before.code != 200
             and (self.refuser, self.phrase) == (before.refuser, before.phrase)
-            and 0 <= self.at_ms - before.at_ms < REPEATS_MS
+            and 0 <= self.at_ms - before.at_ms < MERGE_WINDOW_MS
         )
 
 
 class History(EventFile):
     """The file of registration and call events, searchable by participant."""
 
-    def add(self, event: Event) -> bool:
+    def add(self, event: HistoryEvent) -> bool:
         """Store an event; return False if it is a duplicate or was merged into an earlier one."""
         body = event.encode()
-        if len(body) >= FIXED.size + LONGEST:  # a text field may have been truncated
-            event = Event.decode(body)
-        earlier = self.earlier(event)
+        if len(body) >= EVENT_STRUCT.size + MAX_TEXT_BYTES:  # a text field may have been truncated
+            event = HistoryEvent.decode(body)
+        earlier = self.find_earlier_match(event)
         if earlier is None:
-            buckets = [bucket_of(name) for name in event.found_by]
+            buckets = [bucket_for_name(name) for name in event.index_keys]
             self.ring.append(body, *buckets)
-            if event.thread:
-                self._string(self.ring.newest(buckets[0]), event.thread)
+            if event.category:
+                self._link_to_category(self.ring.newest_in_bucket(buckets[0]), event.category)
             return True
         position, before = earlier
-        if not event.is_known_as(before):
-            at, arena = self.ring.at(position), self.ring.arena
+        if not event.is_duplicate_of(before):
+            at, arena = self.ring.file_offset(position), self.ring.arena
             last_ms = max(event.last_ms, before.last_ms)
             arena.put_u32(at + UNTIL_AT, (last_ms - before.at_ms) // 1_000)
             arena.put_u32(at + TIMES_AT, before.times + event.times)
         return False
 
-    def _string(self, position: int, thread: Thread) -> None:
+    def _link_to_category(self, position: int, thread: EventCategory) -> None:
         """Link the event at `position` into a category list. A crash may leave it unlinked."""
         arena, head = self.ring.arena, HEADS_AT + 8 * thread
         before = arena.u64(head)
-        if self.ring.has(before):
-            arena.put_u32(self.ring.at(position) + THREAD_AT, (position - before) // 8)
+        if self.ring.has_event(before):
+            arena.put_u32(
+                self.ring.file_offset(position) + CATEGORY_LINK_AT, (position - before) // 8
+            )
         arena.put_u64(head, position)
 
-    def latest(self, thread: Thread) -> Iterator[Event]:
+    def latest_in_category(self, thread: EventCategory) -> Iterator[HistoryEvent]:
         """Yield the events of a category, newest first."""
         arena = self.ring.arena
         position = arena.u64(HEADS_AT + 8 * thread)
-        while self.ring.has(position):
-            step = arena.u32(self.ring.at(position) + THREAD_AT)
-            body = self.ring.body(position)
+        while self.ring.has_event(position):
+            step = arena.u32(self.ring.file_offset(position) + CATEGORY_LINK_AT)
+            body = self.ring.read_body(position)
             if not body:
                 return
-            yield Event.decode(body)
+            yield HistoryEvent.decode(body)
             if not step:
                 return
             position -= 8 * step
 
-    def earlier(self, event: Event) -> tuple[int, Event] | None:
+    def find_earlier_match(self, event: HistoryEvent) -> tuple[int, HistoryEvent] | None:
         """Return the position and stored event that `event` duplicates or repeats, or None."""
-        chain = self.bodies(bucket_of(event.names[0]))
-        for position, body in islice(chain, LOOKED_AT + 1):
-            before = Event.decode(body)
-            if event.is_known_as(before) or event.repeats(before):
+        chain = self.bucket_events(bucket_for_name(event.search_keys[0]))
+        for position, body in islice(chain, DUPLICATE_SEARCH_DEPTH + 1):
+            before = HistoryEvent.decode(body)
+            if event.is_duplicate_of(before) or event.is_repeat_of(before):
                 return position, before
         return None
 
-    def take_over(self, before: Self) -> None:
+    def copy_from(self, before: Self) -> None:
         """Copy all events from the history file that this one replaces."""
         for event in before.events():
             self.add(event)
 
-    def forget(self, before_ms: int, most: int) -> None:
+    def delete_older_than(self, before_ms: int, most: int) -> None:
         """Delete up to `most` events that last occurred before `before_ms`."""
-        self.drop(lambda body: Event.decode(body).last_ms < before_ms, most)
+        self.drop_oldest(lambda body: HistoryEvent.decode(body).last_ms < before_ms, most)
 
-    def find(self, text: bytes, most: int) -> list[Event]:
+    def search(self, text: bytes, most: int) -> list[HistoryEvent]:
         """Return the latest events for a user, number, address or Call-ID, newest first."""
-        found: list[Event] = []
-        text = text[:LONGEST]
-        for bucket in dict.fromkeys(map(bucket_of, (stem(text), without_port(text)))):
-            found += islice(self._about(bucket, text), most)
+        found: list[HistoryEvent] = []
+        text = text[:MAX_TEXT_BYTES]
+        for bucket in dict.fromkeys(map(bucket_for_name, (search_key(text), without_port(text)))):
+            found += islice(self._matching_events(bucket, text), most)
         return sorted(found, key=lambda event: event.last_ms, reverse=True)[:most]
 
-    def of_phone(self, who: bytes) -> Iterator[Event]:
+    def events_for_user(self, who: bytes) -> Iterator[HistoryEvent]:
         """Yield the events of user@domain, newest first."""
-        return self._about(bucket_of(stem(who)), who)
+        return self._matching_events(bucket_for_name(search_key(who)), who)
 
-    def _about(self, bucket: int, text: bytes) -> Iterator[Event]:
+    def _matching_events(self, bucket: int, text: bytes) -> Iterator[HistoryEvent]:
         has_domain = b"@" in text  # if so, it appears verbatim in the event
-        for _, body in self.bodies(bucket):
-            if (not has_domain or text in body) and (event := Event.decode(body)).is_about(text):
+        for _, body in self.bucket_events(bucket):
+            if (not has_domain or text in body) and (
+                event := HistoryEvent.decode(body)
+            ).matches_search(text):
                 yield event
 
-    def events(self) -> Iterator[Event]:
+    def events(self) -> Iterator[HistoryEvent]:
         """Yield all events, oldest first."""
-        position = self.ring.oldest()
-        while position and (body := self.ring.body(position)):
-            yield Event.decode(body)
-            position = self.ring.after(position)
+        position = self.ring.oldest_position()
+        while position and (body := self.ring.read_body(position)):
+            yield HistoryEvent.decode(body)
+            position = self.ring.next_position(position)
 
-    def numbers(self, end: bytes) -> Iterator[bytes]:
+    def numbers_ending_with(self, end: bytes) -> Iterator[bytes]:
         """Yield user@domain for the numbers in any domain that end with the digits `end`.
 
         The raw file is scanned, at memory speed. The bytes before a number may also be digits, so
@@ -272,20 +291,22 @@ class History(EventFile):
         """
         ring, wanted = self.ring, end + b"@"
         runs = set()
-        for offset in range(0, ring.size, PART):
-            data = ring.arena.copy(ring.at(offset), min(PART + LONGEST, ring.size - offset))
+        for offset in range(0, ring.size, SCAN_CHUNK_BYTES):
+            data = ring.arena.copy(
+                ring.file_offset(offset), min(SCAN_CHUNK_BYTES + MAX_TEXT_BYTES, ring.size - offset)
+            )
             at = data.find(wanted)
             while at >= 0:
-                runs.add(data[max(0, at - LONGEST_NUMBER) : at + len(end)])
+                runs.add(data[max(0, at - MAX_NUMBER_DIGITS) : at + len(end)])
                 at = data.find(wanted, at + 1)
         digits = {run[len(run.rstrip(DIGITS)) :] for run in runs}
         for number in {run[at:] for run in digits for at in range(len(run) - len(end) + 1)}:
-            for event in self.find(number, 1):
+            for event in self.search(number, 1):
                 users = (event.who, event.other, event.transferred_by)
-                yield next((user for user in users if stem(user) == number), event.other)
+                yield next((user for user in users if search_key(user) == number), event.other)
 
-    def reaches_back_to(self) -> int:
+    def oldest_event_ms(self) -> int:
         """Return the time of the oldest event in Unix ms, or 0 if there is none."""
-        position = self.ring.oldest()
-        body = self.ring.body(position) if position else b""
-        return Event.decode(body).at_ms if body else 0
+        position = self.ring.oldest_position()
+        body = self.ring.read_body(position) if position else b""
+        return HistoryEvent.decode(body).at_ms if body else 0

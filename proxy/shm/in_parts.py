@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-Found = TypeVar("Found")
+ItemT = TypeVar("ItemT")
 
 
-def in_parts(
-    read: Callable[[int, int], tuple[list[Found], int]], size: int
-) -> Iterator[list[Found]]:
-    """Yield batches from a cursor-based function such as `Table.scan`, `size` at a time."""
+def iter_batches(
+    read: Callable[[int, int], tuple[list[ItemT], int]], size: int
+) -> Iterator[list[ItemT]]:
+    """Yield batches from a cursor-based function such as `SharedHashTable.scan`, `size` at a
+    time.
+    """
     cursor = 0
     while True:
         found, cursor = read(cursor, size)

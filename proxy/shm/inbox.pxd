@@ -3,7 +3,7 @@ from libc.stdint cimport uint16_t, uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
 
-cdef size_t _LOCK_AT, _HEAD_AT, _TAIL_AT, _SLEEPING_AT, _RING_AT, _RECORD, _WARM
+cdef size_t _LOCK_AT, _HEAD_AT, _TAIL_AT, _SLEEPING_AT, _RING_AT, _RECORD, _REWIND_THRESHOLD
 cdef uint32_t _SKIP, _EVEN
 cdef int _FULL, _QUEUED, _WAKE, _BUSY, _OWNER_DIED
 
@@ -12,11 +12,11 @@ cdef int _FULL, _QUEUED, _WAKE, _BUSY, _OWNER_DIED
 cdef class Inbox:
     cdef readonly Arena arena
     cdef readonly size_t size
-    cdef readonly uint64_t damaged
+    cdef readonly uint64_t corruption_count
     cdef readonly uint16_t listener
     cdef readonly bytes sockaddr
     cdef readonly uint64_t received_ns
-    cdef uint64_t behind
+    cdef uint64_t next_position
 
     @cython.locals(need="size_t", queued="bint")
     cpdef int push(self, uint16_t listener, bytes sockaddr, uint64_t received_ns,
@@ -26,18 +26,18 @@ cdef class Inbox:
     cdef bint _append(self, size_t need, uint16_t listener, bytes sockaddr, uint64_t received_ns,
                       bytes data) except -1
     @cython.locals(taken="list", data="bytes")
-    cpdef list pop(self, Py_ssize_t limit)
+    cpdef list pop_batch(self, Py_ssize_t limit)
     @cython.locals(data="bytes")
-    cpdef bytes take(self)
+    cpdef bytes pop_next(self)
     @cython.locals(head="uint64_t", tail="uint64_t", at="size_t", left="size_t", need="size_t",
                    first="uint64_t", address_length="size_t", length="size_t", data="bytes")
     cpdef bytes peek(self)
     @cython.locals(got=int, at=size_t)
-    cdef uint64_t _begin_anew(self, uint64_t tail) except? 0
-    cpdef int done(self) except -1
+    cdef uint64_t _rewind(self, uint64_t tail) except? 0
+    cpdef int consume_peeked(self) except -1
     @cython.locals(number=uint32_t)
     cpdef bint announce_sleep(self) except -1
-    cpdef int awake(self) except -1
+    cpdef int mark_awake(self) except -1
     @cython.locals(number=uint32_t)
-    cpdef uint32_t sleep(self) except? 0
-    cpdef woken(self, uint32_t sleep)
+    cpdef uint32_t sleep_id(self) except? 0
+    cpdef mark_woken(self, uint32_t sleep)

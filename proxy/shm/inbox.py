@@ -43,14 +43,14 @@ SHORT_WAIT_NS = 500_000  # lock timeout for messages that the sender retransmits
 LONG_WAIT_NS = 200_000_000  # allows for a lock holder that has been descheduled
 
 _LOCK_AT = layout.HEADER_BYTES
-_HEAD_AT = _LOCK_AT + layout.BESIDE_LOCK
-_TAIL_AT = _LOCK_AT + layout.LINE
+_HEAD_AT = _LOCK_AT + layout.AFTER_LOCK
+_TAIL_AT = _LOCK_AT + layout.CACHE_LINE_BYTES
 _SLEEPING_AT = _TAIL_AT + 8
 _RING_AT = 2 * layout.HEADER_BYTES
 _RECORD = 24
 _SKIP = 0xFFFFFFFF  # wrap marker: the next message did not fit at the end
 _EVEN = 0xFFFFFFFE
-_WARM = 1 << 17  # larger than any message
+_REWIND_THRESHOLD = 1 << 17  # larger than any message
 _FULL = FULL
 _QUEUED = QUEUED
 _WAKE = WAKE
@@ -64,11 +64,11 @@ class Inbox:
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
         self.size = arena.size - _RING_AT
-        self.damaged = 0
+        self.corruption_count = 0
         self.listener = 0  # metadata of the last message read
         self.sockaddr = b""
         self.received_ns = 0
-        self.behind = 0  # position after that message
+        self.next_position = 0  # position after that message
         arena.lock_wait_ns = SHORT_WAIT_NS
 
     @staticmethod
@@ -78,28 +78,28 @@ class Inbox:
             raise ShmError(f"an inbox of {size} bytes is not possible: a power of two from 4096 on")
         total = _RING_AT + size
         arena = layout.allocate(path, total)
-        arena.make_lock(_LOCK_AT)
-        layout.write(arena, KIND, LAYOUT, (size,))
+        arena.init_lock(_LOCK_AT)
+        layout.write_header(arena, KIND, LAYOUT, (size,))
         return Inbox(arena)
 
     @staticmethod
     def attach(path: str) -> Inbox:
         """Open an existing inbox file exclusively and reinitialise its lock."""
-        inbox = Inbox.over(Arena.own(path))
-        inbox.arena.make_lock(_LOCK_AT)
+        inbox = Inbox.from_arena(Arena.open_exclusive(path))
+        inbox.arena.init_lock(_LOCK_AT)
         return inbox
 
     @staticmethod
-    def over(arena: Arena) -> Inbox:
+    def from_arena(arena: Arena) -> Inbox:
         """Return the inbox in an existing mapping, without modifying it."""
-        header = layout.read(arena, KIND, LAYOUT)
-        layout.refuse_if(arena, header.geometry[0] + _RING_AT != arena.size)
+        header = layout.read_header(arena, KIND, LAYOUT)
+        layout.reject_header_if(arena, header.geometry[0] + _RING_AT != arena.size)
         return Inbox(arena)
 
     @staticmethod
-    def join(path: str) -> Inbox:
+    def open_shared(path: str) -> Inbox:
         """Open an inbox that another process created, in order to push messages."""
-        return Inbox.over(Arena.join(path))
+        return Inbox.from_arena(Arena.open_shared(path))
 
     def clear(self) -> None:
         """Discard all queued messages. The inbox must have no consumer."""
@@ -114,7 +114,7 @@ class Inbox:
         need = (_RECORD + len(sockaddr) + len(data) + 7) & ~7
         try:
             if self.arena.lock(_LOCK_AT):
-                self.arena.adopt(_LOCK_AT)
+                self.arena.mark_consistent(_LOCK_AT)
         except LockTimeout:
             return _FULL
         try:
@@ -128,7 +128,7 @@ class Inbox:
         self.arena.fence()
         return _WAKE if self.arena.u32(_SLEEPING_AT) & 1 else _QUEUED
 
-    def insist(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> int:
+    def push_waiting(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> int:
         """Retry `push` with a long lock timeout, for a message that is not retransmitted."""
         self.arena.lock_wait_ns = LONG_WAIT_NS
         try:
@@ -159,29 +159,29 @@ class Inbox:
         self.arena.put_u64(_HEAD_AT, head + skip + need)  # commit point
         return True
 
-    def pop(self, limit: int) -> list[tuple[int, bytes, int, bytes]]:
+    def pop_batch(self, limit: int) -> list[tuple[int, bytes, int, bytes]]:
         """Remove and return up to `limit` (listener, sockaddr, received_ns, data). Owner only."""
         taken: list[tuple[int, bytes, int, bytes]] = []
         while len(taken) < limit:
-            data = self.take()
+            data = self.pop_next()
             if data is None:
                 break
             taken.append((self.listener, self.sockaddr, self.received_ns, data))
         return taken
 
-    def take(self) -> bytes | None:
+    def pop_next(self) -> bytes | None:
         """Remove and return the next message, or None if the inbox is empty.
 
         Its metadata is left in `listener`, `sockaddr` and `received_ns`.
         """
         data = self.peek()
-        self.done()
+        self.consume_peeked()
         return data
 
     def peek(self) -> bytes | None:
         """Return the next message without removing it, or None if the inbox is empty.
 
-        The message stays queued until `done`, so it is read again if the reader crashes.
+        The message stays queued until `consume_peeked`, so it is read again if the reader crashes.
         """
         head = self.arena.u64(_HEAD_AT)
         tail = self.arena.u64(_TAIL_AT)
@@ -196,27 +196,27 @@ class Inbox:
             address_length = first >> 48
             length = self.arena.u32(at + 8)
             if need > left or _RECORD + address_length + length > need or need & 7:
-                self.damaged += 1  # memory corruption: discard the ring's contents
+                self.corruption_count += 1  # memory corruption: discard the ring's contents
                 tail = head
                 break
             self.listener = first >> 32 & 0xFFFF
             self.sockaddr = self.arena.copy(at + _RECORD, address_length)
             self.received_ns = self.arena.u64(at + 16)
-            self.behind = tail + need
+            self.next_position = tail + need
             data: bytes = self.arena.copy(at + _RECORD + address_length, length)
             return data
-        if tail & (self.size - 1) >= _WARM:
-            tail = self._begin_anew(tail)
-        self.behind = tail
+        if tail & (self.size - 1) >= _REWIND_THRESHOLD:
+            tail = self._rewind(tail)
+        self.next_position = tail
         return None
 
-    def _begin_anew(self, tail: int) -> int:
+    def _rewind(self, tail: int) -> int:
         """Rewind an empty ring to its start if possible; return the resulting tail position."""
         got = self.arena.try_lock(_LOCK_AT)
         if got == _BUSY:
             return tail
         if got == _OWNER_DIED:
-            self.arena.adopt(_LOCK_AT)
+            self.arena.mark_consistent(_LOCK_AT)
         if self.arena.u64(_HEAD_AT) == tail:
             at = tail & (self.size - 1)
             self.arena.put_u32(_RING_AT + at, _SKIP)  # for a successor that finds the tail here
@@ -226,9 +226,9 @@ class Inbox:
         self.arena.unlock(_LOCK_AT)
         return tail
 
-    def done(self) -> int:
+    def consume_peeked(self) -> int:
         """Remove the message that `peek` returned."""
-        self.arena.put_u64(_TAIL_AT, self.behind)
+        self.arena.put_u64(_TAIL_AT, self.next_position)
         return 0
 
     def announce_sleep(self) -> bool:
@@ -241,29 +241,29 @@ class Inbox:
         self.arena.fence()
         if self.arena.u64(_HEAD_AT) == self.arena.u64(_TAIL_AT):
             return True
-        self.awake()
+        self.mark_awake()
         return False
 
-    def awake(self) -> int:
+    def mark_awake(self) -> int:
         """Cancel the owner's request to be woken."""
         self.arena.put_u32(_SLEEPING_AT, (self.arena.u32(_SLEEPING_AT) + 1) & _EVEN)
         return 0
 
-    def sleep(self) -> int:
+    def sleep_id(self) -> int:
         """Return the ID of the owner's current sleep, or 0 if it needs no wake-up."""
         number = self.arena.u32(_SLEEPING_AT)
         return number if number & 1 else 0
 
-    def woken(self, sleep: int) -> None:
+    def mark_woken(self, sleep: int) -> None:
         """Record that the owner has been woken from this sleep, to avoid duplicate wake-ups.
 
         Call this after sending the wake-up, because the caller may die in between. A later sleep is
         not affected.
         """
-        self.arena.swap_u32(_SLEEPING_AT, sleep, (sleep + 1) & _EVEN)
+        self.arena.compare_swap_u32(_SLEEPING_AT, sleep, (sleep + 1) & _EVEN)
 
     @property
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         """True if no message is queued."""
         return self.arena.u64(_HEAD_AT) == self.arena.u64(_TAIL_AT)
 

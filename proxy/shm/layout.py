@@ -30,12 +30,12 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from proxy.errors import ShmError
-from proxy.shm.arena import Arena, fold
+from proxy.shm.arena import Arena, hash64
 
 MAGIC: Final = b"SIPHERD\x00"
 VERSION: Final = 1
 HEADER_BYTES: Final = 4096
-LINE: Final = 64
+CACHE_LINE_BYTES: Final = 64
 
 # Header, fixed part (checksummed).
 _KIND: Final = 16
@@ -51,10 +51,10 @@ _CLEAN: Final = 512
 _EPOCH: Final = 516
 _BOOT_ID: Final = 528
 _BOOT_ID_BYTES: Final = 48
-OWN_WORDS: Final = 576  # start of the header words specific to the kind of file
+KIND_WORDS_AT: Final = 576  # start of the header words specific to the kind of file
 
 # Offset of the words that follow a lock in its cache line.
-BESIDE_LOCK: Final = 48
+AFTER_LOCK: Final = 48
 
 # Field offsets within a table slot.
 GENERATION: Final = 0
@@ -72,11 +72,11 @@ FREE: Final = 0  # zero, so that the slots of a new page are free
 CLAIMED: Final = 0x434C4149
 LIVE: Final = 0x4C495645
 
-NOBODY: Final = 1 << 24  # units of a location record that has only tombstones
+TOMBSTONE_UNITS: Final = 1 << 24  # units of a location record that has only tombstones
 
 REF_SHIFT: Final = 5  # a reference is a file offset in units of 32 bytes
 PAGE_BYTES: Final = 65_536
-LISTS: Final = 4  # free lists per size class
+FREE_LISTS_PER_CLASS: Final = 4  # free lists per size class
 MAX_CHAIN: Final = 4_096
 
 SLOT_SIZES: Final = tuple(
@@ -86,14 +86,15 @@ SLOT_SIZES: Final = tuple(
 
 TABLE_LAYOUT: Final = (
     f"slot {SLOT_HEADER}: generation next state checksum hash payload_length units key_length "
-    f"expires_at; ref >> {REF_SHIFT}; page {PAGE_BYTES}; lists {LISTS}; sizes {SLOT_SIZES}; "
-    f"line {LINE}: lock {BESIDE_LOCK} then epoch count units, or head"
+    f"expires_at; ref >> {REF_SHIFT}; page {PAGE_BYTES}; lists {FREE_LISTS_PER_CLASS}; sizes "
+    f"{SLOT_SIZES}; "
+    f"line {CACHE_LINE_BYTES}: lock {AFTER_LOCK} then epoch count units, or head"
 )
 _STRIPES: Final = 1_024
 _MIN_PAGES: Final = 32  # minimum for existing files; new tables get more
 
 
-class Header(NamedTuple):
+class FileHeader(NamedTuple):
     """The parsed header of a shared file, including whether it was closed cleanly."""
 
     geometry: tuple[int, ...]
@@ -104,7 +105,7 @@ class Header(NamedTuple):
     epoch: int
 
 
-class Loaded(NamedTuple):
+class RecoveryResult(NamedTuple):
     """The result of table recovery: records kept, corrupt records dropped, slots freed."""
 
     records: int
@@ -133,11 +134,11 @@ class CheckReport(NamedTuple):
         """True if the table is undamaged and every slot is accounted for."""
         return not self.faults
 
-    def figures(self) -> dict[str, int]:
+    def labelled_counts(self) -> dict[str, int]:
         """Return the table's statistics with labels for the operator."""
         found = {"records": self.records}
         if self.kind == "location":
-            removed, contacts = divmod(self.units, NOBODY)
+            removed, contacts = divmod(self.units, TOMBSTONE_UNITS)
             found = {
                 "users": self.records - removed,
                 "contacts": contacts,
@@ -160,8 +161,8 @@ def plan_table(capacity: int, bytes_per_record: int) -> tuple[tuple[int, ...], i
         buckets *= 2
     stripes = min(_STRIPES, buckets)
     stripes_at = HEADER_BYTES
-    lists_at = stripes_at + stripes * LINE
-    buckets_at = lists_at + len(SLOT_SIZES) * LISTS * LINE
+    lists_at = stripes_at + stripes * CACHE_LINE_BYTES
+    buckets_at = lists_at + len(SLOT_SIZES) * FREE_LISTS_PER_CLASS * CACHE_LINE_BYTES
     table_at = buckets_at + buckets * 4
     budget = capacity * bytes_per_record
     pages = max(_MIN_PAGES, (budget - table_at - 4096) // (PAGE_BYTES + 4))
@@ -181,7 +182,7 @@ def allocate(path: str | None, size: int) -> Arena:
     return Arena.anonymous(size) if path is None else Arena.create(path, size)
 
 
-def write(
+def write_header(
     arena: Arena,
     kind: bytes,
     layout: str,
@@ -194,7 +195,7 @@ def write(
     """Write a new file's header. The magic comes last, so an incomplete file is rejected."""
     arena.put_u32(8, VERSION)
     arena.put(_KIND, kind.ljust(16, b"\0"))
-    arena.put_u64(_LAYOUT, fold(layout.encode(), VERSION))
+    arena.put_u64(_LAYOUT, hash64(layout.encode(), VERSION))
     arena.put_u64(_FILE_SIZE, arena.size)
     arena.put_u64(_CREATED_AT, created_at)
     arena.put_u64(_SEED, seed)
@@ -202,26 +203,26 @@ def write(
         arena.put_u64(_GEOMETRY + 8 * index, word)
     set_boot_id(arena, boot_id)
     arena.put(0, MAGIC)
-    arena.put_u64(_CHECKSUM, arena.fold(0, _CHECKSUM, VERSION))
+    arena.put_u64(_CHECKSUM, arena.hash_range(0, _CHECKSUM, VERSION))
 
 
-def read(arena: Arena, kind: bytes, layout: str) -> Header:
+def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
     """Validate and return a file's header; raise ShmError with the reason if it is unusable."""
     path = arena.path
     if arena.size < HEADER_BYTES or arena.copy(0, 8) != MAGIC:
         raise ShmError(f"{path} is not a sipherd shared file")
     if arena.u32(8) != VERSION:
         raise ShmError(f"{path} has layout version {arena.u32(8)}, this program needs {VERSION}")
-    if arena.u64(_CHECKSUM) != arena.fold(0, _CHECKSUM, VERSION):
+    if arena.u64(_CHECKSUM) != arena.hash_range(0, _CHECKSUM, VERSION):
         raise ShmError(f"{path} has a damaged header: its checksum is wrong")
     if arena.copy(_KIND, 16).rstrip(b"\0") != kind:
         raise ShmError(f"{path} is not a {kind.decode()} file")
-    if arena.u64(_LAYOUT) != fold(layout.encode(), VERSION):
+    if arena.u64(_LAYOUT) != hash64(layout.encode(), VERSION):
         raise ShmError(f"{path} was written by a program with another record layout")
     if arena.u64(_FILE_SIZE) != arena.size:
         raise ShmError(f"{path} has {arena.size} bytes instead of {arena.u64(_FILE_SIZE)}")
     words = range(_GEOMETRY, _GEOMETRY + 8 * _GEOMETRY_WORDS, 8)
-    return Header(
+    return FileHeader(
         geometry=tuple(arena.u64(word) for word in words),
         seed=arena.u64(_SEED),
         created_at=arena.u64(_CREATED_AT),
@@ -231,7 +232,7 @@ def read(arena: Arena, kind: bytes, layout: str) -> Header:
     )
 
 
-def refuse_if(arena: Arena, contradicts: bool) -> None:
+def reject_header_if(arena: Arena, contradicts: bool) -> None:
     """Raise ShmError if `contradicts`: the header does not fit the file or this program."""
     if contradicts:
         raise ShmError(f"{arena.path} has an inconsistent header")

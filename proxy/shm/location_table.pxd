@@ -4,7 +4,7 @@ from libc.stdint cimport uint64_t
 from proxy.shm.attach cimport FileTable
 
 cdef size_t _LINE, _UNITS_SUM
-cdef uint64_t _NOBODY
+cdef uint64_t _TOMBSTONE_UNITS
 
 
 @cython.final

@@ -5,19 +5,20 @@ from __future__ import annotations
 from proxy.shm import layout
 from proxy.shm.attach import FileTable
 
-_LINE = layout.LINE
-_UNITS_SUM = layout.BESIDE_LOCK + 8
-_NOBODY = layout.NOBODY
+_LINE = layout.CACHE_LINE_BYTES
+_UNITS_SUM = layout.AFTER_LOCK + 8
+_TOMBSTONE_UNITS = layout.TOMBSTONE_UNITS
 
 
 class LocationTable(FileTable):
     """The shared table of registrations, keyed by AoR, with expiry in Unix seconds.
 
-    A record's units are its number of live bindings, or `layout.NOBODY` if it has only tombstones.
+    A record's units are its number of live bindings, or `layout.TOMBSTONE_UNITS` if it has only
+    tombstones.
     """
 
     KIND = b"location"
-    BYTES = 600
+    BYTES_PER_RECORD = 600
 
     def gauges(self) -> tuple[int, int]:
         """Return the number of AoRs with a live binding and the number of live bindings."""
@@ -25,6 +26,6 @@ class LocationTable(FileTable):
         contacts = 0
         for line in range(self.stripes_at, self.stripes_at + (self.stripe_mask + 1) * _LINE, _LINE):
             units = self.arena.u64(line + _UNITS_SUM)
-            users -= units // _NOBODY
-            contacts += units % _NOBODY
+            users -= units // _TOMBSTONE_UNITS
+            contacts += units % _TOMBSTONE_UNITS
         return users, contacts

@@ -8,32 +8,32 @@ if not cython.compiled:
     from proxy.shm.words import get_u64
 
 # Cython would compile a literal over 31 bits to a Python int.
-_ALL = 0xFFFFFFFFFFFFFFFF
+_MASK64 = 0xFFFFFFFFFFFFFFFF
 _OFFSET = 0xCBF29CE484222325
 _PRIME = 0x100000001B3
-_FIRST = 0xFF51AFD7ED558CCD
-_SECOND = 0xC4CEB9FE1A85EC53
+_MURMUR_C1 = 0xFF51AFD7ED558CCD
+_MURMUR_C2 = 0xC4CEB9FE1A85EC53
 
 
-def mix(value: int) -> int:
+def mix64(value: int) -> int:
     """Mix the bits of a 64-bit integer with the MurmurHash3 finalizer, a bijection."""
     value ^= value >> 33
-    value = value * _FIRST & _ALL
+    value = value * _MURMUR_C1 & _MASK64
     value ^= value >> 33
-    value = value * _SECOND & _ALL
+    value = value * _MURMUR_C2 & _MASK64
     return value ^ value >> 33
 
 
 def fnv1a(data: bytes, start: int) -> int:
     """Return the 64-bit FNV-1a hash of `data`, with `start` XORed into the offset basis."""
-    return fnv1a_part(data, 0, len(data), start)
+    return fnv1a_slice(data, 0, len(data), start)
 
 
-def fnv1a_part(p: bytes, at: int, end: int, start: int) -> int:
+def fnv1a_slice(p: bytes, at: int, end: int, start: int) -> int:
     """Return the 64-bit FNV-1a hash of `p[at:end]`, with `start` XORed into the offset basis."""
     value = _OFFSET ^ start
     while at < end:
-        value = (value ^ p[at]) * _PRIME & _ALL
+        value = (value ^ p[at]) * _PRIME & _MASK64
         at += 1
     return value
 
@@ -44,11 +44,11 @@ def hash_words(data: bytes, at: int) -> int:
     end = len(data)
     value = _OFFSET ^ (end - at)
     while at + 8 <= end:
-        value = (value ^ get_u64(p, at)) * _FIRST & _ALL
+        value = (value ^ get_u64(p, at)) * _MURMUR_C1 & _MASK64
         value ^= value >> 32
         at += 8
     word = 0
     while at < end:
         end -= 1
         word = word << 8 | p[end]
-    return mix(value ^ word)
+    return mix64(value ^ word)

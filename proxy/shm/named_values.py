@@ -9,20 +9,20 @@ from __future__ import annotations
 import cython
 
 from proxy.errors import CorruptRecord
-from proxy.sip.draft import Draft
+from proxy.sip.draft import BytesBuilder
 
 if not cython.compiled:
     from proxy.shm.words import get_u16
-    from proxy.sip.grammar import same_text
+    from proxy.sip.grammar import slice_equals
 
-Pairs = list[tuple[bytes, bytes]]
-BYTES = bytes(range(256))
-_draft = Draft()
+NameValuePairs = list[tuple[bytes, bytes]]
+ALL_BYTE_VALUES = bytes(range(256))
+_draft = BytesBuilder()
 
 
-def pairs(blob: bytes) -> Pairs:
+def decode_pairs(blob: bytes) -> NameValuePairs:
     """Decode a name-value list; raise CorruptRecord if it is truncated."""
-    found: Pairs = []
+    found: NameValuePairs = []
     i = 0
     while i < len(blob):
         name_end = i + 1 + blob[i]
@@ -37,7 +37,7 @@ def pairs(blob: bytes) -> Pairs:
     return found
 
 
-def value_of(blob: bytes, name: bytes) -> bytes | None:
+def find_pair_value(blob: bytes, name: bytes) -> bytes | None:
     """Return the value of `name` in an encoded name-value list, or None if it is absent."""
     p = blob
     at, end = 0, len(blob)
@@ -46,29 +46,29 @@ def value_of(blob: bytes, name: bytes) -> bytes | None:
         stop = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
         if stop > end:
             raise CorruptRecord("a list in a record is cut off")
-        if same_text(p, at + 1, value_at - 2, name):
+        if slice_equals(p, at + 1, value_at - 2, name):
             return p[value_at:stop]
         at = stop
     return None
 
 
-def listed(some: Pairs) -> bytes:
+def encode_pairs(items: NameValuePairs) -> bytes:
     """Encode (name, value) pairs as a name-value list."""
     draft = _draft
-    draft.begin()
-    for name, value in some:
+    draft.reset()
+    for name, value in items:
         if len(name) > 0xFF or len(value) > 0xFFFF:
             raise CorruptRecord("a name of more than 255 or a value of more than 65535 bytes")
         low, high = len(value) & 0xFF, len(value) >> 8
-        draft.add_part(BYTES, len(name), len(name) + 1)
+        draft.add_slice(ALL_BYTE_VALUES, len(name), len(name) + 1)
         draft.add(name)
-        draft.add_part(BYTES, low, low + 1)
-        draft.add_part(BYTES, high, high + 1)
+        draft.add_slice(ALL_BYTE_VALUES, low, low + 1)
+        draft.add_slice(ALL_BYTE_VALUES, high, high + 1)
         draft.add(value)
-    return draft.take()
+    return draft.to_bytes()
 
 
-def pairs_in(payload: bytes, at: int, end: int, name_bytes: int, value_bytes: int) -> int:
+def count_valid_pairs(payload: bytes, at: int, end: int, name_bytes: int, value_bytes: int) -> int:
     """Count the pairs in an encoded list; return -1 if it is malformed or a field is too long."""
     p = payload
     count = 0

@@ -11,12 +11,12 @@ from typing import Final
 
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.mixing import fnv1a, mix
+from proxy.shm.mixing import fnv1a, mix64
 
 KIND: Final = b"words"
 LAYOUT: Final = "places of name u64, word u64"
-_AT: Final = layout.HEADER_BYTES
-_PLACE: Final = 16
+_SLOTS_AT: Final = layout.HEADER_BYTES
+_SLOT_BYTES: Final = 16
 
 
 class NamedWords:
@@ -24,46 +24,46 @@ class NamedWords:
 
     def __init__(self, arena: Arena, places: int) -> None:
         self.arena = arena
-        self._names = range(_AT, _AT + places * _PLACE, _PLACE)
+        self._slot_offsets = range(_SLOTS_AT, _SLOTS_AT + places * _SLOT_BYTES, _SLOT_BYTES)
 
     @staticmethod
     def create(path: str | None, places: int) -> NamedWords:
         """Create an empty table with `places` slots."""
-        arena = layout.allocate(path, _AT + places * _PLACE)
-        layout.write(arena, KIND, LAYOUT, (places,))
+        arena = layout.allocate(path, _SLOTS_AT + places * _SLOT_BYTES)
+        layout.write_header(arena, KIND, LAYOUT, (places,))
         return NamedWords(arena, places)
 
     @staticmethod
-    def over(arena: Arena) -> NamedWords:
+    def from_arena(arena: Arena) -> NamedWords:
         """Return the table in an existing mapping, without modifying it."""
-        places = layout.read(arena, KIND, LAYOUT).geometry[0]
-        layout.refuse_if(arena, arena.size < _AT + places * _PLACE)
+        places = layout.read_header(arena, KIND, LAYOUT).geometry[0]
+        layout.reject_header_if(arena, arena.size < _SLOTS_AT + places * _SLOT_BYTES)
         return NamedWords(arena, places)
 
-    def words(self) -> list[int]:
+    def word_offsets(self) -> list[int]:
         """Return the offsets of the words in all slots."""
-        return [at + 8 for at in self._names]
+        return [at + 8 for at in self._slot_offsets]
 
-    def find(self, name: bytes) -> int:
+    def find_offset(self, name: bytes) -> int:
         """Return the offset of the word for `name`, or 0 if the name has no slot."""
         wanted = _hash_of(name)
-        return next((at + 8 for at in self._names if self.arena.u64(at) == wanted), 0)
+        return next((at + 8 for at in self._slot_offsets if self.arena.u64(at) == wanted), 0)
 
-    def enter(self, name: bytes, in_use: Collection[bytes] = ()) -> int:
+    def find_or_allocate(self, name: bytes, in_use: Collection[bytes] = ()) -> int:
         """Return the offset of the word for `name`, allocating a slot if needed.
 
         If no slot is free, reuse the one with the smallest value whose name is not in `in_use`.
         """
         arena = self.arena
-        while not (found := self.find(name)):
+        while not (found := self.find_offset(name)):
             wanted, kept = _hash_of(name), {*map(_hash_of, in_use)}
-            places = [(arena.u64(at + 8), arena.u64(at), at) for at in self._names]
+            places = [(arena.u64(at + 8), arena.u64(at), at) for at in self._slot_offsets]
             if all(held != wanted for _, held, _ in places):
                 word, held, at = min(place for place in places if place[1] not in kept)
-                arena.swap_u64(at + 8, word, 0)
-                arena.swap_u64(at, held, wanted)
+                arena.compare_swap_u64(at + 8, word, 0)
+                arena.compare_swap_u64(at, held, wanted)
         return found
 
 
 def _hash_of(name: bytes) -> int:
-    return mix(fnv1a(name, 0)) or 1
+    return mix64(fnv1a(name, 0)) or 1

@@ -31,39 +31,39 @@ from proxy.shm.arena import Arena
 
 KIND = b"nonces"
 LAYOUT = "set 512: lock forgotten_ms evicted; 10 places 40: serial issued_ms nc used_s window twin"
-PLACES = 10
+SLOTS_PER_SET = 10
 ACCEPTED = 0
 REPLAYED = 1
 FORGOTTEN = 2
-EVICTING = 3  # accepted, and a valid nonce of the same set was evicted
-REPEAT_SECONDS = 32  # RFC 3261 §17: no request is retransmitted for longer than 64*T1
+ACCEPTED_WITH_EVICTION = 3  # accepted, and a valid nonce of the same set was evicted
+RETRANSMISSION_SECONDS = 32  # RFC 3261 §17: no request is retransmitted for longer than 64*T1
 
 _SETS_AT = layout.HEADER_BYTES
 _SET = 512
-_FORGOTTEN = layout.BESIDE_LOCK
-_EVICTED = layout.BESIDE_LOCK + 8
-_PLACES_AT = layout.LINE
-_PLACE = 40
-_PLACES = PLACES
+_FORGOTTEN = layout.AFTER_LOCK
+_EVICTED = layout.AFTER_LOCK + 8
+_SLOTS_AT = layout.CACHE_LINE_BYTES
+_SLOT_BYTES = 40
+_SLOTS_PER_SET = SLOTS_PER_SET
 # Field offsets within a slot.
 _ISSUED = 8
 _NC = 16
 _USED = 20
 _WINDOW = 24  # bit n: nc - 1 - n was seen
-_TWIN = 32  # hash of the whole request that used `nc`
-_BORN_AT = layout.OWN_WORDS  # creation time of the table, in the header
-_ALL = 0xFFFFFFFFFFFFFFFF
-_TOP = 0xFFFFFFFF
+_REQUEST_HASH = 32  # hash of the whole request that used `nc`
+_CREATED_AT = layout.KIND_WORDS_AT  # creation time of the table, in the header
+_MASK64 = 0xFFFFFFFFFFFFFFFF
+_MASK32 = 0xFFFFFFFF
 _ONE = 1
-_AHEAD_S = 60  # more than the clock skew of a peer node or a worker
-_REPEAT = REPEAT_SECONDS
+_MAX_CLOCK_SKEW_S = 60  # more than the clock skew of a peer node or a worker
+_RETRANSMISSION_SECONDS = RETRANSMISSION_SECONDS
 _ACCEPTED = ACCEPTED
 _REPLAYED = REPLAYED
 _FORGOTTEN_NONCE = FORGOTTEN
-_EVICTING = EVICTING
+_ACCEPTED_WITH_EVICTION = ACCEPTED_WITH_EVICTION
 
 
-class Uses(NamedTuple):
+class NonceUsage(NamedTuple):
     """The usage state of one nonce, in a form that can be sent to another node."""
 
     serial: int
@@ -79,61 +79,63 @@ class NonceTable:
         self.arena = arena
         self.set_mask = sets - 1
         self.lifetime_ms = lifetime_ms
-        self.born_ms = arena.u64(_BORN_AT)
+        self.created_ms = arena.u64(_CREATED_AT)
         arena.lock_wait_ns = 2_000_000
 
     @staticmethod
     def create(path: str | None, nonces: int, lifetime_ms: int, now_ms: int) -> NonceTable:
         """Create a table for at least `nonces`. Nonces issued before `now_ms` count as used."""
         sets = 1
-        while sets * PLACES < nonces:
+        while sets * SLOTS_PER_SET < nonces:
             sets *= 2
         size = _SETS_AT + sets * _SET
         arena = layout.allocate(path, size)
-        arena.put_u64(_BORN_AT, now_ms)
+        arena.put_u64(_CREATED_AT, now_ms)
         for index in range(sets):
-            arena.make_lock(_SETS_AT + index * _SET)
-        layout.write(arena, KIND, LAYOUT, (sets, lifetime_ms), created_at=now_ms // 1000)
+            arena.init_lock(_SETS_AT + index * _SET)
+        layout.write_header(arena, KIND, LAYOUT, (sets, lifetime_ms), created_at=now_ms // 1000)
         return NonceTable(arena, sets, lifetime_ms)
 
     @staticmethod
     def attach(path: str) -> NonceTable:
         """Open an existing nonce table exclusively and reinitialise its locks."""
-        table = NonceTable.over(Arena.own(path))
+        table = NonceTable.from_arena(Arena.open_exclusive(path))
         for index in range(table.set_mask + 1):
-            table.arena.make_lock(_SETS_AT + index * _SET)
+            table.arena.init_lock(_SETS_AT + index * _SET)
         return table
 
     @staticmethod
-    def over(arena: Arena) -> NonceTable:
+    def from_arena(arena: Arena) -> NonceTable:
         """Return the nonce table in an existing mapping, without modifying it."""
-        header = layout.read(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, KIND, LAYOUT)
         sets = header.geometry[0]
-        layout.refuse_if(
+        layout.reject_header_if(
             arena, sets < 1 or sets & (sets - 1) != 0 or _SETS_AT + sets * _SET != arena.size
         )
         return NonceTable(arena, sets, header.geometry[1])
 
-    def use(self, serial: int, issued_ms: int, nc: int, twin: int, now_s: int) -> int:
+    def record_use(
+        self, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
+    ) -> int:
         """Record a use of a nonce; return ACCEPTED, EVICTING, REPLAYED or FORGOTTEN.
 
-        The first two mean success. A retransmission, recognised by the request hash `twin`, is
-        accepted for 64*T1.
+        The first two mean success. A retransmission, recognised by the request hash `request_hash`,
+        is accepted for 64*T1.
         """
-        if issued_ms < self.born_ms and issued_ms < self._born_by(now_s):
+        if issued_ms < self.created_ms and issued_ms < self._checked_created_ms(now_s):
             return _FORGOTTEN_NONCE
         set_at = self._set_at(serial)
         self._acquire(set_at)
         try:
-            verdict = self._use(set_at, serial, issued_ms, nc, twin, now_s)
+            verdict = self._record_use_locked(set_at, serial, issued_ms, nc, request_hash, now_s)
             if verdict == _FORGOTTEN_NONCE:
-                self._forget_future(set_at, now_s)
-                return self._use(set_at, serial, issued_ms, nc, twin, now_s)
+                self._drop_future_entries(set_at, now_s)
+                return self._record_use_locked(set_at, serial, issued_ms, nc, request_hash, now_s)
             return verdict
         finally:
             self.arena.unlock(set_at)
 
-    def uses(self, serial: int) -> Uses | None:
+    def get_usage(self, serial: int) -> NonceUsage | None:
         """Return the usage state of a nonce, or None if it is not in the table."""
         set_at = self._set_at(serial)
         self._acquire(set_at)
@@ -142,22 +144,22 @@ class NonceTable:
             if at == 0:
                 return None
             issued_ms, window = self.arena.u64(at + _ISSUED), self.arena.u64(at + _WINDOW)
-            return Uses(serial, issued_ms, self.arena.u32(at + _NC), window)
+            return NonceUsage(serial, issued_ms, self.arena.u32(at + _NC), window)
         finally:
             self.arena.unlock(set_at)
 
     @property
     def capacity(self) -> int:
         """The maximum number of nonces that the table can hold."""
-        return (self.set_mask + 1) * PLACES
+        return (self.set_mask + 1) * SLOTS_PER_SET
 
     @property
     def count(self) -> int:
         """The number of occupied slots, including those of expired nonces."""
         taken = 0
         for index in range(self.set_mask + 1):
-            first = _SETS_AT + index * _SET + _PLACES_AT
-            places = range(first, first + PLACES * _PLACE, _PLACE)
+            first = _SETS_AT + index * _SET + _SLOTS_AT
+            places = range(first, first + SLOTS_PER_SET * _SLOT_BYTES, _SLOT_BYTES)
             taken += sum(self.arena.u64(at) != 0 for at in places)
         return taken
 
@@ -171,12 +173,12 @@ class NonceTable:
         """Unmap the table."""
         self.arena.close()
 
-    def _born_by(self, now_s: int) -> int:
+    def _checked_created_ms(self, now_s: int) -> int:
         """Return the table's creation time in ms, reset to 0 if it is in the future."""
-        if self.born_ms > (now_s + _AHEAD_S) * 1000:
-            self.arena.put_u64(_BORN_AT, 0)
-        self.born_ms = self.arena.u64(_BORN_AT)
-        return self.born_ms
+        if self.created_ms > (now_s + _MAX_CLOCK_SKEW_S) * 1000:
+            self.arena.put_u64(_CREATED_AT, 0)
+        self.created_ms = self.arena.u64(_CREATED_AT)
+        return self.created_ms
 
     # -- internals, called with the set's lock held ------------------------------------------------
 
@@ -185,27 +187,29 @@ class NonceTable:
 
     def _acquire(self, set_at: int) -> int:
         if self.arena.lock(set_at):
-            self.arena.adopt(set_at)  # no repair needed: a crash can only overcount uses
+            self.arena.mark_consistent(set_at)  # no repair needed: a crash can only overcount uses
         return 0
 
     def _find(self, set_at: int, serial: int) -> int:
-        at = set_at + _PLACES_AT
-        for _ in range(_PLACES):
+        at = set_at + _SLOTS_AT
+        for _ in range(_SLOTS_PER_SET):
             if self.arena.u64(at) == serial:
                 return at
-            at += _PLACE
+            at += _SLOT_BYTES
         return 0
 
-    def _use(self, set_at: int, serial: int, issued_ms: int, nc: int, twin: int, now_s: int) -> int:
+    def _record_use_locked(
+        self, set_at: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
+    ) -> int:
         at = self._find(set_at, serial)
         if at == 0:
-            return self._first_use(set_at, serial, issued_ms, nc, twin, now_s)
+            return self._first_use(set_at, serial, issued_ms, nc, request_hash, now_s)
         last = self.arena.u32(at + _NC)
         if nc > last:
-            self._advance(at, last, nc)
+            self._advance_nc(at, last, nc)
         elif nc == last:
-            same = self.arena.u64(at + _TWIN) == twin
-            in_time = now_s <= self.arena.u32(at + _USED) + _REPEAT
+            same = self.arena.u64(at + _REQUEST_HASH) == request_hash
+            in_time = now_s <= self.arena.u32(at + _USED) + _RETRANSMISSION_SECONDS
             return _ACCEPTED if same and in_time else _REPLAYED
         else:
             behind = last - nc - 1
@@ -214,29 +218,29 @@ class NonceTable:
                 return _REPLAYED
             self.arena.put_u64(at + _WINDOW, window | _ONE << behind)
             return _ACCEPTED
-        self.arena.put_u32(at + _USED, now_s & _TOP)
-        self.arena.put_u64(at + _TWIN, twin)
+        self.arena.put_u32(at + _USED, now_s & _MASK32)
+        self.arena.put_u64(at + _REQUEST_HASH, request_hash)
         return _ACCEPTED
 
-    def _advance(self, at: int, last: int, nc: int) -> int:
+    def _advance_nc(self, at: int, last: int, nc: int) -> int:
         """Raise the highest nonce count to `nc`. A crash midway marks all lower counts as used."""
         ahead = nc - last
         window = self.arena.u64(at + _WINDOW)
-        shifted = (window << ahead) & _ALL if ahead < 64 else 0
+        shifted = (window << ahead) & _MASK64 if ahead < 64 else 0
         if ahead <= 64:
             shifted |= _ONE << (ahead - 1)
-        self.arena.put_u64(at + _TWIN, 0)
-        self.arena.put_u64(at + _WINDOW, _ALL)
+        self.arena.put_u64(at + _REQUEST_HASH, 0)
+        self.arena.put_u64(at + _WINDOW, _MASK64)
         self.arena.put_u32(at + _NC, nc)
         self.arena.put_u64(at + _WINDOW, shifted)
         return 0
 
     def _first_use(
-        self, set_at: int, serial: int, issued_ms: int, nc: int, twin: int, now_s: int
+        self, set_at: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
     ) -> int:
         if issued_ms <= self.arena.u64(set_at + _FORGOTTEN):
             return _FORGOTTEN_NONCE
-        at = self._oldest(set_at)
+        at = self._free_or_oldest_slot(set_at)
         evicting = self.arena.u64(at) != 0
         if evicting:
             issued = self.arena.u64(at + _ISSUED)
@@ -249,28 +253,28 @@ class NonceTable:
                 self.arena.put_u64(set_at + _EVICTED, self.arena.u64(set_at + _EVICTED) + 1)
         self.arena.put_u64(at + _ISSUED, issued_ms)
         self.arena.put_u32(at + _NC, nc)
-        self.arena.put_u32(at + _USED, now_s & _TOP)
+        self.arena.put_u32(at + _USED, now_s & _MASK32)
         self.arena.put_u64(at + _WINDOW, 0)
-        self.arena.put_u64(at + _TWIN, twin)
+        self.arena.put_u64(at + _REQUEST_HASH, request_hash)
         self.arena.put_u64(at, serial)  # commit point
-        return _EVICTING if evicting else _ACCEPTED
+        return _ACCEPTED_WITH_EVICTION if evicting else _ACCEPTED
 
-    def _forget_future(self, set_at: int, now_s: int) -> None:
-        latest_ms = (now_s + _AHEAD_S) * 1000
+    def _drop_future_entries(self, set_at: int, now_s: int) -> None:
+        latest_ms = (now_s + _MAX_CLOCK_SKEW_S) * 1000
         if self.arena.u64(set_at + _FORGOTTEN) > latest_ms:
             self.arena.put_u64(set_at + _FORGOTTEN, 0)
-        for place in range(_PLACES):
-            at = set_at + _PLACES_AT + place * _PLACE
+        for place in range(_SLOTS_PER_SET):
+            at = set_at + _SLOTS_AT + place * _SLOT_BYTES
             if self.arena.u64(at + _ISSUED) > latest_ms:
                 self.arena.put_u64(at, 0)
 
-    def _oldest(self, set_at: int) -> int:
+    def _free_or_oldest_slot(self, set_at: int) -> int:
         """Return the offset of a free slot in the set, or else of its oldest nonce."""
-        found = at = set_at + _PLACES_AT
-        for _ in range(_PLACES):
+        found = at = set_at + _SLOTS_AT
+        for _ in range(_SLOTS_PER_SET):
             if self.arena.u64(at) == 0:
                 return at
             if self.arena.u64(at + _ISSUED) < self.arena.u64(found + _ISSUED):
                 found = at
-            at += _PLACE
+            at += _SLOT_BYTES
         return found

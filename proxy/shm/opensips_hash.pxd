@@ -1,15 +1,15 @@
 cimport cython
 
-from proxy.shm.mixing cimport fnv1a_part
-from proxy.shm.packed cimport fixed, get_u64, put_u32
+from proxy.shm.mixing cimport fnv1a_slice
+from proxy.shm.packed cimport frozen_copy, get_u64, put_u32
 
-cdef unsigned int LOW, HALF, TOP
-cdef unsigned long long SPREAD
+cdef unsigned int MASK32, MASK31, TOP_BIT
+cdef unsigned long long HASH_MULTIPLIER
 
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, at=Py_ssize_t, end=Py_ssize_t,
                value="unsigned int", word="unsigned int")
 cpdef unsigned int opensips_hash(bytes data) except? 0
 @cython.locals(low="unsigned long long", made=bytearray)
-cpdef bytes opensips_did(bytes did, bytes call_id, unsigned int size)
+cpdef bytes opensips_dialog_id(bytes did, bytes call_id, unsigned int size)
 @cython.locals(made=bytearray)
-cpdef bytes shared_did(bytes did, unsigned int name)
+cpdef bytes shared_dialog_id(bytes did, unsigned int name)

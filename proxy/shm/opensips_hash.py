@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import cython
 
-from proxy.shm.mixing import fnv1a_part
+from proxy.shm.mixing import fnv1a_slice
 
 if not cython.compiled:
-    from proxy.shm.words import fixed, get_u64, put_u32
+    from proxy.shm.words import frozen_copy, get_u64, put_u32
 
-LOW = 0xFFFFFFFF
-HALF = 0x7FFFFFFF
-TOP = 0x80000000
-SPREAD = 0x9E3779B1  # odd, so the multiplication is a bijection
+MASK32 = 0xFFFFFFFF
+MASK31 = 0x7FFFFFFF
+TOP_BIT = 0x80000000
+HASH_MULTIPLIER = 0x9E3779B1  # odd, so the multiplication is a bijection
 
 
 def opensips_hash(data: bytes) -> int:
@@ -24,27 +24,27 @@ def opensips_hash(data: bytes) -> int:
         word = 0
         end = at + 4 if at + 4 < size else size
         while at < end:
-            word = (word << 8) + p[at] - (p[at] >> 7 << 8) & LOW  # char is signed in OpenSIPS
+            word = (word << 8) + p[at] - (p[at] >> 7 << 8) & MASK32  # char is signed in OpenSIPS
             at += 1
-        value = value + (word ^ word >> 3) & LOW
-    return value + (value >> 11) + (value >> 13) + (value >> 23) & LOW
+        value = value + (word ^ word >> 3) & MASK32
+    return value + (value >> 11) + (value >> 13) + (value >> 23) & MASK32
 
 
-def opensips_did(did: bytes, call_id: bytes, size: int) -> bytes:
+def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
     """Return a 16-byte dialog ID whose first 8 bytes are a valid OpenSIPS `dlg_id`.
 
     The `dlg_id` consists of the call's hash bucket and 31 more bits. Those bits are scrambled
     because two nodes with their own counters may write to one table. The top bit distinguishes this
     format from that of 0.1.0.
     """
-    low = fnv1a_part(did, 8, 14, 0) + get_u64(did, 0) * SPREAD & HALF
+    low = fnv1a_slice(did, 8, 14, 0) + get_u64(did, 0) * HASH_MULTIPLIER & MASK31
     made = bytearray(did)
     put_u32(made, 0, low)
-    put_u32(made, 4, opensips_hash(call_id) & size - 1 | TOP)
-    return fixed(made)
+    put_u32(made, 4, opensips_hash(call_id) & size - 1 | TOP_BIT)
+    return frozen_copy(made)
 
 
-def shared_did(did: bytes, name: int) -> bytes:
+def shared_dialog_id(did: bytes, name: int) -> bytes:
     """Return the dialog ID with its low 31 bits replaced by `name`, which all nodes share.
 
     If two nodes both handle one INVITE, its dialog ID then finds the record of either node. An ID
@@ -53,5 +53,5 @@ def shared_did(did: bytes, name: int) -> bytes:
     if not did[7] & 0x80:
         return did
     made = bytearray(did)
-    put_u32(made, 0, name & HALF)
-    return fixed(made)
+    put_u32(made, 0, name & MASK31)
+    return frozen_copy(made)

@@ -16,17 +16,17 @@ from typing import Final, NamedTuple, Self
 
 from proxy.shm import layout
 from proxy.shm.event_file import EventFile
-from proxy.shm.event_ring import EventRing, bucket_of
+from proxy.shm.event_ring import EventRing, bucket_for_name
 
 ID_BYTES: Final = 32
-_LAST_AT: Final = layout.OWN_WORDS + 16  # maintained by the ring
-_ACCEPTED_AT: Final = layout.OWN_WORDS + 24
-_TIME_AT: Final = layout.OWN_WORDS + 32
-_NEWEST_AT: Final = layout.OWN_WORDS + 40
+_LAST_AT: Final = layout.KIND_WORDS_AT + 16  # maintained by the ring
+_ACCEPTED_AT: Final = layout.KIND_WORDS_AT + 24
+_TIME_AT: Final = layout.KIND_WORDS_AT + 32
+_NEWEST_AT: Final = layout.KIND_WORDS_AT + 40
 _NUMBER: Final = 8
 
 
-class Waiting(NamedTuple):
+class PendingEvent(NamedTuple):
     """An outbox event that the receiver has not accepted yet."""
 
     number: int
@@ -40,70 +40,70 @@ class Outbox(EventFile):
     def __init__(self, ring: EventRing) -> None:
         super().__init__(ring)
         self._read_at = 0  # position of the last event read; 0: start at the oldest
-        self.last = 0  # number of the newest event; valid only in the writer
+        self.newest_number = 0  # number of the newest event; valid only in the writer
 
     @classmethod
-    def own(cls, path: str) -> Self:
+    def open_exclusive(cls, path: str) -> Self:
         """Open the outbox for writing; raise ShmError if it is invalid or has a writer."""
-        outbox = super().own(path)
-        outbox.last = outbox.accepted
-        for _, event in outbox._events(outbox.ring.oldest()):
-            outbox.last = max(outbox.last, event.number)
+        outbox = super().open_exclusive(path)
+        outbox.newest_number = outbox.accepted_number
+        for _, event in outbox._events(outbox.ring.oldest_position()):
+            outbox.newest_number = max(outbox.newest_number, event.number)
         return outbox
 
     @property
-    def accepted(self) -> int:
+    def accepted_number(self) -> int:
         """The number of the last event that the receiver accepted."""
         return self.ring.arena.u64(_ACCEPTED_AT)
 
-    @accepted.setter
-    def accepted(self, number: int) -> None:
+    @accepted_number.setter
+    def accepted_number(self, number: int) -> None:
         self.ring.arena.put_u64(_ACCEPTED_AT, number)
 
     @property
     def backlog(self) -> int:
         """The number of events that have not been accepted yet."""
-        return max(0, self.ring.arena.u64(_NEWEST_AT) - self.accepted)
+        return max(0, self.ring.arena.u64(_NEWEST_AT) - self.accepted_number)
 
     @property
-    def time_ms(self) -> int:
+    def processed_until_ms(self) -> int:
         """The wall-clock time in ms up to which the writer has processed all events."""
         return self.ring.arena.u64(_TIME_AT)
 
-    @time_ms.setter
-    def time_ms(self, wall_ms: int) -> None:
+    @processed_until_ms.setter
+    def processed_until_ms(self, wall_ms: int) -> None:
         self.ring.arena.put_u64(_TIME_AT, wall_ms)
 
     def add(self, event_id: bytes, text: bytes) -> bool:
         """Append an event; return False if the outbox already has one with this ID."""
-        ring, bucket = self.ring, bucket_of(event_id)
-        position = ring.newest(bucket)
-        while ring.has(position):
-            if ring.body(position)[_NUMBER : _NUMBER + ID_BYTES] == event_id:
+        ring, bucket = self.ring, bucket_for_name(event_id)
+        position = ring.newest_in_bucket(bucket)
+        while ring.has_event(position):
+            if ring.read_body(position)[_NUMBER : _NUMBER + ID_BYTES] == event_id:
                 return False
-            position = ring.before(position, bucket)
-        self._append(Waiting(self.last + 1, event_id, text))
+            position = ring.previous_in_bucket(position, bucket)
+        self._append(PendingEvent(self.newest_number + 1, event_id, text))
         return True
 
-    def take_over(self, before: Self) -> None:
+    def copy_from(self, before: Self) -> None:
         """Copy the pending events and the delivery state from the outbox that this one replaces."""
-        self.last = self.accepted = before.accepted
-        self.time_ms = before.time_ms
-        for event in before.waiting(before.last):
+        self.newest_number = self.accepted_number = before.accepted_number
+        self.processed_until_ms = before.processed_until_ms
+        for event in before.pending_events(before.newest_number):
             self._append(event)
 
-    def _append(self, event: Waiting) -> None:
-        bucket = bucket_of(event.id)
+    def _append(self, event: PendingEvent) -> None:
+        bucket = bucket_for_name(event.id)
         body = event.number.to_bytes(_NUMBER, "little") + event.id + event.text
         self.ring.append(body, bucket, bucket, bucket, bucket)
-        self.last = event.number
+        self.newest_number = event.number
         self.ring.arena.put_u64(_NEWEST_AT, event.number)
 
-    def waiting(self, most: int) -> list[Waiting]:
+    def pending_events(self, most: int) -> list[PendingEvent]:
         """Return up to `most` of the events not yet accepted, oldest first."""
-        accepted = self.accepted
-        at = self._read_at if self.ring.has(self._read_at) else self.ring.oldest()
-        found: list[Waiting] = []
+        accepted = self.accepted_number
+        at = self._read_at if self.ring.has_event(self._read_at) else self.ring.oldest_position()
+        found: list[PendingEvent] = []
         for position, event in self._events(at):
             if event.number <= accepted:
                 self._read_at = position
@@ -113,16 +113,19 @@ class Outbox(EventFile):
                 found.append(event)
         return found
 
-    def newest(self) -> list[Waiting]:
+    def newest(self) -> list[PendingEvent]:
         """Return a list with the newest event, or an empty list while one is being appended."""
         return [event for _, event in islice(self._events(self.ring.arena.u64(_LAST_AT)), 1)]
 
-    def _events(self, position: int) -> Iterator[tuple[int, Waiting]]:
+    def _events(self, position: int) -> Iterator[tuple[int, PendingEvent]]:
         """Yield (position, event) from `position` on, stopping if the writer overwrites them."""
         ring = self.ring
-        while position and (body := ring.body(position)):
+        while position and (body := ring.read_body(position)):
             number = int.from_bytes(body[:_NUMBER], "little")
             text_at = _NUMBER + ID_BYTES
-            yield position, Waiting(number, body[_NUMBER:text_at], body[text_at:].rstrip(b"\0"))
-            following = ring.after(position)
-            position = following if ring.has(position) else 0
+            yield (
+                position,
+                PendingEvent(number, body[_NUMBER:text_at], body[text_at:].rstrip(b"\0")),
+            )
+            following = ring.next_position(position)
+            position = following if ring.has_event(position) else 0

@@ -17,15 +17,15 @@ cdef extern from *:
     void __builtin_prefetch(const void *) noexcept
 
 
-cdef inline bytearray blank(Py_ssize_t size):
+cdef inline bytearray zeroed_buffer(Py_ssize_t size):
     cdef bytearray made = PyByteArray_FromStringAndSize(NULL, size)
     memset(PyByteArray_AS_STRING(made), 0, size)
     return made
 
-cdef inline bytearray drafted(bytes record):
+cdef inline bytearray mutable_copy(bytes record):
     return PyByteArray_FromStringAndSize(PyBytes_AS_STRING(record), PyBytes_GET_SIZE(record))
 
-cdef inline bytes fixed(bytearray draft):
+cdef inline bytes frozen_copy(bytearray draft):
     return PyBytes_FromStringAndSize(PyByteArray_AS_STRING(draft), PyByteArray_GET_SIZE(draft))
 
 cdef inline unsigned int get_u16(const unsigned char *p, Py_ssize_t at) noexcept:
@@ -55,5 +55,5 @@ cdef inline void put_u64(unsigned char *p, Py_ssize_t at, unsigned long long val
     cdef uint64_t stored = value
     memcpy(p + at, &stored, 8)
 
-cdef inline void warm(const unsigned char *p, Py_ssize_t at) noexcept:
+cdef inline void prefetch(const unsigned char *p, Py_ssize_t at) noexcept:
     __builtin_prefetch(p + at)

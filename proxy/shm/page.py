@@ -6,61 +6,63 @@ from typing import Final
 
 from proxy.errors import ShmError
 from proxy.shm import layout
-from proxy.shm.arena import Arena, fold
+from proxy.shm.arena import Arena, hash64
 
 KIND: Final = b"page"
 LAYOUT: Final = "u32 turn, u32 length, u64 check | two halves, the text of turn n in half n mod 2"
 SIZE: Final = 65_536
 
-_TURN: Final = layout.HEADER_BYTES
-_HALVES: Final = 2 * layout.HEADER_BYTES
+_SERIAL_AT: Final = layout.HEADER_BYTES
+_BUFFERS_AT: Final = 2 * layout.HEADER_BYTES
 _TRIES: Final = 10
 
 
-class Page:
+class SharedPage:
     """A double-buffered shared byte string. Only two concurrent writes can disturb a read."""
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.half = (arena.size - _HALVES) // 2
+        self.buffer_bytes = (arena.size - _BUFFERS_AT) // 2
 
     @staticmethod
-    def create(path: str | None = None, size: int = SIZE) -> Page:
+    def create(path: str | None = None, size: int = SIZE) -> SharedPage:
         """Create an empty page for a text under half of `size`; anonymous if `path` is None."""
         arena = layout.allocate(path, size)
-        layout.write(arena, KIND, LAYOUT, (size,))
-        return Page(arena)
+        layout.write_header(arena, KIND, LAYOUT, (size,))
+        return SharedPage(arena)
 
     @staticmethod
-    def over(arena: Arena) -> Page:
+    def from_arena(arena: Arena) -> SharedPage:
         """Return the page in an existing mapping, without modifying it."""
-        layout.refuse_if(arena, layout.read(arena, KIND, LAYOUT).geometry[0] != arena.size)
-        return Page(arena)
+        layout.reject_header_if(
+            arena, layout.read_header(arena, KIND, LAYOUT).geometry[0] != arena.size
+        )
+        return SharedPage(arena)
 
     @property
     def serial(self) -> int:
         """A counter that changes with every write; 0 before the first write."""
-        return self.arena.u32(_TURN)
+        return self.arena.u32(_SERIAL_AT)
 
     def write(self, text: bytes) -> None:
         """Replace the text atomically. Only one process may write."""
-        if len(text) > self.half - 16:
-            raise ShmError(f"a page holds at most {self.half - 16} bytes, not {len(text)}")
-        serial = (self.arena.u32(_TURN) + 1) & 0xFFFFFFFF
-        at = _HALVES + (serial & 1) * self.half
+        if len(text) > self.buffer_bytes - 16:
+            raise ShmError(f"a page holds at most {self.buffer_bytes - 16} bytes, not {len(text)}")
+        serial = (self.arena.u32(_SERIAL_AT) + 1) & 0xFFFFFFFF
+        at = _BUFFERS_AT + (serial & 1) * self.buffer_bytes
         self.arena.put_u32(at, len(text))
-        self.arena.put_u64(at + 8, fold(text, serial))
+        self.arena.put_u64(at + 8, hash64(text, serial))
         self.arena.put(at + 16, text)
-        self.arena.put_u32(_TURN, serial)  # commit point
+        self.arena.put_u32(_SERIAL_AT, serial)  # commit point
 
     def read(self) -> bytes:
         """Return the current text, or b"" before the first write."""
         for _ in range(_TRIES):
-            serial = self.arena.u32(_TURN)
-            at = _HALVES + (serial & 1) * self.half
+            serial = self.arena.u32(_SERIAL_AT)
+            at = _BUFFERS_AT + (serial & 1) * self.buffer_bytes
             length = self.arena.u32(at)
-            if serial and length <= self.half - 16:
+            if serial and length <= self.buffer_bytes - 16:
                 text = self.arena.copy(at + 16, length)
-                if self.arena.u64(at + 8) == fold(text, serial):
+                if self.arena.u64(at + 8) == hash64(text, serial):
                     return text
         return b""

@@ -38,16 +38,17 @@ from proxy.shm import layout
 KIND: Final = b"pipes"
 
 # Header words.
-LOAD: Final = layout.OWN_WORDS  # u64 CPU load, in hundredths of a percent
-WAITING: Final = LOAD + 8  # u64 bytes waiting in receive queues
+LOAD: Final = layout.KIND_WORDS_AT  # u64 CPU load, in hundredths of a percent
+QUEUED_BYTES: Final = LOAD + 8  # u64 bytes waiting in receive queues
 SAMPLED_AT: Final = LOAD + 16  # u64 ms; 0 = never
 GAINS: Final = LOAD + 24  # ki, kp, kd: u64 each, millionths, two's complement
-LIVE: Final = LOAD + 48  # u32 number of pipes
-ROVER: Final = LOAD + 52  # u32 entry to try first for a new pipe
+PIPE_COUNT: Final = LOAD + 48  # u32 number of pipes
+NEXT_FREE_HINT: Final = LOAD + 52  # u32 entry to try first for a new pipe
 
 LOCK: Final = layout.HEADER_BYTES
-TAGS: Final = LOCK + layout.LINE  # u64 each: hash of the name, entry + 1; 0 = never used
-GONE: Final = 0xFFFFFFFF  # in place of entry + 1: deleted, continue the search
+# u64 each: hash of the name, entry + 1; 0 = never used
+TAGS: Final = LOCK + layout.CACHE_LINE_BYTES
+DELETED_TAG: Final = 0xFFFFFFFF  # in place of entry + 1: deleted, continue the search
 
 # Field offsets within an entry.
 IN_USE: Final = 0
@@ -57,23 +58,23 @@ DROP_RATE: Final = 12  # FEEDBACK: hundredths of a percent
 LIMIT: Final = 16
 USED_AT: Final = 24  # ms
 DECLARED: Final = 32
-REMOTES: Final = 36  # number of peer slots ever used
+PEER_SLOTS_USED: Final = 36  # number of peer slots ever used
 NAME: Final = 40
 OFFERED: Final = NAME + bounds.PIPE_NAME_BYTES  # two slots of (u32 interval, u32 count)
 ADMITTED: Final = OFFERED + 16
 REMOTE: Final = ADMITTED + 16
 REMOTE_BYTES: Final = 24  # u32 node, u64 incarnation, u32 received at in 0.1 s, u32 count
-SLOTS: Final = REMOTE + bounds.PIPE_NODES * REMOTE_BYTES
+SLOTS: Final = REMOTE + bounds.MAX_PIPE_NODES * REMOTE_BYTES
 
 SPARE_SLOTS: Final = 14
 LAYOUT: Final = (
     f"entry: in_use name_length algorithm drop_rate limit used_at declared remotes name "
-    f"offered {OFFERED} admitted {ADMITTED} remote {bounds.PIPE_NODES} x {REMOTE_BYTES} "
+    f"offered {OFFERED} admitted {ADMITTED} remote {bounds.MAX_PIPE_NODES} x {REMOTE_BYTES} "
     f"slots {SLOTS}; tags u64; lock {LOCK}"
 )
 
 
-class Timing(NamedTuple):
+class PipeTiming(NamedTuple):
     """Timing parameters common to all rate limit pipes, named as in OpenSIPS, in ms."""
 
     timer_interval: int = 10_000
@@ -83,17 +84,17 @@ class Timing(NamedTuple):
     expire_time: int = 3_600_000
 
     @property
-    def slots(self) -> int:
+    def window_slots(self) -> int:
         """The number of slots in an SBT window."""
         return self.window_size // self.slot_period
 
     @property
-    def ring(self) -> int:
+    def ring_slots(self) -> int:
         """The number of slots stored: the window plus spare slots for a stalled process."""
-        return self.slots + SPARE_SLOTS
+        return self.window_slots + SPARE_SLOTS
 
 
-class PipePlan(NamedTuple):
+class PipeFileGeometry(NamedTuple):
     """The geometry of the pipe file: tag count, entry offset and size, and file size."""
 
     capacity: int
@@ -103,14 +104,18 @@ class PipePlan(NamedTuple):
     size: int
 
 
-def plan(capacity: int, timing: Timing) -> PipePlan:
+def compute_geometry(capacity: int, timing: PipeTiming) -> PipeFileGeometry:
     """Compute the geometry of a file for `capacity` pipes."""
-    slots = timing.slots
-    if capacity < 1 or not 1 <= slots <= bounds.PIPE_SLOTS or timing.timer_interval < 1:
+    slots = timing.window_slots
+    if capacity < 1 or not 1 <= slots <= bounds.MAX_PIPE_SLOTS or timing.timer_interval < 1:
         raise ShmError(f"pipes: {capacity} with {slots} slots each are not possible")
     tags = 8
     while tags < 2 * capacity:
         tags *= 2
-    stride = (SLOTS + 8 * timing.ring + layout.LINE - 1) // layout.LINE * layout.LINE
+    stride = (
+        (SLOTS + 8 * timing.ring_slots + layout.CACHE_LINE_BYTES - 1)
+        // layout.CACHE_LINE_BYTES
+        * layout.CACHE_LINE_BYTES
+    )
     entries_at = TAGS + 8 * tags
-    return PipePlan(capacity, tags, entries_at, stride, entries_at + capacity * stride)
+    return PipeFileGeometry(capacity, tags, entries_at, stride, entries_at + capacity * stride)

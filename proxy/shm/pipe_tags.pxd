@@ -3,7 +3,7 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
 
-cdef uint64_t _LOW
+cdef uint64_t _MASK32
 cdef size_t _NAME_BYTES, _TAGS, _NAME_LENGTH, _NAME
 
 
@@ -15,6 +15,6 @@ cdef class PipeTags:
     cdef uint64_t _seed
 
     @cython.locals(passed="int64_t", step="int64_t", at="int64_t", way="int64_t")
-    cpdef int tidy(self, int64_t index) except -1
+    cpdef int clear_deleted_tags(self, int64_t index) except -1
     @cython.locals(number="uint64_t", at="size_t", length="uint32_t", first="int64_t")
-    cdef int64_t _way_to(self, int64_t index) except -1
+    cdef int64_t _probe_length(self, int64_t index) except -1

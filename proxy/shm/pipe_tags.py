@@ -6,7 +6,7 @@ from proxy.limits import bounds
 from proxy.shm import pipe_layout
 from proxy.shm.arena import Arena
 
-_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
+_MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _NAME_BYTES = bounds.PIPE_NAME_BYTES
 _TAGS = pipe_layout.TAGS
 _NAME_LENGTH = pipe_layout.NAME_LENGTH
@@ -24,7 +24,7 @@ class PipeTags:
         self._stride = stride
         self._seed = seed
 
-    def tidy(self, index: int) -> int:
+    def clear_deleted_tags(self, index: int) -> int:
         """Zero the deleted tags up to `index`, except those on the probe path of a live pipe.
 
         No tag moves, so concurrent lookups still succeed.
@@ -34,23 +34,23 @@ class PipeTags:
             at = (index + step) & self._mask
             if self._arena.u64(_TAGS + 8 * at) == 0:
                 break
-            passed = max(passed, self._way_to(at) - step)
+            passed = max(passed, self._probe_length(at) - step)
         for step in range(self._mask + 1):
             at = (index - step) & self._mask
             if self._arena.u64(_TAGS + 8 * at) == 0:
                 break
-            way = self._way_to(at)
+            way = self._probe_length(at)
             if way == 0 and step >= passed:
                 self._arena.put_u64(_TAGS + 8 * at, 0)
             passed = max(passed, step + way)
         return 0
 
-    def _way_to(self, index: int) -> int:
+    def _probe_length(self, index: int) -> int:
         """Return the number of probes that reach the pipe at tag `index`; 0 if it has no pipe."""
-        number = self._arena.u64(_TAGS + 8 * index) & _LOW
+        number = self._arena.u64(_TAGS + 8 * index) & _MASK32
         if not 0 < number <= self._capacity:
             return 0
         at = self._entries_at + (number - 1) * self._stride
         length = self._arena.u32(at + _NAME_LENGTH)
-        first = self._arena.fold(at + _NAME, min(length, _NAME_BYTES), self._seed) >> 32
+        first = self._arena.hash_range(at + _NAME, min(length, _NAME_BYTES), self._seed) >> 32
         return ((index - first) & self._mask) + 1

@@ -7,16 +7,16 @@ from typing import Final, NamedTuple
 from proxy.limits import algorithms, bounds
 from proxy.limits.feedback import Gains
 from proxy.shm import pipe_layout as at
-from proxy.shm.pipes import Pipes
+from proxy.shm.pipes import PipeTable
 
-_LOW: Final = 0xFFFFFFFF
-_WORD: Final = 0xFFFFFFFFFFFFFFFF
+_MASK32: Final = 0xFFFFFFFF
+_MASK64: Final = 0xFFFFFFFFFFFFFFFF
 _MILLION: Final = 1_000_000
 TENTH_MS: Final = 100  # the age of a peer's count is stored in tenths of a second
-REMOTE_TENTHS: Final = 100
+PEER_COUNT_TTL_TENTHS: Final = 100
 
 
-class Pipe(NamedTuple):
+class PipeSnapshot(NamedTuple):
     """A snapshot of one rate limit pipe; `counter` is what this node admitted recently."""
 
     name: bytes
@@ -27,31 +27,31 @@ class Pipe(NamedTuple):
     declared: bool
 
 
-class Dump(NamedTuple):
+class PipeDump(NamedTuple):
     """A pipe's snapshot with its SBT window slots and the counts of peer nodes."""
 
-    pipe: Pipe
+    pipe: PipeSnapshot
     slots: list[int]
     remote: dict[int, int]
 
 
-def _pipe_at(pipes: Pipes, entry: int, now_ms: int) -> Pipe:
+def _pipe_at(pipes: PipeTable, entry: int, now_ms: int) -> PipeSnapshot:
     arena = pipes.arena
     length = min(arena.u32(entry + at.NAME_LENGTH), bounds.PIPE_NAME_BYTES)
-    algorithm = arena.u32(entry + at.ALGORITHM) % len(algorithms.NAMES)
-    return Pipe(
+    algorithm = arena.u32(entry + at.ALGORITHM) % len(algorithms.ALGORITHM_NAMES)
+    return PipeSnapshot(
         arena.copy(entry + at.NAME, length),
         algorithm,
         arena.u64(entry + at.LIMIT),
-        pipes.recent(entry, algorithm, now_ms),
+        pipes.recent_count(entry, algorithm, now_ms),
         arena.u32(entry + at.DROP_RATE),
         arena.u32(entry + at.DECLARED) != 0,
     )
 
 
-def declare(pipes: Pipes, name: bytes, limit: int, algorithm: int, now_ms: int) -> bool:
+def declare_pipe(pipes: PipeTable, name: bytes, limit: int, algorithm: int, now_ms: int) -> bool:
     """Create a preconfigured pipe that never expires; return False if the table is full."""
-    entry = pipes.make(name, limit, algorithm, now_ms)
+    entry = pipes.find_or_create(name, limit, algorithm, now_ms)
     if entry:
         pipes.arena.put_u32(entry + at.DECLARED, 1)
         pipes.arena.put_u64(entry + at.LIMIT, limit)
@@ -59,7 +59,7 @@ def declare(pipes: Pipes, name: bytes, limit: int, algorithm: int, now_ms: int) 
     return entry != 0
 
 
-def listing(pipes: Pipes, now_ms: int, algorithm: int | None = None) -> list[Pipe]:
+def list_pipes(pipes: PipeTable, now_ms: int, algorithm: int | None = None) -> list[PipeSnapshot]:
     """Return all pipes, or those with one algorithm, sorted by name."""
     return sorted(
         _pipe_at(pipes, entry, now_ms)
@@ -68,42 +68,42 @@ def listing(pipes: Pipes, now_ms: int, algorithm: int | None = None) -> list[Pip
     )
 
 
-def exists(pipes: Pipes, algorithm: int) -> bool:
+def has_pipe_with_algorithm(pipes: PipeTable, algorithm: int) -> bool:
     """Return True if any pipe uses this algorithm."""
     return any(pipes.arena.u32(entry + at.ALGORITHM) == algorithm for entry in pipes.entries())
 
 
-def dump(pipes: Pipes, name: bytes, now_ms: int) -> Dump | None:
+def dump_pipe(pipes: PipeTable, name: bytes, now_ms: int) -> PipeDump | None:
     """Return the full state of the named pipe, or None if it does not exist."""
-    entry = pipes.find(name)
+    entry = pipes.find_entry(name)
     if not entry:
         return None
     pipe = _pipe_at(pipes, entry, now_ms)
     slots = []
     if pipe.algorithm == algorithms.SBT:
-        slots = _slots(pipes, entry, now_ms)
-    return Dump(pipe, slots, remote_counts(pipes, entry, now_ms))
+        slots = _window_counts(pipes, entry, now_ms)
+    return PipeDump(pipe, slots, remote_counts(pipes, entry, now_ms))
 
 
-def _slots(pipes: Pipes, entry: int, now_ms: int) -> list[int]:
+def _window_counts(pipes: PipeTable, entry: int, now_ms: int) -> list[int]:
     """Return the count of each slot in a pipe's window, oldest first."""
     timing = pipes.timing
     newest = now_ms // timing.slot_period
     counts = []
-    for epoch in range(newest - timing.slots + 1, newest + 1):
-        word = pipes.arena.u64(entry + at.SLOTS + 8 * (epoch % timing.ring))
-        counts.append(word & _LOW if word >> 32 == epoch & _LOW else 0)
+    for epoch in range(newest - timing.window_slots + 1, newest + 1):
+        word = pipes.arena.u64(entry + at.SLOTS + 8 * (epoch % timing.ring_slots))
+        counts.append(word & _MASK32 if word >> 32 == epoch & _MASK32 else 0)
     return counts
 
 
-def reset(pipes: Pipes, name: bytes) -> bool:
+def reset_pipe(pipes: PipeTable, name: bytes) -> bool:
     """Reset a pipe's local counts, but not those of peers; return False if it does not exist."""
-    entry = pipes.find(name)
+    entry = pipes.find_entry(name)
     if not entry:
         return False
     for word in range(at.OFFERED, at.REMOTE, 8):
         pipes.arena.put_u64(entry + word, 0)
-    for slot in range(pipes.timing.ring):
+    for slot in range(pipes.timing.ring_slots):
         pipes.arena.put_u64(entry + at.SLOTS + 8 * slot, 0)
     return True
 
@@ -111,28 +111,28 @@ def reset(pipes: Pipes, name: bytes) -> bool:
 # -- load and queues ------------------------------------------------------------------------------
 
 
-def sample(pipes: Pipes, load: float, waiting: int, now_ms: int) -> None:
+def store_load_sample(pipes: PipeTable, load: float, waiting: int, now_ms: int) -> None:
     """Store the CPU load (0 to 1) and the number of bytes waiting in receive queues."""
     pipes.arena.put_u64(at.LOAD, round(load * 10_000))
-    pipes.arena.put_u64(at.WAITING, waiting)
+    pipes.arena.put_u64(at.QUEUED_BYTES, waiting)
     pipes.arena.put_u64(at.SAMPLED_AT, max(now_ms, 1))
 
 
-def gains(pipes: Pipes) -> Gains:
+def get_gains(pipes: PipeTable) -> Gains:
     """Return the gains of the FEEDBACK controller."""
     words = (pipes.arena.u64(at.GAINS + 8 * place) for place in range(3))
     return Gains(*((word - (word >> 63 << 64)) / _MILLION for word in words))
 
 
-def set_gains(pipes: Pipes, chosen: Gains) -> None:
+def set_gains(pipes: PipeTable, chosen: Gains) -> None:
     """Set the gains of the FEEDBACK controller for all processes."""
     for place, gain in enumerate(chosen):
-        pipes.arena.put_u64(at.GAINS + 8 * place, round(gain * _MILLION) & _WORD)
+        pipes.arena.put_u64(at.GAINS + 8 * place, round(gain * _MILLION) & _MASK64)
 
 
-def set_drop_rate(pipes: Pipes, name: bytes, drop_rate: int) -> None:
+def set_drop_rate(pipes: PipeTable, name: bytes, drop_rate: int) -> None:
     """Set the fraction of requests that a FEEDBACK pipe rejects, in hundredths of a percent."""
-    entry = pipes.find(name)
+    entry = pipes.find_entry(name)
     if entry:
         pipes.arena.put_u32(entry + at.DROP_RATE, drop_rate)
 
@@ -140,22 +140,22 @@ def set_drop_rate(pipes: Pipes, name: bytes, drop_rate: int) -> None:
 # -- peer nodes -----------------------------------------------------------------------------------
 
 
-def own_counts(pipes: Pipes, now_ms: int) -> list[tuple[bytes, int]]:
+def local_counts(pipes: PipeTable, now_ms: int) -> list[tuple[bytes, int]]:
     """Return (name, local count) for every pipe that has recently admitted requests.
 
     The counts are absolute, so a duplicated or lost report is corrected by the next one.
     """
     found = []
-    for entry in pipes.busy(now_ms):
-        count = pipes.recent(entry, pipes.arena.u32(entry + at.ALGORITHM), now_ms)
+    for entry in pipes.recently_used_entries(now_ms):
+        count = pipes.recent_count(entry, pipes.arena.u32(entry + at.ALGORITHM), now_ms)
         if count:
             length = min(pipes.arena.u32(entry + at.NAME_LENGTH), bounds.PIPE_NAME_BYTES)
             found.append((pipes.arena.copy(entry + at.NAME, length), count))
     return found
 
 
-def accept(
-    pipes: Pipes,
+def store_peer_count(
+    pipes: PipeTable,
     name: bytes,
     node: int,
     incarnation: int,
@@ -168,10 +168,10 @@ def accept(
     counts from eight peers, or has a count from a newer incarnation of this node. Only the
     clusterer may call this.
     """
-    entry = pipes.find(name)
+    entry = pipes.find_entry(name)
     if not entry:
         return False
-    place = _place_of(pipes, entry, node, now_ms)
+    place = _find_peer_slot(pipes, entry, node, now_ms)
     if place < 0:
         return False
     where = entry + at.REMOTE + place * at.REMOTE_BYTES
@@ -182,19 +182,19 @@ def accept(
         arena.put_u64(where + 16, 0)  # an incomplete slot counts as zero
         arena.put_u32(where, node)
         arena.put_u64(where + 8, incarnation)
-    if arena.u32(entry + at.REMOTES) <= place:
-        arena.put_u32(entry + at.REMOTES, place + 1)
-    told_at = now_ms // TENTH_MS & _LOW
-    arena.put_u64(where + 16, told_at << 32 | min(count, _LOW))
+    if arena.u32(entry + at.PEER_SLOTS_USED) <= place:
+        arena.put_u32(entry + at.PEER_SLOTS_USED, place + 1)
+    told_at = now_ms // TENTH_MS & _MASK32
+    arena.put_u64(where + 16, told_at << 32 | min(count, _MASK32))
     if count:
         arena.put_u64(entry + at.USED_AT, now_ms)
     return True
 
 
-def _place_of(pipes: Pipes, entry: int, node: int, now_ms: int) -> int:
+def _find_peer_slot(pipes: PipeTable, entry: int, node: int, now_ms: int) -> int:
     """Return the index of a node's peer slot in a pipe, or of a reusable one; -1 if none."""
     free = -1
-    for place in range(bounds.PIPE_NODES):
+    for place in range(bounds.MAX_PIPE_NODES):
         where = entry + at.REMOTE + place * at.REMOTE_BYTES
         holder = pipes.arena.u32(where)
         if holder == node:
@@ -205,17 +205,17 @@ def _place_of(pipes: Pipes, entry: int, node: int, now_ms: int) -> int:
 
 
 def _is_fresh(word: int, now_ms: int) -> bool:
-    """Return True if a peer's count is at most ten seconds old, as in `Pipes.remote`."""
+    """Return True if a peer's count is at most ten seconds old, as in `PipeTable.peer_count`."""
     age = now_ms // TENTH_MS - (word >> 32)
-    return word != 0 and age <= REMOTE_TENTHS
+    return word != 0 and age <= PEER_COUNT_TTL_TENTHS
 
 
-def remote_counts(pipes: Pipes, entry: int, now_ms: int) -> dict[int, int]:
+def remote_counts(pipes: PipeTable, entry: int, now_ms: int) -> dict[int, int]:
     """Return the unexpired counts of peer nodes for a pipe, by node ID."""
     counts = {}
-    for place in range(bounds.PIPE_NODES):
+    for place in range(bounds.MAX_PIPE_NODES):
         where = entry + at.REMOTE + place * at.REMOTE_BYTES
         word = pipes.arena.u64(where + 16)
         if _is_fresh(word, now_ms):
-            counts[pipes.arena.u32(where)] = word & _LOW
+            counts[pipes.arena.u32(where)] = word & _MASK32
     return counts

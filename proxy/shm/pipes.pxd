@@ -1,21 +1,23 @@
 cimport cython
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
-from proxy.limits.rates cimport estimate, is_among
-from proxy.shm.arena cimport Arena, fold
+from proxy.limits.rates cimport sliding_window_count, is_sampled
+from proxy.shm.arena cimport Arena, hash64
 
-cdef uint32_t _TAILDROP, _RED, _SBT, _NETWORK, _SECOND, _RECLAIM
+cdef uint32_t _TAILDROP, _RED, _SBT, _NETWORK, _SECOND, _EVICTION_SCAN_ENTRIES
 cdef Py_ssize_t _NAME_BYTES
 cdef int _TRIES
 cdef size_t _NODES
-cdef uint64_t _MAX_LIMIT, _LOW, _AHEAD, _STALE_MS, _USED_MS, _REMOTE_TENTHS, _GONE
-cdef size_t _LOCK, _TAGS, _WAITING, _SAMPLED_AT, _LIVE, _ROVER
-cdef size_t _NAME_LENGTH, _ALGORITHM, _DROP_RATE, _LIMIT, _USED_AT, _DECLARED, _REMOTES, _NAME
+cdef uint64_t _MAX_LIMIT, _MASK32, _MAX_EPOCH_SKEW, _STALE_MS, _USED_MS, _REMOTE_TENTHS
+cdef uint64_t _DELETED_TAG
+cdef size_t _LOCK, _TAGS, _QUEUED_BYTES, _SAMPLED_AT, _PIPE_COUNT, _NEXT_FREE_HINT
+cdef size_t _NAME_LENGTH, _ALGORITHM, _DROP_RATE, _LIMIT, _USED_AT, _DECLARED, _PEER_SLOTS_USED
+cdef size_t _NAME
 cdef size_t _OFFERED, _ADMITTED, _REMOTE, _REMOTE_BYTES, _SLOTS
 
 
 @cython.final
-cdef class Pipes:
+cdef class PipeTable:
     cdef readonly Arena arena
     cdef readonly object timing
     cdef readonly uint32_t capacity
@@ -34,49 +36,49 @@ cdef class Pipes:
     cpdef int check(self, bytes name, uint64_t limit, uint32_t algorithm,
                     uint64_t now_ms) except -1
     @cython.locals(most="uint64_t")
-    cpdef uint64_t budget(self, uint64_t limit) noexcept
+    cpdef uint64_t limit_for_interval(self, uint64_t limit) noexcept
     @cython.locals(epoch="uint64_t", own="size_t")
     cdef int _check_slots(self, size_t at, uint64_t most, uint32_t algorithm,
                           uint64_t now_ms) except -1
     @cython.locals(period="uint64_t", slots="uint64_t", epoch="uint64_t", oldest="uint64_t",
                    before="uint64_t", span="uint64_t")
-    cdef uint64_t _in_second(self, size_t at, uint64_t now_ms) except? 0
+    cdef uint64_t _count_last_second(self, size_t at, uint64_t now_ms) except? 0
     @cython.locals(epoch="uint64_t")
     cdef int _check_interval(self, size_t at, uint64_t most, uint64_t now_ms) except -1
     @cython.locals(number="uint64_t", offered="uint64_t")
-    cdef int _check_evenly(self, size_t at, uint64_t most, uint64_t now_ms) except -1
+    cdef int _check_red(self, size_t at, uint64_t most, uint64_t now_ms) except -1
     @cython.locals(number="uint64_t")
     cdef bint _is_dropped(self, size_t at, uint64_t now_ms) except *
     @cython.locals(sampled_at="uint64_t")
-    cdef bint _is_known(self, uint64_t now_ms) except *
+    cdef bint _has_fresh_sample(self, uint64_t now_ms) except *
     @cython.locals(oldest="uint64_t", span="uint64_t")
-    cpdef uint64_t recent(self, size_t at, uint32_t algorithm, uint64_t now_ms) except? 0
+    cpdef uint64_t recent_count(self, size_t at, uint32_t algorithm, uint64_t now_ms) except? 0
     @cython.locals(remotes="uint32_t", taken="uint64_t")
-    cdef uint64_t _left(self, size_t at, uint64_t most, uint64_t now_ms) except? 0
+    cdef uint64_t _remaining_quota(self, size_t at, uint64_t most, uint64_t now_ms) except? 0
     @cython.locals(oldest="uint64_t", total="uint64_t", word="uint64_t", place="size_t")
-    cpdef uint64_t remote(self, size_t at, uint64_t now_ms) except? 0
-    cdef uint64_t _count(self, size_t pair, uint64_t epoch) except? 0
+    cpdef uint64_t peer_count(self, size_t at, uint64_t now_ms) except? 0
+    cdef uint64_t _increment_interval(self, size_t pair, uint64_t epoch) except? 0
     @cython.locals(epoch="uint64_t", current="uint64_t", previous="uint64_t")
-    cdef uint64_t _recent(self, size_t pair, uint64_t now_ms) except? 0
+    cdef uint64_t _sliding_count(self, size_t pair, uint64_t now_ms) except? 0
     @cython.locals(word="uint64_t")
     cdef uint64_t _read(self, size_t at, uint64_t epoch) except? 0
     @cython.locals(word="uint64_t", changed="uint64_t", current="bint", _=int)
     cdef uint64_t _add(self, size_t at, uint64_t epoch) except? 0
     @cython.locals(word="uint64_t", _=int)
-    cdef int _take_back(self, size_t at, uint64_t epoch) except -1
+    cdef int _undo_increment(self, size_t at, uint64_t epoch) except -1
     cdef int _touch(self, size_t at, uint64_t limit, uint32_t algorithm, uint64_t now_ms) except -1
     @cython.locals(tag="int64_t")
-    cpdef size_t find(self, bytes name) except? 0
+    cpdef size_t find_entry(self, bytes name) except? 0
     @cython.locals(hashed="uint64_t", mask="size_t", index="size_t", _="size_t", word="uint64_t",
                    at="size_t")
-    cdef int64_t _tag(self, bytes name) except? -1
+    cdef int64_t _find_tag(self, bytes name) except? -1
     cdef size_t _entry(self, size_t number) noexcept
     cdef bytes _shortened(self, bytes name)
     @cython.locals(at="size_t", number="int64_t")
-    cpdef size_t make(self, bytes name, uint64_t limit, uint32_t algorithm,
+    cpdef size_t find_or_create(self, bytes name, uint64_t limit, uint32_t algorithm,
                       uint64_t now_ms) except? 0
     @cython.locals(at="size_t", hashed="uint64_t", index="size_t", word="uint64_t", tag="uint64_t")
-    cdef size_t _fill(self, size_t number, bytes name, uint64_t limit, uint32_t algorithm,
+    cdef size_t _init_entry(self, size_t number, bytes name, uint64_t limit, uint32_t algorithm,
                       uint64_t now_ms) except? 0
     @cython.locals(rover="uint32_t", number="int64_t", step="uint32_t", tried="uint32_t")
     cdef int64_t _free_entry(self, uint64_t now_ms) except? -1
@@ -84,11 +86,11 @@ cdef class Pipes:
     @cython.locals(at="size_t", length="uint32_t", index="int64_t", mask="int64_t")
     cdef int _remove(self, size_t number) except -1
     @cython.locals(removed="int", longer="uint64_t", number="size_t")
-    cpdef int expire(self, uint64_t now_ms) except -1
+    cpdef int expire_idle(self, uint64_t now_ms) except -1
     cdef bint _lock(self) except *
     @cython.locals(live="uint32_t", number="uint64_t", index="size_t")
     cpdef int _repair(self) except -1
     @cython.locals(number="uint64_t", index="size_t", found="list")
     cpdef list entries(self)
     @cython.locals(found=list, number="uint32_t", at="size_t", used_at="uint64_t")
-    cpdef list busy(self, uint64_t now_ms)
+    cpdef list recently_used_entries(self, uint64_t now_ms)

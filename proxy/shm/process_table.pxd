@@ -4,12 +4,12 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from proxy.shm.arena cimport Arena
 
 
-cdef unsigned long long _WORD
+cdef unsigned long long _MASK64
 
-cdef inline int count_at(Arena arena, size_t at, int64_t n) except -1:
+cdef inline int add_to_counter(Arena arena, size_t at, int64_t n) except -1:
     """Add `n` to one of this process's counters. The offset must be within the file."""
     if arena.base == NULL:
-        return arena.count_u64(at, n)  # raises, because the file is closed
+        return arena.add_unshared_u64(at, n)  # raises, because the file is closed
     (<uint64_t *>(arena.base + at))[0] += n
     return 0
 
@@ -18,13 +18,13 @@ cdef class Counters:
     cdef Arena _arena
     cdef readonly size_t at
     cdef readonly uint32_t count
-    cdef Counters _further
+    cdef Counters _extension
 
     cpdef int add(self, uint32_t counter, int64_t n=*) except -1
     @cython.locals(word="uint64_t")
     cpdef int64_t get(self, uint32_t counter) except? -1
     cpdef int set(self, uint32_t counter, int64_t value) except -1
-    cdef Counters _beyond(self, uint32_t counter)
+    cdef Counters _extension_for(self, uint32_t counter)
 
 
 @cython.final
@@ -34,12 +34,12 @@ cdef class ProcessTable:
     cdef readonly uint32_t counter_count
     cdef readonly size_t matrix_at
     cdef readonly size_t stride
-    cdef public ProcessTable further
+    cdef public ProcessTable extension
 
     @cython.locals(at="size_t")
-    cpdef int beat(self, uint32_t row, uint64_t now) except -1
+    cpdef int record_heartbeat(self, uint32_t row, uint64_t now) except -1
     cpdef Counters counters(self, uint32_t row)
     @cython.locals(at="size_t", row="Py_ssize_t", summed="uint64_t", word="uint64_t")
     cpdef int64_t total(self, uint32_t counter) except? -1
-    cdef ProcessTable _beyond(self, uint32_t counter)
+    cdef ProcessTable _extension_for(self, uint32_t counter)
     cdef size_t _row_at(self, uint32_t row) except 0

@@ -21,12 +21,12 @@ from proxy.shm.arena import Arena
 
 if not cython.compiled:
 
-    def count_at(arena: Arena, at: int, n: int) -> None:
+    def add_to_counter(arena: Arena, at: int, n: int) -> None:
         """Add `n` to the counter at offset `at`, which only this process writes."""
-        arena.count_u64(at, n)
+        arena.add_unshared_u64(at, n)
 
 
-_WORD = 0xFFFFFFFFFFFFFFFF  # Cython would compile a literal this large to a Python int
+_MASK64 = 0xFFFFFFFFFFFFFFFF  # Cython would compile a literal this large to a Python int
 KIND = b"slots"
 LAYOUT = (
     "row 128: pid starts started_at heartbeat role[24] version[32]; "
@@ -63,40 +63,42 @@ class ProcessRow(NamedTuple):
 class Counters:
     """The statistics counters of one process. Only that process may change them.
 
-    `further` holds the same row's counters in an extension file, whose columns follow these.
+    `extension` holds the same row's counters in an extension file, whose columns follow these.
     """
 
-    def __init__(self, arena: Arena, at: int, count: int, further: Counters | None = None) -> None:
+    def __init__(
+        self, arena: Arena, at: int, count: int, extension: Counters | None = None
+    ) -> None:
         self._arena = arena
         self.at = at
         self.count = count
-        self._further = further
+        self._extension = extension
 
     def add(self, counter: int, n: int = 1) -> int:
         """Add `n`, which may be negative, to a counter."""
         if counter >= self.count:
-            return self._beyond(counter).add(counter - self.count, n)
-        count_at(self._arena, self.at + 8 * counter, n)
+            return self._extension_for(counter).add(counter - self.count, n)
+        add_to_counter(self._arena, self.at + 8 * counter, n)
         return 0
 
     def get(self, counter: int) -> int:
         """Return this process's value of a counter."""
         if counter >= self.count:
-            return self._beyond(counter).get(counter - self.count)
+            return self._extension_for(counter).get(counter - self.count)
         word = self._arena.u64(self.at + 8 * counter)
         return word if word < 0x8000000000000000 else word - 0x10000000000000000
 
     def set(self, counter: int, value: int) -> int:
         """Set the value of a gauge."""
         if counter >= self.count:
-            return self._beyond(counter).set(counter - self.count, value)
-        self._arena.put_u64(self.at + 8 * counter, value & _WORD)
+            return self._extension_for(counter).set(counter - self.count, value)
+        self._arena.put_u64(self.at + 8 * counter, value & _MASK64)
         return 0
 
-    def _beyond(self, counter: int) -> Counters:
-        if self._further is None:
+    def _extension_for(self, counter: int) -> Counters:
+        if self._extension is None:
             raise ShmError(f"there is no counter {counter}")
-        return self._further
+        return self._extension
 
 
 class ProcessTable:
@@ -106,35 +108,46 @@ class ProcessTable:
         self.arena = arena
         self.rows = rows
         self.counter_count = counters
-        self.stride = (8 * counters + layout.LINE - 1) // layout.LINE * layout.LINE
+        self.stride = (
+            (8 * counters + layout.CACHE_LINE_BYTES - 1)
+            // layout.CACHE_LINE_BYTES
+            * layout.CACHE_LINE_BYTES
+        )
         self.matrix_at = _ROWS_AT + rows * _ROW
-        self.further: ProcessTable | None = None  # holds the counters that do not fit in this file
+        # holds the counters that do not fit in this file
+        self.extension: ProcessTable | None = None
 
     @staticmethod
     def create(path: str | None, rows: int, counters: int, *, boot_id: bytes = b"") -> ProcessTable:
         """Create an empty table; anonymous shared memory if `path` is None."""
         if rows < 1 or counters < 1:
             raise ShmError("process slots need at least one row and one counter")
-        stride = (8 * counters + layout.LINE - 1) // layout.LINE * layout.LINE
+        stride = (
+            (8 * counters + layout.CACHE_LINE_BYTES - 1)
+            // layout.CACHE_LINE_BYTES
+            * layout.CACHE_LINE_BYTES
+        )
         size = _ROWS_AT + rows * _ROW + (rows + 1) * stride
         arena = layout.allocate(path, size)
-        layout.write(arena, KIND, LAYOUT, (rows, counters), boot_id=boot_id)
+        layout.write_header(arena, KIND, LAYOUT, (rows, counters), boot_id=boot_id)
         return ProcessTable(arena, rows, counters)
 
     @staticmethod
     def attach(path: str) -> ProcessTable:
         """Open an existing process table file exclusively."""
-        return ProcessTable.over(Arena.own(path))
+        return ProcessTable.from_arena(Arena.open_exclusive(path))
 
     @staticmethod
-    def over(arena: Arena) -> ProcessTable:
+    def from_arena(arena: Arena) -> ProcessTable:
         """Return the process table in an existing mapping, without modifying it."""
-        header = layout.read(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, KIND, LAYOUT)
         slots = ProcessTable(arena, header.geometry[0], header.geometry[1])
-        layout.refuse_if(arena, slots.matrix_at + (slots.rows + 1) * slots.stride != arena.size)
+        layout.reject_header_if(
+            arena, slots.matrix_at + (slots.rows + 1) * slots.stride != arena.size
+        )
         return slots
 
-    def claim(
+    def claim_row(
         self,
         row: int,
         pid: int,
@@ -145,7 +158,7 @@ class ProcessTable:
     ) -> None:
         """Assign a row to a new process. The row's counters keep their values."""
         at = self._row_at(row)
-        self.say_version(row, version, folder)
+        self.set_version(row, version, folder)
         name = role.encode()[:_ROLE_BYTES].ljust(_ROLE_BYTES, b"\0")
         self.arena.put(at + _ROLE, name)
         self.arena.put_u64(at + _STARTED_AT, started_at)
@@ -153,17 +166,17 @@ class ProcessTable:
         self.arena.put_u32(at + _STARTS, self.arena.u32(at + _STARTS) + 1)
         self.arena.put_u32(at + _PID, pid)
 
-    def say_version(self, row: int, version: str, folder: str = "") -> None:
+    def set_version(self, row: int, version: str, folder: str = "") -> None:
         """Store the program version and directory of a row's process."""
         text = version.encode()[:_VERSION_BYTES].ljust(_VERSION_BYTES, b"\0")
         place = folder.encode()[-_FOLDER_BYTES:].ljust(_FOLDER_BYTES, b"\0")
         self.arena.put(self._row_at(row) + _VERSION, text + place)
 
-    def release(self, row: int) -> None:
+    def release_row(self, row: int) -> None:
         """Mark a row as free after its process has exited."""
         self.arena.put_u32(self._row_at(row) + _PID, 0)
 
-    def beat(self, row: int, now: int) -> int:
+    def record_heartbeat(self, row: int, now: int) -> int:
         """Record that the row's process was alive at `now`."""
         at = self._row_at(row)
         self.arena.put_u64(at + _HEARTBEAT, now)
@@ -186,7 +199,7 @@ class ProcessTable:
     def _text(self, at: int, length: int) -> str:
         return self.arena.copy(at, length).rstrip(b"\0").decode("utf-8", "replace")
 
-    def live(self) -> list[ProcessRow]:
+    def occupied_rows(self) -> list[ProcessRow]:
         """Return the rows that are held by a process."""
         return [row for row in map(self.row, range(self.rows)) if row.pid != 0]
 
@@ -198,43 +211,43 @@ class ProcessTable:
     def counters(self, row: int) -> Counters:
         """Return a row's counters, to be written by its own process."""
         self._row_at(row)
-        further = None if self.further is None else self.further.counters(row)
+        further = None if self.extension is None else self.extension.counters(row)
         at = self.matrix_at + (row + 1) * self.stride
         return Counters(self.arena, at, self.counter_count, further)
 
     @property
-    def columns(self) -> int:
+    def column_count(self) -> int:
         """The number of counters per row, including those in extension files."""
-        return self.counter_count + (0 if self.further is None else self.further.columns)
+        return self.counter_count + (0 if self.extension is None else self.extension.column_count)
 
     def total(self, counter: int) -> int:
         """Return the sum of a counter over all rows since its last reset."""
         if counter >= self.counter_count:
-            return self._beyond(counter).total(counter - self.counter_count)
+            return self._extension_for(counter).total(counter - self.counter_count)
         at = self.matrix_at + 8 * counter
         summed = 0
         for row in range(self.rows):
             word = self.arena.u64(at + (row + 1) * self.stride)
             summed += word
-        summed = (summed - self.arena.u64(at)) & _WORD
+        summed = (summed - self.arena.u64(at)) & _MASK64
         return summed if summed < 0x8000000000000000 else summed - 0x10000000000000000
 
     def totals(self, count: int | None = None) -> list[int]:
         """Return the totals of the first `count` counters, or of all counters."""
-        return [self.total(counter) for counter in range(count or self.columns)]
+        return [self.total(counter) for counter in range(count or self.column_count)]
 
     def reset(self, counter: int) -> None:
         """Reset a counter's total to zero by raising its baseline; the rows keep their values."""
         if counter >= self.counter_count:
-            self._beyond(counter).reset(counter - self.counter_count)
+            self._extension_for(counter).reset(counter - self.counter_count)
             return
         at = self.matrix_at + 8 * counter
         self.arena.add_u64(at, self.total(counter))
 
-    def _beyond(self, counter: int) -> ProcessTable:
-        if self.further is None:
+    def _extension_for(self, counter: int) -> ProcessTable:
+        if self.extension is None:
             raise ShmError(f"there is no counter {counter}")
-        return self.further
+        return self.extension
 
     def _row_at(self, row: int) -> int:
         if row >= self.rows:

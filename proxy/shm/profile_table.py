@@ -11,20 +11,20 @@ from __future__ import annotations
 from proxy.errors import ShmError, TableFull
 from proxy.limits import bounds
 from proxy.shm import layout
-from proxy.shm.arena import Arena, fold
+from proxy.shm.arena import Arena, hash64
 
 KIND = b"profiles"
 LAYOUT = "stripe 64: lock op group member before; index 4; group 256: count key remotes; member 32"
-_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_LINE = layout.LINE
+_MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
+_LINE = layout.CACHE_LINE_BYTES
 _STRIPES = 256
 _STRIPES_AT = layout.HEADER_BYTES
-_INDEX_AT = _STRIPES_AT + _STRIPES * layout.LINE
+_INDEX_AT = _STRIPES_AT + _STRIPES * layout.CACHE_LINE_BYTES
 # The lock holder's intent record, stored after the stripe's lock.
-_OP = layout.BESIDE_LOCK
-_OP_GROUP = layout.BESIDE_LOCK + 4
-_OP_MEMBER = layout.BESIDE_LOCK + 8
-_OP_BEFORE = layout.BESIDE_LOCK + 12
+_OP = layout.AFTER_LOCK
+_OP_GROUP = layout.AFTER_LOCK + 4
+_OP_MEMBER = layout.AFTER_LOCK + 8
+_OP_BEFORE = layout.AFTER_LOCK + 12
 _JOIN, _LEAVE = 1, 2
 # Layout of a group: its key and the counts reported by peer nodes.
 _GROUP = 256
@@ -43,9 +43,9 @@ _DID = 16
 _CLAIM = 0x80000000
 _GROUP_WINDOW = 256  # slots probed for a group, starting at its hash
 _MEMBER_WINDOW = 128
-_PLACES_FOR_ONE = 50  # slots that `rows` scans per requested member
+_SCAN_SLOTS_PER_MEMBER = 50  # slots that `scan_members` scans per requested member
 NO_GROUP = -1
-# Exported for `GroupCounts`, which scans all groups.
+# Exported for `ProfileCountTracker`, which scans all groups.
 INDEX_AT = _INDEX_AT
 GROUP_BYTES = _GROUP
 GENERATION_AT = _GENERATION
@@ -71,16 +71,18 @@ class ProfileTable:
         size = _INDEX_AT + groups * (4 + _GROUP) + members * _MEMBER
         arena = layout.allocate(path, size)
         for stripe in range(_STRIPES):
-            arena.make_lock(_STRIPES_AT + stripe * _LINE)
-        layout.write(arena, KIND, LAYOUT, (groups, members), seed=seed)
+            arena.init_lock(_STRIPES_AT + stripe * _LINE)
+        layout.write_header(arena, KIND, LAYOUT, (groups, members), seed=seed)
         return ProfileTable(arena, groups, members, seed)
 
     @staticmethod
-    def over(arena: Arena) -> ProfileTable:
+    def from_arena(arena: Arena) -> ProfileTable:
         """Return the profile table in an existing mapping, without modifying it."""
-        header = layout.read(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, KIND, LAYOUT)
         groups, members = header.geometry[:2]
-        layout.refuse_if(arena, _INDEX_AT + groups * (4 + _GROUP) + members * _MEMBER != arena.size)
+        layout.reject_header_if(
+            arena, _INDEX_AT + groups * (4 + _GROUP) + members * _MEMBER != arena.size
+        )
         return ProfileTable(arena, groups, members, header.seed)
 
     # -- atomic updates -----------------------------------------------------------------------
@@ -92,29 +94,29 @@ class ProfileTable:
         dialog_hash: int,
         limit: int,
         now: int,
-        may_be_in: bool = False,
+        may_be_member: bool = False,
     ) -> bool:
         """Add a dialog to a profile group; return False if it has `limit` members (0: no limit).
 
-        Call this once per dialog, or pass `may_be_in` so that an existing member is not added
+        Call this once per dialog, or pass `may_be_member` so that an existing member is not added
         twice. TableFull and LockTimeout leave the table unchanged.
         """
         hash32 = self.hash_of(key)
         stripe_at = self._acquire(hash32)
         try:
-            group = self._find(key, hash32)
+            group = self._find_group(key, hash32)
             if group < 0:
-                group = self._found(key, hash32)
-            elif may_be_in and self._member(group, did) >= 0:
+                group = self._create_group(key, hash32)
+            elif may_be_member and self._find_member(group, did) >= 0:
                 return True
             group_at = self.groups_at + group * _GROUP
             count = self.arena.u32(group_at + _COUNT)
-            if 0 < limit <= count + self._remote(group_at, now):
+            if 0 < limit <= count + self._peer_count(group_at, now):
                 return False
-            member = self._claim(group, did)
+            member = self._claim_member_slot(group, did)
             member_at = self.members_at + member * _MEMBER
-            self._note(stripe_at, _JOIN, group, member, count)
-            self.arena.put_u32(member_at + _JOINED_AT, now & _LOW)
+            self._write_intent(stripe_at, _JOIN, group, member, count)
+            self.arena.put_u32(member_at + _JOINED_AT, now & _MASK32)
             self.arena.put_u32(member_at + _DIALOG_HASH, dialog_hash)
             self.arena.put(member_at + _DID, did)
             self.arena.put_u32(member_at + _OWNER, group + 1)  # commit point
@@ -129,10 +131,10 @@ class ProfileTable:
         hash32 = self.hash_of(key)
         stripe_at = self._acquire(hash32)
         try:
-            group = self._find(key, hash32)
+            group = self._find_group(key, hash32)
             if group < 0:
                 return False
-            member = self._member(group, did)
+            member = self._find_member(group, did)
             if member < 0:
                 return False
             self._remove(stripe_at, group, member, now)
@@ -140,19 +142,19 @@ class ProfileTable:
         finally:
             self.arena.unlock(stripe_at)
 
-    def accept(
+    def store_peer_count(
         self, key: bytes, node: int, incarnation: int, count: int, expires_at: int, now: int
     ) -> bool:
         """Store a peer node's member count for a group; False if stale or no slot is free."""
         hash32 = self.hash_of(key)
         stripe_at = self._acquire(hash32)
         try:
-            group = self._find(key, hash32)
+            group = self._find_group(key, hash32)
             if group < 0:
                 if count == 0:
                     return True
-                group = self._found(key, hash32)
-            at = self._remote_place(self.groups_at + group * _GROUP, node, now)
+                group = self._create_group(key, hash32)
+            at = self._find_peer_slot(self.groups_at + group * _GROUP, node, now)
             if at == 0:
                 return False
             if self.arena.u32(at) == node and self.arena.u32(at + 4) > incarnation:
@@ -171,30 +173,30 @@ class ProfileTable:
 
     # -- lock-free queries --------------------------------------------------------------------
 
-    def size(self, key: bytes, now: int) -> int:
+    def member_count(self, key: bytes, now: int) -> int:
         """Return the number of members of a profile group on this node and its peers."""
         hash32 = self.hash_of(key)
         while True:
-            group = self._find(key, hash32)
+            group = self._find_group(key, hash32)
             if group < 0:
                 return 0
             group_at = self.groups_at + group * _GROUP
             generation = self.arena.u32(group_at + _GENERATION)
-            size = self.arena.u32(group_at + _COUNT) + self._remote(group_at, now)
-            if self._find(key, hash32) == group and self.arena.unchanged(
+            size = self.arena.u32(group_at + _COUNT) + self._peer_count(group_at, now)
+            if self._find_group(key, hash32) == group and self.arena.is_unchanged(
                 group_at + _GENERATION, generation
             ):
                 return size
 
-    def has(self, key: bytes) -> bool:
+    def has_group(self, key: bytes) -> bool:
         """Return True if the profile group exists, with local or remote members."""
-        return self._find(key, self.hash_of(key)) >= 0
+        return self._find_group(key, self.hash_of(key)) >= 0
 
     def key_at(self, group: int) -> bytes:
         """Return the key of group number `group`, or b"" while the group is being created."""
         return self._key_of(self.groups_at + group * _GROUP)
 
-    def counts(self, prefix: bytes, now: int) -> list[tuple[bytes, int, int]]:
+    def counts_by_prefix(self, prefix: bytes, now: int) -> list[tuple[bytes, int, int]]:
         """Return (key, local count, peer count) for each group whose key starts with `prefix`."""
         found: list[tuple[bytes, int, int]] = []
         for group in range(self.groups):
@@ -204,18 +206,20 @@ class ProfileTable:
             key = self._key_of(group_at)
             if key and key.startswith(prefix):
                 count = self.arena.u32(group_at + _COUNT)
-                found.append((key, count, self._remote(group_at, now)))
+                found.append((key, count, self._peer_count(group_at, now)))
         return found
 
     def list_members(self, key: bytes) -> list[bytes]:
         """Return the dialog IDs of a group's members on this node."""
-        return [self.arena.copy(at + _DID, 16) for at in self._slots(key)]
+        return [self.arena.copy(at + _DID, 16) for at in self._member_offsets(key)]
 
-    def list_dialogs(self, key: bytes) -> list[int]:
+    def list_dialog_hashes(self, key: bytes) -> list[int]:
         """Return the dialog key hashes of a group's members on this node."""
-        return [self.arena.u32(at + _DIALOG_HASH) for at in self._slots(key)]
+        return [self.arena.u32(at + _DIALOG_HASH) for at in self._member_offsets(key)]
 
-    def rows(self, cursor: int, limit: int) -> tuple[list[tuple[int, bytes, bytes, int, int]], int]:
+    def scan_members(
+        self, cursor: int, limit: int
+    ) -> tuple[list[tuple[int, bytes, bytes, int, int]], int]:
         """Return up to `limit` members from `cursor` on, and the next cursor (0: start or end).
 
         Each item is (slot, group key, dialog ID, dialog key hash, join time). The key is empty for
@@ -224,7 +228,7 @@ class ProfileTable:
         """
         found: list[tuple[int, bytes, bytes, int, int]] = []
         member = cursor
-        end = min(cursor + limit * _PLACES_FOR_ONE, self.members)
+        end = min(cursor + limit * _SCAN_SLOTS_PER_MEMBER, self.members)
         while member < end and len(found) < limit:
             at = self.members_at + member * _MEMBER
             owner = self.arena.u32(at + _OWNER)
@@ -238,35 +242,35 @@ class ProfileTable:
             member += 1
         return found, member if member < self.members else 0
 
-    def mend_groups(self, cursor: int, limit: int, now: int) -> int:
+    def free_empty_groups(self, cursor: int, limit: int, now: int) -> int:
         """Free the empty groups among `limit` slots from `cursor`; return the next cursor.
 
         Empty groups are left by a crash or by an expired peer count. Interrupted operations are
         completed first, so that counts are corrected even in stripes that are not in use.
         """
         if cursor == 0:
-            self.finish_steps()
+            self.finish_interrupted_ops()
         group = cursor
         end = min(cursor + limit, self.groups)
         while group < end:
             if self.arena.u32(_INDEX_AT + 4 * group):
                 at = self.groups_at + group * _GROUP
                 if self.arena.u32(at + _KEY_LENGTH) == 0 or (
-                    self.arena.u32(at + _COUNT) == 0 and self._remote(at, now) == 0
+                    self.arena.u32(at + _COUNT) == 0 and self._peer_count(at, now) == 0
                 ):
-                    self.mend_group(group, now)
+                    self.free_group_if_empty(group, now)
             group += 1
         return group if group < self.groups else 0
 
     # -- crash recovery -----------------------------------------------------------------------
 
-    def finish_steps(self) -> None:
+    def finish_interrupted_ops(self) -> None:
         """Complete the joins and leaves of lock holders that died. May raise LockTimeout."""
         for stripe in range(_STRIPES):
             if self.arena.u32(_STRIPES_AT + stripe * _LINE + _OP):
                 self.arena.unlock(self._acquire(stripe))
 
-    def mend_member(self, member: int) -> bool:
+    def free_abandoned_slot(self, member: int) -> bool:
         """Free a member slot that a crashed process claimed but never filled; True if freed."""
         at = self.members_at + member * _MEMBER
         owner = self.arena.u32(at + _OWNER)
@@ -286,7 +290,7 @@ class ProfileTable:
         finally:
             self.arena.unlock(stripe_at)
 
-    def mend_group(self, group: int, now: int) -> bool:
+    def free_group_if_empty(self, group: int, now: int) -> bool:
         """Free a group that is empty or was left incomplete by a crash; True if freed."""
         hash32 = self.arena.u32(_INDEX_AT + 4 * group)
         if hash32 == 0:
@@ -303,14 +307,14 @@ class ProfileTable:
 
     def hash_of(self, key: bytes) -> int:
         """Return the keyed, non-zero hash that selects a group's stripe and slot."""
-        return (fold(key, self.seed) & _LOW) or 1
+        return (hash64(key, self.seed) & _MASK32) or 1
 
     def _acquire(self, hash32: int) -> int:
         """Lock a group's stripe, repairing it if its holder died; return the lock's offset."""
         at = _STRIPES_AT + (hash32 & (_STRIPES - 1)) * _LINE
         if self.arena.lock(at):
             self._repair(at)
-            self.arena.adopt(at)
+            self.arena.mark_consistent(at)
         return at
 
     def _repair(self, stripe_at: int) -> int:
@@ -332,7 +336,7 @@ class ProfileTable:
         self.arena.put_u32(stripe_at + _OP, 0)
         return 0
 
-    def _note(self, stripe_at: int, op: int, group: int, member: int, before: int) -> int:
+    def _write_intent(self, stripe_at: int, op: int, group: int, member: int, before: int) -> int:
         """Write the lock holder's intent record. The last store makes it valid."""
         self.arena.put_u32(stripe_at + _OP_GROUP, group)
         self.arena.put_u32(stripe_at + _OP_MEMBER, member)
@@ -344,7 +348,7 @@ class ProfileTable:
         group_at = self.groups_at + group * _GROUP
         # at least 1, even if the count is corrupt
         count = max(self.arena.u32(group_at + _COUNT), 1)
-        self._note(stripe_at, _LEAVE, group, member, count)
+        self._write_intent(stripe_at, _LEAVE, group, member, count)
         self.arena.put_u32(self.members_at + member * _MEMBER + _OWNER, 0)  # commit point
         self.arena.put_u32(group_at + _COUNT, count - 1)
         self.arena.put_u32(stripe_at + _OP, 0)
@@ -352,9 +356,9 @@ class ProfileTable:
             self._release_if_empty(group, now)
         return 0
 
-    def _slots(self, key: bytes) -> list[int]:
+    def _member_offsets(self, key: bytes) -> list[int]:
         """Return the offsets of a group's member slots."""
-        group = self._find(key, self.hash_of(key))
+        group = self._find_group(key, self.hash_of(key))
         found: list[int] = []
         if group < 0:
             return found
@@ -364,7 +368,7 @@ class ProfileTable:
                 found.append(at)
         return found
 
-    def _find(self, key: bytes, hash32: int) -> int:
+    def _find_group(self, key: bytes, hash32: int) -> int:
         """Return the group number for a key, or NO_GROUP if there is none."""
         length = len(key)
         mask = self.groups - 1
@@ -376,16 +380,18 @@ class ProfileTable:
                     return group
         return NO_GROUP
 
-    def _found(self, key: bytes, hash32: int) -> int:
+    def _create_group(self, key: bytes, hash32: int) -> int:
         """Create the group for a key and return its number. The stripe lock must be held."""
         if not 0 < len(key) <= _KEY_BYTES:
             raise ShmError(f"a profile with its value has 1 to {_KEY_BYTES} bytes")
         mask = self.groups - 1
         for step in range(_GROUP_WINDOW):
             group = (hash32 + step) & mask
-            if self.arena.swap_u32(_INDEX_AT + 4 * group, 0, hash32):
+            if self.arena.compare_swap_u32(_INDEX_AT + 4 * group, 0, hash32):
                 at = self.groups_at + group * _GROUP
-                self.arena.put_u32(at + _GENERATION, (self.arena.u32(at + _GENERATION) + 1) & _LOW)
+                self.arena.put_u32(
+                    at + _GENERATION, (self.arena.u32(at + _GENERATION) + 1) & _MASK32
+                )
                 self.arena.zero(at + _COUNT, _GROUP - _COUNT)
                 self.arena.put(at + _KEY, key)
                 self.arena.put_u32(at + _KEY_LENGTH, len(key))  # commit point
@@ -396,31 +402,31 @@ class ProfileTable:
         """Free a group that has no local or remote members. The stripe lock must be held."""
         at = self.groups_at + group * _GROUP
         if self.arena.u32(at + _KEY_LENGTH) and (
-            self.arena.u32(at + _COUNT) or self._remote(at, now)
+            self.arena.u32(at + _COUNT) or self._peer_count(at, now)
         ):
             return False
         self.arena.put_u32(at + _KEY_LENGTH, 0)
         self.arena.put_u32(_INDEX_AT + 4 * group, 0)
         return True
 
-    def _claim(self, group: int, did: bytes) -> int:
+    def _claim_member_slot(self, group: int, did: bytes) -> int:
         """Claim a free member slot for a group and return its index, or raise TableFull."""
         if len(did) != 16:
             raise ShmError("the id of a dialog has 16 bytes")
         mask = self.members - 1
-        first = fold(did, self.seed ^ group)
+        first = hash64(did, self.seed ^ group)
         for step in range(_MEMBER_WINDOW):
             member = (first + step) & mask
-            if self.arena.swap_u32(
+            if self.arena.compare_swap_u32(
                 self.members_at + member * _MEMBER + _OWNER, 0, _CLAIM | (group + 1)
             ):
                 return member
         raise TableFull(f"{self.arena.path} has no room for one more member")
 
-    def _member(self, group: int, did: bytes) -> int:
+    def _find_member(self, group: int, did: bytes) -> int:
         """Return the slot index of a dialog in a group, or -1 if it is not a member."""
         mask = self.members - 1
-        first = fold(did, self.seed ^ group)
+        first = hash64(did, self.seed ^ group)
         for step in range(_MEMBER_WINDOW):
             member = (first + step) & mask
             at = self.members_at + member * _MEMBER
@@ -428,7 +434,7 @@ class ProfileTable:
                 return member
         return -1
 
-    def _remote(self, group_at: int, now: int) -> int:
+    def _peer_count(self, group_at: int, now: int) -> int:
         """Return the sum of the peer nodes' unexpired member counts for a group."""
         total = 0
         for at in range(group_at + _REMOTES, group_at + _GROUP, _REMOTE):
@@ -436,7 +442,7 @@ class ProfileTable:
                 total += self.arena.u32(at + 8)
         return total
 
-    def _remote_place(self, group_at: int, node: int, now: int) -> int:
+    def _find_peer_slot(self, group_at: int, node: int, now: int) -> int:
         """Return the offset for a peer node's count; 0 if seven other nodes use all slots."""
         free = 0
         for at in range(group_at + _REMOTES, group_at + _GROUP, _REMOTE):

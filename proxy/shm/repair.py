@@ -6,7 +6,7 @@ from proxy.errors import LockTimeout, ShmError
 from proxy.shm import attach, layout
 from proxy.shm.arena import BUSY, OWNER_DIED, Arena
 from proxy.shm.layout import CheckReport
-from proxy.shm.table import Table
+from proxy.shm.table import SharedHashTable
 
 _FREE = layout.FREE
 _LIVE = layout.LIVE
@@ -15,28 +15,28 @@ _NEXT = layout.NEXT
 _STATE = layout.STATE
 _HASH = layout.HASH
 _UNITS = layout.UNITS
-_LINE = layout.LINE
-_BESIDE = layout.BESIDE_LOCK
-_COUNT = layout.BESIDE_LOCK + 4
-_UNITS_SUM = layout.BESIDE_LOCK + 8
+_LINE = layout.CACHE_LINE_BYTES
+_AFTER_LOCK = layout.AFTER_LOCK
+_COUNT = layout.AFTER_LOCK + 4
+_UNITS_SUM = layout.AFTER_LOCK + 8
 _PAGE = layout.PAGE_BYTES
 _CLASSES = len(layout.SLOT_SIZES)
-_LISTS = layout.LISTS
+_LISTS = layout.FREE_LISTS_PER_CLASS
 _BUSY = BUSY
 _OWNER_DIED = OWNER_DIED
-_RECOVERED_AT = layout.OWN_WORDS + 24
+_RECOVERED_AT = layout.KIND_WORDS_AT + 24
 
-KINDS = (b"location", b"dialog", b"script", b"answers", b"destinations", b"table")
+TABLE_KINDS = (b"location", b"dialog", b"script", b"answers", b"destinations", b"table")
 _KIND = 16  # offset of the kind in the file header
-_PATIENCE_NS = 2_000_000_000  # a check can afford to wait for locks
+_CHECK_LOCK_WAIT_NS = 2_000_000_000  # a check can afford to wait for locks
 
 
-def scavenge(table: Table, budget: int = 1000) -> int:
+def scavenge(table: SharedHashTable, budget: int = 1000) -> int:
     """Recover abandoned locks and scan about `budget` slots; return the leaked slots freed.
 
     If the table has no free page left, also release the pages that have become empty.
     """
-    mend_locks(table)
+    recover_abandoned_locks(table)
     table.slabs.release_pages()
     slabs = table.slabs
     arena = table.arena
@@ -48,11 +48,11 @@ def scavenge(table: Table, budget: int = 1000) -> int:
         visited += 1
         size_class = slabs.page_class(page)
         if size_class >= 0:
-            size = slabs.size_of(size_class)
+            size = slabs.class_slot_size(size_class)
             at = slabs.pages_at + page * _PAGE
             end = at + _PAGE
             while at + size <= end:
-                if arena.u32(at + _STATE) != _FREE and _recover(table, at):
+                if arena.u32(at + _STATE) != _FREE and _free_if_leaked(table, at):
                     found += 1
                 seen += 1
                 at += size
@@ -66,12 +66,12 @@ def scavenge(table: Table, budget: int = 1000) -> int:
     return found
 
 
-def mend_locks(table: Table) -> int:
+def recover_abandoned_locks(table: SharedHashTable) -> int:
     """Recover every lock whose holder died, without blocking; return how many there were."""
     mended = 0
     for size_class in range(_CLASSES):
         for free_list in range(_LISTS):
-            if table.slabs.mend(size_class, free_list):
+            if table.slabs.recover_if_abandoned(size_class, free_list):
                 mended += 1
     for stripe in range(table.stripe_mask + 1):
         at = table.stripes_at + stripe * _LINE
@@ -80,78 +80,80 @@ def mend_locks(table: Table) -> int:
             continue
         try:
             if got == _OWNER_DIED:
-                table.take_over(stripe)
+                table.recover_stripe(stripe)
                 mended += 1
         finally:
             table.arena.unlock(at)
     return mended
 
 
-def _recover(table: Table, at: int) -> bool:
+def _free_if_leaked(table: SharedHashTable, at: int) -> bool:
     """Free a slot if, under its stripe lock, it is neither free nor linked; True if freed."""
     hash32 = table.arena.u32(at + _HASH)
-    if _linked(table, at, hash32):
+    if _is_linked(table, at, hash32):
         return False
     stripe = hash32 & table.stripe_mask
     try:
-        table.acquire(stripe)
+        table.lock_stripe(stripe)
     except LockTimeout:
         return False
     try:
         if (
             table.arena.u32(at + _STATE) == _FREE
             or table.arena.u32(at + _HASH) != hash32
-            or _linked(table, at, hash32)
+            or _is_linked(table, at, hash32)
         ):
             return False
-        return table.retire(at, hash32)
+        return table.retire_slot(at, hash32)
     finally:
         table.arena.unlock(table.stripe_at(hash32))
 
 
-def _linked(table: Table, at: int, hash32: int) -> bool:
-    here = table.slabs.follow(table.bucket_at(hash32))
+def _is_linked(table: SharedHashTable, at: int, hash32: int) -> bool:
+    here = table.slabs.follow_link(table.bucket_at(hash32))
     steps = 0
     while here != 0 and here != at and steps < _MAX_CHAIN and table.slabs.slot_size(here):
-        here = table.slabs.follow(here + _NEXT)
+        here = table.slabs.follow_link(here + _NEXT)
         steps += 1
     return here == at
 
 
-def _moved(table: Table, at: int) -> bool:
+def _has_moved(table: SharedHashTable, at: int) -> bool:
     hash32 = table.arena.u32(at + _HASH)
-    table.acquire(hash32 & table.stripe_mask)
+    table.lock_stripe(hash32 & table.stripe_mask)
     try:
         return (
             table.arena.u32(at + _STATE) == _FREE
             or table.arena.u32(at + _HASH) != hash32
-            or _linked(table, at, hash32)
+            or _is_linked(table, at, hash32)
         )
     finally:
         table.arena.unlock(table.stripe_at(hash32))
 
 
-def check(path: str) -> CheckReport:
+def check_table_file(path: str) -> CheckReport:
     """Check a table file, even while a server uses it. An unused file is not modified."""
     try:
-        arena = Arena.peek(path)
+        arena = Arena.open_private(path)
         in_use = False
     except ShmError:  # in use by a server; any other error is raised again below
-        arena = Arena.join(path)
-        arena.lock_wait_ns = _PATIENCE_NS
+        arena = Arena.open_shared(path)
+        arena.lock_wait_ns = _CHECK_LOCK_WAIT_NS
         in_use = True
     kind = arena.copy(_KIND, 16).rstrip(b"\0")
-    header = layout.read(arena, kind if kind in KINDS else KINDS[0], layout.TABLE_LAYOUT)
-    table = attach.open_table(Table, arena, header)
-    return _report(table, in_use, in_use or header.clean)
+    header = layout.read_header(
+        arena, kind if kind in TABLE_KINDS else TABLE_KINDS[0], layout.TABLE_LAYOUT
+    )
+    table = attach.open_table(SharedHashTable, arena, header)
+    return _build_report(table, in_use, in_use or header.clean)
 
 
-def examine(table: Table) -> CheckReport:
+def check_table(table: SharedHashTable) -> CheckReport:
     """Check the invariants of an attached table, locking one stripe at a time."""
-    return _report(table, True, True)
+    return _build_report(table, True, True)
 
 
-def _report(table: Table, locking: bool, settled: bool) -> CheckReport:
+def _build_report(table: SharedHashTable, locking: bool, settled: bool) -> CheckReport:
     kept = bytearray((table.arena.size >> 5) + 1)
     faults: list[str] = []
     records, units = _examine_stripes(table, kept, faults, locking, settled)
@@ -173,14 +175,14 @@ def _report(table: Table, locking: bool, settled: bool) -> CheckReport:
 
 
 def _examine_stripes(
-    table: Table, kept: bytearray, faults: list[str], locking: bool, counts: bool
+    table: SharedHashTable, kept: bytearray, faults: list[str], locking: bool, counts: bool
 ) -> tuple[int, int]:
     all_records = 0
     all_units = 0
     for stripe in range(table.stripe_mask + 1):
         stripe_at = table.stripes_at + stripe * _LINE
         if locking:
-            table.acquire(stripe)
+            table.lock_stripe(stripe)
         try:
             records = 0
             units = 0
@@ -202,15 +204,15 @@ def _examine_stripes(
 
 
 def _examine_chain(
-    table: Table, bucket: int, kept: bytearray, faults: list[str]
+    table: SharedHashTable, bucket: int, kept: bytearray, faults: list[str]
 ) -> tuple[int, int]:
     records = 0
     units = 0
     steps = 0
     keys = set()
-    at = table.slabs.follow(table.bucket_at(bucket))
+    at = table.slabs.follow_link(table.bucket_at(bucket))
     while at != 0:
-        if not table.sound(at, bucket):
+        if not table.is_valid_record(at, bucket):
             faults.append(f"bucket {bucket}: the record at {at} is damaged")
             break
         if steps > _MAX_CHAIN:  # a valid record is only in its own bucket, so this is a cycle
@@ -224,22 +226,24 @@ def _examine_chain(
         keys.add(key)
         records += 1
         units += table.arena.u32(at + _UNITS)
-        at = table.slabs.follow(at + _NEXT)
+        at = table.slabs.follow_link(at + _NEXT)
     return records, units
 
 
-def _examine_lists(table: Table, kept: bytearray, faults: list[str], locking: bool) -> int:
+def _examine_lists(
+    table: SharedHashTable, kept: bytearray, faults: list[str], locking: bool
+) -> int:
     slabs = table.slabs
     arena = table.arena
     free = 0
     for size_class in range(_CLASSES):
-        size = slabs.size_of(size_class)
+        size = slabs.class_slot_size(size_class)
         for free_list in range(_LISTS):
-            lock_at = slabs.lock_of(size_class, free_list)
+            lock_at = slabs.lock_offset(size_class, free_list)
             if locking:
-                slabs.acquire(size_class, free_list)
+                slabs.lock_free_list(size_class, free_list)
             try:
-                at = slabs.follow(lock_at + _BESIDE)
+                at = slabs.follow_link(lock_at + _AFTER_LOCK)
                 while at != 0:
                     if slabs.slot_size(at) != size or arena.u32(at + _STATE) != _FREE:
                         faults.append(f"a free list of {size} leads to {at}, which is not free")
@@ -249,14 +253,14 @@ def _examine_lists(table: Table, kept: bytearray, faults: list[str], locking: bo
                         break
                     kept[at >> 5] = 2
                     free += 1
-                    at = slabs.follow(at + _NEXT)
+                    at = slabs.follow_link(at + _NEXT)
             finally:
                 if locking:
                     arena.unlock(lock_at)
     return free
 
 
-def _examine_pages(table: Table, kept: bytearray, locking: bool) -> tuple[int, int]:
+def _examine_pages(table: SharedHashTable, kept: bytearray, locking: bool) -> tuple[int, int]:
     """Return the total number of slots and the number in neither a chain nor a free list.
 
     With concurrent writers a slot may have moved during the check, so each suspect is checked
@@ -269,12 +273,12 @@ def _examine_pages(table: Table, kept: bytearray, locking: bool) -> tuple[int, i
         size_class = slabs.page_class(page)
         if size_class < 0:
             continue
-        size = slabs.size_of(size_class)
+        size = slabs.class_slot_size(size_class)
         at = slabs.pages_at + page * _PAGE
         end = at + _PAGE
         while at + size <= end:
             slots += 1
-            if not kept[at >> 5] and not (locking and _moved(table, at)):
+            if not kept[at >> 5] and not (locking and _has_moved(table, at)):
                 leaked += 1
             at += size
     return slots, leaked

@@ -11,52 +11,54 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from proxy.errors import ShmError
 from proxy.shm import layout
-from proxy.shm.arena import Arena, fold
+from proxy.shm.arena import Arena, hash64
 
 KIND = b"rows"
 LAYOUT = "list: lock generation | 2 halves: length checksum bytes; rows: count, then length + bytes"
-NONE = 0xFFFFFFFF  # length value that encodes NULL
+NULL_LENGTH = 0xFFFFFFFF  # length value that encodes NULL
 
 _LISTS_AT = layout.HEADER_BYTES
-_GENERATION = layout.BESIDE_LOCK
+_GENERATION = layout.AFTER_LOCK
 _HALF_HEAD = 16
 
 Row = Sequence[bytes | None]
 Rows = Sequence[Row]
 
 
-class RowPage:
-    """A fixed number of database row lists in shared memory, each of at most `room` bytes."""
+class SharedRowLists:
+    """A fixed number of database row lists in shared memory, each of at most `max_list_bytes`
+    bytes.
+    """
 
-    def __init__(self, arena: Arena, lists: int, room: int) -> None:
+    def __init__(self, arena: Arena, list_count: int, max_list_bytes: int) -> None:
         self.arena = arena
-        self.lists = lists
-        self.room = room
+        self.list_count = list_count
+        self.max_list_bytes = max_list_bytes
 
     @staticmethod
-    def create(path: str | None, lists: int, room: int) -> RowPage:
+    def create(path: str | None, lists: int, room: int) -> SharedRowLists:
         """Create the file with `lists` empty lists of `room` bytes each."""
         room = (room + 63) & ~63
-        size = _LISTS_AT + lists * (layout.LINE + 2 * (_HALF_HEAD + room))
+        size = _LISTS_AT + lists * (layout.CACHE_LINE_BYTES + 2 * (_HALF_HEAD + room))
         arena = layout.allocate(path, size)
-        page = RowPage(arena, lists, room)
+        page = SharedRowLists(arena, lists, room)
         page._make_locks()
-        layout.write(arena, KIND, LAYOUT, (lists, room))
+        layout.write_header(arena, KIND, LAYOUT, (lists, room))
         return page
 
     @staticmethod
-    def attach(path: str) -> RowPage:
+    def attach(path: str) -> SharedRowLists:
         """Open an existing file exclusively and reinitialise its locks."""
-        page = RowPage.over(Arena.own(path))
+        page = SharedRowLists.from_arena(Arena.open_exclusive(path))
         page._make_locks()
         return page
 
     @staticmethod
-    def over(arena: Arena) -> RowPage:
+    def from_arena(arena: Arena) -> SharedRowLists:
         """Return the row lists in an existing mapping, without modifying it."""
-        geometry = layout.read(arena, KIND, LAYOUT).geometry
-        page = RowPage(arena, geometry[0], geometry[1])
-        layout.refuse_if(arena, page._list_at(page.lists) != arena.size)
+        geometry = layout.read_header(arena, KIND, LAYOUT).geometry
+        page = SharedRowLists(arena, geometry[0], geometry[1])
+        layout.reject_header_if(arena, page._list_at(page.list_count) != arena.size)
         return page
 
     def generation(self, number: int) -> int:
@@ -65,23 +67,24 @@ class RowPage:
 
     def publish(self, number: int, rows: Rows) -> None:
         """Replace a list. If the rows do not fit, raise ShmError and keep the old list."""
-        self.publish_packed(number, pack(rows))
+        self.publish_packed(number, pack_rows(rows))
 
     def publish_packed(self, number: int, data: bytes) -> None:
-        """Replace a list with rows that `pack` has already encoded."""
-        if len(data) > self.room:
+        """Replace a list with rows that `pack_rows` has already encoded."""
+        if len(data) > self.max_list_bytes:
             raise ShmError(
-                f"{self.arena.path}: a list of {len(data)} bytes exceeds the limit of {self.room}"
+                f"{self.arena.path}: a list of {len(data)} bytes exceeds the limit of "
+                f"{self.max_list_bytes}"
             )
         at = self._list_at(number)
         if self.arena.lock(at):
-            self.arena.adopt(at)  # no repair needed: the generation is stored last
+            self.arena.mark_consistent(at)  # no repair needed: the generation is stored last
         try:
             generation = self.arena.u32(at + _GENERATION) % 0xFFFF_FFFE + 1
             half = self._half_at(at, generation)
             self.arena.put_u32(half, len(data))
             self.arena.put(half + _HALF_HEAD, data)
-            self.arena.put_u64(half + 8, fold(data, generation))
+            self.arena.put_u64(half + 8, hash64(data, generation))
             self.arena.put_u32(at + _GENERATION, generation)  # commit point
         finally:
             self.arena.unlock(at)
@@ -89,20 +92,20 @@ class RowPage:
     def read(self, number: int) -> tuple[int, list[list[bytes | None]]] | None:
         """Return a list's generation and rows, or None if it is changing or corrupt."""
         found = self.read_packed(number)
-        return None if found is None else (found[0], list(unpacked(found[1])))
+        return None if found is None else (found[0], list(unpack_rows(found[1])))
 
     def read_packed(self, number: int) -> tuple[int, bytes] | None:
         """Return a list's generation and encoded rows, or None if it is changing or corrupt."""
         at = self._list_at(number)
         generation = self.arena.u32(at + _GENERATION)
         if generation == 0:
-            return 0, pack([])
+            return 0, pack_rows([])
         half = self._half_at(at, generation)
         length = self.arena.u32(half)
-        if length > self.room:
+        if length > self.max_list_bytes:
             return None
         data = self.arena.copy(half + _HALF_HEAD, length)
-        whole = fold(data, generation) == self.arena.u64(half + 8)
+        whole = hash64(data, generation) == self.arena.u64(half + 8)
         if not whole or self.arena.u32(at + _GENERATION) != generation:
             return None
         return generation, data
@@ -112,36 +115,38 @@ class RowPage:
         self.arena.close()
 
     def _make_locks(self) -> None:
-        for number in range(self.lists):
-            self.arena.make_lock(self._list_at(number))
+        for number in range(self.list_count):
+            self.arena.init_lock(self._list_at(number))
 
     def _list_at(self, number: int) -> int:
-        if not 0 <= number <= self.lists:
+        if not 0 <= number <= self.list_count:
             raise ShmError(f"there is no list {number}")
-        return _LISTS_AT + number * (layout.LINE + 2 * (_HALF_HEAD + self.room))
+        return _LISTS_AT + number * (
+            layout.CACHE_LINE_BYTES + 2 * (_HALF_HEAD + self.max_list_bytes)
+        )
 
     def _half_at(self, at: int, generation: int) -> int:
-        return at + layout.LINE + generation % 2 * (_HALF_HEAD + self.room)
+        return at + layout.CACHE_LINE_BYTES + generation % 2 * (_HALF_HEAD + self.max_list_bytes)
 
 
-def pack(rows: Rows) -> bytes:
+def pack_rows(rows: Rows) -> bytes:
     """Encode rows as bytes, preceded by the row count."""
-    return len(rows).to_bytes(4, "little") + packed(rows)
+    return len(rows).to_bytes(4, "little") + pack_row_chunk(rows)
 
 
-def packed(rows: Iterable[Row]) -> bytes:
-    """Encode rows as bytes without the row count, as a piece of the `pack` format."""
+def pack_row_chunk(rows: Iterable[Row]) -> bytes:
+    """Encode rows as bytes without the row count, as a piece of the `pack_rows` format."""
     pieces = []
     for row in rows:
         pieces.append(len(row).to_bytes(4, "little"))
         for value in row:
-            length = NONE if value is None else len(value)
+            length = NULL_LENGTH if value is None else len(value)
             pieces += (length.to_bytes(4, "little"), value or b"")
     return b"".join(pieces)
 
 
-def unpacked(data: bytes) -> Iterator[list[bytes | None]]:
-    """Yield the rows from data that `pack` encoded."""
+def unpack_rows(data: bytes) -> Iterator[list[bytes | None]]:
+    """Yield the rows from data that `pack_rows` encoded."""
     words = memoryview(data)
     at = 4
     for _ in range(int.from_bytes(words[:4], "little")):
@@ -151,7 +156,7 @@ def unpacked(data: bytes) -> Iterator[list[bytes | None]]:
         for _ in range(fields):
             length = int.from_bytes(words[at : at + 4], "little")
             at += 4
-            if length == NONE:
+            if length == NULL_LENGTH:
                 row.append(None)
             else:
                 row.append(data[at : at + length])

@@ -6,23 +6,25 @@ from typing import Final
 
 from proxy.shm.attach import FileTable
 
-NEIGHBOURS: Final = 8  # records sampled to choose one for eviction
-EVER: Final = 0xFFFF_FFFF_FFFF_FFFF
+EVICTION_SAMPLE_SIZE: Final = 8  # records sampled to choose one for eviction
+MAX_TIMESTAMP: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 
-class ScriptRecords(FileTable):
+class ScriptRecordStore(FileTable):
     """Shared storage of a script table. Units count records with a value; expiry is in Unix ms."""
 
     KIND = b"script"
-    BYTES = 300  # larger records reduce the capacity
+    BYTES_PER_RECORD = 300  # larger records reduce the capacity
 
-    def make_room(self, key: bytes) -> bool:
+    def evict_one(self, key: bytes) -> bool:
         """Evict the record near `key` that expires soonest; return False if none was evicted."""
-        keys, _ = self.due(EVER, self.hash_of(key) & self.bucket_mask, NEIGHBOURS)
+        keys, _ = self.scan_expired(
+            MAX_TIMESTAMP, self.hash_of(key) & self.bucket_mask, EVICTION_SAMPLE_SIZE
+        )
         if not keys:
-            keys, _ = self.due(EVER, 0, NEIGHBOURS)
+            keys, _ = self.scan_expired(MAX_TIMESTAMP, 0, EVICTION_SAMPLE_SIZE)
         if not keys:
             return False
         soonest = min(keys, key=self.expires_at)
-        stamp = self.snapshot(soonest)[1]
+        stamp = self.read_with_stamp(soonest)[1]
         return stamp != 0 and self.commit(soonest, stamp, None, 0, 0)

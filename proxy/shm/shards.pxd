@@ -8,7 +8,7 @@ cdef uint32_t _MASK
 
 
 @cython.final
-cdef class Shards:
+cdef class ShardTable:
     cdef readonly Arena arena
 
     cpdef int owner(self, uint32_t call_id_hash) except -1

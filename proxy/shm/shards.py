@@ -18,50 +18,50 @@ _SHARDS_AT = layout.HEADER_BYTES
 _MASK = SHARDS - 1
 
 
-class Shards:
+class ShardTable:
     """The table that maps Call-ID hashes to workers. The supervisor writes it; workers read."""
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
 
     @staticmethod
-    def create(path: str | None, workers: int) -> Shards:
+    def create(path: str | None, workers: int) -> ShardTable:
         """Create a table that distributes the shards over workers 0 to `workers` - 1."""
         size = _SHARDS_AT + 2 * SHARDS
         arena = layout.allocate(path, size)
-        layout.write(arena, KIND, LAYOUT, (SHARDS,))
-        shards = Shards(arena)
-        shards.spread(list(range(workers)))
+        layout.write_header(arena, KIND, LAYOUT, (SHARDS,))
+        shards = ShardTable(arena)
+        shards.distribute(list(range(workers)))
         return shards
 
     @staticmethod
-    def over(arena: Arena) -> Shards:
+    def from_arena(arena: Arena) -> ShardTable:
         """Return the shard table in an existing mapping, without modifying it."""
-        header = layout.read(arena, KIND, LAYOUT)
-        layout.refuse_if(
+        header = layout.read_header(arena, KIND, LAYOUT)
+        layout.reject_header_if(
             arena, header.geometry[0] != SHARDS or arena.size < _SHARDS_AT + 2 * SHARDS
         )
-        return Shards(arena)
+        return ShardTable(arena)
 
     def owner(self, call_id_hash: int) -> int:
         """Return the index of the worker that owns a Call-ID hash."""
         return self.arena.u16(_SHARDS_AT + 2 * (call_id_hash & _MASK))
 
-    def move(self, shard: int, worker: int) -> None:
+    def assign_shard(self, shard: int, worker: int) -> None:
         """Assign one shard to a worker."""
         if not 0 <= shard < SHARDS:
             raise ShmError(f"there is no shard {shard}")
         self.arena.put_u16(_SHARDS_AT + 2 * shard, worker)
 
-    def spread(self, workers: list[int]) -> None:
+    def distribute(self, workers: list[int]) -> None:
         """Distribute all shards round-robin over these workers."""
         for shard in range(SHARDS):
-            self.move(shard, workers[shard % len(workers)])
+            self.assign_shard(shard, workers[shard % len(workers)])
 
-    def copy(self) -> Shards:
+    def copy(self) -> ShardTable:
         """Return a private copy of the current table."""
-        copied = Shards.create(None, 1)
-        copied.spread([self.owner(shard) for shard in range(SHARDS)])
+        copied = ShardTable.create(None, 1)
+        copied.distribute([self.owner(shard) for shard in range(SHARDS)])
         return copied
 
     @property

@@ -53,29 +53,31 @@ from proxy.errors import ShmError, TableFull
 from proxy.shm import layout
 from proxy.shm.arena import BUSY, LOCKED, OWNER_DIED, Arena
 
-_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
+_MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _NEXT = layout.NEXT
 _STATE = layout.STATE
 _HASH = layout.HASH
 _GENERATION = layout.GENERATION
 _FREE = layout.FREE
 _CLAIMED = layout.CLAIMED
-_LISTS = layout.LISTS
+_LISTS = layout.FREE_LISTS_PER_CLASS
 _PAGE = layout.PAGE_BYTES
-_LINE = layout.LINE
-_BESIDE = layout.BESIDE_LOCK
+_LINE = layout.CACHE_LINE_BYTES
+_AFTER_LOCK = layout.AFTER_LOCK
 _CLASSES = len(layout.SLOT_SIZES)
 _MAX_UNITS = _PAGE >> 5
-_GIVE_TRIES = 200
+_FREE_LOCK_ATTEMPTS = 200
 _IS_BUSY = 2  # sentinel: never a valid slot offset
 _WAIT = 1
 _GROW = 2
-_LAST = 4  # flag: may take the last slot of a list
+_ALLOW_LAST = 4  # flag: may take the last slot of a list
 _LOCKED = LOCKED
 _OWNER_DIED = OWNER_DIED
 _BUSY = BUSY
 # The smallest size class that fits each number of 32-byte units.
-_BY_UNITS = bytes(bisect_left(layout.SLOT_SIZES, units << 5) for units in range(_MAX_UNITS + 1))
+_CLASS_BY_UNITS = bytes(
+    bisect_left(layout.SLOT_SIZES, units << 5) for units in range(_MAX_UNITS + 1)
+)
 
 
 def page_entry(size_class: int, free_list: int) -> int:
@@ -84,7 +86,7 @@ def page_entry(size_class: int, free_list: int) -> int:
     return 0x5A000000 | check << 16 | free_list << 8 | (size_class + 1)
 
 
-class Slabs:
+class SlabAllocator:
     """The slab allocator of one shared table: its pages, page table and free lists."""
 
     def __init__(
@@ -95,10 +97,10 @@ class Slabs:
         self.table_at = table_at
         self.pages_at = pages_at
         self.page_count = page_count
-        self.hint_at = layout.OWN_WORDS
-        self.first_generation_at = layout.OWN_WORDS + 4
-        self.repairs_at = layout.OWN_WORDS + 16
-        self.by_units = _BY_UNITS
+        self.hint_at = layout.KIND_WORDS_AT
+        self.first_generation_at = layout.KIND_WORDS_AT + 4
+        self.repairs_at = layout.KIND_WORDS_AT + 16
+        self.class_by_units = _CLASS_BY_UNITS
 
     def page_class(self, page: int) -> int:
         """Return the size class of a page, or -1 if the page is unassigned."""
@@ -109,7 +111,7 @@ class Slabs:
             return -1
         return size_class if entry == page_entry(size_class, free_list) else -1
 
-    def size_of(self, size_class: int) -> int:
+    def class_slot_size(self, size_class: int) -> int:
         """Return the slot size of a size class, computed rather than read from SLOT_SIZES."""
         size = 5 + ((size_class - 1) & 3)
         return size << (5 + ((size_class - 1) >> 2))
@@ -124,18 +126,18 @@ class Slabs:
         size_class = self.page_class(page)
         if size_class < 0:
             return 0
-        size = self.size_of(size_class)
+        size = self.class_slot_size(size_class)
         offset = (at - self.pages_at) % _PAGE
         if offset % size != 0 or offset + size > _PAGE:
             return 0
         return size
 
-    def follow(self, link_at: int) -> int:
+    def follow_link(self, link_at: int) -> int:
         """Return the file offset that the reference at `link_at` points to; 0 for none."""
         at = self.arena.u32(link_at)
         return at << 5
 
-    def take(self, size: int, hash32: int, replaces: int) -> int:
+    def allocate_slot(self, size: int, hash32: int, replaces: int) -> int:
         """Allocate a slot of at least `size` bytes and return its offset, or raise TableFull.
 
         `hash32` is the record's key hash. `replaces` is the size of the slot that will be freed in
@@ -144,39 +146,41 @@ class Slabs:
         units = (size + 31) >> 5
         if units > _MAX_UNITS:
             raise ShmError(f"{self.arena.path}: a record of {size} bytes exceeds {_PAGE}")
-        size_class = self.by_units[units]
+        size_class = self.class_by_units[units]
         while size_class < _CLASSES:  # fall back to larger slots
-            how = _LAST if replaces == self.size_of(size_class) else 0
-            at = self._take_class(size_class, hash32, how)
+            how = _ALLOW_LAST if replaces == self.class_slot_size(size_class) else 0
+            at = self._allocate_from_class(size_class, hash32, how)
             if at != 0:
                 return at
             size_class += 1
         raise TableFull(f"{self.arena.path} has no room for a record of {size} bytes")
 
-    def _take_class(self, size_class: int, hash32: int, how: int) -> int:
+    def _allocate_from_class(self, size_class: int, hash32: int, how: int) -> int:
         own = hash32 & (_LISTS - 1)
         busy = False
         # While pages are plentiful, grow each list separately, so that a stalled process blocks
         # only one.
         grow = _GROW if 2 * self.arena.u32(self.hint_at) < self.page_count else 0
         for index in range(_LISTS):
-            at = self._take_list(size_class, (own + index) & (_LISTS - 1), hash32, how | grow)
+            at = self._allocate_from_list(
+                size_class, (own + index) & (_LISTS - 1), hash32, how | grow
+            )
             if at == _IS_BUSY:
                 busy = True
             elif at != 0:
                 return at
             grow = 0
-        at = self._take_list(size_class, own, hash32, how | _WAIT | _GROW)
+        at = self._allocate_from_list(size_class, own, hash32, how | _WAIT | _GROW)
         if at == 0 and busy:
             for index in range(_LISTS):
-                at = self._take_list(size_class, index, hash32, how | _WAIT)
+                at = self._allocate_from_list(size_class, index, hash32, how | _WAIT)
                 if at != 0:
                     break
         return at
 
-    def _take_list(self, size_class: int, free_list: int, hash32: int, how: int) -> int:
+    def _allocate_from_list(self, size_class: int, free_list: int, hash32: int, how: int) -> int:
         """Allocate from one free list; return 0 if it is empty, or `_IS_BUSY` if it is locked."""
-        lock_at = self.lock_of(size_class, free_list)
+        lock_at = self.lock_offset(size_class, free_list)
         if how & _WAIT == 0:
             got = self.arena.try_lock(lock_at)
             if got == _BUSY:
@@ -185,7 +189,7 @@ class Slabs:
             got = _OWNER_DIED if self.arena.lock(lock_at) else _LOCKED
         try:
             if got == _OWNER_DIED:
-                self._take_over(size_class, free_list)
+                self._recover_free_list(size_class, free_list)
             at = self._pop(size_class, free_list, hash32, how)
             while at == 0 and how & _GROW and self._grow(size_class, free_list):
                 at = self._pop(size_class, free_list, hash32, how)
@@ -194,19 +198,22 @@ class Slabs:
         return at
 
     def _pop(self, size_class: int, free_list: int, hash32: int, how: int) -> int:
-        head_at = self.lock_of(size_class, free_list) + _BESIDE
-        at = self.follow(head_at)
+        head_at = self.lock_offset(size_class, free_list) + _AFTER_LOCK
+        at = self.follow_link(head_at)
         if at == 0:
             return 0
-        if self.slot_size(at) != self.size_of(size_class) or self.arena.u32(at + _STATE) != _FREE:
-            self.rebuild(size_class, free_list)
-            at = self.follow(head_at)
+        if (
+            self.slot_size(at) != self.class_slot_size(size_class)
+            or self.arena.u32(at + _STATE) != _FREE
+        ):
+            self.rebuild_free_list(size_class, free_list)
+            at = self.follow_link(head_at)
             if at == 0:
                 return 0
-        if self.arena.u32(at + _NEXT) == 0 and how & _LAST == 0:
+        if self.arena.u32(at + _NEXT) == 0 and how & _ALLOW_LAST == 0:
             return 0
         self.arena.put_u32(at + _HASH, hash32)
-        self.arena.put_u32(at + _GENERATION, (self.arena.u32(at + _GENERATION) + 1) & _LOW)
+        self.arena.put_u32(at + _GENERATION, (self.arena.u32(at + _GENERATION) + 1) & _MASK32)
         self.arena.put_u32(at + _STATE, _CLAIMED)
         self.arena.put_u32(head_at, self.arena.u32(at + _NEXT))
         return at
@@ -214,7 +221,7 @@ class Slabs:
     def _grow(self, size_class: int, free_list: int) -> bool:
         """Add a page to a free list whose lock is held; return False if no page is left."""
         page = self.arena.u32(self.hint_at)
-        while page < self.page_count and not self.arena.swap_u32(
+        while page < self.page_count and not self.arena.compare_swap_u32(
             self.table_at + 4 * page, 0, page_entry(size_class, free_list)
         ):
             page += 1
@@ -222,10 +229,10 @@ class Slabs:
             self.arena.put_u32(self.hint_at, page)
             return False
         self.arena.put_u32(self.hint_at, page + 1)
-        size = self.size_of(size_class)
+        size = self.class_slot_size(size_class)
         slots = _PAGE // size
         first = self.pages_at + page * _PAGE
-        head_at = self.lock_of(size_class, free_list) + _BESIDE
+        head_at = self.lock_offset(size_class, free_list) + _AFTER_LOCK
         generation = self.arena.u32(self.first_generation_at)
         for index in range(slots):
             at = first + index * size
@@ -256,30 +263,30 @@ class Slabs:
 
     def _release_list(self, size_class: int, free_list: int) -> int:
         entry = page_entry(size_class, free_list)
-        lock_at = self.lock_of(size_class, free_list)
+        lock_at = self.lock_offset(size_class, free_list)
         released = 0
         got = self.arena.try_lock(lock_at)
         if got == _BUSY:
             return 0
         try:
             if got == _OWNER_DIED:
-                self._take_over(size_class, free_list)
+                self._recover_free_list(size_class, free_list)
             for page in range(self.page_count):
-                if self.arena.u32(self.table_at + 4 * page) == entry and self.release(page):
+                if self.arena.u32(self.table_at + 4 * page) == entry and self.release_page(page):
                     released += 1
             if released:
-                self.rebuild(size_class, free_list)
+                self.rebuild_free_list(size_class, free_list)
         finally:
             self.arena.unlock(lock_at)
         return released
 
-    def release(self, page: int) -> bool:
+    def release_page(self, page: int) -> bool:
         """Unassign a page if all its slots are free; return True if it was released.
 
         The caller holds the lock of the page's free list and rebuilds the list afterwards. After a
         crash in between, the list is rebuilt from the slot states and the page is intact.
         """
-        size = self.size_of(self.page_class(page))
+        size = self.class_slot_size(self.page_class(page))
         first = self.pages_at + page * _PAGE
         generation = self.arena.u32(self.first_generation_at)
         at = first
@@ -297,35 +304,35 @@ class Slabs:
             self.arena.put_u32(self.hint_at, page)
         return True
 
-    def give(self, at: int) -> bool:
+    def free_slot(self, at: int) -> bool:
         """Free a slot. Return False if its list stays locked; the scavenger then frees it later."""
         page = (at - self.pages_at) // _PAGE
         entry = self.arena.u32(self.table_at + 4 * page)
         size_class = (entry & 0xFF) - 1
         free_list = entry >> 8 & 0xFF
-        lock_at = self.lock_of(size_class, free_list)
+        lock_at = self.lock_offset(size_class, free_list)
         got = self.arena.try_lock(lock_at)
         tries = 0
         while got == _BUSY:
-            if tries == _GIVE_TRIES:
+            if tries == _FREE_LOCK_ATTEMPTS:
                 return False
             tries += 1
             got = self.arena.try_lock(lock_at)
         try:
             if got == _OWNER_DIED:
-                self._take_over(size_class, free_list)
+                self._recover_free_list(size_class, free_list)
             if self.arena.u32(at + _STATE) != _FREE:
-                self.arena.put_u32(at + _NEXT, self.arena.u32(lock_at + _BESIDE))
+                self.arena.put_u32(at + _NEXT, self.arena.u32(lock_at + _AFTER_LOCK))
                 self.arena.put_u32(at + _STATE, _FREE)
-                self.arena.put_u32(lock_at + _BESIDE, at >> 5)
+                self.arena.put_u32(lock_at + _AFTER_LOCK, at >> 5)
         finally:
             self.arena.unlock(lock_at)
         return True
 
-    def rebuild(self, size_class: int, free_list: int) -> int:
+    def rebuild_free_list(self, size_class: int, free_list: int) -> int:
         """Rebuild a free list from the slot states. The lock must be held, or the table unused."""
         entry = page_entry(size_class, free_list)
-        size = self.size_of(size_class)
+        size = self.class_slot_size(size_class)
         head = 0
         for page in range(self.page_count):
             if self.arena.u32(self.table_at + 4 * page) != entry:
@@ -337,34 +344,34 @@ class Slabs:
                     self.arena.put_u32(at + _NEXT, head >> 5)
                     head = at
                 at += size
-        self.arena.put_u32(self.lock_of(size_class, free_list) + _BESIDE, head >> 5)
+        self.arena.put_u32(self.lock_offset(size_class, free_list) + _AFTER_LOCK, head >> 5)
         return 0
 
-    def _take_over(self, size_class: int, free_list: int) -> int:
-        self.rebuild(size_class, free_list)
-        self.arena.adopt(self.lock_of(size_class, free_list))
+    def _recover_free_list(self, size_class: int, free_list: int) -> int:
+        self.rebuild_free_list(size_class, free_list)
+        self.arena.mark_consistent(self.lock_offset(size_class, free_list))
         self.arena.add_u64(self.repairs_at, 1)
         return 0
 
-    def lock_of(self, size_class: int, free_list: int) -> int:
+    def lock_offset(self, size_class: int, free_list: int) -> int:
         """Return the offset of a free list's lock. The list head follows the lock."""
         return self.lists_at + (size_class * _LISTS + free_list) * _LINE
 
-    def acquire(self, size_class: int, free_list: int) -> int:
+    def lock_free_list(self, size_class: int, free_list: int) -> int:
         """Lock a free list, rebuilding it if the previous holder died. May raise LockTimeout."""
-        if self.arena.lock(self.lock_of(size_class, free_list)):
-            self._take_over(size_class, free_list)
+        if self.arena.lock(self.lock_offset(size_class, free_list)):
+            self._recover_free_list(size_class, free_list)
         return 0
 
-    def mend(self, size_class: int, free_list: int) -> bool:
+    def recover_if_abandoned(self, size_class: int, free_list: int) -> bool:
         """Rebuild a free list if its lock holder died, without blocking; True if rebuilt."""
-        lock_at = self.lock_of(size_class, free_list)
+        lock_at = self.lock_offset(size_class, free_list)
         got = self.arena.try_lock(lock_at)
         if got == _BUSY:
             return False
         try:
             if got == _OWNER_DIED:
-                self._take_over(size_class, free_list)
+                self._recover_free_list(size_class, free_list)
         finally:
             self.arena.unlock(lock_at)
         return got == _OWNER_DIED

@@ -20,30 +20,30 @@ from proxy.shm.arena import Arena
 KIND = b"sources"
 LAYOUT = "sets of 4: source u64, unit u32 count u32, ban u48 ms and u16 of its source, u64 0"
 
-GO_ON = 0
-OVER = 1  # the source has just exceeded the limit; the caller decides on a ban
+ALLOWED = 0
+OVER_LIMIT = 1  # the source has just exceeded the limit; the caller decides on a ban
 BANNED = 2
-DISPLACED = 4  # flag: another active source was evicted
+EVICTED_OTHER = 4  # flag: another active source was evicted
 
-_GO_ON = GO_ON
-_OVER = OVER
+_ALLOWED = ALLOWED
+_OVER_LIMIT = OVER_LIMIT
 _BANNED = BANNED
-_DISPLACED = DISPLACED
+_EVICTED_OTHER = EVICTED_OTHER
 _WAYS = 4
-_PLACE = 32
-_SET = _WAYS * _PLACE
+_SLOT_BYTES = 32
+_SET = _WAYS * _SLOT_BYTES
 _SETS_AT = layout.HEADER_BYTES
 _COUNT = 8
 _BAN = 16
-_LOW = 0xFFFFFFFF
+_MASK32 = 0xFFFFFFFF
 _TAG = 0xFFFF
 _TRIES = 16
-_SPREAD = 0x9E3779B97F4A7C15
-_WORD = 0xFFFFFFFFFFFFFFFF
-_BAN_WORTH = 1 << 32
+_HASH_MULTIPLIER = 0x9E3779B97F4A7C15
+_MASK64 = 0xFFFFFFFFFFFFFFFF
+_BAN_EVICTION_COST = 1 << 32
 
 
-class Sources:
+class FloodSourceTable:
     """The shared table of datagram counts and bans per source address.
 
     Times are monotonic ms. A source may send `density` datagrams per `unit` ms.
@@ -59,7 +59,7 @@ class Sources:
     @staticmethod
     def create(
         path: str | None, capacity: int, *, unit: int, density: int, seed: int = 0
-    ) -> Sources:
+    ) -> FloodSourceTable:
         """Create an empty table for `capacity` sources, rounded up to a power of two."""
         if capacity < 1 or unit < 1 or density < 1:
             raise ShmError("a table of sources needs room for one, a unit and a density")
@@ -68,23 +68,23 @@ class Sources:
             sets *= 2
         size = _SETS_AT + sets * _SET
         arena = layout.allocate(path, size)
-        layout.write(arena, KIND, LAYOUT, (sets, unit, density), seed=seed)
-        return Sources(arena, sets, seed, unit, density)
+        layout.write_header(arena, KIND, LAYOUT, (sets, unit, density), seed=seed)
+        return FloodSourceTable(arena, sets, seed, unit, density)
 
     @staticmethod
-    def over(arena: Arena) -> Sources:
+    def from_arena(arena: Arena) -> FloodSourceTable:
         """Return the source table in an existing mapping, without modifying it."""
-        header = layout.read(arena, KIND, LAYOUT)
+        header = layout.read_header(arena, KIND, LAYOUT)
         sets, unit, density = header.geometry[:3]
-        layout.refuse_if(
+        layout.reject_header_if(
             arena, _SETS_AT + sets * _SET != arena.size or unit < 1 or sets & (sets - 1) != 0
         )
-        return Sources(arena, sets, header.seed, unit, density)
+        return FloodSourceTable(arena, sets, header.seed, unit, density)
 
-    def note(self, source: int, now_ms: int) -> int:
-        """Count a datagram from `source`; return `GO_ON`, `OVER` or BANNED.
+    def count_datagram(self, source: int, now_ms: int) -> int:
+        """Count a datagram from `source`; return `ALLOWED`, `OVER_LIMIT` or BANNED.
 
-        The flag `DISPLACED` is added if another source was evicted.
+        The flag `EVICTED_OTHER` is added if another source was evicted.
         """
         first = self._set_of(source)
         at = first
@@ -92,47 +92,51 @@ class Sources:
             if self.arena.u64(at) == source:
                 if self._is_banned(at, source, now_ms):
                     return _BANNED
-                return _OVER if self._add(at, now_ms // self.unit) == self.density + 1 else _GO_ON
-            at += _PLACE
-        return self._enter(first, source, now_ms)
+                return (
+                    _OVER_LIMIT
+                    if self._add(at, now_ms // self.unit) == self.density + 1
+                    else _ALLOWED
+                )
+            at += _SLOT_BYTES
+        return self._insert_source(first, source, now_ms)
 
-    def _enter(self, first: int, source: int, now_ms: int) -> int:
-        unit = (now_ms // self.unit) & _LOW
-        least = _WORD
+    def _insert_source(self, first: int, source: int, now_ms: int) -> int:
+        unit = (now_ms // self.unit) & _MASK32
+        least = _MASK64
         at = chosen = first
         for _ in range(_WAYS):
-            worth = self._worth(at, unit, now_ms)
+            worth = self._eviction_cost(at, unit, now_ms)
             if worth < least:
                 least = worth
                 chosen = at
-            at += _PLACE
+            at += _SLOT_BYTES
         ban = self.arena.u64(chosen + _BAN)
         old = self.arena.u64(chosen)
         if old != source:  # otherwise another process just added it and may have banned it
-            self.arena.swap_u64(chosen + _BAN, ban, 0)  # keeps a newer ban
+            self.arena.compare_swap_u64(chosen + _BAN, ban, 0)  # keeps a newer ban
             self.arena.put_u64(chosen + _COUNT, 0)
-        if self.arena.swap_u64(chosen, old, source):
+        if self.arena.compare_swap_u64(chosen, old, source):
             self._add(chosen, unit)
-        return _GO_ON if least == 0 else _DISPLACED
+        return _ALLOWED if least == 0 else _EVICTED_OTHER
 
-    def _worth(self, at: int, unit: int, now_ms: int) -> int:
+    def _eviction_cost(self, at: int, unit: int, now_ms: int) -> int:
         """Return a slot's eviction cost: 0 if stale, else its count, or more for an active ban."""
         source = self.arena.u64(at)
         if source == 0:
             return 0
         if self._is_banned(at, source, now_ms):
-            return _BAN_WORTH + (self.arena.u64(at + _BAN) >> 16)
+            return _BAN_EVICTION_COST + (self.arena.u64(at + _BAN) >> 16)
         word = self.arena.u64(at + _COUNT)
-        return word & _LOW if word >> 32 == unit else 0
+        return word & _MASK32 if word >> 32 == unit else 0
 
     def _add(self, at: int, unit: int) -> int:
         """Increment a slot's count for this time unit and return it; 0 on heavy contention."""
-        unit &= _LOW
+        unit &= _MASK32
         for _ in range(_TRIES):
             word = self.arena.u64(at + _COUNT)
             changed = word + 1 if word >> 32 == unit else unit << 32 | 1
-            if self.arena.swap_u64(at + _COUNT, word, changed):
-                return changed & _LOW
+            if self.arena.compare_swap_u64(at + _COUNT, word, changed):
+                return changed & _MASK32
         return 0
 
     def _is_banned(self, at: int, source: int, now_ms: int) -> bool:
@@ -140,48 +144,48 @@ class Sources:
         return ban != 0 and ban & _TAG == self._tag(source) and now_ms < ban >> 16
 
     def _set_of(self, source: int) -> int:
-        mixed = ((source ^ self.seed) * _SPREAD) & _WORD
+        mixed = ((source ^ self.seed) * _HASH_MULTIPLIER) & _MASK64
         return _SETS_AT + ((mixed >> 32) & (self.sets - 1)) * _SET
 
     def _tag(self, source: int) -> int:
         """Return the 16-bit hash that ties a ban to its source, because slots are reused."""
-        return ((((source ^ self.seed) * _SPREAD) & _WORD) >> 8) & _TAG
+        return ((((source ^ self.seed) * _HASH_MULTIPLIER) & _MASK64) >> 8) & _TAG
 
-    def _place_of(self, source: int) -> int:
+    def _find_slot(self, source: int) -> int:
         at = self._set_of(source)
         for _ in range(_WAYS):
             if self.arena.u64(at) == source:
                 return at
-            at += _PLACE
+            at += _SLOT_BYTES
         return 0
 
     def ban(self, source: int, until_ms: int) -> bool:
         """Ban a source that is in the table; return False if it has been evicted meanwhile."""
-        at = self._place_of(source)
+        at = self._find_slot(source)
         if at:
             self.arena.put_u64(at + _BAN, until_ms << 16 | self._tag(source))
             self.arena.put_u64(at + _COUNT, 0)  # so the limit can trigger again in this time unit
         return at != 0
 
-    def keep_out(self, source: int, until_ms: int, now_ms: int) -> bool:
+    def insert_and_ban(self, source: int, until_ms: int, now_ms: int) -> bool:
         """Ban a source, adding it to the table if needed; False if it lost a race for a slot."""
-        if self._place_of(source) == 0:
-            self._enter(self._set_of(source), source, now_ms)
+        if self._find_slot(source) == 0:
+            self._insert_source(self._set_of(source), source, now_ms)
         return self.ban(source, until_ms)
 
-    def lift(self, source: int, now_ms: int) -> bool:
+    def lift_ban(self, source: int, now_ms: int) -> bool:
         """Lift a source's ban and reset its count; return False if it is not banned."""
-        at = self._place_of(source)
+        at = self._find_slot(source)
         if at == 0 or not self._is_banned(at, source, now_ms):
             return False
         self.arena.put_u64(at + _COUNT, 0)
         self.arena.put_u64(at + _BAN, 0)
         return True
 
-    def banned(self, now_ms: int) -> list[tuple[int, int]]:
+    def list_bans(self, now_ms: int) -> list[tuple[int, int]]:
         """Return (source, remaining ms) for every banned source."""
         found = []
-        for at in range(_SETS_AT, _SETS_AT + self.sets * _SET, _PLACE):
+        for at in range(_SETS_AT, _SETS_AT + self.sets * _SET, _SLOT_BYTES):
             source = self.arena.u64(at)
             if source != 0 and self._is_banned(at, source, now_ms):
                 found.append((source, (self.arena.u64(at + _BAN) >> 16) - now_ms))

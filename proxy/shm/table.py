@@ -52,9 +52,9 @@ from __future__ import annotations
 from proxy.errors import TableFull
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.chains import Chains
+from proxy.shm.chains import HashChains
 
-_LOW = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
+_MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _LIVE = layout.LIVE
 _MAX_CHAIN = layout.MAX_CHAIN
 _NEXT = layout.NEXT
@@ -65,51 +65,53 @@ _UNITS = layout.UNITS
 _KEY_LENGTH = layout.KEY_LENGTH
 _EXPIRES_AT = layout.EXPIRES_AT
 _HEADER = layout.SLOT_HEADER
-_LINE = layout.LINE
+_LINE = layout.CACHE_LINE_BYTES
 _PAGE = layout.PAGE_BYTES
 # Offsets in a stripe's cache line, after its lock.
-_EPOCH = layout.BESIDE_LOCK
-_COUNT = layout.BESIDE_LOCK + 4
-_UNITS_SUM = layout.BESIDE_LOCK + 8
+_EPOCH = layout.AFTER_LOCK
+_COUNT = layout.AFTER_LOCK + 4
+_UNITS_SUM = layout.AFTER_LOCK + 8
 # Offsets of the table's words in the file header, after the page hint.
-_RECORDS_AT = layout.OWN_WORDS + 8
-_REPAIRS_AT = layout.OWN_WORDS + 16
-_RECOVERED_AT = layout.OWN_WORDS + 24
-_TOUCHED_AT = layout.OWN_WORDS + 32
+_RECORDS_AT = layout.KIND_WORDS_AT + 8
+_REPAIRS_AT = layout.KIND_WORDS_AT + 16
+_RECOVERED_AT = layout.KIND_WORDS_AT + 24
+_TOUCHED_AT = layout.KIND_WORDS_AT + 32
 _BROKEN = 1  # sentinel: never a valid slot offset
 _RETRIES = 100
-_WARMED = 7 * _LINE  # bytes prefetched per record; enough for most
-_AHEAD = 32  # buckets prefetched together
+_PREFETCH_BYTES = 7 * _LINE  # bytes prefetched per record; enough for most
+_PREFETCH_BUCKETS = 32  # buckets prefetched together
 
 
-class Table(Chains):
+class SharedHashTable(HashChains):
     """A crash-safe hash table in shared memory that maps byte keys to byte payloads."""
 
     KIND = b"table"
 
     def __init__(self, arena: Arena, geometry: tuple[int, ...], seed: int) -> None:
         super().__init__(arena, geometry, seed)
-        self.loaded: layout.Loaded | None = None
+        self.recovery_result: layout.RecoveryResult | None = None
         self.scavenge_cursor = 0
-        self.committed = 0  # stamp of the record written by the last commit
-        self.seen = 0  # stamp of the record returned by the last `read`
+        self.last_commit_stamp = 0  # stamp of the record written by the last commit
+        self.last_read_stamp = 0  # stamp of the record returned by the last `read`
 
     # -- records ---------------------------------------------------------------------------------
 
-    def snapshot(self, key: bytes) -> tuple[bytes | None, int]:
+    def read_with_stamp(self, key: bytes) -> tuple[bytes | None, int]:
         """Return a key's payload and its record stamp for `commit`, or (None, 0) if absent."""
-        return self.read(key), self.seen
+        return self.read(key), self.last_read_stamp
 
     def read(self, key: bytes) -> bytes | None:
-        """Return a key's payload, or None if absent, and store the record's stamp in `seen`."""
+        """Return a key's payload, or None if absent, and store the record's stamp in
+        `last_read_stamp`.
+        """
         hash32 = self.hash_of(key)
         epoch_at = self.stripe_at(hash32) + _EPOCH
         for _attempt in range(_RETRIES):
             epoch = self.arena.u32(epoch_at)
-            at = self._find(key, hash32)
+            at = self._find_slot(key, hash32)
             if at == 0:
-                if self.arena.unchanged(epoch_at, epoch):
-                    self.seen = 0
+                if self.arena.is_unchanged(epoch_at, epoch):
+                    self.last_read_stamp = 0
                     return None
                 continue
             if at == _BROKEN:
@@ -119,29 +121,29 @@ class Table(Chains):
             if (at - self.slabs.pages_at) % _PAGE + _HEADER + key_length + length > _PAGE:
                 continue
             payload = self.arena.copy(at + _HEADER + key_length, length)
-            self.seen = self._stamp(at)
-            if self.arena.unchanged(epoch_at, epoch):
+            self.last_read_stamp = self._stamp(at)
+            if self.arena.is_unchanged(epoch_at, epoch):
                 return payload
         return self._read_locked(key, hash32)
 
-    def warm(self, keys: list[bytes]) -> int:
+    def prefetch(self, keys: list[bytes]) -> int:
         """Prefetch the records of `keys` into the CPU cache, without waiting.
 
         Memory last written by another core is slow to read; this lets the loads overlap.
         """
         for key in keys:
             hash32 = self.hash_of(key)
-            self.arena.warm(self.stripe_at(hash32), _LINE)
-            self.arena.warm(self.bucket_at(hash32), 4)
+            self.arena.prefetch(self.stripe_at(hash32), _LINE)
+            self.arena.prefetch(self.bucket_at(hash32), 4)
         for key in keys:
-            self._warm_first(self.hash_of(key))
+            self._prefetch_bucket(self.hash_of(key))
         return 0
 
-    def _warm_first(self, bucket: int) -> int:
+    def _prefetch_bucket(self, bucket: int) -> int:
         """Prefetch the first record of a bucket, which is usually the only one."""
-        at = self.slabs.follow(self.bucket_at(bucket))
-        if at != 0 and at <= self.arena.size - _WARMED:
-            self.arena.warm(at, _WARMED)
+        at = self.slabs.follow_link(self.bucket_at(bucket))
+        if at != 0 and at <= self.arena.size - _PREFETCH_BYTES:
+            self.arena.prefetch(at, _PREFETCH_BYTES)
         return 0
 
     def commit(
@@ -154,7 +156,7 @@ class Table(Chains):
         """
         hash32 = self.hash_of(key)
         stripe_at = self.stripe_at(hash32)
-        self.acquire(hash32 & self.stripe_mask)
+        self.lock_stripe(hash32 & self.stripe_mask)
         try:
             return self._commit_locked(key, hash32, stamp, payload, expires_at, units)
         finally:
@@ -162,7 +164,7 @@ class Table(Chains):
 
     def expires_at(self, key: bytes) -> int:
         """Return a record's expiry time in the unit its writer uses, or 0 if it is absent."""
-        for row in self._rows(self.hash_of(key) & self.bucket_mask, False, 0):
+        for row in self._read_bucket(self.hash_of(key) & self.bucket_mask, False, 0):
             if row[0] == key:
                 expires_at: int = row[2]
                 return expires_at
@@ -176,34 +178,34 @@ class Table(Chains):
         warmed = bucket
         while bucket < end and len(found) < limit:
             if bucket == warmed:
-                while warmed < end and warmed < bucket + _AHEAD:
-                    self._warm_first(warmed)
+                while warmed < end and warmed < bucket + _PREFETCH_BUCKETS:
+                    self._prefetch_bucket(warmed)
                     warmed += 1
-            for row in self._rows(bucket, False, 0):
+            for row in self._read_bucket(bucket, False, 0):
                 found.append((row[0], row[1]))
             bucket += 1
         return found, 0 if bucket > self.bucket_mask else bucket
 
-    def in_bucket(self, bucket: int) -> list[tuple[bytes, bytes]]:
+    def scan_bucket(self, bucket: int) -> list[tuple[bytes, bytes]]:
         """Return (key, payload) for all records in one bucket."""
-        return [(row[0], row[1]) for row in self._rows(bucket, False, 0)]
+        return [(row[0], row[1]) for row in self._read_bucket(bucket, False, 0)]
 
     def scan_stripe(self, stripe: int) -> list[tuple[bytes, bytes]]:
         """Return (key, payload) for all records in a stripe, to handle a whole-stripe change."""
         found: list[tuple[bytes, bytes]] = []
         for bucket in range(stripe, self.bucket_mask + 1, self.stripe_mask + 1):
-            for row in self._rows(bucket, False, 0):
+            for row in self._read_bucket(bucket, False, 0):
                 found.append((row[0], row[1]))
         return found
 
-    def due(self, now: int, cursor: int, limit: int) -> tuple[list[bytes], int]:
+    def scan_expired(self, now: int, cursor: int, limit: int) -> tuple[list[bytes], int]:
         """Return keys that expire at or before `now`, and the next cursor, as `scan` does."""
         found: list[bytes] = []
         bucket = cursor
         end = min(bucket + 64 * limit + 1024, self.bucket_mask + 1)
         while bucket < end and len(found) < limit:
-            if self._may_be_due(bucket, now):
-                for row in self._rows(bucket, True, now):
+            if self._may_have_expired(bucket, now):
+                for row in self._read_bucket(bucket, True, now):
                     found.append(row[0])
             bucket += 1
         return found, 0 if bucket > self.bucket_mask else bucket
@@ -233,7 +235,7 @@ class Table(Chains):
         return self.arena.size
 
     @property
-    def repairs(self) -> int:
+    def repair_count(self) -> int:
         """The number of locks recovered from processes that died holding them."""
         return self.arena.u64(_REPAIRS_AT)
 
@@ -242,7 +244,7 @@ class Table(Chains):
         """The number of slots leaked by crashed writers that the scavenger has freed."""
         return self.arena.u64(_RECOVERED_AT)
 
-    def touch(self, now: int) -> int:
+    def set_legacy_timestamp(self, now: int) -> int:
         """Store the time up to which the table is complete, which only older versions read."""
         self.arena.put_u64(_TOUCHED_AT, now)
         return 0
@@ -258,13 +260,13 @@ class Table(Chains):
     def _read_locked(self, key: bytes, hash32: int) -> bytes | None:
         """Read a record under the stripe lock, after lock-free reads failed or found damage."""
         stripe_at = self.stripe_at(hash32)
-        self.acquire(hash32 & self.stripe_mask)
+        self.lock_stripe(hash32 & self.stripe_mask)
         try:
-            at = self._find_locked(key, hash32)
-            if at != 0 and not self.sound(at, hash32 & self.bucket_mask):
-                self.repair(hash32 & self.stripe_mask)
-                at = self._find_locked(key, hash32)
-            self.seen = self._stamp(at) if at else 0
+            at = self._find_slot_locked(key, hash32)
+            if at != 0 and not self.is_valid_record(at, hash32 & self.bucket_mask):
+                self.repair_stripe(hash32 & self.stripe_mask)
+                at = self._find_slot_locked(key, hash32)
+            self.last_read_stamp = self._stamp(at) if at else 0
             if at == 0:
                 return None
             return self.arena.copy(at + _HEADER + len(key), self.arena.u32(at + _PAYLOAD_LENGTH))
@@ -280,23 +282,23 @@ class Table(Chains):
         expires_at: int,
         units: int,
     ) -> bool:
-        at = self._find_locked(key, hash32)
+        at = self._find_slot_locked(key, hash32)
         link_at = self._link_at
         if at == 0:
             if stamp != 0:
                 return False
             if payload is None:
                 return True
-            self._admit()
-            fresh = self._write(key, hash32, payload, expires_at, units, 0)
+            self._check_capacity()
+            fresh = self._write_slot(key, hash32, payload, expires_at, units, 0)
             link_at = self.bucket_at(hash32)
             self.arena.put_u32(fresh + _NEXT, self.arena.u32(link_at))
             self.arena.put_u32(fresh + _STATE, _LIVE)
             self.arena.put_u32(link_at, fresh >> 5)  # commit point of an insert
-            self.committed = self._stamp(fresh)
+            self.last_commit_stamp = self._stamp(fresh)
             if self.changes is not None:
-                self.changed_at = self.changes.note(self.table_id, key)
-            self._tally(hash32, 1, units)
+                self.last_change_position = self.changes.append_change(self.table_id, key)
+            self._update_counts(hash32, 1, units)
             return True
         if self._stamp(at) != stamp:
             return False
@@ -305,23 +307,23 @@ class Table(Chains):
         if payload is None:
             self.arena.put_u32(link_at, follows)  # commit point of a delete
             if self.changes is not None:
-                self.changed_at = self.changes.note(self.table_id, key)
-            self._tally(hash32, -1, -old_units)
+                self.last_change_position = self.changes.append_change(self.table_id, key)
+            self._update_counts(hash32, -1, -old_units)
         else:
             old_size = self.slabs.slot_size(at)
-            fresh = self._write(key, hash32, payload, expires_at, units, old_size)
+            fresh = self._write_slot(key, hash32, payload, expires_at, units, old_size)
             self.arena.put_u32(fresh + _NEXT, follows)
             self.arena.put_u32(fresh + _STATE, _LIVE)
             self.arena.put_u32(link_at, fresh >> 5)  # commit point of a replacement
-            self.committed = self._stamp(fresh)
+            self.last_commit_stamp = self._stamp(fresh)
             if self.changes is not None:
-                self.changed_at = self.changes.note(self.table_id, key)
+                self.last_change_position = self.changes.append_change(self.table_id, key)
             if units != old_units:
-                self._tally(hash32, 0, units - old_units)
-        self.retire(at, hash32)
+                self._update_counts(hash32, 0, units - old_units)
+        self.retire_slot(at, hash32)
         return True
 
-    def _admit(self) -> int:
+    def _check_capacity(self) -> int:
         """Raise TableFull if no record can be added.
 
         The approximate count may drift after a crash, so the stripes are recounted first.
@@ -334,7 +336,7 @@ class Table(Chains):
             raise TableFull(f"{self.arena.path} has a bucket of {_MAX_CHAIN} records")
         return 0
 
-    def _write(
+    def _write_slot(
         self,
         key: bytes,
         hash32: int,
@@ -346,7 +348,7 @@ class Table(Chains):
         """Write a record into a newly allocated, still unlinked slot and return its offset."""
         key_length = len(key)
         length = len(payload)
-        at = self.slabs.take(_HEADER + key_length + length, hash32, replaces)
+        at = self.slabs.allocate_slot(_HEADER + key_length + length, hash32, replaces)
         self.arena.put_u32(at + _PAYLOAD_LENGTH, length)
         self.arena.put_u32(at + _UNITS, units)
         self.arena.put_u32(at + _KEY_LENGTH, key_length)
@@ -356,44 +358,45 @@ class Table(Chains):
         self.arena.put_u32(at + _CHECKSUM, self.checksum(at, key_length + length))
         return at
 
-    def _tally(self, hash32: int, records: int, units: int) -> int:
+    def _update_counts(self, hash32: int, records: int, units: int) -> int:
         stripe_at = self.stripe_at(hash32)
         if records != 0:
             count = self.arena.u32(stripe_at + _COUNT) + records
-            self.arena.put_u32(stripe_at + _COUNT, count & _LOW)  # negative only after corruption
+            # negative only after corruption
+            self.arena.put_u32(stripe_at + _COUNT, count & _MASK32)
             self.arena.add_u64(_RECORDS_AT, records)
-        self.arena.count_u64(stripe_at + _UNITS_SUM, units)
+        self.arena.add_unshared_u64(stripe_at + _UNITS_SUM, units)
         return 0
 
-    def retire(self, at: int, hash32: int) -> bool:
+    def retire_slot(self, at: int, hash32: int) -> bool:
         """Advance the stripe's epoch and free an unlinked slot. The stripe lock must be held."""
         epoch_at = self.stripe_at(hash32) + _EPOCH
-        self.arena.put_u32(epoch_at, (self.arena.u32(epoch_at) + 1) & _LOW)
-        return self.slabs.give(at)
+        self.arena.put_u32(epoch_at, (self.arena.u32(epoch_at) + 1) & _MASK32)
+        return self.slabs.free_slot(at)
 
-    def _rows(self, bucket: int, only_due: bool, now: int) -> list[tuple[bytes, bytes, int]]:
+    def _read_bucket(self, bucket: int, only_due: bool, now: int) -> list[tuple[bytes, bytes, int]]:
         epoch_at = self.stripe_at(bucket) + _EPOCH
         for _attempt in range(_RETRIES):
             epoch = self.arena.u32(epoch_at)
-            rows = self._walk(bucket, only_due, now)
-            if rows is not None and self.arena.unchanged(epoch_at, epoch):
+            rows = self._walk_chain(bucket, only_due, now)
+            if rows is not None and self.arena.is_unchanged(epoch_at, epoch):
                 return rows
-        self.acquire(bucket & self.stripe_mask)
+        self.lock_stripe(bucket & self.stripe_mask)
         try:
-            rows = self._walk(bucket, only_due, now)
+            rows = self._walk_chain(bucket, only_due, now)
             if rows is None:
-                self.repair(bucket & self.stripe_mask)
-                rows = self._walk(bucket, only_due, now)
+                self.repair_stripe(bucket & self.stripe_mask)
+                rows = self._walk_chain(bucket, only_due, now)
             return rows or []
         finally:
             self.arena.unlock(self.stripe_at(bucket))
 
-    def _may_be_due(self, bucket: int, now: int) -> bool:
+    def _may_have_expired(self, bucket: int, now: int) -> bool:
         """Return True if a bucket may hold an expired record; a quick check without a lock.
 
         A concurrent change may be missed, but the next check finds it.
         """
-        at = self.slabs.follow(self.bucket_at(bucket))
+        at = self.slabs.follow_link(self.bucket_at(bucket))
         steps = 0
         while at != 0:
             if (
@@ -403,12 +406,14 @@ class Table(Chains):
             ):
                 return True
             steps += 1
-            at = self.slabs.follow(at + _NEXT)
+            at = self.slabs.follow_link(at + _NEXT)
         return False
 
-    def _walk(self, bucket: int, only_due: bool, now: int) -> list[tuple[bytes, bytes, int]] | None:
+    def _walk_chain(
+        self, bucket: int, only_due: bool, now: int
+    ) -> list[tuple[bytes, bytes, int]] | None:
         rows: list[tuple[bytes, bytes, int]] = []
-        at = self.slabs.follow(self.bucket_at(bucket))
+        at = self.slabs.follow_link(self.bucket_at(bucket))
         steps = 0
         while at != 0:
             size = self.slabs.slot_size(at)
@@ -421,5 +426,5 @@ class Table(Chains):
                 payload = b"" if only_due else self.arena.copy(at + _HEADER + key_length, length)
                 rows.append((key, payload, self.arena.u64(at + _EXPIRES_AT)))
             steps += 1
-            at = self.slabs.follow(at + _NEXT)
+            at = self.slabs.follow_link(at + _NEXT)
         return rows

@@ -15,34 +15,34 @@ from proxy.shm.named_words import NamedWords
 _RUNNER: Final = 0xFFFF
 
 
-class TimedRuns:
+class PeriodicTaskRuns:
     """The run state of a node's periodic tasks. Times are monotonic ms; `row` is this process."""
 
     def __init__(self, words: NamedWords, row: int) -> None:
         self._words = words
         self._arena = words.arena
         self._row = row
-        for at in words.words():  # end the runs of this row's previous process
+        for at in words.word_offsets():  # end the runs of this row's previous process
             self._end(at)
 
-    def begin(
-        self, name: bytes, every_ms: int, now_ms: int, is_there: Callable[[int], bool]
+    def try_begin_run(
+        self, name: bytes, every_ms: int, now_ms: int, is_row_alive: Callable[[int], bool]
     ) -> bool:
         """Claim a run of the named task; return True if it is due and not running elsewhere."""
-        at = self._words.enter(name)
+        at = self._words.find_or_allocate(name)
         word = self._arena.u64(at)
         runner = word & _RUNNER
-        if word and (now_ms < (word >> 16) + every_ms or (runner and is_there(runner - 1))):
+        if word and (now_ms < (word >> 16) + every_ms or (runner and is_row_alive(runner - 1))):
             return False
-        return self._arena.swap_u64(at, word, now_ms << 16 | self._row + 1)
+        return self._arena.compare_swap_u64(at, word, now_ms << 16 | self._row + 1)
 
-    def end(self, name: bytes) -> None:
+    def end_run(self, name: bytes) -> None:
         """Mark this process's run of the named task as finished."""
-        at = self._words.find(name)
+        at = self._words.find_offset(name)
         if at:
             self._end(at)
 
     def _end(self, at: int) -> None:
         word = self._arena.u64(at)
         if word & _RUNNER == self._row + 1:
-            self._arena.swap_u64(at, word, word & ~_RUNNER)
+            self._arena.compare_swap_u64(at, word, word & ~_RUNNER)

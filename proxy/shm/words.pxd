@@ -1,6 +1,6 @@
 cimport cython
 
-cdef unsigned long long LOW
+cdef unsigned long long MASK32
 
 cpdef unsigned int get_u16(const unsigned char *p, Py_ssize_t at) noexcept
 @cython.locals(value="unsigned int")

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-LOW = 0xFFFF_FFFF  # Cython would compile a literal this large to a Python int
+MASK32 = 0xFFFF_FFFF  # Cython would compile a literal this large to a Python int
 
 
-def blank(size: int) -> bytearray:
+def zeroed_buffer(size: int) -> bytearray:
     """Return a zero-filled, writable buffer of `size` bytes."""
     return bytearray(size)
 
 
-def drafted(record: bytes) -> bytearray:
+def mutable_copy(record: bytes) -> bytearray:
     """Return a writable copy of a record."""
     return bytearray(record)
 
 
-def fixed(draft: bytearray) -> bytes:
+def frozen_copy(draft: bytearray) -> bytes:
     """Return an immutable copy of a buffer."""
     return bytes(draft)
 
@@ -55,9 +55,9 @@ def put_u32(p: bytearray, at: int, value: int) -> None:
 
 def put_u64(p: bytearray, at: int, value: int) -> None:
     """Write an unsigned little-endian 64-bit integer at offset `at`."""
-    put_u32(p, at, value & LOW)
+    put_u32(p, at, value & MASK32)
     put_u32(p, at + 4, value >> 32)
 
 
-def warm(p: bytes | bytearray, at: int) -> None:
+def prefetch(p: bytes | bytearray, at: int) -> None:
     """Prefetch `p[at]` into the CPU cache. Does nothing in pure Python."""

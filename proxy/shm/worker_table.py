@@ -26,21 +26,21 @@ from proxy.shm.arena import Arena
 
 KIND: Final = b"places"
 LAYOUT: Final = "u32 version stopping | 64 each: u32 generation order phase seen live, u64 x 2"
-PLACES: Final = 192  # three generations of the maximum number of workers
+MAX_WORKER_SLOTS: Final = 192  # three generations of the maximum number of workers
 
 _VERSION_AT: Final = layout.HEADER_BYTES
 _STOPPING_AT: Final = _VERSION_AT + 4
-_PLACES_AT: Final = _VERSION_AT + layout.LINE
-_PLACE: Final = layout.LINE
+_SLOTS_AT: Final = _VERSION_AT + layout.CACHE_LINE_BYTES
+_SLOT_BYTES: Final = layout.CACHE_LINE_BYTES
 _GENERATION: Final = 0
-_ORDER: Final = 4
+_COMMAND: Final = 4
 _PHASE: Final = 8
 _SEEN: Final = 12
 _LIVE: Final = 16
 _LISTENERS: Final = 24
 _DROPS: Final = 32
 _UNKNOWN: Final = 1 << 63  # marks an unset drop count
-_WORD: Final = (1 << 64) - 1
+_MASK64: Final = (1 << 64) - 1
 
 
 class WorkerCommand(enum.IntEnum):
@@ -65,7 +65,7 @@ class WorkerPhase(enum.IntEnum):
     EMPTY = 4  # accepts no new work and has no calls left
 
 
-SERVED_BY: Final = frozenset(
+ACTIVE_COMMANDS: Final = frozenset(
     {WorkerCommand.SERVE, WorkerCommand.DRAIN, WorkerCommand.CLOSE, WorkerCommand.REFUSE}
 )
 
@@ -75,22 +75,24 @@ class WorkerTable:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self._known: tuple[int, list[int], list[int]] = (-1, [], [])
+        self._slot_cache: tuple[int, list[int], list[int]] = (-1, [], [])
 
     @staticmethod
     def create(path: str | None = None) -> WorkerTable:
         """Create a table without workers; anonymous shared memory if `path` is None."""
-        size = _PLACES_AT + PLACES * _PLACE
+        size = _SLOTS_AT + MAX_WORKER_SLOTS * _SLOT_BYTES
         arena = layout.allocate(path, size)
-        layout.write(arena, KIND, LAYOUT, (PLACES,))
+        layout.write_header(arena, KIND, LAYOUT, (MAX_WORKER_SLOTS,))
         return WorkerTable(arena)
 
     @staticmethod
-    def over(arena: Arena) -> WorkerTable:
+    def from_arena(arena: Arena) -> WorkerTable:
         """Return the worker table in an existing mapping, without modifying it."""
-        header = layout.read(arena, KIND, LAYOUT)
-        layout.refuse_if(
-            arena, header.geometry[0] != PLACES or arena.size != _PLACES_AT + PLACES * _PLACE
+        header = layout.read_header(arena, KIND, LAYOUT)
+        layout.reject_header_if(
+            arena,
+            header.geometry[0] != MAX_WORKER_SLOTS
+            or arena.size != _SLOTS_AT + MAX_WORKER_SLOTS * _SLOT_BYTES,
         )
         return WorkerTable(arena)
 
@@ -101,112 +103,112 @@ class WorkerTable:
 
     # -- written by the supervisor -----------------------------------------------------------------
 
-    def announce(self) -> int:
+    def announce_change(self) -> int:
         """Increment the version so that all workers reread the table; return the new version."""
         version = self.version + 1 & 0xFFFFFFFF
         self.arena.put_u32(_VERSION_AT, version)
         return version
 
-    def enter(self, place: int, generation: int, order: WorkerCommand) -> None:
+    def init_slot(self, place: int, generation: int, order: WorkerCommand) -> None:
         """Initialise a slot for a new worker of this generation."""
-        at = _at(place)
+        at = _slot_offset(place)
         self.arena.put_u32(at + _GENERATION, generation)
         self.arena.put_u32(at + _LIVE, 0)
         self.arena.put_u64(at + _LISTENERS, 0)
         self.arena.put_u64(at + _DROPS, _UNKNOWN)
-        self.begin(place)
-        self.order(place, order)
+        self.reset_phase(place)
+        self.set_command(place, order)
 
-    def begin(self, place: int) -> None:
+    def reset_phase(self, place: int) -> None:
         """Reset a slot's phase and acknowledged version for a newly started process."""
-        at = _at(place)
+        at = _slot_offset(place)
         self.arena.put_u32(at + _PHASE, WorkerPhase.BEGINNING)
         self.arena.put_u32(at + _SEEN, self.version)
 
-    def order(self, place: int, order: WorkerCommand) -> None:
+    def set_command(self, place: int, order: WorkerCommand) -> None:
         """Set the command for the worker in a slot."""
-        self.arena.put_u32(_at(place) + _ORDER, order)
+        self.arena.put_u32(_slot_offset(place) + _COMMAND, order)
 
-    def stop(self) -> None:
+    def set_stopping(self) -> None:
         """Flag that the server is stopping, so workers need not wait for retransmissions."""
         self.arena.put_u32(_STOPPING_AT, 1)
 
-    def leave_listeners(self, place: int, listeners: int) -> None:
+    def set_retained_listeners(self, place: int, listeners: int) -> None:
         """Set the mask of listeners that a draining worker still reads, in its numbering."""
-        self.arena.put_u64(_at(place) + _LISTENERS, listeners)
+        self.arena.put_u64(_slot_offset(place) + _LISTENERS, listeners)
 
     # -- written by the worker ---------------------------------------------------------------------
 
-    def reach(self, place: int, phase: WorkerPhase, live: int = 0) -> None:
+    def report_phase(self, place: int, phase: WorkerPhase, live: int = 0) -> None:
         """Report a worker's phase and its number of active calls."""
-        self.arena.put_u32(_at(place) + _LIVE, min(live, 0xFFFFFFFF))
-        self.arena.put_u32(_at(place) + _PHASE, phase)
+        self.arena.put_u32(_slot_offset(place) + _LIVE, min(live, 0xFFFFFFFF))
+        self.arena.put_u32(_slot_offset(place) + _PHASE, phase)
 
-    def note_drops(self, place: int, before: int) -> None:
+    def set_drop_baseline(self, place: int, before: int) -> None:
         """Store the baseline drop count of a worker's sockets, for its successor after a kill."""
-        self.arena.put_u64(_at(place) + _DROPS, before & _WORD)
+        self.arena.put_u64(_slot_offset(place) + _DROPS, before & _MASK64)
 
-    def drops(self, place: int) -> int | None:
+    def drop_baseline(self, place: int) -> int | None:
         """Return the stored baseline drop count of a worker's sockets, or None if unset."""
-        word = self.arena.u64(_at(place) + _DROPS)
+        word = self.arena.u64(_slot_offset(place) + _DROPS)
         if word == _UNKNOWN:
             return None
-        return word if word < _UNKNOWN else word - _WORD - 1
+        return word if word < _UNKNOWN else word - _MASK64 - 1
 
-    def see(self, place: int, version: int) -> None:
+    def acknowledge_version(self, place: int, version: int) -> None:
         """Acknowledge that a worker has applied all changes up to `version`."""
-        self.arena.put_u32(_at(place) + _SEEN, version)
+        self.arena.put_u32(_slot_offset(place) + _SEEN, version)
 
     # -- read by any process -----------------------------------------------------------------------
 
-    def ordered(self, place: int) -> WorkerCommand:
+    def get_command(self, place: int) -> WorkerCommand:
         """Return the current command for the worker in a slot."""
-        return WorkerCommand(self.arena.u32(_at(place) + _ORDER))
+        return WorkerCommand(self.arena.u32(_slot_offset(place) + _COMMAND))
 
     @property
-    def stopping(self) -> bool:
+    def is_stopping(self) -> bool:
         """True if the server is shutting down."""
         return self.arena.u32(_STOPPING_AT) != 0
 
     def phase(self, place: int) -> WorkerPhase:
         """Return the phase that the worker in a slot has reported."""
-        return WorkerPhase(self.arena.u32(_at(place) + _PHASE))
+        return WorkerPhase(self.arena.u32(_slot_offset(place) + _PHASE))
 
-    def seen(self, place: int) -> int:
+    def acknowledged_version(self, place: int) -> int:
         """Return the last version that the worker in a slot has acknowledged."""
-        return self.arena.u32(_at(place) + _SEEN)
+        return self.arena.u32(_slot_offset(place) + _SEEN)
 
-    def live(self, place: int) -> int:
+    def active_calls(self, place: int) -> int:
         """Return the number of calls that a draining worker still has."""
-        return self.arena.u32(_at(place) + _LIVE)
+        return self.arena.u32(_slot_offset(place) + _LIVE)
 
-    def listeners(self, place: int) -> int:
+    def retained_listeners(self, place: int) -> int:
         """Return the bit mask of listeners that a draining worker still reads."""
-        return self.arena.u64(_at(place) + _LISTENERS)
+        return self.arena.u64(_slot_offset(place) + _LISTENERS)
 
     def generation(self, place: int) -> int:
         """Return the generation of the worker in a slot; meaningless for an empty slot."""
-        return self.arena.u32(_at(place) + _GENERATION)
+        return self.arena.u32(_slot_offset(place) + _GENERATION)
 
-    def at_work(self) -> list[int]:
+    def active_slots(self) -> list[int]:
         """Return the slots whose workers handle calls, including those that are draining."""
-        return self._know()[1]
+        return self._cached_slots()[1]
 
-    def draining(self) -> list[int]:
+    def draining_slots(self) -> list[int]:
         """Return the slots whose workers have handed over but still handle their active calls."""
-        return self._know()[2]
+        return self._cached_slots()[2]
 
-    def _know(self) -> tuple[int, list[int], list[int]]:
+    def _cached_slots(self) -> tuple[int, list[int], list[int]]:
         version = self.version
-        if self._known[0] != version:
-            orders = [self.ordered(place) for place in range(PLACES)]
-            at_work = [place for place, order in enumerate(orders) if order in SERVED_BY]
+        if self._slot_cache[0] != version:
+            orders = [self.get_command(place) for place in range(MAX_WORKER_SLOTS)]
+            at_work = [place for place, order in enumerate(orders) if order in ACTIVE_COMMANDS]
             draining = [place for place in at_work if orders[place] is WorkerCommand.DRAIN]
-            self._known = version, at_work, draining
-        return self._known
+            self._slot_cache = version, at_work, draining
+        return self._slot_cache
 
 
-def _at(place: int) -> int:
-    if not 0 <= place < PLACES:
+def _slot_offset(place: int) -> int:
+    if not 0 <= place < MAX_WORKER_SLOTS:
         raise ShmError(f"there is no place {place}")
-    return _PLACES_AT + place * _PLACE
+    return _SLOTS_AT + place * _SLOT_BYTES

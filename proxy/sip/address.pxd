@@ -15,8 +15,8 @@ cdef class Address:
     cdef readonly int transport
     cdef readonly unsigned long long flow
     cdef readonly bytes name
-    cdef readonly bytes reach
-    cdef public bytes way
+    cdef readonly bytes uri_target
+    cdef public bytes via_flow_text
 
 
 cdef dict _by_text
@@ -24,12 +24,14 @@ cdef dict _by_sockaddr
 cdef list _recent
 
 @cython.locals(found=Address, text=bytes, raw=bytes)
-cpdef Address address_of(bytes host, int port)
+cpdef Address parse_address(bytes host, int port)
 @cython.locals(found=Address, slot="unsigned int", p="const unsigned char *", size=Py_ssize_t)
-cpdef Address address_from(bytes raw)
-cpdef Address address_by(Address address, int transport, unsigned long long flow=*, bytes name=*)
-cpdef Address address_reached(bytes reach)
+cpdef Address address_from_sockaddr(bytes raw)
+cpdef Address address_with_transport(
+    Address address, int transport, unsigned long long flow=*, bytes name=*
+)
+cpdef Address address_from_uri_target(bytes reach)
 cdef bytes _sockaddr(str text, int port)
 @cython.locals(made=Address, family=int, bracketed=bytes, tail=bytes)
-cdef Address _build(bytes raw)
-cdef _add_tail(Address made, bytes tail)
+cdef Address _build_address(bytes raw)
+cdef _parse_transport_suffix(Address made, bytes tail)

@@ -12,12 +12,12 @@ from ipaddress import AddressValueError, IPv4Address, IPv6Address
 
 import cython
 
-from proxy.constants import TRANSPORTS, UDP
+from proxy.constants import TRANSPORT_NAMES, UDP
 
 _FAMILY_V4 = 2  # Linux AF_INET, AF_INET6
 _FAMILY_V6 = 10
 _TAIL = struct.Struct("<BQ")
-_INTERNED = 65_536  # cache size; it is cleared when full, so a flood cannot grow it
+_MAX_CACHED = 65_536  # cache size; it is cleared when full, so a flood cannot grow it
 
 _by_text: dict[tuple[bytes, int], Address] = {}
 _by_sockaddr: dict[bytes, Address] = {}
@@ -29,8 +29,8 @@ _recent: list[Address | None] = [None] * 256  # front cache that avoids hashing 
 class Address:
     """An immutable transport address: host, port, transport, flow and raw sockaddr.
 
-    `reach` is the text after `sip:` in a URI that leads to this address, over the same connection
-    if there is one. `way` caches how our Via identifies that connection.
+    `uri_target` is the text after `sip:` in a URI that leads to this address, over the same
+    connection if there is one. `via_flow_text` caches how our Via identifies that connection.
     """
 
     __slots__ = (
@@ -41,11 +41,11 @@ class Address:
         "is_v6",
         "name",
         "port",
-        "reach",
         "rport_received",
         "sockaddr",
         "transport",
-        "way",
+        "uri_target",
+        "via_flow_text",
     )
 
     host: bytes
@@ -58,18 +58,18 @@ class Address:
     transport: int
     flow: int
     name: bytes
-    reach: bytes
-    way: bytes
+    uri_target: bytes
+    via_flow_text: bytes
 
     @staticmethod
     def parse(host: bytes, port: int) -> Address:
         """Parse an IP literal (brackets optional) and a port; raise ValueError if invalid."""
-        return address_of(host, port)
+        return parse_address(host, port)
 
     @staticmethod
     def from_sockaddr(raw: bytes) -> Address:
         """Return the address in a Linux sockaddr_in or sockaddr_in6; ValueError if invalid."""
-        return address_from(raw)
+        return address_from_sockaddr(raw)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Address) and self.sockaddr == other.sockaddr
@@ -81,10 +81,10 @@ class Address:
         return f"Address({self.hostport.decode('ascii')})"
 
     def __reduce__(self) -> tuple[object, tuple[bytes]]:
-        return address_from, (self.sockaddr,)
+        return address_from_sockaddr, (self.sockaddr,)
 
 
-def address_of(host: bytes, port: int) -> Address:
+def parse_address(host: bytes, port: int) -> Address:
     """Return the cached `Address` for an IP literal and port; raise ValueError if invalid."""
     found = _by_text.get((host, port))
     if found is not None:
@@ -100,19 +100,19 @@ def address_of(host: bytes, port: int) -> Address:
         raw = _sockaddr(text.decode("ascii"), port)
     except (AddressValueError, UnicodeDecodeError) as error:
         raise ValueError(f"{host!r} is not an IP address") from error
-    found = address_from(raw)
-    if len(_by_text) >= _INTERNED:
+    found = address_from_sockaddr(raw)
+    if len(_by_text) >= _MAX_CACHED:
         _by_text.clear()
     _by_text[(host, port)] = found
     return found
 
 
-def address_from(raw: bytes) -> Address:
+def address_from_sockaddr(raw: bytes) -> Address:
     """Return the cached `Address` for a raw sockaddr; raise ValueError if invalid."""
     p = raw
     size = len(raw)
     if size < 16:
-        return _build(raw)  # raises ValueError
+        return _build_address(raw)  # raises ValueError
     # Hash the port and the last bytes of the IPv4 or IPv6 host.
     slot = (p[3] + 31 * p[2] + 7 * p[7] + 113 * p[6] + 13 * p[size - 5]) & 255
     found = _recent[slot]
@@ -122,39 +122,43 @@ def address_from(raw: bytes) -> Address:
     if found is not None:
         _recent[slot] = found
         return found
-    found = _build(raw)
-    if len(_by_sockaddr) >= _INTERNED:
+    found = _build_address(raw)
+    if len(_by_sockaddr) >= _MAX_CACHED:
         _by_sockaddr.clear()
     _by_sockaddr[raw] = _recent[slot] = found
     return found
 
 
-def address_once(raw: bytes) -> Address:
+def uncached_address(raw: bytes) -> Address:
     """Return the `Address` for a raw sockaddr without caching it, and without an IPv6 zone."""
-    return _build(raw[:24] + bytes(4) if len(raw) == 28 else raw)
+    return _build_address(raw[:24] + bytes(4) if len(raw) == 28 else raw)
 
 
-def address_by(address: Address, transport: int, flow: int = 0, name: bytes = b"") -> Address:
+def address_with_transport(
+    address: Address, transport: int, flow: int = 0, name: bytes = b""
+) -> Address:
     """Return the same host and port with another transport, flow ID and TLS name."""
-    return address_from(sockaddr_by(address, transport, flow) + name)
+    return address_from_sockaddr(sockaddr_with_transport(address, transport, flow) + name)
 
 
-def sockaddr_by(address: Address, transport: int, flow: int = 0) -> bytes:
+def sockaddr_with_transport(address: Address, transport: int, flow: int = 0) -> bytes:
     """Return the raw sockaddr for another transport and flow, without creating an `Address`."""
     raw = address.sockaddr[: 28 if address.is_v6 else 16]
     return raw if transport == UDP else raw + _TAIL.pack(transport, flow)
 
 
-def address_reached(reach: bytes) -> Address | None:
+def address_from_uri_target(reach: bytes) -> Address | None:
     """Parse "host:port;transport=...[;flow=...]" into an address; None for any other text."""
     hostport, _, params = reach.partition(b";transport=")
     transport, _, flow = params.partition(b";flow=")
-    if transport not in TRANSPORTS:
+    if transport not in TRANSPORT_NAMES:
         return None
     host, _, port = hostport.rpartition(b":")
     try:
-        address = address_of(host, int(port))
-        return address_by(address, TRANSPORTS.index(transport), int(flow or b"0", 16))
+        address = parse_address(host, int(port))
+        return address_with_transport(
+            address, TRANSPORT_NAMES.index(transport), int(flow or b"0", 16)
+        )
     except (ValueError, OverflowError, struct.error):  # not a number, or out of range
         return None
 
@@ -167,7 +171,7 @@ def _sockaddr(text: str, port: int) -> bytes:
     return struct.pack("=H", _FAMILY_V4) + struct.pack("!H4s8x", port, IPv4Address(text).packed)
 
 
-def _build(raw: bytes) -> Address:
+def _build_address(raw: bytes) -> Address:
     family = struct.unpack_from("=H", raw)[0] if len(raw) >= 2 else 0
     made = Address.__new__(Address)
     if family == _FAMILY_V4 and len(raw) >= 16:
@@ -191,24 +195,24 @@ def _build(raw: bytes) -> Address:
     made.hostport = b"%b:%d" % (bracketed, made.port)
     # The text that completes `;rport` in a Via (RFC 3581 §4; no brackets, RFC 5118 §4.5).
     made.rport_received = b"=%d;received=%b" % (made.port, made.host)
-    made.reach = made.hostport
+    made.uri_target = made.hostport
     made.transport = UDP
     made.flow = 0
     made.name = b""
-    made.way = b""
+    made.via_flow_text = b""
     if len(tail) >= _TAIL.size:
-        _add_tail(made, tail)
+        _parse_transport_suffix(made, tail)
     return made
 
 
-def _add_tail(made: Address, tail: bytes) -> None:
+def _parse_transport_suffix(made: Address, tail: bytes) -> None:
     transport, flow = _TAIL.unpack_from(tail)
-    if not UDP < transport < len(TRANSPORTS):
+    if not UDP < transport < len(TRANSPORT_NAMES):
         raise ValueError(f"there is no transport {transport}")
     made.transport = transport
     made.flow = flow
     made.name = tail[_TAIL.size :]
     made.sockaddr += tail
-    made.reach += b";transport=" + TRANSPORTS[transport]
+    made.uri_target += b";transport=" + TRANSPORT_NAMES[transport]
     if flow:
-        made.reach += b";flow=%x" % flow
+        made.uri_target += b";flow=%x" % flow

@@ -2,14 +2,22 @@
 
 cimport cython
 
-from proxy.sip.grammar cimport HEX, LWS, Bytes, cut, same_name, scan_param, skip_lws
+from proxy.sip.grammar cimport (
+    HEX,
+    LWS,
+    Bytes,
+    slice_bytes,
+    equals_ignore_case,
+    scan_param,
+    skip_lws,
+)
 
 cdef int _USERNAME_BYTES, _REALM_BYTES, _NONCE_BYTES, _URI_BYTES, _PARAMS
 cdef int _USERNAME, _REALM, _NONCE, _URI, _RESPONSE, _ALGORITHM
-cdef int _CNONCE, _OPAQUE, _QOP, _NC, _OTHER_NAME
-cdef dict _NUMBERS
+cdef int _CNONCE, _OPAQUE, _QOP, _NC, _USERNAME_STAR
+cdef dict _ALGORITHM_IDS
 cdef tuple _SIZES
-cdef tuple _WORDS
+cdef tuple _PARAM_NAMES
 cdef dict _QOPS
 
 
@@ -31,13 +39,13 @@ cdef class Credentials:
 @cython.locals(p=Bytes, out="int[24]", end=int, i=int, count=int, slot=int, found=list)
 cpdef Credentials parse_credentials(bytes value)
 @cython.locals(length=int, slot=int, first=int)
-cdef int _slot_of(Bytes p, int start, int end) except -2
+cdef int _param_index(Bytes p, int start, int end) except -2
 @cython.locals(text=bytes)
-cdef bytes _text(bytes value, Bytes p, int start, int end)
+cdef bytes _unquote_value(bytes value, Bytes p, int start, int end)
 @cython.locals(made=Credentials, algorithm=bytes)
-cdef Credentials _credentials(list found)
+cdef Credentials _build_credentials(list found)
 @cython.locals(text=bytes)
-cdef bytes _required(list found, int slot, str name, int limit)
+cdef bytes _required_param(list found, int slot, str name, int limit)
 @cython.locals(p=Bytes, i=int)
 cdef int _check_username(bytes username) except -1
 @cython.locals(p=Bytes, i=int)

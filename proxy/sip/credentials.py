@@ -10,24 +10,24 @@ import cython
 
 from proxy.errors import BadMessage
 from proxy.limits import bounds
-from proxy.sip.digest_algorithms import NAMES, SIZES
+from proxy.sip.digest_algorithms import DIGEST_NAMES, RESPONSE_HEX_LENGTHS
 
 if not cython.compiled:
-    from proxy.sip.grammar import HEX, LWS, cut, same_name, scan_param, skip_lws
+    from proxy.sip.grammar import HEX, LWS, equals_ignore_case, scan_param, skip_lws, slice_bytes
 
 _USERNAME_BYTES = bounds.AOR_BYTES
 _REALM_BYTES = bounds.AOR_BYTES
 _NONCE_BYTES = bounds.NONCE_BYTES
 _URI_BYTES = bounds.URI_BYTES
-_PARAMS = bounds.PARAMS
-_NUMBERS = {name.lower(): number for number, name in NAMES.items()}
-_SIZES = SIZES
+_PARAMS = bounds.MAX_PARAMS
+_ALGORITHM_IDS = {name.lower(): number for number, name in DIGEST_NAMES.items()}
+_SIZES = RESPONSE_HEX_LENGTHS
 _QOPS = {b"auth": 1, b"auth-int": 2}
 
 # Indexes in `found` of the parameters that are read.
 _USERNAME, _REALM, _NONCE, _URI, _RESPONSE, _ALGORITHM = 0, 1, 2, 3, 4, 5
-_CNONCE, _OPAQUE, _QOP, _NC, _OTHER_NAME = 6, 7, 8, 9, 10
-_WORDS = (
+_CNONCE, _OPAQUE, _QOP, _NC, _USERNAME_STAR = 6, 7, 8, 9, 10
+_PARAM_NAMES = (
     *(b"username", b"realm", b"nonce", b"uri", b"response", b"algorithm"),
     *(b"cnonce", b"opaque", b"qop", b"nc", b"username*"),
 )
@@ -73,7 +73,7 @@ def parse_credentials(value: bytes) -> Credentials | None:
         p = value + b"\0"
         out = [0] * 24
     end = len(value)
-    if not same_name(p, 0, min(6, end), b"digest") or (end > 6 and not LWS[p[6]]):
+    if not equals_ignore_case(p, 0, min(6, end), b"digest") or (end > 6 and not LWS[p[6]]):
         return None
     found: list[bytes | None] = [None] * 11
     count = 0
@@ -90,16 +90,16 @@ def parse_credentials(value: bytes) -> Credentials | None:
             raise BadMessage("Credentials with a parameter without a value")
         if i < end and p[i] != ord(","):
             raise BadMessage("Credentials with junk between parameters")
-        slot = _slot_of(p, out[20], out[21])
+        slot = _param_index(p, out[20], out[21])
         if slot < 0:
             continue
         if found[slot] is not None:
             raise BadMessage("Credentials with a duplicate parameter")
-        found[slot] = _text(value, p, out[22], out[23])
-    return _credentials(found)
+        found[slot] = _unquote_value(value, p, out[22], out[23])
+    return _build_credentials(found)
 
 
-def _slot_of(p: bytes, start: int, end: int) -> int:
+def _param_index(p: bytes, start: int, end: int) -> int:
     """Return the index in `found` for a parameter name, or -1 for an ignored parameter."""
     length = end - start
     first = p[start] | 32
@@ -113,44 +113,44 @@ def _slot_of(p: bytes, start: int, end: int) -> int:
     elif length == 6:
         slot = _CNONCE if first == ord("c") else _OPAQUE
     elif length == 9:
-        slot = _ALGORITHM if first == ord("a") else _OTHER_NAME
+        slot = _ALGORITHM if first == ord("a") else _USERNAME_STAR
     elif length == 2:
         slot = _NC
-    return slot if slot >= 0 and same_name(p, start, end, _WORDS[slot]) else -1
+    return slot if slot >= 0 and equals_ignore_case(p, start, end, _PARAM_NAMES[slot]) else -1
 
 
-def _text(value: bytes, p: bytes, start: int, end: int) -> bytes:
+def _unquote_value(value: bytes, p: bytes, start: int, end: int) -> bytes:
     """Return a parameter value without quotes. Reject quoted-pairs, which parsers disagree on."""
     if p[start] == ord('"'):
-        text = cut(value, start + 1, end - 1)
+        text = slice_bytes(value, start + 1, end - 1)
         if text.find(b"\\") >= 0:
             raise BadMessage("Credentials with a backslash")
         return text
-    return cut(value, start, end)
+    return slice_bytes(value, start, end)
 
 
-def _credentials(found: list[bytes | None]) -> Credentials:
+def _build_credentials(found: list[bytes | None]) -> Credentials:
     """Validate the collected parameters and build `Credentials` from them."""
     made = Credentials.__new__(Credentials)
-    if found[_OTHER_NAME] is not None:  # RFC 7616 §3.4; not in SIP (RFC 8760 §2.7)
+    if found[_USERNAME_STAR] is not None:  # RFC 7616 §3.4; not in SIP (RFC 8760 §2.7)
         raise BadMessage("Credentials with a username*")
-    made.username = _required(found, _USERNAME, "username", _USERNAME_BYTES)
-    made.realm = _required(found, _REALM, "realm", _REALM_BYTES)
-    made.nonce = _required(found, _NONCE, "nonce", _NONCE_BYTES)
-    made.uri = _required(found, _URI, "uri", _URI_BYTES)
-    made.response = _required(found, _RESPONSE, "response", 64).lower()
+    made.username = _required_param(found, _USERNAME, "username", _USERNAME_BYTES)
+    made.realm = _required_param(found, _REALM, "realm", _REALM_BYTES)
+    made.nonce = _required_param(found, _NONCE, "nonce", _NONCE_BYTES)
+    made.uri = _required_param(found, _URI, "uri", _URI_BYTES)
+    made.response = _required_param(found, _RESPONSE, "response", 64).lower()
     if not made.username:
         raise BadMessage("Credentials with an empty username")
     _check_username(made.username)
     algorithm = found[_ALGORITHM]
-    made.algorithm = 1 if algorithm is None else _NUMBERS.get(algorithm.lower(), 0)
+    made.algorithm = 1 if algorithm is None else _ALGORITHM_IDS.get(algorithm.lower(), 0)
     if made.response and made.algorithm:
         _check_hex(made.response, _SIZES[made.algorithm], "response")
     _read_qop(made, found)
     return made
 
 
-def _required(found: list[bytes | None], slot: int, name: str, limit: int) -> bytes:
+def _required_param(found: list[bytes | None], slot: int, name: str, limit: int) -> bytes:
     text = found[slot]
     if text is None:
         raise BadMessage(f"Credentials without a {name}")
@@ -197,8 +197,8 @@ def _read_qop(made: Credentials, found: list[bytes | None]) -> int:
     made.qop = _QOPS.get(qop.lower(), 0)
     if made.qop == 0:
         raise BadMessage("Credentials with a qop that is neither auth nor auth-int")
-    made.cnonce = _required(found, _CNONCE, "cnonce", _NONCE_BYTES)
-    made.nc_text = _required(found, _NC, "nc", 8)
+    made.cnonce = _required_param(found, _CNONCE, "cnonce", _NONCE_BYTES)
+    made.nc_text = _required_param(found, _NC, "nc", 8)
     _check_hex(made.nc_text, 8, "nc")
     made.nc = int(made.nc_text, 16)
     if made.nc == 0:

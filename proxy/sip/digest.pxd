@@ -4,24 +4,24 @@ cimport cython
 
 from proxy.sip.credentials cimport Credentials
 
-cdef int _REMEMBERED_BYTES, _AUTH_INT, _KNOWN_TARGETS
+cdef int _MAX_CACHED_TEXT_BYTES, _AUTH_INT, _HA2_CACHE_SIZE
 cdef tuple _HASH_OF
 cdef tuple _HASH
 cdef object _IS_SESS
 
-cpdef bytes ha1_of(int kind, bytes username, bytes realm, bytes password)
-cpdef tuple ha1s_of(bytes username, bytes realm, bytes password)
+cpdef bytes compute_ha1(int kind, bytes username, bytes realm, bytes password)
+cpdef tuple compute_all_ha1s(bytes username, bytes realm, bytes password)
 @cython.locals(value=bytes)
-cpdef bytes challenge(bytes realm, bytes nonce, int algorithm, bytes qop, bint stale)
+cpdef bytes build_challenge(bytes realm, bytes nonce, int algorithm, bytes qop, bint stale)
 
 
 @cython.final
-cdef class Verifier:
-    cdef readonly unsigned long long hashes
-    cdef tuple _targets
+cdef class DigestVerifier:
+    cdef readonly unsigned long long secret_hash_count
+    cdef tuple _ha2_caches
 
     @cython.locals(kind=int, a2=bytes, text=bytes)
-    cpdef bytes expected(self, Credentials given, bytes method, bytes body, bytes ha1)
+    cpdef bytes expected_response(self, Credentials given, bytes method, bytes body, bytes ha1)
     cpdef bint matches(self, Credentials given, bytes method, bytes body, bytes ha1) except *
     @cython.locals(text=bytes, known=dict, a2=bytes)
-    cdef bytes _a2(self, Credentials given, int kind, bytes method, bytes body)
+    cdef bytes _ha2(self, Credentials given, int kind, bytes method, bytes body)

@@ -9,43 +9,43 @@ from hmac import compare_digest
 from proxy.limits import bounds
 from proxy.sip.credentials import Credentials
 from proxy.sip.digest_algorithms import (
-    HASH_OF,
-    HASHES,
+    DIGEST_NAMES,
+    HASH_BY_ALGORITHM,
+    HASH_NAMES,
     MD5_SESS,
-    NAMES,
     SHA_256_SESS,
     SHA_512_256_SESS,
 )
 
-_REMEMBERED_BYTES = bounds.REMEMBERED_BYTES
+_MAX_CACHED_TEXT_BYTES = bounds.MAX_CACHED_TEXT_BYTES
 _AUTH_INT = 2
-_HASH_OF = HASH_OF
-_KNOWN_TARGETS = 1_024
+_HASH_OF = HASH_BY_ALGORITHM
+_HA2_CACHE_SIZE = 1_024
 _IS_SESS = frozenset({MD5_SESS, SHA_256_SESS, SHA_512_256_SESS})
 _HASH = (
     partial(hashlib.md5, usedforsecurity=False),
     hashlib.sha256,
-    partial(hashlib.new, HASHES[2]),
+    partial(hashlib.new, HASH_NAMES[2]),
 )
-NOBODY = (b"0" * 32, b"0" * 64, b"0" * 64)  # placeholder HA1s for an unknown user
+DUMMY_HA1S = (b"0" * 32, b"0" * 64, b"0" * 64)  # placeholder HA1s for an unknown user
 
 
-def ha1_of(kind: int, username: bytes, realm: bytes, password: bytes) -> bytes:
-    """Compute HA1 (RFC 7616 §3.4.2) with the hash function at index `kind` in `HASHES`."""
+def compute_ha1(kind: int, username: bytes, realm: bytes, password: bytes) -> bytes:
+    """Compute HA1 (RFC 7616 §3.4.2) with the hash function at index `kind` in `HASH_NAMES`."""
     text: str = _HASH[kind](b":".join((username, realm, password))).hexdigest()
     return text.encode()
 
 
-def ha1s_of(username: bytes, realm: bytes, password: bytes) -> tuple[bytes, bytes, bytes]:
+def compute_all_ha1s(username: bytes, realm: bytes, password: bytes) -> tuple[bytes, bytes, bytes]:
     """Compute a password's HA1 with MD5, SHA-256 and SHA-512-256."""
     return (
-        ha1_of(0, username, realm, password),
-        ha1_of(1, username, realm, password),
-        ha1_of(2, username, realm, password),
+        compute_ha1(0, username, realm, password),
+        compute_ha1(1, username, realm, password),
+        compute_ha1(2, username, realm, password),
     )
 
 
-def challenge(realm: bytes, nonce: bytes, algorithm: int, qop: bytes, stale: bool) -> bytes:
+def build_challenge(realm: bytes, nonce: bytes, algorithm: int, qop: bytes, stale: bool) -> bytes:
     """Build the value of a WWW-Authenticate or Proxy-Authenticate header.
 
     `opaque` is omitted: the nonce carries all necessary state, and a challenge must not be much
@@ -54,48 +54,50 @@ def challenge(realm: bytes, nonce: bytes, algorithm: int, qop: bytes, stale: boo
     value = b'Digest realm="%b", nonce="%b"' % (realm, nonce)
     if qop:
         value += b', qop="%b"' % qop
-    value += b", algorithm=%b" % NAMES[algorithm]
+    value += b", algorithm=%b" % DIGEST_NAMES[algorithm]
     return value + b", stale=true" if stale else value
 
 
-class Verifier:
+class DigestVerifier:
     """A verifier of digest responses that caches H(A2), which contains no secret."""
 
     def __init__(self) -> None:
-        self.hashes = 0  # number of hashes computed over a secret
-        self._targets: tuple[dict[bytes, bytes], ...] = ({}, {}, {})
+        self.secret_hash_count = 0  # number of hashes computed over a secret
+        self._ha2_caches: tuple[dict[bytes, bytes], ...] = ({}, {}, {})
 
-    def expected(self, given: Credentials, method: bytes, body: bytes, ha1: bytes) -> bytes:
+    def expected_response(
+        self, given: Credentials, method: bytes, body: bytes, ha1: bytes
+    ) -> bytes:
         """Compute the digest response expected from a client with this HA1 (RFC 7616 §3.4.1)."""
         kind = _HASH_OF[given.algorithm]
         hashed = _HASH[kind]
         if given.algorithm in _IS_SESS:
-            self.hashes += 1
+            self.secret_hash_count += 1
             ha1 = hashed(b":".join((ha1, given.nonce, given.cnonce))).hexdigest().encode()
-        a2 = self._a2(given, kind, method, body)
+        a2 = self._ha2(given, kind, method, body)
         if given.qop:
             text = b":".join((ha1, given.nonce, given.nc_text, given.cnonce, given.qop_text, a2))
         else:
             text = b":".join((ha1, given.nonce, a2))
-        self.hashes += 1
+        self.secret_hash_count += 1
         return hashed(text).hexdigest().encode()
 
     def matches(self, given: Credentials, method: bytes, body: bytes, ha1: bytes) -> bool:
         """Return True if the digest response was made with this HA1, comparing in constant time."""
-        return compare_digest(self.expected(given, method, body, ha1), given.response)
+        return compare_digest(self.expected_response(given, method, body, ha1), given.response)
 
-    def _a2(self, given: Credentials, kind: int, method: bytes, body: bytes) -> bytes:
+    def _ha2(self, given: Credentials, kind: int, method: bytes, body: bytes) -> bytes:
         """Return H(A2), cached because all phones that register at one domain share it."""
         text = method + b":" + given.uri
         if given.qop == _AUTH_INT:
             text += b":" + _HASH[kind](body).hexdigest().encode()
             return _HASH[kind](text).hexdigest().encode()
-        known = self._targets[kind]
+        known = self._ha2_caches[kind]
         a2 = known.get(text)
         if a2 is None:
             a2 = _HASH[kind](text).hexdigest().encode()
-            if len(text) <= _REMEMBERED_BYTES:
-                if len(known) >= _KNOWN_TARGETS:
+            if len(text) <= _MAX_CACHED_TEXT_BYTES:
+                if len(known) >= _HA2_CACHE_SIZE:
                     known.clear()
                 known[text] = a2
         return a2

@@ -11,7 +11,7 @@ SHA_256_SESS: Final = 4
 SHA_512_256: Final = 5
 SHA_512_256_SESS: Final = 6
 
-NAMES: Final[dict[int, bytes]] = {
+DIGEST_NAMES: Final[dict[int, bytes]] = {
     MD5: b"MD5",
     MD5_SESS: b"MD5-sess",
     SHA_256: b"SHA-256",
@@ -20,10 +20,10 @@ NAMES: Final[dict[int, bytes]] = {
     SHA_512_256_SESS: b"SHA-512-256-sess",
 }
 # Length of the response in hex digits, by algorithm ID.
-SIZES: Final = (0, 32, 32, 64, 64, 64, 64)
+RESPONSE_HEX_LENGTHS: Final = (0, 32, 32, 64, 64, 64, 64)
 # Strongest first, because a client uses the topmost challenge it supports (RFC 8760 §2.4).
-STRENGTH: Final = (SHA_512_256, SHA_512_256_SESS, SHA_256, SHA_256_SESS, MD5, MD5_SESS)
+STRONGEST_FIRST: Final = (SHA_512_256, SHA_512_256_SESS, SHA_256, SHA_256_SESS, MD5, MD5_SESS)
 
 # The underlying hash functions. Each also identifies the `subscriber` column with its HA1.
-HASHES: Final = ("md5", "sha256", "sha512_256")
-HASH_OF: Final = (0, 0, 0, 1, 1, 2, 2)
+HASH_NAMES: Final = ("md5", "sha256", "sha512_256")
+HASH_BY_ALGORITHM: Final = (0, 0, 0, 1, 1, 2, 2)

@@ -7,34 +7,34 @@ import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from proxy.sip.digest import ha1_of
+from proxy.sip.digest import compute_ha1
 from proxy.sip.digest_algorithms import (
-    HASH_OF,
-    HASHES,
+    DIGEST_NAMES,
+    HASH_BY_ALGORITHM,
+    HASH_NAMES,
     MD5_SESS,
-    NAMES,
+    RESPONSE_HEX_LENGTHS,
     SHA_256_SESS,
     SHA_512_256_SESS,
-    SIZES,
-    STRENGTH,
+    STRONGEST_FIRST,
 )
-from proxy.sip.headers import quoted
+from proxy.sip.headers import quote_string
 from proxy.sip.message import Message
 
-CHALLENGED: Final = {  # status: (credentials header, challenge header)
+AUTH_HEADERS_BY_STATUS: Final = {  # status: (credentials header, challenge header)
     401: (b"Authorization", b"WWW-Authenticate"),
     407: (b"Proxy-Authorization", b"Proxy-Authenticate"),
 }
-MOST_ANSWERS: Final = 4  # per request: two realms, each with one stale nonce
+MAX_CHALLENGES: Final = 4  # per request: two realms, each with one stale nonce
 _PARAM = re.compile(rb'(?<![\w*-])([\w*-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]+))\s*(?:,|$)')
 _ESCAPED = re.compile(rb"\\(.)")
 # OpenSIPS' notation for an HA1 given as a password
 _HA1 = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
-_SESSION = frozenset({MD5_SESS, SHA_256_SESS, SHA_512_256_SESS})
-_NUMBERS = {name.lower(): number for number, name in NAMES.items()}
+_SESS_ALGORITHMS = frozenset({MD5_SESS, SHA_256_SESS, SHA_512_256_SESS})
+_ALGORITHM_IDS = {name.lower(): number for number, name in DIGEST_NAMES.items()}
 
 
-class Challenge(NamedTuple):
+class DigestChallenge(NamedTuple):
     """A parsed digest challenge, with the algorithm and qop chosen for the response."""
 
     algorithm: int
@@ -42,7 +42,7 @@ class Challenge(NamedTuple):
     params: dict[bytes, bytes]
 
 
-class Login:
+class DigestClient:
     """The client's digest state for one request, across all its challenges (RFC 3261 §22).
 
     The password may be an HA1, written as 0x followed by hex digits.
@@ -51,87 +51,89 @@ class Login:
     def __init__(self, username: bytes, password: bytes) -> None:
         self.username = username
         self.password = password
-        self.answers = 0
+        self.challenge_count = 0
         # by credentials header and realm
-        self._challenges: dict[tuple[bytes, bytes], Challenge] = {}
-        self._uses: dict[bytes, int] = {}  # nonce count per nonce
+        self._challenges: dict[tuple[bytes, bytes], DigestChallenge] = {}
+        self._nonce_counts: dict[bytes, int] = {}  # nonce count per nonce
 
-    def learn(self, response: Message) -> bool:
+    def accept_challenge(self, response: Message) -> bool:
         """Store the challenge of a 401 or 407; return True if the request should be retried.
 
         Return False if the challenge is unsupported, the credentials were rejected, or there were
         too many challenges.
         """
-        header, asked = CHALLENGED[response.status]
-        challenge = self._strongest(response.named(asked))
-        if challenge is None or self.answers >= MOST_ANSWERS:
+        header, asked = AUTH_HEADERS_BY_STATUS[response.status]
+        challenge = self._strongest_challenge(response.named(asked))
+        if challenge is None or self.challenge_count >= MAX_CHALLENGES:
             return False
         place = (header, challenge.params.get(b"realm", b""))
         is_stale = challenge.params.get(b"stale", b"").lower() == b"true"
         if place in self._challenges and not is_stale:
             return False
-        self.answers += 1
+        self.challenge_count += 1
         self._challenges[place] = challenge
         return True
 
-    def lines(self, method: bytes, uri: bytes, cnonce: bytes, body: bytes = b"") -> bytes:
+    def authorization_headers(
+        self, method: bytes, uri: bytes, cnonce: bytes, body: bytes = b""
+    ) -> bytes:
         """Build the Authorization and Proxy-Authorization lines for all stored challenges."""
         return b"".join(
-            header + b": " + self._answer(challenge, method, uri, cnonce, body) + b"\r\n"
+            header + b": " + self._build_credentials(challenge, method, uri, cnonce, body) + b"\r\n"
             for (header, _), challenge in self._challenges.items()
         )
 
-    def _strongest(self, challenges: Iterable[bytes]) -> Challenge | None:
-        known: dict[int, Challenge] = {}
+    def _strongest_challenge(self, challenges: Iterable[bytes]) -> DigestChallenge | None:
+        known: dict[int, DigestChallenge] = {}
         stored = _HA1.fullmatch(self.password)
         for value in challenges:
-            params = parse(value)
-            number = _NUMBERS.get(params.get(b"algorithm", b"MD5").lower(), 0)
-            qop = _qop(params)
+            params = parse_challenge(value)
+            number = _ALGORITHM_IDS.get(params.get(b"algorithm", b"MD5").lower(), 0)
+            qop = _choose_qop(params)
             if not number or qop is None or b"nonce" not in params:
                 continue
-            if stored is None or len(stored[1]) == SIZES[number]:
-                known.setdefault(number, Challenge(number, qop, params))
-        return next((known[number] for number in STRENGTH if number in known), None)
+            if stored is None or len(stored[1]) == RESPONSE_HEX_LENGTHS[number]:
+                known.setdefault(number, DigestChallenge(number, qop, params))
+        return next((known[number] for number in STRONGEST_FIRST if number in known), None)
 
-    def _answer(
-        self, challenge: Challenge, method: bytes, uri: bytes, cnonce: bytes, body: bytes
+    def _build_credentials(
+        self, challenge: DigestChallenge, method: bytes, uri: bytes, cnonce: bytes, body: bytes
     ) -> bytes:
         number, qop, params = challenge
-        kind = HASH_OF[number]
+        kind = HASH_BY_ALGORITHM[number]
         realm, nonce = params.get(b"realm", b""), params[b"nonce"]
-        uses = self._uses[nonce] = self._uses.get(nonce, 0) + 1
+        uses = self._nonce_counts[nonce] = self._nonce_counts.get(nonce, 0) + 1
         count = b"%08x" % uses
         stored = _HA1.fullmatch(self.password)
         if stored is None:
-            secret = ha1_of(kind, self.username, realm, self.password)
+            secret = compute_ha1(kind, self.username, realm, self.password)
         else:
             secret = stored[1].lower()
-        if number in _SESSION:
-            secret = digest(kind, b":".join((secret, nonce, cnonce)))
+        if number in _SESS_ALGORITHMS:
+            secret = hex_digest(kind, b":".join((secret, nonce, cnonce)))
         target = method + b":" + uri
         if qop == b"auth-int":
-            target += b":" + digest(kind, body)
+            target += b":" + hex_digest(kind, body)
         middle = (nonce, count, cnonce, qop) if qop else (nonce,)
-        response = digest(kind, b":".join((secret, *middle, digest(kind, target))))
+        response = hex_digest(kind, b":".join((secret, *middle, hex_digest(kind, target))))
         parts = [
-            b"username=" + quoted(self.username),
-            b"realm=" + quoted(realm),
-            b"nonce=" + quoted(nonce),
-            b"uri=" + quoted(uri),
+            b"username=" + quote_string(self.username),
+            b"realm=" + quote_string(realm),
+            b"nonce=" + quote_string(nonce),
+            b"uri=" + quote_string(uri),
             b'response="%b"' % response,
-            b"algorithm=" + NAMES[number],
+            b"algorithm=" + DIGEST_NAMES[number],
         ]
         if b"opaque" in params:
-            parts.append(b"opaque=" + quoted(params[b"opaque"]))
-        if qop or number in _SESSION:
+            parts.append(b"opaque=" + quote_string(params[b"opaque"]))
+        if qop or number in _SESS_ALGORITHMS:
             parts.append(b'cnonce="%b"' % cnonce)
         if qop:
             parts.append(b"qop=%b, nc=%b" % (qop, count))
         return b"Digest " + b", ".join(parts)
 
 
-def parse(value: bytes) -> dict[bytes, bytes]:
+def parse_challenge(value: bytes) -> dict[bytes, bytes]:
     """Parse the parameters of a Digest challenge; return {} for another scheme."""
     if value[:7].lower() not in (b"digest ", b"digest\t"):
         return {}
@@ -141,7 +143,7 @@ def parse(value: bytes) -> dict[bytes, bytes]:
     }
 
 
-def _qop(params: dict[bytes, bytes]) -> bytes | None:
+def _choose_qop(params: dict[bytes, bytes]) -> bytes | None:
     """Choose a qop from the challenge: b"" if none is offered, None if none is supported."""
     if b"qop" not in params:
         return b""
@@ -149,6 +151,6 @@ def _qop(params: dict[bytes, bytes]) -> bytes | None:
     return next((each for each in (b"auth", b"auth-int") if each in offered), None)
 
 
-def digest(kind: int, text: bytes) -> bytes:
-    """Return the hex digest of `text` with the hash function at index `kind` in `HASHES`."""
-    return hashlib.new(HASHES[kind], text, usedforsecurity=False).hexdigest().encode()
+def hex_digest(kind: int, text: bytes) -> bytes:
+    """Return the hex digest of `text` with the hash function at index `kind` in `HASH_NAMES`."""
+    return hashlib.new(HASH_NAMES[kind], text, usedforsecurity=False).hexdigest().encode()

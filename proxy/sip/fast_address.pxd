@@ -5,7 +5,7 @@ from libc.string cimport memcmp
 from proxy.sip.grammar cimport Bytes
 
 
-cdef inline bint is_way(Bytes p, int at, int end) noexcept:
+cdef inline bint is_port_transport_suffix(Bytes p, int at, int end) noexcept:
     """Return True if only an optional ":5060" and an optional ";transport=" follow the host."""
     if end - at >= 5 and memcmp(p + at, b":5060", 5) == 0:
         at += 5

@@ -3,7 +3,7 @@
 from proxy.sip.message cimport Message
 
 
-cdef bytes sent_on(
+cdef bytes fast_forwarded_request(
     Message request, bytes request_uri, bytes via, bytes top_via, int max_forwards,
     int drop_routes, bytes insert, bytes branch
 )

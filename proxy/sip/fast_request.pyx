@@ -1,8 +1,9 @@
 """Fast path that builds a typical forwarded request in a single pass.
 
 Usually only three things change: the topmost Via, Max-Forwards, and the single Route, which is ours
-and is removed. `sent_on` computes the size of the result and copies each piece directly into it.
-For any other change it returns None, and the caller uses `forwarded_request`.
+and is removed. `fast_forwarded_request` computes the size of the result and copies each piece
+directly into it. For any other change it returns None, and the caller uses
+`build_forwarded_request`.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -43,11 +44,11 @@ cdef inline char *put(char *room, const char *text, Py_ssize_t size) noexcept:
     return room + size
 
 
-cdef bytes sent_on(
+cdef bytes fast_forwarded_request(
     Message request, bytes request_uri, bytes via, bytes top_via, int max_forwards,
     int drop_routes, bytes insert, bytes branch
 ):
-    """Build the same request as `forwarded_request`, or return None if that must be used."""
+    """Build the same request as `build_forwarded_request`, or return None if that must be used."""
     cdef const char *p = PyBytes_AS_STRING(request.data)
     cdef Change changes[3]
     cdef char digits[3]

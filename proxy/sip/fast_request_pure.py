@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 
-def sent_on(*request: object) -> bytes | None:
-    """Return None, so that the caller always falls back to `forwarded_request`."""
+def fast_forwarded_request(*request: object) -> bytes | None:
+    """Return None, so that the caller always falls back to `build_forwarded_request`."""
     return None

@@ -37,7 +37,7 @@ cdef Bytes NAME_LENGTH
 cdef Bytes NAME_TEXT
 cdef Bytes NAME_CASE
 cdef Bytes NAME_COMPACT
-cdef unsigned long long _BLANKS, _SIP, _SIP_CASES, _SIP_BYTES
+cdef unsigned long long _LOWERCASE_BITS, _SIP, _SIP_CASE_BITS, _SIP_BYTES
 
 cdef extern from "proxy/sip/spans.h":
     int span_printable(Bytes p, int i, int end, Bytes members) noexcept
@@ -55,11 +55,11 @@ cdef inline int find_byte(Bytes p, int start, int end, int byte) noexcept:
     cdef Bytes found = <Bytes>memchr(p + start, byte, end - start)
     return -1 if found == NULL else <int>(found - p)
 
-cdef inline bint same_text(Bytes p, Py_ssize_t start, Py_ssize_t end, bytes text) noexcept:
+cdef inline bint slice_equals(Bytes p, Py_ssize_t start, Py_ssize_t end, bytes text) noexcept:
     """Return True if p[start:end] equals `text`."""
     return end - start == len(text) and memcmp(p + start, <Bytes>text, end - start) == 0
 
-cdef inline bint same_bytes(Bytes p, int i, Bytes other, int at, int length) noexcept:
+cdef inline bint ranges_equal(Bytes p, int i, Bytes other, int at, int length) noexcept:
     """Return True if p[i:i + length] equals other[at:at + length]."""
     return memcmp(p + i, other + at, length) == 0
 
@@ -77,7 +77,7 @@ cdef inline int find_text(bytes text, bytes part) noexcept:
         at += 1
     return -1
 
-cdef inline bint holds(bytes text, bytes part) noexcept:
+cdef inline bint contains_text(bytes text, bytes part) noexcept:
     """Return True if the non-empty `part` occurs in `text`."""
     return find_text(text, part) >= 0
 
@@ -87,7 +87,7 @@ cdef inline unsigned long long word_at(const unsigned char *p, Py_ssize_t i) noe
     memcpy(&word, p + i, sizeof(word))
     return word
 
-cdef inline unsigned long long name_at(Bytes p, int start, int end, int limit) noexcept:
+cdef inline unsigned long long packed_name_at(Bytes p, int start, int end, int limit) noexcept:
     """Pack a token of up to eight characters, lower-cased, into an integer; 0 if longer."""
     cdef unsigned long long name = 0
     cdef int at = end
@@ -95,7 +95,7 @@ cdef inline unsigned long long name_at(Bytes p, int start, int end, int limit) n
     if not 0 <= other < 64:
         return 0
     if start + 8 <= limit:
-        return (word_at(p, start) | _BLANKS) << other >> other
+        return (word_at(p, start) | _LOWERCASE_BITS) << other >> other
     while at > start:
         at -= 1
         name = name << 8 | p[at] | 32
@@ -121,7 +121,7 @@ cdef inline int skip_lws(Bytes p, int i, int end) noexcept:
     return i
 
 @cython.locals(p="const unsigned char *")
-cdef bytes cut(bytes data, Py_ssize_t start, Py_ssize_t end)
+cdef bytes slice_bytes(bytes data, Py_ssize_t start, Py_ssize_t end)
 cdef int skip_digits(Bytes p, int i, int end) noexcept
 @cython.locals(i=int, digit=int, value="long long")
 cdef long long scan_number(Bytes p, int start, int end, long long limit) noexcept
@@ -129,13 +129,13 @@ cdef int skip_quoted(Bytes p, int i, int end) except -1
 @cython.locals(start=int, quoted=bint)
 cdef int scan_param(Bytes p, int i, int end, int *out) except -1
 @cython.locals(index=int, other=Bytes)
-cdef bint same_name(Bytes p, int start, int end, bytes name) noexcept
+cdef bint equals_ignore_case(Bytes p, int start, int end, bytes name) noexcept
 @cython.locals(i=int, octet=int, first=int, value=int)
-cdef bint valid_ipv4(Bytes p, int start, int end) noexcept
+cdef bint is_valid_ipv4(Bytes p, int start, int end) noexcept
 @cython.locals(i=int, groups=int, first=int, compressed=bint)
-cdef bint valid_ipv6(Bytes p, int start, int end) noexcept
+cdef bint is_valid_ipv6(Bytes p, int start, int end) noexcept
 @cython.locals(first=int)
 cdef int scan_host(Bytes p, int i, int end) except -1
-cdef int port_number(Bytes p, int start, int end) except -1
+cdef int parse_port(Bytes p, int start, int end) except -1
 @cython.locals(i=int)
-cdef int check_scheme(Bytes p, int start, int end) except -1
+cdef int skip_scheme(Bytes p, int start, int end) except -1

@@ -17,7 +17,7 @@ _ALNUM = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 _PRINTABLE = bytes(range(0x21, 0x7F))
 
 
-def _table(members: bytes) -> bytes:
+def _byte_class_table(members: bytes) -> bytes:
     """Build a 256-byte lookup table with 1 for each byte in `members`."""
     return bytes(1 if value in members else 0 for value in range(256))
 
@@ -26,22 +26,24 @@ def _without(members: bytes, excluded: bytes) -> bytes:
     return bytes(value for value in members if value not in excluded)
 
 
-_TOKEN_TABLE = _table(_ALNUM + b"-.!%*_+`'~")
-_LWS_TABLE = _table(b" \t\r\n")
-_DIGIT_TABLE = _table(b"0123456789")
-_HEX_TABLE = _table(b"0123456789abcdefABCDEF")
+_TOKEN_TABLE = _byte_class_table(_ALNUM + b"-.!%*_+`'~")
+_LWS_TABLE = _byte_class_table(b" \t\r\n")
+_DIGIT_TABLE = _byte_class_table(b"0123456789")
+_HEX_TABLE = _byte_class_table(b"0123456789abcdefABCDEF")
 # A hostname has alphanumerics, "-" and ".". Underscores are too common in real networks to reject.
-_HOST_TABLE = _table(_ALNUM + b"-._")
+_HOST_TABLE = _byte_class_table(_ALNUM + b"-._")
 # An unquoted generic-param is a token or host. We also allow base64 and URIs, but no separators.
-_PARAM_TABLE = _table(_without(_PRINTABLE, b'",;<>\\'))
+_PARAM_TABLE = _byte_class_table(_without(_PRINTABLE, b'",;<>\\'))
 # "word" of RFC 3261 §25.1, plus characters that phones use. "," and ";" would be ambiguous.
-_CALL_ID_TABLE = _table(_without(_PRINTABLE, b",;"))
+_CALL_ID_TABLE = _byte_class_table(_without(_PRINTABLE, b",;"))
 # Characters of a Request-URI or a URI in <>: no quotes, angle brackets, spaces or 8-bit bytes.
-_URI_TABLE = _table(_without(_PRINTABLE, b'<>"'))
+_URI_TABLE = _byte_class_table(_without(_PRINTABLE, b'<>"'))
 # An unquoted display name is *(token LWS); we also allow 8-bit text and punctuation seen in the
 # field. "," and ";" are excluded because they could end a URI that is not in <>.
-_DISPLAY_TABLE = _table(_ALNUM + b"-.!%*_+`'~ \t\r\n@()/&#$=:[]{}|^?" + bytes(range(0x80, 0x100)))
-_PRINTABLE_TABLE = _table(b" " + _PRINTABLE)
+_DISPLAY_TABLE = _byte_class_table(
+    _ALNUM + b"-.!%*_+`'~ \t\r\n@()/&#$=:[]{}|^?" + bytes(range(0x80, 0x100))
+)
+_PRINTABLE_TABLE = _byte_class_table(b" " + _PRINTABLE)
 _LOWER_TABLE = bytes(value + 32 if 65 <= value <= 90 else value for value in range(256))
 
 TOKEN = _TOKEN_TABLE
@@ -57,9 +59,9 @@ PRINTABLE = _PRINTABLE_TABLE
 LOWER = _LOWER_TABLE
 
 # Cython would compile a literal over 31 bits to a Python int.
-_BLANKS = 0x2020202020202020
+_LOWERCASE_BITS = 0x2020202020202020
 _SIP = int.from_bytes(b"sip:", "little")
-_SIP_CASES = 0x202020  # case bits of the letters in "sip:"
+_SIP_CASE_BITS = 0x202020  # case bits of the letters in "sip:"
 _SIP_BYTES = 0xFFFFFFFF
 
 # Header names: a perfect hash over length, first and last letter (a test proves it perfect).
@@ -95,11 +97,11 @@ if not cython.compiled:
         """Return the index of a byte in p[start:end], or -1."""
         return p.find(byte, start, end)
 
-    def same_text(p: bytes, start: int, end: int, text: bytes) -> bool:
+    def slice_equals(p: bytes, start: int, end: int, text: bytes) -> bool:
         """Return True if p[start:end] equals `text`."""
         return p[start:end] == text
 
-    def same_bytes(p: bytes, i: int, other: bytes, at: int, length: int) -> bool:
+    def ranges_equal(p: bytes, i: int, other: bytes, at: int, length: int) -> bool:
         """Return True if p[i:i + length] equals other[at:at + length]."""
         return p[i : i + length] == other[at : at + length]
 
@@ -107,7 +109,7 @@ if not cython.compiled:
         """Return the index of the first occurrence of the non-empty `part` in `text`, or -1."""
         return text.find(part)
 
-    def holds(text: bytes, part: bytes) -> bool:
+    def contains_text(text: bytes, part: bytes) -> bool:
         """Return True if the non-empty `part` occurs in `text`."""
         return part in text
 
@@ -115,7 +117,7 @@ if not cython.compiled:
         """Return the eight bytes at index `i` as a little-endian integer."""
         return int.from_bytes(p[i : i + 8], "little")
 
-    def name_at(p: bytes, start: int, end: int, limit: int) -> int:
+    def packed_name_at(p: bytes, start: int, end: int, limit: int) -> int:
         """Pack a token of up to eight characters, lower-cased, into an integer; 0 if longer."""
         return 0 if end - start > 8 else int.from_bytes(p[start:end].lower(), "little")
 
@@ -142,7 +144,7 @@ if not cython.compiled:
         return i
 
 
-def cut(data: bytes, start: int, end: int) -> bytes:
+def slice_bytes(data: bytes, start: int, end: int) -> bytes:
     """Return data[start:end]. When compiled, this avoids creating a slice object."""
     p = data
     return p[start:end] if start < end else b""
@@ -202,7 +204,7 @@ def scan_param(p: bytes, i: int, end: int, out: list[int]) -> int:
     return i
 
 
-def same_name(p: bytes, start: int, end: int, name: bytes) -> bool:
+def equals_ignore_case(p: bytes, start: int, end: int, name: bytes) -> bool:
     """Return True if p[start:end] equals the lower-case `name`, ignoring case."""
     if end - start != len(name):
         return False
@@ -213,7 +215,7 @@ def same_name(p: bytes, start: int, end: int, name: bytes) -> bool:
     return start + index == end
 
 
-def valid_ipv4(p: bytes, start: int, end: int) -> bool:
+def is_valid_ipv4(p: bytes, start: int, end: int) -> bool:
     """Return True if p[start:end] is a dotted-decimal IPv4 address without leading zeros.
 
     Leading zeros are rejected because some parsers read 010 as eight and others as ten.
@@ -234,7 +236,7 @@ def valid_ipv4(p: bytes, start: int, end: int) -> bool:
     return i == end
 
 
-def valid_ipv6(p: bytes, start: int, end: int) -> bool:
+def is_valid_ipv6(p: bytes, start: int, end: int) -> bool:
     """Return True if p[start:end] is an IPv6 address without brackets (RFC 4291 §2.2).
 
     A zone ID is rejected because it is meaningless on another host. A third colon before an
@@ -248,12 +250,12 @@ def valid_ipv6(p: bytes, start: int, end: int) -> bool:
         i += 2
     while i < end:
         if compressed and p[i] == ord(":") and p[i - 1] == ord(":"):
-            return groups < 6 and valid_ipv4(p, i + 1, end)
+            return groups < 6 and is_valid_ipv4(p, i + 1, end)
         first = i
         while i < end and HEX[p[i]]:
             i += 1
         if i < end and p[i] == ord("."):
-            return valid_ipv4(p, first, end) and (groups < 6 if compressed else groups == 6)
+            return is_valid_ipv4(p, first, end) and (groups < 6 if compressed else groups == 6)
         if i == first or i - first > 4:
             return False
         groups += 1
@@ -276,7 +278,7 @@ def scan_host(p: bytes, i: int, end: int) -> int:
     if i < end and p[i] == ord("["):
         while i < end and p[i] != ord("]"):
             i += 1
-        if i == end or not valid_ipv6(p, first + 1, i):
+        if i == end or not is_valid_ipv6(p, first + 1, i):
             raise BadMessage("A bad IPv6 address")
         return i + 1
     i = span_host(p, i, end, HOST)
@@ -292,7 +294,7 @@ def skip_digits(p: bytes, i: int, end: int) -> int:
     return i
 
 
-def port_number(p: bytes, start: int, end: int) -> int:
+def parse_port(p: bytes, start: int, end: int) -> int:
     """Parse the port in p[start:end]; return 0 if it is empty, or raise BadMessage."""
     port = 0 if start == end else scan_number(p, start, end, 65535)
     if port < 0:
@@ -300,10 +302,10 @@ def port_number(p: bytes, start: int, end: int) -> int:
     return port
 
 
-def check_scheme(p: bytes, start: int, end: int) -> int:
+def skip_scheme(p: bytes, start: int, end: int) -> int:
     """Return the index after a URI's `scheme:`; raise BadUri if there is no scheme."""
     i = start
-    if start + 8 <= end and (word_at(p, start) | _SIP_CASES) & _SIP_BYTES == _SIP:
+    if start + 8 <= end and (word_at(p, start) | _SIP_CASE_BITS) & _SIP_BYTES == _SIP:
         return start + 4
     while i < end and TOKEN[p[i]]:
         i += 1

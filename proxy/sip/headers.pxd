@@ -3,17 +3,17 @@
 cimport cython
 
 from proxy.sip.grammar cimport (
-    cut,
+    slice_bytes,
     LWS,
     Bytes,
     find_byte,
-    same_name,
+    equals_ignore_case,
     scan_number,
     scan_param,
     skip_lws,
     skip_quoted,
 )
-from proxy.sip.values cimport scan_name_addr, scan_single, scan_via
+from proxy.sip.values cimport scan_name_addr, scan_single_address, scan_via
 
 cdef long long _MAX_EXPIRES
 cdef int _MAX_CONTACTS
@@ -59,16 +59,16 @@ cdef class ContactValue(NameAddr):
 @cython.locals(p=Bytes, out="int[24]", end=int, wanted=bytes, i=int)
 cpdef find_param(bytes params, bytes name)
 cpdef bytes unquote(bytes text)
-cpdef bytes quoted(bytes text)
-cpdef bytes renamed(NameAddr addr, bytes display, bytes uri)
+cpdef bytes quote_string(bytes text)
+cpdef bytes rewrite_name_addr(NameAddr addr, bytes display, bytes uri)
 @cython.locals(p=Bytes, out="int[24]")
 cpdef Via parse_via(bytes value)
 @cython.locals(made=Via, transport=bytes, host=bytes)
-cdef Via via_from(bytes data, int *out)
+cdef Via via_from_offsets(bytes data, int *out)
 @cython.locals(p=Bytes, number="long long")
-cdef int _number_in(bytes data, int start, int end, int limit, str complaint) except -2
-cdef bytes _address_text(bytes text)
-cdef int _fill(NameAddr made, bytes data, int *out) except -1
+cdef int _parse_number_param(bytes data, int start, int end, int limit, str error_text) except -2
+cdef bytes _normalize_address(bytes text)
+cdef int _fill_name_addr(NameAddr made, bytes data, int *out) except -1
 @cython.locals(p=Bytes, out="int[24]", made=NameAddr)
 cpdef NameAddr parse_name_addr(bytes value)
 @cython.locals(p=Bytes, out="int[24]", made=NameAddr, value=bytes, found=list, i=int, end=int)
@@ -78,10 +78,10 @@ cpdef list parse_contacts(list values)
 @cython.locals(p=Bytes, out="int[24]")
 cpdef bytes contact_uri(bytes value)
 @cython.locals(made=ContactValue)
-cdef ContactValue _star()
+cdef ContactValue _wildcard_contact()
 @cython.locals(made=ContactValue)
 cdef ContactValue _contact_from(bytes data, Bytes p, int *out)
-cdef long long _bare_number(Bytes p, int start, int end, long long limit) noexcept
+cdef long long _parse_quoted_number(Bytes p, int start, int end, long long limit) noexcept
 @cython.locals(whole=bytes, part=bytes, q=int)
 cdef int _q_value(bytes text) except -2
 @cython.locals(p=Bytes, number="long long")

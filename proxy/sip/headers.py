@@ -9,20 +9,20 @@ from proxy.limits import bounds
 
 if not cython.compiled:
     from proxy.sip.grammar import (
-        cut,
+        equals_ignore_case,
         find_byte,
-        same_name,
         scan_number,
         scan_param,
         skip_lws,
         skip_quoted,
+        slice_bytes,
     )
-    from proxy.sip.values import scan_name_addr, scan_single, scan_via
+    from proxy.sip.values import scan_name_addr, scan_single_address, scan_via
 
-_MAX_EXPIRES = bounds.EXPIRES_SECONDS
+_MAX_EXPIRES = bounds.MAX_EXPIRES_SECONDS
 _MAX_CONTACTS = bounds.CONTACTS_PER_REGISTER
-_MAX_ROUTES = bounds.ROUTES
-MALFORMED_EXPIRES = 3600  # RFC 3261 §20.19, and §20.10 for the parameter
+_MAX_ROUTES = bounds.MAX_ROUTES
+EXPIRES_IF_MALFORMED = 3600  # RFC 3261 §20.19, and §20.10 for the parameter
 
 
 def find_param(params: bytes, name: bytes) -> bytes | None:
@@ -36,7 +36,7 @@ def find_param(params: bytes, name: bytes) -> bytes | None:
     i = 0
     while i < end:
         i = scan_param(p, i, end, out)
-        if same_name(p, out[20], out[21], wanted):
+        if equals_ignore_case(p, out[20], out[21], wanted):
             return b"" if out[22] < 0 else unquote(params[out[22] : out[23]])
         i += 1
     return None
@@ -59,7 +59,7 @@ def unquote(text: bytes) -> bytes:
     return b"".join(pieces)
 
 
-def quoted(text: bytes) -> bytes:
+def quote_string(text: bytes) -> bytes:
     """Return `text` as a quoted-string (RFC 3261 §25.1)."""
     return b'"' + text.replace(b"\\", b"\\\\").replace(b'"', b'\\"') + b'"'
 
@@ -120,30 +120,34 @@ def parse_via(value: bytes) -> Via:
         out = [0] * 24
     if scan_via(p, 0, len(value), out) != len(value):
         raise BadMessage("Via: more than one value")
-    return via_from(value, out)
+    return via_from_offsets(value, out)
 
 
-def via_from(data: bytes, out: list[int]) -> Via:
+def via_from_offsets(data: bytes, out: list[int]) -> Via:
     """Build a `Via` from the offsets that `scan_via` found in `data`."""
     made = Via.__new__(Via)
-    made.raw = cut(data, out[14], out[13])
+    made.raw = slice_bytes(data, out[14], out[13])
     made.protocol = b"SIP/2.0"
-    transport = cut(data, out[0], out[1])
+    transport = slice_bytes(data, out[0], out[1])
     made.transport = b"UDP" if transport == b"UDP" else transport.upper()
     made.host_is_v6 = data[out[2]] == ord("[")
-    host = cut(data, out[2] + 1, out[3] - 1) if made.host_is_v6 else cut(data, out[2], out[3])
+    host = (
+        slice_bytes(data, out[2] + 1, out[3] - 1)
+        if made.host_is_v6
+        else slice_bytes(data, out[2], out[3])
+    )
     made.host = host.lower().replace(b":::", b"::") if made.host_is_v6 else host.lower()
     made.port = out[4]
-    made.branch = cut(data, out[5], out[6]) if out[5] >= 0 else b""
-    made.received = _address_text(cut(data, out[7], out[8])) if out[7] >= 0 else b""
-    made.maddr = _address_text(cut(data, out[15], out[16])) if out[15] >= 0 else b""
-    made.params = cut(data, out[12] + 1, out[13])
-    made.rport = _number_in(data, out[9], out[10], 65535, "Via: bad rport")
-    made.ttl = _number_in(data, out[17], out[18], 255, "Via: bad ttl")
+    made.branch = slice_bytes(data, out[5], out[6]) if out[5] >= 0 else b""
+    made.received = _normalize_address(slice_bytes(data, out[7], out[8])) if out[7] >= 0 else b""
+    made.maddr = _normalize_address(slice_bytes(data, out[15], out[16])) if out[15] >= 0 else b""
+    made.params = slice_bytes(data, out[12] + 1, out[13])
+    made.rport = _parse_number_param(data, out[9], out[10], 65535, "Via: bad rport")
+    made.ttl = _parse_number_param(data, out[17], out[18], 255, "Via: bad ttl")
     return made
 
 
-def _number_in(data: bytes, start: int, end: int, limit: int, complaint: str) -> int:
+def _parse_number_param(data: bytes, start: int, end: int, limit: int, error_text: str) -> int:
     if start < 0:
         return -1
     if start == end:
@@ -153,11 +157,11 @@ def _number_in(data: bytes, start: int, end: int, limit: int, complaint: str) ->
         p = data + b"\0"
     number = scan_number(p, start, end, limit)
     if number < 0:
-        raise BadMessage(complaint)
+        raise BadMessage(error_text)
     return number
 
 
-def _address_text(text: bytes) -> bytes:
+def _normalize_address(text: bytes) -> bytes:
     """Normalise a `received` or `maddr` value, whose IPv6 brackets are optional (RFC 5118 §4.5)."""
     if text[:1] == b"[" and text[-1:] == b"]":
         text = text[1:-1]
@@ -197,22 +201,22 @@ class NameAddr:
     @property
     def raw(self) -> bytes:
         """The complete value as received, including parameters."""
-        return cut(self._text, self._start, self._end)
+        return slice_bytes(self._text, self._start, self._end)
 
     @property
     def params(self) -> bytes:
         """The header parameters: the text after the first ';' that follows the URI."""
-        return cut(self._text, self._params_start, self._end)
+        return slice_bytes(self._text, self._params_start, self._end)
 
     @property
     def tag(self) -> bytes:
         """The tag parameter, or b"" if there is none."""
-        return cut(self._text, self._tag_start, self._tag_end)
+        return slice_bytes(self._text, self._tag_start, self._tag_end)
 
     @property
     def _display(self) -> bytes:
         """The display name as received, including any quotes."""
-        return cut(self._text, self._display_start, self._display_end)
+        return slice_bytes(self._text, self._display_start, self._display_end)
 
     @property
     def display(self) -> bytes:
@@ -227,12 +231,12 @@ class NameAddr:
         return f"{type(self).__name__}({self.raw!r})"
 
 
-def renamed(addr: NameAddr, display: bytes | None, uri: bytes | None) -> bytes:
+def rewrite_name_addr(addr: NameAddr, display: bytes | None, uri: bytes | None) -> bytes:
     """Format a name-addr with a new display name or URI, keeping its parameters.
 
     None keeps the existing part, and a `display` of b"" removes the display name.
     """
-    shown = addr._display.strip() if display is None else quoted(display) if display else b""
+    shown = addr._display.strip() if display is None else quote_string(display) if display else b""
     value = shown + b" " if shown else b""
     value += b"<" + (addr.uri if uri is None else uri) + b">"
     return value + b";" + addr.params if addr.params else value
@@ -252,7 +256,7 @@ class ContactValue(NameAddr):
     reg_id: int
 
 
-def _fill(made: NameAddr, data: bytes, out: list[int]) -> int:
+def _fill_name_addr(made: NameAddr, data: bytes, out: list[int]) -> int:
     made._text = data
     made._start = out[9]
     made._end = out[5]
@@ -261,7 +265,7 @@ def _fill(made: NameAddr, data: bytes, out: list[int]) -> int:
     made._params_start = out[4] + 1
     made._tag_start = out[6]
     made._tag_end = out[7]
-    made.uri = cut(data, out[2], out[3])
+    made.uri = slice_bytes(data, out[2], out[3])
     made.bracketed = out[8] != 0
     return 0
 
@@ -272,9 +276,9 @@ def parse_name_addr(value: bytes) -> NameAddr:
     if not cython.compiled:
         p = value + b"\0"
         out = [0] * 24
-    scan_single(p, 0, len(value), out)
+    scan_single_address(p, 0, len(value), out)
     made = NameAddr.__new__(NameAddr)
-    _fill(made, value, out)
+    _fill_name_addr(made, value, out)
     return made
 
 
@@ -291,7 +295,7 @@ def parse_routes(values: list[bytes]) -> list[NameAddr]:
         while i <= end:
             i = scan_name_addr(p, i, end, out) + 1
             made = NameAddr.__new__(NameAddr)
-            _fill(made, value, out)
+            _fill_name_addr(made, value, out)
             # Without <>, it is ambiguous whether ;lr belongs to the URI or to the header.
             if not made.bracketed:
                 raise BadMessage("A route that is not in <>")
@@ -316,7 +320,7 @@ def parse_contacts(values: list[bytes]) -> list[ContactValue]:
             i = skip_lws(p, i, end)
             if i < end and p[i] == ord("*") and skip_lws(p, i + 1, end) == end:
                 star = True
-                found.append(_star())
+                found.append(_wildcard_contact())
                 break
             i = scan_name_addr(p, i, end, out) + 1
             if len(found) == _MAX_CONTACTS:
@@ -337,10 +341,10 @@ def contact_uri(value: bytes) -> bytes:
         scan_name_addr(p, 0, len(value), out)
     except BadMessage:
         return b""
-    return cut(value, out[2], out[3])
+    return slice_bytes(value, out[2], out[3])
 
 
-def _star() -> ContactValue:
+def _wildcard_contact() -> ContactValue:
     made = ContactValue.__new__(ContactValue)
     made._text = b"*"
     made._start = made._display_start = made._display_end = made._tag_start = made._tag_end = 0
@@ -354,21 +358,21 @@ def _star() -> ContactValue:
 
 def _contact_from(data: bytes, p: bytes, out: list[int]) -> ContactValue:
     made = ContactValue.__new__(ContactValue)
-    _fill(made, data, out)
+    _fill_name_addr(made, data, out)
     made.star = False
-    made.q = _q_value(cut(data, out[10], out[11])) if out[10] >= 0 else -1
+    made.q = _q_value(slice_bytes(data, out[10], out[11])) if out[10] >= 0 else -1
     made.expires = -1
     if out[12] >= 0:
-        made.expires = _bare_number(p, out[12], out[13], _MAX_EXPIRES)
+        made.expires = _parse_quoted_number(p, out[12], out[13], _MAX_EXPIRES)
         if made.expires < 0:
-            made.expires = MALFORMED_EXPIRES
-    made.instance = unquote(cut(data, out[14], out[15])) if out[14] >= 0 else b""
+            made.expires = EXPIRES_IF_MALFORMED
+    made.instance = unquote(slice_bytes(data, out[14], out[15])) if out[14] >= 0 else b""
     # RFC 5626 §9: 1 to 2^31-1; any other value does not identify a flow.
-    made.reg_id = _bare_number(p, out[16], out[17], 2147483647) if out[16] >= 0 else -1
+    made.reg_id = _parse_quoted_number(p, out[16], out[17], 2147483647) if out[16] >= 0 else -1
     return made
 
 
-def _bare_number(p: bytes, start: int, end: int, limit: int) -> int:
+def _parse_quoted_number(p: bytes, start: int, end: int, limit: int) -> int:
     """Parse a numeric parameter value, which some phones quote; return -1 if invalid."""
     if end - start > 2 and p[start] == ord('"'):
         return scan_number(p, start + 1, end - 1, limit)
@@ -388,7 +392,7 @@ def parse_expires(value: bytes) -> int:
     """Parse an Expires value in seconds; a malformed one counts as 3600 (RFC 3261 §20.19)."""
     p = value
     number = scan_number(p, 0, len(value), _MAX_EXPIRES)
-    return MALFORMED_EXPIRES if number < 0 else number
+    return EXPIRES_IF_MALFORMED if number < 0 else number
 
 
 def split_commas(value: bytes) -> list[bytes]:

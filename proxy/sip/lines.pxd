@@ -9,10 +9,10 @@ from proxy.sip.grammar cimport (
     TOKEN,
     URI,
     Bytes,
-    check_scheme,
+    skip_scheme,
     find_byte,
-    same_bytes,
-    same_name,
+    ranges_equal,
+    equals_ignore_case,
     scan_number,
     span_call_id,
     span_uri,
@@ -24,14 +24,14 @@ cdef bytes _METHOD_SLOT_TABLE
 cdef bytes _METHOD_TEXT_TABLE
 cdef Bytes METHOD_SLOT
 cdef Bytes METHOD_TEXT
-cdef unsigned long long _VERSION, _VERSION_LAST
+cdef unsigned long long _VERSION, _VERSION_CR
 cdef int _CALL_ID_BYTES
 cdef int _URI_BYTES
 cdef int _HEADER_NAME_BYTES
 cdef int _REQUEST_LINE_BYTES
 
 @cython.locals(kept=list, told=dict, line=bytes, name=bytes, colon=bytes, value=bytes)
-cdef bytes respelled(bytes data, int start)
+cdef bytes normalize_message(bytes data, int start)
 cdef int skip_version(Bytes p, int i, int end) except -1
 @cython.locals(i=int)
 cdef int skip_request_uri(Bytes p, int start, int end) except -1
@@ -42,11 +42,11 @@ cdef int request_uri_end(Bytes p, int start, int end) except -1
 @cython.locals(length=int, number=int, at=int)
 cdef str method_name(Bytes p, int start, int end, bytes data)
 @cython.locals(i=int)
-cdef int skip_name(Bytes p, int start, int end) except -2
+cdef int skip_header_name(Bytes p, int start, int end) except -2
 @cython.locals(at=int)
-cdef int _check_odd_name(Bytes p, int start, int i, int end) except -2
+cdef int _check_irregular_name(Bytes p, int start, int i, int end) except -2
 @cython.locals(byte="unsigned char", after="unsigned char")
-cdef int skip_odd_byte(Bytes p, int start, int i, int end) except -2
+cdef int skip_special_byte(Bytes p, int start, int i, int end) except -2
 @cython.locals(at=int)
 cdef int _skip_fold(Bytes p, int i) except -1
 @cython.locals(quoted=bint, i=int, byte="unsigned char", escaped="unsigned char")

@@ -17,11 +17,11 @@ if not cython.compiled:
         LWS,
         TOKEN,
         URI,
-        check_scheme,
+        equals_ignore_case,
         find_byte,
-        same_bytes,
-        same_name,
+        ranges_equal,
         scan_number,
+        skip_scheme,
         span_call_id,
         span_uri,
         word_at,
@@ -62,13 +62,13 @@ _URI_BYTES = bounds.URI_BYTES
 _HEADER_NAME_BYTES = bounds.HEADER_NAME_BYTES
 _REQUEST_LINE_BYTES = bounds.REQUEST_LINE_BYTES
 _VERSION = int.from_bytes(b"SIP/2.0 ", "little")
-_VERSION_LAST = int.from_bytes(b"SIP/2.0\r", "little")
+_VERSION_CR = int.from_bytes(b"SIP/2.0\r", "little")
 _HEAD_END = re.compile(rb"\r?\n\r?\n")
 _LINE_END = re.compile(rb"\r?\n(?![ \t])")
 _BARE_LF = re.compile(rb"(?<!\r)\n")
 
 
-def respelled(data: bytes, start: int) -> bytes:
+def normalize_message(data: bytes, start: int) -> bytes:
     """Rewrite an irregular but unambiguous message in canonical form.
 
     White space before a colon is removed (RFC 3261 §7.3.1 allows it, but not every parser does:
@@ -104,11 +104,15 @@ def respelled(data: bytes, start: int) -> bytes:
 
 def skip_version(p: bytes, i: int, end: int) -> int:
     """Return the index after `SIP/2.0` in any case (§7.1); reject other versions with 505."""
-    if i + 8 <= end and (word_at(p, i) == _VERSION or word_at(p, i) == _VERSION_LAST):
+    if i + 8 <= end and (word_at(p, i) == _VERSION or word_at(p, i) == _VERSION_CR):
         return i + 7
-    if same_name(p, i, min(i + 7, end), b"sip/2.0") and not DIGIT[p[i + 7]] and p[i + 7] != 46:
+    if (
+        equals_ignore_case(p, i, min(i + 7, end), b"sip/2.0")
+        and not DIGIT[p[i + 7]]
+        and p[i + 7] != 46
+    ):
         return i + 7
-    if same_name(p, i, min(i + 4, end), b"sip/") and i + 4 < end and DIGIT[p[i + 4]]:
+    if equals_ignore_case(p, i, min(i + 4, end), b"sip/") and i + 4 < end and DIGIT[p[i + 4]]:
         raise BadMessage("Version Not Supported", 505)
     raise BadMessage("The first line does not end in SIP/2.0")
 
@@ -125,7 +129,7 @@ def skip_request_uri(p: bytes, start: int, end: int) -> int:
 
 def request_uri_end(p: bytes, start: int, end: int) -> int:
     """Return the end of a Request-URI, excluding URI headers (forbidden by RFC 3261 §19.1.1)."""
-    i = check_scheme(p, start, end)
+    i = skip_scheme(p, start, end)
     if p[start] | 32 != ord("s") or p[start + 1] | 32 != ord("i") or p[start + 2] | 32 != ord("p"):
         return end
     at = find_byte(p, i, end, ord("?"))
@@ -169,28 +173,28 @@ def method_name(p: bytes, start: int, end: int, data: bytes) -> str:
         number
         and length < 16
         and METHOD_TEXT[at + length] == 0
-        and same_bytes(p, start, METHOD_TEXT, at, length)
+        and ranges_equal(p, start, METHOD_TEXT, at, length)
     ):
         return _METHODS[number]
     return data[start:end].decode("ascii")
 
 
-def skip_name(p: bytes, start: int, end: int) -> int:
+def skip_header_name(p: bytes, start: int, end: int) -> int:
     """Return the index of the colon after an unknown or long header name.
 
-    Return -1 if the message must be normalised with `respelled`.
+    Return -1 if the message must be normalised with `normalize_message`.
     """
     i = start
     while TOKEN[p[i]]:
         i += 1
     if p[i] != ord(":") or i == start:
-        return _check_odd_name(p, start, i, end)
+        return _check_irregular_name(p, start, i, end)
     if i - start > _HEADER_NAME_BYTES:
         raise BadMessage("A header name is too long")
     return i
 
 
-def _check_odd_name(p: bytes, start: int, i: int, end: int) -> int:
+def _check_irregular_name(p: bytes, start: int, i: int, end: int) -> int:
     """Return -1 for white space before a colon or a bare-LF blank line; else raise BadMessage."""
     if i >= end:
         raise BadMessage("The header fields do not end in a blank line")
@@ -202,7 +206,7 @@ def _check_odd_name(p: bytes, start: int, i: int, end: int) -> int:
     raise BadMessage("A header line without a name and a colon")
 
 
-def skip_odd_byte(p: bytes, start: int, i: int, end: int) -> int:
+def skip_special_byte(p: bytes, start: int, i: int, end: int) -> int:
     """Check a non-printable or non-ASCII byte in a header value; return the next index.
 
     Return -1 for a bare LF.
@@ -252,7 +256,7 @@ def _skip_quoted_pairs(p: bytes, start: int, end: int) -> int:
     while p[i] != ord("\r") or p[i + 1] != ord("\n") or p[i + 2] == 32 or p[i + 2] == 9:
         byte = p[i]
         if i >= end or byte >= 0x80 or byte == ord("\r") or byte == ord("\n"):
-            i = skip_odd_byte(p, start, i, end)
+            i = skip_special_byte(p, start, i, end)
             if i < 0:
                 return -1
             continue

@@ -3,14 +3,14 @@
 cimport cython
 
 from proxy.sip.grammar cimport (
-    cut,
+    slice_bytes,
     TOKEN,
     Bytes,
     PRINTABLE,
     header_id_at,
-    holds,
+    contains_text,
     name_length,
-    same_name,
+    equals_ignore_case,
     scan_number,
     span_printable,
     word_at,
@@ -20,15 +20,15 @@ from proxy.sip.lines cimport (
     check_call_id,
     method_name,
     request_uri_end,
-    respelled,
-    skip_name,
-    skip_odd_byte,
+    normalize_message,
+    skip_header_name,
+    skip_special_byte,
     skip_request_uri,
     skip_status_line,
     skip_version,
 )
 from proxy.sip.uri cimport Uri, parse_uri
-from proxy.sip.values cimport scan_cseq, scan_parties, scan_via
+from proxy.sip.values cimport scan_cseq, scan_from_and_to, scan_via
 
 cdef unsigned long long SINGLETON_BITS
 cdef unsigned long long REQUIRED_BITS
@@ -38,7 +38,7 @@ cdef int _HEADER_LINE_BYTES
 cdef int _MAX_FORWARDS
 cdef int _VIA_HOPS
 cdef int _METHOD_BYTES
-cdef unsigned long long _BRANCH_IS
+cdef unsigned long long _BRANCH_PREFIX
 cdef int CALL_ID
 cdef int CONTENT_LENGTH
 cdef int CSEQ
@@ -73,7 +73,7 @@ cdef class Message:
     cdef readonly int via_count
     cdef Uri _uri
     cdef Via _via
-    cdef unsigned long long _seen
+    cdef unsigned long long _header_bits
     # One entry per header line. Lines of the same header are chained by index + 1; 0 ends a chain.
     cdef unsigned char header_id[128]
     cdef unsigned short name_start[129]
@@ -87,7 +87,7 @@ cdef class Message:
     cdef int from_at[24]
     cdef int to_at[24]
 
-    cdef int _begin(self, bytes data) except -1
+    cdef int _init_fields(self, bytes data) except -1
     cpdef int first_of(self, int header_id) except -2
     cpdef int next_of(self, int index) except -2
     cpdef bint has(self, int header_id) except -1
@@ -122,10 +122,10 @@ cdef int _read_headers(Message made, Bytes p, int i, int end) except -2
 @cython.locals(
     start="unsigned short *", end="unsigned short *", index=int, at=int, to=int
 )
-cdef int _read_required(Message made, Bytes p) except -1
+cdef int _read_required_headers(Message made, Bytes p) except -1
 @cython.locals(index=int, out="int[24]", end=int, i=int, count=int)
 cdef int _read_vias(Message made, Bytes p) except -1
 @cython.locals(index=int, out="int[24]")
 cdef int _read_cseq(Message made, Bytes p) except -1
 @cython.locals(index=int, number="long long")
-cdef int _read_numbers(Message made, Bytes p) except -1
+cdef int _read_numeric_headers(Message made, Bytes p) except -1

@@ -29,36 +29,37 @@ if not cython.compiled:
     from proxy.sip.grammar import (
         PRINTABLE,
         TOKEN,
-        cut,
+        contains_text,
+        equals_ignore_case,
         header_id_at,
-        holds,
         name_length,
-        same_name,
         scan_number,
+        slice_bytes,
         span_printable,
         word_at,
     )
     from proxy.sip.lines import (
         check_call_id,
         method_name,
+        normalize_message,
         request_uri_end,
-        respelled,
-        skip_name,
-        skip_odd_byte,
+        skip_header_name,
         skip_request_uri,
+        skip_special_byte,
         skip_status_line,
         skip_version,
     )
-    from proxy.sip.values import scan_cseq, scan_parties, scan_via
+    from proxy.sip.values import scan_cseq, scan_from_and_to, scan_via
 
 _DATAGRAM_BYTES = bounds.DATAGRAM_BYTES
-_HEADER_LINES = bounds.HEADER_LINES
+_HEADER_LINES = bounds.MAX_HEADER_LINES
 _HEADER_LINE_BYTES = bounds.HEADER_LINE_BYTES
 _MAX_FORWARDS = bounds.MAX_FORWARDS
-_VIA_HOPS = bounds.VIA_HOPS
+_VIA_HOPS = bounds.MAX_VIA_HOPS
 _METHOD_BYTES = 64
-_BRANCH_IS = int.from_bytes(b";branch=", "little")
-FOLDS = re.compile(rb"(?<![ \t])[ \t]*(?:\r\n[ \t]+)+")  # matches once per run of white space
+_BRANCH_PREFIX = int.from_bytes(b";branch=", "little")
+# matches once per run of white space
+LINE_FOLD_PATTERN = re.compile(rb"(?<![ \t])[ \t]*(?:\r\n[ \t]+)+")
 
 
 @cython.no_gc
@@ -98,18 +99,18 @@ class Message:
     _next: list[int]
     _first: list[int]
     _last: list[int]
-    _seen: int
+    _header_bits: int
     _uri: Uri | None
     _via: Via | None
 
-    def _begin(self, data: bytes) -> int:
+    def _init_fields(self, data: bytes) -> int:
         self.data = data
         self.method = self.cseq_method = ""
         self.request_uri = self.branch = self.transaction_key = b""
         self.max_forwards = self.content_length = -1
         if not cython.compiled:
             self._uri = self._via = None
-            self.status = self.cseq = self.header_count = self._seen = 0
+            self.status = self.cseq = self.header_count = self._header_bits = 0
             self.header_id, self.name_start, self.value_start = [0] * 128, [0] * 129, [0] * 128
             self.value_end, self._next = [0] * 128, [0] * 128
             self._first, self._last = [0] * 64, [0] * 64
@@ -132,8 +133,8 @@ class Message:
         """Return the trimmed and unfolded value of header line `index` (RFC 3261 §7.3.1)."""
         if not 0 <= index < self.header_count:
             raise IndexError(index)
-        text = cut(self.data, self.value_start[index], self.value_end[index])
-        return FOLDS.sub(b" ", text) if holds(text, b"\r") else text
+        text = slice_bytes(self.data, self.value_start[index], self.value_end[index])
+        return LINE_FOLD_PATTERN.sub(b" ", text) if contains_text(text, b"\r") else text
 
     def span(self, index: int) -> tuple[int, int, int, int, int]:
         """Return header line `index` as (ID, name start, value start, value end, line end)."""
@@ -177,7 +178,7 @@ class Message:
             matches = self.header_id[index] == wanted
             if matches and not wanted:  # unknown headers share ID 0, so compare the names
                 start, end = self.name_start[index], self.value_start[index]
-                own = cut(self.data, start, end).rstrip(b": \t\r\n")
+                own = slice_bytes(self.data, start, end).rstrip(b": \t\r\n")
                 matches = own.lower() == name.lower()
             if matches:
                 found.append(index)
@@ -186,30 +187,34 @@ class Message:
     @property
     def body(self) -> bytes:
         """The message body: Content-Length bytes, or the rest of the datagram (RFC 3261 §18.3)."""
-        return cut(self.data, self.body_start, self.body_end)
+        return slice_bytes(self.data, self.body_start, self.body_end)
 
     @property
     def reason(self) -> bytes:
         """The reason phrase of a response."""
-        return b"" if self.is_request else cut(self.data, self.start + 12, self.first_line_end - 2)
+        return (
+            b""
+            if self.is_request
+            else slice_bytes(self.data, self.start + 12, self.first_line_end - 2)
+        )
 
     @property
     def via(self) -> Via:
         """The topmost Via value."""
         if self._via is None:
-            self._via = parse_via(cut(self.data, self.via_at[14], self.via_at[13]))
+            self._via = parse_via(slice_bytes(self.data, self.via_at[14], self.via_at[13]))
         return self._via
 
     def sent_by(self) -> bytes:
         """Return the sent-by (host and port) of the topmost Via as received."""
-        return cut(self.data, self.via_at[2], self.via_at[12])
+        return slice_bytes(self.data, self.via_at[2], self.via_at[12])
 
     def sent_by_and_branch(self) -> bytes:
         """Return "sent-by;branch=..." of the topmost Via, for transaction matching (§17.2.3)."""
         at = self.via_at[5]
         sent_by_end = self.via_at[12]
-        if at == sent_by_end + 8 and word_at(self.data, sent_by_end) == _BRANCH_IS:
-            return cut(self.data, self.via_at[2], self.via_at[6])
+        if at == sent_by_end + 8 and word_at(self.data, sent_by_end) == _BRANCH_PREFIX:
+            return slice_bytes(self.data, self.via_at[2], self.via_at[6])
         return self.sent_by() + b";branch=" + self.branch
 
     def sent_by_port(self) -> int:
@@ -235,12 +240,12 @@ class Message:
     @property
     def from_uri(self) -> bytes:
         """The URI of the From header."""
-        return cut(self.data, self.from_at[2], self.from_at[3])
+        return slice_bytes(self.data, self.from_at[2], self.from_at[3])
 
     @property
     def to_uri(self) -> bytes:
         """The URI of the To header."""
-        return cut(self.data, self.to_at[2], self.to_at[3])
+        return slice_bytes(self.data, self.to_at[2], self.to_at[3])
 
     @property
     def from_addr(self) -> NameAddr:
@@ -253,14 +258,14 @@ class Message:
         return parse_name_addr(self.value(self._first[TO] - 1))
 
     def __repr__(self) -> str:
-        line = cut(self.data, self.start, self.first_line_end - 2)
+        line = slice_bytes(self.data, self.start, self.first_line_end - 2)
         return f"Message({line!r}, Call-ID {self.call_id!r})"
 
 
 def parse(data: bytes) -> Message:
     """Parse a SIP message; raise BadMessage if it violates RFC 3261 or a size limit."""
     made = Message.__new__(Message)
-    made._begin(data)
+    made._init_fields(data)
     p = data
     if not cython.compiled:
         p = data + b"\0"
@@ -271,7 +276,7 @@ def parse(data: bytes) -> Message:
     while p[i] == ord("\r") and p[i + 1] == ord("\n"):  # RFC 3261 §7.5
         i += 2
     made.start = i
-    if p[i] | 32 == ord("s") and same_name(p, i, min(i + 4, end), b"sip/"):
+    if p[i] | 32 == ord("s") and equals_ignore_case(p, i, min(i + 4, end), b"sip/"):
         made.is_request = False
         i = skip_status_line(p, i, end)
         made.status = scan_number(p, made.start + 8, made.start + 11, 699)
@@ -281,21 +286,23 @@ def parse(data: bytes) -> Message:
     if i >= 0:
         i = _read_headers(made, p, i, end)
     if i < 0:
-        return parse(respelled(data, made.start))
+        return parse(normalize_message(data, made.start))
     made.headers_end = i
     made.body_start = i + 2
     made.body_end = end
-    _read_required(made, p)
-    _read_numbers(made, p)
+    _read_required_headers(made, p)
+    _read_numeric_headers(made, p)
     if made.content_length < 0 and b"Content-Length:" in data:
         # "Content-Length:" occurs only in the body or in another header name. Add a real one, so
-        # that `with_length` is not misled on a stream.
+        # that `ensure_content_length` is not misled on a stream.
         return parse(b"%bContent-Length: %d\r\n%b" % (data[:i], end - i - 2, data[i:]))
     return made
 
 
 def _read_request_line(made: Message, p: bytes, start: int, end: int) -> int:
-    """Parse the request line (§7.1); return the index after it, or -1 to request `respelled`."""
+    """Parse the request line (§7.1); return the index after it, or -1 to request
+    `normalize_message`.
+    """
     i = start
     while TOKEN[p[i]]:
         i += 1
@@ -306,7 +313,7 @@ def _read_request_line(made: Message, p: bytes, start: int, end: int) -> int:
     i += 1
     uri_start = i
     i = skip_request_uri(p, i, end)
-    made.request_uri = cut(made.data, uri_start, request_uri_end(p, uri_start, i))
+    made.request_uri = slice_bytes(made.data, uri_start, request_uri_end(p, uri_start, i))
     i = skip_version(p, i + 1, end)
     if p[i] == ord("\n") or p[i] == ord(" "):
         return -1
@@ -316,7 +323,9 @@ def _read_request_line(made: Message, p: bytes, start: int, end: int) -> int:
 
 
 def _read_headers(made: Message, p: bytes, i: int, end: int) -> int:
-    """Index all header lines; return the blank line's offset, or -1 to request `respelled`."""
+    """Index all header lines; return the blank line's offset, or -1 to request
+    `normalize_message`.
+    """
     count = seen = 0
     one = 1  # a 64-bit 1 when compiled
     while p[i] != ord("\r"):
@@ -325,7 +334,7 @@ def _read_headers(made: Message, p: bytes, i: int, end: int) -> int:
         number = header_id_at(p, i, i + length, end) if length else 0
         i += length
         if number == 0:
-            i = skip_name(p, start, end)
+            i = skip_header_name(p, start, end)
             if i < 0:
                 return -1
             number = header_id_at(p, start, i, end)
@@ -340,7 +349,7 @@ def _read_headers(made: Message, p: bytes, i: int, end: int) -> int:
             if p[i] == ord("\r") and p[i + 1] == ord("\n") and p[i + 2] != 32 and p[i + 2] != 9:
                 break
             at = i
-            i = skip_odd_byte(p, value, at, end)
+            i = skip_special_byte(p, value, at, end)
             if i < 0:
                 return -1
             if at == value and p[at] == ord("\r"):
@@ -367,28 +376,28 @@ def _read_headers(made: Message, p: bytes, i: int, end: int) -> int:
             made._last[number] = count
     made.header_count = count
     made.name_start[count] = i  # a line ends where the next one starts
-    made._seen = seen
+    made._header_bits = seen
     if p[i + 1] != ord("\n"):
         raise BadMessage("A CR without LF")
     return i
 
 
-def _read_required(made: Message, p: bytes) -> int:
+def _read_required_headers(made: Message, p: bytes) -> int:
     """Validate and parse Via, From, To, Call-ID and CSeq (RFC 3261 §8.1.1)."""
-    if made._seen & REQUIRED_BITS != REQUIRED_BITS:
+    if made._header_bits & REQUIRED_BITS != REQUIRED_BITS:
         for number in REQUIRED:
             if made._first[number] == 0:
                 raise BadMessage(f"{NAMES[number].decode('ascii')} is missing")
     start, end = made.value_start, made.value_end
     index = made._first[CALL_ID] - 1
-    made.call_id = cut(made.data, start[index], end[index])
+    made.call_id = slice_bytes(made.data, start[index], end[index])
     check_call_id(p, start[index], end[index])
     _read_vias(made, p)
     at = made._first[FROM] - 1
     to = made._first[TO] - 1
-    scan_parties(p, start[at], end[at], made.from_at, start[to], end[to], made.to_at)
-    made.from_tag = cut(made.data, made.from_at[6], made.from_at[7])
-    made.to_tag = cut(made.data, made.to_at[6], made.to_at[7])
+    scan_from_and_to(p, start[at], end[at], made.from_at, start[to], end[to], made.to_at)
+    made.from_tag = slice_bytes(made.data, made.from_at[6], made.from_at[7])
+    made.to_tag = slice_bytes(made.data, made.to_at[6], made.to_at[7])
     return _read_cseq(made, p)
 
 
@@ -400,7 +409,7 @@ def _read_vias(made: Message, p: bytes) -> int:
     end = made.value_end[index]
     i = scan_via(p, made.value_start[index], end, made.via_at)
     if made.via_at[5] >= 0:
-        made.branch = cut(made.data, made.via_at[5], made.via_at[6])
+        made.branch = slice_bytes(made.data, made.via_at[5], made.via_at[6])
     count = 1
     while True:
         while i < end:
@@ -434,7 +443,7 @@ def _read_cseq(made: Message, p: bytes) -> int:
     return 0
 
 
-def _read_numbers(made: Message, p: bytes) -> int:
+def _read_numeric_headers(made: Message, p: bytes) -> int:
     index = made._first[MAX_FORWARDS] - 1
     if index >= 0:
         number = scan_number(p, made.value_start[index], made.value_end[index], _MAX_FORWARDS)

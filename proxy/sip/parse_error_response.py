@@ -9,32 +9,32 @@ from proxy.errors import BadMessage
 from proxy.sip.address import Address
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, TO, VIA, header_id
 from proxy.sip.headers import parse_via, split_commas
-from proxy.sip.message import FOLDS
+from proxy.sip.message import LINE_FOLD_PATTERN
 from proxy.sip.patching import response_address
 
 _REQUEST = re.compile(rb"(?:\r\n)*([A-Za-z0-9!%*_+`'~.-]{1,64}) [^\r\n]* SIP/[0-9.]{1,8}[ \t]*\r\n")
 _HOP = re.compile(rb"(?i)SIP[ \t]*/[ \t]*[0-9.]+[ \t]*/[ \t]*[A-Z]+[ \t]+[][A-Za-z0-9._:-]+")
 _LINE = re.compile(rb"([A-Za-z0-9!%*_+`'~.-]{1,64})[ \t]*:[ \t]*(.*)", re.DOTALL)
 _CONTROL = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")
-_ECHOED = {FROM: b"From", TO: b"To", CALL_ID: b"Call-ID", CSEQ: b"CSeq"}
+_COPIED_HEADERS = {FROM: b"From", TO: b"To", CALL_ID: b"Call-ID", CSEQ: b"CSeq"}
 _NAME_END = re.compile(rb"[ \t=]")
-_OURS = (b"received", b"rport")
-_LONGEST = 2048  # maximum size of a header copied from a malformed request
+_SERVER_VIA_PARAMS = (b"received", b"rport")
+_MAX_COPIED_HEADER_BYTES = 2048  # maximum size of a header copied from a malformed request
 
 
-def _fields(data: bytes, start: int) -> tuple[list[bytes], dict[int, bytes]]:
+def _extract_headers(data: bytes, start: int) -> tuple[list[bytes], dict[int, bytes]]:
     """Extract all Via values and the first From, To, Call-ID and CSeq from a bad request."""
     head = data[start:].partition(b"\r\n\r\n")[0]
     vias: list[bytes] = []
     others: dict[int, bytes] = {}
-    for line in FOLDS.sub(b" ", head).split(b"\r\n"):
+    for line in LINE_FOLD_PATTERN.sub(b" ", head).split(b"\r\n"):
         matched = _LINE.fullmatch(line)
-        if matched is None or len(line) > _LONGEST or _CONTROL.search(line):
+        if matched is None or len(line) > _MAX_COPIED_HEADER_BYTES or _CONTROL.search(line):
             continue
         number = header_id(matched[1])
         if number == VIA:
             vias.append(matched[2].strip())
-        elif number in _ECHOED and number not in others:
+        elif number in _COPIED_HEADERS and number not in others:
             others[number] = matched[2].strip()
     return vias, others
 
@@ -53,16 +53,20 @@ def _top_via(value: bytes, source: Address | None) -> bytes:
         raise
     if source is not None:
         parts = [part.strip() for part in via.params.split(b";") if part.strip()]
-        kept = [part for part in parts if _NAME_END.split(part.lower())[0] not in _OURS]
+        kept = [
+            part for part in parts if _NAME_END.split(part.lower())[0] not in _SERVER_VIA_PARAMS
+        ]
         params = b"".join(b";" + part for part in kept)
-        symmetric = via.rport >= 0 or via.host != source.host  # as in `top_via_fixed`
+        symmetric = via.rport >= 0 or via.host != source.host  # as in `top_via_with_received`
         rport = b";rport" + source.rport_received if symmetric else b""
         received = b"" if rport else b";received=" + source.host
         first = b"SIP/2.0/%b %b%b%b%b" % (via.transport, via.hostport, params, rport, received)
     return b", ".join([first, *rest])
 
 
-def refusal(data: bytes, error: BadMessage, source: Address | None = None) -> bytes | None:
+def build_parse_error_response(
+    data: bytes, error: BadMessage, source: Address | None = None
+) -> bytes | None:
     """Build the error response to a request that failed to parse.
 
     Return None if the message must be dropped: a response, an ACK, or no usable Via. The result
@@ -71,7 +75,7 @@ def refusal(data: bytes, error: BadMessage, source: Address | None = None) -> by
     matched = _REQUEST.match(data)
     if matched is None or matched[1] == b"ACK":  # an ACK never gets a response (RFC 3261 §17.2.1)
         return None
-    vias, others = _fields(data, matched.end())
+    vias, others = _extract_headers(data, matched.end())
     try:
         if not vias:
             return None
@@ -80,11 +84,15 @@ def refusal(data: bytes, error: BadMessage, source: Address | None = None) -> by
         return None
     lines = [b"SIP/2.0 %d %b" % (error.status, error.reason.encode("ascii", "replace"))]
     lines += [b"Via: " + value for value in vias]
-    lines += [name + b": " + others[number] for number, name in _ECHOED.items() if number in others]
+    lines += [
+        name + b": " + others[number]
+        for number, name in _COPIED_HEADERS.items()
+        if number in others
+    ]
     return b"\r\n".join([*lines, b"Content-Length: 0", b"", b""])
 
 
-def refusal_address(answer: bytes, source: Address) -> Address:
+def parse_error_destination(answer: bytes, source: Address) -> Address:
     """Return the destination of a parse error response: its top Via, or else `source`.
 
     On a stream transport it is always the request's connection (RFC 3261 §18.2.2).

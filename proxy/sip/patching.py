@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import cython
 
-from proxy.constants import UDP, WAYS
+from proxy.constants import TRANSPORT_SPECS, UDP
 from proxy.errors import BadMessage
-from proxy.sip.address import Address, address_by, address_of
-from proxy.sip.draft import Draft
+from proxy.sip.address import Address, address_with_transport, parse_address
+from proxy.sip.draft import BytesBuilder
 from proxy.sip.header_ids import (
     CALL_ID,
     CSEQ,
@@ -24,19 +24,25 @@ from proxy.sip.headers import Via
 from proxy.sip.message import Message, parse
 
 if not cython.compiled:
-    from proxy.sip.grammar import cut, same_name, same_text, scan_param, skip_lws
+    from proxy.sip.grammar import (
+        equals_ignore_case,
+        scan_param,
+        skip_lws,
+        slice_bytes,
+        slice_equals,
+    )
     from proxy.sip.values import scan_name_addr
 
-_NUMBERS = [b"%d" % number for number in range(256)]
-_CUTS = 160  # more than the maximum number of header lines
+_DECIMAL_TEXTS = [b"%d" % number for number in range(256)]
+_MAX_EDITS = 160  # more than the maximum number of header lines
 _NO_BODY = b"Content-Length: 0\r\n\r\n"
-_draft = Draft()
-_ECHOED = 1 << VIA | 1 << FROM | 1 << TO | 1 << CALL_ID | 1 << CSEQ
+_draft = BytesBuilder()
+_COPIED_HEADER_BITS = 1 << VIA | 1 << FROM | 1 << TO | 1 << CALL_ID | 1 << CSEQ
 _RECORD_ROUTE_BIT = 1 << RECORD_ROUTE
 _TIMESTAMP_BIT = 1 << TIMESTAMP
 
 
-def response(
+def build_response(
     request: Message,
     status: int,
     reason: bytes,
@@ -49,24 +55,24 @@ def response(
 ) -> bytes:
     """Build a response to a request (RFC 3261 §8.2.6.2).
 
-    `via_params` is a replacement top Via from `top_via_fixed`. If `source` is given, received and
-    rport are filled in for it instead. `to_tag` is added if the request's To has no tag. `headers`
-    are complete header lines.
+    `via_params` is a replacement top Via from `top_via_with_received`. If `source` is given,
+    received and rport are filled in for it instead. `to_tag` is added if the request's To has no
+    tag. `headers` are complete header lines.
     """
     data = request.data
     at = request.via_at
     fills = source is not None and at[7] < 0 and at[9] >= 0 and at[9] == at[10] == at[11]
     if source is not None and not fills:
-        via_params = top_via_fixed(request, source)
+        via_params = top_via_with_received(request, source)
     draft = _draft
-    draft.begin()
+    draft.reset()
     draft.add(b"SIP/2.0 ")
     draft.add_number(status)
     draft.add(b" ")
     draft.add(reason)
     draft.add(b"\r\n")
     # §12.1.1 for Record-Route, §8.2.6.1 for Timestamp.
-    wanted = _ECHOED | (_RECORD_ROUTE_BIT if record_route else 0)
+    wanted = _COPIED_HEADER_BITS | (_RECORD_ROUTE_BIT if record_route else 0)
     wanted |= _TIMESTAMP_BIT if status == 100 else 0
     start = -1  # start of the pending range to copy
     first_via = True
@@ -74,7 +80,7 @@ def response(
         number = request.header_id[index]
         if not (wanted >> number) & 1:
             if start >= 0:
-                draft.add_part(data, start, request.name_start[index])
+                draft.add_slice(data, start, request.name_start[index])
                 start = -1
             continue
         if start < 0:
@@ -82,25 +88,25 @@ def response(
         if number == VIA and first_via:
             first_via = False
             if via_params is not None:
-                draft.add_part(data, start, at[14])
+                draft.add_slice(data, start, at[14])
                 draft.add(via_params)
                 start = at[13]
             elif fills and source is not None:
-                draft.add_part(data, start, at[11])
+                draft.add_slice(data, start, at[11])
                 draft.add(source.rport_received)
                 start = at[11]
         elif number == TO and to_tag and request.to_at[6] < 0:
-            draft.add_part(data, start, request.to_at[5])
+            draft.add_slice(data, start, request.to_at[5])
             draft.add(b";tag=")
             draft.add(to_tag)
             start = request.to_at[5]
     if start >= 0:
-        draft.add_part(data, start, request.headers_end)
-    return _ended(headers, body)  # type: ignore[no-any-return]
+        draft.add_slice(data, start, request.headers_end)
+    return _finish_response(headers, body)  # type: ignore[no-any-return]
 
 
 @cython.cfunc  # type: ignore[untyped-decorator]
-def _ended(headers: bytes, body: bytes) -> bytes:
+def _finish_response(headers: bytes, body: bytes) -> bytes:
     """Append extra headers, Content-Length and the body to the response; return its bytes."""
     _draft.add(headers)
     if body:
@@ -110,10 +116,10 @@ def _ended(headers: bytes, body: bytes) -> bytes:
         _draft.add(body)
     else:
         _draft.add(_NO_BODY)
-    return _draft.take()
+    return _draft.to_bytes()
 
 
-def top_via_fixed(request: Message, source: Address) -> bytes:
+def top_via_with_received(request: Message, source: Address) -> bytes:
     """Return the top Via with received and rport filled in (RFC 3261 §18.2.1, RFC 3581 §4).
 
     Values set by the sender are overwritten, because they decide where responses go. If sent-by
@@ -123,50 +129,50 @@ def top_via_fixed(request: Message, source: Address) -> bytes:
     data = request.data
     at = request.via_at
     if at[7] >= 0 or (at[9] >= 0 and not at[9] == at[10] == at[11]):
-        return _via_rewritten(data, at, source)
+        return _rewrite_top_via(data, at, source)
     if at[9] >= 0:
         draft = _draft
-        draft.begin()
-        draft.add_part(data, at[14], at[11])
+        draft.reset()
+        draft.add_slice(data, at[14], at[11])
         draft.add(source.rport_received)
-        draft.add_part(data, at[11], at[13])
-        return draft.take()
-    value = cut(data, at[14], at[13])
-    if _is_sent_by(data, at, source):
+        draft.add_slice(data, at[11], at[13])
+        return draft.to_bytes()
+    value = slice_bytes(data, at[14], at[13])
+    if _via_matches_source(data, at, source):
         return value
     return value + b";rport" + source.rport_received
 
 
-def is_sent_by(request: Message, source: Address) -> bool:
+def via_matches_source(request: Message, source: Address) -> bool:
     """Return True if the host in the topmost Via is the request's source address."""
-    return _is_sent_by(request.data, request.via_at, source)
+    return _via_matches_source(request.data, request.via_at, source)
 
 
-def _is_sent_by(data: bytes, at: list[int], source: Address) -> bool:
-    if same_text(data, at[2], at[3], source.host):
+def _via_matches_source(data: bytes, at: list[int], source: Address) -> bool:
+    if slice_equals(data, at[2], at[3], source.host):
         return True
     if data[at[2]] != ord("["):
         return False
-    return address_of(cut(data, at[2], at[3]), source.port).host == source.host
+    return parse_address(slice_bytes(data, at[2], at[3]), source.port).host == source.host
 
 
-def _via_rewritten(data: bytes, at: list[int], source: Address) -> bytes:
+def _rewrite_top_via(data: bytes, at: list[int], source: Address) -> bytes:
     """Rebuild the top Via without the sender's received and rport, then add ours (slow path)."""
     p = data
     if not cython.compiled:
         p = data + b"\0"
         out = [0] * 24
-    pieces = [cut(data, at[14], at[12])]
+    pieces = [slice_bytes(data, at[14], at[12])]
     i = at[12]
     end = at[13]
     while i < end:
         i = scan_param(p, i + 1, end, out)
-        if out[20] == out[21] or same_name(p, out[20], out[21], b"received"):
+        if out[20] == out[21] or equals_ignore_case(p, out[20], out[21], b"received"):
             continue
-        if same_name(p, out[20], out[21], b"rport"):
+        if equals_ignore_case(p, out[20], out[21], b"rport"):
             continue
         pieces.append(b";" + data[out[20] : out[21] if out[22] < 0 else out[23]])
-    if at[9] >= 0 or not _is_sent_by(data, at, source):
+    if at[9] >= 0 or not _via_matches_source(data, at, source):
         pieces.append(b";rport" + source.rport_received)
     return b"".join(pieces)
 
@@ -179,13 +185,13 @@ def response_address(via: Via) -> Address | None:
     """
     port = via.rport if via.rport > 0 else via.port if via.port else 5060
     try:
-        found = address_of(via.received if via.received else via.host, port)
+        found = parse_address(via.received if via.received else via.host, port)
     except ValueError:
         return None
     return found if found.is_unicast else None
 
 
-def new_way_back(response: bytes, gone: Address) -> Address | None:
+def reconnect_address(response: bytes, closed_flow: Address) -> Address | None:
     """Return the address for sending a response after its connection has closed (§18.2.2).
 
     This is the request's source host with the port from the top Via. Return None for UDP, and for
@@ -195,20 +201,22 @@ def new_way_back(response: bytes, gone: Address) -> Address | None:
         via = parse(response).via
     except BadMessage:  # a response to a malformed request
         return None
-    way = WAYS[gone.transport]
-    if gone.transport == UDP or way.is_web:
+    way = TRANSPORT_SPECS[closed_flow.transport]
+    if closed_flow.transport == UDP or way.is_websocket:
         return None
-    address = address_of(gone.host, via.port or way.port)
-    return address_by(address, gone.transport, 0, via.host if way.is_secure else b"")
+    address = parse_address(closed_flow.host, via.port or way.port)
+    return address_with_transport(
+        address, closed_flow.transport, 0, via.host if way.is_secure else b""
+    )
 
 
-class Cuts:
+class MessageEdits:
     """A list of byte ranges to delete or replace in a message, sorted by offset."""
 
     def __init__(self) -> None:
         if not cython.compiled:
-            self.starts, self.ends = [0] * _CUTS, [0] * _CUTS
-        self.texts: list[bytes] = [b""] * _CUTS
+            self.starts, self.ends = [0] * _MAX_EDITS, [0] * _MAX_EDITS
+        self.texts: list[bytes] = [b""] * _MAX_EDITS
         self.count = 0
 
     def clear(self) -> int:
@@ -219,7 +227,7 @@ class Cuts:
     def add(self, start: int, end: int, text: bytes) -> int:
         """Add an edit that replaces the bytes from `start` to `end` with `text`."""
         at = self.count
-        if at == _CUTS:
+        if at == _MAX_EDITS:
             raise BadMessage("more edits than a message has lines")
         while at > 0 and self.starts[at - 1] > start:
             self.starts[at] = self.starts[at - 1]
@@ -232,7 +240,7 @@ class Cuts:
         self.count += 1
         return 0
 
-    def add_routes(self, request: Message, count: int) -> int:
+    def remove_routes(self, request: Message, count: int) -> int:
         """Add edits that remove the first `count` Route values."""
         p = request.data
         if not cython.compiled:
@@ -252,7 +260,9 @@ class Cuts:
             index = request.next_of(index)
         return 0
 
-    def add_edits(self, message: Message, edits: tuple[tuple[int, bytes | None], ...]) -> int:
+    def add_header_edits(
+        self, message: Message, edits: tuple[tuple[int, bytes | None], ...]
+    ) -> int:
         """Add edits from (header index, new value) pairs; a value of None removes the line."""
         for index, value in edits:
             if not 0 <= index < message.header_count:
@@ -263,21 +273,21 @@ class Cuts:
                 self.add(message.value_start[index], message.value_end[index], value)
         return 0
 
-    def write(self, draft: Draft, message: Message) -> bytes:
+    def apply(self, draft: BytesBuilder, message: Message) -> bytes:
         """Append the message's edited headers and body to `draft`, and return the result."""
         data = message.data
         at = message.first_line_end
         for index in range(self.count):
             if self.starts[index] < at:
                 raise ValueError("two edits of the same header line")
-            draft.add_part(data, at, self.starts[index])
+            draft.add_slice(data, at, self.starts[index])
             draft.add(self.texts[index])
             at = self.ends[index]
-        draft.add_part(data, at, message.body_end)
-        return draft.take()
+        draft.add_slice(data, at, message.body_end)
+        return draft.to_bytes()
 
 
-def forwarded_request(
+def build_forwarded_request(
     request: Message,
     request_uri: bytes,
     via: bytes,
@@ -295,8 +305,8 @@ def forwarded_request(
     A negative `max_forwards` leaves that header unchanged.
     """
     draft = _draft
-    draft.begin()
-    draft.add_part(request.data, request.start, request.start + len(request.method) + 1)
+    draft.reset()
+    draft.add_slice(request.data, request.start, request.start + len(request.method) + 1)
     draft.add(request_uri)
     draft.add(b" SIP/2.0\r\n")
     draft.add(via)
@@ -309,7 +319,7 @@ def forwarded_request(
     cuts.add(request.via_at[14], request.via_at[13], top_via)
     if max_forwards >= 0:
         index = request.first_of(MAX_FORWARDS)
-        number = _NUMBERS[max_forwards]
+        number = _DECIMAL_TEXTS[max_forwards]
         if index < 0:
             draft.add(b"Max-Forwards: ")
             draft.add(number)
@@ -317,13 +327,13 @@ def forwarded_request(
         else:
             cuts.add(request.value_start[index], request.value_end[index], number)
     if drop_routes:
-        cuts.add_routes(request, drop_routes)
+        cuts.remove_routes(request, drop_routes)
     if edits:
-        cuts.add_edits(request, edits)
-    return cuts.write(draft, request)
+        cuts.add_header_edits(request, edits)
+    return cuts.apply(draft, request)
 
 
-def forwarded_response(
+def build_forwarded_response(
     response: Message,
     edits: tuple[tuple[int, bytes | None], ...] = (),
     insert: bytes = b"",
@@ -347,40 +357,42 @@ def forwarded_response(
     else:
         cuts.add(response.name_start[index], response.name_start[index + 1], b"")
     if edits:
-        cuts.add_edits(response, edits)
+        cuts.add_header_edits(response, edits)
     draft = _draft
-    draft.begin()
-    draft.add_part(data, response.start, response.first_line_end)
+    draft.reset()
+    draft.add_slice(data, response.start, response.first_line_end)
     draft.add(insert)
-    return cuts.write(draft, response)
+    return cuts.apply(draft, response)
 
 
-_cuts = Cuts()
+_cuts = MessageEdits()
 
 
-def _lines(message: Message, number: int) -> bytes:
+def _raw_header_lines(message: Message, number: int) -> bytes:
     """Return all lines of the header with ID `number`, exactly as received."""
     pieces = []
     index = message.first_of(number)
     while index >= 0:
-        pieces.append(cut(message.data, message.name_start[index], message.name_start[index + 1]))
+        pieces.append(
+            slice_bytes(message.data, message.name_start[index], message.name_start[index + 1])
+        )
         index = message.next_of(index)
     return b"".join(pieces)
 
 
-def _same_hop(
+def _build_hop_by_hop_request(
     sent: Message, method: bytes, to_line: bytes, max_forwards: int, more: bytes = b""
 ) -> bytes:
     """Build an ACK or CANCEL with the branch, Request-URI, Route and Call-ID of `sent`."""
     return b"".join(
         (
             method + b" " + sent.request_uri + b" SIP/2.0\r\nVia: ",
-            cut(sent.data, sent.via_at[14], sent.via_at[13]),
+            slice_bytes(sent.data, sent.via_at[14], sent.via_at[13]),
             b"\r\nMax-Forwards: %d\r\n" % max_forwards,
-            _lines(sent, ROUTE),
-            _lines(sent, FROM),
+            _raw_header_lines(sent, ROUTE),
+            _raw_header_lines(sent, FROM),
             to_line,
-            _lines(sent, CALL_ID),
+            _raw_header_lines(sent, CALL_ID),
             b"CSeq: %d %b\r\n" % (sent.cseq, method),
             more,
             b"Content-Length: 0\r\n\r\n",
@@ -388,16 +400,20 @@ def _same_hop(
     )
 
 
-def ack_for(request_sent: Message, response: Message, max_forwards: int = 70) -> bytes:
+def build_ack(request_sent: Message, response: Message, max_forwards: int = 70) -> bytes:
     """Build a client transaction's ACK for a non-2xx final response (RFC 3261 §17.1.1.3)."""
-    return _same_hop(request_sent, b"ACK", _lines(response, TO), max_forwards)
+    return _build_hop_by_hop_request(
+        request_sent, b"ACK", _raw_header_lines(response, TO), max_forwards
+    )
 
 
-def cancel_for(request_sent: Message, max_forwards: int = 70, reason: bytes = b"") -> bytes:
+def build_cancel(request_sent: Message, max_forwards: int = 70, reason: bytes = b"") -> bytes:
     """Build the CANCEL for a sent request (§9.1); `reason` holds Reason lines (RFC 3326)."""
-    return _same_hop(request_sent, b"CANCEL", _lines(request_sent, TO), max_forwards, reason)
+    return _build_hop_by_hop_request(
+        request_sent, b"CANCEL", _raw_header_lines(request_sent, TO), max_forwards, reason
+    )
 
 
 def reason_lines(cancel: Message) -> bytes:
     """Return the Reason header lines of a CANCEL."""
-    return _lines(cancel, REASON)
+    return _raw_header_lines(cancel, REASON)

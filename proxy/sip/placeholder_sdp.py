@@ -9,37 +9,43 @@ import re
 from typing import Final
 
 from proxy.sip.address import Address
-from proxy.sip.sdp import parse_description
+from proxy.sip.sdp import parse_sdp
 
-DISCARD: Final = 9  # the discard port (RFC 863): nothing sends or listens there
-SECTION: Final = re.compile(rb"(?m)^(?=m=)")
-KEPT: Final = (b"a=rtpmap:", b"a=fmtp:", b"a=mid:")
-USUAL: Final = (
+DISCARD_PORT: Final = 9  # the discard port (RFC 863): nothing sends or listens there
+MEDIA_SECTION_START: Final = re.compile(rb"(?m)^(?=m=)")
+COPIED_ATTRIBUTES: Final = (b"a=rtpmap:", b"a=fmtp:", b"a=mid:")
+DEFAULT_AUDIO_SECTION: Final = (
     b"m=audio 9 RTP/AVP 8 0 9 101\r\na=rtpmap:101 telephone-event/8000\r\na=fmtp:101 0-15\r\n"
 )
 
 
-def silence(offer: bytes, here: Address, version: int, is_heard: bool) -> bytes:
+def build_placeholder_sdp(
+    offer: bytes, local_address: Address, version: int, plays_audio: bool
+) -> bytes:
     """Build a placeholder SDP answer to `offer`, or an offer if `offer` is empty.
 
-    `is_heard` means that audio will be played. Return b"" if the offer has no audio stream.
+    `plays_audio` means that audio will be played. Return b"" if the offer has no audio stream.
     """
-    sections = SECTION.split(offer)
-    said = [USUAL] if not offer else [answer_to(section) for section in sections[1:]]
+    sections = MEDIA_SECTION_START.split(offer)
+    said = (
+        [DEFAULT_AUDIO_SECTION]
+        if not offer
+        else [answer_media_section(section) for section in sections[1:]]
+    )
     if not any(section.startswith(b"m=audio 9 ") for section in said):
         return b""
     # Avoid sendonly: some softphones then play no audio, and never resume.
-    is_open = is_heard and not parse_description(offer).is_hold
+    is_open = plays_audio and not parse_sdp(offer).is_hold
     direction = b"a=sendrecv\r\n" if is_open else b"a=inactive\r\n"
-    kind = b"IP6" if here.is_v6 else b"IP4"
+    kind = b"IP6" if local_address.is_v6 else b"IP4"
     head = b"v=0\r\no=- 1 %d IN %b %b\r\ns=-\r\nc=IN %b %b\r\nt=0 0\r\n%b" % (
-        *(version, kind, here.host),
-        *(kind, here.host, direction),
+        *(version, kind, local_address.host),
+        *(kind, local_address.host, direction),
     )
     return head + b"".join(said)
 
 
-def answer_to(section: bytes) -> bytes:
+def answer_media_section(section: bytes) -> bytes:
     """Answer one SDP media section: accept audio and reject anything else (RFC 3264 §6)."""
     first, *lines = section.splitlines()
     kind, _, more = first.partition(b" ")
@@ -47,5 +53,5 @@ def answer_to(section: bytes) -> bytes:
     if kind != b"m=audio" or port == b"0" or len(rest) < 2:
         return b" ".join([kind, b"0", *rest]) + b"\r\n"
     keys = [line for line in lines if line.startswith(b"a=crypto:")]
-    kept = [line for line in lines if line.startswith(KEPT)] + keys[:1]
-    return b"\r\n".join([b" ".join([kind, b"%d" % DISCARD, *rest]), *kept, b""])
+    kept = [line for line in lines if line.startswith(COPIED_ATTRIBUTES)] + keys[:1]
+    return b"\r\n".join([b" ".join([kind, b"%d" % DISCARD_PORT, *rest]), *kept, b""])

@@ -11,34 +11,38 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from proxy.limits.bounds import CSEQ
+from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.message import Message
 
 _RACK: Final = b"RAck", re.compile(rb"\d+\s+(\d{1,10})\s")
 _REFER: Final = b"Event", re.compile(rb"(?is)refer\s*(?:;.*?)??;\s*id\s*=\s*(\d{1,10})\s*(?:;|$)")
-NAMING: Final = {"PRACK": _RACK, "SUBSCRIBE": _REFER, "NOTIFY": _REFER}
-NAMED = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s*)([^;\s]+)")
+CSEQ_REFERENCE_BY_METHOD: Final = {"PRACK": _RACK, "SUBSCRIBE": _REFER, "NOTIFY": _REFER}
+DIALOG_TAG_PARAM = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s*)([^;\s]+)")
 # these refer to a request sent in the same direction
-NAME_THEIR_OWN: Final = ("PRACK", "SUBSCRIBE")
+SAME_DIRECTION_METHODS: Final = ("PRACK", "SUBSCRIBE")
 
 
-def shifted(request: Message, shift: Callable[[int], int]) -> dict[int, bytes]:
+def shift_cseq_references(request: Message, shift: Callable[[int], int]) -> dict[int, bytes]:
     """Apply `shift` to the CSeq in RAck or Event; return the new values by header index.
 
     Lines without a valid CSeq number are left out.
     """
-    name, pattern = NAMING[request.method]
+    name, pattern = CSEQ_REFERENCE_BY_METHOD[request.method]
     values = {}
     for index in request.lines_named(name):
         value = request.value(index)
         found = pattern.match(value)
-        if found and int(found[1]) <= CSEQ and 0 <= (number := shift(int(found[1]))) <= CSEQ:
+        if (
+            found
+            and int(found[1]) <= MAX_CSEQ
+            and 0 <= (number := shift(int(found[1]))) <= MAX_CSEQ
+        ):
             values[index] = b"%b%d%b" % (value[: found.start(1)], number, value[found.end(1) :])
     return values
 
 
-def parts_of_name(meant: bytes) -> tuple[bytes, bytes, bytes]:
+def split_dialog_ref(dialog_ref: bytes) -> tuple[bytes, bytes, bytes]:
     """Split a Replaces value into its Call-ID, to-tag and from-tag (RFC 3891 §6.1)."""
-    call_id, _, named = meant.partition(b";")
-    tags = {found[1].lower(): found[3] for found in NAMED.finditer(named)}
+    call_id, _, named = dialog_ref.partition(b";")
+    tags = {found[1].lower(): found[3] for found in DIALOG_TAG_PARAM.finditer(named)}
     return call_id, tags.get(b"to", b""), tags.get(b"from", b"")

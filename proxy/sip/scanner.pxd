@@ -7,7 +7,7 @@ from proxy.sip.grammar cimport (
     LWS,
     Bytes,
     find_byte,
-    same_name,
+    equals_ignore_case,
     span_call_id,
     word_at,
 )
@@ -15,20 +15,20 @@ from proxy.sip.grammar cimport (
 cdef unsigned int _FNV_OFFSET
 cdef unsigned int _FNV_PRIME
 cdef unsigned int _32_BITS
-cdef unsigned long long _LETTERS, _CALL_ID_IS
+cdef unsigned long long _CALL_ID_CASE_BITS, _CALL_ID_PREFIX
 
 @cython.locals(p=Bytes, end=int, i=int)
-cpdef int classify(bytes data) except -1
+cpdef int classify_datagram(bytes data) except -1
 @cython.locals(p=Bytes, end=int, i=int)
-cpdef bint stands_alone(bytes data) except -1
+cpdef bint is_stateless_request(bytes data) except -1
 @cython.locals(p=Bytes, end=int, i=int, at=int)
 cpdef long long find_call_id(bytes data) except -2
 @cython.locals(at=int)
-cdef long long _value_at(Bytes p, long long start, int end) noexcept
+cdef long long _value_span(Bytes p, long long start, int end) noexcept
 @cython.locals(found="long long")
-cpdef unsigned int call_id_hash(bytes data) except? 0
+cpdef unsigned int datagram_call_id_hash(bytes data) except? 0
 @cython.locals(found="long long")
-cdef unsigned int value_hash(Bytes p, int start, int end) noexcept
+cdef unsigned int call_id_hash_at(Bytes p, int start, int end) noexcept
 cpdef unsigned int hash_call_id(bytes call_id) except? 0
 @cython.locals(i=int, value="unsigned int")
 cdef unsigned int _fnv1a(Bytes p, int start, int end) noexcept

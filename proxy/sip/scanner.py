@@ -12,8 +12,8 @@ if not cython.compiled:
     from proxy.sip.grammar import (
         CALL_ID_CHARS,
         LWS,
+        equals_ignore_case,
         find_byte,
-        same_name,
         span_call_id,
         word_at,
     )
@@ -24,11 +24,12 @@ SIP: Final = 2
 _FNV_OFFSET = FNV_OFFSET
 _FNV_PRIME = FNV_PRIME
 _32_BITS = 0xFFFFFFFF
-_LETTERS = int.from_bytes(b"    \0  \0", "little")  # bits that lower-case the letters of "Call-ID:"
-_CALL_ID_IS = int.from_bytes(b"call-id:", "little")
+# bits that lower-case the letters of "Call-ID:"
+_CALL_ID_CASE_BITS = int.from_bytes(b"    \0  \0", "little")
+_CALL_ID_PREFIX = int.from_bytes(b"call-id:", "little")
 
 
-def classify(data: bytes) -> int:
+def classify_datagram(data: bytes) -> int:
     """Classify a datagram as KEEPALIVE (only CR, LF and NUL, or a single byte), STUN or SIP."""
     p = data
     end = len(data)
@@ -53,7 +54,7 @@ def classify(data: bytes) -> int:
     return KEEPALIVE if i == end else SIP
 
 
-def stands_alone(data: bytes) -> bool:
+def is_stateless_request(data: bytes) -> bool:
     """Return True if a datagram is probably a request that any worker can handle statelessly.
 
     These are REGISTER, and OPTIONS without a user part (keepalives).
@@ -93,9 +94,9 @@ def find_call_id(data: bytes) -> int:
         if p[i] | 32 == ord("c"):
             if p[i + 1] | 32 != ord("a"):  # Contact, CSeq
                 continue
-            if i + 8 <= end and word_at(p, i) | _LETTERS == _CALL_ID_IS:
-                return _value_at(p, i + 8, end)
-            if not same_name(p, i, min(i + 7, end), b"call-id"):
+            if i + 8 <= end and word_at(p, i) | _CALL_ID_CASE_BITS == _CALL_ID_PREFIX:
+                return _value_span(p, i + 8, end)
+            if not equals_ignore_case(p, i, min(i + 7, end), b"call-id"):
                 continue
             at = i + 7
         elif p[i] | 32 == ord("i"):
@@ -105,10 +106,10 @@ def find_call_id(data: bytes) -> int:
         while p[at] == 32 or p[at] == 9:
             at += 1
         if p[at] == ord(":"):
-            return _value_at(p, at + 1, end)
+            return _value_span(p, at + 1, end)
 
 
-def _value_at(p: bytes, start: int, end: int) -> int:
+def _value_span(p: bytes, start: int, end: int) -> int:
     """Return start << 16 | end for the word after any white space and folds, or -1."""
     while start < end and LWS[p[start]]:
         start += 1
@@ -120,7 +121,7 @@ def _value_at(p: bytes, start: int, end: int) -> int:
     return start << 16 | at
 
 
-def call_id_hash(data: bytes) -> int:
+def datagram_call_id_hash(data: bytes) -> int:
     """Return the 32-bit FNV-1a hash of a datagram's Call-ID, or 0 if it has none."""
     found = find_call_id(data)
     if found < 0:
@@ -128,11 +129,11 @@ def call_id_hash(data: bytes) -> int:
     return _fnv1a(data, found >> 16, found & 0xFFFF)
 
 
-def value_hash(p: bytes, start: int, end: int) -> int:
+def call_id_hash_at(p: bytes, start: int, end: int) -> int:
     """Return the FNV-1a hash of the Call-ID value that follows the colon before `start`."""
     if not cython.compiled:
         p += b"\0"
-    found = _value_at(p, start, end)
+    found = _value_span(p, start, end)
     return 0 if found < 0 else _fnv1a(p, found >> 16, found & 0xFFFF)
 
 

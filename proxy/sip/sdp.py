@@ -12,16 +12,23 @@ from proxy.sip.header_ids import CONTENT_TYPE
 from proxy.sip.headers import find_param
 from proxy.sip.message import Message
 
-SDP: Final = b"application/sdp"
-BEGINS: Final = b"v=0"  # identifies SDP when Content-Type is missing
-STATIC: Final = {"0": "PCMU", "3": "GSM", "4": "G723", "8": "PCMA", "9": "G722", "18": "G729"}
+SDP_CONTENT_TYPE: Final = b"application/sdp"
+SDP_FIRST_LINE: Final = b"v=0"  # identifies SDP when Content-Type is missing
+STATIC_PAYLOAD_TYPES: Final = {
+    "0": "PCMU",
+    "3": "GSM",
+    "4": "G723",
+    "8": "PCMA",
+    "9": "G722",
+    "18": "G729",
+}
 DIRECTIONS: Final = ("sendrecv", "sendonly", "recvonly", "inactive")
-NOWHERE: Final = ("0.0.0.0", "::")
+NULL_ADDRESSES: Final = ("0.0.0.0", "::")
 _PART_TYPE = re.compile(rb"(?im)^content-type[ \t]*:[ \t]*application/sdp[ \t]*(?:;|\r?$)")
 
 
 @dataclass(slots=True)
-class Stream:
+class MediaStream:
     """One SDP media section (m= line); `port` 0 means that the stream is rejected or ended."""
 
     kind: str  # "audio", "video", "image"
@@ -33,10 +40,10 @@ class Stream:
 
 
 @dataclass(slots=True)
-class Description:
+class SessionDescription:
     """The media streams of a parsed SDP offer or answer."""
 
-    streams: list[Stream] = field(default_factory=list)
+    streams: list[MediaStream] = field(default_factory=list)
 
     @property
     def codecs(self) -> list[str]:
@@ -58,19 +65,19 @@ class Description:
         """True if the SDP puts all audio streams on hold (RFC 3264 §8.4)."""
         sound = [stream for stream in self.streams if stream.kind == "audio" and stream.port]
         return bool(sound) and all(
-            stream.direction in ("sendonly", "inactive") or stream.address in NOWHERE
+            stream.direction in ("sendonly", "inactive") or stream.address in NULL_ADDRESSES
             for stream in sound
         )
 
 
-def read_description(message: Message) -> Description:
+def parse_message_sdp(message: Message) -> SessionDescription:
     """Parse the SDP in a message's body."""
-    return parse_description(description_of(message))
+    return parse_sdp(extract_sdp(message))
 
 
-def parse_description(text: bytes) -> Description:
+def parse_sdp(text: bytes) -> SessionDescription:
     """Parse SDP text, skipping malformed lines."""
-    found = Description()
+    found = SessionDescription()
     address, direction = "", DIRECTIONS[0]
     names: dict[str, str] = {}  # codec names by payload type, for the current stream
     for line in text.decode("utf-8", "replace").splitlines():
@@ -82,7 +89,7 @@ def parse_description(text: bytes) -> Description:
             number = int(port) if port.isdecimal() and len(port) < 6 else 0
             _name_codecs(stream, names)
             names = {}
-            made = Stream(words[0], number, words[2], words[3:], "", "")
+            made = MediaStream(words[0], number, words[2], words[3:], "", "")
             made.address, made.direction = address, direction
             found.streams.append(made)
         elif kind == "c" and len(words) == 3:
@@ -102,33 +109,37 @@ def parse_description(text: bytes) -> Description:
     return found
 
 
-def _name_codecs(stream: Stream | None, names: dict[str, str]) -> None:
+def _name_codecs(stream: MediaStream | None, names: dict[str, str]) -> None:
     """Replace a stream's payload type numbers with codec names, after its last line is read."""
     if stream is not None:
-        known = STATIC | names
+        known = STATIC_PAYLOAD_TYPES | names
         stream.codecs = [known.get(each, each) for each in stream.codecs]
 
 
-def description_of(message: Message) -> bytes:
+def extract_sdp(message: Message) -> bytes:
     """Return the SDP in a message's body, or b"" if there is none."""
-    start, end = _span(message)
+    start, end = _sdp_span(message)
     return message.data[start:end]
 
 
-def with_description(message: Message, text: bytes) -> Message:
+def with_sdp(message: Message, text: bytes) -> Message:
     """Return a copy of the message with its SDP replaced by `text`."""
-    start, end = _span(message)
+    start, end = _sdp_span(message)
     data = message.data
     body = data[message.body_start : start] + text + data[end : message.body_end]
     return with_body(message, body)
 
 
-def _span(message: Message) -> tuple[int, int]:
+def _sdp_span(message: Message) -> tuple[int, int]:
     """Return the start and end offsets of a message's SDP; they are equal if it has none."""
     start, end = message.body_start, message.body_end
     kind, _, params = (message.header(CONTENT_TYPE) or b"").partition(b";")
     kind = kind.strip().lower()
-    if start == end or kind == SDP or (not kind and message.data.startswith(BEGINS, start, end)):
+    if (
+        start == end
+        or kind == SDP_CONTENT_TYPE
+        or (not kind and message.data.startswith(SDP_FIRST_LINE, start, end))
+    ):
         return start, end
     if kind.startswith(b"multipart/"):
         try:
@@ -136,11 +147,11 @@ def _span(message: Message) -> tuple[int, int]:
         except BadMessage:  # a proxy forwards bodies that it cannot parse (RFC 3261 §16.3)
             boundary = None
         if boundary:
-            return _part(message.data, start, end, b"--" + boundary)
+            return _find_sdp_part(message.data, start, end, b"--" + boundary)
     return start, start
 
 
-def _part(data: bytes, start: int, end: int, boundary: bytes) -> tuple[int, int]:
+def _find_sdp_part(data: bytes, start: int, end: int, boundary: bytes) -> tuple[int, int]:
     """Return the offsets of the SDP part in a multipart body (RFC 2046 §5.1)."""
     at = data.find(boundary, start, end)
     while at >= 0:

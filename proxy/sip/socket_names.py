@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
-TRANSPORT_IS: Final = b";transport="
+TRANSPORT_PARAM: Final = b";transport="
 
 
-def socket_name(reach: bytes) -> bytes:
+def to_opensips_socket(reach: bytes) -> bytes:
     """Convert "host:port[;transport=x]" to OpenSIPS' "transport:host:port"."""
-    hostport, _, more = reach.partition(TRANSPORT_IS)
+    hostport, _, more = reach.partition(TRANSPORT_PARAM)
     return (more.partition(b";")[0] or b"udp") + b":" + hostport
 
 
-def socket_reach(name: bytes) -> bytes:
+def from_opensips_socket(name: bytes) -> bytes:
     """Convert OpenSIPS' "transport:host:port" to "host:port[;transport=x]"; b"" if invalid."""
     transport, _, hostport = name.partition(b":")
-    return hostport if transport == b"udp" or not hostport else hostport + TRANSPORT_IS + transport
+    return (
+        hostport if transport == b"udp" or not hostport else hostport + TRANSPORT_PARAM + transport
+    )

@@ -2,19 +2,19 @@
 
 cimport cython
 
-from proxy.sip.draft cimport Draft
+from proxy.sip.draft cimport BytesBuilder
 from proxy.sip.grammar cimport (
-    cut,
+    slice_bytes,
     find_byte,
-    holds,
+    contains_text,
     HEX,
     LOWER,
     URI,
     Bytes,
-    check_scheme,
-    port_number,
-    same_name,
-    same_text,
+    skip_scheme,
+    parse_port,
+    equals_ignore_case,
+    slice_equals,
     scan_host,
     skip_digits,
     span_uri,
@@ -26,7 +26,7 @@ cdef int _AOR_BYTES
 cdef dict _DEFAULT_PORTS
 cdef frozenset _ESCAPED_IN_USER
 cdef frozenset _RESERVED
-cdef Draft _draft
+cdef BytesBuilder _draft
 
 
 @cython.final
@@ -52,20 +52,20 @@ cdef class Uri:
 @cython.locals(p=Bytes, end=int, at=int, start=int, made=Uri)
 cpdef Uri parse_uri(bytes raw)
 @cython.locals(p=Bytes)
-cpdef bint names_host(bytes value, bytes host) except -1
+cpdef bint uri_has_host(bytes value, bytes host) except -1
 @cython.locals(size=int, at=int, stop=int)
-cdef bint names_host_in(Bytes p, int start, int end, bytes host) noexcept
+cdef bint uri_slice_has_host(Bytes p, int start, int end, bytes host) noexcept
 @cython.locals(at=int, i=int)
 cdef int _check_characters(Bytes p, int end) except -2
 @cython.locals(i=int)
 cdef int _read_userinfo(Uri made, Bytes p, int start, int at) except -1
 @cython.locals(i=int, first=int)
-cdef int _read_after_user(Uri made, Bytes p, int start, int end) except -1
+cdef int _read_host_and_params(Uri made, Bytes p, int start, int end) except -1
 @cython.locals(i=int)
 cdef bytes _lower(bytes raw, Bytes p, int start, int end)
 @cython.locals(count=int, at=int, name_end=int, value=int)
 cdef int _read_params(Uri made, Bytes p, int i, int end) except -1
-cdef bytes _once(bytes before, bytes value, str name)
+cdef bytes _check_single_value(bytes before, bytes value, str name)
 cpdef bytes unescape_user(bytes user)
 @cython.locals(pieces=list, part=bytes, value=int)
 cdef bytes _unescaped(bytes text, frozenset kept)
@@ -73,10 +73,10 @@ cpdef bytes canonical_v6(bytes host)
 cpdef bytes uri_with(Uri uri, bytes user, bytes host, object port)
 cdef bytes _canonical_host(Uri uri)
 @cython.locals(size=Py_ssize_t, at=Py_ssize_t)
-cdef bint is_plain(Uri uri) noexcept
-@cython.locals(key=bytes, draft=Draft)
+cdef bint is_canonical_aor(Uri uri) noexcept
+@cython.locals(key=bytes, draft=BytesBuilder)
 cpdef bytes aor_key(Uri uri, bytes home=*)
-cpdef bytes former_aor_key(Uri uri)
+cpdef bytes legacy_aor_key(Uri uri)
 cdef dict _param_map(bytes text, bytes separator)
 @cython.locals(ours=dict, theirs=dict)
 cpdef bint uri_equal(Uri a, Uri b)

@@ -8,27 +8,27 @@ import cython
 
 from proxy.errors import BadMessage, BadUri
 from proxy.limits import bounds
-from proxy.sip.draft import Draft
+from proxy.sip.draft import BytesBuilder
 
 if not cython.compiled:
     from proxy.sip.grammar import (
         HEX,
         LOWER,
         URI,
-        check_scheme,
-        cut,
+        contains_text,
+        equals_ignore_case,
         find_byte,
-        holds,
-        port_number,
-        same_name,
-        same_text,
+        parse_port,
         scan_host,
         skip_digits,
+        skip_scheme,
+        slice_bytes,
+        slice_equals,
         span_uri,
     )
 
 _URI_BYTES = bounds.URI_BYTES
-_PARAMS = bounds.PARAMS
+_PARAMS = bounds.MAX_PARAMS
 _AOR_BYTES = bounds.AOR_BYTES
 _DEFAULT_PORTS = {b"sip": 5060, b"sips": 5061}
 # An escaped character equals its literal form (§19.1.4), with these exceptions. The first set would
@@ -36,10 +36,10 @@ _DEFAULT_PORTS = {b"sip": 5060, b"sips": 5061}
 # §2.2).
 _ESCAPED_IN_USER = frozenset(b':@%"<>\\')
 _RESERVED = frozenset(b";/?&=+$,") | _ESCAPED_IN_USER
-_PLAIN = frozenset(
+_UNESCAPED_USER_CHARS = frozenset(
     b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.!~*'()&=+$,;?/"
 )
-_draft = Draft()
+_draft = BytesBuilder()
 _MATCHED_PARAMS = (b"user", b"ttl", b"method", b"maddr", b"transport")
 
 
@@ -91,8 +91,8 @@ class Uri:
             name_end = find_byte(p, start, stop, ord("="))
             if name_end < 0:
                 name_end = stop
-            if same_name(p, start, name_end, wanted):
-                return cut(text, name_end + 1, stop)
+            if equals_ignore_case(p, start, name_end, wanted):
+                return slice_bytes(text, name_end + 1, stop)
             start = stop + 1
         return None
 
@@ -115,7 +115,7 @@ def parse_uri(raw: bytes) -> Uri:
     if end > _URI_BYTES:
         raise BadUri("A URI is too long", 414)
     at = _check_characters(p, end)
-    start = check_scheme(p, 0, end)
+    start = skip_scheme(p, 0, end)
     made = Uri.__new__(Uri)
     made.raw = raw
     made.user = made.password = made.host = made.params = made.headers = b""
@@ -123,29 +123,29 @@ def parse_uri(raw: bytes) -> Uri:
     made.host_is_v6 = made.lr = False
     made.port = 0
     made.is_sip = True
-    if start == 4 and same_name(p, 0, 3, b"sip"):
+    if start == 4 and equals_ignore_case(p, 0, 3, b"sip"):
         made.scheme = b"sip"
-    elif start == 5 and same_name(p, 0, 4, b"sips"):
+    elif start == 5 and equals_ignore_case(p, 0, 4, b"sips"):
         made.scheme = b"sips"
     else:
         made.scheme = raw[: start - 1].lower()
         made.is_sip = False
-        made.user = cut(raw, start, end)
+        made.user = slice_bytes(raw, start, end)
         return made
     if at >= 0:
         _read_userinfo(made, p, start, at)
         start = at + 1
-    _read_after_user(made, p, start, end)
+    _read_host_and_params(made, p, start, end)
     return made
 
 
-def names_host(value: bytes, host: bytes) -> bool:
+def uri_has_host(value: bytes, host: bytes) -> bool:
     """Return True if an unparsed URI or Contact probably has this host or a subdomain of it."""
     p = value
-    return names_host_in(p, 1 if value and p[0] == ord("<") else 0, len(value), host)
+    return uri_slice_has_host(p, 1 if value and p[0] == ord("<") else 0, len(value), host)
 
 
-def names_host_in(p: bytes, start: int, end: int, host: bytes) -> bool:
+def uri_slice_has_host(p: bytes, start: int, end: int, host: bytes) -> bool:
     """Return True if the URI p[start:end] has this host or a subdomain of it."""
     size = len(host)
     at = find_byte(p, start, end, ord("@")) + 1
@@ -154,7 +154,7 @@ def names_host_in(p: bytes, start: int, end: int, host: bytes) -> bool:
     if at < end and p[at] == ord("["):
         at += 1
     stop = at + size
-    if stop <= end and same_text(p, at, stop, host) and (stop == end or p[stop] in b":;>]"):
+    if stop <= end and slice_equals(p, at, stop, host) and (stop == end or p[stop] in b":;>]"):
         return True
     stop = at
     while stop < end and p[stop] not in b":;>]":
@@ -162,7 +162,7 @@ def names_host_in(p: bytes, start: int, end: int, host: bytes) -> bool:
     return (
         stop - at > size
         and p[stop - size - 1] == ord(".")
-        and same_text(p, stop - size, stop, host)
+        and slice_equals(p, stop - size, stop, host)
     )
 
 
@@ -188,15 +188,15 @@ def _read_userinfo(made: Uri, p: bytes, start: int, at: int) -> int:
         i += 1
     if i == start and i < at:
         raise BadUri("A URI with a password and no user")
-    made.user = cut(made.raw, start, i)
+    made.user = slice_bytes(made.raw, start, i)
     if i < at:
-        made.password = cut(made.raw, i + 1, at)
+        made.password = slice_bytes(made.raw, i + 1, at)
         if b":" in made.password:
             raise BadUri("A URI with a colon in its password")
     return 0
 
 
-def _read_after_user(made: Uri, p: bytes, start: int, end: int) -> int:
+def _read_host_and_params(made: Uri, p: bytes, start: int, end: int) -> int:
     i = scan_host(p, start, end)
     if p[start] == ord("["):
         made.host_is_v6 = True
@@ -206,13 +206,13 @@ def _read_after_user(made: Uri, p: bytes, start: int, end: int) -> int:
     if i < end and p[i] == ord(":"):
         first = i + 1
         i = skip_digits(p, first, end)
-        made.port = port_number(p, first, i)
+        made.port = parse_port(p, first, i)
     if i < end and p[i] == ord(";"):
         first = i + 1
         i = _read_params(made, p, first, end)
-        made.params = cut(made.raw, first, i)
+        made.params = slice_bytes(made.raw, first, i)
     if i < end and p[i] == ord("?"):
-        made.headers = cut(made.raw, i + 1, end)
+        made.headers = slice_bytes(made.raw, i + 1, end)
     elif i < end:
         raise BadUri("A URI with a bad host or port")
     return 0
@@ -221,8 +221,8 @@ def _read_after_user(made: Uri, p: bytes, start: int, end: int) -> int:
 def _lower(raw: bytes, p: bytes, start: int, end: int) -> bytes:
     for i in range(start, end):
         if LOWER[p[i]] != p[i]:
-            return cut(raw, start, end).lower()
-    return cut(raw, start, end)
+            return slice_bytes(raw, start, end).lower()
+    return slice_bytes(raw, start, end)
 
 
 def _read_params(made: Uri, p: bytes, i: int, end: int) -> int:
@@ -245,18 +245,20 @@ def _read_params(made: Uri, p: bytes, i: int, end: int) -> int:
             if i > at:
                 raise BadUri("A URI with a parameter that has no name")
             # tolerate ";;", which some phones send
-        elif same_name(p, at, name_end, b"lr"):
+        elif equals_ignore_case(p, at, name_end, b"lr"):
             made.lr = True
-        elif same_name(p, at, name_end, b"transport"):
-            made.transport = _once(made.transport, _lower(made.raw, p, value, i), "transport")
-        elif same_name(p, at, name_end, b"maddr"):
-            made.maddr = _once(made.maddr, _lower(made.raw, p, value, i), "maddr")
+        elif equals_ignore_case(p, at, name_end, b"transport"):
+            made.transport = _check_single_value(
+                made.transport, _lower(made.raw, p, value, i), "transport"
+            )
+        elif equals_ignore_case(p, at, name_end, b"maddr"):
+            made.maddr = _check_single_value(made.maddr, _lower(made.raw, p, value, i), "maddr")
         if i == end or p[i] == ord("?"):
             return i
         i += 1
 
 
-def _once(before: bytes, value: bytes, name: str) -> bytes:
+def _check_single_value(before: bytes, value: bytes, name: str) -> bytes:
     """Return a routing parameter's value; raise BadUri if it differs from an earlier one."""
     if before and value != before:
         raise BadUri(f"A URI with two different {name} parameters")
@@ -265,7 +267,7 @@ def _once(before: bytes, value: bytes, name: str) -> bytes:
 
 def unescape_user(user: bytes) -> bytes:
     """Return the canonical form of a user part: %2B49 becomes +49 (RFC 3261 §10.3 step 5)."""
-    return _unescaped(user, _ESCAPED_IN_USER) if holds(user, b"%") else user
+    return _unescaped(user, _ESCAPED_IN_USER) if contains_text(user, b"%") else user
 
 
 def _unescaped(text: bytes, kept: frozenset[int]) -> bytes:
@@ -284,7 +286,7 @@ def _unescaped(text: bytes, kept: frozenset[int]) -> bytes:
 
 def escape_user(text: bytes) -> bytes:
     """Percent-escape arbitrary bytes for use as the user part of a URI (RFC 3261 §25.1)."""
-    return b"".join(bytes((c,)) if c in _PLAIN else b"%%%02X" % c for c in text)
+    return b"".join(bytes((c,)) if c in _UNESCAPED_USER_CHARS else b"%%%02X" % c for c in text)
 
 
 def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None) -> bytes:
@@ -324,15 +326,15 @@ def _canonical_host(uri: Uri) -> bytes:
     return b"[" + canonical_v6(uri.host) + b"]" if uri.host_is_v6 else uri.host
 
 
-def is_plain(uri: Uri) -> bool:
+def is_canonical_aor(uri: Uri) -> bool:
     """Return True if the URI is just scheme:user@host, already in canonical AoR form."""
     size = len(uri.raw)
     at = size - len(uri.host)
     return (
         len(uri.scheme) + len(uri.user) + 2 == at
         and size <= _AOR_BYTES
-        and same_text(uri.raw, at, size, uri.host)
-        and not holds(uri.user, b"%")
+        and slice_equals(uri.raw, at, size, uri.host)
+        and not contains_text(uri.user, b"%")
     )
 
 
@@ -345,14 +347,14 @@ def aor_key(uri: Uri, home: bytes = b"") -> bytes:
     if not uri.is_sip:
         key = uri.scheme + b":" + uri.user
     elif uri.user:
-        if is_plain(uri) and (not home or home == uri.host):
-            return cut(uri.raw, len(uri.scheme) + 1, len(uri.raw))
+        if is_canonical_aor(uri) and (not home or home == uri.host):
+            return slice_bytes(uri.raw, len(uri.scheme) + 1, len(uri.raw))
         draft = _draft
-        draft.begin()
+        draft.reset()
         draft.add(unescape_user(uri.user))
         draft.add(b"@")
         draft.add(home or _canonical_host(uri))
-        key = draft.take()
+        key = draft.to_bytes()
     else:
         key = home or _canonical_host(uri)
     if len(key) > _AOR_BYTES:
@@ -360,9 +362,9 @@ def aor_key(uri: Uri, home: bytes = b"") -> bytes:
     return key
 
 
-def former_aor_key(uri: Uri) -> bytes:
+def legacy_aor_key(uri: Uri) -> bytes:
     """Return the AoR key that version 0.1.0 used, which kept the host, port and escapes."""
-    user = _unescaped(uri.user, _RESERVED) if holds(uri.user, b"%") else uri.user
+    user = _unescaped(uri.user, _RESERVED) if contains_text(uri.user, b"%") else uri.user
     key = user + b"@" + _canonical_host(uri)
     if uri.port and uri.port != _DEFAULT_PORTS[uri.scheme]:
         key += b":%d" % uri.port

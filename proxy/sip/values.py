@@ -19,20 +19,20 @@ if not cython.compiled:
         PARAM,
         TOKEN,
         URI,
-        check_scheme,
-        name_at,
-        same_name,
+        equals_ignore_case,
+        packed_name_at,
         scan_host,
         scan_param,
         skip_lws,
         skip_quoted,
+        skip_scheme,
         span_host,
         span_param,
         span_uri,
         word_at,
     )
 
-_CSEQ = bounds.CSEQ
+_MAX_CSEQ = bounds.MAX_CSEQ
 _TAG_BYTES = bounds.TAG_BYTES
 _PROTOCOL = int.from_bytes(b"SIP/2.0/", "little")
 _BRANCH = int.from_bytes(b"branch", "little")
@@ -45,19 +45,19 @@ _Q = int.from_bytes(b"q", "little")
 _EXPIRES = int.from_bytes(b"expires", "little")
 _REG_ID = int.from_bytes(b"reg-id", "little")
 # Common spellings, including the preceding delimiter, to be compared as one 64-bit word.
-_BRANCH_IS = int.from_bytes(b";branch=", "little")
-_RPORT_THERE = int.from_bytes(b";rport", "little")
-_RECEIVED_THERE = int.from_bytes(b";receive", "little")
-_TAG_IS = int.from_bytes(b";tag=", "little")
+_BRANCH_PREFIX = int.from_bytes(b";branch=", "little")
+_RPORT_PREFIX = int.from_bytes(b";rport", "little")
+_RECEIVED_PREFIX = int.from_bytes(b";receive", "little")
+_TAG_PREFIX = int.from_bytes(b";tag=", "little")
 _SIP_URI = int.from_bytes(b"<sip:", "little")
-_FIVE = 0xFFFFFFFFFF  # mask for five bytes of a word
+_FIVE_BYTE_MASK = 0xFFFFFFFFFF  # mask for five bytes of a word
 
 
 def _scan_protocol(p: bytes, i: int, end: int) -> int:
     """Return the index after `SIP / 2.0 /` and white space (RFC 3261 §25.1 sent-protocol)."""
     if i + 8 < end and word_at(p, i) == _PROTOCOL and TOKEN[p[i + 8]]:
         return i + 8
-    if not same_name(p, i, min(i + 3, end), b"sip"):
+    if not equals_ignore_case(p, i, min(i + 3, end), b"sip"):
         raise BadMessage("Via: the protocol is not SIP")
     i = skip_lws(p, i + 3, end)
     if i >= end or p[i] != ord("/"):
@@ -82,7 +82,7 @@ def scan_via(p: bytes, start: int, end: int, out: list[int]) -> int:
     """
     i = skip_lws(p, start, end)
     out[14] = i
-    after = _scan_usual_via(p, i, end, out)
+    after = _scan_via_fast(p, i, end, out)
     if after >= 0:
         return after
     i = _scan_protocol(p, i, end)
@@ -122,7 +122,7 @@ def scan_via(p: bytes, start: int, end: int, out: list[int]) -> int:
     return i
 
 
-def _scan_usual_via(p: bytes, i: int, end: int, out: list[int]) -> int:
+def _scan_via_fast(p: bytes, i: int, end: int, out: list[int]) -> int:
     """Fast path of `scan_via` for a typical Via; return -1 if the full scan is needed."""
     if i + 16 > end or word_at(p, i) != _PROTOCOL or p[i + 11] != ord(" "):
         return -1
@@ -147,19 +147,19 @@ def _scan_usual_via(p: bytes, i: int, end: int, out: list[int]) -> int:
     out[12] = i
     out[5] = out[7] = out[9] = out[15] = out[17] = -1
     while 0 <= i < end and p[i] == ord(";"):
-        i = _scan_usual_via_param(p, i, end, out)
+        i = _scan_via_param_fast(p, i, end, out)
     if i < 0 or (i < end and p[i] != ord(",")):
         return -1
     out[13] = i
     return i
 
 
-def _scan_usual_via_param(p: bytes, i: int, end: int, out: list[int]) -> int:
+def _scan_via_param_fast(p: bytes, i: int, end: int, out: list[int]) -> int:
     """Scan a first, lower-case `;branch=`, `;rport` or `;received=`; -1 for anything else."""
-    if i + 8 <= end and word_at(p, i) == _BRANCH_IS:
+    if i + 8 <= end and word_at(p, i) == _BRANCH_PREFIX:
         slot = 5
         at = i + 8
-    elif i + 6 <= end and word_at(p, i - 2) >> 16 == _RPORT_THERE:
+    elif i + 6 <= end and word_at(p, i - 2) >> 16 == _RPORT_PREFIX:
         slot = 9
         at = i + 6
         out[11] = at
@@ -171,7 +171,7 @@ def _scan_usual_via_param(p: bytes, i: int, end: int, out: list[int]) -> int:
         if p[at] != ord("="):
             return -1
         at += 1
-    elif i + 10 <= end and word_at(p, i) == _RECEIVED_THERE and p[i + 8] == ord("d"):
+    elif i + 10 <= end and word_at(p, i) == _RECEIVED_PREFIX and p[i + 8] == ord("d"):
         if p[i + 9] != ord("="):
             return -1
         slot = 7
@@ -192,7 +192,7 @@ def _scan_via_params(p: bytes, i: int, end: int, out: list[int]) -> int:
         i = scan_param(p, i + 1, end, out)
         if out[20] == out[21]:
             continue
-        name = name_at(p, out[20], out[21], end)
+        name = packed_name_at(p, out[20], out[21], end)
         out[13] = out[21] if out[22] < 0 else out[23]
         slot = 0
         if name == _BRANCH:
@@ -251,7 +251,7 @@ def scan_name_addr(p: bytes, start: int, end: int, out: list[int]) -> int:
     i = skip_lws(p, start, end)
     if i >= end:
         raise BadMessage("An address is missing")
-    if _scan_usual_addr(p, i, end, out):
+    if _scan_name_addr_fast(p, i, end, out):
         return end
     out[9] = i
     out[0] = out[1] = i
@@ -274,7 +274,7 @@ def scan_name_addr(p: bytes, start: int, end: int, out: list[int]) -> int:
                 raise BadUri("A URI with a question mark outside <>")
             i += 1
         out[3] = i
-    check_scheme(p, out[2], out[3])
+    skip_scheme(p, out[2], out[3])
     out[4] = out[5] = i
     out[6] = out[7] = out[10] = out[12] = out[14] = out[16] = -1
     i = skip_lws(p, i, end)
@@ -286,7 +286,7 @@ def scan_name_addr(p: bytes, start: int, end: int, out: list[int]) -> int:
     return i
 
 
-def _scan_usual_addr(p: bytes, i: int, end: int, out: list[int]) -> bool:
+def _scan_name_addr_fast(p: bytes, i: int, end: int, out: list[int]) -> bool:
     """Fast path of `scan_name_addr` for `"Name" <sip:URI>;tag=...`; False if it does not apply.
 
     The display name and the tag are optional.
@@ -301,7 +301,7 @@ def _scan_usual_addr(p: bytes, i: int, end: int, out: list[int]) -> bool:
         out[1] = i = at + 1
         if i < end and p[i] == ord(" "):
             i += 1
-    if i + 8 > end or word_at(p, i) & _FIVE != _SIP_URI:
+    if i + 8 > end or word_at(p, i) & _FIVE_BYTE_MASK != _SIP_URI:
         return False
     out[8] = True
     out[2] = i + 1
@@ -314,7 +314,7 @@ def _scan_usual_addr(p: bytes, i: int, end: int, out: list[int]) -> bool:
     out[6] = out[7] = out[10] = out[12] = out[14] = out[16] = -1
     if i == end:
         return True
-    if i + 6 > end or word_at(p, i - 3) >> 24 != _TAG_IS:
+    if i + 6 > end or word_at(p, i - 3) >> 24 != _TAG_PREFIX:
         return False
     out[6] = i + 5
     i = span_param(p, i + 5, end, PARAM)
@@ -328,7 +328,7 @@ def _scan_address_params(p: bytes, i: int, end: int, out: list[int]) -> int:
         at = out[20]
         if at == out[21]:
             continue
-        name = name_at(p, at, out[21], end)
+        name = packed_name_at(p, at, out[21], end)
         out[5] = out[21] if out[22] < 0 else out[23]
         slot = 0
         if name == _TAG:
@@ -340,13 +340,13 @@ def _scan_address_params(p: bytes, i: int, end: int, out: list[int]) -> int:
             slot = 10
         elif name == _EXPIRES:
             slot = 12
-        elif name == 0 and same_name(p, at, out[21], b"+sip.instance"):
+        elif name == 0 and equals_ignore_case(p, at, out[21], b"+sip.instance"):
             slot = 14
         elif name == _REG_ID:
             slot = 16
         if slot:
             if out[slot] >= 0:
-                if slot == 6 and _is_that_tag(p, out):
+                if slot == 6 and _is_duplicate_tag(p, out):
                     continue
                 raise BadMessage("A parameter twice")
             out[slot] = at if out[22] < 0 else out[22]
@@ -354,7 +354,7 @@ def _scan_address_params(p: bytes, i: int, end: int, out: list[int]) -> int:
     return i
 
 
-def _is_that_tag(p: bytes, out: list[int]) -> bool:
+def _is_duplicate_tag(p: bytes, out: list[int]) -> bool:
     """Return True if a second tag equals the first. Some UAs, such as SIPp, repeat the tag."""
     length = out[7] - out[6]
     if out[23] - out[22] != length:
@@ -375,7 +375,7 @@ def scan_cseq(p: bytes, start: int, end: int, out: list[int]) -> int:
     method = i = skip_lws(p, after, end)
     while i < end and TOKEN[p[i]]:
         i += 1
-    if after == start or number > _CSEQ or method == after or i == method or i != end:
+    if after == start or number > _MAX_CSEQ or method == after or i == method or i != end:
         raise BadMessage("CSeq: not a number below 2^31 and a method")
     out[0] = number
     out[1] = method
@@ -383,19 +383,19 @@ def scan_cseq(p: bytes, start: int, end: int, out: list[int]) -> int:
     return 0
 
 
-def scan_single(p: bytes, start: int, end: int, out: list[int]) -> int:
+def scan_single_address(p: bytes, start: int, end: int, out: list[int]) -> int:
     """Scan a value that must hold exactly one address, as in From and To; return `end`."""
     try:
         if scan_name_addr(p, start, end, out) == end:
             return end
     except BadMessage:
-        if _scan_named(p, start, end, out):
+        if _scan_comma_display_name(p, start, end, out):
             return end
         raise
     raise BadMessage("more than one address")
 
 
-def _scan_named(p: bytes, start: int, end: int, out: list[int]) -> bool:
+def _scan_comma_display_name(p: bytes, start: int, end: int, out: list[int]) -> bool:
     """Scan `Smith, John <URI>`, whose unquoted display name has a comma; True on success."""
     i = start
     while i < end and p[i] != ord("<"):
@@ -422,7 +422,7 @@ def _check_tag(out: list[int]) -> int:
     return 0
 
 
-def scan_parties(
+def scan_from_and_to(
     p: bytes,
     from_start: int,
     from_end: int,
@@ -436,15 +436,15 @@ def scan_parties(
         _scan_party(p, from_start, from_end, from_at)
         _scan_party(p, to_start, to_end, to_at)
     except BadMessage:
-        _scan_odd_party(p, from_start, from_end, from_at, "From")
-        _scan_odd_party(p, to_start, to_end, to_at, "To")
+        _scan_party_lenient(p, from_start, from_end, from_at, "From")
+        _scan_party_lenient(p, to_start, to_end, to_at, "To")
     return 0
 
 
-def _scan_odd_party(p: bytes, start: int, end: int, out: list[int], name: str) -> int:
+def _scan_party_lenient(p: bytes, start: int, end: int, out: list[int], name: str) -> int:
     """Scan a From or To value leniently, and name the header in any error."""
     try:
-        scan_single(p, start, end, out)
+        scan_single_address(p, start, end, out)
         _check_tag(out)
     except BadMessage as error:
         raise BadMessage(f"{name}: {error.reason}", error.status) from None

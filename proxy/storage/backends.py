@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 
-class Product(NamedTuple):
+class KeyValueBackend(NamedTuple):
     """A key-value backend: the module that implements it and the package it requires."""
 
     module: str
@@ -13,11 +13,11 @@ class Product(NamedTuple):
     extra: str  # the sipherd extra that installs the package
 
 
-_REDIS: Final = Product("workers.storage.redis_store", "redis", "redis")
+_REDIS: Final = KeyValueBackend("workers.storage.redis_store", "redis", "redis")
 
-KEY_VALUE: Final = {"redis": _REDIS, "rediss": _REDIS}
+KEY_VALUE_BACKENDS: Final = {"redis": _REDIS, "rediss": _REDIS}
 
 
-def product_of(url: str) -> Product | None:
+def backend_for_url(url: str) -> KeyValueBackend | None:
     """Return the key-value backend for a database URL, or None for an SQL database."""
-    return KEY_VALUE.get(url.partition(":")[0].lower())
+    return KEY_VALUE_BACKENDS.get(url.partition(":")[0].lower())

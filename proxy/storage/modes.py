@@ -10,10 +10,11 @@ WRITE_BACK: Final = "single-instance-sql-write-back"
 FULL_SHARING: Final = "full-sharing-cachedb-cluster"
 SQL_ONLY: Final = "sql-only"
 # written before the response to a REGISTER is sent
-PROMPT: Final = frozenset({WRITE_THROUGH, FULL_SHARING})
-MIRRORED: Final = PROMPT | {WRITE_BACK}  # the table is in memory and mirrored to a database
+SYNCHRONOUS_MODES: Final = frozenset({WRITE_THROUGH, FULL_SHARING})
+# the table is in memory and mirrored to a database
+MIRRORED_MODES: Final = SYNCHRONOUS_MODES | {WRITE_BACK}
 
-Mode = Literal[
+LocationMode = Literal[
     "single-instance-no-db",
     "single-instance-sql-write-through",
     "single-instance-sql-write-back",
@@ -28,4 +29,4 @@ SHUTDOWN: Final = "shutdown"
 NONE: Final = "none"
 
 DialogMode = Literal["none", "realtime", "delayed", "shutdown"]
-Policy = Literal["failover", "parallel", "round-robin"]
+DatabaseSelection = Literal["failover", "parallel", "round-robin"]

@@ -15,15 +15,16 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 BUCKETS: Final = 4_096
-LARGEST: Final = 2**63 - 1  # the largest integer that every supported database can store
-_SHIFT: Final = 51  # right shift from a record id to its bucket number
-_SPREAD: Final = 0x9E3779B97F4A7C15
+MAX_BIGINT: Final = 2**63 - 1  # the largest integer that every supported database can store
+_BUCKET_SHIFT: Final = 51  # right shift from a record id to its bucket number
+_HASH_MULTIPLIER: Final = 0x9E3779B97F4A7C15
 NODE_BITS: Final = 16  # low bits of a version; the higher bits are milliseconds
-NODES: Final = 2**NODE_BITS - 1
-FEW: Final = 20  # this many records may always be deleted at once, whatever the table size
+MAX_NODE_ID: Final = 2**NODE_BITS - 1
+# this many records may always be deleted at once, whatever the table size
+MASS_DELETE_THRESHOLD: Final = 20
 
 # Columns that identify a record, for tables that have no unique constraint.
-KEYS: Final[dict[str, tuple[str, ...]]] = {
+RECORD_KEY_COLUMNS: Final[dict[str, tuple[str, ...]]] = {
     "address": ("ip", "grp", "mask", "port", "proto"),
     "dispatcher": ("destination", "setid"),
     "load_balancer": ("dst_uri", "group_id"),
@@ -31,7 +32,7 @@ KEYS: Final[dict[str, tuple[str, ...]]] = {
     "dr_groups": ("username", "domain"),
     "rtpengine": ("socket", "set_id"),
 }
-USUAL: Final = (
+DEFAULT_SHARED_TABLES: Final = (
     "subscriber",
     "uri",
     "dbaliases",
@@ -55,23 +56,23 @@ class KnownRecord(NamedTuple):
     here: int  # checksum in the local database, which may lack a column or truncate text
 
 
-def number_of(table: str, key: Sequence[object]) -> int:
+def record_id_for_key(table: str, key: Sequence[object]) -> int:
     """Return the id of a record: a hash of its table name and key."""
-    return _sum("\x1f".join([table, *map(str, key)]))
+    return _hash_text("\x1f".join([table, *map(str, key)]))
 
 
-def sum_of(names: Sequence[str], row: Sequence[Any]) -> int:
+def row_checksum(names: Sequence[str], row: Sequence[Any]) -> int:
     """Return a row's checksum, ignoring empty columns because newer schemas have more."""
     said = [f"{n}={v}" for n, v in zip(names, row, strict=True) if v is not None and v != ""]
-    return _sum("\x1f".join(said))
+    return _hash_text("\x1f".join(said))
 
 
-def added(total: int, more: int) -> int:
+def combine_checksums(total: int, more: int) -> int:
     """Combine row checksums in an order-independent way. 0 means no rows."""
-    return (total + more) % LARGEST
+    return (total + more) % MAX_BIGINT
 
 
-def _sum(text: str) -> int:
+def _hash_text(text: str) -> int:
     digest = blake2b(text.encode("utf-8", "surrogateescape"), digest_size=8).digest()
     return int.from_bytes(digest, "little") >> 1 or 1
 
@@ -81,7 +82,7 @@ def first_version(node: int) -> int:
 
     Any later change wins over it. Between two initial versions, the lowest node id wins.
     """
-    return NODES - node
+    return MAX_NODE_ID - node
 
 
 def next_version(now_ms: int, node: int, former: int) -> int:
@@ -94,37 +95,41 @@ class KnownRecords:
 
     def __init__(self, tables: Sequence[str]) -> None:
         self.tables: dict[str, dict[int, KnownRecord]] = {table: {} for table in tables}
-        self.sums = array("Q", bytes(8 * BUCKETS))
+        self.bucket_checksums = array("Q", bytes(8 * BUCKETS))
 
     def put(self, table: str, number: int, state: KnownRecord) -> None:
         """Store the new state of a record and update its bucket's checksum."""
         former = self.tables[table].get(number)
         if former is not None:
-            self._turn(number, former.told)
-        self._turn(number, state.told)
+            self._toggle_in_bucket(number, former.told)
+        self._toggle_in_bucket(number, state.told)
         self.tables[table][number] = state
 
-    def _turn(self, number: int, told: int) -> None:
+    def _toggle_in_bucket(self, number: int, checksum: int) -> None:
         """XOR a record into its bucket's checksum. A second call removes it again."""
-        if told:  # a deleted record counts as if it had never existed
-            mixed = (number ^ told * _SPREAD) & 0xFFFF_FFFF_FFFF_FFFF
-            self.sums[number >> _SHIFT] ^= mixed
+        if checksum:  # a deleted record counts as if it had never existed
+            mixed = (number ^ checksum * _HASH_MULTIPLIER) & 0xFFFF_FFFF_FFFF_FFFF
+            self.bucket_checksums[number >> _BUCKET_SHIFT] ^= mixed
 
     @property
-    def root(self) -> int:
+    def root_hash(self) -> int:
         """A hash of all bucket checksums, equal on nodes that hold the same records."""
-        return int.from_bytes(blake2b(self.sums.tobytes(), digest_size=8).digest(), "little")
+        return int.from_bytes(
+            blake2b(self.bucket_checksums.tobytes(), digest_size=8).digest(), "little"
+        )
 
-    def lacks(self, table: str, number: int, version: int, told: int) -> bool:
+    def needs_update(self, table: str, number: int, version: int, checksum: int) -> bool:
         """Return True if a peer's record is unknown here, or is newer and has other contents."""
         state = self.tables[table].get(number)
-        return state is None or (told != state.told and version > state.version)
+        return state is None or (checksum != state.told and version > state.version)
 
-    def differing(self, theirs: Sequence[int], first: int) -> Iterator[int]:
+    def differing_buckets(self, theirs: Sequence[int], first: int) -> Iterator[int]:
         """Iterate over the buckets, starting at `first`, whose checksums differ from a peer's."""
-        return (n for n in range(first, BUCKETS) if self.sums[n] != theirs[n])
+        return (n for n in range(first, BUCKETS) if self.bucket_checksums[n] != theirs[n])
 
-    def changed(self, table: str, numbers: Iterable[int], sums: Mapping[int, int]) -> list[int]:
+    def changed_record_ids(
+        self, table: str, numbers: Iterable[int], sums: Mapping[int, int]
+    ) -> list[int]:
         """Return the ids among `numbers` whose rows have changed in the local database.
 
         `sums` holds the current checksums of the records that exist.
@@ -137,16 +142,16 @@ class KnownRecords:
         ]
 
 
-def is_sudden(gone: int, left: int) -> bool:
+def is_mass_deletion(gone: int, left: int) -> bool:
     """Return True if so many records vanished at once that a re-import may be under way."""
-    return gone > FEW and gone > left
+    return gone > MASS_DELETE_THRESHOLD and gone > left
 
 
 def bucket_of(number: int) -> int:
     """Return the bucket number for a record id."""
-    return number >> _SHIFT
+    return number >> _BUCKET_SHIFT
 
 
-def bounds_of(bucket: int) -> tuple[int, int]:
+def bucket_id_range(bucket: int) -> tuple[int, int]:
     """Return the lowest and highest record id of a bucket."""
-    return bucket << _SHIFT, (bucket + 1 << _SHIFT) - 1
+    return bucket << _BUCKET_SHIFT, (bucket + 1 << _BUCKET_SHIFT) - 1

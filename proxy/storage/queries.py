@@ -15,14 +15,14 @@ from typing import Final, NamedTuple
 
 Fields = list[bytes | None]
 
-_QUESTION: Final = struct.Struct("<BHI")
-_ANSWER: Final = struct.Struct("<IBB")
+_QUERY_HEADER: Final = struct.Struct("<BHI")
+_RESULT_HEADER: Final = struct.Struct("<IBB")
 _COUNT: Final = struct.Struct("<H")
 _LENGTH: Final = struct.Struct("<I")
 _NULL: Final = 0xFFFF_FFFF
 
 
-class Kind(enum.IntEnum):
+class QueryKind(enum.IntEnum):
     """The type of a storage query. Brackets in the comments list the query's fields."""
 
     FLUSH = 1  # write all pending changes now
@@ -46,7 +46,7 @@ class Kind(enum.IntEnum):
     LOOKUP = 21  # sql-only: [AoR]
 
 
-class Status(enum.IntEnum):
+class QueryStatus(enum.IntEnum):
     """The outcome of a storage query."""
 
     ANSWERED = 0
@@ -61,54 +61,54 @@ class StorageQuery(NamedTuple):
     """A query as the storage process receives it."""
 
     kind: int
-    asker: int
-    number: int
+    sender: int
+    query_id: int
     fields: Fields
 
 
-class Part(NamedTuple):
+class ResultPart(NamedTuple):
     """One message of a storage query's result, which may span several messages."""
 
-    number: int
+    query_id: int
     status: int
-    more: bool
+    has_more: bool
     rows: list[Fields]
 
 
-def encode_question(question: StorageQuery) -> bytes:
+def encode_storage_query(question: StorageQuery) -> bytes:
     """Serialize a storage query."""
     kind, asker, number, fields = question
-    return _QUESTION.pack(kind, asker, number) + encode_fields(fields)
+    return _QUERY_HEADER.pack(kind, asker, number) + encode_fields(fields)
 
 
-def decode_question(data: bytes) -> StorageQuery:
+def decode_storage_query(data: bytes) -> StorageQuery:
     """Parse a storage query. Raise ValueError if the message is truncated."""
     try:
-        fields, _ = _decode_fields(data, _QUESTION.size)
-        kind, asker, number = _QUESTION.unpack_from(data)
+        fields, _ = _decode_fields(data, _QUERY_HEADER.size)
+        kind, asker, number = _QUERY_HEADER.unpack_from(data)
     except struct.error:
         raise ValueError("truncated query") from None
     return StorageQuery(kind, asker, number, fields)
 
 
-def encode_part(part: Part) -> bytes:
+def encode_result_part(part: ResultPart) -> bytes:
     """Serialize one part of a query result."""
-    head = _ANSWER.pack(part.number, part.status, part.more)
+    head = _RESULT_HEADER.pack(part.query_id, part.status, part.has_more)
     return head + b"".join(map(encode_fields, part.rows))
 
 
-def decode_part(data: bytes) -> Part:
+def decode_result_part(data: bytes) -> ResultPart:
     """Parse one part of a query result. Raise ValueError if the message is truncated."""
     try:
-        number, status, more = _ANSWER.unpack_from(data)
+        number, status, more = _RESULT_HEADER.unpack_from(data)
         rows: list[Fields] = []
-        at = _ANSWER.size
+        at = _RESULT_HEADER.size
         while at < len(data):
             fields, at = _decode_fields(data, at)
             rows.append(fields)
     except struct.error:
         raise ValueError("truncated query result") from None
-    return Part(number, status, bool(more), rows)
+    return ResultPart(number, status, bool(more), rows)
 
 
 def encode_fields(fields: Fields) -> bytes:
@@ -139,7 +139,7 @@ def _decode_fields(data: bytes, at: int) -> tuple[Fields, int]:
     return fields, at
 
 
-def field_of(value: object) -> bytes | None:
+def column_to_field(value: object) -> bytes | None:
     """Convert a column value to a message field: text as UTF-8, numbers in decimal."""
     if value is None or isinstance(value, bytes):
         return value

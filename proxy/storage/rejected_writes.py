@@ -16,49 +16,49 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 
-from proxy.shm.page import Page
+from proxy.shm.page import SharedPage
 
-REMEMBERED: Final = 3_000
+MAX_REJECTED_WRITES: Final = 3_000
 
 
-def mark_of(aor: bytes, version: int) -> int:
+def aor_change_hash(aor: bytes, version: int) -> int:
     """Return the hash that identifies one change to one AoR."""
     digest = blake2b(aor, digest_size=8, key=version.to_bytes(8, "little")).digest()
     return int.from_bytes(digest, sys.byteorder)
 
 
-class Refusals:
+class RejectedWrites:
     """A worker's cached view of the rejected registration writes."""
 
-    def __init__(self, page: Page) -> None:
+    def __init__(self, page: SharedPage) -> None:
         self.page = page
-        self.doubtful = 0
-        self.marks: frozenset[int] = frozenset()
+        self.uncertain_before = 0
+        self.change_hashes: frozenset[int] = frozenset()
         self._serial = 0
 
-    def look(self) -> bool:
+    def refresh(self) -> bool:
         """Re-read the page if it has changed. Return True if it has ever been written."""
         serial = self.page.serial
         if serial != self._serial:
             self._serial = serial
-            self.doubtful, *marks = array("Q", self.page.read() or bytes(8))
-            self.marks = frozenset(marks)
+            self.uncertain_before, *marks = array("Q", self.page.read() or bytes(8))
+            self.change_hashes = frozenset(marks)
         return serial != 0
 
 
-class RefusalLog:
+class RejectedWriteLog:
     """The single writer of the rejected-writes page. It keeps its predecessor's entries."""
 
-    def __init__(self, page: Page) -> None:
+    def __init__(self, page: SharedPage) -> None:
         self.page = page
-        self.doubtful, *marks = array("Q", page.read() or bytes(8))
-        self.marks = deque(marks, REMEMBERED)
+        self.uncertain_before, *marks = array("Q", page.read() or bytes(8))
+        self.change_hashes = deque(marks, MAX_REJECTED_WRITES)
 
     def add(self, marks: Iterable[int], position: int) -> None:
         """Publish rejected writes, all of which precede `position` in the change ring."""
         new = list(marks)
         if new:
-            if len(new) > REMEMBERED:
-                self.doubtful = position
-            self.marks.extend(new)
-            self.page.write(array("Q", [self.doubtful, *self.marks]).tobytes())
+            if len(new) > MAX_REJECTED_WRITES:
+                self.uncertain_before = position
+            self.change_hashes.extend(new)
+            self.page.write(array("Q", [self.uncertain_before, *self.change_hashes]).tobytes())

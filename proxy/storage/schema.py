@@ -54,7 +54,7 @@ UNSIGNED_BIG: Final = (
 )
 
 
-class _AsItIs(UserDefinedType[Any]):
+class _RawSqliteDateTime(UserDefinedType[Any]):
     """An SQLite DATETIME column whose values are not converted, as it may hold any type."""
 
     cache_ok = True
@@ -63,34 +63,34 @@ class _AsItIs(UserDefinedType[Any]):
         return "DATETIME"
 
 
-TIME: Final = DateTime().with_variant(_AsItIs(), "sqlite")
-HUNDREDTHS: Final = Float().with_variant(mysql.FLOAT(10, 2), *MYSQL)
+TIME: Final = DateTime().with_variant(_RawSqliteDateTime(), "sqlite")
+FLOAT_2_DECIMALS: Final = Float().with_variant(mysql.FLOAT(10, 2), *MYSQL)
 
 
-def _id() -> Column[Any]:
+def _id_column() -> Column[Any]:
     return Column("id", UNSIGNED, primary_key=True, autoincrement=True)
 
 
-def _letters(width: int) -> CHAR:
+def _char_type(width: int) -> CHAR:
     """Return a CHAR type, or VARCHAR on PostgreSQL, which would pad a CHAR with spaces."""
     return CHAR(width).with_variant(String(width), POSTGRESQL)
 
 
-def _text(name: str, width: int, default: str | None = "") -> Column[Any]:
+def _text_column(name: str, width: int, default: str | None = "") -> Column[Any]:
     """Return a NOT NULL text column. With `default=None` it has no default value."""
-    return Column(name, _letters(width), nullable=False, server_default=default)
+    return Column(name, _char_type(width), nullable=False, server_default=default)
 
 
-def _maybe(name: str, width: int) -> Column[Any]:
-    return Column(name, _letters(width), nullable=True)
+def _nullable_text_column(name: str, width: int) -> Column[Any]:
+    return Column(name, _char_type(width), nullable=True)
 
 
-def _number(name: str, default: int | None, kind: Any = UNSIGNED) -> Column[Any]:
+def _number_column(name: str, default: int | None, kind: Any = UNSIGNED) -> Column[Any]:
     given = None if default is None else str(default)
     return Column(name, kind, nullable=False, server_default=given)
 
 
-def _modified() -> Column[Any]:
+def _last_modified_column() -> Column[Any]:
     return Column("last_modified", TIME, nullable=False, server_default=NEVER_MODIFIED)
 
 
@@ -100,266 +100,266 @@ def _table(name: str, *parts: Any, **more: Any) -> Table:
 
 version = _table(
     "version",
-    Column("table_name", _letters(32), primary_key=True),  # OpenSIPS has a unique index instead
-    _number("table_version", 0),
+    Column("table_name", _char_type(32), primary_key=True),  # OpenSIPS has a unique index instead
+    _number_column("table_version", 0),
 )
 location = _table(
     "location",
     Column("contact_id", UNSIGNED_BIG, primary_key=True, autoincrement=True),
-    _text("username", 64),
-    _maybe("domain", 64),
+    _text_column("username", 64),
+    _nullable_text_column("domain", 64),
     Column("contact", Text, nullable=False),
-    _maybe("received", 255),
-    _maybe("path", 255),
-    _number("expires", None),
-    _number("q", 1, HUNDREDTHS),
-    _text("callid", 255, "Default-Call-ID"),
-    _number("cseq", 13, Integer),
-    _modified(),
-    _number("flags", 0, Integer),
-    _maybe("cflags", 255),
-    _text("user_agent", 255),
-    _maybe("socket", 64),
+    _nullable_text_column("received", 255),
+    _nullable_text_column("path", 255),
+    _number_column("expires", None),
+    _number_column("q", 1, FLOAT_2_DECIMALS),
+    _text_column("callid", 255, "Default-Call-ID"),
+    _number_column("cseq", 13, Integer),
+    _last_modified_column(),
+    _number_column("flags", 0, Integer),
+    _nullable_text_column("cflags", 255),
+    _text_column("user_agent", 255),
+    _nullable_text_column("socket", 64),
     Column("methods", Integer, nullable=True),
-    _maybe("sip_instance", 255),
+    _nullable_text_column("sip_instance", 255),
     Column("kv_store", Text, nullable=True),
-    _maybe("attr", 255),
+    _nullable_text_column("attr", 255),
     # not in OpenSIPS: sql-only mode queries by user
     Index("username_domain_idx", "username", "domain"),
 )
 dialog = _table(
     "dialog",
     Column("dlg_id", UNSIGNED_BIG, primary_key=True, autoincrement=False),
-    _text("callid", 255, None),
-    _text("from_uri", 255, None),
-    _text("from_tag", 64, None),
-    _text("to_uri", 255, None),
-    _text("to_tag", 64, None),
-    _maybe("mangled_from_uri", 255),
-    _maybe("mangled_to_uri", 255),
-    _text("caller_cseq", 11, None),
-    _text("callee_cseq", 11, None),
-    _number("caller_ping_cseq", None),
-    _number("callee_ping_cseq", None),
+    _text_column("callid", 255, None),
+    _text_column("from_uri", 255, None),
+    _text_column("from_tag", 64, None),
+    _text_column("to_uri", 255, None),
+    _text_column("to_tag", 64, None),
+    _nullable_text_column("mangled_from_uri", 255),
+    _nullable_text_column("mangled_to_uri", 255),
+    _text_column("caller_cseq", 11, None),
+    _text_column("callee_cseq", 11, None),
+    _number_column("caller_ping_cseq", None),
+    _number_column("callee_ping_cseq", None),
     Column("caller_route_set", Text, nullable=True),
     Column("callee_route_set", Text, nullable=True),
-    _maybe("caller_contact", 255),
-    _maybe("callee_contact", 255),
-    _text("caller_sock", 64, None),
-    _text("callee_sock", 64, None),
-    _number("state", None),
-    _number("start_time", None),
-    _number("timeout", None),
+    _nullable_text_column("caller_contact", 255),
+    _nullable_text_column("callee_contact", 255),
+    _text_column("caller_sock", 64, None),
+    _text_column("callee_sock", 64, None),
+    _number_column("state", None),
+    _number_column("start_time", None),
+    _number_column("timeout", None),
     Column("vars", LargeBinary, nullable=True),
     Column("profiles", Text, nullable=True),
-    _maybe("script_flags", 255),
-    _number("module_flags", 0),
-    _number("flags", 0),
-    _maybe("rt_on_answer", 64),
-    _maybe("rt_on_timeout", 64),
-    _maybe("rt_on_hangup", 64),
+    _nullable_text_column("script_flags", 255),
+    _number_column("module_flags", 0),
+    _number_column("flags", 0),
+    _nullable_text_column("rt_on_answer", 64),
+    _nullable_text_column("rt_on_timeout", 64),
+    _nullable_text_column("rt_on_hangup", 64),
 )
 subscriber = _table(
     "subscriber",
-    _id(),
-    _text("username", 64),
-    _text("domain", 64),
-    _text("password", 25),
-    _text("ha1", 64),
-    _text("ha1_sha256", 64),
-    _text("ha1_sha512t256", 64),
-    Column("ha1b", _letters(64), nullable=False, server_default="", info={"optional": True}),
+    _id_column(),
+    _text_column("username", 64),
+    _text_column("domain", 64),
+    _text_column("password", 25),
+    _text_column("ha1", 64),
+    _text_column("ha1_sha256", 64),
+    _text_column("ha1_sha512t256", 64),
+    Column("ha1b", _char_type(64), nullable=False, server_default="", info={"optional": True}),
     UniqueConstraint("username", "domain", name="account_idx"),
     Index("username_idx", "username"),
 )
 uri = _table(
     "uri",
-    _id(),
-    _text("username", 64),
-    _text("domain", 64),
-    _text("uri_user", 64),
-    _modified(),
+    _id_column(),
+    _text_column("username", 64),
+    _text_column("domain", 64),
+    _text_column("uri_user", 64),
+    _last_modified_column(),
     UniqueConstraint("username", "domain", "uri_user", name="uri_account_idx"),
 )
 dbaliases = _table(
     "dbaliases",
-    _id(),
-    _text("alias_username", 64),
-    _text("alias_domain", 64),
-    _text("username", 64),
-    _text("domain", 64),
+    _id_column(),
+    _text_column("alias_username", 64),
+    _text_column("alias_domain", 64),
+    _text_column("username", 64),
+    _text_column("domain", 64),
     UniqueConstraint("alias_username", "alias_domain", name="alias_idx"),
     Index("target_idx", "username", "domain"),
 )
 domain = _table(
     "domain",
-    _id(),
-    _text("domain", 64),
-    _maybe("attrs", 255),
-    _number("accept_subdomain", 0),
-    _modified(),
+    _id_column(),
+    _text_column("domain", 64),
+    _nullable_text_column("attrs", 255),
+    _number_column("accept_subdomain", 0),
+    _last_modified_column(),
     UniqueConstraint("domain", name="domain_idx"),
 )
 address = _table(
     "address",
-    _id(),
-    _number("grp", 0, UNSIGNED_SMALL),
-    _text("ip", 50, None),
-    _number("mask", 32, UNSIGNED_SMALL),
-    _number("port", 0, UNSIGNED_SMALL),
-    _text("proto", 4, "any"),
-    _maybe("pattern", 64),
-    _maybe("context_info", 32),
+    _id_column(),
+    _number_column("grp", 0, UNSIGNED_SMALL),
+    _text_column("ip", 50, None),
+    _number_column("mask", 32, UNSIGNED_SMALL),
+    _number_column("port", 0, UNSIGNED_SMALL),
+    _text_column("proto", 4, "any"),
+    _nullable_text_column("pattern", 64),
+    _nullable_text_column("context_info", 32),
 )
 clusterer = _table(
     "clusterer",
     Column("id", Integer, primary_key=True, autoincrement=True),
-    _number("cluster_id", None, Integer),
-    _number("node_id", None, Integer),
-    _text("url", 64, None),
-    _number("state", 1, Integer),
-    _number("no_ping_retries", 3, Integer),
-    _number("priority", 50, Integer),
-    _maybe("sip_addr", 64),
-    _maybe("flags", 64),
-    _maybe("description", 64),
+    _number_column("cluster_id", None, Integer),
+    _number_column("node_id", None, Integer),
+    _text_column("url", 64, None),
+    _number_column("state", 1, Integer),
+    _number_column("no_ping_retries", 3, Integer),
+    _number_column("priority", 50, Integer),
+    _nullable_text_column("sip_addr", 64),
+    _nullable_text_column("flags", 64),
+    _nullable_text_column("description", 64),
     UniqueConstraint("cluster_id", "node_id", name="clusterer_idx"),
 )
 dispatcher = _table(
     "dispatcher",
-    _id(),
-    _number("setid", 0, Integer),
-    _text("destination", 192),
-    _maybe("socket", 128),
-    _number("state", 0, Integer),
-    _number("probe_mode", 0),
-    _text("weight", 64, "1"),
-    _number("priority", 0, Integer),
-    _text("attrs", 128),
-    _text("description", 64),
+    _id_column(),
+    _number_column("setid", 0, Integer),
+    _text_column("destination", 192),
+    _nullable_text_column("socket", 128),
+    _number_column("state", 0, Integer),
+    _number_column("probe_mode", 0),
+    _text_column("weight", 64, "1"),
+    _number_column("priority", 0, Integer),
+    _text_column("attrs", 128),
+    _text_column("description", 64),
 )
 load_balancer = _table(
     "load_balancer",
-    _id(),
-    _number("group_id", 0),
-    _text("dst_uri", 128, None),
-    _text("resources", 255, None),
-    _number("probe_mode", 0),
-    _maybe("attrs", 255),
-    _text("description", 128),
+    _id_column(),
+    _number_column("group_id", 0),
+    _text_column("dst_uri", 128, None),
+    _text_column("resources", 255, None),
+    _number_column("probe_mode", 0),
+    _nullable_text_column("attrs", 255),
+    _text_column("description", 128),
     Index("dsturi_idx", "dst_uri"),
 )
 OPTIONAL: Final = {"optional": True}  # the table may be missing from a database
 dr_gateways = _table(
     "dr_gateways",
-    _id(),
-    _text("gwid", 64, None),
-    _number("type", 0),
-    _text("address", 128, None),
-    _number("strip", 0),
-    _maybe("pri_prefix", 16),
-    _maybe("attrs", 255),
-    _number("probe_mode", 0),
-    _number("state", 0),
-    _maybe("socket", 128),
-    _maybe("description", 128),
+    _id_column(),
+    _text_column("gwid", 64, None),
+    _number_column("type", 0),
+    _text_column("address", 128, None),
+    _number_column("strip", 0),
+    _nullable_text_column("pri_prefix", 16),
+    _nullable_text_column("attrs", 255),
+    _number_column("probe_mode", 0),
+    _number_column("state", 0),
+    _nullable_text_column("socket", 128),
+    _nullable_text_column("description", 128),
     UniqueConstraint("gwid", name="dr_gw_idx"),
     info=OPTIONAL,
 )
 dr_rules = _table(
     "dr_rules",
     Column("ruleid", UNSIGNED, primary_key=True, autoincrement=True),
-    _text("groupid", 255, None),
-    _text("prefix", 64, None),
-    _maybe("timerec", 255),
-    _number("priority", 0, Integer),
-    _maybe("routeid", 255),
-    _maybe("gwlist", 255),
-    _text("sort_alg", 1, "N"),
+    _text_column("groupid", 255, None),
+    _text_column("prefix", 64, None),
+    _nullable_text_column("timerec", 255),
+    _number_column("priority", 0, Integer),
+    _nullable_text_column("routeid", 255),
+    _nullable_text_column("gwlist", 255),
+    _text_column("sort_alg", 1, "N"),
     Column("sort_profile", UNSIGNED, nullable=True),
-    _maybe("attrs", 255),
-    _maybe("description", 128),
+    _nullable_text_column("attrs", 255),
+    _nullable_text_column("description", 128),
     info=OPTIONAL,
 )
 dr_carriers = _table(
     "dr_carriers",
-    _id(),
-    _text("carrierid", 64, None),
-    _text("gwlist", 255, None),
-    _number("flags", 0),
-    _text("sort_alg", 1, "N"),
-    _number("state", 0),
-    _maybe("attrs", 255),
-    _maybe("description", 128),
+    _id_column(),
+    _text_column("carrierid", 64, None),
+    _text_column("gwlist", 255, None),
+    _number_column("flags", 0),
+    _text_column("sort_alg", 1, "N"),
+    _number_column("state", 0),
+    _nullable_text_column("attrs", 255),
+    _nullable_text_column("description", 128),
     UniqueConstraint("carrierid", name="dr_carrier_idx"),
     info=OPTIONAL,
 )
 dr_groups = _table(
     "dr_groups",
-    _id(),
-    _text("username", 64, None),
-    _maybe("domain", 128),
-    _number("groupid", 0),
-    _maybe("description", 128),
+    _id_column(),
+    _text_column("username", 64, None),
+    _nullable_text_column("domain", 128),
+    _number_column("groupid", 0),
+    _nullable_text_column("description", 128),
     info=OPTIONAL,
 )
 registrant = _table(
     "registrant",
-    _id(),
-    _text("registrar", 255),
-    _maybe("proxy", 255),
-    _text("aor", 255),
-    _maybe("third_party_registrant", 255),
-    _maybe("username", 64),
-    _maybe("password", 64),
-    _text(BINDING_URI, 255),
-    _maybe("binding_params", 64),
+    _id_column(),
+    _text_column("registrar", 255),
+    _nullable_text_column("proxy", 255),
+    _text_column("aor", 255),
+    _nullable_text_column("third_party_registrant", 255),
+    _nullable_text_column("username", 64),
+    _nullable_text_column("password", 64),
+    _text_column(BINDING_URI, 255),
+    _nullable_text_column("binding_params", 64),
     Column("expiry", UNSIGNED, nullable=True),
-    _maybe("forced_socket", 64),
-    _maybe("cluster_shtag", 64),
-    _number("state", 0, Integer),
+    _nullable_text_column("forced_socket", 64),
+    _nullable_text_column("cluster_shtag", 64),
+    _number_column("state", 0, Integer),
     UniqueConstraint("aor", BINDING_URI, "registrar", name="registrant_idx"),
     info=OPTIONAL,
 )
 rtpengine = _table(
     "rtpengine",
-    _id(),
+    _id_column(),
     Column("socket", Text, nullable=False),
-    _number("set_id", None),
+    _number_column("set_id", None),
     info=OPTIONAL,
 )
 
 
 dialplan = _table(
     "dialplan",
-    _id(),
-    _number("dpid", None, Integer),
-    _number("pr", 0, Integer),
-    _number("match_op", None, Integer),
-    _text("match_exp", 64, None),
-    _number("match_flags", 0, Integer),
-    _maybe("subst_exp", 64),
-    _maybe("repl_exp", 32),
-    _maybe("timerec", 255),
-    _number("disabled", 0, Integer),
-    _maybe("attrs", 255),
+    _id_column(),
+    _number_column("dpid", None, Integer),
+    _number_column("pr", 0, Integer),
+    _number_column("match_op", None, Integer),
+    _text_column("match_exp", 64, None),
+    _number_column("match_flags", 0, Integer),
+    _nullable_text_column("subst_exp", 64),
+    _nullable_text_column("repl_exp", 32),
+    _nullable_text_column("timerec", 255),
+    _number_column("disabled", 0, Integer),
+    _nullable_text_column("attrs", 255),
     info=OPTIONAL,
 )
 
 
-def _account(name: str, *more: Column[Any]) -> Table:
+def _accounting_table(name: str, *more: Column[Any]) -> Table:
     return _table(
         name,
-        _id(),
-        _text("method", 16),
-        _text("from_tag", 64),
-        _text("to_tag", 64),
-        _text("callid", 64),
-        _text("sip_code", 3),
-        _text("sip_reason", 32),
+        _id_column(),
+        _text_column("method", 16),
+        _text_column("from_tag", 64),
+        _text_column("to_tag", 64),
+        _text_column("callid", 64),
+        _text_column("sip_code", 3),
+        _text_column("sip_reason", 32),
         Column("time", TIME, nullable=False),
         *more,
-        _number("setuptime", 0),
+        _number_column("setuptime", 0),
         Column("created", TIME, nullable=True),
         Index("callid_idx" if name == "acc" else "missed_callid_idx", "callid"),
     )
@@ -371,19 +371,19 @@ removed = _table(
     Column("id", UNSIGNED_BIG, primary_key=True, autoincrement=False),
     Column("aor", LargeBinary, nullable=False),
     Column("record", LargeBinary, nullable=False),
-    _number("version", None, UNSIGNED_BIG),
-    _number("noted_at", None),
+    _number_column("version", None, UNSIGNED_BIG),
+    _number_column("noted_at", None),
     Index("noted_at_idx", "noted_at"),
 )
 # Not in OpenSIPS: versions and checksums of the rows replicated between per-node databases.
 provisioned = _table(
     "sipherd_provisioned",
     Column("id", UNSIGNED_BIG, primary_key=True, autoincrement=False),
-    _text("table_name", 64, None),
+    _text_column("table_name", 64, None),
     Column("row_key", Text, nullable=False),
-    _number("version", None, UNSIGNED_BIG),
-    _number("told", None, UNSIGNED_BIG),
-    _number("here", None, UNSIGNED_BIG),
+    _number_column("version", None, UNSIGNED_BIG),
+    _number_column("told", None, UNSIGNED_BIG),
+    _number_column("here", None, UNSIGNED_BIG),
 )
 
 # Not in OpenSIPS: how far each node's CDRs are written to `acc` and `missed_calls`. There are two
@@ -391,12 +391,12 @@ provisioned = _table(
 accounted = _table(
     "sipherd_accounted",
     Column("id", UNSIGNED, primary_key=True, autoincrement=False),
-    _text("first", 64, None),
-    _number("position", None, UNSIGNED_BIG),
+    _text_column("first", 64, None),
+    _number_column("position", None, UNSIGNED_BIG),
 )
 
-acc = _account("acc", _number("duration", 0), _number("ms_duration", 0))
-missed_calls = _account("missed_calls")
+acc = _accounting_table("acc", _number_column("duration", 0), _number_column("ms_duration", 0))
+missed_calls = _accounting_table("missed_calls")
 
 VERSIONS: Final = {
     location: 1013,
@@ -420,4 +420,4 @@ VERSIONS: Final = {
     missed_calls: 5,
 }
 # Table versions that OpenSIPS up to 3.5 requires instead. It does not start with any other.
-FORMER_VERSIONS: Final = {domain: 3}
+LEGACY_TABLE_VERSIONS: Final = {domain: 3}

@@ -28,68 +28,69 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.sql import Select
 from sqlalchemy.sql.dml import Delete, Insert
 
-from proxy.dialog.rows import MARK
-from proxy.registrar.rows import OURS
+from proxy.dialog.rows import VARS_PREFIX
+from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.storage import schema
 from proxy.storage.schema import POSTGRESQL
 
-HIGHEST: Final = "f" * 16
+MAX_VERSION_HEX: Final = "f" * 16
 
 
-class Versioned(NamedTuple):
+class VersionColumn(NamedTuple):
     """The column that stores a row's version: a marker prefix followed by 16 hex digits."""
 
     table: Table
     column: str
-    mark: str | bytes
+    marker: str | bytes
 
     @property
-    def begins(self) -> int:
+    def marker_length(self) -> int:
         """The length of the marker that precedes the version."""
-        return len(self.mark)
+        return len(self.marker)
 
-    def literal(self, text: str, dialect: str, behind_mark: bool = False) -> str:
+    def sql_literal(self, text: str, dialect: str, behind_mark: bool = False) -> str:
         """Return an SQL literal for version digits, optionally preceded by the marker."""
-        if isinstance(self.mark, bytes):
-            digits = ((self.mark if behind_mark else b"") + text.encode()).hex()
+        if isinstance(self.marker, bytes):
+            digits = ((self.marker if behind_mark else b"") + text.encode()).hex()
             return f"'\\x{digits}'::bytea" if dialect == POSTGRESQL else f"X'{digits}'"
-        return f"'{self.mark if behind_mark else ''}{text}'"
+        return f"'{self.marker if behind_mark else ''}{text}'"
 
-    def is_wrong(self, dialect: str, row: str = "") -> str:
+    def invalid_version_sql(self, dialect: str, row: str = "") -> str:
         """Return an SQL condition that is true if the text after the marker is not a version."""
-        return f"{self.version(dialect, row)} > {self.literal(HIGHEST, dialect)}"
+        return f"{self.version_sql(dialect, row)} > {self.sql_literal(MAX_VERSION_HEX, dialect)}"
 
-    def version(self, dialect: str, row: str = "") -> str:
+    def version_sql(self, dialect: str, row: str = "") -> str:
         """Return an SQL expression for the version, compared by character code, not locale."""
-        found = f"substr({row}{self.column}, {self.begins + 1}, 16)"
-        if dialect == POSTGRESQL and isinstance(self.mark, str):
+        found = f"substr({row}{self.column}, {self.marker_length + 1}, 16)"
+        if dialect == POSTGRESQL and isinstance(self.marker, str):
             return f'{found} COLLATE "C"'
         return found
 
 
-LOCATION: Final = Versioned(schema.location, "kv_store", OURS)
-DIALOG: Final = Versioned(schema.dialog, "vars", MARK)
-PAGE: Final = 10_000
+LOCATION: Final = VersionColumn(schema.location, "kv_store", KV_STORE_PREFIX)
+DIALOG: Final = VersionColumn(schema.dialog, "vars", VARS_PREFIX)
+ROWS_PER_PAGE: Final = 10_000
 # Dialects that support INSERT ... ON CONFLICT DO UPDATE.
-INSERTS: Final[dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]] = {
+ON_CONFLICT_INSERTS: Final[dict[str, Callable[[Table], sqlite.Insert | postgresql.Insert]]] = {
     "sqlite": sqlite.insert,
     POSTGRESQL: postgresql.insert,
 }
 
 
-def upsert(rows: Versioned, dialect: str) -> Insert:
+def upsert(rows: VersionColumn, dialect: str) -> Insert:
     """Build an upsert that leaves the existing row unchanged if that row is newer."""
-    table, column, begins = rows.table, rows.column, rows.begins
+    table, column, begins = rows.table, rows.column, rows.marker_length
     (key,) = table.primary_key.columns
     names = [each.name for each in table.columns if each is not key]
-    if dialect in INSERTS:
-        insert = INSERTS[dialect](table)
+    if dialect in ON_CONFLICT_INSERTS:
+        insert = ON_CONFLICT_INSERTS[dialect](table)
         new, old = insert.excluded, f"{table.name}."
         differs = "IS DISTINCT FROM" if dialect == POSTGRESQL else "IS NOT"
         newer = text(
-            f"substr({old}{column}, 1, {begins}) {differs} {rows.literal('', dialect, True)} OR "
-            f"{rows.version(dialect, old)} <= {rows.version(dialect, 'excluded.')} OR "
-            f"{rows.is_wrong(dialect, old)}".replace(":", "\\:")
+            f"substr({old}{column}, 1, {begins}) {differs} "
+            f"{rows.sql_literal('', dialect, True)} OR "
+            f"{rows.version_sql(dialect, old)} <= {rows.version_sql(dialect, 'excluded.')} OR "
+            f"{rows.invalid_version_sql(dialect, old)}".replace(":", "\\:")
         )
         return insert.on_conflict_do_update(
             index_elements=[key], set_={name: new[name] for name in names}, where=newer
@@ -102,14 +103,15 @@ def upsert(rows: Versioned, dialect: str) -> Insert:
     # Binary comparison is much faster than collated comparison. NULL does not count as newer.
     is_newer = (
         f"LEFT({old}.{column},{end})>CAST(LEFT(VALUES({column}),{end}) AS BINARY) AND "
-        f"LEFT({old}.{column},{end})<=CAST({rows.literal(HIGHEST, dialect, True)} AS BINARY)"
+        f"LEFT({old}.{column},{end})<=CAST("
+        f"{rows.sql_literal(MAX_VERSION_HEX, dialect, True)} AS BINARY)"
     ).replace(":", "\\:")
     return insert_mysql.on_duplicate_key_update(
         [(name, text(f"IF({is_newer},{old}.`{name}`,VALUES(`{name}`))")) for name in names]
     )
 
 
-def refresh(dialect: str) -> TextClause:
+def refresh_contact(dialect: str) -> TextClause:
     """Build an update of four columns of a `location` row whose version is `known`.
 
     The parameters `known` and `now` are versions including the marker. The MySQL form updates
@@ -117,8 +119,8 @@ def refresh(dialect: str) -> TextClause:
     and each missing row as one; if a row was missing, the transaction must not be committed. The
     other dialects count each row as one.
     """
-    end = LOCATION.begins + 16
-    if dialect in INSERTS:
+    end = LOCATION.marker_length + 16
+    if dialect in ON_CONFLICT_INSERTS:
         return text(
             "UPDATE location SET expires = :expires, cseq = :cseq, last_modified = :modified, "
             f"kv_store = :now || substr(kv_store, {end + 1}) "
@@ -140,74 +142,77 @@ def refresh(dialect: str) -> TextClause:
 
 
 @cache
-def delete_known(rows: Versioned, dialect: str) -> Delete:
+def delete_unless_newer(rows: VersionColumn, dialect: str) -> Delete:
     """Build a DELETE for a row that is not newer than version `known` (16 hex digits)."""
     (key,) = rows.table.primary_key.columns
     known: BindParameter[Any] = bindparam("known")
-    ours: BindParameter[Any] = bindparam("ours", rows.mark)
+    ours: BindParameter[Any] = bindparam("ours", rows.marker)
     condition = (
-        f"({rows.column} IS NULL OR substr({rows.column}, 1, {rows.begins}) <> :ours "
-        f"OR {rows.version(dialect)} <= :known OR {rows.is_wrong(dialect)})"
+        f"({rows.column} IS NULL OR substr({rows.column}, 1, {rows.marker_length}) <> :ours "
+        f"OR {rows.version_sql(dialect)} <= :known OR {rows.invalid_version_sql(dialect)})"
     )
     chosen = key == bindparam("identity")
     return delete(rows.table).where(chosen, text(condition).bindparams(known, ours))
 
 
-def page(table: Table, limit: int = PAGE) -> Select[Any]:
+def select_page(table: Table, limit: int = ROWS_PER_PAGE) -> Select[Any]:
     """Build a SELECT for the next page of rows, those with a primary key above `after`."""
     (key,) = table.primary_key.columns
     return select(table).where(key > bindparam("after")).order_by(key).limit(limit)
 
 
-def of_aor(lock: bool) -> Select[Any]:
+def select_user_contacts(lock: bool) -> Select[Any]:
     """Build a SELECT for one user's `location` rows, with FOR UPDATE if `lock` is set."""
     table = schema.location
     chosen = select(table).where(table.c.username == bindparam("username"))
     return chosen.with_for_update() if lock else chosen
 
 
-def of_users(names: Iterable[str]) -> Select[Any]:
+def select_contacts_of_users(names: Iterable[str]) -> Select[Any]:
     """Build a SELECT for the `location` rows of the given usernames."""
     table = schema.location
     return select(table).where(table.c.username.in_(sorted(names)))
 
 
-def of_numbers(numbers: Iterable[int]) -> Select[Any]:
+def select_contacts_by_id(numbers: Iterable[int]) -> Select[Any]:
     """Build a SELECT for the `location` rows with the given contact ids."""
     table = schema.location
     return select(table).where(table.c.contact_id.in_(sorted(numbers)))
 
 
-def of_others() -> Select[Any]:
+def select_any_opensips_contact() -> Select[Any]:
     """Build a SELECT for any one `location` row that OpenSIPS wrote.
 
     Manually inserted rows have no modification time and do not match.
     """
     table = schema.location.c
-    theirs = (table.kv_store.is_(None), ~table.kv_store.startswith(OURS, autoescape=True))
+    theirs = (
+        table.kv_store.is_(None),
+        ~table.kv_store.startswith(KV_STORE_PREFIX, autoescape=True),
+    )
     had_time = table.last_modified > literal(schema.NEVER_MODIFIED, schema.TIME)
     return select(table.contact_id).where(or_(*theirs), had_time).limit(1)
 
 
-def run_out() -> Select[Any]:
+def select_expired_contacts() -> Select[Any]:
     """Build a non-locking SELECT for the `location` rows that have expired."""
     table = schema.location.c
     return select(schema.location).where(table.expires > 0, table.expires < bindparam("now"))
 
 
-def delete_run_out() -> Delete:
+def delete_expired_contact() -> Delete:
     """Build a DELETE for an expired `location` row, unless it was refreshed meanwhile."""
     table = schema.location.c
     chosen = (table.contact_id == bindparam("identity"), table.expires > 0)
     return delete(schema.location).where(*chosen, table.expires < bindparam("now"))
 
 
-def note_removal(dialect: str) -> Insert:
+def upsert_tombstone(dialect: str) -> Insert:
     """Build an upsert for a contact's tombstone that replaces only an older tombstone."""
     table = schema.removed
     names = ("record", "noted_at", "version")  # the version decides, so it must be assigned last
-    if dialect in INSERTS:
-        insert = INSERTS[dialect](table)
+    if dialect in ON_CONFLICT_INSERTS:
+        insert = ON_CONFLICT_INSERTS[dialect](table)
         new = insert.excluded
         return insert.on_conflict_do_update(
             index_elements=[table.c.id],
@@ -221,23 +226,23 @@ def note_removal(dialect: str) -> Insert:
     )
 
 
-def noted_removals() -> Select[Any]:
+def select_tombstones() -> Select[Any]:
     """Build a SELECT for the tombstones written at or after `since` (database time)."""
     notes = schema.removed.c
     columns = (notes.id, notes.aor, notes.record, notes.version)
     return select(*columns).where(notes.noted_at >= bindparam("since"))
 
 
-def drop_notes() -> Delete:
+def delete_old_tombstones() -> Delete:
     """Build a DELETE for the tombstones written earlier than the parameter `before`."""
     return delete(schema.removed).where(schema.removed.c.noted_at < bindparam("before"))
 
 
-def keep_notes(dialect: str) -> Insert | TextClause:
+def upsert_provisioned_state(dialect: str) -> Insert | TextClause:
     """Build an upsert for the version and checksums of a provisioned record."""
     table = schema.provisioned
-    if dialect in INSERTS:
-        insert = INSERTS[dialect](table)
+    if dialect in ON_CONFLICT_INSERTS:
+        insert = ON_CONFLICT_INSERTS[dialect](table)
         names = [each.name for each in table.columns if not each.primary_key]
         return insert.on_conflict_do_update(
             index_elements=[table.c.id], set_={name: insert.excluded[name] for name in names}

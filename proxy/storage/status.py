@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import orjson
 
-SETTLED = "removals_written"
+REMOVALS_WRITTEN_KEY = "removals_written"
 
 
-def settled(page: bytes, table_id: int) -> int:
+def persisted_removal_version(page: bytes, table_id: int) -> int:
     """Return the version below which a table's removals are all in the databases.
 
     The result is 0 until the storage process has published one.
     """
-    said = orjson.loads(page).get(SETTLED, {}) if page else {}
+    said = orjson.loads(page).get(REMOVALS_WRITTEN_KEY, {}) if page else {}
     return int(said.get(str(table_id), 0))

@@ -7,25 +7,25 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Bounds:
+class StreamLimits:
     """The connection limits and timeouts from the [streams] settings."""
 
     connections: int
     per_source: int
     handshakes: int
     is_exempt: Callable[[int], bool]  # True if a source is exempt from `per_source`
-    held_bytes: int  # total size of requests awaiting a response
+    pending_request_bytes: int  # total size of requests awaiting a response
     unsent_bytes: int  # send queue limit per connection
-    bound_s: float  # idle timeout of a connection with a registration
-    ringing_s: float  # idle timeout of a connection with a ringing call
+    registered_idle_s: float  # idle timeout of a connection with a registration
+    ringing_idle_s: float  # idle timeout of a connection with a ringing call
 
 
-class Admission:
+class ConnectionAdmission:
     """Counts of open connections, in total and per source key (see `source_of`)."""
 
-    def __init__(self, bounds: Bounds) -> None:
-        self.bounds = bounds
-        self.open = 0
+    def __init__(self, limits: StreamLimits) -> None:
+        self.limits = limits
+        self.open_count = 0
         self.handshakes = 0
         self.by_source: dict[int, int] = {}
         self.banned: frozenset[int] = frozenset()  # sources banned by the flood guard
@@ -33,27 +33,27 @@ class Admission:
     @property
     def is_full(self) -> bool:
         """True if the limit on open connections has been reached."""
-        return self.open >= self.bounds.connections
+        return self.open_count >= self.limits.connections
 
     @property
-    def is_busy(self) -> bool:
+    def is_at_handshake_limit(self) -> bool:
         """True if new connections must wait because too many handshakes are in progress."""
-        return self.handshakes >= self.bounds.handshakes
+        return self.handshakes >= self.limits.handshakes
 
-    def enter(self, source: int) -> bool:
+    def try_admit(self, source: int) -> bool:
         """Count a new connection; return False if its source is banned or at its limit."""
         if source in self.banned:
             return False
         count = self.by_source.get(source, 0)
-        if count >= self.bounds.per_source and not self.bounds.is_exempt(source):
+        if count >= self.limits.per_source and not self.limits.is_exempt(source):
             return False
         self.by_source[source] = count + 1
-        self.open += 1
+        self.open_count += 1
         return True
 
-    def leave(self, source: int) -> None:
+    def release(self, source: int) -> None:
         """Count a connection from `source` as closed."""
-        self.open -= 1
+        self.open_count -= 1
         count = self.by_source.pop(source) - 1
         if count:
             self.by_source[source] = count

@@ -1,28 +1,28 @@
 cimport cython
 
-from proxy.sip.grammar cimport Bytes, cut
-from proxy.streams.header_scan cimport measured, message_size
+from proxy.sip.grammar cimport Bytes, slice_bytes
+from proxy.streams.header_scan cimport cache_last_scan, message_size
 
-cdef int MOST, STUN, _MISSING, _UNREADABLE, _TOO_LARGE
-cdef bytes END
+cdef int MAX_MESSAGE_BYTES, STUN_HEADER_BYTES, _MISSING, _UNREADABLE, _TOO_LARGE
+cdef bytes HEADERS_END
 
 
 @cython.final
 cdef class Framer:
-    cdef readonly bytearray rest
-    cdef Py_ssize_t wanted
-    cdef Py_ssize_t searched
-    cdef int line_ends
-    cdef readonly object fault
+    cdef readonly bytearray partial
+    cdef Py_ssize_t expected_size
+    cdef Py_ssize_t search_offset
+    cdef int crlf_count
+    cdef readonly object error
     @cython.locals(p=Bytes, end=int, size=int, message=bytes)
-    cpdef bytes whole(self, bytes data, int at)
+    cpdef bytes complete_message_at(self, bytes data, int at)
     @cython.locals(rest=bytearray)
     cpdef list feed(self, bytes data)
     @cython.locals(at=Py_ssize_t)
-    cdef bint is_whole(self, bytearray rest) except *
+    cdef bint may_be_complete(self, bytearray rest) except *
     @cython.locals(p=Bytes, end=int, found=list, i=int, size=int)
-    cdef list split(self, bytes data)
+    cdef list split_messages(self, bytes data)
     @cython.locals(p=Bytes, size=int)
     cdef int size_at(self, bytes data, int i, int end) except -1
-    cdef int refuse(self, str reason, int status) except -1
-    cdef keep(self, bytes data, int i, int end, int size)
+    cdef int set_error(self, str reason, int status) except -1
+    cdef buffer_partial(self, bytes data, int i, int end, int size)

@@ -5,46 +5,47 @@ from proxy.sip.grammar cimport (
     TOKEN,
     Bytes,
     find_byte,
-    same_name,
+    equals_ignore_case,
     scan_number,
     skip_lws,
     span_param,
     word_at,
 )
-from proxy.sip.scanner cimport value_hash
+from proxy.sip.scanner cimport call_id_hash_at
 
-cdef int _BYTES, _MISSING, _UNREADABLE, _TOO_LARGE
-cdef unsigned long long _BRANCH_IS, _CALL_ID_IS, _CONTENT_IS, _LENGTH_IS, _CSEQ_IS, _VIA_IS
-cdef unsigned long long _FIVE, _SIX
+cdef int _MAX_MESSAGE_BYTES, _MISSING, _UNREADABLE, _TOO_LARGE
+cdef unsigned long long _BRANCH_PREFIX, _CALL_ID_PREFIX, _CONTENT_PREFIX, _LENGTH_SUFFIX
+cdef unsigned long long _CSEQ_PREFIX, _VIA_PREFIX
+cdef unsigned long long _FIVE_BYTE_MASK, _SIX_BYTE_MASK
 cdef bytes _NO_BODY
 
 
 @cython.final
-cdef class Head:
+cdef class HeaderScan:
     cdef bytes data
-    cdef readonly int branch
+    cdef readonly int branch_start
     cdef readonly int branch_end
-    cdef readonly int kind
-    cdef readonly unsigned int call
+    cdef readonly int method_kind
+    cdef readonly unsigned int call_id_hash
     @cython.locals(p=Bytes, length=int, i=int, at=int, number=int, first=int, value=int,
                    knows_call=bint)
-    cdef int read(self, bytes data, int start, int end) except? -1
+    cdef int scan_message(self, bytes data, int start, int end) except? -1
     @cython.locals(p=Bytes, end=int, i=int)
-    cdef pair(self, bytes data, bint with_kind)
-    cdef int begin(self, Bytes p, int start, int end) noexcept
-    cdef bint tells_kind(self, Bytes p, int i, int end) noexcept
+    cdef scan_transaction_id(self, bytes data, bint with_kind)
+    cdef int reset(self, Bytes p, int start, int end) noexcept
+    cdef bint read_cseq_method(self, Bytes p, int i, int end) noexcept
     @cython.locals(at=int, stop=int)
     cdef int find_branch(self, Bytes p, int i, int end) noexcept
 
 
-cdef Head _head
+cdef HeaderScan _head
 
 cpdef int message_size(bytes data, int start, int end) except? -1
-cpdef measured(bytes message, int start)
-cpdef Head head_of(bytes message)
-cpdef Head pair_of(bytes message, bint with_kind)
+cpdef cache_last_scan(bytes message, int start)
+cpdef HeaderScan scan_headers(bytes message)
+cpdef HeaderScan scan_branch_and_method(bytes message, bint with_kind)
 @cython.locals(p=Bytes, end=int, at=int, i=int, first=int)
-cpdef bytes with_length(bytes message)
+cpdef bytes ensure_content_length(bytes message)
 @cython.locals(p=Bytes)
 cpdef bint is_response(bytes data) except *
 @cython.locals(at=int)
@@ -54,4 +55,4 @@ cdef int _next_line(Bytes p, int i, int end) noexcept
 cdef int _number_at(Bytes p, int i, int end) noexcept
 @cython.locals(comma=int, start=int)
 cdef int _branch_at(Bytes p, int i, int end) noexcept
-cdef int _kind(Bytes p, int i, int end) noexcept
+cdef int _method_kind(Bytes p, int i, int end) noexcept

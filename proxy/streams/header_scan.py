@@ -16,49 +16,49 @@ if not cython.compiled:
     from proxy.sip.grammar import (
         PARAM,
         TOKEN,
+        equals_ignore_case,
         find_byte,
-        same_name,
         scan_number,
         skip_lws,
         span_param,
         word_at,
     )
-    from proxy.sip.scanner import value_hash
+    from proxy.sip.scanner import call_id_hash_at
 
 MISSING: Final = -1  # error codes returned in place of a size
 UNREADABLE: Final = -2
 TOO_LARGE: Final = -3
-_BYTES = DATAGRAM_BYTES
+_MAX_MESSAGE_BYTES = DATAGRAM_BYTES
 _MISSING = MISSING
 _UNREADABLE = UNREADABLE
 _TOO_LARGE = TOO_LARGE
 # Common spellings of header names, with the space after the colon if it fits in the word.
-_BRANCH_IS = int.from_bytes(b";branch=", "little")
-_CALL_ID_IS = int.from_bytes(b"Call-ID:", "little")
-_CONTENT_IS = int.from_bytes(b"Content-", "little")
-_LENGTH_IS = int.from_bytes(b"-Length:", "little")
-_CSEQ_IS = int.from_bytes(b"CSeq: ", "little")
-_VIA_IS = int.from_bytes(b"Via: ", "little")
+_BRANCH_PREFIX = int.from_bytes(b";branch=", "little")
+_CALL_ID_PREFIX = int.from_bytes(b"Call-ID:", "little")
+_CONTENT_PREFIX = int.from_bytes(b"Content-", "little")
+_LENGTH_SUFFIX = int.from_bytes(b"-Length:", "little")
+_CSEQ_PREFIX = int.from_bytes(b"CSeq: ", "little")
+_VIA_PREFIX = int.from_bytes(b"Via: ", "little")
 _NO_BODY = b"Content-Length: 0\r\n\r\n"
-_FIVE = 0xFFFFFFFFFF  # mask for five bytes of a word
-_SIX = 0xFFFFFFFFFFFF
+_FIVE_BYTE_MASK = 0xFFFFFFFFFF  # mask for five bytes of a word
+_SIX_BYTE_MASK = 0xFFFFFFFFFFFF
 
 
-class Head:
+class HeaderScan:
     """The result of a light header scan of one message.
 
-    `branch` is the offset of the topmost Via's branch (0: none). `kind` is ord("A") for ACK,
-    ord("C") for a CANCEL or its response, 1 for other methods, and 0 if not determined. `call` is
-    the Call-ID hash.
+    `branch_start` is the offset of the topmost Via's branch (0: none). `method_kind` is ord("A")
+    for ACK, ord("C") for a CANCEL or its response, 1 for other methods, and 0 if not determined.
+    `call_id_hash` is the Call-ID hash.
     """
 
     def __init__(self) -> None:
         self.data = b""
-        self.branch = self.branch_end = 0
-        self.kind = 0
-        self.call = 0
+        self.branch_start = self.branch_end = 0
+        self.method_kind = 0
+        self.call_id_hash = 0
 
-    def read(self, data: bytes, start: int, end: int) -> int:
+    def scan_message(self, data: bytes, start: int, end: int) -> int:
         """Scan the message at `start` and return its size, or 0 if its headers are incomplete.
 
         For an unusable Content-Length, return MISSING, UNREADABLE (not a number, or two different
@@ -69,7 +69,7 @@ class Head:
         at = -1  # offset after the colon of a Content-Length
         knows_call = False
         self.data = b""
-        self.begin(p, start, end)
+        self.reset(p, start, end)
         i = find_byte(p, start, end, 10) + 1
         while i > 0 and i + 1 < end:
             # otherwise this line continues the previous one
@@ -85,74 +85,76 @@ class Head:
                 if p[i + 1] == 10 and i - 2 > start and p[i - 2] == ord("\r"):
                     return i + 2 - start + length if length >= 0 else length
             elif first == ord("c"):
-                if i + 16 <= end and word_at(p, i) == _CONTENT_IS:
-                    if word_at(p, i + 7) == _LENGTH_IS:
+                if i + 16 <= end and word_at(p, i) == _CONTENT_PREFIX:
+                    if word_at(p, i + 7) == _LENGTH_SUFFIX:
                         at = i + 15
                     elif p[i + 8] | 32 == ord("l"):
                         at = _after_name(p, i, end, b"content-length")
-                elif i + 8 <= end and word_at(p, i) == _CALL_ID_IS:
+                elif i + 8 <= end and word_at(p, i) == _CALL_ID_PREFIX:
                     if not knows_call:
-                        self.call = value_hash(p, i + 8, end)
+                        self.call_id_hash = call_id_hash_at(p, i + 8, end)
                         knows_call = True
-                elif self.kind == 0 and self.tells_kind(p, i, end):
+                elif self.method_kind == 0 and self.read_cseq_method(p, i, end):
                     pass
                 elif p[i + 1] | 32 == ord("o"):
                     at = _after_name(p, i, end, b"content-length")
                 elif not knows_call and p[i + 1] | 32 == ord("a"):
                     value = _after_name(p, i, end, b"call-id")
                     if value >= 0:
-                        self.call = value_hash(p, value, end)
+                        self.call_id_hash = call_id_hash_at(p, value, end)
                         knows_call = True
             elif first == ord("v"):
-                if self.branch == 0:
+                if self.branch_start == 0:
                     self.find_branch(p, i, end)
             elif first == ord("l"):
                 at = _after_name(p, i, end, b"l")
             elif first == ord("i") and not knows_call:
                 value = _after_name(p, i, end, b"i")
                 if value >= 0:
-                    self.call = value_hash(p, value, end)
+                    self.call_id_hash = call_id_hash_at(p, value, end)
                     knows_call = True
             i = find_byte(p, i, end, 10) + 1
         return 0
 
-    def pair(self, data: bytes, with_kind: bool) -> None:
+    def scan_transaction_id(self, data: bytes, with_kind: bool) -> None:
         """Scan only the branch and, if `with_kind`, the method, to match responses to requests."""
         p = data
         end = len(data)
-        self.begin(p, 0, end)
+        self.reset(p, 0, end)
         i = find_byte(p, 0, end, 10) + 1
         while 0 < i < end and p[i] != ord("\r"):
             if p[i] | 32 == ord("v"):
-                if self.branch == 0:
+                if self.branch_start == 0:
                     self.find_branch(p, i, end)
             elif p[i] | 32 == ord("c"):
-                self.tells_kind(p, i, end)
-            if self.branch > 0 and (self.kind > 0 or not with_kind):
+                self.read_cseq_method(p, i, end)
+            if self.branch_start > 0 and (self.method_kind > 0 or not with_kind):
                 return
             i = find_byte(p, i, end, 10) + 1
 
-    def begin(self, p: bytes, start: int, end: int) -> int:
-        """Reset the scan result, and set `kind` from the request line if there is one."""
-        self.branch = self.branch_end = 0
-        self.call = 0
-        self.kind = 0 if end - start > 3 and p[start + 3] == ord("/") else _kind(p, start, end)
+    def reset(self, p: bytes, start: int, end: int) -> int:
+        """Reset the scan result, and set `method_kind` from the request line if there is one."""
+        self.branch_start = self.branch_end = 0
+        self.call_id_hash = 0
+        self.method_kind = (
+            0 if end - start > 3 and p[start + 3] == ord("/") else _method_kind(p, start, end)
+        )
         return 0
 
-    def tells_kind(self, p: bytes, i: int, end: int) -> bool:
-        """If the line at `i` is the CSeq, set `kind` from its method and return True."""
-        if i + 8 <= end and word_at(p, i) & _SIX == _CSEQ_IS:
+    def read_cseq_method(self, p: bytes, i: int, end: int) -> bool:
+        """If the line at `i` is the CSeq, set `method_kind` from its method and return True."""
+        if i + 8 <= end and word_at(p, i) & _SIX_BYTE_MASK == _CSEQ_PREFIX:
             i += 6
         else:
             i = _after_name(p, i, end, b"cseq")
             if i < 0:
                 return False
-        self.kind = _kind(p, i, _next_line(p, i, end))
+        self.method_kind = _method_kind(p, i, _next_line(p, i, end))
         return True
 
     def find_branch(self, p: bytes, i: int, end: int) -> int:
         """If the line at `i` is a Via, store the offsets of its first value's branch."""
-        if i + 8 <= end and word_at(p, i) & _FIVE == _VIA_IS:
+        if i + 8 <= end and word_at(p, i) & _FIVE_BYTE_MASK == _VIA_PREFIX:
             at = i + 5
         else:
             at = _after_name(p, i, end, b"via")
@@ -163,45 +165,47 @@ class Head:
         stop = _next_line(p, at, end)
         at = _branch_at(p, at, stop)
         if at > 0:
-            self.branch = at
+            self.branch_start = at
             self.branch_end = span_param(p, at, stop, PARAM)
         return 0
 
 
-_head = Head()
+_head = HeaderScan()
 
 
 def message_size(data: bytes, start: int, end: int) -> int:
-    """Return the size of the message at `start`, or 0 or an error code as in `Head.read`."""
-    return _head.read(data, start, end)
+    """Return the size of the message at `start`, or 0 or an error code as in
+    `HeaderScan.scan_message`.
+    """
+    return _head.scan_message(data, start, end)
 
 
-def measured(message: bytes, start: int) -> None:
+def cache_last_scan(message: bytes, start: int) -> None:
     """Cache the last `message_size` scan for `message`, which began at offset `start`."""
     _head.data = message
-    if _head.branch > 0:
-        _head.branch -= start
+    if _head.branch_start > 0:
+        _head.branch_start -= start
         _head.branch_end -= start
 
 
-def head_of(message: bytes) -> Head:
+def scan_headers(message: bytes) -> HeaderScan:
     """Return the header scan of a complete message; valid until the next scan."""
     if _head.data is not message:
-        _head.read(message, 0, len(message))
+        _head.scan_message(message, 0, len(message))
     return _head
 
 
-def pair_of(message: bytes, with_kind: bool) -> Head:
+def scan_branch_and_method(message: bytes, with_kind: bool) -> HeaderScan:
     """Scan only a message's branch and method; the result is valid until the next scan.
 
     The method of a response is in CSeq, further down, and is read only if `with_kind`.
     """
     _head.data = b""
-    _head.pair(message, with_kind)
+    _head.scan_transaction_id(message, with_kind)
     return _head
 
 
-def with_length(message: bytes) -> bytes:
+def ensure_content_length(message: bytes) -> bytes:
     """Add Content-Length if it is missing, because streams require it (RFC 3261 §20.14).
 
     UDP and WebSocket senders may omit it. If a body merely looks like that header, the parser has
@@ -210,7 +214,7 @@ def with_length(message: bytes) -> bytes:
     p = message
     end = len(message)
     at = end - len(_NO_BODY)
-    if at > 0 and word_at(p, at) == _CONTENT_IS and word_at(p, at + 7) == _LENGTH_IS:
+    if at > 0 and word_at(p, at) == _CONTENT_PREFIX and word_at(p, at + 7) == _LENGTH_SUFFIX:
         return message
     i = find_byte(p, 0, end, 10) + 1
     while i > 0 and i + 1 < end:
@@ -235,7 +239,7 @@ def is_response(data: bytes) -> bool:
 def _after_name(p: bytes, i: int, end: int, name: bytes) -> int:
     """Return the index after the colon if the line at `i` has this header name, else -1."""
     at = i + len(name)
-    if at >= end or (p[at] != ord(":") and p[at] > 32) or not same_name(p, i, at, name):
+    if at >= end or (p[at] != ord(":") and p[at] > 32) or not equals_ignore_case(p, i, at, name):
         return -1
     while at < end and (p[at] == 32 or p[at] == 9):
         at += 1
@@ -261,7 +265,7 @@ def _number_at(p: bytes, i: int, end: int) -> int:
         return _UNREADABLE
     while i < at - 1 and p[i] == 48:
         i += 1
-    number = scan_number(p, i, at, _BYTES)
+    number = scan_number(p, i, at, _MAX_MESSAGE_BYTES)
     return number if number >= 0 else _TOO_LARGE
 
 
@@ -272,12 +276,12 @@ def _branch_at(p: bytes, i: int, end: int) -> int:
         end = comma
     i = find_byte(p, i, end, ord(";"))
     while i >= 0:
-        if i + 8 <= end and word_at(p, i) == _BRANCH_IS:
+        if i + 8 <= end and word_at(p, i) == _BRANCH_PREFIX:
             return i + 8
         start = i = skip_lws(p, i + 1, end)
         while i < end and TOKEN[p[i]]:
             i += 1
-        if same_name(p, start, i, b"branch"):
+        if equals_ignore_case(p, start, i, b"branch"):
             i = skip_lws(p, i, end)
             if i < end and p[i] == ord("="):
                 return skip_lws(p, i + 1, end)
@@ -285,7 +289,7 @@ def _branch_at(p: bytes, i: int, end: int) -> int:
     return 0
 
 
-def _kind(p: bytes, i: int, end: int) -> int:
+def _method_kind(p: bytes, i: int, end: int) -> int:
     """Classify the method in p[i:end]: ord("A") for ACK, ord("C") for CANCEL, else 1."""
     while i < end and not (65 <= p[i] <= 90):
         i += 1

@@ -8,63 +8,63 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from proxy.sip.address import Address, address_from, address_of
+from proxy.sip.address import Address, address_from_sockaddr, parse_address
 
-SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
-_FIRST: Final = b"PROXY "
-_LONGEST_LINE: Final = 107  # v1, including CRLF
-_MOST: Final = 4_096  # v2, including all extensions
+V2_SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
+_V1_PREFIX: Final = b"PROXY "
+_MAX_V1_BYTES: Final = 107  # v1, including CRLF
+_MAX_V2_BYTES: Final = 4_096  # v2, including all extensions
 _HEAD: Final = struct.Struct("!12sBBH")
 
 
-class NoProxy(Exception):
+class ProxyHeaderError(Exception):
     """The PROXY protocol header is missing or malformed."""
 
 
-def read_header(data: bytes) -> tuple[int, Address | None] | None:
+def parse_proxy_header(data: bytes) -> tuple[int, Address | None] | None:
     """Parse a PROXY header; return its length and the client address, or None if incomplete.
 
     The address is None if the load balancer connects on its own behalf, as in health checks.
     """
-    if data[: len(SIGNATURE)] == SIGNATURE[: len(data)]:
-        return _binary(data)
-    if data[: len(_FIRST)] == _FIRST[: len(data)]:
-        return _line(data)
-    raise NoProxy("no PROXY header")
+    if data[: len(V2_SIGNATURE)] == V2_SIGNATURE[: len(data)]:
+        return _parse_v2(data)
+    if data[: len(_V1_PREFIX)] == _V1_PREFIX[: len(data)]:
+        return _parse_v1(data)
+    raise ProxyHeaderError("no PROXY header")
 
 
-def _line(data: bytes) -> tuple[int, Address | None] | None:
-    end = data.find(b"\r\n", 0, _LONGEST_LINE)
+def _parse_v1(data: bytes) -> tuple[int, Address | None] | None:
+    end = data.find(b"\r\n", 0, _MAX_V1_BYTES)
     if end < 0:
-        if len(data) >= _LONGEST_LINE:
-            raise NoProxy("PROXY line too long")
+        if len(data) >= _MAX_V1_BYTES:
+            raise ProxyHeaderError("PROXY line too long")
         return None
     words = data[:end].split(b" ")
     if words[1] == b"UNKNOWN":
         return end + 2, None
     if len(words) != 6 or words[1] not in (b"TCP4", b"TCP6") or not words[4].isdigit():
-        raise NoProxy("malformed PROXY line")
+        raise ProxyHeaderError("malformed PROXY line")
     try:
-        return end + 2, address_of(words[2], int(words[4]))
+        return end + 2, parse_address(words[2], int(words[4]))
     except ValueError as error:
-        raise NoProxy(f"invalid PROXY line: {error}") from None
+        raise ProxyHeaderError(f"invalid PROXY line: {error}") from None
 
 
-def _binary(data: bytes) -> tuple[int, Address | None] | None:
+def _parse_v2(data: bytes) -> tuple[int, Address | None] | None:
     if len(data) < _HEAD.size:
         return None
     _, command, family, length = _HEAD.unpack_from(data)
     size = _HEAD.size + length
-    if command >> 4 != 2 or command & 15 > 1 or size > _MOST:
-        raise NoProxy("malformed PROXY header")
+    if command >> 4 != 2 or command & 15 > 1 or size > _MAX_V2_BYTES:
+        raise ProxyHeaderError("malformed PROXY header")
     if len(data) < size:
         return None
     if command & 15 == 0:  # LOCAL
         return size, None
     body = data[_HEAD.size : size]
     if family == 0x11 and length >= 12:
-        return size, address_from(struct.pack("=H", 2) + body[8:10] + body[:4] + bytes(8))
+        return size, address_from_sockaddr(struct.pack("=H", 2) + body[8:10] + body[:4] + bytes(8))
     if family == 0x21 and length >= 36:
         raw = struct.pack("=H", 10) + body[32:34] + bytes(4) + body[:16] + bytes(4)
-        return size, address_from(raw)
+        return size, address_from_sockaddr(raw)
     return size, None

@@ -1,57 +1,59 @@
 cimport cython
 
-from proxy.sip.grammar cimport Bytes, same_bytes, word_at
-from proxy.streams.header_scan cimport Head
-from proxy.transaction.timers cimport Queue, Timed, Timers
+from proxy.sip.grammar cimport Bytes, ranges_equal, word_at
+from proxy.streams.header_scan cimport HeaderScan
+from proxy.transaction.timers cimport TimerQueue, TimerOwner, Timers
 
-cdef double FIRST_S, LONGEST_S, _LAST_S
-cdef int CANCEL, PLACES, SPARE
-cdef unsigned long long _MASK, _ODD, _64_BITS, _SECRET
+cdef double FIRST_INTERVAL_S, MAX_INTERVAL_S, _GIVE_UP_AFTER_S
+cdef int CANCEL_KIND, HASH_BUCKETS, MAX_POOLED
+cdef unsigned long long _MASK, _HASH_MULTIPLIER, _64_BITS, _SECRET
 
 
 @cython.final
-cdef class Held(Timed):
-    cdef Repetition repetition
-    cdef object way
+cdef class PendingStreamRequest(TimerOwner):
+    cdef StreamRetransmitter retransmitter
+    cdef object connection
     cdef bytes data
-    cdef int branch
-    cdef int size
-    cdef int kind
-    cdef unsigned long long mark
-    cdef Held beside
+    cdef int branch_start
+    cdef int branch_size
+    cdef int method_kind
+    cdef unsigned long long branch_hash
+    cdef PendingStreamRequest next_in_bucket
     cdef double interval
-    cdef double waited
-    cdef begin(self, Repetition repetition, object way, Head head, bytes data,
+    cdef double waited_s
+    cdef init_request(self, StreamRetransmitter repetition, object way, HeaderScan head, bytes data,
                unsigned long long mark)
 
 
 @cython.final
-cdef class Repetition:
+cdef class StreamRetransmitter:
     cdef readonly Timers timers
     cdef readonly double first_s
-    cdef Queue first
-    cdef readonly Py_ssize_t most
-    cdef readonly object say
-    cdef list places
-    cdef list spare
+    cdef TimerQueue first_timer_queue
+    cdef readonly Py_ssize_t max_bytes
+    cdef readonly object resend
+    cdef list buckets
+    cdef list pool
     cdef readonly Py_ssize_t count
-    cdef readonly Py_ssize_t cancels
-    cdef readonly Py_ssize_t waiting
-    cdef readonly unsigned long long repeated
-    @cython.locals(mark="unsigned long long", held=Held)
-    cpdef hold(self, object way, Head head, bytes data, double now)
-    @cython.locals(held=Held)
-    cpdef answered(self, object way, Head head, bytes data)
-    @cython.locals(size=int, held=Held)
-    cdef Held find(self, Head head, bytes data, unsigned long long mark)
-    @cython.locals(at=Py_ssize_t, other=Held)
-    cdef release(self, Held held)
-    cdef repeat(self, Held held, double now)
-    @cython.locals(held=Held)
-    cpdef bint has(self, object way) except *
-    @cython.locals(found=list, held=Held, beside=Held)
-    cpdef list end(self, object way)
+    cdef readonly Py_ssize_t cancel_count
+    cdef readonly Py_ssize_t pending_bytes
+    cdef readonly unsigned long long retransmission_count
+    @cython.locals(mark="unsigned long long", held=PendingStreamRequest)
+    cpdef track_request(self, object way, HeaderScan head, bytes data, double now)
+    @cython.locals(held=PendingStreamRequest)
+    cpdef on_response(self, object way, HeaderScan head, bytes data)
+    @cython.locals(size=int, held=PendingStreamRequest)
+    cdef PendingStreamRequest find_request(
+        self, HeaderScan head, bytes data, unsigned long long mark
+    )
+    @cython.locals(at=Py_ssize_t, other=PendingStreamRequest)
+    cdef release(self, PendingStreamRequest held)
+    cdef retransmit(self, PendingStreamRequest held, double now)
+    @cython.locals(held=PendingStreamRequest)
+    cpdef bint has_pending(self, object way) except *
+    @cython.locals(found=list, held=PendingStreamRequest, beside=PendingStreamRequest)
+    cpdef list drop_connection(self, object way)
 
 
 @cython.locals(mark="unsigned long long")
-cdef unsigned long long mark_of(Bytes p, int start, int end) noexcept
+cdef unsigned long long hash_branch(Bytes p, int start, int end) noexcept

@@ -12,21 +12,21 @@ from typing import Any, Final
 
 import cython
 
-from proxy.streams.header_scan import Head
-from proxy.transaction.timers import Timed, Timers
+from proxy.streams.header_scan import HeaderScan
+from proxy.transaction.timers import TimerOwner, Timers
 
 if not cython.compiled:
-    from proxy.sip.grammar import same_bytes, word_at
+    from proxy.sip.grammar import ranges_equal, word_at
 
-FIRST_S: Final = 0.5
-LONGEST_S: Final = 4.0
-LAST_S: Final = 32.0  # 64*T1: the sender has timed out by then
-CANCEL: Final = ord("C")  # the `Head.kind` of a CANCEL
-PLACES: Final = 4_096
-SPARE: Final = 65_536  # maximum size of the pool of reusable objects
-_LAST_S = LAST_S
-_MASK = PLACES - 1
-_ODD = 0x9E3779B97F4A7C15
+FIRST_INTERVAL_S: Final = 0.5
+MAX_INTERVAL_S: Final = 4.0
+GIVE_UP_AFTER_S: Final = 32.0  # 64*T1: the sender has timed out by then
+CANCEL_KIND: Final = ord("C")  # the `HeaderScan.method_kind` of a CANCEL
+HASH_BUCKETS: Final = 4_096
+MAX_POOLED: Final = 65_536  # maximum size of the pool of reusable objects
+_GIVE_UP_AFTER_S = GIVE_UP_AFTER_S
+_MASK = HASH_BUCKETS - 1
+_HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 _64_BITS = 0xFFFFFFFFFFFFFFFF
 # Differs per process, so a sender cannot choose branches that collide in the hash table.
 _SECRET = hash(b"branches") & _64_BITS
@@ -34,165 +34,169 @@ _SECRET = hash(b"branches") & _64_BITS
 
 @cython.no_gc
 @cython.cclass
-class Held(Timed):
+class PendingStreamRequest(TimerOwner):
     """A stream request that awaits its first response.
 
-    `way` is the connection that it arrived on, and `beside` is the next entry in its hash chain.
+    `connection` is the connection that it arrived on, and `next_in_bucket` is the next entry in its
+    hash chain.
     """
 
-    beside: Held | None
+    next_in_bucket: PendingStreamRequest | None
 
-    def begin(self, repetition: Repetition, way: Any, head: Head, data: bytes, mark: int) -> None:
+    def init_request(
+        self, repetition: StreamRetransmitter, way: Any, head: HeaderScan, data: bytes, mark: int
+    ) -> None:
         """Initialise the object for a request; cheaper than passing arguments to `__init__`."""
-        self.repetition = repetition
-        self.way = way
+        self.retransmitter = repetition
+        self.connection = way
         self.data = data
-        self.branch = head.branch
-        self.size = head.branch_end - head.branch
-        self.kind = head.kind
-        self.mark = mark
+        self.branch_start = head.branch_start
+        self.branch_size = head.branch_end - head.branch_start
+        self.method_kind = head.method_kind
+        self.branch_hash = mark
         self.interval = repetition.first_s
-        self.waited = 0.0
+        self.waited_s = 0.0
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the request when its timer fires, unless it has had a response."""
-        self.repetition.repeat(self, now)
+        self.retransmitter.retransmit(self, now)
 
 
-class Repetition:
+class StreamRetransmitter:
     """The stream requests that await a response and are retransmitted to workers meanwhile.
 
-    They occupy at most `most` bytes. `say` retransmits a request and returns whether its connection
-    is still open. Retransmission starts after `first_s` and stops at `LAST_S`.
+    They occupy at most `max_bytes` bytes. `resend` retransmits a request and returns whether its
+    connection is still open. Retransmission starts after `first_s` and stops at `GIVE_UP_AFTER_S`.
     """
 
     def __init__(
         self,
         timers: Timers,
-        most: int,
-        say: Callable[[Any, bytes], bool],
-        first_s: float = FIRST_S,
+        max_bytes: int,
+        resend: Callable[[Any, bytes], bool],
+        first_s: float = FIRST_INTERVAL_S,
     ) -> None:
         self.timers = timers
         self.first_s = first_s
-        self.first = timers.queue(first_s)
-        self.most = most
-        self.say = say
-        self.places: list[Held | None] = [None] * PLACES  # hash chains, keyed by branch
-        self.spare: list[Held] = []
+        self.first_timer_queue = timers.queue_for(first_s)
+        self.max_bytes = max_bytes
+        self.resend = resend
+        # hash chains, keyed by branch
+        self.buckets: list[PendingStreamRequest | None] = [None] * HASH_BUCKETS
+        self.pool: list[PendingStreamRequest] = []
         self.count = 0
-        self.cancels = 0  # while there are none, the branch alone identifies a request
-        self.waiting = 0
-        self.repeated = 0
+        self.cancel_count = 0  # while there are none, the branch alone identifies a request
+        self.pending_bytes = 0
+        self.retransmission_count = 0
 
-    def hold(self, way: Any, head: Head, data: bytes, now: float) -> None:
+    def track_request(self, way: Any, head: HeaderScan, data: bytes, now: float) -> None:
         """Store a request for retransmission, unless it is a duplicate or memory is full."""
-        mark = mark_of(data, head.branch, head.branch_end)
-        held = self.find(head, data, mark)
+        mark = hash_branch(data, head.branch_start, head.branch_end)
+        held = self.find_request(head, data, mark)
         if held is not None:
-            if held.way is way:
+            if held.connection is way:
                 return
             self.release(held)  # the sender has resent it on another connection
-        if self.waiting + len(data) > self.most:
+        if self.pending_bytes + len(data) > self.max_bytes:
             return
-        held = self.spare.pop() if self.spare else Held.__new__(Held)
-        held.begin(self, way, head, data, mark)
-        held.beside = self.places[mark & _MASK]
-        self.places[mark & _MASK] = held
+        held = self.pool.pop() if self.pool else PendingStreamRequest.__new__(PendingStreamRequest)
+        held.init_request(self, way, head, data, mark)
+        held.next_in_bucket = self.buckets[mark & _MASK]
+        self.buckets[mark & _MASK] = held
         self.count += 1
-        self.cancels += head.kind == CANCEL
-        self.waiting += len(data)
-        self.first.start(now + self.first_s, held, 0)
+        self.cancel_count += head.method_kind == CANCEL_KIND
+        self.pending_bytes += len(data)
+        self.first_timer_queue.start(now + self.first_s, held, 0)
 
-    def answered(self, way: Any, head: Head, data: bytes) -> None:
+    def on_response(self, way: Any, head: HeaderScan, data: bytes) -> None:
         """Stop retransmitting the request that this response matches."""
-        held = self.find(head, data, mark_of(data, head.branch, head.branch_end))
-        if held is not None and held.way is way:
+        held = self.find_request(head, data, hash_branch(data, head.branch_start, head.branch_end))
+        if held is not None and held.connection is way:
             self.release(held)
 
-    def find(self, head: Head, data: bytes, mark: int) -> Held | None:
+    def find_request(self, head: HeaderScan, data: bytes, mark: int) -> PendingStreamRequest | None:
         """Return the pending request with this branch and method kind, or None.
 
         The kind is needed because a CANCEL has the same branch as its INVITE.
         """
-        size = head.branch_end - head.branch
-        held = self.places[mark & _MASK]
+        size = head.branch_end - head.branch_start
+        held = self.buckets[mark & _MASK]
         while held is not None:
             if (
-                held.mark == mark
-                and held.size == size
-                and (held.kind == head.kind or head.kind == 0)
-                and same_bytes(held.data, held.branch, data, head.branch, size)
+                held.branch_hash == mark
+                and held.branch_size == size
+                and (held.method_kind == head.method_kind or head.method_kind == 0)
+                and ranges_equal(held.data, held.branch_start, data, head.branch_start, size)
             ):
                 return held
-            held = held.beside
+            held = held.next_in_bucket
         return None
 
-    def release(self, held: Held) -> None:
+    def release(self, held: PendingStreamRequest) -> None:
         """Remove a request that has had a response or has been abandoned."""
-        at = held.mark & _MASK
-        other = self.places[at]
+        at = held.branch_hash & _MASK
+        other = self.buckets[at]
         if other is held:
-            self.places[at] = held.beside
+            self.buckets[at] = held.next_in_bucket
         else:
-            while other is not None and other.beside is not held:
-                other = other.beside
+            while other is not None and other.next_in_bucket is not held:
+                other = other.next_in_bucket
             if other is not None:
-                other.beside = held.beside
+                other.next_in_bucket = held.next_in_bucket
         self.count -= 1
-        self.cancels -= held.kind == CANCEL
-        self.waiting -= len(held.data)
+        self.cancel_count -= held.method_kind == CANCEL_KIND
+        self.pending_bytes -= len(held.data)
         held.data = b""
-        held.way = held.beside = None
+        held.connection = held.next_in_bucket = None
 
-    def repeat(self, held: Held, now: float) -> None:
+    def retransmit(self, held: PendingStreamRequest, now: float) -> None:
         """Retransmit a request if it is still pending; otherwise recycle its object."""
         if held.data:
-            held.waited += held.interval
-            if held.waited < _LAST_S and self.say(held.way, held.data):
-                self.repeated += 1
-                held.interval = min(2 * held.interval, LONGEST_S)
+            held.waited_s += held.interval
+            if held.waited_s < _GIVE_UP_AFTER_S and self.resend(held.connection, held.data):
+                self.retransmission_count += 1
+                held.interval = min(2 * held.interval, MAX_INTERVAL_S)
                 self.timers.start(now, held.interval, held, 0)
                 return
             self.release(held)
-        if len(self.spare) < SPARE:
-            self.spare.append(held)
+        if len(self.pool) < MAX_POOLED:
+            self.pool.append(held)
 
-    def has(self, way: Any) -> bool:
+    def has_pending(self, way: Any) -> bool:
         """Return True if a request from this connection awaits a response."""
         if self.count == 0:
             return False
-        for held in self.places:
+        for held in self.buckets:
             while held is not None:
-                if held.way is way:
+                if held.connection is way:
                     return True
-                held = held.beside
+                held = held.next_in_bucket
         return False
 
-    def end(self, way: Any) -> list[bytes]:
+    def drop_connection(self, way: Any) -> list[bytes]:
         """Remove and return the pending requests of a closing connection, unordered."""
         found: list[bytes] = []
         if self.count == 0:
             return found
-        for held in self.places:
+        for held in self.buckets:
             while held is not None:
-                beside = held.beside
-                if held.way is way:
+                beside = held.next_in_bucket
+                if held.connection is way:
                     found.append(held.data)
                     self.release(held)
                 held = beside
         return found
 
 
-def mark_of(p: bytes, start: int, end: int) -> int:
+def hash_branch(p: bytes, start: int, end: int) -> int:
     """Return a per-process keyed hash of the branch in p[start:end]."""
     mark = _SECRET ^ (end - start)
     while start + 8 <= end:
-        mark = ((mark ^ word_at(p, start)) * _ODD) & _64_BITS
+        mark = ((mark ^ word_at(p, start)) * _HASH_MULTIPLIER) & _64_BITS
         mark ^= mark >> 32
         start += 8
     while start < end:
-        mark = ((mark ^ p[start]) * _ODD) & _64_BITS
+        mark = ((mark ^ p[start]) * _HASH_MULTIPLIER) & _64_BITS
         mark ^= mark >> 32
         start += 1
     return mark

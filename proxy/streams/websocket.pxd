@@ -2,25 +2,27 @@ cimport cython
 
 from proxy.sip.grammar cimport Bytes
 
-cdef int _FIN, _MASKED, _CONTROL, MOST
+cdef int _FIN, _MASKED, _CONTROL, MAX_MESSAGE_BYTES
 
 
-cpdef bytes frame(int code, bytes payload)
+cpdef bytes build_frame(int code, bytes payload)
 @cython.locals(made=bytearray, room="unsigned char *", key=Bytes, i=Py_ssize_t)
-cpdef bytes unmasked(bytes payload, bytes mask)
+cpdef bytes unmask_payload(bytes payload, bytes mask)
 
 
 @cython.final
-cdef class FrameReader:
-    cdef bytearray rest
-    cdef Py_ssize_t needed
-    cdef int code
-    cdef list pieces
+cdef class WebSocketFrameReader:
+    cdef bytearray partial
+    cdef Py_ssize_t needed_bytes
+    cdef int opcode
+    cdef list fragments
     cdef Py_ssize_t size
-    cdef readonly int fault
+    cdef readonly int close_code
     @cython.locals(found=list, i=Py_ssize_t, end=Py_ssize_t, used=Py_ssize_t)
     cpdef list feed(self, bytes data)
     @cython.locals(p=Bytes, left=Py_ssize_t, size=Py_ssize_t, head=Py_ssize_t, payload=bytes)
-    cdef Py_ssize_t take(self, bytes data, Py_ssize_t i, Py_ssize_t end, list found) except -1
-    cdef accept(self, int code, bint last, bytes payload, list found)
+    cdef Py_ssize_t parse_frame(
+        self, bytes data, Py_ssize_t i, Py_ssize_t end, list found
+    ) except -1
+    cdef on_frame(self, int code, bint last, bytes payload, list found)
     cdef int fail(self, int why) except -1

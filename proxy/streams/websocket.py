@@ -18,14 +18,14 @@ PONG: Final = 10
 _FIN = 128
 _MASKED = 128
 _CONTROL = 8  # opcode bit of control frames, which may interrupt a message
-MOST = DATAGRAM_BYTES
-NORMAL: Final = 1000  # close codes (RFC 6455 §7.4.1)
+MAX_MESSAGE_BYTES = DATAGRAM_BYTES
+NORMAL_CLOSURE: Final = 1000  # close codes (RFC 6455 §7.4.1)
 GOING_AWAY: Final = 1001
 PROTOCOL_ERROR: Final = 1002
 TOO_BIG: Final = 1009
 
 
-def frame(code: int, payload: bytes) -> bytes:
+def build_frame(code: int, payload: bytes) -> bytes:
     """Build a single unmasked server frame with this opcode and payload."""
     size = len(payload)
     if size < 126:
@@ -35,7 +35,7 @@ def frame(code: int, payload: bytes) -> bytes:
     return bytes((_FIN | code, 127)) + size.to_bytes(8, "big") + payload
 
 
-def kind_of(message: bytes) -> int:
+def opcode_for(message: bytes) -> int:
     """Return TEXT if the message is valid UTF-8, which browser scripts prefer, else BINARY."""
     if not message.isascii():
         try:
@@ -45,7 +45,7 @@ def kind_of(message: bytes) -> int:
     return TEXT
 
 
-def unmasked(payload: bytes, mask: bytes) -> bytes:
+def unmask_payload(payload: bytes, mask: bytes) -> bytes:
     """Unmask the payload of a client frame (RFC 6455 §5.3)."""
     made = bytearray(payload)
     room = made  # a C pointer to the buffer when compiled
@@ -55,45 +55,45 @@ def unmasked(payload: bytes, mask: bytes) -> bytes:
     return bytes(made)
 
 
-class FrameReader:
+class WebSocketFrameReader:
     """An incremental parser of the WebSocket frames from one client.
 
-    `feed` returns (opcode, payload) for complete messages and control frames. Once `fault` holds a
-    close code, nothing more is read.
+    `feed` returns (opcode, payload) for complete messages and control frames. Once `close_code`
+    holds a close code, nothing more is read.
     """
 
     def __init__(self) -> None:
-        self.rest = bytearray()
-        self.needed = 2  # buffered bytes needed before parsing again
-        self.code = 0  # opcode of the fragmented message in progress
-        self.pieces: list[bytes] = []
+        self.partial = bytearray()
+        self.needed_bytes = 2  # buffered bytes needed before parsing again
+        self.opcode = 0  # opcode of the fragmented message in progress
+        self.fragments: list[bytes] = []
         self.size = 0  # total size of the fragments
-        self.fault = 0
+        self.close_code = 0
 
     def feed(self, data: bytes) -> list[tuple[int, bytes]]:
         """Add received bytes; return (opcode, payload) per complete message or control frame."""
         found: list[tuple[int, bytes]] = []
-        if self.rest:
-            self.rest += data
-            if len(self.rest) < self.needed:
+        if self.partial:
+            self.partial += data
+            if len(self.partial) < self.needed_bytes:
                 return found
-            data = bytes(self.rest)
-            self.rest.clear()
+            data = bytes(self.partial)
+            self.partial.clear()
         i = 0
         end = len(data)
-        while i < end and not self.fault:
-            used = self.take(data, i, end, found)
+        while i < end and not self.close_code:
+            used = self.parse_frame(data, i, end, found)
             if used == 0:
-                self.rest += data[i:]
+                self.partial += data[i:]
                 break
             i += used
         return found
 
-    def take(self, data: bytes, i: int, end: int, found: list[tuple[int, bytes]]) -> int:
+    def parse_frame(self, data: bytes, i: int, end: int, found: list[tuple[int, bytes]]) -> int:
         """Parse the frame at index `i` and return its size, or 0 if it is incomplete or invalid."""
         p = data
         left = end - i
-        self.needed = 2
+        self.needed_bytes = 2
         if left < 2:
             return 0
         size = p[i + 1] & 127
@@ -106,7 +106,7 @@ class FrameReader:
         if p[i] & 0x70 or not p[i + 1] & _MASKED:
             return self.fail(PROTOCOL_ERROR)
         if left < head:
-            self.needed = head
+            self.needed_bytes = head
             return 0
         if size == 126:
             size = p[i + 2] << 8 | p[i + 3]
@@ -114,16 +114,18 @@ class FrameReader:
             if p[i + 2] or p[i + 3] or p[i + 4] or p[i + 5] or p[i + 6]:
                 return self.fail(TOO_BIG)
             size = p[i + 7] << 16 | p[i + 8] << 8 | p[i + 9]
-        if size > MOST:
+        if size > MAX_MESSAGE_BYTES:
             return self.fail(TOO_BIG)
         if left < head + size:
-            self.needed = head + size
+            self.needed_bytes = head + size
             return 0
-        payload = unmasked(data[i + head : i + head + size], data[i + head - 4 : i + head])
-        self.accept(p[i] & 15, p[i] & _FIN != 0, payload, found)
+        payload = unmask_payload(data[i + head : i + head + size], data[i + head - 4 : i + head])
+        self.on_frame(p[i] & 15, p[i] & _FIN != 0, payload, found)
         return head + size
 
-    def accept(self, code: int, last: bool, payload: bytes, found: list[tuple[int, bytes]]) -> None:
+    def on_frame(
+        self, code: int, last: bool, payload: bytes, found: list[tuple[int, bytes]]
+    ) -> None:
         """Process a control frame or a message fragment, adding complete results to `found`."""
         if code & _CONTROL:
             if (
@@ -135,31 +137,31 @@ class FrameReader:
                 self.fail(PROTOCOL_ERROR)
                 return
             if code == CLOSE:
-                self.fail(NORMAL)
+                self.fail(NORMAL_CLOSURE)
             found.append((code, payload))
             return
-        if code > BINARY or (code == 0) != (self.code != 0):
+        if code > BINARY or (code == 0) != (self.opcode != 0):
             self.fail(PROTOCOL_ERROR)
             return
         if last and code:
             found.append((code, payload))
             return
-        self.code = self.code or code
-        self.pieces.append(payload)
+        self.opcode = self.opcode or code
+        self.fragments.append(payload)
         self.size += len(payload)
-        if self.size > MOST or len(self.pieces) > MOST:
+        if self.size > MAX_MESSAGE_BYTES or len(self.fragments) > MAX_MESSAGE_BYTES:
             self.fail(TOO_BIG)
         elif last:
-            found.append((self.code, b"".join(self.pieces)))
-            self.code = self.size = 0
-            self.pieces = []
+            found.append((self.opcode, b"".join(self.fragments)))
+            self.opcode = self.size = 0
+            self.fragments = []
 
     def fail(self, why: int) -> int:
         """Stop reading and record the close code to send; return 0."""
-        self.fault = why
+        self.close_code = why
         return 0
 
     @property
-    def unfinished(self) -> int:
+    def buffered_bytes(self) -> int:
         """The number of buffered bytes of an incomplete frame or message."""
-        return len(self.rest) + self.size
+        return len(self.partial) + self.size

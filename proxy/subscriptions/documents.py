@@ -13,89 +13,92 @@ from xml.sax.saxutils import escape, quoteattr
 from proxy.errors import BadMessage
 from proxy.registrar.lookup import Target
 from proxy.sip.uri import parse_uri
-from proxy.subscriptions.user_calls import Part
+from proxy.subscriptions.user_calls import CallRole
 
-DOCUMENT: Final = (
+DIALOG_INFO_TEMPLATE: Final = (
     '<?xml version="1.0"?>\n<dialog-info xmlns="urn:ietf:params:xml:ns:dialog-info" '
     'version="{}" state="full" entity={}>\n{}</dialog-info>\n'
 )
-DARK: Final = '<dialog id="0"><state>terminated</state></dialog>\n'
-PIDF: Final = (
+IDLE_DIALOG: Final = '<dialog id="0"><state>terminated</state></dialog>\n'
+PIDF_TEMPLATE: Final = (
     '<?xml version="1.0"?>\n<presence xmlns="urn:ietf:params:xml:ns:pidf" '
     'xmlns:dm="urn:ietf:params:xml:ns:pidf:data-model" '
     'xmlns:rpid="urn:ietf:params:xml:ns:pidf:rpid" entity={}>\n{}</presence>\n'
 )
-TUPLE: Final = '<tuple id="phone"><status><basic>{}</basic></status>{}</tuple>\n'
-CALLING: Final = (
+PIDF_TUPLE_TEMPLATE: Final = '<tuple id="phone"><status><basic>{}</basic></status>{}</tuple>\n'
+ON_THE_PHONE_ACTIVITY: Final = (
     '<dm:person id="person"><rpid:activities><rpid:on-the-phone/></rpid:activities></dm:person>\n'
 )
 
 
-def document(watched: bytes, version: int, dialog: str) -> bytes:
+def dialog_info_document(watched: bytes, version: int, dialog: str) -> bytes:
     """Return a user's full dialog state as an `application/dialog-info+xml` body."""
-    return DOCUMENT.format(version, attribute(watched), dialog).encode()
+    return DIALOG_INFO_TEMPLATE.format(version, xml_attribute(watched), dialog).encode()
 
 
-def dialog_of(part: Part | None, user: bytes, shows_callers: bool = False) -> str:
+def dialog_element(part: CallRole | None, user: bytes, shows_callers: bool = False) -> str:
     """Return the `<dialog>` element for a user's call, or a terminated one if `part` is None.
 
     A caller's dialog has no remote tag, so that the answer does not change the document. The remote
     party and the identifiers needed for call pickup are included only with `shows_callers`.
     """
     if part is None:
-        return DARK
+        return IDLE_DIALOG
     call, leg = part
-    state = "early" if part.rings else "confirmed"
+    state = "early" if part.is_ringing else "confirmed"
     if not shows_callers:
         direction = "initiator" if leg is None else "recipient"
         return (
             f'<dialog id="1" direction="{direction}">\n<state>{state}</state>\n'
-            f"<local>{party(user)}</local>\n</dialog>\n"
+            f"<local>{party_elements(user)}</local>\n</dialog>\n"
         )
     if leg is None:
         tag, remote, direction = call.caller.tag, call.to_uri, 'direction="initiator"'
     else:
         tag, remote = leg.tag, call.mangled_from_uri or call.from_uri  # as the callee sees it
-        direction = f'remote-tag={attribute(call.caller.tag)} direction="recipient"'
+        direction = f'remote-tag={xml_attribute(call.caller.tag)} direction="recipient"'
     return (
-        f'<dialog id="{call.did}" call-id={attribute(call.call_id)} '
-        f"local-tag={attribute(tag)} {direction}>\n<state>{state}</state>\n"
-        f"<local>{party(user)}</local>\n<remote>{party(remote)}</remote>\n</dialog>\n"
+        f'<dialog id="{call.did}" call-id={xml_attribute(call.call_id)} '
+        f"local-tag={xml_attribute(tag)} {direction}>\n<state>{state}</state>\n"
+        f"<local>{party_elements(user)}</local>\n<remote>"
+        f"{party_elements(remote)}</remote>\n</dialog>\n"
     )
 
 
 def presence_document(watched: bytes, state: str) -> bytes:
     """Return a user's presence as an `application/pidf+xml` body with RPID (RFC 4480)."""
-    return PIDF.format(attribute(watched), state).encode()
+    return PIDF_TEMPLATE.format(xml_attribute(watched), state).encode()
 
 
-def presence_of(phones: list[Target], calls: list[Part]) -> str:
+def presence_state(phones: list[Target], calls: list[CallRole]) -> str:
     """Return the PIDF content for a user: open, closed, or on the phone once answered."""
-    if any(not part.rings for part in calls):
-        return TUPLE.format("open", "<note>On the phone</note>") + CALLING
+    if any(not part.is_ringing for part in calls):
+        return (
+            PIDF_TUPLE_TEMPLATE.format("open", "<note>On the phone</note>") + ON_THE_PHONE_ACTIVITY
+        )
     # a negative q means that it fails its NAT pings
     is_there = any(phone.q >= 0 for phone in phones)
-    return TUPLE.format("open" if is_there else "closed", "")
+    return PIDF_TUPLE_TEMPLATE.format("open" if is_there else "closed", "")
 
 
-def party(uri: bytes) -> str:
+def party_elements(uri: bytes) -> str:
     """Return a party's identity and target elements; some phones show only the display name."""
     try:
         user = parse_uri(uri).user
     except BadMessage:  # possibly truncated
         user = b""
     return (
-        f"<identity display={attribute(user)}>{escape(text(uri))}</identity>"
-        f"<target uri={attribute(uri)}/>"
+        f"<identity display={xml_attribute(user)}>{escape(xml_text(uri))}</identity>"
+        f"<target uri={xml_attribute(uri)}/>"
     )
 
 
-def attribute(value: bytes) -> str:
+def xml_attribute(value: bytes) -> str:
     """Return a value as a quoted XML attribute."""
-    return quoteattr(text(value))
+    return quoteattr(xml_text(value))
 
 
-def text(value: bytes) -> str:
+def xml_text(value: bytes) -> str:
     """Decode bytes from a SIP message for XML, dropping unprintable characters."""
     found = value.decode("utf-8", "replace")
     return found if found.isprintable() else "".join(filter(str.isprintable, found))

@@ -6,65 +6,78 @@ from collections import defaultdict
 from typing import Final, NamedTuple
 
 from proxy.dialog.decoded import Leg
-from proxy.dialog.local_requests import MAX_FORWARDS, Way, way_to
+from proxy.dialog.local_requests import MAX_FORWARDS, DialogRouting, routing_to_party
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.shm.named_values import listed, pairs
+from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.subscriptions.subscriptions import (
-    DIALOG,
-    EVENT,
-    PRESENCE,
-    TAG,
-    WATCHED,
-    WATCHER,
-    package_of,
+    DIALOG_PACKAGE,
+    EVENT_FIELD,
+    LOCAL_TAG_FIELD,
+    PRESENCE_PACKAGE,
+    WATCHED_URI_FIELD,
+    WATCHER_URI_FIELD,
+    event_package_of,
 )
 
-DOCUMENTS: Final = {DIALOG: b"application/dialog-info+xml", PRESENCE: b"application/pidf+xml"}
+CONTENT_TYPES: Final = {
+    DIALOG_PACKAGE: b"application/dialog-info+xml",
+    PRESENCE_PACKAGE: b"application/pidf+xml",
+}
 
 
-class Notice(NamedTuple):
+class Notification(NamedTuple):
     """One NOTIFY for one watcher, with its CSeq, remaining expiry (0 = terminated) and body."""
 
     aor: bytes
     watcher: Binding
-    number: int
-    left: int
+    cseq: int
+    expires_s: int
     body: bytes
 
     def encode(self) -> bytes:
         """Serialize the notification for a worker's inbox."""
-        told = (self.aor, encode([self.watcher]), b"%d" % self.number, b"%d" % self.left, self.body)
-        return listed([(b"", each) for each in told])
+        told = (
+            self.aor,
+            encode([self.watcher]),
+            b"%d" % self.cseq,
+            b"%d" % self.expires_s,
+            self.body,
+        )
+        return encode_pairs([(b"", each) for each in told])
 
     @classmethod
-    def decode(cls, data: bytes) -> Notice:
+    def decode(cls, data: bytes) -> Notification:
         """Parse a notification serialized by `encode`."""
-        aor, watcher, number, left, body = [value for _, value in pairs(data)]
+        aor, watcher, number, left, body = [value for _, value in decode_pairs(data)]
         return cls(aor, decode(watcher)[0], int(number), int(left), body)
 
-    def way(self, reached: bytes) -> Way:
+    def routing(self, reached: bytes) -> DialogRouting:
         """Return the routing to the watcher; `reached` is its real address if behind a NAT."""
         watcher = self.watcher
         side = Leg(contact=watcher.contact, routes=watcher.path, socket=watcher.socket)
         side.reached = reached
-        return way_to(side)
+        return routing_to_party(side)
 
-    def request(self, way: Way, method: str, via: bytes, here: bytes) -> bytes:
+    def build_request(self, way: DialogRouting, method: str, via: bytes, here: bytes) -> bytes:
         """Build the NOTIFY request as a datagram."""
-        watcher, told = self.watcher, defaultdict(bytes, self.watcher.later)
-        state = b"active;expires=%d" % self.left if self.left else b"terminated;reason=timeout"
+        watcher, told = self.watcher, defaultdict(bytes, self.watcher.extensions)
+        state = (
+            b"active;expires=%d" % self.expires_s
+            if self.expires_s
+            else b"terminated;reason=timeout"
+        )
         lines = (
             b"%b %b SIP/2.0\r\n" % (method.encode(), way.request_uri),
             via,
             b"Max-Forwards: %d\r\n" % MAX_FORWARDS,
             b"Route: " + b", ".join(way.routes) + b"\r\n" if way.routes else b"",
-            b"From: <%b>;tag=%b\r\n" % (told[WATCHED], told[TAG]),
-            b"To: <%b>;tag=%b\r\n" % (told[WATCHER], watcher.instance.partition(b" ")[2]),
-            b"Call-ID: %b\r\nCSeq: %d NOTIFY\r\n" % (watcher.call_id, self.number),
+            b"From: <%b>;tag=%b\r\n" % (told[WATCHED_URI_FIELD], told[LOCAL_TAG_FIELD]),
+            b"To: <%b>;tag=%b\r\n" % (told[WATCHER_URI_FIELD], watcher.instance.partition(b" ")[2]),
+            b"Call-ID: %b\r\nCSeq: %d NOTIFY\r\n" % (watcher.call_id, self.cseq),
             b"Contact: <sip:%b@%b>\r\n" % (self.aor.partition(b"@")[0], here),
-            b"Event: %b\r\nSubscription-State: %b\r\n" % (told[EVENT], state),
+            b"Event: %b\r\nSubscription-State: %b\r\n" % (told[EVENT_FIELD], state),
             b"Content-Type: %b\r\nContent-Length: %d\r\n\r\n"
-            % (DOCUMENTS[package_of(watcher)], len(self.body)),
+            % (CONTENT_TYPES[event_package_of(watcher)], len(self.body)),
             self.body,
         )
         return b"".join(lines)

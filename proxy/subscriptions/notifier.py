@@ -18,47 +18,53 @@ from proxy.limits import bounds
 from proxy.registrar.binding import Binding
 from proxy.registrar.expire import ExpiryHorizon
 from proxy.registrar.lookup import Target
-from proxy.subscriptions.documents import dialog_of, document, presence_document, presence_of
-from proxy.subscriptions.notification import Notice
+from proxy.subscriptions.documents import (
+    dialog_element,
+    dialog_info_document,
+    presence_document,
+    presence_state,
+)
+from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import (
-    ACCOUNT,
-    DIALOG,
-    PRESENCE,
-    WATCHED,
+    DIALOG_PACKAGE,
+    PRESENCE_PACKAGE,
+    WATCHED_URI_FIELD,
+    WATCHER_AOR_FIELD,
     Subscriptions,
-    package_of,
+    event_package_of,
 )
 from proxy.subscriptions.user_calls import UserCalls
 
-PAUSE_S: Final = 1.0  # minimum interval between NOTIFYs to one watcher
-ROUND_S: Final = 60.0  # every watched user is checked at least this often
-AT_ONCE: Final = 2_000  # users checked per tick
-UNSURE_S: Final = 64.0  # a NOTIFY may wait 32 s for its predecessor, then be retransmitted for 32 s
-AGAIN_S: Final = 0.1  # retry delay when a worker's inbox is full
-ASKED: Final = 200  # calls probed per tick
+MIN_NOTIFY_INTERVAL_S: Final = 1.0  # minimum interval between NOTIFYs to one watcher
+FULL_CHECK_INTERVAL_S: Final = 60.0  # every watched user is checked at least this often
+USERS_PER_TICK: Final = 2_000  # users checked per tick
+# a NOTIFY may wait 32 s for its predecessor, then be retransmitted for 32 s
+DELIVERY_WINDOW_S: Final = 64.0
+RETRY_DELAY_S: Final = 0.1  # retry delay when a worker's inbox is full
+PROBES_PER_TICK: Final = 200  # calls probed per tick
 
 
-class Told(NamedTuple):
+class NotifiedState(NamedTuple):
     """The state last sent to a watcher."""
 
-    at: float
+    sent_at: float
     cseq: int  # CSeq of the SUBSCRIBE that it refers to
-    is_over: bool
-    shown: str | None  # the state sent; None if delivery is in doubt
+    is_terminated: bool
+    state: str | None  # the state sent; None if delivery is in doubt
 
-    def says(self, wanted: Told) -> bool:
+    def is_up_to_date(self, wanted: NotifiedState) -> bool:
         """Return True if `wanted` needs no new NOTIFY.
 
         After termination the state is irrelevant.
         """
-        return self[1:3] == wanted[1:3] and (self.is_over or self.shown == wanted.shown)
+        return self[1:3] == wanted[1:3] and (self.is_terminated or self.state == wanted.state)
 
 
-class Watched:
+class WatchedUser:
     """Cached state of a watched user, as of the last check."""
 
     def __init__(self) -> None:
-        self.told: dict[bytes, Told] = {}  # by subscription ID
+        self.notified: dict[bytes, NotifiedState] = {}  # by subscription ID
         self.phones: frozenset[bytes] = frozenset()  # the user's phones, as identified in calls
         # the watchers' accounts; None if stored by an older version
         self.watchers: list[bytes | None] = []
@@ -79,176 +85,188 @@ class Notifier:
         self,
         subscriptions: Subscriptions,
         calls: UserCalls,
-        acts: Callable[[Binding], bool],
-        send: Callable[[Notice], bool],
-        ask: Callable[[bytes], bool],
+        is_responsible: Callable[[Binding], bool],
+        send: Callable[[Notification], bool],
+        probe_call: Callable[[bytes], bool],
         horizon: Callable[[int], ExpiryHorizon],
         shows_callers: bool = False,
     ) -> None:
         self.calls = calls
         self._subscriptions = subscriptions
-        self._acts = acts
+        self._is_responsible = is_responsible
         self._send = send
-        self._ask = ask
+        self._probe_call = probe_call
         self._horizon = horizon
         self._shows_callers = shows_callers
-        self._watched: dict[bytes, Watched] = {}
+        self._watched: dict[bytes, WatchedUser] = {}
         self._users: dict[bytes, bytes] = {}  # AoR by phone ID
-        self._lamps: Counter[bytes | None] = Counter()  # number of subscriptions per watcher
+        # number of subscriptions per watcher
+        self._subscription_counts: Counter[bytes | None] = Counter()
         self._due: list[tuple[float, bytes]] = []
         self._due_at: dict[bytes, float] = {}
-        self._unsure: list[bytes] = []  # calls that may have ended
+        self._calls_to_probe: list[bytes] = []  # calls that may have ended
 
-    def found(self, aor: bytes, now: float, wall: int) -> None:
+    def on_user_scanned(self, aor: bytes, now: float, wall: int) -> None:
         """Schedule a check of a watched user found by a full scan of the subscriptions.
 
         Unless a subscription is recent, the watchers were notified before, so checks are spread
-        over `ROUND_S`.
+        over `FULL_CHECK_INTERVAL_S`.
         """
-        is_new = any(each.modified >= wall - UNSURE_S for each in self._subscriptions.of(aor))
+        is_new = any(
+            each.modified >= wall - DELIVERY_WINDOW_S
+            for each in self._subscriptions.watchers_of(aor)
+        )
         spread = 0 if is_new or aor in self._watched else crc32(aor) % 1_000 / 1_000
-        self.subscribed(aor, now + spread * ROUND_S)
+        self.on_subscription_change(aor, now + spread * FULL_CHECK_INTERVAL_S)
 
-    def subscribed(self, aor: bytes, now: float) -> None:
+    def on_subscription_change(self, aor: bytes, now: float) -> None:
         """Schedule a check of a user whose subscriptions have changed."""
-        self._watched.setdefault(aor, Watched())
-        self._look_at(aor, now)
+        self._watched.setdefault(aor, WatchedUser())
+        self._schedule_check(aor, now)
 
-    def registered(self, aor: bytes, now: float, wall: int) -> None:
+    def on_registration_change(self, aor: bytes, now: float, wall: int) -> None:
         """Schedule a check of a watched user if a registration has changed the user's phones."""
         watched = self._watched.get(aor)
-        if watched is not None and watched.phones != self.calls.places(aor, wall).keys():
-            self._look_at(aor, now)
+        if watched is not None and watched.phones != self.calls.registered_phones(aor, wall).keys():
+            self._schedule_check(aor, now)
 
-    def called(self, parties: Iterable[bytes], now: float) -> None:
+    def on_call_change(self, parties: Iterable[bytes], now: float) -> None:
         """Schedule a check of the watched users among the parties of changed calls."""
         for party in parties:
             aor = self._users.get(party, party)
             if aor in self._watched:
-                self._look_at(aor, now)
+                self._schedule_check(aor, now)
 
-    def greedy(self) -> list[bytes]:
+    def watchers_at_limit(self) -> list[bytes]:
         """Return the watchers that have reached the limit of subscriptions."""
-        return [who for who, lamps in self._lamps.items() if who and lamps >= bounds.WATCHED]
+        return [
+            who
+            for who, lamps in self._subscription_counts.items()
+            if who and lamps >= bounds.MAX_WATCHED_USERS
+        ]
 
-    def doubt(self, now: float, everything: bool) -> None:
+    def resend_recent(self, now: float, everything: bool) -> None:
         """Resend recent NOTIFYs, because they may have been lost.
 
         With `everything`, all other states are also resent at their next regular check.
         """
         for aor, watched in self._watched.items():
-            is_recent = any(told.at >= now - UNSURE_S for told in watched.told.values())
+            is_recent = any(
+                told.sent_at >= now - DELIVERY_WINDOW_S for told in watched.notified.values()
+            )
             if is_recent:
-                self._look_at(aor, now)
+                self._schedule_check(aor, now)
             if is_recent or everything:
-                for name, told in watched.told.items():
-                    watched.told[name] = told._replace(shown=None)
+                for name, told in watched.notified.items():
+                    watched.notified[name] = told._replace(state=None)
 
-    def question(self) -> None:
+    def probe_watched_calls(self) -> None:
         """Queue a probe of every watched call, because its end may have been missed."""
         watched = (
             key
-            for key, parties in self.calls.live()
+            for key, parties in self.calls.live_calls()
             if any(self._users.get(party, party) in self._watched for party in parties)
         )
-        self._unsure = list(watched)
+        self._calls_to_probe = list(watched)
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Send the queued call probes and check the users that are due."""
-        for _ in range(min(ASKED, len(self._unsure))):
-            if not self._ask(self._unsure[-1]):
+        for _ in range(min(PROBES_PER_TICK, len(self._calls_to_probe))):
+            if not self._probe_call(self._calls_to_probe[-1]):
                 break
-            self._unsure.pop()
-        for _ in range(AT_ONCE):
+            self._calls_to_probe.pop()
+        for _ in range(USERS_PER_TICK):
             if not self._due or self._due[0][0] > now:
                 return
             at, aor = heapq.heappop(self._due)
             if self._due_at.get(aor) == at:
                 del self._due_at[aor]
-                self._look(aor, now, wall_ms)
+                self._notify_watchers(aor, now, wall_ms)
 
-    def _look_at(self, aor: bytes, at: float) -> None:
+    def _schedule_check(self, aor: bytes, at: float) -> None:
         if at < self._due_at.get(aor, float("inf")):
             self._due_at[aor] = at
             heapq.heappush(self._due, (at, aor))
 
-    def _look(self, aor: bytes, now: float, wall_ms: int) -> None:
+    def _notify_watchers(self, aor: bytes, now: float, wall_ms: int) -> None:
         """Send a NOTIFY to each of a user's watchers whose state is out of date."""
         wall = wall_ms // 1_000
-        watchers = self._subscriptions.of(aor)
-        places = self.calls.places(aor, wall) if watchers else {}
-        before = self._learn(aor, watchers, frozenset(places), wall)
+        watchers = self._subscriptions.watchers_of(aor)
+        places = self.calls.registered_phones(aor, wall) if watchers else {}
+        before = self._update_indexes(aor, watchers, frozenset(places), wall)
         if not watchers:
             return
-        self._look_at(aor, now + ROUND_S)
-        packages = [package_of(watcher) for watcher in watchers]
-        says = self._states(aor, places, PRESENCE in packages)
-        after = self._watched[aor].told
+        self._schedule_check(aor, now + FULL_CHECK_INTERVAL_S)
+        packages = [event_package_of(watcher) for watcher in watchers]
+        says = self._states(aor, places, PRESENCE_PACKAGE in packages)
+        after = self._watched[aor].notified
         settled = True
         for watcher, package in zip(watchers, packages, strict=True):
             told, shown = before.get(watcher.instance), says[package]
-            wanted = Told(now, watcher.cseq, not watcher.is_live(wall), shown)
-            if not watcher.silent and (told is None or not told.says(wanted)):
-                if told is not None and now < told.at + PAUSE_S:
-                    again = told.at + PAUSE_S
-                elif self._tell(aor, watcher, shown, wall_ms):
+            wanted = NotifiedState(now, watcher.cseq, not watcher.is_live(wall), shown)
+            if not watcher.is_unresponsive and (told is None or not told.is_up_to_date(wanted)):
+                if told is not None and now < told.sent_at + MIN_NOTIFY_INTERVAL_S:
+                    again = told.sent_at + MIN_NOTIFY_INTERVAL_S
+                elif self._send_notify(aor, watcher, shown, wall_ms):
                     told, again = wanted, 0.0
                 else:
-                    again = now + AGAIN_S
+                    again = now + RETRY_DELAY_S
                 if again:
                     settled = False
-                    self._look_at(aor, again)
+                    self._schedule_check(aor, again)
             if told is not None:
                 after[watcher.instance] = told
-            if not wanted.is_over:
-                self._look_at(aor, now + watcher.expires - wall)
+            if not wanted.is_terminated:
+                self._schedule_check(aor, now + watcher.expires - wall)
         if settled:
             self._subscriptions.expire(aor, self._horizon(wall))
 
-    def _learn(
+    def _update_indexes(
         self, aor: bytes, watchers: list[Binding], phones: frozenset[bytes], wall: int
-    ) -> dict[bytes, Told]:
+    ) -> dict[bytes, NotifiedState]:
         """Update the indexes of a user's watchers and phones; return the states last sent."""
-        old, new = self._watched.pop(aor, None) or Watched(), Watched()
+        old, new = self._watched.pop(aor, None) or WatchedUser(), WatchedUser()
         new.phones = phones
-        new.watchers = [each.later.get(ACCOUNT) for each in watchers if each.is_live(wall)]
+        new.watchers = [
+            each.extensions.get(WATCHER_AOR_FIELD) for each in watchers if each.is_live(wall)
+        ]
         if phones != old.phones:
             for phone in old.phones - phones:
                 if self._users.get(phone) == aor:  # unless the phone now belongs to another user
                     del self._users[phone]
             self._users.update(dict.fromkeys(phones, aor))
         if new.watchers != old.watchers:
-            self._lamps.update(new.watchers)
-            self._lamps.subtract(old.watchers)
+            self._subscription_counts.update(new.watchers)
+            self._subscription_counts.subtract(old.watchers)
             for watcher in old.watchers:
-                if not self._lamps[watcher]:
-                    del self._lamps[watcher]
+                if not self._subscription_counts[watcher]:
+                    del self._subscription_counts[watcher]
         if watchers:
             self._watched[aor] = new
-        return old.told
+        return old.notified
 
     def _states(
         self, aor: bytes, places: dict[bytes, Target], with_presence: bool
     ) -> dict[bytes, str]:
         """Return a user's current state for each event package."""
-        calls = self.calls.of(aor, places)
+        calls = self.calls.calls_of(aor, places)
         first = calls[0] if calls else None
         return {
-            DIALOG: dialog_of(first, b"sip:" + aor, self._shows_callers),
-            PRESENCE: presence_of(list(places.values()), calls) if with_presence else "",
+            DIALOG_PACKAGE: dialog_element(first, b"sip:" + aor, self._shows_callers),
+            PRESENCE_PACKAGE: presence_state(list(places.values()), calls) if with_presence else "",
         }
 
-    def _tell(self, aor: bytes, watcher: Binding, shown: str, wall_ms: int) -> bool:
+    def _send_notify(self, aor: bytes, watcher: Binding, shown: str, wall_ms: int) -> bool:
         """Pass a NOTIFY to a worker if this node is responsible; return False if it must be
         retried.
         """
-        if not self._acts(watcher):
+        if not self._is_responsible(watcher):
             return True
         number = max(wall_ms // 100 - 10 * watcher.methods, 0) + 1
-        watched = watcher.later.get(WATCHED, b"")
-        if package_of(watcher) == PRESENCE:
+        watched = watcher.extensions.get(WATCHED_URI_FIELD, b"")
+        if event_package_of(watcher) == PRESENCE_PACKAGE:
             body = presence_document(watched, shown)
         else:
-            body = document(watched, number, shown)
+            body = dialog_info_document(watched, number, shown)
         left = max(watcher.expires - wall_ms // 1_000, 0)
-        return self._send(Notice(aor, watcher, number, left, body))
+        return self._send(Notification(aor, watcher, number, left, body))

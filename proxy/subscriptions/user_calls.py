@@ -15,42 +15,46 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from proxy.dialog import layout as at
-from proxy.dialog.bridge import is_there
+from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord, Leg, decode
-from proxy.dialog.record import is_sound, leg_string, string
+from proxy.dialog.record import dialog_string, is_well_formed, leg_string
 from proxy.dialog.states import DialogState
 from proxy.errors import BadMessage
 from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target, lookup
-from proxy.shm.named_values import pairs
-from proxy.shm.table import Table
+from proxy.shm.named_values import decode_pairs
+from proxy.shm.table import SharedHashTable
 from proxy.sip.uri import parse_uri
 
-NOBODY: Final[frozenset[bytes]] = frozenset()
-CALLER: Final = (at.CONTACT, at.REACHED, at.ROUTES, at.SOURCE)
-CALLEE: Final = (at.LEG_CONTACT, at.LEG_REACHED, at.LEG_ROUTES, at.LEG_DESTINATION)
+NO_PARTIES: Final[frozenset[bytes]] = frozenset()
+CALLER_FIELDS: Final = (at.CONTACT, at.REAL_ADDRESS, at.ROUTES, at.SOURCE)
+CALLEE_FIELDS: Final = (at.LEG_CONTACT, at.LEG_REAL_ADDRESS, at.LEG_ROUTES, at.LEG_DESTINATION)
 
 
-def place_of(uri: bytes) -> bytes:
+def normalize_contact(uri: bytes) -> bytes:
     """Normalize a contact URI for comparison by removing the scheme, parameters and :5060."""
     return uri.partition(b":")[2].partition(b";")[0].removesuffix(b":5060").lower()
 
 
-def telephone_of(phone: Target) -> bytes:
+def phone_id(phone: Target) -> bytes:
     """Return the phone ID of a registered contact: its normalized URI and real host."""
-    place = place_of(phone.uri)
-    return place + b" " + host_in(phone.received or first_of(phone.path) or place)
+    place = normalize_contact(phone.uri)
+    return place + b" " + host_in(phone.received or first_route_address(phone.path) or place)
 
 
-def telephones(contact: bytes, reached: bytes, routes: bytes, seen: bytes) -> set[bytes]:
+def possible_phone_ids(contact: bytes, reached: bytes, routes: bytes, seen: bytes) -> set[bytes]:
     """Return the possible phone IDs of a call party whose messages come from address `seen`.
 
     If its real address `reached` is known, there is exactly one.
     """
-    place = place_of(contact)
+    place = normalize_contact(contact)
     if reached:
         return {place + b" " + host_in(reached)}
-    return {place + b" " + host_in(each) for each in (first_of(routes) or place, seen) if each}
+    return {
+        place + b" " + host_in(each)
+        for each in (first_route_address(routes) or place, seen)
+        if each
+    }
 
 
 def host_in(place: bytes) -> bytes:
@@ -61,27 +65,27 @@ def host_in(place: bytes) -> bytes:
     return host.partition(b":")[0]
 
 
-def first_of(routes: bytes) -> bytes:
+def first_route_address(routes: bytes) -> bytes:
     """Return the normalized URI of the first Route value."""
-    return place_of(routes.partition(b">")[0])
+    return normalize_contact(routes.partition(b">")[0])
 
 
-class Part(NamedTuple):
+class CallRole(NamedTuple):
     """A user's role in a call: the callee of `leg`, or the caller if `leg` is None."""
 
     call: DialogRecord
     leg: Leg | None
 
     @property
-    def rings(self) -> bool:
+    def is_ringing(self) -> bool:
         """True if the call is ringing at this user."""
         return self.leg is not None and not self.leg.is_confirmed
 
 
 class UserCalls:
-    """Index of live calls by party. Call `read` whenever a dialog record changes."""
+    """Index of live calls by party. Call `update_call` whenever a dialog record changes."""
 
-    def __init__(self, calls: Table, phones: Table, domains: Domains) -> None:
+    def __init__(self, calls: SharedHashTable, phones: SharedHashTable, domains: Domains) -> None:
         self._table = calls
         self._phones = phones
         self._domains = domains
@@ -93,12 +97,12 @@ class UserCalls:
         self._parties.clear()
         self._calls.clear()
 
-    def read(self, key: bytes, payload: bytes | None) -> frozenset[bytes]:
+    def update_call(self, key: bytes, payload: bytes | None) -> frozenset[bytes]:
         """Update the index from a call's current record and return the affected parties."""
-        is_known = payload is not None and is_sound(payload)
-        now = frozenset(self._parties_of(payload)) if is_known and payload else NOBODY
+        is_known = payload is not None and is_well_formed(payload)
+        now = frozenset(self._parties_of(payload)) if is_known and payload else NO_PARTIES
         lives = is_known and payload is not None and payload[at.AT_STATE] != DialogState.DELETED
-        before = self._parties.pop(key, NOBODY)
+        before = self._parties.pop(key, NO_PARTIES)
         for party in before - now if lives else before:
             self._calls[party].discard(key)
             if not self._calls[party]:
@@ -109,32 +113,36 @@ class UserCalls:
                 self._calls[party].add(key)
         return before | now
 
-    def live(self) -> Iterator[tuple[bytes, frozenset[bytes]]]:
+    def live_calls(self) -> Iterator[tuple[bytes, frozenset[bytes]]]:
         """Yield the key and the parties of each live call."""
         yield from self._parties.items()
 
-    def places(self, aor: bytes, now: int) -> dict[bytes, Target]:
+    def registered_phones(self, aor: bytes, now: int) -> dict[bytes, Target]:
         """Return a user's registered contacts by phone ID."""
-        return {telephone_of(phone): phone for phone in lookup(self._phones, aor, "", now)}
+        return {phone_id(phone): phone for phone in lookup(self._phones, aor, "", now)}
 
-    def of(self, aor: bytes, places: dict[bytes, Target]) -> list[Part]:
+    def calls_of(self, aor: bytes, places: dict[bytes, Target]) -> list[CallRole]:
         """Return the calls of a user with the phones `places`: ringing first, then oldest first."""
         keys = set().union(*(self._calls.get(party, ()) for party in (aor, *places)))
-        found: list[Part] = []
+        found: list[CallRole] = []
         for key in keys:
             payload = self._table.read(key)
-            if payload is not None and is_sound(payload):
-                found += self._parts(decode(key, payload), aor, places)
-        return sorted(found, key=lambda each: (not each.rings, each.call.created_ms, each.call.key))
+            if payload is not None and is_well_formed(payload):
+                found += self._roles_in_call(decode(key, payload), aor, places)
+        return sorted(
+            found, key=lambda each: (not each.is_ringing, each.call.created_ms, each.call.key)
+        )
 
     def _parties_of(self, payload: bytes) -> Iterator[bytes]:
-        yield self._aor(string(payload, at.FROM_URI))
-        yield self._aor(string(payload, at.TO_URI))
-        yield dict(pairs(string(payload, at.LATER))).get(b"account", b"")
-        yield from telephones(*(string(payload, field) for field in CALLER))
+        yield self._aor(dialog_string(payload, at.FROM_URI))
+        yield self._aor(dialog_string(payload, at.TO_URI))
+        yield dict(decode_pairs(dialog_string(payload, at.EXTENSIONS))).get(b"account", b"")
+        yield from possible_phone_ids(*(dialog_string(payload, field) for field in CALLER_FIELDS))
         for leg in range(payload[at.AT_LEGS]):
-            place = at.HEAD + leg * at.LEG
-            yield from telephones(*(leg_string(payload, place, field) for field in CALLEE))
+            place = at.HEADER_BYTES + leg * at.LEG_BYTES
+            yield from possible_phone_ids(
+                *(leg_string(payload, place, field) for field in CALLEE_FIELDS)
+            )
 
     def _aor(self, uri: bytes) -> bytes:
         try:
@@ -142,36 +150,41 @@ class UserCalls:
         except BadMessage:  # a tombstone has empty URIs
             return b""
 
-    def _parts(self, call: DialogRecord, aor: bytes, places: dict[bytes, Target]) -> Iterator[Part]:
+    def _roles_in_call(
+        self, call: DialogRecord, aor: bytes, places: dict[bytes, Target]
+    ) -> Iterator[CallRole]:
         """Yield a user's roles in a call, as the caller or as one of the callees."""
         if call.state == DialogState.DELETED:
             return
         caller = call.caller
-        phones = telephones(caller.contact, caller.reached, caller.routes, call.source)
+        phones = possible_phone_ids(caller.contact, caller.reached, caller.routes, call.source)
         is_theirs = aor in (self._aor(call.from_uri), call.hidden_account)
-        if (is_theirs or not phones.isdisjoint(places)) and is_there(call, True):
-            yield Part(call, None)
-        if not is_there(call, False):
+        if (is_theirs or not phones.isdisjoint(places)) and is_party_present(call, True):
+            yield CallRole(call, None)
+        if not is_party_present(call, False):
             return
         is_called, is_up = self._aor(call.to_uri) == aor, call.state >= DialogState.CONFIRMED_NA
         for leg in call.callees:
-            phones = telephones(leg.contact, leg.reached, leg.routes, leg.destination)
-            is_theirs = not phones.isdisjoint(places) or (is_called and is_at(leg, places))
+            phones = possible_phone_ids(leg.contact, leg.reached, leg.routes, leg.destination)
+            is_theirs = not phones.isdisjoint(places) or (
+                is_called and is_leg_to_own_phone(leg, places)
+            )
             rings = leg.state == DialogState.EARLY and not is_up
             if is_theirs and (leg.is_confirmed or rings):
-                yield Part(call, leg)
+                yield CallRole(call, leg)
 
 
-def is_at(leg: Leg, places: dict[bytes, Target]) -> bool:
+def is_leg_to_own_phone(leg: Leg, places: dict[bytes, Target]) -> bool:
     """Return True if a leg goes to one of the user's phones rather than, say, voicemail.
 
     If the user has no registered phone, any registered callee counts: the number may belong to a
     group, or the registration may have been lost.
     """
     if not places:
-        return not leg.flags & at.LEG_ELSEWHERE
+        return not leg.flags & at.LEG_NOT_REGISTERED
     where = leg.destination.removesuffix(b":5060")
     return any(
-        where in (phone.received.removesuffix(b":5060"), place_of(phone.uri).rpartition(b"@")[2])
+        where
+        in (phone.received.removesuffix(b":5060"), normalize_contact(phone.uri).rpartition(b"@")[2])
         for phone in places.values()
     )

@@ -7,16 +7,16 @@ from struct import Struct
 from typing import Final, NamedTuple, Self
 
 from proxy.errors import ShmError
-from proxy.shm.event_file import EventFile, texts_in
-from proxy.shm.event_ring import bucket_of, stem
+from proxy.shm.event_file import EventFile, split_text_fields
+from proxy.shm.event_ring import bucket_for_name, search_key
 
-FIXED: Final = Struct("<QBBHI")
-LONGEST_ID: Final = 255
-LONGEST: Final = 8_192  # longer messages are truncated
-LOOKED_AT: Final = 10_000  # maximum entries searched per bucket
+RECORD_STRUCT: Final = Struct("<QBBHI")
+MAX_CALL_ID_BYTES: Final = 255
+MAX_MESSAGE_BYTES: Final = 8_192  # longer messages are truncated
+MAX_SEARCH_DEPTH: Final = 10_000  # maximum entries searched per bucket
 
 
-class KeptMessage(NamedTuple):
+class TracedMessage(NamedTuple):
     """A traced SIP message with its timestamp, source and destination."""
 
     at_us: int
@@ -27,35 +27,47 @@ class KeptMessage(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message for storage."""
-        texts = (self.source, self.to, self.call_id[:LONGEST_ID], self.data[:LONGEST])
-        return b"".join((FIXED.pack(self.at_us, *map(len, texts)), *texts))
+        texts = (
+            self.source,
+            self.to,
+            self.call_id[:MAX_CALL_ID_BYTES],
+            self.data[:MAX_MESSAGE_BYTES],
+        )
+        return b"".join((RECORD_STRUCT.pack(self.at_us, *map(len, texts)), *texts))
 
     @classmethod
     def decode(cls, body: bytes) -> Self:
         """Parse a stored message; raise ShmError if it is truncated."""
-        if len(body) < FIXED.size:
+        if len(body) < RECORD_STRUCT.size:
             raise ShmError("truncated message")
-        at_us, *sizes = FIXED.unpack_from(body)
-        return cls(at_us, *texts_in(body, FIXED.size, sizes))
+        at_us, *sizes = RECORD_STRUCT.unpack_from(body)
+        return cls(at_us, *split_text_fields(body, RECORD_STRUCT.size, sizes))
 
 
-class KeptMessages(EventFile):
+class TracedMessageStore(EventFile):
     """The file of traced messages, written by the tracer and read by the status page."""
 
-    def keep(self, message: KeptMessage) -> None:
+    def store(self, message: TracedMessage) -> None:
         """Store a traced message, overwriting the oldest ones if the file is full."""
-        bucket = bucket_of(stem(message.call_id))
+        bucket = bucket_for_name(search_key(message.call_id))
         self.ring.append(message.encode(), bucket, bucket, bucket, bucket)
 
-    def of_call(self, call_id: bytes, most: int) -> list[KeptMessage]:
+    def messages_for_call(self, call_id: bytes, most: int) -> list[TracedMessage]:
         """Return the last `most` messages with this Call-ID, oldest first."""
-        found = [each for each in self._chain(call_id) if each.call_id == call_id[:LONGEST_ID]]
+        found = [
+            each
+            for each in self._bucket_messages(call_id)
+            if each.call_id == call_id[:MAX_CALL_ID_BYTES]
+        ]
         return found[:most][::-1]
 
-    def _chain(self, call_id: bytes) -> list[KeptMessage]:
-        bucket = bucket_of(stem(call_id))
-        return [KeptMessage.decode(body) for _, body in islice(self.bodies(bucket), LOOKED_AT)]
+    def _bucket_messages(self, call_id: bytes) -> list[TracedMessage]:
+        bucket = bucket_for_name(search_key(call_id))
+        return [
+            TracedMessage.decode(body)
+            for _, body in islice(self.bucket_events(bucket), MAX_SEARCH_DEPTH)
+        ]
 
-    def forget(self, before_us: int, most: int) -> None:
+    def delete_older_than(self, before_us: int, most: int) -> None:
         """Delete up to `most` messages that are older than `before_us`."""
-        self.drop(lambda body: KeptMessage.decode(body).at_us < before_us, most)
+        self.drop_oldest(lambda body: TracedMessage.decode(body).at_us < before_us, most)

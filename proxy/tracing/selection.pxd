@@ -1,40 +1,40 @@
 cimport cython
 
-from proxy.sip.address cimport Address, address_from, address_of
+from proxy.sip.address cimport Address, address_from_sockaddr, parse_address
 from proxy.sip.credentials cimport Credentials, parse_credentials
-from proxy.sip.grammar cimport holds
+from proxy.sip.grammar cimport contains_text
 from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message, parse
-from proxy.sip.scanner cimport call_id_hash
+from proxy.sip.scanner cimport datagram_call_id_hash
 from proxy.sip.uri cimport Uri, parse_uri
 
-cdef Py_ssize_t CALLS
+cdef Py_ssize_t MAX_FOLLOWED_CALLS
 
 @cython.final
-cdef class Party:
+cdef class TraceParty:
     cdef readonly bytes user
     cdef readonly bytes host
     @cython.locals(found=Uri)
-    cpdef bint is_in(self, bytes uri) except -1
+    cpdef bint matches_uri(self, bytes uri) except -1
     @cython.locals(named=bytes, given=Credentials)
-    cpdef bint calls(self, Message message) except -1
+    cpdef bint is_caller_of(self, Message message) except -1
 
 @cython.final
-cdef class Filter:
+cdef class TraceFilter:
     cdef readonly int bit
-    cdef readonly Party caller
-    cdef readonly Party callee
+    cdef readonly TraceParty caller
+    cdef readonly TraceParty callee
     cdef readonly bytes host
-    cpdef bint may_want(self, bytes data, bytes host) except -1
-    cpdef bint wants(self, Message message) except -1
+    cpdef bint may_match(self, bytes data, bytes host) except -1
+    cpdef bint matches(self, Message message) except -1
 
 @cython.final
-cdef class Selection:
-    cdef readonly int all
+cdef class TraceSelector:
+    cdef readonly int unfiltered_mask
     cdef readonly list filters
-    cdef readonly dict calls
-    @cython.locals(found=int, known=int, message=Message, each=Filter)
-    cpdef int wanted(self, bytes data, bytes sockaddr) except -1
-    cpdef remember(self, unsigned int call, int wanted)
-    @cython.locals(each=Filter, bits=int, wanted=int)
-    cpdef inherit(self, Selection before)
+    cdef readonly dict mask_by_call
+    @cython.locals(found=int, known=int, message=Message, each=TraceFilter)
+    cpdef int matching_traces(self, bytes data, bytes sockaddr) except -1
+    cpdef follow_call(self, unsigned int call, int wanted)
+    @cython.locals(each=TraceFilter, bits=int, wanted=int)
+    cpdef inherit_calls(self, TraceSelector before)

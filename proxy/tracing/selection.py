@@ -13,22 +13,22 @@ import cython
 
 from proxy.errors import BadMessage
 from proxy.limits import bounds
-from proxy.sip.address import address_from, address_of
+from proxy.sip.address import address_from_sockaddr, parse_address
 from proxy.sip.credentials import parse_credentials
 from proxy.sip.header_ids import P_PREFERRED_IDENTITY, PROXY_AUTHORIZATION
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message, parse
-from proxy.sip.scanner import call_id_hash
+from proxy.sip.scanner import datagram_call_id_hash
 from proxy.sip.uri import parse_uri
 from proxy.tracing.traces import Trace
 
 if not cython.compiled:
-    from proxy.sip.grammar import holds
+    from proxy.sip.grammar import contains_text
 
-CALLS = bounds.TRACED_CALLS
+MAX_FOLLOWED_CALLS = bounds.MAX_TRACED_CALLS
 
 
-class Party:
+class TraceParty:
     """A caller or callee in a trace filter: a user with an optional domain, ignoring a "+"."""
 
     def __init__(self, name: str) -> None:
@@ -36,7 +36,7 @@ class Party:
         self.user = user.removeprefix(b"+")
         self.host = host.lower()
 
-    def is_in(self, uri: bytes) -> bool:
+    def matches_uri(self, uri: bytes) -> bool:
         """Return True if the URI has this party's user and, if one is set, its domain."""
         try:
             found = parse_uri(uri)
@@ -46,99 +46,99 @@ class Party:
             return False
         return found.user.removeprefix(b"+") == self.user
 
-    def calls(self, message: Message) -> bool:
+    def is_caller_of(self, message: Message) -> bool:
         """Return True if this party is the message's caller, even with a withheld caller ID.
 
         From, P-Preferred-Identity and Proxy-Authorization are checked.
         """
-        if self.is_in(message.from_uri):
+        if self.matches_uri(message.from_uri):
             return True
         named = message.header(P_PREFERRED_IDENTITY)
-        if named and self.is_in(contact_uri(named)):
+        if named and self.matches_uri(contact_uri(named)):
             return True
         for value in message.headers(PROXY_AUTHORIZATION):
             try:
                 given = parse_credentials(value)
             except BadMessage:
                 continue
-            if given is not None and self.is_in(b"sip:%b@%b" % (given.username, given.realm)):
+            if given is not None and self.matches_uri(b"sip:%b@%b" % (given.username, given.realm)):
                 return True
         return False
 
 
-class Filter:
+class TraceFilter:
     """The conditions of one trace (caller, callee, IP address), all of which must match."""
 
     def __init__(self, trace: Trace) -> None:
         self.bit = 1 << trace.number
-        self.caller = Party(trace.caller) if trace.caller else None
-        self.callee = Party(trace.callee) if trace.callee else None
-        self.host = address_of(trace.ip.encode(), 0).host if trace.ip else b""
+        self.caller = TraceParty(trace.caller) if trace.caller else None
+        self.callee = TraceParty(trace.callee) if trace.callee else None
+        self.host = parse_address(trace.ip.encode(), 0).host if trace.ip else b""
 
-    def may_want(self, data: bytes, host: bytes) -> bool:
+    def may_match(self, data: bytes, host: bytes) -> bool:
         """Return True if the raw message could match, so that it is worth parsing."""
         return (
             (self.host == b"" or self.host == host)
-            and (self.caller is None or holds(data, self.caller.user))
-            and (self.callee is None or holds(data, self.callee.user))
+            and (self.caller is None or contains_text(data, self.caller.user))
+            and (self.callee is None or contains_text(data, self.callee.user))
         )
 
-    def wants(self, message: Message) -> bool:
+    def matches(self, message: Message) -> bool:
         """Return True if the message's caller and callee match the filter."""
-        if self.caller is not None and not self.caller.calls(message):
+        if self.caller is not None and not self.caller.is_caller_of(message):
             return False
         return (
             self.callee is None
-            or self.callee.is_in(message.to_uri)
-            or self.callee.is_in(message.request_uri)
+            or self.callee.matches_uri(message.to_uri)
+            or self.callee.matches_uri(message.request_uri)
         )
 
 
-class Selection:
+class TraceSelector:
     """One worker's matcher for all active traces. Each trace is one bit in a mask."""
 
     def __init__(self, traces: Iterable[Trace]) -> None:
-        self.all = 0  # mask of the traces without a filter
-        self.filters: list[Filter] = []
-        self.calls: dict[int, int] = {}  # trace mask by Call-ID hash
+        self.unfiltered_mask = 0  # mask of the traces without a filter
+        self.filters: list[TraceFilter] = []
+        self.mask_by_call: dict[int, int] = {}  # trace mask by Call-ID hash
         for each in traces:
             if each.caller or each.callee or each.ip:
-                self.filters.append(Filter(each))
+                self.filters.append(TraceFilter(each))
             else:
-                self.all |= 1 << each.number
+                self.unfiltered_mask |= 1 << each.number
 
-    def wanted(self, data: bytes, sockaddr: bytes) -> int:
+    def matching_traces(self, data: bytes, sockaddr: bytes) -> int:
         """Return the mask of the traces that match a message from or to `sockaddr`."""
         if not self.filters:
-            return self.all
-        known = self.calls.get(call_id_hash(data), 0) if self.calls else 0
+            return self.unfiltered_mask
+        known = self.mask_by_call.get(datagram_call_id_hash(data), 0) if self.mask_by_call else 0
         found = known
         message: Message | None = None
         for each in self.filters:
-            if known & each.bit or not each.may_want(data, address_from(sockaddr).host):
+            if known & each.bit or not each.may_match(data, address_from_sockaddr(sockaddr).host):
                 continue
             if message is None:
                 try:
                     message = parse(data)
                 except BadMessage:
                     break
-            if each.wants(message):
+            if each.matches(message):
                 found |= each.bit
         if message is not None and found != known and message.cseq_method != "OPTIONS":
-            self.remember(call_id_hash(data), found)
-        return self.all | found
+            self.follow_call(datagram_call_id_hash(data), found)
+        return self.unfiltered_mask | found
 
-    def remember(self, call: int, wanted: int) -> None:
+    def follow_call(self, call: int, wanted: int) -> None:
         """Trace the rest of a call with this mask, evicting the oldest call if at the limit."""
-        if len(self.calls) >= CALLS:
-            del self.calls[next(iter(self.calls))]
-        self.calls[call] = wanted
+        if len(self.mask_by_call) >= MAX_FOLLOWED_CALLS:
+            del self.mask_by_call[next(iter(self.mask_by_call))]
+        self.mask_by_call[call] = wanted
 
-    def inherit(self, before: Selection) -> None:
+    def inherit_calls(self, before: TraceSelector) -> None:
         """Copy the followed calls from the previous selector, for the traces that still exist."""
         bits = 0
         for each in self.filters:
             bits |= each.bit
-        for call, wanted in before.calls.items():
+        for call, wanted in before.mask_by_call.items():
             if wanted & bits:
-                self.calls[call] = wanted & bits
+                self.mask_by_call[call] = wanted & bits

@@ -7,9 +7,9 @@ from typing import Final
 
 import orjson
 
-CONFIGURED: Final = "hep"  # name of the trace configured by [trace] hep
-PAGE: Final = "page"  # collector value for a trace shown only on the status page
-SENT: Final = 1 << 15  # flag in the trace mask: the message is outgoing
+CONFIGURED_TRACE_NAME: Final = "hep"  # name of the trace configured by [trace] hep
+STATUS_PAGE_COLLECTOR: Final = "page"  # collector value for a trace shown only on the status page
+OUTGOING_FLAG: Final = 1 << 15  # flag in the trace mask: the message is outgoing
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,12 +28,12 @@ class Trace:
 _FIELDS = frozenset(field.name for field in fields(Trace))
 
 
-def encode(traces: list[Trace]) -> bytes:
+def encode_traces(traces: list[Trace]) -> bytes:
     """Serialize the list of traces as JSON."""
     return orjson.dumps(traces)
 
 
-def decode(text: bytes) -> list[Trace]:
+def decode_traces(text: bytes) -> list[Trace]:
     """Parse a JSON list of traces, ignoring fields from newer versions."""
     return [
         Trace(**{name: value for name, value in each.items() if name in _FIELDS})

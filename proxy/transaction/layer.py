@@ -11,26 +11,40 @@ from collections.abc import Callable
 
 import cython
 
-from proxy.constants import OURSELVES
+from proxy.constants import LOCAL_LISTENER
 from proxy.errors import BadMessage
-from proxy.limits.bounds import PLACE_BYTES
+from proxy.limits.bounds import TRANSACTION_SLOT_BYTES
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
-from proxy.sip.patching import ack_for
-from proxy.sip.scanner import call_id_hash, hash_call_id
-from proxy.transaction.matching import Matched, Matching, has_cookie, server_key
-from proxy.transaction.states import FIRST, Action, Found, Machine, State, Stimulus, Tally, flatten
-from proxy.transaction.timers import Timed, TimerConfig, Timers
+from proxy.sip.patching import build_ack
+from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
+from proxy.transaction.matching import (
+    TransactionEntry,
+    TransactionTable,
+    has_magic_cookie,
+    server_key,
+)
+from proxy.transaction.states import (
+    INITIAL_TRANSITIONS,
+    MatchResult,
+    Stimulus,
+    TransactionAction,
+    TransactionMachine,
+    TransactionStat,
+    TransactionState,
+    flatten_table,
+)
+from proxy.transaction.timers import TimerConfig, TimerOwner, Timers
 
-ABSORBED = int(Found.ABSORBED)
-NEW_REQUEST = int(Found.NEW_REQUEST)
-STRAY_ACK = int(Found.STRAY_ACK)
-STRAY_RESPONSE = int(Found.STRAY_RESPONSE)
-SPARE_RESPONSE = int(Found.SPARE_RESPONSE)
+ABSORBED = int(MatchResult.ABSORBED)
+NEW_REQUEST = int(MatchResult.NEW_REQUEST)
+STRAY_ACK = int(MatchResult.STRAY_ACK)
+STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
+SPARE_RESPONSE = int(MatchResult.SPARE_RESPONSE)
 
-COMPLETED = int(State.COMPLETED)
-ACCEPTED = int(State.ACCEPTED)
-TERMINATED = int(State.TERMINATED)
+COMPLETED = int(TransactionState.COMPLETED)
+ACCEPTED = int(TransactionState.ACCEPTED)
+TERMINATED = int(TransactionState.TERMINATED)
 REQUEST = int(Stimulus.REQUEST)
 ACK = int(Stimulus.ACK)
 SEND_PROVISIONAL = int(Stimulus.SEND_PROVISIONAL)
@@ -44,71 +58,82 @@ RETRANSMIT = int(Stimulus.RETRANSMIT)
 TIMEOUT = int(Stimulus.TIMEOUT)
 LINGER = int(Stimulus.LINGER)
 STIMULI = len(Stimulus)
-STATES = len(State)
+STATES = len(TransactionState)
 IGNORED = -1  # next-state value for an ignored stimulus
-NOTHING = -1  # marks an unused action slot
-SEND_RESPONSE = int(Action.SEND_RESPONSE)
-RESEND_RESPONSE = int(Action.RESEND_RESPONSE)
-SEND_REQUEST = int(Action.SEND_REQUEST)
-SEND_ACK = int(Action.SEND_ACK)
-PASS = int(Action.PASS)
-REPORT_TIMEOUT = int(Action.REPORT_TIMEOUT)
-REPORT_TRANSPORT_ERROR = int(Action.REPORT_TRANSPORT_ERROR)
-START_RETRANSMIT = int(Action.START_RETRANSMIT)
-START_RETRANSMIT_T2 = int(Action.START_RETRANSMIT_T2)
-START_TIMEOUT = int(Action.START_TIMEOUT)
-START_LINGER = int(Action.START_LINGER)
-START_LINGER_T4 = int(Action.START_LINGER_T4)
+NO_ACTION = -1  # marks an unused action slot
+SEND_RESPONSE = int(TransactionAction.SEND_RESPONSE)
+RESEND_RESPONSE = int(TransactionAction.RESEND_RESPONSE)
+SEND_REQUEST = int(TransactionAction.SEND_REQUEST)
+SEND_ACK = int(TransactionAction.SEND_ACK)
+PASS = int(TransactionAction.PASS)
+REPORT_TIMEOUT = int(TransactionAction.REPORT_TIMEOUT)
+REPORT_TRANSPORT_ERROR = int(TransactionAction.REPORT_TRANSPORT_ERROR)
+START_RETRANSMIT = int(TransactionAction.START_RETRANSMIT)
+START_RETRANSMIT_T2 = int(TransactionAction.START_RETRANSMIT_T2)
+START_TIMEOUT = int(TransactionAction.START_TIMEOUT)
+START_LINGER = int(TransactionAction.START_LINGER)
+START_LINGER_T4 = int(TransactionAction.START_LINGER_T4)
 
-CLIENT_INVITE = int(Machine.CLIENT_INVITE)
-CLIENT_NON_INVITE = int(Machine.CLIENT_NON_INVITE)
-SERVER_INVITE = int(Machine.SERVER_INVITE)
-SERVER_NON_INVITE = int(Machine.SERVER_NON_INVITE)
-MOST = 3
+CLIENT_INVITE = int(TransactionMachine.CLIENT_INVITE)
+CLIENT_NON_INVITE = int(TransactionMachine.CLIENT_NON_INVITE)
+SERVER_INVITE = int(TransactionMachine.SERVER_INVITE)
+SERVER_NON_INVITE = int(TransactionMachine.SERVER_NON_INVITE)
+MAX_ACTIONS_PER_STEP = 3
 if not cython.compiled:
-    NEXT, ACTIONS = [0] * (4 * STATES * STIMULI), [0] * (4 * STATES * STIMULI * MOST)
-for row, entry in enumerate(step for machine in Machine for step in flatten(machine)):
-    NEXT[row] = IGNORED if entry is None else entry[0]
-    for column in range(MOST):
+    NEXT_STATE, ACTIONS = (
+        [0] * (4 * STATES * STIMULI),
+        [0] * (4 * STATES * STIMULI * MAX_ACTIONS_PER_STEP),
+    )
+for row, entry in enumerate(
+    step for machine in TransactionMachine for step in flatten_table(machine)
+):
+    NEXT_STATE[row] = IGNORED if entry is None else entry[0]
+    for column in range(MAX_ACTIONS_PER_STEP):
         done = () if entry is None else entry[1]
-        ACTIONS[row * MOST + column] = done[column] if column < len(done) else NOTHING
-FIRST_STATES = tuple(int(FIRST[machine][0]) for machine in Machine)
-FIRST_ACTIONS = tuple(tuple(int(action) for action in FIRST[machine][1]) for machine in Machine)
-ENDED = int(Tally.ENDED)
-RESENT_T1 = int(Tally.RESENT_T1)
-RESENT_T2 = int(Tally.RESENT_T2)
-REPEATED = int(Tally.REPEATED)
-UNANSWERED = int(Tally.UNANSWERED)
-TALLIES = 1 + max(Tally)
+        ACTIONS[row * MAX_ACTIONS_PER_STEP + column] = (
+            done[column] if column < len(done) else NO_ACTION
+        )
+INITIAL_STATES = tuple(int(INITIAL_TRANSITIONS[machine][0]) for machine in TransactionMachine)
+INITIAL_ACTIONS = tuple(
+    tuple(int(action) for action in INITIAL_TRANSITIONS[machine][1])
+    for machine in TransactionMachine
+)
+ENDED = int(TransactionStat.ENDED)
+RESENT_T1 = int(TransactionStat.RESENT_T1)
+RESENT_T2 = int(TransactionStat.RESENT_T2)
+REPEATED = int(TransactionStat.REPEATED)
+UNANSWERED = int(TransactionStat.UNANSWERED)
+TALLIES = 1 + max(TransactionStat)
 
 
-class TransactionUser(Timed):
+class TransactionUser(TimerOwner):
     """Base class of the transaction user (TU, RFC 3261 §5); override the callbacks needed."""
 
-    def response_received(self, client: Transaction, response: Message, now: float) -> None:
+    def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Handle a response that a client transaction passes up."""
 
-    def timed_out(self, transaction: Transaction, now: float) -> None:
+    def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
         """Handle the expiry of timer B, F or H."""
 
-    def transport_failed(self, transaction: Transaction, now: float) -> None:
+    def on_transport_error(self, transaction: Transaction, now: float) -> None:
         """Handle a failure to send one of the transaction's messages."""
 
-    def lagging(self, client: Transaction, now: float) -> None:
+    def on_slow_response(self, client: Transaction, now: float) -> None:
         """Handle a slow response: an INVITE is being retransmitted, or timer E has reached T2."""
 
-    def released(self, transaction: Transaction) -> None:
+    def on_transaction_released(self, transaction: Transaction) -> None:
         """Drop references to a finished transaction; cycles are not garbage-collected."""
 
 
-class Transaction(Matched):
+class Transaction(TransactionEntry):
     """A SIP server or client transaction; `machine` selects one of the four state machines.
 
     `datagram` is the message to retransmit: a server's last response, or a client's request or,
-    after a non-2xx final response, its ACK. `call` is the Call-ID hash, or 0 if it was not given.
+    after a non-2xx final response, its ACK. `call_id_hash` is the Call-ID hash, or 0 if it was not
+    given.
     """
 
-    def begin(
+    def initialize(
         self,
         layer: TransactionLayer,
         machine: int,
@@ -120,21 +145,21 @@ class Transaction(Matched):
         """Initialise the transaction; cheaper than passing arguments to `__init__`."""
         self.layer = layer
         self.machine = machine
-        self.call = call
+        self.call_id_hash = call
         self.user: TransactionUser | None = user
         self.address = address
         self.listener = listener
-        self.state: int = FIRST_STATES[machine]
+        self.state: int = INITIAL_STATES[machine]
         self.interval = 0.0
         self.datagram = b""
-        self.places = 0  # share of the layer's capacity
+        self.slots_used = 0  # share of the layer's capacity
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Handle an expired timer; `timer` is the `Stimulus` to feed to the state machine."""
         if self.state != TERMINATED:
-            driven = self.layer.drive(self, timer, None, now)
+            driven = self.layer.run_transition(self, timer, None, now)
             if driven and timer == RETRANSMIT and self.machine >= SERVER_INVITE:
-                self.layer.tally[REPEATED] += 1
+                self.layer.stats[REPEATED] += 1
 
     def respond(self, status: int, datagram: bytes, now: float) -> bool:
         """Send the transaction user's response; return False if the state does not allow it."""
@@ -143,21 +168,21 @@ class Transaction(Matched):
             stimulus = SEND_PROVISIONAL
         elif status < 300:
             stimulus = SEND_SUCCESS
-        if NEXT[(self.machine * STATES + self.state) * STIMULI + stimulus] == IGNORED:
+        if NEXT_STATE[(self.machine * STATES + self.state) * STIMULI + stimulus] == IGNORED:
             return False
         self.datagram = datagram
-        self.layer.admit(self, len(datagram))
+        self.layer.reserve_slots(self, len(datagram))
         if 200 <= status < 700 and self.state < COMPLETED:
-            self.layer.tally[ENDED + status // 100] += 1
-        return self.layer.drive(self, stimulus, None, now)
+            self.layer.stats[ENDED + status // 100] += 1
+        return self.layer.run_transition(self, stimulus, None, now)
 
 
 class TransactionLayer:
     """All SIP transactions of one worker.
 
-    `capacity` limits their total number of slots (see `full`). A large message takes several slots,
-    because it is kept as long as its transaction. `outbox` collects (datagram, address, listener,
-    transaction or None) in sending order.
+    `capacity` limits their total number of slots (see `is_full`). A large message takes several
+    slots, because it is kept as long as its transaction. `outbox` collects (datagram, address,
+    listener, transaction or None) in sending order.
     """
 
     def __init__(self, config: TimerConfig, capacity: int) -> None:
@@ -166,110 +191,115 @@ class TransactionLayer:
         self.t4 = config.t4
         self.transaction_timeout = 64 * config.t1
         self.capacity = capacity
-        self.taken = 0  # capacity slots in use
+        self.slots_used = 0  # capacity slots in use
         self.timers = Timers()
-        self.after_t1 = self.timers.queue(self.t1)
-        self.after_t4 = self.timers.queue(self.t4)
-        self.after_patience = self.timers.queue(self.transaction_timeout)
-        self.servers = Matching(capacity)
-        self.clients = Matching(capacity, signed=True)
+        self.t1_timers = self.timers.queue_for(self.t1)
+        self.t4_timers = self.timers.queue_for(self.t4)
+        self.timeout_timers = self.timers.queue_for(self.transaction_timeout)
+        self.servers = TransactionTable(capacity)
+        self.clients = TransactionTable(capacity, has_own_branches=True)
         self.outbox: list[Outgoing] = []
         # receives responses to locally generated requests
-        self.come_home: Callable[[bytes], None] | None = None
+        self.on_local_response: Callable[[bytes], None] | None = None
         if not cython.compiled:
-            self.tally = [0] * TALLIES
+            self.stats = [0] * TALLIES
 
-    def tallies(self) -> list[int]:
-        """Return the cumulative statistics, indexed by `Tally`, for the worker's counters."""
-        return [self.tally[column] for column in range(TALLIES)]
+    def get_stats(self) -> list[int]:
+        """Return the cumulative statistics, indexed by `TransactionStat`, for the worker's
+        counters.
+        """
+        return [self.stats[column] for column in range(TALLIES)]
 
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Return True if one more transaction would exceed the capacity."""
-        return self.taken >= self.capacity
+        return self.slots_used >= self.capacity
 
-    def crowded(self) -> bool:
+    def is_nearly_full(self) -> bool:
         """Return True if a server transaction plus its first branch would exceed the capacity."""
-        return self.taken + 1 >= self.capacity
+        return self.slots_used + 1 >= self.capacity
 
-    def admit(self, transaction: Transaction, size: int) -> None:
+    def reserve_slots(self, transaction: Transaction, size: int) -> None:
         """Charge a transaction the capacity slots needed to hold a message of `size` bytes."""
-        places = 1 + size // PLACE_BYTES
-        if places > transaction.places:
-            self.taken += places - transaction.places
-            transaction.places = places
+        places = 1 + size // TRANSACTION_SLOT_BYTES
+        if places > transaction.slots_used:
+            self.slots_used += places - transaction.slots_used
+            transaction.slots_used = places
 
-    def expect(self, message: Message) -> None:
+    def prefetch(self, message: Message) -> None:
         """Prefetch the hash bucket in which this message will be looked up."""
         if not message.is_request:
-            self.clients.expect(message.branch)
-        elif self.servers.count and has_cookie(message.branch):
-            self.servers.expect(server_key(message))
+            self.clients.prefetch(message.branch)
+        elif self.servers.count and has_magic_cookie(message.branch):
+            self.servers.prefetch(server_key(message))
 
     def receive(self, message: Message, now: float) -> int:
-        """Match a received message to a transaction and return a `Found` value."""
+        """Match a received message to a transaction and return a `MatchResult` value."""
         if not message.is_request:
             return self.receive_response(message, now)
         method = message.method
         if method == "ACK":
             return self.receive_ack(message, now)
-        server = self.server_of(message, method)
+        server = self.find_server(message, method)
         if server is None:
             return NEW_REQUEST
-        self.drive(server, REQUEST, message, now)
+        self.run_transition(server, REQUEST, message, now)
         return ABSORBED
 
     def receive_ack(self, ack: Message, now: float) -> int:
         """Match an ACK: absorb it for a non-2xx response, and pass it on for a 2xx (RFC 6026)."""
-        server = self.server_of(ack, "INVITE")
+        server = self.find_server(ack, "INVITE")
         if server is None:
             return STRAY_ACK
-        self.drive(server, ACK, ack, now)
+        self.run_transition(server, ACK, ack, now)
         return STRAY_ACK if server.state == ACCEPTED else ABSORBED
 
     def receive_response(self, response: Message, now: float) -> int:
-        """Pass a response to its client transaction (§17.1.3) and return a `Found` value."""
-        client = self.client_of(response.branch, response.cseq_method)
+        """Pass a response to its client transaction (§17.1.3) and return a `MatchResult` value."""
+        client = self.find_client(response.branch, response.cseq_method)
         if client is None:
             return STRAY_RESPONSE
-        self.admit(client, len(response.data))
+        self.reserve_slots(client, len(response.data))
         stimulus = FAILURE
         if response.status < 200:
             stimulus = PROVISIONAL
         elif response.status < 300:
             stimulus = SUCCESS
-        if self.drive(client, stimulus, response, now) or client.machine == CLIENT_INVITE:
+        if self.run_transition(client, stimulus, response, now) or client.machine == CLIENT_INVITE:
             return ABSORBED
         return SPARE_RESPONSE
 
-    def invite_of(self, cancel: Message) -> Transaction | None:
+    def find_cancelled_invite(self, cancel: Message) -> Transaction | None:
         """Return the INVITE server transaction that a CANCEL targets (§9.2), or None."""
-        return self.server_of(cancel, "INVITE")
+        return self.find_server(cancel, "INVITE")
 
-    def server_of(self, request: Message, method: str) -> Transaction | None:
+    def find_server(self, request: Message, method: str) -> Transaction | None:
         """Return the server transaction with this method and the request's key, or None."""
         if not self.servers.count:
             return None  # avoids computing the key
         found: Transaction | None = self.servers.find(method, server_key(request))
         return found
 
-    def client_of(self, branch: bytes, method: str) -> Transaction | None:
+    def find_client(self, branch: bytes, method: str) -> Transaction | None:
         """Return the client transaction with this branch and method, or None."""
         found: Transaction | None = self.clients.find(method, branch)
         return found
 
-    def everything(self) -> list[Transaction]:
+    def all_transactions(self) -> list[Transaction]:
         """Return a list of all server and client transactions."""
-        return self.servers.everything() + self.clients.everything()
+        return self.servers.all_entries() + self.clients.all_entries()
 
-    def calls(self) -> set[int]:
+    def call_id_hashes(self) -> set[int]:
         """Return the Call-ID hashes of all transactions."""
-        return {one.call or call_id_hash(one.datagram) for one in self.everything()}
+        return {
+            one.call_id_hash or datagram_call_id_hash(one.datagram)
+            for one in self.all_transactions()
+        }
 
-    def unfinished(self) -> int:
+    def count_pending(self) -> int:
         """Return the number of transactions without a final response."""
-        return sum(one.state < COMPLETED for one in self.everything())
+        return sum(one.state < COMPLETED for one in self.all_transactions())
 
-    def serve(
+    def create_server(
         self, request: Message, address: Address, listener: int, user: TransactionUser
     ) -> Transaction:
         """Create the server transaction for a request; its responses go to `address`."""
@@ -277,9 +307,9 @@ class TransactionLayer:
         machine = SERVER_INVITE if method == "INVITE" else SERVER_NON_INVITE
         call = hash_call_id(request.call_id)
         server = Transaction.__new__(Transaction)
-        server.begin(self, machine, user, address, listener, call)
-        self.servers.enter(method, server_key(request), server)
-        self.admit(server, len(request.data))
+        server.initialize(self, machine, user, address, listener, call)
+        self.servers.add(method, server_key(request), server)
+        self.reserve_slots(server, len(request.data))
         return server
 
     def send_request(
@@ -296,85 +326,87 @@ class TransactionLayer:
         """Create a client transaction for this branch and method, and send its request."""
         machine = CLIENT_INVITE if method == "INVITE" else CLIENT_NON_INVITE
         client = Transaction.__new__(Transaction)
-        client.begin(self, machine, user, address, listener, call)
+        client.initialize(self, machine, user, address, listener, call)
         client.datagram = datagram
-        self.clients.enter(method, branch, client)
-        self.admit(client, len(datagram))
-        for action in FIRST_ACTIONS[machine]:
-            self.perform(client, action, None, now)
+        self.clients.add(method, branch, client)
+        self.reserve_slots(client, len(datagram))
+        for action in INITIAL_ACTIONS[machine]:
+            self.perform_action(client, action, None, now)
         return client
 
-    def send(self, datagram: bytes, address: Address, listener: int) -> None:
+    def send_stateless(self, datagram: bytes, address: Address, listener: int) -> None:
         """Send a datagram statelessly, without a transaction."""
-        if listener == OURSELVES:
-            self.keep_here(datagram)
+        if listener == LOCAL_LISTENER:
+            self.deliver_locally(datagram)
         else:
             self.outbox.append((datagram, address, listener, None))
 
-    def keep_here(self, datagram: bytes) -> None:
+    def deliver_locally(self, datagram: bytes) -> None:
         """Deliver a response to a request that this worker generated for itself."""
-        if datagram and self.come_home is not None:
-            self.come_home(datagram)
+        if datagram and self.on_local_response is not None:
+            self.on_local_response(datagram)
 
-    def drive(
+    def run_transition(
         self, transaction: Transaction, stimulus: int, message: Message | None, now: float
     ) -> bool:
         """Run one state machine transition; return False if the stimulus is ignored."""
         row = (transaction.machine * STATES + transaction.state) * STIMULI + stimulus
-        state = NEXT[row]
+        state = NEXT_STATE[row]
         if state == IGNORED:
             return False
         transaction.state = state
-        for column in range(row * MOST, row * MOST + MOST):
-            if ACTIONS[column] == NOTHING:
+        for column in range(
+            row * MAX_ACTIONS_PER_STEP, row * MAX_ACTIONS_PER_STEP + MAX_ACTIONS_PER_STEP
+        ):
+            if ACTIONS[column] == NO_ACTION:
                 break
-            self.perform(transaction, ACTIONS[column], message, now)
+            self.perform_action(transaction, ACTIONS[column], message, now)
         if state >= COMPLETED:
-            self.settle(transaction)
+            self.clean_up(transaction)
         return True
 
-    def perform(
+    def perform_action(
         self, transaction: Transaction, action: int, message: Message | None, now: float
     ) -> None:
-        """Perform one `Action` of a state machine transition."""
+        """Perform one `TransactionAction` of a state machine transition."""
         if action == PASS:
-            self.hand_up(transaction, message, now)
+            self.pass_to_user(transaction, message, now)
         elif action == SEND_RESPONSE:
-            self.queue(transaction)
+            self.queue_datagram(transaction)
         elif action == START_LINGER:
-            self.after_patience.start(now + self.transaction_timeout, transaction, LINGER)
+            self.timeout_timers.start(now + self.transaction_timeout, transaction, LINGER)
         elif action == START_LINGER_T4:
-            self.after_t4.start(now + self.t4, transaction, LINGER)
+            self.t4_timers.start(now + self.t4, transaction, LINGER)
         elif action == START_RETRANSMIT:
             self.start_retransmit(transaction, now)
         elif action == START_RETRANSMIT_T2:
             if transaction.interval >= self.t2:
-                self.lag(transaction, now)
+                self.report_slow_response(transaction, now)
             transaction.interval = self.t2
             self.timers.start(now, self.t2, transaction, RETRANSMIT)
         elif action == START_TIMEOUT:
-            self.after_patience.start(now + self.transaction_timeout, transaction, TIMEOUT)
+            self.timeout_timers.start(now + self.transaction_timeout, transaction, TIMEOUT)
         elif action == RESEND_RESPONSE:
-            self.queue(transaction)
+            self.queue_datagram(transaction)
         elif action == SEND_REQUEST:
             if transaction.interval > 0:
                 if transaction.address.transport:
                     return
                 if transaction.machine == CLIENT_INVITE:
-                    self.lag(transaction, now)
+                    self.report_slow_response(transaction, now)
                     if transaction.state == TERMINATED:
                         return
-                self.tally[self.resent(transaction.interval)] += 1
-            self.queue(transaction)
+                self.stats[self.retransmit_column(transaction.interval)] += 1
+            self.queue_datagram(transaction)
         elif action == SEND_ACK:
-            self.acknowledge(transaction, message)
+            self.send_ack(transaction, message)
         else:
-            self.report(transaction, action, now)
+            self.report_failure(transaction, action, now)
 
-    def queue(self, transaction: Transaction) -> None:
+    def queue_datagram(self, transaction: Transaction) -> None:
         """Queue the transaction's stored datagram for sending, if it has one."""
-        if transaction.listener == OURSELVES:
-            self.keep_here(transaction.datagram)
+        if transaction.listener == LOCAL_LISTENER:
+            self.deliver_locally(transaction.datagram)
         elif transaction.datagram:
             self.outbox.append(
                 (transaction.datagram, transaction.address, transaction.listener, transaction)
@@ -386,86 +418,86 @@ class TransactionLayer:
             return  # reliable transport; timer E still runs, to detect slow responses
         if not transaction.interval:
             transaction.interval = self.t1
-            self.after_t1.start(now + self.t1, transaction, RETRANSMIT)
+            self.t1_timers.start(now + self.t1, transaction, RETRANSMIT)
             return
         interval = transaction.interval * 2
         if interval >= self.t2 and transaction.machine != CLIENT_INVITE:
             interval = self.t2
             if transaction.machine == CLIENT_NON_INVITE:
-                self.lag(transaction, now)
+                self.report_slow_response(transaction, now)
         transaction.interval = interval
         self.timers.start(now, interval, transaction, RETRANSMIT)
 
-    def resent(self, interval: float) -> int:
-        """Return the `Tally` column for a request retransmitted after `interval`."""
+    def retransmit_column(self, interval: float) -> int:
+        """Return the `TransactionStat` column for a request retransmitted after `interval`."""
         if interval >= 8 * self.t1:
             return RESENT_T2
         return RESENT_T1 + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
 
-    def acknowledge(self, client: Transaction, response: Message | None) -> None:
+    def send_ack(self, client: Transaction, response: Message | None) -> None:
         """Send the ACK for a non-2xx final response; it replaces the stored INVITE."""
         if response is not None and not client.datagram.startswith(b"ACK "):
             try:
-                client.datagram = ack_for(parse(client.datagram), response)
+                client.datagram = build_ack(parse(client.datagram), response)
             except BadMessage:
                 # the sent request exceeds our parser's limits; wait for timer D
                 client.datagram = b""
-        self.queue(client)
+        self.queue_datagram(client)
 
-    def lag(self, client: Transaction, now: float) -> None:
+    def report_slow_response(self, client: Transaction, now: float) -> None:
         """Tell the transaction user that a response is slow in coming (RFC 4320 §4.1)."""
         user = client.user
         if user is not None:
-            user.lagging(client, now)
+            user.on_slow_response(client, now)
 
-    def hand_up(self, transaction: Transaction, message: Message | None, now: float) -> None:
+    def pass_to_user(self, transaction: Transaction, message: Message | None, now: float) -> None:
         """Pass a response to the transaction user; `receive` reports an ACK instead."""
         user = transaction.user
         if user is not None and message is not None and not message.is_request:
-            user.response_received(transaction, message, now)
+            user.on_response_received(transaction, message, now)
 
-    def report(self, transaction: Transaction, action: int, now: float) -> None:
+    def report_failure(self, transaction: Transaction, action: int, now: float) -> None:
         """Report a timeout or transport error to the transaction user."""
         user = transaction.user
         if action == REPORT_TIMEOUT and transaction.machine < SERVER_INVITE:
-            self.tally[UNANSWERED] += 1
+            self.stats[UNANSWERED] += 1
         if user is None:
             return
         if action == REPORT_TIMEOUT:
-            user.timed_out(transaction, now)
+            user.on_transaction_timeout(transaction, now)
         else:
-            user.transport_failed(transaction, now)
+            user.on_transport_error(transaction, now)
 
     def abandon(self, transaction: Transaction) -> None:
         """Terminate a transaction that will get no response (RFC 4320 §4.2, RFC 3261 §9.1)."""
         transaction.state = TERMINATED
-        self.settle(transaction)
+        self.clean_up(transaction)
 
-    def settle(self, transaction: Transaction) -> None:
+    def clean_up(self, transaction: Transaction) -> None:
         """Free what a completed transaction no longer needs, and remove a terminated one."""
         machine = transaction.machine
         if transaction.state == TERMINATED:
             matching = self.clients if machine < SERVER_INVITE else self.servers
-            matching.leave(transaction)
-            self.taken -= transaction.places
-            transaction.places = 0
-            self.release(transaction)
+            matching.remove(transaction)
+            self.slots_used -= transaction.slots_used
+            transaction.slots_used = 0
+            self.detach_user(transaction)
             transaction.datagram = b""
         elif transaction.state == ACCEPTED:
             transaction.datagram = b""  # no more retransmissions
             if machine == SERVER_INVITE:
-                self.release(transaction)
+                self.detach_user(transaction)
         else:
-            self.release(transaction)
+            self.detach_user(transaction)
             if machine == CLIENT_NON_INVITE:
                 transaction.datagram = b""
 
-    def release(self, transaction: Transaction) -> None:
+    def detach_user(self, transaction: Transaction) -> None:
         """Detach a transaction from its transaction user, and notify the user."""
         user = transaction.user
         if user is not None:
             transaction.user = None
-            user.released(transaction)
+            user.on_transaction_released(transaction)
 
 
 Outgoing = tuple[bytes, Address, int, Transaction | None]  # an entry of the outbox

@@ -4,7 +4,7 @@ cimport cython
 
 from proxy.sip.grammar cimport word_at
 from proxy.sip.message cimport Message
-from proxy.transaction.timers cimport Timed
+from proxy.transaction.timers cimport TimerOwner
 
 cdef bytes BRANCH_COOKIE
 
@@ -15,42 +15,42 @@ cdef extern from "Python.h":
 cdef extern from *:
     void __builtin_prefetch(const void *) noexcept
 
-cdef inline void fetch(list places, Py_ssize_t at) noexcept:
+cdef inline void prefetch_bucket(list places, Py_ssize_t at) noexcept:
     """Prefetch a hash bucket into the CPU cache."""
     __builtin_prefetch(&(<PyListObject *>places).ob_item[at])
 
 cdef int BRANCH_BYTES, COOKIE_BYTES
-cdef unsigned long long SPREAD
+cdef unsigned long long HASH_MULTIPLIER
 
-cdef inline Py_hash_t spread(const unsigned char *key, int at) noexcept:
+cdef inline Py_hash_t hash_random_bytes(const unsigned char *key, int at) noexcept:
     """Derive a hash from the eight random characters at offset `at`."""
-    return <Py_hash_t>((word_at(key, at) * SPREAD) >> 32)
+    return <Py_hash_t>((word_at(key, at) * HASH_MULTIPLIER) >> 32)
 
-cdef class Matched(Timed):
+cdef class TransactionEntry(TimerOwner):
     cdef readonly str method
     cdef readonly bytes key
-    cdef Py_hash_t mark
-    cdef Matched beside
+    cdef Py_hash_t key_hash
+    cdef TransactionEntry next_in_bucket
 
 @cython.final
-cdef class Matching:
-    cdef list places
+cdef class TransactionTable:
+    cdef list buckets
     cdef Py_hash_t mask
     cdef readonly Py_ssize_t count
-    cdef bint signed
-    cpdef Py_hash_t mark_of(self, bytes key) except? -1
-    cpdef expect(self, bytes key)
-    @cython.locals(mark=Py_hash_t, one=Matched)
-    cpdef Matched find(self, str method, bytes key)
+    cdef bint has_own_branches
+    cpdef Py_hash_t hash_key(self, bytes key) except? -1
+    cpdef prefetch(self, bytes key)
+    @cython.locals(mark=Py_hash_t, one=TransactionEntry)
+    cpdef TransactionEntry find(self, str method, bytes key)
     @cython.locals(mark=Py_hash_t)
-    cpdef enter(self, str method, bytes key, Matched one)
-    @cython.locals(at=Py_hash_t, other=Matched)
-    cpdef leave(self, Matched one)
-    @cython.locals(one=Matched, found=list)
-    cpdef list everything(self)
-    @cython.locals(one=Matched)
-    cpdef list of(self, str method)
+    cpdef add(self, str method, bytes key, TransactionEntry one)
+    @cython.locals(at=Py_hash_t, other=TransactionEntry)
+    cpdef remove(self, TransactionEntry one)
+    @cython.locals(one=TransactionEntry, found=list)
+    cpdef list all_entries(self)
+    @cython.locals(one=TransactionEntry)
+    cpdef list with_method(self, str method)
 
 cpdef bytes server_key(Message request)
-cpdef bint has_cookie(bytes branch) except -1
+cpdef bint has_magic_cookie(bytes branch) except -1
 cdef bytes _server_key(Message request)

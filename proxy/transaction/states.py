@@ -18,7 +18,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 
-class State(IntEnum):
+class TransactionState(IntEnum):
     """The states of a SIP transaction. Each state machine uses a subset."""
 
     CALLING = 0
@@ -47,7 +47,7 @@ class Stimulus(IntEnum):
     LINGER = 11  # timer D, I, J, K, L or M: the wait for late messages is over
 
 
-class Action(IntEnum):
+class TransactionAction(IntEnum):
     """An action that the transaction layer performs on a state transition."""
 
     SEND_RESPONSE = 0  # send and store the transaction user's response
@@ -64,7 +64,7 @@ class Action(IntEnum):
     START_LINGER_T4 = 11  # I, K: T4
 
 
-class Found(IntEnum):
+class MatchResult(IntEnum):
     """The result of matching a received message to a transaction."""
 
     ABSORBED = 0  # handled by a transaction, or a retransmission
@@ -74,8 +74,8 @@ class Found(IntEnum):
     SPARE_RESPONSE = 4  # for a non-INVITE request that already has a final response
 
 
-class Tally(IntEnum):
-    """The statistics of the transaction layer, as indexes into `TransactionLayer.tallies`."""
+class TransactionStat(IntEnum):
+    """The statistics of the transaction layer, as indexes into `TransactionLayer.get_stats`."""
 
     ENDED = 0  # + class (2 to 6) of the final response that a server transaction sent
     RESENT_T1 = 7  # request retransmitted after T1; the next two columns: 2*T1 and 4*T1
@@ -84,7 +84,7 @@ class Tally(IntEnum):
     UNANSWERED = 12  # client transaction ended by timer B or F
 
 
-class Machine(IntEnum):
+class TransactionMachine(IntEnum):
     """The four kinds of transaction state machine in RFC 3261 §17."""
 
     CLIENT_INVITE = 0
@@ -93,13 +93,13 @@ class Machine(IntEnum):
     SERVER_NON_INVITE = 3
 
 
-Row = dict[Stimulus, tuple[State, tuple[Action, ...]] | None]
+TransitionRow = dict[Stimulus, tuple[TransactionState, tuple[TransactionAction, ...]] | None]
 IGNORE = None
 
-_S, _T, _A = State, Stimulus, Action
+_S, _T, _A = TransactionState, Stimulus, TransactionAction
 
 # RFC 3261 figure 5, RFC 6026 §7.2 (ACCEPTED, timer M)
-CLIENT_INVITE: dict[State, Row] = {
+CLIENT_INVITE: dict[TransactionState, TransitionRow] = {
     _S.CALLING: {
         _T.RETRANSMIT: (_S.CALLING, (_A.SEND_REQUEST, _A.START_RETRANSMIT)),
         _T.TIMEOUT: (_S.TERMINATED, (_A.REPORT_TIMEOUT,)),
@@ -139,7 +139,7 @@ CLIENT_INVITE: dict[State, Row] = {
 }
 
 # RFC 3261 figure 6
-CLIENT_NON_INVITE: dict[State, Row] = {
+CLIENT_NON_INVITE: dict[TransactionState, TransitionRow] = {
     _S.TRYING: {
         _T.RETRANSMIT: (_S.TRYING, (_A.SEND_REQUEST, _A.START_RETRANSMIT)),
         _T.TIMEOUT: (_S.TERMINATED, (_A.REPORT_TIMEOUT,)),
@@ -170,7 +170,7 @@ CLIENT_NON_INVITE: dict[State, Row] = {
 }
 
 # RFC 3261 figure 7, RFC 6026 §7.1 (ACCEPTED, timer L; a transport error does not change the state)
-SERVER_INVITE: dict[State, Row] = {
+SERVER_INVITE: dict[TransactionState, TransitionRow] = {
     _S.PROCEEDING: {
         _T.REQUEST: (_S.PROCEEDING, (_A.RESEND_RESPONSE,)),
         _T.ACK: IGNORE,
@@ -221,7 +221,7 @@ SERVER_INVITE: dict[State, Row] = {
 }
 
 # RFC 3261 figure 8
-SERVER_NON_INVITE: dict[State, Row] = {
+SERVER_NON_INVITE: dict[TransactionState, TransitionRow] = {
     _S.TRYING: {
         _T.REQUEST: IGNORE,
         _T.ACK: IGNORE,
@@ -257,35 +257,37 @@ SERVER_NON_INVITE: dict[State, Row] = {
     },
 }
 
-TABLES: dict[Machine, dict[State, Row]] = {
-    Machine.CLIENT_INVITE: CLIENT_INVITE,
-    Machine.CLIENT_NON_INVITE: CLIENT_NON_INVITE,
-    Machine.SERVER_INVITE: SERVER_INVITE,
-    Machine.SERVER_NON_INVITE: SERVER_NON_INVITE,
+TRANSITION_TABLES: dict[TransactionMachine, dict[TransactionState, TransitionRow]] = {
+    TransactionMachine.CLIENT_INVITE: CLIENT_INVITE,
+    TransactionMachine.CLIENT_NON_INVITE: CLIENT_NON_INVITE,
+    TransactionMachine.SERVER_INVITE: SERVER_INVITE,
+    TransactionMachine.SERVER_NON_INVITE: SERVER_NON_INVITE,
 }
 # The initial state and actions. A server transaction waits for its user's response.
-FIRST: dict[Machine, tuple[State, tuple[Action, ...]]] = {
-    Machine.CLIENT_INVITE: (
+INITIAL_TRANSITIONS: dict[
+    TransactionMachine, tuple[TransactionState, tuple[TransactionAction, ...]]
+] = {
+    TransactionMachine.CLIENT_INVITE: (
         _S.CALLING,
         (_A.SEND_REQUEST, _A.START_RETRANSMIT, _A.START_TIMEOUT),
     ),
-    Machine.CLIENT_NON_INVITE: (
+    TransactionMachine.CLIENT_NON_INVITE: (
         _S.TRYING,
         (_A.SEND_REQUEST, _A.START_RETRANSMIT, _A.START_TIMEOUT),
     ),
-    Machine.SERVER_INVITE: (_S.PROCEEDING, ()),
-    Machine.SERVER_NON_INVITE: (_S.TRYING, ()),
+    TransactionMachine.SERVER_INVITE: (_S.PROCEEDING, ()),
+    TransactionMachine.SERVER_NON_INVITE: (_S.TRYING, ()),
 }
-STIMULI: dict[Machine, tuple[Stimulus, ...]] = {
-    machine: tuple(next(iter(table.values()))) for machine, table in TABLES.items()
+STIMULI: dict[TransactionMachine, tuple[Stimulus, ...]] = {
+    machine: tuple(next(iter(table.values()))) for machine, table in TRANSITION_TABLES.items()
 }
 
 
-def flatten(machine: Machine) -> tuple[tuple[int, tuple[int, ...]] | None, ...]:
+def flatten_table(machine: TransactionMachine) -> tuple[tuple[int, tuple[int, ...]] | None, ...]:
     """Flatten a state machine's table, indexed by state * len(Stimulus) + stimulus."""
-    table = TABLES[machine]
+    table = TRANSITION_TABLES[machine]
     flat: list[tuple[int, tuple[int, ...]] | None] = []
-    for state in State:
+    for state in TransactionState:
         row = table.get(state, {})
         for stimulus in Stimulus:
             entry = row.get(stimulus)

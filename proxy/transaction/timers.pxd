@@ -2,30 +2,30 @@ cimport cython
 
 cdef double NEVER
 
-cdef class Timed:
-    cpdef fire(self, int timer, double now)
+cdef class TimerOwner:
+    cpdef on_timer(self, int timer, double now)
 
 @cython.final
-cdef class Queue:
+cdef class TimerQueue:
     cdef object entries
     cdef double deadline
-    cdef list latest
+    cdef list newest_entry
     cdef Py_ssize_t fired
-    cdef int start(self, double deadline, Timed owner, int timer) except -1
+    cdef int start(self, double deadline, TimerOwner owner, int timer) except -1
     @cython.locals(entry=tuple)
     cdef double next_deadline(self) except *
-    @cython.locals(fired=int, waiting=list, at=Py_ssize_t, owner=Timed)
+    @cython.locals(fired=int, waiting=list, at=Py_ssize_t, owner=TimerOwner)
     cdef int fire_due(self, double now) except -1
 
 @cython.final
 cdef class Timers:
     cdef dict _queues
     cdef list _all
-    @cython.locals(queue=Queue)
-    cpdef start(self, double now, double duration, Timed owner, int timer)
-    @cython.locals(queue=Queue)
-    cpdef Queue queue(self, double duration)
-    @cython.locals(queue=Queue, earliest=double)
+    @cython.locals(queue=TimerQueue)
+    cpdef start(self, double now, double duration, TimerOwner owner, int timer)
+    @cython.locals(queue=TimerQueue)
+    cpdef TimerQueue queue_for(self, double duration)
+    @cython.locals(queue=TimerQueue, earliest=double)
     cpdef object next_deadline(self)
-    @cython.locals(queue=Queue, fired=int)
+    @cython.locals(queue=TimerQueue, fired=int)
     cpdef int fire_due(self, double now) except -1

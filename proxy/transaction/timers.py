@@ -23,14 +23,14 @@ class TimerConfig:
     timer_c: float = 181.0  # §16.6 step 11: more than 3 minutes
 
 
-class Timed:
+class TimerOwner:
     """Base class of objects that receive timer callbacks."""
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Handle the expiry of the timer with ID `timer`."""
 
 
-class Queue:
+class TimerQueue:
     """A FIFO queue of the timers that have the same duration.
 
     Timers started in the same loop iteration share one deadline and one entry.
@@ -40,17 +40,17 @@ class Queue:
         # (deadline, [owner, timer, owner, timer, ...])
         self.entries: deque[tuple[float, list[Any]]] = deque()
         self.deadline = NEVER  # deadline of the newest entry
-        self.latest: list[Any] = []
+        self.newest_entry: list[Any] = []
         self.fired = 0  # list items of the first entry already processed
 
-    def start(self, deadline: float, owner: Timed, timer: int) -> None:
-        """Schedule `owner.fire(timer, now)` for `deadline`."""
+    def start(self, deadline: float, owner: TimerOwner, timer: int) -> None:
+        """Schedule `owner.on_timer(timer, now)` for `deadline`."""
         if deadline != self.deadline:
             self.deadline = deadline
-            self.latest = []
-            self.entries.append((deadline, self.latest))
-        self.latest.append(owner)
-        self.latest.append(timer)
+            self.newest_entry = []
+            self.entries.append((deadline, self.newest_entry))
+        self.newest_entry.append(owner)
+        self.newest_entry.append(timer)
 
     def next_deadline(self) -> float:
         """Return the earliest deadline in the queue, or NEVER if it is empty."""
@@ -65,13 +65,13 @@ class Queue:
                 at = self.fired
                 self.fired = at + 2
                 owner = waiting[at]
-                owner.fire(waiting[at + 1], now)
+                owner.on_timer(waiting[at + 1], now)
                 fired += 1
             self.entries.popleft()
             self.fired = 0
             if not self.entries:
                 self.deadline = NEVER
-                self.latest = []  # drop the references to the timers' owners
+                self.newest_entry = []  # drop the references to the timers' owners
         return fired
 
     def __len__(self) -> int:
@@ -82,18 +82,18 @@ class Timers:
     """The timer queues of one process, on a monotonic clock that the caller supplies."""
 
     def __init__(self) -> None:
-        self._queues: dict[float, Queue] = {}
-        self._all: list[Queue] = []
+        self._queues: dict[float, TimerQueue] = {}
+        self._all: list[TimerQueue] = []
 
-    def start(self, now: float, duration: float, owner: Timed, timer: int) -> None:
-        """Call `owner.fire(timer, …)` once `duration` seconds have passed."""
-        self.queue(duration).start(now + duration, owner, timer)
+    def start(self, now: float, duration: float, owner: TimerOwner, timer: int) -> None:
+        """Call `owner.on_timer(timer, …)` once `duration` seconds have passed."""
+        self.queue_for(duration).start(now + duration, owner, timer)
 
-    def queue(self, duration: float) -> Queue:
+    def queue_for(self, duration: float) -> TimerQueue:
         """Return the queue for timers of this duration, creating it if needed."""
         queue = self._queues.get(duration)
         if queue is None:
-            queue = self._queues[duration] = Queue()
+            queue = self._queues[duration] = TimerQueue()
             self._all.append(queue)
         return queue
 

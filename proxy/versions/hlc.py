@@ -22,35 +22,35 @@ class HybridClock:
         if max_lead_ms < 0:
             raise ValueError("a peer's clock lead cannot be negative")
         self.max_lead_ms = max_lead_ms
-        self.last = 0
+        self.last_version = 0
 
     def tick(self, now_ms: int, floor: int = 0) -> int:
         """Return a new version that is higher than `floor` and all issued or observed so far."""
         wall = (now_ms & MILLISECONDS_MASK) << COUNTER_BITS
-        last = self.last if self.last > floor else floor
+        last = self.last_version if self.last_version > floor else floor
         if wall > last:
-            self.last = wall
+            self.last_version = wall
         elif last == LAST_VERSION:
             raise ClockExhausted("the hybrid clock has reached its last version")
         else:
             # A counter overflow carries into the milliseconds, so the version still increases.
-            self.last = last + 1
-        return self.last
+            self.last_version = last + 1
+        return self.last_version
 
     def observe(self, version: int, now_ms: int) -> bool:
         """Advance the clock to a peer's version; return False if it is too far in the future."""
         if (version >> COUNTER_BITS) > (now_ms & MILLISECONDS_MASK) + self.max_lead_ms:
             return False
-        if version > self.last:
-            self.last = version
+        if version > self.last_version:
+            self.last_version = version
         return True
 
 
-def milliseconds(version: int) -> int:
+def version_milliseconds(version: int) -> int:
     """Return the wall clock part of a version, in milliseconds."""
     return version >> COUNTER_BITS
 
 
-def counter(version: int) -> int:
+def version_counter(version: int) -> int:
     """Return the logical counter part of a version."""
     return version & COUNTER_MASK

@@ -2,17 +2,17 @@ cimport cython
 
 
 cdef class RecordCodec:
-    cdef public unsigned long long live, dead
-    cdef public bint mixed
+    cdef public unsigned long long live_fingerprint, dead_fingerprint
+    cdef public bint was_combined
 
-    cpdef bint names(self, bytes key) except -1
-    cpdef bint sound(self, bytes body) except -1
-    cpdef unsigned long long newest(self, bytes body) except? 0
-    cpdef int look(self, bytes body) except -1
-    cpdef tuple stamps(self, bytes body)
-    cpdef unsigned long long rest(self, bytes body) except? 0
-    cpdef bytes brief(self, bytes body, unsigned long long rest)
-    cpdef bytes restored(self, bytes body, bytes ours)
+    cpdef bint is_valid_key(self, bytes key) except -1
+    cpdef bint is_valid_body(self, bytes body) except -1
+    cpdef unsigned long long highest_version(self, bytes body) except? 0
+    cpdef int compute_fingerprints(self, bytes body) except -1
+    cpdef tuple fingerprints(self, bytes body)
+    cpdef unsigned long long static_hash(self, bytes body) except? 0
+    cpdef bytes to_delta(self, bytes body, unsigned long long rest)
+    cpdef bytes expand_delta(self, bytes body, bytes ours)
     cpdef bytes merge(self, bytes ours, bytes theirs)
     cpdef bytes prune(self, bytes body, unsigned int me, unsigned long long now_s,
                       unsigned long long grace_s, unsigned long long before)
@@ -20,4 +20,4 @@ cdef class RecordCodec:
 
 @cython.locals(whole=bytes, merged=bytes, me="unsigned int", now_s="unsigned long long",
                grace_s="unsigned long long", before="unsigned long long")
-cpdef bytes joined(RecordCodec form, bytes ours, bytes theirs, object horizon)
+cpdef bytes merge_peer_record(RecordCodec codec, bytes ours, bytes theirs, object horizon)

@@ -2,53 +2,54 @@
 
 from __future__ import annotations
 
-from proxy.errors import RestMissing
+from proxy.errors import DeltaBaseMissing
 
 
 class RecordCodec:
     """Base class for the per-table record operations that replication needs."""
 
     def __init__(self) -> None:
-        self.live = 0  # results of `RecordCodec.look`
-        self.dead = 0
-        self.mixed = False  # the last result of `joined` has parts of both records
+        self.live_fingerprint = 0  # results of `RecordCodec.compute_fingerprints`
+        self.dead_fingerprint = 0
+        # the last result of `merge_peer_record` has parts of both records
+        self.was_combined = False
 
-    def names(self, key: bytes) -> bool:
+    def is_valid_key(self, key: bytes) -> bool:
         """Return True if `key` is a valid record key. Called for every record from a peer."""
         return len(key) > 0
 
-    def sound(self, body: bytes) -> bool:
+    def is_valid_body(self, body: bytes) -> bool:
         """Return True if `body` is a valid record. Called first for every record from a peer."""
         raise NotImplementedError
 
-    def newest(self, body: bytes) -> int:
+    def highest_version(self, body: bytes) -> int:
         """Return the highest version in a record."""
         raise NotImplementedError
 
-    def look(self, body: bytes) -> int:
+    def compute_fingerprints(self, body: bytes) -> int:
         """Compute the 64-bit fingerprint sums of a record's live parts and of its tombstones.
 
-        The results are stored in `RecordCodec.live` and `RecordCodec.dead`.
+        The results are stored in `RecordCodec.live_fingerprint` and `RecordCodec.dead_fingerprint`.
         """
         raise NotImplementedError
 
-    def stamps(self, body: bytes) -> tuple[int, int]:
+    def fingerprints(self, body: bytes) -> tuple[int, int]:
         """Return the fingerprint sums of a record's live parts and tombstones; 0 if it has none."""
-        self.look(body)
-        return self.live, self.dead
+        self.compute_fingerprints(body)
+        return self.live_fingerprint, self.dead_fingerprint
 
-    def rest(self, body: bytes) -> int:
+    def static_hash(self, body: bytes) -> int:
         """Return the hash of a record's static part, or 0 if the record is always sent in full.
 
         The static part is the data that most changes leave untouched.
         """
         return 0
 
-    def brief(self, body: bytes, rest: int) -> bytes:
+    def to_delta(self, body: bytes, rest: int) -> bytes:
         """Return the delta record: `body` without its static part, for peers that have it."""
         return body
 
-    def restored(self, body: bytes, ours: bytes | None) -> bytes | None:
+    def expand_delta(self, body: bytes, ours: bytes | None) -> bytes | None:
         """Expand a delta record with the static part of `ours`; return None if that differs.
 
         A full record is returned unchanged.
@@ -64,23 +65,23 @@ class RecordCodec:
         raise NotImplementedError
 
 
-def joined(
-    form: RecordCodec, ours: bytes | None, theirs: bytes, horizon: tuple[int, int, int, int]
+def merge_peer_record(
+    codec: RecordCodec, ours: bytes | None, theirs: bytes, horizon: tuple[int, int, int, int]
 ) -> bytes | None:
     """Merge a peer's record into the local one; return the result, or None if unchanged.
 
-    An expired record is not added, but it still replaces an older one. Raise `RestMissing` for a
-    delta record whose static part is not available.
+    An expired record is not added, but it still replaces an older one. Raise `DeltaBaseMissing` for
+    a delta record whose static part is not available.
     """
-    whole = form.restored(theirs, ours)
+    whole = codec.expand_delta(theirs, ours)
     if whole is None:
-        raise RestMissing("a peer sent a partial update of a record that is missing here")
-    form.mixed = False
+        raise DeltaBaseMissing("a peer sent a partial update of a record that is missing here")
+    codec.was_combined = False
     if ours is None:
         me, now_s, grace_s, before = horizon
-        return form.prune(whole, me, now_s, grace_s, before)
-    merged = form.merge(ours, whole)
+        return codec.prune(whole, me, now_s, grace_s, before)
+    merged = codec.merge(ours, whole)
     if merged is ours:
         return None
-    form.mixed = merged is not whole
+    codec.was_combined = merged is not whole
     return merged

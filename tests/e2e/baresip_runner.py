@@ -138,7 +138,8 @@ class Baresip:
             )
         )
         (directory / "accounts").write_text(
-            f"<sip:{user}@{self.domain};transport={transport}>;auth_pass={password}{route};regint={expires}"
+            f"<sip:{user}@{self.domain};transport={transport}>;auth_pass={password}"
+            f"{route};regint={expires}"
             f";answermode={answer};audio_codecs=PCMU/8000/1{more}\n"
         )
         (directory / "contacts").write_text("")
@@ -228,7 +229,7 @@ class Baresip:
         assert found, f"{self.user} recorded nothing:\n{self.output}"
         return found[-1]
 
-    def heard(self, hertz: float, since: tuple[Path, int] | None = None) -> bool:
+    def has_received_tone(self, hertz: float, since: tuple[Path, int] | None = None) -> bool:
         """Return True if the newest recording contains at least half a second of this tone.
 
         `since` is a file and its earlier length; audio before that point is ignored.
@@ -264,22 +265,22 @@ class Baresip:
                 self.process.wait()
 
 
-def talk_by_voice(caller: Baresip, callee: Baresip) -> None:
+def call_and_check_audio(caller: Baresip, callee: Baresip) -> None:
     """Make a call, check two-way audio directly between the phones, and hang up."""
     caller.command("dial", f"sip:{callee.user}@{callee.domain}")
     callee.wait_event("CALL_INCOMING")
     callee.command("accept")
     caller.wait_event("CALL_ESTABLISHED")
     callee.wait_event("CALL_ESTABLISHED")
-    assert wait_until(lambda: callee.heard(caller.tone), 20, 0.1), callee.output
-    assert wait_until(lambda: caller.heard(callee.tone), 20, 0.1), caller.output
+    assert wait_until(lambda: callee.has_received_tone(caller.tone), 20, 0.1), callee.output
+    assert wait_until(lambda: caller.has_received_tone(callee.tone), 20, 0.1), caller.output
     assert callee.media_source() in caller.rtp_ports
     assert caller.media_source() in callee.rtp_ports
     caller.command("hangup")
     callee.wait_event("CALL_CLOSED")
 
 
-def called_from_outside(start: Callable[..., Baresip], callee: Baresip) -> Baresip:
+def start_external_call(start: Callable[..., Baresip], callee: Baresip) -> Baresip:
     """Start an unregistered caller, connect it to an auto-answering phone, and return it."""
     caller = start("49301234567", tone=440.0, expires=0)
     caller.command("dial", f"sip:{callee.user}@{callee.domain}")

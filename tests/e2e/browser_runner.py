@@ -33,7 +33,7 @@ PAGE = b'<!doctype html><title>phone</title><script type="module" src="/phone.js
 PATIENCE_S = 40.0
 
 
-def is_there() -> bool:
+def is_browser_available() -> bool:
     """Return True if Chromium and npm are installed."""
     return bool(shutil.which("chromium") and shutil.which("npm"))
 
@@ -57,8 +57,8 @@ class Browser:
     """A browser page with one JsSIP phone."""
 
     def __init__(self, folder: Path, user: str, socket: str) -> None:
-        self.orders: queue.Queue[str] = queue.Queue()
-        self.said: queue.Queue[str] = queue.Queue()
+        self.commands: queue.Queue[str] = queue.Queue()
+        self.events: queue.Queue[str] = queue.Queue()
         self.script = bundle()
         self.pages = ThreadingHTTPServer(("127.0.0.1", 0), self.handler())
         threading.Thread(target=self.pages.serve_forever, daemon=True).start()
@@ -82,14 +82,14 @@ class Browser:
                     self.answer(browser.script, "text/javascript")
                 elif self.path == "/order":
                     with contextlib.suppress(queue.Empty):
-                        self.answer(browser.orders.get(timeout=1).encode())
+                        self.answer(browser.commands.get(timeout=1).encode())
                         return
                     self.answer(b"")
                 else:
                     self.answer(PAGE, "text/html")
 
             def do_POST(self) -> None:
-                browser.said.put(self.rfile.read(int(self.headers["Content-Length"])).decode())
+                browser.events.put(self.rfile.read(int(self.headers["Content-Length"])).decode())
                 self.answer(b"")
 
             def answer(self, body: bytes, kind: str = "text/plain") -> None:
@@ -105,7 +105,7 @@ class Browser:
 
     def expect(self, what: str) -> None:
         """Assert that the page's next event is `what`."""
-        said = self.said.get(timeout=PATIENCE_S)
+        said = self.events.get(timeout=PATIENCE_S)
         assert said == what, said
 
     def stop(self) -> None:

@@ -22,7 +22,7 @@ from tests.e2e.baresip_runner import Baresip
 from tests.e2e.sipp_runner import Sipp
 
 HERE = Path(__file__).resolve().parent
-STAND_IN = os.environ.get("SIPHERD_E2E_SERVER") == "kamailio"
+USE_KAMAILIO = os.environ.get("SIPHERD_E2E_SERVER") == "kamailio"
 COMPLAINTS = ("Traceback", "CRITICAL", "Segmentation", "core dumped", "AssertionError")
 
 
@@ -31,7 +31,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if HERE in item.path.parents:
             item.add_marker("compiled")
-            if STAND_IN and item.get_closest_marker("ours"):
+            if USE_KAMAILIO and item.get_closest_marker("ours"):
                 item.add_marker(pytest.mark.skip(reason="needs sipherd's own commands"))
 
 
@@ -63,7 +63,7 @@ def network() -> str:
 
 def run_server(directory: Path, **options: object) -> Iterator[Server]:
     """Start a server, yield it, then stop it with SIGTERM and check its exit and log."""
-    kind = Kamailio if STAND_IN else Sipherd
+    kind = Kamailio if USE_KAMAILIO else Sipherd
     server = kind(directory, ipv6=True, **options)  # type: ignore[arg-type]
     if isinstance(server, Kamailio):
         server.defines = ("STRIP_ROUTE",)

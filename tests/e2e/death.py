@@ -10,16 +10,16 @@ from loadtests.phones.party import PATIENCE_S, Party
 from loadtests.phones.wire import Packet
 
 
-class Death:
+class WorkerCrash:
     """Kills all workers when a party receives a request such as "INVITE" or "NOTIFY 200 OK"."""
 
     def __init__(self, server: Sipherd, party: Party, moment: str, what: str) -> None:
         self.server = server
         self.method, _, self.text = what.partition(" ")
         self.killed: list[int] = []
-        setattr(party, moment, self.take)
+        setattr(party, moment, self.on_request)
 
-    def take(self, got: Packet) -> None:
+    def on_request(self, got: Packet) -> None:
         """Kill the workers at the first matching request."""
         if got.method == self.method and self.text in got.body and not self.killed:
             self.killed.extend(self.server.workers_alive())

@@ -40,8 +40,8 @@ class Viewer:
         self._numbers = itertools.count(1)
         self._held = b""
         self._session: dict[str, Any] = {}
-        target = self.tell("Target.createTarget", url="about:blank")["targetId"]
-        attached = self.tell("Target.attachToTarget", targetId=target, flatten=True)
+        target = self.send_command("Target.createTarget", url="about:blank")["targetId"]
+        attached = self.send_command("Target.attachToTarget", targetId=target, flatten=True)
         self._session = {"sessionId": attached["sessionId"]}
 
     def __enter__(self) -> Self:
@@ -53,7 +53,7 @@ class Viewer:
         os.close(self._write)
         os.close(self._read)
 
-    def tell(self, method: str, **params: Any) -> dict[str, Any]:
+    def send_command(self, method: str, **params: Any) -> dict[str, Any]:
         """Send a DevTools protocol command and return its result."""
         number = next(self._numbers)
         command = {"id": number, "method": method, "params": params, **self._session}
@@ -70,37 +70,39 @@ class Viewer:
                 result: dict[str, Any] = answer["result"]
                 return result
 
-    def ask(self, expression: str) -> Any:
+    def evaluate(self, expression: str) -> Any:
         """Evaluate a JavaScript expression and return its value."""
         given = {"expression": expression, "returnByValue": True, "awaitPromise": True}
-        return self.tell("Runtime.evaluate", **given)["result"].get("value")
+        return self.send_command("Runtime.evaluate", **given)["result"].get("value")
 
-    def see(self, text: str) -> None:
+    def wait_for_text(self, text: str) -> None:
         """Wait until the page shows `text`."""
         shown = f"(document.body?.innerText ?? '').includes({json.dumps(text)})"
-        wait_for(lambda: self.ask(shown), PATIENCE_S)
+        wait_for(lambda: self.evaluate(shown), PATIENCE_S)
 
     def open(self, url: str) -> None:
         """Navigate to a URL and wait until it has loaded."""
-        self.tell("Page.navigate", url=url)
-        wait_for(lambda: self.ask(f"document.readyState == 'complete' && location.href == '{url}'"))
+        self.send_command("Page.navigate", url=url)
+        wait_for(
+            lambda: self.evaluate(f"document.readyState == 'complete' && location.href == '{url}'")
+        )
 
     def type(self, text: str) -> None:
         """Type text into the focused element and press Enter."""
-        self.tell("Input.insertText", text=text)
+        self.send_command("Input.insertText", text=text)
         self.press("Enter", 13, "\r")
 
     def press(self, key: str, code: int, text: str = "") -> None:
         """Press and release one key."""
         what = {"key": key, "windowsVirtualKeyCode": code, "text": text}
-        self.tell("Input.dispatchKeyEvent", type="keyDown", **what)
-        self.tell("Input.dispatchKeyEvent", type="keyUp", **what)
+        self.send_command("Input.dispatchKeyEvent", type="keyDown", **what)
+        self.send_command("Input.dispatchKeyEvent", type="keyUp", **what)
 
-    def look(self, width: int, height: int, scheme: str = "light") -> bytes:
+    def screenshot(self, width: int, height: int, scheme: str = "light") -> bytes:
         """Return a PNG screenshot at this size, asserting that there is no horizontal scrolling."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
-        self.tell("Emulation.setDeviceMetricsOverride", **size)
+        self.send_command("Emulation.setDeviceMetricsOverride", **size)
         features = [{"name": "prefers-color-scheme", "value": scheme}]
-        self.tell("Emulation.setEmulatedMedia", features=features)
-        assert self.ask("document.documentElement.scrollWidth") <= width
-        return base64.b64decode(self.tell("Page.captureScreenshot", format="png")["data"])
+        self.send_command("Emulation.setEmulatedMedia", features=features)
+        assert self.evaluate("document.documentElement.scrollWidth") <= width
+        return base64.b64decode(self.send_command("Page.captureScreenshot", format="png")["data"])

@@ -32,6 +32,6 @@ class App(StreamPhone):
             early.append(data)
         raise AssertionError(f"{self.user} has not been registered")
 
-    def called(self) -> Packet:
+    def expect_invite(self) -> Packet:
         """Expect the INVITE, skipping a second 200 to a retransmitted REGISTER."""
         return self.expect(method="INVITE", skip=(100, 200))

@@ -10,7 +10,7 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import Message, Ping, Request, TextMessage
 
 from loadtests.phones.phone import Phone
-from loadtests.phones.streaming import trusting
+from loadtests.phones.streaming import insecure_tls_context
 from proxy.streams.framing import Framer
 
 
@@ -31,7 +31,7 @@ class StreamPhone(Phone):
         """Open or reopen the connection."""
         self.sock = socket.create_connection(self.server, timeout=20)
         if self.transport in ("TLS", "WSS"):
-            self.sock = trusting().wrap_socket(self.sock)
+            self.sock = insecure_tls_context().wrap_socket(self.sock)
         self.ws = WSConnection(ConnectionType.CLIENT) if self.transport in ("WS", "WSS") else None
         if self.ws:
             asked = Request(host="sip.test", target="/", subprotocols=["sip"])

@@ -13,9 +13,9 @@ import pytest
 from loadtests.machine import processes
 from loadtests.nodes.servers import DOMAIN, Server, Sipherd, wait_until
 from loadtests.reliability.guessing import Guesser
-from tests.e2e.baresip_runner import Baresip, talk_by_voice
+from tests.e2e.baresip_runner import Baresip, call_and_check_audio
 from tests.e2e.sipp_runner import Sipp
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
 pytestmark = pytest.mark.ours
@@ -34,7 +34,7 @@ SETTINGS = (
 def add_users(server: Sipherd) -> None:
     """Create the server's subscriber database with the test users."""
     url = f"sqlite:///{server.config_path.parent}/users.db"
-    create(url)
+    create_tables(url)
     for user in USERS:
         add_user(url, user, DOMAIN, DOMAIN, PASSWORD)
 
@@ -89,7 +89,7 @@ def test_authenticated_softphones_complete_a_call(
     alice.wait_registered()
     bob.wait_registered()
     before = sipherd.statistics("sipherd:")["sipherd:auth_accepted"]
-    talk_by_voice(alice, bob)
+    call_and_check_audio(alice, bob)
     assert sipherd.statistics("sipherd:")["sipherd:auth_accepted"] > before
 
 
@@ -119,7 +119,7 @@ def test_replayed_credentials_are_rejected_by_every_worker(sipherd: Sipherd, gue
     """The credentials are replayed with other Call-IDs, which other workers own."""
     alice = guesser("alice")
     assert alice.guess(PASSWORD, 0) == 200
-    replays = [guesser("alice").present(alice.last_line) for _ in range(12)]
+    replays = [guesser("alice").send_credentials(alice.last_line) for _ in range(12)]
     assert replays == [401] * 12
     assert sipherd.statistics("sipherd:")["sipherd:auth_replays"] >= 12
 
@@ -129,7 +129,7 @@ def test_hung_database_serves_cached_users_and_gives_others_503(
 ) -> None:
     known, stranger = guesser("alice"), guesser("carol")
     assert known.guess(PASSWORD, 0) == 200
-    stranger.present()
+    stranger.send_credentials()
     (storage,) = [
         pid for pid in processes.children(sipherd.pid) if "storage" in processes.title(pid)
     ]

@@ -11,8 +11,8 @@ from loadtests.phones.party import Party
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog
 from tests.e2e.conftest import run_server
-from tests.e2e.death import Death
-from tests.e2e.test_transfers import expect_rest
+from tests.e2e.death import WorkerCrash
+from tests.e2e.test_transfers import expect_bridged
 
 pytestmark = pytest.mark.ours
 
@@ -67,10 +67,10 @@ def test_leg_can_be_bridged_repeatedly(sipherd, talking):
     carl.expect("ACK")
     ann.expect("INVITE", "m=audio")
     bob.expect("BYE")
-    assert not bob.asked("NOTIFY")
-    ann.reach(ours, carl)
+    assert not bob.received_requests("NOTIFY")
+    ann.wait_until_bridged(ours, carl)
 
-    expect_rest(sipherd, carl)
+    expect_bridged(sipherd, carl)
     shown = session(sipherd, carl)
     first, second = shown["BRIDGE_ENTITIES"]
     assert (shown["state"], first["type"], second["type"]) == (4, 0, 1)
@@ -81,20 +81,20 @@ def test_leg_can_be_bridged_repeatedly(sipherd, talking):
     bridge(sipherd, shown["key"], f"sip:{dora.user}@example.com", flag=1)
     dora.expect("ACK", "m=audio")
     ann.expect("BYE")
-    dora.reach(dora.taken(), carl)
+    dora.wait_until_bridged(dora.incoming_dialog(), carl)
 
     end(sipherd, session(sipherd, carl)["key"])
     dora.expect("BYE")
     carl.expect("BYE")
-    dora.reach(theirs, emil)  # Dora's other call continues
+    dora.wait_until_bridged(theirs, emil)  # Dora's other call continues
 
 
 def test_original_call_continues_if_bridge_target_fails(sipherd, talking):
     (ann, bob, _), ours = talking("-alone")
     bridge(sipherd, ours.call_id, "sip:nobody@example.com")
     assert wait_until(lambda: not sipherd.ctl("b2b_list")["Tuples"], 10.0)
-    ann.reach(ours, bob)
-    assert not ann.asked("BYE") + bob.asked("BYE")
+    ann.wait_until_bridged(ours, bob)
+    assert not ann.received_requests("BYE") + bob.received_requests("BYE")
 
 
 def test_ringing_bridge_target_is_cancelled_when_call_ends(sipherd, talking):
@@ -148,16 +148,16 @@ STARTS = [
 def test_trigger_scenario_connects_two_parties(sipherd, phones, who, moment, what):
     """The parties are connected even if all workers are killed at any one step."""
     ann, _, carl = phones(f"-start-{STARTS.index((who, moment, what))}")
-    death = Death(sipherd, ann if who == "ann" else carl, moment, what) if moment else None
+    death = WorkerCrash(sipherd, ann if who == "ann" else carl, moment, what) if moment else None
     connect(sipherd, ann, carl)
     called = carl.expect("INVITE", "m=audio")  # with Ann's SDP
     assert called.get("From").startswith(f'"Ann" <sip:{ann.user}@example.com>')
     carl.expect("ACK")
     if death is not None:
         death.wait()
-    ann.reach(ann.taken(), carl)
-    carl.hang_up(carl.taken(), ann)
-    assert [len(each.asked("INVITE")) for each in (ann, carl)] == [2, 1]
+    ann.wait_until_bridged(ann.incoming_dialog(), carl)
+    carl.hang_up(carl.incoming_dialog(), ann)
+    assert [len(each.received_requests("INVITE")) for each in (ann, carl)] == [2, 1]
 
 
 def test_first_party_gets_bye_if_second_party_fails(sipherd, phones):
@@ -184,14 +184,14 @@ def test_bridging_survives_worker_crash_at_each_step(sipherd, talking, who, mome
     """All workers are killed at the given step."""
     parties, ours = talking(f"-{STEPS.index((who, moment, what))}")
     ann, bob, carl = parties
-    death = Death(sipherd, parties[["ann", "bob", "c"].index(who)], moment, what)
+    death = WorkerCrash(sipherd, parties[["ann", "bob", "c"].index(who)], moment, what)
     bridge(sipherd, ours.call_id, f"sip:{carl.user}@example.com")
     carl.expect("INVITE", "m=audio")
     carl.expect("ACK")
     bob.expect("BYE")
     death.wait()
-    assert len(carl.asked("INVITE")) == 1
-    ann.reach(ours, carl)
+    assert len(carl.received_requests("INVITE")) == 1
+    ann.wait_until_bridged(ours, carl)
     end(sipherd, ours.call_id)
     ann.expect("BYE")
     carl.expect("BYE")

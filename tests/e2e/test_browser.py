@@ -8,13 +8,13 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.phones.phone import Phone
-from tests.e2e.browser_runner import Browser, is_there
+from tests.e2e.browser_runner import Browser, is_browser_available
 from tests.e2e.conftest import run_server
 from tests.unit.streams.pki import certificate
 
 pytestmark = [
     pytest.mark.ours,
-    pytest.mark.skipif(not is_there(), reason="needs chromium and npm"),
+    pytest.mark.skipif(not is_browser_available(), reason="needs chromium and npm"),
 ]
 FINGERPRINT = ":".join(["AB"] * 32)
 # The minimal SDP that a browser accepts; real audio would need a media relay.
@@ -47,7 +47,7 @@ def test_browser_and_udp_phone_call_each_other(tmp_path):
 
 
 def browser_calls(browser: Browser, desk: Phone) -> None:
-    browser.orders.put("desk")
+    browser.commands.put("desk")
     asked = desk.expect(method="INVITE")
     mid = re.search(r"a=mid:(\S+)", asked.body)
     assert mid is not None
@@ -55,7 +55,7 @@ def browser_calls(browser: Browser, desk: Phone) -> None:
     desk.respond(asked, 200, "OK", body=sdp("active", mid[1]))
     desk.expect(method="ACK")
     browser.expect("talking")
-    browser.orders.put("hang up")
+    browser.commands.put("hang up")
     desk.respond(desk.expect(method="BYE"), 200, "OK")
     browser.expect("ended by local")
 

@@ -20,7 +20,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.pair import make_pair
 from loadtests.nodes.servers import ROOT, wait_for
 from loadtests.phones.phone import SDP, Phone, hang_up
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 
 pytestmark = [
     pytest.mark.ours,
@@ -92,7 +92,7 @@ class Prometheus:
         self.process.wait(20)
 
 
-class Place:
+class MonitoredCluster:
     """Two nodes, a carrier, a caller and a Prometheus server."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
@@ -103,7 +103,7 @@ class Place:
         settings = []
         for target in targets:
             database = f"sqlite:///{folder}/{len(settings)}.db"
-            create(database)
+            create_tables(database)
             text = SETTINGS.replace("SCRIPT", str(script)).replace("NORTH", self.carrier.address)
             settings.append(text.replace("METRICS", target).replace("DATABASE", database))
         self.nodes = make_pair(folder, 1_000, settings, ("location", "dialogs", "profiles"))
@@ -135,9 +135,9 @@ class Place:
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredCluster]:
     with ExitStack() as stack:
-        yield Place(tmp_path_factory.mktemp("place"), stack)
+        yield MonitoredCluster(tmp_path_factory.mktemp("place"), stack)
 
 
 def panels() -> dict[str, list[str]]:

@@ -6,7 +6,7 @@ import socket
 import struct
 from collections.abc import Callable
 
-from loadtests.phones.phone import PATIENCE_S, SDP, Phone, answered, hang_up
+from loadtests.phones.phone import PATIENCE_S, SDP, Phone, establish_call, hang_up
 from loadtests.phones.wire import Packet
 
 MakePhone = Callable[..., Phone]
@@ -44,7 +44,7 @@ def test_call_is_record_routed_and_forwarded_faithfully(phone):
 
 def test_call_over_ipv6(phone):
     alice, bob = registered_pair(phone, "::1")
-    call = answered(alice, bob)
+    call = establish_call(alice, bob)
     assert "[::1]" in call[1].get("Via")
     hang_up(alice, alice, bob, call)
 
@@ -56,7 +56,7 @@ def test_retransmitted_invite_is_absorbed(phone):
     received = bob.expect(method="INVITE")
     bob.respond(received, 180, "Ringing")
     alice.expect(180, "INVITE")
-    bob.forget_the_rest()  # discard timer A retransmissions on a slow machine
+    bob.discard_received()  # discard timer A retransmissions on a slow machine
     for _ in range(3):
         alice.send(invite)
         alice.expect(180, "INVITE")  # the last provisional response is resent (§17.2.1)
@@ -65,7 +65,7 @@ def test_retransmitted_invite_is_absorbed(phone):
     final = alice.expect(486, "INVITE")
     bob.expect(method="ACK")
     alice.ack_failure(invite, final)
-    bob.forget_the_rest()
+    bob.discard_received()
     alice.send(invite)  # late duplicate: the transaction still absorbs it
     bob.expect_nothing(0.3)
 
@@ -179,7 +179,7 @@ def answers_options(phone: Phone) -> list[bytes]:
     return said
 
 
-def all_said(phone: Phone) -> list[bytes]:
+def all_non_sip_replies(phone: Phone) -> list[bytes]:
     """Return the non-SIP replies including late ones; by then the log is complete too."""
     return [*answers_options(phone), *iter(lambda: phone.receive_raw(0.3), None)]
 
@@ -201,7 +201,7 @@ def test_crlf_keepalives_are_not_logged(server, phone):
     for ping in (b"\r\n\r\n", b"\r\n", b"\0", b"\0\0\0\0", b" ", b"", b"\r\n\r\n\r\n\r\n"):
         for _ in range(20):
             alice.send(ping)
-    assert set(all_said(alice)) <= {b"\r\n"}, "RFC 5626 knows one answer to a keep-alive"
+    assert set(all_non_sip_replies(alice)) <= {b"\r\n"}, "RFC 5626 knows one answer to a keep-alive"
     assert server.log == before
 
 
@@ -212,7 +212,7 @@ def test_stun_binding_is_answered_or_ignored(server, phone):
     transaction = bytes(range(12))
     for body in (b"", struct.pack("!HHI", 0x8022, 4, 0)):
         alice.send(struct.pack("!HHI", 1, len(body), STUN_COOKIE) + transaction + body)
-    for answer in all_said(alice):
+    for answer in all_non_sip_replies(alice):
         kind, length, cookie = struct.unpack_from("!HHI", answer)
         assert (kind, length, cookie) == (0x0101, len(answer) - 20, STUN_COOKIE)
         assert answer[8:20] == transaction

@@ -10,8 +10,8 @@ import pytest
 
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import Party, Switch
-from tests.e2e.baresip_runner import Baresip, talk_by_voice
-from tests.e2e.death import Death
+from tests.e2e.baresip_runner import Baresip, call_and_check_audio
+from tests.e2e.death import WorkerCrash
 from tests.e2e.test_endurance import run
 
 pytestmark = pytest.mark.ours
@@ -36,7 +36,7 @@ KINDS = {
 }
 
 
-def server_that(hides: str, settings: str, folder: Path) -> Sipherd:
+def hiding_server(hides: str, settings: str, folder: Path) -> Sipherd:
     """Create a server whose policy calls the given topology hiding method."""
     (folder / "policy.py").write_text(POLICY.replace("HIDE", hides))
     return Sipherd(folder, settings=settings)
@@ -46,7 +46,7 @@ def server_that(hides: str, settings: str, folder: Path) -> Sipherd:
 def start(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[..., Baresip]]:
     """A factory of registered softphones, for each kind of topology hiding."""
     with ExitStack() as stack:
-        server = stack.enter_context(server_that(*KINDS[request.param], tmp_path))
+        server = stack.enter_context(hiding_server(*KINDS[request.param], tmp_path))
 
         def phone(user: str, **options: object) -> Baresip:
             soft = Baresip(tmp_path / user, user, server.port, **options)  # type: ignore[arg-type]
@@ -59,8 +59,8 @@ def start(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[.
 
 def test_softphones_talk_and_transfer(start):
     alice, bob, carol = start("alice"), start("bob", tone=700.0), start("carol", tone=1100.0)
-    talk_by_voice(alice, bob)
-    talk_by_voice(bob, alice)
+    call_and_check_audio(alice, bob)
+    call_and_check_audio(bob, alice)
 
     alice.command("dial", f"sip:bob@{bob.domain}")
     bob.wait_event("CALL_INCOMING")
@@ -72,8 +72,8 @@ def test_softphones_talk_and_transfer(start):
     carol.command("accept")
     assert bob.wait_event("CALL_CLOSED")["param"] == "Call transfered", "as a NOTIFY has told him"
     carol.wait_event("CALL_ESTABLISHED")
-    assert wait_until(lambda: carol.heard(alice.tone), 20, 0.1)
-    assert wait_until(lambda: alice.heard(carol.tone), 20, 0.1)
+    assert wait_until(lambda: carol.has_received_tone(alice.tone), 20, 0.1)
+    assert wait_until(lambda: alice.has_received_tone(carol.tone), 20, 0.1)
     carol.command("hangup")
     alice.wait_event("CALL_CLOSED")
 
@@ -85,18 +85,18 @@ MOMENTS = [("before", "INVITE"), ("after", "INVITE"), ("before", "ACK")]
 def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, moment: str, method: str) -> None:
     """All workers are killed while a call is being set up in B2BUA mode."""
     with ExitStack() as stack:
-        server = stack.enter_context(server_that(*KINDS["between"], tmp_path))
+        server = stack.enter_context(hiding_server(*KINDS["between"], tmp_path))
         ann, bob = (Party(name, Switch((server.host, server.port))) for name in ("ann", "bob"))
         for each in (ann, bob):
             stack.callback(each.switch.close)
             each.register()
-        death = Death(server, bob, moment, method)
+        death = WorkerCrash(server, bob, moment, method)
         hers, his = ann.talk_to(bob)
         death.wait()
         asked = bob.expect("INVITE")
         assert asked.get("CSeq") == "1 INVITE"
         assert asked.get("Call-ID").startswith("B2B.")
-        ann.reach(hers, bob)
+        ann.wait_until_bridged(hers, bob)
         (shown,) = server.ctl("b2b_list")["Tuples"]
         assert shown["SERVERS"][0]["key"].startswith(hers.call_id)
         bob.hang_up(his, ann)

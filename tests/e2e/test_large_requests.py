@@ -72,5 +72,5 @@ def test_large_request_falls_back_to_udp_without_tcp(server):
             assert asked.get("Via").startswith("SIP/2.0/UDP")
             carrier.respond(asked, 486, "Busy Here")
             assert caller.expect(486, "INVITE")
-            carrier.forget_the_rest()
-            caller.forget_the_rest()
+            carrier.discard_received()
+            caller.discard_received()

@@ -8,7 +8,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
-from loadtests.phones.phone import answered, hang_up
+from loadtests.phones.phone import establish_call, hang_up
 from tests.e2e.conftest import run_server
 from tests.e2e.stream_phone import StreamPhone
 
@@ -26,21 +26,21 @@ def server(
         yield server, port
 
 
-def come_back(phone: StreamPhone) -> None:
+def reconnect(phone: StreamPhone) -> None:
     """Close the connection, reconnect and register again."""
     phone.sock.close()
     phone.connect()
     phone.register()
 
 
-def lose(lost: str, node: Sipherd, caller: StreamPhone, callee: StreamPhone) -> None:
+def break_connection(lost: str, node: Sipherd, caller: StreamPhone, callee: StreamPhone) -> None:
     """Reconnect the caller or the callee, or restart the server and reconnect both."""
     if lost == "server":  # to the phones this looks like a virtual IP failover
         node.kill_everything()
         node.start()
     for name, phone in (("caller", caller), ("callee", callee)):
         if lost in (name, "server"):
-            come_back(phone)
+            reconnect(phone)
 
 
 @pytest.mark.parametrize("lost", ["caller", "callee", "server"])
@@ -53,8 +53,8 @@ def test_bye_reaches_reconnected_phone(server: tuple[Sipherd, int], lost: str, e
     ):
         caller.register()
         callee.register()
-        made = answered(caller, callee)
-        lose(lost, node, caller, callee)
+        made = establish_call(caller, callee)
+        break_connection(lost, node, caller, callee)
         hang_up(caller if ends == "caller" else callee, caller, callee, made)
 
 
@@ -71,8 +71,8 @@ def test_server_generated_bye_reaches_reconnected_phone(
     ):
         caller.register()
         callee.register()
-        _, asked, _ = answered(caller, callee)
-        lose(lost, node, caller, callee)
+        _, asked, _ = establish_call(caller, callee)
+        break_connection(lost, node, caller, callee)
         node.ctl("dlg_end_dlg", dialog_id=asked.get("Call-ID"))
         for phone in (caller, callee):
             phone.respond(phone.expect(method="BYE"), 200, "OK")

@@ -18,17 +18,17 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.namespaces import HERE, PHONES, VIRTUAL, Network, NotPermitted, ip
+from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP, Network, NotPermitted, ip
 from loadtests.machine.ports import free_port
 from loadtests.nodes.rtpengine import HOST, OTHER_HOST, Rtpengine
 from loadtests.nodes.servers import ROOT, Sipherd, wait_until
-from loadtests.phones.phone import SDP, Call, Phone, answered, hang_up
+from loadtests.phones.phone import SDP, Call, Phone, establish_call, hang_up
 from loadtests.phones.wire import Dialog, Packet
 from loadtests.reliability.failover import Node
 from tests.e2e.baresip_runner import Baresip
-from tests.e2e.browser_runner import Browser, is_there
+from tests.e2e.browser_runner import Browser, is_browser_available
 from tests.unit.streams.pki import certificate
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 
 pytestmark = [
     pytest.mark.ours,
@@ -62,7 +62,7 @@ class Homes(Network):
             self.ip(node, "route", "add", "default", "via", "192.168.1.1")
             forward = ["sysctl", "-qw", "net.ipv4.ip_forward=1"]
             for command in (forward, ["nft", MASQUERADE]):
-                inside = self.within(router, command)
+                inside = self.command_in_namespace(router, command)
                 subprocess.run(inside, check=True, capture_output=True, text=True)
 
     def join(self, one: int | str, device: str, other: int | str, its: str, net: str) -> None:
@@ -73,10 +73,12 @@ class Homes(Network):
             self.ip(who, "addr", "add", f"{net}.{end}/24", "dev", port)
             self.ip(who, "link", "set", port, "up")
 
-    def is_busy(self, node: int) -> bool:
+    def is_receiving_rtp(self, node: int) -> bool:
         """Return True if RTP (50 packets per second) is arriving at a home."""
         count = Path("/sys/class/net/eth0/statistics/rx_packets")
-        command = self.within(node, ["sh", "-c", f"cat {count}; sleep 0.5; cat {count}"])
+        command = self.command_in_namespace(
+            node, ["sh", "-c", f"cat {count}; sleep 0.5; cat {count}"]
+        )
         shown = subprocess.run(command, check=True, capture_output=True, text=True).stdout
         before, after = map(int, shown.split())
         return after - before > 10
@@ -90,7 +92,7 @@ class Homes(Network):
 @pytest.fixture
 def homes() -> Iterator[Homes]:
     try:
-        with Homes() as made, made.entered(PHONES):
+        with Homes() as made, made.in_namespace(PHONES):
             yield made
     except NotPermitted as error:
         pytest.skip(str(error))
@@ -127,7 +129,7 @@ def phones(homes: Homes, server: Sipherd, tmp_path: Path) -> Iterator[list[Bares
     with ExitStack() as stack:
         made = []
         for node, user, tone in ((1, "alice", 440.0), (2, "bob", 700.0)):
-            with homes.entered(node):
+            with homes.in_namespace(node):
                 phone = Baresip(
                     tmp_path / user,
                     user,
@@ -143,11 +145,13 @@ def phones(homes: Homes, server: Sipherd, tmp_path: Path) -> Iterator[list[Bares
         yield made
 
 
-def hear_each_other(phones: list[Baresip]) -> None:
+def assert_two_way_audio(phones: list[Baresip]) -> None:
     """Assert that both phones receive each other's tone from now on."""
     since = [(phone.recording(), phone.recording().stat().st_size) for phone in phones]
     for phone, other, before in zip(phones, phones[::-1], since, strict=True):
-        heard = wait_until(lambda p=phone, o=other, b=before: p.heard(o.tone, b), 20, 0.1)
+        heard = wait_until(
+            lambda p=phone, o=other, b=before: p.has_received_tone(o.tone, b), 20, 0.1
+        )
         assert heard, phone.output
 
 
@@ -159,12 +163,12 @@ def test_phones_behind_different_nats_have_two_way_audio(homes, phones, engine):
     for phone in phones:
         phone.wait_event("CALL_ESTABLISHED")
         assert wait_until(lambda p=phone: [*p.directory.glob("dump-*-dec.wav")], 20), phone.output
-    hear_each_other(phones)
+    assert_two_way_audio(phones)
     for holder in phones:  # baresip 1.0 stops recording after a hold
         holder.command("hold")
-        assert wait_until(lambda: not any(map(homes.is_busy, homes.nodes)), 20), engine.log
+        assert wait_until(lambda: not any(map(homes.is_receiving_rtp, homes.nodes)), 20), engine.log
         holder.command("resume")
-        assert wait_until(lambda: all(map(homes.is_busy, homes.nodes)), 20), engine.log
+        assert wait_until(lambda: all(map(homes.is_receiving_rtp, homes.nodes)), 20), engine.log
     assert len(engine.calls()) == 1
     alice.command("hangup")
     bob.wait_event("CALL_CLOSED")
@@ -187,7 +191,7 @@ async def on_request(request):
 """
 
 
-class Ear:
+class RtpEndpoint:
     """An RTP socket of one party."""
 
     def __init__(self, mark: bytes, host: str = "127.0.0.1") -> None:
@@ -206,7 +210,7 @@ class Ear:
         text = SDP.replace("23998", str(port))
         return text.replace("IP4 127.0.0.1", f"IP6 {host}") if ":" in host else text
 
-    def learn(self, got: Packet) -> None:
+    def set_remote_from_sdp(self, got: Packet) -> None:
         """Take the remote media address from a message's SDP."""
         address = re.search(r"c=IN IP[46] (\S+)", got.body)
         port = re.search(r"m=audio (\d+)", got.body)
@@ -214,7 +218,7 @@ class Ear:
         assert port
         self.to = (address[1], int(port[1]))
 
-    def speak(self) -> None:
+    def send_rtp(self) -> None:
         self.sent += 1
         head = struct.pack(">BBHII", 0x80, 0, self.sent, 160 * self.sent, self.mark[0])
         self.sock.sendto(head + self.mark * 160, self.to)
@@ -225,36 +229,38 @@ class Ear:
             return self.sock.recv(2000)[1] & 0x7F
         return -1
 
-    def hears(self, other: Ear) -> bool:
+    def receives_from(self, other: RtpEndpoint) -> bool:
         """Send RTP from `other` and return True if this socket receives it."""
         for _ in range(100):
-            other.speak()
+            other.send_rtp()
             with suppress(TimeoutError):
                 return self.sock.recv(2000)[12:13] == other.mark
         return False
 
 
-def talk(one: Ear, other: Ear) -> bool:
+def has_two_way_audio(one: RtpEndpoint, other: RtpEndpoint) -> bool:
     """Return True if RTP flows in both directions."""
-    return one.hears(other) and other.hears(one)
+    return one.receives_from(other) and other.receives_from(one)
 
 
-def call_up(caller: Phone, callee: Phone, one: Ear, other: Ear) -> Call:
+def establish_media_call(
+    caller: Phone, callee: Phone, one: RtpEndpoint, other: RtpEndpoint
+) -> Call:
     """Set up a call and assert that RTP flows in both directions."""
     invite = caller.invite(callee.user, body=one.sdp)
     caller.send(invite)
     asked = callee.expect(method="INVITE")
-    other.learn(asked)
+    other.set_remote_from_sdp(asked)
     callee.respond(asked, 200, "OK", body=other.sdp)
     answer = caller.expect(200, "INVITE")
-    one.learn(answer)
+    one.set_remote_from_sdp(answer)
     caller.send(caller.in_dialog("ACK", invite, answer, cseq=caller.cseq))
     callee.expect(method="ACK")
-    assert talk(one, other)
+    assert has_two_way_audio(one, other)
     return invite, asked, answer
 
 
-def carried_by(*engines: Rtpengine) -> str:
+def relay_settings(*engines: Rtpengine) -> str:
     """Return the settings of a server that uses these media relays."""
     return (
         '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\ncdr_file = "cdr"\n'
@@ -269,19 +275,19 @@ def near(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
     with (
         Rtpengine(tmp_path) as one,
         Rtpengine(tmp_path, OTHER_HOST) as other,
-        Sipherd(tmp_path, settings=carried_by(one, other)) as server,
+        Sipherd(tmp_path, settings=relay_settings(one, other)) as server,
     ):
         yield server, [one, other]
 
 
-def are_free(engines: list[Rtpengine]) -> bool:
+def are_relays_idle(engines: list[Rtpengine]) -> bool:
     """Return True if no media relay has any call."""
     return not any(engine.calls() for engine in engines)
 
 
 @pytest.fixture
-def ears() -> Iterator[list[Ear]]:
-    made = [Ear(mark) for mark in (b"a", b"n", b"b")]
+def ears() -> Iterator[list[RtpEndpoint]]:
+    made = [RtpEndpoint(mark) for mark in (b"a", b"n", b"b")]
     yield made
     for ear in made:
         ear.sock.close()
@@ -295,7 +301,7 @@ def test_rejected_reinvite_keeps_old_media_address(near, ears, tmp_path):
         Phone("bob", (server.host, server.port)) as bob,
     ):
         bob.register()
-        invite, _, answer = call_up(alice, bob, old, ear)
+        invite, _, answer = establish_media_call(alice, bob, old, ear)
 
         dialog = Dialog.of_caller(invite, answer)
         again = dialog.request(alice, "INVITE", alice.cseq + 1, body=new.sdp, via=alice.via())
@@ -303,12 +309,12 @@ def test_rejected_reinvite_keeps_old_media_address(near, ears, tmp_path):
         bob.respond(bob.expect(method="INVITE"), 488, "Not Acceptable Here")
         alice.ack_failure(again, alice.expect(488, "INVITE"))
         bob.expect(method="ACK")
-        assert talk(old, ear)
+        assert has_two_way_audio(old, ear)
 
         alice.send(alice.in_dialog("BYE", invite, answer, cseq=alice.cseq + 2))
         bob.respond(bob.expect(method="BYE"), 200, "OK")
         alice.expect(200, "BYE")
-    assert wait_until(lambda: are_free(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
     record = tmp_path / "cdr"
     assert wait_until(lambda: record.exists() and record.stat().st_size, 20, 0.1)
     heard = json.loads(record.read_text())["media"]
@@ -322,7 +328,7 @@ def test_reinvite_moves_media_to_a_working_relay(near, ears):
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
-        invite, asked, answer = call_up(alice, bob, one, other)
+        invite, asked, answer = establish_media_call(alice, bob, one, other)
         dead, alive = engines if engines[0].calls() else engines[::-1]
         dead.freeze()
         assert dead.process is not None
@@ -330,18 +336,18 @@ def test_reinvite_moves_media_to_a_working_relay(near, ears):
             dialog = Dialog.of_callee(asked, answer.tag("To"))
             bob.send(dialog.request(bob, "INVITE", body=other.sdp, via=bob.via()))
             again = alice.expect(method="INVITE")
-            one.learn(again)
+            one.set_remote_from_sdp(again)
             alice.respond(again, 200, "OK", body=one.sdp)
-            other.learn(bob.expect(200, "INVITE"))
+            other.set_remote_from_sdp(bob.expect(200, "INVITE"))
             bob.send(dialog.request(bob, "ACK", via=bob.via()))
             alice.expect(method="ACK")
-            assert talk(one, other)
+            assert has_two_way_audio(one, other)
             assert len(alive.calls()) == 1
         finally:
             dead.process.send_signal(signal.SIGCONT)
         assert wait_until(lambda: not dead.calls(), 20, 0.1)
         hang_up(alice, alice, bob, (invite, asked, answer))
-    assert wait_until(lambda: are_free(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
 
 
 def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
@@ -355,7 +361,7 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
         invite = alice.invite("bob", body=safe.sdp.replace("RTP/AVP", "RTP/SAVP") + crypto)
         alice.send(invite)
         asked = bob.expect(method="INVITE")
-        plain.learn(asked)
+        plain.set_remote_from_sdp(asked)
         bob.respond(asked, 200, "OK", body=plain.sdp)
         answer = alice.acknowledge(invite)
         bob.expect(method="ACK")
@@ -363,7 +369,7 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
         def first_packet() -> bytes:
             """Send a fixed RTP packet and return what Alice receives."""
             plain.sent = 0
-            plain.speak()
+            plain.send_rtp()
             return safe.sock.recv(2000)
 
         before = first_packet()
@@ -378,7 +384,7 @@ def test_rejected_fax_reinvite_keeps_srtp_keys(near, ears):
         assert wait_until(lambda: sum(len(each.calls()) for each in engines) == 1, 20, 0.1)
         assert first_packet() == before != b""
         hang_up(alice, alice, bob, (invite, asked, answer))
-    assert wait_until(lambda: are_free(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
 
 
 def test_early_media_from_other_branch_leaks_no_ports(near, ears):
@@ -403,7 +409,7 @@ def test_early_media_from_other_branch_leaks_no_ports(near, ears):
         alice.send(dialog.request(alice, "ACK", alice.cseq, via=alice.via()))
         bob.expect(method="ACK")
         hang_up(alice, alice, bob, (invite, asked, answer))
-    assert wait_until(lambda: are_free(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
 
 
 def test_relay_transcodes_pcmu_to_pcma(ears, tmp_path):
@@ -412,7 +418,7 @@ def test_relay_transcodes_pcmu_to_pcma(ears, tmp_path):
     (tmp_path / "policy.py").write_text(POLICY.replace("media()", 'media(codecs=("PCMA",))'))
     with ExitStack() as stack:
         engine = stack.enter_context(Rtpengine(tmp_path))
-        server = stack.enter_context(Sipherd(tmp_path, settings=carried_by(engine)))
+        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(engine)))
         at = (server.host, server.port)
         alice, bob = (stack.enter_context(Phone(user, at)) for user in ("alice", "bob"))
         bob.register()
@@ -420,25 +426,25 @@ def test_relay_transcodes_pcmu_to_pcma(ears, tmp_path):
         alice.send(invite)
         asked = bob.expect(method="INVITE")
         assert re.search(r"m=audio \d+ RTP/AVP 8\r", asked.body)
-        other.learn(asked)
+        other.set_remote_from_sdp(asked)
         bob.respond(asked, 200, "OK", body=other.sdp.replace("AVP 0 8", "AVP 8"))
         answer = alice.expect(200, "INVITE")
         assert re.search(r"m=audio \d+ RTP/AVP 0\r", answer.body)
-        one.learn(answer)
+        one.set_remote_from_sdp(answer)
         alice.send(alice.in_dialog("ACK", invite, answer, cseq=alice.cseq))
         bob.expect(method="ACK")
 
-        assert wait_until(lambda: one.speak() or other.next_type() == 8, 20, 0)
+        assert wait_until(lambda: one.send_rtp() or other.next_type() == 8, 20, 0)
         hang_up(alice, alice, bob, (invite, asked, answer))
 
 
 def test_relay_bridges_ipv4_and_ipv6_media(ears, tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
-    office, mobile = ears[0], Ear(b"6", "::1")
+    office, mobile = ears[0], RtpEndpoint(b"6", "::1")
     with ExitStack() as stack:
         stack.callback(mobile.sock.close)
         engine = stack.enter_context(Rtpengine(tmp_path, networks={"v4": HOST, "v6": "::1"}))
-        server = stack.enter_context(Sipherd(tmp_path, settings=carried_by(engine), ipv6=True))
+        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(engine), ipv6=True))
         alice = stack.enter_context(Phone("alice", (server.host, server.port)))
         bob = stack.enter_context(Phone("bob", ("::1", server.port), "::1"))
         for caller, callee, one, other in (
@@ -446,7 +452,7 @@ def test_relay_bridges_ipv4_and_ipv6_media(ears, tmp_path):
             (bob, alice, mobile, office),
         ):
             callee.register()
-            hang_up(caller, caller, callee, call_up(caller, callee, one, other))
+            hang_up(caller, caller, callee, establish_media_call(caller, callee, one, other))
         assert wait_until(lambda: not engine.calls(), 20, 0.1)
 
 
@@ -457,18 +463,18 @@ def test_frozen_relay_does_not_block_calls(near):
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
-        calls = [answered(alice, bob) for _ in range(4)]
+        calls = [establish_call(alice, bob) for _ in range(4)]
         frozen.freeze()
         try:
             before = len(awake.calls())
-            calls += [answered(alice, bob) for _ in range(4)]
+            calls += [establish_call(alice, bob) for _ in range(4)]
             assert len(awake.calls()) == before + 4
             for call in calls:
                 hang_up(alice, alice, bob, call)
             assert wait_until(lambda: not awake.calls(), 20, 0.1)
         finally:
             frozen.process.send_signal(signal.SIGCONT)
-    assert wait_until(lambda: are_free(engines), 30, 0.1)
+    assert wait_until(lambda: are_relays_idle(engines), 30, 0.1)
 
 
 def test_invite_waiting_for_relay_survives_worker_crash(near):
@@ -491,13 +497,13 @@ def test_invite_waiting_for_relay_survives_worker_crash(near):
         answer = alice.acknowledge(invite)
         bob.expect(method="ACK")
         hang_up(alice, alice, bob, (invite, asked, answer))
-    assert wait_until(lambda: are_free(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
 
 
 def test_relays_are_loaded_from_database(tmp_path):
     (tmp_path / "policy.py").write_text(POLICY.replace("media()", "media(engines=3)"))
     url = f"sqlite:///{tmp_path}/engines.db"
-    create(url)
+    create_tables(url)
     settings = (
         f'[storage]\nurls = ["{url}"]\n[routing]\nscript = "policy.py"\n'
         '[dialog]\nenabled = true\n[media]\ntable = "rtpengine"\n'
@@ -513,7 +519,7 @@ def test_relays_are_loaded_from_database(tmp_path):
             at = (server.host, server.port)
             with Phone("alice", at) as alice, Phone("bob", at) as bob:
                 bob.register()
-                first = answered(alice, bob)
+                first = establish_call(alice, bob)
                 assert len(one.calls()) == 1
                 say(f"UPDATE rtpengine SET socket = 'udp:{other.address}'")
                 assert server.ctl("rtpengine_reload") == "OK"
@@ -524,12 +530,12 @@ def test_relays_are_loaded_from_database(tmp_path):
                     """Return True once the workers have seen the change; each checks once per
                     second.
                     """
-                    hang_up(alice, alice, bob, answered(alice, bob))
+                    hang_up(alice, alice, bob, establish_call(alice, bob))
                     return bool(other.calls())
 
                 assert wait_until(goes_there, 20)
                 hang_up(alice, alice, bob, first)
-            assert wait_until(lambda: are_free([one, other]), 20, 0.1)
+            assert wait_until(lambda: are_relays_idle([one, other]), 20, 0.1)
 
 
 OUTSIDE = OTHER_HOST
@@ -549,7 +555,7 @@ def between(tmp_path: Path) -> Iterator[tuple[Sipherd, Rtpengine]]:
     (tmp_path / "policy.py").write_text(POLICY.replace("        request.anchor_media()\n", CALLEES))
     with (
         Rtpengine(tmp_path, networks={"inside": HOST, "outside": OUTSIDE}) as engine,
-        Sipherd(tmp_path, settings=carried_by(engine)) as server,
+        Sipherd(tmp_path, settings=relay_settings(engine)) as server,
     ):
         yield server, engine
 
@@ -570,7 +576,7 @@ def test_relay_converts_between_srtp_and_rtp(between, tmp_path):
             for phone in phones:
                 phone.wait_event("CALL_ESTABLISHED")
                 assert wait_until(lambda p=phone: [*p.directory.glob("dump-*-dec.wav")], 20)
-            hear_each_other(phones)
+            assert_two_way_audio(phones)
             caller.command("hangup")
             callee.wait_event("CALL_CLOSED")
             assert wait_until(lambda: not engine.calls(), 20, 0.1)
@@ -582,7 +588,7 @@ def test_a_call_between_two_networks_is_recorded(between, ears, tmp_path):
     at = (server.host, server.port)
     with Phone("alice", at) as alice, Phone("bob", at) as bob:
         bob.register()
-        call = call_up(alice, bob, one, other)
+        call = establish_media_call(alice, bob, one, other)
         assert (one.to[0], other.to[0]) == (HOST, OUTSIDE)
         hang_up(bob, alice, bob, call)
     record = tmp_path / "cdr"
@@ -599,8 +605,8 @@ def pair(tmp_path: Path) -> Iterator[tuple[list[Node], Rtpengine]]:
     """Two nodes with separate tables; the first holds the virtual IP."""
     nodes = []
     try:
-        with Network() as network, network.entered(PHONES), ExitStack() as stack:
-            engine = stack.enter_context(Rtpengine(tmp_path, HERE))
+        with Network() as network, network.in_namespace(PHONES), ExitStack() as stack:
+            engine = stack.enter_context(Rtpengine(tmp_path, PHONES_IP))
             for number in network.nodes:
                 folder = tmp_path / f"node-{number}"
                 folder.mkdir()
@@ -609,10 +615,10 @@ def pair(tmp_path: Path) -> Iterator[tuple[list[Node], Rtpengine]]:
                 with node.config_path.open("a") as settings:
                     settings.write(f'[media]\nrtpengine = ["{engine.address}"]\n')
                 nodes.append(node)
-            network.move_to(1)
+            network.move_virtual_ip(1)
             for node in nodes:
                 stack.enter_context(node)
-            assert wait_until(lambda: all(node.is_whole() for node in nodes), 30, 0.1)
+            assert wait_until(lambda: all(node.is_synced() for node in nodes), 30, 0.1)
             yield nodes, engine
     except NotPermitted as error:
         pytest.skip(str(error))
@@ -621,36 +627,36 @@ def pair(tmp_path: Path) -> Iterator[tuple[list[Node], Rtpengine]]:
 def test_media_survives_node_failover(pair, ears):
     (first, second), engine = pair
     old, new, ear = ears
-    at = (VIRTUAL, 5060)
-    with Phone("alice", at, HERE) as alice, Phone("bob", at, HERE) as bob:
+    at = (VIRTUAL_IP, 5060)
+    with Phone("alice", at, PHONES_IP) as alice, Phone("bob", at, PHONES_IP) as bob:
         bob.register()
-        up = call_up(alice, bob, old, ear)
+        up = establish_media_call(alice, bob, old, ear)
         ringing = alice.invite("bob")
         alice.send(ringing)
         asked = bob.expect(method="INVITE")
         bob.respond(asked, 180, "Ringing")
         alice.expect(180, "INVITE")
-        assert wait_until(lambda: second.books()["dialogs"] == 2, 20)
+        assert wait_until(lambda: second.dialog_counts()["dialogs"] == 2, 20)
 
         first.kill_everything()
-        assert talk(old, ear)
-        first.network.move_to(2)
+        assert has_two_way_audio(old, ear)
+        first.network.move_virtual_ip(2)
         assert wait_until(second.is_active, 20)
         bob.respond(asked, 200, "OK", body=SDP)
         final = alice.acknowledge(ringing)
         bob.expect(method="ACK")
-        assert talk(old, ear)
+        assert has_two_way_audio(old, ear)
 
         dialog = Dialog.of_callee(up[1], up[2].tag("To"))
         bob.send(dialog.request(bob, "INVITE", body=new.sdp, via=bob.via()))
         again = alice.expect(method="INVITE")
-        old.learn(again)
+        old.set_remote_from_sdp(again)
         alice.respond(again, 200, "OK", body=old.sdp)
         answer = bob.expect(200, "INVITE")
-        new.learn(answer)
+        new.set_remote_from_sdp(answer)
         bob.send(dialog.request(bob, "ACK", via=bob.via()))
         alice.expect(method="ACK")
-        assert talk(old, new)
+        assert has_two_way_audio(old, new)
 
         assert len(engine.calls()) == 2
         hang_up(alice, alice, bob, up)
@@ -661,20 +667,20 @@ def test_media_survives_node_failover(pair, ears):
 # -- a browser ------------------------------------------------------------------------------------
 
 
-def converse(browser: Browser, ear: Ear) -> None:
+def converse(browser: Browser, ear: RtpEndpoint) -> None:
     """Exchange RTP until the browser and the desk phone both receive audio."""
-    browser.orders.put("listen")
+    browser.commands.put("listen")
     heard = 0
     deadline = time.monotonic() + 30
-    while browser.said.empty() or heard < 10:
+    while browser.events.empty() or heard < 10:
         assert time.monotonic() < deadline, f"the desk phone has heard {heard} packets"
-        ear.speak()
+        ear.send_rtp()
         with suppress(TimeoutError):
             heard += ear.sock.recv(2000)[1] & 0x7F == 0  # PCMU
     browser.expect("hears")
 
 
-@pytest.mark.skipif(not is_there(), reason="needs chromium and npm")
+@pytest.mark.skipif(not is_browser_available(), reason="needs chromium and npm")
 def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
     (tmp_path / "policy.py").write_text(POLICY)
     path, key = certificate(tmp_path, "sip.test")
@@ -693,10 +699,10 @@ def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
         desk.register()
         browser.expect("registered")
 
-        browser.orders.put("desk")
+        browser.commands.put("desk")
         asked = desk.expect(method="INVITE")
         assert "fingerprint" not in asked.body
-        ear.learn(asked)
+        ear.set_remote_from_sdp(asked)
         keys = re.search(r"a=rtpmap:(\d+) telephone-event/8000", asked.body)
         assert keys is not None
         answer = ear.sdp.replace("RTP/AVP 0 8", f"RTP/AVP 0 {keys[1]}")
@@ -704,9 +710,9 @@ def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
         desk.expect(method="ACK")
         browser.expect("talking")
         converse(browser, ear)
-        browser.orders.put("press 5")
+        browser.commands.put("press 5")
         assert wait_until(lambda: ear.next_type() == int(keys[1]), 20, 0)
-        browser.orders.put("hang up")
+        browser.commands.put("hang up")
         desk.respond(desk.expect(method="BYE"), 200, "OK")
         browser.expect("ended by local")
 
@@ -714,7 +720,7 @@ def test_browser_and_desk_phone_have_two_way_audio(ears, tmp_path):
         desk.send(invite)
         final = desk.final("INVITE")
         assert "fingerprint" not in final.body
-        ear.learn(final)
+        ear.set_remote_from_sdp(final)
         desk.send(desk.in_dialog("ACK", invite, final, cseq=desk.cseq))
         browser.expect("talking")
         converse(browser, ear)

@@ -13,11 +13,16 @@ from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog
-from tests.e2e.baresip_runner import Baresip, called_from_outside
+from tests.e2e.baresip_runner import Baresip, start_external_call
 from tests.e2e.conftest import run_server
-from tests.e2e.death import Death
-from tests.e2e.test_media import Ear, call_up, carried_by, talk
-from tests.e2e.test_transfers import learn, refer, take_offer
+from tests.e2e.death import WorkerCrash
+from tests.e2e.test_media import (
+    RtpEndpoint,
+    establish_media_call,
+    has_two_way_audio,
+    relay_settings,
+)
+from tests.e2e.test_transfers import answer_reinvite, learn, refer
 
 pytestmark = pytest.mark.ours
 
@@ -63,8 +68,8 @@ def test_transferee_hears_media_server_while_target_rings(baresip, sipherd):
     bob, carol = baresip("bob", tone=700.0, answer="auto"), baresip("carol", tone=880.0)
     for phone in (media, bob, carol):
         phone.wait_registered()
-    caller = called_from_outside(baresip, bob)
-    assert wait_until(lambda: caller.heard(bob.tone), 20, 0.1), caller.output
+    caller = start_external_call(baresip, bob)
+    assert wait_until(lambda: caller.has_received_tone(bob.tone), 20, 0.1), caller.output
 
     # Carol declines, so the original call continues.
     since = length(caller)
@@ -72,22 +77,22 @@ def test_transferee_hears_media_server_while_target_rings(baresip, sipherd):
     uris = {"new_uri": f"sip:carol@{carol.domain}", "prov_media_uri": f"sip:music@{media.domain}"}
     assert sipherd.ctl("b2b_bridge", dialog_id=call["callid"], **uris) == "OK"
     carol.wait_event("CALL_INCOMING")
-    assert wait_until(lambda: caller.heard(media.tone, since), 20, 0.1), caller.output
+    assert wait_until(lambda: caller.has_received_tone(media.tone, since), 20, 0.1), caller.output
     since = length(caller)
     carol.command("hangup")
     media.wait_event("CALL_CLOSED")
-    assert wait_until(lambda: caller.heard(bob.tone, since), 20, 0.1), caller.output
+    assert wait_until(lambda: caller.has_received_tone(bob.tone, since), 20, 0.1), caller.output
     assert wait_until(lambda: not sipherd.ctl("b2b_list")["Tuples"], 20, 0.1)
 
     since = length(caller)
     bob.command("transfer", f"sip:carol@{carol.domain}")
     carol.wait_event("CALL_INCOMING")
-    assert wait_until(lambda: caller.heard(media.tone, since), 20, 0.1), caller.output
+    assert wait_until(lambda: caller.has_received_tone(media.tone, since), 20, 0.1), caller.output
     carol.command("accept")
     for phone in (media, bob):
         phone.wait_event("CALL_CLOSED")
-    assert wait_until(lambda: carol.heard(caller.tone), 20, 0.1), carol.output
-    assert wait_until(lambda: caller.heard(carol.tone), 20, 0.1), caller.output
+    assert wait_until(lambda: carol.has_received_tone(caller.tone), 20, 0.1), carol.output
+    assert wait_until(lambda: caller.has_received_tone(carol.tone), 20, 0.1), caller.output
     caller.command("hangup")
     carol.wait_event("CALL_CLOSED")
 
@@ -99,21 +104,21 @@ def test_relay_switches_transferee_to_music_and_back(tmp_path):
     (tmp_path / "policy.py").write_text(POLICY.replace("record_route", "anchor_media"))
     with ExitStack() as stack:
         engine = stack.enter_context(Rtpengine(tmp_path))
-        server = stack.enter_context(Sipherd(tmp_path, settings=carried_by(engine)))
+        server = stack.enter_context(Sipherd(tmp_path, settings=relay_settings(engine)))
         phones = [stack.enter_context(Phone(name, (server.host, server.port))) for name in names]
-        one, two, three = (Ear(mark) for mark in (b"a", b"b", b"c"))
+        one, two, three = (RtpEndpoint(mark) for mark in (b"a", b"b", b"c"))
         for ear in (one, two, three):
             stack.callback(ear.sock.close)
         caller, bob, carol, media = phones
         for phone in phones[1:]:
             phone.register()
-        _, asked, answer = call_up(caller, bob, one, two)
+        _, asked, answer = establish_media_call(caller, bob, one, two)
         his = Dialog.of_callee(asked, answer.tag("To"))
         refer(bob, his, "carol@example.com")
         media.respond(media.expect(method="INVITE"), 200, "OK", body=three.sdp)
-        take_offer(caller, one)
+        answer_reinvite(caller, one)
         learn(three, media.expect(method="ACK"))
-        assert wait_until(lambda: talk(one, three), 20)
+        assert wait_until(lambda: has_two_way_audio(one, three), 20)
 
         held = bob.expect(method="INVITE")
         assert "a=inactive" in held.body
@@ -124,10 +129,10 @@ def test_relay_switches_transferee_to_music_and_back(tmp_path):
         asked = bob.expect(method="INVITE")
         assert not asked.body
         bob.respond(asked, 200, "OK", body=two.sdp)
-        take_offer(caller, one)
+        answer_reinvite(caller, one)
         learn(two, bob.expect(method="ACK"))
         media.respond(media.expect(method="BYE"), 200, "OK")
-        assert wait_until(lambda: talk(one, two), 20)
+        assert wait_until(lambda: has_two_way_audio(one, two), 20)
 
 
 STEPS = [
@@ -154,7 +159,7 @@ def test_music_on_hold_survives_worker_crash_at_each_step(sipherd, party, who, m
         phone.register()
     ours, his = caller.talk_to(bob)
     carol.before = lambda got: media.expect("INVITE")  # otherwise there is no time for music
-    death = Death(sipherd, parties[who], moment, what)
+    death = WorkerCrash(sipherd, parties[who], moment, what)
     target, music = f"{carol.user}@example.com", f"sip:{media.user}@{media.address}"
     if number % 2:
         bob.refer(his, target, f"Music: {music}\r\n")
@@ -165,7 +170,7 @@ def test_music_on_hold_survives_worker_crash_at_each_step(sipherd, party, who, m
     bob.expect("BYE")
     media.expect("BYE")
     death.wait()
-    caller.reach(ours, carol)
+    caller.wait_until_bridged(ours, carol)
     caller.hang_up(ours, carol)
 
 
@@ -182,9 +187,9 @@ def test_caller_is_connected_after_announcement(sipherd, party, who, moment, wha
         phone.register()
     ours = caller.call(f"sip:after-{bob.user}+{media.user}@example.com")
     media.expect("ACK")
-    death = Death(sipherd, parties[who], moment, what)
-    assert media.answer(media.ask("BYE", media.taken())).status == 200
+    death = WorkerCrash(sipherd, parties[who], moment, what)
+    assert media.await_response(media.send_request("BYE", media.incoming_dialog())).status == 200
     caller.expect("ACK")
     death.wait()
-    caller.reach(ours, bob)
+    caller.wait_until_bridged(ours, bob)
     caller.hang_up(ours, bob)

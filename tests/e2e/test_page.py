@@ -10,7 +10,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
-from loadtests.phones.phone import Phone, answered
+from loadtests.phones.phone import Phone, establish_call
 from tests.e2e.conftest import run_server
 from tests.e2e.page_viewer import Viewer
 
@@ -48,41 +48,43 @@ def test_status_page_finds_and_ends_a_call(tmp_path, request):
             refused = caller.invite("4930333")
             caller.send(refused)
             caller.ack_failure(refused, caller.expect(404))
-            answered(caller, callee)
+            establish_call(caller, callee)
             ask = partial(server.ctl, "history", about="4930111")
             wait_for(lambda ask=ask: "not reached" in str(ask()))
             viewer.open(f"http://127.0.0.1:{port}/")
-            viewer.see("Gateways")  # the text above it depends on the machine's load
+            viewer.wait_for_text("Gateways")  # the text above it depends on the machine's load
             viewer.type("4930111")
-            viewer.see("Active calls")
-            viewer.see("called 4930333@example.com: not reached: no phone is registered")
-            picture = viewer.look(1_000, 780)
-            viewer.look(380, 1_100, "dark")
+            viewer.wait_for_text("Active calls")
+            viewer.wait_for_text("called 4930333@example.com: not reached: no phone is registered")
+            picture = viewer.screenshot(1_000, 780)
+            viewer.screenshot(380, 1_100, "dark")
             if request.config.getoption("--rewrite"):
                 PICTURE.parent.mkdir(exist_ok=True)
                 PICTURE.write_bytes(picture)
-            no_foreign_page_reads_or_presses(viewer, port)
+            assert_cross_origin_blocked(viewer, port)
             for asked in ("Active calls", "End this call?"):
-                viewer.see(asked)
-                viewer.ask("document.querySelector('[name=end] ~ button').focus()")
+                viewer.wait_for_text(asked)
+                viewer.evaluate("document.querySelector('[name=end] ~ button').focus()")
                 viewer.press("Enter", 13, "\r")
             callee.expect(method="BYE")
             caller.expect(method="BYE")
 
 
-def no_foreign_page_reads_or_presses(viewer: Viewer, port: int) -> None:
+def assert_cross_origin_blocked(viewer: Viewer, port: int) -> None:
     """Assert that a page from another origin can neither read nor submit forms."""
-    ours = viewer.ask("location.href")
+    ours = viewer.evaluate("location.href")
     viewer.open("data:text/html,elsewhere")
     url = f"http://127.0.0.1:{port}/"
     refused = ".then(answer => answer.text(), () => 'refused')"
-    assert viewer.ask(f"fetch('{url}'){refused}") == "refused"
-    assert viewer.ask(f"fetch('{url}mi', {{method: 'POST', body: '{{}}'}}){refused}") == "refused"
-    viewer.ask(
+    assert viewer.evaluate(f"fetch('{url}'){refused}") == "refused"
+    assert (
+        viewer.evaluate(f"fetch('{url}mi', {{method: 'POST', body: '{{}}'}}){refused}") == "refused"
+    )
+    viewer.evaluate(
         f"document.body.innerHTML = `<form method=post action='{url}'><input name=gateway"
         " value=north><input name=to value=0></form>`; document.forms[0].submit()"
     )
-    viewer.see("Changes are accepted only from this server's own status page.")
+    viewer.wait_for_text("Changes are accepted only from this server's own status page.")
     viewer.open(ours)
-    assert viewer.ask("document.body.innerText.match(/Enable/)") is None
-    viewer.see("Active calls")
+    assert viewer.evaluate("document.body.innerText.match(/Enable/)") is None
+    viewer.wait_for_text("Active calls")

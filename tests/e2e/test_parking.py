@@ -12,10 +12,10 @@ from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import Party
 from loadtests.phones.phone import SDP
 from loadtests.phones.wire import Dialog, Packet
-from tests.e2e.baresip_runner import called_from_outside, write_tone
+from tests.e2e.baresip_runner import start_external_call, write_tone
 from tests.e2e.conftest import run_server
-from tests.e2e.death import Death
-from tests.e2e.test_media import are_free
+from tests.e2e.death import WorkerCrash
+from tests.e2e.test_media import are_relays_idle
 from tests.e2e.test_transfers import expect_history, records
 
 pytestmark = pytest.mark.ours
@@ -79,21 +79,21 @@ def test_parked_caller_hears_music_until_retrieved(baresip, sipherd, engine):
     bob, carol = baresip("bob", tone=700.0, answer="auto"), baresip("carol", tone=880.0)
     for phone in (bob, carol):
         phone.wait_registered()
-    caller = called_from_outside(baresip, bob)
+    caller = start_external_call(baresip, bob)
     bob.command("transfer", f"sip:701@{bob.domain}")
     bob.wait_event("CALL_CLOSED")
-    assert wait_until(lambda: caller.heard(MUSIC_HERTZ), 20, 0.1), caller.output
+    assert wait_until(lambda: caller.has_received_tone(MUSIC_HERTZ), 20, 0.1), caller.output
     (parked,) = sipherd.ctl("parked_list")
     assert (parked["place"], parked["parked_by"]) == ("701@example.com", "bob@example.com")
 
     carol.command("dial", f"sip:701@{carol.domain}")
     carol.wait_event("CALL_ESTABLISHED")
-    assert wait_until(lambda: carol.heard(caller.tone), 20, 0.1), carol.output
-    assert wait_until(lambda: caller.heard(carol.tone), 20, 0.1), caller.output
+    assert wait_until(lambda: carol.has_received_tone(caller.tone), 20, 0.1), carol.output
+    assert wait_until(lambda: caller.has_received_tone(carol.tone), 20, 0.1), caller.output
     assert wait_until(lambda: is_free(sipherd, "701"), 10.0)
     caller.command("hangup")
     carol.wait_event("CALL_CLOSED")
-    assert wait_until(lambda: are_free([engine]), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle([engine]), 20, 0.1)
     assert wait_until(lambda: len(records(sipherd)) == 3, 20, 0.1)
     first, waited, fetched = records(sipherd)
     assert [each["transferred_by"] for each in (first, waited)] == ["", "bob@example.com"]
@@ -133,7 +133,7 @@ def test_park_and_retrieve_survive_worker_crash_at_each_step(
         phone.register()
     ours, his = caller.talk_to(bob)
     if stage == "parked":
-        death = Death(sipherd, parties[who], moment, what)
+        death = WorkerCrash(sipherd, parties[who], moment, what)
     bob.refer(his, f"{place}@example.com")
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
     bob.expect("BYE")
@@ -141,9 +141,9 @@ def test_park_and_retrieve_survive_worker_crash_at_each_step(
     if stage != "told":
         carol.sdp = OTHER_SDP
     if stage != "parked":
-        death = Death(sipherd, parties[who], moment, what)
+        death = WorkerCrash(sipherd, parties[who], moment, what)
     hers = carol.call(f"sip:{place}@example.com")
-    caller.reach(ours, carol)
+    caller.wait_until_bridged(ours, carol)
     death.wait()
     carol.hang_up(hers, caller)
     assert wait_until(lambda: is_free(sipherd, place), 10.0)
@@ -158,10 +158,10 @@ def test_attended_transfer_to_slot_parks_caller(sipherd, party):
     consulted = bob.call("sip:70a@example.com")
     bob.refer(his, "70a@example.com", instead=consulted)
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
-    assert wait_until(lambda: len(bob.asked("BYE")) == 2)
+    assert wait_until(lambda: len(bob.received_requests("BYE")) == 2)
 
     hers = carol.call("sip:70a@example.com")
-    caller.reach(ours, carol)
+    caller.wait_until_bridged(ours, carol)
     carol.hang_up(hers, caller)
 
 
@@ -171,10 +171,13 @@ def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
 
     def park(caller: Party) -> tuple[Dialog, Packet]:
         """Transfer a new caller to the slot; return the dialog and Bob's final NOTIFY."""
-        heard, told = len(bob.asked("ACK")), len(bob.asked("NOTIFY", "terminated"))
+        heard, told = (
+            len(bob.received_requests("ACK")),
+            len(bob.received_requests("NOTIFY", "terminated")),
+        )
         call = caller.call(f"sip:{bob.user}@example.com")
         bob.expect("ACK", after=heard)
-        bob.refer(bob.taken(), "70b@example.com")
+        bob.refer(bob.incoming_dialog(), "70b@example.com")
         return call, bob.expect("NOTIFY", "terminated", after=told)
 
     call, told = park(first)
@@ -182,8 +185,8 @@ def test_slot_is_freed_when_parked_caller_hangs_up(sipherd, party):
     bob.expect("BYE")
     theirs, told = park(second)
     assert "486 Busy Here" in told.body
-    second.reach(theirs, bob)  # the original call continues
-    assert first.answer(first.ask("BYE", call)).status == 200
+    second.wait_until_bridged(theirs, bob)  # the original call continues
+    assert first.await_response(first.send_request("BYE", call)).status == 200
     assert wait_until(lambda: is_free(sipherd, "70b"), 10.0)
     _, told = park(second)
     assert "200 OK" in told.body
@@ -198,7 +201,7 @@ def test_parker_is_recalled_after_park_timeout(sipherd, party):
     assert "<sip:caller-back@" in bob.expect("INVITE", after=1).get("From")
     bob.expect("INVITE", "m=audio", after=1)
     bob.expect("ACK", after=1)
-    caller.reach(ours, bob)
+    caller.wait_until_bridged(ours, bob)
     assert wait_until(lambda: is_free(sipherd, "70c"), 10.0)
 
 
@@ -211,8 +214,8 @@ def test_b2b_bridge_command_parks_a_call(sipherd, party):
     bob.expect("BYE")
     found = {each["place"]: each["parked_by"] for each in sipherd.ctl("parked_list")}
     assert found["70d@example.com"] == "b2b_bridge"
-    refer = ann.ask("REFER", ours, extra=f"Refer-To: <sip:{bob.user}@example.com>\r\n")
-    assert ann.answer(refer).status == 405  # there is no other party to transfer
+    refer = ann.send_request("REFER", ours, extra=f"Refer-To: <sip:{bob.user}@example.com>\r\n")
+    assert ann.await_response(refer).status == 405  # there is no other party to transfer
     carol.call("sip:70d@example.com")
     carol.expect("ACK", "m=audio")
-    ann.reach(ours, carol)
+    ann.wait_until_bridged(ours, carol)

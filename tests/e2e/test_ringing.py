@@ -36,11 +36,11 @@ async def on_request(request: Request) -> None:
 '''
 
 
-def wait_until_kept(server: Sipherd) -> None:
+def wait_until_stored(server: Sipherd) -> None:
     """Wait until a ringing request has been stored for recovery, which takes a second."""
-    arena = Arena.join(str(server.runtime_dir / "waking.table"))
+    arena = Arena.open_shared(str(server.runtime_dir / "waking.table"))
     with closing(arena):
-        table = LocationTable.over(arena)
+        table = LocationTable.from_arena(arena)
         wait_for(lambda: table.count)
 
 
@@ -59,8 +59,8 @@ def test_voicemail_timeout_survives_worker_crash(tmp_path):
                 asked = bob.expect(method="INVITE")
                 bob.respond(asked, 180, "Ringing")
                 caller.expect(180)
-                bob.forget_the_rest()  # discard timer A retransmissions on a slow machine
-                wait_until_kept(server)
+                bob.discard_received()  # discard timer A retransmissions on a slow machine
+                wait_until_stored(server)
                 bob.expect_nothing()
                 replace_workers(server)
                 # looks like a retransmission to the phone

@@ -16,7 +16,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from tests.e2e.conftest import run_server
 from tests.e2e.sipp_runner import Sipp
-from tests.e2e.stream_phone import trusting
+from tests.e2e.stream_phone import insecure_tls_context
 from tests.unit.streams.pki import certificate
 
 pytestmark = pytest.mark.ours
@@ -49,7 +49,7 @@ def tunnel(port: int) -> Iterator[int]:
 
         def carry() -> None:
             near, far = listener.accept()[0], socket.create_connection(("127.0.0.1", port))
-            with near, trusting().wrap_socket(far) as far:
+            with near, insecure_tls_context().wrap_socket(far) as far:
                 far.setblocking(False)
                 while True:
                     # select does not see data that TLS has already decrypted

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.baresip_runner import talk_by_voice
+from tests.e2e.baresip_runner import call_and_check_audio
 
 
 @pytest.mark.parametrize(
@@ -15,8 +15,8 @@ def test_two_softphones_have_two_way_audio(baresip, local, outbound):
     bob = baresip("bob", tone=700.0, local=local, outbound=outbound)
     alice.wait_registered()
     bob.wait_registered()
-    talk_by_voice(alice, bob)
-    talk_by_voice(bob, alice)
+    call_and_check_audio(alice, bob)
+    call_and_check_audio(bob, alice)
 
 
 def test_rejection_reaches_the_caller(baresip):

@@ -17,11 +17,17 @@ from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.party import Party, Switch
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog, Packet
-from tests.e2e.baresip_runner import Baresip, called_from_outside, write_tone
+from tests.e2e.baresip_runner import Baresip, start_external_call, write_tone
 from tests.e2e.conftest import run_server
-from tests.e2e.death import Death
+from tests.e2e.death import WorkerCrash
 from tests.e2e.test_authentication import PASSWORD, SETTINGS, add_users
-from tests.e2e.test_media import Ear, are_free, call_up, carried_by, talk
+from tests.e2e.test_media import (
+    RtpEndpoint,
+    are_relays_idle,
+    establish_media_call,
+    has_two_way_audio,
+    relay_settings,
+)
 from workers.control.commands.b2b import BRIDGED
 
 pytestmark = pytest.mark.ours
@@ -50,7 +56,7 @@ def expect_history(server: Sipherd, about: str, words: str) -> None:
     assert wait_until(lambda: words in told(), 20, 0.1), told()
 
 
-def expect_rest(server: Sipherd, party: Party) -> None:
+def expect_bridged(server: Sipherd, party: Party) -> None:
     """Wait until the transfer to a party is complete, including the transferor's BYE."""
 
     def states() -> list[int]:
@@ -64,15 +70,15 @@ def test_softphone_transfers_external_caller_with_audio(baresip, sipherd):
     bob, carol = baresip("bob", tone=700.0, answer="auto"), baresip("carol", tone=880.0)
     for phone in (bob, carol):
         phone.wait_registered()
-    caller = called_from_outside(baresip, bob)
-    assert wait_until(lambda: bob.heard(caller.tone), 20, 0.1), bob.output
+    caller = start_external_call(baresip, bob)
+    assert wait_until(lambda: bob.has_received_tone(caller.tone), 20, 0.1), bob.output
     bob.command("transfer", f"sip:carol@{carol.domain}")
     carol.wait_event("CALL_INCOMING")
     carol.command("accept")
     carol.wait_event("CALL_ESTABLISHED")
     bob.wait_event("CALL_CLOSED")
-    assert wait_until(lambda: carol.heard(caller.tone), 20, 0.1), carol.output
-    assert wait_until(lambda: caller.heard(carol.tone), 20, 0.1), caller.output
+    assert wait_until(lambda: carol.has_received_tone(caller.tone), 20, 0.1), carol.output
+    assert wait_until(lambda: caller.has_received_tone(carol.tone), 20, 0.1), caller.output
     caller.command("hangup")
     carol.wait_event("CALL_CLOSED")
     assert wait_until(lambda: len(records(sipherd)) == 2, 20, 0.1)
@@ -109,16 +115,16 @@ def test_transfer_survives_worker_crash_at_each_step(sipherd, party, who, moment
     ours, his = caller.talk_to(bob)
     if what == MOVED:
         caller.sdp = re.sub(r"m=audio \d+ ", MOVED.partition(" ")[2], caller.sdp)
-    death = Death(sipherd, parties[who], moment, what)
+    death = WorkerCrash(sipherd, parties[who], moment, what)
     bob.refer(his, f"{carol.user}@example.com")
     carol.expect("INVITE", "m=audio")
     carol.expect("ACK")
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
     bob.expect("BYE")
     death.wait()
-    assert len(carol.asked("INVITE")) == 1 + (what == MOVED)
-    caller.reach(ours, carol)
-    carol.hang_up(carol.taken(), caller)
+    assert len(carol.received_requests("INVITE")) == 1 + (what == MOVED)
+    caller.wait_until_bridged(ours, carol)
+    carol.hang_up(carol.incoming_dialog(), caller)
 
 
 # different Call-IDs, which may belong to different workers
@@ -131,18 +137,18 @@ def test_attended_transfer_bridges_transferee_and_target(sipherd, party, number)
         phone.register()
     ours, his = caller.talk_to(bob)
     consulted = bob.call(f"sip:{other.user}@{other.address}")
-    hers = other.taken()
+    hers = other.incoming_dialog()
     bob.refer(his, f"{other.user}@{other.address}", instead=consulted)
     other.expect("ACK", "m=audio")
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
-    assert wait_until(lambda: len(bob.asked("BYE")) == 2)
-    caller.reach(ours, other)
-    other.reach(hers, caller)
-    expect_rest(sipherd, other)
+    assert wait_until(lambda: len(bob.received_requests("BYE")) == 2)
+    caller.wait_until_bridged(ours, other)
+    other.wait_until_bridged(hers, caller)
+    expect_bridged(sipherd, other)
     other.refer(hers, f"{third.user}@example.com")
     other.expect("NOTIFY", "SIP/2.0 200 OK")
     other.expect("BYE")
-    caller.reach(ours, third)
+    caller.wait_until_bridged(ours, third)
     caller.hang_up(ours, third)
 
 
@@ -190,10 +196,10 @@ async def on_request(request):
 """
 
 
-def learn(ear: Ear, message: Packet) -> None:
+def learn(ear: RtpEndpoint, message: Packet) -> None:
     """Update the remote media address if the message has an SDP body."""
     if message.body:
-        ear.learn(message)
+        ear.set_remote_from_sdp(message)
 
 
 def refer(phone: Phone, call: Dialog, to: str) -> None:
@@ -204,7 +210,7 @@ def refer(phone: Phone, call: Dialog, to: str) -> None:
     phone.respond(phone.expect(method="NOTIFY"), 200, "OK")
 
 
-def take_offer(phone: Phone, ear: Ear) -> None:
+def answer_reinvite(phone: Phone, ear: RtpEndpoint) -> None:
     """Expect a re-INVITE and answer it."""
     asked = phone.expect(method="INVITE")
     learn(ear, asked)
@@ -212,18 +218,18 @@ def take_offer(phone: Phone, ear: Ear) -> None:
     learn(ear, phone.expect(method="ACK"))
 
 
-def talk_after(gone: Ear, one: Ear, other: Ear) -> bool:
+def has_audio_after_stray_rtp(gone: RtpEndpoint, one: RtpEndpoint, other: RtpEndpoint) -> bool:
     """Return True if `one` still gets RTP from `other` after a stray packet from `gone`."""
-    assert wait_until(lambda: talk(one, other), 20)
-    assert wait_until(lambda: other.hears(gone), 20)
+    assert wait_until(lambda: has_two_way_audio(one, other), 20)
+    assert wait_until(lambda: other.receives_from(gone), 20)
     while one.next_type() >= 0:
         pass  # discard earlier packets
-    return one.hears(other)
+    return one.receives_from(other)
 
 
 @pytest.fixture
-def ears() -> Iterator[list[Ear]]:
-    made = [Ear(mark) for mark in (b"a", b"b", b"c", b"d")]
+def ears() -> Iterator[list[RtpEndpoint]]:
+    made = [RtpEndpoint(mark) for mark in (b"a", b"b", b"c", b"d")]
     yield made
     for ear in made:
         ear.sock.close()
@@ -237,7 +243,7 @@ def anchored(tmp_path: Path) -> Iterator[tuple[Sipherd, list[Rtpengine]]]:
         Rtpengine(tmp_path) as one,
         Rtpengine(tmp_path, OTHER_HOST) as other,
         Sipherd(
-            tmp_path, settings=f'{carried_by(one, other)}music = "{tmp_path}/music.wav"\n'
+            tmp_path, settings=f'{relay_settings(one, other)}music = "{tmp_path}/music.wav"\n'
         ) as server,
     ):
         yield server, [one, other]
@@ -251,18 +257,18 @@ def test_media_passes_through_relays_of_both_calls(anchored, ears) -> None:
     with Phone("49301234567", at) as caller, Phone("bob", at) as bob, Phone("carol", at) as carol:
         bob.register()
         carol.register()
-        invite, asked, answer = call_up(caller, bob, one, two)
+        invite, asked, answer = establish_media_call(caller, bob, one, two)
         ours, his = Dialog.of_caller(invite, answer), Dialog.of_callee(asked, answer.tag("To"))
 
         refer(bob, his, "carol@example.com")
         asked = carol.expect(method="INVITE")
         learn(three, asked)
         carol.respond(asked, 200, "OK", body=three.sdp)
-        take_offer(caller, one)
+        answer_reinvite(caller, one)
         carol.expect(method="ACK")
         bob.respond(bob.expect(method="NOTIFY"), 200, "OK")
         bob.respond(bob.expect(method="BYE"), 200, "OK")
-        assert talk_after(two, three, one)
+        assert has_audio_after_stray_rtp(two, three, one)
 
         # The caller moves to another port.
         caller.send(ours.request(caller, "INVITE", 10, body=moved.sdp, via=caller.via()))
@@ -272,13 +278,13 @@ def test_media_passes_through_relays_of_both_calls(anchored, ears) -> None:
         learn(moved, caller.expect(200, "INVITE"))
         caller.send(ours.request(caller, "ACK", 10, via=caller.via()))
         carol.expect(method="ACK")
-        assert wait_until(lambda: talk(moved, three), 20)
+        assert wait_until(lambda: has_two_way_audio(moved, three), 20)
 
         hers = Dialog.of_callee(asked, "tcarol")
         carol.send(hers.request(carol, "BYE", via=carol.via()))
         caller.respond(caller.expect(method="BYE"), 200, "OK")
         carol.expect(200, "BYE")
-    assert wait_until(lambda: are_free(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
@@ -290,23 +296,23 @@ def test_attended_transfer_has_two_way_audio(anchored, ears) -> None:
     with Phone("49301234567", at) as caller, Phone("bob", at) as bob, Phone("carol", at) as carol:
         bob.register()
         carol.register()
-        _, asked, answer = call_up(caller, bob, one, two)
-        invite, _, consulted = call_up(bob, carol, four, three)
+        _, asked, answer = establish_media_call(caller, bob, one, two)
+        invite, _, consulted = establish_media_call(bob, carol, four, three)
         tags = f"to-tag%3D{consulted.tag('To')}%3Bfrom-tag%3D{Packet(invite.encode()).tag('From')}"
         named = f"carol@example.com?Replaces={consulted.get('call-id')}%3B{tags}"
         his = Dialog.of_callee(asked, answer.tag("To"))
         refer(bob, his, named)
         asked = carol.expect(method="INVITE")
         carol.respond(asked, 200, "OK", body=three.sdp)
-        take_offer(caller, one)
+        answer_reinvite(caller, one)
         learn(three, carol.expect(method="ACK"))
         told: set[bytes] = set()
         while len(told) < 3:  # a NOTIFY and two BYEs, in any order
             got = Packet(bob.receive_raw(20.0) or b"")
             bob.respond(got, 200, "OK")
             told.add(got.data)
-        assert talk_after(two, three, one)
-        assert talk_after(four, one, three)
+        assert has_audio_after_stray_rtp(two, three, one)
+        assert has_audio_after_stray_rtp(four, one, three)
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
@@ -318,7 +324,7 @@ def test_transferee_hears_music_after_transferor_hangs_up(anchored, ears) -> Non
     with Phone("49301234567", at) as caller, Phone("bob", at) as bob, Phone("carol", at) as carol:
         bob.register()
         carol.register()
-        _, asked, answer = call_up(caller, bob, one, two)
+        _, asked, answer = establish_media_call(caller, bob, one, two)
         his = Dialog.of_callee(asked, answer.tag("To"))
         refer(bob, his, "carol@example.com")
         bob.send(his.request(bob, "BYE", 100, via=bob.via()))
@@ -327,9 +333,9 @@ def test_transferee_hears_music_after_transferor_hangs_up(anchored, ears) -> Non
         asked = carol.expect(method="INVITE")
         learn(three, asked)
         carol.respond(asked, 200, "OK", body=three.sdp)
-        take_offer(caller, one)
+        answer_reinvite(caller, one)
         carol.expect(method="ACK")
-        assert wait_until(lambda: talk(one, three), 20)
+        assert wait_until(lambda: has_two_way_audio(one, three), 20)
 
 
 @pytest.mark.skipif(not shutil.which("rtpengine"), reason="rtpengine is missing")
@@ -347,11 +353,11 @@ def test_parties_connected_by_command_have_two_way_audio(anchored, ears) -> None
         asked = carol.expect(method="INVITE")
         learn(two, asked)
         carol.respond(asked, 200, "OK", body=two.sdp)
-        take_offer(ann, one)
+        answer_reinvite(ann, one)
         carol.expect(method="ACK")
-        assert wait_until(lambda: talk(one, two), 20)
+        assert wait_until(lambda: has_two_way_audio(one, two), 20)
         hers = Dialog.of_callee(asked, "tcarol")
         carol.send(hers.request(carol, "BYE", via=carol.via()))
         ann.respond(ann.expect(method="BYE"), 200, "OK")
         carol.expect(200, "BYE")
-    assert wait_until(lambda: are_free(engines), 20, 0.1)
+    assert wait_until(lambda: are_relays_idle(engines), 20, 0.1)

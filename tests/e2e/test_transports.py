@@ -15,7 +15,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.phone import Phone, talk
 from loadtests.phones.wire import Packet
-from tests.e2e.baresip_runner import Baresip, talk_by_voice
+from tests.e2e.baresip_runner import Baresip, call_and_check_audio
 from tests.e2e.conftest import run_server
 from tests.e2e.stream_phone import StreamPhone
 from tests.unit.streams.pki import certificate
@@ -72,8 +72,8 @@ def test_softphones_on_stream_and_udp_have_two_way_audio(server, ports, tmp_path
     try:
         one.wait_registered()
         other.wait_registered()
-        talk_by_voice(one, other)
-        talk_by_voice(other, one)
+        call_and_check_audio(one, other)
+        call_and_check_audio(other, one)
     finally:
         one.stop()
         other.stop()
@@ -95,8 +95,8 @@ def test_tcp_requests_get_responses_despite_killed_workers(server, ports):
             caller.send(caller.invite("callee"))
             asked = callee.expect(method="INVITE")
             assert is_refused(caller, callee, asked)
-            callee.forget_the_rest()
-            caller.forget_the_rest()
+            callee.discard_received()
+            caller.discard_received()
     assert killer.killed >= DEATHS
 
 

@@ -103,7 +103,7 @@ def is_registered(server: Sipherd, registrar: str) -> bool:
 
 def call(phone: Phone, trunk: Party, name: str = "") -> tuple[str, Packet, Packet]:
     """Call a trunk and return the INVITE as sent, the INVITE as received, and the 200."""
-    before = len(trunk.asked("INVITE")), len(trunk.asked("ACK"))
+    before = len(trunk.received_requests("INVITE")), len(trunk.received_requests("ACK"))
     invite = phone.invite(name or trunk.switch.transport.lower())
     phone.send(invite)
     answer = phone.acknowledge(invite)
@@ -130,8 +130,8 @@ def test_incoming_request_is_identified_as_trunk(
     server: Sipherd, trunks: dict[str, Party], transport: str
 ) -> None:
     trunks[transport].expect("OPTIONS")
-    asked = trunks[transport].ask("MESSAGE", uri="sip:bob@example.com")
-    assert trunks[transport].answer(asked).first == f"SIP/2.0 200 {transport.lower()}"
+    asked = trunks[transport].send_request("MESSAGE", uri="sip:bob@example.com")
+    assert trunks[transport].await_response(asked).first == f"SIP/2.0 200 {transport.lower()}"
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -141,7 +141,7 @@ def test_either_party_can_hang_up(
     trunk = trunks[transport]
     with Phone("caller", (server.host, server.port)) as phone:
         invite, asked, answer = call(phone, trunk)
-        invites, byes = len(trunk.asked("INVITE")), len(trunk.asked("BYE"))
+        invites, byes = len(trunk.received_requests("INVITE")), len(trunk.received_requests("BYE"))
         phone.send(phone.in_dialog("INVITE", invite, answer, cseq=phone.cseq + 1))
         assert phone.expect(200, "INVITE")
         phone.send(phone.in_dialog("ACK", invite, answer, cseq=phone.cseq + 1))
@@ -152,9 +152,9 @@ def test_either_party_can_hang_up(
         assert trunk.expect("BYE", after=byes).get("Call-ID") == asked.get("Call-ID")
 
         call(phone, trunk)
-        bye = trunk.ask("BYE", trunk.taken())
+        bye = trunk.send_request("BYE", trunk.incoming_dialog())
         phone.respond(phone.expect(method="BYE"), 200, "OK")
-        assert trunk.answer(bye).status == 200
+        assert trunk.await_response(bye).status == 200
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
@@ -164,7 +164,7 @@ def test_dlg_end_dlg_sends_bye_to_trunk(
     trunk = trunks[transport]
     with Phone("caller", (server.host, server.port)) as phone:
         _, asked, _ = call(phone, trunk)
-        byes = len(trunk.asked("BYE"))
+        byes = len(trunk.received_requests("BYE"))
         server.ctl("dlg_end_dlg", dialog_id=asked.get("Call-ID"))
         phone.respond(phone.expect(method="BYE"), 200, "OK")
         assert trunk.expect("BYE", after=byes).get("Via").startswith(f"SIP/2.0/{transport} ")
@@ -177,7 +177,7 @@ def test_failed_trunks_recover(server: Sipherd, trunks: dict[str, Party]) -> Non
             getattr(trunk.switch, change)()
         for name in failing:
             assert wait_until(lambda name=name, up=up: is_up(server, name) == up, PATIENCE_S)
-    before = {name: len(trunk.asked("REGISTER")) for name, trunk in failing.items()}
+    before = {name: len(trunk.received_requests("REGISTER")) for name, trunk in failing.items()}
     for name, trunk in failing.items():  # in parallel, because it takes up to 20 s
         trunk.expect("REGISTER", after=before[name])
     with Phone("caller", (server.host, server.port)) as phone:
@@ -199,7 +199,10 @@ def test_our_name_is_used_in_via_contact_and_record_route(
             invite, came, answer = call(phone, trunk, "named")
             assert came.get("Contact") == f"<sip:{phone.user}{us}"
             assert came.route[0].startswith(f"<sip:{NAME};transport=tls;lr;")
-            byes, invites = len(trunk.asked("BYE")), len(trunk.asked("INVITE"))
+            byes, invites = (
+                len(trunk.received_requests("BYE")),
+                len(trunk.received_requests("INVITE")),
+            )
             side, contact = Dialog.of_caller(invite, answer), f"Contact: {phone.contact}\r\n"
             phone.send(side.request(phone, "INVITE", side.cseq + 1, contact, SDP, phone.via()))
             phone.expect(200, "INVITE")
@@ -212,27 +215,27 @@ def test_our_name_is_used_in_via_contact_and_record_route(
                 assert phone.expect(200, "BYE")
                 trunk.expect("BYE", after=byes)
             else:
-                bye = trunk.ask("BYE", trunk.taken())
+                bye = trunk.send_request("BYE", trunk.incoming_dialog())
                 got = phone.expect(method="BYE")
                 assert f"<{got.uri}>" == phone.contact
                 phone.respond(got, 200, "OK")
-                assert trunk.answer(bye).status == 200
+                assert trunk.await_response(bye).status == 200
 
         for ends in ("phone", "trunk"):
-            invite = trunk.ask("INVITE", uri=f"sip:{phone.user}@{NAME}")
+            invite = trunk.send_request("INVITE", uri=f"sip:{phone.user}@{NAME}")
             came = phone.expect(method="INVITE")
             phone.respond(came, 200, "OK", body=SDP)
-            answer = trunk.answer(invite)
+            answer = trunk.await_response(invite)
             assert answer.route[-1].startswith(f"<sip:{NAME};transport=tls;lr;")
             dialog = Dialog.of_caller(invite, answer)
-            trunk.ask("ACK", dialog)
+            trunk.send_request("ACK", dialog)
             phone.expect(method="ACK")
             if ends == "trunk":
-                bye = trunk.ask("BYE", dialog)
+                bye = trunk.send_request("BYE", dialog)
                 phone.respond(phone.expect(method="BYE"), 200, "OK")
-                assert trunk.answer(bye).status == 200
+                assert trunk.await_response(bye).status == 200
             else:
-                byes = len(trunk.asked("BYE"))
+                byes = len(trunk.received_requests("BYE"))
                 theirs = Dialog.of_callee(came, answer.tag("To"))
                 phone.send(theirs.request(phone, "BYE", via=phone.via()))
                 assert phone.expect(200, "BYE")
@@ -241,9 +244,9 @@ def test_our_name_is_used_in_via_contact_and_record_route(
 
 def test_trunk_is_pinged_during_calls(server: Sipherd, trunks: dict[str, Party]) -> None:
     trunk = trunks["NAMED"]
-    before = len(trunk.asked("OPTIONS"))
+    before = len(trunk.received_requests("OPTIONS"))
     with Phone("busy-phone", (server.host, server.port)) as phone:
-        while len(trunk.asked("OPTIONS")) < before + 3:
+        while len(trunk.received_requests("OPTIONS")) < before + 3:
             invite, _, answer = call(phone, trunk, "named")
             phone.send(phone.in_dialog("BYE", invite, answer, cseq=phone.cseq + 1))
             assert phone.expect(200, "BYE")

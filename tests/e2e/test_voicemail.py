@@ -11,7 +11,7 @@ from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog
 from tests.e2e.conftest import run_server
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
 pytestmark = pytest.mark.ours
@@ -48,7 +48,7 @@ def server(tmp_path_factory: pytest.TempPathFactory, voicemail: Phone) -> Iterat
     script = (ROOT / "conf" / "examples" / "residential.py").read_text()
     (folder / "residential.py").write_text(script.replace("192.0.2.20:5060", voicemail.address))
     users = f"sqlite:///{folder}/users.db"
-    create(users)
+    create_tables(users)
     add_user(users, "alice", DOMAIN, DOMAIN, PASSWORD)
     yield from run_server(folder, settings=SETTINGS)
 
@@ -58,11 +58,11 @@ def alice(server: Server, voicemail: Phone) -> Iterator[Phone]:
     at = ("127.0.0.1", server.port)
     voicemail.server = at
     with Phone("alice", at) as made:
-        assert made.ask("REGISTER", "", Credentials("alice", PASSWORD)).status == 200
+        assert made.send_authenticated("REGISTER", "", Credentials("alice", PASSWORD)).status == 200
         yield made
 
 
-def told(phone: Phone) -> str:
+def expect_mwi_notify(phone: Phone) -> str:
     """Respond to the next NOTIFY and return its Voice-Message value."""
     packet = phone.expect(method="NOTIFY")
     phone.respond(packet, 200, "OK")
@@ -74,8 +74,8 @@ def test_mwi_subscribe_reaches_voicemail_server(alice: Phone, voicemail: Phone) 
     uri = "sip:alice@example.com"
     alice.send(alice.request("SUBSCRIBE", uri, headers=wanted, call_id="mwi"))
     login = Credentials("alice", PASSWORD)
-    assert login.learn(alice.final("SUBSCRIBE"))
-    line = login.line("SUBSCRIBE", uri, "once")
+    assert login.store_challenge(alice.final("SUBSCRIBE"))
+    line = login.authorization_header("SUBSCRIBE", uri, "once")
     subscribe = alice.request("SUBSCRIBE", uri, headers=wanted + line, call_id="mwi")
     alice.send(subscribe)
     asked = voicemail.expect(method="SUBSCRIBE")
@@ -88,7 +88,7 @@ def test_mwi_subscribe_reaches_voicemail_server(alice: Phone, voicemail: Phone) 
         body = SUMMARY.format("no" if messages[0] == "0" else "yes", messages)
         notify = dialog.request(voicemail, "NOTIFY", number, LINES, body)
         voicemail.send(notify.replace("Content-Type: application/sdp\r\n", ""))
-        assert told(alice) == messages
+        assert expect_mwi_notify(alice) == messages
         voicemail.expect(200, "NOTIFY")
     refresh = Dialog.of_caller(subscribe, answer).request(alice, "SUBSCRIBE", 9, wanted)
     alice.send(refresh)
@@ -104,5 +104,5 @@ def test_unsolicited_mwi_notify_reaches_phone(alice: Phone, voicemail: Phone, do
     body = SUMMARY.format("yes", "2/1 (0/0)")
     notify = voicemail.request("NOTIFY", "sip:alice@example.com", headers=lines, body=body)
     voicemail.send(notify.replace("Content-Type: application/sdp\r\n", ""))
-    assert told(alice) == "2/1 (0/0)"
+    assert expect_mwi_notify(alice) == "2/1 (0/0)"
     voicemail.expect(200, "NOTIFY")

@@ -60,9 +60,9 @@ def wake(app: App) -> None:
     assert 'Feature-Caps: *;+sip.pns="apns";+sip.pnsreg="130"' in answer
 
 
-def push_for(app: App, service: PushService) -> None:
+def expect_push(app: App, service: PushService) -> None:
     """Assert that the next push notification announces a call to this app."""
-    told = service.told.get(timeout=PATIENCE_S)
+    told = service.pushes.get(timeout=PATIENCE_S)
     assert (told["event"], told["provider"], told["param"]) == ("call", "apns", TOPIC)
     assert told["prid"] == f"00fc13ad-{app.user}"
 
@@ -84,9 +84,9 @@ def test_app_and_desk_phone_ring_and_one_answers(server, port, service, who):
         at_desk = desk.expect(method="INVITE")
         desk.respond(at_desk, 180, "Ringing")
         caller.expect(180)
-        push_for(app, service)
+        expect_push(app, service)
         wake(app)
-        at_app = app.called()
+        at_app = app.expect_invite()
         assert "00fc13ad" not in at_app.data.decode()
         app.respond(at_app, 180, "Ringing")
         caller.expect(180)
@@ -131,12 +131,12 @@ def test_app_rings_once_despite_crash_or_reload_after_push(server, port, service
         invite = caller.invite("orphan")
         caller.send(invite)
         caller.expect(100, skip=())
-        push_for(app, service)
+        expect_push(app, service)
         disturb(server)
         wake(app)
-        asked = app.called()
+        asked = app.expect_invite()
         app.respond(asked, 200, "OK")
         caller.acknowledge(invite)
         app.expect(method="ACK")
         app.expect_nothing()
-        assert service.told.empty()
+        assert service.pushes.empty()

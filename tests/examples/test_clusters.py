@@ -24,7 +24,7 @@ def folder(tmp_path: Path) -> Path:
     """A copy of the examples, with a generated cluster key."""
     copy = tmp_path / "a" / "b" / "cluster"
     shutil.copytree(EXAMPLES, copy)
-    keys.generate(copy / "cluster.key")
+    keys.generate_key_pair(copy / "cluster.key")
     return copy
 
 
@@ -44,16 +44,16 @@ def test_settings_of_paired_nodes_match(folder, kind):
     assert one.node.secret == two.node.secret
     assert one.cluster.peers == {2: two.cluster.bind}
     assert two.cluster.peers == {1: one.cluster.bind}
-    assert one.contents_of(one.cluster) == two.contents_of(two.cluster)
+    assert one.replicated_contents(one.cluster) == two.replicated_contents(two.cluster)
     assert {*one.cluster.tags} == {*two.cluster.tags}
     everything = "location dialogs subscriptions profiles limits destinations waking"
-    assert one.contents_of(one.cluster) == {*everything.split()}
+    assert one.replicated_contents(one.cluster) == {*everything.split()}
 
 
 def test_sites_share_registrations_but_not_dialogs(folder):
     config = load(folder / "site-a1.toml")
     (further,) = config.cluster.further
-    assert config.contents_of(further) == {"location", "profiles", "limits", "destinations"}
+    assert config.replicated_contents(further) == {"location", "profiles", "limits", "destinations"}
     assert sorted(further.peers) == [2, 3, 4]
     assert sorted(config.cluster.peers) == [2]
 

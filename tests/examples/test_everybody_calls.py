@@ -23,9 +23,9 @@ OUTSIDE, INSIDE = "198.51.100.7:40001", "192.168.1.5:5060"
 CALLEE = "203.0.113.8:5062"  # callee of the default policy, also behind NAT
 CARRIERS = {"members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}}}
 NUMBER = "sip:+4930123456@example.com"
-ASKS_WHO_CALLS = ("residential", "spending_caps", "two_carriers")
-KNOWS_ADDRESSES = ("least_cost", "trunking")
-FOR_HELP = ["sip:112@example.com", "urn:service:sos"]
+AUTHENTICATING_POLICIES = ("residential", "spending_caps", "two_carriers")
+IP_AUTH_POLICIES = ("least_cost", "trunking")
+EMERGENCY_URIS = ["sip:112@example.com", "urn:service:sos"]
 NAMED, WITHHELD = "sip:alice@example.com", "sip:anonymous@anonymous.invalid"
 
 
@@ -33,7 +33,7 @@ class Rules:
     """A stub for the dynamic routing tables that gives every number the same carriers."""
 
     def __init__(self, kit: PolicyKit) -> None:
-        self.members = kit.world.worker.features[Gateways].named("carriers").members
+        self.members = kit.world.worker.features[Gateways].get_set("carriers").members
 
     def group_of(self, user: str, host: str) -> int:
         return 0
@@ -49,29 +49,29 @@ def kit_of(policy: Path) -> PolicyKit:
         for user in ("+4930123456", "112"):
             kit.register(f"sip:{user}@example.com", f"sip:{user}@10.0.0.9:5060", source=CALLEE)
         return kit
-    users = {"alice": "wonderland"} if policy.stem in ASKS_WHO_CALLS else None
+    users = {"alice": "wonderland"} if policy.stem in AUTHENTICATING_POLICIES else None
     sets = {"carriers": CARRIERS, "media": CARRIERS}
     kit = PolicyKit(policy, users=users, profiles=["trunk"], gateways=sets)
     kit.world.worker.features[Gateways].router = Rules(kit)
-    if policy.stem in KNOWS_ADDRESSES:
+    if policy.stem in IP_AUTH_POLICIES:
         kit.add_address(1, OUTSIDE.partition(":")[0])
         kit.add_address(2, "192.0.2.0/24")
     return kit
 
 
 @pytest.mark.parametrize("policy", POLICIES, ids=lambda path: path.stem)
-@pytest.mark.parametrize("uri", [NUMBER, *FOR_HELP])
+@pytest.mark.parametrize("uri", [NUMBER, *EMERGENCY_URIS])
 @pytest.mark.parametrize("caller", [NAMED, WITHHELD])
 def test_call_is_established_and_ended(policy, uri, caller):
     kit = kit_of(policy)
     headers = {"Contact": f"<sip:alice@{INSIDE}>", "P-Preferred-Identity": f"<{NAMED}>"}
     *_, invite = kit.request("INVITE", uri, caller=caller, source=OUTSIDE, headers=headers)
-    if policy.stem in ASKS_WHO_CALLS:  # the INVITE was challenged
+    if policy.stem in AUTHENTICATING_POLICIES:  # the INVITE was challenged
         line = credentials(invite.message, "INVITE", uri, "alice", "wonderland")
         headers["Proxy-Authorization"] = line.partition(": ")[2]
         *_, invite = kit.request("INVITE", uri, caller=caller, source=OUTSIDE, headers=headers)
     place = CALLEE if policy == DEFAULT else "192.0.2.50:5060"
-    user = "112" if uri in FOR_HELP else "+4930123456"
+    user = "112" if uri in EMERGENCY_URIS else "+4930123456"
     assert str(invite).startswith(f"{place} INVITE sip:{user}@")
     *_, answer = kit.answer(invite, 200)
     assert str(answer) == f"{OUTSIDE} 200 Answer"

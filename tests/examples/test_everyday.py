@@ -26,11 +26,15 @@ ALICE, BOB = "sip:+4930555100@example.com", "sip:+4930555200@example.com"
 PHONE = "sip:+4930555200@192.0.2.2:5060"
 AWAY = "sip:+4940123456@example.com"
 FORWARDED = {"Contact": "<sip:+49171123456@example.com>"}
-LAMP = {"Event": "dialog", "Accept": "application/dialog-info+xml", "Contact": "<sip:a@192.0.2.1>"}
+BLF_HEADERS = {
+    "Event": "dialog",
+    "Accept": "application/dialog-info+xml",
+    "Contact": "<sip:a@192.0.2.1>",
+}
 METHODS = ("SUBSCRIBE", "MESSAGE", "OPTIONS", "NOTIFY", "PUBLISH", "REFER", "INFO")
 
 
-def asked(kit: PolicyKit, method: str, uri: str, **more: object) -> list[Sent]:
+def send_as_alice(kit: PolicyKit, method: str, uri: str, **more: object) -> list[Sent]:
     """Send a request from a local user, authenticating if challenged."""
     return kit.request(method, uri, caller=ALICE, password="secret", **more)
 
@@ -38,7 +42,7 @@ def asked(kit: PolicyKit, method: str, uri: str, **more: object) -> list[Sent]:
 def call(kit: PolicyKit, status: int = 0, **headers: str) -> list[Sent]:
     """Call Bob, whose phone responds with `status`, or rings until timeout if it is 0."""
     kit.register(BOB, PHONE)
-    sent = asked(kit, "INVITE", BOB)
+    sent = send_as_alice(kit, "INVITE", BOB)
     ringing = [each for each in sent if str(each).startswith("192.0.2.2:5060 INVITE")]
     if not ringing:  # this example does not route to Bob's phone
         return sent
@@ -49,24 +53,24 @@ def call(kit: PolicyKit, status: int = 0, **headers: str) -> list[Sent]:
 
 
 def refused_by_a_carrier(kit: PolicyKit, status: int = 403) -> list[Sent]:
-    sent = asked(kit, "INVITE", AWAY)
+    sent = send_as_alice(kit, "INVITE", AWAY)
     return kit.answer(sent[-1], status) if sent[-1].message.is_request else sent
 
 
-def lamp(kit: PolicyKit) -> list[Sent]:
+def subscribe_blf(kit: PolicyKit) -> list[Sent]:
     kit.register(BOB, PHONE)
-    return asked(kit, "SUBSCRIBE", BOB, headers=LAMP)
+    return send_as_alice(kit, "SUBSCRIBE", BOB, headers=BLF_HEADERS)
 
 
 SITUATIONS: dict[str, Callable[[PolicyKit], list[Sent]]] = {
-    "off": lambda kit: asked(kit, "INVITE", BOB),
+    "off": lambda kit: send_as_alice(kit, "INVITE", BOB),
     "busy": lambda kit: call(kit, 486),
     "no answer": call,
     "forwarded": lambda kit: call(kit, 302, **FORWARDED),
     "a carrier refuses": refused_by_a_carrier,
-    "a lamp": lamp,
-    "a parking place": lambda kit: asked(kit, "INVITE", "sip:701@example.com"),
-    **{method: lambda kit, m=method: asked(kit, m, AWAY) for method in METHODS},
+    "a lamp": subscribe_blf,
+    "a parking place": lambda kit: send_as_alice(kit, "INVITE", "sip:701@example.com"),
+    **{method: lambda kit, m=method: send_as_alice(kit, m, AWAY) for method in METHODS},
 }
 
 

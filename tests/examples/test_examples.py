@@ -20,7 +20,7 @@ def test_example_matches_transcript(path, request):
         path.write_text(text)
     assert text == path.read_text()
     transcript.kit.advance(400)
-    assert transcript.kit.world.left() == (0, 0, 0)
+    assert transcript.kit.world.remaining_state() == (0, 0, 0)
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)

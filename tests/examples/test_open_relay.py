@@ -10,7 +10,7 @@ import pytest
 
 from workers.policy_kit import PolicyKit
 from workers.settings.policy_script import load_policy
-from workers.settings.script_analysis import ScriptCalls
+from workers.settings.script_analysis import ScriptAnalysis
 from workers.settings.script_open_relay import find_open_relays
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -88,7 +88,7 @@ def write_policy(folder: Path, source: str) -> Path:
 
 
 def warned_lines(script: Path) -> list[int]:
-    return [call.lineno for call in find_open_relays(ScriptCalls(load_policy(script), script))]
+    return [call.lineno for call in find_open_relays(ScriptAnalysis(load_policy(script), script))]
 
 
 def test_policies_of_the_manual_and_of_conf_are_found():

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from proxy.dialog.decoded import decode
-from proxy.dialog.ended_call import event_of
-from proxy.registrar.expire import alone, expire
-from proxy.shm.event_file import SMALLEST
+from proxy.dialog.ended_call import call_history_event
+from proxy.registrar.expire import expire_bindings, standalone_horizon
+from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import History
 from tests.examples.transcript import EXAMPLES
-from workers.control.commands.history import told
+from workers.control.commands.history import describe_history_event
 from workers.testing.policy_kit import PolicyKit
-from workers.timekeeper.history import expired_in
+from workers.timekeeper.history import expired_binding_events
 
 ALICE, BOB = "sip:alice@example.com", "sip:bob@example.com"
 CARRIERS = {"carriers": {"members": {"south": {"uri": "sip:192.0.2.51"}}}}
@@ -21,14 +21,14 @@ def kit_of(script: str, **more: object) -> PolicyKit:
     return PolicyKit(EXAMPLES / f"{script}.py", **{"profiles": [], **more})
 
 
-def answers(kit: PolicyKit, about: bytes) -> list[str]:
+def history_texts(kit: PolicyKit, about: bytes) -> list[str]:
     """Return the history texts about a user, newest first."""
-    history = History.create(None, SMALLEST)
-    for event in kit.world.log.kept:
+    history = History.create(None, MIN_FILE_BYTES)
+    for event in kit.world.log.history_events:
         history.add(event)
     for key, payload in kit.world.worker.dialogs.store.table.scan(0, 100)[0]:
-        history.add(event_of(decode(key, payload)))
-    return [told(history, event, about) for event in history.find(about, 9)]
+        history.add(call_history_event(decode(key, payload)))
+    return [describe_history_event(history, event, about) for event in history.search(about, 9)]
 
 
 def wrong_password() -> str:
@@ -38,7 +38,7 @@ def wrong_password() -> str:
         kit.request(
             "REGISTER", "sip:example.com", caller=BOB, to=BOB, headers=contact, password="old"
         )
-    (answer,) = answers(kit, KEY)
+    (answer,) = history_texts(kit, KEY)
     assert ", 3 times since" in answer
     return answer
 
@@ -52,10 +52,12 @@ def registration_ran_out() -> str:
     )
     kit.advance(90)
     world = kit.world
-    world.log.kept += expired_in(KEY, world.location.read(KEY), alone(1, world.worker.wall))
-    assert expire(world.location, KEY, alone(1, world.worker.wall)) == 1
+    world.log.history_events += expired_binding_events(
+        KEY, world.location.read(KEY), standalone_horizon(1, world.worker.wall)
+    )
+    assert expire_bindings(world.location, KEY, standalone_horizon(1, world.worker.wall)) == 1
     kit.request("INVITE", BOB, password="pw")
-    call, ran_out, registered = answers(kit, KEY)
+    call, ran_out, registered = history_texts(kit, KEY)
     assert ran_out == "registration expired, last at 203.0.113.8:9 (Snom)"
     assert registered == "registered from 203.0.113.8:9 (Snom)"
     return call
@@ -65,14 +67,14 @@ def carrier_refuses() -> str:
     kit = kit_of("two_carriers", users={"alice": "pw"}, gateways=CARRIERS)
     invite = kit.request("INVITE", "sip:4911555@example.com", password="pw")[-1]
     kit.answer(invite, 403, "Destination not allowed")
-    return answers(kit, b"alice")[0]
+    return history_texts(kit, b"alice")[0]
 
 
 def callee_is_busy() -> str:
     kit = kit_of("two_carriers", users={"alice": "pw"}, gateways=CARRIERS)
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
     kit.answer(kit.request("INVITE", BOB, password="pw")[-1], 486, "Busy Here")
-    return answers(kit, b"alice")[0]
+    return history_texts(kit, b"alice")[0]
 
 
 def over_the_limit() -> str:
@@ -80,13 +82,13 @@ def over_the_limit() -> str:
     kit.add_address(1, "192.0.2.1", info="1")
     for _ in range(2):
         kit.request("INVITE", "sip:4930123@example.com")
-    return answers(kit, b"alice")[0]
+    return history_texts(kit, b"alice")[0]
 
 
-def nobody_of_that_name() -> str:
+def unknown_callee() -> str:
     kit = kit_of("two_carriers", users={"alice": "pw"}, gateways=CARRIERS)
     kit.request("INVITE", "sip:nobody@example.com", password="pw")
-    return answers(kit, b"nobody")[0]
+    return history_texts(kit, b"nobody")[0]
 
 
 def test_six_failures_have_six_distinct_explanations():
@@ -96,7 +98,7 @@ def test_six_failures_have_six_distinct_explanations():
         'rejected by gateway south: 403 "Destination not allowed"': carrier_refuses(),
         'the callee responded 486 "Busy Here"': callee_is_busy(),
         'the limit "trunk" was reached': over_the_limit(),
-        "no phone is registered, and none was recently": nobody_of_that_name(),
+        "no phone is registered, and none was recently": unknown_callee(),
     }
     for words, answer in found.items():
         assert words in answer

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.states import EndReason
-from proxy.features.uac.dialog_requests import OwnRequests
+from proxy.features.uac.dialog_requests import InDialogSender
 from tests.examples.transcript import EXAMPLES
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
@@ -94,7 +94,7 @@ def register(office: Office) -> bool:
     return sent[-1].message.status == 200
 
 
-def answer_by_itself(office: Office) -> bool:
+def force_auto_answer(office: Office) -> bool:
     (invite,) = office.reaches_bob(
         "INVITE",
         Call_Info="<sip:x>;answer-after=0, <http://example.com/a.png>;purpose=icon",
@@ -112,7 +112,7 @@ def restart(office: Office) -> bool:
     return bool(office.reaches_bob("NOTIFY", Event="check-sync;reboot=true"))
 
 
-def let_call(office: Office) -> bool:
+def send_refer(office: Office) -> bool:
     return bool(office.reaches_bob("REFER", Refer_To="<sip:0900123@example.com>"))
 
 
@@ -120,7 +120,7 @@ def watch(office: Office) -> bool:
     return office.ask("SUBSCRIBE", BOB, Event="dialog")[-1].message.status == 200
 
 
-def take(office: Office) -> bool:
+def pick_up_call(office: Office) -> bool:
     office.kit.answer(office.call_of_others(), 180)
     sent = office.ask("INVITE", "sip:*8bob@example.com")
     return any(one.message.named(b"Replaces") for one in sent)
@@ -133,8 +133,8 @@ def end(office: Office) -> bool:
     if office.who == "operators":  # dlg_end_dlg makes the call's worker do this
         tracker = kit.world.worker.dialogs
         ((key, _),) = tracker.store.table.scan(0, 100)[0]
-        own_requests = OwnRequests(kit.world.worker, tracker)
-        own_requests.end(tracker.open(key), EndReason.MI_TERMINATION)
+        own_requests = InDialogSender(kit.world.worker, tracker)
+        own_requests.end_call(tracker.get_dialog(key), EndReason.MI_TERMINATION)
         return len(kit.world.collect()) == 2
     text = f"""
         BYE sip:bob@{BOBS_PHONE} SIP/2.0
@@ -154,11 +154,11 @@ ACTIONS: dict[str, Callable[[Office], bool]] = {
     "register a phone of their own": register,
     "call a user, and write to him": call,
     "call others by way of the server": call_elsewhere,
-    "let a phone answer by itself": answer_by_itself,
+    "let a phone answer by itself": force_auto_answer,
     "let a phone restart (NOTIFY)": restart,
-    "let a phone call somebody (REFER)": let_call,
+    "let a phone call somebody (REFER)": send_refer,
     "see when a user is in a call": watch,
-    "take a call that rings at him": take,
+    "take a call that rings at him": pick_up_call,
     "end a call of others": end,
 }
 

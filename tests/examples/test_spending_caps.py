@@ -12,7 +12,7 @@ from proxy.sip.headers import parse_contacts
 from tests.examples.transcript import EXAMPLES
 from workers.policy_kit import PolicyKit
 from workers.testing.fake_worker import Sent
-from workers.testing.policy_kit import credentials, via_of
+from workers.testing.policy_kit import build_via_line, credentials
 
 CARRIER = "192.0.2.50:5060"
 BOBS_PHONE = "192.0.2.2:5060"
@@ -60,7 +60,7 @@ def refer(kit: PolicyKit, answer: Sent, target: str) -> list[Sent]:
         cseq = next(serial)
         lines = [
             f"REFER {uri} SIP/2.0",
-            via_of(answer.to, cseq),
+            build_via_line(answer.to, cseq),
             *(f"Route: {each.decode()}" for each in answer.message.values(RECORD_ROUTE)[::-1]),
             *(f"{name}: {answer.header(name)}" for name in ("From", "To", "Call-ID")),
             f"CSeq: {cseq} REFER",

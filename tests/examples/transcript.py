@@ -64,7 +64,7 @@ class Transcript:
         """Run a block of commands and return their output lines."""
         return [line for command in block for line in perform(self.verbs, command)]
 
-    def told(self, sent: list[Sent]) -> list[str]:
+    def format_sent(self, sent: list[Sent]) -> list[str]:
         lines = []
         for one in sent:
             message = one.message
@@ -115,20 +115,20 @@ class Transcript:
             password=options.get("password", ""),
             headers=headers_of(options.get("headers", "")),
         )
-        return self.told(sent)
+        return self.format_sent(sent)
 
     def do_answer(self, at: str, status: str, headers: str = "") -> list[str]:
         sent = self.kit.answer(self.requests[at], int(status), headers=headers_of(headers))
-        return self.told(sent)
+        return self.format_sent(sent)
 
     def do_follow(self, method: str) -> list[str]:
-        return self.told(self.kit.follow_up(self.success[-1], method))
+        return self.format_sent(self.kit.follow_up(self.success[-1], method))
 
     def do_hangup(self) -> list[str]:
-        return self.told(self.kit.hang_up())
+        return self.format_sent(self.kit.hang_up())
 
     def do_wait(self, seconds: str) -> list[str]:
-        return self.told(self.kit.advance(float(seconds)))
+        return self.format_sent(self.kit.advance(float(seconds)))
 
     def do_show(self, *names: str) -> list[str]:
         self.shown = list(names)
@@ -144,7 +144,7 @@ class Transcript:
         return self.kit.log
 
     def do_left(self) -> list[str]:
-        servers, clients, timers = self.kit.world.left()
+        servers, clients, timers = self.kit.world.remaining_state()
         return [f"servers {servers}, clients {clients}, timers {timers}"]
 
 

@@ -7,26 +7,28 @@ import json
 from proxy.cluster import frames
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.settings import Settings
-from proxy.dialog.call_detail import call_detail
-from proxy.dialog.deadlines import Intervals, end_due, next_due, pings_due
+from proxy.cluster.settings import ClusterProtocolSettings
+from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.deadlines import DialogIntervals, due_end_reason, next_check_time, pings_due
 from proxy.dialog.decoded import decode, encode
-from proxy.dialog.local_requests import request_within, way_to
+from proxy.dialog.local_requests import build_in_dialog_request, routing_to_party
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.states import EndReason
 from proxy.errors import BadFrame, BadMessage
 from proxy.features.uac.dialog_requests import plan_byes
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
-from proxy.registrar.layout import BRIEF
+from proxy.registrar.layout import DELTA_FORMAT
 from proxy.registrar.replica import BindingsCodec
 from proxy.versions.hlc import HybridClock
-from tests.fuzz.frames import BODIES, WALL, sealed
+from tests.fuzz.frames import BODIES, WALL, make_frame
 from tests.simulation.store import MemoryStore
 
 KNOWN = encode_bindings([Binding(b"sip:a@192.0.2.1", b"c", 1)])
 # BEAT, HELLO and WELCOME bring the link up, so that changes are accepted.
-EACH = [sealed(kind, BODIES[kind]) for kind in (FrameKind.BEAT, FrameKind.HELLO, FrameKind.WELCOME)]
+HANDSHAKE_FRAMES = [
+    make_frame(kind, BODIES[kind]) for kind in (FrameKind.BEAT, FrameKind.HELLO, FrameKind.WELCOME)
+]
 
 
 def frame(data: bytes) -> None:
@@ -47,51 +49,53 @@ def frame(data: bytes) -> None:
 def location_records(data: bytes) -> None:
     """Check that a location record is rejected, or merges with itself and prunes validly."""
     form = BindingsCodec()
-    if not form.sound(data):
+    if not form.is_valid_body(data):
         return
-    if data[0] == BRIEF:
-        assert form.newest(data) > 0
-        assert form.restored(data, KNOWN) is None
+    if data[0] == DELTA_FORMAT:
+        assert form.highest_version(data) > 0
+        assert form.expand_delta(data, KNOWN) is None
         return
-    assert form.restored(form.brief(data, form.rest(data)), data) == data
+    assert form.expand_delta(form.to_delta(data, form.static_hash(data)), data) == data
     assert form.merge(data, bytes(bytearray(data))) is data
     pruned = form.prune(data, 1, 10**9, 5, 10**18)
-    assert pruned is None or form.sound(pruned)
+    assert pruned is None or form.is_valid_body(pruned)
 
 
 def dialog_records(data: bytes) -> None:
     """Check that a dialog record is rejected or supports every dialog operation."""
     form = DialogCodec()
-    if not form.sound(data):
+    if not form.is_valid_body(data):
         return
     assert form.merge(data, bytes(bytearray(data))) is data
     assert form.prune(data, 1, 10**9, 5, 2**64 - 1) in (None, data)
     record = decode(b"call\0tag", data)
-    json.dumps(call_detail(record, record.variables))
-    for now in (0, record.due, 2**32 - 1):
-        end_due(record, now, Intervals())
-        pings_due(record, now, Intervals())
-        record.due = min(next_due(record, now, Intervals()), 2**32 - 1)
+    json.dumps(build_cdr(record, record.variables))
+    for now in (0, record.next_check_at, 2**32 - 1):
+        due_end_reason(record, now, DialogIntervals())
+        pings_due(record, now, DialogIntervals())
+        record.next_check_at = min(next_check_time(record, now, DialogIntervals()), 2**32 - 1)
     plan_byes(record, EndReason.LIFETIME_TIMEOUT, 0)
     assert decode(record.key, encode(record)) == record
     for leg in record.callees:
         for to_caller in (False, True):
             try:
-                way = way_to(record.caller if to_caller else leg)
+                way = routing_to_party(record.caller if to_caller else leg)
             except BadMessage:
                 continue
-            bye = request_within(record, leg, to_caller, "BYE", leg.cseq, way, b"Via: x\r\n")
+            bye = build_in_dialog_request(
+                record, leg, to_caller, "BYE", leg.cseq, way, b"Via: x\r\n"
+            )
             assert bye.count(b"\n") == bye.count(b"\r\n") == 9 + bool(way.routes), bye
 
 
 def node() -> Cluster:
     """Return node 1 of two, just after the handshake with node 2."""
-    settings = Settings(node=1, peers=(2,), tables=(1, 2, 3), tags=("vip",))
+    settings = ClusterProtocolSettings(node=1, peers=(2,), tables=(1, 2, 3), tags=("vip",))
     cluster = Cluster(settings, MemoryStore(100), HybridClock(), 1)
-    for data in EACH:
-        cluster.step(data, 0, WALL)
+    for data in HANDSHAKE_FRAMES:
+        cluster.on_frame(data, 0, WALL)
         cluster.tick(0, WALL)
-        cluster.ready()
+        cluster.drain_outbox()
     return cluster
 
 
@@ -100,13 +104,13 @@ def peer(data: bytes) -> None:
     cluster = node()
     kind, body = data[0] if data else 0, data[1:]
     for sequence, epoch in ((0, 1), (1, 1), (2**64 - 1, 1), (1, 2)):
-        cluster.step(sealed(kind, body, sequence, epoch), 10, WALL + 10)
+        cluster.on_frame(make_frame(kind, body, sequence, epoch), 10, WALL + 10)
         cluster.tick(20, WALL + 20)
-        for _, _, answer in cluster.ready():
+        for _, _, answer in cluster.drain_outbox():
             frames.decode(answer)
     check(cluster)
-    for each in EACH:
-        cluster.step(each, 30, WALL + 30)
+    for each in HANDSHAKE_FRAMES:
+        cluster.on_frame(each, 30, WALL + 30)
     cluster.tick(40, WALL + 40)
 
 
@@ -115,10 +119,10 @@ def check(cluster: Cluster) -> None:
     store = cluster.replication.store
     assert isinstance(store, MemoryStore)
     for (table, _), body in store.records.items():
-        assert store.forms[table].sound(body)
+        assert store.codecs[table].is_valid_body(body)
     assert cluster.replication.backlog.head == 0, "what came from a peer is never sent on"
-    assert not cluster.tags.acts("vip")
-    assert not cluster.comparison.baseline
+    assert not cluster.tags.is_active("vip")
+    assert not cluster.anti_entropy.has_baseline
     assert set(cluster.links) == {2}
 
 

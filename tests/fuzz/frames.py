@@ -6,23 +6,23 @@ from hypothesis import strategies as st
 
 from proxy.cluster.digests import Digests
 from proxy.cluster.frames import Frame, encode, encode_records
-from proxy.cluster.merge import make, tombstone
+from proxy.cluster.merge import encode_live_record, tombstone
 from proxy.cluster.messages import (
     DATA_HEAD,
     SNAPSHOT_HEAD,
     Ack,
-    Beat,
-    CountsTold,
+    ClusterHeartbeat,
+    CountsReport,
     FrameKind,
     Hello,
     SnapshotEnd,
     SyncAck,
-    SyncAsk,
+    SyncRequest,
     Welcome,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
-from proxy.dialog.layout import END_WANTED, PING_CALLEE, REINVITE_PING_CALLER
+from proxy.dialog.layout import END_REQUESTED, PING_CALLEE, REINVITE_PING_CALLER
 from proxy.dialog.states import DialogState, EndReason
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
@@ -51,7 +51,7 @@ def dialog() -> bytes:
             created_ms=WALL,
             answered_ms=WALL + 1,
             timeout_at=WALL // 1000 + 99,
-            flags=REINVITE_PING_CALLER | PING_CALLEE | END_WANTED,
+            flags=REINVITE_PING_CALLER | PING_CALLEE | END_REQUESTED,
             end_reason=EndReason.MI_TERMINATION,
             variables={b"account": b"4711"},
             profiles=[(b"caller", b"alice")],
@@ -72,7 +72,7 @@ def dialog() -> bytes:
 
 RECORDS = [
     (1, b"alice@example.com", location()),
-    (3, b"1 192.0.2.1:5060", make(WALL << 16, 1, b"payload", WALL // 1000 + 99)),
+    (3, b"1 192.0.2.1:5060", encode_live_record(WALL << 16, 1, b"payload", WALL // 1000 + 99)),
     (3, b"1 192.0.2.2:5060", tombstone(WALL << 16, 1)),
 ]
 BODIES = {
@@ -80,25 +80,25 @@ BODIES = {
     FrameKind.WELCOME: Welcome(1, 0, False).encode(),
     FrameKind.DATA: encode_records(DATA_HEAD.pack(0), RECORDS),
     FrameKind.ACK: Ack(1, 32, False, True).encode(),
-    FrameKind.SYNC_ASK: SyncAsk(1, Digests().sums).encode(),
+    FrameKind.SYNC_ASK: SyncRequest(1, Digests().checksums).encode(),
     FrameKind.SYNC_LATER: SNAPSHOT_HEAD.pack(1),
     FrameKind.SNAPSHOT: encode_records(SNAPSHOT_HEAD.pack(1), RECORDS),
     FrameKind.SNAPSHOT_END: SnapshotEnd(1, 3, 0).encode(),
     FrameKind.SYNC_ACK: SyncAck(1, False).encode(),
-    FrameKind.BEAT: Beat(
+    FrameKind.BEAT: ClusterHeartbeat(
         WALL, 0, 0, 1, True, False, 0, True, ((1, True),), (("vip", WALL << 16 | 2, 2),)
     ).encode(),
-    FrameKind.COUNTS: CountsTold(((1, b"trunk", 3),)).encode(),
+    FrameKind.COUNTS: CountsReport(((1, b"trunk", 3),)).encode(),
     FrameKind.BYE: b"",
 }
 
 
-def sealed(kind: int, body: bytes, sequence: int = 1, epoch: int = 1) -> bytes:
+def make_frame(kind: int, body: bytes, sequence: int = 1, epoch: int = 1) -> bytes:
     """Build a frame from node 2 to node 1 with valid checksums around any body."""
     return encode(Frame(kind, 1, 2, 1, epoch, sequence, body))
 
 
-SEEDS = [sealed(kind, body) for kind, body in BODIES.items()]
+SEEDS = [make_frame(kind, body) for kind, body in BODIES.items()]
 
 
 @st.composite

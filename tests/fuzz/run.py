@@ -1,7 +1,8 @@
 """Atheris on one target: `python -m tests.fuzz.run parse -max_total_time=60`.
 
 Runs the Python sources, so that atheris sees their branches and an over-read is an IndexError;
-`twin` compares them with the compiled modules. Atheris is optional: pip install atheris.
+`retransmission_hash` compares them with the compiled modules. Atheris is optional: pip install
+atheris.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from types import ModuleType
 import atheris
 
 from tests.pure_twin import load_pure
-from workers.system.pure_python import PlainSources
+from workers.system.pure_python import SourceOnlyFinder
 
 
 def _instrument(modules: Iterable[ModuleType]) -> None:
@@ -39,9 +40,9 @@ def main(name: str, arguments: list[str]) -> None:
         both = {**targets.COMPILED, "address": address}
 
         def target(data: bytes) -> None:
-            assert targets.reading(both, data) == targets.reading(pure, data)
+            assert targets.parse_results(both, data) == targets.parse_results(pure, data)
     else:
-        sys.meta_path.insert(0, PlainSources())
+        sys.meta_path.insert(0, SourceOnlyFinder())
         from tests.fuzz import cluster_targets, targets
 
         packages = ("proxy.sip.", "proxy.cluster.", "proxy.registrar.replica", "proxy.dialog.")

@@ -23,14 +23,14 @@ from proxy.sip import (
 )
 from proxy.sip import header_ids as h
 from proxy.sip.address import Address
-from tests.wire import judge
+from tests.wire import parse_fully
 
 SOURCE = Address.parse(b"198.51.100.66", 40000)
 SOURCE_V6 = Address.parse(b"2001:db8::66", 40000)
 OURS = b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKours\r\n"
 
 
-def answer_of(call: Callable[..., Any], *arguments: object) -> object:
+def result_or_error(call: Callable[..., Any], *arguments: object) -> object:
     """Return a call's result, or the reason and status of its `BadMessage`."""
     try:
         return call(*arguments)
@@ -40,7 +40,7 @@ def answer_of(call: Callable[..., Any], *arguments: object) -> object:
 
 def scan(data: bytes) -> None:
     """Check that the scanner never fails and finds the same Call-ID as the parser."""
-    assert scanner.classify(data) in (0, 1, 2)
+    assert scanner.classify_datagram(data) in (0, 1, 2)
     packed = scanner.find_call_id(data)
     stun.stun_binding_response(data, SOURCE)
     try:
@@ -48,19 +48,19 @@ def scan(data: bytes) -> None:
     except BadMessage:
         return
     assert data[packed >> 16 : packed & 0xFFFF] == parsed.call_id
-    assert scanner.call_id_hash(data) == scanner.hash_call_id(parsed.call_id)
+    assert scanner.datagram_call_id_hash(data) == scanner.hash_call_id(parsed.call_id)
 
 
 def parse(data: bytes) -> None:
     """Check that a message parses fully or is rejected with a valid error response."""
     try:
-        judge(data)
+        parse_fully(data)
     except BadMessage as error:
         refused = error
     else:
         return
     assert refused.status in (400, 414, 483, 505, 513)
-    parse_error_response.refusal(data, refused, SOURCE)
+    parse_error_response.build_parse_error_response(data, refused, SOURCE)
 
 
 def parse_uri(data: bytes) -> None:
@@ -71,7 +71,7 @@ def parse_uri(data: bytes) -> None:
         return
     again = uri.parse_uri(parsed.raw)
     assert uri.uri_equal(parsed, again)
-    key = answer_of(uri.aor_key, parsed)
+    key = result_or_error(uri.aor_key, parsed)
     if parsed.is_sip and isinstance(key, bytes):
         assert uri.aor_key(uri.parse_uri(b"sip:" + key)) == key or parsed.scheme == b"sips"
 
@@ -120,7 +120,7 @@ def parse_credentials(data: bytes) -> None:
         *(found.username, found.realm, found.nonce, found.uri, found.response),
     )
     if found.algorithm:
-        said += b", algorithm=" + digest_algorithms.NAMES[found.algorithm]
+        said += b", algorithm=" + digest_algorithms.DIGEST_NAMES[found.algorithm]
     if found.qop:
         said += b', qop=%b, nc=%b, cnonce="%b"' % (found.qop_text, found.nc_text, found.cnonce)
     if found.algorithm:
@@ -135,14 +135,14 @@ def rebuild(data: bytes) -> None:
     except BadMessage:
         return
     for source in (SOURCE, SOURCE_V6):
-        fixed = patching.top_via_fixed(parsed, source)
+        fixed = patching.top_via_with_received(parsed, source)
         via = headers.parse_via(fixed)
         assert via.received in (b"", source.host)
         assert via.branch == parsed.branch
     if parsed.is_request:
         _rebuild_request(parsed, fixed)
     else:
-        forwarded = answer_of(patching.forwarded_response, parsed)
+        forwarded = result_or_error(patching.build_forwarded_response, parsed)
         if isinstance(forwarded, bytes):
             assert _others(message.parse(forwarded)) == _others(parsed)
 
@@ -150,18 +150,20 @@ def rebuild(data: bytes) -> None:
 def _rebuild_request(parsed: message.Message, fixed: bytes) -> None:
     if parsed.header_count > 120:
         return
-    sent = message.parse(patching.forwarded_request(parsed, parsed.request_uri, OURS, fixed, 69))
+    sent = message.parse(
+        patching.build_forwarded_request(parsed, parsed.request_uri, OURS, fixed, 69)
+    )
     assert _essence(sent) == _essence(parsed)
     assert _others(sent) == _others(parsed)
     assert (sent.body, sent.max_forwards) == (parsed.body, 69)
     back = message.parse(
-        patching.response(parsed, 200, b"OK", b"mine", via_params=fixed, record_route=True)
+        patching.build_response(parsed, 200, b"OK", b"mine", via_params=fixed, record_route=True)
     )
     assert _essence(back)[2:] == _essence(parsed)[2:]
     assert back.to_tag == (parsed.to_tag or b"mine")
-    received = message.parse(patching.response(sent, 486, b"Busy", b"theirs"))
-    assert message.parse(patching.forwarded_response(received)).branch == parsed.branch
-    for made in (patching.ack_for(sent, received), patching.cancel_for(sent)):
+    received = message.parse(patching.build_response(sent, 486, b"Busy", b"theirs"))
+    assert message.parse(patching.build_forwarded_response(received)).branch == parsed.branch
+    for made in (patching.build_ack(sent, received), patching.build_cancel(sent)):
         assert message.parse(made).branch == sent.branch
 
 
@@ -236,43 +238,51 @@ URI = [
 
 
 def _fields(value: object, names: list[str]) -> object:
-    return [answer_of(getattr, value, name) for name in names]
+    return [result_or_error(getattr, value, name) for name in names]
 
 
-def reading(modules: dict[str, ModuleType], data: bytes) -> list[object]:
+def parse_results(modules: dict[str, ModuleType], data: bytes) -> list[object]:
     """Return all results that one build of the SIP core produces for some bytes."""
     sip, scan_, uri_ = modules["message"], modules["scanner"], modules["uri"]
     headers_, patching_ = modules["headers"], modules["patching"]
     source = modules["address"].Address.parse(b"198.51.100.66", 40000)
-    found: list[object] = [scan_.classify(data), scan_.find_call_id(data), scan_.call_id_hash(data)]
+    found: list[object] = [
+        scan_.classify_datagram(data),
+        scan_.find_call_id(data),
+        scan_.datagram_call_id_hash(data),
+    ]
     for call, names in (
         (headers_.parse_via, VIA),
         (headers_.parse_name_addr, ADDRESS),
         (uri_.parse_uri, URI),
     ):
-        made = answer_of(call, data)
+        made = result_or_error(call, data)
         found.append(made if isinstance(made, tuple) else _fields(made, names))
     for call in (headers_.split_commas, headers_.parse_expires):
-        found.append(answer_of(call, data if call is headers_.parse_expires else data[:200]))
-    contacts = answer_of(headers_.parse_contacts, [data])
+        found.append(result_or_error(call, data if call is headers_.parse_expires else data[:200]))
+    contacts = result_or_error(headers_.parse_contacts, [data])
     if isinstance(contacts, list):
         contacts = [_fields(one, CONTACT) for one in contacts]
     found.append(contacts)
-    given = answer_of(modules["credentials"].parse_credentials, data)
+    given = result_or_error(modules["credentials"].parse_credentials, data)
     whole = given is None or isinstance(given, tuple)
     found.append(given if whole else _fields(given, CREDENTIALS))
-    parsed = answer_of(sip.parse, data)
+    parsed = result_or_error(sip.parse, data)
     if isinstance(parsed, tuple):
         return [*found, parsed]
     found.append(_fields(parsed, FIELDS))
     found.append([parsed.span(index) for index in range(parsed.header_count)])  # type: ignore[attr-defined]
-    found.append([answer_of(parsed.values, number) for number in range(64)])  # type: ignore[attr-defined]
-    found.append(answer_of(patching_.top_via_fixed, parsed, source))
-    found.append(answer_of(patching_.forwarded_response, parsed))
+    found.append([result_or_error(parsed.values, number) for number in range(64)])  # type: ignore[attr-defined]
+    found.append(result_or_error(patching_.top_via_with_received, parsed, source))
+    found.append(result_or_error(patching_.build_forwarded_response, parsed))
     found.append(
-        answer_of(patching_.forwarded_request, parsed, b"sip:x", OURS, b"SIP/2.0/UDP h", 5, 1)
+        result_or_error(
+            patching_.build_forwarded_request, parsed, b"sip:x", OURS, b"SIP/2.0/UDP h", 5, 1
+        )
     )
-    found.append(answer_of(patching_.response, parsed, 100, b"Trying", b"t", b"A: b\r\n"))
+    found.append(
+        result_or_error(patching_.build_response, parsed, 100, b"Trying", b"t", b"A: b\r\n")
+    )
     return found
 
 

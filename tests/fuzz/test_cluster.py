@@ -15,7 +15,7 @@ ENOUGH = settings(
 @ENOUGH
 @given(made=frames.mutated())
 def test_mutated_frames_round_trip_or_are_rejected(made):
-    cluster_targets.frame(frames.sealed(*made))
+    cluster_targets.frame(frames.make_frame(*made))
 
 
 @ENOUGH
@@ -56,7 +56,9 @@ def test_valid_bodies_pass_the_peer_target(kind):
 
 def test_fuzzed_node_accepts_valid_changes():
     cluster = cluster_targets.node()
-    cluster.step(frames.sealed(FrameKind.DATA, frames.BODIES[FrameKind.DATA]), 10, frames.WALL + 10)
+    cluster.on_frame(
+        frames.make_frame(FrameKind.DATA, frames.BODIES[FrameKind.DATA]), 10, frames.WALL + 10
+    )
     store = cluster.replication.store
     assert [store.fetch(table, key) for table, key, _ in frames.RECORDS] == [
         body for _, _, body in frames.RECORDS

@@ -62,18 +62,18 @@ def test_pure_build_is_python_and_compiled_build_is_not(pure):
 @pytest.mark.compiled
 @pytest.mark.parametrize("data", corpus.SEEDS)
 def test_both_builds_parse_seeds_identically(pure, data):
-    assert targets.reading(compiled(), data) == targets.reading(pure, data)
+    assert targets.parse_results(compiled(), data) == targets.parse_results(pure, data)
 
 
 @pytest.mark.compiled
 @ENOUGH
 @given(data=corpus.messages)
 def test_both_builds_parse_messages_identically(pure, data):
-    assert targets.reading(compiled(), data) == targets.reading(pure, data)
+    assert targets.parse_results(compiled(), data) == targets.parse_results(pure, data)
 
 
 @pytest.mark.compiled
 @ENOUGH
 @given(data=corpus.uris | corpus.values | corpus.credentials)
 def test_both_builds_parse_header_values_identically(pure, data):
-    assert targets.reading(compiled(), data) == targets.reading(pure, data)
+    assert targets.parse_results(compiled(), data) == targets.parse_results(pure, data)

@@ -16,7 +16,7 @@ PROXY = "192.0.2.100:5060"
 BOMBER = address("192.0.2.66:5060")
 USERS = 12
 # The maximum breadth times the number of hops that a request may spiral.
-PARALLEL = bounds.MAX_BREADTH * (bounds.SPIRALS + 2)
+PARALLEL = bounds.MAX_BREADTH * (bounds.MAX_SPIRALS + 2)
 TELEPHONES = 10
 
 
@@ -38,7 +38,7 @@ def datagram(method: str, user: str, *lines: str) -> bytes:
     ).encode()
 
 
-def plant(world: World, qs: bool) -> None:
+def register_mesh(world: World, qs: bool) -> None:
     """Register each user with ten other users as its contacts."""
     for number in range(USERS):
         others = [other for other in range(USERS) if other != number][:TELEPHONES]
@@ -50,7 +50,7 @@ def plant(world: World, qs: bool) -> None:
         assert answer.message.status == 200
 
 
-def explode(world: World, data: bytes) -> int:
+def count_amplification(world: World, data: bytes) -> int:
     """Deliver a datagram and return how many the proxy sends as a result, including spirals."""
     proxy: Address = address(PROXY)
     sent = 0
@@ -67,30 +67,30 @@ def explode(world: World, data: bytes) -> int:
 @pytest.mark.parametrize("method", ["ACK", "CANCEL", "INVITE", "MESSAGE"])
 def test_parallel_forking_amplification_is_limited(tmp_path, method):
     world = World(tmp_path, capacity=100_000)
-    plant(world, qs=False)
-    assert explode(world, datagram(method, "u0")) < 4 * PARALLEL
+    register_mesh(world, qs=False)
+    assert count_amplification(world, datagram(method, "u0")) < 4 * PARALLEL
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])
 def test_serial_forking_amplification_is_limited(tmp_path, method):
     world = World(tmp_path, capacity=100_000)
-    plant(world, qs=True)
-    assert explode(world, datagram(method, "u0")) < 4 * PARALLEL * TELEPHONES
+    register_mesh(world, qs=True)
+    assert count_amplification(world, datagram(method, "u0")) < 4 * PARALLEL * TELEPHONES
 
 
 def test_long_uris_are_not_cached(tmp_path):
     world = World(tmp_path)
-    length = bounds.REMEMBERED_BYTES
+    length = bounds.MAX_CACHED_TEXT_BYTES
     world.deliver(datagram("REGISTER", "u0", "Contact: <sip:u0@192.0.2.7>"), BOMBER)
     assert len(world.deliver(datagram("INVITE", "u0"), BOMBER)) == 2
-    assert len(world.worker.literals) == 1
+    assert len(world.worker.address_cache) == 1
     long_contact = f"Contact: <sip:{'x' * (length - 20)}@192.0.2.7>"
     world.deliver(datagram("REGISTER", "u1", long_contact), BOMBER)
     assert len(world.deliver(datagram("INVITE", "u1"), BOMBER)) == 2
     uri = f"sip:{'x' * length}@192.0.2.8"
     outbound = datagram("INVITE", "u2").replace(b"sip:u2@example.com SIP", uri.encode() + b" SIP")
     assert len(world.deliver(outbound, BOMBER)) == 2
-    assert all(len(text) <= length for text in world.worker.literals)
+    assert all(len(text) <= length for text in world.worker.address_cache)
 
 
 def test_chain_of_contacts_stops_at_spiral_limit(tmp_path):
@@ -98,6 +98,6 @@ def test_chain_of_contacts_stops_at_spiral_limit(tmp_path):
     for number in range(60):
         contact = f"Contact: <sip:u{number + 1}@example.com;maddr=192.0.2.100>"
         world.deliver(datagram("REGISTER", f"u{number}", contact), BOMBER)
-    assert explode(world, datagram("ACK", "u0")) == bounds.SPIRALS + 1
-    assert explode(world, datagram("INVITE", "u0")) < 6 * (bounds.SPIRALS + 2)
+    assert count_amplification(world, datagram("ACK", "u0")) == bounds.MAX_SPIRALS + 1
+    assert count_amplification(world, datagram("INVITE", "u0")) < 6 * (bounds.MAX_SPIRALS + 2)
     assert world.count("sipherd:loops_detected") == 1

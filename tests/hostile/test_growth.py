@@ -13,10 +13,10 @@ import pytest
 
 from proxy.errors import BadMessage
 from proxy.sip.address import Address
-from proxy.sip.digest_client import parse as parse_challenge
+from proxy.sip.digest_client import parse_challenge
 from proxy.sip.message import parse
-from proxy.sip.parse_error_response import refusal
-from proxy.sip.sdp import read_description
+from proxy.sip.parse_error_response import build_parse_error_response
+from proxy.sip.sdp import parse_message_sdp
 
 SMALL = 8_400  # already over the header line limit, like the large input
 TIMES = 7  # size ratio of the large input
@@ -38,12 +38,12 @@ def message(line: bytes, body: bytes = b"") -> bytes:
     return b"\r\n".join([*lines, b"", body])
 
 
-def take(data: bytes) -> None:
+def parse_or_reject(data: bytes) -> None:
     """Parse a message and its SDP, or build the error response."""
     try:
-        read_description(parse(data))
+        parse_message_sdp(parse(data))
     except BadMessage as error:
-        refusal(data, error, SOURCE)
+        build_parse_error_response(data, error, SOURCE)
 
 
 def described(body: bytes, kind: bytes = b"application/sdp") -> bytes:
@@ -57,13 +57,16 @@ def codecs(size: int) -> bytes:
 
 
 INPUTS: dict[str, tuple[Callable[[bytes], object], Callable[[int], bytes]]] = {
-    "white space": (take, lambda size: message(b"Subject: a" + b"\t" * size + b"b")),
-    "folds": (take, lambda size: message(b"Subject: a" + b"\r\n b" * (size // 4))),
-    "quoted pairs": (take, lambda size: message(b'Subject: "' + b"\\\1" * (size // 2) + b'"')),
-    "codecs": (take, codecs),
-    "streams": (take, lambda size: described(b"m=audio 1 RTP/AVP 1\n" * (size // 20))),
+    "white space": (parse_or_reject, lambda size: message(b"Subject: a" + b"\t" * size + b"b")),
+    "folds": (parse_or_reject, lambda size: message(b"Subject: a" + b"\r\n b" * (size // 4))),
+    "quoted pairs": (
+        parse_or_reject,
+        lambda size: message(b'Subject: "' + b"\\\1" * (size // 2) + b'"'),
+    ),
+    "codecs": (parse_or_reject, codecs),
+    "streams": (parse_or_reject, lambda size: described(b"m=audio 1 RTP/AVP 1\n" * (size // 20))),
     "parts": (
-        take,
+        parse_or_reject,
         lambda size: described(b"--x\r\n" * (size // 5), b"multipart/mixed;boundary=x"),
     ),
     "a challenge's name": (parse_challenge, lambda size: b"Digest " + b"a" * size),

@@ -15,9 +15,9 @@ import pytest
 
 from loadtests.phones.mutations import Mutator, corpus, message, numbered
 from proxy.registrar.rules import RegistrarRules
-from proxy.sip.address import Address, address_of
+from proxy.sip.address import Address, parse_address
 from proxy.sip.credentials import parse_credentials
-from proxy.sip.digest import Verifier
+from proxy.sip.digest import DigestVerifier
 from tests.scenarios.world import World
 
 BATCH = 50
@@ -57,7 +57,7 @@ class Flood:
         self.world.wait(400)
         self.world.layer.outbox.clear()
         self.world.log.events.clear()
-        self.world.log.kept.clear()
+        self.world.log.history_events.clear()
         return sys.getallocatedblocks()
 
 
@@ -74,7 +74,7 @@ def test_mutated_messages_leak_no_memory(flood):
     flood.round()
     before = flood.round()
     assert flood.round() - before < KEPT * ROUND
-    assert flood.world.left() == (0, 0, 0)
+    assert flood.world.remaining_state() == (0, 0, 0)
 
 
 @pytest.mark.compiled
@@ -84,22 +84,22 @@ def test_leak_check_detects_retained_objects(flood):
     assert flood.round(kept.append) - before > KEPT * ROUND
 
 
-RULES, VERIFIER = RegistrarRules([b"example.com"]), Verifier()
+RULES, VERIFIER = RegistrarRules([b"example.com"]), DigestVerifier()
 LOGIN = 'Digest username="a", realm="r", nonce="n", response="%032x", uri="sip:%d"'
 
 
 def host(number: int) -> None:
-    address_of(b"10.%d.%d.%d" % (number >> 16, number >> 8 & 255, number & 255), 5060)
+    parse_address(b"10.%d.%d.%d" % (number >> 16, number >> 8 & 255, number & 255), 5060)
 
 
 def login(number: int) -> None:
     given = parse_credentials((LOGIN % (1, number)).encode())
     assert given is not None
-    VERIFIER.expected(given, b"REGISTER", b"", b"")
+    VERIFIER.expected_response(given, b"REGISTER", b"", b"")
 
 
 def phone(number: int) -> None:
-    RULES.methods_of(b"INVITE, X%d" % number)
+    RULES.allowed_methods(b"INVITE, X%d" % number)
 
 
 @pytest.mark.compiled  # pure Python is too slow to reach the limits

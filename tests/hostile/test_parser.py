@@ -8,13 +8,13 @@ from proxy.errors import BadMessage
 from proxy.sip import header_ids as h
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
-from proxy.sip.parse_error_response import refusal
-from proxy.sip.patching import forwarded_request, response, top_via_fixed
-from proxy.sip.scanner import call_id_hash, classify, find_call_id
+from proxy.sip.parse_error_response import build_parse_error_response
+from proxy.sip.patching import build_forwarded_request, build_response, top_via_with_received
+from proxy.sip.scanner import classify_datagram, datagram_call_id_hash, find_call_id
 from proxy.sip.stun import stun_binding_response
 from proxy.sip.uri import aor_key, parse_uri
 from tests.hostile.messages import FIRST, HEADERS, INPUTS, Hostile
-from tests.wire import judge, wire
+from tests.wire import parse_fully, wire
 
 SOURCE = Address.parse(b"198.51.100.66", 40000)
 
@@ -30,20 +30,20 @@ def test_names_are_unique():
 @pytest.mark.parametrize("case", INPUTS, ids=named)
 def test_input_is_accepted_or_rejected_as_expected(case):
     if case.verdict == 0:
-        judge(case.data)
+        parse_fully(case.data)
         return
     with pytest.raises(BadMessage) as caught:
-        judge(case.data)
+        parse_fully(case.data)
     assert caught.value.status == case.verdict
 
 
 @pytest.mark.parametrize("case", INPUTS, ids=named)
 def test_scanner_and_error_response_survive_input(case):
-    assert classify(case.data) in (0, 1, 2)
+    assert classify_datagram(case.data) in (0, 1, 2)
     assert find_call_id(case.data) >= -1
-    assert call_id_hash(case.data) >= 0
+    assert datagram_call_id_hash(case.data) >= 0
     assert stun_binding_response(case.data, SOURCE) == b""
-    answer = refusal(case.data, BadMessage("No"), SOURCE)
+    answer = build_parse_error_response(case.data, BadMessage("No"), SOURCE)
     if answer is not None:
         assert parse_answer(answer).startswith(b"SIP/2.0 400 No\r\n")
         assert len(answer) < len(case.data) + 200
@@ -63,9 +63,9 @@ READ = [case for case in INPUTS if case.verdict == 0 and case.name != "headers_1
 @pytest.mark.parametrize("case", READ, ids=named)
 def test_accepted_input_can_be_forwarded_and_responded_to(case):
     message = parse(case.data)
-    fixed = top_via_fixed(message, SOURCE)
+    fixed = top_via_with_received(message, SOURCE)
     sent = parse(
-        forwarded_request(
+        build_forwarded_request(
             message,
             message.request_uri,
             b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1\r\n",
@@ -76,7 +76,7 @@ def test_accepted_input_can_be_forwarded_and_responded_to(case):
     assert sent.values(h.VIA)[1] == fixed
     assert same_call(sent, message)
     assert sent.body == message.body
-    assert same_call(parse(response(message, 200, b"OK", b"mine", via_params=fixed)), message)
+    assert same_call(parse(build_response(message, 200, b"OK", b"mine", via_params=fixed)), message)
 
 
 def same_call(one: Message, other: Message) -> bool:
@@ -127,7 +127,7 @@ def test_users_with_escaped_nul_have_distinct_aors():
 def test_keepalives_stun_and_sip_are_distinguished():
     binding = b"\x00\x01\x00\x00\x21\x12\xa4\x42" + bytes(12)
     for data in (b"", b"\x00", b"\r", b"x", b"\r\n", b"\r\n\r\n", bytes(4)):
-        assert classify(data) == 0
-    assert classify(binding) == 1
-    assert classify(binding[:-1]) == 2
-    assert classify(wire(FIRST + HEADERS)) == 2
+        assert classify_datagram(data) == 0
+    assert classify_datagram(binding) == 1
+    assert classify_datagram(binding[:-1]) == 2
+    assert classify_datagram(wire(FIRST + HEADERS)) == 2

@@ -7,7 +7,7 @@ from typing import Any
 from loadtests.machine.ports import free_port
 from loadtests.phones.phone import Phone
 from tests.process.process_harness import SETTINGS, Make, Server, is_alive, wait_for
-from workers.control.client import ask
+from workers.control.client import send_command
 
 HEAD = """
 [node]
@@ -44,7 +44,7 @@ class Pair:
         return f'{number} = "tcp://127.0.0.{number}:{self.port}"'
 
 
-def both(one: Server, other: Server) -> tuple[Server, Server]:
+def start_both(one: Server, other: Server) -> tuple[Server, Server]:
     one.start()
     other.start()
     wait_for(lambda: status(one)["synced"] and status(other)["synced"])
@@ -72,9 +72,9 @@ def register(server: Server, user: str, cseq: int = 1, expires: int = 600) -> No
         phone.register(expires, f"<sip:{user}@127.0.0.1:5999>", user)
 
 
-def knows(server: Server, user: str) -> bool:
+def has_binding(server: Server, user: str) -> bool:
     """Return True if a user is registered, using a command that is cheap enough to poll."""
-    answer = ask(server.runtime, "ul_show_contact", ["location", user])
+    answer = send_command(server.runtime, "ul_show_contact", ["location", user])
     assert "result" in answer or answer["error"]["message"] == "AOR not found", answer
     return "result" in answer
 

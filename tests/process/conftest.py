@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.cluster_harness import Pair, both
+from tests.process.cluster_harness import Pair, start_both
 from tests.process.process_harness import SETTINGS, Server
 
 
@@ -38,4 +38,4 @@ def pair(make_server: Callable[..., Server]) -> Pair:
 
 @pytest.fixture
 def two(pair: Pair) -> tuple[Server, Server]:
-    return both(pair.node(1, pair.url(2)), pair.node(2, pair.url(1)))
+    return start_both(pair.node(1, pair.url(2)), pair.node(2, pair.url(1)))

@@ -32,7 +32,7 @@ def echo(child: Child) -> int:
     for fd in (member.fileno(), child.stop_fd, child.parent_fd):
         poll.register(fd, select.POLLIN)
     while True:
-        child.beat()
+        child.heartbeat()
         for fd, _ in poll.poll(BEAT_MS):
             if fd != member.fileno():
                 member.detach()
@@ -60,7 +60,7 @@ def obey(child: Child, data: bytes) -> bytes:
 def deaf(child: Child) -> int:
     """Keep sending heartbeats and ignore the request to stop."""
     while True:
-        child.beat()
+        child.heartbeat()
         select.poll().poll(BEAT_MS)
 
 

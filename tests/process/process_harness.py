@@ -12,7 +12,7 @@ from typing import Self
 
 import workers
 from loadtests.machine.processes import alive as is_alive  # noqa: F401
-from loadtests.nodes.servers import PATIENT, wait_for
+from loadtests.nodes.servers import NO_LOAD_SHEDDING, wait_for
 from loadtests.nodes.warm_start import PATIENCE_S, START_S, WarmServer, starter  # noqa: F401
 
 HERE = Path(__file__).parent
@@ -94,10 +94,10 @@ grace_seconds = 5
 inbox_bytes = 262144
 [location]
 capacity = 1000
-{PATIENT}[log]
+{NO_LOAD_SHEDDING}[log]
 level = "debug"
 """
 # Short timeouts, for tests in which a worker hangs or ignores the request to stop.
-HASTY = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 1").replace(
+SHORT_TIMEOUT_SETTINGS = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 1").replace(
     "grace_seconds = 5", "grace_seconds = 1"
 )

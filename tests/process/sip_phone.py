@@ -18,7 +18,7 @@ def options(user: str, call_id: str, port: int) -> bytes:
     ).encode()
 
 
-class Asker(Phone):
+class OptionsPhone(Phone):
     """A phone that sends OPTIONS. The Call-ID selects the worker, whichever one reads it."""
 
     def __init__(self, server: Server, host: str = HERE) -> None:
@@ -26,7 +26,7 @@ class Asker(Phone):
         self.node = server
         self.known_lost = 0
 
-    def question(self, user: str, call_id: str) -> None:
+    def send_options(self, user: str, call_id: str) -> None:
         """Send OPTIONS for a user without waiting for the response."""
         self.send(options(user, call_id, self.port))
 

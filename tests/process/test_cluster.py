@@ -15,21 +15,21 @@ from typing import Any
 import pytest
 import zmq
 
-from proxy.cluster.peer_status import COMPLETE
+from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from tests.process.cluster_harness import (
     Pair,
     are_equal,
-    both,
     clusterer,
-    knows,
+    has_binding,
     peer_of,
     phones,
     register,
+    start_both,
     statistic,
     status,
 )
 from tests.process.process_harness import Server, is_alive, wait_for
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
 pytestmark = pytest.mark.compiled
@@ -39,7 +39,7 @@ def test_registrations_replicate_in_both_directions(two):
     one, other = two
     register(one, "alice")
     register(other, "bob")
-    wait_for(lambda: knows(other, "alice") and knows(one, "bob"))
+    wait_for(lambda: has_binding(other, "alice") and has_binding(one, "bob"))
     register(one, "bob", 2)
     wait_for(lambda: are_equal(one, other))
     wait_for(lambda: statistic(other, "records_applied") == 2)
@@ -89,8 +89,8 @@ def test_node_with_wrong_key_cannot_replicate(pair, tmp_path):
     assert stranger.stop() == 0
     one = pair.node(1, pair.url(2), keys(1, 2)).start()
     register(one, "alice")
-    wait_for(lambda: knows(two, "alice"))
-    assert not knows(two, "mallory")
+    wait_for(lambda: has_binding(two, "alice"))
+    assert not has_binding(two, "mallory")
 
 
 # -- commands -------------------------------------------------------------------------------------
@@ -116,13 +116,13 @@ def test_clusterer_control_commands(two):
     register(one, "alice")
     register(other, "bob")
     assert one.ctl("clusterer_set_cap_status", 1, "usrloc-contact-repl", 1) == "OK"
-    wait_for(lambda: knows(other, "alice") and knows(one, "bob"))
+    wait_for(lambda: has_binding(other, "alice") and has_binding(one, "bob"))
 
     assert one.ctl("clusterer_set_status", 1, 0) == "OK"
     register(one, "carol")
     wait_for(lambda: peer_of(other)["state"] == "disabled")
     assert one.ctl("clusterer_set_status", 1, 1) == "OK"
-    wait_for(lambda: knows(other, "carol"))
+    wait_for(lambda: has_binding(other, "carol"))
 
 
 def test_disabled_states_survive_clusterer_crash(
@@ -163,7 +163,7 @@ def test_full_disk_does_not_stop_clusterer(two):
     before = memory(one)
     replace_clusterer(one)
     register(one, "alice")
-    wait_for(lambda: knows(other, "alice") and are_equal(one, other))
+    wait_for(lambda: has_binding(other, "alice") and are_equal(one, other))
     assert one.log.count("cannot write cluster state file") == 1
     assert memory(one) == before
     beside.rmdir()
@@ -183,9 +183,9 @@ def test_removed_node_is_ignored_until_reload(two):
     assert one.ctl("clusterer_list")["Clusters"][0]["Nodes"] == []
     wait_for(lambda: statistic(one, "impostors") > 0)  # the removed node is now unknown
     register(one, "alice")
-    assert not knows(other, "alice")
+    assert not has_binding(other, "alice")
     one.signal(signal.SIGHUP)  # the configuration still lists it
-    wait_for(lambda: knows(other, "alice"))
+    wait_for(lambda: has_binding(other, "alice"))
     one.file.write_text(one.file.read_text().replace(pair_url(one, 2), ""))
     one.signal(signal.SIGHUP)
     wait_for(lambda: "[cluster] needs peers" in one.log)
@@ -264,9 +264,9 @@ def test_nodes_are_loaded_from_clusterer_table(pair, make_server, tmp_path):
     one, other = pair.node(1, "", more), pair.node(2, "", more)
     for server in (one, other):
         server.file.write_text(server.file.read_text().replace("peers = {  }\n", ""))
-    both(one, other)
+    start_both(one, other)
     register(one, "alice")
-    wait_for(lambda: knows(other, "alice"))
+    wait_for(lambda: has_binding(other, "alice"))
     assert "invalid node row" in one.log
 
     def neighbours() -> list[tuple[int, int, str]]:
@@ -305,8 +305,8 @@ def test_two_clusters_share_one_bus(pair):
     three = pair.node(3, f"{pair.url(1)}, {pair.url(2)}", alone).start()
     wait_for(lambda: all_synced(one, 2) and all_synced(two, 2) and all_synced(three, 1))
     register(one, "alice")
-    wait_for(lambda: knows(two, "alice"))
-    assert not knows(three, "alice")
+    wait_for(lambda: has_binding(two, "alice"))
+    assert not has_binding(three, "alice")
     lists = {each["cluster_id"]: each["Capabilities"] for each in one_list(one)}
     assert [each["name"] for each in lists[9]] == ["ratelimit-pipe-repl"]
     assert "usrloc-contact-repl" in [each["name"] for each in lists[1]]
@@ -316,7 +316,11 @@ def test_two_clusters_share_one_bus(pair):
 def all_synced(server: Server, clusters: int) -> bool:
     found = server.ctl("cluster_status")["Clusters"]
     states = {state for each in found for state in each["nodes"].values()}
-    return len(found) == clusters and all(each["synced"] for each in found) and states == {COMPLETE}
+    return (
+        len(found) == clusters
+        and all(each["synced"] for each in found)
+        and states == {UP_TO_DATE_TEXT}
+    )
 
 
 def one_list(server: Server) -> list[dict[str, Any]]:
@@ -366,7 +370,7 @@ def test_frozen_node_does_not_restore_removed_bindings(two):
     """Its clusterer holds unsent registrations that the other node has since removed."""
     one, other = two
     register(one, "alice")
-    wait_for(lambda: knows(other, "alice"))
+    wait_for(lambda: has_binding(other, "alice"))
     os.kill(clusterer(other), signal.SIGSTOP)
     try:
         register(other, "alice", cseq=2)  # recorded, but not replicated yet
@@ -385,7 +389,7 @@ def test_restart_with_old_table_does_not_restore_removed_binding(two):
     one, other = two
     for user in ("alice", "bob"):
         register(other, user)
-        wait_for(lambda user=user: knows(one, user))
+        wait_for(lambda user=user: has_binding(one, user))
     members = [other.pid, *other.children().values()]
     for pid in members:
         os.kill(pid, signal.SIGKILL)
@@ -394,11 +398,11 @@ def test_restart_with_old_table_does_not_restore_removed_binding(two):
     register(one, "alice", cseq=2, expires=0)
     register(one, "carol")
     other.start()
-    wait_for(lambda: knows(other, "carol"))
+    wait_for(lambda: has_binding(other, "carol"))
     wait_for(lambda: are_equal(one, other))
-    assert knows(other, "bob")
-    assert not knows(one, "alice")
-    assert not knows(other, "alice")
+    assert has_binding(other, "bob")
+    assert not has_binding(one, "alice")
+    assert not has_binding(other, "alice")
 
 
 def test_no_registration_is_lost_while_clusterers_are_killed(two):
@@ -443,8 +447,8 @@ def test_provisioned_rows_replicate_and_take_effect(make_server):
     one = pair.node(1, pair.url(2), MORE)
     other = pair.node(2, pair.url(1), MORE)
     for each in (one, other):
-        create(url(each))
-    both(one, other)
+        create_tables(url(each))
+    start_both(one, other)
 
     add_user(url(one), "alice", "example.com", "example.com", "secret")
     sql(one, "INSERT INTO domain (domain) VALUES ('example.net')")

@@ -16,7 +16,7 @@ LINE = b"hello\n"
 HIGHEST = 150  # about 120 mallocs occur between connection and reply
 SERVER = """
 import asyncio, os, socket, sys
-from workers.control.connections import Connections
+from workers.control.connections import ConnectionServer
 
 class Told:
     def warning(self, event, **fields):
@@ -27,7 +27,7 @@ async def echo(stream):
         await stream.send(line)
 
 async def serve():
-    connections = Connections("test", 8, echo, Told())
+    connections = ConnectionServer("test", 8, echo, Told())
 
     def callback_failed(loop, context):
         os.write(1, f"callback failed {context}\\n".encode())
@@ -57,44 +57,44 @@ class Echo:
         self.log.touch()  # the process may open it after the first read here
         self.script.write_text(SERVER)
         self.process: WarmProcess | None = None
-        self.heard = 0  # log bytes already read
-        self.spoilt = False  # a failed callback may have broken the listener
+        self.log_offset = 0  # log bytes already read
+        self.is_broken = False  # a failed callback may have broken the listener
 
     def ready(self) -> WarmProcess:
         """Return the server process, restarting it if it has exited or is broken."""
-        if self.process is not None and not self.spoilt and self.answers():
+        if self.process is not None and not self.is_broken and self.answers():
             return self.process
         self.end()
         self.path.unlink(missing_ok=True)
         self.process = self.starter.start([str(self.script), str(self.path)], self.log)
-        assert wait_for(self.told) == b"up\n"
-        self.spoilt = False
+        assert wait_for(self.new_log_output) == b"up\n"
+        self.is_broken = False
         return self.process
 
-    def told(self) -> bytes:
+    def new_log_output(self) -> bytes:
         """Return the new log output, including any from the interpreter."""
-        text = self.log.read_bytes()[self.heard :]
-        self.heard += len(text)
-        self.spoilt |= b"callback failed" in text
+        text = self.log.read_bytes()[self.log_offset :]
+        self.log_offset += len(text)
+        self.is_broken |= b"callback failed" in text
         return text
 
     def end(self) -> None:
         if self.process is not None:
             self.process.kill()
             self.process.wait()
-            self.told()
+            self.new_log_output()
 
     def answers(self) -> bool:
         """Return True if the server echoes a line; raise TimeoutError if it hangs."""
         with self.client() as client:
-            return self.say(client, connect=True) == LINE
+            return self.echo_line(client, connect=True) == LINE
 
     def client(self) -> socket.socket:
         client = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         client.settimeout(PATIENCE_S)
         return client
 
-    def say(self, client: socket.socket, connect: bool) -> bytes:
+    def echo_line(self, client: socket.socket, connect: bool) -> bytes:
         """Send a line and return the echo, or b"" if the connection closes."""
         try:
             if connect:
@@ -108,23 +108,24 @@ class Echo:
         """Return the server process and a client that has already received an echo."""
         for _ in range(2):
             process, client = self.ready(), self.client()
-            if self.say(client, connect=True) == LINE:
+            if self.echo_line(client, connect=True) == LINE:
                 return process, client
             client.close()
-            self.spoilt = True  # a delayed effect of the previous fault
+            self.is_broken = True  # a delayed effect of the previous fault
         raise AssertionError("a process that has had no fault does not answer")
 
     def fault(self, number: int, connected: bool) -> bool:
         """Make the `number`-th malloc from now fail; return True if the echo still arrives."""
         process, client = self.conversation() if connected else (self.ready(), self.client())
         with client:
-            self.faults.order("malloc", number)
-            self.faults.mean((process.pid, process.pid))
-            came = self.say(client, connect=not connected)
+            self.faults.inject("malloc", number)
+            self.faults.target_pids((process.pid, process.pid))
+            came = self.echo_line(client, connect=not connected)
             self.faults.stop()
         assert came in {b"", LINE}
-        if not self.told() and not came:  # the connection closed, so a reason must be logged
-            wait_for(lambda: self.told() or process.poll() is not None)
+        # the connection closed, so a reason must be logged
+        if not self.new_log_output() and not came:
+            wait_for(lambda: self.new_log_output() or process.poll() is not None)
         return bool(came)
 
 

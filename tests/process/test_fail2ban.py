@@ -18,7 +18,7 @@ from loadtests.machine.ports import free_port
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from tests.process.process_harness import SETTINGS, Server, wait_for
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
 pytestmark = pytest.mark.compiled
@@ -55,7 +55,7 @@ def fail2ban_regex(log: Path, output: str) -> list[str]:
 
 def register(server: Server, source: str, user: str, password: str) -> int:
     with Phone("alice", ("::1" if ":" in source else "127.0.0.1", server.port), source) as phone:
-        return phone.ask("REGISTER", "", Credentials(user, password)).status
+        return phone.send_authenticated("REGISTER", "", Credentials(user, password)).status
 
 
 def provoke_failures(server: Server, http_port: int) -> list[str]:
@@ -94,7 +94,7 @@ def test_filter_matches_exactly_the_offending_addresses(make_server, log_format,
         f'[control]\nhttp = "127.0.0.1:{http_port}"\nusername = "op"\npassword = "{"p" * 20}"\n'
     )
     server = make_server(settings, "sip")
-    create(url := f"sqlite:///{server.folder}/users.db")
+    create_tables(url := f"sqlite:///{server.folder}/users.db")
     add_user(url, "alice", "example.com", "example.com", "secret")
     server.log_path = log = server.folder / destination
     server.launch()

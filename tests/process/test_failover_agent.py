@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.process_harness import SETTINGS, SOURCES, Make, Server, is_alive, wait_for
-from workers.control.health import HealthStatus, look
+from workers.control.health import HealthStatus, check_health
 
 AGENT = SOURCES / "conf" / "failover" / "ocf" / "sipherd"
 FUNCTIONS = Path("/usr/lib/ocf/lib/heartbeat/ocf-shellfuncs")
@@ -73,7 +73,7 @@ def test_start_monitor_and_stop_return_ocf_codes(agent, server):
     assert agent("validate-all") == SUCCESS
     assert agent("monitor") == NOT_RUNNING
     assert agent("start") == SUCCESS
-    assert look(server.runtime).status is HealthStatus.SERVING
+    assert check_health(server.runtime).status is HealthStatus.SERVING
     assert agent("monitor") == agent("start") == SUCCESS
     assert agent("stop") == agent("stop") == SUCCESS
     assert "stopped clean=True" in server.log
@@ -85,7 +85,7 @@ def test_frozen_server_fails_monitor_and_can_be_stopped(agent, server):
     pids = [row["PID"] for row in server.ctl("ps")["Processes"]]
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
-    wait_for(lambda: look(server.runtime).status is HealthStatus.NOT_SERVING)
+    wait_for(lambda: check_health(server.runtime).status is HealthStatus.NOT_SERVING)
     assert agent("monitor") == GENERIC
     assert agent("stop") == SUCCESS
     assert agent("monitor") == NOT_RUNNING

@@ -19,8 +19,8 @@ from loadtests.nodes.warm_start import WarmStarter
 from tests.process.exchange import Exchange
 from tests.process.process_harness import SETTINGS, SOURCES, START_S, Server, wait_for
 from tests.process.sip_phone import options
-from workers.storage.setup import create
-from workers.system.pure_python import LAST, PURE
+from workers.storage.setup import create_tables
+from workers.system.pure_python import LAST_COMPILED_MODULE, PURE
 
 FIRST = ("arena.", "shared_code.", "socket_calls.")  # modules with no pure Python version
 PATIENCE_S = 120.0  # allows loading the program twice on a busy machine
@@ -29,9 +29,9 @@ pytestmark = pytest.mark.compiled
 
 
 def compiled() -> list[Path]:
-    """Return all compiled modules, with `LAST` at the end."""
+    """Return all compiled modules, with `LAST_COMPILED_MODULE` at the end."""
     found = [*SOURCES.glob("proxy/**/*.so"), *SOURCES.glob("workers/**/*.so")]
-    last = f"{LAST.replace('.', '/')}."
+    last = f"{LAST_COMPILED_MODULE.replace('.', '/')}."
     return sorted(found, key=lambda path: str(path.relative_to(SOURCES)).startswith(last))
 
 
@@ -86,7 +86,7 @@ def test_call_survives_switch_from_pure_to_compiled(make_server, clone):
         exchange.ring(1)
         exchange.finish()
     assert str(last) in maps(server)
-    next(clone.glob(f"{LAST.replace('.', '/')}.*.so")).unlink()
+    next(clone.glob(f"{LAST_COMPILED_MODULE.replace('.', '/')}.*.so")).unlink()
     server.signal(signal.SIGUSR2)
     wait_for(lambda: " upgrade refused " in server.log, PATIENCE_S)
     assert "the compiled modules are missing" in server.log, "only the first start may be slow"
@@ -153,7 +153,7 @@ def first_answer(server: Server) -> bytes:
 @pytest.mark.parametrize("mode", MODES)
 def test_first_request_uses_domain_and_address_tables(make_server, mode):
     server = make_server(SETTINGS + DATABASE.replace("MODE", mode), "sip", POLICY)
-    create(f"sqlite:///{server.folder}/users.db")
+    create_tables(f"sqlite:///{server.folder}/users.db")
     with closing(sqlite3.connect(server.folder / "users.db")) as database, database:
         database.execute("INSERT INTO domain (domain) VALUES ('example.net')")
         database.execute("INSERT INTO address (grp, ip, mask) VALUES (7, '127.0.0.0', 8)")

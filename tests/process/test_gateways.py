@@ -12,9 +12,9 @@ import pytest
 from loadtests.phones.party import Party, Switch
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
-from tests.process.cluster_harness import Pair, both
+from tests.process.cluster_harness import Pair, start_both
 from tests.process.process_harness import SETTINGS, Server, wait_for
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 
 POLICY = """
 async def on_request(request):
@@ -72,7 +72,7 @@ def test_call_fails_over_and_gateway_state_is_kept(make_server, carriers):
 
     wait_for(lambda: not known()["silent"]["up"] and not known()["busy"]["up"])
     assert call(server).status == 200
-    assert len(silent.asked("INVITE")) == 1
+    assert len(silent.received_requests("INVITE")) == 1
     assert known()["good"]["calls"] == 2
     silent.says = "200 OK"
     wait_for(lambda: known()["silent"]["up"])
@@ -111,7 +111,7 @@ def change(server: Server, *statements: str) -> None:
 def test_opensips_tables_route_calls(make_server, carriers):
     cheap, dear = carriers(), carriers()
     server = make_server(SETTINGS + TABLES, "sip", ROUTED)
-    create(f"sqlite:///{server.folder}/routes.db")
+    create_tables(f"sqlite:///{server.folder}/routes.db")
     gateway = "INSERT INTO dr_gateways (gwid, address) VALUES ('{}', '{}')"
     change(
         server,
@@ -149,7 +149,7 @@ def test_each_load_balancer_resource_has_own_capacity(make_server, carriers):
     server = make_server(
         SETTINGS + settings.replace("dr_gateways", "load_balancer"), "sip", CONFERENCES
     )
-    create(f"sqlite:///{server.folder}/routes.db")
+    create_tables(f"sqlite:///{server.folder}/routes.db")
     row = "INSERT INTO load_balancer (group_id, dst_uri, resources) VALUES (1, 'sip:{}', '{}')"
     change(
         server,
@@ -159,7 +159,10 @@ def test_each_load_balancer_resource_has_own_capacity(make_server, carriers):
     server.start()
     wait_for(lambda: len(server.ctl("lb_list")["Destinations"]) == 2)
     assert [call(server).status for _ in range(3)] == [200, 200, 503]
-    assert (len(small.asked("INVITE")), len(large.asked("INVITE"))) == (2, 0)
+    assert (len(small.received_requests("INVITE")), len(large.received_requests("INVITE"))) == (
+        2,
+        0,
+    )
 
     def loads() -> list[tuple[str, int, int]]:
         shown = server.ctl("lb_list")["Destinations"][0]["Resources"]
@@ -178,22 +181,22 @@ def test_resource_capacity_holds_across_nodes(make_server, carriers):
     more = f"insecure = true\n{tables.replace('dr_gateways', 'load_balancer')}"
     nodes = [pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)]
     for node in nodes:
-        create(f"sqlite:///{node.folder}/routes.db")
+        create_tables(f"sqlite:///{node.folder}/routes.db")
         change(
             node,
             "INSERT INTO load_balancer (group_id, dst_uri, resources)"
             f" VALUES (1, 'sip:{bridge.address}', 'pstn=1;conf=4')",
         )
-    both(*nodes)
+    start_both(*nodes)
 
     def is_full() -> bool:
         for node in nodes:
             call(node)
-        return len(bridge.asked("INVITE")) == 4
+        return len(bridge.received_requests("INVITE")) == 4
 
     wait_for(is_full)
     assert [call(node).status for node in nodes * 2] == [503] * 4
-    assert len(bridge.asked("INVITE")) == 4
+    assert len(bridge.received_requests("INVITE")) == 4
 
 
 MORE = """
@@ -205,7 +208,7 @@ table = "dispatcher"
 def test_gateways_added_before_start_get_the_first_call(make_server, carriers):
     trunk = carriers()
     server = make_server(SETTINGS + TABLES, "sip", ROUTED)
-    create(f"sqlite:///{server.folder}/routes.db")
+    create_tables(f"sqlite:///{server.folder}/routes.db")
     rules = "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('0', '{}', 'a')"
     change(
         server,
@@ -225,7 +228,7 @@ def test_gateways_added_before_start_get_the_first_call(make_server, carriers):
 def test_gateways_added_by_reload_get_the_first_call(make_server, carriers):
     trunk = carriers()
     server = make_server(SETTINGS + TABLES, "sip", ROUTED)
-    create(f"sqlite:///{server.folder}/routes.db")
+    create_tables(f"sqlite:///{server.folder}/routes.db")
     change(
         server,
         "INSERT INTO dr_gateways (gwid, address) VALUES ('a', '127.0.0.1')",

@@ -16,7 +16,7 @@ from proxy.shm.arena import Arena
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
 from tests.process.exchange import CALLS, Exchange
 from tests.process.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
-from tests.process.sip_phone import Asker
+from tests.process.sip_phone import OptionsPhone
 
 # The real worker requires the compiled modules.
 pytestmark = pytest.mark.compiled
@@ -68,7 +68,7 @@ def test_requests_during_handover_need_no_retransmission(
 ):
     server = exchange.server
     exchange.ring(4)
-    with Asker(server) as phone:
+    with OptionsPhone(server) as phone:
         for number, change in enumerate((more, fewer, fewer, more, more, fewer)):
             change(server)
             rounds = 0
@@ -76,7 +76,7 @@ def test_requests_during_handover_need_no_retransmission(
                 rounds += 1
                 sent = {f"g{number}-{rounds}-{each}" for each in range(50)}
                 for call_id in sent:
-                    phone.question("any", call_id)
+                    phone.send_options("any", call_id)
                 assert phone.are_answered(sent, PATIENCE_S), server.ctl("get_statistics", "all")
             exchange.ring(1)
     exchange.finish()
@@ -91,9 +91,9 @@ def test_new_workers_handle_requests_left_unread_by_old_ones(exchange, change):
         os.kill(pid, signal.SIGSTOP)
     with ExitStack() as stack:
         # enough to reach every socket
-        phones = [stack.enter_context(Asker(server)) for _ in range(20)]
+        phones = [stack.enter_context(OptionsPhone(server)) for _ in range(20)]
         for number, phone in enumerate(phones):
-            phone.question("any", f"u{number}")
+            phone.send_options("any", f"u{number}")
         change(server)
         exchange.generation(2)
         for number, phone in enumerate(phones):
@@ -139,7 +139,7 @@ def test_sigterm_finishes_call_setup_and_rejects_new_calls(exchange):
     exchange.ring(1)
     new = alice.invite("bob")
     server.signal(signal.SIGTERM)
-    wait_until_told(server, WorkerCommand.REFUSE)
+    wait_for_worker_command(server, WorkerCommand.REFUSE)
     alice.send(new)
     alice.expect(503, "INVITE")
     exchange.finish()
@@ -147,14 +147,17 @@ def test_sigterm_finishes_call_setup_and_rejects_new_calls(exchange):
     assert "stopped clean=True" in server.log
 
 
-def wait_until_told(server: Server, *orders: WorkerCommand) -> None:
+def wait_for_worker_command(server: Server, *orders: WorkerCommand) -> None:
     """Wait until every worker has seen one of these commands, at its next heartbeat."""
-    places = WorkerTable(Arena.join(str(server.runtime / "workers.table")))
+    places = WorkerTable(Arena.open_shared(str(server.runtime / "workers.table")))
 
     def is_told(place: int) -> bool:
-        return places.ordered(place) in orders and places.seen(place) == places.version
+        return (
+            places.get_command(place) in orders
+            and places.acknowledged_version(place) == places.version
+        )
 
-    wait_for(lambda: all(map(is_told, places.at_work())))
+    wait_for(lambda: all(map(is_told, places.active_slots())))
     places.arena.close()
 
 
@@ -169,7 +172,7 @@ def test_calls_of_killed_old_worker_continue_statelessly(
         if row.get("Generation") == 1:
             os.kill(row["PID"], signal.SIGKILL)
     wait_for(lambda: "old workers exited generation=1" in server.log)
-    wait_until_told(server, WorkerCommand.SERVE)
+    wait_for_worker_command(server, WorkerCommand.SERVE)
     exchange.finish()
     assert exchange.statistic("stateless_responses") == CALLS
 

@@ -13,11 +13,11 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from proxy.errors import ExitStatus
-from tests.process.cluster_harness import both
+from tests.process.cluster_harness import start_both
 from tests.process.process_harness import PATIENCE_S, SETTINGS, Server, wait_for
 from workers.control import health
-from workers.control.client import NoAnswer, ask
-from workers.control.health import HealthStatus, look
+from workers.control.client import ServerNotResponding, send_command
+from workers.control.health import HealthStatus, check_health
 
 
 @contextmanager
@@ -31,37 +31,37 @@ def frozen(*pids: int) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
-def becomes(server: Server, status: HealthStatus, words: str) -> str:
+def wait_for_health(server: Server, status: HealthStatus, words: str) -> str:
     """Wait for a health status whose reason contains `words`, and return the reason."""
 
     def found() -> str:
-        seen = look(server.runtime)
-        return seen.why if seen.status is status and words in seen.why else ""
+        seen = check_health(server.runtime)
+        return seen.reason if seen.status is status and words in seen.reason else ""
 
     return str(wait_for(found))
 
 
 def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
     server = make_server(SETTINGS.replace("hang_seconds = 10", "hang_seconds = 60"), "sip").start()
-    becomes(server, HealthStatus.SERVING, "serving")
+    wait_for_health(server, HealthStatus.SERVING, "serving")
     worker, everybody = server.workers()[1], [server.pid, *server.children().values()]
     with frozen(worker):
-        becomes(server, HealthStatus.NOT_SERVING, "no heartbeat from udp worker 2")
-    becomes(server, HealthStatus.SERVING, "serving")
+        wait_for_health(server, HealthStatus.NOT_SERVING, "no heartbeat from udp worker 2")
+    wait_for_health(server, HealthStatus.SERVING, "serving")
     with frozen(*everybody):
-        becomes(server, HealthStatus.NOT_SERVING, "no heartbeat from any process")
+        wait_for_health(server, HealthStatus.NOT_SERVING, "no heartbeat from any process")
         began = time.monotonic()
-        with pytest.raises(NoAnswer, match="the server is frozen") as refused:
-            ask(server.runtime, "ps", {})
+        with pytest.raises(ServerNotResponding, match="the server is frozen") as refused:
+            send_command(server.runtime, "ps", {})
         assert refused.value.exit_status is ExitStatus.NO_ANSWER
         assert time.monotonic() - began < PATIENCE_S
-    becomes(server, HealthStatus.SERVING, "serving")
-    monkeypatch.setattr(health, "ALONE_MS", 2_000)
+    wait_for_health(server, HealthStatus.SERVING, "serving")
+    monkeypatch.setattr(health, "SUPERVISOR_HUNG_MS", 2_000)
     with frozen(server.pid):
-        becomes(server, HealthStatus.NOT_SERVING, "the supervisor is frozen")
-    becomes(server, HealthStatus.SERVING, "serving")
+        wait_for_health(server, HealthStatus.NOT_SERVING, "the supervisor is frozen")
+    wait_for_health(server, HealthStatus.SERVING, "serving")
     server.signal(signal.SIGKILL)
-    becomes(server, HealthStatus.NOT_SERVING, "no server is running in")
+    wait_for_health(server, HealthStatus.NOT_SERVING, "no server is running in")
 
 
 def test_unreachable_database_reports_not_synced(make_server):
@@ -69,19 +69,19 @@ def test_unreachable_database_reports_not_synced(make_server):
     text = f'[storage]\nurls = ["mysql://u:p@127.0.0.1:{port}/x"]\n'
     mode = 'mode = "single-instance-sql-write-back"\n'
     server = make_server(SETTINGS + text + mode, "sip").start()
-    becomes(server, HealthStatus.NOT_SYNCED, "no database is reachable")
+    wait_for_health(server, HealthStatus.NOT_SYNCED, "no database is reachable")
     assert server.ctl("uptime")
 
 
 def test_unreachable_peer_reports_not_synced(pair):
-    first, other = both(pair.node(1, pair.url(2)), pair.node(2, pair.url(1)))
-    becomes(first, HealthStatus.SERVING, "serving")
+    first, other = start_both(pair.node(1, pair.url(2)), pair.node(2, pair.url(1)))
+    wait_for_health(first, HealthStatus.SERVING, "serving")
     with frozen(other.children()["clusterer"]):
-        becomes(first, HealthStatus.NOT_SYNCED, "node 2 is unreachable")
-    becomes(first, HealthStatus.SERVING, "serving")
+        wait_for_health(first, HealthStatus.NOT_SYNCED, "node 2 is unreachable")
+    wait_for_health(first, HealthStatus.SERVING, "serving")
     other.stop()
     assert (
-        look(first.runtime).status is HealthStatus.SERVING
+        check_health(first.runtime).status is HealthStatus.SERVING
     )  # the peer shut down cleanly and no data is missing
 
 

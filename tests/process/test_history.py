@@ -8,20 +8,20 @@ from contextlib import suppress
 
 from loadtests.phones.phone import Phone
 from proxy.errors import SipherdError
-from tests.process.cluster_harness import Pair, both, register
+from tests.process.cluster_harness import Pair, register, start_both
 from tests.process.process_harness import Server, wait_for
 
 ROLES = ("timekeeper", "control", "udp worker 1")
 
 
-def told(server: Server, about: str) -> list[str]:
+def history_of(server: Server, about: str) -> list[str]:
     """Return the history texts for a name, or [] while the control process is restarting."""
     with suppress(SipherdError):
         return [each["event"] for each in server.ctl("history", about)["events"]]
     return []
 
 
-def call_nobody(server: Server, caller: str) -> None:
+def call_unknown_user(server: Server, caller: str) -> None:
     with Phone(caller, ("127.0.0.1", server.port)) as phone:
         invite = phone.invite("nobody")
         phone.send(invite)
@@ -30,22 +30,22 @@ def call_nobody(server: Server, caller: str) -> None:
 
 def test_history_is_replicated_and_survives_crashes(make_server):
     pair = Pair(make_server)
-    one, other = both(pair.node(1, pair.url(2)), pair.node(2, pair.url(1)))
+    one, other = start_both(pair.node(1, pair.url(2)), pair.node(2, pair.url(1)))
     register(one, "4930111")
     register(one, "4930111", cseq=2)  # a refresh adds no event
-    call_nobody(one, "4930111")
+    call_unknown_user(one, "4930111")
     for server in (one, other):
-        wait_for(lambda server=server: len(told(server, "4930111")) == 2)
-        call, registered = told(server, "4930111")
+        wait_for(lambda server=server: len(history_of(server, "4930111")) == 2)
+        call, registered = history_of(server, "4930111")
         assert call.startswith("called nobody@example.com: not reached: no phone is registered")
         assert registered.startswith("registered from 127.0.0.1:")
-    before = told(one, "4930111")
+    before = history_of(one, "4930111")
     for role in ROLES:
         os.kill(one.children()[role], signal.SIGKILL)
-        assert wait_for(lambda: told(one, "4930111")) == before
-    call_nobody(one, "4930222")
+        assert wait_for(lambda: history_of(one, "4930111")) == before
+    call_unknown_user(one, "4930222")
     for server in (one, other):
-        wait_for(lambda server=server: told(server, "4930222"))
-        assert told(server, "4930111") == before
+        wait_for(lambda server=server: history_of(server, "4930222"))
+        assert history_of(server, "4930111") == before
     other.stop()
-    wait_for(lambda: told(one, "node 2") == ["unreachable from node 1"])
+    wait_for(lambda: history_of(one, "node 2") == ["unreachable from node 1"])

@@ -13,17 +13,17 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN, wait_until
 from loadtests.phones.phone import PATIENCE_S, Phone, talk
 from loadtests.phones.push_service import PushService
-from proxy.cluster.peer_status import COMPLETE
-from proxy.cluster.settings import Pace
+from proxy.cluster.peer_status import UP_TO_DATE_TEXT
+from proxy.cluster.settings import ClusterTimers
 from tests.e2e.push_service import App
 from tests.e2e.stream_phone import StreamPhone
-from tests.process.cluster_harness import Make, Pair, both, knows
+from tests.process.cluster_harness import Make, Pair, has_binding, start_both
 from tests.process.process_harness import Server, wait_for
 
 pytestmark = pytest.mark.compiled
 
 # time to repair changes lost while the nodes connect
-REPAIRED_S = Pace().repair / 1_000 + PATIENCE_S
+REPAIRED_S = ClusterTimers().resync_interval_ms / 1_000 + PATIENCE_S
 DIALOGS = "[dialog]\nenabled = true\n"
 HOMES = 'insecure = true\nhomes = { "127.0.0.1:AT1" = [1], "127.0.0.1:AT2" = [2] }\n'
 SITES = """insecure = true
@@ -60,7 +60,7 @@ def homes(make_server: Make, ports: dict[int, int]) -> tuple[Server, Server]:
     more = HOMES + DIALOGS
     one, two = pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)
     place({1: one, 2: two}, ports)
-    return both(one, two)
+    return start_both(one, two)
 
 
 def calls(server: Server) -> int:
@@ -76,10 +76,10 @@ def test_call_is_routed_via_home_node_of_callee(homes, ports):
         StreamPhone("mobile", ("127.0.0.1", ports[2])) as mobile,
     ):
         caller.register()
-        wait_for(lambda: knows(two, "caller"))
+        wait_for(lambda: has_binding(two, "caller"))
         for phone in (natted, mobile):
             phone.register()
-            wait_for(lambda phone=phone: knows(one, phone.user))
+            wait_for(lambda phone=phone: has_binding(one, phone.user))
             talk(caller, phone)
         assert calls(one) == 4
         assert calls(two) == 0
@@ -96,7 +96,7 @@ def test_cancel_after_worker_crash_reaches_home_node(homes, ports):
         StreamPhone("mobile", ("127.0.0.1", ports[2])) as mobile,
     ):
         mobile.register()
-        wait_for(lambda: knows(one, "mobile"))
+        wait_for(lambda: has_binding(one, "mobile"))
         invite = caller.invite("mobile")
         caller.send(invite)
         mobile.respond(mobile.expect(method="INVITE"), 180, "Ringing")
@@ -114,14 +114,14 @@ def test_unreachable_home_node_times_out_after_two_seconds(homes, ports):
     with Phone("caller", ("127.0.0.1", one.port)) as caller:
         with StreamPhone("mobile", ("127.0.0.1", ports[2])) as mobile:
             mobile.register()
-            wait_for(lambda: knows(one, "mobile"))
+            wait_for(lambda: has_binding(one, "mobile"))
         caller.send(caller.invite("mobile"))
         assert caller.expect(480)  # the phone's connection is closed
         frozen = [two.pid, *two.children().values()]
         for pid in frozen:
             os.kill(pid, signal.SIGSTOP)
         try:
-            caller.forget_the_rest()
+            caller.discard_received()
             caller.send(caller.invite("mobile"))
             assert caller.expect(408, timeout=10)
         finally:
@@ -141,31 +141,31 @@ def test_app_rings_at_whichever_node_it_reconnects_to(make_server, ports, servic
     more = f'{HOMES}[push]\nurl = "{service.url}"\n'
     one, two = pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)
     place({1: one, 2: two}, ports)
-    both(one, two)
+    start_both(one, two)
     with Phone("caller", ("127.0.0.1", one.port)) as caller:
         with App("app", ("127.0.0.1", ports[2])) as app:
             app.register()
-            wait_for(lambda: knows(one, "app"))
+            wait_for(lambda: has_binding(one, "app"))
         invite = caller.invite("app")
         caller.send(invite)
-        assert service.told.get(timeout=PATIENCE_S)["event"] == "call"
+        assert service.pushes.get(timeout=PATIENCE_S)["event"] == "call"
         with App("app", ("127.0.0.1", ports[wakes_at])) as app:
             app.wake_up()
-            asked = app.called()
+            asked = app.expect_invite()
             app.respond(asked, 180, "Ringing")
             caller.expect(180)
             app.respond(asked, 200, "OK")
             caller.acknowledge(invite)
             app.expect(method="ACK")
             app.expect_nothing()
-        assert service.told.empty()
+        assert service.pushes.empty()
 
 
 def has_met_all(server: Server) -> bool:
     """Return True if the node is fully synced with all nodes of both sites."""
     clusters = server.ctl("cluster_status")["Clusters"]
     said = [[*each["nodes"].values()] for each in clusters if each["cluster_id"] == 3]
-    return said == [[COMPLETE] * 3]
+    return said == [[UP_TO_DATE_TEXT] * 3]
 
 
 def views(nodes: dict[int, Server]) -> str:
@@ -198,7 +198,7 @@ def test_calls_between_two_sites_with_a_pair_each(make_server):
         caller.register()
         natted.register()
         for server, user in ((nodes[1], "natted"), (nodes[2], "natted"), (nodes[3], "caller")):
-            assert wait_until(partial(knows, server, user), REPAIRED_S), server.log
+            assert wait_until(partial(has_binding, server, user), REPAIRED_S), server.log
         natted.sock.connect(("127.0.0.1", nodes[3].port))  # its NAT admits only this address
         caller.sock.connect(("127.0.0.1", nodes[1].port))
         talk(caller, natted)

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from proxy.cluster.frames import Frame, encode
-from proxy.cluster.messages import Beat, FrameKind, Hello
-from proxy.cluster.wire import BEAT, DATA
+from proxy.cluster.messages import ClusterHeartbeat, FrameKind, Hello
+from proxy.cluster.wire import DATA_CHANNEL, HEARTBEAT_CHANNEL
 from tests.process.cluster_harness import (
     are_equal,
-    knows,
+    has_binding,
     peer_of,
     phones,
     register,
@@ -24,7 +24,7 @@ from tests.process.cluster_harness import (
     status,
 )
 from tests.process.process_harness import wait_for
-from workers.clusterer.bus import Bus
+from workers.clusterer.bus import ClusterBus
 from workers.settings.value_types import Endpoint
 
 pytestmark = pytest.mark.compiled
@@ -34,13 +34,13 @@ class Forger:
     """A configured peer (node 3) that sends arbitrary frames."""
 
     def __init__(self, port: int) -> None:
-        self.bus = Bus(3, Endpoint("127.0.0.3", port), None)
+        self.bus = ClusterBus(3, Endpoint("127.0.0.3", port), None)
         self.bus.set_peers({1: Endpoint("127.0.0.1", port)}, {})
 
-    def send(self, data: bytes, channel: int = DATA) -> None:
+    def send(self, data: bytes, channel: int = DATA_CHANNEL) -> None:
         def sent() -> bool:
             ready = self.bus.poller.poll(0)
-            self.bus.admit(ready)
+            self.bus.authenticate_peers(ready)
             self.bus.receive(100, ready)
             return self.bus.send(1, channel, data)
 
@@ -48,7 +48,7 @@ class Forger:
 
     def say(self, kind: int, body: bytes, epoch: int = 1_000, sequence: int = 1) -> bytes:
         data = encode(Frame(kind, 1, 3, 1, epoch, sequence, body))
-        self.send(data, BEAT if kind == FrameKind.BEAT else DATA)
+        self.send(data, HEARTBEAT_CHANNEL if kind == FrameKind.BEAT else DATA_CHANNEL)
         return data
 
 
@@ -61,7 +61,9 @@ def test_malicious_peer_changes_no_state(pair):
     before, pid = status(one)["digest"], one.children()["clusterer"]
     forger = Forger(pair.port)
     chance = random.Random(5)
-    beat = Beat(0, 0, 0, 0, True, False, 0, True, ((1, True),), (("vip", 1 << 60, 3),)).encode()
+    beat = ClusterHeartbeat(
+        0, 0, 0, 0, True, False, 0, True, ((1, True),), (("vip", 1 << 60, 3),)
+    ).encode()
     good = forger.say(FrameKind.BEAT, beat)
     hello = Hello(1, 0, 0, 0, (1, 3)).encode()
     seen = [good, forger.say(FrameKind.HELLO, hello)]
@@ -92,14 +94,14 @@ def test_malicious_peer_changes_no_state(pair):
     assert one.children()["clusterer"] == pid
     assert one.ctl("clusterer_list_shtags")[0]["State"] == "backup"
     register(one, "bob")
-    wait_for(lambda: knows(other, "bob"))
+    wait_for(lambda: has_binding(other, "bob"))
     assert one.ctl("get_statistics", ["sipherd:restarts"]) == {"sipherd:restarts": 0}
 
 
 def test_frozen_peer_costs_no_memory_and_no_registration(two):
     one, other = two
     register(one, "first")
-    wait_for(lambda: knows(other, "first"))
+    wait_for(lambda: has_binding(other, "first"))
     frozen = other.children()["clusterer"]
     before = resident_kb(one.children()["clusterer"])
     # Freeze the supervisor too, so that it does not kill the frozen clusterer.

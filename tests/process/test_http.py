@@ -22,16 +22,16 @@ from urllib.parse import urlencode
 import pytest
 
 from loadtests.machine.ports import free_port
-from loadtests.phones.phone import Phone, answered
-from tests.process.cluster_harness import Pair, both
+from loadtests.phones.phone import Phone, establish_call
+from tests.process.cluster_harness import Pair, start_both
 from tests.process.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
-from workers.control.http_endpoint import PENALTIES, PIECES
-from workers.storage.setup import create
+from workers.control.http_endpoint import MAX_AUTH_DELAYS, MAX_BODY_CHUNKS
+from workers.storage.setup import create_tables
 
 JSON = {"Content-Type": "application/json"}
 
 
-class Asked:
+class HttpControlClient:
     """A server with the HTTP control interface, and a client for it."""
 
     def __init__(self, make: Callable[[str], Server], more: str = "") -> None:
@@ -40,7 +40,7 @@ class Asked:
         self.server.start()
         wait_for(lambda: "management interface listening" in self.server.log)
 
-    def say(self, method: str, path: str, body: Any, **headers: str) -> tuple[int, bytes]:
+    def http_request(self, method: str, path: str, body: Any, **headers: str) -> tuple[int, bytes]:
         client = http.client.HTTPConnection("127.0.0.1", self.port, timeout=20)
         client.request(method, path, body, JSON | headers)
         answer = client.getresponse()
@@ -48,7 +48,7 @@ class Asked:
 
     def ask(self, method: str, **more: Any) -> Any:
         request = {"jsonrpc": "2.0", "id": "7", "method": method} | more
-        status, answer = self.say("POST", "/mi", json.dumps(request))
+        status, answer = self.http_request("POST", "/mi", json.dumps(request))
         assert status == 200
         return json.loads(answer)
 
@@ -59,7 +59,7 @@ def make(make_server: Make) -> Callable[[str], Server]:
 
 
 def test_opensips_style_json_rpc_requests_succeed(make):
-    asked = Asked(make)
+    asked = HttpControlClient(make)
     contact = {"table_name": "location", "aor": "u@x.example", "contact": "sip:u@192.0.2.1"}
     assert asked.ask("ul_add", params=contact | {"expires": "60"})["result"] == "OK"
     one = {"table_name": "location", "aor": "u@x.example"}
@@ -72,12 +72,12 @@ def test_opensips_style_json_rpc_requests_succeed(make):
 
 
 def test_unusual_http_requests_get_proper_status(make):
-    asked = Asked(make)
+    asked = HttpControlClient(make)
     uptime = json.dumps({"jsonrpc": "2.0", "method": "uptime"})
-    assert asked.say("POST", "/mi", uptime) == (202, b"")
-    assert asked.say("POST", "/mi", "")[0] == 400
-    assert asked.say("POST", "/mi", b" " * 2_000_000)[0] == 413
-    assert asked.say("POST", "/mi", uptime, Expect="100-continue")[0] == 202
+    assert asked.http_request("POST", "/mi", uptime) == (202, b"")
+    assert asked.http_request("POST", "/mi", "")[0] == 400
+    assert asked.http_request("POST", "/mi", b" " * 2_000_000)[0] == 413
+    assert asked.http_request("POST", "/mi", uptime, Expect="100-continue")[0] == 202
     with socket.create_connection(("127.0.0.1", asked.port), 20) as script:  # without a Host header
         head = f"POST /mi HTTP/1.1\r\nContent-Length: {len(uptime)}\r\n\r\n"
         script.sendall(head.encode())
@@ -90,7 +90,7 @@ def login(password: str) -> dict[str, str]:
 
 
 def test_password_guesser_is_logged_and_delays_only_itself(make):
-    asked = Asked(make, 'username = "noc"\npassword = "night"\n')
+    asked = HttpControlClient(make, 'username = "noc"\npassword = "night"\n')
 
     def begin(source: str, password: str) -> socket.socket:
         client = socket.create_connection(("127.0.0.1", asked.port), PATIENCE_S, (source, 0))
@@ -99,8 +99,8 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
         return client
 
     with contextlib.ExitStack() as opened:
-        guesses = [opened.enter_context(begin("127.0.0.2", str(n))) for n in range(PENALTIES)]
-        wait_for(lambda: asked.server.log.count("login refused") == PENALTIES)
+        guesses = [opened.enter_context(begin("127.0.0.2", str(n))) for n in range(MAX_AUTH_DELAYS)]
+        wait_for(lambda: asked.server.log.count("login refused") == MAX_AUTH_DELAYS)
         assert 'login refused source=127.0.0.2 user=noc reason="wrong password"' in asked.server.log
         late = opened.enter_context(begin("127.0.0.2", "night"))
         assert late.recv(100).startswith(b"HTTP/1.1 429 "), "not even the right one, for now"
@@ -113,10 +113,10 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
 
 
 def test_body_with_too_many_chunks_gets_413(make):
-    asked = Asked(make)
+    asked = HttpControlClient(make)
     with socket.create_connection(("127.0.0.1", asked.port), PATIENCE_S) as client:
         client.sendall(b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
-        client.sendall(b"1\r\n \r\n" * (PIECES + 1))
+        client.sendall(b"1\r\n \r\n" * (MAX_BODY_CHUNKS + 1))
         assert client.recv(100).startswith(b"HTTP/1.1 413 ")
 
 
@@ -152,7 +152,7 @@ WRITTEN = (
 )
 
 
-def states(asked: Asked) -> list[str]:
+def states(asked: HttpControlClient) -> list[str]:
     """Return the destination states that the dispatcher page shows."""
     found = asked.ask("ds_list", params={"partition": "default"})["result"]["PARTITIONS"][0]
     return [each["state"] for each in found["SETS"][0]["Destinations"]]
@@ -160,8 +160,8 @@ def states(asked: Asked) -> list[str]:
 
 def test_opensips_cp_pages_control_gateways(make, tmp_path):
     file = f"{tmp_path}/panel.db"
-    create(f"sqlite:///{file}")
-    asked = Asked(make, TABLES.replace("FILE", f"sqlite:///{file}"))
+    create_tables(f"sqlite:///{file}")
+    asked = HttpControlClient(make, TABLES.replace("FILE", f"sqlite:///{file}"))
     with closing(sqlite3.connect(file)) as database, database:
         for statement in WRITTEN:
             database.execute(statement)
@@ -347,7 +347,7 @@ REFUSED = {
 }
 
 
-def lacks(answer: Any, path: str) -> set[str]:
+def missing_fields(answer: Any, path: str) -> set[str]:
     """Return the fields at the end of a dotted path that are missing from a result."""
     *steps, last = path.split(".")
     for step in steps:
@@ -357,23 +357,23 @@ def lacks(answer: Any, path: str) -> set[str]:
 
 def test_opensips_tools_get_all_commands_and_fields(make_server, tmp_path):
     file, bus = f"{tmp_path}/panel.db", free_port(2)
-    create(f"sqlite:///{file}")
+    create_tables(f"sqlite:///{file}")
     with closing(sqlite3.connect(file)) as database, database:
         for statement in (*WRITTEN, ACCOUNT):
             database.execute(statement)
     text = (TABLES + EVERYTHING).replace("FILE", f"sqlite:///{file}").replace("BUS", str(bus))
     settings = SETTINGS.replace("[node]\n", '[node]\nsecret = "0123456789abcdef"\n')
-    asked = Asked(lambda http: make_server(settings + http, "sip", POLICY), text)
+    asked = HttpControlClient(lambda http: make_server(settings + http, "sip", POLICY), text)
     server, address = asked.server, ("127.0.0.1", asked.server.port)
     with Phone("caller", address) as caller, Phone("callee", address) as callee:
         contact = f"sip:callee@{callee.address}"
         server.ctl("ul_add", "location", "callee@example.com", contact, 600)
-        answered(caller, callee)
+        establish_call(caller, callee)
         (call,) = server.ctl("dlg_list")["Dialogs"]
         given = {name: words.format(call=call["ID"]) for name, words in PARAMETERS.items()}
         for name, params, path in READ:
             answer = asked.ask(name, **({"params": params} if params else {}))
-            assert not lacks(answer["result"], path), answer
+            assert not missing_fields(answer["result"], path), answer
         url = f"http://127.0.0.1:{asked.port}/mi"
         ran = subprocess.run(
             [sys.executable, "-c", DRIVER, url, json.dumps(given)],
@@ -407,7 +407,7 @@ def diagnosis(port: int, *words: str) -> str:
 
 
 def test_opensips_cli_diagnose_works(make):
-    asked = Asked(make)
+    asked = HttpControlClient(make)
     overview = diagnosis(asked.port)
     for subject in ("Worker Capacity", "Shared Memory", "Private Memory", "SIP Processing"):
         assert re.search(rf"^{subject}: +[A-Z]+", overview, re.MULTILINE), overview
@@ -421,7 +421,7 @@ def test_opensips_cli_diagnose_works(make):
 GET = b"GET /metrics HTTP/1.1\r\nHost: x\r\nAccept: */*\r\n\r\n"
 
 
-class Scraped:
+class MetricsClient:
     """A server with a metrics endpoint, and a client for it."""
 
     def __init__(self, make: Callable[[str], Server]) -> None:
@@ -431,7 +431,7 @@ class Scraped:
     def connect(self) -> socket.socket:
         return socket.create_connection(("127.0.0.1", self.port), PATIENCE_S)
 
-    def say(self, request: bytes) -> bytes:
+    def send_raw(self, request: bytes) -> bytes:
         """Send a raw HTTP request and return everything received until the server closes."""
         with self.connect() as client:
             client.sendall(request)
@@ -442,15 +442,15 @@ class Scraped:
             return answer
 
     def get(self) -> dict[str, float]:
-        head, _, body = self.say(GET).partition(b"\r\n\r\n")
+        head, _, body = self.send_raw(GET).partition(b"\r\n\r\n")
         assert head.startswith(b"HTTP/1.1 200 OK\r\n"), head
         lines = [line for line in body.decode().splitlines() if not line.startswith("#")]
         return {name: float(value) for name, _, value in (one.rpartition(" ") for one in lines)}
 
 
 @pytest.fixture
-def scraped(make_server: Make) -> Scraped:
-    found = Scraped(lambda text: make_server(SETTINGS + text))
+def scraped(make_server: Make) -> MetricsClient:
+    found = MetricsClient(lambda text: make_server(SETTINGS + text))
     found.server.start()
     wait_for(lambda: "metrics endpoint listening" in found.server.log)
     return found
@@ -465,8 +465,8 @@ def test_metrics_match_control_statistics(scraped):
     assert found['sipherd_process_starts{process="udp worker 1"}'] == 1
     statistics: dict[str, Any] = server.ctl("get_statistics", "all")
     assert len(found) > len(statistics)
-    assert scraped.say(b"GET / HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 404 ")
-    assert scraped.say(b"\r\n\r\n").startswith(b"HTTP/1.1 400 ")
+    assert scraped.send_raw(b"GET / HTTP/1.1\r\n\r\n").startswith(b"HTTP/1.1 404 ")
+    assert scraped.send_raw(b"\r\n\r\n").startswith(b"HTTP/1.1 400 ")
 
 
 def test_restarted_control_process_is_counted_and_serves_metrics(scraped):
@@ -481,8 +481,8 @@ def test_restarted_control_process_is_counted_and_serves_metrics(scraped):
 @pytest.mark.compiled
 def test_metrics_show_cluster_peer_state(make_server):
     pair = Pair(make_server)
-    one = Scraped(lambda text: pair.node(1, pair.url(2), f"insecure = true\n{text}"))
-    _, other = both(one.server, pair.node(2, pair.url(1)))
+    one = MetricsClient(lambda text: pair.node(1, pair.url(2), f"insecure = true\n{text}"))
+    _, other = start_both(one.server, pair.node(2, pair.url(1)))
     wait_for(lambda: one.get()['sipherd_peer_up{cluster="1",node="2"}'] == 1)
     found = one.get()
     assert found['sipherd_cluster_synced{cluster="1"}'] == 1
@@ -520,28 +520,30 @@ PRESSED = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
 def test_button_post_redirects_to_updated_page(make):
-    asked = Asked(make, "changes = true\n[gateways.c.members]\nn = { uri = 'sip:192.0.2.9' }\n")
+    asked = HttpControlClient(
+        make, "changes = true\n[gateways.c.members]\nn = { uri = 'sip:192.0.2.9' }\n"
+    )
     origin = {"Origin": f"http://127.0.0.1:{asked.port}"}
-    assert b"Disable" in asked.say("GET", "/", "")[1]
-    assert asked.say("POST", "/", "gateway=n&to=0", **origin, **PRESSED)[0] == 303
-    assert b"Enable" in asked.say("GET", "/", "")[1]
+    assert b"Disable" in asked.http_request("GET", "/", "")[1]
+    assert asked.http_request("POST", "/", "gateway=n&to=0", **origin, **PRESSED)[0] == 303
+    assert b"Enable" in asked.http_request("GET", "/", "")[1]
 
 
 def test_status_page_shows_ladder_diagram_of_traced_call(make_server):
     settings = SETTINGS + '[dialog]\nenabled = true\nprofiles = ["caller"]\n'
-    asked = Asked(lambda http: make_server(settings + http, "sip", POLICY))
+    asked = HttpControlClient(lambda http: make_server(settings + http, "sip", POLICY))
     server, address = asked.server, ("127.0.0.1", asked.server.port)
     assert server.ctl("trace_start", "night", "page", "caller=caller") == "OK"
     with Phone("caller", address) as caller, Phone("callee", address) as callee:
         contact = f"sip:callee@{callee.address}"
         server.ctl("ul_add", "location", "callee@example.com", contact, 600)
-        answered(caller, callee)
+        establish_call(caller, callee)
         (call,) = server.ctl("dlg_list")["Dialogs"]
         way = "/?" + urlencode({"q": call["callid"]})
 
         def ladder() -> bool:
-            page = asked.say("GET", way, None)[1].decode()
+            page = asked.http_request("GET", way, None)[1].decode()
             return all(f"<summary>{each}<" in page for each in ("INVITE →", "← 200 OK", "ACK →"))
 
         wait_for(ladder)
-        assert caller.address in asked.say("GET", way, None)[1].decode()
+        assert caller.address in asked.http_request("GET", way, None)[1].decode()

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from loadtests.phones.phone import Phone, answered, hang_up
+from loadtests.phones.phone import Phone, establish_call, hang_up
 from loadtests.phones.wire import Packet
-from proxy.limits.bounds import WATCHED
+from proxy.limits.bounds import MAX_WATCHED_USERS
 from tests.process.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
 
 pytestmark = pytest.mark.compiled
@@ -25,39 +25,39 @@ class Watcher(Phone):
     """A phone that only subscribes to BLF state."""
 
     def watch(self, *users: str) -> None:
-        self.lamps: dict[str, str] = {}
+        self.states: dict[str, str] = {}
         self.statuses: Counter[int] = Counter()
         self.shown = ""
         lines = f"Contact: {self.contact}\r\nEvent: dialog\r\nExpires: 600\r\n"
         uris = [f"sip:{user}@example.com" for user in users]
         self.asked = [self.request("SUBSCRIBE", uri, to=f"<{uri}>", headers=lines) for uri in uris]
-        self.ask()
+        self.send_authenticated()
 
-    def ask(self) -> None:
+    def send_authenticated(self) -> None:
         """Send or retransmit the latest SUBSCRIBEs, because a datagram may be lost."""
         for request in self.asked:
             self.send(request)
 
-    def sees(self, **lamps: str) -> None:
+    def wait_for_states(self, **lamps: str) -> None:
         """Wait until the watched users have these dialog states."""
         wanted = {name.removeprefix("u"): state for name, state in lamps.items()}
-        self.look(lambda: self.lamps == wanted)
+        self.receive_until(lambda: self.states == wanted)
 
-    def look(self, enough: Callable[[], bool]) -> None:
+    def receive_until(self, enough: Callable[[], bool]) -> None:
         """Process incoming messages until `enough()` is true."""
         until = time.monotonic() + PATIENCE_S
         while not enough():
-            assert time.monotonic() < until, (self.lamps, self.statuses)
+            assert time.monotonic() < until, (self.states, self.statuses)
             data = self.receive_raw(1.0)
             if data is None:
-                self.ask()
+                self.send_authenticated()
                 data = self.receive_raw(PATIENCE_S)
-            assert data is not None, (self.lamps, self.statuses)
+            assert data is not None, (self.states, self.statuses)
             packet = Packet(data)
             self.statuses[packet.status] += 1
             if packet.method == "NOTIFY" and not packet.status:
                 user = packet.get("from").partition("sip:")[2].partition("@")[0]
-                self.lamps[user], self.shown = STATE.findall(packet.body)[0], packet.body
+                self.states[user], self.shown = STATE.findall(packet.body)[0], packet.body
                 self.respond(packet, 200, "OK")
 
 
@@ -96,30 +96,30 @@ def test_blf_limits_and_caller_display_setting(make_server, phones):
     caller, callee, watcher = phones
     server = office(make_server, phones, 2_000)
     watcher.watch("102")
-    watcher.sees(u102="terminated")
-    call = answered(caller, callee)
-    watcher.sees(u102="confirmed")
+    watcher.wait_for_states(u102="terminated")
+    call = establish_call(caller, callee)
+    watcher.wait_for_states(u102="confirmed")
     assert "sip:101@" not in watcher.shown
     server.file.write_text(server.file.read_text() + "lamps_show_callers = true\n")
     server.signal(signal.SIGHUP)
-    watcher.look(lambda: "sip:101@" in watcher.shown)
+    watcher.receive_until(lambda: "sip:101@" in watcher.shown)
     hang_up(callee, caller, callee, call)
-    for first in range(0, WATCHED, 10):
+    for first in range(0, MAX_WATCHED_USERS, 10):
         watcher.watch(*(f"nobody{number}" for number in range(first, first + 10)))
-        watcher.look(lambda: watcher.statuses[200] >= 10)
+        watcher.receive_until(lambda: watcher.statuses[200] >= 10)
     while not watcher.statuses[503]:
         watcher.watch("101")
-        watcher.look(lambda: max(watcher.statuses, default=0) >= 200)
+        watcher.receive_until(lambda: max(watcher.statuses, default=0) >= 200)
 
 
 def test_blf_subscriptions_survive_every_process_crash(make_server, phones):
     caller, callee, watcher = phones
     server = office(make_server, phones, 1_000)
     watcher.watch("101", "102")
-    watcher.sees(u101="terminated", u102="terminated")
+    watcher.wait_for_states(u101="terminated", u102="terminated")
     for role in ("notifier", "udp worker", "timekeeper", ""):
-        call = answered(caller, callee)
-        watcher.sees(u101="confirmed", u102="confirmed")
+        call = establish_call(caller, callee)
+        watcher.wait_for_states(u101="confirmed", u102="confirmed")
         if role:
             kill(server, role)
         else:
@@ -128,4 +128,4 @@ def test_blf_subscriptions_survive_every_process_crash(make_server, phones):
             # the server checks whether the call is still up
             callee.respond(callee.expect(method="OPTIONS"), 200, "OK")
         hang_up(callee, caller, callee, call)
-        watcher.sees(u101="terminated", u102="terminated")
+        watcher.wait_for_states(u101="terminated", u102="terminated")

@@ -13,11 +13,18 @@ from pathlib import Path
 
 import pytest
 
-from proxy.shm.worker_table import PLACES
-from tests.process.process_harness import HASTY, SETTINGS, Server, ask_pid, is_alive, wait_for
+from proxy.shm.worker_table import MAX_WORKER_SLOTS
+from tests.process.process_harness import (
+    SETTINGS,
+    SHORT_TIMEOUT_SETTINGS,
+    Server,
+    ask_pid,
+    is_alive,
+    wait_for,
+)
 from workers.cli import quick_commands
-from workers.control.health import look
-from workers.supervisor.signals import SupervisorWait
+from workers.control.health import check_health
+from workers.supervisor.signals import SupervisorPoller
 from workers.supervisor.system import RealSystem
 
 
@@ -37,7 +44,7 @@ def test_stop_command_ends_server_in_any_state(make_server):
     assert "stopped clean=True" in server.log
     assert quick_commands.stop(server.file) == 0, "there is none"
     server.start()
-    wait_for(lambda: look(server.runtime).serves)
+    wait_for(lambda: check_health(server.runtime).is_serving)
     for pid in (server.pid, *server.children().values()):
         os.kill(pid, signal.SIGSTOP)
     assert quick_commands.stop(server.file) == 0
@@ -53,7 +60,7 @@ def test_sigquit_stops_immediately(make_server):
 
 
 def test_workers_are_killed_after_grace_period(make_server):
-    settings = HASTY.replace("drain_seconds = 5", "drain_seconds = 0")
+    settings = SHORT_TIMEOUT_SETTINGS.replace("drain_seconds = 5", "drain_seconds = 0")
     server = make_server(settings, "deaf").start()
     asked = time.monotonic()
     assert server.stop() == 0
@@ -294,7 +301,7 @@ def test_repeated_crashes_back_off_and_recover(server):
 
 
 def test_a_stopped_worker_is_replaced(make_server):
-    server = make_server(HASTY).start()
+    server = make_server(SHORT_TIMEOUT_SETTINGS).start()
     victim = server.workers()[0]
     with server.client_of(victim) as client:
         os.kill(victim, signal.SIGSTOP)
@@ -305,7 +312,7 @@ def test_a_stopped_worker_is_replaced(make_server):
 
 
 def test_spinning_worker_dumps_its_stack(make_server):
-    server = make_server(HASTY).start()
+    server = make_server(SHORT_TIMEOUT_SETTINGS).start()
     victim = server.workers()[0]
     with server.client_of(victim) as client:
         client.send(b"hang")
@@ -315,7 +322,7 @@ def test_spinning_worker_dumps_its_stack(make_server):
 
 
 def test_resumed_supervisor_does_not_report_hangs(make_server):
-    server = make_server(HASTY).start()
+    server = make_server(SHORT_TIMEOUT_SETTINGS).start()
     before = server.workers()
     everybody = [*server.children().values(), server.pid]
     for pid in everybody:
@@ -344,7 +351,7 @@ def test_replacement_worker_inherits_no_extra_descriptors(server):
                 os.kill(victim, signal.SIGKILL)
                 counts.append(ask_pid(client, b"fds"))
     assert max(counts[3:]) <= max(counts[:3])
-    assert len(os.listdir(f"/proc/{server.pid}/fd")) < 60 + PLACES
+    assert len(os.listdir(f"/proc/{server.pid}/fd")) < 60 + MAX_WORKER_SLOTS
 
 
 def test_server_survives_signal_storm(server):
@@ -388,7 +395,7 @@ def ended(pid: int) -> int:
 
 def test_child_exits_if_its_pid_is_lost(monkeypatch):
     """The fork succeeds, but allocating the returned PID raises MemoryError."""
-    system, fork, made = RealSystem(SupervisorWait()), os.fork, []
+    system, fork, made = RealSystem(SupervisorPoller()), os.fork, []
 
     def lossy() -> int:
         if pid := fork():
@@ -415,7 +422,7 @@ def test_child_that_fails_early_exits(monkeypatch):
     def fails() -> int:
         raise ZeroDivisionError
 
-    system = RealSystem(SupervisorWait())
+    system = RealSystem(SupervisorPoller())
     made = [system.fork(fails)]
     monkeypatch.setattr(os, "read", no_memory)
     made.append(system.fork(lambda: 66))

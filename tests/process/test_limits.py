@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.process.process_harness import PATIENCE_S, SETTINGS, wait_for
-from tests.process.sip_phone import Asker
+from tests.process.sip_phone import OptionsPhone
 
 pytestmark = pytest.mark.compiled
 
@@ -32,21 +32,21 @@ pipes = [{ name = "trunk", limit = 30, algorithm = "SBT" }]
 """
 
 
-def is_served(phone: Asker, call_id: str, within_s: float = PATIENCE_S) -> bool:
-    phone.question("nobody", call_id)
+def is_served(phone: OptionsPhone, call_id: str, within_s: float = PATIENCE_S) -> bool:
+    phone.send_options("nobody", call_id)
     return phone.is_answered(call_id, within_s)
 
 
 def test_flooding_source_is_banned_and_others_are_served(make_server):
     server = make_server(SETTINGS.replace("[log]", FLOOD), "sip").start()
     with (
-        Asker(server, "127.0.0.2") as flooder,
-        Asker(server, "127.0.0.3") as trunk,
-        Asker(server) as phone,
+        OptionsPhone(server, "127.0.0.2") as flooder,
+        OptionsPhone(server, "127.0.0.3") as trunk,
+        OptionsPhone(server) as phone,
     ):
         for number in range(400):
-            flooder.question("nobody", f"f{number}")
-            trunk.question("nobody", f"t{number}")
+            flooder.send_options("nobody", f"f{number}")
+            trunk.send_options("nobody", f"t{number}")
             if number % 50 == 49:  # no faster than the server reads
                 assert is_served(trunk, f"after{number}")
         wait_for(lambda: server.ctl("pike_list") == {"IPs": ["127.0.0.2"]})
@@ -61,7 +61,7 @@ def test_flooding_source_is_banned_and_others_are_served(make_server):
         wait_for(lambda: server.ctl("pike_list") == {"IPs": []})
         assert is_served(flooder, "free")
         for number in range(300):  # exceeds the limit even if spread over two sampling units
-            flooder.question("nobody", f"g{number}")
+            flooder.send_options("nobody", f"g{number}")
             if number % 50 == 49:
                 assert is_served(trunk, f"between{number}")
         wait_for(lambda: server.ctl("pike_list") == {"IPs": ["127.0.0.2"]})
@@ -74,7 +74,7 @@ def test_pipe_is_shared_by_workers_and_survives_crash(make_server):
     server = make_server(SETTINGS + PIPES, "sip", POLICY).start()
     pipe = {"id": "trunk", "algorithm": "SBT", "limit": 30, "counter": 0}
     assert server.ctl("rl_list", "trunk") == {"Pipe": pipe, "drop_rate": 0}
-    with Asker(server) as phone:
+    with OptionsPhone(server) as phone:
         assert all(is_served(phone, f"a{number}") for number in range(20))
         before = server.workers()
         os.kill(before[0], signal.SIGKILL)

@@ -55,4 +55,4 @@ def test_external_call_is_picked_up_across_workers(make_server, tmp_path):
             bob.respond(ringing, 487, "Request Terminated")
             bob.expect(method="ACK")
             for phone in (carrier, bob, carol):
-                phone.forget_the_rest()
+                phone.discard_received()

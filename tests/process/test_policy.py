@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.process_harness import PATIENCE_S, SETTINGS, Make, Server, is_alive, wait_for
-from tests.process.sip_phone import Asker, options
+from tests.process.sip_phone import OptionsPhone, options
 
 POLICY = """
 async def on_request(request):
@@ -27,13 +27,13 @@ def test_looping_policy_hangs_only_one_worker(make_server: Make) -> None:
     server = make_server(settings, "sip", POLICY).start()
     before = server.workers()
     with ExitStack() as stack:
-        phones = [stack.enter_context(Asker(server)) for _ in range(8)]
+        phones = [stack.enter_context(OptionsPhone(server)) for _ in range(8)]
         server.signal(signal.SIGSTOP)  # no hang detection, however long the other workers take
-        phones[0].question("maze", "lost")
+        phones[0].send_options("maze", "lost")
         wait_for(lambda: busy(server))
         # Requests that reach or belong to the hung worker must wait for its replacement.
         for number in range(40):
-            phones[number % 8].question("known", str(number))
+            phones[number % 8].send_options("known", str(number))
         served: list[bytes] = []
 
         def others_serve() -> bool:
@@ -48,7 +48,7 @@ def test_looping_policy_hangs_only_one_worker(make_server: Make) -> None:
         (gone,) = set(before) - set(server.workers())
         wait_for(lambda: not is_alive(gone))
         for number in range(40, 80):
-            phones[number % 8].question("known", str(number))
+            phones[number % 8].send_options("known", str(number))
             assert phones[number % 8].is_answered(str(number), PATIENCE_S), number
     assert server.ctl("get_statistics", "hangs") == {"sipherd:hangs": 1}
     assert "in on_request" in server.log  # the stack dump shows where it hung
@@ -70,7 +70,7 @@ def busy(server: Server) -> bool:
     return bool(server.ctl("get_statistics", "rcv_requests")["core:rcv_requests"])
 
 
-LABOURS = """
+RUNAWAY_POLICY = """
 async def on_request(request):
     if request.uri.user == b"labour":
         import os
@@ -87,10 +87,10 @@ async def on_request(request):
 def test_slow_policy_is_logged_with_its_stack(make_server: Make, tmp_path: Path) -> None:
     settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 30\nslow_seconds = 0.5")
     enough = tmp_path / "enough"
-    server = make_server(settings, "sip", LABOURS.replace("ENOUGH", str(enough))).start()
+    server = make_server(settings, "sip", RUNAWAY_POLICY.replace("ENOUGH", str(enough))).start()
     before = server.workers()
-    with Asker(server) as phone:
-        phone.question("labour", "1")
+    with OptionsPhone(server) as phone:
+        phone.send_options("labour", "1")
         wait_for(lambda: "process is slow" in server.log and "in on_request" in server.log)
         enough.touch()
         assert phone.is_answered("1", PATIENCE_S)
@@ -100,13 +100,13 @@ def test_slow_policy_is_logged_with_its_stack(make_server: Make, tmp_path: Path)
 
 def test_policy_out_of_memory_fails_only_its_request(make_server: Make) -> None:
     settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 30\nmemory_mb = 256")
-    server = make_server(settings, "sip", LABOURS).start()
+    server = make_server(settings, "sip", RUNAWAY_POLICY).start()
     before = server.workers()
-    with Asker(server) as phone:
+    with OptionsPhone(server) as phone:
         for number in range(3):
-            phone.question("hoard", f"h{number}")
+            phone.send_options("hoard", f"h{number}")
             assert phone.is_answered(f"h{number}", PATIENCE_S)
-        phone.question("known", "2")
+        phone.send_options("known", "2")
         assert phone.is_answered("2", PATIENCE_S)
     assert server.ctl("get_statistics", "policy_errors") == {"sipherd:policy_errors": 3}
     wait_for(lambda: "MemoryError" in server.log)
@@ -124,7 +124,7 @@ async def on_request(request):
 
 def test_unsendable_request_gets_immediate_response(make_server: Make) -> None:
     server = make_server(SETTINGS, "sip", OUTWARDS).start()
-    with Asker(server) as phone:
+    with OptionsPhone(server) as phone:
         for number in range(10):
             message = options("bob", f"large{number}", phone.port)
             # too large for a datagram once the proxy's Via is added

@@ -79,7 +79,7 @@ class Machine:
             program.write_text(f"#!/bin/bash\n{text}\n")
             program.chmod(0o755)
 
-    def here(self, text: str) -> str:
+    def localize(self, text: str) -> str:
         """Rewrite the guide's paths, addresses and ports for this machine."""
         text = re.sub(r"(?<![\w.])/(etc|opt|usr|var)/", rf"{self.folder}/\1/", text)
         text = text.replace("./package", "package").replace("192.0.2.100", self.address)
@@ -99,7 +99,7 @@ class Machine:
             "BIN": f"{self.folder}/bin",
             "ETC": f"{self.folder}/etc",
         }
-        words = ["bash", "-e", "-c", f"{self.here(commands)}\npwd >$ROOT/place"]
+        words = ["bash", "-e", "-c", f"{self.localize(commands)}\npwd >$ROOT/place"]
         done = subprocess.run(
             words,
             cwd=self.place,
@@ -119,7 +119,7 @@ class Machine:
         for title in titles:
             for name, text, commands in parts(title):
                 if name:
-                    (self.place / name).write_text(self.here(text))
+                    (self.place / name).write_text(self.localize(text))
                 else:
                     self.run(commands)
 
@@ -151,7 +151,9 @@ def peer() -> Iterator[Callable[..., Party]]:
 
 def numbers(peer: Party) -> list[str]:
     """Return the numbers that a party has received INVITEs for."""
-    return [asked.uri.partition(":")[2].partition("@")[0] for asked in peer.asked("INVITE")]
+    return [
+        asked.uri.partition(":")[2].partition("@")[0] for asked in peer.received_requests("INVITE")
+    ]
 
 
 def call(machine: Machine, number: str) -> int:
@@ -184,7 +186,7 @@ def test_following_provider_guide_yields_working_calls(
         """Send a request with this password and return the final status."""
         with Phone(user, (machine.address, machine.port)) as phone:
             phone.contact = f"<sip:{user}@{handset.address}>"
-            return phone.ask(method, number, Credentials(user, password)).status
+            return phone.send_authenticated(method, number, Credentials(user, password)).status
 
     first.follow("Install", "Configure", "Start")
     north.expect("REGISTER")
@@ -220,7 +222,9 @@ def test_following_provider_guide_yields_working_calls(
         line = re.search(r"^peer_keys = .*", said, re.MULTILINE)
         assert line, said
         with (machine.place / "sipherd.toml").open("a") as file:
-            file.write(machine.here(re.sub(r"^peer_keys = .*", line[0], text, flags=re.MULTILINE)))
+            file.write(
+                machine.localize(re.sub(r"^peer_keys = .*", line[0], text, flags=re.MULTILINE))
+            )
         machine.run(look)
     assert ask(first, "REGISTER") == 200
     # once the user has been replicated from the first server

@@ -13,7 +13,7 @@ import pytest
 from loadtests.phones.wire import Packet
 from proxy.errors import ExitStatus
 from tests.process.process_harness import PATIENCE_S, SETTINGS, SOURCES, Make, Server, wait_for
-from tests.process.sip_phone import Asker
+from tests.process.sip_phone import OptionsPhone
 
 RELOADS = 8  # tests/e2e/test_endurance.py runs more, with calls
 
@@ -70,11 +70,11 @@ def outcomes(server: Server) -> int:
     return sum(found.values())
 
 
-def status_of(phone: Asker, call_id: str, user: str = "any") -> int:
+def status_of(phone: OptionsPhone, call_id: str, user: str = "any") -> int:
     """Return the final status of an OPTIONS, retransmitting in case a worker crashes."""
 
     def answer() -> Packet | None:
-        phone.question(user, call_id)
+        phone.send_options(user, call_id)
         return phone.find(lambda got: got.get("call-id") == call_id and got.status >= 200, 1.0)
 
     return wait_for(answer).status
@@ -83,7 +83,7 @@ def status_of(phone: Asker, call_id: str, user: str = "any") -> int:
 def test_new_policy_and_settings_apply_to_all_processes(make_server):
     server = policy_server(make_server)
     assert revisions(server) == {1}
-    with Asker(server) as phone:
+    with OptionsPhone(server) as phone:
         assert status_of(phone, "a") == 210
         write(server, 220)
         server.file.write_text(server.file.read_text() + "[registrar]\nmax_expires = 3600\n")
@@ -155,20 +155,20 @@ def test_invalid_policy_is_rejected_with_reason(steady, text, said):
     before = revisions(steady)
     write(steady, 0, text)
     assert said in reload(steady)
-    with Asker(steady) as phone:
+    with OptionsPhone(steady) as phone:
         # A replacement worker uses the current revision, not the broken file.
         for pid in steady.workers():
             os.kill(pid, signal.SIGKILL)
-        wait_for(lambda: phone.is_answered("z", 0.2) or phone.question("any", "z"))
+        wait_for(lambda: phone.is_answered("z", 0.2) or phone.send_options("any", "z"))
         assert {status_of(phone, f"c{number}") for number in range(20)} == {210}
     assert revisions(steady) == before
 
 
 def test_pending_request_finishes_with_old_policy(make_server):
     server = policy_server(make_server)
-    with Asker(server) as phone, Asker(server) as other:
+    with OptionsPhone(server) as phone, OptionsPhone(server) as other:
         for number in range(10):
-            phone.question("slow", f"s{number}")
+            phone.send_options("slow", f"s{number}")
         wait_for(lambda: server.ctl("get_statistics", "rcv_requests")["core:rcv_requests"] >= 10)
         write(server, 220)
         reload(server)
@@ -180,7 +180,7 @@ def test_pending_request_finishes_with_old_policy(make_server):
 def test_reloads_under_load_lose_nothing(make_server):
     server = policy_server(make_server)
     good = 0
-    with Asker(server) as phone:
+    with OptionsPhone(server) as phone:
         for number in range(RELOADS):
             broken = number % 3 == 2
             good += not broken
@@ -192,7 +192,7 @@ def test_reloads_under_load_lose_nothing(make_server):
                 rounds += 1
                 sent = {f"l{number}-{rounds}-{each}" for each in range(50)}
                 for call_id in sent:
-                    phone.question("any", call_id)
+                    phone.send_options("any", call_id)
                 assert phone.are_answered(sent, PATIENCE_S), "a message was lost"
         wait_for(lambda: revisions(server) == {good + 1})
     statistics = server.ctl("get_statistics", "reloads", "reloads_refused")
@@ -208,7 +208,7 @@ def test_signals_during_reload_are_coalesced(make_server):
     write(server, 230)
     server.signal(signal.SIGHUP)
     wait_for(lambda: outcomes(server) > before)
-    with Asker(server) as phone:
+    with OptionsPhone(server) as phone:
         wait_for(lambda: status_of(phone, "last") == 230)
     assert server.status() is None
 

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.process.process_harness import PATIENCE_S, SETTINGS, Server, wait_for
-from tests.process.sip_phone import Asker
+from tests.process.sip_phone import OptionsPhone
 from workers.system import priority
 
 pytestmark = pytest.mark.compiled
@@ -20,13 +20,13 @@ def nice_of(pid: int) -> int:
 
 def test_requests_survive_killing_all_workers(make_server):
     server = make_server(SETTINGS.replace("udp = 3", "udp = 2"), "sip").start()
-    with Asker(server) as phone:
+    with OptionsPhone(server) as phone:
         for turn in range(30):
             for pid in wait_for(lambda: pids if len(pids := workers(server)) == 2 else None):
                 os.kill(pid, signal.SIGKILL)
             names = [f"{turn}-{number}" for number in range(8)]
             for name in names:
-                phone.question("known", name)
+                phone.send_options("known", name)
             assert phone.are_answered(set(names), PATIENCE_S)
     assert server.ctl("get_statistics", "restarts") == {"sipherd:restarts": 60}
 
@@ -36,9 +36,9 @@ def workers(server: Server) -> list[int]:
 
 
 def test_started_child_returns_to_normal_priority(server):
-    usual = priority.usual()
+    usual = priority.current_nice()
     wait_for(lambda: min(nice_of(pid) for pid in server.children().values()) == usual)
-    assert nice_of(server.pid) in {usual, max(-20, usual - priority.AHEAD)}
+    assert nice_of(server.pid) in {usual, max(-20, usual - priority.PRIORITY_BOOST)}
 
 
 # -- Kernel scheduling policy ---------------------------------------------------------------------

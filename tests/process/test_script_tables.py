@@ -8,9 +8,9 @@ import socket
 
 import pytest
 
-from tests.process.cluster_harness import both, clusterer
+from tests.process.cluster_harness import clusterer, start_both
 from tests.process.process_harness import SETTINGS, wait_for
-from tests.process.sip_phone import Asker
+from tests.process.sip_phone import OptionsPhone
 
 pytestmark = pytest.mark.compiled
 
@@ -37,7 +37,7 @@ def nodes(pair):
     made = pair.node(1, pair.url(2), TABLES), pair.node(2, pair.url(1), TABLES)
     for each in made:
         (each.file.parent / "policy.py").write_text(POLICY)
-    return both(*made)
+    return start_both(*made)
 
 
 def value(server, table, key):
@@ -66,10 +66,10 @@ def test_table_commands_replicate_to_all_nodes(nodes):
 def test_concurrent_increments_on_two_nodes_are_not_lost(nodes):
     one, other = nodes
     calls = 300
-    with Asker(one) as here, Asker(other) as there:
+    with OptionsPhone(one) as here, OptionsPhone(other) as there:
         for number in range(calls):
-            here.question("busy", f"a{number}")
-            there.question("busy", f"b{number}")
+            here.send_options("busy", f"a{number}")
+            there.send_options("busy", f"b{number}")
             if number % 50 == 49:  # no faster than the servers read
                 assert here.is_answered(f"a{number}", 10)
                 assert there.is_answered(f"b{number}", 10)
@@ -83,18 +83,18 @@ def test_concurrent_increments_on_two_nodes_are_not_lost(nodes):
 
 def test_ban_applies_on_all_nodes_and_survives_restart(nodes):
     one, other = nodes
-    with Asker(one, "127.0.0.2") as intruder, Asker(other, "127.0.0.2") as again:
-        intruder.question("intruder", "x")
+    with OptionsPhone(one, "127.0.0.2") as intruder, OptionsPhone(other, "127.0.0.2") as again:
+        intruder.send_options("intruder", "x")
         for each in nodes:
             wait_for(lambda each=each: each.ctl("pike_list") == {"IPs": ["127.0.0.2"]})
-        again.question("bob", "y")
+        again.send_options("bob", "y")
         assert one.log.count("source banned source=127.0.0.2 reason=policy seconds=600") == 1
         other.stop()
         other.start()
         assert other.ctl("pike_list") == {"IPs": ["127.0.0.2"]}
         assert other.ctl("pike_rm", "127.0.0.2") == "OK"
         wait_for(lambda: one.ctl("pike_list") == {"IPs": []})
-        intruder.question("bob", "z")
+        intruder.send_options("bob", "z")
         assert intruder.is_answered("z", 10)
     assert value(one, "calls", "bob") == 1
 
@@ -105,8 +105,8 @@ def test_connections_of_a_banned_source_are_closed(make_server):
     settings += "[flood]\nenabled = true\n[tables.calls]\n"
     server = make_server(settings, "sip", POLICY).start()
     with socket.create_connection(("127.0.0.1", server.port), 10) as caller:
-        with Asker(server) as phone:
-            phone.question("intruder", "x")
+        with OptionsPhone(server) as phone:
+            phone.send_options("intruder", "x")
         assert caller.recv(100) == b""
     with socket.create_connection(("127.0.0.1", server.port), 10) as caller:
         assert caller.recv(100) == b""

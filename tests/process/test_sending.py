@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.process.process_harness import SETTINGS
-from tests.process.sip_phone import HERE, Asker
+from tests.process.sip_phone import HERE, OptionsPhone
 
 pytestmark = pytest.mark.compiled
 
@@ -24,10 +24,10 @@ def test_every_generated_request_gets_its_response(make_server):
     server = make_server(SETTINGS, "sip", POLICY)
     (server.file.parent / "policy.py").write_text(POLICY.replace("PORT", str(server.port)))
     server.start()
-    with Asker(server) as bob, Asker(server) as alice:
+    with OptionsPhone(server) as bob, OptionsPhone(server) as alice:
         assert bob.try_register("bob", domain=HERE) == 200
         for number in range(30):
-            alice.question(f"text{number}", f"call{number}")
+            alice.send_options(f"text{number}", f"call{number}")
             message = bob.expect(method="MESSAGE")
             assert (message.uri, message.body) == (f"sip:bob@{bob.address}", f"text{number}")
             bob.respond(message, 202, "Accepted")

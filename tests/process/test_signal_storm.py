@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import SipherdError
-from proxy.shm.repair import check
-from tests.process.process_harness import HASTY, Server, wait_for
-from tests.process.sip_phone import HERE, Asker
+from proxy.shm.repair import check_table_file
+from tests.process.process_harness import SHORT_TIMEOUT_SETTINGS, Server, wait_for
+from tests.process.sip_phone import HERE, OptionsPhone
 
-ORDERS = (
+SUPERVISOR_SIGNALS = (
     signal.SIGHUP,
     signal.SIGUSR1,
     signal.SIGUSR2,
@@ -24,7 +24,7 @@ ORDERS = (
     signal.SIGTTOU,
     signal.SIGCHLD,
 )
-BLOWS = (signal.SIGKILL, signal.SIGKILL, signal.SIGSEGV, signal.SIGSTOP)  # sent to a child
+CHILD_SIGNALS = (signal.SIGKILL, signal.SIGKILL, signal.SIGSEGV, signal.SIGSTOP)  # sent to a child
 STEPS = 60
 ENDS_WITHIN_S = 30.0
 
@@ -32,14 +32,14 @@ ENDS_WITHIN_S = 30.0
 pytestmark = pytest.mark.compiled
 
 
-def strike(server: Server, chance: random.Random) -> None:
+def send_random_signal(server: Server, chance: random.Random) -> None:
     """Send a random signal to the supervisor or to one of its children."""
     if chance.random() < 0.8:
-        server.signal(chance.choice(ORDERS))
+        server.signal(chance.choice(SUPERVISOR_SIGNALS))
         return
     children = [int(pid) for pid in children_of(server).split()]
     if children:
-        child, blow = chance.choice(children), chance.choice(BLOWS)
+        child, blow = chance.choice(children), chance.choice(CHILD_SIGNALS)
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
             if blow != signal.SIGSTOP or is_watched(child):
                 os.kill(child, blow)
@@ -68,7 +68,7 @@ def registered(server: Server) -> set[str]:
     return {row["AOR"].partition("@")[0] for row in rows}
 
 
-def is_well(server: Server, phone: Asker, name: str) -> bool:
+def is_healthy(server: Server, phone: OptionsPhone, name: str) -> bool:
     """Return True if all processes run, with one worker generation, and OPTIONS succeeds."""
     try:
         rows = server.ctl("ps")["Processes"]
@@ -77,36 +77,36 @@ def is_well(server: Server, phone: Asker, name: str) -> bool:
     serving = {row["Generation"] for row in rows if row.get("State") == "serving"}
     if len(serving) != 1 or sum("Generation" not in row for row in rows) != 4:
         return False
-    phone.question("known", name)
+    phone.send_options("known", name)
     return phone.is_answered(name, 0.5)
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_server_survives_random_signals_without_losing_bindings(make_server, seed):
     chance = random.Random(seed)
-    server = make_server(HASTY, "sip").start()
+    server = make_server(SHORT_TIMEOUT_SETTINGS, "sip").start()
     promised: set[str] = set()
-    with Asker(server) as phone:
+    with OptionsPhone(server) as phone:
         for step in range(STEPS):
-            strike(server, chance)
+            send_random_signal(server, chance)
             user = f"u{step}"
             if any(phone.try_register(user, timeout=0.2, domain=HERE) == 200 for _ in range(5)):
                 promised.add(user)
             assert server.status() is None, server.log
         assert promised
-        wait_for(lambda: is_well(server, phone, f"after{time.monotonic_ns()}"), 90)
+        wait_for(lambda: is_healthy(server, phone, f"after{time.monotonic_ns()}"), 90)
         wait_for(lambda: promised <= registered(server), 30)
         for _ in range(10):
-            strike(server, chance)
+            send_random_signal(server, chance)
         server.signal(signal.SIGTERM)
         for _ in range(3):
             strike_order(server, chance)
     assert server.wait(ENDS_WITHIN_S) == 0
-    assert not check(str(server.runtime / "location.table")).faults
+    assert not check_table_file(str(server.runtime / "location.table")).faults
     server.start()
     assert promised <= registered(server)
 
 
 def strike_order(server: Server, chance: random.Random) -> None:
     with contextlib.suppress(ProcessLookupError):
-        server.signal(chance.choice(ORDERS))
+        server.signal(chance.choice(SUPERVISOR_SIGNALS))

@@ -28,8 +28,8 @@ class Manager:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.socket.bind(self.path)
         self.socket.setblocking(False)
-        self.heard: list[str] = []
-        self.kept: dict[str, list[int]] = {}
+        self.received: list[str] = []
+        self.stored_fds: dict[str, list[int]] = {}
 
     def listen(self) -> list[str]:
         """Read pending notifications and return all received so far."""
@@ -37,20 +37,20 @@ class Manager:
             try:
                 text, ancillary, _, _ = self.socket.recvmsg(4_096, 4_096)
             except BlockingIOError:
-                return self.heard
-            self.heard.append(text.decode())
+                return self.received
+            self.received.append(text.decode())
             name = text.decode().rpartition("FDNAME=")[2]
             for _, _, data in ancillary:
                 fds = array.array("i")
                 fds.frombytes(data)
-                self.kept.setdefault(name, []).extend(fds)
+                self.stored_fds.setdefault(name, []).extend(fds)
 
-    def has_heard(self, what: str) -> bool:
+    def has_received(self, what: str) -> bool:
         return any(what in each for each in self.listen())
 
     def close(self) -> None:
         self.socket.close()
-        for fds in self.kept.values():
+        for fds in self.stored_fds.values():
             for fd in fds:
                 os.close(fd)
 
@@ -66,19 +66,19 @@ def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Manager
 
 def test_ready_reloading_and_stopping_are_notified(make_server, manager):
     server = make_server().launch()
-    wait_for(lambda: manager.has_heard("READY=1\nSTATUS=running"))
+    wait_for(lambda: manager.has_received("READY=1\nSTATUS=running"))
     assert " running " in server.log
     server.signal(signal.SIGHUP)
-    wait_for(lambda: manager.has_heard("RELOADING=1\nMONOTONIC_USEC="))
+    wait_for(lambda: manager.has_received("RELOADING=1\nMONOTONIC_USEC="))
     wait_for(lambda: manager.listen()[-1].startswith(("READY=1", "WATCHDOG")))
-    wait_for(lambda: manager.has_heard("STATUS=running, edition 2"))
+    wait_for(lambda: manager.has_received("STATUS=running, edition 2"))
     assert server.stop() == 0
-    assert manager.has_heard("STOPPING=1")
+    assert manager.has_received("STOPPING=1")
 
 
 def test_watchdog_is_notified_only_while_all_processes_run(make_server, manager):
     server = make_server(SETTINGS.replace("hang_seconds = 10", "hang_seconds = 60")).launch()
-    wait_for(lambda: manager.has_heard("WATCHDOG=1"))
+    wait_for(lambda: manager.has_received("WATCHDOG=1"))
     os.kill(server.workers()[0], signal.SIGSTOP)
     # Notifications from before the stop may still arrive; after that there are none.
     wait_for(lambda: not fed_within(manager, 1.5))
@@ -97,7 +97,7 @@ def fed_within(manager: Manager, seconds: float) -> bool:
 
 def test_datagram_sent_while_server_is_down_is_handled_later(make_server, manager):
     server = make_server().launch()
-    wait_for(lambda: manager.has_heard("READY=1"))
+    wait_for(lambda: manager.has_received("READY=1"))
     with server.client() as client:
         before = ask_pid(client)
         server.signal(signal.SIGKILL)
@@ -112,8 +112,8 @@ def test_datagram_sent_while_server_is_down_is_handled_later(make_server, manage
 
 def restart(server: Server, manager: Manager) -> None:
     """Restart the server as systemd does, passing the stored sockets from descriptor 3 on."""
-    ((name, fds),) = manager.kept.items()
-    manager.heard.clear()
+    ((name, fds),) = manager.stored_fds.items()
+    manager.received.clear()
     code = (
         "import os, sys\n"
         f"fds = {fds}\n"
@@ -131,7 +131,7 @@ def restart(server: Server, manager: Manager) -> None:
             pass_fds=fds,
             env={**os.environ, "PYTHONPATH": str(SOURCES)},
         )
-    wait_for(lambda: manager.has_heard("READY=1"))
+    wait_for(lambda: manager.has_received("READY=1"))
 
 
 def test_configuration_error_prevents_automatic_restart(tmp_path):

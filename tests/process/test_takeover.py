@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.phones.phone import Phone, answered
+from loadtests.phones.phone import Phone, establish_call
 from loadtests.phones.wire import Packet
-from tests.process.cluster_harness import Pair, both, statistic
+from tests.process.cluster_harness import Pair, start_both, statistic
 from tests.process.process_harness import PATIENCE_S, Make, Server, wait_for
 
 pytestmark = pytest.mark.compiled
@@ -46,19 +46,19 @@ script = "FOLDER/policy.py"
 """
 
 
-class Ends:
+class CallParties:
     """Both phones of a call, which respond to requests and record which server sent each."""
 
     def __init__(self) -> None:
         self.caller, self.callee = (Phone(name, ("127.0.0.1", 0)) for name in ("a", "gw"))
-        self.asked: list[tuple[str, int]] = []  # method, port of the server
+        self.received: list[tuple[str, int]] = []  # method, port of the server
 
     def call(self, server: Server) -> None:
         """Set up a call through a server, up to the ACK."""
         self.caller.server = self.callee.server = ("127.0.0.1", server.port)
-        answered(self.caller, self.callee, self.caller.invite("sip:gw@127.0.0.1"))
+        establish_call(self.caller, self.callee, self.caller.invite("sip:gw@127.0.0.1"))
 
-    def live(self, seconds: float) -> None:
+    def respond_for(self, seconds: float) -> None:
         """Respond to all incoming requests for `seconds`."""
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0:
@@ -67,44 +67,44 @@ class Ends:
                 with suppress(TimeoutError):
                     data, source = phone.sock.recvfrom(65_536)
                     if not (packet := Packet(data)).status:
-                        self.asked.append((packet.method, source[1]))
+                        self.received.append((packet.method, source[1]))
                         phone.respond(packet, 200, "OK", to=source)
 
-    def live_until(self, check: Callable[[], bool]) -> None:
+    def respond_until(self, check: Callable[[], bool]) -> None:
         """Respond to all incoming requests until `check()` is true."""
         end = time.monotonic() + LIFETIME + PATIENCE_S
         while not check():
             assert time.monotonic() < end, f"{check} never became true"
-            self.live(0.1)
+            self.respond_for(0.1)
 
-    def askers(self, method: str) -> set[int]:
-        return {port for asked, port in self.asked if asked == method}
+    def sender_ports(self, method: str) -> set[int]:
+        return {port for asked, port in self.received if asked == method}
 
 
 @pytest.fixture
-def ends() -> Iterator[Ends]:
-    made = Ends()
+def ends() -> Iterator[CallParties]:
+    made = CallParties()
     with made.caller, made.callee:
         yield made
 
 
 @pytest.fixture
-def two(make_server: Make, tmp_path: Path, ends: Ends) -> tuple[Server, Server]:
+def two(make_server: Make, tmp_path: Path, ends: CallParties) -> tuple[Server, Server]:
     pair = Pair(make_server)
     text = POLICY.replace("GATEWAY", ends.callee.address)
     (tmp_path / "policy.py").write_text(text)
     sections = SECTIONS.replace("FOLDER", str(tmp_path))
     more = "insecure = true\n" + sections
-    return both(pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more))
+    return start_both(pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more))
 
 
-def acts(server: Server) -> bool:
+def is_tag_active(server: Server) -> bool:
     return [row["State"] for row in server.ctl("clusterer_list_shtags")] == ["active"]
 
 
 def activate(server: Server, other: Server) -> None:
     server.ctl("clusterer_shtag_set_active", tag="vip/1")
-    wait_for(lambda: acts(server) and not acts(other))
+    wait_for(lambda: is_tag_active(server) and not is_tag_active(other))
 
 
 def records(folder: Path) -> dict[int, list[str]]:
@@ -120,21 +120,21 @@ def records(folder: Path) -> dict[int, list[str]]:
 def test_pings_byes_and_cdrs_follow_the_active_tag(two, ends, tmp_path):
     one, other = two
     ends.call(one)
-    ends.live(2 * PING_S)
-    assert ends.asked == [], "nobody is active, nobody acts"
+    ends.respond_for(2 * PING_S)
+    assert ends.received == [], "nobody is active, nobody acts"
     activate(one, other)
-    ends.live_until(lambda: bool(ends.askers("OPTIONS")))
-    assert ends.askers("OPTIONS") == {one.port}
+    ends.respond_until(lambda: bool(ends.sender_ports("OPTIONS")))
+    assert ends.sender_ports("OPTIONS") == {one.port}
     activate(other, one)
-    ends.live(0.2)  # requests that were already in flight
-    moved = len(ends.asked)
-    ends.live_until(lambda: len(records(tmp_path)[2]) == 1)
-    askers = [port for method, port in ends.asked[moved:] if method == "OPTIONS"]
+    ends.respond_for(0.2)  # requests that were already in flight
+    moved = len(ends.received)
+    ends.respond_until(lambda: len(records(tmp_path)[2]) == 1)
+    askers = [port for method, port in ends.received[moved:] if method == "OPTIONS"]
     assert askers.count(one.port) <= 2, "what it was about to ask both when it lost the tag"
     assert other.port in askers
-    assert ends.askers("BYE") == {other.port}
+    assert ends.sender_ports("BYE") == {other.port}
     activate(one, other)
-    ends.live(2 * PING_S)
+    ends.respond_for(2 * PING_S)
     written = records(tmp_path)
     assert (len(written[1]), len(written[2])) == (0, 1)
 
@@ -148,12 +148,12 @@ def test_tag_follows_local_virtual_ip(make_server):
     pair = Pair(lambda text, worker: make_server(text.replace('"backup"', setting), worker))
     try:
         server = pair.node(1, pair.url(2)).start()
-        wait_for(lambda: acts(server))
+        wait_for(lambda: is_tag_active(server))
         subprocess.run(["ip", "address", "del", *address], check=True)
-        wait_for(lambda: not acts(server))
+        wait_for(lambda: not is_tag_active(server))
         wait_for(lambda: "virtual IP lost" in server.log)
         subprocess.run(["ip", "address", "add", *address], check=True)
-        wait_for(lambda: acts(server))
+        wait_for(lambda: is_tag_active(server))
     finally:
         subprocess.run(["ip", "address", "del", *address], capture_output=True, check=False)
 
@@ -165,21 +165,21 @@ def test_killed_clusterer_does_not_move_the_tag(two, ends, tmp_path):
     os.kill(before, signal.SIGKILL)
     ends.call(one)
     wait_for(lambda: one.children().get("clusterer", before) != before)
-    ends.live_until(lambda: bool(ends.askers("OPTIONS")))
-    ends.live(2 * PING_S)
-    assert ends.askers("OPTIONS") == {one.port}
-    wait_for(lambda: acts(one) and not acts(other))
+    ends.respond_until(lambda: bool(ends.sender_ports("OPTIONS")))
+    ends.respond_for(2 * PING_S)
+    assert ends.sender_ports("OPTIONS") == {one.port}
+    wait_for(lambda: is_tag_active(one) and not is_tag_active(other))
 
 
 def test_stopping_node_hands_over_its_tag(two, ends):
     one, other = two
     activate(one, other)
     assert one.stop() == 0
-    wait_for(lambda: acts(other))
+    wait_for(lambda: is_tag_active(other))
     one.start()
     wait_for(lambda: one.ctl("clusterer_list")["Clusters"][0]["Nodes"][0]["link_state"] == "Up")
-    assert not acts(one)
-    assert acts(other)
+    assert not is_tag_active(one)
+    assert is_tag_active(other)
 
 
 TAGGED = '[location]\nsharing_tag = "vip"'
@@ -198,14 +198,14 @@ def test_ring_timeout_is_enforced_by_node_that_takes_over(make_server, ends, tmp
     script = f'[routing]\nscript = "{tmp_path}/policy.py"\n'
     pair = Pair(lambda text, worker: make_server(text.replace("[location]", TAGGED), worker))
     more = "insecure = true\n" + script
-    one, other = both(pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more))
+    one, other = start_both(pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more))
     activate(one, other)
     ends.caller.server = ends.callee.server = ("127.0.0.1", one.port)
     ends.caller.send(ends.caller.invite("sip:gw@127.0.0.1"))
     asked = ends.callee.expect(method="INVITE")
     ends.callee.respond(asked, 180, "Ringing")
     ends.caller.expect(180)
-    ends.callee.forget_the_rest()  # discard timer A retransmissions on a slow machine
+    ends.callee.discard_received()  # discard timer A retransmissions on a slow machine
     wait_for(lambda: statistic(other, "records_applied"))  # the request is stored after a second
     ends.callee.expect_nothing()
     os.kill(one.pid, signal.SIGKILL)

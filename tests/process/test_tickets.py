@@ -6,27 +6,27 @@ import os
 import signal
 from pathlib import Path
 
-from loadtests.machine.certificates import certify
+from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.ports import free_port
 from loadtests.machine.processes import by_role
 from loadtests.nodes.servers import Sipherd, wait_for
 from loadtests.phones.streaming import StreamTelephone as Phone
-from loadtests.phones.streaming import come_back, refresh, trusting
+from loadtests.phones.streaming import insecure_tls_context, refresh, resume_tls_sessions
 
 SETTINGS = '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
 
 
 def test_tls_session_ticket_survives_streams_crash(tmp_path: Path) -> None:
-    certify(tmp_path)
+    generate_certificate(tmp_path)
     port = free_port()
     with Sipherd(tmp_path, settings=SETTINGS, streams={"tls": [f"127.0.0.1:{port}"]}) as server:
-        phone = Phone(port, trusting())
-        come_back([phone])
+        phone = Phone(port, insecure_tls_context())
+        resume_tls_sessions([phone])
         assert phone.sock.session_reused
         before = by_role(server.pid)["streams"]
         os.kill(before[0], signal.SIGKILL)
         wait_for(lambda: by_role(server.pid).get("streams", before) != before)
-        come_back([phone])
+        resume_tls_sessions([phone])
         assert phone.sock.session_reused
         assert refresh([phone]) == 1
         phone.sock.close()

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from tests.process.cluster_harness import both
+from tests.process.cluster_harness import start_both
 from tests.process.process_harness import SETTINGS, wait_for
 from tests.process.test_script_tables import value
 
@@ -44,7 +44,7 @@ def test_tagged_task_runs_only_on_active_node(pair):
     made = pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)
     for each in made:
         (each.file.parent / "policy.py").write_text(POLICY)
-    one, other = both(*made)
+    one, other = start_both(*made)
     for active, backup in ((one, other), (other, one)):
         active.ctl("clusterer_shtag_set_active", "vip/1")
         wait_for(lambda backup=backup: backup.ctl("clusterer_list_shtags")[0]["State"] == "backup")

@@ -14,7 +14,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import Phone, talk
 from tests.e2e.stream_phone import StreamPhone
-from tests.hep import Collector, Copy
+from tests.hep import CapturedMessage, Collector
 from tests.process.process_harness import SETTINGS, Make, wait_for
 from tests.unit.streams.pki import certificate
 
@@ -44,7 +44,7 @@ class Traced:
         phone.register(contact=contact)
         return phone
 
-    def ladder(self, copies: list[Copy], method: str) -> list[str]:
+    def ladder(self, copies: list[CapturedMessage], method: str) -> list[str]:
         """Return one method's messages as ladder lines, without 100 Trying or retransmissions."""
         found = []
         first = {(each.way, each.message): each for each in reversed(copies)}
@@ -79,7 +79,7 @@ def test_homer_gets_all_messages_without_credentials(make_server: Make, tmp_path
             talk(alice, bob)
         with traced.phone("carol", contact="<sip:carol@192.168.1.5>") as carol:
             carol.respond(carol.expect(method="OPTIONS"), 200, "OK")
-            copies = homer.until("SIP/2.0 200 OK", 13)
+            copies = homer.wait_for_line("SIP/2.0 200 OK", 13)
     assert traced.ladder(copies, "INVITE") == 2 * CALL
     assert traced.ladder(copies, "OPTIONS")[:4] == [
         "alice -> server: OPTIONS",
@@ -102,13 +102,13 @@ def test_filtered_trace_ends_when_collector_disconnects(make_server: Make, tmp_p
         assert (
             ctl("trace_start", **asked, filter={"caller": "alice", "callee": "", "ip": ""}) == "OK"
         )
-        panel.answer()
+        panel.accept_connection()
         (shown,) = ctl("trace")["trace destinations"]
         assert (shown["state"], shown["filters"]) == ("dynamic", [{"caller": "alice"}])
         with traced.phone("bob") as bob, traced.phone("alice") as alice:
             talk(bob, alice)
             talk(alice, bob)
-            copies = panel.until("SIP/2.0 200 OK", 9)
+            copies = panel.wait_for_line("SIP/2.0 200 OK", 9)
         assert traced.ladder(copies, "INVITE") == 2 * CALL
     wait_for(lambda: ctl("trace")["trace destinations"] == [])
     wait_for(lambda: "the collector closed the connection" in traced.server.log)

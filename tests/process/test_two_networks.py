@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine.namespaces import PHONES, Network, NotPermitted, ip
-from loadtests.nodes.servers import PATIENT
+from loadtests.nodes.servers import NO_LOAD_SHEDDING
 from loadtests.phones.phone import Phone, talk
 from loadtests.phones.wire import Packet
 from tests.process.process_harness import SOURCES, wait_for
@@ -48,7 +48,7 @@ class TwoNetworks(Network):
 def phone(network: TwoNetworks, node: int, user: str, port: int = 0) -> Phone:
     """Create a phone in one network that receives only from the server's address there."""
     server = (f"10.78.{node}.1", 5060)
-    with network.entered(node):
+    with network.in_namespace(node):
         made = Phone(user, server, f"10.78.{node}.2", port)
     made.sock.connect(server)
     return made
@@ -57,11 +57,13 @@ def phone(network: TwoNetworks, node: int, user: str, port: int = 0) -> Phone:
 @pytest.fixture
 def network(tmp_path: Path) -> Iterator[TwoNetworks]:
     """Two networks with a running server between them."""
-    (tmp_path / "s.toml").write_text(SETTINGS + PATIENT)
+    (tmp_path / "s.toml").write_text(SETTINGS + NO_LOAD_SHEDDING)
     command = [sys.executable, "-m", "workers", "run", "-c", str(tmp_path / "s.toml")]
     try:
         with TwoNetworks() as made, (tmp_path / "log").open("wb") as log:
-            server = subprocess.Popen(made.within(PHONES, command), cwd=SOURCES, stderr=log)
+            server = subprocess.Popen(
+                made.command_in_namespace(PHONES, command), cwd=SOURCES, stderr=log
+            )
             try:
                 wait_for(lambda: " running " in (tmp_path / "log").read_text())
                 yield made

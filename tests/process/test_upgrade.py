@@ -19,13 +19,13 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine.ports import free_port
-from loadtests.nodes.programs import Programs
+from loadtests.nodes.programs import InstalledVersions
 from loadtests.reliability.guessing import Guesser
 from proxy.errors import SipherdError
-from tests.process.cluster_harness import Pair, are_equal, both, knows, register
+from tests.process.cluster_harness import Pair, are_equal, has_binding, register, start_both
 from tests.process.process_harness import SETTINGS, SOURCES, Server, is_alive, wait_for
-from tests.process.sip_phone import Asker
-from workers.storage.setup import create
+from tests.process.sip_phone import OptionsPhone
+from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
 Make = Callable[..., Server]
@@ -36,14 +36,14 @@ pytestmark = pytest.mark.compiled
 
 
 @pytest.fixture
-def programs(tmp_path: Path) -> Programs:
+def programs(tmp_path: Path) -> InstalledVersions:
     folder = tmp_path / "programs"
     folder.mkdir()
-    return Programs(folder)
+    return InstalledVersions(folder)
 
 
 @pytest.fixture
-def running(make_server: Make, programs: Programs) -> Iterator[Server]:
+def running(make_server: Make, programs: InstalledVersions) -> Iterator[Server]:
     """A server of version 1."""
     server = make_server(SETTINGS, "sip")
     programs.install("1")
@@ -70,10 +70,10 @@ def upgrade(server: Server, outcome: str) -> None:
 
 
 def answers(server: Server, name: str) -> bool:
-    with Asker(server) as phone:
+    with OptionsPhone(server) as phone:
         sent = {f"{name}-{number}" for number in range(20)}
         for call_id in sent:
-            phone.question("any", call_id)
+            phone.send_options("any", call_id)
         return phone.are_answered(sent, PATIENCE_S)
 
 
@@ -102,7 +102,7 @@ def test_upgrade_succeeds_while_commands_keep_working(running, programs):
     programs.install("3")
     running.signal(signal.SIGUSR2)
     done = " upgraded version=3 before=2"
-    wait_for(lambda: trial_of(running) or done in running.log, PATIENCE_S)
+    wait_for(lambda: validation_pid(running) or done in running.log, PATIENCE_S)
     running.signal(signal.SIGHUP)  # the new version performs the reload requested from the old one
     wait_for(lambda: done in running.log and " reloaded " in running.log, PATIENCE_S)
     wait_for(lambda: versions(running) == {"3"}, PATIENCE_S)
@@ -225,7 +225,7 @@ def test_failure_after_validation_is_rolled_back(running, programs):
 def test_killed_validation_and_concurrent_signals_are_harmless(running, programs):
     programs.install("2", {"settings/file": ("import json", "import json, time; time.sleep(600)")})
     running.signal(signal.SIGUSR2)
-    trial = wait_for(lambda: trial_of(running))
+    trial = wait_for(lambda: validation_pid(running))
     for number in (signal.SIGHUP, signal.SIGUSR2, signal.SIGUSR1, signal.SIGTTIN):
         running.signal(number)
     os.kill(running.workers()[0], signal.SIGKILL)
@@ -250,16 +250,16 @@ algorithms = ["MD5"]
 
 
 @pytest.fixture
-def stored(pair: Pair, programs: Programs, tmp_path: Path) -> tuple[Server, Server]:
+def stored(pair: Pair, programs: InstalledVersions, tmp_path: Path) -> tuple[Server, Server]:
     """Two nodes, the first at version 1 with a database and digest authentication."""
     node, other = pair.node(1, pair.url(2)), pair.node(2, pair.url(1))
-    create(url := f"sqlite:///{tmp_path}/node.db")
+    create_tables(url := f"sqlite:///{tmp_path}/node.db")
     add_user(url, "alice", "example.com", "example.com", "secret")
     settings = STORED.replace("DATABASE", f"{tmp_path}/node.db")
     node.file.write_text(node.file.read_text() + settings)
     programs.install("1")
     node.program = programs.current
-    return both(node, other)
+    return start_both(node, other)
 
 
 def rows(folder: Path) -> int:
@@ -272,7 +272,7 @@ def test_auth_storage_and_replication_survive_upgrade(stored, programs, tmp_path
     node, other = stored
     with Guesser(("127.0.0.1", node.port), "alice") as phone:
         assert phone.guess("secret", 0) == 200
-        wait_for(lambda: are_equal(node, other) and knows(other, "alice"))
+        wait_for(lambda: are_equal(node, other) and has_binding(other, "alice"))
         programs.install("2")
         upgrade(node, " upgraded version=2 before=1")
         # Old workers may stay for a while to finish their transactions.
@@ -281,16 +281,16 @@ def test_auth_storage_and_replication_survive_upgrade(stored, programs, tmp_path
         assert phone.guess("wrong", 0) == 401
         assert phone.guess("secret", 0) == 200
     assert rows(tmp_path) == 1
-    wait_for(lambda: are_equal(node, other) and knows(other, "alice"), PATIENCE_S)
+    wait_for(lambda: are_equal(node, other) and has_binding(other, "alice"), PATIENCE_S)
     register(other, "bob")
-    wait_for(lambda: knows(node, "bob"), PATIENCE_S)
+    wait_for(lambda: has_binding(node, "bob"), PATIENCE_S)
 
 
 def test_sigterm_stops_server_in_each_upgrade_phase(stored, programs):
     node, _ = stored
     programs.install("2", {"settings/file": ("import json", "import json, time; time.sleep(600)")})
     node.signal(signal.SIGUSR2)
-    family = {wait_for(lambda: trial_of(node)), *node.children().values()}
+    family = {wait_for(lambda: validation_pid(node)), *node.children().values()}
     assert node.stop() == 0
     wait_for(lambda: not any(is_alive(pid) for pid in family))
     programs.install("3")
@@ -305,7 +305,7 @@ def test_sigterm_stops_server_in_each_upgrade_phase(stored, programs):
     assert versions(node) == {"4"}
 
 
-def trial_of(server: Server) -> int:
+def validation_pid(server: Server) -> int:
     """Return the PID of the validation process (not in the process table), or 0."""
     path = Path(f"/proc/{server.pid}/task/{server.pid}/children")
     others = {int(pid) for pid in path.read_text().split()} - set(server.children().values())

@@ -11,11 +11,11 @@ import pytest
 
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
-from tests.process.cluster_harness import Pair, both, clusterer, knows, peer_of
+from tests.process.cluster_harness import Pair, clusterer, has_binding, peer_of, start_both
 from tests.process.process_harness import SOURCES, Server, wait_for
-from workers.control.client import ask
-from workers.storage.setup import create
-from workers.storage.subscribers import add_user, remove_user, users
+from workers.control.client import send_command
+from workers.storage.setup import create_tables
+from workers.storage.subscribers import add_user, list_subscribers, remove_user
 
 pytestmark = pytest.mark.compiled
 
@@ -26,7 +26,7 @@ CHALLENGED = (401, 407)
 def start_cluster(pair: Pair, urls: list[str], more: str = "") -> tuple[Server, Server]:
     """Start two nodes, on one database or two, with alice's credentials cached on both."""
     for url in set(urls):
-        create(url)
+        create_tables(url)
         add_user(url, "alice", "example.com", "example.com", "secret")
     one, other = (
         pair.node(
@@ -36,7 +36,7 @@ def start_cluster(pair: Pair, urls: list[str], more: str = "") -> tuple[Server, 
         )
         for number, url in enumerate(urls, 1)
     )
-    both(one, other)
+    start_both(one, other)
     assert attempts(one) == attempts(other) == ACCEPTED
     return one, other
 
@@ -49,8 +49,10 @@ def shared_url(tmp_path):
 def attempts(server: Server, password: str = "secret") -> tuple[int, int]:
     """Return the final statuses of alice's REGISTER and INVITE."""
     with Phone("alice", ("127.0.0.1", server.port)) as phone:
-        register = phone.ask("REGISTER", "", Credentials("alice", password))
-        return register.status, phone.ask("INVITE", "bob", Credentials("alice", password)).status
+        register = phone.send_authenticated("REGISTER", "", Credentials("alice", password))
+        return register.status, phone.send_authenticated(
+            "INVITE", "bob", Credentials("alice", password)
+        ).status
 
 
 def run_db_command(server: Server, command: str, password: str = "") -> None:
@@ -59,13 +61,13 @@ def run_db_command(server: Server, command: str, password: str = "") -> None:
 
 
 def is_cached(server: Server) -> bool:
-    answer = ask(server.runtime, "auth_show", ["alice", "example.com"])
+    answer = send_command(server.runtime, "auth_show", ["alice", "example.com"])
     return answer.get("result", {}).get("state") == "known"
 
 
 def assert_alice_is_gone(*nodes: Server) -> None:
     for node in nodes:
-        wait_for(lambda node=node: not is_cached(node) and not knows(node, "alice"))
+        wait_for(lambda node=node: not is_cached(node) and not has_binding(node, "alice"))
         assert attempts(node) == CHALLENGED
 
 
@@ -84,10 +86,10 @@ def test_remove_user_does_not_wait_for_row_replication(pair, tmp_path):
     try:
         run_db_command(one, "remove-user")
         assert_alice_is_gone(other)
-        assert users(urls[1]) == ["alice@example.com"]
+        assert list_subscribers(urls[1]) == ["alice@example.com"]
     finally:
         os.kill(storage, signal.SIGCONT)
-    wait_for(lambda: users(urls[1]) == [])
+    wait_for(lambda: list_subscribers(urls[1]) == [])
     assert_alice_is_gone(one, other)
 
     run_db_command(one, "add-user", "new")

@@ -9,7 +9,7 @@ from loadtests.nodes.servers import DOMAIN
 from loadtests.phones.phone import PATIENCE_S, Phone
 from loadtests.phones.push_service import PushService
 from tests.e2e.push_service import App
-from tests.process.cluster_harness import Make, Pair, both, knows, status
+from tests.process.cluster_harness import Make, Pair, has_binding, start_both, status
 from tests.process.process_harness import wait_for
 
 pytestmark = pytest.mark.compiled
@@ -25,25 +25,25 @@ def test_call_waiting_for_push_survives_failover(make_server: Make) -> None:
             text = text.replace("[location]", '[location]\nsharing_tag = "vip"')
             listen = f'[listen]\ntcp = ["127.0.0.1:{ports[number]}"]'
             node.file.write_text(text.replace("[listen]", listen))
-        one, two = both(nodes[1], nodes[2])
+        one, two = start_both(nodes[1], nodes[2])
         one.ctl("clusterer_shtag_set_active", "vip/1")
         with (
             Phone("caller", ("127.0.0.1", one.port)) as caller,
             App("app", ("127.0.0.1", ports[1])) as app,
         ):
             app.wake_up()
-            wait_for(lambda: knows(two, "app"))
+            wait_for(lambda: has_binding(two, "app"))
             app.sock.close()
             invite = caller.invite("app")
             caller.send(invite)
-            assert service.told.get(timeout=PATIENCE_S)["event"] == "call"
+            assert service.pushes.get(timeout=PATIENCE_S)["event"] == "call"
             # the app's binding and the waiting request
             wait_for(lambda: status(two)["records"] == 2)
             one.kill()
             two.ctl("clusterer_shtag_set_active", "vip/1")
             app.server = ("127.0.0.1", ports[2])
             app.wake_up()
-            asked = app.called()
+            asked = app.expect_invite()
             app.respond(asked, 180, "Ringing")
             caller.expect(180)
             app.respond(asked, 200, "OK")
@@ -53,4 +53,4 @@ def test_call_waiting_for_push_survives_failover(make_server: Make) -> None:
             )
             app.expect(method="ACK")
             app.expect_nothing()
-        assert service.told.empty()
+        assert service.pushes.empty()

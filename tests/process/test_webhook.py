@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from loadtests.machine.ports import free_port
-from loadtests.phones.phone import Phone, answered, hang_up
+from loadtests.phones.phone import Phone, establish_call, hang_up
 from tests.process.process_harness import SETTINGS, wait_for
 
 KEY = b"0123456789abcdef"
@@ -30,7 +30,7 @@ url = "http://127.0.0.1:PORT/events"
 secret = "whsec_{base64.b64encode(KEY).decode()}"
 batch = 3
 """
-MORTAL = ("timekeeper", "lookups", "udp worker 1", "udp worker 2", "udp worker 3")
+KILLED_ROLES = ("timekeeper", "lookups", "udp worker 1", "udp worker 2", "udp worker 3")
 
 
 class Receiver(BaseHTTPRequestHandler):
@@ -97,9 +97,9 @@ def test_no_event_is_lost_while_receiver_is_down(make_server, port, receive):
         for phone in (alice, bob, carol):
             phone.register()
         kill(server, "timekeeper", "lookups")
-        call = answered(alice, bob)
+        call = establish_call(alice, bob)
         carol.register(0)
-        kill(server, *MORTAL)
+        kill(server, *KILLED_ROLES)
         hang_up(alice, alice, bob, call)
         invite = alice.invite("nobody")
         alice.send(invite)

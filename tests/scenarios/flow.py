@@ -62,28 +62,28 @@ from dataclasses import fields
 from functools import partial
 from pathlib import Path
 
-from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.constants import FIRST_STREAM_LISTENER, TCP
 from proxy.dialog.deadlines import may_be_removed
 from proxy.dialog.decoded import DialogRecord, Leg, decode
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import AT_DUE, AT_STATE
-from proxy.dialog.record import units_of
+from proxy.dialog.record import gauge_units
 from proxy.dialog.states import DialogState
-from proxy.dialog.sweep import Sweep
-from proxy.dialog.tracker import Tracker
+from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.tracker import DialogTracker
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.uac.dialog_requests import OwnRequests
+from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.shm.cluster_page import ClusterPage
-from proxy.shm.flows import Flows, FlowTable
-from proxy.shm.named_values import pairs
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.shm.named_values import decode_pairs
 from proxy.shm.words import get_u32
-from proxy.sip.address import Address, address_by
+from proxy.sip.address import Address, address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.message import Message
 from tests.scenarios import policies
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address
-from workers.control.commands.dialog_base import want_end
+from workers.control.commands.dialog_base import mark_for_termination
 from workers.settings import storage as settings
 from workers.testing.fake_worker import WALL_MS
 
@@ -92,27 +92,28 @@ DID = re.compile(rb";did=([0-9a-f.]+)")
 OUR_BRANCH = re.compile(rb"branch=(z9hG4bK[0-9a-f]{32})\b")
 SIGNED = re.compile(rb"(;k=|;tag=)[0-9a-f]{16}\b")
 LISTENERS = "192.0.2.100:5060"
-UNTOLD = {"key", "tag", "version", "counter", "branch", "caller", "callees", "media"}
-LISTS = {"hidden", "joined", "parked", "plan", "timers"}  # fields with name/value pairs
+OMITTED_FIELDS = {"key", "tag", "version", "did_number", "branch", "caller", "callees", "media"}
+# fields with name/value pairs
+LISTS = {"topology_hiding", "bridge", "parked", "transfer", "timers"}
 UNREADABLE = {b"refer", b"source"}  # a whole message, and a sockaddr
 
 
-class TellingSweep(Sweep):
+class CollectingSweep(DialogSweep):
     """A timekeeper sweep that collects due dialogs for the worker instead of handling them."""
 
-    def __init__(self, tracker: Tracker) -> None:
+    def __init__(self, tracker: DialogTracker) -> None:
         super().__init__(tracker)
-        self.told: list[bytes] = []
+        self.due_keys: list[bytes] = []
 
-    def due_live(self, dialog: Dialog) -> None:
-        self.told.append(dialog.key)
+    def on_live_dialog_due(self, dialog: Dialog) -> None:
+        self.due_keys.append(dialog.key)
 
-    def due_ended(self, dialog: Dialog) -> None:
+    def on_ended_dialog_due(self, dialog: Dialog) -> None:
         store = self.tracker.store
         if may_be_removed(dialog.record(), store.wall, store.rules.intervals):
-            super().due_ended(dialog)
+            super().on_ended_dialog_due(dialog)
         else:
-            self.told.append(dialog.key)
+            self.due_keys.append(dialog.key)
 
 
 class Flow:
@@ -306,13 +307,16 @@ class Flow:
         phone, place = self.phones[name], [*self.phones].index(name) + 1
         if self.connections is None:
             self.connections = FlowTable.create(0, 7)
-            self.connections.begin()
+            self.connections.reset()
         if phone.at.flow:
             self.connections.close(place)
         at = address(phone.address)
-        flow = self.connections.open(place, STREAM_LISTENERS, TCP, False, 0, at.sockaddr)
-        phone.at, self.listener_of[name] = address_by(at, TCP, flow), STREAM_LISTENERS
-        self.world.worker.flows = Flows([self.connections])
+        flow = self.connections.open(place, FIRST_STREAM_LISTENER, TCP, False, 0, at.sockaddr)
+        phone.at, self.listener_of[name] = (
+            address_with_transport(at, TCP, flow),
+            FIRST_STREAM_LISTENER,
+        )
+        self.world.worker.flows = FlowTables([self.connections])
         return []
 
     def wait(self, seconds: str) -> list[str]:
@@ -346,10 +350,10 @@ class Flow:
         """Fail over to another node, whose dialog table is the snapshot taken by `share`."""
         table = self.world.dialog_table
         for key, _ in table.scan(0, 1000)[0]:
-            _, stamp = table.snapshot(key)
+            _, stamp = table.read_with_stamp(key)
             assert table.commit(key, stamp, None, 0, 0)
         for key, payload in self.known_elsewhere:
-            units = units_of(payload[AT_STATE])
+            units = gauge_units(payload[AT_STATE])
             assert table.commit(key, 0, payload, get_u32(payload, AT_DUE), units)
         self.world.node += 1
         self.world.start_worker()
@@ -359,10 +363,14 @@ class Flow:
         return [f"{name} {self.world.count(name)}" for name in names]
 
     def left(self) -> list[str]:
-        servers, clients, timers = self.world.left()
+        servers, clients, timers = self.world.remaining_state()
         calls = self.world.worker.features.get(CallTracker)
-        joints = None if calls is None else calls.joints
-        kept = [] if joints is None else [joints.transfers, joints.questions, joints.home.hearers]
+        joints = None if calls is None else calls.bridges
+        kept = (
+            []
+            if joints is None
+            else [joints.transfers, joints.offer_requests, joints.loopback.handlers]
+        )
         moving = sum(map(len, kept))
         more = f", calls being moved {moving}" if moving else ""
         return [f"servers {servers}, clients {clients}, timers {timers}{more}"]
@@ -374,7 +382,7 @@ class Flow:
             record = decode(key, payload)
             line = f"{record.call_id.decode()} {DialogState(record.state).name}"
             if record.state == DialogState.DELETED:
-                line += f" ({record.end_words} {record.end_code})"
+                line += f" ({record.end_reason_text} {record.end_code})"
             for leg in record.callees:
                 line += f" | {leg.tag.decode()} {DialogState(leg.state).name}"
             lines.append(line)
@@ -387,9 +395,11 @@ class Flow:
         lines = []
         for key, payload in self.world.dialog_table.scan(0, 1000)[0]:
             record = decode(key, payload)
-            lines.append(f"{record.call_id.decode()}: {told(record, began)}")
+            lines.append(f"{record.call_id.decode()}: {format_fields(record, began)}")
             for leg in (record.caller, *record.callees):
-                lines.append(f"{record.call_id.decode()} {leg.tag.decode()}: {told(leg, began)}")
+                lines.append(
+                    f"{record.call_id.decode()} {leg.tag.decode()}: {format_fields(leg, began)}"
+                )
         return sorted(lines)
 
     def profile(self, name: str, value: str = "") -> list[str]:
@@ -401,17 +411,17 @@ class Flow:
     def tag(self, name: str, state: str) -> list[str]:
         """Set the state of a sharing tag, as the clusterer would."""
         assert self.page is not None
-        self.page.set_tag(name.encode(), self.page.epoch(name.encode()) + 1, state == "active")
+        self.page.set_tag(name.encode(), self.page.tag_epoch(name.encode()) + 1, state == "active")
         return []
 
     def sweep(self) -> list[str]:
         """Run the timekeeper's once-per-second sweep and the worker's follow-up actions."""
         assert self.world.worker.dialogs is not None
-        sweep = TellingSweep(self.world.worker.dialogs)
+        sweep = CollectingSweep(self.world.worker.dialogs)
         due = sweep.sweep()
-        agent = OwnRequests(self.world.worker, self.world.worker.dialogs)
-        for key in sweep.told:
-            agent.look(key)
+        agent = InDialogSender(self.world.worker, self.world.worker.dialogs)
+        for key in sweep.due_keys:
+            agent.run_due_actions(key)
         removed = sweep.sweep_profiles()
         return [f"due {due}, members removed {removed}", *self.describe(self.world.collect())]
 
@@ -421,9 +431,9 @@ class Flow:
         assert tracker is not None
         for key, _ in self.world.dialog_table.scan(0, 1000)[0]:
             if key.startswith(call_id.encode() + b"\0"):
-                dialog = tracker.open(key)
+                dialog = tracker.get_dialog(key)
                 assert dialog is not None
-                dialog.change(partial(want_end, now=tracker.store.wall))
+                dialog.edit_record(partial(mark_for_termination, now=tracker.store.wall))
         return []
 
     # -- messages from phones -----------------------------------------------------------------
@@ -481,19 +491,19 @@ class Flow:
         return self.deliver(self.phones[name], b"\r\n\r\n")
 
 
-def told(part: DialogRecord | Leg, began_ms: int) -> str:
+def format_fields(part: DialogRecord | Leg, began_ms: int) -> str:
     """Format the non-empty fields of a dialog record or leg."""
     words = []
     for each in fields(part):
         value = getattr(part, each.name)
-        if not value or each.name in UNTOLD:
+        if not value or each.name in OMITTED_FIELDS:
             continue
         if each.name.endswith("_ms"):
             value = (value - began_ms) / 1000
-        elif each.name in ("timeout_at", "due"):
+        elif each.name in ("timeout_at", "next_check_at"):
             value -= began_ms // 1000
         elif each.name in LISTS:
-            found = [(name, text) for name, text in pairs(value) if name not in UNREADABLE]
+            found = [(name, text) for name, text in decode_pairs(value) if name not in UNREADABLE]
             value = " ".join(f"{readable(name)}={readable(text)}" for name, text in found)
             value = f"({value})"
         elif isinstance(value, bytes):

@@ -28,7 +28,7 @@ class Telephone:
         self.local = self.remote = ""  # the dialog's local and remote From/To values
         self.call_id = ""
 
-    def fresh(self) -> int:
+    def next_serial(self) -> int:
         self.serial += 1
         return self.serial
 
@@ -40,7 +40,7 @@ class Telephone:
 
     def request(self, method: str, uri: str, **options: str) -> bytes:
         """Build a request, out of dialog unless options such as `to` and `call_id` are given."""
-        n = self.fresh()
+        n = self.next_serial()
         self.cseq = int(options.get("cseq", self.cseq + 1))
         call_id = options.get("call_id", f"{self.name}-{n}")
         branch = options.get("branch", f"z9hG4bK-{self.name}-{n}")

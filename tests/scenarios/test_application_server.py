@@ -35,11 +35,11 @@ async def by_way_of_the_server(request: Request) -> None:
 class ApplicationServer:
     """A minimal RFC 3261 proxy that changes only what it must."""
 
-    def __init__(self, stays: bool) -> None:
-        self.stays = stays
+    def __init__(self, record_routes: bool) -> None:
+        self.record_routes = record_routes
         self.passed = 0
 
-    def pass_on(self, data: bytes) -> bytes:
+    def forward(self, data: bytes) -> bytes:
         """Return the message that the application server forwards back to the proxy."""
         first, *lines = data.decode().split("\r\n")
         if first.startswith("SIP/2.0"):
@@ -48,7 +48,7 @@ class ApplicationServer:
         lines = [line.replace(f"Route: {ROUTE}, ", "Route: ") for line in lines]
         first = first.replace("@192.0.2.30", "@example.com")
         added = [f"Via: SIP/2.0/UDP 192.0.2.30:5060;branch=z9hG4bKapp{self.passed}"]
-        if self.stays and not parse(data).to_tag:
+        if self.record_routes and not parse(data).to_tag:
             added.append(f"Record-Route: {ROUTE}")
         return "\r\n".join([first, *added, *lines]).encode()
 
@@ -72,7 +72,7 @@ class Stage:
         while waiting:
             for sent in self.world.deliver(*waiting.pop(0)):
                 if sent.to == SERVER:
-                    waiting.append((self.server.pass_on(sent.data), SERVER))
+                    waiting.append((self.server.forward(sent.data), SERVER))
                     continue
                 who = self.alice if sent.to == self.alice.at else self.bob
                 who.received.append(sent.message)

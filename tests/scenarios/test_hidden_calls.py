@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import decode
-from proxy.dialog.layout import TIMED
+from proxy.dialog.layout import HAS_SESSION_TIMER
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.sip.header_ids import (
     CONTACT,
@@ -54,10 +54,10 @@ class Call:
                 self.flow.run(self.before)
             lines += self.flow.run([command])
             for phone in self.flow.phones.values():
-                self.look(phone)
+                self.check_new_messages(phone)
         return [line for line in lines if " <- " in line and " 100 Trying" not in line]
 
-    def look(self, phone: Telephone) -> None:
+    def check_new_messages(self, phone: Telephone) -> None:
         """Check a phone's new messages and update its remote target."""
         for message in phone.received[self.seen.get(phone.name, 0) :]:
             check(phone, message)
@@ -92,7 +92,7 @@ def tag_in(party: str) -> bytes:
     return party.partition(";tag=")[2].encode()
 
 
-def named_by(phone: Telephone, own: str, other: str) -> str:
+def replaces_value(phone: Telephone, own: str, other: str) -> str:
     """Build a Replaces value for a phone's call, with the tag of `own` as the to-tag."""
     tags = tag_in(own), tag_in(other)
     return f"{phone.call_id};to-tag={tags[0].decode()};from-tag={tags[1].decode()}"
@@ -232,10 +232,10 @@ def test_in_dialog_requests_from_callee_are_routed(call: Call) -> None:
 def give_carol_to_alice(call: Call, header: str = "Replaces") -> None:
     """Send Alice's INVITE that names Bob's dialog with Carol, and check its translation."""
     bob, carol = call.flow.phones["bob"], call.flow.phones["carol"]
-    replaces = named_by(bob, bob.remote, bob.local)
+    replaces = replaces_value(bob, bob.remote, bob.local)
     invite = f'request alice INVITE "{bob.peer}" headers="{header}: {replaces}"'
     call.expect((invite, "carol <- INVITE sip:carol@"))
-    known = named_by(carol, carol.local, carol.remote)
+    known = replaces_value(carol, carol.local, carol.remote)
     assert carol.last("INVITE").named(header.encode()) == [known.encode()]
     call.expect(("reply carol 200", "alice <- 200"), ("ack alice", "carol <- ACK"))
 
@@ -293,7 +293,7 @@ def test_replaces_from_blf_state_is_translated(replaced: str, policy: str, tmp_p
     call.run(f'invite carol {replaced} headers="Replaces: {replaces}"')
     phone = call.flow.phones[replaced]
     (named,) = phone.last("INVITE").named(b"Replaces")
-    assert named.decode() == named_by(phone, phone.local, phone.remote)
+    assert named.decode() == replaces_value(phone, phone.local, phone.remote)
 
 
 @pytest.mark.parametrize("options", POLICIES)
@@ -408,7 +408,7 @@ def test_session_refresh_is_handled_locally(tmp_path: Path) -> None:
     assert call.flow.phones["alice"].received[-1].has(CONTACT)
     call.expect(("dialog alice INVITE", "bob <- INVITE"), ("reply bob 200", "alice <- 200"))
     ((key, payload),) = call.flow.world.dialog_table.scan(0, 9)[0]
-    assert not decode(key, payload).flags & TIMED
+    assert not decode(key, payload).flags & HAS_SESSION_TIMER
     # no session timer now
     call.expect(("ack alice", "bob <- ACK"), ("wait 900", ""), ("sweep", ""))
     call.run(f'dialog alice UPDATE headers="{SESSION}600;refresher=uac"')

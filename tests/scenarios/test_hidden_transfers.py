@@ -48,7 +48,7 @@ def expect(flow: Flow, *steps: tuple[str, str]) -> None:
         assert any(wanted in each for each in printed), (line, printed)
 
 
-def numbers_rise(flow: Flow) -> None:
+def assert_cseqs_increase(flow: Flow) -> None:
     """Assert that each phone saw rising CSeqs and consistent tags (RFC 3261 §12.2.2)."""
     for phone in flow.phones.values():
         last: dict[bytes, int] = {}
@@ -61,7 +61,7 @@ def numbers_rise(flow: Flow) -> None:
         assert len(calls) == len({call_id for call_id, *_ in calls}), "one other side in each"
 
 
-def known(flow: Flow, name: str) -> set[str]:
+def call_ids_seen(flow: Flow, name: str) -> set[str]:
     """Return the Call-IDs that a phone has seen, except that of its registration."""
     seen = {message.call_id.decode() for message in flow.phones[name].received}
     return {call_id for call_id in seen if not call_id.startswith("reg-")}
@@ -74,11 +74,11 @@ def test_blind_transfer_keeps_call_ids_separate(tmp_path: Path, policy: str) -> 
     refer = 'dialog bob REFER cseq=70000 headers="Refer-To: <sip:carol@example.com>"'
     expect(flow, (refer, "carol <- INVITE"), *MOVED)
     expect(flow, ("reply bob 200 NOTIFY", "bob <- BYE"), *JOINED)
-    numbers_rise(flow)
-    assert known(flow, "carrier") == {"x"}
-    assert len(known(flow, "carol")) == 1
-    assert known(flow, "carol").isdisjoint(known(flow, "bob"))
-    assert ("x" not in known(flow, "carol")) == ("carol" in POLICIES[policy])
+    assert_cseqs_increase(flow)
+    assert call_ids_seen(flow, "carrier") == {"x"}
+    assert len(call_ids_seen(flow, "carol")) == 1
+    assert call_ids_seen(flow, "carol").isdisjoint(call_ids_seen(flow, "bob"))
+    assert ("x" not in call_ids_seen(flow, "carol")) == ("carol" in POLICIES[policy])
     if "carol" in POLICIES[policy]:
         asked = (flow.phones["carol"].last(method) for method in ("INVITE", "INFO"))
         assert len({each.header(CONTACT) for each in asked}) == 1, "that of her own call"
@@ -114,9 +114,9 @@ def test_attended_transfer_keeps_call_ids_separate(tmp_path: Path, policy: str) 
         ("again carrier 200", "carrier <- ACK"),  # the first ACK was lost
         *JOINED,
     )
-    numbers_rise(flow)
-    assert known(flow, "carrier") == {"x"}
-    assert known(flow, "carol") == {"y"}
+    assert_cseqs_increase(flow)
+    assert call_ids_seen(flow, "carrier") == {"x"}
+    assert call_ids_seen(flow, "carol") == {"y"}
 
 
 def test_target_stays_on_hold_if_attended_transfer_fails(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.sip.message import parse
-from proxy.sip.references import shifted
+from proxy.sip.references import shift_cseq_references
 from tests.scenarios.flow import Flow
 from tests.scenarios.test_hidden_transfers import MOVED, SET_UP, expect
 
@@ -70,7 +70,9 @@ def test_only_cseq_references_are_shifted(method: str, line: str, value: bytes |
         f"{method} sip:a@b SIP/2.0\r\nVia: SIP/2.0/UDP a;branch=z9hG4bK1\r\nTo: <sip:a@b>\r\n"
         f"From: <sip:a@b>;tag=1\r\nCall-ID: 1\r\nCSeq: 20 {method}\r\n{line}\r\n\r\n".encode()
     )
-    assert [*shifted(request, lambda number: number - 10).values()] == ([value] if value else [])
+    assert [*shift_cseq_references(request, lambda number: number - 10).values()] == (
+        [value] if value else []
+    )
 
 
 def test_each_rack_is_shifted_unless_it_would_overflow() -> None:
@@ -78,4 +80,4 @@ def test_each_rack_is_shifted_unless_it_would_overflow() -> None:
         b"PRACK sip:a@b SIP/2.0\r\nv: SIP/2.0/UDP a\r\nt: <sip:a@b>\r\nf: <sip:a@b>\r\ni: 1\r\n"
         b"CSeq: 1 PRACK\r\nRAck: 1 2147483638 INVITE\r\nRAck: 2 2147483637 INVITE\r\n\r\n"
     )
-    assert shifted(request, lambda number: number + 10) == {6: b"2 2147483647 INVITE"}
+    assert shift_cseq_references(request, lambda number: number + 10) == {6: b"2 2147483647 INVITE"}

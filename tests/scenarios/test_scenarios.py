@@ -18,14 +18,14 @@ from tests.recorded import recorded_row
 from tests.scenarios.flow import Flow, play
 from tests.scenarios.world import World
 from workers.testing.policy_kit import PolicyKit
-from workers.udp.tallies import LAYER
+from workers.udp.tallies import TRANSACTION_COUNTERS
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
 STATISTICS = Path(__file__).parent / "statistics"
 OURS = ("proxy.", "sipherd_routing", "tests.scenarios.policies")
 
 
-def ours_in_garbage() -> list[str]:
+def leaked_cycle_types() -> list[str]:
     """Collect garbage and return the types of sipherd objects that were in cycles."""
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
@@ -53,7 +53,10 @@ def _without_collector():  # type: ignore[no-untyped-def]
 
 def statistics(world: World) -> str:
     """Format all non-zero statistics, including the last worker's transaction counts."""
-    tallies, taken = world.layer.tallies(), {counter: place for place, counter in LAYER}
+    tallies, taken = (
+        world.layer.get_stats(),
+        {counter: place for place, counter in TRANSACTION_COUNTERS},
+    )
     found = (
         (name, tallies[taken[counter]] if counter in taken else world.count(name))
         for name, counter in BY_NAME.items()
@@ -71,13 +74,13 @@ def test_scenario_matches_recorded_output(path, tmp_path, request):
         path.write_text(text)
     assert text == path.read_text()
     assert counted == recorded_row(request, STATISTICS, path.stem, counted)
-    assert flow.world.left() == (0, 0, 0)
+    assert flow.world.remaining_state() == (0, 0, 0)
     if not path.stem.startswith(("policy_raises", "policy_waits")):
         assert not [event for event in flow.world.log.events if event[0] == "error"]
     if flow.world.worker.features.get(CallTracker) is not None:
-        assert not flow.world.joints.questions | flow.world.joints.own_side.repeated
+        assert not flow.world.joints.offer_requests | flow.world.joints.local_callee.retransmissions
     flow.world.layer.outbox.clear()
-    assert ours_in_garbage() == []
+    assert leaked_cycle_types() == []
 
 
 class Caller:
@@ -144,17 +147,17 @@ def test_random_calls_leak_nothing(policy, tmp_path):
     for _ in range(100):
         caller.call()
     flow.wait("400")
-    assert flow.world.left() == (0, 0, 0)
+    assert flow.world.remaining_state() == (0, 0, 0)
     assert flow.world.layer.outbox == []
     assert not [event for event in flow.world.log.events if event[0] == "error"]
-    assert ours_in_garbage() == []
+    assert leaked_cycle_types() == []
 
 
 def test_leak_check_detects_a_cycle(tmp_path):
     world = World(tmp_path)
     world.worker.resolve = world.worker  # create a reference cycle
     del world
-    assert "proxy.core.context.WorkerContext" in ours_in_garbage()
+    assert "proxy.core.context.WorkerContext" in leaked_cycle_types()
 
 
 def test_on_reply_handler_leaks_nothing(tmp_path):
@@ -174,6 +177,6 @@ def test_on_reply_handler_leaks_nothing(tmp_path):
         kit.answer(invite, status)
         kit.answer(invite, status)
         kit.advance(400)
-    assert kit.world.left() == (0, 0, 0)
+    assert kit.world.remaining_state() == (0, 0, 0)
     assert kit.log == []
-    assert ours_in_garbage() == []
+    assert leaked_cycle_types() == []

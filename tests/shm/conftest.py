@@ -12,7 +12,7 @@ from proxy.shm.location_table import LocationTable
 def small_files() -> Iterator[None]:
     """Lower the minimum table size to 2 MB, for tests that copy many table files."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("proxy.shm.attach._SMALLEST", 2 << 20)
+        patch.setattr("proxy.shm.attach._MIN_TABLE_BYTES", 2 << 20)
         yield
 
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from itertools import islice
 
 from proxy.shm.arena import arm_crash
-from proxy.shm.table import Table
+from proxy.shm.table import SharedHashTable
 
 
 def spawn(action: Callable[[], object]) -> int:
@@ -38,7 +38,7 @@ def run(action: Callable[[], object]) -> int:
     return wait(spawn(action))
 
 
-def holding(action: Callable[[], object]) -> int:
+def spawn_stopped(action: Callable[[], object]) -> int:
     """Fork a child that runs `action`, then stops itself with SIGSTOP; return its PID."""
 
     def hold() -> None:
@@ -55,7 +55,7 @@ def end(pid: int) -> None:
     assert wait(pid) == -signal.SIGKILL
 
 
-def together(count: int, act: Callable[[int], int]) -> int:
+def sum_in_parallel(count: int, act: Callable[[int], int]) -> int:
     """Run `act` in `count` concurrent processes and return the sum of their results."""
     read, write = os.pipe()
     pids = [spawn(lambda each=each: os.write(write, b"%d\n" % act(each))) for each in range(count)]
@@ -81,7 +81,7 @@ def killed_at(store: int, action: Callable[..., object], *arguments: object) -> 
     return status != 0
 
 
-def deaths(least: int) -> Iterator[Callable[..., bool]]:
+def crash_points(least: int) -> Iterator[Callable[..., bool]]:
     """Yield runners that kill an action at store 1, 2, ... until the action completes.
 
     Assert that the action needs more than `least` stores.
@@ -99,7 +99,7 @@ def deaths(least: int) -> Iterator[Callable[..., bool]]:
 
 
 @contextmanager
-def family(*actions: Callable[[], object]) -> Iterator[list[int]]:
+def child_processes(*actions: Callable[[], object]) -> Iterator[list[int]]:
     """Spawn a child per action, yield the mutable PID list and kill those PIDs on exit."""
     pids = [spawn(action) for action in actions]
     try:
@@ -110,7 +110,7 @@ def family(*actions: Callable[[], object]) -> Iterator[list[int]]:
             assert wait(pid) == -signal.SIGKILL
 
 
-def colliding(table: Table, count: int, bucket: int = 5) -> list[bytes]:
+def colliding_keys(table: SharedHashTable, count: int, bucket: int = 5) -> list[bytes]:
     """Return `count` keys that all hash to the same bucket."""
     keys = (b"u%d@example.com" % number for number in range(1_000_000))
     alike = (key for key in keys if table.hash_of(key) & table.bucket_mask == bucket)

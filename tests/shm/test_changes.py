@@ -8,16 +8,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.errors import ShmError
-from proxy.shm.change_reader import PATIENCE_MS, Change, ChangeReader, change_of
-from proxy.shm.changes import LONGEST_KEY, OVERRUN, ChangeRing
+from proxy.shm.change_reader import PUBLISH_TIMEOUT_MS, ChangeReader, TableChange, make_change
+from proxy.shm.changes import MAX_KEY_BYTES, OVERRUN, ChangeRing
 from proxy.shm.repair import scavenge
-from tests.shm.shm_family import deaths, family, killed_at, run, spawn
+from tests.shm.shm_family import child_processes, crash_points, killed_at, run, spawn
 
 TABLE = 1
 
 
-def everything(reader: ChangeReader, now_ms: int = 0) -> list[Change]:
-    return reader.take(1_000_000, now_ms)
+def everything(reader: ChangeReader, now_ms: int = 0) -> list[TableChange]:
+    return reader.read_changes(1_000_000, now_ms)
 
 
 @pytest.fixture
@@ -28,40 +28,44 @@ def ring() -> ChangeRing:
 def test_reader_skips_its_own_change_only_if_it_is_next():
     ring = ChangeRing.create()
     reader = ChangeReader(ring)
-    for size, units in ((1, 1), (48, 1), (49, 2), (104, 2), (105, 3), (LONGEST_KEY, 18)):
+    for size, units in ((1, 1), (48, 1), (49, 2), (104, 2), (105, 3), (MAX_KEY_BYTES, 18)):
         key, other, ends = b"k" * size, ChangeReader(ring), ring.head + units
-        assert reader.pass_own(key, ring.note(1, key))
-        assert [(change.key, change.ends) for change in other.take(9, 0)] == [(key, ends)]
-        assert reader.position == ring.noted == ends
-    ends = ring.note_stripe(1, 1_023)
-    assert [(change.stripe, change.ends) for change in reader.take(9, 0)] == [(1_023, ends)]
-    ring.note(1, b"another's")
-    ends = ring.note(1, b"k")
-    assert not reader.pass_own(b"k", ends)
-    assert [change.key for change in reader.take(10, 0)] == [b"another's", b"k"]
+        assert reader.skip_own_change(key, ring.append_change(1, key))
+        assert [(change.key, change.end_position) for change in other.read_changes(9, 0)] == [
+            (key, ends)
+        ]
+        assert reader.position == ring.last_appended == ends
+    ends = ring.append_stripe_change(1, 1_023)
+    assert [(change.stripe, change.end_position) for change in reader.read_changes(9, 0)] == [
+        (1_023, ends)
+    ]
+    ring.append_change(1, b"another's")
+    ends = ring.append_change(1, b"k")
+    assert not reader.skip_own_change(b"k", ends)
+    assert [change.key for change in reader.read_changes(10, 0)] == [b"another's", b"k"]
 
 
 def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     table, reader = make_table(), ChangeReader(ring)
     table.commit(b"before", 0, b"x", 0, 1)
-    table.note_changes(ring, TABLE)
+    table.enable_change_log(ring, TABLE)
     table.commit(b"alice", 0, b"new", 0, 1)
-    inserted_at = table.changed_at
+    inserted_at = table.last_change_position
     assert not table.commit(b"alice", 0, b"y", 0, 1), "which changes nothing"
     assert table.commit(b"nobody", 0, None, 0, 0), "nor does this"
-    table.commit(b"alice", table.snapshot(b"alice")[1], b"newer", 0, 1)
-    table.commit(b"alice", table.snapshot(b"alice")[1], None, 0, 0)
-    assert everything(reader) == [change_of(TABLE, b"alice")] * 3
-    assert ring.units < inserted_at < table.changed_at == reader.position == ring.head
+    table.commit(b"alice", table.read_with_stamp(b"alice")[1], b"newer", 0, 1)
+    table.commit(b"alice", table.read_with_stamp(b"alice")[1], None, 0, 0)
+    assert everything(reader) == [make_change(TABLE, b"alice")] * 3
+    assert ring.units < inserted_at < table.last_change_position == reader.position == ring.head
 
 
-@given(st.lists(st.binary(max_size=LONGEST_KEY), max_size=30))
+@given(st.lists(st.binary(max_size=MAX_KEY_BYTES), max_size=30))
 @settings(deadline=None)
 def test_keys_of_every_length_round_trip(keys):
     ring = ChangeRing.create(units=1024)
     reader = ChangeReader(ring)
     for key in keys:
-        ring.note(TABLE, key)
+        ring.append_change(TABLE, key)
     assert [change.key for change in everything(reader)] == keys
     assert not reader.overrun
 
@@ -70,44 +74,44 @@ def test_reader_follows_the_ring_across_many_wraps(ring):
     reader = ChangeReader(ring)
     for number in range(1_000):
         key = b"%d" % number * (1 + number % 40)
-        ring.note(TABLE, key)
-        assert everything(reader) == [change_of(TABLE, key)]
+        ring.append_change(TABLE, key)
+        assert everything(reader) == [make_change(TABLE, key)]
 
 
 def test_read_limit_leaves_remaining_changes_for_the_next_read(ring):
     reader = ChangeReader(ring)
     for number in range(10):
-        ring.note(TABLE, b"%d" % number)
-    assert len(reader.take(3, 0)) == 3
+        ring.append_change(TABLE, b"%d" % number)
+    assert len(reader.read_changes(3, 0)) == 3
     assert [change.key for change in everything(reader)] == [b"%d" % n for n in range(3, 10)]
 
 
 def test_overrun_reader_is_flagged_and_can_resume(ring):
     reader = ChangeReader(ring)
     for number in range(65):
-        ring.note(TABLE, b"%d" % number)
+        ring.append_change(TABLE, b"%d" % number)
     assert everything(reader) == []
     assert reader.overrun
     reader.resume()
-    ring.note(TABLE, b"next")
-    assert everything(reader) == [change_of(TABLE, b"next")]
+    ring.append_change(TABLE, b"next")
+    assert everything(reader) == [make_change(TABLE, b"next")]
 
 
 def test_oversized_key_forces_readers_to_resynchronize(ring):
     reader = ChangeReader(ring)
-    assert ring.note(TABLE, bytes(LONGEST_KEY + 1)) == ring.head
+    assert ring.append_change(TABLE, bytes(MAX_KEY_BYTES + 1)) == ring.head
     everything(reader)
     assert reader.overrun
     reader.resume()
     assert not reader.overrun
     later = ChangeReader(ring)
-    ring.note(TABLE, b"alice")
-    assert everything(reader) == everything(later) == [change_of(TABLE, b"alice")]
+    ring.append_change(TABLE, b"alice")
+    assert everything(reader) == everything(later) == [make_change(TABLE, b"alice")]
 
 
 def test_corrupt_entry_is_reported_as_overrun(ring):
     reader = ChangeReader(ring)
-    ring.note(TABLE, b"alice@example.com")
+    ring.append_change(TABLE, b"alice@example.com")
     at = 8192 + (reader.position % 64) * 64
     ring.arena.put(at + 20, b"\xff")
     assert everything(reader) == []
@@ -117,19 +121,19 @@ def test_corrupt_entry_is_reported_as_overrun(ring):
 def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
     reader = ChangeReader(ring)
     for now in (0, 1_000, 2_000):  # each claim has its own timeout
-        assert killed_at(2, lambda: ring.note(TABLE, b"dying"))
-        ring.note(TABLE, b"after")
-        assert everything(reader, now) == everything(reader, now + PATIENCE_MS - 1) == []
+        assert killed_at(2, lambda: ring.append_change(TABLE, b"dying"))
+        ring.append_change(TABLE, b"after")
+        assert everything(reader, now) == everything(reader, now + PUBLISH_TIMEOUT_MS - 1) == []
         if now == 1_000:
             reader.resume()
         else:
-            assert everything(reader, now + PATIENCE_MS) == [change_of(TABLE, b"after")]
+            assert everything(reader, now + PUBLISH_TIMEOUT_MS) == [make_change(TABLE, b"after")]
     assert not reader.overrun
 
 
 def test_only_unpublished_claims_can_be_skipped(ring):
-    first = ring.arena.claim_u64(4096, 1)  # simulate a writer that stopped after its claim
-    second = ring.note(TABLE, b"k") - 1
+    first = ring.arena.fetch_add_u64(4096, 1)  # simulate a writer that stopped after its claim
+    second = ring.append_change(TABLE, b"k") - 1
     assert [ring.skip(each) for each in (first, first, second)] == [True, False, False]
 
 
@@ -142,20 +146,24 @@ def test_crash_at_any_store_of_a_commit_is_visible_to_readers(make_table):
         (b"long" * 60, b"old", b"new"),
     ):
         table, ring = make_table(), ChangeRing.create(units=1024)
-        table.note_changes(ring, TABLE)
-        for kill in deaths(10):
-            table.commit(key, table.snapshot(key)[1], before, 0, 1)
-            reader, known = ChangeReader(ring), table.snapshot(key)[0]
-            kill(table.commit, key, table.snapshot(key)[1], after, 1000, 1)
+        table.enable_change_log(ring, TABLE)
+        for kill in crash_points(10):
+            table.commit(key, table.read_with_stamp(key)[1], before, 0, 1)
+            reader, known = ChangeReader(ring), table.read_with_stamp(key)[0]
+            kill(table.commit, key, table.read_with_stamp(key)[1], after, 1000, 1)
             told = everything(reader)
             if told:  # a notified reader must find the change in the table
-                assert table.snapshot(key)[0] == after
+                assert table.read_with_stamp(key)[0] == after
             scavenge(table, 1)
-            told += [*everything(reader), *everything(reader, PATIENCE_MS)]
-            told += [change for now in range(2, 12) for change in reader.take(9, now * PATIENCE_MS)]
+            told += [*everything(reader), *everything(reader, PUBLISH_TIMEOUT_MS)]
+            told += [
+                change
+                for now in range(2, 12)
+                for change in reader.read_changes(9, now * PUBLISH_TIMEOUT_MS)
+            ]
             assert not reader.overrun
             stripe = table.hash_of(key) & table.stripe_mask
-            if table.snapshot(key)[0] != known:
+            if table.read_with_stamp(key)[0] != known:
                 assert any(each.key == key or each.stripe == stripe for each in told)
             assert {change.key for change in told} <= {key, b""}
             assert reader.position == ring.head
@@ -167,13 +175,13 @@ def test_concurrent_writers_lose_no_changes():
 
     def write(writer: int) -> None:
         for number in range(3_000):
-            ring.note(writer, b"%d" % number * (1 + number % 15))
+            ring.append_change(writer, b"%d" % number * (1 + number % 15))
 
     pids = [spawn(lambda writer=writer: write(writer)) for writer in range(4)]
-    told: list[list[Change]] = [[], []]
+    told: list[list[TableChange]] = [[], []]
     while pids:
         for mine, reader in zip(told, readers, strict=True):
-            mine += reader.take(500, 0)
+            mine += reader.read_changes(500, 0)
         pids = [pid for pid in pids if os.waitpid(pid, os.WNOHANG) == (0, 0)]
     for mine, reader in zip(told, readers, strict=True):
         mine += everything(reader)
@@ -188,13 +196,13 @@ def test_stopped_writers_and_fast_wraps_never_yield_corrupt_entries(ring):
 
     def write() -> None:
         while True:
-            ring.note(TABLE, b"x" * 90)
+            ring.append_change(TABLE, b"x" * 90)
 
-    with family(write, write) as pids:
+    with child_processes(write, write) as pids:
         for turn in range(200):
             os.kill(pids[turn % 2], signal.SIGSTOP)
             for _ in range(50):
-                assert all(change.key == b"x" * 90 for change in reader.take(64, turn))
+                assert all(change.key == b"x" * 90 for change in reader.read_changes(64, turn))
                 if reader.overrun:
                     reader.resume()
             os.kill(pids[turn % 2], signal.SIGCONT)
@@ -202,16 +210,16 @@ def test_stopped_writers_and_fast_wraps_never_yield_corrupt_entries(ring):
 
 def test_ring_tracks_which_readers_are_sleeping(ring):
     reader = ChangeReader(ring)
-    assert not ring.sleeps(0)
+    assert not ring.is_sleeping(0)
     assert ring.announce_sleep(0, reader.position)
-    assert ring.sleeps(0)
-    assert not ring.sleeps(1)
-    ring.awake(0)
-    assert run(lambda: ring.note(TABLE, b"k")) == 0
+    assert ring.is_sleeping(0)
+    assert not ring.is_sleeping(1)
+    ring.mark_awake(0)
+    assert run(lambda: ring.append_change(TABLE, b"k")) == 0
     assert not ring.announce_sleep(0, reader.position)
-    assert not ring.sleeps(0)
-    ring.set_done(0, 77)
-    assert (ring.done(0), ring.done(1), ring.sleeps(1)) == (77, 0, False)
+    assert not ring.is_sleeping(0)
+    ring.set_done_position(0, 77)
+    assert (ring.done_position(0), ring.done_position(1), ring.is_sleeping(1)) == (77, 0, False)
 
 
 def test_invalid_ring_size_reader_and_position_are_rejected(ring):
@@ -219,8 +227,8 @@ def test_invalid_ring_size_reader_and_position_are_rejected(ring):
         with pytest.raises(ShmError, match="power of two"):
             ChangeRing.create(units=units)
     with pytest.raises(ShmError, match="no reader 4"):
-        ring.done(4)
+        ring.done_position(4)
     first = ring.head
     for _ in range(65):
-        ring.note(TABLE, b"k")
+        ring.append_change(TABLE, b"k")
     assert ring.read(first) == OVERRUN

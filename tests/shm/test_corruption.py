@@ -9,10 +9,10 @@ import pytest
 
 from proxy.errors import ShmError
 from proxy.shm import layout
-from proxy.shm.in_parts import in_parts
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check, examine, scavenge
-from tests.shm.shm_family import colliding, run
+from proxy.shm.repair import check_table, check_table_file, scavenge
+from tests.shm.shm_family import colliding_keys, run
 
 CASES = int(os.environ.get("SIPHERD_SHM_CORRUPTIONS", "500"))
 EXPECTED = {b"user%d@example.com" % n: b"record of %d " % n * (1 + n % 60) for n in range(300)}
@@ -49,14 +49,14 @@ def damage(data: bytearray, source: random.Random, used: int) -> None:
 
 def use(table: LocationTable) -> None:
     """Assert that all loaded records are correct and that the table is usable."""
-    rows = [row for found in in_parts(table.scan, 100) for row in found]
+    rows = [row for found in iter_batches(table.scan, 100) for row in found]
     assert len(rows) == len(dict(rows)) == table.count
     assert dict(rows).items() <= EXPECTED.items()
     for key, payload in rows:
-        assert table.snapshot(key)[0] == payload
+        assert table.read_with_stamp(key)[0] == payload
     for key in EXPECTED:
-        assert table.commit(key, table.snapshot(key)[1], b"renewed" * 40, 1, 1)
-    report = examine(table)
+        assert table.commit(key, table.read_with_stamp(key)[1], b"renewed" * 40, 1, 1)
+    report = check_table(table)
     assert (report.faults, report.leaked, report.records) == ([], 0, len(EXPECTED))
     assert report.free + report.records == report.slots
 
@@ -76,7 +76,7 @@ def test_corrupt_files_load_only_valid_records_or_are_rejected(healthy, tmp_path
             del data[len(original) :]
             path.write_bytes(data)
             try:
-                check(str(path))
+                check_table_file(str(path))
                 table = LocationTable.attach(str(path))
             except ShmError as error:
                 if str(path) not in str(error):
@@ -109,7 +109,7 @@ def test_a_flipped_bit_costs_one_record_at_most(healthy, tmp_path):
 def test_truncated_files_are_rejected(healthy, tmp_path, length):
     path = tmp_path / "location"
     path.write_bytes(healthy[0][:length])
-    for opening in (LocationTable.attach, check):
+    for opening in (LocationTable.attach, check_table_file):
         with pytest.raises(ShmError):
             opening(str(path))
 
@@ -131,17 +131,17 @@ def test_corruption_at_run_time_causes_no_crash(healthy, tmp_path):
                 table.arena.put_u32(at, source.randrange(1 << 32))
             for key in EXPECTED:
                 try:
-                    table.snapshot(key)
-                    table.commit(key, table.snapshot(key)[1], b"renewed" * 40, 1, 1)
+                    table.read_with_stamp(key)
+                    table.commit(key, table.read_with_stamp(key)[1], b"renewed" * 40, 1, 1)
                 except ShmError:
                     pass
             table.scan(0, 1000)
-            table.due(5000, 0, 1000)
+            table.scan_expired(5000, 0, 1000)
             scavenge(table, 100_000)
-            examine(table)
+            check_table(table)
             table.close()
             again = LocationTable.attach(str(path))
-            assert examine(again).ok
+            assert check_table(again).ok
             again.close()
             path.unlink()
 
@@ -152,12 +152,12 @@ def test_corruption_at_run_time_causes_no_crash(healthy, tmp_path):
 @pytest.mark.parametrize("length", [65_400, 100_000, 1 << 31])
 def test_reader_unlinks_a_record_whose_length_exceeds_its_page(table, length):
     """Such a length also appears when the slot was just reused for a shorter key."""
-    keys = colliding(table, 2)
+    keys = colliding_keys(table, 2)
     for key in keys:
         assert table.commit(key, 0, b"payload", 1, 1)
-    second = table.slabs.follow(table.bucket_at(table.hash_of(keys[1])))
+    second = table.slabs.follow_link(table.bucket_at(table.hash_of(keys[1])))
     table.arena.put_u32(second + layout.PAYLOAD_LENGTH, length)
-    assert table.snapshot(keys[1]) == (None, 0)
+    assert table.read_with_stamp(keys[1]) == (None, 0)
     assert table.commit(keys[1], 0, b"anew", 1, 1)
     assert [*map(table.read, keys)] == [b"payload", b"anew"]
-    assert examine(table).ok
+    assert check_table(table).ok

@@ -15,12 +15,12 @@ import pytest
 
 from proxy.errors import ShmError, TableFull
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.in_parts import in_parts
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check, examine, scavenge
-from proxy.shm.shards import Shards
-from tests.shm.shm_family import colliding, deaths, killed_at, run
+from proxy.shm.repair import check_table, check_table_file, scavenge
+from proxy.shm.shards import ShardTable
+from tests.shm.shm_family import colliding_keys, crash_points, killed_at, run
 
 pytestmark = pytest.mark.usefixtures("small_files")  # the table file is copied for each crash
 Records = dict[bytes, tuple[bytes, int]]
@@ -41,11 +41,11 @@ NEIGHBOURS = {"alone": (0, 0), "before others": (0, 2), "after others": (2, 0), 
 
 def put(table: LocationTable, key: bytes, value: tuple[bytes, int] | None) -> None:
     payload, units = value or (None, 0)
-    assert table.commit(key, table.snapshot(key)[1], payload, 1000, units)
+    assert table.commit(key, table.read_with_stamp(key)[1], payload, 1000, units)
 
 
 def contents(table: LocationTable) -> dict[bytes, bytes]:
-    rows = [row for found in in_parts(table.scan, 100) for row in found]
+    rows = [row for found in iter_batches(table.scan, 100) for row in found]
     assert len(rows) == len(dict(rows))
     return dict(rows)
 
@@ -58,7 +58,7 @@ def verify_after(
     table: LocationTable, key: bytes, records: Records, before: object, after: object, copy: Path
 ) -> bool:
     """Check all invariants after a crash; return True if the new state took effect."""
-    payload = table.snapshot(key)[0]
+    payload = table.read_with_stamp(key)[0]
     states = [None if state is None else state[0] for state in (before, after)]
     assert payload in states
     now = after if payload == states[1] and before != after else before
@@ -68,22 +68,22 @@ def verify_after(
 
     # simulate all other processes being killed at the same moment
     shutil.copyfile(table.arena.path, copy)
-    assert check(str(copy)).faults == []
+    assert check_table_file(str(copy)).faults == []
     restarted = LocationTable.attach(str(copy))
     assert contents(restarted) == whole
-    assert restarted.loaded is not None
-    assert (restarted.loaded.dropped, examine(restarted).leaked) == (0, 0)
-    assert examine(restarted).ok
+    assert restarted.recovery_result is not None
+    assert (restarted.recovery_result.dropped, check_table(restarted).leaked) == (0, 0)
+    assert check_table(restarted).ok
     restarted.close()
 
-    report = examine(table)
+    report = check_table(table)
     units = expected_units(records) + (0 if now is None else now[1])
     assert report.faults == []
     assert (report.records, report.units) == (table.count, table.units) == (len(whole), units)
     assert report.free + report.records + report.leaked == report.slots
     assert report.leaked <= 2
     assert scavenge(table, 1_000_000) == report.leaked
-    report = examine(table)
+    report = check_table(table)
     assert (report.leaked, report.faults, contents(table)) == (0, [], whole)
     return now == after
 
@@ -96,10 +96,10 @@ def test_crash_at_any_store_leaves_the_old_or_the_new_record(
     before, after = OPERATIONS[operation]
     behind, ahead = NEIGHBOURS[neighbours]
     table, committed = make_table(), []
-    for kill in deaths(8):
+    for kill in crash_points(8):
         if "without pages" in operation:
             table = make_table()
-        keys = colliding(table, 5)
+        keys = colliding_keys(table, 5)
         key, others = keys[0], keys[1:]
         for old in contents(table):
             put(table, old, None)
@@ -111,7 +111,7 @@ def test_crash_at_any_store_leaves_the_old_or_the_new_record(
             put(table, key, before)
         for name in others[behind : behind + ahead]:
             put(table, name, records[name])
-        stamp = table.snapshot(key)[1]
+        stamp = table.read_with_stamp(key)[1]
         payload, units = after or (None, 0)
         kill(table.commit, key, stamp, payload, 1000, units)
         copy = tmp_path / "copy"
@@ -127,11 +127,11 @@ def test_crash_during_crash_repair_is_repaired_too(make_table):
     big, new = (b"old" * 4000, 2), b"new" * 4000  # few slots per page keep the lists short
     for first in range(2, 30, 5):
         table = make_table()
-        for kill in deaths(1):
-            for name in colliding(table, 4):
+        for kill in crash_points(1):
+            for name in colliding_keys(table, 4):
                 put(table, name, big)
-            key = colliding(table, 1)[0]
-            stamp = table.snapshot(key)[1]
+            key = colliding_keys(table, 1)[0]
+            stamp = table.read_with_stamp(key)[1]
             if not killed_at(first, table.commit, key, stamp, new, 1000, 2):
                 assert first > 15
                 return
@@ -139,9 +139,9 @@ def test_crash_during_crash_repair_is_repaired_too(make_table):
             kill(put, table, key, (new, 2))
             assert contents(table) in (seen, {**seen, key: new})
             seen = contents(table)
-            assert examine(table).faults == []
+            assert check_table(table).faults == []
             scavenge(table, 1_000_000)
-            report = examine(table)
+            report = check_table(table)
             assert (report.leaked, report.records, table.count) == (0, 4, 4)
             assert contents(table) == seen
 
@@ -166,7 +166,7 @@ def test_crash_while_releasing_empty_pages_is_repaired(make_table):
             if number % 100 == 0:
                 scavenge(table, 1_000_000)
             put(table, b"n%d" % number, (bytes(100), 1))
-        report = examine(table)
+        report = check_table(table)
         assert (report.faults, report.leaked, report.records) == ([], 0, 851)
         assert contents(table)[b"kept"] == b"kept"
     assert store > 7
@@ -176,7 +176,7 @@ def test_crash_while_attaching_leaves_an_attachable_file(make_table, tmp_path):
     table = make_table()
     for number in range(20):
         put(table, b"k%d" % number, (b"%d" % number * 40, 1))
-    stamp = table.snapshot(b"k3")[1]
+    stamp = table.read_with_stamp(b"k3")[1]
     assert killed_at(12, lambda: table.commit(b"k3", stamp, b"new" * 50, 1000, 2))
     whole = contents(table)
     table.close()
@@ -186,7 +186,7 @@ def test_crash_while_attaching_leaves_an_attachable_file(make_table, tmp_path):
         killed = killed_at(store, lambda: LocationTable.attach(str(copy)))
         again = LocationTable.attach(str(copy))
         assert contents(again) == whole
-        report = examine(again)
+        report = check_table(again)
         assert (report.faults, report.leaked) == ([], 0)
         again.close()
         if not killed:
@@ -211,42 +211,42 @@ def test_crash_while_creating_leaves_a_file_that_is_rejected(tmp_path):
 
 def test_producer_crash_leaves_a_whole_message_or_none():
     inbox = Inbox.create(size=4096)
-    for kill in deaths(10):
+    for kill in crash_points(10):
         assert inbox.push(1, b"before", 1, b"b" * 100)
         kill(lambda: inbox.push(2, b"dying", 2, b"d" * 900))
         assert inbox.push(3, b"after", 3, b"a" * 100)
-        messages = inbox.pop(10)
+        messages = inbox.pop_batch(10)
         dying = (2, b"dying", 2, b"d" * 900)
         assert [m for m in messages if m != dying] == [
             (1, b"before", 1, b"b" * 100),
             (3, b"after", 3, b"a" * 100),
         ]
         assert messages.count(dying) <= 1
-    assert inbox.empty
+    assert inbox.is_empty
 
 
 def test_consumer_crash_leaves_remaining_messages_to_its_successor():
     inbox = Inbox.create(size=4096)
-    for kill in deaths(1):
+    for kill in crash_points(1):
         for number in range(4):
             assert inbox.push(number, b"a", number, b"x" * 50)
-        kill(lambda: (inbox.pop(2), inbox.announce_sleep()))
-        left = [message[0] for message in inbox.pop(10)]
+        kill(lambda: (inbox.pop_batch(2), inbox.announce_sleep()))
+        left = [message[0] for message in inbox.pop_batch(10)]
         assert left in ([0, 1, 2, 3], [1, 2, 3], [2, 3])
 
 
 def test_crash_while_claiming_a_gateway_row_blocks_no_other_gateway():
-    for kill in deaths(5):
+    for kill in crash_points(5):
         table = GatewayTable.create(None, 2)
-        kill(table.claim, b"north", 9)
-        rows = [table.claim(name, 9) for name in (b"north", b"south")]
+        kill(table.claim_row, b"north", 9)
+        rows = [table.claim_row(name, 9) for name in (b"north", b"south")]
         assert [table.name_of(row) for row in rows] == [b"north", b"south"]
 
 
 def test_crash_while_spreading_shards_leaves_each_with_an_owner():
-    shards = Shards.create(None, 4)
+    shards = ShardTable.create(None, 4)
     for store in range(1, 300, 50):
-        killed_at(store, lambda: shards.spread([0, 1, 2]))
+        killed_at(store, lambda: shards.distribute([0, 1, 2]))
         assert {shards.owner(shard) for shard in range(1024)} <= {0, 1, 2, 3}
-    assert run(lambda: shards.spread([0, 1, 2])) == 0
+    assert run(lambda: shards.distribute([0, 1, 2])) == 0
     assert {shards.owner(shard) for shard in range(1024)} == {0, 1, 2}

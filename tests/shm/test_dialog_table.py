@@ -8,8 +8,8 @@ import pytest
 
 from proxy.errors import CorruptRecord
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.named_values import listed, pairs
-from proxy.shm.opensips_hash import opensips_hash, shared_did
+from proxy.shm.named_values import decode_pairs, encode_pairs
+from proxy.shm.opensips_hash import opensips_hash, shared_dialog_id
 
 
 def test_dialog_ids_are_unique_and_hashed_as_in_opensips(tmp_path):
@@ -20,20 +20,22 @@ def test_dialog_ids_are_unique_and_hashed_as_in_opensips(tmp_path):
         for count in range(99)
         for series in (1, 2, 1 << 40)
     ]
-    assert table.for_opensips(dids[0], b"c1@x") == shared_did(dids[0], 7) == dids[0], "as 0.1.0"
+    assert table.to_opensips_id(dids[0], b"c1@x") == shared_dialog_id(dids[0], 7) == dids[0], (
+        "as 0.1.0"
+    )
     table.set_hash_size(4_096)
-    made = [table.for_opensips(did, b"c1@x") for did in dids]
+    made = [table.to_opensips_id(did, b"c1@x") for did in dids]
     numbers, entries = zip(*map(struct.Struct("<II").unpack_from, made), strict=True)
     assert (len({*numbers}), max(numbers) >> 31) == (len(dids), 0)
     assert {*entries} == {1 << 31 | opensips_hash(b"c1@x") % 4_096}
     assert [each[8:] for each in made] == [did[8:] for did in dids]
-    assert shared_did(made[0], 0xFFFF_FFFF) == b"\xff\xff\xff\x7f" + made[0][4:]
+    assert shared_dialog_id(made[0], 0xFFFF_FFFF) == b"\xff\xff\xff\x7f" + made[0][4:]
     table.close()
 
 
 def test_value_list_rejects_names_and_values_that_are_too_long():
     longest = [(b"n" * 255, b"v" * 65_535)]
-    assert pairs(listed(longest)) == longest
+    assert decode_pairs(encode_pairs(longest)) == longest
     for pair in ((b"n" * 256, b""), (b"n", b"v" * 65_536)):
         with pytest.raises(CorruptRecord, match="more than 255"):
-            listed([pair])
+            encode_pairs([pair])

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import ShmError
-from proxy.shm.draining_calls import MOST, SLOTS, DrainingCalls
-from tests.shm.shm_family import deaths
+from proxy.shm.draining_calls import MAX_ENTRIES, SLOTS, DrainingCalls
+from tests.shm.shm_family import crash_points
 
 CALLS = st.sampled_from(
     [0, 1, 4, 7, 2**31, 2**32 - 1, *range(5_000, 5_010)]
@@ -57,7 +57,7 @@ def test_full_set_rejects_new_calls_and_lookups_terminate():
     assert [kept.add(1), kept.has(1), kept.remove(1), kept.has(1)] == [True, True, None, False]
     kept.clear()
     added = sum(kept.add(call) for call in range(10, 10 + SLOTS))
-    assert added == MOST
+    assert added == MAX_ENTRIES
     assert kept.has(10)
     assert not kept.has(10 + SLOTS)
     assert kept.add(10), "what is there already needs no room"
@@ -67,20 +67,20 @@ def test_set_is_joined_by_path_and_a_foreign_file_is_rejected(tmp_path):
     path = str(tmp_path / "kept")
     made = DrainingCalls.create(path)
     made.add(77)
-    joined = DrainingCalls.join(path)
+    joined = DrainingCalls.open_shared(path)
     assert joined.has(77)
     made.add(78)
     assert joined.has(78)
     made.arena.put_u64(0, 5)
     with pytest.raises(ShmError):
-        DrainingCalls.join(path)
+        DrainingCalls.open_shared(path)
 
 
 def test_crash_at_any_store_does_not_affect_other_calls():
     kept = DrainingCalls.create()
     for call in range(100, 110):
         kept.add(call)
-    for kill in deaths(1):
+    for kill in crash_points(1):
         kill(lambda: (kept.add(200), kept.remove(105), kept.add(105)))
         assert all(kept.has(call) for call in range(100, 110) if call != 105)
     assert kept.has(200)

@@ -8,33 +8,33 @@ import pytest
 
 from proxy.dialog import rejection_sources
 from proxy.errors import ShmError
-from proxy.shm.event_file import SMALLEST
-from proxy.shm.event_ring import PREFIX, EventRing, bucket_of, stem
-from proxy.shm.history import Event, EventKind, History, Thread
-from tests.shm.shm_family import deaths
+from proxy.shm.event_file import MIN_FILE_BYTES
+from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, bucket_for_name, search_key
+from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
+from tests.shm.shm_family import crash_points
 
 NOON = 1_700_000_000_000
 ALICE, BOB = b"4930111@example.com", b"4930222@example.com"
 
 
-def call(number: int, who: bytes = ALICE, other: bytes = BOB, **more: object) -> Event:
+def call(number: int, who: bytes = ALICE, other: bytes = BOB, **more: object) -> HistoryEvent:
     """Return an answered-call event whose time and Call-ID depend on `number`."""
     known = {"source": b"203.0.113.8:5060", "call_id": b"call-%d@x" % number, "code": 200}
-    return Event(EventKind.CALL, NOON + number * 1_000, who, other, **{**known, **more})
+    return HistoryEvent(EventKind.CALL, NOON + number * 1_000, who, other, **{**known, **more})
 
 
 def test_event_round_trips_through_encoding():
     texts = {"phrase": b"x" * 300, "account": b"a" * 300, "transferred_by": b"t" * 300}
     event = call(1, times=3, until_s=7, node=2, duration_ms=1 << 40, **texts)
-    came = Event.decode(event.encode() + b"of a later version")
+    came = HistoryEvent.decode(event.encode() + b"of a later version")
     cut = {name: text[:120] for name, text in texts.items()}
     assert came == event._replace(duration_ms=0xFFFF_FFFF, **cut)
-    bare = Event(EventKind.NODE_LOST, NOON, b"", duration_ms=1_999)
-    assert (Event.decode(bare.encode()), bare.seconds) == (bare, 1)
+    bare = HistoryEvent(EventKind.NODE_LOST, NOON, b"", duration_ms=1_999)
+    assert (HistoryEvent.decode(bare.encode()), bare.seconds) == (bare, 1)
     assert (came.caller, came.callee) == (b"sip:" + ALICE, b"sip:" + BOB)
     for size in range(len(event.encode())):
         with pytest.raises(ShmError):
-            Event.decode(event.encode()[:size])
+            HistoryEvent.decode(event.encode()[:size])
 
 
 @pytest.mark.parametrize(
@@ -45,29 +45,30 @@ def test_event_round_trips_through_encoding():
     ],
 )
 def test_event_is_found_by_each_participant(text):
-    history = History.create(None, SMALLEST)
-    assert history.find(text, 9) == []
+    history = History.create(None, MIN_FILE_BYTES)
+    assert history.search(text, 9) == []
     history.add(call(1))
     history.add(call(2, b"4940@example.com", b"4950@example.com", source=b"192.0.2.1:5060"))
-    assert history.find(text, 9) == [call(1)]
-    assert history.find(b"4930111@elsewhere.example", 9) == []
-    assert history.find(b"4930111@example.co", 9) == []
-    assert history.reaches_back_to() == NOON + 1_000
+    assert history.search(text, 9) == [call(1)]
+    assert history.search(b"4930111@elsewhere.example", 9) == []
+    assert history.search(b"4930111@example.co", 9) == []
+    assert history.oldest_event_ms() == NOON + 1_000
 
 
 def test_name_lookup_ignores_case_and_notation():
-    history = History.create(None, SMALLEST)
+    history = History.create(None, MIN_FILE_BYTES)
     phone = {"source": b"[2001:db8::7]:5060"}
     event = call(1, who=b"AZ@example.com", other=b"+4930222@example.com", **phone)
     history.add(event)
     names = (b"az", b"aZ", b"AZ@example.com", b"4930222", b"+4930222", b"2001:db8::7")
     for name in names:
-        assert history.find(name, 9) == [event]
-        assert bucket_of(name) == bucket_of(stem(name))
+        assert history.search(name, 9) == [event]
+        assert bucket_for_name(name) == bucket_for_name(search_key(name))
 
 
 def test_newest_event_evicts_the_oldest():
-    history = History.create(None, SMALLEST + 5)  # the size is a setting, so any number must work
+    # the size is a setting, so any number must work
+    history = History.create(None, MIN_FILE_BYTES + 5)
     random.seed(7)
     added = [
         call(n, *(b"%d@x" % random.randrange(50) for _ in "ab"), phrase=b"x" * (n % 99))._replace(
@@ -77,48 +78,54 @@ def test_newest_event_evicts_the_oldest():
     ]
     for event in added:
         assert history.add(event)
-    since = history.reaches_back_to()
+    since = history.oldest_event_ms()
     kept = [event for event in added if event.at_ms >= since]
     assert 2_000 < len(kept) < 8_000
     assert list(history.events()) == kept
     for user in range(50):
         name = b"%d@x" % user
         wanted = [each for each in kept if name in (each.who, each.other)]
-        assert history.find(name, 9_000) == wanted[::-1]
-    assert history.find(b"call-4499", 9) == kept[:-3:-1]
+        assert history.search(name, 9_000) == wanted[::-1]
+    assert history.search(b"call-4499", 9) == kept[:-3:-1]
 
 
 @pytest.mark.parametrize(("size", "kept"), [(0, 4), (1, 3)])
 def test_ring_capacity_does_not_depend_on_previous_contents(size, kept):
-    ring = EventRing.create(None, SMALLEST)
-    ring.append(b"\x08\0\0\0" * (ring.size // 4 - PREFIX // 4), 0, 0, 0, 0)
-    bodies = [bytes([number]) * (ring.size // 4 - PREFIX + 8 * size) for number in range(1, 6)]
+    ring = EventRing.create(None, MIN_FILE_BYTES)
+    ring.append(b"\x08\0\0\0" * (ring.size // 4 - EVENT_HEADER_BYTES // 4), 0, 0, 0, 0)
+    bodies = [
+        bytes([number]) * (ring.size // 4 - EVENT_HEADER_BYTES + 8 * size) for number in range(1, 6)
+    ]
     for body in bodies:
         ring.append(body, 0, 0, 0, 0)
-    found, position = [], ring.oldest()
+    found, position = [], ring.oldest_position()
     while position:
-        found.append(ring.body(position)[0])
-        position = ring.after(position)
+        found.append(ring.read_body(position)[0])
+        position = ring.next_position(position)
     assert found == [*range(6 - kept, 6)]
-    assert ring.body(ring.oldest() - ring.size) == b"", "what stood there a round before"
+    assert ring.read_body(ring.oldest_position() - ring.size) == b"", (
+        "what stood there a round before"
+    )
 
 
 def test_wrapping_event_evicts_all_events_it_overlaps():
-    ring = EventRing.create(None, SMALLEST)
+    ring = EventRing.create(None, MIN_FILE_BYTES)
     for number, eighths in enumerate((1, 1, 5, 2)):
-        ring.append(bytes([number]) * (ring.size // 64 * 8 * eighths - PREFIX), 0, 0, 0, 0)
-    third = ring.oldest()
-    assert [set(ring.body(each)) for each in (third, ring.after(third))] == [{2}, {3}]
+        ring.append(
+            bytes([number]) * (ring.size // 64 * 8 * eighths - EVENT_HEADER_BYTES), 0, 0, 0, 0
+        )
+    third = ring.oldest_position()
+    assert [set(ring.read_body(each)) for each in (third, ring.next_position(third))] == [{2}, {3}]
 
 
 def test_repeated_event_is_counted_in_the_first_entry():
-    history = History.create(None, SMALLEST)
-    wrong = Event(EventKind.REFUSED, NOON, ALICE, source=b"203.0.113.8:5060", code=401)
+    history = History.create(None, MIN_FILE_BYTES)
+    wrong = HistoryEvent(EventKind.REFUSED, NOON, ALICE, source=b"203.0.113.8:5060", code=401)
     for number in range(500):
         again = wrong._replace(at_ms=NOON + 30_000 * number, source=b"203.0.113.8:%d" % number)
         assert history.add(again) == (number in (0, 480))
         history.add(call(number, ALICE, b"%d@x" % number) if number % 99 == 0 else again)
-    found = history.find(ALICE, 99)
+    found = history.search(ALICE, 99)
     assert [each.last_ms for each in found] == sorted((e.last_ms for e in found), reverse=True)
     first = min(found, key=lambda event: event.at_ms)
     assert (first.at_ms, first.until_s) == (NOON, 30 * 479)
@@ -126,73 +133,73 @@ def test_repeated_event_is_counted_in_the_first_entry():
 
 
 def test_a_number_is_found_by_its_last_digits():
-    history = History.create(None, SMALLEST)
+    history = History.create(None, MIN_FILE_BYTES)
     for number in range(20_000):  # wraps the ring more than once
         history.add(call(number, b"%d@192.0.2.1" % (4930_000_000 + number), b"+1%d@x" % number))
-    found = set(history.numbers(b"19876"))
+    found = set(history.numbers_ending_with(b"19876"))
     assert found == {b"4930019876@192.0.2.1", b"+119876@x"}
-    assert set(history.numbers(b"77777")) == set()
+    assert set(history.numbers_ending_with(b"77777")) == set()
     short, long = b"77777@x", b"123456789077777@x"
     history.add(call(20_000, short, long))
-    assert set(history.numbers(b"77777")) == {short, long}
+    assert set(history.numbers_ending_with(b"77777")) == {short, long}
 
 
 def test_number_spanning_two_file_chunks_is_found(monkeypatch):
-    history = History.create(None, SMALLEST)
+    history = History.create(None, MIN_FILE_BYTES)
     history.add(call(1))
-    at = history.ring.arena.copy(history.ring.at(0), 999).index(b"0111@")
+    at = history.ring.arena.copy(history.ring.file_offset(0), 999).index(b"0111@")
     for shift in (-1, 2):
-        monkeypatch.setattr("proxy.shm.history.PART", at + shift)
-        assert [*history.numbers(b"0111")] == [ALICE]
+        monkeypatch.setattr("proxy.shm.history.SCAN_CHUNK_BYTES", at + shift)
+        assert [*history.numbers_ending_with(b"0111")] == [ALICE]
 
 
 def test_event_chains_find_events_by_category():
-    history = History.create(None, SMALLEST)
+    history = History.create(None, MIN_FILE_BYTES)
     kinds = {
-        Thread.FAILURES: {"code": 403, "refuser": b"gateway north"},
-        Thread.CARRIED: {"code": 200, "gateways": b"north south"},
-        Thread.GONE: {"kind": EventKind.EXPIRED},
-        Thread.NONE: {"code": 486, "refuser": b"phone"},
+        EventCategory.FAILURES: {"code": 403, "refuser": b"gateway north"},
+        EventCategory.CARRIED: {"code": 200, "gateways": b"north south"},
+        EventCategory.GONE: {"kind": EventKind.EXPIRED},
+        EventCategory.NONE: {"code": 486, "refuser": b"phone"},
     }
     for number in range(20_000):
         for fields in kinds.values():
             event = call(number, b"%d@x" % number, code=0, call_id=b"%d%r" % (number, fields))
             history.add(event._replace(**fields))
-    since = history.reaches_back_to()
+    since = history.oldest_event_ms()
     for thread, fields in kinds.items():
-        found = list(history.latest(thread))
-        if thread == Thread.NONE:
+        found = list(history.latest_in_category(thread))
+        if thread == EventCategory.NONE:
             assert found == []
             continue
         moments = [each.at_ms for each in found]
         assert moments == list(range(NOON + 19_999_000, moments[-1] - 1, -1_000))
         assert since <= moments[-1] <= since + 1_000
-        assert {each.thread for each in found} == {thread}
+        assert {each.category for each in found} == {thread}
         assert found[0]._replace(**fields) == found[0]
 
 
 def test_classification_of_events_as_failures():
     """Busy callees and callers that give up do not count as failures."""
     codes = (0, 200, 403, 404, 408, 480, 486, 487, 500, 503, 600, 603, 604)
-    assert [code for code in codes if call(1, code=code).thread == Thread.FAILURES] == [
+    assert [code for code in codes if call(1, code=code).category == EventCategory.FAILURES] == [
         *(403, 404, 480, 500, 503, 604)
     ]
-    kinds = {kind: call(1, code=0)._replace(kind=kind).thread for kind in EventKind}
-    assert {kind for kind, thread in kinds.items() if thread == Thread.FAILURES} == {
+    kinds = {kind: call(1, code=0)._replace(kind=kind).category for kind in EventKind}
+    assert {kind for kind, thread in kinds.items() if thread == EventCategory.FAILURES} == {
         *(EventKind.REFUSED, EventKind.BANNED, EventKind.GATEWAY_DOWN, EventKind.NODE_LOST)
     }
-    assert {kind for kind, thread in kinds.items() if thread == Thread.GONE} == {
+    assert {kind for kind, thread in kinds.items() if thread == EventCategory.GONE} == {
         *(EventKind.EXPIRED, EventKind.UNREGISTERED)
     }
 
 
 def test_events_are_merged_only_if_all_relevant_fields_match():
-    history = History.create(None, SMALLEST)
-    wrong = Event(EventKind.REFUSED, NOON, ALICE, code=403, refuser=b"policy", phrase=b"no")
+    history = History.create(None, MIN_FILE_BYTES)
+    wrong = HistoryEvent(EventKind.REFUSED, NOON, ALICE, code=403, refuser=b"policy", phrase=b"no")
     assert history.add(wrong)
     # as reported by another node
     assert not history.add(wrong._replace(at_ms=NOON + 2_000, times=5))
-    assert history.find(ALICE, 9) == [wrong._replace(times=6, until_s=2)]
+    assert history.search(ALICE, 9) == [wrong._replace(times=6, until_s=2)]
     for other in ({"phrase": b"not now"}, {"refuser": b"limit x"}, {"code": 404}, {"other": BOB}):
         assert history.add(wrong._replace(at_ms=NOON + 3_000, **other))
     assert history.add(wrong._replace(at_ms=NOON + 3_000, source=b"192.0.2.1:5060"))
@@ -208,127 +215,127 @@ def test_events_are_merged_only_if_all_relevant_fields_match():
 
 def test_same_username_in_two_domains_is_two_phones():
     """This holds even with one source address, as for two tenants behind an edge proxy."""
-    history = History.create(None, SMALLEST)
+    history = History.create(None, MIN_FILE_BYTES)
     for domain in (b"one.example", b"two.example"):
-        phone = Event(EventKind.REGISTERED, NOON, b"100@" + domain, source=b"192.0.2.1:5060")
-        busy = call(len(history.find(ALICE, 9)), other=b"200@" + domain, code=486)
+        phone = HistoryEvent(EventKind.REGISTERED, NOON, b"100@" + domain, source=b"192.0.2.1:5060")
+        busy = call(len(history.search(ALICE, 9)), other=b"200@" + domain, code=486)
         assert [history.add(phone), history.add(busy)] == [True, True]
-        assert history.find(phone.who, 9) + history.find(busy.other, 9) == [phone, busy]
-        assert [*history.of_phone(phone.who)] == [phone]
+        assert history.search(phone.who, 9) + history.search(busy.other, 9) == [phone, busy]
+        assert [*history.events_for_user(phone.who)] == [phone]
 
 
 def test_late_reported_repeat_does_not_move_the_last_time_back():
     """Calls are reported when they end, with their start time."""
-    history = History.create(None, SMALLEST)
+    history = History.create(None, MIN_FILE_BYTES)
     for number in (0, 50, 20):
         history.add(call(number, code=487))
-    assert history.find(ALICE, 9) == [call(0, code=487, times=3, until_s=50)]
+    assert history.search(ALICE, 9) == [call(0, code=487, times=3, until_s=50)]
     history.add(call(30, code=487, times=2, until_s=40))
-    assert history.find(ALICE, 9) == [call(0, code=487, times=5, until_s=70)]
+    assert history.search(ALICE, 9) == [call(0, code=487, times=5, until_s=70)]
 
 
 def test_truncated_fields_are_still_found_and_deduplicated():
-    history = History.create(None, SMALLEST)
+    history = History.create(None, MIN_FILE_BYTES)
     long = call(1, call_id=b"c" * 130 + b"@x", code=403, phrase=b"p" * 130)
     again = long._replace(at_ms=NOON + 3_000, call_id=b"another@x")
     assert [history.add(each) for each in (long, long, again)] == [True, False, False]
-    assert [event.times for event in history.find(long.call_id, 9)] == [2]
-    assert long.is_about(long.call_id), "a call that is still up"
+    assert [event.times for event in history.search(long.call_id, 9)] == [2]
+    assert long.matches_search(long.call_id), "a call that is still up"
 
 
 def test_event_is_found_by_account_and_by_transferor():
-    history = History.create(None, SMALLEST)
+    history = History.create(None, MIN_FILE_BYTES)
     event = call(1, who=b"4930333@example.com", account=ALICE, transferred_by=b"carol@example.com")
     history.add(event)
     asked = call(2, transferred_by=b"call_transfer")  # transferred by a control command
     history.add(asked)
-    assert history.find(b"203.0.113.8", 9) == [asked]
-    assert history.find(b"carol", 9) == [event]
-    assert event.is_about(ALICE)
-    assert event.is_about(b"4930111")
-    assert not event.is_about(BOB.replace(b"222", b"444"))
+    assert history.search(b"203.0.113.8", 9) == [asked]
+    assert history.search(b"carol", 9) == [event]
+    assert event.matches_search(ALICE)
+    assert event.matches_search(b"4930111")
+    assert not event.matches_search(BOB.replace(b"222", b"444"))
 
 
 def test_rejections_by_local_limits_are_failures():
     for refuser in (rejection_sources.LIMIT, rejection_sources.PIPE):
         event = call(1, ALICE, BOB)._replace(code=486, refuser=refuser + b"x")
-        assert event.thread == Thread.FAILURES
-        assert event._replace(refuser=rejection_sources.PHONE).thread == Thread.NONE
+        assert event.category == EventCategory.FAILURES
+        assert event._replace(refuser=rejection_sources.PHONE).category == EventCategory.NONE
 
 
 def test_duplicate_event_is_not_added():
-    history = History.create(None, SMALLEST)
+    history = History.create(None, MIN_FILE_BYTES)
     assert [history.add(call(1)), history.add(call(1)), history.add(call(2))] == [1, 0, 1]
-    assert history.find(ALICE, 9) == [call(2), call(1)], "nor counted"
+    assert history.search(ALICE, 9) == [call(2), call(1)], "nor counted"
     assert history.add(call(2, call_id=b"another@x")), "two calls at the same moment"
     assert history.add(call(2, other=b"carol@x")), "and one that has gone to two"
     assert not history.add(call(1, source=b"")), "a call is known by its Call-ID"
 
 
 def test_bindings_expiring_in_the_same_second_are_separate_events():
-    history = History.create(None, SMALLEST)
-    desk = Event(EventKind.EXPIRED, NOON, ALICE, source=b"192.0.2.1:5060", phrase=b"desk")
+    history = History.create(None, MIN_FILE_BYTES)
+    desk = HistoryEvent(EventKind.EXPIRED, NOON, ALICE, source=b"192.0.2.1:5060", phrase=b"desk")
     home = desk._replace(source=b"192.0.2.2:5060")
     beside = desk._replace(source=b"192.0.2.1:5062", phrase=b"app")
     assert [history.add(each) for each in (desk, home, beside)] == [True] * 3
     for each in (desk, home, beside):
         assert not history.add(each._replace(node=2)), "another node has seen it, too"
     assert [*history.events()] == [desk, home, beside]
-    assert history.find(b"192.0.2.2", 9) == [home]
+    assert history.search(b"192.0.2.2", 9) == [home]
 
 
 def test_old_events_are_purged():
-    history = History.create(None, SMALLEST)
+    history = History.create(None, MIN_FILE_BYTES)
     for number in range(10):
         history.add(call(number))
-    history.forget(NOON + 4_000, 3)
-    assert len(history.find(ALICE, 99)) == 7
-    history.forget(NOON + 4_000, 99)
-    assert history.find(ALICE, 99) == [call(n) for n in range(9, 3, -1)]
-    history.forget(NOON + 99_000, 99)
-    assert history.find(ALICE, 99) == []
-    left = history.ring.arena.copy(history.ring.at(0), 9_999)
+    history.delete_older_than(NOON + 4_000, 3)
+    assert len(history.search(ALICE, 99)) == 7
+    history.delete_older_than(NOON + 4_000, 99)
+    assert history.search(ALICE, 99) == [call(n) for n in range(9, 3, -1)]
+    history.delete_older_than(NOON + 99_000, 99)
+    assert history.search(ALICE, 99) == []
+    left = history.ring.arena.copy(history.ring.file_offset(0), 9_999)
     assert (ALICE in left, b"@x" in left) == (False, False), "nor is it in the file"
-    assert history.reaches_back_to() == 0
+    assert history.oldest_event_ms() == 0
     history.add(call(11))
-    assert history.find(ALICE, 99) == [call(11)]
+    assert history.search(ALICE, 99) == [call(11)]
 
 
 def test_recently_repeated_event_is_not_purged():
-    history = History.create(None, SMALLEST)
-    wrong = Event(EventKind.REFUSED, NOON, ALICE, code=403)
+    history = History.create(None, MIN_FILE_BYTES)
+    wrong = HistoryEvent(EventKind.REFUSED, NOON, ALICE, code=403)
     history.add(wrong), history.add(wrong._replace(at_ms=NOON + 3_600_000))
-    history.forget(NOON + 3_600_000, 9)
-    assert [event.last_ms for event in history.find(ALICE, 9)] == [NOON + 3_600_000]
-    assert history.reaches_back_to() == NOON
-    history.forget(NOON + 3_600_001, 9)
-    assert history.find(ALICE, 9) == []
+    history.delete_older_than(NOON + 3_600_000, 9)
+    assert [event.last_ms for event in history.search(ALICE, 9)] == [NOON + 3_600_000]
+    assert history.oldest_event_ms() == NOON
+    history.delete_older_than(NOON + 3_600_001, 9)
+    assert history.search(ALICE, 9) == []
 
 
 def test_history_survives_a_writer_crash_at_any_store(tmp_path):
     """The next writer may or may not find the interrupted event, but finds all earlier ones."""
     path = str(tmp_path / "history")
-    History.create(path, SMALLEST).close()
-    known: list[Event] = []
-    for number, kill in enumerate(deaths(5)):
-        kill(lambda number=number: History.own(path).add(call(number)))
-        history = History.own(path)
-        found = history.find(ALICE, 999)[::-1]
+    History.create(path, MIN_FILE_BYTES).close()
+    known: list[HistoryEvent] = []
+    for number, kill in enumerate(crash_points(5)):
+        kill(lambda number=number: History.open_exclusive(path).add(call(number)))
+        history = History.open_exclusive(path)
+        found = history.search(ALICE, 999)[::-1]
         assert found[: len(known)] == known
         assert len(found) - len(known) < 2
         known = found
         assert [*history.events()] == found
         for name in (BOB, b"203.0.113.8"):
-            assert history.find(name, 999)[::-1] == found
+            assert history.search(name, 999)[::-1] == found
         history.close()
     assert call(number) in known
 
 
 def test_only_one_process_can_be_the_writer(tmp_path):
     path = str(tmp_path / "history")
-    History.create(path, SMALLEST).close()
-    writer = History.own(path)
+    History.create(path, MIN_FILE_BYTES).close()
+    writer = History.open_exclusive(path)
     with pytest.raises(ShmError):
-        History.own(path)
+        History.open_exclusive(path)
     writer.add(call(1))
-    assert History.join(path).find(ALICE, 9) == [call(1)]
+    assert History.open_shared(path).search(ALICE, 9) == [call(1)]

@@ -12,7 +12,7 @@ from proxy.errors import ShmError
 from proxy.shm import inbox as rings
 from proxy.shm import layout
 from proxy.shm.inbox import FULL, QUEUED, WAKE, Inbox
-from tests.shm.shm_family import deaths, spawn, wait
+from tests.shm.shm_family import crash_points, spawn, wait
 
 Message = tuple[int, bytes, int, bytes]
 
@@ -26,10 +26,10 @@ def test_messages_round_trip_in_order():
     ]
     for message in sent:
         assert inbox.push(*message) == QUEUED
-    assert inbox.pop(2) == sent[:2]
-    assert inbox.pop(2) == sent[2:]
-    assert inbox.pop(2) == []
-    assert (inbox.empty, inbox.used_bytes) == (True, 0)
+    assert inbox.pop_batch(2) == sent[:2]
+    assert inbox.pop_batch(2) == sent[2:]
+    assert inbox.pop_batch(2) == []
+    assert (inbox.is_empty, inbox.used_bytes) == (True, 0)
 
 
 def test_the_ring_wraps_at_every_offset():
@@ -46,11 +46,11 @@ def test_the_ring_wraps_at_every_offset():
         if inbox.push(*message):
             queue.append(message)
         else:
-            taken = inbox.pop(source.randrange(1, 9))
+            taken = inbox.pop_batch(source.randrange(1, 9))
             assert taken == queue[: len(taken)]
             assert taken
             del queue[: len(taken)]
-    assert inbox.pop(1000) == queue
+    assert inbox.pop_batch(1000) == queue
 
 
 def test_full_ring_rejects_messages_and_keeps_its_contents():
@@ -60,7 +60,7 @@ def test_full_ring_rejects_messages_and_keeps_its_contents():
         count += 1
     assert count == 4096 // 128
     assert inbox.push(1, b"a", 0, b"x" * 100) == FULL
-    assert [message[2] for message in inbox.pop(1000)] == list(range(count))
+    assert [message[2] for message in inbox.pop_batch(1000)] == list(range(count))
     for size, outcome in ((4096 - 23, FULL), (4096 - 24, QUEUED)):
         assert inbox.push(1, b"", 0, bytes(size)) == outcome, "more than it can ever hold"
 
@@ -78,7 +78,7 @@ def test_message_that_is_never_resent_waits_for_a_preempted_producer(monkeypatch
 
     child = spawn(hold)
     os.read(held, 1)
-    assert inbox.insist(1, b"a", 0, b"ACK") == QUEUED
+    assert inbox.push_waiting(1, b"a", 0, b"ACK") == QUEUED
     assert inbox.arena.lock_wait_ns == rings.SHORT_WAIT_NS
     assert wait(child) == 0
     os.close(held)
@@ -91,8 +91,8 @@ def test_consumer_that_keeps_up_uses_only_the_start_of_the_ring():
         messages = [(1, b"a", number, bytes([number & 255]) * 2_000) for _ in range(3)]
         for message in messages:
             assert inbox.push(*message) == QUEUED
-        assert inbox.pop(9) == messages
-        assert inbox.empty
+        assert inbox.pop_batch(9) == messages
+        assert inbox.is_empty
     assert inbox.arena.is_zero(2 * layout.HEADER_BYTES + (1 << 18), 1 << 19)
 
 
@@ -100,30 +100,30 @@ def test_stalled_consumer_has_the_full_ring_capacity():
     inbox, data = Inbox.create(size=1 << 20), bytes(2_000)
     for _ in range(100):  # enough messages that the next one restarts at the beginning of the ring
         assert inbox.push(1, b"a", 0, data) == QUEUED
-    assert len(inbox.pop(101)) == 100
+    assert len(inbox.pop_batch(101)) == 100
     count = 0
     while inbox.push(1, b"a", count, data) != FULL:
         count += 1
     assert count * len(data) > (1 << 20) * 9 // 10
-    assert [number for _, _, number, _ in inbox.pop(count + 1)] == list(range(count))
+    assert [number for _, _, number, _ in inbox.pop_batch(count + 1)] == list(range(count))
 
 
 @pytest.mark.parametrize("dies", ["its owner", "a producer"])
 def test_crash_while_rewinding_leaves_a_consistent_ring(dies):
     data = bytes(2_000)
-    for kill in deaths(4):
+    for kill in crash_points(4):
         inbox = Inbox.create(size=1 << 20)
         for _ in range(100):
             assert inbox.push(1, b"a", 0, data) == QUEUED
-        assert len(inbox.pop(100)) == 100
+        assert len(inbox.pop_batch(100)) == 100
         if dies == "its owner":
-            kill(inbox.pop, 1)
+            kill(inbox.pop_batch, 1)
         else:
             kill(inbox.push, 1, b"a", 0, data)
-            inbox.pop(1)
+            inbox.pop_batch(1)
         assert inbox.push(1, b"a", 7, data) == QUEUED
-        assert inbox.pop(2) == [(1, b"a", 7, data)]
-        assert inbox.empty
+        assert inbox.pop_batch(2) == [(1, b"a", 7, data)]
+        assert inbox.is_empty
 
 
 def test_corrupt_ring_is_emptied_and_counted():
@@ -132,31 +132,31 @@ def test_corrupt_ring_is_emptied_and_counted():
         inbox.push(1, b"a", 1, b"x")
         tail = inbox.arena.u64(4096 + 64)
         inbox.arena.put_u32(8192 + tail % 4096, word)
-        inbox.pop(10)
-        assert inbox.empty
-    assert inbox.damaged == 6
+        inbox.pop_batch(10)
+        assert inbox.is_empty
+    assert inbox.corruption_count == 6
     assert inbox.push(1, b"a", 1, b"x") == QUEUED
-    assert len(inbox.pop(10)) == 1
+    assert len(inbox.pop_batch(10)) == 1
 
 
 def test_consumer_is_woken_only_once_per_sleep():
     inbox = Inbox.create(size=4096)
-    assert (inbox.sleep(), inbox.arena.lock_wait_ns) == (0, rings.SHORT_WAIT_NS)
+    assert (inbox.sleep_id(), inbox.arena.lock_wait_ns) == (0, rings.SHORT_WAIT_NS)
     assert inbox.announce_sleep()
-    dead = inbox.sleep()
+    dead = inbox.sleep_id()
     assert inbox.announce_sleep(), "as its successor does"
-    inbox.woken(dead)
-    first = inbox.sleep()
+    inbox.mark_woken(dead)
+    first = inbox.sleep_id()
     assert inbox.push(1, b"a", 1, b"x") == WAKE
-    inbox.woken(first)
-    assert inbox.sleep() == 0
+    inbox.mark_woken(first)
+    assert inbox.sleep_id() == 0
     assert inbox.push(1, b"a", 2, b"x") == QUEUED  # the consumer will find both messages
-    inbox.awake()
-    assert (inbox.announce_sleep(), inbox.sleep()) == (False, 0)
-    inbox.pop(2)
+    inbox.mark_awake()
+    assert (inbox.announce_sleep(), inbox.sleep_id()) == (False, 0)
+    inbox.pop_batch(2)
     assert inbox.announce_sleep()
-    assert inbox.sleep() not in (0, dead, first)
-    inbox.woken(first)  # from a delayed producer; refers to an earlier sleep
+    assert inbox.sleep_id() not in (0, dead, first)
+    inbox.mark_woken(first)  # from a delayed producer; refers to an earlier sleep
     assert inbox.push(1, b"a", 3, b"x") == WAKE
 
 
@@ -164,13 +164,13 @@ def test_sleep_sequence_number_wraps_around():
     inbox = Inbox.create(size=4096)
     inbox.arena.put_u32(4096 + 64 + 8, 0xFFFFFFFE)
     assert inbox.announce_sleep()
-    assert inbox.sleep() == 0xFFFFFFFF
-    inbox.woken(0xFFFFFFFF)
-    assert inbox.sleep() == 0
+    assert inbox.sleep_id() == 0xFFFFFFFF
+    inbox.mark_woken(0xFFFFFFFF)
+    assert inbox.sleep_id() == 0
     assert inbox.announce_sleep()
-    assert inbox.sleep() == 1
-    inbox.awake()
-    assert inbox.sleep() == 0
+    assert inbox.sleep_id() == 1
+    inbox.mark_awake()
+    assert inbox.sleep_id() == 0
 
 
 @pytest.mark.parametrize("size", [0, 1024, 5000, 4097])
@@ -189,7 +189,7 @@ def test_file_backed_ring_can_be_reattached(tmp_path):
     cut = shutil.copy(path, tmp_path / "cut")  # as a power cut leaves it
     inbox.arena.unlock(layout.HEADER_BYTES)
     again = Inbox.attach(str(cut))
-    assert (again.pop(5), again.push(1, b"a", 2, b"y")) == ([(1, b"a", 1, b"x")], QUEUED)
+    assert (again.pop_batch(5), again.push(1, b"a", 2, b"y")) == ([(1, b"a", 1, b"x")], QUEUED)
 
 
 def test_no_wake_up_is_lost_between_processes():
@@ -202,10 +202,10 @@ def test_no_wake_up_is_lost_between_processes():
         for number in range(each):
             while not (result := inbox.push(who, b"address", number, b"x" * (number % 500))):
                 os.sched_yield()
-            sleep = inbox.sleep() if result == WAKE else 0
+            sleep = inbox.sleep_id() if result == WAKE else 0
             if sleep:
                 os.eventfd_write(wake, 1)
-                inbox.woken(sleep)
+                inbox.mark_woken(sleep)
 
     pids = [spawn(lambda who=who: produce(who)) for who in range(producers)]
     poll = select.poll()
@@ -213,7 +213,7 @@ def test_no_wake_up_is_lost_between_processes():
     expected = [0] * producers
     received = 0
     while received < producers * each:
-        for who, address, number, data in inbox.pop(64):
+        for who, address, number, data in inbox.pop_batch(64):
             assert (number, address, len(data)) == (expected[who], b"address", number % 500)
             expected[who] += 1
             received += 1
@@ -223,6 +223,6 @@ def test_no_wake_up_is_lost_between_processes():
             if received < producers * each:
                 assert poll.poll(10_000), "a wake-up was lost"
                 os.eventfd_read(wake)
-            inbox.awake()
+            inbox.mark_awake()
     assert [wait(pid) for pid in pids] == [0] * producers
     os.close(wake)

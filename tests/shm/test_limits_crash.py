@@ -12,39 +12,41 @@ from pathlib import Path
 import pytest
 
 from proxy.limits.algorithms import FEEDBACK, RED, SBT, TAILDROP
-from proxy.limits.source import source_of
+from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
-from proxy.shm.pipe_layout import Timing
-from proxy.shm.pipes import ADMITTED, NO_ROOM, Pipes
-from proxy.shm.sources import BANNED, GO_ON, OVER, Sources
-from tests.shm.shm_family import deaths, killed_at, spawn, together, wait
+from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, PipeTable
+from proxy.shm.sources import ALLOWED, BANNED, OVER_LIMIT, FloodSourceTable
+from tests.shm.shm_family import crash_points, killed_at, spawn, sum_in_parallel, wait
 
-TIMING = Timing(timer_interval=1_000, window_size=1_000, slot_period=100, limit_per_interval=True)
+TIMING = PipeTiming(
+    timer_interval=1_000, window_size=1_000, slot_period=100, limit_per_interval=True
+)
 NOW = 1_000_000
 
 
-def make(capacity: int = 4) -> Pipes:
-    return Pipes.create(None, capacity, TIMING, seed=7)
+def make(capacity: int = 4) -> PipeTable:
+    return PipeTable.create(None, capacity, TIMING, seed=7)
 
 
-def passing(pipes: Pipes, name: bytes, limit: int, algorithm: int, now: int) -> int:
+def passing(pipes: PipeTable, name: bytes, limit: int, algorithm: int, now: int) -> int:
     return sum(pipes.check(name, limit, algorithm, now) == ADMITTED for _ in range(limit + 5))
 
 
-def is_sound(pipes: Pipes) -> bool:
+def is_sound(pipes: PipeTable) -> bool:
     """Assert that names, entries and the count agree after the lock has been taken once."""
-    names = [pipe.name for pipe in pipe_view.listing(pipes, NOW)]
+    names = [pipe.name for pipe in pipe_view.list_pipes(pipes, NOW)]
     assert len(set(names)) == len(names) == pipes.count
-    assert all(pipes.find(name) for name in names)
+    assert all(pipes.find_entry(name) for name in names)
     return True
 
 
 @pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT, FEEDBACK])
 @pytest.mark.parametrize("taken", [0, 4])
 def test_crash_in_a_check_costs_at_most_one_count(algorithm, taken):
-    for kill in deaths(1 if taken else 10):
+    for kill in crash_points(1 if taken else 10):
         pipes = make()
-        pipe_view.sample(pipes, 0.5, 0, NOW)
+        pipe_view.store_load_sample(pipes, 0.5, 0, NOW)
         for _ in range(taken):
             pipes.check(b"p", 5, algorithm, NOW)
         kill(pipes.check, b"p", 5, algorithm, NOW + 1)
@@ -59,7 +61,7 @@ def test_crash_in_a_check_costs_at_most_one_count(algorithm, taken):
 
 
 def test_crash_while_replacing_a_pipe_leaves_a_consistent_table():
-    for kill in deaths(15):
+    for kill in crash_points(15):
         pipes = make()
         for number in range(4):
             pipes.check(b"p%d" % number, 5, SBT, NOW)
@@ -68,7 +70,7 @@ def test_crash_while_replacing_a_pipe_leaves_a_consistent_table():
         fresh = [b"a", b"b", b"c", b"d", b"new"]
         verdicts = [pipes.check(name, 5, SBT, later) for name in fresh]
         assert verdicts.count(ADMITTED) == 4
-        assert verdicts.count(NO_ROOM) == 1
+        assert verdicts.count(PIPE_TABLE_FULL) == 1
         assert is_sound(pipes)
 
 
@@ -80,25 +82,25 @@ def test_crash_during_pipe_expiry_and_again_during_repair():
             pipes = make()
             for number in range(4):
                 pipes.check(b"p%d" % number, 5, SBT, NOW)
-            killed_at(first, pipes.expire, NOW + 4_000_000)
+            killed_at(first, pipes.expire_idle, NOW + 4_000_000)
             survived = not killed_at(second, pipes.check, b"new", 5, SBT, NOW + 4_000_000)
-            pipes.expire(NOW + 8_000_000)
+            pipes.expire_idle(NOW + 8_000_000)
             assert pipes.check(b"last", 5, SBT, NOW + 8_000_000) == ADMITTED
             assert is_sound(pipes)
             assert pipes.count == 1
 
 
 def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
-    for kill in deaths(3):
+    for kill in crash_points(3):
         pipes = make()
-        pipes.make(b"p", 10, SBT, NOW)
+        pipes.find_or_create(b"p", 10, SBT, NOW)
         told: list[Callable[[], object]] = [
-            lambda pipes=pipes: pipe_view.accept(pipes, b"p", 2, 1, 3, NOW),
-            lambda pipes=pipes: pipe_view.accept(pipes, b"p", 2, 2, 7, NOW),
+            lambda pipes=pipes: pipe_view.store_peer_count(pipes, b"p", 2, 1, 3, NOW),
+            lambda pipes=pipes: pipe_view.store_peer_count(pipes, b"p", 2, 2, 7, NOW),
         ]
         told[0]()
         kill(told[1])
-        dump = pipe_view.dump(pipes, b"p", NOW)
+        dump = pipe_view.dump_pipe(pipes, b"p", NOW)
         assert dump is not None
         assert dump.remote.get(2, 0) in (0, 3, 7)
         told[1]()
@@ -106,21 +108,21 @@ def test_crash_while_storing_a_peer_count_leaves_a_reported_value():
 
 
 def test_crash_in_flood_detection_bans_no_other_source():
-    flooder, other = source_of("192.0.2.1"), source_of("192.0.2.2")
-    for kill in deaths(5):
-        sources = Sources.create(None, 16, unit=1_000, density=3, seed=7)
+    flooder, other = parse_source_key("192.0.2.1"), parse_source_key("192.0.2.2")
+    for kill in crash_points(5):
+        sources = FloodSourceTable.create(None, 16, unit=1_000, density=3, seed=7)
 
-        def flood(sources: Sources = sources) -> None:
+        def flood(sources: FloodSourceTable = sources) -> None:
             for _ in range(4):
-                sources.note(flooder, NOW)
+                sources.count_datagram(flooder, NOW)
             sources.ban(flooder, NOW + 5_000)
 
         kill(flood)
-        assert sources.note(other, NOW) == GO_ON
-        assert sources.note(flooder, NOW + 5_000) == GO_ON
+        assert sources.count_datagram(other, NOW) == ALLOWED
+        assert sources.count_datagram(flooder, NOW + 5_000) == ALLOWED
         flood()
-        assert sources.note(flooder, NOW) == BANNED
-        assert sources.note(other, NOW) == GO_ON
+        assert sources.count_datagram(flooder, NOW) == BANNED
+        assert sources.count_datagram(other, NOW) == ALLOWED
 
 
 # -- Limits apply across real processes, even when one is killed ----------------------------------
@@ -131,14 +133,16 @@ LIMIT = 100
 WINDOW_MS = 300
 SLOT_MS = 20
 RUN_MS = 4 * WINDOW_MS
-QUICK = Timing(WINDOW_MS, WINDOW_MS, SLOT_MS, limit_per_interval=True)
+QUICK = PipeTiming(WINDOW_MS, WINDOW_MS, SLOT_MS, limit_per_interval=True)
 
 
 BEGIN = 1_000 * WINDOW_MS
 STEP_MS = 5
 
 
-def offer(pipes: Pipes, algorithm: int, load: int, file: Path, orders: int, answers: int) -> None:
+def offer(
+    pipes: PipeTable, algorithm: int, load: int, file: Path, orders: int, answers: int
+) -> None:
     """Offer one worker's share of `load` times the limit evenly; log the admission times."""
     with file.open("wb", buffering=0) as log:
         sent = 0
@@ -159,7 +163,7 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
 
     The clock is simulated, but the order of the workers within a time step is not fixed.
     """
-    pipes = Pipes.create(None, 8, QUICK, seed=7)
+    pipes = PipeTable.create(None, 8, QUICK, seed=7)
     files = [tmp_path / str(number) for number in range(WORKERS)]
     orders, answers = [os.pipe() for _ in files], os.pipe()
     workers = [
@@ -196,7 +200,12 @@ def test_limit_applies_across_all_workers(algorithm, load, tmp_path):
 
 
 def test_flooding_source_is_reported_once_across_all_workers():
-    sources = Sources.create(None, 64, unit=3_600_000, density=5_000, seed=7)
-    source = source_of("192.0.2.1")
+    sources = FloodSourceTable.create(None, 64, unit=3_600_000, density=5_000, seed=7)
+    source = parse_source_key("192.0.2.1")
     sent = [BEGIN] * 5_000
-    assert together(WORKERS, lambda _: sum(sources.note(source, at) == OVER for at in sent)) == 1
+    assert (
+        sum_in_parallel(
+            WORKERS, lambda _: sum(sources.count_datagram(source, at) == OVER_LIMIT for at in sent)
+        )
+        == 1
+    )

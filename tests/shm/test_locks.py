@@ -6,15 +6,15 @@ import shutil
 
 import pytest
 
-from proxy.errors import LockTimeout, ShmError, ShmRefused
+from proxy.errors import LockTimeout, ShmError, ShmUnavailable
 from proxy.shm import layout
 from proxy.shm.arena import LOCKED, OWNER_DIED, Arena
 from proxy.shm.inbox import FULL, QUEUED, Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.repair import examine, mend_locks, scavenge
-from proxy.shm.row_page import RowPage
-from tests.shm.shm_family import colliding, end, holding, run
+from proxy.shm.repair import check_table, recover_abandoned_locks, scavenge
+from proxy.shm.row_page import SharedRowLists
+from tests.shm.shm_family import colliding_keys, end, run, spawn_stopped
 
 AT = 4096
 
@@ -22,18 +22,18 @@ AT = 4096
 @pytest.fixture
 def arena() -> Arena:
     arena = Arena.anonymous(65_536)
-    arena.make_lock(AT)
+    arena.init_lock(AT)
     return arena
 
 
 def test_lock_of_a_dead_holder_is_acquired_and_reports_owner_died(arena):
     assert run(lambda: arena.lock(AT)) == 0
     assert arena.lock(AT) is True
-    arena.adopt(AT)
+    arena.mark_consistent(AT)
     arena.unlock(AT)
     assert run(lambda: arena.lock(AT)) == 0
     assert arena.try_lock(AT) == OWNER_DIED
-    arena.adopt(AT)
+    arena.mark_consistent(AT)
     arena.unlock(AT)
     assert arena.try_lock(AT) == LOCKED
     arena.unlock(AT)
@@ -51,19 +51,19 @@ def test_unlocking_a_lock_that_is_not_held_raises(arena):
     with pytest.raises(ShmError, match="not held by this process"):
         arena.unlock(AT)
     with pytest.raises(ShmError, match="cannot be adopted"):
-        arena.adopt(AT)
+        arena.mark_consistent(AT)
 
 
 def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
     table.arena.lock_wait_ns = 2_000_000
     assert table.commit(b"alice", 0, b"one", 1, 1)
-    stamp = table.snapshot(b"alice")[1]
+    stamp = table.read_with_stamp(b"alice")[1]
     stripe = table.hash_of(b"alice") & table.stripe_mask
-    pid = holding(lambda: table.acquire(stripe))
+    pid = spawn_stopped(lambda: table.lock_stripe(stripe))
     try:
         with pytest.raises(LockTimeout, match="held for too long"):
             table.commit(b"alice", stamp, b"two", 1, 1)
-        assert table.snapshot(b"alice")[0] == b"one"
+        assert table.read_with_stamp(b"alice")[0] == b"one"
         assert table.scan(0, 1000)[0] == [(b"alice", b"one")]
         for number in range(20):
             key = b"k%d" % number
@@ -73,57 +73,60 @@ def test_stopped_writer_blocks_only_writers_of_its_stripe(table):
     finally:
         end(pid)
     assert table.commit(b"alice", stamp, b"two", 1, 1)
-    assert table.repairs == 1
-    assert examine(table).ok
+    assert table.repair_count == 1
+    assert check_table(table).ok
 
 
 def test_locks_of_dead_processes_are_recovered_and_counted(table):
-    assert mend_locks(table) == 0
-    holds = (lambda: table.acquire(3)), (lambda: table.slabs.acquire(0, 1))
+    assert recover_abandoned_locks(table) == 0
+    holds = (lambda: table.lock_stripe(3)), (lambda: table.slabs.lock_free_list(0, 1))
     for number, hold in enumerate(holds, 1):
         assert run(hold) == 0
         scavenge(table, 1)
-        assert (table.repairs, mend_locks(table)) == (number, 0)
-    (key,) = colliding(table, 1)  # also recovered by a process that frees a slot
+        assert (table.repair_count, recover_abandoned_locks(table)) == (number, 0)
+    (key,) = colliding_keys(table, 1)  # also recovered by a process that frees a slot
     assert table.commit(key, 0, b"v", 1, 1)
     assert run(holds[1]) == 0
-    assert table.commit(key, table.committed, None, 0, 0)
-    assert (table.repairs, examine(table).leaked) == (3, 0)
+    assert table.commit(key, table.last_commit_stamp, None, 0, 0)
+    assert (table.repair_count, check_table(table).leaked) == (3, 0)
 
 
 def test_first_and_last_lock_are_repaired_while_others_are_held(table):
-    slabs, last = table.slabs, (len(layout.SLOT_SIZES) - 1, layout.LISTS - 1)
+    slabs, last = table.slabs, (len(layout.SLOT_SIZES) - 1, layout.FREE_LISTS_PER_CLASS - 1)
 
     def hold(stripes: list[int], lists: list[tuple[int, int]]) -> None:
         for stripe in stripes:
-            table.acquire(stripe)
+            table.lock_stripe(stripe)
         for each in lists:
-            slabs.acquire(*each)
-            table.arena.put_u32(slabs.lock_of(*each) + layout.BESIDE_LOCK, 0)  # its first slot
+            slabs.lock_free_list(*each)
+            table.arena.put_u32(slabs.lock_offset(*each) + layout.AFTER_LOCK, 0)  # its first slot
 
-    assert table.commit(*colliding(table, 1, 4), 0, b"v", 1, 1)  # gives list 0 a page
+    assert table.commit(*colliding_keys(table, 1, 4), 0, b"v", 1, 1)  # gives list 0 a page
     assert run(lambda: hold([0, table.stripe_mask], [(0, 0), last])) == 0
-    pid = holding(lambda: hold([1], [(0, 1)]))
+    pid = spawn_stopped(lambda: hold([1], [(0, 1)]))
     try:
-        assert (mend_locks(table), mend_locks(table)) == (4, 0)
+        assert (recover_abandoned_locks(table), recover_abandoned_locks(table)) == (4, 0)
     finally:
         end(pid)
-    report = examine(table)
-    assert (report.free + report.records, table.repairs) == (report.slots, 6)
+    report = check_table(table)
+    assert (report.free + report.records, table.repair_count) == (report.slots, 6)
 
 
 @pytest.mark.parametrize(
     ("create", "use"),
     [
         (lambda path: LocationTable.create(path, 64), lambda it: it.commit(b"a", 0, b"b", 1, 1)),
-        (lambda path: NonceTable.create(path, 1, 1, 0), lambda it: it.use(7, 1, 1, 1, 1) == 0),
-        (lambda path: RowPage.create(path, 1, 99), lambda it: it.publish(0, []) is None),
+        (
+            lambda path: NonceTable.create(path, 1, 1, 0),
+            lambda it: it.record_use(7, 1, 1, 1, 1) == 0,
+        ),
+        (lambda path: SharedRowLists.create(path, 1, 99), lambda it: it.publish(0, []) is None),
     ],
     ids=["location", "nonces", "rows"],
 )
 def test_locks_held_at_power_failure_are_free_after_attach(tmp_path, create, use):
     table = create(str(tmp_path / "table"))
-    locks = range(AT, getattr(table, "buckets_at", AT + 1), layout.LINE)
+    locks = range(AT, getattr(table, "buckets_at", AT + 1), layout.CACHE_LINE_BYTES)
     for at in locks:
         table.arena.lock(at)
     left = shutil.copy(tmp_path / "table", tmp_path / "left")
@@ -136,26 +139,28 @@ def test_writer_stopped_in_the_allocator_blocks_no_other_writer(table):
     table.arena.lock_wait_ns = 2_000_000
     for number in range(40):
         assert table.commit(b"k%d" % number, 0, b"v", 1, 1)
-    pid = holding(lambda: table.slabs.acquire(0, 1))
+    pid = spawn_stopped(lambda: table.slabs.lock_free_list(0, 1))
     try:
         for number in range(40):
             key = b"k%d" % number
-            assert table.commit(key, table.snapshot(key)[1], b"w", 1, 1)
+            assert table.commit(key, table.read_with_stamp(key)[1], b"w", 1, 1)
             assert table.commit(b"n%d" % number, 0, b"v", 1, 1)
-            assert table.commit(b"n%d" % number, table.snapshot(b"n%d" % number)[1], None, 1, 1)
+            assert table.commit(
+                b"n%d" % number, table.read_with_stamp(b"n%d" % number)[1], None, 1, 1
+            )
         assert scavenge(table, 1_000_000) == 0
     finally:
         end(pid)
-    leaked = examine(table).leaked  # slots of the busy list could not be given back
+    leaked = check_table(table).leaked  # slots of the busy list could not be given back
     assert 0 < leaked < 40
     assert scavenge(table, 1_000_000) == leaked
-    assert examine(table).leaked == 0
+    assert check_table(table).leaked == 0
     assert table.leaks_recovered == leaked
 
 
 def test_stopped_producer_blocks_the_inbox_but_a_dead_one_does_not():
     inbox = Inbox.create(size=4096)
-    pid = holding(lambda: inbox.arena.lock(layout.HEADER_BYTES))
+    pid = spawn_stopped(lambda: inbox.arena.lock(layout.HEADER_BYTES))
     assert inbox.push(1, b"a", 1, b"x") == FULL
     end(pid)
     assert inbox.push(1, b"a", 1, b"x") == QUEUED
@@ -163,21 +168,21 @@ def test_stopped_producer_blocks_the_inbox_but_a_dead_one_does_not():
 
 def test_atomic_word_operations(arena):
     arena.put_u64(AT, 5)
-    assert arena.claim_u64(AT, 3) == 5
+    assert arena.fetch_add_u64(AT, 3) == 5
     arena.add_u64(AT, -1)
-    arena.count_u64(AT, 2)
-    assert [arena.swap_u64(AT, *pair) for pair in ((8, 1), (9, 1 << 40))] == [False, True]
+    arena.add_unshared_u64(AT, 2)
+    assert [arena.compare_swap_u64(AT, *pair) for pair in ((8, 1), (9, 1 << 40))] == [False, True]
     assert arena.u64(AT) == 1 << 40
-    assert [arena.swap_u32(AT, *pair) for pair in ((7, 1), (0, 4))] == [False, True]
+    assert [arena.compare_swap_u32(AT, *pair) for pair in ((7, 1), (0, 4))] == [False, True]
     assert (arena.u32(AT), arena.u16(AT), arena.u32(AT + 4)) == (4, 4, 1 << 8)
 
 
 def test_sum_fresh_adds_only_counts_of_the_given_epochs(arena):
     for place, epoch in enumerate((6, 7, 9, 10, 2**32 - 1)):
         arena.put_u64(AT + 8 * place, epoch << 32 | 10**place)
-    assert arena.sum_fresh(AT, 5, 7, 2) == 110
-    assert arena.sum_fresh(AT, 2, 7, 2) == 10
-    assert arena.sum_fresh(AT, 5, 2**32 - 1, 7) == 10_001, "they begin anew"
+    assert arena.sum_recent_counts(AT, 5, 7, 2) == 110
+    assert arena.sum_recent_counts(AT, 2, 7, 2) == 10
+    assert arena.sum_recent_counts(AT, 5, 2**32 - 1, 7) == 10_001, "they begin anew"
 
 
 def test_arena_file_is_private_and_preallocated(tmp_path):
@@ -186,17 +191,20 @@ def test_arena_file_is_private_and_preallocated(tmp_path):
     found = path.stat()
     assert (found.st_mode & 0o777, found.st_size) == (0o600, 1 << 20)
     assert found.st_blocks * 512 >= 1 << 20, "else a full disk ends whoever writes"
-    for taken, why in ((Arena.own, "in use by another"), (Arena.peek, "in use by another")):
-        with pytest.raises(ShmRefused, match=why):
+    for taken, why in (
+        (Arena.open_exclusive, "in use by another"),
+        (Arena.open_private, "in use by another"),
+    ):
+        with pytest.raises(ShmUnavailable, match=why):
             taken(str(path))
     with pytest.raises(ShmError, match="exists already"):
         Arena.create(str(path), 1 << 20)
-    joined = Arena.join(str(path))
+    joined = Arena.open_shared(str(path))
     joined.put_u32(AT, 7)
     assert made.u32(AT) == 7
     made.close()
     before = path.read_bytes()
-    looked = Arena.peek(str(path))
+    looked = Arena.open_private(str(path))
     looked.put_u32(AT, 8)
     assert path.read_bytes() == before, "who only looks changes nothing"
 
@@ -212,24 +220,24 @@ def test_out_of_bounds_or_misaligned_access_raises(arena):
         lambda: arena.put_u16(65_536, 1),
         lambda: arena.put_u64(65_536, 1),
         lambda: arena.add_u64(65_536, 1),
-        lambda: arena.count_u64(65_536, 1),
-        lambda: arena.claim_u64(65_536, 1),
-        lambda: arena.swap_u32(65_536, 0, 1),
-        lambda: arena.swap_u64(65_532, 0, 1),
-        lambda: arena.sum_fresh(65_528, 2, 0, 1),
-        lambda: arena.unchanged(65_536, 0),
+        lambda: arena.add_unshared_u64(65_536, 1),
+        lambda: arena.fetch_add_u64(65_536, 1),
+        lambda: arena.compare_swap_u32(65_536, 0, 1),
+        lambda: arena.compare_swap_u64(65_532, 0, 1),
+        lambda: arena.sum_recent_counts(65_528, 2, 0, 1),
+        lambda: arena.is_unchanged(65_536, 0),
         lambda: arena.copy(65_530, 7),
         lambda: arena.put(65_530, b"1234567"),
         lambda: arena.equals(65_530, b"1234567"),
-        lambda: arena.fold(0, 65_537, 1),
+        lambda: arena.hash_range(0, 65_537, 1),
         lambda: arena.zero(1, 65_536),
         lambda: arena.is_zero(1, 65_536),
         lambda: arena.lock(65_500),
-        lambda: arena.make_lock(4100),
+        lambda: arena.init_lock(4100),
         lambda: arena.try_lock(65_530),
-        lambda: arena.adopt(65_500),
+        lambda: arena.mark_consistent(65_500),
         lambda: arena.unlock(65_500),
-        lambda: arena.warm(65_530, 7),
+        lambda: arena.prefetch(65_530, 7),
     ):
         with pytest.raises(ShmError, match="outside or not aligned"):
             access()

@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from proxy.errors import LockTimeout, ShmError
 from proxy.shm.nonce_table import (
     ACCEPTED,
-    EVICTING,
+    ACCEPTED_WITH_EVICTION,
     FORGOTTEN,
-    PLACES,
-    REPEAT_SECONDS,
     REPLAYED,
+    RETRANSMISSION_SECONDS,
+    SLOTS_PER_SET,
     NonceTable,
 )
-from tests.shm.shm_family import deaths
+from tests.shm.shm_family import crash_points
 
 NOW = 1_700_000_000
 NOW_MS = NOW * 1000
@@ -31,29 +31,31 @@ def fresh(nonces: int = 100) -> NonceTable:
 
 def test_retransmission_is_accepted_for_a_limited_time():
     table = fresh()
-    assert table.use(7, NOW_MS, 1, 11, NOW) == ACCEPTED
-    assert REPEAT_SECONDS == 32, "a phone says it again for so long"
-    assert table.use(7, NOW_MS, 1, 11, NOW + REPEAT_SECONDS) == ACCEPTED
-    assert table.use(7, NOW_MS, 1, 11, NOW + REPEAT_SECONDS + 1) == REPLAYED
+    assert table.record_use(7, NOW_MS, 1, 11, NOW) == ACCEPTED
+    assert RETRANSMISSION_SECONDS == 32, "a phone says it again for so long"
+    assert table.record_use(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_SECONDS) == ACCEPTED
+    assert table.record_use(7, NOW_MS, 1, 11, NOW + RETRANSMISSION_SECONDS + 1) == REPLAYED
     for _ in range(2):
-        assert table.use(7, NOW_MS, 2, 12, NOW + REPEAT_SECONDS + 1) == ACCEPTED
+        assert table.record_use(7, NOW_MS, 2, 12, NOW + RETRANSMISSION_SECONDS + 1) == ACCEPTED
 
 
 def test_every_slot_of_a_set_detects_replays():
     table = fresh(1)
     for twin, verdict in ((1, ACCEPTED), (2, REPLAYED)):
-        found = [table.use(number + 1, NOW_MS, 1, twin, NOW) for number in range(PLACES)]
-        assert found == [verdict] * PLACES
+        found = [
+            table.record_use(number + 1, NOW_MS, 1, twin, NOW) for number in range(SLOTS_PER_SET)
+        ]
+        assert found == [verdict] * SLOTS_PER_SET
 
 
 def test_out_of_order_nonce_counts_are_accepted_within_the_window():
     table = fresh()
-    assert table.use(7, NOW_MS, 100, 1, NOW) == ACCEPTED
-    assert table.use(7, NOW_MS, 36, 1, NOW) == ACCEPTED  # 64 behind
-    assert table.use(7, NOW_MS, 36, 1, NOW) == REPLAYED
-    assert table.use(7, NOW_MS, 35, 1, NOW) == REPLAYED
-    assert table.use(7, NOW_MS, 0xFFFFFFFF, 1, NOW) == ACCEPTED
-    assert table.use(7, NOW_MS, 100, 1, NOW) == REPLAYED
+    assert table.record_use(7, NOW_MS, 100, 1, NOW) == ACCEPTED
+    assert table.record_use(7, NOW_MS, 36, 1, NOW) == ACCEPTED  # 64 behind
+    assert table.record_use(7, NOW_MS, 36, 1, NOW) == REPLAYED
+    assert table.record_use(7, NOW_MS, 35, 1, NOW) == REPLAYED
+    assert table.record_use(7, NOW_MS, 0xFFFFFFFF, 1, NOW) == ACCEPTED
+    assert table.record_use(7, NOW_MS, 100, 1, NOW) == REPLAYED
 
 
 @given(st.lists(st.integers(1, 200), max_size=60))
@@ -64,72 +66,76 @@ def test_replay_detection_matches_a_set_model(counts):
     seen: set[int] = set()
     for twin, nc in enumerate(counts, 1):
         known = nc in seen or nc < max(seen, default=0) - 64
-        assert table.use(7, NOW_MS, nc, twin, NOW) == (REPLAYED if known else ACCEPTED)
+        assert table.record_use(7, NOW_MS, nc, twin, NOW) == (REPLAYED if known else ACCEPTED)
         seen.add(nc)
 
 
 def test_oldest_nonce_is_evicted_and_cannot_be_reused():
     table = fresh(1)
-    assert (table.capacity, table.count) == (PLACES, 0)
-    assert fresh(PLACES + 1).capacity == 2 * PLACES
+    assert (table.capacity, table.count) == (SLOTS_PER_SET, 0)
+    assert fresh(SLOTS_PER_SET + 1).capacity == 2 * SLOTS_PER_SET
     for number in (9, 8, 1, 7, 0, 6, 2, 5, 3, 4):
-        assert table.use(number + 1, NOW_MS + number, 1, 1, NOW) == ACCEPTED
-    assert table.use(98, NOW_MS, 1, 1, NOW) == FORGOTTEN, "none is older"
-    assert (table.count, table.evicted) == (PLACES, 0)
-    assert table.use(99, NOW_MS + 50, 1, 1, NOW) == EVICTING
+        assert table.record_use(number + 1, NOW_MS + number, 1, 1, NOW) == ACCEPTED
+    assert table.record_use(98, NOW_MS, 1, 1, NOW) == FORGOTTEN, "none is older"
+    assert (table.count, table.evicted) == (SLOTS_PER_SET, 0)
+    assert table.record_use(99, NOW_MS + 50, 1, 1, NOW) == ACCEPTED_WITH_EVICTION
     assert table.evicted == 1
-    assert table.use(1, NOW_MS, 1, 2, NOW) == FORGOTTEN  # it could be a replay
-    assert table.use(1, NOW_MS, 2, 2, NOW) == FORGOTTEN
-    assert table.use(2, NOW_MS + 1, 1, 2, NOW) == REPLAYED  # still known
-    assert table.use(98, NOW_MS, 1, 2, NOW) == FORGOTTEN  # as old as the evicted nonce
-    table = fresh(2 * PLACES)
-    for number in range(1, 2 * PLACES + 6):
-        table.use(number, NOW_MS + number, 1, 1, NOW)
-    assert (table.count, table.evicted) == (2 * PLACES, 5), "of all sets"
-    assert table.use(1, NOW_MS + 99, 1, 1, NOW) == EVICTING
-    assert table.use(3, NOW_MS + 99, 1, 1, NOW) == EVICTING
-    assert table.uses(1) is not None, "age counts, not the number"
+    assert table.record_use(1, NOW_MS, 1, 2, NOW) == FORGOTTEN  # it could be a replay
+    assert table.record_use(1, NOW_MS, 2, 2, NOW) == FORGOTTEN
+    assert table.record_use(2, NOW_MS + 1, 1, 2, NOW) == REPLAYED  # still known
+    assert table.record_use(98, NOW_MS, 1, 2, NOW) == FORGOTTEN  # as old as the evicted nonce
+    table = fresh(2 * SLOTS_PER_SET)
+    for number in range(1, 2 * SLOTS_PER_SET + 6):
+        table.record_use(number, NOW_MS + number, 1, 1, NOW)
+    assert (table.count, table.evicted) == (2 * SLOTS_PER_SET, 5), "of all sets"
+    assert table.record_use(1, NOW_MS + 99, 1, 1, NOW) == ACCEPTED_WITH_EVICTION
+    assert table.record_use(3, NOW_MS + 99, 1, 1, NOW) == ACCEPTED_WITH_EVICTION
+    assert table.get_usage(1) is not None, "age counts, not the number"
 
 
 def test_replacing_an_expired_nonce_is_not_an_eviction():
     table = fresh(1)
-    for number in range(PLACES):
+    for number in range(SLOTS_PER_SET):
         for nc in (1, 2, 3):
-            table.use(number + 1, NOW_MS, nc, nc, NOW)
+            table.record_use(number + 1, NOW_MS, nc, nc, NOW)
     later = NOW + LIFETIME_MS // 1000
     for nc in (3, 2, 1):  # the counts of the slot's previous nonce must not carry over
-        assert table.use(99, later * 1000, nc, nc, later) == ACCEPTED
+        assert table.record_use(99, later * 1000, nc, nc, later) == ACCEPTED
     assert table.evicted == 0
 
 
 def test_nonce_older_than_the_table_counts_as_used():
-    assert fresh().use(7, NOW_MS - 2, 1, 1, NOW) == FORGOTTEN
+    assert fresh().record_use(7, NOW_MS - 2, 1, 1, NOW) == FORGOTTEN
 
 
-@pytest.mark.parametrize(("born", "used"), [(NOW_MS, 0), (0, PLACES), (0, PLACES + 1)])
+@pytest.mark.parametrize(
+    ("born", "used"), [(NOW_MS, 0), (0, SLOTS_PER_SET), (0, SLOTS_PER_SET + 1)]
+)
 @pytest.mark.parametrize(("back_s", "verdict"), [(60, FORGOTTEN), (62, ACCEPTED)])
 def test_clock_set_back_blocks_authentication_for_at_most_a_minute(born, used, back_s, verdict):
     table, now = NonceTable.create(None, 1, LIFETIME_MS, born), NOW - back_s
-    other = NonceTable.over(table.arena)
+    other = NonceTable.from_arena(table.arena)
     for number in range(used):
-        table.use(number + 100, NOW_MS - used + number, 1, 1, NOW)
+        table.record_use(number + 100, NOW_MS - used + number, 1, 1, NOW)
     for twin, found in ((1, verdict), (2, verdict or REPLAYED)):
-        assert {table.use(each + 1, now * 1000, 1, twin, now) for each in range(PLACES)} == {found}
-    assert (other.use(77, NOW_MS - 999, 1, 1, NOW) == FORGOTTEN) == (verdict == FORGOTTEN)
+        assert {
+            table.record_use(each + 1, now * 1000, 1, twin, now) for each in range(SLOTS_PER_SET)
+        } == {found}
+    assert (other.record_use(77, NOW_MS - 999, 1, 1, NOW) == FORGOTTEN) == (verdict == FORGOTTEN)
 
 
 def test_used_nonces_survive_a_restart(tmp_path):
     path = str(tmp_path / "nonces.table")
     table = NonceTable.create(path, 100, LIFETIME_MS, NOW_MS)
-    assert table.use(7, NOW_MS, 3, 1, NOW) == ACCEPTED
+    assert table.record_use(7, NOW_MS, 3, 1, NOW) == ACCEPTED
     table.close()
     again = NonceTable.attach(path)
-    assert (again.lifetime_ms, again.born_ms) == (LIFETIME_MS, NOW_MS)
-    assert again.use(7, NOW_MS, 3, 2, NOW) == REPLAYED
-    uses = again.uses(7)
+    assert (again.lifetime_ms, again.created_ms) == (LIFETIME_MS, NOW_MS)
+    assert again.record_use(7, NOW_MS, 3, 2, NOW) == REPLAYED
+    uses = again.get_usage(7)
     assert uses is not None
     assert (uses.serial, uses.issued_ms, uses.nc, uses.window) == (7, NOW_MS, 3, 0)
-    assert [again.uses(8), again.uses(8), again.uses(7)] == [None, None, uses]
+    assert [again.get_usage(8), again.get_usage(8), again.get_usage(7)] == [None, None, uses]
     again.close()
     Path(path).write_bytes(Path(path).read_bytes()[:-512])
     with pytest.raises(ShmError, match="bytes instead"):
@@ -141,7 +147,7 @@ def test_held_lock_times_out():
     table.arena.lock(4096)
     try:
         with pytest.raises(LockTimeout):
-            table.use(7, NOW_MS, 1, 1, NOW)
+            table.record_use(7, NOW_MS, 1, 1, NOW)
     finally:
         table.arena.unlock(4096)
 
@@ -160,20 +166,23 @@ STORIES: dict[str, tuple[list[int], int]] = {
 @pytest.mark.parametrize("crowded", [False, True])
 def test_crash_never_allows_a_replay(story, crowded):
     before, last = STORIES[story]
-    for kill in deaths(3):
+    for kill in crash_points(3):
         table = fresh(1)
-        for other in range(PLACES if crowded else 0):
+        for other in range(SLOTS_PER_SET if crowded else 0):
             for nc in (1, 2, 3):
-                table.use(other + 100, NOW_MS + other, nc, 1, NOW)
+                table.record_use(other + 100, NOW_MS + other, nc, 1, NOW)
         for nc in before:
-            assert table.use(7, NOW_MS + 900, nc, nc, NOW) in (ACCEPTED, EVICTING)
-        died = kill(table.use, 7, NOW_MS + 900, last, 77, NOW)
+            assert table.record_use(7, NOW_MS + 900, nc, nc, NOW) in (
+                ACCEPTED,
+                ACCEPTED_WITH_EVICTION,
+            )
+        died = kill(table.record_use, 7, NOW_MS + 900, last, 77, NOW)
         for nc in before:
-            assert table.use(7, NOW_MS + 900, nc, 1000 + nc, NOW) != ACCEPTED
+            assert table.record_use(7, NOW_MS + 900, nc, 1000 + nc, NOW) != ACCEPTED
         if crowded:  # an evicted nonce is not accepted again
             for nc in (1, 2, 3):
-                assert table.use(100, NOW_MS, nc, 2, NOW) in (REPLAYED, FORGOTTEN)
-        once_more = table.use(7, NOW_MS + 900, last, 78, NOW)
-        again = table.use(7, NOW_MS + 900, last, 79, NOW)
-        assert once_more in ((ACCEPTED, EVICTING, REPLAYED) if died else (REPLAYED,))
+                assert table.record_use(100, NOW_MS, nc, 2, NOW) in (REPLAYED, FORGOTTEN)
+        once_more = table.record_use(7, NOW_MS + 900, last, 78, NOW)
+        again = table.record_use(7, NOW_MS + 900, last, 79, NOW)
+        assert once_more in ((ACCEPTED, ACCEPTED_WITH_EVICTION, REPLAYED) if died else (REPLAYED,))
         assert again == REPLAYED

@@ -6,10 +6,10 @@ import os
 
 import pytest
 
-from proxy.shm.event_file import SMALLEST
-from proxy.shm.event_ring import bucket_of
+from proxy.shm.event_file import MIN_FILE_BYTES
+from proxy.shm.event_ring import bucket_for_name
 from proxy.shm.outbox import Outbox
-from tests.shm.shm_family import deaths
+from tests.shm.shm_family import crash_points
 
 
 def add(outbox: Outbox, number: int, text: bytes = b"{}") -> bool:
@@ -17,56 +17,59 @@ def add(outbox: Outbox, number: int, text: bytes = b"{}") -> bool:
 
 
 def numbers(outbox: Outbox, most: int = 100_000) -> list[int]:
-    return [event.number for event in outbox.waiting(most)]
+    return [event.number for event in outbox.pending_events(most)]
 
 
 def test_events_stay_queued_in_order_until_accepted():
-    outbox = Outbox.create(None, SMALLEST)
+    outbox = Outbox.create(None, MIN_FILE_BYTES)
     assert [add(outbox, each) for each in (55, 68, 55, 9)] == [True, True, False, True]
-    assert bucket_of(b"%032x" % 55) == bucket_of(b"%032x" % 68)
-    assert [(event.number, int(event.id, 16)) for event in outbox.waiting(2)] == [(1, 55), (2, 68)]
-    outbox.accepted = 2
+    assert bucket_for_name(b"%032x" % 55) == bucket_for_name(b"%032x" % 68)
+    assert [(event.number, int(event.id, 16)) for event in outbox.pending_events(2)] == [
+        (1, 55),
+        (2, 68),
+    ]
+    outbox.accepted_number = 2
     assert numbers(outbox) == [3]
-    outbox.accepted = 3
+    outbox.accepted_number = 3
     assert numbers(outbox) == []
     add(outbox, 10, b'{"a":1}')
-    assert outbox.waiting(9)[0].text == b'{"a":1}'
+    assert outbox.pending_events(9)[0].text == b'{"a":1}'
 
 
 def test_unread_events_are_limited_by_the_file_size(tmp_path):
     path = str(tmp_path / "outbox")
-    Outbox.create(path, SMALLEST).close()
-    writer, reader = Outbox.own(path), Outbox.join(path)
+    Outbox.create(path, MIN_FILE_BYTES).close()
+    writer, reader = Outbox.open_exclusive(path), Outbox.open_shared(path)
     for number in range(9_000):
         add(writer, number, b"x" * (number % 300))
         if number == 50:
             assert numbers(reader) == list(range(1, 52))
-            reader.accepted = 51
+            reader.accepted_number = 51
             assert numbers(reader) == []
     kept = numbers(reader)
     assert kept == list(range(9_001 - len(kept), 9_001))
     assert 2_000 < len(kept) < 8_000
     assert kept == numbers(writer), "the reader's place has been overwritten"
-    assert os.stat(path).st_size == SMALLEST
-    larger = Outbox.create(None, 2 * SMALLEST)
-    larger.take_over(writer)
-    assert (larger.last, larger.accepted, numbers(larger)) == (9_000, 51, kept)
+    assert os.stat(path).st_size == MIN_FILE_BYTES
+    larger = Outbox.create(None, 2 * MIN_FILE_BYTES)
+    larger.copy_from(writer)
+    assert (larger.newest_number, larger.accepted_number, numbers(larger)) == (9_000, 51, kept)
 
 
 @pytest.mark.parametrize(("accepted", "is_found_again"), [(2, False), (3, False), (3, True)])
 def test_larger_outbox_continues_from_the_old_one(tmp_path, accepted, is_found_again):
-    before, path = Outbox.create(None, SMALLEST), str(tmp_path / "outbox")
+    before, path = Outbox.create(None, MIN_FILE_BYTES), str(tmp_path / "outbox")
     for number in range(1, 4):
         add(before, number)
-    before.accepted, before.time_ms = accepted, 77
-    Outbox.create(path, 2 * SMALLEST).close()
-    larger = Outbox.own(path)
-    larger.take_over(before)
+    before.accepted_number, before.processed_until_ms = accepted, 77
+    Outbox.create(path, 2 * MIN_FILE_BYTES).close()
+    larger = Outbox.open_exclusive(path)
+    larger.copy_from(before)
     for number in range(4, 7):
         if is_found_again:
             larger.close()
-            larger = Outbox.own(path)
-        assert (larger.accepted, larger.time_ms) == (accepted, 77)
+            larger = Outbox.open_exclusive(path)
+        assert (larger.accepted_number, larger.processed_until_ms) == (accepted, 77)
         assert add(larger, number)
         assert numbers(larger) == [*range(accepted + 1, number + 1)]
         assert larger.backlog == number - accepted
@@ -74,12 +77,14 @@ def test_larger_outbox_continues_from_the_old_one(tmp_path, accepted, is_found_a
 
 def test_outbox_survives_a_crash_at_any_store(tmp_path):
     path = str(tmp_path / "outbox")
-    Outbox.create(path, SMALLEST).close()
-    for stores, kill in enumerate(deaths(6), 1):
-        kill(lambda stores=stores: add(Outbox.own(path), stores))
-        outbox = Outbox.own(path)
-        known = [int(event.id, 16) for event in outbox.waiting(999)]
+    Outbox.create(path, MIN_FILE_BYTES).close()
+    for stores, kill in enumerate(crash_points(6), 1):
+        kill(lambda stores=stores: add(Outbox.open_exclusive(path), stores))
+        outbox = Outbox.open_exclusive(path)
+        known = [int(event.id, 16) for event in outbox.pending_events(999)]
         assert add(outbox, stores) == (stores not in known)
-        assert [int(event.id, 16) for event in outbox.waiting(999)] == list(range(1, stores + 1))
+        assert [int(event.id, 16) for event in outbox.pending_events(999)] == list(
+            range(1, stores + 1)
+        )
         assert numbers(outbox) == list(range(1, stores + 1))
         outbox.close()

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from proxy.errors import LockTimeout, ShmError
-from proxy.shm.answer_table import AnswerTable
+from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.arena import Arena
 from proxy.shm.changes import ChangeRing
 from proxy.shm.cluster_page import ClusterPage
@@ -22,40 +22,43 @@ from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_words import NamedWords
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.page import Page
-from proxy.shm.pipe_layout import Timing
-from proxy.shm.pipes import Pipes
+from proxy.shm.page import SharedPage
+from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipes import PipeTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.row_page import RowPage
-from proxy.shm.shards import Shards
-from proxy.shm.sources import Sources
+from proxy.shm.row_page import SharedRowLists
+from proxy.shm.shards import ShardTable
+from proxy.shm.sources import FloodSourceTable
 from proxy.shm.worker_table import WorkerTable
 
-TIMING = Timing(10_000, 10_000, 200, False, 3_600_000)
+TIMING = PipeTiming(10_000, 10_000, 200, False, 3_600_000)
 KINDS: dict[str, tuple[Callable[[str], Any], Callable[[Arena], Any]]] = {
-    "answers": (lambda path: AnswerTable.create(path, 64), AnswerTable.over),
-    "changes": (lambda path: ChangeRing.create(path, 64), ChangeRing.over),
+    "answers": (lambda path: QueryCacheTable.create(path, 64), QueryCacheTable.from_arena),
+    "changes": (lambda path: ChangeRing.create(path, 64), ChangeRing.from_arena),
     "cluster": (
         lambda path: ClusterPage.create(path, 1, ("vip",)),
-        lambda arena: ClusterPage.over(arena, 1, ("vip",)),
+        lambda arena: ClusterPage.from_arena(arena, 1, ("vip",)),
     ),
-    "destinations": (lambda path: DestinationTable.create(path, 64), DestinationTable.over),
-    "dialogs": (lambda path: DialogTable.create(path, 64), DialogTable.over),
-    "gateways": (lambda path: GatewayTable.create(path, 8), GatewayTable.over),
-    "inbox": (lambda path: Inbox.create(path, 4_096), Inbox.over),
-    "kept": (DrainingCalls.create, DrainingCalls.over),
-    "location": (lambda path: LocationTable.create(path, 64), LocationTable.over),
-    "nonces": (lambda path: NonceTable.create(path, 100, 300_000, 1), NonceTable.over),
-    "page": (Page.create, Page.over),
-    "pipes": (lambda path: Pipes.create(path, 16, TIMING, seed=7), Pipes.over),
-    "places": (WorkerTable.create, WorkerTable.over),
-    "profiles": (lambda path: ProfileTable.create(path, 16, 16), ProfileTable.over),
-    "rows": (lambda path: RowPage.create(path, 2, 4_096), RowPage.over),
-    "shards": (lambda path: Shards.create(path, 3), Shards.over),
-    "slots": (lambda path: ProcessTable.create(path, 4, 3), ProcessTable.over),
-    "sources": (lambda path: Sources.create(path, 64, unit=2_000, density=9), Sources.over),
-    "words": (lambda path: NamedWords.create(path, 8), NamedWords.over),
+    "destinations": (lambda path: DestinationTable.create(path, 64), DestinationTable.from_arena),
+    "dialogs": (lambda path: DialogTable.create(path, 64), DialogTable.from_arena),
+    "gateways": (lambda path: GatewayTable.create(path, 8), GatewayTable.from_arena),
+    "inbox": (lambda path: Inbox.create(path, 4_096), Inbox.from_arena),
+    "kept": (DrainingCalls.create, DrainingCalls.from_arena),
+    "location": (lambda path: LocationTable.create(path, 64), LocationTable.from_arena),
+    "nonces": (lambda path: NonceTable.create(path, 100, 300_000, 1), NonceTable.from_arena),
+    "page": (SharedPage.create, SharedPage.from_arena),
+    "pipes": (lambda path: PipeTable.create(path, 16, TIMING, seed=7), PipeTable.from_arena),
+    "places": (WorkerTable.create, WorkerTable.from_arena),
+    "profiles": (lambda path: ProfileTable.create(path, 16, 16), ProfileTable.from_arena),
+    "rows": (lambda path: SharedRowLists.create(path, 2, 4_096), SharedRowLists.from_arena),
+    "shards": (lambda path: ShardTable.create(path, 3), ShardTable.from_arena),
+    "slots": (lambda path: ProcessTable.create(path, 4, 3), ProcessTable.from_arena),
+    "sources": (
+        lambda path: FloodSourceTable.create(path, 64, unit=2_000, density=9),
+        FloodSourceTable.from_arena,
+    ),
+    "words": (lambda path: NamedWords.create(path, 8), NamedWords.from_arena),
 }
 
 
@@ -71,7 +74,7 @@ def test_mapping_an_inherited_table_does_not_modify_it(tmp_path, name):
     assert path.read_bytes() == before
     # change the capacity and fix up the header checksum
     made.arena.put_u64(64, 2 * made.arena.u64(64))
-    made.arena.put_u64(256, made.arena.fold(0, 256, 1))
+    made.arena.put_u64(256, made.arena.hash_range(0, 256, 1))
     with pytest.raises(ShmError, match="has an inconsistent header"):
         over(Arena.inherit(made.arena.descriptor, name))
     made.arena.put_u32(8, 999)  # the layout version
@@ -91,8 +94,8 @@ def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
     table = LocationTable.create(str(tmp_path / "t"), 64)
     assert table.commit(b"alice", 0, b"payload", 9, 1)
     arena = Arena.inherit(table.arena.descriptor, "t")
-    other = LocationTable.over(arena)
-    assert other.snapshot(b"alice")[0] == b"payload"
+    other = LocationTable.from_arena(arena)
+    assert other.read_with_stamp(b"alice")[0] == b"payload"
     assert other.count == 1
     stripe_at = table.stripe_at(table.hash_of(b"alice"))
     held = os.eventfd(0)
@@ -104,7 +107,7 @@ def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
     os.eventfd_read(held)
     try:
         with pytest.raises(LockTimeout):
-            LocationTable.over(Arena.inherit(table.arena.descriptor, "t")).commit(
+            LocationTable.from_arena(Arena.inherit(table.arena.descriptor, "t")).commit(
                 b"alice", 0, b"new", 9, 1
             )
     finally:
@@ -115,8 +118,8 @@ def test_inherited_table_keeps_its_records_and_held_locks(tmp_path):
 def test_anonymous_memory_can_be_inherited_by_descriptor():
     ring = Inbox.create(None, 4_096)
     ring.push(0, b"", 0, b"hello")
-    found = Inbox.over(Arena.inherit(ring.arena.descriptor, "ring"))
-    assert [data for _, _, _, data in found.pop(9)] == [b"hello"]
+    found = Inbox.from_arena(Arena.inherit(ring.arena.descriptor, "ring"))
+    assert [data for _, _, _, data in found.pop_batch(9)] == [b"hello"]
 
 
 def test_descriptor_that_is_not_shared_memory_is_rejected():

@@ -11,20 +11,22 @@ from hypothesis import strategies as st
 
 from proxy.errors import ShmError
 from proxy.limits import bounds
-from proxy.limits.algorithms import FEEDBACK, NETWORK, RED, SBT, SECOND, TAILDROP, number_of
+from proxy.limits.algorithms import FEEDBACK, NETWORK, RED, SBT, SECOND, TAILDROP, algorithm_id
 from proxy.limits.feedback import Gains
 from proxy.shm import layout, pipe_layout, pipe_view
 from proxy.shm.arena import Arena
-from proxy.shm.pipe_layout import Timing
-from proxy.shm.pipes import ADMITTED, NO_ROOM, REFUSED, Pipes
+from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipes import ADMITTED, PIPE_TABLE_FULL, REJECTED, PipeTable
 
-TIMING = Timing(timer_interval=1_000, window_size=1_000, slot_period=100, limit_per_interval=True)
+TIMING = PipeTiming(
+    timer_interval=1_000, window_size=1_000, slot_period=100, limit_per_interval=True
+)
 START = 1_000_000
 STEPS = st.lists(st.integers(0, 400), min_size=1, max_size=150)  # ms between two checks
 
 
-def make(capacity: int = 8, timing: Timing = TIMING) -> Pipes:
-    return Pipes.create(None, capacity, timing, seed=7)
+def make(capacity: int = 8, timing: PipeTiming = TIMING) -> PipeTable:
+    return PipeTable.create(None, capacity, timing, seed=7)
 
 
 def times(steps: list[int]) -> list[int]:
@@ -42,7 +44,7 @@ def test_sbt_matches_a_sliding_window_of_slots(steps, limit):
     for now in times(steps):
         slot = now // 100
         allowed = sum(slots[each] for each in range(slot - 9, slot + 1)) < limit
-        assert pipes.check(b"p", limit, SBT, now) == (ADMITTED if allowed else REFUSED)
+        assert pipes.check(b"p", limit, SBT, now) == (ADMITTED if allowed else REJECTED)
         slots[slot] += allowed
 
 
@@ -54,7 +56,7 @@ def test_taildrop_slides_from_one_interval_to_the_next(steps, limit):
         interval, passed = divmod(now, 1_000)
         left = -(-counts[interval - 1] * (1_000 - passed) // 1_000)  # rounded up
         allowed = counts[interval] + max(left - 1, 0) < limit
-        assert pipes.check(b"p", limit, TAILDROP, now) == (ADMITTED if allowed else REFUSED)
+        assert pipes.check(b"p", limit, TAILDROP, now) == (ADMITTED if allowed else REJECTED)
         counts[interval] += allowed
 
 
@@ -102,32 +104,32 @@ def test_red_spreads_admitted_requests_evenly():
 
 
 def test_limit_is_per_second_by_default():
-    pipes = make(timing=Timing())
+    pipes = make(timing=PipeTiming())
     for algorithm, admitted in ((TAILDROP, 30), (RED, 30), (SBT, 3)):
         name = b"%d" % algorithm
         assert sum(pipes.check(name, 3, algorithm, START) for _ in range(40)) == admitted
-    assert pipes.budget(bounds.PIPE_LIMIT) == 2**32 - 1, "all that can be counted"
+    assert pipes.limit_for_interval(bounds.MAX_PIPE_LIMIT) == 2**32 - 1, "all that can be counted"
 
 
 @pytest.mark.parametrize("algorithm", [TAILDROP, RED, SBT])
 def test_limit_of_zero_admits_nothing(algorithm):
     pipes = make()
-    assert {pipes.check(b"p", 0, algorithm, START + n * 100) for n in range(50)} == {REFUSED}
+    assert {pipes.check(b"p", 0, algorithm, START + n * 100) for n in range(50)} == {REJECTED}
 
 
 def test_network_algorithm_limits_by_socket_queue_size():
     pipes = make()
     assert pipes.check(b"p", 0, NETWORK, START) == ADMITTED  # no sample has been taken yet
-    pipe_view.sample(pipes, 0.0, 4_096, START)
+    pipe_view.store_load_sample(pipes, 0.0, 4_096, START)
     assert pipes.check(b"p", 4_096, NETWORK, START) == ADMITTED
-    assert pipes.check(b"p", 4_095, NETWORK, START) == REFUSED
-    assert pipe_view.listing(pipes, START) == [(b"p", NETWORK, 4_095, 2, 0, False)]
+    assert pipes.check(b"p", 4_095, NETWORK, START) == REJECTED
+    assert pipe_view.list_pipes(pipes, START) == [(b"p", NETWORK, 4_095, 2, 0, False)]
     assert pipes.check(b"p", 4_095, NETWORK, START + 5_000) == ADMITTED  # the sample is stale
 
 
 def test_feedback_algorithm_rejects_at_the_given_drop_rate():
     pipes = make()
-    pipe_view.sample(pipes, 0.9, 0, START)
+    pipe_view.store_load_sample(pipes, 0.9, 0, START)
     pipes.check(b"p", 50, FEEDBACK, START)
     pipe_view.set_drop_rate(pipes, b"p", 2_500)
     passed = sum(pipes.check(b"p", 50, FEEDBACK, START + n // 2) for n in range(1_000))
@@ -139,12 +141,12 @@ def test_feedback_algorithm_rejects_at_the_given_drop_rate():
 
 def test_limit_and_algorithm_may_change_between_two_checks():
     pipes = make()
-    assert [pipes.check(b"p", 2, SBT, START) for _ in range(3)] == [ADMITTED, ADMITTED, REFUSED]
+    assert [pipes.check(b"p", 2, SBT, START) for _ in range(3)] == [ADMITTED, ADMITTED, REJECTED]
     assert pipes.check(b"p", 3, SBT, START) == ADMITTED
     assert pipes.check(b"p", 3, TAILDROP, START) == ADMITTED
-    assert pipe_view.listing(pipes, START) == [(b"p", TAILDROP, 3, 1, 0, False)]
-    assert pipes.check(b"p", 1, SBT, START) == REFUSED
-    assert pipe_view.listing(pipes, START) == [(b"p", SBT, 1, 3, 0, False)]
+    assert pipe_view.list_pipes(pipes, START) == [(b"p", TAILDROP, 3, 1, 0, False)]
+    assert pipes.check(b"p", 1, SBT, START) == REJECTED
+    assert pipe_view.list_pipes(pipes, START) == [(b"p", SBT, 1, 3, 0, False)]
 
 
 # -- the table ------------------------------------------------------------------------------------
@@ -152,18 +154,18 @@ def test_limit_and_algorithm_may_change_between_two_checks():
 
 def test_idle_pipe_is_evicted_without_losing_counts():
     pipes = make(capacity=8)
-    assert pipe_view.declare(pipes, b"declared", 5, SBT, 0)
+    assert pipe_view.declare_pipe(pipes, b"declared", 5, SBT, 0)
     for number in range(7):
         pipes.check(b"p%d" % number, 1, SBT, START)
         pipe_view.set_drop_rate(pipes, b"p%d" % number, 2_500)
-    assert pipes.check(b"too early", 1, SBT, START + 2_900) == NO_ROOM
+    assert pipes.check(b"too early", 1, SBT, START + 2_900) == PIPE_TABLE_FULL
     assert pipes.count == 8
     later = START + 4_000
     pipes.check(b"p3", 1, SBT, later)
     for number in range(6):
         assert pipes.check(b"new%d" % number, 1, SBT, later) == ADMITTED
-    assert pipes.check(b"one more", 1, SBT, later) == NO_ROOM
-    rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.listing(pipes, later)}
+    assert pipes.check(b"one more", 1, SBT, later) == PIPE_TABLE_FULL
+    rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.list_pipes(pipes, later)}
     kept = {b"declared": 0, b"p3": 2_500}
     assert rates == kept | {b"new%d" % number: 0 for number in range(6)}
     for number in range(1, 999):  # the tags of evicted pipes are reused as well
@@ -173,31 +175,31 @@ def test_idle_pipe_is_evicted_without_losing_counts():
 def test_large_table_is_searched_for_a_free_slot_incrementally():
     pipes = make(capacity=129)
     for number in range(128):
-        assert pipe_view.declare(pipes, b"%d" % number, 5, SBT, 0)
+        assert pipe_view.declare_pipe(pipes, b"%d" % number, 5, SBT, 0)
     assert pipes.check(b"old", 1, SBT, START) == ADMITTED
     asked = [pipes.check(b"new", 1, SBT, START + 9_000) for _ in range(3)]
-    assert asked == [NO_ROOM, NO_ROOM, ADMITTED]
-    assert not pipe_view.declare(pipes, b"one more", 5, SBT, START + 9_000)
+    assert asked == [PIPE_TABLE_FULL, PIPE_TABLE_FULL, ADMITTED]
+    assert not pipe_view.declare_pipe(pipes, b"one more", 5, SBT, START + 9_000)
     pipe_view.set_drop_rate(pipes, b"one more", 2_500)
-    assert Pipes.over(pipes.arena).count == 129
+    assert PipeTable.from_arena(pipes.arena).count == 129
 
 
 @pytest.mark.parametrize(("algorithm", "later"), [(SBT, 300), (SECOND, 300), (TAILDROP, 2_000)])
 def test_admissions_with_a_later_timestamp_still_count(algorithm, later):
     pipes = make()
     asked = [pipes.check(b"p", 2, algorithm, START + ms) for ms in (later, 0, 0, later)]
-    assert asked == [ADMITTED, ADMITTED, REFUSED, REFUSED]
+    assert asked == [ADMITTED, ADMITTED, REJECTED, REJECTED]
 
 
 def test_unused_pipes_expire():
     pipes = make()
-    pipe_view.declare(pipes, b"declared", 5, SBT, 0)
+    pipe_view.declare_pipe(pipes, b"declared", 5, SBT, 0)
     for number in range(6):
         pipes.check(b"p%d" % number, 1, SBT, START)
     pipes.check(b"p0", 1, SBT, START + 3_000_000)
-    assert pipes.expire(START + 3_600_000) == 0
-    assert pipes.expire(START + 3_602_000) == 5
-    assert [pipe.name for pipe in pipe_view.listing(pipes, START)] == [b"declared", b"p0"]
+    assert pipes.expire_idle(START + 3_600_000) == 0
+    assert pipes.expire_idle(START + 3_602_000) == 5
+    assert [pipe.name for pipe in pipe_view.list_pipes(pipes, START)] == [b"declared", b"p0"]
     assert pipes.check(b"p5", 1, SBT, START + 3_602_000) == ADMITTED
 
 
@@ -218,7 +220,7 @@ def test_pipe_table_behaves_like_a_dict(steps):
             used[name] = now
         assert pipes.count == len(pipes.entries()) <= 16
         if wait > 8_000:
-            pipes.expire(now + 4_000_000)
+            pipes.expire_idle(now + 4_000_000)
             used.clear()
             assert pipes.count == 0
 
@@ -228,8 +230,8 @@ def test_long_name_is_stored_as_prefix_and_hash():
     longest = b"n" * bounds.PIPE_NAME_BYTES
     for name in (longest, longest + b"a", longest + b"b"):
         assert pipes.check(name, 1, SBT, START) == ADMITTED
-        assert pipes.check(name, 1, SBT, START) == REFUSED
-    names = sorted(pipe.name for pipe in pipe_view.listing(pipes, START))
+        assert pipes.check(name, 1, SBT, START) == REJECTED
+    names = sorted(pipe.name for pipe in pipe_view.list_pipes(pipes, START))
     assert names[0] == longest
     assert [len(name) for name in names] == [bounds.PIPE_NAME_BYTES] * 3
 
@@ -239,20 +241,20 @@ def test_counts_with_an_impossible_timestamp_are_ignored(algorithm):
     """Corrupt counts must not block a pipe."""
     pipes = make()
     pipes.check(b"p", 1, algorithm, START)
-    entry = pipes.find(b"p")
+    entry = pipes.find_entry(b"p")
     for at in range(entry + pipe_layout.OFFERED, entry + pipes.stride, 8):
         pipes.arena.put_u64(at, 0x7FFFFFFF_FFFFFFFF)
     assert pipes.check(b"p", 1, algorithm, START) == ADMITTED
-    assert pipes.check(b"p", 1, algorithm, START) == REFUSED
+    assert pipes.check(b"p", 1, algorithm, START) == REJECTED
 
 
 def test_corrupt_pipe_count_does_not_underflow():
     pipes = make(capacity=2)
     for name in (b"p", b"q"):
         assert pipes.check(name, 1, SBT, START) == ADMITTED
-    pipes.arena.put_u32(pipe_layout.LIVE, 0)
+    pipes.arena.put_u32(pipe_layout.PIPE_COUNT, 0)
     later = START + 9_000_000
-    assert pipes.expire(later) == 2
+    assert pipes.expire_idle(later) == 2
     assert pipes.count == 0
     assert [pipes.check(name, 1, SBT, later) for name in (b"r", b"s")] == [ADMITTED] * 2
 
@@ -261,17 +263,17 @@ def test_file_layout_matches_released_versions():
     """Otherwise an upgrade would reject the files and start with empty ones."""
     table = (100_000, 131_072, 1_024, 906, 4_096, 69_632, 603_392, 79_104, 610_304, 600)
     assert layout.plan_table(100_000, 600) == ((*table, *(0,) * 6), 59_985_920)
-    assert pipe_layout.plan(1_000, Timing()) == (1_000, 2_048, 20_544, 896, 916_544)
+    assert pipe_layout.compute_geometry(1_000, PipeTiming()) == (1_000, 2_048, 20_544, 896, 916_544)
 
 
 def test_pipes_survive_reopening_the_file(tmp_path):
-    path, timing = str(tmp_path / "limits.table"), Timing(2_000, 1_000, 100, False, 90_000)
-    pipes = Pipes.create(path, 8, timing, seed=7)
+    path, timing = str(tmp_path / "limits.table"), PipeTiming(2_000, 1_000, 100, False, 90_000)
+    pipes = PipeTable.create(path, 8, timing, seed=7)
     pipes.check(b"p", 1, SBT, START)
     pipes.arena.close()
-    again = Pipes.over(Arena.own(path))
+    again = PipeTable.from_arena(Arena.open_exclusive(path))
     assert again.timing == timing
-    assert again.check(b"p", 1, SBT, START) == REFUSED
+    assert again.check(b"p", 1, SBT, START) == REJECTED
 
 
 def test_per_second_allowance_returns_gradually_within_a_slot():
@@ -281,16 +283,16 @@ def test_per_second_allowance_returns_gradually_within_a_slot():
         for ms in (0, 999, 1_000, 1_050, 1_099)
     ]
     assert passed == [5, 0, 0, 2, 2]
-    odd = make(timing=Timing(window_size=3_000, slot_period=150))
+    odd = make(timing=PipeTiming(window_size=3_000, slot_period=150))
     assert sum(odd.check(b"p", 9, SECOND, 3_000 + ms) for ms in [0] * 9 + [999]) == 9
 
 
 def test_redeclared_pipe_uses_the_latest_parameters():
     pipes = make()
     for limit, algorithm in ((5, SBT), (7, RED)):
-        assert pipe_view.declare(pipes, b"p", limit, algorithm, START)
-        assert pipe_view.listing(pipes, START) == [(b"p", algorithm, limit, 0, 0, True)]
-        assert pipe_view.listing(pipes, START, TAILDROP) == []
+        assert pipe_view.declare_pipe(pipes, b"p", limit, algorithm, START)
+        assert pipe_view.list_pipes(pipes, START) == [(b"p", algorithm, limit, 0, 0, True)]
+        assert pipe_view.list_pipes(pipes, START, TAILDROP) == []
 
 
 def test_dump_lists_the_window_slot_by_slot():
@@ -298,7 +300,7 @@ def test_dump_lists_the_window_slot_by_slot():
     for ago, count in ((2_900, 5), (1_000, 1), (900, 2), (100, 3), (0, 4)):
         for _ in range(count):
             assert pipes.check(b"p", 99, SBT, START - ago) == ADMITTED
-    dump = pipe_view.dump(pipes, b"p", START)
+    dump = pipe_view.dump_pipe(pipes, b"p", START)
     assert dump is not None
     assert dump.slots == [2, *[0] * 7, 3, 4]
 
@@ -306,9 +308,9 @@ def test_dump_lists_the_window_slot_by_slot():
 def test_invalid_table_parameters_are_rejected():
     with pytest.raises(ShmError):
         make(capacity=0)
-    for slots in (1, bounds.PIPE_SLOTS):
-        make(timing=Timing(window_size=slots, slot_period=1))
-    for timing in (Timing(1, 0, 1), Timing(1, bounds.PIPE_SLOTS + 1, 1), Timing(0)):
+    for slots in (1, bounds.MAX_PIPE_SLOTS):
+        make(timing=PipeTiming(window_size=slots, slot_period=1))
+    for timing in (PipeTiming(1, 0, 1), PipeTiming(1, bounds.MAX_PIPE_SLOTS + 1, 1), PipeTiming(0)):
         with pytest.raises(ShmError):
             make(timing=timing)
 
@@ -317,30 +319,30 @@ def test_reset_clears_the_count_of_a_pipe():
     pipes = make()
     for name, algorithm in ((b"p", SBT), (b"q", TAILDROP), (b"r", RED)):
         assert pipes.check(name, 1, algorithm, START) == ADMITTED
-        assert pipes.check(name, 1, algorithm, START) == REFUSED
-        assert pipe_view.reset(pipes, name)
+        assert pipes.check(name, 1, algorithm, START) == REJECTED
+        assert pipe_view.reset_pipe(pipes, name)
         assert pipes.check(name, 1, algorithm, START) == ADMITTED
-    assert not pipe_view.reset(pipes, b"unknown")
+    assert not pipe_view.reset_pipe(pipes, b"unknown")
 
 
 def test_gains_keep_their_sign_and_fraction():
     pipes = make()
     pipe_view.set_gains(pipes, Gains(-25.5, 0.000001, 4.1))
-    assert pipe_view.gains(pipes) == Gains(-25.5, 0.000001, 4.1)
+    assert pipe_view.get_gains(pipes) == Gains(-25.5, 0.000001, 4.1)
 
 
 def test_algorithms_are_looked_up_by_name():
-    assert number_of("history") == number_of("SBT") == SBT
+    assert algorithm_id("history") == algorithm_id("SBT") == SBT
     with pytest.raises(ValueError, match="unknown algorithm LEAKY"):
-        number_of("LEAKY")
+        algorithm_id("LEAKY")
 
 
 # -- other nodes ----------------------------------------------------------------------------------
 
 
-def accept(pipes: Pipes, node: int, count: int, now: int, incarnation: int = 1) -> bool:
-    pipes.make(b"p", 10, SBT, now)
-    return pipe_view.accept(pipes, b"p", node, incarnation, count, now)
+def accept(pipes: PipeTable, node: int, count: int, now: int, incarnation: int = 1) -> bool:
+    pipes.find_or_create(b"p", 10, SBT, now)
+    return pipe_view.store_peer_count(pipes, b"p", node, incarnation, count, now)
 
 
 @pytest.mark.parametrize("algorithm", [SBT, TAILDROP, RED])
@@ -350,22 +352,22 @@ def test_peer_counts_count_against_the_limit(algorithm):
     assert accept(pipes, 3, 1, START)
     assert sum(pipes.check(b"p", 10, algorithm, START) for _ in range(20)) == 5
     assert accept(pipes, 2, 5, START)  # counts are absolute, so this replaces the 4
-    assert pipes.check(b"p", 10, algorithm, START) == REFUSED
-    dump = pipe_view.dump(pipes, b"p", START)
+    assert pipes.check(b"p", 10, algorithm, START) == REJECTED
+    dump = pipe_view.dump_pipe(pipes, b"p", START)
     assert dump is not None
     assert (dump.pipe.counter, dump.remote) == (5, {2: 5, 3: 1})
     assert dump.slots == ([*[0] * 9, 5] if algorithm == SBT else [])
     # above the total limit, and with a later timestamp
     assert accept(pipes, 2, 1 << 16, START + 300)
-    assert pipes.check(b"p", 60_000, algorithm, START) == REFUSED
+    assert pipes.check(b"p", 60_000, algorithm, START) == REJECTED
 
 
 def test_a_silent_node_is_forgotten_after_ten_seconds():
     pipes = make()
     accept(pipes, 2, 10, START)
-    assert pipes.check(b"p", 10, SBT, START + 10_000) == REFUSED
+    assert pipes.check(b"p", 10, SBT, START + 10_000) == REJECTED
     assert pipes.check(b"p", 10, SBT, START + 10_100) == ADMITTED
-    dump = pipe_view.dump(pipes, b"p", START + 10_100)
+    dump = pipe_view.dump_pipe(pipes, b"p", START + 10_100)
     assert dump is not None
     assert dump.remote == {}
 
@@ -383,11 +385,11 @@ def test_pipe_used_only_by_peers_does_not_expire():
     accept(pipes, 2, 5, START)
     for minutes in range(30, 150, 30):
         now = START + minutes * 60_000
-        assert pipes.expire(now) == 0
-        assert pipe_view.accept(pipes, b"p", 2, 1, 5, now)
+        assert pipes.expire_idle(now) == 0
+        assert pipe_view.store_peer_count(pipes, b"p", 2, 1, 5, now)
     for minutes in (150, 180):
-        assert pipe_view.accept(pipes, b"p", 2, 1, 0, START + minutes * 60_000)
-    assert pipes.expire(START + 181 * 60_000) == 1
+        assert pipe_view.store_peer_count(pipes, b"p", 2, 1, 0, START + minutes * 60_000)
+    assert pipes.expire_idle(START + 181 * 60_000) == 1
 
 
 def test_ninth_peer_is_rejected_until_another_times_out():
@@ -396,7 +398,7 @@ def test_ninth_peer_is_rejected_until_another_times_out():
         assert accept(pipes, node, 1, START + node * 100, incarnation=5)
     assert not accept(pipes, 99, 1, START + 1_000)
     assert accept(pipes, 99, 1 << 32, START + 10_400)  # node 2 has been silent for too long
-    dump = pipe_view.dump(pipes, b"p", START + 10_400)
+    dump = pipe_view.dump_pipe(pipes, b"p", START + 10_400)
     assert dump is not None
     assert dump.remote == dict.fromkeys(range(4, 10), 1) | {99: 0xFFFF_FFFF}
 
@@ -407,34 +409,34 @@ def test_own_counts_are_absolute_and_exclude_peers():
     for _ in range(3):
         pipes.check(b"p", 10, SBT, START)
         pipes.check(b"t", 10, TAILDROP, START)
-    assert sorted(pipe_view.own_counts(pipes, START)) == [(b"p", 3), (b"t", 3)]
-    assert pipe_view.own_counts(pipes, START + 2_500) == []
+    assert sorted(pipe_view.local_counts(pipes, START)) == [(b"p", 3), (b"t", 3)]
+    assert pipe_view.local_counts(pipes, START + 2_500) == []
     pipes = make(timing=TIMING._replace(window_size=9_000))
     pipes.check(b"p", 10, SBT, START)
-    assert pipe_view.own_counts(pipes, START + 8_900) == [(b"p", 1)], "the window is longer"
+    assert pipe_view.local_counts(pipes, START + 8_900) == [(b"p", 1)], "the window is longer"
 
 
 def test_idle_pipe_is_not_listed_as_busy():
     pipes = make()
-    pipe_view.declare(pipes, b"quiet", 5, SBT, 0)
+    pipe_view.declare_pipe(pipes, b"quiet", 5, SBT, 0)
     pipes.check(b"busy", 5, SBT, START)
-    assert pipes.busy(START) == [pipes.find(b"busy")]
-    assert pipes.busy(START + 60_000) == []
+    assert pipes.recently_used_entries(START) == [pipes.find_entry(b"busy")]
+    assert pipes.recently_used_entries(START + 60_000) == []
 
 
 def test_long_name_is_shortened_identically_on_every_node():
-    one, other = (Pipes.create(None, 8, TIMING, seed=seed) for seed in (1, 2))
+    one, other = (PipeTable.create(None, 8, TIMING, seed=seed) for seed in (1, 2))
     name = b"caller:" + b"x" * 200
     for pipes in (one, other):
         pipes.check(name, 5, SBT, START)
-    assert pipe_view.own_counts(one, START) == pipe_view.own_counts(other, START)
-    [(told, _)] = pipe_view.own_counts(one, START)
+    assert pipe_view.local_counts(one, START) == pipe_view.local_counts(other, START)
+    [(told, _)] = pipe_view.local_counts(one, START)
     assert told == name[:47] + b"~7a5f6d06de678ce3", "and by released versions"
-    assert pipe_view.accept(other, told, 2, 1, 4, START)
-    assert other.check(name, 5, SBT, START) == REFUSED
+    assert pipe_view.store_peer_count(other, told, 2, 1, 4, START)
+    assert other.check(name, 5, SBT, START) == REJECTED
 
 
 def test_peer_count_does_not_create_a_pipe():
     pipes = make()
-    assert not pipe_view.accept(pipes, b"theirs", 2, 1, 1, START)
+    assert not pipe_view.store_peer_count(pipes, b"theirs", 2, 1, 1, START)
     assert pipes.count == 0

@@ -6,32 +6,32 @@ from itertools import permutations
 import pytest
 
 from proxy.errors import ShmError
-from proxy.limits.bounds import CLUSTER_TAGS, CLUSTERS
+from proxy.limits.bounds import MAX_CLUSTERS, MAX_SHARING_TAGS
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.cluster_page import ClusterPage
-from proxy.shm.gateway_table import REGISTERED_AS, TRIED, GatewayTable
+from proxy.shm.gateway_table import CALLS_ATTEMPTED, REGISTRATION_HASH, GatewayTable
 from proxy.shm.named_words import NamedWords
 from proxy.shm.process_table import ProcessRow, ProcessTable
-from proxy.shm.shards import Shards
-from proxy.shm.timed_runs import TimedRuns
-from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase, WorkerTable
-from tests.shm.shm_family import deaths, run
+from proxy.shm.shards import ShardTable
+from proxy.shm.timed_runs import PeriodicTaskRuns
+from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
+from tests.shm.shm_family import crash_points, run
 
 
 def test_row_claim_heartbeat_and_release():
     slots = ProcessTable.create(None, 4, 3)
-    assert slots.live() == []
-    slots.claim(2, 4242, "udp worker", 100, "1.0")
-    slots.beat(2, 105)
+    assert slots.occupied_rows() == []
+    slots.claim_row(2, 4242, "udp worker", 100, "1.0")
+    slots.record_heartbeat(2, 105)
     assert slots.pids() == {2: 4242}
-    assert slots.live() == [ProcessRow(2, 4242, "udp worker", 100, 105, 1, "1.0")]
-    slots.say_version(2, "1.1", "/" + "long/" * 10 + "opt/sipherd-1.1")
+    assert slots.occupied_rows() == [ProcessRow(2, 4242, "udp worker", 100, 105, 1, "1.0")]
+    slots.set_version(2, "1.1", "/" + "long/" * 10 + "opt/sipherd-1.1")
     assert slots.row(2).version == "1.1"
     assert slots.row(2).folder == "long/" * 5 + "opt/sipherd-1.1"
     slots.counters(2).add(0, 5)
-    slots.release(2)
-    slots.claim(2, 4243, "a role whose name is much too long", 200, "1.2" * 11)
+    slots.release_row(2)
+    slots.claim_row(2, 4243, "a role whose name is much too long", 200, "1.2" * 11)
     version = "1.2" * 10 + "1."
     assert slots.row(2) == ProcessRow(2, 4243, "a role whose name is muc", 200, 200, 2, version)
     assert slots.total(0) == 5, "its successor goes on from there"
@@ -40,9 +40,9 @@ def test_row_claim_heartbeat_and_release():
 def test_first_and_last_row_work_and_truncation_may_split_a_character():
     slots = ProcessTable.create(None, 2, 1)
     for row in range(2):
-        slots.claim(row, 7 + row, "worker", 100, "1.0", "/" + "ü" * 20 + "x")
+        slots.claim_row(row, 7 + row, "worker", 100, "1.0", "/" + "ü" * 20 + "x")
     assert slots.pids() == {0: 7, 1: 8}
-    assert [row.folder for row in slots.live()] == ["\ufffd" + "ü" * 19 + "x"] * 2
+    assert [row.folder for row in slots.occupied_rows()] == ["\ufffd" + "ü" * 19 + "x"] * 2
     for value in (-5, 3 << 30, 1 << 40):
         slots.counters(1).set(0, value)
         assert (slots.counters(1).get(0), slots.total(0)) == (value, value)
@@ -51,46 +51,46 @@ def test_first_and_last_row_work_and_truncation_may_split_a_character():
 def test_socket_drop_baseline_is_stored_for_the_next_worker():
     """The baseline is negative when the kernel's counter has restarted."""
     workers = WorkerTable.create()
-    workers.enter(3, 1, WorkerCommand.SERVE)
-    assert workers.drops(3) is None
+    workers.init_slot(3, 1, WorkerCommand.SERVE)
+    assert workers.drop_baseline(3) is None
     for before in (0, 7, 1 << 40, -7):
-        workers.note_drops(3, before)
-        assert workers.drops(3) == before
-    workers.enter(3, 2, WorkerCommand.SERVE)
-    assert workers.drops(3) is None
+        workers.set_drop_baseline(3, before)
+        assert workers.drop_baseline(3) == before
+    workers.init_slot(3, 2, WorkerCommand.SERVE)
+    assert workers.drop_baseline(3) is None
 
 
 def test_reused_worker_slot_has_no_state_of_the_previous_worker():
     workers = WorkerTable.create()
-    workers.enter(3, 1, WorkerCommand.SERVE)
-    workers.reach(3, WorkerPhase.DRAINING, live=90_000)
-    assert (workers.phase(3), workers.live(3)) == (WorkerPhase.DRAINING, 90_000)
-    workers.leave_listeners(3, 1 << 63 | 1)
-    assert workers.listeners(3) == 1 << 63 | 1
-    assert [version := workers.announce() for _ in range(300)] == [*range(1, 301)]
-    workers.enter(3, 2, WorkerCommand.PREPARE)
-    assert (workers.generation(3), workers.ordered(3)) == (2, WorkerCommand.PREPARE)
-    assert (workers.phase(3), workers.seen(3)) == (WorkerPhase.BEGINNING, version)
-    assert (workers.live(3), workers.listeners(3)) == (0, 0)
+    workers.init_slot(3, 1, WorkerCommand.SERVE)
+    workers.report_phase(3, WorkerPhase.DRAINING, live=90_000)
+    assert (workers.phase(3), workers.active_calls(3)) == (WorkerPhase.DRAINING, 90_000)
+    workers.set_retained_listeners(3, 1 << 63 | 1)
+    assert workers.retained_listeners(3) == 1 << 63 | 1
+    assert [version := workers.announce_change() for _ in range(300)] == [*range(1, 301)]
+    workers.init_slot(3, 2, WorkerCommand.PREPARE)
+    assert (workers.generation(3), workers.get_command(3)) == (2, WorkerCommand.PREPARE)
+    assert (workers.phase(3), workers.acknowledged_version(3)) == (WorkerPhase.BEGINNING, version)
+    assert (workers.active_calls(3), workers.retained_listeners(3)) == (0, 0)
 
 
 def test_serving_and_draining_workers_are_listed():
     workers = WorkerTable.create()
     for place, order in enumerate(WorkerCommand):
-        workers.enter(place, 1, order)
-    workers.announce()
+        workers.init_slot(place, 1, order)
+    workers.announce_change()
     serving = [WorkerCommand.SERVE, WorkerCommand.DRAIN, WorkerCommand.CLOSE, WorkerCommand.REFUSE]
-    assert workers.at_work() == serving
-    assert workers.draining() == [WorkerCommand.DRAIN]
-    workers.order(WorkerCommand.DRAIN, WorkerCommand.GONE)
-    workers.announce()
-    assert (len(workers.at_work()), workers.draining()) == (3, [])
+    assert workers.active_slots() == serving
+    assert workers.draining_slots() == [WorkerCommand.DRAIN]
+    workers.set_command(WorkerCommand.DRAIN, WorkerCommand.GONE)
+    workers.announce_change()
+    assert (len(workers.active_slots()), workers.draining_slots()) == (3, [])
     workers.arena.put_u32(layout.HEADER_BYTES, 0xFFFF_FFFF)  # the version
-    workers.enter(PLACES - 1, 1, WorkerCommand.DRAIN)
-    assert (workers.announce(), workers.draining()) == (0, [PLACES - 1])
-    for place in (-1, PLACES):
+    workers.init_slot(MAX_WORKER_SLOTS - 1, 1, WorkerCommand.DRAIN)
+    assert (workers.announce_change(), workers.draining_slots()) == (0, [MAX_WORKER_SLOTS - 1])
+    for place in (-1, MAX_WORKER_SLOTS):
         with pytest.raises(ShmError, match="no place"):
-            workers.order(place, WorkerCommand.SERVE)
+            workers.set_command(place, WorkerCommand.SERVE)
 
 
 def test_per_process_counters_are_summed():
@@ -127,8 +127,8 @@ def test_row_or_counter_out_of_range_raises():
     for access in (
         lambda: slots.counters(2),
         lambda: slots.row(2),
-        lambda: slots.beat(2, 1),
-        lambda: slots.claim(9, 1, "x", 1),
+        lambda: slots.record_heartbeat(2, 1),
+        lambda: slots.claim_row(9, 1, "x", 1),
         lambda: slots.total(2),
         lambda: slots.counters(0).add(2),
         lambda: slots.counters(0).get(2),
@@ -142,7 +142,7 @@ def test_row_or_counter_out_of_range_raises():
 def test_counters_continue_in_an_extension_file():
     slots, further = ProcessTable.create(None, 4, 2), ProcessTable.create(None, 4, 3)
     before = slots.counters(1)
-    slots.further = further
+    slots.extension = further
     counters = slots.counters(2)
     for column in range(5):
         counters.add(column, column + 1)
@@ -154,40 +154,51 @@ def test_counters_continue_in_an_extension_file():
     assert [counters.get(column) for column in (1, 3)] == [2, 4]
     for column in (2, 3):
         slots.reset(column)
-    assert (slots.totals(), slots.columns) == ([1, 3, 0, 0, 9], 5)
+    assert (slots.totals(), slots.column_count) == ([1, 3, 0, 0, 9], 5)
     with pytest.raises(ShmError):
         counters.add(5)
-    further.further = ProcessTable.create(None, 4, 1)  # after one more upgrade
+    further.extension = ProcessTable.create(None, 4, 1)  # after one more upgrade
     assert slots.totals() == [1, 3, 0, 0, 9, 0]
 
 
 def test_first_timed_run_is_due_regardless_of_uptime():
-    runs = TimedRuns(NamedWords.create(None, 4), 3)
+    runs = PeriodicTaskRuns(NamedWords.create(None, 4), 3)
     began = []
     for now_ms in (5_000, 64_999, 65_000):
-        began.append(runs.begin(b"work", 60_000, now_ms, lambda row: True))
-        runs.end(b"work")
+        began.append(runs.try_begin_run(b"work", 60_000, now_ms, lambda row: True))
+        runs.end_run(b"work")
     assert began == [True, False, True]
 
 
 def test_least_recently_used_gateway_row_is_reused():
     for names in permutations((b"a", b"b", b"c")):
         table = GatewayTable.create(None, 3)
-        rows = [table.claim(name, now_s) for now_s, name in enumerate(names, 1)]
-        assert [table.claim(name, 9) for name in (b"new", b"newer")] == rows[:2]
+        rows = [table.claim_row(name, now_s) for now_s, name in enumerate(names, 1)]
+        assert [table.claim_row(name, 9) for name in (b"new", b"newer")] == rows[:2]
 
 
 def test_crash_while_reassigning_a_gateway_row_leaves_no_stale_state():
-    for kill in deaths(4):
+    for kill in crash_points(4):
         table = GatewayTable.create(None, 1)
-        table.claim(b"old", 1), table.add_code(0, 503), table.put_time(0, REGISTERED_AS, 7)
-        kill(table.claim, b"new", 9)
-        assert [table.claim(b"new", 9), table.claim(b"new", 9)] == [0, 0]
-        assert (table.name_of(0), table.codes(0), table.time(0, REGISTERED_AS)) == (b"new", {}, 0)
-        assert table.claim(b"newer", 10) == 0
-    table.give_reason(0, b"r" * 99)
-    assert (table.reason(0), table.count(0, TRIED)) == (b"r" * 48, 0)
-    for wrong, words in ((lambda: table.claim(b"", 99), "1 to"), (lambda: table.get(1, 0), "row")):
+        (
+            table.claim_row(b"old", 1),
+            table.count_failure(0, 503),
+            table.write_u64(0, REGISTRATION_HASH, 7),
+        )
+        kill(table.claim_row, b"new", 9)
+        assert [table.claim_row(b"new", 9), table.claim_row(b"new", 9)] == [0, 0]
+        assert (
+            table.name_of(0),
+            table.failures_by_code(0),
+            table.read_u64(0, REGISTRATION_HASH),
+        ) == (b"new", {}, 0)
+        assert table.claim_row(b"newer", 10) == 0
+    table.set_down_reason(0, b"r" * 99)
+    assert (table.down_reason(0), table.read_counter(0, CALLS_ATTEMPTED)) == (b"r" * 48, 0)
+    for wrong, words in (
+        (lambda: table.claim_row(b"", 99), "1 to"),
+        (lambda: table.read_u32(1, 0), "row"),
+    ):
         with pytest.raises(ShmError, match=words):
             wrong()
 
@@ -204,10 +215,10 @@ def test_process_table_survives_reattaching(tmp_path):
 
 def test_shards_are_spread_evenly_over_the_workers():
     """This also holds for replacement workers; an earlier copy is not affected."""
-    shards = Shards.create(None, 2)
+    shards = ShardTable.create(None, 2)
     before = shards.copy()
     for workers in ([0], [0, 1, 2], [5, 9, 70], [*range(64)]):
-        shards.spread(workers)
+        shards.distribute(workers)
         owners = Counter(shards.owner(hash32) for hash32 in range(1024))
         assert set(owners) == set(workers)
         assert max(owners.values()) - min(owners.values()) <= 1
@@ -217,13 +228,13 @@ def test_shards_are_spread_evenly_over_the_workers():
 
 def test_moved_shard_survives_reopening_the_file(tmp_path):
     path = str(tmp_path / "shards")
-    shards = Shards.create(path, 2)
-    shards.move(7, 1000)
+    shards = ShardTable.create(path, 2)
+    shards.assign_shard(7, 1000)
     for shard in (-1, 1024):
         with pytest.raises(ShmError, match=f"no shard {shard}"):
-            shards.move(shard, 0)
+            shards.assign_shard(shard, 0)
     shards.arena.close()
-    again = Shards.over(Arena.own(path))
+    again = ShardTable.from_arena(Arena.open_exclusive(path))
     assert (again.owner(7), again.owner(1031), again.count) == (1000, 1000, 1024)
 
 
@@ -235,8 +246,8 @@ HIGHEST = 2**63 - 1
 
 def said(page: ClusterPage, tag: bytes) -> tuple[object, ...]:
     """Return the full state of a sharing tag, including whose contacts node 3 acts for."""
-    acts = page.acts(tag), page.acts_for(tag, 3), page.acts_for(tag, 1)
-    return page.has_tag(tag), page.epoch(tag), acts, page.horizon(tag)
+    acts = page.is_active(tag), page.is_responsible_for(tag, 3), page.is_responsible_for(tag, 1)
+    return page.has_tag(tag), page.tag_epoch(tag), acts, page.expiry_horizon(tag)
 
 
 def test_sharing_tag_is_active_or_backup_per_epoch():
@@ -245,7 +256,7 @@ def test_sharing_tag_is_active_or_backup_per_epoch():
     for epoch, active in ((0, False), (HIGHEST, True), (7, False)):
         if epoch:
             page.set_tag(b"vip", epoch, active)
-        changes.add(page.tag_changes())
+        changes.add(page.tag_change_count())
         found.append(said(page, b"vip"))
         assert said(page, b"trunks") == found[0]
         for none in (b"", b"gone"):
@@ -263,9 +274,9 @@ def test_sharing_tag_is_active_or_backup_per_epoch():
 
 def test_horizon_and_incarnation_round_trip():
     page = ClusterPage.create(None, 3)
-    page.set_horizon(2**64 - 1, 2**63, 5)
-    assert page.horizon() == (3, 5, 2**64 - 1)
-    assert (page.settled(), page.incarnation()) == (2**63, 0)
+    page.set_expiry_horizon(2**64 - 1, 2**63, 5)
+    assert page.expiry_horizon() == (3, 5, 2**64 - 1)
+    assert (page.settled_version(), page.incarnation()) == (2**63, 0)
     page.set_incarnation(1_800_000_000_000)
     assert page.incarnation() == 1_800_000_000_000
 
@@ -273,7 +284,7 @@ def test_horizon_and_incarnation_round_trip():
 def test_sync_state_is_per_cluster():
     page = ClusterPage.create(None, 1, clusters=(1, 65_535))
     page.set_synced(65_535, True)
-    assert ClusterPage.over(page.arena, 1, (), (1, 65_535)).is_synced(65_535)
+    assert ClusterPage.from_arena(page.arena, 1, (), (1, 65_535)).is_synced(65_535)
     assert not page.is_synced(1)
     assert not page.is_synced(9)
     page.set_synced(65_535, False)
@@ -283,27 +294,27 @@ def test_sync_state_is_per_cluster():
 
 
 def test_number_of_tags_and_clusters_is_limited():
-    tags = [f"tag{number}" for number in range(CLUSTER_TAGS)]
-    clusters = range(1, CLUSTERS + 1)
+    tags = [f"tag{number}" for number in range(MAX_SHARING_TAGS)]
+    clusters = range(1, MAX_CLUSTERS + 1)
     page = ClusterPage.create(None, 1, tags, clusters)
     for number, tag in enumerate(tags):
         page.set_tag(tag.encode(), number + 1, active=number % 2 == 0)
     for number in clusters:
         page.set_synced(number, number % 2 == 0)
-    assert [page.epoch(tag.encode()) for tag in tags] == list(range(1, CLUSTER_TAGS + 1))
-    assert [page.acts(tag.encode()) for tag in tags] == [True, False] * (CLUSTER_TAGS // 2)
-    assert [page.is_synced(number) for number in clusters] == [False, True] * (CLUSTERS // 2)
+    assert [page.tag_epoch(tag.encode()) for tag in tags] == list(range(1, MAX_SHARING_TAGS + 1))
+    assert [page.is_active(tag.encode()) for tag in tags] == [True, False] * (MAX_SHARING_TAGS // 2)
+    assert [page.is_synced(number) for number in clusters] == [False, True] * (MAX_CLUSTERS // 2)
     with pytest.raises(ShmError, match="at most"):
         ClusterPage.create(None, 1, [*tags, "more"])
     with pytest.raises(ShmError, match="at most"):
-        ClusterPage.create(None, 1, (), range(CLUSTERS + 1))
+        ClusterPage.create(None, 1, (), range(MAX_CLUSTERS + 1))
 
 
 def test_crash_in_set_tag_leaves_the_old_or_the_new_state():
     page = ClusterPage.create(None, 1, ("vip",))
     page.set_tag(b"vip", 5, active=True)
-    for kill in deaths(1):
+    for kill in crash_points(1):
         page.set_tag(b"vip", 5, active=True)
         kill(page.set_tag, b"vip", 6, False)
-        assert (page.epoch(b"vip"), page.acts(b"vip")) in {(5, True), (6, False)}
-    assert (page.epoch(b"vip"), page.acts(b"vip")) == (6, False)
+        assert (page.tag_epoch(b"vip"), page.is_active(b"vip")) in {(5, True), (6, False)}
+    assert (page.tag_epoch(b"vip"), page.is_active(b"vip")) == (6, False)

@@ -10,11 +10,11 @@ from itertools import chain
 import pytest
 
 from proxy.errors import LockTimeout, ShmError, TableFull
-from proxy.shm.arena import fold
-from proxy.shm.group_counts import GroupCounts
-from proxy.shm.in_parts import in_parts
+from proxy.shm.arena import hash64
+from proxy.shm.group_counts import ProfileCountTracker
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.profile_table import COUNT_AT, GROUP_BYTES, ProfileTable
-from tests.shm.shm_family import deaths, killed_at, together
+from tests.shm.shm_family import crash_points, killed_at, sum_in_parallel
 
 KEY = b"caller\0alice25"  # hashes to the last stripe and the last of 256 groups
 NOW = 1000
@@ -46,18 +46,18 @@ def mend(table: ProfileTable) -> list[bytes]:
     keys = []
     cursor = -1
     while cursor:
-        rows, cursor = table.rows(max(cursor, 0), 1_000)
+        rows, cursor = table.scan_members(max(cursor, 0), 1_000)
         for member, key, _, _, _ in rows:
             if key:
                 keys.append(key)
             else:
-                table.mend_member(member)
-    table.mend_groups(0, table.groups, NOW)
+                table.free_abandoned_slot(member)
+    table.free_empty_groups(0, table.groups, NOW)
     return keys
 
 
 def groups(table: ProfileTable) -> list[tuple[bytes, int, int]]:
-    return table.counts(b"", NOW)
+    return table.counts_by_prefix(b"", NOW)
 
 
 def test_join_leave_size():
@@ -67,16 +67,19 @@ def test_join_leave_size():
     for may_be_in in (False, True):
         assert not table.join(KEY, did(5), 7, 5, NOW, may_be_in)
     assert table.join(KEY, did(4), 7, 5, NOW, True), "it is one already"
-    assert [table.counts(prefix, NOW) for prefix in (b"caller\0", b"alice")] == [[(KEY, 5, 0)], []]
-    assert table.size(KEY, NOW) == 5
-    assert table.size(b"caller\0bob", NOW) == 0
+    assert [table.counts_by_prefix(prefix, NOW) for prefix in (b"caller\0", b"alice")] == [
+        [(KEY, 5, 0)],
+        [],
+    ]
+    assert table.member_count(KEY, NOW) == 5
+    assert table.member_count(b"caller\0bob", NOW) == 0
     assert sorted(table.list_members(KEY)) == [did(number) for number in range(5)]
-    assert table.list_dialogs(KEY) == [7] * 5
+    assert table.list_dialog_hashes(KEY) == [7] * 5
     assert table.leave(KEY, did(0), NOW)
     assert not table.leave(KEY, did(0), NOW)
     assert not table.leave(b"caller\0bob", did(1), NOW)
     assert table.join(KEY, did(5), 7, 5, NOW)
-    parts = list(in_parts(table.rows, 2))
+    parts = list(iter_batches(table.scan_members, 2))
     assert max(map(len, parts)) == 2
     assert {row[1:] for row in chain(*parts)} == {(KEY, did(n), 7, NOW) for n in range(1, 6)}
 
@@ -90,7 +93,7 @@ def test_corrupt_count_does_not_underflow():
     table.arena.put_u32(at, 0)
     for number in range(2):
         table.leave(KEY, did(number), NOW)
-    assert table.size(KEY, NOW) == 0
+    assert table.member_count(KEY, NOW) == 0
     assert table.join(KEY, did(2), 7, 2, NOW)
 
 
@@ -99,7 +102,7 @@ def test_scan_over_empty_slots_is_incremental():
     assert table.join(KEY, did(1), 7, 0, NOW)
     found, cursor, parts = [], 0, 0
     while parts == 0 or cursor:
-        rows, cursor = table.rows(cursor, 20)
+        rows, cursor = table.scan_members(cursor, 20)
         found += rows
         parts += 1
     assert [row[2] for row in found] == [did(1)]
@@ -108,21 +111,21 @@ def test_scan_over_empty_slots_is_incremental():
 
 def test_rejected_first_member_creates_no_group():
     table = ProfileTable.create(None, 10, 10)
-    assert table.accept(KEY, 2, 1, 3, NOW + 10, NOW)
+    assert table.store_peer_count(KEY, 2, 1, 3, NOW + 10, NOW)
     assert not table.join(KEY, did(1), 0, 3, NOW)
     assert groups(table) == [(KEY, 0, 3)]
     assert table.join(KEY, did(1), 0, 4, NOW)
-    assert table.size(KEY, NOW) == 4
-    assert table.size(KEY, NOW + 10) == 1, "what a peer said has run out"
+    assert table.member_count(KEY, NOW) == 4
+    assert table.member_count(KEY, NOW + 10) == 1, "what a peer said has run out"
 
 
 @pytest.mark.parametrize("silent", [2, 3])
 def test_peer_is_counted_once_after_another_peer_count_expires(silent):
     table = ProfileTable.create(None, 10, 10)
     for node in (2, 3):
-        assert table.accept(KEY, node, 1, 4, NOW + (10 if node == silent else 30), NOW)
-    assert table.accept(KEY, 5 - silent, 1, 6, NOW + 40, NOW + 20)
-    assert table.size(KEY, NOW + 20) == 6
+        assert table.store_peer_count(KEY, node, 1, 4, NOW + (10 if node == silent else 30), NOW)
+    assert table.store_peer_count(KEY, 5 - silent, 1, 6, NOW + 40, NOW + 20)
+    assert table.member_count(KEY, NOW + 20) == 6
 
 
 def test_counts_of_other_nodes():
@@ -130,26 +133,30 @@ def test_counts_of_other_nodes():
     assert table.join(KEY, did(1), 0, 0, NOW)
     for node in range(2, 9):
         for count in (99, node):  # the last count wins
-            assert table.accept(KEY, node, 5, count, NOW + 10, NOW)
-    assert table.size(KEY, NOW) == 1 + sum(range(2, 9))
-    assert not table.accept(KEY, 9, 1, 1, NOW + 10, NOW), "room for seven others"
-    assert table.accept(KEY, 2, 6, 0, NOW + 10, NOW)
-    assert not table.accept(KEY, 2, 5, 100, NOW + 10, NOW), "said before its last start"
-    assert table.accept(KEY, 9, 1, 2, NOW + 10, NOW), "in the place of one that has none"
+            assert table.store_peer_count(KEY, node, 5, count, NOW + 10, NOW)
+    assert table.member_count(KEY, NOW) == 1 + sum(range(2, 9))
+    assert not table.store_peer_count(KEY, 9, 1, 1, NOW + 10, NOW), "room for seven others"
+    assert table.store_peer_count(KEY, 2, 6, 0, NOW + 10, NOW)
+    assert not table.store_peer_count(KEY, 2, 5, 100, NOW + 10, NOW), "said before its last start"
+    assert table.store_peer_count(KEY, 9, 1, 2, NOW + 10, NOW), "in the place of one that has none"
     table.leave(KEY, did(1), NOW)
-    assert table.size(KEY, NOW) == 2 + sum(range(3, 9))
-    assert table.accept(KEY, 10, 1, 1, NOW + 11, NOW + 10), "what others have said has run out"
-    table.mend_groups(0, table.groups, NOW + 11)
+    assert table.member_count(KEY, NOW) == 2 + sum(range(3, 9))
+    assert table.store_peer_count(KEY, 10, 1, 1, NOW + 11, NOW + 10), (
+        "what others have said has run out"
+    )
+    table.free_empty_groups(0, table.groups, NOW + 11)
     assert groups(table) == []
 
 
 def test_full_table_rejects_additions_and_keeps_its_contents():
     table = ProfileTable.create(None, 10, 10)
     members = until_full(lambda number: table.join(b"all\0", did(number), 0, 0, NOW))
-    assert table.size(b"all\0", NOW) == members == len(table.list_members(b"all\0"))
+    assert table.member_count(b"all\0", NOW) == members == len(table.list_members(b"all\0"))
     for number in range(members):
         table.leave(b"all\0", did(number), NOW)
-    values = until_full(lambda number: table.accept(b"v\0%d" % number, 2, 1, 1, NOW + 10, NOW))
+    values = until_full(
+        lambda number: table.store_peer_count(b"v\0%d" % number, 2, 1, 1, NOW + 10, NOW)
+    )
     assert len(groups(table)) == values
 
 
@@ -160,7 +167,7 @@ def test_colliding_keys_are_distinct_and_keys_have_1_to_128_bytes():
     assert table.hash_of(keys[0]) == table.hash_of(keys[1])
     for key in keys:
         assert table.join(key, did(1), 0, 1, NOW)
-    taken_over = ProfileTable.over(table.arena)
+    taken_over = ProfileTable.from_arena(table.arena)
     assert sorted(groups(taken_over)) == [(key, 1, 0) for key in keys]
     assert taken_over.join(keys[0], did(2), 0, 0, NOW)
     assert [table.leave(key, did(2), NOW) for key in keys[::-1]] == [False, False, True]
@@ -182,24 +189,30 @@ def test_every_group_slot_is_usable_and_swept():
     keys = by_place((b"p\0%d" % number for number in range(4_000)), table.hash_of, 256)
     for key in keys:
         assert table.join(key, did(1), 0, 0, NOW)
-        assert table.accept(key, 2, 1, 2, NOW + 1, NOW)
+        assert table.store_peer_count(key, 2, 1, 2, NOW + 1, NOW)
     assert mend(table).count(keys[-1]) == 1
     for key in keys[0], keys[-1]:
-        assert (table.has(key), table.size(key, NOW), table.list_members(key)) == (1, 3, [did(1)])
+        assert (table.has_group(key), table.member_count(key, NOW), table.list_members(key)) == (
+            1,
+            3,
+            [did(1)],
+        )
     assert all(table.leave(key, did(1), NOW) for key in keys)
-    swept = [(table.mend_groups(at, 100, NOW + 1), len(groups(table))) for at in (0, 100, 200)]
+    swept = [
+        (table.free_empty_groups(at, 100, NOW + 1), len(groups(table))) for at in (0, 100, 200)
+    ]
     assert swept == [(100, 156), (200, 56), (0, 0)]
 
 
 def test_every_member_slot_is_usable():
     table, hash32, now = ProfileTable.create(None, 10, 10), 0xFFFF_FFFF, 1_800_000_000
-    dids = by_place(map(did, range(2_000)), lambda each: fold(each, 255), 128)
+    dids = by_place(map(did, range(2_000)), lambda each: hash64(each, 255), 128)
     for each in dids * 2:
         assert table.join(KEY, each, hash32, 0, now, True)
-    assert [*chain(*in_parts(table.rows, 1))] == [
+    assert [*chain(*iter_batches(table.scan_members, 1))] == [
         (place, KEY, each, hash32, now) for place, each in enumerate(dids)
     ]
-    assert not any(map(table.mend_member, range(128))), "they are members"
+    assert not any(map(table.free_abandoned_slot, range(128))), "they are members"
     assert table.leave(KEY, dids[0], now)
     assert table.join(b"other", dids[0], 0, 0, now)  # in the same slot
     assert [table.leave(KEY, each, now) for each in dids] == [False] + [True] * 127
@@ -209,12 +222,12 @@ def test_group_is_removed_when_its_last_peer_count_drops_to_zero():
     table = ProfileTable.create(None, 10, 10)
     found = []
     for incarnation, count in ((6, 0), (6, 3), (6, 0), (1, 2)):
-        assert table.accept(KEY, 2, incarnation, count, NOW + 10, NOW)
+        assert table.store_peer_count(KEY, 2, incarnation, count, NOW + 10, NOW)
         found.append(groups(table))
     assert found == [[], [(KEY, 0, 3)], [], [(KEY, 0, 2)]]
     for count in (4, 5):  # another peer reuses the entry
-        assert table.accept(KEY, 3, 1, count, NOW + 20, NOW + 10)
-    assert table.size(KEY, NOW + 10) == 5
+        assert table.store_peer_count(KEY, 3, 1, count, NOW + 20, NOW + 10)
+    assert table.member_count(KEY, NOW + 10) == 5
 
 
 OPERATIONS: dict[str, tuple[int, Callable[[ProfileTable], object]]] = {
@@ -223,9 +236,9 @@ OPERATIONS: dict[str, tuple[int, Callable[[ProfileTable], object]]] = {
     "one too many": (3, lambda table: table.join(KEY, did(9), 1, 3, NOW)),
     "one of two leaves": (2, lambda table: table.leave(KEY, did(0), NOW)),
     "the last leaves": (1, lambda table: table.leave(KEY, did(0), NOW)),
-    "a peer speaks": (1, lambda table: table.accept(KEY, 3, 1, 4, NOW + 5, NOW)),
-    "a peer speaks first": (0, lambda table: table.accept(KEY, 3, 1, 4, NOW + 5, NOW)),
-    "a peer falls silent": (0, lambda table: table.accept(KEY, 2, 1, 0, NOW + 5, NOW)),
+    "a peer speaks": (1, lambda table: table.store_peer_count(KEY, 3, 1, 4, NOW + 5, NOW)),
+    "a peer speaks first": (0, lambda table: table.store_peer_count(KEY, 3, 1, 4, NOW + 5, NOW)),
+    "a peer falls silent": (0, lambda table: table.store_peer_count(KEY, 2, 1, 0, NOW + 5, NOW)),
 }
 
 
@@ -234,12 +247,12 @@ OPERATIONS: dict[str, tuple[int, Callable[[ProfileTable], object]]] = {
 def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swept):
     before, act = OPERATIONS[operation]
     sizes = []
-    for kill in deaths(2):
+    for kill in crash_points(2):
         table = ProfileTable.create(None, 10, 10)
         for number in range(before):
             table.join(KEY, did(number), 1, 0, NOW)
         if operation == "a peer falls silent":
-            table.accept(KEY, 2, 1, 4, NOW + 5, NOW)
+            table.store_peer_count(KEY, 2, 1, 4, NOW + 5, NOW)
         kill(act, table)
         # The sweep completes an interrupted change even if no other process touches the group.
         if swept:
@@ -251,13 +264,13 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
         own = {key: count for key, count, _ in groups(table)}
         assert own.get(KEY, 0) == len(table.list_members(KEY))
         assert mend(table) == [KEY] * len(table.list_members(KEY))
-        rows, _ = table.rows(0, 1_000)
+        rows, _ = table.scan_members(0, 1_000)
         assert all(row[1] for row in rows), "a slot that nobody has stayed claimed"
         table.leave(KEY, did(50), NOW)
         sizes.append(len(table.list_members(KEY)))
         for member in table.list_members(KEY):
             assert table.leave(KEY, member, NOW)
-        table.mend_groups(0, table.groups, NOW + 100)
+        table.free_empty_groups(0, table.groups, NOW + 100)
         assert groups(table) == []
         owners = range(table.members_at, table.members_at + 32 * table.members, 32)
         assert not any(map(table.arena.u32, owners)), "a place is lost"
@@ -267,14 +280,14 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
 
 def test_crash_during_crash_repair_is_repaired_too():
     for first in range(3, 16, 4):
-        for kill in deaths(2):
+        for kill in crash_points(2):
             table = ProfileTable.create(None, 10, 10)
             table.join(KEY, did(0), 1, 0, NOW)
             killed_at(first, table.join, KEY, did(1), 1, 0, NOW)
             kill(table.join, KEY, did(2), 1, 0, NOW)
             table.join(KEY, did(3), 1, 0, NOW)
             mend(table)
-            assert table.size(KEY, NOW) == len(table.list_members(KEY))
+            assert table.member_count(KEY, NOW) == len(table.list_members(KEY))
 
 
 @pytest.mark.parametrize("limit", [1, 3, 10])
@@ -289,8 +302,8 @@ def test_limit_is_exact_under_a_race(limit):
             for number in range(10 * limit // 4 + 1)
         )
 
-    assert together(4, contend) == 100 * limit
-    assert {table.size(key, NOW) for key in keys} == {limit}
+    assert sum_in_parallel(4, contend) == 100 * limit
+    assert {table.member_count(key, NOW) for key in keys} == {limit}
 
 
 # -- Member counts that changed since the last poll -----------------------------------------------
@@ -305,23 +318,25 @@ def numbered(number: int) -> bytes:
 
 def test_only_changed_counts_are_reported():
     table = ProfileTable.create(None, 256, 256)
-    counts = GroupCounts(table)
-    table.accept(b"p\0c", 2, 1, 7, BEGAN + 10, BEGAN)
-    assert (counts.changed(), counts.used) == ({}, 1), "another node's members are not ours"
+    counts = ProfileCountTracker(table)
+    table.store_peer_count(b"p\0c", 2, 1, 7, BEGAN + 10, BEGAN)
+    assert (counts.changed_counts(), counts.groups_in_use) == ({}, 1), (
+        "another node's members are not ours"
+    )
     table.join(b"p\0a", numbered(1), 1, 0, BEGAN)
     table.join(b"p\0a", numbered(2), 1, 0, BEGAN)
     table.join(b"p\0b", numbered(3), 1, 0, BEGAN)
-    assert counts.changed() == {b"p\0a": 2, b"p\0b": 1}
-    assert (counts.changed(), counts.used) == ({}, 3)
+    assert counts.changed_counts() == {b"p\0a": 2, b"p\0b": 1}
+    assert (counts.changed_counts(), counts.groups_in_use) == ({}, 3)
     table.leave(b"p\0a", numbered(1), BEGAN)
     table.leave(b"p\0b", numbered(3), BEGAN)
-    assert counts.changed() == {b"p\0a": 1, b"p\0b": 0}
-    assert counts.used == 2
+    assert counts.changed_counts() == {b"p\0a": 1, b"p\0b": 0}
+    assert counts.groups_in_use == 2
     place = table.hash_of(b"p\0a") & 255
     alike = next(key for n in range(9_999) if table.hash_of(key := b"%d" % n) & 255 == place)
     table.leave(b"p\0a", numbered(2), BEGAN)
     table.join(alike, numbered(2), 1, 0, BEGAN)
-    assert counts.changed() == {b"p\0a": 0, alike: 1}, "as many, but somebody else's"
+    assert counts.changed_counts() == {b"p\0a": 0, alike: 1}, "as many, but somebody else's"
 
 
 def test_changes_in_first_and_last_group_slot_are_reported():
@@ -329,13 +344,16 @@ def test_changes_in_first_and_last_group_slot_are_reported():
     by_place = {table.hash_of(key) % table.groups: key for key in keys}
     for place in (0, table.groups - 1):
         assert table.join(by_place[place], numbered(place), 1, 0, BEGAN)
-    assert GroupCounts(table).changed() == {by_place[0]: 1, by_place[table.groups - 1]: 1}
+    assert ProfileCountTracker(table).changed_counts() == {
+        by_place[0]: 1,
+        by_place[table.groups - 1]: 1,
+    }
 
 
 def test_reported_changes_match_a_model_under_random_operations():
     rng = random.Random(5)
     table = ProfileTable.create(None, 256, 1_024, seed=1)
-    counts = GroupCounts(table)
+    counts = ProfileCountTracker(table)
     members: dict[bytes, set[int]] = {}
     known: dict[bytes, int] = {}
     for number in range(4_000):
@@ -347,7 +365,7 @@ def test_reported_changes_match_a_model_under_random_operations():
             assert table.join(key, numbered(number), 1, 0, BEGAN)
             inside.add(number)
         if rng.random() < 0.1:
-            known.update(counts.changed())
+            known.update(counts.changed_counts())
             assert {k: n for k, n in known.items() if n} == {
                 k: len(inside) for k, inside in members.items() if inside
             }

@@ -8,15 +8,15 @@ import pytest
 
 from proxy.errors import ShmError, TableFull
 from proxy.shm import layout
-from proxy.shm.answer_table import AnswerTable
+from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.attach import FileTable
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check, examine, scavenge
-from proxy.shm.script_records import ScriptRecords
-from proxy.shm.shards import Shards
-from tests.shm.shm_family import colliding, end, holding, run
+from proxy.shm.repair import check_table, check_table_file, scavenge
+from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.shards import ShardTable
+from tests.shm.shm_family import colliding_keys, end, run, spawn_stopped
 from tests.shm.test_table import fill, put, restarted, slot_of
 
 pytestmark = pytest.mark.usefixtures("small_files")
@@ -24,45 +24,48 @@ LARGEST = len(layout.SLOT_SIZES) - 1  # the class of slots that take a whole pag
 
 
 @pytest.mark.parametrize(
-    "kind", [AnswerTable, DestinationTable, DialogTable, FileTable, LocationTable, ScriptRecords]
+    "kind",
+    [QueryCacheTable, DestinationTable, DialogTable, FileTable, LocationTable, ScriptRecordStore],
 )
 def test_every_kind_of_table_can_be_checked(tmp_path, kind):
     table = kind.create(str(tmp_path / "table"), 64)
     assert table.commit(b"key", 0, b"payload", 1, 1)
-    report = check(table.arena.path)
+    report = check_table_file(table.arena.path)
     assert (report.kind, report.records, report.faults) == (kind.KIND.decode(), 1, [])
     table.close()
 
 
 def test_check_rejects_a_file_that_is_not_a_record_table(tmp_path):
-    Shards.create(str(tmp_path / "shards"), 1)
+    ShardTable.create(str(tmp_path / "shards"), 1)
     with pytest.raises(ShmError, match=r"is not a \w+ file"):
-        check(str(tmp_path / "shards"))
+        check_table_file(str(tmp_path / "shards"))
 
 
 @pytest.mark.parametrize(("word", "value"), [(4, 0), (4, 2), (8, 2)])  # records, units
 def test_check_of_a_live_table_reports_a_miscounted_stripe(table, word, value):
-    (key,) = colliding(table, 1, 63)
+    (key,) = colliding_keys(table, 1, 63)
     put(table, key, b"record")
-    table.arena.put_u32(table.stripe_at(63) + layout.BESIDE_LOCK + word, value)
-    assert check(table.arena.path).faults == ["stripe 63 has a wrong record count"]
+    table.arena.put_u32(table.stripe_at(63) + layout.AFTER_LOCK + word, value)
+    assert check_table_file(table.arena.path).faults == ["stripe 63 has a wrong record count"]
     put(table, key, None)
 
 
 def test_free_list_pointing_to_a_smaller_slot_is_reported_and_rebuilt(table):
-    small, large = colliding(table, 2)
+    small, large = colliding_keys(table, 2)
     put(table, small, b"small")
     free = slot_of(table, small) + 128
-    table.arena.put_u32(table.slabs.lock_of(LARGEST, 1) + layout.BESIDE_LOCK, free >> 5)
-    assert examine(table).faults == [f"a free list of 65536 leads to {free}, which is not free"]
-    assert check(shutil.copy(table.arena.path, table.arena.path + "2")).ok, "a start renews lists"
+    table.arena.put_u32(table.slabs.lock_offset(LARGEST, 1) + layout.AFTER_LOCK, free >> 5)
+    assert check_table(table).faults == [f"a free list of 65536 leads to {free}, which is not free"]
+    assert check_table_file(shutil.copy(table.arena.path, table.arena.path + "2")).ok, (
+        "a start renews lists"
+    )
     put(table, large, b"x" * 65_000)
-    assert (examine(table).faults, table.read(large)) == ([], b"x" * 65_000)
+    assert (check_table(table).faults, table.read(large)) == ([], b"x" * 65_000)
 
 
 def test_slots_exist_only_in_pages_with_a_valid_descriptor(table):
     slabs, first, page = table.slabs, table.slabs.pages_at, layout.PAGE_BYTES
-    put(table, *colliding(table, 1), bytes(100))
+    put(table, *colliding_keys(table, 1), bytes(100))
     word = table.arena.u32(slabs.table_at)
     assert word == 0x5A_A6_01_02, "list 1 of the second size, as released servers write it"
     for beside in (-4, 4 * slabs.page_count):
@@ -78,46 +81,46 @@ def test_slots_leaked_by_dead_writers_are_reclaimed_incrementally(table):
     table.arena.lock_wait_ns = 0
     table.arena.put_u32(table.slabs.hint_at, 1)  # leave an unassigned page before the leaked slots
     for hash32 in range(4):
-        table.slabs.take(65_000, hash32, 0)
-    pid = holding(lambda: table.acquire(3))
+        table.slabs.allocate_slot(65_000, hash32, 0)
+    pid = spawn_stopped(lambda: table.lock_stripe(3))
     try:
         copy = shutil.copy(table.arena.path, table.arena.path + "2")
-        assert check(copy).leaked == 4, "it waits for no lock of a server that is gone"
+        assert check_table_file(copy).leaked == 4, "it waits for no lock of a server that is gone"
         found = [scavenge(table, 1) for _ in range(9)]
     finally:
         end(pid)
-    assert (max(found), sum(found), examine(table).leaked) == (1, 3, 1)
+    assert (max(found), sum(found), check_table(table).leaked) == (1, 3, 1)
 
 
 @pytest.mark.parametrize("link", [None, 0xFFFF_FFF0], ids=["to itself", "out of the file"])
 def test_scavenger_and_scan_survive_a_broken_chain(table, link):
-    (key,) = colliding(table, 1)
+    (key,) = colliding_keys(table, 1)
     put(table, key, b"record")
-    table.slabs.take(100, 5, 0)
+    table.slabs.allocate_slot(100, 5, 0)
     at = slot_of(table, key)
     table.arena.put_u32(at + layout.NEXT, link or at >> 5)
     table.arena.put_u32(table.bucket_at(9), 0xFFFF_FFF0)
     assert scavenge(table, 1_000_000) == 1
-    assert table.due(0, 0, 99) == ([], 0)
+    assert table.scan_expired(0, 0, 99) == ([], 0)
     table.arena.put_u32(table.bucket_at(9), 0xFFFF_FFF0)
     assert table.scan(0, 99)[0] == ([(key, b"record")] if link else [])
 
 
 def test_scan_unlinks_a_record_longer_than_its_slot(make_table):
     table = make_table(2_048)  # two buckets to a stripe
-    keys = colliding(table, 2, 1_029)
-    for key in (*keys, *colliding(table, 1, 5)):
+    keys = colliding_keys(table, 2, 1_029)
+    for key in (*keys, *colliding_keys(table, 1, 5)):
         put(table, key, b"record")
-    assert examine(table)[1:3] == (3, 3)
+    assert check_table(table)[1:3] == (3, 3)
     table.arena.put_u32(slot_of(table, keys[1]) + layout.PAYLOAD_LENGTH, 128)
-    assert table.in_bucket(1_029) == [(keys[0], b"record")]
-    assert (table.count, examine(table).faults) == (2, [])
+    assert table.scan_bucket(1_029) == [(keys[0], b"record")]
+    assert (table.count, check_table(table).faults) == (2, [])
 
 
 def test_scavenger_corrects_a_cached_record_count_that_is_too_low(make_table):
     table = make_table(3)
     put(table, b"alice", b"record")
-    table.arena.put_u64(layout.OWN_WORDS + 8, 0)
+    table.arena.put_u64(layout.KIND_WORDS_AT + 8, 0)
     scavenge(table, 1_000_000)
     assert fill(table, b"record") == 2
 
@@ -130,15 +133,15 @@ def test_empty_pages_are_released_only_when_exhausted_and_unlocked(make_table):
     assert slabs.release_pages() == 0
     for number in range(fill(table, bytes(65_000))):
         put(table, b"%d" % number, None)
-    assert run(lambda: slabs.acquire(LARGEST, 0)) == 0
-    pid = holding(lambda: slabs.acquire(LARGEST, 1))
+    assert run(lambda: slabs.lock_free_list(LARGEST, 0)) == 0
+    pid = spawn_stopped(lambda: slabs.lock_free_list(LARGEST, 1))
     try:
         released = slabs.release_pages()
     finally:
         end(pid)
     kept = (table.used_bytes - slabs.pages_at) // layout.PAGE_BYTES
     words = {table.arena.u32(slabs.table_at + 4 * page) for page in range(slabs.page_count)}
-    assert ({word >> 8 & 0xFF for word in words if word}, table.repairs) == ({1}, 1)
+    assert ({word >> 8 & 0xFF for word in words if word}, table.repair_count) == ({1}, 1)
     assert released == slabs.page_count - kept
     # simulate a concurrent search for a free page
     table.arena.put_u32(slabs.hint_at, slabs.page_count)
@@ -159,5 +162,5 @@ def test_growing_record_does_not_take_the_last_slot_of_a_larger_class(make_table
             put(table, key, bytes(30_000))
     for number in range(0, stored, 2):
         put(table, b"%d" % number, bytes(30_001))
-    report = examine(restarted(table))
+    report = check_table(restarted(table))
     assert report.free + report.records == report.slots

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import ShmError
-from proxy.shm.row_page import RowPage, pack, unpacked
-from tests.shm.shm_family import deaths
+from proxy.shm.row_page import SharedRowLists, pack_rows, unpack_rows
+from tests.shm.shm_family import crash_points
 
 OLD: list[list[bytes | None]] = [[b"example.com", None, b"0"]]
 NEW: list[list[bytes | None]] = [[b"example.org", b"attrs", b"1"], [b"", None, None]]
@@ -16,21 +16,21 @@ NEW: list[list[bytes | None]] = [[b"example.org", b"attrs", b"1"], [b"", None, N
 
 @given(st.lists(st.lists(st.one_of(st.none(), st.binary(max_size=20)), max_size=5), max_size=9))
 def test_rows_round_trip_through_pack(rows):
-    assert list(unpacked(pack(rows))) == rows
+    assert list(unpack_rows(pack_rows(rows))) == rows
 
 
 def test_a_list_is_read_as_published(tmp_path):
     path = str(tmp_path / "lists.page")
-    page = RowPage.create(path, 2, 1000)
+    page = SharedRowLists.create(path, 2, 1000)
     assert page.read(0) == (0, [])
     for generation, rows in enumerate((OLD, NEW, OLD, []), 1):
         page.publish(0, rows)
         assert (page.generation(0), page.read(0)) == (generation, (generation, rows))
     page.publish(1, NEW)
     with pytest.raises(ShmError, match="in use"):
-        RowPage.attach(path)
+        SharedRowLists.attach(path)
     page.close()
-    again = RowPage.attach(path)
+    again = SharedRowLists.attach(path)
     assert again.read(0) == (4, [])
     assert again.read(1) == (1, NEW)
     for number in (-1, 3):
@@ -40,7 +40,7 @@ def test_a_list_is_read_as_published(tmp_path):
 
 
 def test_oversized_list_is_rejected_and_the_old_one_kept():
-    page = RowPage.create(None, 1, 60)
+    page = SharedRowLists.create(None, 1, 60)
     page.publish(0, [[b"x" * 52]])
     with pytest.raises(ShmError, match="exceeds the limit of 64"):
         page.publish(0, [[b"x" * 53]])
@@ -48,14 +48,14 @@ def test_oversized_list_is_rejected_and_the_old_one_kept():
 
 
 def test_generation_wraps_to_the_other_half_and_skips_zero():
-    page = RowPage.create(None, 1, 64)
+    page = SharedRowLists.create(None, 1, 64)
     page.arena.put_u32(4096 + 48, 0xFFFF_FFFE)
     page.publish(0, OLD)
     assert page.read(0) == (1, OLD)
 
 
 def test_corruption_is_detected():
-    page = RowPage.create(None, 1, 64)
+    page = SharedRowLists.create(None, 1, 64)
     page.publish(0, OLD)
     at = 4096 + 64 + 80 + 16
     page.arena.put(at, bytes((page.arena.copy(at, 1)[0] ^ 1,)))
@@ -65,8 +65,8 @@ def test_corruption_is_detected():
 
 
 def test_crash_while_publishing_leaves_the_old_or_the_new_list():
-    for kill in deaths(5):
-        page = RowPage.create(None, 1, 128)
+    for kill in crash_points(5):
+        page = SharedRowLists.create(None, 1, 128)
         page.publish(0, OLD)
         kill(page.publish, 0, NEW)
         assert page.read(0) in ((1, OLD), (2, NEW))

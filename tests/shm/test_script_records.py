@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from proxy.limits import counters as ids
-from proxy.script_tables.table import ScriptTable, Writer
+from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.repair import examine, scavenge
-from proxy.shm.script_records import ScriptRecords
+from proxy.shm.repair import check_table, scavenge
+from proxy.shm.script_records import ScriptRecordStore
 from proxy.versions.hlc import HybridClock
-from tests.shm.shm_family import deaths
+from tests.shm.shm_family import crash_points
 
 NOW_MS = 1_700_000_000_000
 CHANGES = {
@@ -27,11 +27,11 @@ def test_crash_leaves_the_old_or_the_new_value(tmp_path, change):
     act, old, new = CHANGES[change]
     key = "new" if old is None else "k"
     found = []
-    for number, kill in enumerate(deaths(8)):
+    for number, kill in enumerate(crash_points(8)):
         path = str(tmp_path / f"{number}.table")
-        records = ScriptRecords.create(path, 64, seed=7)
+        records = ScriptRecordStore.create(path, 64, seed=7)
         counters = ProcessTable.create(None, 1, ids.COUNT).counters(0)
-        writer = Writer(1, HybridClock(), lambda: NOW_MS, counters)
+        writer = ScriptTableContext(1, HybridClock(), lambda: NOW_MS, counters)
         table = ScriptTable("x", records, 60, writer)
         table.set("k", 7)
         table.set("other", b"untouched")
@@ -40,9 +40,9 @@ def test_crash_leaves_the_old_or_the_new_value(tmp_path, change):
         assert table.get("other") == b"untouched"
         assert table.increment("counted") == 1
         scavenge(records, 1_000_000)
-        assert examine(records).ok
+        assert check_table(records).ok
         records.close()
-        again = ScriptRecords.attach(path)
+        again = ScriptRecordStore.attach(path)
         assert ScriptTable("x", again, 60, writer).get(key) == found[-1]
         again.close()
     assert found == [old] * found.count(old) + [new] * found.count(new)

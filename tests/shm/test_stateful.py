@@ -12,7 +12,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, rule
 
 from proxy.errors import TableFull
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import examine, scavenge
+from proxy.shm.repair import check_table, scavenge
 from tests.shm.shm_family import killed_at
 
 KEYS = st.sampled_from([b"k%d" % number for number in range(24)])
@@ -37,7 +37,7 @@ class TableModel(RuleBasedStateMachine):
 
     @rule(target=stamps, key=KEYS)
     def look(self, key: bytes) -> tuple[bytes, int]:
-        payload, stamp = self.table.snapshot(key)
+        payload, stamp = self.table.read_with_stamp(key)
         assert payload == (self.model[key][0] if key in self.model else None)
         self.current[key] = stamp
         return key, stamp
@@ -45,7 +45,7 @@ class TableModel(RuleBasedStateMachine):
     @rule(seen=stamps, payload=PAYLOADS, expires_at=st.integers(0, 100), units=st.integers(0, 9))
     def write(self, seen: tuple[bytes, int], payload: bytes, expires_at: int, units: int) -> None:
         key, stamp = seen
-        fresh = self.table.snapshot(key)[1] == stamp
+        fresh = self.table.read_with_stamp(key)[1] == stamp
         full = stamp == 0 and fresh and len(self.model) == CAPACITY
         try:
             done = self.table.commit(key, stamp, payload, expires_at, units)
@@ -59,21 +59,21 @@ class TableModel(RuleBasedStateMachine):
     @rule(seen=stamps)
     def delete(self, seen: tuple[bytes, int]) -> None:
         key, stamp = seen
-        fresh = self.table.snapshot(key)[1] == stamp
+        fresh = self.table.read_with_stamp(key)[1] == stamp
         assert self.table.commit(key, stamp, None, 0, 0) == fresh
         if fresh:
             self.model.pop(key, None)
 
     @rule(key=KEYS, payload=PAYLOADS, store=st.integers(1, 40))
     def die_writing(self, key: bytes, payload: bytes, store: int) -> None:
-        stamp = self.table.snapshot(key)[1]
+        stamp = self.table.read_with_stamp(key)[1]
         if stamp == 0 and len(self.model) == CAPACITY:
             return
         killed_at(store, lambda: self.table.commit(key, stamp, payload, 7, 1))
-        now = self.table.snapshot(key)[0]
+        now = self.table.read_with_stamp(key)[0]
         before = self.model[key][0] if key in self.model else None
         assert now in (before, payload)
-        if self.table.snapshot(key)[1] != stamp:
+        if self.table.read_with_stamp(key)[1] != stamp:
             self.model[key] = (payload, 7, 1)
 
     @rule(budget=st.integers(1, 5000))
@@ -82,7 +82,7 @@ class TableModel(RuleBasedStateMachine):
 
     @rule(now=st.integers(0, 100))
     def expire(self, now: int) -> None:
-        keys, cursor = self.table.due(now, 0, 1000)
+        keys, cursor = self.table.scan_expired(now, 0, 1000)
         assert cursor == 0
         assert sorted(keys) == sorted(k for k, (_, at, _) in self.model.items() if at <= now)
 
@@ -90,15 +90,18 @@ class TableModel(RuleBasedStateMachine):
     def restart(self, clean: bool) -> None:
         self.table.close(clean)
         self.table = LocationTable.attach(self.path)
-        assert self.table.loaded is not None
-        assert (self.table.loaded.records, self.table.loaded.dropped) == (len(self.model), 0)
+        assert self.table.recovery_result is not None
+        assert (self.table.recovery_result.records, self.table.recovery_result.dropped) == (
+            len(self.model),
+            0,
+        )
 
     @invariant()
     def same(self) -> None:
         rows, cursor = self.table.scan(0, 1000)
         assert cursor == 0
         assert sorted(rows) == sorted((key, value[0]) for key, value in self.model.items())
-        report = examine(self.table)
+        report = check_table(self.table)
         assert report.faults == []
         assert report.free + report.records + report.leaked == report.slots
         assert self.table.units == sum(units for _, _, units in self.model.values())

@@ -18,8 +18,8 @@ from functools import partial
 
 from proxy.errors import LockTimeout
 from proxy.shm.location_table import LocationTable
-from proxy.shm.repair import check, examine, scavenge
-from tests.shm.shm_family import family, spawn, wait
+from proxy.shm.repair import check_table, check_table_file, scavenge
+from tests.shm.shm_family import child_processes, spawn, wait
 
 SECONDS = float(os.environ.get("SIPHERD_SHM_STORM", "5"))
 KEYS = [b"user%d@example.com" % number for number in range(40)]
@@ -44,7 +44,7 @@ def write(table: LocationTable, writer: int, start: int, pipe: int) -> None:
     while True:
         number += 1
         for key in (own, source.choice(KEYS)):
-            payload, stamp = table.snapshot(key)
+            payload, stamp = table.read_with_stamp(key)
             if payload is not None:
                 parse(payload)
             if key is own:
@@ -62,7 +62,7 @@ def write(table: LocationTable, writer: int, start: int, pipe: int) -> None:
 def read(table: LocationTable) -> None:
     source = random.Random(1)
     while True:
-        payload = table.snapshot(source.choice(KEYS))[0]
+        payload = table.read_with_stamp(source.choice(KEYS))[0]
         if payload is not None:
             parse(payload)
         for _, payload in table.scan(0, 1000)[0]:
@@ -84,8 +84,8 @@ def test_no_committed_record_is_lost_or_torn_under_kills(make_table):
     last = [0, 0, 0]
     kills = 0
     with (
-        family(*(partial(write, table, n, 0, pipes[n][1]) for n in range(3))) as writers,
-        family(partial(read, table)) as readers,
+        child_processes(*(partial(write, table, n, 0, pipes[n][1]) for n in range(3))) as writers,
+        child_processes(partial(read, table)) as readers,
     ):
         end = time.monotonic() + SECONDS
         while time.monotonic() < end or kills <= 10 * SECONDS or sum(last) <= 100:
@@ -95,7 +95,7 @@ def test_no_committed_record_is_lost_or_torn_under_kills(make_table):
             assert wait(writers[victim]) == -signal.SIGKILL
             kills += 1
             last[victim] = drain(pipes[victim][0], last[victim])
-            payload = table.snapshot(b"own key of %d" % victim)[0]
+            payload = table.read_with_stamp(b"own key of %d" % victim)[0]
             number = 0 if payload is None else parse(payload)[1]
             writers[victim] = spawn(partial(write, table, victim, number, pipes[victim][1]))
             assert number >= last[victim], "a committed record was lost"
@@ -106,7 +106,7 @@ def test_no_committed_record_is_lost_or_torn_under_kills(make_table):
     for pipe in (end for pair in pipes for end in pair):
         os.close(pipe)
     scavenge(table, 10_000_000)
-    report = examine(table)
+    report = check_table(table)
     assert (report.faults, report.leaked) == ([], 0)
     assert report.free + report.records == report.slots
 
@@ -120,23 +120,23 @@ def test_optimistic_commits_lose_no_update(make_table):
     def count() -> None:
         done = 0
         while done < 1500:
-            payload, stamp = table.snapshot(b"counter")
+            payload, stamp = table.read_with_stamp(b"counter")
             assert payload is not None
             os.sched_yield()  # let the other processes interleave
             done += table.commit(b"counter", stamp, b"%d" % (int(payload) + 1), 0, 0)
 
     assert [wait(pid) for pid in [spawn(count) for _ in range(4)]] == [0] * 4
-    assert table.snapshot(b"counter")[0] == b"6000"
-    assert examine(table).leaked == scavenge(table, 1_000_000)
+    assert table.read_with_stamp(b"counter")[0] == b"6000"
+    assert check_table(table).leaked == scavenge(table, 1_000_000)
 
 
 def test_check_during_concurrent_writes_finds_no_error(make_table):
     table = make_table(256)
     table.arena.lock_wait_ns = 2_000_000_000
     sink = os.open(os.devnull, os.O_WRONLY)
-    with family(partial(write, table, 0, 0, sink), partial(write, table, 1, 0, sink)):
+    with child_processes(partial(write, table, 0, 0, sink), partial(write, table, 1, 0, sink)):
         for _ in range(20):
-            report = check(table.arena.path)
+            report = check_table_file(table.arena.path)
             assert (report.in_use, report.faults) == (True, [])
             # A slot whose list was busy is left to the scavenger.
             assert report.leaked < 100

@@ -13,25 +13,25 @@ import pytest
 from proxy.errors import ShmError, TableFull
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.change_reader import ChangeReader, change_of
+from proxy.shm.change_reader import ChangeReader, make_change
 from proxy.shm.changes import ChangeRing
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.earliest import earliest
-from proxy.shm.in_parts import in_parts
+from proxy.shm.earliest import earliest_expiry
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
-from proxy.shm.page import Page
-from proxy.shm.repair import check, examine, scavenge
-from tests.shm.shm_family import colliding, deaths
+from proxy.shm.page import SharedPage
+from proxy.shm.repair import check_table, check_table_file, scavenge
+from tests.shm.shm_family import colliding_keys, crash_points
 
 BOOT = b"5f0c7a5e-3d52-4c8c-9a3e-0c7d1e2f3a4b"
 
 
 def put(table: LocationTable, key: bytes, payload: bytes | None, units: int = 1) -> None:
-    assert table.commit(key, table.snapshot(key)[1], payload, 100, units)
+    assert table.commit(key, table.read_with_stamp(key)[1], payload, 100, units)
 
 
 def slot_of(table: LocationTable, key: bytes) -> int:
-    return (table.snapshot(key)[1] & 0xFFFF_FFFF) << layout.REF_SHIFT
+    return (table.read_with_stamp(key)[1] & 0xFFFF_FFFF) << layout.REF_SHIFT
 
 
 def restarted(table: LocationTable) -> LocationTable:
@@ -44,10 +44,10 @@ def test_record_insert_update_and_delete(table):
     stamp, stamps = 0, set()
     for payload, expires_at, units in [(b"one", 50, 2), (b"two" * 300, 60, 3), (None, 0, 0)] * 300:
         assert table.commit(b"alice", stamp, payload, expires_at, units)
-        found, stamp = table.snapshot(b"alice")
+        found, stamp = table.read_with_stamp(b"alice")
         assert (found, table.expires_at(b"alice")) == (payload, expires_at)
         assert (table.count, table.units) == (payload is not None, units)
-        assert stamp == (table.committed if payload else 0)
+        assert stamp == (table.last_commit_stamp if payload else 0)
         stamps.add(stamp)
     assert len(stamps) == 601
     assert not table.commit(b"alice", max(stamps), b"three", 1, 1), "that one has gone"
@@ -67,16 +67,16 @@ def test_keys_with_the_same_hash_are_distinct(table):
 def test_payloads_of_every_size_round_trip(table, size):
     payload = os.urandom(size)
     put(table, b"alice", payload)
-    assert table.snapshot(b"alice")[0] == payload
+    assert table.read_with_stamp(b"alice")[0] == payload
     assert table.scan(0, 99) == ([(b"alice", payload)], 0)
-    assert examine(table).faults == []
+    assert check_table(table).faults == []
     assert table.used_bytes == table.slabs.pages_at + layout.PAGE_BYTES * (1 + (size > 32_768))
 
 
 def test_record_too_large_for_any_slot_is_rejected(table):
     with pytest.raises(ShmError, match="exceeds 65536"):
         table.commit(b"alice", 0, bytes(65_536 - 40 - 4), 1, 1)
-    assert examine(table).leaked == 0
+    assert check_table(table).leaked == 0
 
 
 def test_full_table_keeps_its_records_and_accepts_updates(make_table):
@@ -86,16 +86,16 @@ def test_full_table_keeps_its_records_and_accepts_updates(make_table):
     with pytest.raises(TableFull, match="holds its 10 records"):
         table.commit(b"eleventh", 0, b"x", 1, 1)
     put(table, b"3", b"changed")
-    assert [table.snapshot(b"%d" % number)[0] for number in (2, 3)] == [b"x", b"changed"]
-    for kill in deaths(1):  # a count left by a crashed process is not trusted
+    assert [table.read_with_stamp(b"%d" % number)[0] for number in (2, 3)] == [b"x", b"changed"]
+    for kill in crash_points(1):  # a count left by a crashed process is not trusted
         kill(put, table, b"3", None)
         scavenge(table, 1)
-        with nullcontext() if table.snapshot(b"3")[0] is None else pytest.raises(TableFull):
+        with nullcontext() if table.read_with_stamp(b"3")[0] is None else pytest.raises(TableFull):
             assert table.commit(b"eleventh", 0, b"x", 1, 1)
             put(table, b"eleventh", None)
         put(table, b"3", b"x")
     scavenge(table, 1_000_000)
-    report = examine(table)
+    report = check_table(table)
     assert (table.count, report.ok, report.leaked) == (10, True, 0)
 
 
@@ -118,7 +118,7 @@ def test_when_nothing_new_fits_every_record_can_still_be_replaced(make_table, si
         for number in range(stored):
             put(table, b"%d" % number, payload)
         assert table.count == stored
-    report = examine(table)
+    report = check_table(table)
     assert (report.ok, report.leaked) == (True, 0)
 
 
@@ -135,8 +135,8 @@ def test_empty_pages_are_reused_for_other_slot_sizes(make_table, restarts):
         scavenge(table)
     for number in range(900):
         put(table, b"n%d" % number, bytes(100))
-    assert table.snapshot(b"meanwhile")[0] == b"a larger slot rather than none"
-    report = examine(table)
+    assert table.read_with_stamp(b"meanwhile")[0] == b"a larger slot rather than none"
+    report = check_table(table)
     assert (report.ok, report.leaked, table.count) == (True, 0, 901)
 
 
@@ -146,9 +146,9 @@ def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
     for _ in range(5):
         stored = fill(table, bytes(9_000))
         for _ in range(20):  # two slots are used more often than the others
-            stamps.add(table.snapshot(b"0")[1])
+            stamps.add(table.read_with_stamp(b"0")[1])
             put(table, b"0", bytes(9_000))
-        stamps |= (fresh := {table.snapshot(b"%d" % number)[1] for number in range(stored)})
+        stamps |= (fresh := {table.read_with_stamp(b"%d" % number)[1] for number in range(stored)})
         assert len(fresh) == stored
         for number in range(stored):
             put(table, b"%d" % number, None)
@@ -160,14 +160,14 @@ def test_slots_of_a_reassigned_page_do_not_reuse_stamps(make_table):
 def test_running_out_of_pages_keeps_existing_records(make_table):
     table = make_table(1000, bytes_per_record=1)
     stored = fill(table, bytes(30_000))
-    assert stored >= 64 - layout.LISTS
+    assert stored >= 64 - layout.FREE_LISTS_PER_CLASS
     assert table.used_bytes == table.file_bytes, "every page has served"
     for number in range(stored):
-        assert table.snapshot(b"%d" % number)[0] == bytes(30_000)
+        assert table.read_with_stamp(b"%d" % number)[0] == bytes(30_000)
     for name, size in ((b"0", 29_000), (b"1", 28_000), (b"2", 10)):  # a larger slot will do
         put(table, name, None)
         put(table, b"for " + name, bytes(size))
-    report = examine(table)
+    report = check_table(table)
     assert (report.ok, report.leaked, report.free + report.records) == (True, 0, report.slots)
 
 
@@ -177,59 +177,64 @@ def test_a_small_table_has_room_for_records_of_every_size(make_table):
     for size in layout.SLOT_SIZES[:26]:
         for number in range(8):
             assert table.commit(b"%d" % number, 0, bytes(size - 60), 0, 1)
-            assert table.commit(b"%d" % number, table.snapshot(b"%d" % number)[1], None, 0, 0)
-    assert examine(table).ok
+            assert table.commit(
+                b"%d" % number, table.read_with_stamp(b"%d" % number)[1], None, 0, 0
+            )
+    assert check_table(table).ok
 
 
 @pytest.mark.parametrize("limit", [1, 7, 9_000])
 def test_every_kind_of_scan_visits_each_record_once(make_table, limit):
     table = make_table(2_048)
-    assert [*in_parts(table.scan, 9_000), *in_parts(partial(table.due, 99), 9_000)] == [[], []]
+    assert [
+        *iter_batches(table.scan, 9_000),
+        *iter_batches(partial(table.scan_expired, 99), 9_000),
+    ] == [[], []]
     names, last = (b"k%d" % number for number in range(30_000)), table.bucket_mask
     keys = {table.hash_of(name) & last: name for name in names}  # one for each bucket
     for bucket, key in keys.items():
         assert table.commit(key, 0, b"%d" % bucket, last - bucket, 1)
     expected = sorted((key, b"%d" % bucket) for bucket, key in keys.items())
     stripes = map(table.scan_stripe, range(table.stripe_mask + 1))
-    assert sorted(chain(*in_parts(table.scan, limit))) == sorted(chain(*stripes)) == expected
-    assert min(in_parts(partial(earliest, table), limit)) == 0
+    assert sorted(chain(*iter_batches(table.scan, limit))) == sorted(chain(*stripes)) == expected
+    assert min(iter_batches(partial(earliest_expiry, table), limit)) == 0
     for now in (99, last):
-        due = chain(*in_parts(partial(table.due, now), limit))
+        due = chain(*iter_batches(partial(table.scan_expired, now), limit))
         assert sorted(due) == sorted(keys[bucket] for bucket in range(last - now, last + 1))
 
 
 def test_scan_step_is_short_even_over_empty_buckets(make_table):
     table = make_table(4_096)
-    keys = colliding(table, 2, 0) + colliding(table, 1, 1)
+    keys = colliding_keys(table, 2, 0) + colliding_keys(table, 1, 1)
     for key in keys:
         put(table, key, b"v")
     first = [(keys[1], b"v"), (keys[0], b"v")]
-    assert (table.scan(0, 1), table.in_bucket(0), table.scan_stripe(0)) == (
+    assert (table.scan(0, 1), table.scan_bucket(0), table.scan_stripe(0)) == (
         (first, 1),
         first,
         first,
     )
-    for found, cursor in (table.scan(2, 1), table.due(100, 2, 1)):
+    for found, cursor in (table.scan(2, 1), table.scan_expired(100, 2, 1)):
         assert (found, 2 < cursor < 2_048) == ([], True)
 
 
 def test_each_kind_of_commit_reports_its_change_ring_position(table):
-    table.note_changes(ChangeRing.create(), 5)
-    noted = [table.changed_at]
+    table.enable_change_log(ChangeRing.create(), 5)
+    noted = [table.last_change_position]
     for payload in (b"one", b"two", None):
         put(table, b"alice", payload)
-        noted.append(table.changed_at)
+        noted.append(table.last_change_position)
     assert noted == sorted({*noted})
-    table.touch(1 << 40)
-    assert table.arena.u64(layout.OWN_WORDS + 32) == 1 << 40, "where earlier versions look"
+    table.set_legacy_timestamp(1 << 40)
+    assert table.arena.u64(layout.KIND_WORDS_AT + 32) == 1 << 40, "where earlier versions look"
 
 
 def test_earliest_expiry_is_found_in_the_middle_of_a_chain(table):
-    for key, expires_at in zip(colliding(table, 3), (9, 7, 8), strict=True):
+    for key, expires_at in zip(colliding_keys(table, 3), (9, 7, 8), strict=True):
         assert table.commit(key, 0, b"v", expires_at, 1)
-    assert earliest(table, 0, 999) == (7, 0)
+    assert earliest_expiry(table, 0, 999) == (7, 0)
     table.arena.put_u32(table.bucket_at(9), 0xFFFFFFF0)
-    assert earliest(table, 0, 999) == (0, 0), "what is damaged is swept at once"
+    assert earliest_expiry(table, 0, 999) == (0, 0), "what is damaged is swept at once"
 
 
 def test_table_survives_close_and_attach(tmp_path):
@@ -237,7 +242,7 @@ def test_table_survives_close_and_attach(tmp_path):
     table = LocationTable.create(path, 1000, seed=3, boot_id=BOOT, created_at=5)
     for number in range(500):
         table.commit(b"k%d" % number, 0, b"v%d" % number, 100 + number, 2)
-    table.touch(0)  # stored in a separate header word
+    table.set_legacy_timestamp(0)  # stored in a separate header word
     table.close(clean=True)
     for boot, clean, same in (
         (BOOT, True, True),
@@ -246,11 +251,13 @@ def test_table_survives_close_and_attach(tmp_path):
         (BOOT, False, False),
     ):
         again = LocationTable.attach(path, boot_id=boot)
-        assert again.loaded == layout.Loaded(500, 0, 0, was_clean=clean, same_boot=same)
+        assert again.recovery_result == layout.RecoveryResult(
+            500, 0, 0, was_clean=clean, same_boot=same
+        )
         assert (again.count, again.units) == (500, 1000)
-        assert again.snapshot(b"k77")[0] == b"v77"
+        assert again.read_with_stamp(b"k77")[0] == b"v77"
         assert again.expires_at(b"k77") == 177
-        header = layout.read(again.arena, again.KIND, layout.TABLE_LAYOUT)
+        header = layout.read_header(again.arena, again.KIND, layout.TABLE_LAYOUT)
         assert header[1:5] == (3, 5, boot, False)
         again.close()
     assert header.epoch == 5, "how often it was opened"
@@ -265,8 +272,11 @@ def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table,
         put(table, key, bytes(60_000), 300)
     stripes = [table.stripe_at(0), table.stripe_at(last)]
     for at in stripes:
-        table.arena.zero(at + layout.BESIDE_LOCK + 4, 12)
-    locks = [*stripes, table.slabs.lock_of(len(layout.SLOT_SIZES) - 1, layout.LISTS - 1)]
+        table.arena.zero(at + layout.AFTER_LOCK + 4, 12)
+    locks = [
+        *stripes,
+        table.slabs.lock_offset(len(layout.SLOT_SIZES) - 1, layout.FREE_LISTS_PER_CLASS - 1),
+    ]
     for at in locks:
         table.arena.lock(at)
     again = LocationTable.attach(str(shutil.copy(table.arena.path, tmp_path / "cut")))
@@ -274,8 +284,8 @@ def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table,
         table.arena.unlock(at)
         assert not again.arena.lock(at)
         again.arena.unlock(at)
-    assert (again.loaded[:3], again.gauges()) == ((9, 0, 0), (9, 2_700))
-    assert examine(again).ok
+    assert (again.recovery_result[:3], again.gauges()) == ((9, 0, 0), (9, 2_700))
+    assert check_table(again).ok
     again.close()
 
 
@@ -286,10 +296,10 @@ def test_attach_reclaims_slots_left_unlinked_by_a_dead_writer(make_table):
         put(table, key, bytes(65_000))
     for key in (b"alice", b"bob"):
         table.arena.put_u32(table.bucket_at(table.hash_of(key)), 0)
-    table.arena.put_u64(layout.OWN_WORDS + 8, 0)  # the cached record count
+    table.arena.put_u64(layout.KIND_WORDS_AT + 8, 0)  # the cached record count
     again = restarted(table)
-    assert again.loaded[:3] == (1, 0, 2)
-    assert (fill(again, b"x"), examine(again).ok, examine(again).leaked) == (2, True, 0)
+    assert again.recovery_result[:3] == (1, 0, 2)
+    assert (fill(again, b"x"), check_table(again).ok, check_table(again).leaked) == (2, True, 0)
 
 
 def test_invalid_file_is_rejected_with_a_clear_error(tmp_path):
@@ -345,7 +355,7 @@ def test_file_of_another_kind_or_layout_is_rejected(tmp_path):
         ("geometry", b"location", layout.TABLE_LAYOUT, odd, "has an inconsistent header"),
     ):
         arena = Arena.create(str(tmp_path / name), size)
-        layout.write(arena, kind, text, geometry)
+        layout.write_header(arena, kind, text, geometry)
         arena.close()
         with pytest.raises(ShmError, match=sentence):
             LocationTable.attach(str(tmp_path / name))
@@ -364,47 +374,49 @@ def test_check_works_on_live_and_closed_tables(table):
     path = table.arena.path
     for number in range(30):
         put(table, b"k%d" % number, b"v", units=2)
-    live = check(path)
+    live = check_table_file(path)
     assert (live.in_use, live.records, live.units, live.faults) == (True, 30, 60, [])
     table.close()
     before = Path(path).read_bytes()
-    idle = check(path)
+    idle = check_table_file(path)
     assert (idle.in_use, idle.records, idle.leaked, idle.ok) == (False, 30, 0, True)
     assert idle.free + idle.records == idle.slots
     assert Path(path).read_bytes() == before
 
 
 def test_check_reports_a_duplicate_key(table):
-    keys = colliding(table, 2)
+    keys = colliding_keys(table, 2)
     for key in keys:
         put(table, key, b"payload")
-    newer = table.slabs.follow(table.bucket_at(table.hash_of(keys[0])))
-    older = table.slabs.follow(newer + layout.NEXT)
+    newer = table.slabs.follow_link(table.bucket_at(table.hash_of(keys[0])))
+    older = table.slabs.follow_link(newer + layout.NEXT)
     record = table.arena.copy(older + layout.CHECKSUM, layout.SLOT_SIZES[0] - layout.CHECKSUM)
     table.arena.put(newer + layout.CHECKSUM, record)
-    assert examine(table).faults == [f"bucket 5: two records have the key {keys[0]!r}"]
+    assert check_table(table).faults == [f"bucket 5: two records have the key {keys[0]!r}"]
 
 
 def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
-    (key,) = colliding(table, 1)
+    (key,) = colliding_keys(table, 1)
     put(table, key, b"payload")
-    live = table.slabs.follow(table.bucket_at(table.hash_of(key)))
+    live = table.slabs.follow_link(table.bucket_at(table.hash_of(key)))
     free = live + layout.SLOT_SIZES[0]
     for at in (live, free):
         table.arena.put_u32(at + layout.NEXT, at >> layout.REF_SHIFT)
     ends = {"bucket 5: its chain has a loop", f"the slot at {free} is free twice"}
-    assert ends <= {*examine(table).faults}
+    assert ends <= {*check_table(table).faults}
 
 
 def test_free_list_pointing_to_a_live_record_does_not_reuse_its_slot(table):
-    keys = colliding(table, 2)
+    keys = colliding_keys(table, 2)
     put(table, keys[0], b"old")
     slot = table.arena.u32(table.bucket_at(table.hash_of(keys[0])))
-    table.arena.put_u32(table.slabs.lock_of(0, 5 % layout.LISTS) + layout.BESIDE_LOCK, slot)
-    assert "which is not free" in examine(table).faults[0]
+    table.arena.put_u32(
+        table.slabs.lock_offset(0, 5 % layout.FREE_LISTS_PER_CLASS) + layout.AFTER_LOCK, slot
+    )
+    assert "which is not free" in check_table(table).faults[0]
     put(table, keys[1], b"new")
     assert [table.read(key) for key in keys] == [b"old", b"new"]
-    report = examine(table)
+    report = check_table(table)
     assert (report.ok, report.leaked, report.slots) == (True, 0, layout.PAGE_BYTES // 128)
 
 
@@ -423,7 +435,7 @@ def test_attach_clears_garbage_in_an_unassigned_page(table):
 def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
     path = tmp_path / "location"
     table = LocationTable.create(str(path), 64, seed=7)
-    values = {key: b"value of " + key for key in colliding(table, 5)}
+    values = {key: b"value of " + key for key in colliding_keys(table, 5)}
     # chain order now differs from slot order
     for key, value in [*values.items(), *values.items()][:7]:
         put(table, key, value)
@@ -435,44 +447,44 @@ def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
         struct.pack_into("<I", data, table.bucket_at(table.hash_of(hurt)), 0xFFFFFFF0)
     table.close()
     path.write_bytes(data)
-    assert "damaged" in check(str(path)).faults[0]
+    assert "damaged" in check_table_file(str(path)).faults[0]
     again = LocationTable.attach(str(path))
-    assert again.loaded == layout.Loaded(*loaded, was_clean=False, same_boot=True)
-    assert {key: again.snapshot(key)[0] for key in values} == values
-    assert examine(again).ok
+    assert again.recovery_result == layout.RecoveryResult(*loaded, was_clean=False, same_boot=True)
+    assert {key: again.read_with_stamp(key)[0] for key in values} == values
+    assert check_table(again).ok
     again.close()
 
 
 @pytest.mark.parametrize("word", [layout.STATE, layout.HASH, layout.PAYLOAD_LENGTH])
 def test_every_damaged_record_is_counted(table, word):
-    keys = [*colliding(table, 3), b"alice"]
+    keys = [*colliding_keys(table, 3), b"alice"]
     for key in keys:
         put(table, key, b"record")
     for at in [slot_of(table, key) for key in keys[1:]]:
         table.arena.put_u32(at + word, 0x7FFF_FFF0)
-    assert restarted(table).loaded[:3] == (1, 3, 3)
+    assert restarted(table).recovery_result[:3] == (1, 3, 3)
 
 
 def test_link_into_another_bucket_does_not_duplicate_the_record(table):
-    (key,) = colliding(table, 1)
+    (key,) = colliding_keys(table, 1)
     put(table, key, b"record")
     table.arena.put_u32(table.bucket_at(6), table.arena.u32(table.bucket_at(5)))
     assert restarted(table).scan(0, 99) == ([(key, b"record")], 0)
 
 
 def test_recovered_records_do_not_offset_the_count_of_lost_ones(table):
-    for key in [*colliding(table, 5), b"alice"]:
+    for key in [*colliding_keys(table, 5), b"alice"]:
         put(table, key, b"record")
     table.arena.put_u32(table.bucket_at(5), 0xFFFFFFF0)
     table.arena.put(slot_of(table, b"alice") + layout.CHECKSUM, b"junk")
-    assert restarted(table).loaded[:3] == (5, 1, 1)
+    assert restarted(table).recovery_result[:3] == (5, 1, 1)
 
 
 def test_only_one_version_of_a_record_is_recovered(tmp_path):
     """The writer died before freeing the old slot, and then the link to both was corrupted."""
     path = tmp_path / "location"
     table = LocationTable.create(str(path), 64, seed=7)
-    alice, *others = colliding(table, 4)
+    alice, *others = colliding_keys(table, 4)
     put(table, alice, b"old")
     bucket_at, old = table.bucket_at(5), slot_of(table, alice)
     for key in (*others, alice):
@@ -482,7 +494,7 @@ def test_only_one_version_of_a_record_is_recovered(tmp_path):
     table.close()
     again = LocationTable.attach(str(path))
     assert again.count == 4
-    assert examine(again).ok
+    assert check_table(again).ok
     again.close()
 
 
@@ -492,41 +504,47 @@ def test_check_tolerates_wrong_counts_after_a_crash(tmp_path):
     for is_clean in (False, True):
         table = LocationTable.create(str(path), 64, seed=7)
         put(table, b"alice", b"payload")
-        at = table.stripe_at(table.hash_of(b"alice")) + layout.BESIDE_LOCK + 4
+        at = table.stripe_at(table.hash_of(b"alice")) + layout.AFTER_LOCK + 4
         table.arena.put_u32(at, 0)
         table.close(clean=is_clean)
-        assert check(str(path)).ok != is_clean
+        assert check_table_file(str(path)).ok != is_clean
         path.unlink()
 
 
 @pytest.mark.parametrize(("leads", "left"), [(32, b"old"), (0, None)])  # into a slot, or to itself
 @pytest.mark.parametrize(
     "reads",
-    [LocationTable.read, LocationTable.expires_at, lambda table, _: table.due(0, 2_000, 9)[0]],
+    [
+        LocationTable.read,
+        LocationTable.expires_at,
+        lambda table, _: table.scan_expired(0, 2_000, 9)[0],
+    ],
 )
 def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
     """Readers of the change ring are told to resynchronize the whole stripe."""
     table = make_table(2_048)
-    keys = colliding(table, 3, 2_000)
+    keys = colliding_keys(table, 3, 2_000)
     for key in keys:
         put(table, key, b"old")
-    last = table.slabs.follow(table.bucket_at(table.hash_of(keys[0])))
+    last = table.slabs.follow_link(table.bucket_at(table.hash_of(keys[0])))
     table.arena.put_u32(last + layout.NEXT, (last + leads) >> layout.REF_SHIFT)
     ring = ChangeRing.create()
-    table.note_changes(ring, 5)
+    table.enable_change_log(ring, 5)
     reader = ChangeReader(ring)
     assert not reads(table, keys[0])
-    assert reader.take(9, 0) == [change_of(5, b"", table.hash_of(keys[0]) & table.stripe_mask)]
-    assert [table.snapshot(key)[0] for key in keys] == [None, None, left]
-    assert examine(table).ok
+    assert reader.read_changes(9, 0) == [
+        make_change(5, b"", table.hash_of(keys[0]) & table.stripe_mask)
+    ]
+    assert [table.read_with_stamp(key)[0] for key in keys] == [None, None, left]
+    assert check_table(table).ok
 
 
 def test_gauges_and_report_count_users_and_contacts(table):
-    for key, units in ((b"alice", 2), (b"bob", 1), (b"gone", layout.NOBODY)):
+    for key, units in ((b"alice", 2), (b"bob", 1), (b"gone", layout.TOMBSTONE_UNITS)):
         put(table, key, b"record", units)
     assert table.gauges() == (2, 3)
-    report = examine(table)._replace(leaked=4)
-    assert report.figures() == {
+    report = check_table(table)._replace(leaked=4)
+    assert report.labelled_counts() == {
         "users": 2,
         "contacts": 3,
         "removed users": 1,
@@ -541,7 +559,9 @@ def test_gauges_and_report_count_users_and_contacts(table):
 def test_calls_are_counted_in_every_stripe(tmp_path):
     table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
     for bucket in (0, 63):
-        assert table.commit(*colliding(table, 1, bucket), 0, b"calls", 0, 40_000 << 16 | 50_000)
+        assert table.commit(
+            *colliding_keys(table, 1, bucket), 0, b"calls", 0, 40_000 << 16 | 50_000
+        )
     assert table.gauges() == (100_000, 80_000)
     table.close()
 
@@ -560,14 +580,14 @@ def test_a_hundred_thousand_phones_cost_at_most_600_bytes_each(tmp_path):
 
 
 def test_page_returns_each_of_many_writes():
-    page = Page.create()
+    page = SharedPage.create()
     for number in range(1, 600):
         page.write(b"%d" % number)
         assert (page.serial, page.read()) == (number, b"%d" % number)
 
 
 def test_page_returns_the_last_text_written():
-    page = Page.create()
+    page = SharedPage.create()
     assert page.read() == b""
     for text in (b"one", b"", b"x" * 28_656, b"three"):
         page.write(text)

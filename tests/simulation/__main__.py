@@ -43,7 +43,7 @@ def search(seeds: range, jobs: int, go_on: bool, lines: int) -> int:
         done += 1
         events += outcome.events
         injected.update(outcome.injected)
-        injected.update({f"({name})": count for name, count in outcome.met.items()})
+        injected.update({f"({name})": count for name, count in outcome.node_counters.items()})
         if outcome.failure:
             failed += 1
             print(f"seed {outcome.seed}: {outcome.failure}", flush=True)

@@ -11,11 +11,11 @@ from proxy.dialog.layout import (
     AT_STATE,
     AT_USER_FLAGS,
     AT_VERSION,
+    CDR_STARTED,
     NEVER,
-    SEALED,
 )
-from proxy.dialog.record import begin, grown_by_leg
-from proxy.dialog.replica import buried, is_buried
+from proxy.dialog.record import draft_with_leg, new_dialog_record
+from proxy.dialog.replica import is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.states import DialogState
 from proxy.shm.words import get_u32, get_u64, put_u16, put_u32, put_u64
 
@@ -37,14 +37,14 @@ CALLEE = (b"to", b"sip:bob@192.0.2.2", b"", HERE, b"192.0.2.2:5060", b"")
 
 def next_record(before: bytes | None, way: float, version: int, node: int, did: bytes) -> bytes:
     """Return a dialog's next record; `way`, from 0 to 1, selects the transition."""
-    if before is None or is_buried(before):
+    if before is None or is_dialog_tombstone(before):
         return _ringing(before, version, node, did)
     state = before[AT_STATE]
     if state == DialogState.DELETED:
         if way < 0.1:
             return _ringing(before, version, node, did)
-        sealed = get_u32(before, AT_FLAGS) & SEALED
-        draft = _sealed(before) if way < 0.4 and not sealed else buried(before)
+        sealed = get_u32(before, AT_FLAGS) & CDR_STARTED
+        draft = _sealed(before) if way < 0.4 and not sealed else make_dialog_tombstone(before)
     elif state == DialogState.EARLY and way < 0.4:
         draft = _answered(before, version >> 16)
     elif way < 0.6:
@@ -64,8 +64,8 @@ def _ringing(before: bytes | None, version: int, node: int, did: bytes) -> bytes
     created = version >> 16
     if before is not None:
         created = max(created, get_u64(before, AT_CREATED) + 1)
-    body = begin(did, version, node, created, NEVER, 0, 0, 1, 0, TEXTS)
-    draft = grown_by_leg(body, DialogState.EARLY, 1, 0, *CALLEE)
+    body = new_dialog_record(did, version, node, created, NEVER, 0, 0, 1, 0, TEXTS)
+    draft = draft_with_leg(body, DialogState.EARLY, 1, 0, *CALLEE)
     draft[AT_STATE] = DialogState.EARLY
     return bytes(draft)
 
@@ -79,5 +79,5 @@ def _answered(before: bytes, now_ms: int) -> bytearray:
 
 def _sealed(before: bytes) -> bytearray:
     draft = bytearray(before)
-    put_u32(draft, AT_FLAGS, get_u32(draft, AT_FLAGS) | SEALED)
+    put_u32(draft, AT_FLAGS, get_u32(draft, AT_FLAGS) | CDR_STARTED)
     return draft

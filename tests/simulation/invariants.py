@@ -41,10 +41,10 @@ class Invariants:
         self.nodes = nodes
         self.now = 0
         self.issued: dict[Part, dict[Rank, list[State]]] = {}
-        self.givers: dict[tuple[Part, Rank], int] = {}
+        self.issuers: dict[tuple[Part, Rank], int] = {}
         self.true_expiry: dict[tuple[Part, Rank], int] = {}
         # states that expired on a node, by its own clock
-        self.ran_out: set[tuple[int, Part, Rank]] = set()
+        self.expired: set[tuple[int, Part, Rank]] = set()
         self.floor: dict[Part, Rank] = {}  # the lowest rank that must survive
         self.highest: dict[int, dict[Part, State]] = {number: {} for number in nodes}
         self.cuts: dict[tuple[int, int, int], Cut] = {}
@@ -54,12 +54,12 @@ class Invariants:
         # highest epoch that a node has seen from a peer
         self.epochs: dict[tuple[int, int], int] = {}
         self.reached: dict[int, set[int]] = {}  # peers that a node has reached since it started
-        self.doubted: set[bytes] = set()  # carriers exempt from I14
+        self.exempt_carriers: set[bytes] = set()  # carriers exempt from I14
         self.log: dict[tuple[int, int], list[Cut]] = {}  # the state after each change of a node
 
     # -- events ------------------------------------------------------------------------------------
 
-    def booted(self, node: Node, kept: bool) -> None:
+    def on_boot(self, node: Node, kept: bool) -> None:
         """Record a node's start. If its tables are empty, its earlier guarantees are void."""
         number = node.number
         self.reached[number] = set()
@@ -71,7 +71,7 @@ class Invariants:
             self.highest[number] = {}
             self._lower_floors(lost)
         self.log[number, node.incarnation] = []
-        node.store.watch = lambda *change: self.committed(node, *change)
+        node.store.watch = lambda *change: self.on_commit(node, *change)
 
     def _lower_floors(self, lost: dict[Part, State]) -> None:
         """Lower the guarantees for states that only the lost tables had."""
@@ -81,7 +81,7 @@ class Invariants:
             seen = [held[part].rank for held in self.highest.values() if part in held]
             self.floor[part] = max(seen, default=NOTHING)
 
-    def committed(
+    def on_commit(
         self, node: Node, table: int, key: bytes, old: bytes | None, new: bytes | None, why: str
     ) -> None:
         """Check a changed record: no rollback, no invented state and no early expiry."""
@@ -90,7 +90,7 @@ class Invariants:
         if why == "swept":
             for part, state in before.items():
                 if after.get(part) != state:
-                    self.ran_out.add((node.number, part, state.rank))
+                    self.expired.add((node.number, part, state.rank))
                     self._swept(node, part, state)
             return
         seen = self.highest[node.number]
@@ -106,23 +106,23 @@ class Invariants:
                 seen[part] = state
                 if state.rank > self.floor.get(part, NOTHING):
                     self.floor[part] = state.rank
-            elif state.rank < held.rank and (held.removed or self._lives(node, part, held)):
+            elif state.rank < held.rank and (held.removed or self._is_unexpired(node, part, held)):
                 raise Violation(f"I2 node {node.number} went back from {held} to {state}: {part}")
 
     def _issue(self, part: Part, state: State, node: Node) -> None:
         states = self.issued.setdefault(part, {}).setdefault(state.rank, [])
         # A node that lost its tables and whose clock went back may issue a version again.
-        if states and self.givers[part, state.rank] == node.incarnation:
+        if states and self.issuers[part, state.rank] == node.incarnation:
             raise Violation(f"I4 version {state.rank} of {part} was given twice")
-        self.givers[part, state.rank] = node.incarnation
+        self.issuers[part, state.rank] = node.incarnation
         states.append(state)
         if state.expires:
             life_ms = 1000 * state.expires - node.wall(self.now)
             self.true_expiry[part, state.rank] = self.now + life_ms
 
-    def _lives(self, node: Node, part: Part, state: State) -> bool:
+    def _is_unexpired(self, node: Node, part: Part, state: State) -> bool:
         """Return True if a state has not expired. Setting a clock back does not undo expiry."""
-        if (node.number, part, state.rank) in self.ran_out:
+        if (node.number, part, state.rank) in self.expired:
             return False
         grace_s = 0 if state.origin == node.number else GRACE_S
         return state.expires == 0 or state.expires + grace_s > node.wall(self.now) // 1000
@@ -152,43 +152,45 @@ class Invariants:
 
     # -- protocol events ---------------------------------------------------------------------------
 
-    def noted(self, node: Node, table: int, key: bytes) -> None:
+    def on_change_logged(self, node: Node, table: int, key: bytes) -> None:
         """Record a change that has been given a position in a node's replication stream."""
         state = parts_of(table, key, node.store.fetch(table, key))
         self.log[node.number, node.incarnation].append(state)
 
-    def moved(self, node: Node, peer: int, epoch: int, before: int, after: int) -> None:
+    def on_position_advanced(
+        self, node: Node, peer: int, epoch: int, before: int, after: int
+    ) -> None:
         """Check I7: a node has all of a peer's changes up to the position that it acknowledges."""
         seen = self.highest[node.number]
         for position in range(before, after):
             for part, state in self.log[peer, epoch][position].items():
-                if self._is_wanting(node, seen, part, state):
+                if self._is_missing(node, seen, part, state):
                     raise Violation(
                         f"I7 node {node.number} says it has {peer}.{epoch}@{position} "
                         f"and lacks {state} of {part}"
                     )
 
-    def _is_wanting(self, node: Node, seen: dict[Part, State], part: Part, state: State) -> bool:
+    def _is_missing(self, node: Node, seen: dict[Part, State], part: Part, state: State) -> bool:
         held = seen.get(part)
         if held is not None and held.rank >= state.rank:
             return False
         if state.removed:
             # A tombstone too old to delete anything need not arrive.
             wall = node.wall(self.now)
-            return state.version >= node.cluster.replication.tombstones_before(wall)
+            return state.version >= node.cluster.replication.tombstone_cutoff(wall)
         return self._outlives(state)
 
     def _outlives(self, state: State) -> bool:
         return state.expires == 0 or 1000 * state.expires > EPOCH_WALL_MS + self.now + 8000
 
-    def heard(self, node: Node, peer: int, epoch: int) -> None:
+    def on_peer_frame(self, node: Node, peer: int, epoch: int) -> None:
         """Check I13: after a newer incarnation was seen, an older one is not acted on."""
         highest = self.epochs.get((node.number, peer), 0)
         if epoch < highest:
             raise Violation(f"I13 node {node.number} acts on {peer}.{epoch} after {highest}")
         self.epochs[node.number, peer] = epoch
 
-    def began_snapshot(self, donor: Node, peer: int, question: int) -> None:
+    def on_snapshot_started(self, donor: Node, peer: int, question: int) -> None:
         """Record a donor's state at the start of a snapshot, which the peer must end up with.
 
         A retransmitted request may be served again, but the peer may use the first snapshot.
@@ -198,14 +200,14 @@ class Invariants:
             cut |= parts_of(table, key, body)
         self.cuts.setdefault((donor.number, peer, question), cut)
 
-    def took_snapshot(self, node: Node, donor: int, question: int) -> None:
+    def on_snapshot_completed(self, node: Node, donor: int, question: int) -> None:
         """Check I8: a node that completes a snapshot has everything that the donor had."""
         seen = self.highest[node.number]
         for part, state in self.cuts.pop((donor, node.number, question), {}).items():
-            if self._is_wanting(node, seen, part, state):
+            if self._is_missing(node, seen, part, state):
                 raise Violation(f"I8 node {node.number} took {donor}'s snapshot, lacks {state}")
 
-    def looked_at(self, node: Node) -> None:
+    def check_node(self, node: Node) -> None:
         """Check I10 (one active node per tag epoch) and I11 (bounded backlog and window)."""
         cluster = node.cluster
         self.reached[node.number].update(p for p, link in cluster.links.items() if link.next_hop)
@@ -219,7 +221,7 @@ class Invariants:
         if backlog.head - backlog.tail > cluster.settings.backlog:
             raise Violation("I11 the backlog is longer than it may be")
         for link in cluster.links.values():
-            if link.sending.under_way > cluster.settings.window:
+            if link.sender.frames_in_flight > cluster.settings.window:
                 raise Violation("I11 more frames are under way than the window allows")
 
     def _tag_changed(
@@ -233,11 +235,11 @@ class Invariants:
             if actor != node.number:
                 raise Violation(f"I10 nodes {actor} and {node.number} act under epoch {tag.epoch}")
 
-    def called(self, node: Node, name: bytes) -> None:
+    def on_call_routed(self, node: Node, name: bytes) -> None:
         """Check I14, unless a node that has not yet reached all its peers has routed a call."""
         if not self.reached[node.number].issuperset(node.cluster.links):
-            self.doubted.add(name)
-        if name in self.doubted:
+            self.exempt_carriers.add(name)
+        if name in self.exempt_carriers:
             return
         calls = {number: node.places.calls[name] for number, node in self.nodes.items()}
         if sum(calls.values()) > LIMITS[name]:

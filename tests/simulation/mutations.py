@@ -9,12 +9,12 @@ from proxy.cluster import merge
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import Frame
-from proxy.cluster.link import Following, Link
+from proxy.cluster.link import LinkReceiver, PeerLink
 from proxy.cluster.replication import Replication
-from proxy.cluster.sync import Pull
-from proxy.cluster.tags import Tags
-from proxy.dialog.replica import is_buried
-from proxy.errors import RestMissing
+from proxy.cluster.sync import IncomingSnapshot
+from proxy.cluster.tags import SharingTags
+from proxy.dialog.replica import is_dialog_tombstone
+from proxy.errors import DeltaBaseMissing
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import REMOVED
 from tests.simulation.node import Node
@@ -29,7 +29,7 @@ def _forget_binding(self: Node, aor: bytes, others: list[Binding], fresh: Bindin
 
 
 def _forget_call(self: Node, key: bytes, body: bytes) -> None:
-    self.store.commit(DIALOGS, key, None if is_buried(body) else body, "edge")
+    self.store.commit(DIALOGS, key, None if is_dialog_tombstone(body) else body, "edge")
 
 
 def _forget_destination(self: Node, key: bytes, body: bytes) -> None:
@@ -37,36 +37,36 @@ def _forget_destination(self: Node, key: bytes, body: bytes) -> None:
     self.store.commit(DESTINATIONS, key, None if gone else body, "edge")
 
 
-def _any_order(self: Following, after: int, upto: int) -> int:
+def _any_order(self: LinkReceiver, after: int, upto: int) -> int:
     return 1
 
 
-def _any_epoch(self: Cluster, link: Link, frame: Frame) -> bool:
-    if frame.epoch > link.following.epoch:
-        self._begin_anew(link, frame.epoch)
+def _any_epoch(self: Cluster, link: PeerLink, frame: Frame) -> bool:
+    if frame.epoch > link.receiver.epoch:
+        self._on_peer_restart(link, frame.epoch)
     return True
 
 
-def _any_tag(self: Tags, epoch: int, known: int) -> bool:
+def _any_tag(self: SharingTags, epoch: int, known: int) -> bool:
     return epoch != known
 
 
 def _last_arrival(
     self: MemoryStore, table: int, key: bytes, body: bytes, horizon: object
 ) -> bytes | None:
-    form, ours = self.forms[table], self.records.get((table, key))
-    whole = form.restored(body, ours)
-    form.mixed = False
-    self.was = ours
+    form, ours = self.codecs[table], self.records.get((table, key))
+    whole = form.expand_delta(body, ours)
+    form.was_combined = False
+    self.previous_body = ours
     if whole is None:
-        raise RestMissing("a brief record")
+        raise DeltaBaseMissing("a brief record")
     if ours == whole:
         return None
     self.commit(table, key, whole, "applied")
     return whole
 
 
-def _any_number(self: Pull, number: int, end: object) -> bool:
+def _any_number(self: IncomingSnapshot, number: int, end: object) -> bool:
     return True
 
 
@@ -84,9 +84,9 @@ MUTATIONS: dict[str, list[Patch]] = {
         (Node, "write_call", _forget_call),
         (Node, "write_destination", _forget_destination),
     ],
-    "sequence": [(Following, "judge", _any_order)],
+    "sequence": [(LinkReceiver, "judge", _any_order)],
     "epochs": [(Cluster, "_is_current", _any_epoch)],
-    "tag-epochs": [(Tags, "is_newer", _any_tag)],
+    "tag-epochs": [(SharingTags, "is_newer", _any_tag)],
     "versions": [(MemoryStore, "apply", _last_arrival)],
     "comparison": [(AntiEntropy, "_ask", _never_ask)],
 }

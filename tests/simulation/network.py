@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from random import Random
 
 Deliver = Callable[[int, int, bytes], None]
-HELD_MOST = 400  # frames queued on a stalled link, like ZeroMQ's high-water mark
+MAX_QUEUED_FRAMES = 400  # frames queued on a stalled link, like ZeroMQ's high-water mark
 
 
 @dataclass
-class Way:
+class SimulatedLink:
     """The fault state of one direction of a link between two nodes."""
 
     loss: float = 0.0
@@ -35,13 +35,13 @@ class Network:
         self.chance = chance
         self.late_ms = late_ms
         self.at = at
-        self.ways = {(a, b): Way() for a in nodes for b in nodes if a != b}
+        self.links = {(a, b): SimulatedLink() for a in nodes for b in nodes if a != b}
         self.lost = self.repeated = self.reordered = self.held = self.corrupted = 0
         self.deliver: Deliver = lambda source, target, data: None
 
     def send(self, now: int, source: int, target: int, data: bytes) -> None:
         """Send a frame, applying the link's loss, corruption and duplication."""
-        way = self.ways[source, target]
+        way = self.links[source, target]
         if way.cut or (way.loss and self.chance.random() < way.loss):
             self.lost += 1
             return
@@ -63,9 +63,9 @@ class Network:
         wrong = bytes([data[place] ^ self.chance.randint(1, 255)])
         return data[:place] + wrong + data[place + 1 :]
 
-    def _travel(self, now: int, way: Way, source: int, target: int, data: bytes) -> None:
+    def _travel(self, now: int, way: SimulatedLink, source: int, target: int, data: bytes) -> None:
         if way.clogged:
-            if len(way.held) < HELD_MOST:
+            if len(way.held) < MAX_QUEUED_FRAMES:
                 self.held += 1
                 way.held.append((source, target, data))
             else:
@@ -80,7 +80,7 @@ class Network:
             arrives = way.free_at = max(arrives, way.free_at)
         self.at(arrives, self.deliver, source, target, data)
 
-    def release(self, now: int, way: Way) -> None:
+    def release(self, now: int, way: SimulatedLink) -> None:
         """Deliver the frames queued on a stalled link, possibly reordered."""
         held, way.held = way.held, []
         if self.chance.random() < 0.5:
@@ -90,7 +90,7 @@ class Network:
 
     def heal(self, now: int) -> None:
         """End all network faults."""
-        for way in self.ways.values():
+        for way in self.links.values():
             way.loss = way.repeat = way.late = way.corrupt = 0.0
             way.cut = way.clogged = 0
             way.least_ms, way.most_ms = 0, 2

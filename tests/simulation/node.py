@@ -7,13 +7,13 @@ from struct import Struct
 
 from proxy.cluster import merge
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.settings import Settings
+from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import ALL_CONTACTS, REMOVED
 from proxy.versions.hlc import HybridClock
 from tests.simulation.calls import next_record
 from tests.simulation.store import DESTINATIONS, DIALOGS, FORMS, LOCATION, MemoryStore
-from tests.simulation.trunk import SimulatedPlaces
+from tests.simulation.trunk import SimulatedQuotas
 
 RING = 48  # small, so that bursts overrun it
 EPOCH_WALL_MS = 1_700_000_000_000
@@ -23,7 +23,7 @@ DID = Struct("<QIHH")
 class Node:
     """One simulated server of the cluster."""
 
-    def __init__(self, settings: Settings, chance: Random) -> None:
+    def __init__(self, settings: ClusterProtocolSettings, chance: Random) -> None:
         self.settings = settings
         self.number = settings.node
         self.chance = chance
@@ -36,7 +36,7 @@ class Node:
         self.wakes_at = -1
         self.store = MemoryStore(RING)
         self.edge = HybridClock()  # the workers' clock, which learns of peers only through records
-        self.places = SimulatedPlaces()
+        self.places = SimulatedQuotas()
         self.invites = 0
         self.cluster: Cluster
 
@@ -46,10 +46,10 @@ class Node:
 
     def boot(self, now: int, keep: bool) -> None:
         """Start the node with its old tables if `keep` is true, otherwise with empty ones."""
-        synced = keep and self.incarnation > 0 and self.cluster.comparison.baseline
+        synced = keep and self.incarnation > 0 and self.cluster.anti_entropy.has_baseline
         if not keep:
             self.store = MemoryStore(RING)
-            self.places = SimulatedPlaces()
+            self.places = SimulatedQuotas()
         self.places.shares.clear()
         self.store.notes.clear()
         self.store.overrun = False
@@ -122,7 +122,7 @@ class Node:
             self.write_destination(key, merge.tombstone(version, self.number))
         else:
             payload = b"%d" % int(3 * self.chance.random())
-            self.write_destination(key, merge.make(version, self.number, payload))
+            self.write_destination(key, merge.encode_live_record(version, self.number, payload))
         return version
 
     def write_destination(self, key: bytes, body: bytes) -> None:
@@ -130,14 +130,14 @@ class Node:
         self.store.commit(DESTINATIONS, key, body, "edge")
 
     def _next_version(self, table: int, body: bytes | None, now: int) -> int:
-        floor = 0 if body is None else FORMS[table].newest(body)
+        floor = 0 if body is None else FORMS[table].highest_version(body)
         return self.edge.tick(self.wall(now), floor)
 
     def sweep(self, now: int) -> None:
         """Remove expired records and unneeded tombstones, as the timekeeper does."""
         replication = self.cluster.replication
-        horizon = replication.horizon(self.wall(now))
-        settled = horizon._replace(before=replication.settled_before())
+        horizon = replication.expiry_horizon(self.wall(now))
+        settled = horizon._replace(tombstone_cutoff=replication.stable_version())
         for (table, key), body in list(self.store.records.items()):
             kept = FORMS[table].prune(body, *(settled if table == DIALOGS else horizon))
             if kept is not body:

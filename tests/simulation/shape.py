@@ -8,26 +8,26 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from proxy.cluster.settings import Pace
+from proxy.cluster.settings import ClusterTimers
 
 # Shorter than in a real cluster, so that every timeout occurs in a run.
-PACE = Pace(
-    beat=250,
-    silence=1_500,
-    resend=300,
-    resend_most=2_000,
-    hello=300,
-    sync_silence=1_500,
-    repair=2_500,
-    repair_soon=900,
-    seed_wait=1_200,
-    counts=200,
-    counts_refresh=1_500,
-    counts_expire=4_000,
-    places_refresh=600,
-    lease=20_000,
-    tombstone_least_s=6,
-    longest_life_s=0,
+PACE = ClusterTimers(
+    heartbeat_ms=250,
+    failure_timeout_ms=1_500,
+    retransmit_ms=300,
+    max_retransmit_ms=2_000,
+    hello_retry_ms=300,
+    snapshot_timeout_ms=1_500,
+    resync_interval_ms=2_500,
+    first_resync_ms=900,
+    seed_wait_ms=1_200,
+    counts_interval_ms=200,
+    counts_refresh_ms=1_500,
+    counts_expiry_ms=4_000,
+    quota_refresh_ms=600,
+    quota_lease_ms=20_000,
+    min_tombstone_age_s=6,
+    max_record_lifetime_s=0,
 )
 FULL = 1_000
 BRIEF = 333
@@ -48,15 +48,17 @@ class Shape:
         return int(milliseconds * self.second) // FULL
 
     @property
-    def pace(self) -> Pace:
+    def pace(self) -> ClusterTimers:
         """The protocol timers, scaled to this run."""
         if self.second == FULL:
             return PACE
         times = {
-            name: self.ms(getattr(PACE, name)) for name in Pace.__slots__ if not name.endswith("_s")
+            name: self.ms(getattr(PACE, name))
+            for name in ClusterTimers.__slots__
+            if not name.endswith("_s")
         }
         # Remove tombstones as soon as every node has them, as in a nearly full table.
-        return Pace(**times, tombstone_least_s=0, longest_life_s=0)
+        return ClusterTimers(**times, min_tombstone_age_s=0, max_record_lifetime_s=0)
 
 
 def draw(chance: Random) -> Shape:

@@ -12,14 +12,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 
-from proxy.cluster.backlog import notes_in
+from proxy.cluster.backlog import decode_backlog_entries
 from proxy.cluster.frames import Frame
-from proxy.cluster.link import Link
+from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.settings import Settings
+from proxy.cluster.settings import ClusterProtocolSettings
 from tests.simulation import faults, shape
 from tests.simulation.invariants import Invariants, Violation
-from tests.simulation.network import Network, Way
+from tests.simulation.network import Network, SimulatedLink
 from tests.simulation.node import Node
 from tests.simulation.store import FORMS
 from tests.simulation.trace import Trace
@@ -28,7 +28,7 @@ from tests.simulation.workload import Workload
 
 HEALED_MS = 10_000
 WRITING_MS = 1_500  # writes continue after healing, so that snapshots finish under load
-LOOK_MS = 500
+CHECK_INTERVAL_MS = 500
 INBOX = 1_000  # frames queued for a paused node
 
 
@@ -42,7 +42,7 @@ class Outcome:
     trace_sum: str = ""
     faults: list[faults.Fault] = field(default_factory=list)
     injected: Counter[str] = field(default_factory=Counter)
-    met: Counter[str] = field(default_factory=Counter)  # the nodes' own counters
+    node_counters: Counter[str] = field(default_factory=Counter)  # the nodes' own counters
     trace: list[str] = field(default_factory=list)
     events: int = 0
 
@@ -71,17 +71,17 @@ class Simulation:
         self.nodes: dict[int, Node] = {}
         pace = self.shape.pace
         for number in numbers:
-            settings = Settings(
+            settings = ClusterProtocolSettings(
                 node=number,
                 peers=tuple(n for n in numbers if n != number),
                 tables=tuple(FORMS),
                 seed=number == 1,
                 tags=("vip", "vip2"),
-                pace=pace,
+                timers=pace,
                 max_lead_ms=self.shape.ms(3_000),
                 window=chance.choice((2, 8, 32)),
                 backlog=chance.choice((24, 256)),
-                mark=b"of one secret...",
+                secret_fingerprint=b"of one secret...",
             )
             self.nodes[number] = Node(settings, Random(f"node {seed} {number}"))
         self.invariants = Invariants(self.nodes)
@@ -91,7 +91,7 @@ class Simulation:
         self.fault_chance = Random(f"depth {seed}")
         self.trace = Trace()
         self.injected: Counter[str] = Counter()
-        self.met: Counter[str] = Counter()
+        self.node_counters: Counter[str] = Counter()
         self.handled = 0
 
     # -- time --------------------------------------------------------------------------------------
@@ -113,18 +113,18 @@ class Simulation:
             del self.queue[now]
         self.now = self.invariants.now = end
 
-    def say(self, form: str, *values: object) -> None:
+    def log_event(self, form: str, *values: object) -> None:
         """Add a line to the trace."""
-        self.trace.say(self.now, form, *values)
+        self.trace.log_event(self.now, form, *values)
 
     # -- nodes -------------------------------------------------------------------------------------
 
     def boot(self, node: Node, keep: bool) -> None:
         """Start or restart a node."""
-        self.say("boot {} {}", node.number, "kept" if keep else "empty")
+        self.log_event("boot {} {}", node.number, "kept" if keep else "empty")
         self._tally(node)
         node.boot(self.now, keep)
-        self.invariants.booted(node, keep)
+        self.invariants.on_boot(node, keep)
         self._observe(node)
         node.wakes_at = -1
         self.wake(node, self.now)
@@ -132,20 +132,20 @@ class Simulation:
     def _tally(self, node: Node) -> None:
         """Add the counters of a node's current incarnation to the totals."""
         if node.incarnation:
-            for name, count in node.cluster.wire.tallies.items():
-                self.met[name] += count
+            for name, count in node.cluster.wire.counters.items():
+                self.node_counters[name] += count
 
     def _observe(self, node: Node) -> None:
         """Hook a node's cluster code so that the invariant checks see its events."""
         cluster = node.cluster
         replication = cluster.replication
         extend = replication.backlog.extend
-        skip = replication.backlog.skip
+        skip = replication.backlog.mark_gap
         checks = self.invariants
 
         def noted(notes: bytes, count: int) -> None:
-            for note in notes_in(notes, 0, count):
-                checks.noted(node, *note)
+            for note in decode_backlog_entries(notes, 0, count):
+                checks.on_change_logged(node, *note)
             extend(notes, count)
 
         def skipped() -> None:
@@ -155,33 +155,35 @@ class Simulation:
             replication.backlog.extend = noted  # type: ignore[method-assign]
 
         replication.backlog.extend = noted  # type: ignore[method-assign]
-        replication.backlog.skip = skipped  # type: ignore[method-assign]
+        replication.backlog.mark_gap = skipped  # type: ignore[method-assign]
         for kind, handler in list(cluster._handlers.items()):
             cluster._handlers[kind] = self._checked(node, kind, handler)
 
     def _checked(
-        self, node: Node, kind: int, handler: Callable[[Link, Frame, int, int], None]
-    ) -> Callable[[Link, Frame, int, int], None]:
+        self, node: Node, kind: int, handler: Callable[[PeerLink, Frame, int, int], None]
+    ) -> Callable[[PeerLink, Frame, int, int], None]:
         checks = self.invariants
-        comparison = node.cluster.comparison
+        comparison = node.cluster.anti_entropy
 
-        def call(link: Link, frame: Frame, now: int, wall: int) -> None:
-            checks.heard(node, frame.sender, frame.epoch)
+        def call(link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+            checks.on_peer_frame(node, frame.sender, frame.epoch)
             handler(link, frame, now, wall)
 
-        def call_data(link: Link, frame: Frame, now: int, wall: int) -> None:
-            following = link.following
+        def call_data(link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+            following = link.receiver
             before = following.position
             call(link, frame, now, wall)
             if following.position > before:
-                checks.moved(node, link.peer, following.epoch, before, following.position)
+                checks.on_position_advanced(
+                    node, link.peer, following.epoch, before, following.position
+                )
 
-        def call_end(link: Link, frame: Frame, now: int, wall: int) -> None:
-            pull = comparison.pull
-            taken = node.cluster.wire.tallies["snapshots"]
+        def call_end(link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+            pull = comparison.incoming
+            taken = node.cluster.wire.counters["snapshots"]
             call(link, frame, now, wall)
-            if node.cluster.wire.tallies["snapshots"] > taken and pull is not None:
-                checks.took_snapshot(node, pull.donor, pull.question)
+            if node.cluster.wire.counters["snapshots"] > taken and pull is not None:
+                checks.on_snapshot_completed(node, pull.donor, pull.request_id)
 
         return {FrameKind.DATA: call_data, FrameKind.SNAPSHOT_END: call_end}.get(
             FrameKind(kind), call
@@ -204,18 +206,18 @@ class Simulation:
         wall = node.wall(self.now)
         inbox, node.inbox = node.inbox, []
         for data in inbox:
-            node.cluster.step(data, self.now, wall)
-        comparison = node.cluster.comparison
-        serving = comparison.serving
+            node.cluster.on_frame(data, self.now, wall)
+        comparison = node.cluster.anti_entropy
+        serving = comparison.outgoing
         again = node.cluster.tick(self.now, wall)
-        if comparison.serving is not serving and comparison.serving is not None:
-            began = comparison.serving
-            self.invariants.began_snapshot(node, began.peer, began.question)
-        for hop, _channel, data in node.cluster.ready():
+        if comparison.outgoing is not serving and comparison.outgoing is not None:
+            began = comparison.outgoing
+            self.invariants.on_snapshot_started(node, began.peer, began.request_id)
+        for hop, _channel, data in node.cluster.drain_outbox():
             self.network.send(self.now, node.number, hop, data)
-        for event, detail in node.cluster.events():
-            self.say("node {}: {}: {}", node.number, event, detail)
-        self.invariants.looked_at(node)
+        for event, detail in node.cluster.drain_events():
+            self.log_event("node {}: {}: {}", node.number, event, detail)
+        self.invariants.check_node(node)
         self.wake(node, max(again, self.now + 1))
 
     def deliver(self, source: int, target: int, data: bytes) -> None:
@@ -230,13 +232,13 @@ class Simulation:
 
     def inject(self, fault: faults.Fault) -> None:
         """Start a fault and schedule its end."""
-        self.say("fault {}", fault)
+        self.log_event("fault {}", fault)
         self.injected[fault.kind] += 1
         node = self.nodes[fault.node]
-        there = self.network.ways[fault.node, fault.other]
-        back = self.network.ways[fault.other, fault.node]
+        there = self.network.links[fault.node, fault.other]
+        back = self.network.links[fault.other, fault.node]
         ms = self.shape.ms
-        around = [way for ends, way in self.network.ways.items() if fault.node in ends]
+        around = [way for ends, way in self.network.links.items() if fault.node in ends]
         match fault.kind:
             case "loss":
                 there.loss = back.loss = 0.6 * fault.size
@@ -270,15 +272,15 @@ class Simulation:
             case "burst":
                 self.workload.burst(node, 20 + int(80 * fault.size))
 
-    def _cut(self, ways: list[Way], fault: faults.Fault) -> None:
+    def _cut(self, ways: list[SimulatedLink], fault: faults.Fault) -> None:
         for way in ways:
             way.cut += 1
-            self.at(fault.until, self._mend, way)
+            self.at(fault.until, self._restore_link, way)
 
-    def _mend(self, way: Way) -> None:
+    def _restore_link(self, way: SimulatedLink) -> None:
         way.cut = max(0, way.cut - 1)
 
-    def _clog(self, ways: list[Way], fault: faults.Fault) -> None:
+    def _clog(self, ways: list[SimulatedLink], fault: faults.Fault) -> None:
         for way in ways:
             way.clogged += 1
             end = fault.at + int(
@@ -286,7 +288,7 @@ class Simulation:
             )
             self.at(end, self._unclog, way)
 
-    def _unclog(self, way: Way) -> None:
+    def _unclog(self, way: SimulatedLink) -> None:
         way.clogged = max(0, way.clogged - 1)
         if not way.clogged:
             self.network.release(self.now, way)
@@ -302,7 +304,7 @@ class Simulation:
 
     def heal(self) -> None:
         """End all faults and restart any crashed nodes."""
-        self.say("heal")
+        self.log_event("heal")
         self.network.heal(self.now)
         for node in self.nodes.values():
             node.skew_ms = node.slow_ms = node.paused_until = 0
@@ -319,14 +321,14 @@ class Simulation:
             self._run()
         except Violation as violation:
             outcome.failure = f"{self.now} ms: {violation}"
-            self.say("{}", outcome.failure)
+            self.log_event("{}", outcome.failure)
         outcome.trace_sum = self.trace.sum
         outcome.injected = self.injected
         for name in ("lost", "repeated", "reordered", "held", "corrupted"):
             outcome.injected[f"frames {name}"] = getattr(self.network, name)
         for node in self.nodes.values():
             self._tally(node)
-        outcome.met = self.met
+        outcome.node_counters = self.node_counters
         if outcome.failure:
             outcome.trace = self.trace.lines()
         outcome.events = self.handled
@@ -345,27 +347,33 @@ class Simulation:
         self.run_until(faulty + writing)
         deadline = faulty + ms(HEALED_MS)
         while True:
-            self.run_until(self.now + ms(LOOK_MS))
-            why = self.unsettled()
+            self.run_until(self.now + ms(CHECK_INTERVAL_MS))
+            why = self.convergence_problem()
             if not why:
                 return
             if self.now >= deadline:
                 raise Violation(f"liveness: {why}")
 
-    def unsettled(self) -> str:
+    def convergence_problem(self) -> str:
         """Describe why the cluster has not converged, or return "" if it has."""
         nodes = list(self.nodes.values())
         for node in nodes:
-            if not node.cluster.comparison.is_synced():
-                return f"node {node.number} is not synced: {node.cluster.comparison.why()}"
+            if not node.cluster.anti_entropy.is_synced():
+                return (
+                    f"node {node.number} is not synced: "
+                    f"{node.cluster.anti_entropy.describe_sync_state()}"
+                )
         missing = [text for text in map(self.invariants.missing, nodes) if text]
         if missing:
             return missing[0]
         return (
-            self.invariants.differences(nodes) or self._tags() or self._counts() or self._places()
+            self.invariants.differences(nodes)
+            or self._check_tags()
+            or self._check_counts()
+            or self._check_quotas()
         )
 
-    def _places(self) -> str:
+    def _check_quotas(self) -> str:
         """Check that each gateway's quotas add up to its limit; return a message or ""."""
         for name, limit in LIMITS.items():
             shares = {number: node.places.shares[name] for number, node in self.nodes.items()}
@@ -373,20 +381,24 @@ class Simulation:
                 return f"I14 of {limit} places on {name!r} the nodes have {shares}"
         return ""
 
-    def _tags(self) -> str:
+    def _check_tags(self) -> str:
         for name in ("vip", "vip2"):
             known = {node.cluster.tags.get(name) for node in self.nodes.values()}
             if len(known) > 1:
                 return f"I10 the nodes disagree about {name}: {known}"
-            acting = [n.number for n in self.nodes.values() if n.cluster.tags.acts(name)]
+            acting = [n.number for n in self.nodes.values() if n.cluster.tags.is_active(name)]
             if len(acting) > 1:
                 return f"I10 nodes {acting} act for {name}"
         return ""
 
-    def _counts(self) -> str:
-        names = sorted({n for node in self.nodes.values() for n in node.cluster.counts.own})
+    def _check_counts(self) -> str:
+        names = sorted(
+            {n for node in self.nodes.values() for n in node.cluster.counts.local_counts}
+        )
         for kind, name in names:
-            due = sum(n.cluster.counts.own.get((kind, name), 0) for n in self.nodes.values())
+            due = sum(
+                n.cluster.counts.local_counts.get((kind, name), 0) for n in self.nodes.values()
+            )
             for node in self.nodes.values():
                 total = node.cluster.counts.total(kind, name, self.now)
                 if total != due:

@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import Record
-from proxy.cluster.merge import WholeForm
-from proxy.cluster.store import LOST, Horizon
+from proxy.cluster.merge import WholeRecordCodec
+from proxy.cluster.store import CHANGES_LOST, ReplicationHorizon
 from proxy.dialog.replica import DialogCodec
 from proxy.registrar.replica import BindingsCodec
-from proxy.versions.record_codec import RecordCodec, joined
+from proxy.versions.record_codec import RecordCodec, merge_peer_record
 
 LOCATION = 1
 DIALOGS = 2
@@ -20,8 +20,8 @@ CONTACTS = [b"sip:phone%d@192.0.2.%d" % (number, number) for number in range(1, 
 FORMS: dict[int, RecordCodec] = {
     LOCATION: BindingsCodec(),
     DIALOGS: DialogCodec(),
-    DESTINATIONS: WholeForm(),
-    LATER: WholeForm(),
+    DESTINATIONS: WholeRecordCodec(),
+    LATER: WholeRecordCodec(),
 }
 
 
@@ -29,12 +29,12 @@ class MemoryStore:
     """An in-memory implementation of the replication store interface."""
 
     def __init__(self, ring: int) -> None:
-        self.forms = FORMS
+        self.codecs = FORMS
         self.records: dict[tuple[int, bytes], bytes] = {}
         self.ring = ring
         self.notes: list[tuple[int, bytes]] = []
         self.overrun = False
-        self.was: bytes | None = None
+        self.previous_body: bytes | None = None
         self.watch: Callable[[int, bytes, bytes | None, bytes | None, str], None] | None = None
         self._order: list[tuple[int, bytes]] = []
         self.hidden: set[int] = set()
@@ -52,31 +52,33 @@ class MemoryStore:
         if self.watch is not None:
             self.watch(table, key, old, body, why)
 
-    def hide(self, tables: set[int]) -> None:
+    def exclude_tables(self, tables: set[int]) -> None:
         self.hidden = tables
 
-    def take(self, limit: int, now: int, telling: ChangeEncoder) -> int:
+    def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         if self.overrun:
             self.overrun = False
             self.notes.clear()
-            return LOST
+            return CHANGES_LOST
         taken = self.notes[:limit]
         del self.notes[:limit]
         for note in taken:
             if note[0] not in self.hidden:
-                telling.name(*note)
-                telling.state(self.records.get(note))
+                encoder.select_record(*note)
+                encoder.add_record_state(self.records.get(note))
         return len(taken)
 
     def fetch(self, table: int, key: bytes) -> bytes | None:
         return self.records.get((table, key))
 
-    def warm(self, records: list[Record]) -> int:
+    def prefetch(self, records: list[Record]) -> int:
         return 0
 
-    def apply(self, table: int, key: bytes, body: bytes, horizon: Horizon) -> bytes | None:
-        self.was = self.records.get((table, key))
-        merged = joined(self.forms[table], self.was, body, horizon)
+    def apply(
+        self, table: int, key: bytes, body: bytes, horizon: ReplicationHorizon
+    ) -> bytes | None:
+        self.previous_body = self.records.get((table, key))
+        merged = merge_peer_record(self.codecs[table], self.previous_body, body, horizon)
         if merged is not None:
             self.commit(table, key, merged, "applied")
         return merged

@@ -15,7 +15,7 @@ import pytest
 from proxy.api.request import Policy, Request
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import AT_DUE, AT_STATE
-from proxy.dialog.record import units_of
+from proxy.dialog.record import gauge_units
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState
@@ -23,7 +23,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.registrar.lookup import target_for
 from proxy.shm.words import get_u32
 from proxy.sip.message import Message, parse
-from proxy.versions.record_codec import joined
+from proxy.versions.record_codec import merge_peer_record
 from tests.scenarios.flow import dialog_settings
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import DEFAULT_POLICY, Sent, World, address, policy_from
@@ -50,30 +50,30 @@ class Node:
         self.store = self.world.worker.dialogs.store
         self.store.rules = DialogRules(node=number, replicated=True, anycast=True)
         self.table = self.world.dialog_table
-        self.table.begin_epoch(number)
+        self.table.begin_id_epoch(number)
         self.table.set_hash_size(4_096)
-        self.told: dict[bytes, bytes] = {}
+        self.replicated: dict[bytes, bytes] = {}
         self.form = DialogCodec()
         for user, at in (("alice", ALICE), ("bob", BOB)):
             assert self.world.deliver(Telephone(user, at).register(), at)[0].message.status == 200
 
-    def news(self) -> list[tuple[bytes, bytes]]:
+    def changed_records(self) -> list[tuple[bytes, bytes]]:
         """Return the dialog records that have changed since the last call."""
-        found = [row for row in self.table.scan(0, 500)[0] if self.told.get(row[0]) != row[1]]
-        self.told.update(found)
+        found = [row for row in self.table.scan(0, 500)[0] if self.replicated.get(row[0]) != row[1]]
+        self.replicated.update(found)
         return found
 
-    def hear(self, news: list[tuple[bytes, bytes]]) -> None:
+    def merge_records(self, news: list[tuple[bytes, bytes]]) -> None:
         """Merge dialog records replicated from the other node."""
         for key, theirs in news:
-            ours, stamp = self.table.snapshot(key)
-            body = joined(self.form, ours, theirs, (self.world.node, 0, 0, 0))
+            ours, stamp = self.table.read_with_stamp(key)
+            body = merge_peer_record(self.form, ours, theirs, (self.world.node, 0, 0, 0))
             if body is not None:
-                due, units = get_u32(body, AT_DUE), units_of(body[AT_STATE])
+                due, units = get_u32(body, AT_DUE), gauge_units(body[AT_STATE])
                 assert self.table.commit(key, stamp, body, due, units)
 
 
-class Scattered:
+class AnycastCalls:
     """Simulates short calls in which each datagram goes to a random node."""
 
     def __init__(
@@ -115,10 +115,10 @@ class Scattered:
     def deliver(self, node: Node, sent: list[Sent]) -> None:
         for one in sent:
             phone = self.phones[one.message.call_id.decode().partition("-")[0], one.to]
-            heard = partial(self.hear, phone, parse(one.data), node)
+            heard = partial(self.on_phone_message, phone, parse(one.data), node)
             self.later(self.chance.uniform(0, HOP_S), heard)
 
-    def hear(self, phone: Telephone, message: Message, node: Node) -> None:
+    def on_phone_message(self, phone: Telephone, message: Message, node: Node) -> None:
         """Handle a message at a phone: the callee answers at once, then the caller hangs up."""
         phone.received.append(message)
         if message.is_request and message.method == "INVITE":
@@ -141,22 +141,22 @@ class Scattered:
             self.talking.add(phone.name)
             self.send(phone, phone.ack(message), phone.in_dialog("BYE"))
 
-    def tell(self, node: Node, other: Node) -> None:
+    def replicate(self, node: Node, other: Node) -> None:
         """Replicate a node's changes to the other node in order after the lag, periodically."""
-        self.later(self.lag_s, partial(other.hear, node.news()))
-        self.later(0.01, partial(self.tell, node, other))
+        self.later(self.lag_s, partial(other.merge_records, node.changed_records()))
+        self.later(0.01, partial(self.replicate, node, other))
 
     def pay(self) -> None:
         for node in self.nodes:
-            node.store.pay(node.world.now)
+            node.store.run_retries(node.world.now)
         self.later(0.25, self.pay)
 
     def run(self) -> None:
         """Start all calls within one second and simulate until they have settled."""
         for number in range(CALLS):
             self.later(self.chance.random(), partial(self.call, f"call{number}"))
-        self.tell(*self.nodes)
-        self.tell(*reversed(self.nodes))
+        self.replicate(*self.nodes)
+        self.replicate(*reversed(self.nodes))
         self.pay()
         end = self.now + SETTLED_S
         while self.plan[0][0] < end:
@@ -168,7 +168,7 @@ class Scattered:
 
 @pytest.mark.parametrize("lag_s", [0.001, 0.3, 8.0])
 def test_every_call_ends_on_both_nodes(tmp_path, lag_s):
-    calls = Scattered(tmp_path, 47, lag_s)
+    calls = AnycastCalls(tmp_path, 47, lag_s)
     calls.run()
     for node in calls.nodes:
         found = [decode(*row).state for row in node.table.scan(0, 500)[0]]
@@ -176,23 +176,23 @@ def test_every_call_ends_on_both_nodes(tmp_path, lag_s):
 
 
 def test_invite_retransmitted_to_both_nodes_makes_one_dialog(tmp_path):
-    calls = Scattered(tmp_path, 47, 0.3, repeats=2)
+    calls = AnycastCalls(tmp_path, 47, 0.3, repeats=2)
     calls.run()
     for node in calls.nodes:
         found = [decode(*row) for row in node.table.scan(0, 500)[0]]
-        assert [(each.state, each.end_words) for each in found] == [
+        assert [(each.state, each.end_reason_text) for each in found] == [
             (DialogState.DELETED, "Downstream BYE")
         ] * CALLS
 
 
 def test_call_keeps_ringing_if_only_one_node_gets_the_180(tmp_path):
-    calls = Scattered(tmp_path, 47, 0.3, repeats=2, rings_s=40.0)
+    calls = AnycastCalls(tmp_path, 47, 0.3, repeats=2, rings_s=40.0)
     calls.run()
     callers = [phone for (_, at), phone in calls.phones.items() if at == ALICE]
     heard = [{each.status for each in caller.received if not each.is_request} for caller in callers]
     assert heard == [{180, 200}] * CALLS
     for node in calls.nodes:
-        found = [decode(*row).end_words for row in node.table.scan(0, 500)[0]]
+        found = [decode(*row).end_reason_text for row in node.table.scan(0, 500)[0]]
         assert found == ["Downstream BYE"] * CALLS
 
 
@@ -222,9 +222,9 @@ def test_node_without_responses_does_not_route_to_voicemail(tmp_path, after_s, a
         node.world.wait(after_s)
     for status in answers:
         one.world.deliver(bob.reply(status, "INVITE"), BOB)
-    two.hear(one.news())
+    two.merge_records(one.changed_records())
     assert two.world.wait(200) == []
-    assert two.world.left() == (0, 0, 0)
+    assert two.world.remaining_state() == (0, 0, 0)
     (row,) = two.table.scan(0, 500)[0]
     assert decode(*row).state == DialogState.EARLY + answers.count(200)
 
@@ -246,14 +246,14 @@ class TwoPhones:
         """Send responses to a node, replicate, and return the caller's final statuses."""
         sent = [each for status in statuses for each in self.reply(node, phone, status)]
         other = self.two if node is self.one else self.one
-        other.hear(node.news())
-        return told(sent)
+        other.merge_records(node.changed_records())
+        return final_statuses(sent)
 
     def reply(self, node: Node, phone: Telephone, status: int) -> list[Sent]:
         return node.world.deliver(phone.reply(status, "INVITE"), phone.at)
 
 
-def told(sent: list[Sent]) -> set[int]:
+def final_statuses(sent: list[Sent]) -> set[int]:
     """Return the final statuses sent to the caller."""
     return {each.message.status for each in sent if each.to == ALICE} - {100, 180}
 
@@ -269,7 +269,7 @@ def test_branch_keeps_ringing_when_other_node_gets_rejection(tmp_path, refusal, 
     call.answer(call.one, call.desk, *refusal)
     if not rings_first:
         call.answer(call.two, call.bob, 180)
-    assert [told(node.world.wait(60)) for node in (call.one, call.two)] == [set(), set()]
+    assert [final_statuses(node.world.wait(60)) for node in (call.one, call.two)] == [set(), set()]
     assert call.answer(call.two, call.bob, 200) == {200}
 
 
@@ -277,9 +277,9 @@ def test_branch_keeps_ringing_when_other_declines_late(tmp_path):
     call = TwoPhones(tmp_path)
     call.answer(call.two, call.bob, 180)
     call.answer(call.one, call.desk, 180)
-    assert [told(node.world.wait(40)) for node in (call.one, call.two)] == [set(), set()]
+    assert [final_statuses(node.world.wait(40)) for node in (call.one, call.two)] == [set(), set()]
     assert call.answer(call.one, call.desk, 486) == set()
-    assert [told(node.world.wait(40)) for node in (call.one, call.two)] == [set(), set()]
+    assert [final_statuses(node.world.wait(40)) for node in (call.one, call.two)] == [set(), set()]
     assert call.answer(call.two, call.bob, 486) == {486}
 
 
@@ -287,15 +287,15 @@ def test_rejected_call_gets_no_408_from_either_node(tmp_path):
     call = TwoPhones(tmp_path)
     assert call.answer(call.one, call.desk, 603) == set()
     key, _ = call.two.table.scan(0, 500)[0][0]
-    assert call.two.world.worker.dialogs.open(key).failed(603)
-    assert told(call.two.world.wait(60)) == set()
+    assert call.two.world.worker.dialogs.get_dialog(key).on_failure(603)
+    assert final_statuses(call.two.world.wait(60)) == set()
 
 
 def test_node_that_gets_603_forwards_it_to_caller(tmp_path):
     call = TwoPhones(tmp_path)
     call.answer(call.two, call.bob, 180)
     call.answer(call.one, call.desk, 603)
-    assert told(call.one.world.wait(60)) == {603}
+    assert final_statuses(call.one.world.wait(60)) == {603}
 
 
 @pytest.mark.parametrize("hangs_up", [False, True])
@@ -310,11 +310,11 @@ def test_late_invite_at_other_node_is_not_forwarded(tmp_path, hangs_up):
     if hangs_up:
         bob.received.append(one.world.deliver(alice.in_dialog("BYE"), ALICE)[0].message)
         one.world.deliver(bob.reply(200, "BYE"), BOB)
-    two.hear(one.news())
+    two.merge_records(one.changed_records())
     assert two.world.deliver(invite, ALICE) == []
     assert two.world.wait(40) == []
-    assert two.world.left() == (0, 0, 0)
-    assert two.news() == one.table.scan(0, 500)[0]
+    assert two.world.remaining_state() == (0, 0, 0)
+    assert two.changed_records() == one.table.scan(0, 500)[0]
 
 
 def test_node_that_takes_over_continues_after_ring_timeout(tmp_path):
@@ -323,7 +323,7 @@ def test_node_that_takes_over_continues_after_ring_timeout(tmp_path):
     invite = alice.request("INVITE", "sip:bob@example.com")
     bob.received.append(one.world.deliver(invite, ALICE)[0].message)
     one.world.deliver(bob.reply(180, "INVITE"), BOB)
-    two.hear(one.news())
-    two.world.worker.features[CallTracker].take_over(parse(invite))
+    two.merge_records(one.changed_records())
+    two.world.worker.features[CallTracker].adopt_invite(parse(invite))
     two.world.deliver(invite, ALICE)
     assert VOICEMAIL in {each.to for each in two.world.wait(10.5)}

@@ -44,7 +44,7 @@ def test_seeds_cover_every_fault_kind(outcomes):
     met: Counter[str] = Counter()
     for outcome in outcomes:
         injected.update(outcome.injected)
-        met.update(outcome.met)
+        met.update(outcome.node_counters)
     for kind in (*faults.KINDS, "frames lost", "frames repeated", "frames reordered"):
         assert injected[kind] > 20, kind
     for name in (

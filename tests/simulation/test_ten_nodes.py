@@ -13,7 +13,7 @@ SHAPE = Shape(nodes=10, second=BRIEF, faulty=4_000, least_faults=1, most_faults=
 SLOW = 10
 SLOW_FROM = 400  # by then all are synced
 TURN = 5.0  # the slow node processes frames every 0.75 s of a full-length run
-TOLD_MS = 20  # simulated time for a few hops between the other nodes
+REPLICATION_MS = 20  # simulated time for a few hops between the other nodes
 PHONE = b"new@example.com"
 
 
@@ -23,14 +23,14 @@ class TenNodes(Simulation):
     def __init__(self, seed: int) -> None:
         slow = Fault("slow", SLOW_FROM, SHAPE.ms(SHAPE.faulty), SLOW, 1, TURN)
         super().__init__(seed, given=(SHAPE, [slow]))
-        self.told: set[int] = set()
+        self.nodes_with_binding: set[int] = set()
 
     def heal(self) -> None:
         first = self.nodes[1]
         first.register(PHONE, b"sip:new", 1, 3_600, self.now)
         self.wake(first, self.now)
-        self.run_until(self.now + TOLD_MS)
-        self.told = {
+        self.run_until(self.now + REPLICATION_MS)
+        self.nodes_with_binding = {
             number for number, node in self.nodes.items() if node.store.fetch(LOCATION, PHONE)
         }
         super().heal()
@@ -42,5 +42,5 @@ def test_slow_node_does_not_delay_replication_to_others(seed):
     outcome = simulation.run()
     assert not outcome.failure
     assert outcome.injected["slow"] == 1
-    assert simulation.told >= {*range(1, 10)}
+    assert simulation.nodes_with_binding >= {*range(1, 10)}
     assert simulation.nodes[SLOW].store.fetch(LOCATION, PHONE)

@@ -19,7 +19,7 @@ class Trace:
         self._sum = 0
         self._last: deque[tuple[int, str, tuple[object, ...]]] = deque(maxlen=KEPT)
 
-    def say(self, now: int, form: str, *values: object) -> None:
+    def log_event(self, now: int, form: str, *values: object) -> None:
         """Record an event. `values` are formatted into `form` later, so they must not change."""
         self._last.append((now, form, values))
 

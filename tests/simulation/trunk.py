@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 
-from proxy.cluster.quota_leader import Trunk
+from proxy.cluster.quota_leader import GatewayUsage
 
 LIMITS = {b"north": 7, b"south": 2, b"west": 1}
 
 
-class SimulatedPlaces:
+class SimulatedQuotas:
     """One node's gateway quotas and call counts. The counts survive a crash."""
 
     def __init__(self) -> None:
@@ -19,14 +19,16 @@ class SimulatedPlaces:
         self.refused: Counter[bytes] = Counter()
         self.left: Counter[bytes] = Counter()  # calls left behind by nodes that are gone
 
-    def trunks(self, gone: frozenset[int]) -> dict[bytes, Trunk]:
+    def gateway_usage(self, gone: frozenset[int]) -> dict[bytes, GatewayUsage]:
         refused, self.refused = self.refused, Counter()
         return {
-            name: Trunk(limit, self.calls[name], refused[name], self.left[name] if gone else 0)
+            name: GatewayUsage(
+                limit, self.calls[name], refused[name], self.left[name] if gone else 0
+            )
             for name, limit in self.limits.items()
         }
 
-    def allow(self, name: bytes, share: int) -> int:
+    def set_quota(self, name: bytes, share: int) -> int:
         self.shares[name] = share
         return self.calls[name]
 

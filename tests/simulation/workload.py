@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from proxy.cluster.counts import PIPE, PROFILE
 from tests.simulation.node import Node
 from tests.simulation.store import CONTACTS, LOCATION
-from tests.simulation.trunk import LIMITS, SimulatedPlaces
+from tests.simulation.trunk import LIMITS, SimulatedQuotas
 
 if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation
@@ -49,11 +49,11 @@ class Workload:
         node = simulation.nodes[1 + int(len(simulation.nodes) * chance.random() ** self.favour)]
         name = chance.choice(list(LIMITS))
         if node.alive and simulation.now >= node.paused_until and node.places.call(name):
-            simulation.invariants.called(node, name)
+            simulation.invariants.on_call_routed(node, name)
             length = simulation.shape.ms(1_500 * chance.random())
             simulation.at(simulation.now + length, self._hang_up, node, node.places, name)
 
-    def _hang_up(self, node: Node, places: SimulatedPlaces, name: bytes) -> None:
+    def _hang_up(self, node: Node, places: SimulatedQuotas, name: bytes) -> None:
         """End a call, or retry later if its node is down."""
         if node.alive or places is not node.places:
             places.calls[name] -= 1
@@ -80,11 +80,11 @@ class Workload:
         elif action < 0.87:
             key = self._hot(CALLS)
             version = node.change_call(key, simulation.now)
-            simulation.say("call {!r} at {}: {:x}", key, number, version)
+            simulation.log_event("call {!r} at {}: {:x}", key, number, version)
         elif action < 0.90:
             key = chance.choice(GATEWAYS)
             version = node.change_destination(key, simulation.now)
-            simulation.say("gateway {!r} at {}: {:x}", key, number, version)
+            simulation.log_event("gateway {!r} at {}: {:x}", key, number, version)
         elif action < 0.94:
             self._count(node)
         elif action < 0.97:
@@ -103,7 +103,9 @@ class Workload:
         life = self.chance.choice(self.lives_s) if contact != CONTACTS[-1] else 0
         cseq = self.cseqs[aor, contact] = self.cseqs.get((aor, contact), 0) + 1
         version = node.register(aor, contact, cseq, life, self.simulation.now)
-        self.simulation.say("register {!r} {!r} at {}: {:x}", aor, contact, node.number, version)
+        self.simulation.log_event(
+            "register {!r} {!r} at {}: {:x}", aor, contact, node.number, version
+        )
         part = (LOCATION, aor, contact)
         self.simulation.invariants.registered(node, part, cseq, version)
 
@@ -111,12 +113,14 @@ class Workload:
         aor, contact = self._hot(AORS), self._hot(CONTACTS)
         cseq = self.cseqs[aor, contact] = self.cseqs.get((aor, contact), 0) + 1
         version = node.unregister(aor, contact, cseq, self.simulation.now)
-        self.simulation.say("unregister {!r} {!r} at {}: {:x}", aor, contact, node.number, version)
+        self.simulation.log_event(
+            "unregister {!r} {!r} at {}: {:x}", aor, contact, node.number, version
+        )
 
     def _unregister_all(self, node: Node) -> None:
         aor = self._hot(AORS)
         version = node.unregister_all(aor, self.simulation.now)
-        self.simulation.say("unregister {!r} * at {}: {:x}", aor, node.number, version)
+        self.simulation.log_event("unregister {!r} * at {}: {:x}", aor, node.number, version)
 
     def burst(self, node: Node, size: int) -> None:
         """Make more changes at once than the change ring holds."""
@@ -127,14 +131,14 @@ class Workload:
     def _count(self, node: Node) -> None:
         kind = self.chance.choice((PROFILE, PIPE))
         count = self.chance.randint(0, 5)
-        node.cluster.counts.put(kind, self.chance.choice((b"trunk", b"alice")), count)
+        node.cluster.counts.set_local(kind, self.chance.choice((b"trunk", b"alice")), count)
 
     def _move_tag(self, node: Node) -> None:
         simulation = self.simulation
         wall = node.wall(simulation.now)
         name = self.chance.choice(("vip", "vip2"))
         if self.chance.random() < 0.3:
-            epoch = node.cluster.step_down(name, simulation.now, wall)
+            epoch = node.cluster.deactivate_tag(name, simulation.now, wall)
         else:
-            epoch = node.cluster.activate(name, simulation.now, wall)
-        simulation.say("tag {} at {}: {:x}", name, node.number, epoch)
+            epoch = node.cluster.activate_tag(name, simulation.now, wall)
+        simulation.log_event("tag {} at {}: {:x}", name, node.number, epoch)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from loadtests.phones.phone import Phone, answered, hang_up
+from loadtests.phones.phone import Phone, establish_call, hang_up
 from loadtests.phones.wire import request
 
 POLICY = """
@@ -44,7 +44,7 @@ class Call:
         names = (f"<sip:alice@example.com>;tag=c{number}", "<sip:bob@example.com>")
         uri, contact = f"sip:bob@{callee.address}", f"Contact: {caller.contact}\r\n"
         invite = request(caller, "INVITE", uri, self.call_id, caller.cseq, *names, contact)
-        self.said = answered(*self.sides, invite)
+        self.said = establish_call(*self.sides, invite)
 
     def hang_up(self, side: Phone) -> None:
         hang_up(side, *self.sides, self.said)

@@ -31,7 +31,7 @@ Sides = Callable[[Node], tuple[Phone, Phone]]
 Rows = Callable[[str], list[dict[str, object]]]
 
 
-def of_all_tests(kind: type[SqlServer]) -> Iterator[SqlServer]:
+def session_server(kind: type[SqlServer]) -> Iterator[SqlServer]:
     """Yield one database server for the whole session, because starting it takes seconds."""
     folder = Path(tempfile.mkdtemp(prefix="sipherd-sql-"))
     try:
@@ -47,13 +47,13 @@ def of_all_tests(kind: type[SqlServer]) -> Iterator[SqlServer]:
 
 @pytest.fixture(scope="session")
 def shared_mariadb() -> Iterator[SqlServer]:
-    yield from of_all_tests(MariaDb)
+    yield from session_server(MariaDb)
 
 
 @pytest.fixture(scope="session")
 def shared_postgresql() -> Iterator[SqlServer]:
     starter().load("workers.storage.postgresql")
-    yield from of_all_tests(PostgreSql)
+    yield from session_server(PostgreSql)
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from loadtests.databases.postgresql import PostgreSql
 from loadtests.databases.sql_server import USER, SqlServer
-from workers.storage.setup import create, statement_for
+from workers.storage.setup import create_tables, password_trigger_sql
 
 TEMPLATE = "template"
 
@@ -22,7 +22,7 @@ class Templates:
     def in_file(self, file: Path) -> str:
         """Copy the SQLite template to a file and return its URL."""
         if not self.file.exists():
-            create(f"sqlite:///{self.file}")
+            create_tables(f"sqlite:///{self.file}")
         shutil.copy(self.file, file)
         return f"sqlite:///{file}"
 
@@ -44,6 +44,6 @@ def copying(server: SqlServer) -> str:
             "CREATE DATABASE {0} CHARACTER SET utf8mb4; USE {0}",
             *(f"CREATE TABLE {table} LIKE {TEMPLATE}.{table}" for table in tables),
             f"INSERT INTO version SELECT * FROM {TEMPLATE}.version",
-            statement_for("mysql"),
+            password_trigger_sql("mysql"),
         ]
     )

@@ -18,10 +18,10 @@ from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import Phone
 from loadtests.reliability.guessing import Guesser
-from proxy.sip.digest import ha1s_of
+from proxy.sip.digest import compute_all_ha1s
 from tests.storage.conftest import only_on
-from workers.control.client import ask
-from workers.storage.setup import create
+from workers.control.client import send_command
+from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 
 MakeNode = Callable[..., Node]
@@ -69,7 +69,7 @@ def insert(engine: Engine, table: str, **row: object) -> None:
 
 
 def ha1(user: str, password: str = PASSWORD) -> str:
-    return ha1s_of(user.encode(), DOMAIN.encode(), password.encode())[0].decode()
+    return compute_all_ha1s(user.encode(), DOMAIN.encode(), password.encode())[0].decode()
 
 
 # -- rows -----------------------------------------------------------------------------------------
@@ -94,14 +94,14 @@ def test_collation_equal_or_injected_usernames_are_rejected(
 
 def refused(guesser: Guesser, username: str) -> int:
     """Send Alice's digest response under another username and return the status."""
-    guesser.present()
+    guesser.send_credentials()
     guesser.guess(PASSWORD, 0)
     honest = guesser.last_line
-    guesser.present()
-    guesser.login.learn(guesser.answer)
+    guesser.send_credentials()
+    guesser.login.store_challenge(guesser.answer)
     nonce = guesser.login.challenge["nonce"]
     forged = re.sub(r'nonce="[^"]+"', f'nonce="{nonce}"', honest)
-    return guesser.present(forged.replace('username="alice"', f'username="{username}"'))
+    return guesser.send_credentials(forged.replace('username="alice"', f'username="{username}"'))
 
 
 def test_malformed_ha1_columns_authenticate_no_one(
@@ -126,7 +126,7 @@ def test_nullable_latin1_subscriber_table_is_handled(
 ) -> None:
     """A custom latin1 table with plaintext passwords and NULLs where OpenSIPS allows none."""
     url = mariadb.url("odd")
-    create(url)
+    create_tables(url)
     mariadb.sql(
         "ALTER TABLE subscriber CONVERT TO CHARACTER SET latin1,"
         " MODIFY password CHAR(25) NULL, MODIFY ha1 CHAR(64) NULL;"
@@ -153,7 +153,7 @@ def test_cached_users_authenticate_during_mariadb_outage(
     mariadb: MariaDb, make_node: MakeNode, line: Line
 ) -> None:
     url = mariadb.url("users")
-    create(url)
+    create_tables(url)
     for user in ("alice", "bob"):
         add_user(url, user, DOMAIN, DOMAIN, PASSWORD)
     cache = "cache_ttl = 1\nstale_seconds = 600\nnegative_ttl = 1\n"
@@ -196,12 +196,12 @@ def test_replay_is_rejected_after_restart_and_crash(
         end()
         node.start()
         thieves = [line(node, "alice") for _ in range(6)]  # Call-IDs of both workers
-        assert [thief.present(captured) for thief in thieves] == [401] * 6
+        assert [thief.send_credentials(captured) for thief in thieves] == [401] * 6
         assert "stale=true" in thieves[0].answer.get("www-authenticate")
     (node.folder / "var" / "nonces.table").unlink()
     node.kill()
     node.start()
-    assert line(node, "alice").present(captured) == 401
+    assert line(node, "alice").send_credentials(captured) == 401
 
 
 @only_on("sqlite")
@@ -220,13 +220,13 @@ def test_nonce_is_valid_on_server_with_same_secret(
     first = one.last_line
     sibling.login = copy(one.login)
     assert sibling.guess(PASSWORD, 0) == 200, "not asked again"
-    assert one.present(first) == 401
+    assert one.send_credentials(first) == 401
     assert "stale=true" in one.answer.get("www-authenticate"), "a replay where it was used"
-    assert one.present(sibling.last_line) == 200, "nc 2 was not used there"
-    assert sibling.present(sibling.last_line) == 401
-    assert sibling.present(first) == 200, "the other way about: docs/cluster.md says so"
-    assert sibling.present(first) == 401
-    assert stranger.present(first) == 401, "another secret makes other nonces"
+    assert one.send_credentials(sibling.last_line) == 200, "nc 2 was not used there"
+    assert sibling.send_credentials(sibling.last_line) == 401
+    assert sibling.send_credentials(first) == 200, "the other way about: docs/cluster.md says so"
+    assert sibling.send_credentials(first) == 401
+    assert stranger.send_credentials(first) == 401, "another secret makes other nonces"
     assert "stale" not in stranger.answer.get("www-authenticate")
     assert stranger.guess(PASSWORD, 0) == 200
     assert stranger.guess("wrong", 0) == 401
@@ -241,7 +241,7 @@ def trunking(url: str, make_node: MakeNode, tmp_path: Path) -> Node:
     return make_node(f'urls = ["{url}"]', TRUNKING.format(tmp_path)).start()
 
 
-def said(phone: Phone) -> str:
+def options_status_line(phone: Phone) -> str:
     """Send OPTIONS and return the response's status line."""
     phone.send(phone.request("OPTIONS", "sip:sales@example.net"))
     return phone.final().first
@@ -252,7 +252,7 @@ def test_policy_sees_new_rows_after_reload(
 ) -> None:
     phone = make_phone(trunking)
     assert trunking.ctl("address_reload") == "OK"
-    assert said(phone) == "SIP/2.0 403 False sales"
+    assert options_status_line(phone) == "SIP/2.0 403 False sales"
     insert(engine, "address", grp=1, ip="127.0.0.0", mask=8, port=0, proto="any", context_info="30")
     insert(engine, "domain", domain="example.net")
     alias = {"alias_username": "sales", "alias_domain": "example.net"}
@@ -262,7 +262,7 @@ def test_policy_sees_new_rows_after_reload(
 
     def all_say(wanted: str) -> bool:
         """Return True if enough Call-IDs to reach both workers all get this response."""
-        return all(said(phone) == wanted for _ in range(40))
+        return all(options_status_line(phone) == wanted for _ in range(40))
 
     # The missing alias is cached for a while.
     wait_for(lambda: all_say("SIP/2.0 200 True sales 30"))
@@ -278,12 +278,12 @@ def test_failed_reload_reports_error_and_keeps_old_rows(
     mariadb: MariaDb, make_node: MakeNode
 ) -> None:
     url = mariadb.url("lists")
-    create(url)
+    create_tables(url)
     mariadb.sql("INSERT INTO domain (domain) VALUES ('example.net')", "lists")
     node = make_node(f'urls = ["{url}"]\nwait_seconds = 1.0').start()
     wait_for(lambda: node.ctl("domain_dump")["Domains"])
     mariadb.signal(signal.SIGKILL)
-    answer = ask(node.folder / "var", "domain_reload", {})
+    answer = send_command(node.folder / "var", "domain_reload", {})
     assert "The table was not reloaded" in answer["error"]["message"]
     assert [each["name"] for each in node.ctl("domain_dump")["Domains"]] == ["example.net"]
     node.stop()

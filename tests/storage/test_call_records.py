@@ -14,9 +14,9 @@ from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, Rows, Sides, only_on
-from tests.unit.workers.conftest import without_rights
-from workers.storage.cdr_tables import Place, unread
-from workers.storage.setup import create
+from tests.unit.workers.conftest import without_root_privileges
+from workers.storage.cdr_tables import CdrFilePosition, read_next_cdrs
+from workers.storage.setup import create_tables
 
 TABLES = 'cdr_file = "{folder}/calls.jsonl"\ncdr_tables = true\n'
 
@@ -68,7 +68,7 @@ def test_each_cdr_is_written_once_after_database_outage(
     mariadb: MariaDb, make_node: MakeNode, sides: Sides, tmp_path: Path
 ) -> None:
     url = mariadb.url("records")
-    create(url)
+    create_tables(url)
     node = start(make_node, tmp_path, url)
     caller, callee = sides(node)
     Call(caller, callee, 1).hang_up(caller)
@@ -101,16 +101,16 @@ def test_many_invalid_lines_do_not_block_later_cdrs(url, engine, rows, make_node
 def test_read_position_follows_rotated_and_truncated_files(tmp_path: Path) -> None:
     file = tmp_path / "cdr"
     old, new = tmp_path / "cdr.1", tmp_path / "cdr"
-    assert unread(file, None) == ([], None)
+    assert read_next_cdrs(file, None) == ([], None)
     old.write_text('{"did": "a"}\nno\n7\n{ }\n{"did": "b"}\n{"did": "half')
-    found, place = unread(file, None)
-    assert ([each["did"] for each in found], place) == (["a", "b"], Place("a", 35))
-    assert unread(file, place) == ([], place)
+    found, place = read_next_cdrs(file, None)
+    assert ([each["did"] for each in found], place) == (["a", "b"], CdrFilePosition("a", 35))
+    assert read_next_cdrs(file, place) == ([], place)
     (tmp_path / "cdr.2.gz").write_bytes(b"\x1f\x8b")
     new.write_text('{"did": "half"}\n')
-    found, place = unread(file, place)
-    assert ([each["did"] for each in found], place) == (["half"], Place("half", 16))
-    assert unread(file, Place("gone", 99))[1] == Place("a", 35)
+    found, place = read_next_cdrs(file, place)
+    assert ([each["did"] for each in found], place) == (["half"], CdrFilePosition("half", 16))
+    assert read_next_cdrs(file, CdrFilePosition("gone", 99))[1] == CdrFilePosition("a", 35)
 
 
 def test_new_database_starts_with_recent_cdr_files(tmp_path: Path) -> None:
@@ -118,7 +118,7 @@ def test_new_database_starts_with_recent_cdr_files(tmp_path: Path) -> None:
         (tmp_path / f"cdr.{number}").write_text(f'{{"did": "{number}"}}\n')
         # logrotate numbering: higher is older
         os.utime(tmp_path / f"cdr.{number}", (9 - number, 9 - number))
-    found, _ = unread(tmp_path / "cdr", None)
+    found, _ = read_next_cdrs(tmp_path / "cdr", None)
     assert [each["did"] for each in found] == ["2"]
 
 
@@ -134,7 +134,7 @@ def test_unrelated_files_neither_block_nor_duplicate_cdrs(tmp_path, monkeypatch)
     monkeypatch.chdir(tmp_path)
     place, calls = None, ""
     for _ in range(5):
-        with without_rights():
-            found, place = unread(Path("cdr"), place)
+        with without_root_privileges():
+            found, place = read_next_cdrs(Path("cdr"), place)
         calls += "".join(each["did"] for each in found)
     assert calls == "abcde"

@@ -13,20 +13,20 @@ import pytest
 from sqlalchemy import Connection, text
 from sqlalchemy.engine import make_url
 
-from loadtests.databases.database_proxy import Answer, DatabaseProxy, running
+from loadtests.databases.database_proxy import DatabaseProxy, InjectedSqlError, running
 from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.postgresql import PostgreSql
-from loadtests.databases.subscribers import enter_users
+from loadtests.databases.subscribers import insert_users
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
-from loadtests.reliability.outage import Run, server_on
+from loadtests.reliability.outage import OutageRun, server_on
 from proxy.storage import schema
 from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import Database, TooSlow
-from workers.storage.setup import check, create
+from workers.storage.database import Database, StatementTimeout
+from workers.storage.setup import check_database, create_tables
 from workers.storage.subscribers import add_user
-from workers.testing.fake_worker import KeptLog
+from workers.testing.fake_worker import RecordingLog
 
 THROUGH = 'mode = "single-instance-sql-write-through"'
 ONE = text("SELECT 1")
@@ -44,18 +44,18 @@ def proxy(mariadb: MariaDb) -> Iterator[DatabaseProxy]:
 def address(mariadb: MariaDb, proxy: DatabaseProxy) -> str:
     """The URL of a database with tables, through the proxy."""
     url = mariadb.url("proxied")
-    create(url)
+    create_tables(url)
     mariadb.sql("DELETE FROM location", "proxied")
     return url.replace(str(mariadb.port), str(proxy.port))
 
 
 @pytest.fixture
-def log() -> KeptLog:
-    return KeptLog()
+def log() -> RecordingLog:
+    return RecordingLog()
 
 
 @pytest.fixture
-def make_database(address: str, log: KeptLog) -> Iterator[Callable[..., Database]]:
+def make_database(address: str, log: RecordingLog) -> Iterator[Callable[..., Database]]:
     made: list[Database] = []
 
     def make(reading: bool = False) -> Database:
@@ -72,7 +72,7 @@ def test_query_succeeds_after_connection_was_closed(make_database, proxy, log, r
     database = make_database(reading)
     for _ in range(3):
         assert database.fetch(ONE) == [(1,)]
-        assert proxy.hang_up() == 1
+        assert proxy.drop_connections() == 1
     assert log.events == []
 
 
@@ -82,14 +82,14 @@ def test_long_idle_connection_is_replaced(make_database, monkeypatch):
     number = text("SELECT CONNECTION_ID()")
     first = database.fetch(number)
     assert database.fetch(number) == first
-    monkeypatch.setattr("workers.storage.database.TRUSTED_S", 0.0)
+    monkeypatch.setattr("workers.storage.database.MAX_IDLE_S", 0.0)
     assert database.fetch(number) != first
 
 
 def test_heartbeat_is_updated_for_each_statement(address, log):
     """Otherwise the supervisor would mistake many slow statements for a hang."""
     signs: list[None] = []
-    database = Database(address, cast(Log, log), breathe=lambda: signs.append(None))
+    database = Database(address, cast(Log, log), heartbeat=lambda: signs.append(None))
     database.transaction(lambda connection: [connection.execute(ONE) for _ in range(3)])
     assert len(signs) >= 4
     database.close()
@@ -99,9 +99,9 @@ def test_heartbeat_is_updated_for_each_statement(address, log):
 def test_temporary_errors_are_retried(make_database, proxy, log, code):
     """MySQL Cluster uses these codes for a transaction conflict and for a failed node."""
     database = make_database()
-    proxy.answers = [Answer("^SELECT 1$", code, times=2)]
+    proxy.answers = [InjectedSqlError("^SELECT 1$", code, times=2)]
     assert database.fetch(ONE) == [(1,)]
-    assert database.repeated == 2
+    assert database.retry_count == 2
     assert log.events == []
 
 
@@ -109,7 +109,7 @@ def test_temporary_errors_are_retried(make_database, proxy, log, code):
 def test_unknown_error_marks_database_unavailable(make_database, proxy, log, code):
     """Examples are a MySQL group without quorum and ProxySQL without a backend."""
     database = make_database()
-    proxy.answers = [Answer("^COMMIT$", code)]
+    proxy.answers = [InjectedSqlError("^COMMIT$", code)]
     row = schema.uri.insert().values(username="a", domain="b", uri_user="c")
     with pytest.raises(Unavailable):
         database.transaction(lambda connection: connection.execute(row))
@@ -122,7 +122,7 @@ def test_register_gets_503_after_unknown_commit_error(
     mode = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
     phone = make_phone(make_node(f'urls = ["{address}"]\n{mode}').start())
     wait_for(lambda: phone.try_register("first") == 200)
-    proxy.answers = [Answer("^COMMIT$", 54321)]
+    proxy.answers = [InjectedSqlError("^COMMIT$", 54321)]
     assert phone.try_register("alice") == 503
     proxy.answers = []
     wait_for(lambda: "alice" in mariadb.sql("SELECT username FROM location", "proxied"))
@@ -133,12 +133,12 @@ def test_slow_policy_query_is_not_retried_or_treated_as_outage(make_database, pr
     database = make_database(reading=True)
 
     def slow(connection: Connection) -> None:
-        database.bound(connection, 0.1, 10)
+        database.set_query_limits(connection, 0.1, 10)
         connection.execute(text(SLOW))
 
-    with pytest.raises(TooSlow):
-        database.transaction(slow, asks=True)
-    assert sum(each == SLOW for each in proxy.asked) == 1
+    with pytest.raises(StatementTimeout):
+        database.transaction(slow, read_only=True)
+    assert sum(each == SLOW for each in proxy.recent_statements) == 1
     assert database.fetch(ONE) == [(1,)]
     assert log.events == []
 
@@ -160,15 +160,15 @@ LIMITS = {  # lock wait, idle in transaction, statement time and row limits
 
 def test_session_limits_apply_and_trigger_clears_stale_hashes(sql_server, log):
     url = sql_server.url("limits")
-    assert "trigger sipherd_one_password created" in create(url)
-    assert create(url) == []
+    assert "trigger sipherd_one_password created" in create_tables(url)
+    assert create_tables(url) == []
     add_user(url, "bob", "example.com", "example.com", "first")
     database = Database(url, log)
     asked, limits = LIMITS[database.engine.dialect.name]
     hashes = text("SELECT length(ha1_sha256), length(ha1_sha512t256), ha1b FROM subscriber")
 
     def change(connection: Connection, columns: str) -> object:
-        database.bound(connection, 2.5, 7)
+        database.set_query_limits(connection, 2.5, 7)
         assert connection.execute(text(asked)).one() == limits
         connection.execute(text(f"UPDATE subscriber SET {columns}"))
         return connection.execute(hashes).one()
@@ -182,8 +182,8 @@ def test_tables_are_created_with_forced_primary_keys(mariadb):
     mariadb.sql("SET GLOBAL innodb_force_primary_key = ON")
     try:
         url = mariadb.url("with_keys")
-        create(url)
-        assert check(url) == []
+        create_tables(url)
+        assert check_database(url) == []
     finally:
         mariadb.sql("SET GLOBAL innodb_force_primary_key = OFF")
 
@@ -193,20 +193,20 @@ def test_tables_are_created_with_forced_primary_keys(mariadb):
 
 def test_registrations_and_calls_continue_during_database_outage(mariadb, tmp_path):
     url = mariadb.url("outage_run")
-    create(url)
-    enter_users(mariadb, 30, "outage_run")
-    run = Run(tmp_path, mariadb, [url], 30, "outage_run")
+    create_tables(url)
+    insert_users(mariadb, 30, "outage_run")
+    run = OutageRun(tmp_path, mariadb, [url], 30, "outage_run")
     with server_on(run):
         run.load("before", 2)
         mariadb.signal(signal.SIGKILL)
         run.load("dead", 2)
-        run.stranger("dead")
+        run.check_unknown_user("dead")
         mariadb.start()
-        assert run.drains()
+        assert run.wait_for_drain()
         mariadb.signal(signal.SIGSTOP)
         run.load("hung", 2)
         mariadb.signal(signal.SIGCONT)
-        assert run.drains()
+        assert run.wait_for_drain()
     assert run.failures == []
     assert run.found["registered"] == 60
 

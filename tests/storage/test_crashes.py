@@ -13,7 +13,7 @@ from loadtests.databases.mariadb import USER
 from loadtests.nodes.servers import wait_for, wait_until
 from loadtests.phones.wire import Packet, register
 from workers.storage.database import make_engine
-from workers.storage.setup import create
+from workers.storage.setup import create_tables
 
 THROUGH = 'mode = "single-instance-sql-write-through"'
 BACK = 'mode = "single-instance-sql-write-back"'
@@ -26,7 +26,7 @@ def usernames(url: str) -> set[str]:
         return set(connection.execute(text("SELECT username FROM location")).scalars())
 
 
-def promises(answer: Packet) -> set[str]:
+def confirmed_users(answer: Packet) -> set[str]:
     """Return the user that a response confirms as registered, if it is a 200."""
     return {answer.get("call-id").removeprefix("call-")} if answer.status == 200 else set()
 
@@ -35,7 +35,7 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
     sql_server, make_node, make_phone
 ):
     url = sql_server.url("kills")
-    create(url)
+    create_tables(url)
     node = make_node(f'urls = ["{url}"]\n{THROUGH}\nwait_seconds = 1.0').start()
     chance = random.Random(7)
     promised: set[str] = set()
@@ -44,13 +44,13 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
         for number in range(60):
             phone.send(register(f"d{death}n{number}", phone.port))
         for _ in range(chance.randrange(5, 40)):  # kill in the middle of the burst
-            promised |= promises(phone.final())
+            promised |= confirmed_users(phone.final())
         if death % 2:
             node.kill()
         else:
             sql_server.signal(signal.SIGKILL)
         while (data := phone.receive_raw(0.3)) is not None:
-            promised |= promises(Packet(data))
+            promised |= confirmed_users(Packet(data))
         if death % 2:
             node.start()
         else:
@@ -63,7 +63,7 @@ def test_no_confirmed_binding_is_lost_when_database_or_server_is_killed(
 
 def test_hung_database_causes_only_503(sql_server, make_node, make_phone):
     url = sql_server.url("silent")
-    create(url)
+    create_tables(url)
     node = make_node(f'urls = ["{url}"]\n{THROUGH}\nwait_seconds = 0.3').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
@@ -85,7 +85,7 @@ def test_hung_database_causes_only_503(sql_server, make_node, make_phone):
 
 def test_rejected_database_login_is_outage_and_hides_password(mariadb, make_node, make_phone):
     url = mariadb.url("login")
-    create(url)
+    create_tables(url)
     mariadb.sql(f"ALTER USER '{USER}'@'127.0.0.1' IDENTIFIED BY 'another'")
     try:
         node = make_node(f'urls = ["{url}"]\n{BACK}\ninterval_seconds = 0.1').start()
@@ -95,7 +95,7 @@ def test_rejected_database_login_is_outage_and_hides_password(mariadb, make_node
         wait_for(lambda: node.ctl("db_status")["databases"][0]["state"] == "down")
         assert "Access denied" in node.ctl("db_status")["databases"][0]["error"]
     finally:
-        mariadb.start_users()
+        mariadb.create_user()
     wait_for(lambda: usernames(url) == {"alice"}, 30)
     password = make_url(url).password
     assert isinstance(password, str)
@@ -108,7 +108,7 @@ def test_rejected_database_login_is_outage_and_hides_password(mariadb, make_node
 def test_a_full_disk_is_an_outage(mariadb, make_node, make_phone):
     """A full MEMORY table gives the same error as a full disk: 1114, table is full."""
     url = mariadb.url("full")
-    create(url)
+    create_tables(url)
     mariadb.sql(
         "ALTER TABLE location MODIFY contact VARCHAR(2000), MODIFY kv_store VARCHAR(2000);"
         "SET max_heap_table_size = 16384; ALTER TABLE location ENGINE = MEMORY, MAX_ROWS = 2",
@@ -130,8 +130,8 @@ def test_a_full_disk_is_an_outage(mariadb, make_node, make_phone):
 
 def test_failover_and_fail_back(mariadb, tmp_path, make_node, make_phone):
     first, second = mariadb.url("first"), f"sqlite:///{tmp_path}/second.db"
-    create(first)
-    create(second)
+    create_tables(first)
+    create_tables(second)
     node = make_node(f'urls = ["{first}", "{second}"]\n{THROUGH}').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
@@ -150,8 +150,8 @@ def test_parallel_mode_writes_both_databases_and_catches_up(
     mariadb, tmp_path, make_node, make_phone
 ):
     first, second = mariadb.url("left"), f"sqlite:///{tmp_path}/right.db"
-    create(first)
-    create(second)
+    create_tables(first)
+    create_tables(second)
     node = make_node(f'urls = ["{first}", "{second}"]\n{THROUGH}\npolicy = "parallel"').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
@@ -173,7 +173,7 @@ SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = 31000, MESSAGE_TEXT = 'barred by the o
 def test_rejected_row_does_not_block_other_writes(mode, mariadb, make_node, make_phone):
     name = mode.replace("-", "_")
     url = mariadb.url(name)
-    create(url)
+    create_tables(url)
     mariadb.sql(
         "ALTER TABLE location CONVERT TO CHARACTER SET latin1;"
         f"ALTER TABLE location ADD CHECK (username <> 'poison');\n{TRIGGER}",
@@ -203,7 +203,7 @@ def test_rejected_row_does_not_block_other_writes(mode, mariadb, make_node, make
 def test_write_back_outage_does_not_affect_requests(mariadb, make_node, make_phone, signal_number):
     """In write-back mode only the storage process is affected by an outage."""
     url = mariadb.url("outage")
-    create(url)
+    create_tables(url)
     node = make_node(f'urls = ["{url}"]\n{BACK}\ninterval_seconds = 0.1').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)

@@ -17,9 +17,9 @@ from loadtests.databases.mariadb import USER
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.wire import register
 from tests.storage.calling import POLICY, SETTINGS, Call
-from tests.storage.test_crashes import promises
-from workers.control.client import ask
-from workers.storage.setup import create, upgrade
+from tests.storage.test_crashes import confirmed_users
+from workers.control.client import send_command
+from workers.storage.setup import create_tables, upgrade_tables
 
 THROUGH = 'mode = "single-instance-sql-write-through"\nwait_seconds = 0.3'
 PATIENT = THROUGH.replace("0.3", "15")  # for tests whose first response must be a 200
@@ -46,12 +46,12 @@ def test_incompatible_location_table_is_an_outage(url, sql, rows, damage, make_n
     assert phone.try_register("bob") == 503, "not 200: he is not in the table"
     assert node.is_registered("bob")
     wait_for(lambda: node.ctl("db_status")["databases"][0]["state"] == "down")
-    answer = ask(node.folder / "var", "ul_sync", {})
+    answer = send_command(node.folder / "var", "ul_sync", {})
     assert "No database is available" in answer["error"]["message"]
     if "RENAME" in damage:
         sql("ALTER TABLE elsewhere RENAME TO location")
     else:
-        upgrade(url)
+        upgrade_tables(url)
     wait_for(lambda: phone.try_register("carol") == 200, 30)
     wait_for(lambda: len(rows("SELECT * FROM location WHERE kv_store IS NOT NULL")) == 3)
     assert node.ctl("ul_sync") == "OK"
@@ -78,21 +78,21 @@ def test_bindings_are_written_without_dialog_table(url, sql, rows, make_node, ma
 
 def test_read_only_database_causes_503_until_writable(mariadb, make_node, make_phone):
     url = mariadb.url("readonly")
-    create(url)
+    create_tables(url)
     node = make_node(f'urls = ["{url}"]\n{THROUGH}').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
     who = f"'{USER}'@'127.0.0.1'"
     mariadb.sql(f"REVOKE ALL ON *.* FROM {who}; GRANT SELECT ON *.* TO {who}; KILL USER {USER}")
     assert phone.try_register("bob") == 503
-    mariadb.start_users()
+    mariadb.create_user()
     wait_for(lambda: phone.try_register("carol") == 200, 30)
     assert mariadb.sql("SELECT COUNT(*) FROM location", "readonly") == "3\n"
 
 
 def test_locked_sqlite_file_causes_503_until_unlocked(tmp_path, make_node, make_phone):
     url = f"sqlite:///{tmp_path}/locked.db"
-    create(url)
+    create_tables(url)
     node = make_node(f'urls = ["{url}"]\n{THROUGH}').start()
     phone = make_phone(node)
     wait_for(lambda: phone.try_register("alice") == 200)
@@ -127,7 +127,7 @@ def test_two_servers_share_one_location_table(url, rows, make_node, make_phone):
 def test_values_of_any_type_do_not_crash_loading(tmp_path, make_node, make_phone):
     """SQLite accepts any value in any column, and some tables have no constraints."""
     path = tmp_path / "odd.db"
-    create(f"sqlite:///{path}")
+    create_tables(f"sqlite:///{path}")
     database = sqlite3.connect(path)
     names = [row[1] for row in database.execute("PRAGMA table_info(location)")]
     calls = [row[1] for row in database.execute("PRAGMA table_info(dialog)")]
@@ -171,7 +171,7 @@ def test_storage_process_can_be_killed_at_any_moment(url, rows, make_node, make_
         for user in range(20):
             phone.send(register(f"n{number}u{user}", phone.port))
         for _ in range(chance.randrange(20)):
-            promised |= promises(phone.final())
+            promised |= confirmed_users(phone.final())
         if number % 2:
             calls.pop(0).hang_up(other)
         before = node.storage_pid()

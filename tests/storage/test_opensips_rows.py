@@ -14,16 +14,16 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import request
-from proxy.dialog.opensips_fields import typed
-from proxy.registrar.rows import RowReader
+from proxy.dialog.opensips_fields import parse_typed_list
+from proxy.registrar.rows import LocationRowReader
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
 from tests.storage.calling import SETTINGS
 from workers.settings.file import load
 from workers.storage.database import make_engine
-from workers.storage.opensips_differences import habits
-from workers.storage.query_handlers import domains, fields_of
-from workers.storage.setup import check, create, upgrade
+from workers.storage.opensips_differences import find_opensips_differences
+from workers.storage.query_handlers import row_to_fields, select_domains
+from workers.storage.setup import check_database, create_tables, upgrade_tables
 
 RECORDED = Path(__file__).with_name("opensips-3.6.sql")
 THROUGH = 'mode = "single-instance-sql-write-through"'
@@ -41,7 +41,7 @@ class Database:
 
     def __init__(self, mariadb: MariaDb, name: str) -> None:
         self.server, self.name, self.url = mariadb, name, mariadb.url(name)
-        create(self.url)
+        create_tables(self.url)
         mariadb.sql(RECORDED.read_text(), name)
         soon = int(time.time()) + 3_600
         mariadb.sql(
@@ -102,7 +102,7 @@ def test_opensips_dialog_continues_after_migration(database, make_node, sides):
     assert {name: after[name] for name in before if name != "vars"} == {
         name: value for name, value in expected.items() if name != "vars"
     }
-    kinds = {name: (kind, value) for name, kind, value in typed(bytes(after["vars"]))}  # type: ignore[call-overload]
+    kinds = {name: (kind, value) for name, kind, value in parse_typed_list(bytes(after["vars"]))}  # type: ignore[call-overload]
     assert kinds[b"units"] == (b"2", b"42")
     assert kinds[b"customer"] == (b"1", b"gold|#1\\x")
     assert kinds[b"Cct"] == kinds[b"cct"] == (b"1", b"")
@@ -154,7 +154,7 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
     file = tmp_path / "s.toml"
     head = f'[node]\ndomains = ["example.com"]\n[storage]\nurls = ["{database.url}"]\n'
     file.write_text(head)
-    assert habits(database.url, load(file)) == [
+    assert find_opensips_differences(database.url, load(file)) == [
         '7 contacts are not loaded with [storage] mode = "single-instance-no-db"',
         "7 contacts have no domain: set [storage] use_domain = false to omit it too",
         "7 phones register for less than 60 s and would get 423: "
@@ -170,7 +170,7 @@ def test_check_reports_differences_from_opensips(database, tmp_path):
         "[auth]\ncalculate_ha1 = true\n"
         '[dialog]\nenabled = true\ndb_mode = "realtime"\nprofiles = ["caller"]\nhash_size = 1024\n'
     )
-    assert habits(database.url, load(file)) == [
+    assert find_opensips_differences(database.url, load(file)) == [
         "OpenSIPS uses a different dialog hash size: set [dialog] hash_size = 4096",
         'calls are in the profile all: set [dialog] profiles_no_value = [..., "all"]',
     ]
@@ -317,41 +317,41 @@ def test_opensips_rows_are_loaded_and_left_unchanged(opensips_url, make_node):
 
 def test_create_adds_only_missing_tables(opensips_url):
     before = contents(opensips_url)
-    assert "table dialog is missing" in check(opensips_url)
-    assert "table dialog created" in create(opensips_url)
-    assert create(opensips_url) == []
-    assert check(opensips_url) == []
+    assert "table dialog is missing" in check_database(opensips_url)
+    assert "table dialog created" in create_tables(opensips_url)
+    assert create_tables(opensips_url) == []
+    assert check_database(opensips_url) == []
     assert contents(opensips_url) == before
 
 
 def test_sqlite_file_is_not_world_readable(tmp_path):
-    create(f"sqlite:///{tmp_path}/users.db")
+    create_tables(f"sqlite:///{tmp_path}/users.db")
     assert (tmp_path / "users.db").stat().st_mode & 0o007 == 0
 
 
 def test_opensips_3_4_domain_table_is_not_upgraded(tmp_path, mariadb):
     """OpenSIPS 3.4 would not start with a newer version of the `domain` table."""
     for url in (f"sqlite:///{tmp_path}/old.db", mariadb.url("old")):
-        create(url)
+        create_tables(url)
         engine = make_engine(make_url(url))
         with engine.begin() as connection:
             connection.execute(text("ALTER TABLE domain DROP COLUMN accept_subdomain"))
             connection.execute(
                 text("UPDATE version SET table_version = 3 WHERE table_name = 'domain'")
             )
-        assert check(url) == []
-        assert upgrade(url) == []
+        assert check_database(url) == []
+        assert upgrade_tables(url) == []
         with engine.begin() as connection:
             connection.execute(text("INSERT INTO domain (domain) VALUES ('example.org')"))
-            (row,) = connection.execute(domains([])).all()
-        assert fields_of(row) == [b"example.org", None, None]
+            (row,) = connection.execute(select_domains([])).all()
+        assert row_to_fields(row) == [b"example.org", None, None]
         engine.dispose()
 
 
 def test_upgrade_reports_what_it_cannot_fix(mariadb, make_node):
     """OpenSIPS 2.2 stores `expires` as a date, and a narrow column loses registrations."""
     url = mariadb.url("narrow_and_old")
-    create(url)
+    create_tables(url)
     mariadb.sql(
         "ALTER TABLE location DROP COLUMN kv_store, MODIFY contact CHAR(255),"
         " MODIFY expires DATETIME NOT NULL;"
@@ -366,10 +366,10 @@ def test_upgrade_reports_what_it_cannot_fix(mariadb, make_node):
         "table location has version 1011, not 1013",
     ]
     missing = ["column location.kv_store is missing"]
-    assert check(url) == [*missing, *left, "table uri has version None, not 2"]
-    assert upgrade(url) == ["column location.kv_store added", "table uri set to version 2"]
-    assert check(url) == left
-    assert upgrade(url) == []
+    assert check_database(url) == [*missing, *left, "table uri has version None, not 2"]
+    assert upgrade_tables(url) == ["column location.kv_store added", "table uri set to version 2"]
+    assert check_database(url) == left
+    assert upgrade_tables(url) == []
     node = make_node(f'urls = ["{url}"]\nmode = "single-instance-sql-write-back"').start()
     wait_for(lambda: "location.expires is a date" in node.log)
     assert mariadb.sql("SELECT COUNT(*) FROM location", "narrow_and_old") == "1\n"
@@ -380,7 +380,7 @@ def test_upgrade_reports_what_it_cannot_fix(mariadb, make_node):
 def test_non_numeric_expires_counts_as_expired(word):
     row = dict.fromkeys([column.name for column in schema.location.columns])
     row |= {"contact": "sip:a@b", "username": "a", "expires": word}
-    reader = RowReader(b"example.com", lambda _: 0)
-    assert reader.binding(row)[1].expires == 1
-    assert reader.binding(row | {"expires": "1900000000"})[1].expires == 1_900_000_000
-    assert reader.binding(row | {"expires": 0})[1].expires == 0, "permanent"
+    reader = LocationRowReader(b"example.com", lambda _: 0)
+    assert reader.read_binding(row)[1].expires == 1
+    assert reader.read_binding(row | {"expires": "1900000000"})[1].expires == 1_900_000_000
+    assert reader.read_binding(row | {"expires": 0})[1].expires == 0, "permanent"

@@ -14,9 +14,9 @@ from loadtests.phones.wire import register
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
 from workers.storage.database import BadStatement, Database
-from workers.storage.gateway_tables import faulty_rows
-from workers.storage.setup import create
-from workers.testing.fake_worker import KeptLog
+from workers.storage.gateway_tables import describe_invalid_rows
+from workers.storage.setup import create_tables
+from workers.testing.fake_worker import RecordingLog
 
 pytestmark = pytest.mark.compiled
 
@@ -71,10 +71,10 @@ def policy(node: Node, url: str) -> None:
 def reason(phone: Phone, user: str) -> str:
     """Send OPTIONS for a user and return the policy's reason phrase."""
     phone.send(phone.request("OPTIONS", f"sip:{user}@example.com"))
-    return said(phone)
+    return next_reason(phone)
 
 
-def said(phone: Phone) -> str:
+def next_reason(phone: Phone) -> str:
     """Return the reason phrase of the next final response."""
     return phone.final().first.removeprefix("SIP/2.0 200 ")
 
@@ -103,7 +103,7 @@ def test_sql_query_returns_rows_and_failures(url, engine, make_node, make_phone)
 
 def test_read_only_connection_rejects_writes(url, engine, rows):
     fill(engine)
-    database = Database(url, cast(Log, KeptLog()), reading=True)
+    database = Database(url, cast(Log, RecordingLog()), reading=True)
     with pytest.raises(BadStatement):  # affects only this policy, not the database's state
         database.transaction(lambda each: each.execute(text("DELETE FROM routes")))
     assert len(rows("SELECT * FROM routes")) == 200
@@ -121,8 +121,8 @@ def test_slow_queries_do_not_block_registrations(url, engine, make_node, make_ph
     for _ in range(12):
         slow.send(slow.request("OPTIONS", "sip:slow@example.com"))
     phone.send(register("alice", phone.port))
-    assert said(phone) == "OK", "the 200 waits for the database, and not for those"
-    answers = [said(slow) for _ in range(12)]
+    assert next_reason(phone) == "OK", "the 200 waits for the database, and not for those"
+    answers = [next_reason(slow) for _ in range(12)]
     refused = {"no answer in time", "the database has refused the statement"}
     assert set(answers) <= refused
     wait_for(lambda: reason(phone, "gateway.7") == "1 192.0.2.7 7")
@@ -131,7 +131,7 @@ def test_slow_queries_do_not_block_registrations(url, engine, make_node, make_ph
 
 def test_unreachable_database_only_fails_the_query(mariadb, make_node, make_phone):
     url = mariadb.url("queried")
-    create(url)
+    create_tables(url)
     node = make_node(f'urls = ["{url}"]', '[routing]\nscript = "policy.py"')
     policy(node, url)
     phone = make_phone(node.start())
@@ -197,7 +197,7 @@ def test_translate_uses_dialplan_table(url, engine, make_node, make_phone):
     wait_for(lambda: reason(phone, "0301") == "+49301 pstn")
     assert node.ctl("dp_translate", 7, "0302") == {"Output": "+49302", "ATTRIBUTES": "pstn"}
     wait_for(lambda: "row ignored table=dialplan" in node.log)
-    (mistake,) = faulty_rows(url, Config())
+    (mistake,) = describe_invalid_rows(url, Config())
     assert mistake.startswith(
         "dialplan 2 is ignored: '(0' is not a valid Python regular expression"
     )

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from sqlalchemy import text
 
-from proxy.storage.provisioned import USUAL
-from proxy.storage.row_messages import decode, encode_answer
+from proxy.storage.provisioned import DEFAULT_SHARED_TABLES
+from proxy.storage.row_messages import decode, encode_sync_response
 from tests.storage.conftest import only_on
 from tests.storage.templates import Templates
 from tests.unit.storage.sharing import LOG
-from workers.storage.provisioned_table import PAGE
+from workers.storage.provisioned_table import ROWS_PER_PAGE
 from workers.storage.provisioning import ProvisionedRows
 from workers.storage.setup import with_database
 from workers.storage.subscribers import add_user
@@ -28,13 +28,15 @@ class Node:
 
     clock = 1_000_000
 
-    def __init__(self, number: int, url: str, tables: Sequence[str] = USUAL) -> None:
+    def __init__(
+        self, number: int, url: str, tables: Sequence[str] = DEFAULT_SHARED_TABLES
+    ) -> None:
         self.number, self.url, self.tables = number, url, tables
         self.start()
 
     def start(self) -> None:
         self.rows = ProvisionedRows(self.url, self.number, self.tables, LOG)
-        self.rows.load(Node.clock)
+        self.rows.load_state(Node.clock)
 
     def sql(self, statement: str) -> list[tuple[Any, ...]]:
         found: list[Any] = []
@@ -48,32 +50,36 @@ class Node:
         with_database(self.url, work)
         return found
 
-    def look(self) -> dict[str, Any]:
+    def scan_tables(self) -> dict[str, Any]:
         Node.clock += 1_000
-        return self.rows.look(Node.clock)
+        return self.rows.scan_for_changes(Node.clock)
 
-    def ask(self, other: Node) -> None:
+    def pull_from(self, other: Node) -> None:
         first = 0
         while True:
-            told = encode_answer(1, other.rows.answer(first, self.rows.known.sums))
+            told = encode_sync_response(
+                1, other.rows.build_sync_response(first, self.rows.known.bucket_checksums)
+            )
             answer: Any = decode(told)[2]
-            self.rows.take(answer)
-            first = answer.following
+            self.rows.apply_sync_response(answer)
+            first = answer.next_bucket
             if not first:
                 return
 
 
-def meet(*nodes: Node) -> None:
+def sync_all(*nodes: Node) -> None:
     """Exchange changes between all nodes and assert that they have converged."""
     for _ in range(2):
         for node in nodes:
-            node.look()
+            node.scan_tables()
         for node in nodes:
             for other in nodes:
                 if node is not other:
-                    node.ask(other)
-    assert len({node.rows.known.root for node in nodes}) == 1
-    assert not any(node.look() for node in nodes), "what came from others counts as written here"
+                    node.pull_from(other)
+    assert len({node.rows.known.root_hash for node in nodes}) == 1
+    assert not any(node.scan_tables() for node in nodes), (
+        "what came from others counts as written here"
+    )
 
 
 @pytest.fixture
@@ -90,7 +96,7 @@ def urls(
 @pytest.fixture
 def pair(urls: tuple[str, str]) -> Iterator[tuple[Node, Node]]:
     one, two = (Node(number, url) for number, url in enumerate(urls, 1))
-    meet(one, two)
+    sync_all(one, two)
     yield one, two
     one.rows.close()
     two.rows.close()
@@ -102,7 +108,7 @@ def test_all_changes_replicate_to_the_other_database(pair):
     one.sql("INSERT INTO domain (domain) VALUES ('example.com')")
     one.sql("INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:192.0.2.1')")
     two.sql("INSERT INTO address (ip, grp) VALUES ('192.0.2.7', 1)")
-    meet(one, two)
+    sync_all(one, two)
     assert one.sql(USERS) == two.sql(USERS) != []
     for statement in (
         "SELECT domain FROM domain",
@@ -112,7 +118,7 @@ def test_all_changes_replicate_to_the_other_database(pair):
         assert one.sql(statement) == two.sql(statement) != []
     two.sql("UPDATE subscriber SET ha1 = 'new'")
     one.sql("DELETE FROM dispatcher")
-    meet(one, two)
+    sync_all(one, two)
     assert one.sql(USERS) == [("alice", "new")]
     assert two.sql("SELECT * FROM dispatcher") == []
 
@@ -123,14 +129,14 @@ def test_later_write_wins_even_from_disconnected_node(pair):
     one.sql(
         "INSERT INTO subscriber (username, domain, ha1) VALUES ('a', 'x', '1'), ('b', 'x', '1')"
     )
-    meet(one, two)
+    sync_all(one, two)
     one.sql("UPDATE subscriber SET ha1 = 'one'")
-    one.look()
+    one.scan_tables()
     two.sql("UPDATE subscriber SET ha1 = 'two' WHERE username = 'a'")
-    two.look()
+    two.scan_tables()
     one.sql("DELETE FROM subscriber WHERE username = 'b'")
-    one.look()
-    meet(one, two)
+    one.scan_tables()
+    sync_all(one, two)
     assert one.sql(USERS) == two.sql(USERS) == [("a", "two")]
 
 
@@ -140,12 +146,12 @@ def test_changes_made_while_stopped_are_detected_at_start(pair):
     one.sql(
         "INSERT INTO subscriber (username, domain, ha1) VALUES ('a', 'x', '1'), ('b', 'x', '1')"
     )
-    meet(one, two)
+    sync_all(one, two)
     two.rows.close()
     two.sql("DELETE FROM subscriber WHERE username = 'a'")
     two.sql("UPDATE subscriber SET ha1 = '2' WHERE username = 'b'")
     two.start()
-    meet(one, two)
+    sync_all(one, two)
     assert one.sql(USERS) == two.sql(USERS) == [("b", "2")]
 
 
@@ -153,16 +159,16 @@ def test_changes_made_while_stopped_are_detected_at_start(pair):
 def test_rows_with_same_key_replicate_together(pair):
     one, two = pair
     columns = "ruleid, groupid, prefix, priority, gwlist"
-    for number, priority in ((1, 1), (2, 2), (5 * PAGE, 2)):
+    for number, priority in ((1, 1), (2, 2), (5 * ROWS_PER_PAGE, 2)):
         rule = f"{number}, '0', '49', {priority}, 'a'"
         one.sql(f"INSERT INTO dr_rules ({columns}) VALUES ({rule})")
     query = "SELECT priority, gwlist FROM dr_rules ORDER BY priority"
     for gateway in ("a", "b"):
         one.sql(f"UPDATE dr_rules SET gwlist = '{gateway}' WHERE priority = 1")
-        meet(one, two)
+        sync_all(one, two)
         assert two.sql(query) == [(1, gateway), (2, "a"), (2, "a")]
     two.sql("DELETE FROM dr_rules WHERE priority = 2")
-    meet(one, two)
+    sync_all(one, two)
     assert one.sql(query) == [(1, "b")]
 
 
@@ -170,13 +176,13 @@ def test_rows_with_same_key_replicate_together(pair):
 def test_undetected_local_change_is_not_overwritten(pair):
     one, two = pair
     one.sql("INSERT INTO subscriber (username, domain, ha1) VALUES ('a', 'x', '1')")
-    meet(one, two)
+    sync_all(one, two)
     one.sql("UPDATE subscriber SET ha1 = 'one'")
-    one.look()
+    one.scan_tables()
     two.sql("UPDATE subscriber SET ha1 = 'two'")
-    two.ask(one)  # before it has scanned its own tables
+    two.pull_from(one)  # before it has scanned its own tables
     assert two.sql(USERS) == [("a", "two")]
-    meet(one, two)
+    sync_all(one, two)
     assert one.sql(USERS) == two.sql(USERS) == [("a", "two")]
 
 
@@ -184,10 +190,10 @@ def test_only_common_columns_are_replicated(pair):
     one, two = pair
     one.sql("ALTER TABLE subscriber ADD COLUMN email VARCHAR(64) DEFAULT ''")
     one.sql("INSERT INTO subscriber (username, domain, email) VALUES ('a', 'x', 'a@x')")
-    meet(one, two)
+    sync_all(one, two)
     assert two.sql(USERS) == [("a", "")]
     two.sql("UPDATE subscriber SET ha1 = '2'")
-    meet(one, two)
+    sync_all(one, two)
     assert one.sql("SELECT username, ha1, email FROM subscriber") == [("a", "2", "a@x")]
 
 
@@ -196,13 +202,13 @@ def test_new_database_gets_all_rows(pair):
     one, two = pair
     users = ", ".join(f"('u{number:04}', 'x', '{'h' * 64}')" for number in range(1_000))
     one.sql(f"INSERT INTO subscriber (username, domain, ha1) VALUES {users}")
-    meet(one, two)
+    sync_all(one, two)
     assert one.sql(USERS) == two.sql(USERS)
     two.rows.close()
     two.sql("DROP TABLE sipherd_provisioned")
     two.sql("DELETE FROM subscriber")
     two.start()
-    meet(one, two)
+    sync_all(one, two)
     assert one.sql(USERS) == two.sql(USERS)
 
 
@@ -216,9 +222,9 @@ def test_custom_table_with_text_key_is_replicated(urls):
     one, two = nodes
     customers = ", ".join(f"('c{number:04}', {number}, x'ff00')" for number in range(2_500))
     one.sql(f"INSERT INTO customers VALUES {customers}")
-    meet(one, two)
+    sync_all(one, two)
     one.sql("UPDATE customers SET channels = 7 WHERE name = 'c2400'")
-    meet(one, two)
+    sync_all(one, two)
     query = "SELECT name, channels FROM customers ORDER BY name"
     assert one.sql(query) == two.sql(query)
     assert ("c2400", 7) in two.sql(query)
@@ -230,11 +236,11 @@ def test_custom_table_with_text_key_is_replicated(urls):
 def test_dropped_table_does_not_block_others(url, templates, tmp_path):
     second = templates.in_file(tmp_path / "second.db")
     one, two = (Node(at, each, ("domain", "address")) for at, each in enumerate((url, second), 1))
-    one.sql("INSERT INTO address (ip) VALUES ('192.0.2.7')"), one.look()
+    one.sql("INSERT INTO address (ip) VALUES ('192.0.2.7')"), one.scan_tables()
     one.sql("DROP TABLE address")
     one.sql("INSERT INTO domain (domain) VALUES ('example.com')")
-    one.look(), two.look(), two.ask(one)
+    one.scan_tables(), two.scan_tables(), two.pull_from(one)
     assert two.sql("SELECT domain FROM domain") == [("example.com",)]
     one.sql("DROP TABLE domain")
-    assert one.look() == {}
+    assert one.scan_tables() == {}
     one.rows.close(), two.rows.close()

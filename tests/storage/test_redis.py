@@ -17,9 +17,9 @@ from loadtests.nodes.stored_node import Node
 from proxy.errors import SipherdError
 from tests.storage.conftest import MakeNode
 from tests.unit.storage.sharing import LOG
-from workers.control.health import HealthStatus, look
+from workers.control.health import HealthStatus, check_health
 from workers.storage.redis_store import Store
-from workers.storage.setup import check, create
+from workers.storage.setup import check_database, create_tables
 from workers.storage.subscribers import add_user
 
 MakeNodes = Callable[..., list[Node]]
@@ -133,7 +133,7 @@ def test_redis_key_expires_with_the_binding(redis_server, make_nodes, make_phone
 def test_redis_and_sql_can_be_used_together(redis_server, make_nodes, make_phone, tmp_path):
     """Registrations are only in Redis; subscribers and everything else are in SQL."""
     url = f"sqlite:///{tmp_path}/users.db"
-    create(url)
+    create_tables(url)
     add_user(url, "alice", "example.com", "example.com", "secret")
     nodes = make_nodes(redis_server.address(), url, more="[auth]\nenabled = true")
     assert make_phone(nodes[0]).try_register("alice") == 401
@@ -142,7 +142,7 @@ def test_redis_and_sql_can_be_used_together(redis_server, make_nodes, make_phone
     nodes[0].kill()
     (nodes[0].folder / "var" / "location.table").unlink()
     nodes[0].start()
-    wait_for(lambda: look(nodes[0].folder / "var").status is HealthStatus.NOT_SYNCED)
+    wait_for(lambda: check_health(nodes[0].folder / "var").status is HealthStatus.NOT_SYNCED)
     assert make_phone(nodes[0]).try_register("alice") == 401
 
 
@@ -172,7 +172,7 @@ def test_redis_over_tls(certificate, make_nodes, make_phone, tmp_path):
             .replace(f":{server.port}/", f":{port}/")
         )
         with pytest.raises(SipherdError, match="certificate verify failed"):
-            check(url)
+            check_database(url)
         nodes = make_nodes(f"{url}?ssl_ca_certs=../certificate.pem")
         assert make_phone(nodes[0]).try_register("alice") == 200
         assert set(server.registered()) == {"alice"}
@@ -182,21 +182,24 @@ def test_redis_over_tls(certificate, make_nodes, make_phone, tmp_path):
 
 def test_change_stream_reports_whether_it_is_complete(redis_server):
     store = Store(redis_server.address(), LOG)
-    assert (store.ask(store.written_at), store.ask(store.news, "0-0")) == (0, ({}, "0-0", True))
+    assert (
+        store.run_operation(store.last_write_time),
+        store.run_operation(store.read_feed, "0-0"),
+    ) == (0, ({}, "0-0", True))
     for place, aor in (("7-0", "a"), ("8-0", "b"), ("9-1", "c")):
         redis_server.do("XADD", "sipherd:changes", place, aor, "version")
-    assert (store.written_at(), store.place()) == (9, "9-1")
-    assert store.news("7-0") == ({b"b": b"version", b"c": b"version"}, "9-1", True)
+    assert (store.last_write_time(), store.feed_position()) == (9, "9-1")
+    assert store.read_feed("7-0") == ({b"b": b"version", b"c": b"version"}, "9-1", True)
     redis_server.do("XDEL", "sipherd:changes", "7-0")
-    assert not store.news("7-0").has_all, "others may have gone with it"
+    assert not store.read_feed("7-0").is_complete, "others may have gone with it"
     store.close()
 
 
 def test_unusable_redis_server_gives_clear_error(redis_server, replica):
     url = redis_server.address()
-    assert check(url) == []
+    assert check_database(url) == []
     redis_server.do("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
-    (sentence,) = check(url)
+    (sentence,) = check_database(url)
     assert "maxmemory-policy is allkeys-lru" in sentence
     for wrong, words in (
         (replica.address(), f"read-only replica of 127.0.0.1:{redis_server.port}"),
@@ -206,4 +209,4 @@ def test_unusable_redis_server_gives_clear_error(redis_server, replica):
         (f"redis://127.0.0.1:{free_port()}/0", "Connection refused"),
     ):
         with pytest.raises(SipherdError, match=words):
-            check(wrong)
+            check_database(wrong)

@@ -14,8 +14,10 @@ def test_two_servers_keep_confirmed_bindings_under_faults(shared_store, tmp_path
 def test_reconnected_server_loads_bindings_written_by_other(shared_store, make_node, make_phone):
     """The server learns of the other's registrations without a restart."""
     url = shared_store.prepared("cut")
-    cable = shared_store.cable()
-    by_cable = url.replace(f":{shared_store.port}/", f":{cable.port}/") + shared_store.impatient
+    cable = shared_store.make_proxy()
+    by_cable = (
+        url.replace(f":{shared_store.port}/", f":{cable.port}/") + shared_store.short_timeout_query
+    )
     with running(cable):
         nodes = []
         for number, address in enumerate((by_cable, url), 1):

@@ -31,7 +31,7 @@ def test_writes_continue_without_privilege_on_removals_table(mariadb, tmp_path):
     for comes in (True, False, True):
         network.register(node, "alice", comes, "<sip:a@192.0.2.7>")
         assert network.told["alice"] == {comes}
-    assert not node.mirror.removals.is_usable
+    assert not node.mirror.tombstones.is_usable
     assert mariadb.sql("SELECT username FROM location", "few_rights") == "alice\n"
 
 
@@ -59,7 +59,7 @@ def test_servers_in_different_time_zones_agree(mariadb, tmp_path, monkeypatch):
 
 
 def test_writer_cut_off_in_transaction_releases_its_locks(mariadb, monkeypatch):
-    monkeypatch.setattr("workers.storage.database.SILENCE_S", 1)
+    monkeypatch.setattr("workers.storage.database.IDLE_TRANSACTION_TIMEOUT_S", 1)
     url = mariadb.url("locked")
     mariadb.sql("CREATE TABLE one (cell INT) SELECT 1 AS cell", "locked")
     cable = DatabaseProxy(mariadb.port)

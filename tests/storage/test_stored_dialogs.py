@@ -9,7 +9,7 @@ from sqlalchemy import Engine, text
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
-from proxy.dialog.rows import ENGAGED, MARK
+from proxy.dialog.rows import OPENSIPS_REQUIRED_FLAGS, VARS_PREFIX
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, only_on
 
@@ -51,7 +51,10 @@ def test_dialogs_are_restored_from_database(url, rows, make_node, sides):
     )
     assert row["caller_sock"] == row["callee_sock"] == f"udp:127.0.0.1:{node.port}"
     assert (row["caller_cseq"], row["callee_cseq"]) == ("0", "5")
-    assert (row["profiles"], row["flags"]) == ("caller#1#alice|all#1#|", ENGAGED | 1 << 5)
+    assert (row["profiles"], row["flags"]) == (
+        "caller#1#alice|all#1#|",
+        OPENSIPS_REQUIRED_FLAGS | 1 << 5,
+    )
     assert bytes(row["vars"]).endswith(b"|account#1#17\\#4\\|x|")  # type: ignore[arg-type]
     before = node.ctl("dlg_list_ctx")["Dialogs"]
     lose_everything(node)
@@ -149,7 +152,7 @@ def test_dialogs_are_loaded_from_opensips_database(url, engine, rows, make_node,
     wait_for(lambda: {1, 4, 5, 6, 7} == {ends_with(row) for row in rows("SELECT * FROM dialog")})
     stored = {ends_with(row): row for row in rows("SELECT * FROM dialog")}
     assert stored[1]["dlg_id"] == (77 << 32) + 1, "the caller's Route names it"
-    assert bytes(stored[1]["vars"]).startswith(MARK), "it is ours now"  # type: ignore[arg-type]
+    assert bytes(stored[1]["vars"]).startswith(VARS_PREFIX), "it is ours now"  # type: ignore[arg-type]
     assert stored[4]["dlg_id"] == (77 << 32) + 4, "what makes no sense is left alone"
     assert node.count("storage:rows_refused") == 3
     insert(engine, opensips_row(8, node.port))

@@ -6,16 +6,20 @@ from sqlalchemy import text
 
 from tests.unit.storage.sharing import LOG
 from workers.storage.database import Database
-from workers.storage.subscriber_preload import _BEYOND, _PAGE, PAGE
+from workers.storage.subscriber_preload import _SELECT_OVERFLOW_ROW, _SELECT_PAGE, ROWS_PER_PAGE
 
 
 def test_subscribers_are_paged_in_row_order(url, engine):
     with engine.begin() as connection:
         insert = text("INSERT INTO subscriber (username, domain) VALUES (:name, 'example.com')")
-        connection.execute(insert, [{"name": f"u{number}"} for number in range(PAGE + 1)])
+        connection.execute(insert, [{"name": f"u{number}"} for number in range(ROWS_PER_PAGE + 1)])
     database = Database(url, LOG)
-    assert [len(database.fetch(_BEYOND, room=PAGE + more)) for more in (0, 1)] == [1, 0]
-    first = database.fetch(_PAGE, after=0)
-    assert [each.username for each in database.fetch(_PAGE, after=first[-1].id)] == [f"u{PAGE}"]
-    assert len(first) == PAGE
+    assert [
+        len(database.fetch(_SELECT_OVERFLOW_ROW, room=ROWS_PER_PAGE + more)) for more in (0, 1)
+    ] == [1, 0]
+    first = database.fetch(_SELECT_PAGE, after=0)
+    assert [each.username for each in database.fetch(_SELECT_PAGE, after=first[-1].id)] == [
+        f"u{ROWS_PER_PAGE}"
+    ]
+    assert len(first) == ROWS_PER_PAGE
     database.close()

@@ -14,7 +14,7 @@ from loadtests.nodes.stored_node import Node
 from loadtests.phones.phone import PATIENCE_S, Phone
 from loadtests.phones.wire import Packet, register
 from tests.storage.conftest import Rows, only_on
-from workers.storage.row_writer import REFRESH, Refresher
+from workers.storage.row_writer import REFRESH_PARAMETERS, ContactRefresher
 
 THROUGH = "single-instance-sql-write-through"
 BACK = "single-instance-sql-write-back"
@@ -120,7 +120,7 @@ def test_sql_only_shares_one_database(url, engine, rows, make_node, make_phone):
         other.send(other.invite(f"u{number}"))
         called = f"INVITE sip:u{number}@{one.address} "
         assert one.find(lambda got, called=called: got.first.startswith(called)), "at once"
-        other.forget_the_rest()
+        other.discard_received()
     assert len(rows("SELECT * FROM location")) == 20
     change(engine, "UPDATE location SET expires = 1700000000 WHERE username = 'u0'")
     for number in range(10):
@@ -245,8 +245,8 @@ def test_one_missing_row_in_a_batch_is_detected(engine, rows):
     old, new = f"{MARK}{5:016x}", f"{MARK}{6:016x}"
     insert = "INSERT INTO location (contact_id, contact, expires, kv_store) VALUES "
     change(engine, insert + ",".join(f"({n}, 'sip:{n}', 1, '{old}\"}}')" for n in range(1, 1_001)))
-    refresher = Refresher(engine.dialect)
-    values = dict(zip(REFRESH, (0, old, 7, 8, "2026-01-02 03:04:05", new), strict=True))
+    refresher = ContactRefresher(engine.dialect)
+    values = dict(zip(REFRESH_PARAMETERS, (0, old, 7, 8, "2026-01-02 03:04:05", new), strict=True))
     good = [(n, *list(values.values())[1:]) for n in range(1, 1_001)]
     with engine.connect() as connection:
         assert not refresher.write(connection, [*good[:500], (1_001, *good[0][1:]), *good[501:]])
@@ -263,7 +263,7 @@ def test_one_missing_row_in_a_batch_is_detected(engine, rows):
 def test_refresh_statement_uses_only_bound_parameters(engine):
     with engine.connect() as connection:
         hostile = "'); DROP TABLE location; --"
-        Refresher(engine.dialect).write(
+        ContactRefresher(engine.dialect).write(
             connection, [(1, hostile, 1, 1, "2026-01-01 00:00:00", hostile)]
         )
         connection.rollback()

@@ -4,7 +4,7 @@ from proxy.sip import header_ids as h
 from proxy.sip.headers import parse_contacts
 from proxy.sip.uri import aor_key, parse_uri
 from tests.torture.case import Case
-from tests.torture.usual import SDP, contact, plain, usual
+from tests.torture.usual import SDP, contact, make_case, plain
 from tests.wire import wire
 
 WSINV = wire(
@@ -138,7 +138,7 @@ VALID = [
             and m.to_addr.display == b"BEL:\x07 NUL:\x00 DEL:\x7f"
         ),
     ),
-    usual(
+    make_case(
         "esc01",
         "3.1.1.3",
         0,
@@ -154,7 +154,7 @@ Content-Length: 0
             and not parse_uri(contact(m)).lr
         ),
     ),
-    usual(
+    make_case(
         "escnull",
         "3.1.1.4",
         0,
@@ -169,7 +169,7 @@ Content-Length: 0
             len({aor_key(parse_uri(c.uri)) for c in parse_contacts(m.headers(h.CONTACT))}) == 2
         ),
     ),
-    usual(
+    make_case(
         "esc02",
         "3.1.1.5",
         0,
@@ -181,7 +181,7 @@ Content-Length: 0
 """,
         check=lambda m: m.method == "RE%47IST%45R",
     ),
-    usual(
+    make_case(
         "lwsdisp",
         "3.1.1.6",
         0,
@@ -204,7 +204,7 @@ Content-Length: 0
         DBLREQ,
         check=lambda m: m.method == "REGISTER" and m.body == b"" and m.body_end < len(DBLREQ),
     ),
-    usual(
+    make_case(
         "semiuri",
         "3.1.1.9",
         0,
@@ -212,7 +212,7 @@ Content-Length: 0
         "CSeq: 8 OPTIONS\nContent-Length: 0\n",
         check=lambda m: m.uri.user == b"ben;par=u%40example.net" and m.uri.params == b"",
     ),
-    usual(
+    make_case(
         "transports",
         "3.1.1.10",
         0,
@@ -225,7 +225,7 @@ CSeq: 60 OPTIONS
 l: 0
 """,
     ),
-    usual(
+    make_case(
         "mpart01",
         "3.1.1.11",
         0,
@@ -238,7 +238,7 @@ Content-Length: {length}
         MPART,
         check=lambda m: m.body == MPART,
     ),
-    usual(
+    make_case(
         "unreason",
         "3.1.1.12",
         0,
@@ -246,7 +246,7 @@ Content-Length: {length}
         "CSeq: 35 INVITE\nContent-Length: 0\n",
         check=lambda m: m.reason.startswith(b"= 2**3 * 5**2 \xd0\xbd"),
     ),
-    usual(
+    make_case(
         "noreason",
         "3.1.1.13",
         0,

@@ -3,11 +3,11 @@
 from proxy.sip import header_ids as h
 from proxy.sip.uri import parse_uri
 from tests.torture.case import Case
-from tests.torture.usual import CSEQ_I, CSEQ_O, INVITE, OPTIONS, SDP, contact, usual
+from tests.torture.usual import CSEQ_I, CSEQ_O, INVITE, OPTIONS, SDP, contact, make_case
 from tests.wire import wire
 
 SEMANTICS = [
-    usual(
+    make_case(
         "badbranch",
         "3.2.1",
         0,
@@ -25,7 +25,7 @@ SEMANTICS = [
             "Via: SIP/2.0/UDP h;branch=z9hG4bKi\nl: 0\n"
         ),
     ),
-    usual(
+    make_case(
         "unkscm",
         "3.3.2",
         0,
@@ -34,7 +34,7 @@ SEMANTICS = [
         answer=416,
         check=lambda m: not m.uri.is_sip and m.uri.scheme == b"nobodyknowsthis",
     ),
-    usual(
+    make_case(
         "novelsc",
         "3.3.3",
         0,
@@ -43,7 +43,7 @@ SEMANTICS = [
         answer=416,
         check=lambda m: not m.uri.is_sip and m.uri.host == b"",
     ),
-    usual(
+    make_case(
         "unksm2",
         "3.3.4",
         0,
@@ -52,7 +52,7 @@ SEMANTICS = [
         swap=("To: <sip:ben@example.com>", "To: <isbn:2983792873>"),
         answer=404,
     ),
-    usual(
+    make_case(
         "bext01",
         "3.3.5",
         0,
@@ -61,7 +61,7 @@ SEMANTICS = [
         answer=420,
         check=lambda m: m.values(h.REQUIRE) == [b"nothingSupportsThis", b"norThis"],
     ),
-    usual(
+    make_case(
         "invut",
         "3.3.6",
         0,
@@ -69,7 +69,7 @@ SEMANTICS = [
         "CSeq: 8 INVITE\nContent-Type: application/unknown\nl: {length}\n",
         b"<audio/>\n",
     ),
-    usual(
+    make_case(
         "regaut01",
         "3.3.7",
         0,
@@ -78,14 +78,14 @@ SEMANTICS = [
         "Contact: <sip:a@h>\nl: 0\n",
         answer=401,
     ),
-    usual(
+    make_case(
         "multi01",
         "3.3.8",
         400,
         INVITE,
         "Call-ID: second@host7.example.net\nCSeq: 59 INVITE\n" + CSEQ_I,
     ),
-    usual(
+    make_case(
         "mcl01",
         "3.3.9",
         400,
@@ -93,7 +93,7 @@ SEMANTICS = [
         "Content-Length: 13\nCSeq: 8 OPTIONS\nContent-Length: 5\n",
         b"Body of bytes",
     ),
-    usual(
+    make_case(
         "bcast",
         "3.3.10",
         0,
@@ -101,7 +101,7 @@ SEMANTICS = [
         "Via: SIP/2.0/UDP 255.255.255.255;branch=z9hG4bKb\n" + CSEQ_I,
         answer=-1,
     ),
-    usual(
+    make_case(
         "zeromf",
         "3.3.11",
         0,
@@ -111,7 +111,7 @@ SEMANTICS = [
         answer=483,
         check=lambda m: m.max_forwards == 0,
     ),
-    usual(
+    make_case(
         "cparam01",
         "3.3.12",
         0,
@@ -119,7 +119,7 @@ SEMANTICS = [
         "CSeq: 8 REGISTER\nContact: sip:+12125550123@gw1.example.net;unknownparam\nl: 0\n",
         check=lambda m: contact(m) == b"sip:+12125550123@gw1.example.net",
     ),
-    usual(
+    make_case(
         "cparam02",
         "3.3.13",
         0,
@@ -127,7 +127,7 @@ SEMANTICS = [
         "CSeq: 8 REGISTER\nContact: <sip:+12125550123@gw1.example.net;unknownparam>\nl: 0\n",
         check=lambda m: parse_uri(contact(m)).params == b"unknownparam",
     ),
-    usual(
+    make_case(
         "regescrt",
         "3.3.14",
         0,
@@ -135,7 +135,7 @@ SEMANTICS = [
         "CSeq: 8 REGISTER\nContact: <sip:ann@example.net?Route=%3Csip:x.example.com%3E>\nl: 0\n",
         check=lambda m: parse_uri(contact(m)).headers == b"Route=%3Csip:x.example.com%3E",
     ),
-    usual(
+    make_case(
         "sdp01",
         "3.3.15",
         0,

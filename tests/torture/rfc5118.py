@@ -19,7 +19,7 @@ SDP_BOTH = (
 )
 
 
-def about(first: str, via: str, contact: str, body: bytes = b"") -> bytes:
+def ipv6_message(first: str, via: str, contact: str, body: bytes = b"") -> bytes:
     method = first.split(" ", 1)[0]
     return wire(
         f"{first}\nTo: <sip:ben@example.com>\nFrom: <sip:ann@example.net>;tag=six\n{via}\n"
@@ -37,7 +37,7 @@ CASES = [
         "ipv6-good",
         "4.1",
         0,
-        about("REGISTER sip:[2001:db8::10] SIP/2.0", VIA, CONTACT),
+        ipv6_message("REGISTER sip:[2001:db8::10] SIP/2.0", VIA, CONTACT),
         check=lambda m: (
             m.uri.host == b"2001:db8::10"
             and m.uri.host_is_v6
@@ -45,47 +45,49 @@ CASES = [
             and m.via.port == 5062
         ),
     ),
-    Case("ipv6-bad", "4.2", 400, about("REGISTER sip:2001:db8::10 SIP/2.0", VIA, CONTACT)),
+    Case("ipv6-bad", "4.2", 400, ipv6_message("REGISTER sip:2001:db8::10 SIP/2.0", VIA, CONTACT)),
     Case(
         "port-ambiguous",
         "4.3",
         0,
-        about("REGISTER sip:[2001:db8::10:5070] SIP/2.0", VIA, CONTACT),
+        ipv6_message("REGISTER sip:[2001:db8::10:5070] SIP/2.0", VIA, CONTACT),
         check=lambda m: m.uri.host == b"2001:db8::10:5070" and m.uri.port == 0,
     ),
     Case(
         "port-unambiguous",
         "4.4",
         0,
-        about("REGISTER sip:[2001:db8::10]:5070 SIP/2.0", VIA, CONTACT),
+        ipv6_message("REGISTER sip:[2001:db8::10]:5070 SIP/2.0", VIA, CONTACT),
         check=lambda m: m.uri.host == b"2001:db8::10" and m.uri.port == 5070,
     ),
     Case(
         "received-with-brackets",
         "4.5",
         0,
-        about("BYE sip:[2001:db8::10] SIP/2.0", VIA + ";received=[2001:db8::9:255]", CONTACT),
+        ipv6_message(
+            "BYE sip:[2001:db8::10] SIP/2.0", VIA + ";received=[2001:db8::9:255]", CONTACT
+        ),
         check=lambda m: m.via.received == b"2001:db8::9:255",
     ),
     Case(
         "received-without-brackets",
         "4.5",
         0,
-        about("BYE sip:[2001:db8::10] SIP/2.0", VIA + ";received=2001:db8::9:255", CONTACT),
+        ipv6_message("BYE sip:[2001:db8::10] SIP/2.0", VIA + ";received=2001:db8::9:255", CONTACT),
         check=lambda m: m.via.received == b"2001:db8::9:255",
     ),
     Case(
         "ipv6-in-sdp",
         "4.6",
         0,
-        about("INVITE sip:ben@[2001:db8::10] SIP/2.0", VIA, CONTACT, SDP6),
+        ipv6_message("INVITE sip:ben@[2001:db8::10] SIP/2.0", VIA, CONTACT, SDP6),
         check=lambda m: m.body == SDP6,
     ),
     Case(
         "mult-ip-in-headers",
         "4.7",
         0,
-        about(
+        ipv6_message(
             "BYE sip:ben@host.example.net SIP/2.0",
             VIA + "\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKx;received=192.0.2.200"
             "\nVia: SIP/2.0/TCP [2001:db8::9:1]:5061;branch=z9hG4bKy",
@@ -97,14 +99,14 @@ CASES = [
         "mult-ip-in-sdp",
         "4.8",
         0,
-        about("INVITE sip:ben@[2001:db8::10] SIP/2.0", VIA, CONTACT, SDP_BOTH),
+        ipv6_message("INVITE sip:ben@[2001:db8::10] SIP/2.0", VIA, CONTACT, SDP_BOTH),
         check=lambda m: m.body == SDP_BOTH,
     ),
     Case(
         "ipv4-mapped",
         "4.9",
         0,
-        about(
+        ipv6_message(
             "INVITE sip:ben@example.com SIP/2.0",
             "Via: SIP/2.0/UDP [::ffff:192.0.2.61]:5062;branch=z9hG4bK-six",
             '"Ann" <sip:ann@[::ffff:192.0.2.61]>',
@@ -117,26 +119,26 @@ CASES = [
         "three-colons",
         "4.10",
         0,
-        about("OPTIONS sip:ben@[2001:db8:::192.0.2.1] SIP/2.0", VIA, CONTACT),
+        ipv6_message("OPTIONS sip:ben@[2001:db8:::192.0.2.1] SIP/2.0", VIA, CONTACT),
         check=lambda m: m.uri.host == b"2001:db8::192.0.2.1",
     ),
     Case(
         "two-colons",
         "4.10",
         0,
-        about("OPTIONS sip:ben@[2001:db8::192.0.2.1] SIP/2.0", VIA, CONTACT),
+        ipv6_message("OPTIONS sip:ben@[2001:db8::192.0.2.1] SIP/2.0", VIA, CONTACT),
         check=lambda m: m.uri.host == b"2001:db8::192.0.2.1",
     ),
     Case(
         "three-colons-elsewhere",
         "4.10",
         400,
-        about("OPTIONS sip:ben@[2001:db8:::1] SIP/2.0", VIA, CONTACT),
+        ipv6_message("OPTIONS sip:ben@[2001:db8:::1] SIP/2.0", VIA, CONTACT),
     ),
     Case(
         "zone-identifier",
         "4.10",
         400,
-        about("OPTIONS sip:ben@[fe80::1%25eth0] SIP/2.0", VIA, CONTACT),
+        ipv6_message("OPTIONS sip:ben@[fe80::1%25eth0] SIP/2.0", VIA, CONTACT),
     ),
 ]

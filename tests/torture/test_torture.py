@@ -8,15 +8,15 @@ from proxy.errors import BadMessage
 from proxy.sip.header_ids import VIA
 from proxy.sip.headers import parse_via
 from proxy.sip.message import parse
-from proxy.sip.patching import forwarded_request, response_address
+from proxy.sip.patching import build_forwarded_request, response_address
 from tests.torture import rfc4475, rfc4475_invalid, rfc4475_semantics, rfc5118
 from tests.torture.case import Case
-from tests.wire import judge
+from tests.wire import parse_fully
 
 RFC_4475 = rfc4475.VALID + rfc4475_invalid.INVALID + rfc4475_semantics.SEMANTICS
 CASES = [*RFC_4475, *rfc5118.CASES]
 READ = [case for case in CASES if case.verdict == 0]
-RESPELLED = ("wsinv", "trws", "escruri")  # normalised before forwarding, to remove ambiguity
+NORMALISED = ("wsinv", "trws", "escruri")  # normalised before forwarding, to remove ambiguity
 REFUSED = [case for case in CASES if case.verdict]
 
 
@@ -31,31 +31,31 @@ def test_all_49_rfc_4475_cases_are_covered():
 
 @pytest.mark.parametrize("case", READ, ids=named)
 def test_valid_message_is_parsed(case):
-    message = judge(case.data)
+    message = parse_fully(case.data)
     assert case.check is None or case.check(message)
 
 
 @pytest.mark.parametrize("case", REFUSED, ids=named)
 def test_invalid_message_is_rejected_with_status(case):
     with pytest.raises(BadMessage) as caught:
-        judge(case.data)
+        parse_fully(case.data)
     assert caught.value.status == case.verdict
 
 
 @pytest.mark.parametrize(
-    "case", [c for c in READ if c.data[:4] != b"SIP/" and c.name not in RESPELLED], ids=named
+    "case", [c for c in READ if c.data[:4] != b"SIP/" and c.name not in NORMALISED], ids=named
 )
 def test_forwarded_byte_for_byte(case):
     message = parse(case.data)
     via = b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKours\r\n"
     top = case.data[message.via_span[0] : message.via_span[1]]
-    sent = forwarded_request(message, message.request_uri, via, top, -1)
+    sent = build_forwarded_request(message, message.request_uri, via, top, -1)
     line = case.data[message.start : message.first_line_end]
     assert sent == line + via + case.data[message.first_line_end : message.body_end]
 
 
 def test_whitespace_before_colon_is_removed():
-    message = judge(rfc4475.WSINV)
+    message = parse_fully(rfc4475.WSINV)
     assert b"Content-Length: " in message.data
     assert b"\nVia: SIP  /   2.0\r\n /UDP" in message.data
     assert parse(message.data).data == message.data
@@ -63,10 +63,10 @@ def test_whitespace_before_colon_is_removed():
 
 @pytest.mark.parametrize("name", ["trws", "escruri"])
 def test_request_line_is_normalised_when_forwarded(name):
-    message = judge(next(case.data for case in CASES if case.name == name))
+    message = parse_fully(next(case.data for case in CASES if case.name == name))
     via = b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKours\r\n"
     top = message.data[message.via_span[0] : message.via_span[1]]
-    sent = forwarded_request(message, message.request_uri, via, top, -1)
+    sent = build_forwarded_request(message, message.request_uri, via, top, -1)
     assert sent.startswith(message.method.encode() + b" sip:ben@example.com SIP/2.0\r\n" + via)
 
 

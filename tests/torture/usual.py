@@ -28,7 +28,7 @@ def plain(name: str, first: str, rest: str, body: bytes = b"") -> bytes:
     return wire(first + "\n" + COMMON.replace("{name}", name) + rest.lstrip("\n"), body)
 
 
-def usual(
+def make_case(
     name: str,
     section: str,
     verdict: int,

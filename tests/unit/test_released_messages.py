@@ -19,19 +19,29 @@ from proxy.dialog.states import DialogState, EndReason
 from proxy.limits import counters, measures
 from proxy.shm import gateway_table
 from proxy.shm.history import EventKind
-from proxy.storage.queries import Kind, Part, Status, StorageQuery, encode_part, encode_question
+from proxy.storage.queries import (
+    QueryKind,
+    QueryStatus,
+    ResultPart,
+    StorageQuery,
+    encode_result_part,
+    encode_storage_query,
+)
 from tests.unit.cluster.test_frames import MESSAGES
 from workers.runtime.internal_messages import InternalMessage
 
 NUMBERS = {
     FrameKind: "HELLO=1 WELCOME=2 DATA=3 ACK=4 SYNC_ASK=5 SYNC_LATER=6 SNAPSHOT=7 SNAPSHOT_END=8 "
     "SYNC_ACK=9 BEAT=10 COUNTS=11 BYE=12 PLACES=13 ALLOT=14 ROWS=20 EVENT=21",
-    Kind: "FLUSH=1 SYNC=2 SET_DATABASE=3 SYNC_DIALOGS=4 RESTORE_DIALOGS=5 SUBSCRIBER=10 URIS=11 "
+    QueryKind: "FLUSH=1 SYNC=2 SET_DATABASE=3 SYNC_DIALOGS=4 RESTORE_DIALOGS=5 SUBSCRIBER=10 "
+    "URIS=11 "
     "ALIASES=12 DOMAINS=13 ADDRESSES=14 NODES=15 QUERY=16 HASHES=17 GATEWAYS=18 REGISTER=20 "
     "LOOKUP=21 ROWS=30",
-    Status: "ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY=4 TOO_LATE=5",
-    InternalMessage: "DURABLE=1 ANSWER=2 CREDENTIALS=3 RELOAD_LIST=4 DIALOG=5 ORDER=6 "
-    "HTTP_ANSWER=8 UNSENT=9 PROBE=10 PONGS=12 REGISTER=13 NOTIFY=14 ASK=15 ROWS=20 EVENT=21 "
+    QueryStatus: "ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY=4 TOO_LATE=5",
+    InternalMessage: "DURABLE=1 STORAGE_RESULT=2 CREDENTIALS=3 RELOAD_LIST=4 DIALOG=5 "
+    "CLUSTER_COMMAND=6 "
+    "HTTP_RESULT=8 UNSENT=9 PROBE=10 PONGS=12 REGISTER=13 NOTIFY=14 PING_DIALOG=15 ROWS=20 "
+    "EVENT=21 "
     "TRACES=25",
     DialogState: "UNCONFIRMED=1 EARLY=2 CONFIRMED_NA=3 CONFIRMED=4 DELETED=5",
     EndReason: "NONE=0 UPSTREAM_BYE=1 DOWNSTREAM_BYE=2 LIFETIME_TIMEOUT=3 MI_TERMINATION=4 "
@@ -57,15 +67,16 @@ SAID = {
     "6d61726b206f66206120736563726574",
     "Welcome": "0900000000000000 0a00000000000000 01",
     "Ack": "0700000000000000 2000 01 00",
-    "SyncAsk": "0400000000000000 0010 0001020304050607",
+    "SyncRequest": "0400000000000000 0010 0001020304050607",
     "SnapshotEnd": "0100000000000000 0200000000000000 ffffffffffffffff",
     "SyncAck": "0100000000000000 01",
-    "Beat": "1100000000000000 0b00000000000000 ffffffffffffffff 0500000000000000 01 00 0200 01"
+    "ClusterHeartbeat": "1100000000000000 0b00000000000000 ffffffffffffffff 0500000000000000 01 "
+    "00 0200 01"
     "0200 0200 01 0300 00 0100 0000000000000010 0300 03 766970",
-    "CountsTold": "0200 0300000000000000 01 05 7472756e6b 0000000000010000 02 00",
-    "PlacesTold": "010000000000000000100300000002000100040000001e0000000f0000000e00"
+    "CountsReport": "0200 0300000000000000 01 05 7472756e6b 0000000000010000 02 00",
+    "QuotaReportMessage": "010000000000000000100300000002000100040000001e0000000f0000000e00"
     "00000200000001000000056e6f727468",
-    "Allotting": "0300000002000500000010000000056e6f727468010000000000000005736f757468",
+    "QuotaAssignmentMessage": "0300000002000500000010000000056e6f727468010000000000000005736f757468",
 }
 
 
@@ -89,9 +100,9 @@ def test_frames_and_storage_queries_keep_their_encoding() -> None:
         "53500103 2c00 0100 0100 0200 0000 0000 1b000000 0900000000000000 1100000000000000"
         "d302991f cebd4104 68656164 01000000 13000000 0100 0300 04000000 6b6579 626f6479"
     )
-    question = encode_question(StorageQuery(10, 3, 7, [b"alice", None]))
+    question = encode_storage_query(StorageQuery(10, 3, 7, [b"alice", None]))
     assert question == b"\x0a\3\0\7\0\0\0\2\0\5\0\0\0alice\xff\xff\xff\xff"
-    part = encode_part(Part(7, 0, True, [[b"1"]]))
+    part = encode_result_part(ResultPart(7, 0, True, [[b"1"]]))
     assert part == b"\7\0\0\0\0\1\1\0\1\0\0\x001"
 
 
@@ -106,13 +117,27 @@ def test_shared_files_keep_their_layouts() -> None:
 def test_statistics_keep_their_names_and_columns() -> None:
     released = STATISTICS.read_text().split()
     assert list(counters.NAMES[: len(released)]) == released
-    columns = [measures.SENT_METHOD, measures.RECEIVED_CODE, measures.SENT_CODE, measures.WAITED]
+    columns = [
+        measures.SENT_METHOD,
+        measures.RECEIVED_CODE,
+        measures.SENT_CODE,
+        measures.QUEUE_TIME_COLUMN,
+    ]
     first = measures.RECEIVED_METHOD
-    assert " ".join(measures.METHODS + measures.CLASSES) == (
+    assert " ".join(measures.METHODS + measures.MESSAGE_CLASSES) == (
         "ACK BYE CANCEL INFO INVITE MESSAGE NOTIFY OPTIONS PRACK PUBLISH REFER REGISTER SUBSCRIBE "
         "UPDATE other REGISTER INVITE OPTIONS other request response"
     )
     assert [column - first for column in columns] == [15, 30, 630, 1_230]
-    counts = ["TRIED", "ANSWERED", "RANG", "RING_MS", "FULL", "TOO_FAST", "UNHEARD", "OTHER_CODES"]
+    counts = [
+        "CALLS_ATTEMPTED",
+        "CALLS_ANSWERED",
+        "CALLS_RINGING",
+        "POST_DIAL_DELAY_MS",
+        "OVER_CALL_LIMIT",
+        "OVER_CPS_LIMIT",
+        "RESPONSE_TIMEOUTS",
+        "OTHER_CODES",
+    ]
     assert [getattr(gateway_table, name) for name in counts] == list(range(8))
-    assert (measures.TAKEN - first, measures.END - first) == (1_245, 1_320)
+    assert (measures.PROCESSING_TIME_COLUMN - first, measures.END_COLUMN - first) == (1_245, 1_320)

@@ -12,20 +12,20 @@ from typing import Any
 import pytest
 
 from proxy.core import proxy_core
-from tests.unit.routing.authenticating import GuardedWorld
+from tests.unit.routing.authenticating import AuthWorld
 from tests.unit.workers.conftest import child, lines, log  # noqa: F401 - fixtures
 from tests.unit.workers.test_live_settings import IDLE
 from tests.unit.workers.test_reload import NEW, NEW_CODE
 from tests.unit.workers.test_reload import World as Supervisor
 from workers.runtime.child import Child
-from workers.runtime.gateways import GatewaySource, gateways_from
+from workers.runtime.gateways import GatewaySource, build_gateways
 from workers.runtime.revision import ConfigRevision
 from workers.settings.sections import Config
 from workers.storage.database import Database
-from workers.storage.gateway_tables import GatewayTables
-from workers.storage.setup import create, with_database
+from workers.storage.gateway_tables import GatewayTableLoader
+from workers.storage.setup import create_tables, with_database
 from workers.testing.policy_kit import PolicyKit
-from workers.udp.revision import Revision
+from workers.udp.revision import WorkerRevision
 
 ROOT = Path(__file__).resolve().parents[2]
 WAYS = (
@@ -76,24 +76,24 @@ def reloads(child: Child) -> None:  # noqa: F811
     assert supervisor.config == NEW
     folder = child.config.node.runtime_dir / "worker"
     folder.mkdir()
-    here = GuardedWorld(folder)
+    here = AuthWorld(folder)
     child.listeners = here.listeners
-    Revision(child, here.script).hold(here.worker, IDLE)
+    WorkerRevision(child, here.script).apply(here.worker, IDLE)
 
 
 def reads_a_row(child: Child) -> None:  # noqa: F811
     (url,) = child.config.storage.urls
-    create(url)
+    create_tables(url)
     row = "INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:192.0.2.50')"
     with_database(url, lambda connection: [str(connection.exec_driver_sql(row).rowcount)])
-    tables = GatewayTables(child, [Database(url, child.log)])
-    tables.ask(None)  # type: ignore[arg-type]
-    tables.look(0.0)
+    tables = GatewayTableLoader(child, [Database(url, child.log)])
+    tables.request_load(None)  # type: ignore[arg-type]
+    tables.start_load_if_due(0.0)
     assert tables._thread is not None
     tables._thread.join()
     source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
-    assert source.look(child.config.gateways)
-    assert "carriers:1" in gateways_from(source, child.tables.gateways).sets
+    assert source.refresh(child.config.gateways)
+    assert "carriers:1" in build_gateways(source, child.tables.gateways).sets
 
 
 ALICE = "sip:alice@example.com"

@@ -7,8 +7,8 @@ import sys
 
 from proxy.errors import ConfigError, ExitStatus, SipherdError
 from workers.cli.command_line import run_command
-from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
-from workers.system.pure_python import choose_form
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
+from workers.system.pure_python import select_module_variant
 
 PANIC = "PanicException"  # raised by Rust extension modules when out of memory; not importable
 INTERRUPTED = 130  # shell convention for SIGINT
@@ -16,43 +16,43 @@ INTERRUPTED = 130  # shell convention for SIGINT
 
 def main() -> None:
     """Run the command line; report expected errors as a message and an exit status."""
-    choose_form()
+    select_module_variant()
     try:
         try:
             raise SystemExit(run_command(sys.argv[1:]))
         finally:
             print(end="", flush=True)
     except ConfigError as error:
-        _give_back(" ".join(error.mistakes))
-        _fail(*error.mistakes, status=error.exit_status)
+        _roll_back_upgrade(" ".join(error.errors))
+        _fail(*error.errors, status=error.exit_status)
     except SipherdError as error:
-        _give_back(str(error))
+        _roll_back_upgrade(str(error))
         _fail(f"sipherd: {str(error).removesuffix('.')}.", status=error.exit_status)
     except BrokenPipeError:  # such as `| head`, which has read enough
-        _give_back("its output pipe was closed")
+        _roll_back_upgrade("its output pipe was closed")
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except OSError as error:
-        _give_back(str(error))
+        _roll_back_upgrade(str(error))
         _fail(f"sipherd: {error.filename or 'the system'}: {os.strerror(error.errno or 0)}.")
     except MemoryError:
-        _give_back("out of memory")
+        _roll_back_upgrade("out of memory")
         _fail("sipherd: out of memory.")
     except KeyboardInterrupt:  # the normal way to end `health --watch`
-        _give_back("it was interrupted")
+        _roll_back_upgrade("it was interrupted")
         _fail(status=INTERRUPTED)
     except BaseException as error:
-        _give_back(repr(error))
+        _roll_back_upgrade(repr(error))
         if isinstance(error, SystemError) or type(error).__name__ == PANIC:
             _fail(f"sipherd: the Python interpreter failed, probably out of memory: {error}.")
         raise
 
 
-def _give_back(reason: str) -> None:
+def _roll_back_upgrade(reason: str) -> None:
     """Roll back to the previous program version if this one failed during a live upgrade."""
-    if VARIABLE in os.environ and TRIAL not in os.environ:
-        from workers.cli.start import give_back
+    if HANDOVER_ENV_VAR in os.environ and DRY_RUN_ENV_VAR not in os.environ:
+        from workers.cli.start import roll_back_upgrade
 
-        give_back(reason)
+        roll_back_upgrade(reason)
 
 
 def _fail(*sentences: str, status: int = ExitStatus.FAILED) -> None:

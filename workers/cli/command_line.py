@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from workers.settings.sections import Config
 
 Work = TypeVar("Work", bound=Callable[..., int | None])
-WRONG_ARGUMENTS: Final = 2  # same exit status as argparse
+EXIT_USAGE: Final = 2  # same exit status as argparse
 COLUMNS: Final = 78  # help width; querying the terminal needs a module that is slow to import
 GROUPS: Final = {"table": "Inspect shared table files.", "db": "Manage databases and users."}
 
@@ -33,14 +33,14 @@ class Argument(NamedTuple):
     """Positional and keyword arguments for one `ArgumentParser.add_argument` call."""
 
     names: tuple[str, ...]
-    how: dict[str, Any]
+    options: dict[str, Any]
 
 
 class Command(NamedTuple):
     """A subcommand: its name (prefixed by its group), handler function and arguments."""
 
     name: str
-    work: Callable[..., int | None]
+    handler: Callable[..., int | None]
     arguments: tuple[Argument, ...]
     words: str  # usage text for free-form arguments, which may look like options
 
@@ -73,7 +73,7 @@ CONFIG: Final = argument(
 USER: Final = argument("user", help="USER@DOMAIN, or USER in the first domain")
 
 
-class SayVersion(Action):
+class VersionAction(Action):
     """The argparse action for `--version`; ignores any arguments that follow."""
 
     def __call__(self, parser: ArgumentParser, *_: Any) -> None:
@@ -94,35 +94,39 @@ def run_command(words: list[str]) -> int | None:
     work: Callable[..., int | None] | None = values.pop("work", None)
     if work is None:
         parser.print_help(sys.stderr)
-        return WRONG_ARGUMENTS
+        return EXIT_USAGE
     if "words" in values:
         if "--" in rest:
             rest.remove("--")
         values["words"] = rest
     elif "config" in values and (files := [word for word in rest if Path(word).is_file()]):
         print(f"sipherd: did you mean `{parser.prog} -c {files[0]}`?", file=sys.stderr)
-        return WRONG_ARGUMENTS
+        return EXIT_USAGE
     elif rest:
         parser.error(f"unknown arguments: {' '.join(rest)}")
     return work(**values)
 
 
 def _parser(commands: list[Command]) -> ArgumentParser:
-    top = _described(ArgumentParser, "A SIP registrar and stateful proxy.", prog="sipherd")
+    top = _make_parser(ArgumentParser, "A SIP registrar and stateful proxy.", prog="sipherd")
     top.add_argument(
-        "--version", action=SayVersion, nargs=0, default=SUPPRESS, help="print the version and exit"
+        "--version",
+        action=VersionAction,
+        nargs=0,
+        default=SUPPRESS,
+        help="print the version and exit",
     )
     groups = {"": top.add_subparsers(title="commands", metavar="COMMAND")}
     for each in commands:
         group, _, name = each.name.rpartition(" ")
         if group not in groups:
             about = GROUPS[group]
-            parser = _described(groups[""].add_parser, about, name=group, help=about)
+            parser = _make_parser(groups[""].add_parser, about, name=group, help=about)
             groups[group] = parser.add_subparsers(title="commands", metavar="COMMAND")
-        about = each.work.__doc__ or ""
+        about = each.handler.__doc__ or ""
         summary = about.partition("\n")[0].partition(". ")[0].removesuffix(".")
-        parser = _described(groups[group].add_parser, about, name=name, help=f"{summary}.")
-        parser.set_defaults(work=each.work)
+        parser = _make_parser(groups[group].add_parser, about, name=name, help=f"{summary}.")
+        parser.set_defaults(work=each.handler)
         for names, how in each.arguments:
             parser.add_argument(*names, **how)
         if each.words:
@@ -131,7 +135,7 @@ def _parser(commands: list[Command]) -> ArgumentParser:
     return top
 
 
-def _described(make: Callable[..., ArgumentParser], about: str, **more: Any) -> ArgumentParser:
+def _make_parser(make: Callable[..., ArgumentParser], about: str, **more: Any) -> ArgumentParser:
     shape = partial(HelpFormatter, max_help_position=30, width=COLUMNS)
     parser = make(
         description=about, formatter_class=shape, add_help=False, allow_abbrev=False, **more
@@ -164,29 +168,33 @@ def check(config: Path) -> None:
     """Check the configuration and the policy. Errors are printed, with exit status 1."""
     settings = _load(config)
     from workers.settings.policy_script import compile_script, run_script
-    from workers.settings.script_lint import remarks_on, slips_of
+    from workers.settings.script_lint import lint_script, script_config_warnings
 
     file = settings.routing.script
     code = compile_script(file)
     script = run_script(code, file)
-    slips = slips_of(code, script, file, settings, doubts=True)
-    if mistakes := [*settings.streams.mistakes, *slips]:
+    slips = lint_script(code, script, file, settings, warnings=True)
+    if mistakes := [*settings.streams.origin_errors, *slips]:
         raise ConfigError(mistakes)
     print(f"{config}: no errors.")
     if settings.tls.certificate is not None:
-        from workers.settings.certificates import Certificates
+        from workers.settings.certificates import TlsContexts
 
-        for sentence in Certificates(settings.tls).remarks(time.time()):
+        for sentence in TlsContexts(settings.tls).validity_warnings(time.time()):
             print(f"{config}: {sentence}.")
-    from workers.settings.cluster_rules import remarks
-    from workers.settings.file_access import hidden_from_server, missing_music
-    from workers.supervisor.sockets import is_here
+    from workers.settings.cluster_rules import cluster_warnings
+    from workers.settings.file_access import missing_music_warnings, unreadable_file_warnings
+    from workers.supervisor.sockets import is_local_address
 
-    found = [*remarks(settings), *remarks_on(script, file, settings), *missing_music(settings)]
-    for sentence in (*found, *hidden_from_server(settings)):
+    found = [
+        *cluster_warnings(settings),
+        *script_config_warnings(script, file, settings),
+        *missing_music_warnings(settings),
+    ]
+    for sentence in (*found, *unreadable_file_warnings(settings)):
         print(f"{config}: {sentence}.")
     for host in settings.listen.hosts:
-        if not is_here(host):
+        if not is_local_address(host):
             print(f"{config}: the address {host} is currently not assigned to this host.")
 
 
@@ -215,7 +223,7 @@ def keygen(file: Path, node: str) -> None:
         public = keys.public_key(read_secret_key(file))
         print(f"{file} already exists and was not changed.")
     else:
-        public = keys.generate(file)
+        public = keys.generate_key_pair(file)
         print(f"{file} contains the secret key: keep it on this node, as [cluster] key_file.")
     print(f"The public key is {public}")
     print("On every other node, in [cluster]:")
@@ -265,7 +273,7 @@ def ctl(config: Path, words: list[str]) -> int:
     """
     if not words:
         print("sipherd: missing method: `sipherd ctl help` lists the methods.", file=sys.stderr)
-        return WRONG_ARGUMENTS
+        return EXIT_USAGE
     return quick_commands.ctl(config, words[0], words[1:])
 
 
@@ -294,7 +302,7 @@ def db_create(config: Path) -> None:
     """Create missing tables in each database of [storage] urls."""
     from workers.storage import setup
 
-    _each_database(config, setup.create)
+    _run_on_each_database(config, setup.create_tables)
 
 
 @command("db upgrade", CONFIG)
@@ -302,7 +310,7 @@ def db_upgrade(config: Path) -> None:
     """Add missing tables and columns, and update the table versions."""
     from workers.storage import setup
 
-    _each_database(config, setup.upgrade)
+    _run_on_each_database(config, setup.upgrade_tables)
 
 
 @command("db check", CONFIG)
@@ -312,19 +320,19 @@ def db_check(config: Path) -> None:
     Exit status 1 if anything is missing or invalid.
     """
     from workers.storage import setup
-    from workers.storage.gateway_tables import faulty_rows
-    from workers.storage.opensips_differences import habits
+    from workers.storage.gateway_tables import describe_invalid_rows
+    from workers.storage.opensips_differences import find_opensips_differences
 
-    if _each_database(config, setup.check):
+    if _run_on_each_database(config, setup.check_database):
         raise SystemExit(1)
     settings = _load(config)
     faults = 0
     for url in settings.storage.sql_urls:
         number = settings.storage.urls.index(url)
-        for sentence in faulty_rows(url, settings):
+        for sentence in describe_invalid_rows(url, settings):
             print(f"database {number}: {sentence}.")
             faults += 1
-        for sentence in habits(url, settings):
+        for sentence in find_opensips_differences(url, settings):
             print(f"database {number}: differs from OpenSIPS: {sentence}.")
     if faults:
         raise SystemExit(1)
@@ -337,9 +345,9 @@ def db_add_user(user: str, config: Path) -> None:
 
     settings = _load(config)
     name, domain = subscribers.parse_user(user, _own_domains(settings))
-    password = _asked_password()
+    password = _read_password()
     realm = settings.auth.realm or domain
-    _database_with_tables(settings)
+    _first_sql_url(settings)
     is_kept, is_changed = settings.auth.calculate_ha1, False
     try:
         for url in settings.storage.sql_urls:
@@ -348,7 +356,7 @@ def db_add_user(user: str, config: Path) -> None:
             print(f"{done}.")
     finally:  # even if a later database is unreachable
         if is_changed:
-            _tell_server(config, "auth_drop", {"user": name, "realm": domain})
+            _notify_server(config, "auth_drop", {"user": name, "realm": domain})
 
 
 @command("db remove-user", USER, CONFIG)
@@ -358,7 +366,7 @@ def db_remove_user(user: str, config: Path) -> None:
 
     settings = _load(config)
     name, domain = subscribers.parse_user(user, _own_domains(settings))
-    _database_with_tables(settings)
+    _first_sql_url(settings)
     is_found = False
     try:
         for url in settings.storage.sql_urls:
@@ -368,8 +376,8 @@ def db_remove_user(user: str, config: Path) -> None:
         print(f"{name}@{domain} removed.")
     finally:  # even if a later database is unreachable
         if is_found:
-            _tell_server(config, "auth_drop", {"user": name, "realm": domain, "removed": "1"})
-            _tell_server(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
+            _notify_server(config, "auth_drop", {"user": name, "realm": domain, "removed": "1"})
+            _notify_server(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
 
 
 @command("db users", CONFIG)
@@ -377,7 +385,7 @@ def db_users(config: Path) -> None:
     """List the users, one per line."""
     from workers.storage import subscribers
 
-    for user in subscribers.users(_database_with_tables(_load(config))):
+    for user in subscribers.list_subscribers(_first_sql_url(_load(config))):
         print(user)
 
 
@@ -387,10 +395,12 @@ def _load(config: Path) -> Config:
     return load(config)
 
 
-def _asked_password() -> str:
+def _read_password() -> str:
     """Read a password from the first line of stdin, or prompt twice on a terminal."""
     try:
-        password = _typed_twice() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\r\n")
+        password = (
+            _prompt_password_twice() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\r\n")
+        )
         password.encode()
     except EOFError:
         raise SipherdError("no password was given") from None
@@ -401,7 +411,7 @@ def _asked_password() -> str:
     return password
 
 
-def _typed_twice() -> str:
+def _prompt_password_twice() -> str:
     from getpass import getpass
 
     while True:
@@ -416,21 +426,21 @@ def _own_domains(settings: Config) -> tuple[str, ...]:
     return settings.node.domains or (settings.listen.udp[0].host,)
 
 
-def _tell_server(config: Path, method: str, params: dict[str, str]) -> None:
+def _notify_server(config: Path, method: str, params: dict[str, str]) -> None:
     """Send a cache invalidation command to the server, if it is running.
 
     It is not an error if the server does not know the entry.
     """
-    from workers.control.client import NotRunning, ask
+    from workers.control.client import NotRunning, send_command
 
     with suppress(NotRunning):
-        ask(runtime_dir(config), method, params)
+        send_command(runtime_dir(config), method, params)
 
 
 @command("db rows", CONFIG)
 def db_rows(config: Path) -> None:
     """List users, domains, addresses and gateways as input for `db diff` on another node."""
-    for line in _provisioned(_load(config)):
+    for line in _list_provisioned_rows(_load(config)):
         print(line)
 
 
@@ -453,31 +463,33 @@ def db_diff(file: Path | None, config: Path) -> None:
 
     if file is None and sys.stdin.isatty():
         raise SipherdError(setup.HOW_TO_COMPARE)
-    there = setup.read_listing((read_text(file) if file else sys.stdin.read()).split("\n"))
-    found = setup.differences(setup.read_listing(_provisioned(_load(config))), there)
+    there = setup.parse_record_listing((read_text(file) if file else sys.stdin.read()).split("\n"))
+    found = setup.diff_record_listings(
+        setup.parse_record_listing(_list_provisioned_rows(_load(config))), there
+    )
     for sentence in found or ["no differences"]:
         print(f"{sentence}.")
     if found:
         raise SystemExit(1)
 
 
-def _provisioned(config: Config) -> list[str]:
+def _list_provisioned_rows(config: Config) -> list[str]:
     """List the provisioned rows that nodes replicate, or would replicate by default."""
-    from proxy.storage.provisioned import USUAL
+    from proxy.storage.provisioned import DEFAULT_SHARED_TABLES
     from workers.storage import setup
 
-    url = _database_with_tables(config)
-    return setup.listing(url, config.cluster.provisioned or USUAL)
+    url = _first_sql_url(config)
+    return setup.list_record_checksums(url, config.cluster.provisioned or DEFAULT_SHARED_TABLES)
 
 
-def _database_with_tables(config: Config) -> str:
+def _first_sql_url(config: Config) -> str:
     """Return the URL of the first SQL database, which holds users and other provisioned data."""
     if not config.storage.sql_urls:
         raise SipherdError("Users and domains need an SQL database in [storage] urls.")
     return config.storage.sql_urls[0]
 
 
-def _each_database(config: Path, work: Callable[[str], list[str]]) -> int:
+def _run_on_each_database(config: Path, work: Callable[[str], list[str]]) -> int:
     """Run `work` on each database, print its messages and return how many there were."""
     said = 0
     for number, url in enumerate(_load(config).storage.urls):
@@ -495,15 +507,15 @@ def _each_database(config: Path, work: Callable[[str], list[str]]) -> int:
 )
 def table_check(file: Path | None, config: Path) -> None:
     """Verify a table file and print a summary. Exit status 1 if it has errors."""
-    from proxy.shm.repair import check as check_file
-    from workers.tables.location import LOCATION
+    from proxy.shm.repair import check_table_file as check_file
+    from workers.tables.location import LOCATION_FILE
 
     if file is None:
-        file = runtime_dir(config) / LOCATION
+        file = runtime_dir(config) / LOCATION_FILE
     report = check_file(str(file))
     for fault in report.faults:
         print(f"{file}: {fault}")
-    figures = ", ".join(f"{value} {name}" for name, value in report.figures().items())
+    figures = ", ".join(f"{value} {name}" for name, value in report.labelled_counts().items())
     verdict = "no errors" if report.ok else f"{len(report.faults)} errors"
     print(f"{file}: {verdict}; {figures}{'; in use' if report.in_use else ''}.")
     if not report.ok:

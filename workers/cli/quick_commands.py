@@ -12,19 +12,19 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from proxy.errors import ConfigError, ExitStatus
-from workers.settings.toml_file import data_of, runtime_dir, text_of
-from workers.supervisor.upgrade_environment import VARIABLE
+from workers.settings.toml_file import parse_config_toml, read_config_text, runtime_dir
+from workers.supervisor.upgrade_environment import HANDOVER_ENV_VAR
 from workers.system.priority import raise_priority
-from workers.system.terminal_json import plain_json
+from workers.system.terminal_json import terminal_safe_json
 
-USUAL_FILES: Final = (Path("conf/sipherd.toml"), Path("/etc/sipherd/sipherd.toml"))
-DEFAULT_FILE: Final = next(filter(os.path.exists, USUAL_FILES), USUAL_FILES[-1])
+DEFAULT_CONFIG_FILES: Final = (Path("conf/sipherd.toml"), Path("/etc/sipherd/sipherd.toml"))
+DEFAULT_FILE: Final = next(filter(os.path.exists, DEFAULT_CONFIG_FILES), DEFAULT_CONFIG_FILES[-1])
 
 
 def run(config: Path) -> NoReturn:
     """Run the server in the foreground; the process ends with it."""
-    if VARIABLE not in os.environ:
-        _refuse_slips(config.absolute())
+    if HANDOVER_ENV_VAR not in os.environ:
+        _check_toml_syntax(config.absolute())
         raise_priority()  # also during imports, because phones are waiting
     gc.disable()  # everything allocated before the first fork is permanent
     from workers.cli import start
@@ -32,10 +32,10 @@ def run(config: Path) -> NoReturn:
     os._exit(start.run(config))  # skip interpreter teardown, so that the exit is immediate
 
 
-def _refuse_slips(file: Path) -> None:
+def _check_toml_syntax(file: Path) -> None:
     """Report TOML syntax errors before the slow imports; another node may be waiting to restart."""
     try:
-        data_of(file, text_of(file))
+        parse_config_toml(file, read_config_text(file))
     except ConfigError as error:
         error.exit_status = ExitStatus.BAD_CONFIGURATION
         raise
@@ -67,28 +67,28 @@ def health(config: Path, watch: bool = False) -> int:
 
     With `watch`, print a line prefixed with the status code whenever the code changes.
     """
-    from workers.control.health import HealthStatus, changes, look
+    from workers.control.health import HealthStatus, check_health, watch_health
 
     try:
         folder = runtime_dir(config)
     except ConfigError as error:
-        print(*error.mistakes, sep="\n", file=sys.stderr)
+        print(*error.errors, sep="\n", file=sys.stderr)
         return HealthStatus.UNKNOWN
-    for found in changes(folder) if watch else ():
+    for found in watch_health(folder) if watch else ():
         # flush immediately: a script may be waiting
-        sys.stdout.write(f"{found.status} {found.why}\n")
+        sys.stdout.write(f"{found.status} {found.reason}\n")
         sys.stdout.flush()
-    found = look(folder)
-    print(found.why)
+    found = check_health(folder)
+    print(found.reason)
     return found.status
 
 
 def pid(config: Path) -> int:
     """Print the supervisor's PID, the target for signals."""
-    from workers.tables.runtime_dir import owner_of
+    from workers.tables.runtime_dir import supervisor_pid
 
     folder = runtime_dir(config)
-    owner = owner_of(folder)
+    owner = supervisor_pid(folder)
     if not owner:
         print(f"sipherd: no server is running in {folder}.", file=sys.stderr)
         return ExitStatus.NOT_RUNNING
@@ -100,25 +100,25 @@ def ctl(config: Path, method: str, params: list[str]) -> int:
     """Send a control command and print the result: tables on a terminal, otherwise JSON."""
     if method == "help":
         return _help(" ".join(params).removeprefix("mi_cmd="))
-    from workers.control.client import ask
+    from workers.control.client import send_command
 
     try:
         folder = runtime_dir(config)
     except ConfigError as error:
         error.exit_status = ExitStatus.BAD_CONFIGURATION
         raise
-    answer = ask(folder, method, parse_params(params))
+    answer = send_command(folder, method, parse_params(params))
     if "error" in answer:
-        _print_refusal(answer["error"])
+        _print_error(answer["error"])
         return ExitStatus.FAILED
     if os.isatty(1):
         result = answer["result"]
         columns = os.get_terminal_size(1).columns or COLUMNS
         if method in DUMPS:
-            result = fitted(phones_in(result), columns)
+            result = fit_rows_to_width(contact_rows(result), columns)
         elif method == "phone_list":
-            result["Phones"] = fitted(result["Phones"], columns - len(STEP))
-        print(*lines_of(result), sep="\n")
+            result["Phones"] = fit_rows_to_width(result["Phones"], columns - len(INDENT))
+        print(*format_result_lines(result), sep="\n")
     else:
         print(_indented(answer["result"]))
     return 0
@@ -126,22 +126,22 @@ def ctl(config: Path, method: str, params: list[str]) -> int:
 
 def _help(subject: str) -> int:
     """Print help on control commands and statistics; works without a running server."""
-    from workers.control.commands import explain
+    from workers.control.commands import command_help
     from workers.control.commands.command import CommandError
 
     try:
-        texts = explain(subject)
+        texts = command_help(subject)
     except CommandError as error:
-        _print_refusal({"code": error.code, "message": str(error), "data": error.advice})
+        _print_error({"code": error.code, "message": str(error), "data": error.advice})
         return ExitStatus.FAILED
     if os.isatty(1):
-        print(*paragraphs(texts, os.get_terminal_size(1).columns or COLUMNS), sep="\n")
+        print(*format_help_lines(texts, os.get_terminal_size(1).columns or COLUMNS), sep="\n")
     else:
         print(_indented(texts))
     return 0
 
 
-def paragraphs(texts: dict[str, str], width: int) -> Iterator[str]:
+def format_help_lines(texts: dict[str, str], width: int) -> Iterator[str]:
     """Yield lines that show each text next to its name, wrapped to `width`."""
     from textwrap import wrap
 
@@ -152,13 +152,13 @@ def paragraphs(texts: dict[str, str], width: int) -> Iterator[str]:
             name = ""
 
 
-def _print_refusal(error: dict[str, Any]) -> None:
+def _print_error(error: dict[str, Any]) -> None:
     if os.isatty(2):
         advice = error.get("data", "")
         print(f"sipherd: {str(error['message']).removesuffix('.')}. {advice}", file=sys.stderr)
     else:
         text = json.dumps({"error": error}, ensure_ascii=not _is_utf8())
-        print(plain_json(text.encode()).decode(), file=sys.stderr)
+        print(terminal_safe_json(text.encode()).decode(), file=sys.stderr)
 
 
 def _indented(value: Any) -> str:
@@ -167,7 +167,7 @@ def _indented(value: Any) -> str:
         return json.dumps(value, indent=2)
     import orjson  # 20 times faster for thousands of gateways
 
-    return plain_json(orjson.dumps(value, option=orjson.OPT_INDENT_2)).decode()
+    return terminal_safe_json(orjson.dumps(value, option=orjson.OPT_INDENT_2)).decode()
 
 
 def _is_utf8() -> bool:
@@ -206,11 +206,11 @@ def _value(text: str) -> Any:
 
 DUMPS: Final = ("ul_dump", "usrloc:dump")
 COLUMNS: Final = 80  # fallback if the terminal reports no width
-CUT: Final = ".."
+ELLIPSIS: Final = ".."
 Rows = list[dict[str, Any]]
 
 
-def phones_in(dump: dict[str, Any]) -> Rows:
+def contact_rows(dump: dict[str, Any]) -> Rows:
     """Flatten a `ul_dump` result into one row per contact; `ul_show_contact` has the details."""
     return [
         {
@@ -230,27 +230,27 @@ def phones_in(dump: dict[str, Any]) -> Rows:
     ]
 
 
-def fitted(rows: Rows, width: int) -> Rows:
+def fit_rows_to_width(rows: Rows, width: int) -> Rows:
     """Truncate the widest columns of `rows` until a line fits into `width`."""
     names = list(rows[0]) if rows else []
     sizes = {name: max(len(_cell(each[name])) for each in (*rows, {name: name})) for name in names}
-    while sum(sizes.values()) + len(GAP) * (len(names) - 1) > width > len(CUT) * len(names):
+    while sum(sizes.values()) + len(GAP) * (len(names) - 1) > width > len(ELLIPSIS) * len(names):
         sizes[max(names, key=lambda name: sizes[name])] -= 1
     return [{name: _cut(each[name], sizes[name]) for name in names} for each in rows]
 
 
 def _cut(value: Any, size: int) -> Any:
     text = _cell(value)
-    return value if len(text) <= size else text[: size - len(CUT)] + CUT
+    return value if len(text) <= size else text[: size - len(ELLIPSIS)] + ELLIPSIS
 
 
 NUMBERS: Final = (int, float, type(None))
 GAP: Final = "  "
-STEP: Final = "    "
-NOTHING: Final = "-"
+INDENT: Final = "    "
+EMPTY_CELL: Final = "-"
 
 
-def lines_of(value: Any, indent: str = "") -> Iterator[str]:
+def format_result_lines(value: Any, indent: str = "") -> Iterator[str]:
     """Yield the terminal output lines for a JSON command result."""
     if value in ({}, []):
         yield f"{indent}none"
@@ -260,8 +260,8 @@ def lines_of(value: Any, indent: str = "") -> Iterator[str]:
         yield indent + _cell(value)
     elif not all(isinstance(each, dict) for each in value):
         for each in value:
-            yield from lines_of(each, indent)
-    elif all(_is_plain(cell) for each in value for cell in each.values()):
+            yield from format_result_lines(each, indent)
+    elif all(_is_single_line(cell) for each in value for cell in each.values()):
         names = list(dict.fromkeys(name for each in value for name in each))
         rows = [[each.get(name) for name in names] for each in value]
         yield from _columns([names, *rows], indent)
@@ -274,19 +274,19 @@ def lines_of(value: Any, indent: str = "") -> Iterator[str]:
 
 def _lines_of_fields(fields: dict[str, Any], indent: str) -> Iterator[str]:
     """Yield one-line fields as two columns, then each nested field below its name."""
-    plain = [(name, value) for name, value in fields.items() if _is_plain(value)]
+    plain = [(name, value) for name, value in fields.items() if _is_single_line(value)]
     width = max((len(_cell(name)) for name, _ in plain), default=0)
     for name, value in plain:
         yield f"{indent}{_cell(name).ljust(width)}{GAP}{_cell(value)}"
     for name, value in fields.items():
         if len(fields) == 1 and not plain:
-            yield from lines_of(value, indent)
-        elif not _is_plain(value):
+            yield from format_result_lines(value, indent)
+        elif not _is_single_line(value):
             yield f"{indent}{_cell(name)}:"
-            yield from lines_of(value, indent + STEP)
+            yield from format_result_lines(value, indent + INDENT)
 
 
-def _is_plain(value: Any) -> bool:
+def _is_single_line(value: Any) -> bool:
     """Return True if a value can be printed on a single line."""
     if isinstance(value, list):
         return not any(isinstance(each, dict | list) for each in value)
@@ -310,6 +310,6 @@ def _cell(value: Any) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, list | dict):
-        return ", ".join(map(_cell, value)) or NOTHING
-    text = NOTHING if value is None or value == "" else str(value)
+        return ", ".join(map(_cell, value)) or EMPTY_CELL
+    text = EMPTY_CELL if value is None or value == "" else str(value)
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from workers import clusterer, storage
 from workers.runtime.child import ChildSpec
 from workers.settings.sections import Config
-from workers.system.stream_listeners import endpoints_of
-from workers.tables.streams import STREAMS
+from workers.system.stream_listeners import stream_endpoints
+from workers.tables.streams import STREAMS_ROLE
 
 STORAGE_GRACE_S = 10.0  # the last changes have to be written
 
@@ -23,15 +23,17 @@ def child_specs(config: Config) -> list[ChildSpec]:
         optional.append(ChildSpec("lookups", "workers.lookups.process", grace_s=grace_s))
     if config.uses_storage:
         patience_s = grace_s + STORAGE_GRACE_S
-        optional.append(ChildSpec("storage", storage.run, grace_s=patience_s, is_awaited=True))
+        optional.append(
+            ChildSpec("storage", storage.run, grace_s=patience_s, starts_before_workers=True)
+        )
     if config.dialog.enabled:
         optional.append(ChildSpec("notifier", "workers.notifier.process", grace_s=grace_s))
     if config.cluster.is_used:
         optional.append(ChildSpec("clusterer", clusterer.run, grace_s=grace_s + CLUSTERER_GRACE_S))
-    if endpoints_of(config):
+    if stream_endpoints(config):
         optional.append(
             ChildSpec(
-                STREAMS,
+                STREAMS_ROLE,
                 "workers.streams.process",
                 count=config.streams.processes,
                 grace_s=grace_s,
@@ -42,7 +44,7 @@ def child_specs(config: Config) -> list[ChildSpec]:
         ChildSpec("timekeeper", "workers.timekeeper.process", grace_s=grace_s),
         ChildSpec("tracer", "workers.tracer.process", grace_s=grace_s),
         ChildSpec(
-            "control", "workers.control.process", grace_s=grace_s, last_work_s=LONGEST_COMMAND_S
+            "control", "workers.control.process", grace_s=grace_s, upgrade_grace_s=LONGEST_COMMAND_S
         ),
         ChildSpec(
             "udp worker",

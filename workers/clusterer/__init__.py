@@ -5,9 +5,9 @@ ZeroMQ is imported only in that process, after the fork, so that no other proces
 
 from __future__ import annotations
 
-from workers.runtime.child import Child, load_run
+from workers.runtime.child import Child, import_entry_point
 
 
 def run(child: Child) -> int:
     """Run the clusterer process until it is asked to stop."""
-    return load_run("workers.clusterer.process", "serve")(child)
+    return import_entry_point("workers.clusterer.process", "serve")(child)

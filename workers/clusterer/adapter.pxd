@@ -1,16 +1,16 @@
 cimport cython
 
 from proxy.versions.record_codec cimport RecordCodec
-from proxy.shm.table cimport Table
+from proxy.shm.table cimport SharedHashTable
 
 
-cdef class Adapter:
+cdef class TableAdapter:
     cdef readonly int table_id
-    cdef readonly Table table
-    cdef readonly RecordCodec form
+    cdef readonly SharedHashTable table
+    cdef readonly RecordCodec codec
 
-    cpdef Table table_of(self, bytes key)
+    cpdef SharedHashTable table_of(self, bytes key)
     cpdef tuple scan(self, long long cursor, Py_ssize_t limit)
-    cpdef bytes body(self, bytes key, bytes payload)
+    cpdef bytes replicated_body(self, bytes key, bytes payload)
     cpdef bint commit(self, bytes key, unsigned long long stamp, bytes payload,
                       bytes body) except -1

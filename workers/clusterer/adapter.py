@@ -2,32 +2,33 @@
 
 from __future__ import annotations
 
-from proxy.shm.table import Table
+from proxy.shm.table import SharedHashTable
 from proxy.versions.record_codec import RecordCodec
 
 
-class Adapter:
+class TableAdapter:
     """Base adapter for a table whose records are replicated exactly as they are stored."""
 
-    def __init__(self, table_id: int, table: Table, form: RecordCodec) -> None:
+    def __init__(self, table_id: int, table: SharedHashTable, codec: RecordCodec) -> None:
         self.table_id = table_id
         self.table = table
-        self.form = form
+        self.codec = codec
 
-    def table_of(self, key: bytes) -> Table | None:
+    def table_of(self, key: bytes) -> SharedHashTable | None:
         """Return the table that stores a key, or None if this node has no such table."""
         return self.table
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
-        """Scan all records of the adapter, like `Table.scan`."""
+        """Scan all records of the adapter, like `SharedHashTable.scan`."""
         return self.table.scan(cursor, limit)
 
-    def body(self, key: bytes, payload: bytes) -> bytes | None:
+    def replicated_body(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the replicated form of a stored record, or None if it is not replicated."""
         return payload
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Replace the stored `payload`, identified by `stamp`, with `body` (see `Table.commit`).
+        """Replace the stored `payload`, identified by `stamp`, with `body` (see
+        `SharedHashTable.commit`).
 
         Return False on a commit conflict. `TableFull` and `LockTimeout` leave the record unchanged.
         """

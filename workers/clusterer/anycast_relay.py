@@ -8,20 +8,20 @@ from proxy.cluster.messages import FrameKind
 from proxy.constants import INTERNAL_LISTENER
 from proxy.limits.counters import INBOX_FULL
 from proxy.shm.inbox import FULL, WAKE
-from proxy.sip.scanner import call_id_hash
-from workers.clusterer.nodes import ways
-from workers.runtime.anycast_messages import COPY, STRAY, Stray
-from workers.runtime.internal_messages import inbox_of, owner_of
-from workers.system.wakeups import add_to
+from proxy.sip.scanner import datagram_call_id_hash
+from workers.clusterer.nodes import reachable_links
+from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
+from workers.runtime.internal_messages import find_call_owner, inbox_of
+from workers.system.wakeups import signal_eventfd
 
 if TYPE_CHECKING:
     from proxy.cluster.cluster import Cluster
     from proxy.cluster.frames import Frame
-    from proxy.cluster.link import Link
+    from proxy.cluster.link import PeerLink
     from workers.runtime.child import Child
 
 
-class StrayMessenger:
+class AnycastMessenger:
     """Relays SIP messages between this node's workers and peers with the same anycast address."""
 
     def __init__(self, child: Child, clusters: dict[int, Cluster]) -> None:
@@ -29,30 +29,30 @@ class StrayMessenger:
         self._clusters = clusters
         self._counters = child.tables.slots.counters(child.slot)
 
-    def listen(self, cluster: Cluster) -> None:
+    def register_handlers(self, cluster: Cluster) -> None:
         """Register the handlers for the SIP messages that a cluster's peers relay."""
-        cluster.let_answer(FrameKind.STRAY, self._hear)
-        cluster.let_answer(FrameKind.COPY, self._hear_copy)
+        cluster.register_handler(FrameKind.STRAY, self._on_relayed_frame)
+        cluster.register_handler(FrameKind.COPY, self._on_copy_frame)
 
-    def _hear(self, _link: Link, frame: Frame, _now: int, _wall: int) -> None:
-        self._deliver(Stray.decode(frame.body))
+    def _on_relayed_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+        self._deliver(AnycastDatagram.decode(frame.body))
 
-    def _hear_copy(self, link: Link, frame: Frame, _now: int, _wall: int) -> None:
-        told = bytes((COPY,)) + link.peer.to_bytes(2, "little") + frame.body
+    def _on_copy_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+        told = bytes((ANYCAST_COPY,)) + link.peer.to_bytes(2, "little") + frame.body
         # any worker may receive its CANCEL or a retransmission
         if frame.body.startswith(b"INVITE "):
-            places = self._child.tables.places.at_work()
+            places = self._child.tables.places.active_slots()
         else:
             places = [self._owner(frame.body)]
         for place in places:
-            self._put(place, INTERNAL_LISTENER, b"", told)
+            self._push_to_worker(place, INTERNAL_LISTENER, b"", told)
 
     def send(self, message: bytes) -> None:
         """Relay a worker's message to a peer, or deliver it locally if that peer is unreachable."""
-        if message[0] == COPY:
-            for cluster, link in ways(self._clusters.values()):
+        if message[0] == ANYCAST_COPY:
+            for cluster, link in reachable_links(self._clusters.values()):
                 cluster.wire.send(link, FrameKind.COPY, 0, message[1:])
-        elif message[0] == STRAY:
+        elif message[0] == ANYCAST_DATAGRAM:
             self._send_to(int.from_bytes(message[1:3], "little"), message[3:])
 
     def _send_to(self, node: int, body: bytes) -> None:
@@ -61,20 +61,20 @@ class StrayMessenger:
             if link is not None and link.next_hop:
                 cluster.wire.send(link, FrameKind.STRAY, 0, body)
                 return
-        self._deliver(Stray.decode(body))
+        self._deliver(AnycastDatagram.decode(body))
 
-    def _deliver(self, stray: Stray) -> None:
+    def _deliver(self, stray: AnycastDatagram) -> None:
         # otherwise the nodes have different listeners
         if stray.listener < len(self._child.listeners):
-            self._put(self._owner(stray.data), *stray)
+            self._push_to_worker(self._owner(stray.data), *stray)
 
     def _owner(self, data: bytes) -> int:
-        return owner_of(self._child, call_id_hash(data))
+        return find_call_owner(self._child, datagram_call_id_hash(data))
 
-    def _put(self, place: int, listener: int, sockaddr: bytes, data: bytes) -> None:
+    def _push_to_worker(self, place: int, listener: int, sockaddr: bytes, data: bytes) -> None:
         """Put a message into a worker's inbox; if that is full, drop it as a full socket would."""
         outcome = inbox_of(self._child, place).push(listener, sockaddr, 0, data)
         if outcome == FULL:
             self._counters.add(INBOX_FULL)
         elif outcome == WAKE:
-            add_to(self._child.inbox_eventfds[place])
+            signal_eventfd(self._child.inbox_eventfds[place])

@@ -15,32 +15,32 @@ import zmq
 from zmq.utils import z85
 
 from proxy.cluster.frames import HEADER_BYTES
-from proxy.cluster.wire import BEAT, DATA
+from proxy.cluster.wire import DATA_CHANNEL, HEARTBEAT_CHANNEL
 from proxy.errors import SipherdError
 from proxy.limits import bounds
 from workers.clusterer.keys import public_key
 from workers.clusterer.poller import Poller, has_message
 from workers.settings.value_types import Endpoint
 
-CHANNELS: Final = (BEAT, DATA)  # in the order in which they are read
+CHANNELS: Final = (HEARTBEAT_CHANNEL, DATA_CHANNEL)  # in the order in which they are read
 # Queue sizes per peer. The data queue holds a full send window plus a busy second of history
 # events, because a lost change delays all later ones. A queued heartbeat is obsolete once the next
 # one is due.
-QUEUED: Final = {DATA: 400, BEAT: 4}
+QUEUE_SIZES: Final = {DATA_CHANNEL: 400, HEARTBEAT_CHANNEL: 4}
 RECONNECT_MS: Final = 100
-RECONNECT_MOST_MS: Final = 200  # short, so that a returning node is connected at once
+MAX_RECONNECT_MS: Final = 200  # short, so that a returning node is connected at once
 # Connect timeout. TCP's own backoff doubles up to minutes, which would hide that a link has
 # recovered.
-CONNECT_MS: Final = 1_000
+CONNECT_TIMEOUT_MS: Final = 1_000
 UNACKNOWLEDGED_MS: Final = 3_000  # a connection is dead if data stays unacknowledged this long
 HANDSHAKE_MS: Final = 3_000  # a connection that has not authenticated by then is closed
 KEEPALIVE: Final = (10, 3, 3)  # idle seconds, probe interval in seconds, probe count
 BACKLOG: Final = 128
-GOODBYE_MS: Final = 200
-REFUSED_KEPT: Final = 16
-MEND_MS: Final = 2_000
-UNSEEN: Final = -1
-WATCHED: Final = (
+CLOSE_LINGER_MS: Final = 200
+MAX_LOGGED_REJECTIONS: Final = 16
+REOPEN_AFTER_MS: Final = 2_000
+NOT_YET_TIMED: Final = -1
+MONITORED_EVENTS: Final = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
@@ -49,13 +49,13 @@ WATCHED: Final = (
 Socket = zmq.Socket[bytes]
 
 
-ENDPOINT: Final = "inproc://zeromq.zap.01"
-DOMAIN: Final = "sipherd"
+ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
+ZAP_DOMAIN: Final = "sipherd"
 CURVE: Final = b"CURVE"
 NULL: Final = b"NULL"
 _VERSION: Final = b"1.0"
-REFUSED: Final = [b"400", b"not on the list"]
-_NOBODY: Final[frozenset[int]] = frozenset()
+ZAP_REJECTION: Final = [b"400", b"not on the list"]
+_NO_NODES: Final[frozenset[int]] = frozenset()
 
 
 class AllowedPeers:
@@ -81,9 +81,9 @@ class AllowedPeers:
 
     def nodes_of(self, user: bytes) -> frozenset[int]:
         """Return the node IDs that a connection with this ZAP user ID may send as."""
-        return self._nodes.get(user, _NOBODY)
+        return self._nodes.get(user, _NO_NODES)
 
-    def answer(self, request: list[bytes]) -> tuple[list[bytes], str]:
+    def handle_zap_request(self, request: list[bytes]) -> tuple[list[bytes], str]:
         """Return the reply to a ZAP request, and the client's address if rejected, else ""."""
         envelope = request[: request.index(b"") + 1] if b"" in request else []
         fields = request[len(envelope) :]
@@ -92,7 +92,7 @@ class AllowedPeers:
         number, _domain, address, _identity, mechanism = fields[1:6]
         address = address.removeprefix(b"::ffff:")
         user = self._user(mechanism, address, fields[6:])
-        status = [b"200", b"OK"] if self.nodes_of(user) else REFUSED
+        status = [b"200", b"OK"] if self.nodes_of(user) else ZAP_REJECTION
         reply = [*envelope, _VERSION, number, *status, user if self.nodes_of(user) else b"", b""]
         return reply, "" if self.nodes_of(user) else address.decode("ascii", "replace")
 
@@ -112,37 +112,37 @@ class PeerAddress(NamedTuple):
     key: str | None
 
 
-def url_of(endpoint: Endpoint, channel: int) -> str:
+def channel_url(endpoint: Endpoint, channel: int) -> str:
     """Return a node's ZeroMQ URL for a channel; heartbeats use the port after the data port."""
     return f"tcp://{Endpoint(endpoint.host, endpoint.port + channel)}"
 
 
-class Bus:
+class ClusterBus:
     """All ZeroMQ connections between this node and its cluster peers."""
 
     def __init__(self, node: int, bind: Endpoint, secret_key: str | None) -> None:
         self.node = node
         self.bind = bind
-        self.tallies: Counter[str] = Counter()
+        self.counters: Counter[str] = Counter()
         self._refused: list[str] = []
         self._secret = secret_key
         self._public = public_key(secret_key) if secret_key is not None else ""
         self._peers: dict[int, PeerAddress] = {}
         self._dealers: dict[tuple[int, int], Socket] = {}
-        # time at which `Bus.mend` first saw the failure
+        # time at which `ClusterBus.reopen_failed` first saw the failure
         self._failing: dict[tuple[int, int], int] = {}
         self._admission = AllowedPeers(secret_key is not None)
         self.poller = Poller()
         self._context = zmq.Context(io_threads=1)
         self._zap = self._context.socket(zmq.ROUTER)
         self._zap.linger = 0
-        self._zap.bind(ENDPOINT)
+        self._zap.bind(ZAP_ENDPOINT)
         self.poller.register(self._zap)
         self._routers: dict[int, Socket] = {}
         self._monitors: list[Socket] = []
         # monitors that report which peer rejected our authentication
-        self._doors: dict[Socket, int] = {}
-        self._closed_to_us: set[int] = set()
+        self._auth_monitors: dict[Socket, int] = {}
+        self._rejected_by: set[int] = set()
         self._opened = 0
         try:
             for channel in CHANNELS:
@@ -150,7 +150,8 @@ class Bus:
         except zmq.ZMQError as error:
             self._context.destroy(linger=0)
             raise SipherdError(
-                f"[cluster] cannot bind {url_of(bind, DATA)} and the next port: {error.strerror}."
+                f"[cluster] cannot bind {channel_url(bind, DATA_CHANNEL)} and the next port: "
+                f"{error.strerror}."
             ) from None
 
     # -- sockets -----------------------------------------------------------------------------------
@@ -158,27 +159,27 @@ class Bus:
     def _open_router(self, channel: int) -> None:
         socket = self._context.socket(zmq.ROUTER)
         self._routers[channel] = socket
-        _set_up(socket, receives=QUEUED[DATA], sends=1)
+        _set_common_options(socket, receives=QUEUE_SIZES[DATA_CHANNEL], sends=1)
         socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # a reconnecting node replaces its old connection
         socket.setsockopt(zmq.BACKLOG, BACKLOG)
-        socket.setsockopt_string(zmq.ZAP_DOMAIN, DOMAIN)
+        socket.setsockopt_string(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
         if self._secret is not None:
             socket.curve_server = True
             socket.curve_secretkey = self._secret.encode()
-        monitor = socket.get_monitor_socket(WATCHED)
+        monitor = socket.get_monitor_socket(MONITORED_EVENTS)
         self._monitors.append(monitor)
         self.poller.register(monitor)
-        socket.bind(url_of(self.bind, channel))
+        socket.bind(channel_url(self.bind, channel))
         self.poller.register(socket)
 
     def _open_dealer(self, peer: PeerAddress, channel: int) -> Socket:
         socket = self._context.socket(zmq.DEALER)
-        _set_up(socket, receives=1, sends=QUEUED[channel])
+        _set_common_options(socket, receives=1, sends=QUEUE_SIZES[channel])
         socket.setsockopt(zmq.ROUTING_ID, str(self.node).encode())
         socket.setsockopt(zmq.IMMEDIATE, 1)  # queue nothing for a disconnected node
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
-        socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MOST_MS)
-        socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MS)
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_MS)
+        socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
         if self._secret is not None and peer.key is not None:
             socket.curve_serverkey = peer.key.encode()
             socket.curve_publickey = self._public.encode()
@@ -186,16 +187,16 @@ class Bus:
         self._opened += 1  # a unique name, because that of a just closed monitor is still in use
         name = f"inproc://door-{self._opened}"
         monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH, name)
-        self._doors[monitor] = peer.node
+        self._auth_monitors[monitor] = peer.node
         self.poller.register(monitor)
         source = Endpoint(self.bind.host, 0)
-        socket.connect(f"tcp://{source};{url_of(peer.url, channel).removeprefix('tcp://')}")
+        socket.connect(f"tcp://{source};{channel_url(peer.url, channel).removeprefix('tcp://')}")
         return socket
 
     def _close_dealer(self, way: tuple[int, int], linger_ms: int) -> None:
         socket = self._dealers.pop(way)
         monitor = socket.get_monitor_socket()
-        del self._doors[monitor]
+        del self._auth_monitors[monitor]
         self.poller.unregister(monitor)
         socket.disable_monitor()
         monitor.close(linger=0)
@@ -223,7 +224,7 @@ class Bus:
         """True if the last send on any connection failed."""
         return len(self._failing) > 0
 
-    def mend(self, now: int) -> None:
+    def reopen_failed(self, now: int) -> None:
         """Reopen the connections on which sending has failed for a while.
 
         ZeroMQ abandons a connection permanently after an authentication or protocol failure, such
@@ -233,9 +234,9 @@ class Bus:
             node, channel = way
             if node not in self._peers:
                 del self._failing[way]
-            elif since == UNSEEN:
+            elif since == NOT_YET_TIMED:
                 self._failing[way] = now
-            elif now - since >= MEND_MS:
+            elif now - since >= REOPEN_AFTER_MS:
                 del self._failing[way]
                 self._close_dealer(way, 0)
                 self._dealers[way] = self._open_dealer(self._peers[node], channel)
@@ -247,7 +248,7 @@ class Bus:
         for socket in self._routers.values():
             socket.close(linger=0)
         for way in list(self._dealers):
-            self._close_dealer(way, GOODBYE_MS)
+            self._close_dealer(way, CLOSE_LINGER_MS)
         self._zap.close(linger=0)
         self._context.term()
 
@@ -264,13 +265,15 @@ class Bus:
                 raise zmq.Again
             socket.send(frame, zmq.NOBLOCK)
         except zmq.Again:
-            self.tallies["dropped_beats" if channel == BEAT else "dropped_frames"] += 1
-            self._failing.setdefault(way, UNSEEN)
+            self.counters[
+                "dropped_beats" if channel == HEARTBEAT_CHANNEL else "dropped_frames"
+            ] += 1
+            self._failing.setdefault(way, NOT_YET_TIMED)
             return False
         if self._failing:
             self._failing.pop(way, None)
-        self.tallies["sent"] += 1
-        self.tallies["sent_bytes"] += len(frame)
+        self.counters["sent"] += 1
+        self.counters["sent_bytes"] += len(frame)
         return True
 
     def receive(self, limit: int, ready: Container[object]) -> list[bytes]:
@@ -287,54 +290,54 @@ class Bus:
                     parts = socket.recv_multipart(zmq.NOBLOCK, copy=False)
                 except zmq.Again:
                     break
-                self._take(parts, found)
+                self._accept_frame(parts, found)
         return found
 
-    def _take(self, parts: list[zmq.Frame], found: list[bytes]) -> None:
+    def _accept_frame(self, parts: list[zmq.Frame], found: list[bytes]) -> None:
         frame = parts[-1].bytes
-        self.tallies["received"] += 1
-        self.tallies["received_bytes"] += len(frame)
+        self.counters["received"] += 1
+        self.counters["received_bytes"] += len(frame)
         if len(parts) != 2 or len(frame) < HEADER_BYTES:
-            self.tallies["bad_frames"] += 1
+            self.counters["bad_frames"] += 1
             return
-        speaks_for = self._admission.nodes_of(_user_of(parts[-1]))
+        speaks_for = self._admission.nodes_of(_zap_user_id(parts[-1]))
         sender, hops = frame[8] | frame[9] << 8, frame[12]
         # A relayed frame keeps its original sender, which the relaying node has verified.
         if not speaks_for or (not hops and sender not in speaks_for):
-            self.tallies["impostors"] += 1
+            self.counters["impostors"] += 1
             return
         found.append(frame)
 
     # -- authentication ----------------------------------------------------------------------------
 
-    def admit(self, ready: Container[object]) -> None:
+    def authenticate_peers(self, ready: Container[object]) -> None:
         """Respond to pending ZAP authentication requests and count the rejections."""
-        while self._zap in ready and (request := _next(self._zap)):
-            reply, refused = self._admission.answer(request)
+        while self._zap in ready and (request := _receive_nowait(self._zap)):
+            reply, refused = self._admission.handle_zap_request(request)
             if reply:
                 self._zap.send_multipart(reply, zmq.NOBLOCK)
-            if refused and len(self._refused) < REFUSED_KEPT:
+            if refused and len(self._refused) < MAX_LOGGED_REJECTIONS:
                 self._refused.append(refused)
         for monitor in self._monitors:
-            while monitor in ready and _next(monitor):
-                self.tallies["refused_connections"] += 1
+            while monitor in ready and _receive_nowait(monitor):
+                self.counters["refused_connections"] += 1
 
-        for monitor, node in self._doors.items():
-            while monitor in ready and _next(monitor):
-                self._closed_to_us.add(node)
+        for monitor, node in self._auth_monitors.items():
+            while monitor in ready and _receive_nowait(monitor):
+                self._rejected_by.add(node)
 
-    def take_closed(self) -> set[int]:
+    def drain_rejecting_peers(self) -> set[int]:
         """Return and clear the IDs of the peers that have rejected this node."""
-        closed, self._closed_to_us = self._closed_to_us, set()
+        closed, self._rejected_by = self._rejected_by, set()
         return closed
 
-    def take_refused(self) -> list[str]:
+    def drain_rejected_addresses(self) -> list[str]:
         """Return and clear the addresses of rejected clients, for the log."""
         refused, self._refused = self._refused, []
         return refused
 
 
-def _next(socket: Socket) -> list[bytes]:
+def _receive_nowait(socket: Socket) -> list[bytes]:
     """Return a socket's next message, or [] if there is none."""
     try:
         return socket.recv_multipart(zmq.NOBLOCK)
@@ -342,13 +345,13 @@ def _next(socket: Socket) -> list[bytes]:
         return []
 
 
-def _user_of(part: zmq.Frame) -> bytes:
+def _zap_user_id(part: zmq.Frame) -> bytes:
     """Return the ZAP user ID of a message's sender."""
     user = part.get("User-Id")
     return user.encode() if isinstance(user, str) else b""
 
 
-def _set_up(socket: Socket, receives: int, sends: int) -> None:
+def _set_common_options(socket: Socket, receives: int, sends: int) -> None:
     """Set the socket options common to all cluster sockets."""
     idle, between, count = KEEPALIVE
     for option, value in (

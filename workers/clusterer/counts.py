@@ -13,127 +13,131 @@ from typing import Final
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import PIPE, PROFILE
 from proxy.dialog.layout import AT_OWNER, SHARING_TAG
-from proxy.dialog.profiles import PLACES, UNDECLARED
-from proxy.dialog.record import did_of, is_sound, string
+from proxy.dialog.profiles import BUILTIN_PROFILES, QUOTA_KEY_PREFIX
+from proxy.dialog.record import dialog_string, did_of, is_well_formed
 from proxy.errors import ShmError
 from proxy.limits.counters import CLUSTER_COUNTS_REFUSED
 from proxy.shm import pipe_view
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.group_counts import GroupCounts
+from proxy.shm.group_counts import ProfileCountTracker
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.words import get_u16
 from workers.runtime.child import Child
-from workers.settings.cluster_rules import hearing_profiles
+from workers.settings.cluster_rules import profile_count_clusters
 from workers.settings.contents import DIALOGS, LIMITS
 
-NEWS_AT_A_TIME: Final = 500  # peer counts applied per iteration, about 2 ms of work
-MEMBERS_AT_A_TIME: Final = 2_000
+UPDATE_BATCH_SIZE: Final = 500  # peer counts applied per iteration, about 2 ms of work
+MEMBER_BATCH_SIZE: Final = 2_000
 # fraction of the groups available to peers; the rest is for local calls
-GROUPS_FOR_OTHERS: Final = 0.7
-ONE: Final = 1  # constant epoch for the tables; the cluster handles peer restarts
+PEER_GROUP_FRACTION: Final = 0.7
+TABLE_EPOCH: Final = 1  # constant epoch for the tables; the cluster handles peer restarts
 
 
 class ClusterCounts:
-    """Copies counts between the shared tables and this node's `clusters`, keyed by cluster ID."""
+    """Copies counts between the shared tables and this node's `cluster_offsets`, keyed by cluster
+    ID.
+    """
 
     def __init__(self, child: Child, clusters: Mapping[int, Cluster]) -> None:
         tables, config = child.tables, child.config
-        contents = {each.id: config.contents_of(each) for each in config.cluster.clusters}
+        contents = {each.id: config.replicated_contents(each) for each in config.cluster.clusters}
         self._clusters = clusters
         self._pipes = tables.pipes
         self._counters = tables.slots.counters(child.slot)
-        self._of_pipes = [number for number, each in contents.items() if LIMITS in each]
-        self._of_dialogs = [number for number, each in contents.items() if DIALOGS in each]
-        self._of_profiles = hearing_profiles(config)
+        self._pipe_clusters = [number for number, each in contents.items() if LIMITS in each]
+        self._dialog_clusters = [number for number, each in contents.items() if DIALOGS in each]
+        self._profile_clusters = profile_count_clusters(config)
         self._busy: set[bytes] = set()  # pipes that had a nonzero count
-        self._told_to: dict[int, tuple[Cluster, bool]] = {}
-        self._members: Members | None = None
-        if self._of_profiles and tables.profiles is not None and tables.dialogs is not None:
+        self._published_to: dict[int, tuple[Cluster, bool]] = {}
+        self._members: LocalProfileCounts | None = None
+        if self._profile_clusters and tables.profiles is not None and tables.dialogs is not None:
             acting = None
-            if self._of_dialogs and tables.cluster is not None:
-                acting = Acting(tables.cluster, tables.dialogs, bool(config.dialog.sharing_tag))
-            self._members = Members(tables.profiles, acting)
+            if self._dialog_clusters and tables.cluster is not None:
+                acting = ActiveCallCounter(
+                    tables.cluster, tables.dialogs, bool(config.dialog.sharing_tag)
+                )
+            self._members = LocalProfileCounts(tables.profiles, acting)
         declared = config.dialog.profiles + config.dialog.profiles_no_value
-        self._names = {*UNDECLARED, *(name.encode() for name in declared)}
+        self._names = {*BUILTIN_PROFILES, *(name.encode() for name in declared)}
 
-    def tell(self, now: int) -> None:
+    def publish_local_counts(self, now: int) -> None:
         """Pass the local pipe and profile counts to the clusters; called five times a second."""
-        if self._of_pipes:
-            self._tell_pipes(now)
+        if self._pipe_clusters:
+            self._publish_pipes(now)
         if self._members is not None:
-            self._tell_profiles(self._members)
+            self._publish_profiles(self._members)
 
-    def hear(self, now: int, wall: int) -> bool:
+    def apply_peer_counts(self, now: int, wall: int) -> bool:
         """Write received peer counts into the shared tables; return True if more are pending."""
         more = False
         for cluster in self._clusters.values():
-            news = cluster.counts.take_news(NEWS_AT_A_TIME, now)
-            more |= len(news) == NEWS_AT_A_TIME
+            news = cluster.counts.drain_peer_updates(UPDATE_BATCH_SIZE, now)
+            more |= len(news) == UPDATE_BATCH_SIZE
             if news:
-                self._take(cluster, news, now, wall)
+                self._apply_updates(cluster, news, now, wall)
         return more
 
-    def _take(
+    def _apply_updates(
         self, cluster: Cluster, news: list[tuple[int, int, bytes, int]], now: int, wall: int
     ) -> None:
-        alike = self._nodes_with_our_calls()
+        alike = self._dialog_peers()
         until = (wall + cluster.counts.expire_ms) // 1000
         for node, kind, name, count in news:
             if kind == PIPE:
-                pipe_view.accept(self._pipes, name, node, ONE, count, now)
+                pipe_view.store_peer_count(self._pipes, name, node, TABLE_EPOCH, count, now)
             elif kind == PROFILE and self._members is not None and node not in alike:
-                self._accept(self._members, name, node, count, until, wall // 1000)
+                self._store_profile_count(self._members, name, node, count, until, wall // 1000)
 
-    def _tell_pipes(self, now: int) -> None:
-        counts = dict(pipe_view.own_counts(self._pipes, now))
-        for number in self._of_pipes:
+    def _publish_pipes(self, now: int) -> None:
+        counts = dict(pipe_view.local_counts(self._pipes, now))
+        for number in self._pipe_clusters:
             cluster = self._clusters.get(number)
             if cluster is None:
                 continue
             for name, count in counts.items():
-                cluster.counts.put(PIPE, name, count)
+                cluster.counts.set_local(PIPE, name, count)
                 if name not in self._busy:
                     self._catch_up(cluster, name, now)
             for name in self._busy - counts.keys():
-                cluster.counts.put(PIPE, name, 0)
+                cluster.counts.set_local(PIPE, name, 0)
         self._busy = set(counts)
 
     def _catch_up(self, cluster: Cluster, name: bytes, now: int) -> None:
         """Apply the peers' earlier counts to a pipe that may be new on this node."""
         for node in cluster.links:
-            if told := cluster.counts.of(node, PIPE, name, now):
-                pipe_view.accept(self._pipes, name, node, ONE, told, now)
+            if told := cluster.counts.peer_count(node, PIPE, name, now):
+                pipe_view.store_peer_count(self._pipes, name, node, TABLE_EPOCH, told, now)
 
-    def _tell_profiles(self, members: Members) -> None:
-        changed = members.changed()
-        for number in self._of_profiles:
+    def _publish_profiles(self, members: LocalProfileCounts) -> None:
+        changed = members.poll_changes()
+        for number in self._profile_clusters:
             cluster = self._clusters.get(number)
             if cluster is None:
                 continue
             listener = (cluster, PROFILE in cluster.counts.disabled)
-            knows = self._told_to.get(number) == listener
-            self._told_to[number] = listener
-            for key, count in (changed if knows else members.told).items():
-                cluster.counts.put(PROFILE, key, count)
+            knows = self._published_to.get(number) == listener
+            self._published_to[number] = listener
+            for key, count in (changed if knows else members.published).items():
+                cluster.counts.set_local(PROFILE, key, count)
 
-    def _nodes_with_our_calls(self) -> set[int]:
+    def _dialog_peers(self) -> set[int]:
         """Return the peers that replicate dialogs to this node, whose calls are already counted."""
         found: set[int] = set()
-        for number in self._of_dialogs:
+        for number in self._dialog_clusters:
             if number in self._clusters:
                 found.update(self._clusters[number].links)
         return found
 
-    def _accept(
-        self, members: Members, key: bytes, node: int, count: int, until: int, now_s: int
+    def _store_profile_count(
+        self, members: LocalProfileCounts, key: bytes, node: int, count: int, until: int, now_s: int
     ) -> None:
         """Store a peer's count for one profile value, if the profile is declared here."""
         if key.partition(b"\0")[0] not in self._names:
             return
         try:
-            taken = members.has_room(key) and members.table.accept(
-                key, node, ONE, count, until, now_s
+            taken = members.has_room(key) and members.table.store_peer_count(
+                key, node, TABLE_EPOCH, count, until, now_s
             )
         except ShmError:  # the peer sends the count again
             taken = False
@@ -141,51 +145,53 @@ class ClusterCounts:
             self._counters.add(CLUSTER_COUNTS_REFUSED, 1)
 
 
-class Members:
+class LocalProfileCounts:
     """Per profile value, the number of calls that this node is responsible for."""
 
-    def __init__(self, table: ProfileTable, acting: Acting | None) -> None:
+    def __init__(self, table: ProfileTable, acting: ActiveCallCounter | None) -> None:
         self.table = table
-        self.told: dict[bytes, int] = {}
+        self.published: dict[bytes, int] = {}
         self._acting = acting  # None if all calls in the table are local
-        self._groups = GroupCounts(table)
+        self._groups = ProfileCountTracker(table)
         self._here: dict[bytes, int] = {}
         self._made = 0  # groups created for peers since the last count
         self._knows_all = acting is None  # the published counts covered all calls at the last poll
 
     def has_room(self, key: bytes) -> bool:
         """Return True if a peer's count can be stored; some groups are reserved for local calls."""
-        if self.table.has(key):
+        if self.table.has_group(key):
             return True
-        if self._groups.used + self._made >= GROUPS_FOR_OTHERS * self.table.groups:
+        if self._groups.groups_in_use + self._made >= PEER_GROUP_FRACTION * self.table.groups:
             return False
         self._made += 1
         return True
 
-    def changed(self) -> dict[bytes, int]:
+    def poll_changes(self) -> dict[bytes, int]:
         """Return the profile counts that have changed since the last call."""
-        changed = self._groups.changed()
-        news = {key: count for key, count in changed.items() if not key.startswith(PLACES)}
+        changed = self._groups.changed_counts()
+        news = {
+            key: count for key, count in changed.items() if not key.startswith(QUOTA_KEY_PREFIX)
+        }
         self._made = 0
-        _update(self._here, news)
-        for_all = True if self._acting is None else self._acting.for_all()
+        _apply_count_changes(self._here, news)
+        for_all = True if self._acting is None else self._acting.is_active_for_all()
         if for_all and self._knows_all:
-            _update(self.told, news)
+            _apply_count_changes(self.published, news)
             return news
         self._knows_all = bool(for_all)
         if for_all is None and self._acting is not None:
-            counted = self._acting.count(self.table)
-            return {} if counted is None else self._become(counted)
-        return self._become(dict(self._here) if for_all else {})
+            counted = self._acting.count_next_batch(self.table)
+            return {} if counted is None else self._replace_counts(counted)
+        return self._replace_counts(dict(self._here) if for_all else {})
 
-    def _become(self, counts: dict[bytes, int]) -> dict[bytes, int]:
-        news = {key: count for key, count in counts.items() if self.told.get(key) != count}
-        news.update(dict.fromkeys(self.told.keys() - counts.keys(), 0))
-        self.told = counts
+    def _replace_counts(self, counts: dict[bytes, int]) -> dict[bytes, int]:
+        news = {key: count for key, count in counts.items() if self.published.get(key) != count}
+        news.update(dict.fromkeys(self.published.keys() - counts.keys(), 0))
+        self.published = counts
         return news
 
 
-class Acting:
+class ActiveCallCounter:
     """Selects which replicated calls this node must count, by their sharing tags."""
 
     def __init__(self, page: ClusterPage, dialogs: DialogTable, all_have_tags: bool) -> None:
@@ -195,18 +201,18 @@ class Acting:
         self._cursor = 0
         self._counted: Counter[bytes] = Counter()
 
-    def for_all(self) -> bool | None:
+    def is_active_for_all(self) -> bool | None:
         """Return True if this node is active for all calls, False for none, None if it varies."""
         if not self._all_have_tags:
             return None
-        acts = {self._page.acts(tag.encode()) for tag in self._page.tags}
+        acts = {self._page.is_active(tag.encode()) for tag in self._page.tags}
         return acts.pop() if len(acts) == 1 else None
 
-    def count(self, table: ProfileTable) -> dict[bytes, int] | None:
+    def count_next_batch(self, table: ProfileTable) -> dict[bytes, int] | None:
         """Count the next batch of profile members; return the totals when done, otherwise None."""
-        rows, self._cursor = table.rows(self._cursor, MEMBERS_AT_A_TIME)
+        rows, self._cursor = table.scan_members(self._cursor, MEMBER_BATCH_SIZE)
         for _, key, did, dialog_hash, _ in rows:
-            if key and not key.startswith(PLACES) and self._is_ours(did, dialog_hash):
+            if key and not key.startswith(QUOTA_KEY_PREFIX) and self._is_ours(did, dialog_hash):
                 self._counted[key] += 1
         if self._cursor:
             return None
@@ -214,14 +220,14 @@ class Acting:
         return dict(counted)
 
     def _is_ours(self, did: bytes, dialog_hash: int) -> bool:
-        for _, payload, _ in self._dialogs.alike(dialog_hash):
-            if is_sound(payload) and did_of(payload) == did:
-                tag = string(payload, SHARING_TAG)
-                return self._page.acts_for(tag, get_u16(payload, AT_OWNER))
+        for _, payload, _ in self._dialogs.bucket_records(dialog_hash):
+            if is_well_formed(payload) and did_of(payload) == did:
+                tag = dialog_string(payload, SHARING_TAG)
+                return self._page.is_responsible_for(tag, get_u16(payload, AT_OWNER))
         return False
 
 
-def _update(counts: dict[bytes, int], news: dict[bytes, int]) -> None:
+def _apply_count_changes(counts: dict[bytes, int], news: dict[bytes, int]) -> None:
     for key, count in news.items():
         if count:
             counts[key] = count

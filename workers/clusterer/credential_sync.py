@@ -12,11 +12,11 @@ import orjson
 
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import Frame
-from proxy.cluster.link import Link
+from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.errors import BadFrame
 from proxy.limits.bounds import AOR_BYTES
-from workers.clusterer.nodes import ways
+from workers.clusterer.nodes import reachable_links
 from workers.clusterer.topology import Topology
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.user_cache import CacheDrop, apply_drop
@@ -47,8 +47,8 @@ class CredentialSync:
         topology.listeners.append(self._register_handlers)
 
     def _register_handlers(self, cluster: Cluster) -> None:
-        cluster.let_answer(FrameKind.AUTH_DROP, self._on_drop)
-        cluster.let_answer(FrameKind.AUTH_DROP_ACK, self._on_ack)
+        cluster.register_handler(FrameKind.AUTH_DROP, self._on_drop)
+        cluster.register_handler(FrameKind.AUTH_DROP_ACK, self._on_ack)
 
     def send(self, message: bytes) -> bool:
         """Send a drop from the control process to all peers; return False for other messages."""
@@ -74,18 +74,22 @@ class CredentialSync:
 
     def _transmit(self, kind: FrameKind, body: bytes, peers: set[int]) -> int:
         """Send a frame to those of `peers` that are reachable, and return their number."""
-        routes = [each for each in ways(self._topology.clusters.values()) if each[1].peer in peers]
+        routes = [
+            each
+            for each in reachable_links(self._topology.clusters.values())
+            if each[1].peer in peers
+        ]
         for cluster, link in routes:
             cluster.wire.send(link, kind, 0, body)
         return len(routes)
 
-    def _on_drop(self, link: Link, frame: Frame, _now: int, _wall: int) -> None:
+    def _on_drop(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         if frame.body not in self._applied:
             apply_drop(self._topology.child, _decode(frame.body))
             self._applied.append(frame.body)
         self._transmit(FrameKind.AUTH_DROP_ACK, frame.body, {link.peer})
 
-    def _on_ack(self, link: Link, frame: Frame, _now: int, _wall: int) -> None:
+    def _on_ack(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         if pending := self._pending.get(frame.body):
             pending.peers.discard(link.peer)
 

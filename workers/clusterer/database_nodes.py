@@ -6,36 +6,37 @@ from typing import Final
 
 from proxy.storage.queries import (
     Fields,
-    Kind,
-    Status,
+    QueryKind,
+    QueryStatus,
     StorageQuery,
-    decode_part,
-    encode_question,
+    decode_result_part,
+    encode_storage_query,
 )
-from workers.clusterer.nodes import from_rows
+from workers.clusterer.nodes import nodes_from_rows
 from workers.clusterer.operator_commands import OperatorCommands
 from workers.clusterer.topology import Topology
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage
 from workers.runtime.storage_client import storage_mailbox
 
-PATIENCE_MS: Final = 2_000  # query timeout before a retry
-LOOK_MS: Final = 10_000  # interval between reads of the table
-NUMBERS: Final = 0xFFFF_FFFF
+QUERY_TIMEOUT_MS: Final = 2_000  # query timeout before a retry
+POLL_INTERVAL_MS: Final = 10_000  # interval between reads of the table
+QUERY_ID_MASK: Final = 0xFFFF_FFFF
 
 
 class DatabaseNodes:
     """Loads the cluster nodes from the database at startup, periodically and on reload."""
 
-    def __init__(self, topology: Topology, orders: OperatorCommands) -> None:
+    def __init__(self, topology: Topology, commands: OperatorCommands) -> None:
         self._topology = topology
-        self._orders = orders
+        self._commands = commands
         self._in_database = topology.child.config.cluster.from_database
-        self._number = 0
+        self._query_id = 0
         self._asked_at = 0
-        self._look_at = 0
-        self._wanted = self._in_database
+        self._poll_at = 0
+        self._needs_query = self._in_database
         self._rows: list[Fields] = []
-        self._taken: list[list[str | None]] | None = None  # the rows last applied by this process
+        # the rows last applied by this process
+        self._applied_rows: list[list[str | None]] | None = None
         self._waiting: list[int] = []  # commands that wait for the query result
         self._began = False
 
@@ -45,71 +46,74 @@ class DatabaseNodes:
             return
         if not self._began:
             self._began = True
-            remembered = self._topology.memory.nodes
+            remembered = self._topology.saved_state.nodes
             if remembered is not None:
-                self._topology.set_nodes(from_rows(remembered)[0])
-                self._orders.resume()
-        if now >= self._look_at:
-            self._look_at = now + LOOK_MS
-            self._wanted = True
-        if self._wanted and now >= self._asked_at + PATIENCE_MS:
+                self._topology.set_nodes(nodes_from_rows(remembered)[0])
+                self._commands.replay_saved_commands()
+        if now >= self._poll_at:
+            self._poll_at = now + POLL_INTERVAL_MS
+            self._needs_query = True
+        if self._needs_query and now >= self._asked_at + QUERY_TIMEOUT_MS:
             self._asked_at = now
-            self._number = self._number + 1 & NUMBERS
+            self._query_id = self._query_id + 1 & QUERY_ID_MASK
             self._rows = []
-            question = StorageQuery(Kind.NODES, CLUSTERER, self._number, [])
-            storage_mailbox(self._topology.child).put(encode_question(question))
+            question = StorageQuery(QueryKind.NODES, CLUSTERER, self._query_id, [])
+            storage_mailbox(self._topology.child).put(encode_storage_query(question))
 
     def reload(self, order: int) -> None:
         """Handle `clusterer_reload`; the command completes when the query result arrives."""
         if not self._in_database:
             words = "The nodes are defined in the configuration file: use `sipherd reload`"
-            self._orders.answer(order, words)
+            self._commands.set_result(order, words)
             return
         self._waiting.append(order)
-        self._wanted = True
-        self._number = self._number + 1 & NUMBERS  # ignore the result of any earlier query
-        self._asked_at = -PATIENCE_MS
+        self._needs_query = True
+        # ignore the result of any earlier query
+        self._query_id = self._query_id + 1 & QUERY_ID_MASK
+        self._asked_at = -QUERY_TIMEOUT_MS
 
     def receive(self, message: bytes) -> bool:
         """Handle part of a query result; return False if the message is of another kind."""
-        if message[:1] != bytes((InternalMessage.ANSWER,)):
+        if message[:1] != bytes((InternalMessage.STORAGE_RESULT,)):
             return False
         try:
-            part = decode_part(message[1:])
+            part = decode_result_part(message[1:])
         except ValueError:
             return True
-        if part.number != self._number or not self._wanted:
+        if part.query_id != self._query_id or not self._needs_query:
             return True
         self._rows += part.rows
-        if part.status != Status.ANSWERED:
+        if part.status != QueryStatus.ANSWERED:
             self._finish("The database is not responding: the node list is unchanged")
-        elif not part.more:
-            self._take()
+        elif not part.has_more:
+            self._apply_rows()
         return True
 
-    def _take(self) -> None:
+    def _apply_rows(self) -> None:
         topology = self._topology
         rows = [
             [None if each is None else each.decode("utf-8", "replace") for each in row]
             for row in self._rows
         ]
-        self._wanted = False
-        if not self._waiting and (rows == self._taken or (not rows and topology.memory.nodes)):
+        self._needs_query = False
+        if not self._waiting and (
+            rows == self._applied_rows or (not rows and topology.saved_state.nodes)
+        ):
             return  # unchanged, or empty because the table may be in the middle of a reload
-        self._taken = rows
-        nodes, wrong = from_rows(rows)
+        self._applied_rows = rows
+        nodes, wrong = nodes_from_rows(rows)
         for sentence in wrong:
             topology.child.log.error("invalid node row", reason=sentence)
-        if topology.memory.nodes != rows:
-            topology.memory.nodes = rows
-            topology.memory.write()
+        if topology.saved_state.nodes != rows:
+            topology.saved_state.nodes = rows
+            topology.saved_state.write()
         if self._waiting:  # an operator's reload, not the startup
-            self._orders.read_anew()
+            self._commands.clear_node_removals()
         topology.set_nodes(nodes)
-        self._orders.resume()
+        self._commands.replay_saved_commands()
         me = topology.child.config.node.id
         for cluster in topology.clusters:
-            if topology.node(cluster, me) is None:
+            if topology.find_node(cluster, me) is None:
                 topology.child.log.error(
                     "this node is not in the clusterer table", cluster=cluster, node=me
                 )
@@ -117,7 +121,7 @@ class DatabaseNodes:
 
     def _finish(self, failure: str) -> None:
         for order in self._waiting:
-            self._orders.answer(order, failure)
+            self._commands.set_result(order, failure)
         if self._waiting and failure:
-            self._wanted = self._topology.memory.nodes is None
+            self._needs_query = self._topology.saved_state.nodes is None
         self._waiting = []

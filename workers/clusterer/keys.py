@@ -15,7 +15,7 @@ def public_key(secret: str) -> str:
     return zmq.curve_public(secret.encode()).decode()
 
 
-def generate(file: Path) -> str:
+def generate_key_pair(file: Path) -> str:
     """Generate a key pair, write the secret key to a new 0600 file and return the public key."""
     public, secret = zmq.curve_keypair()
     try:

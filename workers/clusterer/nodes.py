@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.link import Link
-from proxy.cluster.membership import PRIORITY
+from proxy.cluster.link import PeerLink
+from proxy.cluster.membership import DEFAULT_NODE_PRIORITY
 from proxy.limits import bounds
 from workers.settings.cluster import parse_cluster_url
 from workers.settings.sections import Config
@@ -27,14 +27,14 @@ class ClusterNode(NamedTuple):
     url: Endpoint
     enabled: bool = True
     no_ping_retries: int = NO_PING_RETRIES
-    priority: int = PRIORITY
+    priority: int = DEFAULT_NODE_PRIORITY
     sip_addr: str = ""
     seed: bool = False
     description: str = ""
     db_id: int = NOT_STORED
 
 
-def configured(config: Config) -> list[ClusterNode]:
+def configured_nodes(config: Config) -> list[ClusterNode]:
     """Return the cluster nodes defined in the configuration file."""
     found = []
     for member in config.cluster.clusters:
@@ -44,7 +44,7 @@ def configured(config: Config) -> list[ClusterNode]:
     return found
 
 
-def from_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode], list[str]]:
+def nodes_from_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode], list[str]]:
     """Return the nodes in `clusterer` rows, and an error message for each invalid row."""
     found: dict[tuple[int, int], ClusterNode] = {}
     wrong = []
@@ -58,7 +58,7 @@ def from_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode], list
     return list(found.values()), wrong
 
 
-def ways(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, Link]]:
+def reachable_links(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, PeerLink]]:
     """Return one (cluster, link) pair for each reachable peer, across all clusters."""
     found = {
         peer: (cluster, link)
@@ -74,7 +74,7 @@ def _from_row(row: list[str | None]) -> ClusterNode:
         raise ValueError("does not have the columns of the clusterer table")
     db_id, cluster, node = (_number(each) for each in row[:3])
     state, retries, priority = (_number(each) for each in row[4:7])
-    if not (0 < cluster <= 65_535 and 0 < node <= bounds.NODE_ID):
+    if not (0 < cluster <= 65_535 and 0 < node <= bounds.MAX_NODE_ID):
         raise ValueError(f"has invalid cluster_id {cluster} or node_id {node}")
     if not 0 < retries <= 1_000:
         raise ValueError(f"has invalid no_ping_retries {retries}")
@@ -96,7 +96,7 @@ def _number(text: str | None) -> int:
     return int(text or 0)
 
 
-def silence_ms(config: Config, own: ClusterNode) -> int:
+def node_failure_timeout_ms(config: Config, own: ClusterNode) -> int:
     """Return the heartbeat timeout: the setting, scaled by this node's no_ping_retries."""
     if own.db_id == NOT_STORED:
         return config.cluster.silence_ms

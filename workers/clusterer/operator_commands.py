@@ -11,18 +11,18 @@ import orjson
 from proxy.cluster.cluster import Cluster
 from workers.clusterer.topology import Topology
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.contents import CAPABILITIES, COUNTS
+from workers.settings.contents import COUNTER_CAPABILITIES, TABLE_CAPABILITIES
 
-ANSWERS: Final = 32
+MAX_RESULTS: Final = 32
 DONE: Final = ""
 REMOVE_NODE: Final = "remove_node"
 # Commands that persist until the server stops, even across clusterer restarts. A later command
-# replaces an earlier one whose arguments are equal apart from `WORD`.
-STANDING: Final = {"set_status", "set_cap_status", REMOVE_NODE}
-WORD: Final = "status"
+# replaces an earlier one whose arguments are equal apart from `VALUE_ARGUMENT`.
+PERSISTENT_COMMANDS: Final = {"set_status", "set_cap_status", REMOVE_NODE}
+VALUE_ARGUMENT: Final = "status"
 
 
-class CommandRefusal(Exception):
+class ClusterCommandError(Exception):
     """Raised with the reason why a control command cannot be executed."""
 
 
@@ -39,9 +39,9 @@ class OperatorCommands:
         self._activate_tag = activate
         self._report_soon = report_soon
         # reloads the nodes; takes the request number
-        self.reload: Callable[[int], None] = self.answer
-        self.answers: dict[str, str] = {}  # the latest results; "" means success
-        self._known: dict[str, Callable[..., None]] = {
+        self.reload: Callable[[int], None] = self.set_result
+        self.results: dict[str, str] = {}  # the latest results; "" means success
+        self._handlers: dict[str, Callable[..., None]] = {
             "set_status": self._set_status,
             "set_cap_status": self._set_cap_status,
             REMOVE_NODE: self._remove_node,
@@ -51,8 +51,8 @@ class OperatorCommands:
 
     def receive(self, message: bytes) -> None:
         """Execute a control command, or pass any other message on to the anycast relay."""
-        if message[:1] != bytes((InternalMessage.ORDER,)):
-            self._topology.strays.send(message)
+        if message[:1] != bytes((InternalMessage.CLUSTER_COMMAND,)):
+            self._topology.anycast_messenger.send(message)
             return
         order: dict[str, Any] = orjson.loads(message[1:])
         number: int = order["number"]
@@ -60,79 +60,83 @@ class OperatorCommands:
             self.reload(number)
             return
         try:
-            self._known[order["name"]](**order["arguments"])
-        except CommandRefusal as refusal:
-            self.answer(number, str(refusal))
+            self._handlers[order["name"]](**order["arguments"])
+        except ClusterCommandError as refusal:
+            self.set_result(number, str(refusal))
         else:
-            self._note(order["name"], order["arguments"])
-            self.answer(number)
+            self._save_if_persistent(order["name"], order["arguments"])
+            self.set_result(number)
 
-    def _note(self, name: str, arguments: dict[str, Any]) -> None:
-        if name not in STANDING:
+    def _save_if_persistent(self, name: str, arguments: dict[str, Any]) -> None:
+        if name not in PERSISTENT_COMMANDS:
             return
-        memory = self._topology.memory
-        others = [each for each in memory.standing if _thing(*each) != _thing(name, arguments)]
-        memory.standing = [*others, (name, arguments)]
+        memory = self._topology.saved_state
+        others = [
+            each
+            for each in memory.persistent_commands
+            if _command_target(*each) != _command_target(name, arguments)
+        ]
+        memory.persistent_commands = [*others, (name, arguments)]
         memory.write()
 
-    def resume(self) -> None:
+    def replay_saved_commands(self) -> None:
         """Apply again the persistent commands saved by an earlier clusterer process."""
-        for name, arguments in self._topology.memory.standing:
-            if name in STANDING:
-                with suppress(CommandRefusal, TypeError):
-                    self._known[name](**arguments)
+        for name, arguments in self._topology.saved_state.persistent_commands:
+            if name in PERSISTENT_COMMANDS:
+                with suppress(ClusterCommandError, TypeError):
+                    self._handlers[name](**arguments)
 
-    def read_anew(self) -> None:
+    def clear_node_removals(self) -> None:
         """Discard the saved remove_node commands, because the node list has been reloaded."""
-        memory = self._topology.memory
-        left = [each for each in memory.standing if each[0] != REMOVE_NODE]
-        if left != memory.standing:
-            memory.standing = left
+        memory = self._topology.saved_state
+        left = [each for each in memory.persistent_commands if each[0] != REMOVE_NODE]
+        if left != memory.persistent_commands:
+            memory.persistent_commands = left
             memory.write()
 
-    def answer(self, number: int, failure: str = DONE) -> None:
+    def set_result(self, number: int, failure: str = DONE) -> None:
         """Publish a command's result: success, or the reason for its failure."""
-        self.answers[str(number)] = failure
-        while len(self.answers) > ANSWERS:
-            del self.answers[next(iter(self.answers))]
+        self.results[str(number)] = failure
+        while len(self.results) > MAX_RESULTS:
+            del self.results[next(iter(self.results))]
         self._report_soon()
 
-    def _found(self, cluster: int) -> Cluster:
+    def _get_cluster(self, cluster: int) -> Cluster:
         found = self._topology.clusters.get(cluster)
         if found is None:
-            raise CommandRefusal("Cluster not found")
+            raise ClusterCommandError("Cluster not found")
         return found
 
     def _set_status(self, cluster: int, node: int, status: bool) -> None:
         topology = self._topology
-        self._found(cluster)
-        if topology.node(cluster, node) is None:
-            raise CommandRefusal("Node not found")
+        self._get_cluster(cluster)
+        if topology.find_node(cluster, node) is None:
+            raise ClusterCommandError("Node not found")
         if status:
-            topology.switched_off.discard((cluster, node))
+            topology.disabled_nodes.discard((cluster, node))
         else:
-            topology.switched_off.add((cluster, node))
+            topology.disabled_nodes.add((cluster, node))
         topology.set_nodes(topology.nodes)
 
     def _set_cap_status(self, cluster: int, capability: str, status: bool) -> None:
-        found = self._found(cluster)
-        for table in found.settings.shared:
-            if CAPABILITIES[table] == capability:
+        found = self._get_cluster(cluster)
+        for table in found.settings.all_tables:
+            if TABLE_CAPABILITIES[table] == capability:
                 found.set_capability(table, status, self._topology.ticked_at)
                 return
-        for kind in self._topology.kinds(cluster):
-            if COUNTS[kind] == capability:
+        for kind in self._topology.count_kinds(cluster):
+            if COUNTER_CAPABILITIES[kind] == capability:
                 found.counts.set_enabled(kind, status)
                 return
-        raise CommandRefusal("Capability not found")
+        raise ClusterCommandError("Capability not found")
 
     def _remove_node(self, cluster: int, node: int) -> None:
         topology = self._topology
-        self._found(cluster)
+        self._get_cluster(cluster)
         if node == topology.child.config.node.id:
-            raise CommandRefusal("This node cannot remove itself")
-        if topology.node(cluster, node) is None:
-            raise CommandRefusal("Node not found")
+            raise ClusterCommandError("This node cannot remove itself")
+        if topology.find_node(cluster, node) is None:
+            raise ClusterCommandError("Node not found")
         left = [each for each in topology.nodes if (each.cluster, each.node) != (cluster, node)]
         topology.set_nodes(left)
 
@@ -144,19 +148,19 @@ class OperatorCommands:
             if name in each.tags.names and cluster in {"", str(number)}
         ]
         if not found:
-            raise CommandRefusal("Sharing tag not found")
+            raise ClusterCommandError("Sharing tag not found")
         self._activate_tag(found[0], name)
 
     def _synchronize(self, table: int) -> None:
-        found = [b for b in self._topology.clusters.values() if table in b.settings.shared]
+        found = [b for b in self._topology.clusters.values() if table in b.settings.all_tables]
         if not found:
-            raise CommandRefusal(
+            raise ClusterCommandError(
                 "No cluster of this node replicates this data: see [cluster] contents"
             )
-        reached = [each.compare_now(self._topology.ticked_at) for each in found]
+        reached = [each.resync_now(self._topology.ticked_at) for each in found]
         if not any(reached):
-            raise CommandRefusal("No other node can be reached")
+            raise ClusterCommandError("No other node can be reached")
 
 
-def _thing(name: str, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-    return name, {key: value for key, value in arguments.items() if key != WORD}
+def _command_target(name: str, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    return name, {key: value for key, value in arguments.items() if key != VALUE_ARGUMENT}

@@ -8,8 +8,8 @@ from typing import Final
 import zmq
 
 Socket = zmq.Socket[bytes]
-EVENTS: Final = 16  # maximum events per epoll call
-MESSAGE: Final = int(zmq.POLLIN)  # a plain int, because enum operators are slow
+MAX_EVENTS: Final = 16  # maximum events per epoll call
+POLLIN: Final = int(zmq.POLLIN)  # a plain int, because enum operators are slow
 
 
 class Poller:
@@ -19,7 +19,7 @@ class Poller:
         self._epoll = select.epoll()
         self._sockets: dict[int, Socket] = {}  # by descriptor
         # may have more messages; the descriptor is edge-triggered
-        self._unsure: set[Socket] = set()
+        self._maybe_readable: set[Socket] = set()
 
     def register(self, source: Socket | int, events: int = select.EPOLLIN) -> None:
         """Add a ZeroMQ socket or a file descriptor to the poll set."""
@@ -27,7 +27,7 @@ class Poller:
         if isinstance(source, zmq.Socket):
             fd = int(source.getsockopt(zmq.FD))
             self._sockets[fd] = source
-            self._unsure.add(source)
+            self._maybe_readable.add(source)
         self._epoll.register(fd, events)
 
     def unregister(self, source: Socket | int) -> None:
@@ -36,18 +36,18 @@ class Poller:
         if isinstance(source, zmq.Socket):
             fd = int(source.getsockopt(zmq.FD))
             del self._sockets[fd]
-            self._unsure.discard(source)
+            self._maybe_readable.discard(source)
         self._epoll.unregister(fd)
 
-    def poll(self, longest_ms: int) -> set[Socket | int]:
-        """Wait up to `longest_ms` and return the sockets and descriptors that are ready."""
-        ready: set[Socket | int] = {each for each in self._unsure if has_message(each)}
-        for fd, _ in self._epoll.poll(0 if ready else longest_ms / 1_000, EVENTS):
+    def poll(self, timeout_ms: int) -> set[Socket | int]:
+        """Wait up to `timeout_ms` and return the sockets and descriptors that are ready."""
+        ready: set[Socket | int] = {each for each in self._maybe_readable if has_message(each)}
+        for fd, _ in self._epoll.poll(0 if ready else timeout_ms / 1_000, MAX_EVENTS):
             ready.add(self._sockets.get(fd, fd))
-        self._unsure = {each for each in ready if isinstance(each, zmq.Socket)}
+        self._maybe_readable = {each for each in ready if isinstance(each, zmq.Socket)}
         return ready
 
 
 def has_message(socket: Socket) -> bool:
     """Return True if a ZeroMQ socket has a message to receive."""
-    return bool(int(socket.getsockopt(zmq.EVENTS)) & MESSAGE)
+    return bool(int(socket.getsockopt(zmq.EVENTS)) & POLLIN)

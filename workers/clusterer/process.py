@@ -14,75 +14,75 @@ from typing import Any, Final
 from proxy.cluster.cluster import Cluster
 from proxy.shm.table_ids import READER_CLUSTER
 from workers.clusterer import saved_state
-from workers.clusterer.bus import Bus
+from workers.clusterer.bus import ClusterBus
 from workers.clusterer.counts import ClusterCounts
 from workers.clusterer.credential_sync import CredentialSync
 from workers.clusterer.database_nodes import DatabaseNodes
 from workers.clusterer.messengers import EventMessenger, RowMessenger
-from workers.clusterer.nodes import configured
+from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import OperatorCommands
 from workers.clusterer.poller import Poller
 from workers.clusterer.report import ClusterReport
-from workers.clusterer.tag_watch import TagWatch
+from workers.clusterer.tag_watch import SharingTagManager
 from workers.clusterer.topology import Topology
 from workers.runtime.child import Child, Commit
-from workers.settings.cluster import PACE, read_secret_key
+from workers.settings.cluster import DEFAULT_TIMING, read_secret_key
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.system.priority import yield_cpu
 
-FRAMES: Final = 8  # frames received between two clock checks
-SLICE_MS: Final = 20  # maximum time spent receiving before heartbeats and timers run
+FRAME_BATCH_SIZE: Final = 8  # frames received between two clock checks
+RECEIVE_SLICE_MS: Final = 20  # maximum time spent receiving before heartbeats and timers run
 IDLE_MS: Final = 250
-MESSAGES: Final = 64
+MESSAGE_BATCH_SIZE: Final = 64
 REPORT_MS: Final = 250  # status report interval while there is activity
-CALM_MS: Final = 1_000  # interval of the periodic checks while idle
-TAGS_MS: Final = 200  # interval between checks of sharing tags that may need a takeover
-LAST_WORDS_S: Final = 2.0  # at shutdown, how long to keep replicating the workers' changes
-LAST_ACKS_S: Final = 1.0  # at shutdown, how long to wait for the peers' ACKs
+IDLE_CHECK_MS: Final = 1_000  # interval of the periodic checks while idle
+TAG_CHECK_MS: Final = 200  # interval between checks of sharing tags that may need a takeover
+SHUTDOWN_DRAIN_S: Final = 2.0  # at shutdown, how long to keep replicating the workers' changes
+SHUTDOWN_ACK_WAIT_S: Final = 1.0  # at shutdown, how long to wait for the peers' ACKs
 
 
 TICK_MS: Final = 1  # minimum average interval between ticks
 # ticks that can be saved up, so that a change after an idle period is sent at once
-SPARED_MS: Final = 4
+TICK_BURST_MS: Final = 4
 # Under load the loop sleeps between iterations to batch changes. It sleeps this many times the CPU
 # time of the last iteration, which caps its CPU share, but never longer than a peer may lag.
-NAPS_PER_TURN: Final = 10
-LONGEST_NAP_MS: Final = 25
-NAP_TAKING_MS: Final = 5
-MANY: Final = 8  # records per iteration that count as load
-LONG_NS: Final = 300_000  # CPU time after which the process yields
+SLEEP_TO_CPU_RATIO: Final = 10
+MAX_BATCH_SLEEP_MS: Final = 25
+MIN_BATCH_SLEEP_MS: Final = 5
+BUSY_RECORDS: Final = 8  # records per iteration that count as load
+YIELD_AFTER_NS: Final = 300_000  # CPU time after which the process yields
 
 
-class Pacing:
+class TickPacer:
     """Rate limiter for the clusterer's ticks and for its sleeps under load; times are in ms.
 
     Batching spreads the fixed cost of a tick over more changes.
     """
 
     def __init__(self) -> None:
-        self.free_at = 0  # earliest time of the next tick
-        self._told = 0  # records sent up to the last iteration
-        self._taken = 0
+        self.next_tick_at = 0  # earliest time of the next tick
+        self._sent_records = 0  # records sent up to the last iteration
+        self._applied_records = 0
         self._used_ns = 0
-        self.was_long = False  # the last iteration exceeded `LONG_NS`
+        self.was_long = False  # the last iteration exceeded `YIELD_AFTER_NS`
 
-    def looked(self, now: int) -> None:
+    def on_tick(self, now: int) -> None:
         """Record the start of a tick, which may be early if work was left over."""
-        self.free_at = min(max(self.free_at, now - SPARED_MS), now) + TICK_MS
+        self.next_tick_at = min(max(self.next_tick_at, now - TICK_BURST_MS), now) + TICK_MS
 
-    def nap(self, told: int, taken: int, used_ns: int) -> int:
+    def batch_sleep_ms(self, sent: int, applied: int, used_ns: int) -> int:
         """Return how long to sleep for batching if the last iteration was busy, otherwise 0.
 
         The arguments are running totals of records sent, records applied and CPU time.
         """
         turn_ns, self._used_ns = used_ns - self._used_ns, used_ns
-        self.was_long = turn_ns >= LONG_NS
-        news, self._told = told - self._told, told
-        others, self._taken = taken - self._taken, taken
-        if news >= MANY:
-            wanted = NAPS_PER_TURN * turn_ns // 1_000_000
-            return min(max(wanted, NAP_TAKING_MS), LONGEST_NAP_MS)
-        return NAP_TAKING_MS if others >= MANY else 0
+        self.was_long = turn_ns >= YIELD_AFTER_NS
+        news, self._sent_records = sent - self._sent_records, sent
+        others, self._applied_records = applied - self._applied_records, applied
+        if news >= BUSY_RECORDS:
+            wanted = SLEEP_TO_CPU_RATIO * turn_ns // 1_000_000
+            return min(max(wanted, MIN_BATCH_SLEEP_MS), MAX_BATCH_SLEEP_MS)
+        return MIN_BATCH_SLEEP_MS if others >= BUSY_RECORDS else 0
 
 
 class ClustererProcess:
@@ -96,33 +96,34 @@ class ClustererProcess:
         self.mailbox = child.clusterer
         self.ring = child.tables.changes
         self.wake_fd = child.reader_eventfds[READER_CLUSTER]
-        self.memory = saved_state.recall(child, wall_ms())
+        self.saved_state = saved_state.load_saved_state(child, wall_ms())
         key = config.cluster.key_file
         secret = None if config.cluster.insecure or key is None else read_secret_key(key)
-        self.bus = Bus(config.node.id, config.cluster.bind, secret)
-        self.topology = Topology(child, self.bus, self.memory, self.wake)
+        self.bus = ClusterBus(config.node.id, config.cluster.bind, secret)
+        self.topology = Topology(child, self.bus, self.saved_state, self.wake)
         self.rows = RowMessenger(self.topology)
         self.events = EventMessenger(self.topology)
         self.credentials = CredentialSync(self.topology)
         self.clusters, self.stores = self.topology.clusters, self.topology.stores
-        self.orders = OperatorCommands(self.topology, self.activate, self.report_soon)
-        self.provisioning = DatabaseNodes(self.topology, self.orders)
-        self.orders.reload = self.provisioning.reload
-        self.report = ClusterReport(self.topology, self.orders.answers)
-        self.tags = TagWatch(child, self.clusters)
+        self.commands = OperatorCommands(self.topology, self.activate_tag, self.report_soon)
+        self.database_nodes = DatabaseNodes(self.topology, self.commands)
+        self.commands.reload = self.database_nodes.reload
+        self.report = ClusterReport(self.topology, self.commands.results)
+        self.tags = SharingTagManager(child, self.clusters)
         self.counts = ClusterCounts(child, self.clusters)
-        self.pacing = Pacing()
-        self.works = False  # busy enough that the CPU should be yielded
-        self.due = self.report_at = self.tags_at = self.counts_at = 0
+        self.pacing = TickPacer()
+        self.should_yield = False  # busy enough that the CPU should be yielded
+        self.next_tick_at = self.report_at = self.tags_at = self.counts_at = 0
         self.reported_at = 0
         self.are_tags_settled = False  # as of the last check
         self.slack = 0  # how long a report or tag check may be delayed to share a wake-up
-        self.moved = self.reported = 0  # records sent and applied: now, and at the last report
-        self.ends = Poller()  # the events that interrupt a batching sleep
+        # records sent and applied: now, and at the last report
+        self.record_count = self.reported_record_count = 0
+        self.stop_poller = Poller()  # the events that interrupt a batching sleep
         for fd in (child.stop_fd, child.parent_fd):
-            self.ends.register(fd)
+            self.stop_poller.register(fd)
             self.bus.poller.register(fd)
-        for fd in (self.wake_fd, self.mailbox.eventfd, child.bell):
+        for fd in (self.wake_fd, self.mailbox.eventfd, child.wakeup_fd):
             # edge-triggered, because they are never read
             self.bus.poller.register(fd, select.EPOLLIN | select.EPOLLET)
         if self.tags.fd >= 0:
@@ -130,19 +131,19 @@ class ClustererProcess:
         if secret is None:
             child.log.warning("nodes are not authenticated", bind=config.cluster.bind)
         if not config.cluster.from_database:
-            self.topology.set_nodes(configured(config))
-            self.orders.resume()
+            self.topology.set_nodes(configured_nodes(config))
+            self.commands.replay_saved_commands()
         child.prepare = self.prepare
 
     def prepare(self, child: Child) -> Commit:
         """Prepare a reload of the nodes and keys; the returned `Commit` applies it."""
         cluster = child.config.cluster
-        nodes = None if cluster.from_database else configured(child.config)
+        nodes = None if cluster.from_database else configured_nodes(child.config)
 
         def commit() -> None:
             self.topology.keys = dict(cluster.peer_keys)
             if nodes is not None:
-                self.orders.read_anew()
+                self.commands.clear_node_removals()
             self.topology.set_nodes(self.topology.nodes if nodes is None else nodes)
 
         return commit
@@ -154,33 +155,33 @@ class ClustererProcess:
         child = self.child
         ended = {child.stop_fd, child.parent_fd}
         self.report.tick(monotonic_ms(), wall_ms())
-        self.attend(frozenset())
+        self.run_iteration(frozenset())
         while True:
             ready = self._sleep()
             if ended & ready:
-                return self.finish()
-            self.attend(ready)
+                return self.shut_down()
+            self.run_iteration(ready)
 
     def _sleep(self) -> set[Any]:
         """Wait for work and return the sockets and descriptors that are ready."""
-        nap = self._nap()
+        nap = self._batch_sleep_ms()
         if nap:
-            self.due = 0
-            return self.ends.poll(nap) or self.bus.poller.poll(0)
+            self.next_tick_at = 0
+            return self.stop_poller.poll(nap) or self.bus.poller.poll(0)
         poll_timeout = self.poll_timeout()
-        if poll_timeout == 0 and self.works:
+        if poll_timeout == 0 and self.should_yield:
             yield_cpu()
         return self.bus.poller.poll(poll_timeout)
 
-    def _nap(self) -> int:
+    def _batch_sleep_ms(self) -> int:
         """Return how long to sleep for batching, in milliseconds; 0 during a snapshot."""
         clusters = self.clusters.values()
-        told = sum(cluster.wire.tallies["records"] for cluster in clusters)
-        taken = sum(cluster.wire.tallies["applied"] for cluster in clusters)
-        self.moved = told + taken
-        nap = self.pacing.nap(told, taken, time.thread_time_ns())
-        waited_for = any(cluster.comparison.is_waited_for for cluster in clusters)
-        self.works = waited_for or self.pacing.was_long
+        told = sum(cluster.wire.counters["records"] for cluster in clusters)
+        taken = sum(cluster.wire.counters["applied"] for cluster in clusters)
+        self.record_count = told + taken
+        nap = self.pacing.batch_sleep_ms(told, taken, time.thread_time_ns())
+        waited_for = any(cluster.anti_entropy.is_transferring for cluster in clusters)
+        self.should_yield = waited_for or self.pacing.was_long
         return 0 if waited_for else nap  # the peer is waiting for snapshot frames
 
     def poll_timeout(self) -> int:
@@ -189,180 +190,178 @@ class ClustererProcess:
         if not self.mailbox.may_sleep():
             return 0
         others = min(self.report_at, self.tags_at) + self.slack
-        wait = max(0, min(self.due, others, now + CALM_MS) - now)
-        if wait > TICK_MS and not self._fall_asleep():
-            self.due = self.pacing.free_at
-            wait = max(0, self.due - now)
+        wait = max(0, min(self.next_tick_at, others, now + IDLE_CHECK_MS) - now)
+        if wait > TICK_MS and not self._announce_sleep():
+            self.next_tick_at = self.pacing.next_tick_at
+            wait = max(0, self.next_tick_at - now)
         return wait
 
-    def _fall_asleep(self) -> bool:
+    def _announce_sleep(self) -> bool:
         if not self.stores:
             return True
         if not all(store.at_end for store in self.stores):
             return False
         return self.ring.announce_sleep(READER_CLUSTER, self.stores[0].position)
 
-    def attend(self, ready: Container[object]) -> None:
+    def run_iteration(self, ready: Container[object]) -> None:
         """Run one loop iteration: handle messages and frames, run the timers, and send."""
-        self.child.beat()
-        self.ring.awake(READER_CLUSTER)
+        self.child.heartbeat()
+        self.ring.mark_awake(READER_CLUSTER)
         now = monotonic_ms()
         if self.wake_fd in ready:
-            self.due = min(self.due, max(now, self.pacing.free_at))
+            self.next_tick_at = min(self.next_tick_at, max(now, self.pacing.next_tick_at))
         if self.tags.fd in ready or now >= self.tags_at:
-            self.follow_tags(now)
-        for message in self.mailbox.take(MESSAGES):
-            self.receive(message)
-        self.bus.admit(ready)
-        if self.take_frames(now, ready):
-            wanted = min(cluster.due() for cluster in self.clusters.values())
-            self.due = min(self.due, max(wanted, self.pacing.free_at))
+            self.check_tags(now)
+        for message in self.mailbox.pop_messages(MESSAGE_BATCH_SIZE):
+            self.on_message(message)
+        self.bus.authenticate_peers(ready)
+        if self.receive_frames(now, ready):
+            wanted = min(cluster.next_deadline() for cluster in self.clusters.values())
+            self.next_tick_at = min(self.next_tick_at, max(wanted, self.pacing.next_tick_at))
             self.tags.publish()
             self.are_tags_settled = self.tags.are_settled
             if not self.are_tags_settled:
-                self.tags_at = min(self.tags_at, now + TAGS_MS)
+                self.tags_at = min(self.tags_at, now + TAG_CHECK_MS)
         now = monotonic_ms()
-        if now >= self.due:
+        if now >= self.next_tick_at:
             self.tick(now)
-        self.send()
+        self.send_frames()
         self.child.readers.wake()  # wake the readers of changes received from peers
-        is_calm = self.is_calm
+        is_calm = self.is_idle
         self.slack = IDLE_MS if is_calm and self.are_tags_settled else 0
         if not is_calm:
             self.report_at = min(self.report_at, self.reported_at + REPORT_MS)
         if now >= self.report_at:
-            self.reported_at, self.report_at = now, now + CALM_MS
-            self.reported = self.moved
-            self.provisioning.tick(now)
+            self.reported_at, self.report_at = now, now + IDLE_CHECK_MS
+            self.reported_record_count = self.record_count
+            self.database_nodes.tick(now)
             self.events.tick()
             self.credentials.retransmit(now)
-            self.bus.mend(now)
+            self.bus.reopen_failed(now)
             self.report.tick(now, wall_ms())
 
     @property
-    def is_calm(self) -> bool:
+    def is_idle(self) -> bool:
         """True if nothing needs an early status report or the maintenance that runs with it."""
         return (
-            self.moved == self.reported
+            self.record_count == self.reported_record_count
             and not self.child.config.cluster.from_database
             and not self.bus.is_failing
-            and not self.events.is_behind
-            and all(each.is_calm and not each.wire.events for each in self.clusters.values())
+            and not self.events.has_backlog
+            and all(each.is_idle and not each.wire.events for each in self.clusters.values())
         )
 
-    def take_frames(self, now: int, ready: Container[object]) -> bool:
+    def receive_frames(self, now: int, ready: Container[object]) -> bool:
         """Pass the received frames to their clusters; return True if there were any."""
         came = False
-        until = now + SLICE_MS
+        until = now + RECEIVE_SLICE_MS
         while True:
-            frames = self.bus.receive(FRAMES, ready)
+            frames = self.bus.receive(FRAME_BATCH_SIZE, ready)
             wall = wall_ms()
             for frame in frames:
                 cluster = self.clusters.get(frame[6] | frame[7] << 8)
                 if cluster is None:
-                    self.bus.tallies["bad_frames"] += 1
+                    self.bus.counters["bad_frames"] += 1
                 else:
-                    cluster.step(frame, now, wall)
-                    if self.works or len(frames) > 1:
+                    cluster.on_frame(frame, now, wall)
+                    if self.should_yield or len(frames) > 1:
                         yield_cpu()
             came |= bool(frames)
             now = monotonic_ms()
-            if len(frames) < FRAMES or now >= until:
+            if len(frames) < FRAME_BATCH_SIZE or now >= until:
                 return came
 
     def tick(self, now: int) -> None:
         """Exchange counts with the clusters and run their timers and replication."""
         self.topology.ticked_at = now
-        self.pacing.looked(now)
+        self.pacing.on_tick(now)
         wall = wall_ms()
         if now >= self.counts_at:  # before the clusters' tick, which sends them
-            self.counts_at = now + PACE.counts
-            self.counts.tell(now)
-        more = self.counts.hear(now, wall)
+            self.counts_at = now + DEFAULT_TIMING.counts_interval_ms
+            self.counts.publish_local_counts(now)
+        more = self.counts.apply_peer_counts(now, wall)
         due = min((b.tick(now, wall) for b in self.clusters.values()), default=now + IDLE_MS)
         if due > now:  # otherwise work is pending now
             due = now + TICK_MS if more else max(due, now + TICK_MS)
-        self.due = due
+        self.next_tick_at = due
 
-    def send(self) -> None:
+    def send_frames(self) -> None:
         """Send the clusters' outgoing frames on the bus."""
         for cluster in self.clusters.values():
-            for node, channel, frame in cluster.ready():
+            for node, channel, frame in cluster.drain_outbox():
                 self.bus.send(node, channel, frame)
 
     def wake(self) -> None:
         """Schedule an immediate tick and tag check, so a new cluster has its tags before any
         frame.
         """
-        self.due = self.tags_at = 0
+        self.next_tick_at = self.tags_at = 0
 
     def report_soon(self) -> None:
         """Schedule an immediate status report, because a command waits for its result."""
         self.report_at = -IDLE_MS
         # so that the counts reflect every command, even one that is soon undone
-        self.due = self.counts_at = 0
+        self.next_tick_at = self.counts_at = 0
 
-    def activate(self, cluster: Cluster, tag: str) -> None:
+    def activate_tag(self, cluster: Cluster, tag: str) -> None:
         """Make this node active for a sharing tag."""
-        cluster.activate(tag, monotonic_ms(), wall_ms())
+        cluster.activate_tag(tag, monotonic_ms(), wall_ms())
         self.tags.publish()
-        self.due = 0
+        self.next_tick_at = 0
 
-    def follow_tags(self, now: int) -> None:
+    def check_tags(self, now: int) -> None:
         """Update the sharing tags from the virtual IP addresses, before any other work."""
         if self.tags.tick(now, wall_ms()):
-            self.due = 0
+            self.next_tick_at = 0
         self.are_tags_settled = self.tags.are_settled
-        self.tags_at = now + (CALM_MS if self.are_tags_settled else TAGS_MS)
+        self.tags_at = now + (IDLE_CHECK_MS if self.are_tags_settled else TAG_CHECK_MS)
 
-    def receive(self, message: bytes) -> None:
+    def on_message(self, message: bytes) -> None:
         """Dispatch a message from another process of this node."""
         takers = (
             self.rows.send,
             self.events.send,
             self.credentials.send,
-            self.provisioning.receive,
+            self.database_nodes.receive,
         )
         if not any(take(message) for take in takers):
-            self.orders.receive(message)
+            self.commands.receive(message)
 
     # -- shutdown ----------------------------------------------------------------------------------
 
-    def finish(self) -> int:
+    def shut_down(self) -> int:
         """Shut down: replicate the workers' last changes, wait for ACKs and send BYE."""
         for fd in (self.child.stop_fd, self.child.parent_fd):
             self.bus.poller.unregister(fd)
-        until = time.monotonic() + LAST_WORDS_S
+        until = time.monotonic() + SHUTDOWN_DRAIN_S
         while time.monotonic() < until:
-            self._last_turn()
+            self._shutdown_iteration()
             if not self._has_workers():
                 break
-        until = time.monotonic() + LAST_ACKS_S
-        while time.monotonic() < until and any(map(is_awaited, self.clusters.values())):
-            self._last_turn()
+        until = time.monotonic() + SHUTDOWN_ACK_WAIT_S
+        while time.monotonic() < until and any(map(has_unacked_changes, self.clusters.values())):
+            self._shutdown_iteration()
         for cluster in self.clusters.values():
             cluster.leave(idle=not self._has_workers())
-        self.send()
+        self.send_frames()
         self.report.tick(monotonic_ms(), wall_ms())
         self.bus.close()
         return 0
 
     def _has_workers(self) -> bool:
-        live = self.child.tables.slots.live()
+        live = self.child.tables.slots.occupied_rows()
         return any(row.role.startswith("udp worker") for row in live)
 
-    def _last_turn(self) -> None:
-        self.due = 0
-        self.attend(self.bus.poller.poll(10))
+    def _shutdown_iteration(self) -> None:
+        self.next_tick_at = 0
+        self.run_iteration(self.bus.poller.poll(10))
 
 
-def is_awaited(cluster: Cluster) -> bool:
+def has_unacked_changes(cluster: Cluster) -> bool:
     """Return True if a reachable peer has not yet acknowledged all local changes."""
     head = cluster.replication.backlog.head
     links = cluster.links.values()
-    return any(
-        link.next_hop and link.sending.started and link.sending.acked < head for link in links
-    )
+    return any(link.next_hop and link.sender.started and link.sender.acked < head for link in links)
 
 
 def serve(child: Child) -> int:

@@ -6,71 +6,71 @@ import time
 from collections.abc import Callable, Collection
 from typing import Final
 
-from proxy.cluster.destinations import commit
-from proxy.cluster.merge import WholeForm
+from proxy.cluster.destinations import commit_state_record
+from proxy.cluster.merge import WholeRecordCodec
 from proxy.dialog.layout import AT_DUE, AT_PROFILES, AT_STATE, PROFILES
 from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import did_of, is_sound, string, units_of
+from proxy.dialog.record import dialog_string, did_of, gauge_units, is_well_formed
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.states import DialogState
 from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.limits.counters import CORRUPT_RECORDS, LOCK_TIMEOUTS, PROFILES_FULL
-from proxy.limits.source import Trusted
+from proxy.limits.source import TrustedNetworks
 from proxy.registrar.commit import commit_record
 from proxy.registrar.replica import BindingsCodec
-from proxy.script_tables.bans import follow
-from proxy.script_tables.codec import ScriptCodec
-from proxy.script_tables.table import commit as commit_script
+from proxy.script_tables.bans import apply_ban_record
+from proxy.script_tables.codec import ScriptRecordCodec
+from proxy.script_tables.table import commit_with_eviction as commit_script
 from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.location_table import LocationTable
-from proxy.shm.named_values import pairs
+from proxy.shm.named_values import decode_pairs
 from proxy.shm.process_table import Counters
-from proxy.shm.script_records import ScriptRecords
+from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION
 from proxy.shm.words import get_u32
-from workers.clusterer.adapter import Adapter
-from workers.clusterer.store import TableStore
+from workers.clusterer.adapter import TableAdapter
+from workers.clusterer.store import ReplicatedTableStore
 from workers.runtime.child import Child
-from workers.settings.cluster_rules import dividing_places
+from workers.settings.cluster_rules import gateway_quota_cluster
 from workers.settings.contents import CONTENTS
 
 # above any table's bucket count, so that a cursor can also encode the table
-BUCKETS: Final = 1 << 32
+CURSOR_TABLE_STRIDE: Final = 1 << 32
 
 
-class LocationAdapter(Adapter):
+class LocationAdapter(TableAdapter):
     """Replication adapter for the location table and other tables that store bindings."""
 
     def __init__(self, table: LocationTable, table_id: int = LOCATION) -> None:
         super().__init__(table_id, table, BindingsCodec())
 
-    def body(self, key: bytes, payload: bytes) -> bytes | None:
+    def replicated_body(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the record, or None if it is invalid and would make a peer reject the frame."""
-        return payload if self.form.sound(payload) else None
+        return payload if self.codec.is_valid_body(payload) else None
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Commit a location record with its next expiry time and binding count."""
         return commit_record(self.table, key, stamp, body)
 
 
-class DestinationAdapter(Adapter):
+class GatewayStateAdapter(TableAdapter):
     """Replication adapter for the gateway state table."""
 
     def __init__(self, table: DestinationTable) -> None:
-        super().__init__(DESTINATIONS, table, WholeForm())
+        super().__init__(DESTINATIONS, table, WholeRecordCodec())
         self._destinations = table
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Commit a gateway state record, with the expiry time if it is a tombstone."""
-        return commit(self._destinations, key, stamp, body)
+        return commit_state_record(self._destinations, key, stamp, body)
 
 
-Membership = tuple[bytes, bytes]  # dialog ID, profile key
+ProfileMembership = tuple[bytes, bytes]  # dialog ID, profile key
 
 
-class DialogAdapter(Adapter):
+class DialogAdapter(TableAdapter):
     """Replication adapter for the dialog table, which also maintains profile membership.
 
     The profile table is local to each node. Calls of other nodes are added to it like local ones,
@@ -83,9 +83,9 @@ class DialogAdapter(Adapter):
         self._profiles = profiles
         self._counters = counters
 
-    def body(self, key: bytes, payload: bytes) -> bytes | None:
+    def replicated_body(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the record, or None if it is invalid and would make a peer reject the frame."""
-        if self.form.names(key) and self.form.sound(payload):
+        if self.codec.is_valid_key(key) and self.codec.is_valid_body(payload):
             return payload
         self._counters.add(CORRUPT_RECORDS, 1)
         return None
@@ -101,26 +101,26 @@ class DialogAdapter(Adapter):
         now = int(time.time())
         for each in after - before:
             self._join(each, hash32, now)
-        units = units_of(body[AT_STATE])
+        units = gauge_units(body[AT_STATE])
         done = self.table.commit(key, stamp, body, get_u32(body, AT_DUE), units)
         for each in before - after if done else after - before:
             self._leave(each, now)
         return done
 
-    def _memberships(self, payload: bytes | None) -> set[Membership]:
+    def _memberships(self, payload: bytes | None) -> set[ProfileMembership]:
         """Return a live dialog's memberships in the profiles that this node declares."""
-        if payload is None or not is_sound(payload):
+        if payload is None or not is_well_formed(payload):
             return set()
         if payload[AT_STATE] == DialogState.DELETED or not payload[AT_PROFILES]:
             return set()
         did, names = did_of(payload), self._profiles.names
         return {
             (did, name + b"\0" + value)
-            for name, value in pairs(string(payload, PROFILES))
+            for name, value in decode_pairs(dialog_string(payload, PROFILES))
             if names.get(name) == (len(value) > 0)
         }
 
-    def _join(self, membership: Membership, hash32: int, now: int) -> None:
+    def _join(self, membership: ProfileMembership, hash32: int, now: int) -> None:
         did, profile = membership
         try:
             self._profiles.table.join(profile, did, hash32, 0, now, True)
@@ -129,40 +129,40 @@ class DialogAdapter(Adapter):
         except LockTimeout:
             self._counters.add(LOCK_TIMEOUTS, 1)
 
-    def _leave(self, membership: Membership, now: int) -> None:
+    def _leave(self, membership: ProfileMembership, now: int) -> None:
         did, profile = membership
         try:
-            self._profiles.leave(profile, did, now)
+            self._profiles.remove_member(profile, did, now)
         except ShmError:  # the profile sweep removes it later
             self._counters.add(LOCK_TIMEOUTS, 1)
 
 
-class ScriptAdapter(Adapter):
+class ScriptAdapter(TableAdapter):
     """Replication adapter for the policy's script tables and for flood bans."""
 
     def __init__(self, child: Child) -> None:
         tables = child.tables.scripts
-        super().__init__(table_ids.SCRIPTS, next(iter(tables.values())), ScriptCodec())
+        super().__init__(table_ids.SCRIPTS, next(iter(tables.values())), ScriptRecordCodec())
         self._child = child
         self._tables = list(tables.values())
         self._by_name = {name.encode(): table for name, table in tables.items()}
         self._counters = child.tables.slots.counters(child.slot)
 
-    def table_of(self, key: bytes) -> ScriptRecords | None:
+    def table_of(self, key: bytes) -> ScriptRecordStore | None:
         """Return the script table that stores a key, or None if only other nodes have it."""
         return self._by_name.get(key.partition(b"\0")[0])
 
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
         """Scan all script tables one after another, with a single cursor."""
-        number, bucket = divmod(cursor, BUCKETS)
+        number, bucket = divmod(cursor, CURSOR_TABLE_STRIDE)
         rows, following = self._tables[number].scan(bucket, limit)
         if following:
-            return rows, number * BUCKETS + following
-        return rows, (number + 1) % len(self._tables) * BUCKETS
+            return rows, number * CURSOR_TABLE_STRIDE + following
+        return rows, (number + 1) % len(self._tables) * CURSOR_TABLE_STRIDE
 
-    def body(self, key: bytes, payload: bytes) -> bytes | None:
+    def replicated_body(self, key: bytes, payload: bytes) -> bytes | None:
         """Return the record, or None if it is invalid and would make a peer reject the frame."""
-        return payload if self.form.sound(payload) else None
+        return payload if self.codec.is_valid_body(payload) else None
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
         """Commit a script table record, and apply it at once if it is a flood ban."""
@@ -170,9 +170,9 @@ class ScriptAdapter(Adapter):
         done = table is not None and commit_script(table, key, stamp, body, self._counters)
         sources = self._child.tables.sources
         if done and sources is not None and key.startswith(b"\0"):
-            trusted = Trusted(self._child.config.flood.trusted)
+            trusted = TrustedNetworks(self._child.config.flood.trusted)
             times = time.time_ns() // 1_000_000, time.monotonic_ns() // 1_000_000
-            follow(sources, trusted, key, body, *times)
+            apply_ban_record(sources, trusted, key, body, *times)
         return done
 
 
@@ -193,23 +193,25 @@ def dialog_adapter(child: Child) -> DialogAdapter | None:
     if table is None or members is None:
         return None
     settings = child.config.dialog
-    divided = dividing_places(child.config) > 0
+    divided = gateway_quota_cluster(child.config) > 0
     profiles = Profiles(members, settings.profiles, settings.profiles_no_value, divided)
     return DialogAdapter(table, profiles, child.tables.slots.counters(child.slot))
 
 
-ADAPTERS: Final[dict[int, Callable[[Child], Adapter | None]]] = {
+ADAPTERS: Final[dict[int, Callable[[Child], TableAdapter | None]]] = {
     table_ids.LOCATION: lambda child: LocationAdapter(child.tables.location),
     table_ids.DIALOGS: dialog_adapter,
     table_ids.SUBSCRIPTIONS: subscription_adapter,
     table_ids.WAKING: lambda child: LocationAdapter(child.tables.waking, table_ids.WAKING),
     table_ids.SCRIPTS: script_adapter,
-    table_ids.DESTINATIONS: lambda child: DestinationAdapter(child.tables.destinations),
+    table_ids.DESTINATIONS: lambda child: GatewayStateAdapter(child.tables.destinations),
 }
 
 
-def open_store(child: Child, contents: Collection[str]) -> TableStore:
-    """Return a `TableStore` for the tables named in `contents`."""
+def open_store(child: Child, contents: Collection[str]) -> ReplicatedTableStore:
+    """Return a `ReplicatedTableStore` for the tables named in `contents`."""
     wanted = [each.table for each in CONTENTS if each.table and each.name in contents]
     adapters = [ADAPTERS[table](child) for table in wanted]
-    return TableStore(child.tables.changes, [each for each in adapters if each is not None])
+    return ReplicatedTableStore(
+        child.tables.changes, [each for each in adapters if each is not None]
+    )

@@ -11,13 +11,13 @@ from proxy.cluster import status
 from proxy.cluster.cluster import Cluster
 from proxy.errors import ShmError
 from proxy.limits import counters as ids
-from proxy.shm.history import Event, EventKind
-from workers.clusterer.saved_state import AGAIN_MS
+from proxy.shm.history import EventKind, HistoryEvent
+from workers.clusterer.saved_state import WRITE_RETRY_MS
 from workers.clusterer.topology import Topology
-from workers.settings.contents import COUNTS
+from workers.settings.contents import COUNTER_CAPABILITIES
 
 # Mapping from the bus's and the clusters' counter names to statistics counters.
-OF_THE_BUS: Final = {
+BUS_COUNTERS: Final = {
     "sent": ids.CLUSTER_FRAMES_SENT,
     "sent_bytes": ids.CLUSTER_BYTES_SENT,
     "received": ids.CLUSTER_FRAMES_RECEIVED,
@@ -28,7 +28,7 @@ OF_THE_BUS: Final = {
     "impostors": ids.CLUSTER_IMPOSTORS,
     "refused_connections": ids.CLUSTER_CONNECTIONS_REFUSED,
 }
-OF_A_CLUSTER: Final = {
+CLUSTER_COUNTERS: Final = {
     "bad_frames": ids.CLUSTER_BAD_FRAMES,
     "stale_frames": ids.CLUSTER_STALE_FRAMES,
     "unknown_frames": ids.CLUSTER_UNKNOWN_FRAMES,
@@ -47,21 +47,21 @@ OF_A_CLUSTER: Final = {
     "repaired": ids.CLUSTER_RECORDS_REPAIRED,
 }
 # Events by log level: error, warning and notice. All others are logged as info.
-ERRORS: Final = {"node rejected"}
-ALARMS: Final = {"node down", "clock leads", "changes lost", "bad frame"}
-NOTICES: Final = {"node up", "node removed", "synced", "sharing tag changed"}
-WARN_AGAIN_MS: Final = 60_000
-SETTLING_MS: Final = 5_000  # time after startup for peers to be seen
+ERROR_EVENTS: Final = {"node rejected"}
+WARNING_EVENTS: Final = {"node down", "clock leads", "changes lost", "bad frame"}
+NOTICE_EVENTS: Final = {"node up", "node removed", "synced", "sharing tag changed"}
+WARNING_INTERVAL_MS: Final = 60_000
+STARTUP_GRACE_MS: Final = 5_000  # time after startup for peers to be seen
 
 
 class ClusterReport:
     """Publishes the clusterer's state to the status page, the counters and the log."""
 
-    def __init__(self, topology: Topology, answers: dict[str, str]) -> None:
+    def __init__(self, topology: Topology, command_results: dict[str, str]) -> None:
         self._topology = topology
-        self._answers = answers  # results of control commands
+        self._command_results = command_results  # results of control commands
         self._counters = topology.child.tables.slots.counters(topology.child.slot)
-        self._told: dict[int, Counter[str]] = {}
+        self._reported_counts: dict[int, Counter[str]] = {}
         self._write_at = 0
         self._watch_at = -1
         self._is_new = False  # this node has never seen a peer
@@ -70,27 +70,29 @@ class ClusterReport:
     def tick(self, now: int, wall: int) -> None:
         """Update the counters, the log, the saved state and the status page."""
         topology = self._topology
-        self._count(0, topology.bus.tallies, OF_THE_BUS)
+        self._update_counters(0, topology.bus.counters, BUS_COUNTERS)
         for number, cluster in topology.clusters.items():
-            self._count(number, cluster.wire.tallies, OF_A_CLUSTER)
+            self._update_counters(number, cluster.wire.counters, CLUSTER_COUNTERS)
             self._log(number, cluster)
-        for address in topology.bus.take_refused():
+        for address in topology.bus.drain_rejected_addresses():
             self._warn(now, "cluster connection rejected", source=address)
-        for node in topology.bus.take_closed():
+        for node in topology.bus.drain_rejecting_peers():
             self._warn(now, "this node is refused", by=node)
-        self._remember(now)
-        self._watch(now, wall)
-        self._show(now, wall)
+        self._save_sync_state(now)
+        self._log_peer_changes(now, wall)
+        self._write_status_page(now, wall)
 
     def _warn(self, now: int, event: str, **who: object) -> None:
         """Log a warning at most once a minute, because a rejected peer retries every 2 seconds."""
-        self._warned = {each: at for each, at in self._warned.items() if now - at < WARN_AGAIN_MS}
+        self._warned = {
+            each: at for each, at in self._warned.items() if now - at < WARNING_INTERVAL_MS
+        }
         if (event, *who.values()) not in self._warned:
             self._warned[event, *who.values()] = now
             self._topology.child.log.warning(event, **who)
 
-    def _count(self, source: int, tallies: Counter[str], columns: dict[str, int]) -> None:
-        told = self._told.setdefault(source, Counter())
+    def _update_counters(self, source: int, tallies: Counter[str], columns: dict[str, int]) -> None:
+        told = self._reported_counts.setdefault(source, Counter())
         for name, column in columns.items():
             if tallies[name] != told[name]:
                 self._counters.add(column, tallies[name] - told[name])
@@ -98,76 +100,78 @@ class ClusterReport:
 
     def _log(self, number: int, cluster: Cluster) -> None:
         log = self._topology.child.log
-        for event, detail in cluster.events():
-            if event in ERRORS:
+        for event, detail in cluster.drain_events():
+            if event in ERROR_EVENTS:
                 log.error(event, cluster=number, what=detail)
-            elif event in ALARMS:
+            elif event in WARNING_EVENTS:
                 log.warning(event, cluster=number, what=detail)
-            elif event in NOTICES:
+            elif event in NOTICE_EVENTS:
                 log.notice(event, cluster=number, what=detail)
             else:
                 log.info(event, cluster=number, what=detail)
 
-    def _remember(self, now: int) -> None:
-        memory, clusters = self._topology.memory, self._topology.clusters
-        if memory.failure and now >= self._write_at:
-            self._write_at = now + AGAIN_MS
+    def _save_sync_state(self, now: int) -> None:
+        memory, clusters = self._topology.saved_state, self._topology.clusters
+        if memory.write_error and now >= self._write_at:
+            self._write_at = now + WRITE_RETRY_MS
             memory.write()
         synced = sorted(
-            number for number, cluster in clusters.items() if cluster.comparison.baseline
+            number for number, cluster in clusters.items() if cluster.anti_entropy.has_baseline
         )
-        if clusters and synced != memory.synced:
-            memory.synced = synced
+        if clusters and synced != memory.synced_clusters:
+            memory.synced_clusters = synced
             memory.write()
 
-    def _watch(self, now: int, wall: int) -> None:
+    def _log_peer_changes(self, now: int, wall: int) -> None:
         """Add a history event when a peer is lost or returns, even across a restart."""
-        memory = self._topology.memory
+        memory = self._topology.saved_state
         links = [link for each in self._topology.clusters.values() for link in each.links.values()]
         reached = {link.peer for link in links if link.next_hop}
         if self._watch_at < 0:
-            self._watch_at = now + SETTLING_MS
-            self._is_new = memory.reached is None
-        before = {*(memory.reached or ())}
+            self._watch_at = now + STARTUP_GRACE_MS
+            self._is_new = memory.reachable_peers is None
+        before = {*(memory.reachable_peers or ())}
         if now < self._watch_at:
             if self._is_new and reached - before:  # seen for the first time
-                memory.reached = sorted(reached | before)
+                memory.reachable_peers = sorted(reached | before)
                 memory.write()
             return
         lost = before & {link.peer for link in links} - reached
         # log before saving, so that a crash repeats the event rather than losing it
         for node in sorted(lost | reached - before):
             kind = EventKind.NODE_LOST if node in lost else EventKind.NODE_BACK
-            self._topology.child.log.keep(Event(kind, wall, b"node %d" % node))
-        if sorted(reached) != memory.reached:
-            memory.reached = sorted(reached)
+            self._topology.child.log.add_to_history(HistoryEvent(kind, wall, b"node %d" % node))
+        if sorted(reached) != memory.reachable_peers:
+            memory.reachable_peers = sorted(reached)
             memory.write()
 
-    def _show(self, now: int, wall: int) -> None:
+    def _write_status_page(self, now: int, wall: int) -> None:
         topology = self._topology
         page = topology.child.tables.cluster_status
         assert page is not None
         shown: dict[str, Any] = {
             "at": wall,
-            "epoch": topology.memory.epoch,
-            "answers": self._answers,
-            "clusters": [self._cluster(cluster, now) for cluster in topology.clusters.values()],
+            "epoch": topology.saved_state.epoch,
+            "answers": self._command_results,
+            "clusters": [
+                self._cluster_entry(cluster, now) for cluster in topology.clusters.values()
+            ],
         }
         try:
             page.write(orjson.dumps(shown))
         except ShmError as error:  # too many nodes for the page; the clusterer keeps running
             topology.child.log.error("cluster status too large", reason=error)
 
-    def _cluster(self, cluster: Cluster, now: int) -> dict[str, Any]:
+    def _cluster_entry(self, cluster: Cluster, now: int) -> dict[str, Any]:
         return {
             "status": status.cluster_status(cluster, now),
-            "list": self._list(cluster, now),
+            "list": self._node_list(cluster, now),
             "topology": status.clusterer_list_topology(cluster, now),
             "capabilities": self._capabilities(cluster),
             "tags": status.clusterer_list_shtags(cluster),
         }
 
-    def _list(self, cluster: Cluster, now: int) -> dict[str, Any]:
+    def _node_list(self, cluster: Cluster, now: int) -> dict[str, Any]:
         """Return the clusterer_list entry with each node's table columns, including disabled
         nodes.
         """
@@ -195,10 +199,14 @@ class ClusterReport:
 
     def _capabilities(self, cluster: Cluster) -> dict[str, Any]:
         shown: dict[str, Any] = status.clusterer_list_cap(cluster)
-        for kind in self._topology.kinds(cluster.settings.cluster):
+        for kind in self._topology.count_kinds(cluster.settings.cluster):
             off = kind in cluster.counts.disabled
             # Counts are refreshed continuously, so they never need a sync.
             shown["Capabilities"].append(
-                {"name": COUNTS[kind], "state": "Ok", "enabled": "no" if off else "yes"}
+                {
+                    "name": COUNTER_CAPABILITIES[kind],
+                    "state": "Ok",
+                    "enabled": "no" if off else "yes",
+                }
             )
         return shown

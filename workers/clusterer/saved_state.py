@@ -18,52 +18,52 @@ import orjson
 from workers.runtime.child import Child
 from workers.settings.contents import CONTENTS, TABLES
 
-FILE: Final = "cluster.json"
+STATE_FILE_NAME: Final = "cluster.json"
 
-HIGHEST: Final = 1 << 62  # upper limit, so that an epoch always fits into a frame
-AGAIN_MS: Final = 5_000  # retry interval after a failed write
+MAX_EPOCH: Final = 1 << 62  # upper limit, so that an epoch always fits into a frame
+WRITE_RETRY_MS: Final = 5_000  # retry interval after a failed write
 
 Rows = list[list[str | None]]
-Order = tuple[str, dict[str, Any]]  # command name and arguments
+SavedCommand = tuple[str, dict[str, Any]]  # command name and arguments
 
 
 @dataclass(slots=True)
-class SavedState:
+class ClustererSavedState:
     """The clusterer's saved state: epoch, table identities, synced clusters and node list."""
 
     child: Child
     file: Path
     epoch: int
-    tables: list[int] = field(default_factory=list)
-    synced: list[int] = field(default_factory=list)
-    reached: list[int] | None = None  # the peers that were reachable
+    table_seeds: list[int] = field(default_factory=list)
+    synced_clusters: list[int] = field(default_factory=list)
+    reachable_peers: list[int] | None = None  # the peers that were reachable
     nodes: Rows | None = None  # the node rows last read from the database
     # commands that persist until the server stops
-    standing: list[Order] = field(default_factory=list)
-    failure: str = ""  # error message of the last failed write
+    persistent_commands: list[SavedCommand] = field(default_factory=list)
+    write_error: str = ""  # error message of the last failed write
 
     def write(self) -> None:
         """Replace the state file atomically. A failure is logged once and retried later."""
         try:
             self._replace()
         except OSError as error:
-            if not self.failure:
+            if not self.write_error:
                 self.child.log.error(
                     "cannot write cluster state file", file=self.file, reason=error
                 )
-            self.failure = str(error)
+            self.write_error = str(error)
         else:
-            self.failure = ""
+            self.write_error = ""
 
     def _replace(self) -> None:
         beside = self.file.with_suffix(".new")
         data = {
             "epoch": self.epoch,
-            "tables": self.tables,
-            "synced": self.synced,
-            "reached": self.reached,
+            "tables": self.table_seeds,
+            "synced": self.synced_clusters,
+            "reached": self.reachable_peers,
             "nodes": self.nodes,
-            "standing": self.standing,
+            "standing": self.persistent_commands,
         }
         fd = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
         with os.fdopen(fd, "wb") as out:
@@ -73,24 +73,24 @@ class SavedState:
         beside.rename(self.file)
 
 
-def recall(child: Child, wall: int) -> SavedState:
+def load_saved_state(child: Child, wall: int) -> ClustererSavedState:
     """Load the saved state that is still valid, and save it with a new, higher epoch."""
-    file = child.config.node.runtime_dir / FILE
+    file = child.config.node.runtime_dir / STATE_FILE_NAME
     before = _read(file)
     epoch, page = before.get("epoch"), child.tables.cluster
-    known = epoch if isinstance(epoch, int) and epoch < HIGHEST else 0
+    known = epoch if isinstance(epoch, int) and epoch < MAX_EPOCH else 0
     last = 0 if page is None else page.incarnation()
-    memory = SavedState(child, file, max(known + 1, last + 1, wall))
+    memory = ClustererSavedState(child, file, max(known + 1, last + 1, wall))
     if last:  # only the clusterer has restarted, not the server
-        memory.standing = _orders(before.get("standing"))
+        memory.persistent_commands = _parse_commands(before.get("standing"))
     reached = before.get("reached")
     if isinstance(reached, list):
-        memory.reached = [each for each in reached if isinstance(each, int)]
-    memory.tables = tables_of(child)
+        memory.reachable_peers = [each for each in reached if isinstance(each, int)]
+    memory.table_seeds = current_table_seeds(child)
     # Tables that were recreated since are empty, whatever was synced before.
-    if before.get("tables") == memory.tables:
+    if before.get("tables") == memory.table_seeds:
         synced = before.get("synced")
-        memory.synced = [each for each in _listed(synced) if isinstance(each, int)]
+        memory.synced_clusters = [each for each in _as_list(synced) if isinstance(each, int)]
     nodes = before.get("nodes")
     if isinstance(nodes, list) and all(map(_is_row, nodes)):
         memory.nodes = nodes
@@ -98,7 +98,7 @@ def recall(child: Child, wall: int) -> SavedState:
     return memory
 
 
-def tables_of(child: Child) -> list[int]:
+def current_table_seeds(child: Child) -> list[int]:
     """Return the hash seed of each replicated table, which changes when it is recreated."""
     shared = [each.name for each in CONTENTS if each.table and child.config.replicates(each.name)]
     scripts = child.tables.scripts.values() if TABLES in shared else ()
@@ -106,7 +106,7 @@ def tables_of(child: Child) -> list[int]:
     return [0 if table is None else table.seed for table in kept]
 
 
-def _listed(found: object) -> list[Any]:
+def _as_list(found: object) -> list[Any]:
     return found if isinstance(found, list) else []
 
 
@@ -114,9 +114,9 @@ def _is_row(row: object) -> bool:
     return isinstance(row, list) and all(each is None or isinstance(each, str) for each in row)
 
 
-def _orders(found: object) -> list[Order]:
-    orders: list[Order] = []
-    for each in _listed(found):
+def _parse_commands(found: object) -> list[SavedCommand]:
+    orders: list[SavedCommand] = []
+    for each in _as_list(found):
         with suppress(ValueError, TypeError):
             name, arguments = each
             if isinstance(name, str) and isinstance(arguments, dict):

@@ -7,35 +7,37 @@ from __future__ import annotations
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.frames import Record
-from proxy.cluster.store import LOST, Horizon
+from proxy.cluster.store import CHANGES_LOST, ReplicationHorizon
 from proxy.errors import LockTimeout
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import OVERRUN, STRIPE, WAITING, ChangeRing
-from proxy.versions.record_codec import RecordCodec, joined
-from workers.clusterer.adapter import Adapter
+from proxy.versions.record_codec import RecordCodec, merge_peer_record
+from workers.clusterer.adapter import TableAdapter
 
-ATTEMPTS = 64  # high, so that a peer's change wins against a busy phone
-AT_ONCE = 32  # records prefetched together
+MAX_COMMIT_ATTEMPTS = 64  # high, so that a peer's change wins against a busy phone
+PREFETCH_BATCH_SIZE = 32  # records prefetched together
 CURSOR_BITS = 40  # the bits above these hold the table index
 CURSOR_MASK = 0xFF_FFFF_FFFF  # 1 << 40 would be computed as a C int
-_LOST = LOST
+_LOST = CHANGES_LOST
 _OVERRUN = OVERRUN
 _STRIPE = STRIPE
 _WAITING = WAITING
 
 
-class TableStore:
+class ReplicatedTableStore:
     """One cluster's access to the replicated tables, with its own change ring position."""
 
-    def __init__(self, changes: ChangeRing, adapters: list[Adapter]) -> None:
+    def __init__(self, changes: ChangeRing, adapters: list[TableAdapter]) -> None:
         self._all = adapters
-        self.hide(set())
-        self.forms: dict[int, RecordCodec] = {each.table_id: each.form for each in adapters}
-        self.was: bytes | None = None  # the record body before the last `TableStore.apply`
+        self.exclude_tables(set())
+        self.codecs: dict[int, RecordCodec] = {each.table_id: each.codec for each in adapters}
+        # the record body before the last `ReplicatedTableStore.apply`
+        self.previous_body: bytes | None = None
         self._reader = ChangeReader(changes)
-        self._own: set[int] = set()  # end positions of the ring entries for changes applied here
+        # end positions of the ring entries for changes applied here
+        self._own_changes: set[int] = set()
 
-    def hide(self, tables: set[int]) -> None:
+    def exclude_tables(self, tables: set[int]) -> None:
         """Exclude exactly these tables from replication, because a peer does not support them."""
         shown = [adapter for adapter in self._all if adapter.table_id not in tables]
         self.adapters = {adapter.table_id: adapter for adapter in shown}
@@ -51,16 +53,16 @@ class TableStore:
         """True if the change ring has no unread entries."""
         return self._reader.position == self._reader.ring.head
 
-    def take(self, limit: int, now: int, telling: ChangeEncoder) -> int:
+    def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         """Pass the next changes by other processes to the encoder and return their number.
 
-        Return `LOST` if a full rescan is needed: the ring has overflowed, or a writer has died and
-        may have removed a record without a ring entry.
+        Return `CHANGES_LOST` if a full rescan is needed: the ring has overflowed, or a writer has
+        died and may have removed a record without a ring entry.
         """
         reader = self._reader
         ring = reader.ring
         keys: list[bytes] = []
-        adapter: Adapter | None = None
+        adapter: TableAdapter | None = None
         taken = 0
         while taken < limit:
             state = reader.advance(now)
@@ -70,73 +72,79 @@ class TableStore:
             if state == _OVERRUN or (state == _STRIPE and table in self.adapters):
                 self._resume()
                 return _LOST
-            if adapter is None or adapter.table_id != table or len(keys) == AT_ONCE:
-                self._read(adapter, keys, telling)
+            if adapter is None or adapter.table_id != table or len(keys) == PREFETCH_BATCH_SIZE:
+                self._encode_records(adapter, keys, encoder)
                 adapter = self.adapters.get(table)
-            if self._own and ring.following in self._own:
-                self._own.discard(ring.following)
+            if self._own_changes and ring.next_position in self._own_changes:
+                self._own_changes.discard(ring.next_position)
             elif adapter is not None:
                 keys.append(ring.key)
                 taken += 1
-        self._read(adapter, keys, telling)
+        self._encode_records(adapter, keys, encoder)
         return taken
 
-    def _read(self, adapter: Adapter | None, keys: list[bytes], telling: ChangeEncoder) -> int:
+    def _encode_records(
+        self, adapter: TableAdapter | None, keys: list[bytes], encoder: ChangeEncoder
+    ) -> int:
         """Pass the current state of the records with these keys to the encoder."""
         if adapter is None:
             return 0
-        adapter.table.warm(keys)
+        adapter.table.prefetch(keys)
         for key in keys:
-            telling.name(adapter.table_id, key)
+            encoder.select_record(adapter.table_id, key)
             table = adapter.table_of(key)
             payload = None if table is None else table.read(key)
-            telling.state(None if payload is None else adapter.body(key, payload))
+            encoder.add_record_state(
+                None if payload is None else adapter.replicated_body(key, payload)
+            )
         keys.clear()
         return 0
 
     def _resume(self) -> None:
         self._reader.resume()
-        self._own.clear()
+        self._own_changes.clear()
 
     def fetch(self, table: int, key: bytes) -> bytes | None:
         """Return a record's current body, or None if it does not exist."""
         adapter = self.adapters[table]
         records = adapter.table_of(key)
         payload = None if records is None else records.read(key)
-        return None if payload is None else adapter.body(key, payload)
+        return None if payload is None else adapter.replicated_body(key, payload)
 
-    def warm(self, records: list[Record]) -> int:
+    def prefetch(self, records: list[Record]) -> int:
         """Prefetch the table memory for records that are about to be applied."""
         keys: list[bytes] = []
-        adapter: Adapter | None = None
+        adapter: TableAdapter | None = None
         for table, key, _ in records:
             if adapter is None or adapter.table_id != table:
                 if adapter is not None:
-                    adapter.table.warm(keys)
+                    adapter.table.prefetch(keys)
                     keys.clear()
                 adapter = self.adapters[table]
             keys.append(key)
         if adapter is not None:
-            adapter.table.warm(keys)
+            adapter.table.prefetch(keys)
         return 0
 
-    def apply(self, table: int, key: bytes, body: bytes, horizon: Horizon) -> bytes | None:
+    def apply(
+        self, table: int, key: bytes, body: bytes, horizon: ReplicationHorizon
+    ) -> bytes | None:
         """Merge a peer's `body` into the local record; return the result, or None if unchanged."""
         adapter = self.adapters[table]
         records = adapter.table_of(key)
         if records is None:
             return None
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_COMMIT_ATTEMPTS):
             payload = records.read(key)
-            stamp = records.seen
-            ours = None if payload is None else adapter.body(key, payload)
-            self.was = ours
-            merged = joined(adapter.form, ours, body, horizon)
+            stamp = records.last_read_stamp
+            ours = None if payload is None else adapter.replicated_body(key, payload)
+            self.previous_body = ours
+            merged = merge_peer_record(adapter.codec, ours, body, horizon)
             if merged is None:
                 return None
             if adapter.commit(key, stamp, payload, merged):
-                if not self._reader.pass_own(key, records.changed_at):
-                    self._own.add(records.changed_at)
+                if not self._reader.skip_own_change(key, records.last_change_position):
+                    self._own_changes.add(records.last_change_position)
                 return merged
         raise LockTimeout(
             f"too many concurrent changes to the record of {key!r} to merge a peer's update"
@@ -154,7 +162,7 @@ class TableStore:
         rows, following = adapter.scan(cursor & CURSOR_MASK, limit)
         found: list[Record] = []
         for key, payload in rows:
-            body = adapter.body(key, payload)
+            body = adapter.replicated_body(key, payload)
             if body is not None:
                 found.append((adapter.table_id, key, body))
         if following == 0:

@@ -14,17 +14,17 @@ from typing import Final
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.membership import NEVER
 from proxy.cluster.tags import NODE_MASK, TagState
-from proxy.registrar.tombstone_collection import is_crowded
+from proxy.registrar.tombstone_collection import has_excess_tombstones
 from proxy.shm.cluster_page import ClusterPage
 from workers.runtime.child import Child
 from workers.system.kernel_addresses import Address, AddressWatch
-from workers.tables.dialogs import opensips_size
+from workers.tables.dialogs import opensips_hash_size
 
-HORIZON_MS: Final = 1_000  # interval for publishing the expiry cutoffs
+HORIZON_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
 
 
-class TagWatch:
-    """Manages the sharing tags of this node's `clusters`, which are keyed by cluster ID."""
+class SharingTagManager:
+    """Manages the sharing tags of this node's `cluster_offsets`, which are keyed by cluster ID."""
 
     def __init__(self, child: Child, clusters: Mapping[int, Cluster]) -> None:
         page = child.tables.cluster
@@ -40,10 +40,12 @@ class TagWatch:
             for name, tag in member.tags.items()
             if tag.address is not None
         }
-        self._here: dict[str, bool] = {}  # whether each tag's address was local at the last check
+        # whether each tag's address was local at the last check
+        self._is_address_local: dict[str, bool] = {}
         # the peer that is active for a tag whose address is also local
-        self._twice: dict[str, int] = {}
-        self._known: set[int] = set()  # clusters whose tags have been restored after a restart
+        self._conflicting_holder: dict[str, int] = {}
+        # clusters whose tags have been restored after a restart
+        self._restored_clusters: set[int] = set()
         self._horizon_at = 0
         self._watch = self._open() if self._addresses else None
 
@@ -66,37 +68,37 @@ class TagWatch:
         Return True if a tag has changed, which must be announced to the peers at once.
         """
         for number, cluster in self._clusters.items():
-            if number not in self._known:
-                self._known.add(number)
+            if number not in self._restored_clusters:
+                self._restored_clusters.add(number)
                 self._restore(cluster)
         if self._watch is not None:
             self._watch.read()
             if self._watch.table.is_complete:
                 self._follow_addresses(self._watch, now, wall)
-        self._inherit(now, wall)
+        self._take_over_tags(now, wall)
         changed = self.publish()
         if now >= self._horizon_at:
-            self._horizon_at = now + HORIZON_MS
+            self._horizon_at = now + HORIZON_INTERVAL_MS
             self._publish_horizon(wall)
         return changed
 
     @property
     def are_settled(self) -> bool:
         """True if no tag may need a takeover from an unreachable or absent holder."""
-        if self._clusters.keys() - self._known:
+        if self._clusters.keys() - self._restored_clusters:
             return False
         for cluster in self._clusters.values():
             heard = cluster.membership.peers  # a node that sends BYE is marked down there at once
             there = {
                 node
                 for node, link in cluster.links.items()
-                if link.next_hop and heard[node].heard_at != NEVER
+                if link.next_hop and heard[node].last_seen_at != NEVER
             }
             for name in cluster.tags.names:
                 holder = cluster.tags.get(name).holder
                 if holder not in {0, cluster.settings.node, *there}:
                     return False
-                if holder == 0 and self._here.get(name):
+                if holder == 0 and self._is_address_local.get(name):
                     return False
         return True
 
@@ -104,50 +106,54 @@ class TagWatch:
         """Restore the tag epochs that an earlier clusterer process left on the shared page."""
         for name in cluster.tags.names:
             tag = name.encode()
-            epoch = self._page.epoch(tag)
+            epoch = self._page.tag_epoch(tag)
             if epoch:
                 cluster.tags.restore(name, epoch, former_holder(self._page, tag))
         self._page.set_incarnation(cluster.wire.epoch)
 
     def _follow_addresses(self, watch: AddressWatch, now: int, wall: int) -> None:
         for name, address in self._addresses.items():
-            here, was_here = watch.table.has(address), self._here.get(name)
+            here, was_here = watch.table.has(address), self._is_address_local.get(name)
             cluster = next((b for b in self._clusters.values() if name in b.tags.names), None)
             if cluster is None:  # the cluster's nodes have not been loaded from the database yet
-                self._let_go(name, here)
+                self._release_if_address_left(name, here)
                 continue
-            self._here[name] = here
+            self._is_address_local[name] = here
             tag = cluster.tags.get(name)
-            acts = decide(tag, cluster.settings.node, here, was_here)
-            self._compare(name, address, tag.holder if here and acts is None else 0, cluster)
+            acts = decide_tag_state(tag, cluster.settings.node, here, was_here)
+            self._warn_on_split_brain(
+                name, address, tag.holder if here and acts is None else 0, cluster
+            )
             if acts:
                 self._log.notice("virtual IP acquired", address=address, tag=name)
-                cluster.activate(name, now, wall)
+                cluster.activate_tag(name, now, wall)
             elif acts is not None:
                 self._log.warning("virtual IP lost", address=address, tag=name)
-                cluster.step_down(name, now, wall)
+                cluster.deactivate_tag(name, now, wall)
 
-    def _compare(self, name: str, address: Address, holder: int, cluster: Cluster) -> None:
+    def _warn_on_split_brain(
+        self, name: str, address: Address, holder: int, cluster: Cluster
+    ) -> None:
         """Log a warning if a peer is active for an address that is local too (split brain)."""
         other = holder if holder != cluster.settings.node else 0
-        if other and self._twice.get(name, 0) != other:
+        if other and self._conflicting_holder.get(name, 0) != other:
             self._log.warning("address is on two nodes", address=address, tag=name, node=other)
-        self._twice[name] = other
+        self._conflicting_holder[name] = other
 
-    def _inherit(self, now: int, wall: int) -> None:
+    def _take_over_tags(self, now: int, wall: int) -> None:
         """Take over the address-less sharing tags of a node that has shut down cleanly."""
         for cluster in self._clusters.values():
             for name in cluster.tags.names:
                 holder = cluster.tags.get(name).holder
-                if name not in self._addresses and is_heir(cluster, holder, now):
+                if name not in self._addresses and is_successor(cluster, holder, now):
                     self._log.notice("sharing tag taken over", tag=name, node=holder)
-                    cluster.activate(name, now, wall)
+                    cluster.activate_tag(name, now, wall)
 
-    def _let_go(self, name: str, here: bool) -> None:
+    def _release_if_address_left(self, name: str, here: bool) -> None:
         tag = name.encode()
-        if not here and self._page.acts(tag):
+        if not here and self._page.is_active(tag):
             self._log.warning("virtual IP lost", address=self._addresses[name], tag=name)
-            self._page.set_tag(tag, self._page.epoch(tag), False)
+            self._page.set_tag(tag, self._page.tag_epoch(tag), False)
 
     def publish(self) -> bool:
         """Write tag and sync states to the shared page; return True if a tag has changed."""
@@ -155,11 +161,11 @@ class TagWatch:
         for number, cluster in self._clusters.items():
             for name in cluster.tags.names:
                 tag, known = name.encode(), cluster.tags.get(name)
-                acts = cluster.tags.acts(name)
-                if (page.epoch(tag), page.acts(tag)) != (known.epoch, acts):
+                acts = cluster.tags.is_active(name)
+                if (page.tag_epoch(tag), page.is_active(tag)) != (known.epoch, acts):
                     page.set_tag(tag, known.epoch, acts)
                     changed = True
-            synced = cluster.comparison.is_synced()
+            synced = cluster.anti_entropy.is_synced()
             if page.is_synced(number) != synced:
                 page.set_synced(number, synced)
         return changed
@@ -168,24 +174,24 @@ class TagWatch:
         """Publish the most conservative expiry cutoffs of all clusters and the dialog ID format."""
         if self._dialogs is not None:
             links = [link for cluster in self._clusters.values() for link in cluster.links.values()]
-            unaware = any(link.next_hop and not link.knows_dids for link in links)
-            size = 0 if unaware else opensips_size(self._config.dialog)
+            unaware = any(link.next_hop and not link.supports_opensips_dids for link in links)
+            size = 0 if unaware else opensips_hash_size(self._config.dialog)
             if size != self._dialogs.hash_size:
                 self._dialogs.set_hash_size(size)
-        of_tables = [cluster for cluster in self._clusters.values() if cluster.settings.shared]
+        of_tables = [cluster for cluster in self._clusters.values() if cluster.settings.all_tables]
         if of_tables:
-            crowded = is_crowded(self._location)
+            crowded = has_excess_tombstones(self._location)
             for cluster in of_tables:
-                cluster.replication.crowded = crowded
-            horizons = [cluster.replication.horizon(wall) for cluster in of_tables]
-            self._page.set_horizon(
-                min(each.before for each in horizons),
-                min(cluster.replication.settled_before() for cluster in of_tables),
+                cluster.replication.is_low_on_space = crowded
+            horizons = [cluster.replication.expiry_horizon(wall) for cluster in of_tables]
+            self._page.set_expiry_horizon(
+                min(each.tombstone_cutoff for each in horizons),
+                min(cluster.replication.stable_version() for cluster in of_tables),
                 max(each.grace_s for each in horizons),
             )
 
 
-def decide(tag: TagState, node: int, here: bool, was_here: bool | None) -> bool | None:
+def decide_tag_state(tag: TagState, node: int, here: bool, was_here: bool | None) -> bool | None:
     """Return True to activate a tag with an address, False to release it, None for no change.
 
     The tag is activated when its address appears, is present at startup, or is present while no
@@ -200,10 +206,15 @@ def decide(tag: TagState, node: int, here: bool, was_here: bool | None) -> bool 
     return None
 
 
-def is_heir(cluster: Cluster, leaver: int, now: int) -> bool:
+def is_successor(cluster: Cluster, leaver: int, now: int) -> bool:
     """Return True if `leaver` shut down cleanly and this node has the lowest remaining ID."""
     known = cluster.membership.peers.get(leaver)
-    if known is None or known.beat is None or known.heard_at != NEVER or not cluster.enabled:
+    if (
+        known is None
+        or known.heartbeat is None
+        or known.last_seen_at != NEVER
+        or not cluster.enabled
+    ):
         return False
     others = [node for node, mutual in cluster.membership.neighbours(now) if mutual]
     return all(
@@ -213,7 +224,7 @@ def is_heir(cluster: Cluster, leaver: int, now: int) -> bool:
 
 def former_holder(page: ClusterPage, tag: bytes) -> int:
     """Return the node that held a tag according to the shared page, or 0 if none."""
-    if page.acts(tag):
+    if page.is_active(tag):
         return page.node
-    claimed_by = page.epoch(tag) & NODE_MASK
+    claimed_by = page.tag_epoch(tag) & NODE_MASK
     return 0 if claimed_by == page.node else claimed_by

@@ -6,19 +6,19 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.settings import secret_mark
+from proxy.cluster.settings import make_secret_fingerprint
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.anycast_relay import StrayMessenger
-from workers.clusterer.bus import Bus
-from workers.clusterer.gateway_quotas import GatewayPlaces
-from workers.clusterer.nodes import ClusterNode, silence_ms
+from workers.clusterer.anycast_relay import AnycastMessenger
+from workers.clusterer.bus import ClusterBus
+from workers.clusterer.gateway_quotas import SharedChannelCounters
+from workers.clusterer.nodes import ClusterNode, node_failure_timeout_ms
 from workers.clusterer.replicated import open_store
-from workers.clusterer.saved_state import SavedState
-from workers.clusterer.store import TableStore
+from workers.clusterer.saved_state import ClustererSavedState
+from workers.clusterer.store import ReplicatedTableStore
 from workers.runtime.child import Child
 from workers.settings.cluster import MemberSettings
-from workers.settings.cluster_rules import cluster_settings, dividing_places
-from workers.settings.contents import CAPABILITIES, CONTENTS, LATER
+from workers.settings.cluster_rules import cluster_settings, gateway_quota_cluster
+from workers.settings.contents import CONTENTS, TABLE_CAPABILITIES, TABLES_ADDED_AFTER_0_1
 from workers.settings.value_types import Endpoint
 
 
@@ -26,23 +26,27 @@ class Topology:
     """The nodes of all configured clusters, and this node's `Cluster` object for each."""
 
     def __init__(
-        self, child: Child, bus: Bus, memory: SavedState, wake: Callable[[], None]
+        self,
+        child: Child,
+        bus: ClusterBus,
+        saved_state: ClustererSavedState,
+        wake: Callable[[], None],
     ) -> None:
         self.child = child
         self.bus = bus
-        self.memory = memory
+        self.saved_state = saved_state
         self.wake = wake  # wakes the main loop
         self.clock = HybridClock(child.config.cluster.max_clock_lead_seconds * 1_000)
         self.clusters: dict[int, Cluster] = {}
         self.listeners: list[Callable[[Cluster], None]] = []  # called for each new cluster
-        self.stores: list[TableStore] = []
+        self.stores: list[ReplicatedTableStore] = []
         self.nodes: list[ClusterNode] = []
         self.keys = dict(child.config.cluster.peer_keys)
         # (cluster, node) pairs disabled by an operator
-        self.switched_off: set[tuple[int, int]] = set()
-        self.strays = StrayMessenger(child, self.clusters)
+        self.disabled_nodes: set[tuple[int, int]] = set()
+        self.anycast_messenger = AnycastMessenger(child, self.clusters)
         if child.config.cluster.anycast:
-            self.listeners.append(self.strays.listen)
+            self.listeners.append(self.anycast_messenger.register_handlers)
         self.ticked_at = 0  # time of the clusters' last tick
 
     def set_nodes(self, nodes: list[ClusterNode]) -> None:
@@ -51,16 +55,18 @@ class Topology:
         me = self.child.config.node.id
         urls: dict[int, Endpoint] = {}
         for member in self.child.config.cluster.clusters:
-            own = self.node(member.id, me)
+            own = self.find_node(member.id, me)
             peers = self.peers(member.id)
             urls |= {each.node: each.url for each in peers}
-            cluster = self._cluster(member, tuple(each.node for each in peers))
+            cluster = self._get_or_create_cluster(member, tuple(each.node for each in peers))
             cluster.set_seed(own is not None and own.seed)
-            cluster.membership.silence_ms = silence_ms(self.child.config, own) if own else 0
+            cluster.membership.failure_timeout_ms = (
+                node_failure_timeout_ms(self.child.config, own) if own else 0
+            )
             cluster.set_peers(
                 tuple(each.node for each in peers), {each.node: each.priority for each in peers}
             )
-            off = (member.id, me) in self.switched_off
+            off = (member.id, me) in self.disabled_nodes
             takes_part = own is not None and own.enabled and not off
             if takes_part != cluster.enabled:
                 cluster.set_enabled(takes_part)
@@ -78,39 +84,41 @@ class Topology:
             if each.cluster == cluster
             and each.node != self.child.config.node.id
             and each.enabled
-            and (cluster, each.node) not in self.switched_off
+            and (cluster, each.node) not in self.disabled_nodes
         ]
 
-    def node(self, cluster: int, node: int) -> ClusterNode | None:
+    def find_node(self, cluster: int, node: int) -> ClusterNode | None:
         """Return a node's definition in a cluster, or None if it is not a member."""
         same = (each for each in self.nodes if (each.cluster, each.node) == (cluster, node))
         return next(same, None)
 
-    def kinds(self, cluster: int) -> list[int]:
+    def count_kinds(self, cluster: int) -> list[int]:
         """Return the kinds of counts that a cluster shares."""
         config = self.child.config
         member = next(each for each in config.cluster.clusters if each.id == cluster)
-        contents = config.contents_of(member)
-        return [each.counts for each in CONTENTS if each.counts and each.name in contents]
+        contents = config.replicated_contents(member)
+        return [
+            each.counter_type for each in CONTENTS if each.counter_type and each.name in contents
+        ]
 
-    def _cluster(self, member: MemberSettings, peers: tuple[int, ...]) -> Cluster:
+    def _get_or_create_cluster(self, member: MemberSettings, peers: tuple[int, ...]) -> Cluster:
         if member.id in self.clusters:
             return self.clusters[member.id]
         config = self.child.config
-        store = open_store(self.child, sorted(config.contents_of(member)))
+        store = open_store(self.child, sorted(config.replicated_contents(member)))
         settings = replace(
             cluster_settings(config, member, peers),
-            tables=tuple(sorted(store.forms.keys() - LATER)),
-            later=tuple(sorted(store.forms.keys() & LATER)),
-            mark=secret_mark(self.child.secret, member.id),
-            names=CAPABILITIES,
+            tables=tuple(sorted(store.codecs.keys() - TABLES_ADDED_AFTER_0_1)),
+            optional_tables=tuple(sorted(store.codecs.keys() & TABLES_ADDED_AFTER_0_1)),
+            secret_fingerprint=make_secret_fingerprint(self.child.secret, member.id),
+            table_names=TABLE_CAPABILITIES,
         )
-        synced = member.id in self.memory.synced
+        synced = member.id in self.saved_state.synced_clusters
         members = self.child.tables.profiles
         places = None
-        if members is not None and member.id == dividing_places(config):
-            places = GatewayPlaces(self.child, members)
-        cluster = Cluster(settings, store, self.clock, self.memory.epoch, synced, places)
+        if members is not None and member.id == gateway_quota_cluster(config):
+            places = SharedChannelCounters(self.child, members)
+        cluster = Cluster(settings, store, self.clock, self.saved_state.epoch, synced, places)
         for listen in self.listeners:
             listen(cluster)
         self.stores.append(store)

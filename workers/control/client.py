@@ -16,10 +16,10 @@ from proxy.errors import ExitStatus, SipherdError
 from workers.tables.runtime_dir import CONTROL_SOCKET, is_in_use
 
 TIMEOUT_S: Final = 60.0
-LOOK_S: Final = 0.5  # interval between liveness checks while waiting for a response
+LIVENESS_CHECK_S: Final = 0.5  # interval between liveness checks while waiting for a response
 # time allowed from the start of SIP service, or an upgrade, until commands are accepted
-STARTS_S: Final = 10.0
-AGAIN_S: Final = 0.02
+STARTUP_GRACE_S: Final = 10.0
+CONNECT_RETRY_S: Final = 0.02
 READ_BYTES: Final = 1 << 20
 
 
@@ -35,13 +35,13 @@ class NotAllowed(SipherdError):
     exit_status = ExitStatus.NOT_ALLOWED
 
 
-class NoAnswer(SipherdError):
+class ServerNotResponding(SipherdError):
     """The server is running but did not respond in time."""
 
     exit_status = ExitStatus.NO_ANSWER
 
 
-def ask(
+def send_command(
     folder: Path,
     method: str,
     params: list[Any] | dict[str, Any],
@@ -52,13 +52,13 @@ def ask(
     path = folder / CONTROL_SOCKET
     deadline = time.monotonic() + timeout_s
     try:
-        with _asked(folder, json.dumps(request).encode() + b"\n", deadline) as server:
+        with _connect_and_send(folder, json.dumps(request).encode() + b"\n", deadline) as server:
             line = _read_line(server, folder, deadline)
     except (BrokenPipeError, ConnectionResetError):
         line = b""
     # BlockingIOError: the server has stopped accepting connections
     except (TimeoutError, BlockingIOError):
-        raise NoAnswer(_silence(folder, timeout_s)) from None
+        raise ServerNotResponding(_timeout_message(folder, timeout_s)) from None
     except PermissionError:
         raise NotAllowed(
             f"{path} belongs to another user: run this command as root or as that user."
@@ -75,10 +75,10 @@ def ask(
     return answer
 
 
-def _asked(folder: Path, request: bytes, deadline: float) -> socket.socket:
+def _connect_and_send(folder: Path, request: bytes, deadline: float) -> socket.socket:
     """Connect and send `request`, retrying if the control process exits before taking it."""
     while True:
-        server = _connect(folder, min(deadline, time.monotonic() + STARTS_S))
+        server = _connect(folder, min(deadline, time.monotonic() + STARTUP_GRACE_S))
         try:
             server.sendall(request)
             return server
@@ -113,7 +113,7 @@ def _is_frozen(folder: Path) -> bool:
     return is_frozen(folder)
 
 
-def _silence(folder: Path, timeout_s: float) -> str:
+def _timeout_message(folder: Path, timeout_s: float) -> str:
     if _is_frozen(folder):
         return "the server is frozen: no process is sending heartbeats."
     return f"no response within {timeout_s:.0f} s."
@@ -126,18 +126,18 @@ def _connect(folder: Path, until: float) -> socket.socket:
     """
     while True:
         try:
-            return _connect_now(folder)
+            return _connect_once(folder)
         except (FileNotFoundError, ConnectionRefusedError):
             if time.monotonic() >= until or not is_in_use(folder):
                 raise
-        time.sleep(AGAIN_S)
+        time.sleep(CONNECT_RETRY_S)
 
 
-def _connect_now(folder: Path) -> socket.socket:
+def _connect_once(folder: Path) -> socket.socket:
     directory = os.open(folder, os.O_PATH | os.O_DIRECTORY)
     server = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        server.settimeout(LOOK_S)
+        server.settimeout(LIVENESS_CHECK_S)
         server.connect(f"/proc/self/fd/{directory}/{CONTROL_SOCKET}")
     except OSError:
         server.close()

@@ -19,54 +19,54 @@ from workers.runtime.logs import Log
 READ_BYTES: Final = 65_536
 
 
-class TooLong(Exception):
+class ReadLimitExceeded(Exception):
     """The delimiter did not arrive within the size limit."""
 
 
-class Stream:
+class BufferedStream:
     """An accepted stream socket with a read buffer."""
 
     def __init__(self, connection: socket.socket) -> None:
         connection.setblocking(False)
         self.connection = connection
-        self.source = _host_of(connection)
-        self._held = bytearray()
+        self.source = _peer_host(connection)
+        self._buffer = bytearray()
         self._loop = asyncio.get_running_loop()
 
-    async def read_until(self, mark: bytes, limit: int) -> bytes:
-        """Read up to and including the delimiter `mark`, or up to EOF if it never arrives.
+    async def read_until(self, delimiter: bytes, limit: int) -> bytes:
+        """Read up to and including the delimiter `delimiter`, or up to EOF if it never arrives.
 
-        Raise `TooLong` if more than `limit` bytes precede the delimiter.
+        Raise `ReadLimitExceeded` if more than `limit` bytes precede the delimiter.
         """
         searched = 0
-        while (at := self._held.find(mark, searched)) < 0:
-            if len(self._held) > limit:
-                raise TooLong
-            searched = max(0, len(self._held) - len(mark) + 1)
+        while (at := self._buffer.find(delimiter, searched)) < 0:
+            if len(self._buffer) > limit:
+                raise ReadLimitExceeded
+            searched = max(0, len(self._buffer) - len(delimiter) + 1)
             piece = await self._loop.sock_recv(self.connection, READ_BYTES)
             if not piece:
-                return self._take(len(self._held))
-            self._held += piece
+                return self._consume(len(self._buffer))
+            self._buffer += piece
         if at > limit:
-            raise TooLong
-        return self._take(at + len(mark))
+            raise ReadLimitExceeded
+        return self._consume(at + len(delimiter))
 
-    def _take(self, size: int) -> bytes:
-        taken = bytes(self._held[:size])
-        del self._held[:size]
+    def _consume(self, size: int) -> bytes:
+        taken = bytes(self._buffer[:size])
+        del self._buffer[:size]
         return taken
 
     async def read(self) -> bytes:
         """Return the next available bytes, or b"" if the peer has closed the connection."""
-        if self._held:
-            return self._take(len(self._held))
+        if self._buffer:
+            return self._consume(len(self._buffer))
         return await self._loop.sock_recv(self.connection, READ_BYTES)
 
     async def send(self, data: bytes | mmap) -> None:
         """Send all of `data`, waiting while the peer is slow to read."""
         await self._loop.sock_sendall(self.connection, data)
 
-    def hear_no_more(self) -> None:
+    def shutdown_read(self) -> None:
         """Shut down the read side.
 
         Buffered data stays readable; further writes by the peer fail.
@@ -85,7 +85,7 @@ class Stream:
             self.connection.close()
 
 
-def _host_of(connection: socket.socket) -> str:
+def _peer_host(connection: socket.socket) -> str:
     """Return the peer's IP address, or "" for a Unix socket or a disconnected peer."""
     with contextlib.suppress(OSError):
         peer = connection.getpeername()
@@ -93,7 +93,7 @@ def _host_of(connection: socket.socket) -> str:
     return ""
 
 
-class Connections:
+class ConnectionServer:
     """A limited set of accepted connections, each served by its own task.
 
     At the limit, the least recently used connection is closed, so that idle clients or clients that
@@ -102,16 +102,16 @@ class Connections:
 
     def __init__(
         self,
-        of: str,
-        most: int,
-        converse: Callable[[Stream], Coroutine[Any, Any, None]],
+        name: str,
+        max_connections: int,
+        handler: Callable[[BufferedStream], Coroutine[Any, Any, None]],
         log: Log,
     ) -> None:
-        self._of = of
-        self._most = most
-        self._converse = converse
+        self._name = name
+        self._max_connections = max_connections
+        self._handler = handler
         self._log = log
-        self._open: dict[Stream, asyncio.Task[None]] = {}  # least recently used first
+        self._open: dict[BufferedStream, asyncio.Task[None]] = {}  # least recently used first
         self._listener: socket.socket | None = None
 
     def listen(self, listener: socket.socket) -> None:
@@ -119,35 +119,35 @@ class Connections:
         self._listener = listener
         asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
-    async def finish(self, patience_s: float) -> None:
-        """Stop listening and wait up to `patience_s` for received requests to be served."""
+    async def shutdown_gracefully(self, timeout_s: float) -> None:
+        """Stop listening and wait up to `timeout_s` for received requests to be served."""
         if self._listener is not None:
             asyncio.get_running_loop().remove_reader(self._listener)
             while self._accept(self._listener):
                 pass
             self._listener.close()
         for stream in self._open:
-            stream.hear_no_more()
+            stream.shutdown_read()
         if self._open:
-            await asyncio.wait(self._open.values(), timeout=patience_s)
+            await asyncio.wait(self._open.values(), timeout=timeout_s)
 
-    def disown(self) -> None:
+    def close_in_child(self) -> None:
         """Close the inherited sockets in a forked child. The parent keeps serving them."""
         others = [self._listener] if self._listener is not None else []
         for each in (*others, *(stream.connection for stream in self._open)):
             each.close()
 
-    def used(self, stream: Stream) -> None:
+    def mark_recently_used(self, stream: BufferedStream) -> None:
         """Mark a connection as the most recently used, so that it is evicted last."""
         if task := self._open.pop(stream, None):
             self._open[stream] = task
 
-    def unwanted(self, stream: Stream) -> None:
+    def mark_for_eviction(self, stream: BufferedStream) -> None:
         """Mark a connection that is being delayed on purpose as the first to evict."""
         if task := self._open.pop(stream, None):
             self._open = {stream: task, **self._open}
 
-    def hang_up(self) -> None:
+    def close_all(self) -> None:
         """Close all open connections and cancel their tasks."""
         ended, self._open = self._open, {}
         for stream, task in ended.items():
@@ -161,29 +161,29 @@ class Connections:
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return False  # nothing is pending, or the client has already disconnected
         except (OSError, MemoryError) as error:  # an immediate retry would fail again
-            self._log.warning("connection not accepted", of=self._of, reason=repr(error))
+            self._log.warning("connection not accepted", of=self._name, reason=repr(error))
             asyncio.get_running_loop().remove_reader(listener)
             return False
         try:
-            self._begin(connection)
+            self._start_task(connection)
         except Exception as error:  # noqa: BLE001 - as below
-            self._log.warning("connection failed", of=self._of, reason=repr(error))
+            self._log.warning("connection failed", of=self._name, reason=repr(error))
             connection.close()
         return True
 
-    def _begin(self, connection: socket.socket) -> None:
-        if len(self._open) >= self._most:
+    def _start_task(self, connection: socket.socket) -> None:
+        if len(self._open) >= self._max_connections:
             self._open.pop(next(iter(self._open))).cancel()
-        stream = Stream(connection)
-        self._open[stream] = asyncio.get_running_loop().create_task(self._attend(stream))
+        stream = BufferedStream(connection)
+        self._open[stream] = asyncio.get_running_loop().create_task(self._serve_connection(stream))
 
-    async def _attend(self, stream: Stream) -> None:
+    async def _serve_connection(self, stream: BufferedStream) -> None:
         try:
-            await self._converse(stream)
+            await self._handler(stream)
         except (ConnectionError, TimeoutError):
             pass  # the peer disconnected or timed out
         except Exception as error:  # noqa: BLE001 - whatever it is, it ends this connection only
-            self._log.warning("connection failed", of=self._of, reason=repr(error))
+            self._log.warning("connection failed", of=self._name, reason=repr(error))
         finally:
             self._open.pop(stream, None)
             stream.close()

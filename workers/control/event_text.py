@@ -26,13 +26,14 @@ from proxy.dialog.rejection_sources import (
     REQUEST,
     SERVER,
 )
-from proxy.shm.event_ring import stem
-from proxy.shm.history import Event, EventKind
+from proxy.shm.event_ring import search_key
+from proxy.shm.history import EventKind, HistoryEvent
 from workers.control.commands.command import text
 
 CANCELLED: Final = 487
-COMMANDS: Final = b"b2b_"  # prefix of the commands that originate calls; a user would have a domain
-OF_A_REFUSER: Final = {
+# prefix of the commands that originate calls; a user would have a domain
+B2B_COMMAND_PREFIX: Final = b"b2b_"
+REJECTION_TEXTS: Final = {
     PHONE: "the callee responded {said}",
     NO_ANSWER: "no answer",
     NO_PHONE: "not reached: no phone is registered",
@@ -49,13 +50,13 @@ OF_A_REFUSER: Final = {
     POLICY: "rejected locally: {said}",
     LIMIT + PARKED: "rejected locally: the parking slot is occupied",
 }
-OF_A_NAMED: Final = {
+NAMED_REJECTION_TEXTS: Final = {
     GATEWAY: "rejected by gateway {name}: {said}",
     SERVER: "rejected by {name}: {said}",
     LIMIT: 'rejected locally: the limit "{name}" was reached',
     PIPE: 'rejected locally: the rate limit of pipe "{name}" was exceeded',
 }
-PLAIN: Final = {
+EVENT_TEXTS: Final = {
     EventKind.REGISTERED: "registered from {source}{agent}",
     EventKind.MOVED: "moved to {source}{agent}",
     EventKind.UNREGISTERED: "unregistered from {source}{agent}",
@@ -68,83 +69,85 @@ PLAIN: Final = {
 }
 
 
-class Words:
+class EventFormatter:
     """A plain-text formatter for the values in an event description. Subclasses add markup."""
 
-    def said(self, words: bytes) -> str:
+    def format_text(self, words: bytes) -> str:
         """Format text from a SIP message, such as a reason phrase or User-Agent."""
         return text(words)
 
-    def name(self, who: bytes) -> str:
+    def format_name(self, who: bytes) -> str:
         """Format a searchable name: a phone, gateway or Call-ID."""
-        return self.said(who)
+        return self.format_text(who)
 
-    def address(self, source: bytes) -> str:
+    def format_address(self, source: bytes) -> str:
         """Format an address and port. Searches use the address without the port."""
-        return self.said(source)
+        return self.format_text(source)
 
 
-WORDS: Final = Words()
+PLAIN_FORMATTER: Final = EventFormatter()
 
 
-def sentence(event: Event, about: bytes, words: Words = WORDS) -> str:
+def describe_event(
+    event: HistoryEvent, about: bytes, words: EventFormatter = PLAIN_FORMATTER
+) -> str:
     """Describe an event as seen from `about`, the phone, address or Call-ID searched for."""
-    source = words.address(event.source) if event.source else "here"
+    source = words.format_address(event.source) if event.source else "here"
     if event.kind == EventKind.CALL:
-        told = _of_call(event, about, words)
+        told = _describe_call(event, about, words)
     elif event.kind == EventKind.REFUSED:
-        told = f"registration {refusal(event, words)}, from {source}"
-    elif event.kind in PLAIN:
-        agent = f" ({words.said(event.phrase)})" if event.phrase else ""
-        told = PLAIN[EventKind(event.kind)].format(
-            source=source, agent=agent, lasting=lasting(event.seconds), node=event.node
+        told = f"registration {describe_rejection(event, words)}, from {source}"
+    elif event.kind in EVENT_TEXTS:
+        agent = f" ({words.format_text(event.phrase)})" if event.phrase else ""
+        told = EVENT_TEXTS[EventKind(event.kind)].format(
+            source=source, agent=agent, lasting=format_duration(event.seconds), node=event.node
         )
     else:  # an event type from a newer version
         told = f"event {event.kind}"
     if event.times > 1:
-        told += f", {event.times} times since {clock(event.at_ms // 1_000)}"
-    if event.kind != EventKind.CALL and stem(about) != stem(event.who):
-        return f"{words.name(event.who)}: {told}"
+        told += f", {event.times} times since {format_clock_time(event.at_ms // 1_000)}"
+    if event.kind != EventKind.CALL and search_key(about) != search_key(event.who):
+        return f"{words.format_name(event.who)}: {told}"
     return told
 
 
-def _of_call(event: Event, about: bytes, words: Words) -> str:
-    who, other = words.name(event.who), words.name(event.other)
-    is_by = b"@" in event.transferred_by and stem(about) == stem(event.transferred_by)
+def _describe_call(event: HistoryEvent, about: bytes, words: EventFormatter) -> str:
+    who, other = words.format_name(event.who), words.format_name(event.other)
+    is_by = b"@" in event.transferred_by and search_key(about) == search_key(event.transferred_by)
     if is_by:
         told = f"transferred {who} to {other}"
-    elif about and stem(about) == stem(event.other):
+    elif about and search_key(about) == search_key(event.other):
         told = f"{who} called"
-    elif about and stem(about) == stem(event.who):
+    elif about and search_key(about) == search_key(event.who):
         told = f"called {other}"
     else:
         told = f"{who} called {other}"
-    if event.transferred_by.startswith(COMMANDS):
-        told += f", by the command {words.said(event.transferred_by)}"
+    if event.transferred_by.startswith(B2B_COMMAND_PREFIX):
+        told += f", by the command {words.format_text(event.transferred_by)}"
     elif event.transferred_by and not is_by:
-        told += f", transferred by {words.name(event.transferred_by)}"
+        told += f", transferred by {words.format_name(event.transferred_by)}"
     if event.code != 200:
-        return f"{told}: {refusal(event, words)}"
-    by = f", via {words.name(event.gateways.rpartition(b' ')[2])}" if event.gateways else ""
-    return f"{told}, talked for {lasting(event.seconds)}{by}"
+        return f"{told}: {describe_rejection(event, words)}"
+    by = f", via {words.format_name(event.gateways.rpartition(b' ')[2])}" if event.gateways else ""
+    return f"{told}, talked for {format_duration(event.seconds)}{by}"
 
 
-def refusal(event: Event, words: Words = WORDS) -> str:
+def describe_rejection(event: HistoryEvent, words: EventFormatter = PLAIN_FORMATTER) -> str:
     """Describe which party or check rejected a request, and with what response."""
-    said = f'{event.code} "{words.said(event.phrase)}"' if event.phrase else str(event.code)
+    said = f'{event.code} "{words.format_text(event.phrase)}"' if event.phrase else str(event.code)
     if not event.refuser:
         return "the caller cancelled" if event.code == CANCELLED else f"ended with {said}"
-    if event.refuser in OF_A_REFUSER:
-        return OF_A_REFUSER[event.refuser].format(said=said)
-    for kind, told in OF_A_NAMED.items():
+    if event.refuser in REJECTION_TEXTS:
+        return REJECTION_TEXTS[event.refuser].format(said=said)
+    for kind, told in NAMED_REJECTION_TEXTS.items():
         if event.refuser.startswith(kind):
             name = event.refuser[len(kind) :]
-            shown = words.name(name) if kind == GATEWAY else words.said(name)
+            shown = words.format_name(name) if kind == GATEWAY else words.format_text(name)
             return told.format(name=shown, said=said)
-    return f"rejected ({words.said(event.refuser)}): {said}"
+    return f"rejected ({words.format_text(event.refuser)}): {said}"
 
 
-def lasting(seconds: int) -> str:
+def format_duration(seconds: int) -> str:
     """Format a duration in seconds, such as "3 min 20 s"."""
     minutes, seconds = divmod(seconds, 60)
     hours, minutes = divmod(minutes, 60)
@@ -153,7 +156,7 @@ def lasting(seconds: int) -> str:
     return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
 
 
-def clock(seconds: int) -> str:
+def format_clock_time(seconds: int) -> str:
     """Format a Unix time as HH:MM, with the date if it is not today."""
     then = time.localtime(seconds)
     is_today = then[:3] == time.localtime()[:3]

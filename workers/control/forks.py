@@ -10,50 +10,51 @@ from mmap import PROT_READ, mmap
 from traceback import format_tb
 from typing import Final, NoReturn
 
-from workers.control.connections import Connections
+from workers.control.connections import ConnectionServer
 from workers.runtime.child import Child
 
-MOST: Final = 4  # further commands wait for a free slot
-LONGEST_S: Final = 60.0
+MAX_FORKS: Final = 4  # further commands wait for a free slot
+FORK_TIMEOUT_S: Final = 60.0
 NICENESS: Final = 5  # gives `/health` priority over the forks
 
-Answer = bytes | mmap  # an mmap lets a large result be paged in as it is sent
+ResponseBody = bytes | mmap  # an mmap lets a large result be paged in as it is sent
 
 
-class Forks:
+class ForkRunner:
     """Runs functions in forked processes, each with a snapshot of this process's memory."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
-        self.strangers: list[Connections] = []  # the parent's connections, which each fork closes
-        self._turns = asyncio.Semaphore(MOST)
+        # the parent's connections, which each fork closes
+        self.inherited_servers: list[ConnectionServer] = []
+        self._slots = asyncio.Semaphore(MAX_FORKS)
 
-    async def ask(self, work: Callable[[], bytes]) -> Answer:
+    async def run_in_fork(self, work: Callable[[], bytes]) -> ResponseBody:
         """Run `work` in a fork and return its output.
 
         Raise OSError if the fork dies and TimeoutError if it takes too long.
         """
-        async with self._turns:
+        async with self._slots:
             answer = os.memfd_create("answer")
             try:
                 pid = os.fork()
                 if pid == 0:
-                    self._work(work, answer)
-                if await _end_of(pid):
+                    self._run_child(work, answer)
+                if await _wait_for_exit(pid):
                     raise ChildProcessError("the process that ran the command crashed")
                 size = os.fstat(answer).st_size
                 return mmap(answer, size, prot=PROT_READ) if size else b""
             finally:
                 os.close(answer)
 
-    def _work(self, work: Callable[[], bytes], answer: int) -> NoReturn:
+    def _run_child(self, work: Callable[[], bytes], answer: int) -> NoReturn:
         """Run `work` in the forked child, write its output to the memfd and exit."""
         status = 1
         try:
             os.nice(NICENESS)
-            self._child.step_aside()
-            for each in self.strangers:
-                each.disown()
+            self._child.disable_heartbeat()
+            for each in self.inherited_servers:
+                each.close_in_child()
             with os.fdopen(answer, "wb") as file:
                 file.write(work())
             status = 0
@@ -64,14 +65,14 @@ class Forks:
             os._exit(status)
 
 
-async def _end_of(pid: int) -> int:
+async def _wait_for_exit(pid: int) -> int:
     """Wait for a child process and return its status. Kill it on timeout or cancellation."""
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
     watch = -1
     try:
         watch = os.pidfd_open(pid)
         loop.add_reader(watch, ended.set)
-        async with asyncio.timeout(LONGEST_S):
+        async with asyncio.timeout(FORK_TIMEOUT_S):
             await ended.wait()
     finally:
         if watch >= 0:

@@ -15,29 +15,30 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from proxy.errors import ShmError
 from proxy.shm.arena import Arena
-from proxy.shm.page import Page
+from proxy.shm.page import SharedPage
 from proxy.shm.process_table import ProcessRow, ProcessTable
-from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase, WorkerTable
+from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.runtime_dir import is_in_use
 
 if TYPE_CHECKING:
-    from workers.tables.shared_files import Tables
+    from workers.tables.shared_files import SharedTables
 
 FIRST_WORKER_ROW: Final = 16  # of the process table, as in workers/runtime/log_levels.py
-FROZEN_MS: Final = 1_000  # time without a heartbeat from any worker
-SILENT_MS: Final = 700  # shorter limit if the supervisor is silent too; all beat twice a second
-HANGS_MS: Final = 2_000  # time without a heartbeat from one worker while others are alive
-ALONE_MS: Final = 10_000  # time without a supervisor heartbeat; an upgrade takes seconds to load
-MUTE_MS: Final = 5_000  # time without a status update from the clusterer
-LEFT_MS: Final = 10**11  # a "last heard" age this large means that the peer left cleanly
+WORKERS_FROZEN_MS: Final = 1_000  # time without a heartbeat from any worker
+ALL_FROZEN_MS: Final = 700  # shorter limit if the supervisor is silent too; all beat twice a second
+WORKER_HUNG_MS: Final = 2_000  # time without a heartbeat from one worker while others are alive
+# time without a supervisor heartbeat; an upgrade takes seconds to load
+SUPERVISOR_HUNG_MS: Final = 10_000
+CLUSTER_STATUS_STALE_MS: Final = 5_000  # time without a status update from the clusterer
+PEER_LEFT_AGE_MS: Final = 10**11  # a "last heard" age this large means that the peer left cleanly
 # A process that is being replaced or was suspended must reappear within this many checks. The
 # checks take longer on a machine that is too busy to schedule this process in time.
-LOOKS: Final = 15
-LOOK_S: Final = 0.02
-PATIENCE_S: Final = 1.0
-WATCH_S: Final = 0.05  # polling interval when watching for a status change
-STARTS: Final = "the server is starting"
+MAX_CHECK_ATTEMPTS: Final = 15
+CHECK_RETRY_S: Final = 0.02
+CHECK_TIMEOUT_S: Final = 1.0
+WATCH_INTERVAL_S: Final = 0.05  # polling interval when watching for a status change
+STARTING_REASON: Final = "the server is starting"
 RUNNABLE: Final = b"R"  # states of a process, as in proc(5)
 STOPPED: Final = b"T"
 
@@ -55,79 +56,79 @@ class Health(NamedTuple):
     """The result of a health check: a status and a one-line reason."""
 
     status: HealthStatus
-    why: str
+    reason: str
 
     @property
-    def serves(self) -> bool:
+    def is_serving(self) -> bool:
         """True if SIP traffic may be sent to this node."""
         return self.status in (HealthStatus.SERVING, HealthStatus.NOT_SYNCED)
 
 
-class Pages(NamedTuple):
+class HealthSources(NamedTuple):
     """The shared memory areas that the health check reads."""
 
     slots: ProcessTable
-    places: WorkerTable
-    storage: Page
-    cluster_status: Page | None  # None if the node is not in a cluster
+    workers: WorkerTable
+    storage: SharedPage
+    cluster_status: SharedPage | None  # None if the node is not in a cluster
 
 
-def pages_of(tables: Tables) -> Pages:
+def health_sources(tables: SharedTables) -> HealthSources:
     """Return the shared memory areas for a health check from inside a server process."""
-    return Pages(tables.slots, tables.places, tables.storage, tables.cluster_status)
+    return HealthSources(tables.slots, tables.places, tables.storage, tables.cluster_status)
 
 
-def judge(pages: Pages, now_ms: int, wall_ms: int) -> Health:
+def evaluate_health(pages: HealthSources, now_ms: int, wall_ms: int) -> Health:
     """Evaluate a server's health from its shared memory. `now_ms` is monotonic time."""
-    if why := not_serving(pages, now_ms):
+    if why := not_serving_reason(pages, now_ms):
         return Health(HealthStatus.NOT_SERVING, f"not serving: {why}")
-    if why := not_synced(pages, wall_ms):
+    if why := not_synced_reason(pages, wall_ms):
         return Health(HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {why}")
     return Health(HealthStatus.SERVING, "serving")
 
 
-def judge_now(pages: Pages) -> Health:
+def current_health(pages: HealthSources) -> Health:
     """Evaluate a server's health from its shared memory at the current time."""
-    return judge(pages, monotonic_ms(), wall_ms())
+    return evaluate_health(pages, monotonic_ms(), wall_ms())
 
 
-def look(folder: Path) -> Health:
+def check_health(folder: Path) -> Health:
     """Check the health of the server in a runtime directory, retrying briefly on failure."""
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + CHECK_TIMEOUT_S
     try:
         if not is_in_use(folder):
             return Health(
                 HealthStatus.NOT_SERVING, f"not serving: no server is running in {folder}"
             )
-        for _ in range(LOOKS):
-            found = _look_once(folder)
+        for _ in range(MAX_CHECK_ATTEMPTS):
+            found = _check_once(folder)
             if found.status is not HealthStatus.NOT_SERVING or time.monotonic() >= until:
                 break
-            time.sleep(LOOK_S)
+            time.sleep(CHECK_RETRY_S)
         return found
     except PermissionError:
         why = f"{folder} belongs to another user: run this command as root or as the server's user"
         return Health(HealthStatus.UNKNOWN, why)
 
 
-def changes(folder: Path) -> Iterator[Health]:
+def watch_health(folder: Path) -> Iterator[Health]:
     """Yield the server's current health, and then again each time its status changes."""
     known = None
     while True:
-        found = look(folder)
+        found = check_health(folder)
         if found.status is not known:
             known = found.status
             yield found
-        time.sleep(WATCH_S if found.serves else LOOK_S)
+        time.sleep(WATCH_INTERVAL_S if found.is_serving else CHECK_RETRY_S)
 
 
-def _look_once(folder: Path) -> Health:
+def _check_once(folder: Path) -> Health:
     try:
-        return judge_now(_pages_in(folder))
+        return current_health(_open_health_sources(folder))
     except PermissionError:
         raise
     except (ShmError, OSError):  # the shared files do not exist yet
-        return Health(HealthStatus.NOT_SERVING, f"not serving: {STARTS}")
+        return Health(HealthStatus.NOT_SERVING, f"not serving: {STARTING_REASON}")
 
 
 def is_frozen(folder: Path) -> bool:
@@ -137,18 +138,18 @@ def is_frozen(folder: Path) -> bool:
     policy, and on a busy machine all processes may be waiting for a CPU.
     """
     try:
-        pages = _pages_in(folder)
+        pages = _open_health_sources(folder)
     except (ShmError, OSError):
         return False
     now_ms, supervisor = monotonic_ms(), pages.slots.row(0)
     if not _frozen_ms(pages, now_ms):
         return False
-    state = _state_of(supervisor.pid)
-    is_alone = _has_beaten(supervisor) and now_ms - supervisor.heartbeat >= ALONE_MS
+    state = _process_state(supervisor.pid)
+    is_alone = _has_heartbeat(supervisor) and now_ms - supervisor.heartbeat >= SUPERVISOR_HUNG_MS
     return state == STOPPED or (is_alone and state != RUNNABLE)
 
 
-def _state_of(pid: int) -> bytes:
+def _process_state(pid: int) -> bytes:
     """Return a process's state letter from /proc, or b"" if it cannot be read."""
     try:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1]
@@ -159,51 +160,51 @@ def _state_of(pid: int) -> bytes:
 def is_stopping(folder: Path) -> bool:
     """Return True if the server in a runtime directory has been told to stop."""
     try:
-        return _pages_in(folder).places.stopping
+        return _open_health_sources(folder).workers.is_stopping
     except (ShmError, OSError):
         return False
 
 
-def _pages_in(folder: Path) -> Pages:
+def _open_health_sources(folder: Path) -> HealthSources:
     def of(name: str) -> Arena:
-        return Arena.join(str(folder / name))
+        return Arena.open_shared(str(folder / name))
 
     has_cluster = (folder / "cluster.status").exists()
-    return Pages(
-        ProcessTable.over(of("processes.table")),
-        WorkerTable.over(of("workers.table")),
-        Page.over(of("storage.state")),
-        Page.over(of("cluster.status")) if has_cluster else None,
+    return HealthSources(
+        ProcessTable.from_arena(of("processes.table")),
+        WorkerTable.from_arena(of("workers.table")),
+        SharedPage.from_arena(of("storage.state")),
+        SharedPage.from_arena(of("cluster.status")) if has_cluster else None,
     )
 
 
 # -- Serving checks --------------------------------------------------------------------------------
 
 
-def not_serving(pages: Pages, now_ms: int) -> str:
+def not_serving_reason(pages: HealthSources, now_ms: int) -> str:
     """Return the reason why the node cannot serve SIP traffic, or "" if it can."""
-    if pages.places.stopping:
+    if pages.workers.is_stopping:
         return "the server is stopping"
-    silences = _silences(pages, now_ms)
+    silences = _heartbeat_ages_ms(pages, now_ms)
     if not silences:
-        return STARTS
+        return STARTING_REASON
     if frozen_ms := _frozen_ms(pages, now_ms):
         return f"no heartbeat from any process for {frozen_ms / 1_000:.1f} s"
     place, longest = max(silences.items(), key=lambda each: each[1])
-    if longest >= HANGS_MS:
+    if longest >= WORKER_HUNG_MS:
         role = pages.slots.row(FIRST_WORKER_ROW + place).role
         return f"no heartbeat from {role} for {longest / 1_000:.1f} s"
     supervisor = pages.slots.row(0)
-    if _has_beaten(supervisor) and now_ms - supervisor.heartbeat >= ALONE_MS:
+    if _has_heartbeat(supervisor) and now_ms - supervisor.heartbeat >= SUPERVISOR_HUNG_MS:
         return "the supervisor is frozen, so crashed processes are not restarted"
-    return not_loaded(pages)
+    return not_loaded_reason(pages)
 
 
-def not_loaded(pages: Pages) -> str:
+def not_loaded_reason(pages: HealthSources) -> str:
     """Return a reason if a reachable database is not loaded yet, otherwise ""."""
-    if not _has(pages, "storage"):
+    if not _has_process(pages, "storage"):
         return ""
-    storage = _read(pages.storage)
+    storage = _read_json_page(pages.storage)
     away = storage and all(each["state"] == "down" for each in storage["databases"])
     return (
         ""
@@ -212,31 +213,31 @@ def not_loaded(pages: Pages) -> str:
     )
 
 
-def _frozen_ms(pages: Pages, now_ms: int) -> int:
+def _frozen_ms(pages: HealthSources, now_ms: int) -> int:
     """Return the time since any worker's last heartbeat, or 0 if below the freeze limit.
 
     The limit is longer while the supervisor is alive, because all workers may be running a slow
     policy at once.
     """
-    workers_ms = min(_silences(pages, now_ms).values(), default=0)
+    workers_ms = min(_heartbeat_ages_ms(pages, now_ms).values(), default=0)
     supervisor = pages.slots.row(0)
-    is_quiet = _has_beaten(supervisor) and now_ms - supervisor.heartbeat >= SILENT_MS
-    return workers_ms if workers_ms >= (SILENT_MS if is_quiet else FROZEN_MS) else 0
+    is_quiet = _has_heartbeat(supervisor) and now_ms - supervisor.heartbeat >= ALL_FROZEN_MS
+    return workers_ms if workers_ms >= (ALL_FROZEN_MS if is_quiet else WORKERS_FROZEN_MS) else 0
 
 
-def _silences(pages: Pages, now_ms: int) -> dict[int, int]:
+def _heartbeat_ages_ms(pages: HealthSources, now_ms: int) -> dict[int, int]:
     """Return the heartbeat age in milliseconds of each serving worker, by worker slot."""
-    places, found = pages.places, {}
-    for place in range(PLACES):
-        if places.ordered(place) is not WorkerCommand.SERVE:
+    places, found = pages.workers, {}
+    for place in range(MAX_WORKER_SLOTS):
+        if places.get_command(place) is not WorkerCommand.SERVE:
             continue
         row = pages.slots.row(FIRST_WORKER_ROW + place)
-        if places.phase(place) is WorkerPhase.SERVING and _has_beaten(row):
+        if places.phase(place) is WorkerPhase.SERVING and _has_heartbeat(row):
             found[place] = max(0, now_ms - row.heartbeat)
     return found
 
 
-def _has_beaten(row: ProcessRow) -> bool:
+def _has_heartbeat(row: ProcessRow) -> bool:
     """Return True once a process has sent its first heartbeat.
 
     Until then the heartbeat field holds the start time, which uses a different clock.
@@ -247,29 +248,31 @@ def _has_beaten(row: ProcessRow) -> bool:
 # -- Synchronization checks ------------------------------------------------------------------------
 
 
-def not_synced(pages: Pages, wall_ms: int) -> str:
+def not_synced_reason(pages: HealthSources, wall_ms: int) -> str:
     """Return the reason why this node may be missing data, or "" if it is in sync."""
-    if _has(pages, "storage") and _read(pages.storage).get("away"):
+    if _has_process(pages, "storage") and _read_json_page(pages.storage).get("away"):
         return "no database is reachable"
     if pages.cluster_status is None:
         return ""
-    known = _read(pages.cluster_status)
+    known = _read_json_page(pages.cluster_status)
     if not known:
         return "the other nodes have not been contacted yet"
-    if wall_ms - known["at"] > MUTE_MS:
+    if wall_ms - known["at"] > CLUSTER_STATUS_STALE_MS:
         return f"no cluster status update for {(wall_ms - known['at']) / 1_000:.0f} s"
-    reasons = (_apart(each["status"], each.get("tags", ())) for each in known["clusters"])
+    reasons = (
+        _cluster_unsynced_reason(each["status"], each.get("tags", ())) for each in known["clusters"]
+    )
     return next(filter(None, reasons), "")
 
 
-def _apart(cluster: dict[str, Any], tags: Iterable[dict[str, Any]]) -> str:
+def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, Any]]) -> str:
     if not cluster["enabled"]:
         return "an operator has disabled this node in the cluster"
     if not cluster["synced"]:
         return str(cluster["why"]).removeprefix("not synced: ")
     for peer in cluster["peers"]:
         heard = peer["heard_ms_ago"]
-        if not peer["next_hop"] and (heard is None or heard < LEFT_MS):
+        if not peer["next_hop"] and (heard is None or heard < PEER_LEFT_AGE_MS):
             since = "" if heard is None else f" for {heard / 1_000:.0f} s"
             ours = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")
             twice = f", and {ours} may be active on both nodes (split brain)" if ours else ""
@@ -277,10 +280,10 @@ def _apart(cluster: dict[str, Any], tags: Iterable[dict[str, Any]]) -> str:
     return ""
 
 
-def _has(pages: Pages, role: str) -> bool:
+def _has_process(pages: HealthSources, role: str) -> bool:
     return any(pages.slots.row(row).role == role for row in range(1, FIRST_WORKER_ROW))
 
 
-def _read(page: Page) -> dict[str, Any]:
+def _read_json_page(page: SharedPage) -> dict[str, Any]:
     found: dict[str, Any] = json.loads(page.read() or b"{}")
     return found

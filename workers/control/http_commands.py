@@ -20,34 +20,35 @@ from urllib.parse import parse_qsl
 import h11
 
 from workers.control.commands import Commands
-from workers.control.forks import Answer, Forks
-from workers.control.health import judge_now, pages_of
+from workers.control.forks import ForkRunner, ResponseBody
+from workers.control.health import current_health, health_sources
 from workers.control.http_endpoint import (
     CHALLENGE,
-    GET,
+    READ_METHODS,
     HttpEndpoint,
-    HttpRefusal,
+    HttpRejection,
     HttpReply,
     WrongPassword,
     check_host,
-    own_names,
-    path_of,
+    own_host_names,
+    request_path,
 )
 from workers.control.markup import STYLE
-from workers.control.status_page import Page, press
+from workers.control.status_page import StatusPage, run_button_action
 from workers.runtime.child import Child
 from workers.settings.value_types import Endpoint
 
-Run = Callable[[bytes], Awaitable[Answer]]  # the request handler that also serves `sipherd ctl`
-PATHS: Final = {b"/mi", b"/mi/"}
-PAGE: Final = b"/"
+# the request handler that also serves `sipherd ctl`
+RpcHandler = Callable[[bytes], Awaitable[ResponseBody]]
+MI_PATHS: Final = {b"/mi", b"/mi/"}
+STATUS_PAGE_PATH: Final = b"/"
 JSON: Final = "application/json"
 HTML: Final = "text/html; charset=utf-8"
-_STYLE_SUM: Final = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode()
-HEADERS: Final = (
+_STYLE_HASH: Final = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode()
+SECURITY_HEADERS: Final = (
     (
         "Content-Security-Policy",
-        f"default-src 'none'; style-src 'sha256-{_STYLE_SUM}'; form-action 'self'; "
+        f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; form-action 'self'; "
         "frame-ancestors 'none'; base-uri 'none'",
     ),
     ("X-Frame-Options", "DENY"),
@@ -56,93 +57,102 @@ HEADERS: Final = (
     ("Referrer-Policy", "same-origin"),
     ("Cache-Control", "no-store"),
 )
-FIELDS: Final = 20
+MAX_FORM_FIELDS: Final = 20
 
 
-class HttpCommands(HttpEndpoint):
+class HttpCommandEndpoint(HttpEndpoint):
     """The HTTP endpoint for management commands and the status page."""
 
-    events = ("management interface listening", "management interface cannot listen")
-    most = 64
-    answer_s = 60.0
+    log_messages = ("management interface listening", "management interface cannot listen")
+    max_connections = 64
+    response_timeout_s = 60.0
 
     def __init__(
-        self, child: Child, address: Endpoint, run: Run, commands: Commands, forks: Forks
+        self,
+        child: Child,
+        address: Endpoint,
+        run: RpcHandler,
+        commands: Commands,
+        forks: ForkRunner,
     ) -> None:
         super().__init__(address, child.log)
         self._child = child
         self._run, self._commands, self._forks = run, commands, forks
         settings = child.config.control
-        self._login = b""
+        self._expected_authorization = b""
         if settings.password:
             login = f"{settings.username}:{settings.password}".encode()
-            self._login = b"Basic " + base64.b64encode(login)
+            self._expected_authorization = b"Basic " + base64.b64encode(login)
 
-    def check(self, request: h11.Request) -> None:
+    def check_request(self, request: h11.Request) -> None:
         """Reject requests with a wrong path, method or credentials, and cross-site requests."""
         headers = dict(request.headers)
-        if path_of(request) == PAGE:
+        if request_path(request) == STATUS_PAGE_PATH:
             self._check_browser(request.method, headers)
-        elif path_of(request) not in PATHS:
-            raise HttpRefusal(HTTPStatus.NOT_FOUND)
+        elif request_path(request) not in MI_PATHS:
+            raise HttpRejection(HTTPStatus.NOT_FOUND)
         elif request.method != b"POST":
-            raise HttpRefusal(HTTPStatus.METHOD_NOT_ALLOWED, Allow="POST")
+            raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow="POST")
         elif b"origin" in headers:
-            raise HttpRefusal(HTTPStatus.FORBIDDEN)
+            raise HttpRejection(HTTPStatus.FORBIDDEN)
         given = headers.get(b"authorization", b"")
-        if self._login and not given:
-            raise HttpRefusal(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=CHALLENGE)
-        if self._login and not hmac.compare_digest(given, self._login):
-            raise WrongPassword(_user_in(given))
+        if self._expected_authorization and not given:
+            raise HttpRejection(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=CHALLENGE)
+        if self._expected_authorization and not hmac.compare_digest(
+            given, self._expected_authorization
+        ):
+            raise WrongPassword(_basic_auth_username(given))
 
     def _check_browser(self, method: bytes, headers: dict[bytes, bytes]) -> None:
         host = headers.get(b"host", b"")
-        check_host(host, own_names(self._child.config))
-        if method in GET:
+        check_host(host, own_host_names(self._child.config))
+        if method in READ_METHODS:
             return
         changes = self._child.config.control.changes
         if method != b"POST" or not changes:
-            raise HttpRefusal(HTTPStatus.METHOD_NOT_ALLOWED, Allow="GET")
+            raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow="GET")
         if not host or headers.get(b"origin", b"").partition(b"://")[2] != host:
-            raise HttpRefusal(
+            raise HttpRejection(
                 HTTPStatus.FORBIDDEN,
                 "Changes are accepted only from this server's own status page.",
             )
 
-    async def answer(self, path: bytes, body: bytes, method: bytes = b"POST") -> HttpReply:
+    async def handle_request(self, path: bytes, body: bytes, method: bytes = b"POST") -> HttpReply:
         """Return the status page or a command's result. A JSON-RPC notification gets 202."""
-        if path == PAGE:
+        if path == STATUS_PAGE_PATH:
             try:
-                said = parse_qsl(body.decode("utf-8", "replace"), True, max_num_fields=FIELDS)
+                said = parse_qsl(
+                    body.decode("utf-8", "replace"), True, max_num_fields=MAX_FORM_FIELDS
+                )
             except ValueError:
-                raise HttpRefusal(HTTPStatus.BAD_REQUEST, "Too many form fields.") from None
+                raise HttpRejection(HTTPStatus.BAD_REQUEST, "Too many form fields.") from None
             try:
-                return await self._page(dict(said), method not in GET)
+                return await self._serve_status_page(dict(said), method not in READ_METHODS)
             except (OSError, TimeoutError) as error:
                 reason = f"The status page is unavailable: {str(error) or 'timed out'}."
-                raise HttpRefusal(HTTPStatus.INTERNAL_SERVER_ERROR, reason) from None
+                raise HttpRejection(HTTPStatus.INTERNAL_SERVER_ERROR, reason) from None
         if not body.strip():
-            raise HttpRefusal(HTTPStatus.BAD_REQUEST)
+            raise HttpRejection(HTTPStatus.BAD_REQUEST)
         if answer := await self._run(body):
             return HttpReply(HTTPStatus.OK, answer, JSON)
         return HttpReply(HTTPStatus.ACCEPTED, b"")
 
-    async def _page(self, fields: dict[str, str], presses: bool) -> HttpReply:
-        commands, ask = self._commands, self._forks.ask
-        if presses:
-            way = bytes(await ask(partial(press, commands, fields)))
-            if not way.startswith(PAGE):
-                raise HttpRefusal(HTTPStatus.CONFLICT, way.decode())
+    async def _serve_status_page(self, fields: dict[str, str], is_post: bool) -> HttpReply:
+        commands, ask = self._commands, self._forks.run_in_fork
+        if is_post:
+            way = bytes(await ask(partial(run_button_action, commands, fields)))
+            if not way.startswith(STATUS_PAGE_PATH):
+                raise HttpRejection(HTTPStatus.CONFLICT, way.decode())
             return HttpReply(HTTPStatus.SEE_OTHER, b"", headers=(("Location", way.decode()),))
-        health = judge_now(pages_of(self._child.tables))
+        health = current_health(health_sources(self._child.tables))
 
         def rendered() -> bytes:
-            return Page(self._child, commands, health).render(fields)
+            return StatusPage(self._child, commands, health).render(fields)
 
-        return HttpReply(HTTPStatus.OK, await ask(rendered), HTML, HEADERS)
+        return HttpReply(HTTPStatus.OK, await ask(rendered), HTML, SECURITY_HEADERS)
 
 
-def _user_in(login: bytes) -> str:
+def _basic_auth_username(login: bytes) -> str:
     """Return the username from a Basic Authorization header, or "" if it is malformed."""
     try:
         plain = base64.b64decode(login.partition(b" ")[2])

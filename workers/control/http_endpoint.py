@@ -17,34 +17,35 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 import h11
 
-from proxy.limits.source import source_of
-from workers.control.connections import Connections, Stream
-from workers.control.forks import Answer
+from proxy.limits.source import parse_source_key
+from workers.control.connections import BufferedStream, ConnectionServer
+from workers.control.forks import ResponseBody
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 
-HEADER_BYTES: Final = 16_384
-BODY_BYTES: Final = 1 << 20
-REQUEST_S: Final = 5.0  # time allowed for receiving a request
-PLAIN: Final = "text/plain; charset=utf-8"
+MAX_HEADER_BYTES: Final = 16_384
+MAX_BODY_BYTES: Final = 1 << 20
+REQUEST_TIMEOUT_S: Final = 5.0  # time allowed for receiving a request
+TEXT_PLAIN: Final = "text/plain; charset=utf-8"
 CONTINUE: Final = HTTPStatus.CONTINUE
-GET: Final = (b"GET", b"HEAD")
-HEAD_ENDS: Final = re.compile(rb"\n\r?\n")
+READ_METHODS: Final = (b"GET", b"HEAD")
+END_OF_HEADERS: Final = re.compile(rb"\n\r?\n")
 HOST: Final = re.compile(rb"\nhost:", re.IGNORECASE)
-PIECES: Final = 2_048  # chunks in one request body
-PAUSE_AFTER: Final = 32  # yield to the event loop after this many chunks
+MAX_BODY_CHUNKS: Final = 2_048  # chunks in one request body
+YIELD_AFTER_CHUNKS: Final = 32  # yield to the event loop after this many chunks
 CHALLENGE: Final = 'Basic realm="sipherd"'
-PENALTY_S: Final = 1.0  # delay after a wrong password
-PENALTIES: Final = 8  # concurrent delays per source; at this limit its passwords are not checked
+AUTH_FAILURE_DELAY_S: Final = 1.0  # delay after a wrong password
+# concurrent delays per source; at this limit its passwords are not checked
+MAX_AUTH_DELAYS: Final = 8
 
-AGAIN_S: Final = 5.0  # delay before retrying a failed bind
-PAUSE_S: Final = 1.0  # delay before accepting again after accept() has failed
+BIND_RETRY_S: Final = 5.0  # delay before retrying a failed bind
+ACCEPT_RETRY_S: Final = 1.0  # delay before accepting again after accept() has failed
 BACKLOG: Final = 128
 
 
 async def keep_listening(
-    address: Endpoint, connections: Connections, events: tuple[str, str], log: Log
+    address: Endpoint, connections: ConnectionServer, events: tuple[str, str], log: Log
 ) -> None:
     """Listen on `address` until cancelled, retrying while it is in use or unavailable.
 
@@ -63,7 +64,7 @@ async def keep_listening(
             reason = getattr(error, "strerror", None) or repr(error)
             if told != (told := reason):
                 log.error(not_served, address=str(address), reason=told)
-        await asyncio.sleep(AGAIN_S if listener is None else PAUSE_S)
+        await asyncio.sleep(BIND_RETRY_S if listener is None else ACCEPT_RETRY_S)
 
 
 def _listen(address: Endpoint) -> socket.socket:
@@ -77,21 +78,21 @@ class HttpReply(NamedTuple):
     """An HTTP response: status, body, content type and extra headers."""
 
     status: HTTPStatus
-    body: Answer
-    kind: str = PLAIN
+    body: ResponseBody
+    content_type: str = TEXT_PLAIN
     headers: tuple[tuple[str, str], ...] = ()
 
 
-class HttpRefusal(Exception):
+class HttpRejection(Exception):
     """An exception that rejects an HTTP request and carries the error response."""
 
     def __init__(self, status: HTTPStatus, reason: str = "", **headers: str) -> None:
         super().__init__(reason or status.phrase)
         named = tuple((name.replace("_", "-"), value) for name, value in headers.items())
-        self.answer = HttpReply(status, f"{self}\n".encode(), headers=named)
+        self.response = HttpReply(status, f"{self}\n".encode(), headers=named)
 
 
-class WrongPassword(HttpRefusal):
+class WrongPassword(HttpRejection):
     """A 401 response to an HTTP request with wrong credentials."""
 
     def __init__(self, user: str) -> None:
@@ -99,7 +100,7 @@ class WrongPassword(HttpRefusal):
         self.user = user
 
 
-def own_names(config: Config) -> tuple[str, ...]:
+def own_host_names(config: Config) -> tuple[str, ...]:
     """Return this server's host name and SIP domains, which a reload may change."""
     return socket.gethostname().lower(), *config.node.domains
 
@@ -119,88 +120,90 @@ def check_host(host: bytes, own: Iterable[str]) -> None:
             reason = (
                 "Use the server's IP address, its host name or one of [node] domains in the URL."
             )
-            raise HttpRefusal(HTTPStatus.MISDIRECTED_REQUEST, reason) from None
+            raise HttpRejection(HTTPStatus.MISDIRECTED_REQUEST, reason) from None
 
 
 class HttpEndpoint(ABC):
     """Base class for the control process's HTTP listeners. Subclasses handle the requests."""
 
-    events: ClassVar[tuple[str, str]]  # log messages for listening and for failing to listen
-    most: ClassVar[int]
-    answer_s: ClassVar[float]  # time allowed for the client to read the response
+    log_messages: ClassVar[tuple[str, str]]  # log messages for listening and for failing to listen
+    max_connections: ClassVar[int]
+    response_timeout_s: ClassVar[float]  # time allowed for the client to read the response
 
     def __init__(self, address: Endpoint, log: Log) -> None:
         self._address, self._log = address, log
-        self.connections = Connections(str(address), self.most, self.converse, log)
-        self._penalties: Counter[int] = Counter()  # active wrong-password delays, by source
+        self.connections = ConnectionServer(
+            str(address), self.max_connections, self.handle_connection, log
+        )
+        self._auth_delays: Counter[int] = Counter()  # active wrong-password delays, by source
 
     @abstractmethod
-    def check(self, request: h11.Request) -> None:
-        """Raise `HttpRefusal` if this endpoint does not accept the request."""
+    def check_request(self, request: h11.Request) -> None:
+        """Raise `HttpRejection` if this endpoint does not accept the request."""
 
     @abstractmethod
-    async def answer(self, path: bytes, body: bytes, method: bytes) -> HttpReply:
+    async def handle_request(self, path: bytes, body: bytes, method: bytes) -> HttpReply:
         """Return the response to a complete request. For a GET, `body` is the query string."""
 
     async def serve(self) -> None:
         """Accept connections for the lifetime of the process."""
-        await keep_listening(self._address, self.connections, self.events, self._log)
+        await keep_listening(self._address, self.connections, self.log_messages, self._log)
 
-    async def converse(self, stream: Stream) -> None:
+    async def handle_connection(self, stream: BufferedStream) -> None:
         """Read one HTTP request from a connection and send the response."""
-        http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADER_BYTES)
+        http = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEADER_BYTES)
         has_body = True
         try:
-            async with asyncio.timeout(REQUEST_S):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 request = await _read_request(stream, http)
                 has_body = request.method != b"HEAD"
-                self._check(request, stream)
+                self._throttle_and_check(request, stream)
                 body = await _read_body(stream, http)
-            if request.method in GET:
+            if request.method in READ_METHODS:
                 body = request.target.partition(b"?")[2]
-            self.connections.used(stream)
-            answer = await self.answer(path_of(request), body, request.method)
+            self.connections.mark_recently_used(stream)
+            answer = await self.handle_request(request_path(request), body, request.method)
         except WrongPassword as error:
-            answer = error.answer
-            await self._punish(stream, error.user)
-        except HttpRefusal as error:
-            answer = error.answer
+            answer = error.response
+            await self._delay_failed_auth(stream, error.user)
+        except HttpRejection as error:
+            answer = error.response
         except h11.RemoteProtocolError as error:
             answer = HttpReply(HTTPStatus(error.error_status_hint), f"{error}\n".encode())
-        async with asyncio.timeout(self.answer_s):
-            for part in _written(http, answer, has_body):
+        async with asyncio.timeout(self.response_timeout_s):
+            for part in _serialize_response(http, answer, has_body):
                 await stream.send(part)
 
-    def _check(self, request: h11.Request, stream: Stream) -> None:
+    def _throttle_and_check(self, request: h11.Request, stream: BufferedStream) -> None:
         """Validate a request, replying 429 to a source with too many recent wrong passwords."""
         is_login = any(name == b"authorization" for name, _ in request.headers)
-        if is_login and self._penalties[_network(stream)] >= PENALTIES:
-            raise HttpRefusal(HTTPStatus.TOO_MANY_REQUESTS, Retry_After="1")
-        self.check(request)
+        if is_login and self._auth_delays[_source_key(stream)] >= MAX_AUTH_DELAYS:
+            raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, Retry_After="1")
+        self.check_request(request)
 
-    async def _punish(self, stream: Stream, user: str) -> None:
+    async def _delay_failed_auth(self, stream: BufferedStream, user: str) -> None:
         """Log a wrong password, delay the response and mark the connection for eviction."""
         self._log.warning("login refused", source=stream.source, user=user, reason="wrong password")
-        source = _network(stream)
-        self._penalties[source] += 1
-        self.connections.unwanted(stream)
+        source = _source_key(stream)
+        self._auth_delays[source] += 1
+        self.connections.mark_for_eviction(stream)
         # Use a timer that outlives the connection, which the client could get evicted by opening
         # others.
-        asyncio.get_running_loop().call_later(PENALTY_S, self._forgive, source)
-        await asyncio.sleep(PENALTY_S)
+        asyncio.get_running_loop().call_later(AUTH_FAILURE_DELAY_S, self._end_auth_delay, source)
+        await asyncio.sleep(AUTH_FAILURE_DELAY_S)
 
-    def _forgive(self, source: int) -> None:
-        self._penalties[source] -= 1
-        if not self._penalties[source]:
-            del self._penalties[source]
+    def _end_auth_delay(self, source: int) -> None:
+        self._auth_delays[source] -= 1
+        if not self._auth_delays[source]:
+            del self._auth_delays[source]
 
 
-def _network(stream: Stream) -> int:
+def _source_key(stream: BufferedStream) -> int:
     """Return the key under which wrong passwords from this connection's source are counted."""
-    return source_of(stream.source) if stream.source else 0
+    return parse_source_key(stream.source) if stream.source else 0
 
 
-def path_of(request: h11.Request) -> bytes:
+def request_path(request: h11.Request) -> bytes:
     """Return a request's path, also if the target is an absolute URL (RFC 9112 §3.2.2)."""
     path = request.target.partition(b"?")[0]
     if path.lower().startswith(b"http://"):
@@ -208,38 +211,38 @@ def path_of(request: h11.Request) -> bytes:
     return path
 
 
-async def _read_request(stream: Stream, http: h11.Connection) -> h11.Request:
+async def _read_request(stream: BufferedStream, http: h11.Connection) -> h11.Request:
     """Read and parse a request's head, adding an empty Host header if it has none."""
     head = bytearray()
-    while not (end := HEAD_ENDS.search(head)) and len(head) <= HEADER_BYTES:
+    while not (end := END_OF_HEADERS.search(head)) and len(head) <= MAX_HEADER_BYTES:
         # not HTTP (TLS, for example), so no line end may ever arrive
         if head and head[0] <= ord(" "):
-            raise HttpRefusal(HTTPStatus.BAD_REQUEST)
+            raise HttpRejection(HTTPStatus.BAD_REQUEST)
         piece = await stream.read()
         if not piece:
             raise ConnectionResetError
         head += piece
-    if end is None or end.end() > HEADER_BYTES:
-        raise HttpRefusal(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+    if end is None or end.end() > MAX_HEADER_BYTES:
+        raise HttpRejection(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
     if not HOST.search(head, 0, end.end()):
         at = head.index(b"\n") + 1
         head[at:at] = b"Host:\r\n"
     http.receive_data(bytes(head))
     request = http.next_event()
     if not isinstance(request, h11.Request) or not request.http_version.startswith(b"1."):
-        raise HttpRefusal(HTTPStatus.BAD_REQUEST)
+        raise HttpRejection(HTTPStatus.BAD_REQUEST)
     return request
 
 
-async def _read_body(stream: Stream, http: h11.Connection) -> bytes:
+async def _read_body(stream: BufferedStream, http: h11.Connection) -> bytes:
     body, pieces = bytearray(), 0
     while not isinstance(event := http.next_event(), h11.EndOfMessage):
         if isinstance(event, h11.Data):
             body += event.data
             pieces += 1
-            if len(body) > BODY_BYTES or pieces > PIECES:
-                raise HttpRefusal(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
-            if pieces % PAUSE_AFTER == 0:
+            if len(body) > MAX_BODY_BYTES or pieces > MAX_BODY_CHUNKS:
+                raise HttpRejection(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+            if pieces % YIELD_AFTER_CHUNKS == 0:
                 await asyncio.sleep(0)  # let other connections run
         elif event is h11.NEED_DATA:
             if http.they_are_waiting_for_100_continue:
@@ -251,10 +254,12 @@ async def _read_body(stream: Stream, http: h11.Connection) -> bytes:
     return bytes(body)
 
 
-def _written(http: h11.Connection, answer: HttpReply, has_body: bool) -> Iterator[Answer]:
+def _serialize_response(
+    http: h11.Connection, answer: HttpReply, has_body: bool
+) -> Iterator[ResponseBody]:
     """Serialize an HTTP response into the byte chunks to send."""
     headers = [
-        ("Content-Type", answer.kind),
+        ("Content-Type", answer.content_type),
         ("Content-Length", str(len(answer.body))),
         ("Connection", "close"),
         *answer.headers,

@@ -1,4 +1,4 @@
-"""HTML building blocks of the status page. All untrusted text must pass through `shown`."""
+"""HTML building blocks of the status page. All untrusted text must pass through `escape_html`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Final
 from urllib.parse import urlencode
 
 from proxy.shm.event_ring import without_port
-from proxy.tracing.message_store import KeptMessage
+from proxy.tracing.message_store import TracedMessage
 from workers.control.commands.command import text
-from workers.control.event_text import Words
+from workers.control.event_text import EventFormatter
 from workers.runtime.day_samples import DAY_S, STEP_S, Sample
 
 STYLE: Final = """
@@ -60,48 +60,48 @@ pre{text-align:left;font-size:.8rem;white-space:pre-wrap;margin:.4rem 0;color:va
 Row = Sequence[str]  # each cell is HTML
 WIDTH, HEIGHT = 288, 40
 GAP_S: Final = 3 * STEP_S  # a longer interval between samples is drawn as a gap
-KINDS: Final = (("Calls", 1, ""), ("Phones", 2, ""), ("Failures", 3, " class=bad"))
-REFUSALS: Final = b"456"  # first digits of failure status codes
+CHART_SERIES: Final = (("Calls", 1, ""), ("Phones", 2, ""), ("Failures", 3, " class=bad"))
+FAILURE_CLASSES: Final = b"456"  # first digits of failure status codes
 
 
-def shown(value: object) -> str:
+def escape_html(value: object) -> str:
     """Escape a value for HTML, writing control and bidi characters as escape codes."""
     plain = (c if c.isprintable() else c.encode("unicode_escape").decode() for c in str(value))
     return html.escape("".join(plain))
 
 
-def link(about: str, words: str = "") -> str:
+def search_link(query: str, label: str = "") -> str:
     """Return a link to the search results for a phone, gateway, address or call."""
-    title = f' title="{shown(about)}"' if words else ""
-    way = html.escape(urlencode({"q": about}))
-    return f'<a{title} href="/?{way}">{shown(words or about)}</a>'
+    title = f' title="{escape_html(query)}"' if label else ""
+    way = html.escape(urlencode({"q": query}))
+    return f'<a{title} href="/?{way}">{escape_html(label or query)}</a>'
 
 
-class Linked(Words):
+class HtmlEventFormatter(EventFormatter):
     """An HTML formatter for event sentences that links each name and address."""
 
-    def said(self, words: bytes) -> str:
+    def format_text(self, words: bytes) -> str:
         """Return plain text, escaped for HTML."""
-        return shown(text(words))
+        return escape_html(text(words))
 
-    def name(self, who: bytes) -> str:
+    def format_name(self, who: bytes) -> str:
         """Return a link for a phone, gateway or call, or "?" if the name is empty."""
-        return link(text(who)) if who else "?"
+        return search_link(text(who)) if who else "?"
 
-    def address(self, source: bytes) -> str:
+    def format_address(self, source: bytes) -> str:
         """Return a link for an address. The search omits the port, which changes often."""
-        return link(text(without_port(source)), text(source))
+        return search_link(text(without_port(source)), text(source))
 
 
-LINKED: Final = Linked()
+HTML_FORMATTER: Final = HtmlEventFormatter()
 
 
-def state_of(state: str, is_good: object) -> str:
+def render_state(state: str, is_good: object) -> str:
     """Render a state as green text if it is good and red text otherwise."""
-    return f"<span class={'good' if is_good else 'bad'}>{shown(state)}</span>"
+    return f"<span class={'good' if is_good else 'bad'}>{escape_html(state)}</span>"
 
 
-def table(title: str, names: Iterable[str], rows: Sequence[Row], kind: str = "plain") -> str:
+def render_table(title: str, names: Iterable[str], rows: Sequence[Row], kind: str = "plain") -> str:
     """Render a titled table of HTML cells, or "" if there are no rows."""
     if not rows:
         return ""
@@ -113,7 +113,7 @@ def table(title: str, names: Iterable[str], rows: Sequence[Row], kind: str = "pl
     )
 
 
-def events(title: str, rows: Iterable[tuple[str, str, bool]]) -> str:
+def render_events(title: str, rows: Iterable[tuple[str, str, bool]]) -> str:
     """Render a table of events given as (time, description, is_failure), or "" if empty."""
     body = "".join(
         f"<tr{' class=bad' * is_bad}><td>{time}<td>{what}" for time, what, is_bad in rows
@@ -123,27 +123,27 @@ def events(title: str, rows: Iterable[tuple[str, str, bool]]) -> str:
     return f"<h2>{title}</h2><div class=wide><table class=past><tbody>{body}</table></div>"
 
 
-def form(label: str, method: str = "post", **fields: str) -> str:
+def render_button_form(label: str, method: str = "post", **fields: str) -> str:
     """Render a form with hidden fields and a single button."""
     hidden = "".join(
         f'<input type=hidden name={name} value="{html.escape(value)}">'
         for name, value in fields.items()
     )
-    return f"<form method={method} action=/>{hidden}<button>{shown(label)}</button></form>"
+    return f"<form method={method} action=/>{hidden}<button>{escape_html(label)}</button></form>"
 
 
-def curves(samples: Sequence[Sample], now: int) -> str:
+def render_charts(samples: Sequence[Sample], now: int) -> str:
     """Render the last 24 hours as small charts, with captions that give the key numbers."""
     fresh = [each for each in samples if now - DAY_S <= each[0] <= now]
     if not fresh:
         return ""
     drawn = []
-    for name, at, kind in KINDS:
+    for name, at, kind in CHART_SERIES:
         values = [each[at] for each in fresh]
         most, last = max(values), values[-1]
         number, told = (sum(values), "in 24 hours") if kind else (last, f"now, peak {most:,}")
         told = f"<figcaption>{name} <b>{number:,}</b> {told}</figcaption>"
-        path = path_of([(each[0] - now + DAY_S, each[at]) for each in fresh], most)
+        path = svg_path([(each[0] - now + DAY_S, each[at]) for each in fresh], most)
         drawn.append(
             f"<figure>{told}<svg{kind} viewBox='0 0 {WIDTH} {HEIGHT}' preserveAspectRatio=none "
             f"aria-hidden=true><path d='{path}' fill=none stroke=currentColor stroke-width=1.5 "
@@ -152,12 +152,12 @@ def curves(samples: Sequence[Sample], now: int) -> str:
     return f"<div class=curves>{''.join(drawn)}</div>"
 
 
-def path_of(points: list[tuple[int, int]], most: int) -> str:
+def svg_path(points: list[tuple[int, int]], maximum: int) -> str:
     """Return an SVG path through (second, value) points, with gaps for missing samples."""
     steps, before = [], -DAY_S
     for second, value in points:
         x = second * WIDTH / DAY_S
-        y = HEIGHT - 1 - value * (HEIGHT - 3) / max(most, 1)
+        y = HEIGHT - 1 - value * (HEIGHT - 3) / max(maximum, 1)
         if second - before > GAP_S:
             steps.append(f"M{max(0, x - 1):.1f} {y:.1f}")
         steps.append(f"L{x:.1f} {y:.1f}")
@@ -165,20 +165,20 @@ def path_of(points: list[tuple[int, int]], most: int) -> str:
     return "".join(steps)
 
 
-def ladder(messages: Sequence[KeptMessage]) -> str:
+def render_ladder(messages: Sequence[TracedMessage]) -> str:
     """Render a call's SIP messages as a ladder diagram, or "" if there are none."""
     if not messages:
         return ""
     sides = list(dict.fromkeys(side for each in messages for side in (each.source, each.to)))
-    head = "".join(f"<th scope=col colspan=2>{shown(text(side))}" for side in sides)
-    rows = "".join(step(each, sides, messages[0].at_us) for each in messages)
+    head = "".join(f"<th scope=col colspan=2>{escape_html(text(side))}" for side in sides)
+    rows = "".join(render_ladder_row(each, sides, messages[0].at_us) for each in messages)
     return (
         "<h2>Messages</h2><div class=wide><table class=ladder>"
         f"<thead><tr><th>{head}</thead><tbody>{rows}</table></div>"
     )
 
 
-def step(message: KeptMessage, sides: list[bytes], first_us: int) -> str:
+def render_ladder_row(message: TracedMessage, sides: list[bytes], first_us: int) -> str:
     """Render one message of a ladder diagram as an arrow between two columns."""
     source, to = sides.index(message.source), sides.index(message.to)
     left, right = min(source, to), max(source, to)
@@ -186,18 +186,18 @@ def step(message: KeptMessage, sides: list[bytes], first_us: int) -> str:
     is_answer = line.startswith(b"SIP/2.0 ")
     words = line[8:] if is_answer else line.partition(b" ")[0]
     arrow = f"{text(words)} →" if source <= to else f"← {text(words)}"
-    kind = " bad" if is_answer and line[8:9] in REFUSALS else ""
-    raw = "\n".join(shown(each) for each in text(message.data).splitlines())
+    kind = " bad" if is_answer and line[8:9] in FAILURE_CLASSES else ""
+    raw = "\n".join(escape_html(each) for each in text(message.data).splitlines())
     before = f"<td colspan={2 * left + 1}>"
     after = f"<td colspan={2 * (len(sides) - right) - 1}>"
     return (
-        f"<tr><td>{moment(message.at_us, first_us)}{before}"
+        f"<tr><td>{format_message_time(message.at_us, first_us)}{before}"
         f"<td class='way{kind}' colspan={max(1, 2 * (right - left))}>"
-        f"<details><summary>{shown(arrow)}</summary><pre>{raw}</pre></details>{after}"
+        f"<details><summary>{escape_html(arrow)}</summary><pre>{raw}</pre></details>{after}"
     )
 
 
-def moment(at_us: int, first_us: int) -> str:
+def format_message_time(at_us: int, first_us: int) -> str:
     """Format the first message's time as time of day, and later ones as seconds since then."""
     if at_us == first_us:
         return time.strftime("%H:%M:%S", time.localtime(at_us // 1_000_000))

@@ -29,33 +29,38 @@ from prometheus_client.registry import Collector
 from proxy.dialog.profiles import GATEWAY
 from proxy.limits import measures
 from proxy.shm.gateway_table import (
-    ANSWERED,
+    CALL_LIMIT_OVERRIDE,
+    CALLS_ANSWERED,
+    CALLS_ATTEMPTED,
+    CALLS_RINGING,
     DOWN,
-    FULL,
     OTHER_CODES,
-    RANG,
-    RESIZED,
-    RING_MS,
-    TOO_FAST,
-    TRIED,
-    UNHEARD,
+    OVER_CALL_LIMIT,
+    OVER_CPS_LIMIT,
+    POST_DIAL_DELAY_MS,
+    RESPONSE_TIMEOUTS,
 )
 from proxy.shm.process_table import ProcessTable
-from workers.control.forks import Forks
-from workers.control.health import HealthStatus, judge_now, pages_of
+from workers.control.forks import ForkRunner
+from workers.control.health import HealthStatus, current_health, health_sources
 from workers.control.http_endpoint import (
     HttpEndpoint,
-    HttpRefusal,
+    HttpRejection,
     HttpReply,
     check_host,
-    own_names,
-    path_of,
+    own_host_names,
+    request_path,
 )
-from workers.control.statistics import Statistics, meanings, only_counts_up, private_memory
+from workers.control.statistics import (
+    Statistics,
+    is_monotonic,
+    private_memory,
+    statistic_descriptions,
+)
 from workers.runtime.child import Child
-from workers.runtime.gateways import GatewaySource, entries
+from workers.runtime.gateways import GatewaySource, unique_gateway_entries
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_sockets import QUEUES, kernel_name, read_text
+from workers.system.kernel_sockets import QUEUES, proc_net_address, read_proc_file
 from workers.system.version import VERSION
 
 Value = float | bool | None  # None: no sample at the moment
@@ -63,16 +68,16 @@ Row = dict[str, Any]
 Column = tuple[str, str, Callable[[Row], Value]]
 
 PREFIX: Final = "sipherd"
-NOT_IN_A_NAME: Final = re.compile(r"[^a-zA-Z0-9_]")
+INVALID_NAME_CHARS: Final = re.compile(r"[^a-zA-Z0-9_]")
 
 # Metrics for one database of `db_status`, one cluster of `cluster_status` and one peer.
-DATABASE: Final[tuple[Column, ...]] = (
+DATABASE_METRICS: Final[tuple[Column, ...]] = (
     ("up", "1 if the database is reachable.", lambda row: row["state"] == "up"),
     ("in_use", "1 if the database is being written to.", lambda row: row["in_use"]),
     ("current", "1 if all changes have been written to the database.", lambda row: row["current"]),
     ("pending", "Records waiting to be written to the database.", lambda row: row["pending"]),
 )
-CLUSTER: Final[tuple[Column, ...]] = (
+CLUSTER_METRICS: Final[tuple[Column, ...]] = (
     ("synced", "1 if this node is synchronised with the cluster.", lambda row: row["synced"]),
     ("records", "Replicated records.", lambda row: row["records"]),
     (
@@ -81,7 +86,7 @@ CLUSTER: Final[tuple[Column, ...]] = (
         lambda row: row["tombstones"],
     ),
 )
-PEER: Final[tuple[Column, ...]] = (
+PEER_METRICS: Final[tuple[Column, ...]] = (
     (
         "up",
         "1 if the peer is reachable, directly or through another node.",
@@ -111,22 +116,22 @@ PEER: Final[tuple[Column, ...]] = (
 )
 
 
-Test = Callable[[int], bool]
+RowPredicate = Callable[[int], bool]
 
-COUNTS: Final = {
-    "attempts": (TRIED, "Calls sent to the gateway."),
+GATEWAY_COUNTERS: Final = {
+    "attempts": (CALLS_ATTEMPTED, "Calls sent to the gateway."),
     "answered": (
-        ANSWERED,
+        CALLS_ANSWERED,
         "Calls that the gateway answered. Divide by attempts for the answer-seizure ratio (ASR).",
     ),
-    "rang": (RANG, "Calls to the gateway that rang or were answered."),
-    "unheard": (UNHEARD, "Requests to the gateway that timed out without any response."),
+    "rang": (CALLS_RINGING, "Calls to the gateway that rang or were answered."),
+    "unheard": (RESPONSE_TIMEOUTS, "Requests to the gateway that timed out without any response."),
     "refused_full": (
-        FULL,
+        OVER_CALL_LIMIT,
         "Calls that skipped the gateway because it was at its concurrent call limit.",
     ),
     "refused_too_fast": (
-        TOO_FAST,
+        OVER_CPS_LIMIT,
         "Calls that skipped the gateway because it was at its CPS limit.",
     ),
 }
@@ -142,17 +147,17 @@ class GatewayMetrics:
 
     def collect(self) -> Iterator[Metric]:
         """Yield the gateway metric families, each with one sample per gateway."""
-        self._source.look(self._child.config.gateways)
+        self._source.refresh(self._child.config.gateways)
         rows = {
             entry.name: row
-            for entry in entries(self._source.groups)
-            if (row := self._table.find(entry.name.encode())) >= 0
+            for entry in unique_gateway_entries(self._source.groups)
+            if (row := self._table.find_row(entry.name.encode())) >= 0
         }
         yield self._gauge(
-            "up", "1 if the gateway is responding.", rows, lambda row: not self._down(row)
+            "up", "1 if the gateway is responding.", rows, lambda row: not self._is_down(row)
         )
         yield self._gauge(
-            "enabled", "1 if the gateway is administratively enabled.", rows, self._enabled
+            "enabled", "1 if the gateway is administratively enabled.", rows, self._is_enabled
         )
         calls = GaugeMetricFamily(
             "sipherd_gateway_calls",
@@ -162,24 +167,24 @@ class GatewayMetrics:
         profiles = self._child.tables.profiles
         for name in rows:
             key = GATEWAY + b"\0" + name.encode()
-            calls.add_metric([name], 0 if profiles is None else profiles.size(key, _now()))
+            calls.add_metric([name], 0 if profiles is None else profiles.member_count(key, _now()))
         yield calls
         yield self._capacities(rows)
-        for title, (count, about) in COUNTS.items():
+        for title, (count, about) in GATEWAY_COUNTERS.items():
             family = CounterMetricFamily(f"sipherd_gateway_{title}", about, labels=["gateway"])
             for name, row in rows.items():
-                family.add_metric([name], self._table.count(row, count))
+                family.add_metric([name], self._table.read_counter(row, count))
             yield family
-        yield self._delays(rows)
+        yield self._post_dial_delays(rows)
         yield self._failures(rows)
 
-    def _down(self, row: int) -> bool:
-        return self._table.get(row, DOWN) != 0
+    def _is_down(self, row: int) -> bool:
+        return self._table.read_u32(row, DOWN) != 0
 
-    def _enabled(self, row: int) -> bool:
+    def _is_enabled(self, row: int) -> bool:
         return not self._table.is_disabled(row)
 
-    def _gauge(self, title: str, about: str, rows: dict[str, int], value: Test) -> Metric:
+    def _gauge(self, title: str, about: str, rows: dict[str, int], value: RowPredicate) -> Metric:
         family = GaugeMetricFamily(f"sipherd_gateway_{title}", about, labels=["gateway"])
         for name, row in rows.items():
             family.add_metric([name], float(value(row)))
@@ -190,13 +195,13 @@ class GatewayMetrics:
         family = GaugeMetricFamily(
             "sipherd_gateway_capacity", "Concurrent call limit of the gateway.", labels=["gateway"]
         )
-        for entry in entries(self._source.groups):
+        for entry in unique_gateway_entries(self._source.groups):
             if entry.calls and entry.name in rows:
-                resized = self._table.get(rows[entry.name], RESIZED)
+                resized = self._table.read_u32(rows[entry.name], CALL_LIMIT_OVERRIDE)
                 family.add_metric([entry.name], resized - 1 if resized else entry.calls)
         return family
 
-    def _delays(self, rows: dict[str, int]) -> Metric:
+    def _post_dial_delays(self, rows: dict[str, int]) -> Metric:
         family = CounterMetricFamily(
             "sipherd_gateway_post_dial_delay_seconds",
             "Total time from INVITE to first ringing. Divide by sipherd_gateway_rang_total for "
@@ -204,7 +209,7 @@ class GatewayMetrics:
             labels=["gateway"],
         )
         for name, row in rows.items():
-            family.add_metric([name], self._table.count(row, RING_MS) / 1_000)
+            family.add_metric([name], self._table.read_counter(row, POST_DIAL_DELAY_MS) / 1_000)
         return family
 
     def _failures(self, rows: dict[str, int]) -> Metric:
@@ -214,9 +219,9 @@ class GatewayMetrics:
             labels=["gateway", "code"],
         )
         for name, row in rows.items():
-            for code, count in sorted(self._table.codes(row).items()):
+            for code, count in sorted(self._table.failures_by_code(row).items()):
                 family.add_metric([name, str(code)], count)
-            if others := self._table.count(row, OTHER_CODES):
+            if others := self._table.read_counter(row, OTHER_CODES):
                 family.add_metric([name, "other"], others)
         return family
 
@@ -228,7 +233,7 @@ def _now() -> int:
 SECOND_US: Final = 1_000_000
 
 
-def messages(slots: ProcessTable) -> Iterator[Metric]:
+def message_counters(slots: ProcessTable) -> Iterator[Metric]:
     """Yield counters of received and sent messages, by method and by status code."""
     for way, by_method, by_code in (
         ("received", measures.RECEIVED_METHOD, measures.RECEIVED_CODE),
@@ -247,28 +252,33 @@ def messages(slots: ProcessTable) -> Iterator[Metric]:
             f"Responses {way}, by status code, including retransmissions.",
             labels=["code"],
         )
-        for place in range(measures.CODES):
+        for place in range(measures.STATUS_CODE_COUNT):
             count = slots.total(by_code + place)
             if count:
                 responses.add_metric([str(measures.FIRST_CODE + place)], count)
         yield responses
 
 
-def times(slots: ProcessTable) -> Iterator[Metric]:
+def latency_histograms(slots: ProcessTable) -> Iterator[Metric]:
     """Yield histograms of queue delay and of total message processing time."""
     waited = HistogramMetricFamily(
         "sipherd_queue_delay_seconds",
         "Time from the kernel receiving a message to a worker reading it.",
     )
-    waited.add_metric([], *_histogram(slots, measures.WAITED))
+    waited.add_metric([], *_histogram(slots, measures.QUEUE_TIME_COLUMN))
     yield waited
     taken = HistogramMetricFamily(
         "sipherd_message_seconds",
         "Time from the kernel receiving a message to the worker sending the resulting messages.",
         labels=["kind"],
     )
-    for place, kind in enumerate(measures.CLASSES):
-        taken.add_metric([kind], *_histogram(slots, measures.TAKEN + place * measures.HISTOGRAM))
+    for place, kind in enumerate(measures.MESSAGE_CLASSES):
+        taken.add_metric(
+            [kind],
+            *_histogram(
+                slots, measures.PROCESSING_TIME_COLUMN + place * measures.HISTOGRAM_COLUMNS
+            ),
+        )
     yield taken
 
 
@@ -276,21 +286,21 @@ def _histogram(slots: ProcessTable, at: int) -> tuple[list[tuple[str, float]], f
     """Return a histogram's cumulative buckets and sum in prometheus_client's format."""
     buckets: list[tuple[str, float]] = []
     total = 0
-    for step, end in enumerate((*(us / SECOND_US for us in measures.STEPS_US), "+Inf")):
+    for step, end in enumerate((*(us / SECOND_US for us in measures.BUCKET_BOUNDS_US), "+Inf")):
         total += slots.total(at + step)
         buckets.append((str(end), total))
-    return buckets, slots.total(at + measures.STEPS) / SECOND_US
+    return buckets, slots.total(at + measures.BUCKET_COUNT) / SECOND_US
 
 
-def drops(listeners: Iterable[Endpoint]) -> Metric:
+def kernel_drop_counter(listeners: Iterable[Endpoint]) -> Metric:
     """Return the number of datagrams that the kernel dropped, per listener.
 
     This covers full receive buffers and drops that a worker requested.
     """
-    names = {kernel_name(listener): str(listener) for listener in listeners}
+    names = {proc_net_address(listener): str(listener) for listener in listeners}
     dropped = dict.fromkeys(names.values(), 0)
     for path in QUEUES:
-        for name, count in drops_in(read_text(path)):
+        for name, count in parse_udp_drops(read_proc_file(path)):
             if name in names:
                 dropped[names[name]] += count
     family = CounterMetricFamily(
@@ -303,7 +313,7 @@ def drops(listeners: Iterable[Endpoint]) -> Metric:
     return family
 
 
-def drops_in(text: str) -> list[tuple[str, int]]:
+def parse_udp_drops(text: str) -> list[tuple[str, int]]:
     """Parse /proc/net/udp into (local address, drops) for each socket."""
     rows = (line.split() for line in text.splitlines()[1:])
     return [(fields[1], int(fields[-1])) for fields in rows if len(fields) > 12]
@@ -313,7 +323,7 @@ def metric_name(statistic: str) -> str:
     """Convert a statistic's name to a Prometheus metric name, without the `_total` suffix."""
     group, _, name = statistic.partition(":")
     words = (PREFIX, name) if group == PREFIX else (PREFIX, group, name)
-    return NOT_IN_A_NAME.sub("_", "_".join(words))
+    return INVALID_NAME_CHARS.sub("_", "_".join(words))
 
 
 class NodeMetrics(Collector):
@@ -326,23 +336,23 @@ class NodeMetrics(Collector):
         self._registry = CollectorRegistry()
         self._registry.register(self)
 
-    def text(self) -> bytes:
+    def render_text(self) -> bytes:
         """Render all metrics in the Prometheus text format."""
         return generate_latest(self._registry)
 
     def collect(self) -> Iterator[Metric]:
         """Read and yield all metric families."""
-        yield from self._counted()
-        yield from messages(self._child.tables.slots)
-        yield from times(self._child.tables.slots)
-        yield drops(self._child.config.listen.udp)
-        yield from self._health()
-        yield from self._processes()
-        yield from self._workers()
-        yield from self._profiles()
+        yield from self._statistic_metrics()
+        yield from message_counters(self._child.tables.slots)
+        yield from latency_histograms(self._child.tables.slots)
+        yield kernel_drop_counter(self._child.config.listen.udp)
+        yield from self._health_metrics()
+        yield from self._process_metrics()
+        yield from self._worker_metrics()
+        yield from self._profile_metrics()
         yield from self._gateways.collect()
-        yield from self._databases()
-        yield from self._clusters()
+        yield from self._database_metrics()
+        yield from self._cluster_metrics()
         build = {"version": VERSION, "python": platform.python_version()}
         yield _gauge("build_info", "Versions of sipherd and Python.", [(build, 1)])
 
@@ -350,15 +360,15 @@ class NodeMetrics(Collector):
         """Return no descriptions, so that registering the collector does not run a collection."""
         return []
 
-    def _counted(self) -> Iterator[Metric]:
-        for name, value in self._statistics.of_node().items():
-            family = CounterMetricFamily if only_counts_up(name) else GaugeMetricFamily
-            about = meanings().get(name, f"The statistic {name}.")
+    def _statistic_metrics(self) -> Iterator[Metric]:
+        for name, value in self._statistics.node_values().items():
+            family = CounterMetricFamily if is_monotonic(name) else GaugeMetricFamily
+            about = statistic_descriptions().get(name, f"The statistic {name}.")
             yield family(metric_name(name), about, value=value)
 
-    def _health(self) -> Iterator[Metric]:
+    def _health_metrics(self) -> Iterator[Metric]:
         """Yield the result of `sipherd health` as gauges."""
-        status = judge_now(pages_of(self._child.tables)).status
+        status = current_health(health_sources(self._child.tables)).status
         serves = status is not HealthStatus.NOT_SERVING
         yield _gauge("serving", "1 if this node is ready for SIP traffic.", [({}, serves)])
         synced = status is HealthStatus.SERVING
@@ -368,9 +378,9 @@ class NodeMetrics(Collector):
             [({}, synced)],
         )
 
-    def _processes(self) -> Iterator[Metric]:
-        board = self._child.board
-        rows = [({"process": row.role}, row) for row in self._child.tables.slots.live()]
+    def _process_metrics(self) -> Iterator[Metric]:
+        board = self._child.revision_board
+        rows = [({"process": row.role}, row) for row in self._child.tables.slots.occupied_rows()]
         yield _gauge(
             "process_starts",
             "Number of starts of the process; above 1, it has been restarted.",
@@ -393,16 +403,16 @@ class NodeMetrics(Collector):
             "Configuration revision that the process is using.",
             [(label, board.active(row.row)) for label, row in rows],
         )
-        holds = board.holds
+        holds = board.committed
         yield _gauge("configuration_edition", "Current configuration revision.", [({}, holds)])
 
-    def _workers(self) -> Iterator[Metric]:
+    def _worker_metrics(self) -> Iterator[Metric]:
         """Yield the number of workers and of calls still draining, per worker generation."""
         places = self._child.tables.places
-        generations = Counter(places.generation(place) for place in places.at_work())
+        generations = Counter(places.generation(place) for place in places.active_slots())
         calls = Counter(dict.fromkeys(generations, 0))
-        for place in places.at_work():
-            calls[places.generation(place)] += places.live(place)
+        for place in places.active_slots():
+            calls[places.generation(place)] += places.active_calls(place)
         for name, what, found in (
             ("workers", "Active workers, by generation.", generations),
             (
@@ -415,26 +425,26 @@ class NodeMetrics(Collector):
                 name, what, [({"generation": str(each)}, value) for each, value in found.items()]
             )
 
-    def _profiles(self) -> Iterator[Metric]:
+    def _profile_metrics(self) -> Iterator[Metric]:
         table, settings = self._child.tables.profiles, self._child.config.dialog
         if table is None:
             return
         sizes = {name.encode(): 0 for name in (*settings.profiles, *settings.profiles_no_value)}
         # a single scan covers all profiles
-        for key, own, others in table.counts(b"", int(time.time())):
+        for key, own, others in table.counts_by_prefix(b"", int(time.time())):
             name = key.partition(b"\0")[0]
             sizes[name] = sizes.get(name, 0) + own + others
         samples = [({"profile": name.decode()}, size) for name, size in sizes.items()]
         yield _gauge("profile_dialogs", "Dialogs in the profile, across all values.", samples)
 
-    def _databases(self) -> Iterator[Metric]:
+    def _database_metrics(self) -> Iterator[Metric]:
         text = self._child.tables.storage.read()
         if not self._child.config.uses_storage or not text:
             return
         rows = [({"database": row["url"]}, row) for row in orjson.loads(text)["databases"]]
-        yield from _families("database", DATABASE, rows)
+        yield from _gauge_families("database", DATABASE_METRICS, rows)
 
-    def _clusters(self) -> Iterator[Metric]:
+    def _cluster_metrics(self) -> Iterator[Metric]:
         page = self._child.tables.cluster_status
         text = page.read() if page is not None else b""
         if not text:
@@ -450,16 +460,16 @@ class NodeMetrics(Collector):
             ({"cluster": str(each["status"]["cluster_id"])}, each["status"])
             for each in known["clusters"]
         ]
-        yield from _families("cluster", CLUSTER, rows)
+        yield from _gauge_families("cluster", CLUSTER_METRICS, rows)
         peers = [
             ({**label, "node": str(peer["node_id"])}, peer)
             for label, row in rows
             for peer in row["peers"]
         ]
-        yield from _families("peer", PEER, peers)
+        yield from _gauge_families("peer", PEER_METRICS, peers)
 
 
-def _families(
+def _gauge_families(
     group: str, columns: tuple[Column, ...], rows: list[tuple[dict[str, str], Row]]
 ) -> Iterator[Metric]:
     for name, what, value_of in columns:
@@ -478,12 +488,12 @@ def _seconds(milliseconds: float | None) -> float | None:
     return None if milliseconds is None else milliseconds / 1_000
 
 
-FRESH_S: Final = 1.0
-METRICS: Final = b"/metrics"
-HEALTH: Final = b"/health"
-READING: Final = {
-    METRICS: (b"GET", b"HEAD"),
-    HEALTH: (b"GET", b"HEAD", b"OPTIONS"),
+METRICS_CACHE_S: Final = 1.0
+METRICS_PATH: Final = b"/metrics"
+HEALTH_PATH: Final = b"/health"
+ALLOWED_METHODS: Final = {
+    METRICS_PATH: (b"GET", b"HEAD"),
+    HEALTH_PATH: (b"GET", b"HEAD", b"OPTIONS"),
     b"/": (b"OPTIONS",),  # the default request of HAProxy's `option httpchk`
 }
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -496,46 +506,48 @@ class MetricsEndpoint(HttpEndpoint):
     metrics are cached for one second, measured by `clock`, so frequent scrapes are cheap.
     """
 
-    events = ("metrics endpoint listening", "metrics endpoint cannot listen")
-    most = 16
-    answer_s = 5.0
+    log_messages = ("metrics endpoint listening", "metrics endpoint cannot listen")
+    max_connections = 16
+    response_timeout_s = 5.0
 
     def __init__(
         self,
         child: Child,
         address: Endpoint,
-        forks: Forks,
+        forks: ForkRunner,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(address, child.log)
         self._child = child
-        self._ask = forks.ask
+        self._run_in_fork = forks.run_in_fork
         self._metrics = NodeMetrics(child)
-        self._pages = pages_of(child.tables)
+        self._pages = health_sources(child.tables)
         self._clock = clock
         self._rendered = b""
         self._rendered_at = float("-inf")
 
-    def check(self, request: h11.Request) -> None:
+    def check_request(self, request: h11.Request) -> None:
         """Accept only read requests for the metrics and health paths."""
-        if request.method not in READING.get(path_of(request), ()):
-            raise HttpRefusal(
+        if request.method not in ALLOWED_METHODS.get(request_path(request), ()):
+            raise HttpRejection(
                 HTTPStatus.NOT_FOUND, "Only GET /metrics and GET /health are available here."
             )
-        if path_of(request) == METRICS:
+        if request_path(request) == METRICS_PATH:
             host = dict(request.headers).get(b"host", b"")
-            check_host(host, own_names(self._child.config))
+            check_host(host, own_host_names(self._child.config))
 
-    async def answer(self, path: bytes, body: bytes = b"", method: bytes = b"GET") -> HttpReply:
+    async def handle_request(
+        self, path: bytes, body: bytes = b"", method: bytes = b"GET"
+    ) -> HttpReply:
         """Return the metrics for `/metrics`, and the health status for the other paths."""
-        if path != METRICS:
-            health = judge_now(self._pages)
-            status = HTTPStatus.OK if health.serves else HTTPStatus.SERVICE_UNAVAILABLE
-            return HttpReply(status, f"{health.why}\n".encode())
+        if path != METRICS_PATH:
+            health = current_health(self._pages)
+            status = HTTPStatus.OK if health.is_serving else HTTPStatus.SERVICE_UNAVAILABLE
+            return HttpReply(status, f"{health.reason}\n".encode())
         now = self._clock()
-        if now - self._rendered_at >= FRESH_S:
+        if now - self._rendered_at >= METRICS_CACHE_S:
             try:
-                self._rendered = bytes(await self._ask(self._metrics.text))
+                self._rendered = bytes(await self._run_in_fork(self._metrics.render_text))
             except (OSError, TimeoutError) as error:
                 self._log.error("metrics failed", error=repr(error))
                 return HttpReply(

@@ -6,29 +6,30 @@ import re
 from ipaddress import ip_address
 from typing import Final
 
-from proxy.shm.event_ring import stem
+from proxy.shm.event_ring import search_key
 
-WRITTEN: Final = re.compile(r"\+?[\d\s()/.\-]+")
-SHORTEST: Final = 3  # minimum digits in a search term
-ALIKE: Final = 6  # minimum digits that must match if the username is shorter than the search term
+PHONE_NUMBER_PATTERN: Final = re.compile(r"\+?[\d\s()/.\-]+")
+MIN_SEARCH_DIGITS: Final = 3  # minimum digits in a search term
+# minimum digits that must match if the username is shorter than the search term
+MIN_SUFFIX_DIGITS: Final = 6
 
 
-def digits_of(written: str) -> str:
+def normalize_number(written: str) -> str:
     """Return a phone number's digits without leading zeros, or "" if it is not a number."""
-    if not WRITTEN.fullmatch(written):
+    if not PHONE_NUMBER_PATTERN.fullmatch(written):
         return ""
     try:
         ip_address(written)
     except ValueError:
         digits = re.sub(r"\D", "", written).lstrip("0")
-        return digits if len(digits) >= SHORTEST else ""
+        return digits if len(digits) >= MIN_SEARCH_DIGITS else ""
     return ""
 
 
-def is_meant(name: bytes, digits: str) -> bool:
+def matches_number(name: bytes, digits: str) -> bool:
     """Return True if the user part of user@domain matches the digits searched for."""
-    user = stem(name)
+    user = search_key(name)
     if not user.isdigit():
         return False
     own = user.decode().lstrip("0")
-    return own.endswith(digits) or (len(own) >= ALIKE and digits.endswith(own))
+    return own.endswith(digits) or (len(own) >= MIN_SUFFIX_DIGITS and digits.endswith(own))

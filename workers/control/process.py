@@ -20,24 +20,24 @@ from proxy.errors import SipherdError, TableFull
 from proxy.limits import counters
 from workers.control.commands import Commands
 from workers.control.commands.command import SERVER_ERROR, CommandError
-from workers.control.connections import Connections, Stream, TooLong
-from workers.control.forks import Answer, Forks
+from workers.control.connections import BufferedStream, ConnectionServer, ReadLimitExceeded
+from workers.control.forks import ForkRunner, ResponseBody
 from workers.runtime.child import Child
-from workers.system.wakeups import Bell
+from workers.system.wakeups import WakeupListener
 from workers.tables.runtime_dir import CONTROL_SOCKET
 
 if TYPE_CHECKING:
     from workers.control.http_endpoint import HttpEndpoint
 
-LINE_BYTES: Final = 1 << 20
-CONNECTIONS: Final = 64
+MAX_LINE_BYTES: Final = 1 << 20
+MAX_CONNECTIONS: Final = 64
 BACKLOG: Final = 100
-BATCH: Final = 100  # requests in one JSON-RPC batch
-QUICK_BYTES: Final = 4_096  # longer request lines are parsed in a fork
-SHOWN_BYTES: Final = 80
-ANSWER_BYTES: Final = 64 << 20  # a batch is aborted once its responses exceed this size
-IDLE_S: Final = 300.0
-LAST_ANSWERS_S: Final = 2.0  # time to finish pending requests at shutdown
+MAX_BATCH_REQUESTS: Final = 100  # requests in one JSON-RPC batch
+MAX_INLINE_BYTES: Final = 4_096  # longer request lines are parsed in a fork
+LOGGED_REQUEST_BYTES: Final = 80
+MAX_RESPONSE_BYTES: Final = 64 << 20  # a batch is aborted once its responses exceed this size
+IDLE_TIMEOUT_S: Final = 300.0
+SHUTDOWN_GRACE_S: Final = 2.0  # time to finish pending requests at shutdown
 PARSE_ERROR: Final = -32_700
 INVALID_REQUEST: Final = -32_600
 INTERNAL_ERROR: Final = -32_603
@@ -53,35 +53,35 @@ async def _serve(child: Child) -> None:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     endpoint = ControlEndpoint(child)
-    loop.set_exception_handler(endpoint.callback_failed)
+    loop.set_exception_handler(endpoint.on_callback_error)
     loop.add_reader(child.stop_fd, stop.set)
     loop.add_reader(child.parent_fd, stop.set)
     with _listen(child.config.node.runtime_dir) as listener:
         serving = _serve_http(child, endpoint)
-        bell = Bell(child.bell)
+        bell = WakeupListener(child.wakeup_fd)
 
         def look() -> None:
             """Handle a wake-up, which may signal a new configuration revision."""
-            bell.hear()
-            child.beat()
+            bell.clear_wakeup()
+            child.heartbeat()
 
         loop.add_reader(bell.fileno(), look)
         child.log.debug("control process started")
         while not stop.is_set():
-            child.beat()
+            child.heartbeat()
             endpoint.connections.listen(listener)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), child.rest_s)
+                await asyncio.wait_for(stop.wait(), child.max_sleep_s)
             for _, task in serving:
                 if task.done():
                     task.result()  # re-raise, so that the restarted process listens again
-        # From here on only connections that `Connections.finish` accepts are served; `sipherd ctl`
-        # retries.
+        # From here on only connections that `ConnectionServer.shutdown_gracefully` accepts are
+        # served; `sipherd ctl` retries.
         child.config.node.runtime_dir.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
         for _, task in serving:
             task.cancel()
         ending = [endpoint.connections, *(http.connections for http, _ in serving)]
-        await asyncio.gather(*(each.finish(LAST_ANSWERS_S) for each in ending))
+        await asyncio.gather(*(each.shutdown_gracefully(SHUTDOWN_GRACE_S) for each in ending))
 
 
 def _serve_http(
@@ -96,12 +96,14 @@ def _serve_http(
 
         found.append(MetricsEndpoint(child, metrics, endpoint.forks))
     if commands is not None:
-        from workers.control.http_commands import HttpCommands
+        from workers.control.http_commands import HttpCommandEndpoint
 
         found.append(
-            HttpCommands(child, commands, endpoint.answer, endpoint.commands, endpoint.forks)
+            HttpCommandEndpoint(
+                child, commands, endpoint.handle_line, endpoint.commands, endpoint.forks
+            )
         )
-    endpoint.forks.strangers += [each.connections for each in found]
+    endpoint.forks.inherited_servers += [each.connections for each in found]
     loop = asyncio.get_running_loop()
     return [(each, loop.create_task(each.serve())) for each in found]
 
@@ -135,46 +137,52 @@ class ControlEndpoint:
         self._log = child.log
         self._counters = child.tables.slots.counters(child.slot)
         self.commands = Commands(child)
-        self.connections = Connections(CONTROL_SOCKET, CONNECTIONS, self.converse, child.log)
-        self.forks = Forks(child)
-        self.forks.strangers.append(self.connections)
-        child.prepare = lambda _: self.commands.begin_anew
+        self.connections = ConnectionServer(
+            CONTROL_SOCKET, MAX_CONNECTIONS, self.handle_connection, child.log
+        )
+        self.forks = ForkRunner(child)
+        self.forks.inherited_servers.append(self.connections)
+        child.prepare = lambda _: self.commands.rebuild_groups
 
-    def callback_failed(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def on_callback_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Log a failed event loop callback and close all connections, which might hang."""
         self._log.callback_failed(loop, context)
-        self.connections.hang_up()
+        self.connections.close_all()
 
-    async def converse(self, stream: Stream) -> None:
+    async def handle_connection(self, stream: BufferedStream) -> None:
         """Respond to request lines until the client disconnects or times out."""
         line = b"\n"
         while line.endswith(b"\n"):  # a final line without a newline is handled too
             await asyncio.sleep(0)  # let other connections run between pipelined requests
             try:
-                async with asyncio.timeout(IDLE_S):
-                    line = await stream.read_until(b"\n", LINE_BYTES)
-            except TooLong:
-                await stream.send(_line(_error(None, INVALID_REQUEST, "Request too long")))
+                async with asyncio.timeout(IDLE_TIMEOUT_S):
+                    line = await stream.read_until(b"\n", MAX_LINE_BYTES)
+            except ReadLimitExceeded:
+                await stream.send(
+                    _encode_line(_error_response(None, INVALID_REQUEST, "Request too long"))
+                )
                 return
-            self.connections.used(stream)
-            if answer := await self.answer(line):
-                async with asyncio.timeout(IDLE_S):
+            self.connections.mark_recently_used(stream)
+            if answer := await self.handle_line(line):
+                async with asyncio.timeout(IDLE_TIMEOUT_S):
                     await stream.send(answer)
 
-    async def answer(self, line: bytes) -> Answer:
+    async def handle_line(self, line: bytes) -> ResponseBody:
         """Return the response to a request line, or b"" for a notification or blank line."""
         if self._is_quick(line):
-            return self._answer(line)
+            return self._execute_line(line)
         try:
-            return await self.forks.ask(partial(self._answer, line))
+            return await self.forks.run_in_fork(partial(self._execute_line, line))
         except (OSError, TimeoutError) as error:
             reason = str(error) or "timed out"
-            self._log.error("command failed", asked=line[:SHOWN_BYTES], error=reason)
-            return _line(_error(_id_in(line), INTERNAL_ERROR, f"Internal error: {reason}"))
+            self._log.error("command failed", asked=line[:LOGGED_REQUEST_BYTES], error=reason)
+            return _encode_line(
+                _error_response(_request_id(line), INTERNAL_ERROR, f"Internal error: {reason}")
+            )
 
     def _is_quick(self, line: bytes) -> bool:
         """Return True if a request is cheap enough to handle without forking."""
-        if len(line) > QUICK_BYTES:
+        if len(line) > MAX_INLINE_BYTES:
             return False
         try:
             request = orjson.loads(line)
@@ -184,49 +192,57 @@ class ControlEndpoint:
             return not isinstance(request, list)
         return self.commands.is_quick(request["method"])
 
-    def _answer(self, line: bytes) -> bytes:
+    def _execute_line(self, line: bytes) -> bytes:
         if not line.strip():
             return b""
         try:
             request = orjson.loads(line)
         except orjson.JSONDecodeError as error:  # also raised when out of memory
             self._log.warning("invalid JSON-RPC request", reason=str(error))
-            return _line(_error(None, PARSE_ERROR, "Parse error"))
+            return _encode_line(_error_response(None, PARSE_ERROR, "Parse error"))
         if not isinstance(request, list):
-            return self._answer_one(request)
+            return self._execute_request(request)
         if not request:
-            return _line(_error(None, INVALID_REQUEST, "Invalid Request"))
-        if len(request) > BATCH:
-            return _line(_error(None, INVALID_REQUEST, f"More than {BATCH} requests in one batch"))
+            return _encode_line(_error_response(None, INVALID_REQUEST, "Invalid Request"))
+        if len(request) > MAX_BATCH_REQUESTS:
+            return _encode_line(
+                _error_response(
+                    None, INVALID_REQUEST, f"More than {MAX_BATCH_REQUESTS} requests in one batch"
+                )
+            )
         answers: list[bytes] = []
         size = 0
         for each in request:
-            if size > ANSWER_BYTES:
-                return _line(
-                    _error(None, SERVER_ERROR, "Response too long: send the requests separately")
+            if size > MAX_RESPONSE_BYTES:
+                return _encode_line(
+                    _error_response(
+                        None, SERVER_ERROR, "Response too long: send the requests separately"
+                    )
                 )
-            if given := self._answer_one(each):
+            if given := self._execute_request(each):
                 answers.append(given.rstrip())
                 size += len(given)
         return b"[" + b",".join(answers) + b"]\n" if answers else b""
 
-    def _answer_one(self, request: Any) -> bytes:
+    def _execute_request(self, request: Any) -> bytes:
         """Run one JSON-RPC request and return its response, or b"" for a notification."""
         if not _is_request(request):
-            return _line(_error(None, INVALID_REQUEST, "Invalid Request"))
+            return _encode_line(_error_response(None, INVALID_REQUEST, "Invalid Request"))
         number = request.get("id")
         try:
             result = self.commands.call(request["method"], request.get("params", {}))
-            answer = _line({"jsonrpc": "2.0", "result": result, "id": number})
+            answer = _encode_line({"jsonrpc": "2.0", "result": result, "id": number})
         except CommandError as error:
-            answer = _line(_error(number, error.code, str(error), error.advice))
+            answer = _encode_line(_error_response(number, error.code, str(error), error.advice))
         except SipherdError as error:
             if isinstance(error, TableFull):
                 self._counters.add(counters.TABLE_FULL)
-            answer = _line(_error(number, SERVER_ERROR, str(error)))
+            answer = _encode_line(_error_response(number, SERVER_ERROR, str(error)))
         except Exception as error:  # noqa: BLE001 - a command's fault is its caller's answer
             self._log.error("command failed", method=request["method"], error=repr(error))
-            answer = _line(_error(number, INTERNAL_ERROR, f"Internal error: {error!r}"))
+            answer = _encode_line(
+                _error_response(number, INTERNAL_ERROR, f"Internal error: {error!r}")
+            )
         self._child.readers.wake()
         return answer if "id" in request else b""
 
@@ -241,7 +257,7 @@ def _is_request(request: Any) -> bool:
     )
 
 
-def _id_in(line: bytes) -> Any:
+def _request_id(line: bytes) -> Any:
     """Return the JSON-RPC id in a request line, or None if it has none."""
     with contextlib.suppress(orjson.JSONDecodeError):
         request = orjson.loads(line)
@@ -249,12 +265,12 @@ def _id_in(line: bytes) -> Any:
     return None
 
 
-def _error(number: Any, code: int, text: str, advice: str = "") -> dict[str, Any]:
+def _error_response(number: Any, code: int, text: str, advice: str = "") -> dict[str, Any]:
     error: dict[str, Any] = {"code": code, "message": text}
     if advice:
         error["data"] = advice
     return {"jsonrpc": "2.0", "error": error, "id": number}
 
 
-def _line(answer: Any) -> bytes:
+def _encode_line(answer: Any) -> bytes:
     return orjson.dumps(answer, option=orjson.OPT_APPEND_NEWLINE)

@@ -10,22 +10,22 @@ from typing import Final
 
 from proxy.errors import ShmError, SipherdError
 from proxy.shm.arena import Arena
-from proxy.shm.page import Page
-from workers.control.client import NoAnswer, NotAllowed, NotRunning
+from proxy.shm.page import SharedPage
+from workers.control.client import NotAllowed, NotRunning, ServerNotResponding
 from workers.runtime.reload_outcome import RELOADS, ReloadOutcome
-from workers.tables.runtime_dir import is_in_use, owner_of
+from workers.tables.runtime_dir import is_in_use, supervisor_pid
 
-PATIENCE_S: Final = 60.0  # the trial run may take 30 s, and starting new workers another 10 s
-LOOK_S: Final = 0.02
+RELOAD_TIMEOUT_S: Final = 60.0  # the trial run may take 30 s, and starting new workers another 10 s
+POLL_INTERVAL_S: Final = 0.02
 
 
-def reload(folder: Path, patience_s: float = PATIENCE_S) -> ReloadOutcome:
+def reload(folder: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> ReloadOutcome:
     """Send SIGHUP to the server and return the outcome. Raise an error if none arrives."""
     try:
-        pid = owner_of(folder)
+        pid = supervisor_pid(folder)
         if not pid:
             raise NotRunning(f"no server is running in {folder}")
-        page = Page.over(Arena.join(str(folder / RELOADS)))
+        page = SharedPage.from_arena(Arena.open_shared(str(folder / RELOADS)))
         before = ReloadOutcome.read(page)
         os.kill(pid, signal.SIGHUP)
     except PermissionError:
@@ -37,11 +37,13 @@ def reload(folder: Path, patience_s: float = PATIENCE_S) -> ReloadOutcome:
             f"the running server is too old to report reload results: use `kill -HUP {pid}` and "
             "check its log"
         ) from None
-    until = time.monotonic() + patience_s
+    until = time.monotonic() + timeout_s
     while (outcome := ReloadOutcome.read(page)).ended <= before.begun:
         if not is_in_use(folder):
             raise NotRunning("the server has exited")
         if time.monotonic() >= until:
-            raise NoAnswer(f"the server has not responded for {patience_s:.0f} s: check its log")
-        time.sleep(LOOK_S)
+            raise ServerNotResponding(
+                f"the server has not responded for {timeout_s:.0f} s: check its log"
+            )
+        time.sleep(POLL_INTERVAL_S)
     return outcome

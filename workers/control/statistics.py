@@ -15,20 +15,20 @@ from typing import Final
 import orjson
 
 from proxy.limits import counters, measures
-from proxy.shm.figures import Figures
+from proxy.shm.figures import PolicyCounters
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import inbox_of
-from workers.system.kernel_sockets import read_text
+from workers.system.kernel_sockets import read_proc_file
 
 INCREMENTAL: Final = "incremental"
 NON_INCREMENTAL: Final = "non-incremental"
 ALL: Final = "all"
 PRIVATE_MEMORY: Final = "pkmem:"
-OWN: Final = "policy:"  # prefix of the counters that the policy defines
+POLICY_PREFIX: Final = "policy:"  # prefix of the counters that the policy defines
 KIB: Final = 1_024
 
 # Statistics computed on demand from tables and settings, with their descriptions.
-DERIVED: Final = {
+DERIVED_STATISTICS: Final = {
     "core:timestamp": "Seconds since the server started.",
     "core:slow_messages": "Messages that took more than 100 ms from arrival until the resulting "
     "messages were sent.",
@@ -60,16 +60,16 @@ DERIVED: Final = {
     "pkmem:N-used_size": "Private memory that process N has written to (resident or swapped).",
     "pkmem:N-fragments": "Always 0, because there is no memory pool that could fragment.",
 }
-COUNTING: Final = {"core:slow_messages", "dns:dns_total_queries"}
+DERIVED_COUNTERS: Final = {"core:slow_messages", "dns:dns_total_queries"}
 
 
 @cache
-def meanings() -> dict[str, str]:
+def statistic_descriptions() -> dict[str, str]:
     """Return the description of every statistic, by name."""
-    return {**dict(_counter_texts()), **DERIVED}
+    return {**dict(_counter_descriptions()), **DERIVED_STATISTICS}
 
 
-def _counter_texts() -> Iterator[tuple[str, str]]:
+def _counter_descriptions() -> Iterator[tuple[str, str]]:
     """Yield each counter's name and docstring, parsed from the counters module's source."""
     body = ast.parse(inspect.getsource(counters)).body
     for node, below in zip(body, [*body[1:], None], strict=True):
@@ -89,41 +89,46 @@ class Statistics:
 
     def values(self, wanted: list[str]) -> dict[str, int]:
         """Return the statistics that match `wanted`: "all", "group:", "group:name" or "name"."""
-        every = {**self.of_node(), **self._private_memory(wanted)}
-        return {name: value for name, value in every.items() if _is_wanted(name, wanted)}
+        every = {**self.node_values(), **self._private_memory(wanted)}
+        return {name: value for name, value in every.items() if _matches_selector(name, wanted)}
 
     def kinds(self, wanted: list[str]) -> dict[str, str]:
         """Return "incremental" or "non-incremental" for each matching statistic."""
         return {
-            name: INCREMENTAL if only_counts_up(name) else NON_INCREMENTAL
+            name: INCREMENTAL if is_monotonic(name) else NON_INCREMENTAL
             for name in self.values(wanted)
         }
 
     def reset(self, wanted: list[str]) -> bool:
         """Reset the matching counters to zero. Return False if no statistic matches."""
-        found = [column for name, column in counters.BY_NAME.items() if _is_wanted(name, wanted)]
+        found = [
+            column for name, column in counters.BY_NAME.items() if _matches_selector(name, wanted)
+        ]
         for column in found:
             if column not in counters.GAUGES:
                 self._slots.reset(column)
-        figures = self._figures()
+        figures = self._policy_counters()
         for name in figures.values():
-            if _is_wanted(f"{OWN}{name}", wanted):
+            if _matches_selector(f"{POLICY_PREFIX}{name}", wanted):
                 figures.reset(name)
         return bool(found or self.values(wanted))
 
-    def of_node(self) -> dict[str, int]:
+    def node_values(self) -> dict[str, int]:
         """Return all node-wide statistics, which excludes per-process memory."""
         counted = {name: self._slots.total(at) for name, at in counters.BY_NAME.items()}
-        own = {f"{OWN}{name}": value for name, value in self._figures().values().items()}
-        values = {**counted, **self._derived(), **own}
+        own = {
+            f"{POLICY_PREFIX}{name}": value
+            for name, value in self._policy_counters().values().items()
+        }
+        values = {**counted, **self._derived_values(), **own}
         order = list(dict.fromkeys(name.partition(":")[0] for name in values))
         return dict(sorted(values.items(), key=lambda item: order.index(item[0].partition(":")[0])))
 
-    def _figures(self) -> Figures:
+    def _policy_counters(self) -> PolicyCounters:
         """Return the counters that the policy defines."""
-        return Figures(self._child.tables.figures, self._child.config.metrics.counters)
+        return PolicyCounters(self._child.tables.figures, self._child.config.metrics.counters)
 
-    def _derived(self) -> dict[str, int]:
+    def _derived_values(self) -> dict[str, int]:
         location, registrar = self._child.tables.location, self._child.config.registrar
         users, contacts = location.gauges()
         return {
@@ -140,20 +145,22 @@ class Statistics:
             "shmem:used_size": location.used_bytes,
             "shmem:real_used_size": location.used_bytes,
             "shmem:free_size": location.file_bytes - location.used_bytes,
-            "load:processes_number": len(self._slots.live()),
+            "load:processes_number": len(self._slots.occupied_rows()),
             "sipherd:location_capacity": location.capacity,
-            **self._dialogs(),
-            **self._nodes(),
-            "sipherd:inbox_used_bytes": self._waiting(),
+            **self._dialog_gauges(),
+            **self._peer_counts(),
+            "sipherd:inbox_used_bytes": self._inbox_bytes(),
         }
 
     def _slow_messages(self) -> int:
         """Count the messages in the latency histogram buckets above the slow threshold."""
-        first = measures.STEPS_US.index(measures.SLOW_US) + 1
+        first = measures.BUCKET_BOUNDS_US.index(measures.SLOW_US) + 1
         return sum(
-            self._slots.total(measures.TAKEN + kind * measures.HISTOGRAM + step)
+            self._slots.total(
+                measures.PROCESSING_TIME_COLUMN + kind * measures.HISTOGRAM_COLUMNS + step
+            )
             for kind in range(measures.CLASS_COUNT)
-            for step in range(first, measures.STEPS)
+            for step in range(first, measures.BUCKET_COUNT)
         )
 
     def _private_memory(self, wanted: list[str]) -> dict[str, int]:
@@ -163,17 +170,17 @@ class Statistics:
             return {}
         return {
             f"{PRIVATE_MEMORY}{row.row}-{name}": value
-            for row in self._slots.live()
+            for row in self._slots.occupied_rows()
             for name, value in private_memory(row.pid).items()
         }
 
-    def _waiting(self) -> int:
+    def _inbox_bytes(self) -> int:
         """Return the total bytes queued in the inboxes of all workers."""
         child = self._child
-        at_work = child.tables.places.at_work()
+        at_work = child.tables.places.active_slots()
         return sum(inbox_of(child, place).used_bytes for place in at_work)
 
-    def _dialogs(self) -> dict[str, int]:
+    def _dialog_gauges(self) -> dict[str, int]:
         """Return dialog gauges, read from the table itself so that a crash cannot skew them."""
         table, watchers = self._child.tables.dialogs, self._child.tables.subscriptions
         if table is None or watchers is None:
@@ -186,7 +193,7 @@ class Statistics:
             "sipherd:subscriptions": watchers.gauges()[1],
         }
 
-    def _nodes(self) -> dict[str, int]:
+    def _peer_counts(self) -> dict[str, int]:
         """Count the peer nodes of all clusters: total, up and down."""
         page = self._child.tables.cluster_status
         if page is None:
@@ -201,22 +208,24 @@ class Statistics:
         }
 
 
-def _is_wanted(name: str, wanted: list[str]) -> bool:
+def _matches_selector(name: str, wanted: list[str]) -> bool:
     group, _, rest = name.partition(":")
     return any(each in {ALL, f"{group}:", name, rest} for each in wanted)
 
 
-def only_counts_up(name: str) -> bool:
+def is_monotonic(name: str) -> bool:
     """Return True if a statistic is a monotonic counter rather than a gauge."""
     column = counters.BY_NAME.get(name)
     if column is None:
-        return name in COUNTING or name.startswith(OWN)
+        return name in DERIVED_COUNTERS or name.startswith(POLICY_PREFIX)
     return column not in counters.GAUGES
 
 
 def private_memory(pid: int) -> dict[str, int]:
     """Return a process's memory use under the OpenSIPS pkmem names, or {} if it has exited."""
-    lines = (line.partition(":") for line in read_text(Path(f"/proc/{pid}/status")).splitlines())
+    lines = (
+        line.partition(":") for line in read_proc_file(Path(f"/proc/{pid}/status")).splitlines()
+    )
     sizes = {
         name: int(size.split()[0]) * KIB
         for name, _, size in lines

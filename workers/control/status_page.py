@@ -14,334 +14,375 @@ from itertools import islice
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from proxy.cluster.peer_status import COMPLETE
+from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from proxy.dialog.rejection_sources import GATEWAY
 from proxy.errors import ShmError
-from proxy.shm.history import Event, EventKind, History, Thread
-from proxy.tracing.message_store import KeptMessage, KeptMessages
+from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
+from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from workers.control import markup
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError, text
-from workers.control.commands.history import ASLEEP, AWAY, STATES, THERE, Past, told
-from workers.control.event_text import clock, lasting
+from workers.control.commands.history import (
+    STATE_GONE,
+    STATE_PUSH_ONLY,
+    STATE_REACHABLE,
+    STATES,
+    HistoryCommands,
+    describe_history_event,
+)
+from workers.control.event_text import format_clock_time, format_duration
 from workers.control.health import Health
-from workers.control.markup import LINKED, Row, link, shown, state_of, table
+from workers.control.markup import (
+    HTML_FORMATTER,
+    Row,
+    escape_html,
+    render_state,
+    render_table,
+    search_link,
+)
 from workers.runtime.child import Child
-from workers.runtime.day_samples import DAY_S, samples_in
+from workers.runtime.day_samples import DAY_S, load_samples
 from workers.system.version import VERSION
-from workers.tables.runtime_dir import DAY, MESSAGES
+from workers.tables.runtime_dir import DAILY_STATS_FILE, TRACED_MESSAGES_FILE
 
-EVENTS: Final = 60
-FAILURES: Final = 12  # distinct causes of failure to show
-LOOKED_AT: Final = 3_000  # recent failures or calls to scan
-REFUSED: Final = 3  # consecutive rejected calls that indicate a gateway problem
+MAX_EVENTS_SHOWN: Final = 60
+MAX_FAILURES_SHOWN: Final = 12  # distinct causes of failure to show
+MAX_EVENTS_SCANNED: Final = 3_000  # recent failures or calls to scan
+REJECTION_ALERT_COUNT: Final = 3  # consecutive rejected calls that indicate a gateway problem
 HOUR_MS: Final = 3_600_000
-MOST: Final = 200  # per call
-VALUES: Final = 20  # per profile; the values with the most calls are shown
-PHONES: Final = 500
-GATEWAYS: Final = 100
+MAX_MESSAGES_SHOWN: Final = 200  # per call
+MAX_PROFILE_VALUES_SHOWN: Final = 20  # per profile; the values with the most calls are shown
+MAX_PHONES_SHOWN: Final = 500
+MAX_GATEWAYS_SHOWN: Final = 100
 # CSS class by phone state; any other state is "bad"
-DOTS: Final = {THERE: "good", ASLEEP: "wait", AWAY: "dim"}
-LABELS: Final = {THERE: "online", ASLEEP: "reachable by push", AWAY: "offline"}
+STATE_CSS_CLASSES: Final = {STATE_REACHABLE: "good", STATE_PUSH_ONLY: "wait", STATE_GONE: "dim"}
+LABELS: Final = {
+    STATE_REACHABLE: "online",
+    STATE_PUSH_ONLY: "reachable by push",
+    STATE_GONE: "offline",
+}
 
 
-class Page:
+class StatusPage:
     """One rendering of the status page, showing the state at the time of the request."""
 
     def __init__(self, child: Child, commands: Commands, health: Health) -> None:
         self._child = child
         self._commands = commands
         self._health = health
-        self._changes = child.config.control.changes  # whether action buttons are shown
-        self._past = Past(child)
-        self._history = self._past.known()
+        self._allows_changes = child.config.control.changes  # whether action buttons are shown
+        self._history_commands = HistoryCommands(child)
+        self._history = self._history_commands.history_or_empty()
         self._now = int(time.time())
-        self._refusals = refusing(self._history, self._now * 1_000)
+        self._rejecting_gateways = find_rejecting_gateways(self._history, self._now * 1_000)
 
     def render(self, fields: Mapping[str, str]) -> bytes:
         """Render the page: a confirmation, search results, the phone list or the overview."""
         query = fields.get("q", "").strip()
-        gateways = self._ask("gateway_list").get("Gateways", [])
-        if self._changes and ("end" in fields or "gateway" in fields):
-            body = question(fields)
+        gateways = self._run_command("gateway_list").get("Gateways", [])
+        if self._allows_changes and ("end" in fields or "gateway" in fields):
+            body = render_confirmation(fields)
         elif query:
-            body = self._about(query, gateways)
+            body = self._render_search_results(query, gateways)
         elif "phones" in fields:
-            body = self._phones(fields["phones"].strip())
+            body = self._render_phones(fields["phones"].strip())
         else:
-            body = self._overview(gateways)
+            body = self._render_overview(gateways)
         parts = [
             "<!doctype html><html lang=en><meta charset=utf-8>"
-            f"<title>{shown(query or 'sipherd')}</title>"
+            f"<title>{escape_html(query or 'sipherd')}</title>"
             "<meta name=viewport content='width=device-width'>"
             f"<style>{markup.STYLE}</style><body>",
-            self._top(),
-            self._headline(gateways),
+            self._render_navigation(),
+            self._render_headline(gateways),
             "<form class=find role=search><input name=q type=search required "
-            f'value="{shown(query)}" aria-label="Number, address, gateway or Call-ID" '
+            f'value="{escape_html(query)}" aria-label="Number, address, gateway or Call-ID" '
             "placeholder='Number, user@domain, IP address, gateway or Call-ID'"
             f"{'' if query else ' autofocus'}><button>Find</button></form>",
             body,
         ]
         return "\n".join(filter(None, parts)).encode()
 
-    def _ask(self, name: str, *params: Any) -> dict[str, Any]:
+    def _run_command(self, name: str, *params: Any) -> dict[str, Any]:
         """Run a management command and return its result, or {} if it fails."""
         with suppress(CommandError):
             found = self._commands.call(name, list(params))
             return found if isinstance(found, dict) else {"": found}
         return {}
 
-    def _top(self) -> str:
+    def _render_navigation(self) -> str:
         since = self._child.tables.slots.row(0).started_at
         return (
             "<nav><a href=/>Overview</a> <a href='/?phones='>Phones</a> "
             f"<span>node {self._child.config.node.id}</span> "
-            f"<span>sipherd {shown(VERSION)}</span> "
-            f"<span>up {lasting(self._now - since)}</span></nav>"
+            f"<span>sipherd {escape_html(VERSION)}</span> "
+            f"<span>up {format_duration(self._now - since)}</span></nav>"
         )
 
     # -- Headline ---------------------------------------------------------------------------------
 
-    def _headline(self, gateways: list[dict[str, Any]]) -> str:
-        troubles = [] if self._health.status == 0 else [self._health.why]
+    def _render_headline(self, gateways: list[dict[str, Any]]) -> str:
+        troubles = [] if self._health.status == 0 else [self._health.reason]
         for each in gateways:
             name = each["name"]
             if each["enabled"] and not each["up"]:
-                since = f" since {clock(each['since'])}" if each["since"] else ""
+                since = f" since {format_clock_time(each['since'])}" if each["since"] else ""
                 troubles.append(f"gateway {name} is down{since}: {each['reason']}")
-            elif each["enabled"] and name in self._refusals:
-                troubles.append(f"gateway {name} {self._refusals[name]}")
+            elif each["enabled"] and name in self._rejecting_gateways:
+                troubles.append(f"gateway {name} {self._rejecting_gateways[name]}")
         if not troubles:
             return "<h1>No problems detected.</h1>"
-        first, *others = (shown(each[:1].upper() + each[1:]) for each in troubles)
+        first, *others = (escape_html(each[:1].upper() + each[1:]) for each in troubles)
         return f"<h1 class=bad>{first}.{''.join(f' <small>{one}.</small>' for one in others)}</h1>"
 
     # -- Overview ---------------------------------------------------------------------------------
 
-    def _overview(self, gateways: list[dict[str, Any]]) -> str:
-        samples = samples_in(self._child.config.node.runtime_dir / DAY)
+    def _render_overview(self, gateways: list[dict[str, Any]]) -> str:
+        samples = load_samples(self._child.config.node.runtime_dir / DAILY_STATS_FILE)
         return "\n".join(
             (
-                markup.events("Recent failures", self._failures()),
-                markup.curves(samples, self._now),
-                self._gateways(gateways),
-                self._limits(),
-                self._nodes(),
-                self._databases(),
+                markup.render_events("Recent failures", self._recent_failure_rows()),
+                markup.render_charts(samples, self._now),
+                self._render_gateways(gateways),
+                self._render_profiles(),
+                self._render_nodes(),
+                self._render_databases(),
             )
         )
 
-    def _failures(self) -> Iterator[tuple[str, str, bool]]:
+    def _recent_failure_rows(self) -> Iterator[tuple[str, str, bool]]:
         """Yield the latest failure for each cause, with the number of similar failures."""
-        found = list(islice(self._history.latest(Thread.FAILURES), LOOKED_AT))
+        found = list(
+            islice(self._history.latest_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED)
+        )
         found = [each for each in found if each.last_ms > (self._now - DAY_S) * 1_000]
-        causes: dict[object, list[Event]] = {}
+        causes: dict[object, list[HistoryEvent]] = {}
         for event in sorted(found, key=lambda each: each.last_ms, reverse=True):
             who = b"" if event.kind == EventKind.CALL and event.refuser else event.who
             cause = (event.kind, event.code, event.refuser, event.phrase, who)
             causes.setdefault(cause, []).append(event)
-        for first, *others in islice(causes.values(), FAILURES):
+        for first, *others in islice(causes.values(), MAX_FAILURES_SHOWN):
             more = f" <span class=dim>({len(others)} more similar)</span>" if others else ""
-            time_of, said, is_bad = self._event(first, b"")
+            time_of, said, is_bad = self._event_row(first, b"")
             yield time_of, said + more, is_bad
 
-    def _event(self, event: Event, about: bytes) -> tuple[str, str, bool]:
+    def _event_row(self, event: HistoryEvent, about: bytes) -> tuple[str, str, bool]:
         """Return an event's (time, description, is_failure). A call's time links to the call."""
-        moment = clock(event.last_ms // 1_000)
+        moment = format_clock_time(event.last_ms // 1_000)
         if event.call_id and event.call_id != about:
-            moment = link(text(event.call_id), moment)
-        said = told(self._history, event, about, LINKED)
-        return moment, said, event.thread == Thread.FAILURES
+            moment = search_link(text(event.call_id), moment)
+        said = describe_history_event(self._history, event, about, HTML_FORMATTER)
+        return moment, said, event.category == EventCategory.FAILURES
 
-    def _gateways(self, gateways: list[dict[str, Any]]) -> str:
+    def _render_gateways(self, gateways: list[dict[str, Any]]) -> str:
         rows = []
-        for each in sorted(gateways, key=lambda each: self._state(each) == "up")[:GATEWAYS]:
-            name, state = each["name"], self._state(each)
+        for each in sorted(gateways, key=lambda each: self._gateway_state(each) == "up")[
+            :MAX_GATEWAYS_SHOWN
+        ]:
+            name, state = each["name"], self._gateway_state(each)
             calls = f"{each['calls']} of {each['most_calls'] or 'unlimited'}"
             ratio = f"{100 * each['answered'] // each['tried']} %" if each["tried"] else ""
             button = ""
-            if self._changes:
+            if self._allows_changes:
                 label, to = ("Disable", "0") if each["enabled"] else ("Enable", "1")
                 # disabling asks for confirmation first
                 method = "get" if each["enabled"] else "post"
-                button = markup.form(label, method, gateway=name, to=to)
-            rows.append((link(name), state_of(state, state == "up"), calls, ratio, button))
+                button = markup.render_button_form(label, method, gateway=name, to=to)
+            rows.append(
+                (search_link(name), render_state(state, state == "up"), calls, ratio, button)
+            )
         more = len(gateways) - len(rows)
         told = f"<p class=dim>{more} more.</p>" if more > 0 else ""
-        return table("Gateways", ("Name", "State", "Calls", "Answered", ""), rows) + told
+        return render_table("Gateways", ("Name", "State", "Calls", "Answered", ""), rows) + told
 
-    def _state(self, gateway: dict[str, Any]) -> str:
+    def _gateway_state(self, gateway: dict[str, Any]) -> str:
         if not gateway["enabled"]:
             return "disabled"
         if not gateway["up"]:
             return "down"
-        return "rejecting" if gateway["name"] in self._refusals else "up"
+        return "rejecting" if gateway["name"] in self._rejecting_gateways else "up"
 
-    def _limits(self) -> str:
+    def _render_profiles(self) -> str:
         rows: list[Row] = []
-        for profile in self._ask("list_all_profiles").get("Profiles", []):
+        for profile in self._run_command("list_all_profiles").get("Profiles", []):
             name = profile["name"]
-            values = self._ask("profile_get_values", name).get("", [])
-            most = sorted(values, key=lambda each: -int(each["count"]))[:VALUES]
+            values = self._run_command("profile_get_values", name).get("", [])
+            most = sorted(values, key=lambda each: -int(each["count"]))[:MAX_PROFILE_VALUES_SHOWN]
             rows += [
-                (shown(name), link(each["value"]) if each["value"] else "", str(each["count"]))
+                (
+                    escape_html(name),
+                    search_link(each["value"]) if each["value"] else "",
+                    str(each["count"]),
+                )
                 for each in most
             ]
-        return table("Calls by profile", ("Profile", "Value", "Calls"), rows)
+        return render_table("Calls by profile", ("Profile", "Value", "Calls"), rows)
 
-    def _nodes(self) -> str:
+    def _render_nodes(self) -> str:
         rows = [
-            (shown(name), state_of(state, state == COMPLETE))
-            for cluster in self._ask("cluster_status").get("Clusters", [])
+            (escape_html(name), render_state(state, state == UP_TO_DATE_TEXT))
+            for cluster in self._run_command("cluster_status").get("Clusters", [])
             # an older clusterer does not report this
             for name, state in cluster.get("nodes", {}).items()
         ]
-        return table("Other nodes", ("Node", "State"), rows)
+        return render_table("Other nodes", ("Node", "State"), rows)
 
-    def _databases(self) -> str:
+    def _render_databases(self) -> str:
         rows = [
-            (str(number), state_of(each["state"], each["state"] == "up"))
-            for number, each in enumerate(self._ask("db_status").get("databases", []))
+            (str(number), render_state(each["state"], each["state"] == "up"))
+            for number, each in enumerate(self._run_command("db_status").get("databases", []))
         ]
-        return table("Databases", ("Number", "State"), rows)
+        return render_table("Databases", ("Number", "State"), rows)
 
     # -- Phone list -------------------------------------------------------------------------------
 
-    def _phones(self, part: str) -> str:
-        found = self._ask("phone_list", part, PHONES)
+    def _render_phones(self, part: str) -> str:
+        found = self._run_command("phone_list", part, MAX_PHONES_SHOWN)
         counts = " ".join(
-            f"<span class={DOTS.get(state, 'bad')}>"
+            f"<span class={STATE_CSS_CLASSES.get(state, 'bad')}>"
             f"● {found[state]} {LABELS.get(state, state)}</span>"
             for state in reversed(STATES)
         )
         rows = [
             (
-                f"<span class={DOTS.get(each['state'], 'bad')}>"
+                f"<span class={STATE_CSS_CLASSES.get(each['state'], 'bad')}>"
                 f"● {LABELS.get(each['state'], each['state'])}</span>",
-                link(each["phone"]),
-                shown(each["since"]),
-                shown(each["from"]),
-                shown(each["agent"]),
+                search_link(each["phone"]),
+                escape_html(each["since"]),
+                escape_html(each["from"]),
+                escape_html(each["agent"]),
             )
             for each in found["Phones"]
         ]
         total = sum(found[state] for state in STATES)
         more = f"<p class=dim>{total - len(rows)} more.</p>" if total > len(rows) else ""
         return (
-            f"<h2>Phones</h2><form class=find><input name=phones value='{shown(part)}' "
+            f"<h2>Phones</h2><form class=find><input name=phones value='{escape_html(part)}' "
             "placeholder='Part of a name' aria-label='Part of a name'><button>Show</button></form>"
             f"<p>{counts}</p>"
-            f"{table('', ('State', 'Phone', 'Since', 'From', 'User agent'), rows)}{more}"
+            f"{render_table('', ('State', 'Phone', 'Since', 'From', 'User agent'), rows)}{more}"
         )
 
     # -- Search results for a phone, gateway, address or call -------------------------------------
 
-    def _about(self, query: str, gateways: list[dict[str, Any]]) -> str:
-        names = self._past.meant(query)
+    def _render_search_results(self, query: str, gateways: list[dict[str, Any]]) -> str:
+        names = self._history_commands.resolve_search_term(query)
         if len(names) > 1:
-            rows = [(link(text(name)),) for name in names[:EVENTS]]
-            return table("Multiple matches", ("Number",), rows)
+            rows = [(search_link(text(name)),) for name in names[:MAX_EVENTS_SHOWN]]
+            return render_table("Multiple matches", ("Number",), rows)
         who = text(names[0]) if names else query
-        found = self._ask("dlg_find", who).get("Dialogs", [])
-        calls = [self._call(each, query) for each in found]
-        past = self._history.find(who.encode(), EVENTS)
+        found = self._run_command("dlg_find", who).get("Dialogs", [])
+        calls = [self._call_row(each, query) for each in found]
+        past = self._history.search(who.encode(), MAX_EVENTS_SHOWN)
         gateway = [each for each in gateways if each["name"] == who]
         if gateway:
-            past = self._by_gateway(who.encode(), past)
-        ladder = markup.ladder(self._messages(who.encode()))
-        phone = self._ask("ul_show_contact", "location", who)
-        contacts = [self._contact(each) for each in phone.get("Contacts", [])]
+            past = self._gateway_events(who.encode(), past)
+        ladder = markup.render_ladder(self._traced_messages(who.encode()))
+        phone = self._run_command("ul_show_contact", "location", who)
+        contacts = [self._render_contact(each) for each in phone.get("Contacts", [])]
         is_phone = not (gateway or ladder or any(text(each.call_id) == who for each in past))
         nobody = "<p>No phone is registered under this name.</p>" if is_phone else ""
-        since = self._history.reaches_back_to()
-        happened = [self._event(each, who.encode()) for each in past]
+        since = self._history.oldest_event_ms()
+        happened = [self._event_row(each, who.encode()) for each in past]
         return "".join(
             [
-                self._gateways(gateway) or f"<h2>{shown(phone.get('AOR', who))}</h2>",
+                self._render_gateways(gateway) or f"<h2>{escape_html(phone.get('AOR', who))}</h2>",
                 "".join(contacts) or nobody,
-                table("Active calls", ("Since", "Call", ""), calls),
-                markup.events("History", happened),
+                render_table("Active calls", ("Since", "Call", ""), calls),
+                markup.render_events("History", happened),
                 "" if happened or ladder else "<p>No events recorded.</p>",
                 ladder,
-                f"<p class=dim>History available since {clock(since // 1_000)}.</p>"
+                f"<p class=dim>History available since {format_clock_time(since // 1_000)}.</p>"
                 if since
                 else "",
             ]
         )
 
-    def _messages(self, call_id: bytes) -> list[KeptMessage]:
+    def _traced_messages(self, call_id: bytes) -> list[TracedMessage]:
         """Return the SIP messages of a call that a trace has captured."""
         with suppress(ShmError, OSError):
-            kept = KeptMessages.join(str(self._child.config.node.runtime_dir / MESSAGES))
-            return kept.of_call(call_id, MOST)
+            kept = TracedMessageStore.open_shared(
+                str(self._child.config.node.runtime_dir / TRACED_MESSAGES_FILE)
+            )
+            return kept.messages_for_call(call_id, MAX_MESSAGES_SHOWN)
         return []
 
-    def _by_gateway(self, name: bytes, states: list[Event]) -> list[Event]:
+    def _gateway_events(self, name: bytes, states: list[HistoryEvent]) -> list[HistoryEvent]:
         """Return a gateway's most recent calls, merged with its up and down events."""
-        threads = (Thread.CARRIED, Thread.FAILURES)
+        threads = (EventCategory.CARRIED, EventCategory.FAILURES)
         calls = [
             each
             for thread in threads
-            for each in islice(self._history.latest(thread), LOOKED_AT)
+            for each in islice(self._history.latest_in_category(thread), MAX_EVENTS_SCANNED)
             if each.kind == EventKind.CALL and name in each.gateways.split()
         ]
         # remove duplicates but keep the order of simultaneous events
         found = dict.fromkeys((*states, *calls))
-        return sorted(found, key=lambda each: -each.last_ms)[:EVENTS]
+        return sorted(found, key=lambda each: -each.last_ms)[:MAX_EVENTS_SHOWN]
 
-    def _contact(self, contact: dict[str, Any]) -> str:
+    def _render_contact(self, contact: dict[str, Any]) -> str:
         place = str(contact.get("Received") or contact["Contact"]).partition(":")[2]
         place = place.rpartition("@")[2].partition(";")[0]
         nat = " behind NAT" if contact["Cflags"] else ""
         since = f" since {contact['Since']}" if "Since" in contact else ""
         agent = f", {contact['User-agent']}" if contact["User-agent"] else ""
         return (
-            f"<p><span class=good>Registered</span>{shown(f'{since}{agent}, ')}"
-            f"{LINKED.address(place.encode())}{nat}</p>"
+            f"<p><span class=good>Registered</span>{escape_html(f'{since}{agent}, ')}"
+            f"{HTML_FORMATTER.format_address(place.encode())}{nat}</p>"
         )
 
-    def _call(self, call: dict[str, Any], query: str) -> Row:
+    def _call_row(self, call: dict[str, Any], query: str) -> Row:
         started = call["timestart"]
-        since = f"{clock(started)}, {lasting(self._now - started)}" if started else "ringing"
+        since = (
+            f"{format_clock_time(started)}, {format_duration(self._now - started)}"
+            if started
+            else "ringing"
+        )
         caller, callee = (str(call[side]).partition(":")[2] for side in ("from_uri", "to_uri"))
         sides = (str(call["account"]) or caller, callee)
-        button = markup.form("End", "get", q=query, end=call["ID"]) if self._changes else ""
-        return link(call["callid"], since), " → ".join(map(link, sides)), button
+        button = (
+            markup.render_button_form("End", "get", q=query, end=call["ID"])
+            if self._allows_changes
+            else ""
+        )
+        return search_link(call["callid"], since), " → ".join(map(search_link, sides)), button
 
 
-def refusing(history: History, now_ms: int) -> dict[str, str]:
+def find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
     """Return the gateways that have rejected all their recent calls, each with a description."""
-    carried = list(islice(history.latest(Thread.CARRIED), LOOKED_AT))
+    carried = list(islice(history.latest_in_category(EventCategory.CARRIED), MAX_EVENTS_SCANNED))
     since = now_ms - HOUR_MS
-    if len(carried) == LOOKED_AT:  # the scan does not reach older successful calls
+    if len(carried) == MAX_EVENTS_SCANNED:  # the scan does not reach older successful calls
         since = max(since, carried[-1].at_ms)
     worked: dict[bytes, int] = {}
     for event in carried:
         worked.setdefault(event.gateways.split()[-1], event.at_ms)
     refused: Counter[bytes] = Counter()
-    last: dict[bytes, Event] = {}
-    for event in (*carried, *islice(history.latest(Thread.FAILURES), LOOKED_AT)):
-        for name in refusers_of(event):
+    last: dict[bytes, HistoryEvent] = {}
+    for event in (
+        *carried,
+        *islice(history.latest_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED),
+    ):
+        for name in gateways_that_rejected(event):
             if event.last_ms > max(since, worked.get(name, 0)):
                 refused[name] += event.times
-                if event.thread == Thread.FAILURES:
+                if event.category == EventCategory.FAILURES:
                     last.setdefault(name, event)
     return {
-        name.decode(): f"rejected the last {times} calls{answer_in(last.get(name))}"
+        name.decode(): f"rejected the last {times} calls{format_status_suffix(last.get(name))}"
         for name, times in refused.items()
-        if times >= REFUSED
+        if times >= REJECTION_ALERT_COUNT
     }
 
 
-def refusers_of(event: Event) -> list[bytes]:
+def gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
     """Return the gateways that rejected a call, even if another gateway then accepted it."""
-    if event.thread == Thread.CARRIED:
+    if event.category == EventCategory.CARRIED:
         return event.gateways.split()[:-1]
     return event.gateways.split() if event.refuser.startswith(GATEWAY) else []
 
 
-def answer_in(event: Event | None) -> str:
+def format_status_suffix(event: HistoryEvent | None) -> str:
     """Format an event's status code and reason phrase as a suffix, or "" for None."""
     if event is None:
         return ""
@@ -349,7 +390,7 @@ def answer_in(event: Event | None) -> str:
     return f": {event.code} {phrase}".rstrip()
 
 
-def question(fields: Mapping[str, str]) -> str:
+def render_confirmation(fields: Mapping[str, str]) -> str:
     """Render the confirmation prompt for ending a call or disabling a gateway."""
     if "end" in fields:
         asked, label = "End this call?", "End call"
@@ -358,11 +399,14 @@ def question(fields: Mapping[str, str]) -> str:
         name = fields["gateway"]
         asked = f"Disable {name}? Its active calls continue; new calls go to other gateways."
         label, given = "Disable", {"gateway": name, "to": fields.get("to", "0")}
-    back = link(fields["q"], "No") if "q" in fields else "<a href=/>No</a>"
-    return f"<h2>{shown(asked)}</h2>{markup.form(label, 'post', **given)}<p>{back}</p>"
+    back = search_link(fields["q"], "No") if "q" in fields else "<a href=/>No</a>"
+    return (
+        f"<h2>{escape_html(asked)}</h2>{markup.render_button_form(label, 'post', **given)}<p>"
+        f"{back}</p>"
+    )
 
 
-def press(commands: Commands, fields: dict[str, str]) -> bytes:
+def run_button_action(commands: Commands, fields: dict[str, str]) -> bytes:
     """Run the action of a status page button. Return the redirect path or an error text."""
     try:
         if "end" in fields:

@@ -10,22 +10,22 @@ from pathlib import Path
 from typing import Final
 
 from workers.control.health import is_frozen, is_stopping
-from workers.tables.runtime_dir import is_in_use, owner_of
+from workers.tables.runtime_dir import is_in_use, supervisor_pid
 
-PATIENCE_S: Final = 15.0  # slightly less than Pacemaker's timeout
-LOOK_S: Final = 0.01
+STOP_TIMEOUT_S: Final = 15.0  # slightly less than Pacemaker's timeout
+POLL_INTERVAL_S: Final = 0.01
 
 
-def stop(folder: Path, patience_s: float = PATIENCE_S) -> None:
+def stop(folder: Path, timeout_s: float = STOP_TIMEOUT_S) -> None:
     """Stop the server with SIGTERM, or with SIGKILL if it is frozen or exceeds the timeout."""
-    until = time.monotonic() + patience_s
-    told = owner_of(folder) if is_stopping(folder) else 0
+    until = time.monotonic() + timeout_s
+    told = supervisor_pid(folder) if is_stopping(folder) else 0
     while is_in_use(folder):
         is_deaf = is_frozen(folder) or time.monotonic() >= until
-        pid = owner_of(folder)
+        pid = supervisor_pid(folder)
         if pid and (is_deaf or pid != told):  # a second SIGTERM would abort the graceful shutdown
             # the supervisor has exited and its children will follow
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL if is_deaf else signal.SIGTERM)
             told = pid
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)

@@ -5,47 +5,50 @@ from __future__ import annotations
 import re
 
 from workers.convert.code import Code
-from workers.convert.grammar import Binary, Call, Expression, Literal, Variable, text_of
-from workers.convert.scope import REPLY, Scope
+from workers.convert.grammar import Binary, Call, Expression, Literal, Variable, format_expression
+from workers.convert.scope import REPLY, TranslationScope
 from workers.convert.tokens import NUMBER, unquoted
 from workers.convert.tokens import TEXT as QUOTED
-from workers.convert.variables import text_with_variables
+from workers.convert.variables import translate_format_string
 
 
-def argument(scope: Scope, value: Expression) -> Code:
+def translate_argument(scope: TranslationScope, value: Expression) -> Code:
     """Translate a call argument into Python, expanding variables in quoted strings."""
     if isinstance(value, Literal) and value.kind == QUOTED:
-        return text_with_variables(scope, plain(scope, value))
+        return translate_format_string(scope, literal_text(scope, value))
     return scope.value(value)
 
 
-def plain(scope: Scope, value: Expression) -> str:
+def literal_text(scope: TranslationScope, value: Expression) -> str:
     """Return a literal argument as unquoted text, with defined names substituted."""
-    if isinstance(value, Binary) and (text := _joined(scope, value)) is not None:
+    if isinstance(value, Binary) and (text := _flatten_concatenation(scope, value)) is not None:
         return text
     if not isinstance(value, Literal):
-        return value.text if isinstance(value, Variable) else text_of(value)
+        return value.text if isinstance(value, Variable) else format_expression(value)
     text = scope.defined.get(value.text, value.text) if value.kind != QUOTED else value.text
     return unquoted(text.strip())
 
 
-def _joined(scope: Scope, value: Expression) -> str | None:
+def _flatten_concatenation(scope: TranslationScope, value: Expression) -> str | None:
     """Flatten `"a" + $rU + "b"` into `a$(rU)b`; return None for any other kind of expression."""
     if isinstance(value, Variable):
         return re.sub(r"^\$([\w.]+)$", r"$(\1)", value.text)
     if isinstance(value, Literal):
-        return None if value.kind == NUMBER else plain(scope, value)
+        return None if value.kind == NUMBER else literal_text(scope, value)
     if not isinstance(value, Binary) or value.sign != "+":
         return None
-    left, right = _joined(scope, value.left), _joined(scope, value.right)
+    left, right = (
+        _flatten_concatenation(scope, value.left),
+        _flatten_concatenation(scope, value.right),
+    )
     return None if left is None or right is None else left + right
 
 
-def first(scope: Scope, call: Call, at: int = 0) -> str:
+def argument_text(scope: TranslationScope, call: Call, at: int = 0) -> str:
     """Return the call's argument at index `at` as text, or "" if it was omitted."""
-    return plain(scope, call.arguments[at]) if len(call.arguments) > at else ""
+    return literal_text(scope, call.arguments[at]) if len(call.arguments) > at else ""
 
 
-def owner_of(scope: Scope) -> str:
+def message_object_name(scope: TranslationScope) -> str:
     """Return the name of the message object in the current route: "request" or "reply"."""
     return "reply" if scope.function.context == REPLY else "request"

@@ -5,156 +5,181 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from workers.convert.arguments import argument
-from workers.convert.code import BOOL, COMPARED, INT, NEGATED, TRUE, Code, both, either, quoted
-from workers.convert.flow_state import Fact, Key, Path
-from workers.convert.grammar import Call, text_of
-from workers.convert.layout import Fork, Leave, Line, Nodes, leaves, lines_in, neat
+from workers.convert.arguments import translate_argument
+from workers.convert.code import (
+    BOOL,
+    COMPARED,
+    INT,
+    NEGATED,
+    TRUE,
+    Code,
+    logical_and,
+    logical_or,
+    quoted,
+)
+from workers.convert.flow_state import FlowFact, FlowState, RequestKind
+from workers.convert.grammar import Call, format_expression
+from workers.convert.layout import (
+    IfNode,
+    JumpNode,
+    LineNode,
+    Nodes,
+    jump_kinds,
+    lines_in,
+    simplify_nodes,
+)
 from workers.convert.mappings import CALLS
-from workers.convert.matching import method_in
-from workers.convert.scope import ANSWERED, REPLY, REQUEST, Known, Scope
+from workers.convert.matching import build_method_test
+from workers.convert.scope import REPLY, REPLY_SUBROUTE, REQUEST, RouteSummary, TranslationScope
 
 ANCHOR: Final = "request.anchor_media()"
 NEW_CALL: Final = ("INVITE", False)
 
 
-def after_relay(scope: Scope, name: str, unplaced: Nodes | None) -> None:
+def emit_failure_routes(scope: TranslationScope, name: str, unplaced: Nodes | None) -> None:
     """Emit the code after a relay: the armed failure_route, if the relay failed."""
     if unplaced:
-        scope.nodes.append(Fork(Code(f"not {name}.tried", BOOL, NEGATED), unplaced, []))
+        scope.nodes.append(IfNode(Code(f"not {name}.tried", BOOL, NEGATED), unplaced, []))
     failed = Code(f"{name}.status >= 300", BOOL, COMPARED)
-    armed: dict[str, set[Key]] = {}
+    armed: dict[str, set[RequestKind]] = {}
     for key, facts in scope.path.facts.items():
-        routes = {_useful(scope, fact.failure) for fact in facts}
+        routes = {_effective_failure_route(scope, fact.failure) for fact in facts}
         armed.setdefault(routes.pop() if len(routes) == 1 else "?", set()).add(key)
     if "?" in armed:  # on_failure covers all requests, so one condition and one call suffice
         armed = {"?": set(scope.path.facts)}
     for route, keys in sorted(armed.items()):
         if not route:
             continue
-        test = both(_for_those(scope, keys), failed)
+        test = logical_and(_condition_for_keys(scope, keys), failed)
         if route == "?":
-            called = taken(scope, "on_failure")
-            test = both(test, Code(called))
+            called = consume_relay_value(scope, "on_failure")
+            test = logical_and(test, Code(called))
             text = f"{called}(request, {name})"
         else:
-            _tell_uri(scope, f"failure_route[{route}]", keys)
-            text = _text_of_call(scope, f"failure_route[{route}]", "failure_route", route, name)
-        scope.nodes.append(Fork(test, [Line(text)], []))
+            _record_failure_uri(scope, f"failure_route[{route}]", keys)
+            text = _route_call_text(scope, f"failure_route[{route}]", "failure_route", route, name)
+        scope.nodes.append(IfNode(test, [LineNode(text)], []))
 
 
-def _tell_uri(scope: Scope, key: str, keys: set[Key]) -> None:
+def _record_failure_uri(scope: TranslationScope, key: str, keys: set[RequestKind]) -> None:
     """Record that a failure_route still sees the Request-URI that lookup() set."""
-    seen = Path({each: scope.path.facts[each] for each in keys})
-    seen.turn(lambda fact: [Fact(where=fact.uri, uri=fact.uri, acted=True)])
+    seen = FlowState({each: scope.path.facts[each] for each in keys})
+    seen.map_facts(lambda fact: [FlowFact(where=fact.uri, uri=fact.uri, acted=True)])
     calls = scope.function.calls
-    calls[key] = calls[key].joined(seen) if key in calls else seen
+    calls[key] = calls[key].merged_with(seen) if key in calls else seen
 
 
-def taken(scope: Scope, name: str) -> str:
+def consume_relay_value(scope: TranslationScope, name: str) -> str:
     """Return the code that reads a value set for the next relay, consuming it if it is shared."""
-    code = scope.read(name)
+    code = scope.read_variable(name)
     if not scope.is_shared(name):
         return code.text
     default = code.text.rpartition(", ")[2].rstrip(")") if ", " in code.text else "None"
-    scope.line(f"{name} = request.values.pop({quoted(name)}, {default})")
+    scope.emit_line(f"{name} = request.values.pop({quoted(name)}, {default})")
     return name
 
 
-def branch_routes(scope: Scope) -> None:
+def emit_branch_routes(scope: TranslationScope) -> None:
     """Emit the code of the armed branch_routes before the relay."""
-    armed: dict[str, set[Key]] = {}
+    armed: dict[str, set[RequestKind]] = {}
     coming = dict(scope.path.facts)
     for key, facts in coming.items():
         for fact in facts:
             armed.setdefault(fact.branch, set()).add(key)
     for name, keys in sorted(armed.items()):
-        if not name or not scope.does_something("branch_route", name):
+        if not name or not scope.route_has_effect("branch_route", name):
             continue
         outer, scope.nodes = scope.nodes, []
-        route, calls = scope.reach("branch_route", name), scope.function.calls
-        moves = (scope.known.get(route) or Known()).moves
-        if moves or not _write_out(scope, route, "branch_route", name):
+        route, calls = scope.mark_reachable("branch_route", name), scope.function.calls
+        moves = (scope.previous_routes.get(route) or RouteSummary()).changes_destination
+        if moves or not _inline_if_short(scope, route, "branch_route", name):
             before = calls.get(route)
-            seen = Path({key: coming[key] for key in keys})
-            seen.turn(lambda fact: [Fact(uri=fact.uri)])  # the Request-URI is the branch target's
-            calls[route] = before.joined(seen) if before else seen
+            seen = FlowState({key: coming[key] for key in keys})
+            # the Request-URI is the branch target's
+            seen.map_facts(lambda fact: [FlowFact(uri=fact.uri)])
+            calls[route] = before.merged_with(seen) if before else seen
             if moves:
-                _move_branches(scope, name, keys)
+                _inline_branch_route(scope, name, keys)
             else:
-                scope.line(_text_of_call(scope, route, "branch_route", name), "for each branch")
+                scope.emit_line(
+                    _route_call_text(scope, route, "branch_route", name), "for each branch"
+                )
         made, scope.nodes = scope.nodes, outer
         if set(lines_in(made)) == {ANCHOR}:  # media anchoring only applies to new calls
             if NEW_CALL in keys and any(not fact.branch for fact in coming[NEW_CALL]):
-                scope.remark(f"media is anchored even without branch_route[{name}]", CALLS)
+                scope.add_note(f"media is anchored even without branch_route[{name}]", CALLS)
             scope.nodes += [each for each in made if ANCHOR not in lines_in(scope.nodes)]
             continue
         if any(fact.branch != name for key in keys for fact in coming[key]):
-            scope.remark(f"branch_route[{name}] is not always armed here", CALLS)
-        test = _for_those(scope, keys)
-        scope.nodes += made if test == TRUE else [Fork(test, made, [])]
+            scope.add_note(f"branch_route[{name}] is not always armed here", CALLS)
+        test = _condition_for_keys(scope, keys)
+        scope.nodes += made if test == TRUE else [IfNode(test, made, [])]
 
 
-def _move_branches(scope: Scope, name: str, keys: set[Key]) -> None:
+def _inline_branch_route(scope: TranslationScope, name: str, keys: set[RequestKind]) -> None:
     """Inline a branch_route that changes the destination, so that the relay uses it."""
     key, assigned = f"branch_route[{name}]", set(scope.function.assigned)
-    others = scope.path.only(lambda each: each not in keys)
-    scope.path = scope.path.only(lambda each: each in keys)
+    others = scope.path.filter_kinds(lambda each: each not in keys)
+    scope.path = scope.path.filter_kinds(lambda each: each in keys)
     if "targets" in scope.path.where:
-        scope.remark(f"{key} changes the destination: runs once, not per branch", CALLS)
-    if key in scope.function.inlined or not _in_place(scope, key, "branch_route", name):
-        scope.effect(scope.missing(key, "it changes a branch's destination but may exit first"))
-    scope.path = scope.path.joined(others)
+        scope.add_note(f"{key} changes the destination: runs once, not per branch", CALLS)
+    if key in scope.function.inlined or not _inline_route(scope, key, "branch_route", name):
+        scope.emit_side_effects(
+            scope.unsupported(key, "it changes a branch's destination but may exit first")
+        )
+    scope.path = scope.path.merged_with(others)
     if others:
         scope.function.assigned = assigned
 
 
-def _for_those(scope: Scope, keys: set[Key]) -> Code:
+def _condition_for_keys(scope: TranslationScope, keys: set[RequestKind]) -> Code:
     """Build a condition that is true for exactly the request kinds in `keys`."""
     if keys == set(scope.path.facts):
         return TRUE
     methods, ups = {method for method, _ in keys}, {up for _, up in keys}
     if keys != {key for key in scope.path.facts if key[0] in methods and key[1] in ups}:
         new, in_dialog = ({key for key in keys if key[1] == up} for up in (False, True))
-        return either(_for_those(scope, new), _for_those(scope, in_dialog))
-    test = method_in(scope, methods)
+        return logical_or(_condition_for_keys(scope, new), _condition_for_keys(scope, in_dialog))
+    test = build_method_test(scope, methods)
     if len(ups) == 1 and scope.path.in_dialog is None:
         is_up = Code("request.in_dialog", BOOL)
-        test = both(test, is_up if True in ups else Code("not request.in_dialog", BOOL, NEGATED))
+        test = logical_and(
+            test, is_up if True in ups else Code("not request.in_dialog", BOOL, NEGATED)
+        )
     return test
 
 
-def _useful(scope: Scope, route: str) -> str:
+def _effective_failure_route(scope: TranslationScope, route: str) -> str:
     """Return the name of a failure_route if it has any effect, else ""."""
-    return route if scope.does_something("failure_route", route) else ""
+    return route if scope.route_has_effect("failure_route", route) else ""
 
 
-def call_route(scope: Scope, call: Call, asked: str = "") -> Code:
+def call_route(scope: TranslationScope, call: Call, asked: str = "") -> Code:
     """Translate `route(X)` into a function call, or inline the route if it is short."""
-    name = re.sub(r"[\"'\s]", "", text_of(call.arguments[0])) if call.arguments else ""
-    kind = ANSWERED if scope.function.context == REPLY else "route"
+    name = re.sub(r"[\"'\s]", "", format_expression(call.arguments[0])) if call.arguments else ""
+    kind = REPLY_SUBROUTE if scope.function.context == REPLY else "route"
     if (kind, name) not in scope.blocks:
-        code = scope.missing(f"route({name})", "there is no such route")
+        code = scope.unsupported(f"route({name})", "there is no such route")
         if not asked:
-            scope.effect(code)
+            scope.emit_side_effects(code)
         return code
     for at, each in enumerate(call.arguments[1:], 1):
-        scope.write(f"param_{at}", argument(scope, each))
-    key = scope.reach(kind, name)
-    calls, asks = scope.function.calls, scope.function.asks
-    calls[key] = calls[key].joined(scope.path) if key in calls else scope.path.copy()
+        scope.write_variable(f"param_{at}", translate_argument(scope, each))
+    key = scope.mark_reachable(kind, name)
+    calls, asks = scope.function.calls, scope.function.return_kinds
+    calls[key] = calls[key].merged_with(scope.path) if key in calls else scope.path.copy()
     if asked:
         scope.rc = None  # the previous call's return code no longer applies
         asks[key] = INT if INT in (asked, asks.get(key)) else asked
-        return _ask(scope, key, kind, name, asked)
-    if not _write_out(scope, key, kind, name):
-        _call(scope, key, kind, name)
+        return _emit_call_with_result(scope, key, kind, name, asked)
+    if not _inline_if_short(scope, key, kind, name):
+        _emit_call(scope, key, kind, name)
     return TRUE
 
 
-def _write_out(scope: Scope, key: str, kind: str, name: str) -> bool:
+def _inline_if_short(scope: TranslationScope, key: str, kind: str, name: str) -> bool:
     """Inline a short route at its call site; return False if it must be a function."""
-    known = scope.known.get(key)
+    known = scope.previous_routes.get(key)
     if known is None or not known.is_short or key in scope.function.inlined:
         return False
     if key in scope.settled:
@@ -163,27 +188,27 @@ def _write_out(scope: Scope, key: str, kind: str, name: str) -> bool:
             and scope.function.context == REQUEST
             and NEW_CALL in scope.path.facts
         ):
-            scope.line(scope.settled[key], f"{kind}[{name}]")
+            scope.emit_line(scope.settled[key], f"{kind}[{name}]")
         return True
-    return _in_place(scope, key, kind, name)
+    return _inline_route(scope, key, kind, name)
 
 
-def _in_place(scope: Scope, key: str, kind: str, name: str) -> bool:
+def _inline_route(scope: TranslationScope, key: str, kind: str, name: str) -> bool:
     """Emit a route's body inline; return False, emitting nothing, if it may return early."""
     start, rows = scope.path.copy(), (scope.row, scope.last_row)
-    outer, scope.returning = scope.returning, Path({})
+    outer, scope.returning = scope.returning, FlowState({})
     scope.function.inlined.append(key)
-    made = neat(scope.block(scope.blocks[kind, name].body))
+    made = simplify_nodes(scope.translate_block(scope.blocks[kind, name].body))
     scope.function.inlined.pop()
-    after, scope.returning = scope.path.joined(scope.returning), outer
+    after, scope.returning = scope.path.merged_with(scope.returning), outer
     scope.row, scope.last_row = rows
-    if made and isinstance(made[-1], Leave) and made[-1].kind == "return":
+    if made and isinstance(made[-1], JumpNode) and made[-1].kind == "return":
         made.pop()
-    if "return" in leaves(made):
+    if "return" in jump_kinds(made):
         scope.path = start
         return False
     scope.path = after
-    if made and isinstance(made[0], Line) and not made[0].note:
+    if made and isinstance(made[0], LineNode) and not made[0].note:
         made[0].note = f"{kind}[{name}]"
     for node in made:
         node.comments = []
@@ -191,14 +216,16 @@ def _in_place(scope: Scope, key: str, kind: str, name: str) -> bool:
     return True
 
 
-def _text_of_call(scope: Scope, key: str, kind: str, name: str, outcome: str = "") -> str:
+def _route_call_text(
+    scope: TranslationScope, key: str, kind: str, name: str, outcome: str = ""
+) -> str:
     """Return the Python call for a route, such as `location(request, targets)`."""
-    known = scope.known.get(key)
+    known = scope.previous_routes.get(key)
     takes = known.parameters if known else {}
     given = {}
     for each in takes:
         if each == "on_failure":
-            routes = {_useful(scope, route) for route in scope.path.failures}
+            routes = {_effective_failure_route(scope, route) for route in scope.path.failures}
             if len(routes) == 1:
                 (route,) = routes
                 if route:
@@ -206,56 +233,64 @@ def _text_of_call(scope: Scope, key: str, kind: str, name: str, outcome: str = "
                 continue
         elif each not in scope.path.where | scope.path.uris:
             continue
-        given[each] = scope.read(each).text
-    first = ["request", "reply"] if kind == ANSWERED else ["request", *filter(None, [outcome])]
+        given[each] = scope.read_variable(each).text
+    first = (
+        ["request", "reply"] if kind == REPLY_SUBROUTE else ["request", *filter(None, [outcome])]
+    )
     said = [text if len(takes) == 1 else f"{each}={text}" for each, text in given.items()]
     return f"{scope.names[kind, name]}({', '.join([*first, *said])})"
 
 
-def _call(scope: Scope, key: str, kind: str, name: str) -> None:
+def _emit_call(scope: TranslationScope, key: str, kind: str, name: str) -> None:
     """Emit a route call whose result is unused, followed by an exit if the route exits."""
-    known, start = scope.known.get(key) or Known(), scope.path
+    known, start = scope.previous_routes.get(key) or RouteSummary(), scope.path
     if known.nodes or not known.entered:
-        text = _text_of_call(scope, key, kind, name)
+        text = _route_call_text(scope, key, kind, name)
         if "exit" not in known.leaves:
-            scope.line(text)
+            scope.emit_line(text)
         elif "return" in known.leaves:
             # If other callers use the route's return value, None means that it exited the script.
             ended = (
-                Code(f"{text} is None", BOOL, COMPARED) if key in scope.asked else Code(text, BOOL)
+                Code(f"{text} is None", BOOL, COMPARED)
+                if key in scope.return_kinds
+                else Code(text, BOOL)
             )
-            scope.nodes.append(Fork(ended, [Leave("exit")], []))
+            scope.nodes.append(IfNode(ended, [JumpNode("exit")], []))
         else:
-            scope.line(text)
-            scope.nodes.append(Leave("exit"))
-            scope.path = Path({})
+            scope.emit_line(text)
+            scope.nodes.append(JumpNode("exit"))
+            scope.path = FlowState({})
             return
-    _go_on(scope, start, known)
+    _update_facts_after_call(scope, start, known)
 
 
-def _ask(scope: Scope, key: str, kind: str, name: str, asked: str) -> Code:
+def _emit_call_with_result(
+    scope: TranslationScope, key: str, kind: str, name: str, asked: str
+) -> Code:
     """Emit a route call whose result is used, and return the code for that result.
 
     At run time, a None result means that the route exited the script.
     """
-    known, start = scope.known.get(key) or Known(), scope.path
-    code = Code(_text_of_call(scope, key, kind, name), asked)
+    known, start = scope.previous_routes.get(key) or RouteSummary(), scope.path
+    code = Code(_route_call_text(scope, key, kind, name), asked)
     if "exit" in known.leaves:
-        scope.line(f"result = {code.text}")
-        scope.nodes.append(Fork(Code("result is None", BOOL, COMPARED), [Leave("exit")], []))
+        scope.emit_line(f"result = {code.text}")
+        scope.nodes.append(IfNode(Code("result is None", BOOL, COMPARED), [JumpNode("exit")], []))
         code = Code("result", asked)
-    _go_on(scope, start, known)
-    if asked == BOOL and scope.asked.get(key) == INT:
+    _update_facts_after_call(scope, start, known)
+    if asked == BOOL and scope.return_kinds.get(key) == INT:
         return Code(f"{code.text} > 0", BOOL, COMPARED)
     return code
 
 
-def _go_on(scope: Scope, start: Path, known: Known) -> None:
+def _update_facts_after_call(
+    scope: TranslationScope, start: FlowState, known: RouteSummary
+) -> None:
     """Update the flow facts after a route call, keeping the request kinds for which it returns."""
     after, entered = known.after, known.entered
     if after is None or entered is None:
         return
-    scope.path = Path(
+    scope.path = FlowState(
         {
             key: after.facts.get(key, facts)
             for key, facts in start.facts.items()

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 ANY, BYTES, INT, BOOL, TEXT, NONE = "any", "bytes", "int", "bool", "text", "none"
 # Operator precedence levels, from tightest to loosest.
-ATOM, ADDED, COMPARED, NEGATED, AND, OR, GIVEN = 9, 6, 5, 4, 3, 2, 1
+ATOM, ADDED, COMPARED, NEGATED, AND, OR, CONDITIONAL = 9, 6, 5, 4, 3, 2, 1
 
 
 class Code(NamedTuple):
@@ -19,7 +19,7 @@ class Code(NamedTuple):
     kind: str = ANY
     level: int = ATOM
 
-    def within(self, level: int) -> str:
+    def as_operand(self, level: int) -> str:
         """Return the text, in parentheses if its precedence is lower than `level`."""
         return self.text if self.level >= level else f"({self.text})"
 
@@ -28,9 +28,10 @@ TRUE: Final = Code("True", BOOL)
 FALSE: Final = Code("False", BOOL)
 NOTHING: Final = Code("None", NONE)
 # return code of a failed lookup()
-UNFOUND: Final = Code("(-2 if request.is_unsupported else -1)", INT)
-BY_ROWS: Final = "(1 if answer.rows else "  # prefix of the return code expression of an SQL query
-RETURNED: Final = re.compile(r"\((-?\d+) if ([\w.]+) else (-?\d+|\(.+\))\)")
+LOOKUP_FAILURE_CODE: Final = Code("(-2 if request.is_unsupported else -1)", INT)
+# prefix of the return code expression of an SQL query
+SQL_RETURN_CODE_PREFIX: Final = "(1 if answer.rows else "
+RETURN_CODE_PATTERN: Final = re.compile(r"\((-?\d+) if ([\w.]+) else (-?\d+|\(.+\))\)")
 _OPPOSITES: Final = {
     "==": "!=",
     "!=": "==",
@@ -46,7 +47,7 @@ _OPPOSITES: Final = {
 _VALUE: Final = r'(?:b?"[\w.-]*"|-?\d+|None)'
 _EQUALS: Final = re.compile(rf"(.+)(?<! not) (?:==|in) ({_VALUE}|\({_VALUE}(?:, {_VALUE})+\))")
 _ONE_METHOD: Final = re.compile(r"request\.method (?:==|in) ")
-_ACTS: Final = re.compile(
+_SIDE_EFFECTS: Final = re.compile(
     r"await |:=|missing\("
     r"|(?<![.\w])(?!(?:claimed_user|contact|header|noted|uri_of)\()\w+\(request\b(?!\.)"
     r"|\.(?:pipe|join_profile|leave_profile|create_dialog|remove_header|increment|setdefault|ban)\("
@@ -54,42 +55,50 @@ _ACTS: Final = re.compile(
 _COMPARES: Final = re.compile(r" not in | in | is not None$| is None$|==|!=| [<>]=? ")
 
 
-def both(left: Code, right: Code) -> Code:
+def logical_and(left: Code, right: Code) -> Code:
     """Build `left and right`, simplifying constants and repeated terms."""
     if FALSE in (left, right):
-        return FALSE if is_quiet(left) else Code(f"{left.within(AND)} and False", BOOL, AND)
+        return (
+            FALSE
+            if is_side_effect_free(left)
+            else Code(f"{left.as_operand(AND)} and False", BOOL, AND)
+        )
     if left == TRUE:
         return right
-    if right == TRUE or (left.text == right.text and is_quiet(left)):
+    if right == TRUE or (left.text == right.text and is_side_effect_free(left)):
         return left
-    first, *rest = split(right.within(AND), (" and ",))
+    first, *rest = split_top_level(right.as_operand(AND), (" and ",))
     but = re.fullmatch(r'request\.method != ("\w+")', left.text)
     if but and _ONE_METHOD.match(first) and but[1] not in first:
         return right  # `right` implies `left`
-    if rest and is_quiet(left) and first in _terms(left.within(AND), " and "):
+    if rest and is_side_effect_free(left) and first in _terms(left.as_operand(AND), " and "):
         right = Code("".join(rest).removeprefix(" and "), BOOL, AND)
-    if none := _one_of(opposite(left), opposite(right)):
-        return opposite(none)
-    return Code(f"{left.within(AND)} and {right.within(AND)}", BOOL, AND)
+    if none := _merge_into_membership(negate(left), negate(right)):
+        return negate(none)
+    return Code(f"{left.as_operand(AND)} and {right.as_operand(AND)}", BOOL, AND)
 
 
-def either(left: Code, right: Code) -> Code:
+def logical_or(left: Code, right: Code) -> Code:
     """Build `left or right`, simplifying constants and repeated terms."""
-    if left == TRUE or (right == TRUE and is_quiet(left)):
+    if left == TRUE or (right == TRUE and is_side_effect_free(left)):
         return TRUE
     if left == FALSE:
         return right
-    if right == FALSE or (is_quiet(left) and right.text in _terms(left.within(OR), " or ")):
+    if right == FALSE or (
+        is_side_effect_free(left) and right.text in _terms(left.as_operand(OR), " or ")
+    ):
         return left
-    return _one_of(left, right) or Code(f"{left.within(OR)} or {right.within(OR)}", BOOL, OR)
+    return _merge_into_membership(left, right) or Code(
+        f"{left.as_operand(OR)} or {right.as_operand(OR)}", BOOL, OR
+    )
 
 
 def _terms(text: str, sign: str) -> list[str]:
     """Split an expression into the operands of its top-level `and` or `or`."""
-    return [each.removeprefix(sign) for each in split(text, (sign,))]
+    return [each.removeprefix(sign) for each in split_top_level(text, (sign,))]
 
 
-def split(text: str, signs: tuple[str, ...]) -> list[str]:
+def split_top_level(text: str, signs: tuple[str, ...]) -> list[str]:
     """Split text before each of `signs` that is outside brackets and quotes."""
     parts, start, depth, quote, at = [], 0, 0, "", 0
     while at < len(text):
@@ -112,10 +121,10 @@ def split(text: str, signs: tuple[str, ...]) -> list[str]:
     return [*parts, text[start:]]
 
 
-def _one_of(left: Code, right: Code) -> Code | None:
+def _merge_into_membership(left: Code, right: Code) -> Code | None:
     """Merge `x == 1` and `x == 2` into `x in (1, 2)`; return None if they do not fit."""
     one, other = _EQUALS.fullmatch(left.text), _EQUALS.fullmatch(right.text)
-    if not one or not other or one[1] != other[1] or not is_quiet(left):
+    if not one or not other or one[1] != other[1] or not is_side_effect_free(left):
         return None
     if not left.level == right.level == COMPARED:
         return None
@@ -123,7 +132,7 @@ def _one_of(left: Code, right: Code) -> Code | None:
     return Code(f"{one[1]} in ({', '.join(dict.fromkeys(values))})", BOOL, COMPARED)
 
 
-def opposite(value: Code) -> Code:
+def negate(value: Code) -> Code:
     """Negate an expression, inverting its comparison operator where possible."""
     if value in (TRUE, FALSE):
         return FALSE if value == TRUE else TRUE
@@ -135,20 +144,20 @@ def opposite(value: Code) -> Code:
         if is_last or (len(signs) == 1 and value.text.partition(signs[0])[0].count('"') % 2 == 0):
             turned = value.text.replace(signs[0], _OPPOSITES[signs[0]])
             return Code(turned, BOOL, COMPARED)
-    return Code(f"not {value.within(COMPARED)}", BOOL, NEGATED)
+    return Code(f"not {value.as_operand(COMPARED)}", BOOL, NEGATED)
 
 
-def narrowed(returned: Code, known: Code) -> Code:
+def narrow_return_code(returned: Code, known: Code) -> Code:
     """Simplify a conditional return code, given that the condition `known` is true."""
-    ways = RETURNED.fullmatch(returned.text)
-    if not ways or ways[2] not in (known.text, opposite(known).text):
+    ways = RETURN_CODE_PATTERN.fullmatch(returned.text)
+    if not ways or ways[2] not in (known.text, negate(known).text):
         return returned
     return Code(ways[1] if ways[2] == known.text else ways[3], INT)
 
 
-def is_quiet(value: Code) -> bool:
+def is_side_effect_free(value: Code) -> bool:
     """Return True if evaluating the expression has no side effects."""
-    return not _ACTS.search(value.text)
+    return not _SIDE_EFFECTS.search(value.text)
 
 
 def quoted(text: str | bytes) -> str:
@@ -162,12 +171,12 @@ def quoted(text: str | bytes) -> str:
     return plain
 
 
-def literal(text: str) -> Code:
+def bytes_literal(text: str) -> Code:
     """Return a script string as a Python bytes literal."""
     return Code(quoted(text.encode("utf-8", "surrogateescape")), BYTES)
 
 
-def raw(pattern: str) -> str:
+def regex_literal(pattern: str) -> str:
     """Return a regular expression as a bytes literal, raw where that avoids doubled backslashes."""
     if '"' in pattern or "\n" in pattern or not pattern.isascii() or pattern.endswith("\\"):
         return quoted(pattern.encode())
@@ -182,22 +191,22 @@ def _constant(text: str) -> str | None:
     return found.decode("utf-8", "surrogateescape") if isinstance(found, bytes) else str(found)
 
 
-def constant(value: Code) -> str | None:
+def constant_value(value: Code) -> str | None:
     """Return the value of a str or bytes literal, or None for any other expression."""
     return _constant(value.text)
 
 
 def as_text_argument(value: Code) -> str:
     """Return the code for a str-or-bytes argument, preferring a str literal for readability."""
-    found = constant(value)
+    found = constant_value(value)
     is_plain = found is not None and found.isprintable() and value.text.startswith("b")
     return quoted(found) if found is not None and is_plain else value.text
 
 
-def in_bytes(argument: str) -> str:
+def argument_as_bytes(argument: str) -> str:
     """Return an argument's code with a str literal turned into a bytes literal."""
     found = _constant(argument)
-    return argument if found is None else literal(found).text
+    return argument if found is None else bytes_literal(found).text
 
 
 def as_bytes(value: Code) -> Code:
@@ -205,14 +214,14 @@ def as_bytes(value: Code) -> Code:
     if value.kind == INT:
         if value.text.isdigit():
             return Code(f'b"{value.text}"', BYTES)
-        return Code(f'b"%d" % {value.within(ADDED + 1)}', BYTES, ADDED)
+        return Code(f'b"%d" % {value.as_operand(ADDED + 1)}', BYTES, ADDED)
     if value.kind == TEXT:
-        found, plain = constant(value), value.text.removesuffix(".decode()")
+        found, plain = constant_value(value), value.text.removesuffix(".decode()")
         if found is not None:
-            return literal(found)
-        return Code(plain if plain != value.text else f"{value.within(ATOM)}.encode()", BYTES)
+            return bytes_literal(found)
+        return Code(plain if plain != value.text else f"{value.as_operand(ATOM)}.encode()", BYTES)
     if value.kind == BOOL:
-        return Code(f'b"%d" % {value.within(ADDED + 1)}', BYTES, ADDED)
+        return Code(f'b"%d" % {value.as_operand(ADDED + 1)}', BYTES, ADDED)
     if value.kind == NONE:
         return Code('b""', BYTES)
     if value.kind == ANY and re.match(r"request\.(?:values|table\()|\w+$", value.text):
@@ -234,7 +243,7 @@ def as_int(value: Code) -> Code:
         return value
     if value.kind == "list":  # `lookup() == 1`
         return Code(f"bool({value.text})", INT)
-    found = constant(value)
+    found = constant_value(value)
     if found is not None and re.fullmatch(r"-?\d+", found.strip()):
         return Code(str(int(found)), INT)
     if value.kind == NONE:
@@ -242,11 +251,11 @@ def as_int(value: Code) -> Code:
     return Code(f"number_of({value.text})", INT)
 
 
-def joined(parts: list[Code]) -> Code:
+def concatenate(parts: list[Code]) -> Code:
     """Concatenate expressions into one bytes expression, like `b"sip:%b@%b" % (user, host)`."""
     form, values = "", []
     for part in parts:
-        found = constant(part) if part.kind in (BYTES, TEXT) else None
+        found = constant_value(part) if part.kind in (BYTES, TEXT) else None
         if found is not None:
             form += found.replace("%", "%%")
         elif part.kind == INT and part.text.isdigit():
@@ -255,11 +264,11 @@ def joined(parts: list[Code]) -> Code:
             form += "%d" if part.kind in (INT, BOOL) else "%b"
             values.append(part if part.kind in (INT, BOOL) else as_bytes(part))
     if not values:
-        return literal(form.replace("%%", "%"))
+        return bytes_literal(form.replace("%%", "%"))
     if form == "%b":
         return values[0]
     if len(values) == 1:
-        named = values[0].within(ADDED + 1)
+        named = values[0].as_operand(ADDED + 1)
     else:
         named = f"({', '.join(value.text for value in values)})"
-    return Code(f"{literal(form).text} % {named}", BYTES, ADDED)
+    return Code(f"{bytes_literal(form).text} % {named}", BYTES, ADDED)

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Final
 
 from proxy.errors import SipherdError
-from workers.convert.conversion import Made, convert
-from workers.convert.generated_tests import tests_of
-from workers.convert.reading import read
+from workers.convert.conversion import ConversionResult, convert
+from workers.convert.generated_tests import generate_policy_tests
+from workers.convert.reading import read_script_text
 from workers.convert.report import DECIDE
 
-FOLDER: Final = Path("converted")
-_ENGINE: Final = re.compile(r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|ruby|jsdt))")
+DEFAULT_OUTPUT_DIR: Final = Path("converted")
+_KEMI_PATTERN: Final = re.compile(r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|ruby|jsdt))")
 
 
 def run(script: Path, folder: Path, names: list[str], program: str | None = None) -> int:
@@ -22,25 +22,25 @@ def run(script: Path, folder: Path, names: list[str], program: str | None = None
         raise SipherdError(f"{script} is not a file: give the path of opensips.cfg or kamailio.cfg")
     defined = dict(_definition(each) for each in names)
     if program:
-        from workers.convert.comparison import compare
+        from workers.convert.comparison import compare_servers
 
-        return 0 if compare(script, defined, program) else 1
+        return 0 if compare_servers(script, defined, program) else 1
     made = convert(script, defined)
     if not made.has_routes:
-        raise SipherdError(_without_routes(script))
-    write(made, folder)
+        raise SipherdError(_explain_missing_routes(script))
+    write_converted_files(made, folder)
     print("\n".join([f"{made.summary}.", *made.remarks]))
-    decisions = [each for each in made.told if each.entry.verdict == DECIDE]
+    decisions = [each for each in made.line_reports if each.entry.verdict == DECIDE]
     if decisions:
         print(f"{folder / 'convert.txt'} lists the lines that need your decision first.")
     print(f"Then: sipherd check -c {folder / 'sipherd.toml'}")
     return 0
 
 
-def _without_routes(script: Path) -> str:
+def _explain_missing_routes(script: Path) -> str:
     """Return the error message that explains why a script has no routes to convert."""
-    for number, line in enumerate(read(script).split("\n"), 1):
-        if _ENGINE.match(line):
+    for number, line in enumerate(read_script_text(script).split("\n"), 1):
+        if _KEMI_PATTERN.match(line):
             said = f"{script}:{number}: the routing logic is in an external script: {line.strip()}."
             return f"{said} Only Kamailio's native language can be converted"
     return f"{script} has no main route: convert the file that includes it"
@@ -51,7 +51,7 @@ def _definition(text: str) -> tuple[str, str]:
     return name, value
 
 
-def write(made: Made, folder: Path) -> None:
+def write_converted_files(made: ConversionResult, folder: Path) -> None:
     """Write the files of a conversion, refusing to overwrite any that already exist."""
     folder.mkdir(parents=True, exist_ok=True)
     files = {name: folder / name for name in (*made.files, "test_routing.py")}
@@ -61,5 +61,5 @@ def write(made: Made, folder: Path) -> None:
     for name, text in made.files.items():
         files[name].touch(made.mode)
         files[name].write_text(text, encoding="utf-8")
-    tests = tests_of(folder, made.domain, made.files["routing.py"])
+    tests = generate_policy_tests(folder, made.domain, made.files["routing.py"])
     files["test_routing.py"].write_text(tests, encoding="utf-8")

@@ -15,18 +15,18 @@ from pathlib import Path
 from typing import Any, Final
 
 from proxy.errors import SipherdError
-from workers.convert.conversion import Made, convert
+from workers.convert.conversion import ConversionResult, convert
 from workers.convert.preprocessor import Preprocessor
-from workers.convert.reading import Line
+from workers.convert.reading import SourceLine
 from workers.convert.scenarios import PASSWORD, PORT
-from workers.convert.settings import toml_of
+from workers.convert.settings import format_toml
 
 PROGRAMS: Final = {
     "kamailio": "-f {file} -DD -E -M 8 -m 64 -Y {folder} -P {folder}/pid -w {folder}",
     "opensips": "-f {file} -F -E -M 8 -m 64 -P {folder}/pid -w {folder}",
 }
 # Run in separate network and PID namespaces, so the kernel kills them all when this process exits.
-ALONE: Final = [
+NAMESPACE_COMMAND: Final = [
     "setpriv",
     "--pdeathsig",
     "KILL",
@@ -37,22 +37,22 @@ ALONE: Final = [
     "--mount-proc",
     "--kill-child",
 ]
-TABLES: Final = Path("/usr/share/kamailio/dbtext/kamailio")
+DBTEXT_TABLES: Final = Path("/usr/share/kamailio/dbtext/kamailio")
 USERS: Final = ("alice", "bob")
-SECONDS: Final = 180
+TIMEOUT_S: Final = 180
 _SETTING: Final = re.compile(
     r"\s*(?:listen|socket|port|children|udp_workers|workers|fork|log_\w+|debug|enable_tls|tls_\w+"
     r"|mpath|advertised_\w+|user|group|mhomed|enable_sctp|disable_tcp|auto_bind_ipv6)\s*="
 )
 _DATABASE: Final = re.compile(r"(?:mysql|postgres|postgresql|sqlite|unixodbc)://[^\"'\s]+")
-_PLACE: Final = re.compile(r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))?(?![\d./])")
+_ADDRESS: Final = re.compile(r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))?(?![\d./])")
 _ANCHOR: Final = re.compile(r"request\.anchor_media\((?:[^()]|\([^()]*\))*\)")
-MOST_PLACES: Final = 100
-MOST_MISSING: Final = 20
+MAX_PEER_ADDRESSES: Final = 100
+MAX_MISSING_MODULES: Final = 20
 _NUMBER: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
 
 
-def compare(script: Path, defined: dict[str, str], program: str) -> bool:
+def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool:
     """Run the same scenarios against both servers and print the results; True if identical."""
     if program not in PROGRAMS:
         raise SipherdError(f"{program} is not one of {', '.join(PROGRAMS)}")
@@ -62,26 +62,30 @@ def compare(script: Path, defined: dict[str, str], program: str) -> bool:
     read = Preprocessor(script, defined)
     with tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name:
         folder = Path(name)
-        plan = _plan(made, read)
+        plan = _build_test_plan(made, read)
         plan["commands"] = {
-            program: _old(folder, read, plan, program),
-            "sipherd": _new(folder, made, plan),
+            program: _prepare_original_server(folder, read, plan, program),
+            "sipherd": _prepare_sipherd(folder, made, plan),
         }
         (folder / "plan.json").write_text(json.dumps(plan))
         stage = [sys.executable, "-m", "workers.convert.stage", str(folder / "plan.json")]
         try:
             ran = subprocess.run(
-                [*ALONE, *stage], capture_output=True, text=True, timeout=SECONDS, check=False
+                [*NAMESPACE_COMMAND, *stage],
+                capture_output=True,
+                text=True,
+                timeout=TIMEOUT_S,
+                check=False,
             )
         except subprocess.TimeoutExpired:
-            raise SipherdError(f"the comparison did not finish within {SECONDS} s") from None
+            raise SipherdError(f"the comparison did not finish within {TIMEOUT_S} s") from None
         if ran.returncode:
             raise SipherdError(f"the comparison failed: {ran.stderr.strip()[-500:]}")
         told = json.loads((folder / "told.json").read_text())
-    return _tell(told, program)
+    return _print_results(told, program)
 
 
-def _plan(made: Made, read: Preprocessor) -> dict[str, Any]:
+def _build_test_plan(made: ConversionResult, read: Preprocessor) -> dict[str, Any]:
     """Build the test plan: the listening address and the numbers, methods and peers in the
     script.
     """
@@ -90,18 +94,21 @@ def _plan(made: Made, read: Preprocessor) -> dict[str, Any]:
     host, _, port = address.rpartition(":")
     text = "\n".join(line.text for line in read.lines)
     numbers = [
-        _example(found[2]) if found[1] == "=~" else found[2] for found in _NUMBER.finditer(text)
+        _example_number(found[2]) if found[1] == "=~" else found[2]
+        for found in _NUMBER.finditer(text)
     ]
     methods = sorted(set(re.findall(r"\b(PUBLISH|SUBSCRIBE|INFO|REFER|NOTIFY)\b", text)))
     places = {
         (found[1], int(found[2] or PORT))
-        for found in _PLACE.finditer(text)
+        for found in _ADDRESS.finditer(text)
         if _is_reachable(found[1]) and int(found[2] or PORT) < 65_536
     }
     return {
         "host": host,
         "port": int(port),
-        "places": sorted(places | {("192.0.2.50", PORT), ("192.0.2.51", PORT)})[:MOST_PLACES],
+        "places": sorted(places | {("192.0.2.50", PORT), ("192.0.2.51", PORT)})[
+            :MAX_PEER_ADDRESSES
+        ],
         "domain": made.domain,
         "numbers": list(dict.fromkeys(filter(None, numbers)))[:20],
         "methods": methods,
@@ -116,7 +123,7 @@ def _is_reachable(host: str) -> bool:
     return not (address.is_multicast or address.is_unspecified or address.is_reserved)
 
 
-def _example(pattern: str) -> str:
+def _example_number(pattern: str) -> str:
     """Return a short string that matches a simple number pattern, or "" if none is found."""
     text = pattern.strip("^$").replace("\\+", "+")
     text = re.sub(r"\(([^()|]*)\|[^()]*\)", r"\1", text)
@@ -129,11 +136,13 @@ def _example(pattern: str) -> str:
         return ""
 
 
-def _old(folder: Path, read: Preprocessor, plan: dict[str, Any], program: str) -> list[str]:
+def _prepare_original_server(
+    folder: Path, read: Preprocessor, plan: dict[str, Any], program: str
+) -> list[str]:
     """Write the original script adapted to the test address and db_text; return its command."""
     tables = folder / "tables"
-    if TABLES.is_dir():
-        shutil.copytree(TABLES, tables)
+    if DBTEXT_TABLES.is_dir():
+        shutil.copytree(DBTEXT_TABLES, tables)
         rows = []
         for number, user in enumerate(USERS):
             ha1 = hashlib.md5(f"{user}:{plan['domain']}:{PASSWORD}".encode(), usedforsecurity=False)
@@ -147,7 +156,7 @@ def _old(folder: Path, read: Preprocessor, plan: dict[str, Any], program: str) -
         if name not in read.replaced
     ]
     out += [f"listen=udp:{plan['host']}:{plan['port']}", "children=1", "log_stderror=yes"]
-    lines = [Line(program, number, text) for number, text in enumerate(out, 1)]
+    lines = [SourceLine(program, number, text) for number, text in enumerate(out, 1)]
     for line in read.lines:
         text = _DATABASE.sub(url, line.text)
         text = re.sub(r"db_(?:mysql|postgres|sqlite|unixodbc)(?=\.so)", "db_text", text)
@@ -157,16 +166,16 @@ def _old(folder: Path, read: Preprocessor, plan: dict[str, Any], program: str) -
         is_ours = _SETTING.match(text) or re.search(r"\btls(?:_mgm)?(?:\.so)?\"", text)
         lines.append(line._replace(text="" if is_ours else text))
     path = folder / f"{program}.cfg"
-    _write_readable(lines, program, path)
+    _write_loadable_script(lines, program, path)
     words = PROGRAMS[program].format(file=path, folder=folder)
     return [str(shutil.which(program)), *words.split()]
 
 
-def _write_readable(lines: list[Line], program: str, file: Path) -> None:
+def _write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> None:
     """Write the script without uninstalled modules; raise `SipherdError` if it does not parse."""
     text = "\n".join(line.text for line in lines) + "\n"
     missing: list[str] = []
-    for _ in range(MOST_MISSING):
+    for _ in range(MAX_MISSING_MODULES):
         file.write_text(text)
         ran = subprocess.run([program, "-c", "-f", file], capture_output=True, check=False)
         said = ran.stderr.decode("utf-8", "replace")
@@ -176,16 +185,16 @@ def _write_readable(lines: list[Line], program: str, file: Path) -> None:
         missing.append(found[1])
         pattern = rf"^[ \t]*(?:loadmodule[^\n]*\b{found[1]}\b|modparam\(\s*\"{found[1]}\")[^\n]*"
         text = re.sub(pattern, "", text, flags=re.MULTILINE)
-    if wrong := _WRONG.search(said):
-        place = lines[int(wrong[2]) - 1].place
+    if wrong := _PARSE_ERROR.search(said):
+        place = lines[int(wrong[2]) - 1].location
         more = f"; missing modules: {', '.join(missing)}" if missing else ""
         raise SipherdError(f"{program} rejects {place}: {wrong[1]}{more}")
 
 
-_WRONG: Final = re.compile(r"\(\): (.*)\n.*parse error in config file .*, line (\d+), column")
+_PARSE_ERROR: Final = re.compile(r"\(\): (.*)\n.*parse error in config file .*, line (\d+), column")
 
 
-def _new(folder: Path, made: Made, plan: dict[str, Any]) -> list[str]:
+def _prepare_sipherd(folder: Path, made: ConversionResult, plan: dict[str, Any]) -> list[str]:
     """Set up sipherd with the same users and no media relay; return its command line."""
     settings = tomllib.loads(made.files["sipherd.toml"])
     url = f"sqlite:///{folder / 'sipherd.db'}"
@@ -195,7 +204,7 @@ def _new(folder: Path, made: Made, plan: dict[str, Any]) -> list[str]:
     settings["workers"] = {"udp": 1}
     settings.setdefault("node", {})["runtime_dir"] = str(folder / "var")
     settings.setdefault("storage", {})["urls"] = [url]
-    (folder / "sipherd.toml").write_text(toml_of(settings))
+    (folder / "sipherd.toml").write_text(format_toml(settings))
     policy = _ANCHOR.sub("pass", made.files["routing.py"])
     (folder / "routing.py").write_text(policy)
     command = [sys.executable, "-m", "workers"]
@@ -212,7 +221,7 @@ def _run(command: list[str], given: str = "") -> None:
         raise SipherdError(ran.stderr.strip() or f"{command[-3]} failed")
 
 
-def _tell(told: dict[str, Any], program: str) -> bool:
+def _print_results(told: dict[str, Any], program: str) -> bool:
     """Print each step's result for both servers; return True if no step differs."""
     for name, steps in told.items():
         if isinstance(steps, str):
@@ -220,7 +229,7 @@ def _tell(told: dict[str, Any], program: str) -> bool:
     theirs, ours = (dict(map(tuple, told[name])) for name in (program, "sipherd"))
     differing = 0
     for step in {**theirs, **ours}:
-        old, new = (_said(each.get(step)) for each in (theirs, ours))
+        old, new = (_format_step(each.get(step)) for each in (theirs, ours))
         if old == new:
             print(f"same     {step}: {new}")
             continue
@@ -230,7 +239,7 @@ def _tell(told: dict[str, Any], program: str) -> bool:
     return not differing
 
 
-def _said(lines: list[str] | None) -> str:
+def _format_step(lines: list[str] | None) -> str:
     if lines is None:
         return "this step was not reached"
     return "; ".join(lines) or "nothing is sent"

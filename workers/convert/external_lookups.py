@@ -6,109 +6,117 @@ import re
 from keyword import iskeyword
 from typing import Final
 
-from workers.convert.arguments import argument, first, plain
-from workers.convert.assignments import give, give_if
+from workers.convert.arguments import argument_text, literal_text, translate_argument
+from workers.convert.assignments import assign_variable, assign_variables_if
 from workers.convert.code import (
     ANY,
     BOOL,
-    BY_ROWS,
     BYTES,
     INT,
+    SQL_RETURN_CODE_PREFIX,
     Code,
     as_bytes,
     as_text_argument,
     quoted,
 )
-from workers.convert.grammar import Call, text_of
+from workers.convert.grammar import Call, format_expression
 from workers.convert.mappings import CALLS, RECORDS, SAFETY
-from workers.convert.scope import Scope
+from workers.convert.scope import TranslationScope
 from workers.convert.variables import (
-    OWN,
-    answer_name,
-    name_in,
-    part_of,
-    parts,
-    read,
-    text_with_variables,
+    SCRIPT_VARIABLE_CLASSES,
+    parse_variable,
+    sql_result_name,
+    translate_format_string,
+    translate_variable,
+    uri_part_code,
+    variable_name,
 )
 
 
-def query(scope: Scope, call: Call) -> Code:
+def convert_sql_query(scope: TranslationScope, call: Call) -> Code:
     """Translate an SQL call, turning values interpolated into the statement into parameters."""
-    at = 0 if _VERB.match(first(scope, call)) or len(call.arguments) < 2 else 1
-    statement = first(scope, call, at)
-    statement = _EMPTIES.sub("DELETE FROM ", statement)
-    if "::" in _PASTED.sub("", statement):
-        return scope.missing(
-            text_of(call), "PostgreSQL's :: casts are not supported: use CAST()", RECORDS
+    at = 0 if _VERB.match(argument_text(scope, call)) or len(call.arguments) < 2 else 1
+    statement = argument_text(scope, call, at)
+    statement = _TRUNCATE.sub("DELETE FROM ", statement)
+    if "::" in _INTERPOLATED_VALUE.sub("", statement):
+        return scope.unsupported(
+            format_expression(call), "PostgreSQL's :: casts are not supported: use CAST()", RECORDS
         )
     if not _VERB.match(statement):
-        return scope.missing(text_of(call), "the SQL statement is built at run time", SAFETY)
+        return scope.unsupported(
+            format_expression(call), "the SQL statement is built at run time", SAFETY
+        )
     reads = _READS.match(statement)
     if not reads and not _CHANGES.match(statement):
-        return scope.missing(text_of(call), "the statement neither reads nor changes rows", RECORDS)
+        return scope.unsupported(
+            format_expression(call), "the statement neither reads nor changes rows", RECORDS
+        )
     values: dict[str, str] = {}
-    made = _with_values(scope, statement, values)
+    made = _parameterize(scope, statement, values)
     if made is None:
         hole = "SQL injection risk: an identifier comes from a variable"
-        return scope.missing(text_of(call), hole, SAFETY)
+        return scope.unsupported(format_expression(call), hole, SAFETY)
     given = "".join(f", {name}={value}" for name, value in values.items())
     asked = f"await request.{'sql_query' if reads else 'sql_execute'}({quoted(made)}{given})"
-    results, columns = first(scope, call, at + 1), _columns(made) or []
+    results, columns = argument_text(scope, call, at + 1), _columns(made) or []
     if len(set(columns)) < len(columns):  # result rows are keyed by column name
-        return scope.missing(text_of(call), "duplicate column name: rename one with AS", CALLS)
+        return scope.unsupported(
+            format_expression(call), "duplicate column name: rename one with AS", CALLS
+        )
     # with no rows, Kamailio's sqlops succeeds and the other modules fail
     if reads and (results or not at):
-        scope.rc = Code(f"{BY_ROWS}({2 if at else -2} if answer.ok else -1))", INT)
+        scope.rc = Code(f"{SQL_RETURN_CODE_PREFIX}({2 if at else -2} if answer.ok else -1))", INT)
     if results and not results.startswith(("$", "(")):  # a named result set, as in Kamailio
-        scope.line(f"answer = {asked}")
-        scope.write(answer_name(results), Code("answer", ANY))
+        scope.emit_line(f"answer = {asked}")
+        scope.write_variable(sql_result_name(results), Code("answer", ANY))
         key, names = f"columns of {results}", " ".join(columns)
         scope.constants[key] = names if scope.constants.get(key, names) == names else ""
         return Code("answer.ok", BOOL)
-    scope.line(f"answer = {asked}")
+    scope.emit_line(f"answer = {asked}")
     cells = {}
     for number, target in enumerate(re.findall(r"\$\w+(?:\([^)]*\))?", results)):
         text = f"cell_of(answer, 0, {number})"
         if number < len(columns):
             text = f'(answer.first.get({quoted(columns[number])}) or b"")'
         cells[target] = Code(text, BYTES)
-    if any(_has_another(scope, target) for target in cells):
-        give_if(scope, "answer.rows", cells)
+    if any(_may_have_value(scope, target) for target in cells):
+        assign_variables_if(scope, "answer.rows", cells)
     else:
         for target, cell in cells.items():
-            give(scope, target, cell)
+            assign_variable(scope, target, cell)
     return Code("answer.ok" if at else "answer.rows", BOOL)
 
 
-def _has_another(scope: Scope, target: str) -> bool:
+def _may_have_value(scope: TranslationScope, target: str) -> bool:
     """Return True if a variable may already have a value that an empty result must preserve."""
-    named = parts(target)
-    name = name_in(scope, named)
-    if named.base not in OWN or scope.keep(name).writers:
+    named = parse_variable(target)
+    name = variable_name(scope, named)
+    if named.base not in SCRIPT_VARIABLE_CLASSES or scope.usage_of(name).writers:
         return True
-    kept = scope.kept.get(name)
+    kept = scope.previous_variables.get(name)
     return bool(kept and kept.writers - {scope.function.name})
 
 
 _READS: Final = re.compile(r"\s*(?:select|with)\b", re.IGNORECASE)
 _CHANGES: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.IGNORECASE)
-_EMPTIES: Final = re.compile(r"^\s*truncate(?:\s+table)?\s+", re.IGNORECASE)
+_TRUNCATE: Final = re.compile(r"^\s*truncate(?:\s+table)?\s+", re.IGNORECASE)
 _VERB: Final = re.compile(
     r"\s*(?:select|with|insert|update|delete|replace|call|truncate|create|drop|set|begin)\b", re.I
 )
 
 
-_PASTED: Final = re.compile(r"'((?:[^']|'')*)'|(\$\((?:[^()]|\([^()]*\))*\)|\$\w+(?:\([^()]*\))?)")
+_INTERPOLATED_VALUE: Final = re.compile(
+    r"'((?:[^']|'')*)'|(\$\((?:[^()]|\([^()]*\))*\)|\$\w+(?:\([^()]*\))?)"
+)
 
 
-def _with_values(scope: Scope, statement: str, values: dict[str, str]) -> str | None:
+def _parameterize(scope: TranslationScope, statement: str, values: dict[str, str]) -> str | None:
     """Replace strings and variables in a statement with `:name` parameters, added to `values`.
 
     Returns None if a variable is used as something other than a value, such as a table name.
     """
     out, at = "", 0
-    for found in _PASTED.finditer(statement):
+    for found in _INTERPOLATED_VALUE.finditer(statement):
         before = statement[at : found.start()]
         if found[2] and not re.search(
             r"(?:[=<>,(+-]|\b(?:like|in|and|limit|values|between))\s*$", before, re.I
@@ -116,7 +124,7 @@ def _with_values(scope: Scope, statement: str, values: dict[str, str]) -> str | 
             return None
         value = found[1].replace("''", "'") if found[1] is not None else found[2]
         value = re.sub(r"\{(?:s\.escape\.common|sql\.val(?:\.str)?)\}", "", value)
-        code = text_with_variables(scope, value)
+        code = translate_format_string(scope, value)
         name = re.sub(r"\W+", "_", value, flags=re.ASCII).strip("_").lower() or "text"
         name = re.sub(r"^(?:avp|var)_", "", name)
         name = _NAMES.get(name, name if not name[0].isdigit() else f"value_{name}")[:30]
@@ -160,68 +168,68 @@ def _columns(statement: str) -> list[str] | None:
     return names
 
 
-def user_exists(scope: Scope, call: Call) -> Code:
+def convert_does_uri_exist(scope: TranslationScope, call: Call) -> Code:
     """Translate `db_does_uri_exist()` and `is_subscriber()` into a subscriber table query."""
-    scope.line(
+    scope.emit_line(
         'answer = await request.sql_query("SELECT username FROM subscriber WHERE username = :name",'
-        f" name={_user_of(scope, first(scope, call))})"
+        f" name={_user_of(scope, argument_text(scope, call))})"
     )
     return Code("answer.rows", BOOL)
 
 
-def in_group(scope: Scope, call: Call) -> Code:
+def convert_is_user_in(scope: TranslationScope, call: Call) -> Code:
     """Translate `db_is_user_in("From", "int")` into a query of the `grp` table."""
-    group = as_text_argument(as_bytes(argument(scope, call.arguments[1])))
-    scope.line(
+    group = as_text_argument(as_bytes(translate_argument(scope, call.arguments[1])))
+    scope.emit_line(
         "answer = await request.sql_query("
         '"SELECT username FROM grp WHERE username = :name AND grp = :wanted",'
-        f" name={_user_of(scope, first(scope, call))}, wanted={group})"
+        f" name={_user_of(scope, argument_text(scope, call))}, wanted={group})"
     )
     return Code("answer.rows", BOOL)
 
 
-def _user_of(scope: Scope, which: str) -> str:
+def _user_of(scope: TranslationScope, which: str) -> str:
     """Return the code for the user name in a request field, given its name or a URI."""
     known = {"from": "$fU", "to": "$tU", "credentials": "$au", "request-uri": "$rU", "": "$rU"}
     known |= {"$ru": "$rU", "$fu": "$fU", "$tu": "$tU"}
     if which.lower() in known:
-        return read(scope, known[which.lower()]).text
-    return part_of(as_bytes(text_with_variables(scope, which)).text, "user").text
+        return translate_variable(scope, known[which.lower()]).text
+    return uri_part_code(as_bytes(translate_format_string(scope, which)).text, "user").text
 
 
-def web(scope: Scope, call: Call) -> Code:
+def convert_http_request(scope: TranslationScope, call: Call) -> Code:
     """Translate `rest_get()`, `rest_post()` and `http_client_query()` into HTTP lookups."""
     if call.name == "http_async_query":
-        return scope.missing(
-            text_of(call), "use await request.http_get(url) and continue after it", CALLS
+        return scope.unsupported(
+            format_expression(call), "use await request.http_get(url) and continue after it", CALLS
         )
-    url = as_text_argument(as_bytes(argument(scope, call.arguments[0])))
+    url = as_text_argument(as_bytes(translate_argument(scope, call.arguments[0])))
     rest = call.arguments[1:]
     sent, kind = [], ""
     if call.name == "rest_post":
-        sent, rest, kind = rest[:1], rest[2:], first(scope, call, 2)
+        sent, rest, kind = rest[:1], rest[2:], argument_text(scope, call, 2)
     elif call.name.startswith("http"):  # url, body, headers, result
-        lines = first(scope, call, 2) if len(rest) > 2 else ""
+        lines = argument_text(scope, call, 2) if len(rest) > 2 else ""
         if found := re.fullmatch(r"content-type:\s*([^\s\\]+)(?:\\r\\n|\s)*", lines, re.I):
             kind = found[1]
         elif lines:
-            scope.remark(f"{text_of(call)}: custom HTTP headers are not sent", CALLS)
+            scope.add_note(f"{format_expression(call)}: custom HTTP headers are not sent", CALLS)
         sent, rest = rest[:-1][:1], rest[-1:]
-        if "post" not in call.name and not first(scope, call, 1):
+        if "post" not in call.name and not argument_text(scope, call, 1):
             sent = []
     if sent:
-        given = [url, as_text_argument(as_bytes(argument(scope, sent[0])))]
+        given = [url, as_text_argument(as_bytes(translate_argument(scope, sent[0])))]
         if kind != "application/json":
-            said = text_with_variables(scope, kind or "application/x-www-form-urlencoded")
+            said = translate_format_string(scope, kind or "application/x-www-form-urlencoded")
             given.append(f"content_type={as_text_argument(as_bytes(said))}")
-        scope.line(f"answer = await request.http_post({', '.join(given)})")
+        scope.emit_line(f"answer = await request.http_post({', '.join(given)})")
     else:
-        scope.line(f"answer = await request.http_get({url})")
-    targets = [plain(scope, each) for each in rest]
+        scope.emit_line(f"answer = await request.http_get({url})")
+    targets = [literal_text(scope, each) for each in rest]
     if targets and targets[0].startswith("$"):
-        give(scope, targets[0], Code("answer.body", BYTES))
+        assign_variable(scope, targets[0], Code("answer.body", BYTES))
     if call.name.startswith("rest") and len(targets) > 2:
-        give(scope, targets[2], Code("answer.status", INT))
+        assign_variable(scope, targets[2], Code("answer.status", INT))
     scope.rc = (
         Code("answer.status", INT)
         if not call.name.startswith("rest")

@@ -8,7 +8,7 @@ from functools import cache
 from operator import eq, ge, gt, le, lt, ne
 from typing import Final
 
-from workers.convert.arguments import first, plain
+from workers.convert.arguments import argument_text, literal_text
 from workers.convert.grammar import (
     Binary,
     Call,
@@ -19,34 +19,34 @@ from workers.convert.grammar import (
     Switch,
     Unary,
     While,
-    parts_of,
-    text_of,
+    format_expression,
+    walk_expression,
 )
 from workers.convert.mappings import words
-from workers.convert.scope import Scope
-from workers.convert.switches import as_conditions
-from workers.convert.variables import posix
+from workers.convert.scope import TranslationScope
+from workers.convert.switches import switch_to_conditions
+from workers.convert.variables import posix_to_python_regex
 
-TRY_NEXT: Final = {408, 500, 502, 503, 504}  # the default of relay_to()
+DEFAULT_FAILOVER_STATUSES: Final = {408, 500, 502, 503, 504}  # the default of relay_to()
 
 
 @cache
-def statuses_of(pattern: str) -> tuple[int, ...] | None:
+def matching_statuses(pattern: str) -> tuple[int, ...] | None:
     """Return the status codes that a regular expression matches; None if dynamic or invalid."""
     if re.search(r"\$\(?[A-Za-z]", pattern):
         return None
     try:
-        found = re.compile(posix(pattern))
+        found = re.compile(posix_to_python_regex(pattern))
     except re.error:
         return None
     return tuple(each for each in range(100, 700) if found.search(str(each)))
 
 
-NEXT: Final = frozenset(
+NEXT_GATEWAY_CALLS: Final = frozenset(
     words("ds_next_dst ds_next_domain lb_next use_next_gw next_gw next_routing")
 )
-DEEPEST: Final = 8
-_SIGNS: Final[dict[str, Callable[[int, int], bool]]] = {
+MAX_ROUTE_DEPTH: Final = 8
+_OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
     "==": eq,
     "!=": ne,
     "<": lt,
@@ -56,24 +56,31 @@ _SIGNS: Final[dict[str, Callable[[int, int], bool]]] = {
 }
 
 
-def holds(scope: Scope, test: Expression, status: int) -> bool | None:
+def evaluate_for_status(scope: TranslationScope, test: Expression, status: int) -> bool | None:
     """Evaluate a condition for a response status; None if it depends on anything else."""
     if isinstance(test, Unary) and test.sign == "!":
-        inner = holds(scope, test.value, status)
+        inner = evaluate_for_status(scope, test.value, status)
         return None if inner is None else not inner
     if isinstance(test, Binary) and test.sign in ("&&", "||"):
-        one, other = holds(scope, test.left, status), holds(scope, test.right, status)
+        one, other = (
+            evaluate_for_status(scope, test.left, status),
+            evaluate_for_status(scope, test.right, status),
+        )
         decides = test.sign == "||"
         if decides in (one, other):
             return decides
         return None if None in (one, other) else not decides
-    if isinstance(test, Binary) and test.sign in _SIGNS and text_of(test.left) == "$T_reply_code":
-        said = plain(scope, test.right)
-        return _SIGNS[test.sign](status, int(said)) if said.isdecimal() else None
+    if (
+        isinstance(test, Binary)
+        and test.sign in _OPERATORS
+        and format_expression(test.left) == "$T_reply_code"
+    ):
+        said = literal_text(scope, test.right)
+        return _OPERATORS[test.sign](status, int(said)) if said.isdecimal() else None
     if not isinstance(test, Call):
         return None
     if test.name == "t_check_status":
-        meant = statuses_of(first(scope, test))
+        meant = matching_statuses(argument_text(scope, test))
         return None if meant is None else status in meant
     if test.name in ("t_branch_timeout", "t_any_timeout"):
         return status == 408
@@ -82,8 +89,8 @@ def holds(scope: Scope, test: Expression, status: int) -> bool | None:
     return False if test.name in ("t_is_canceled", "t_was_cancelled", "t_is_cancelled") else None
 
 
-def tries_next(
-    scope: Scope, statements: list[Statement], status: int, depth: int = 0
+def tries_next_gateway(
+    scope: TranslationScope, statements: list[Statement], status: int, depth: int = 0
 ) -> bool | None:
     """Return True if these statements try the next gateway after a response with `status`.
 
@@ -91,12 +98,15 @@ def tries_next(
     """
     for each in statements:
         asked = each.test if isinstance(each, If | While) else getattr(each, "value", None)
-        holding = holds(scope, asked, status) if asked else False
-        if asked and holding is not False and _asks_for_next(scope, asked, status, depth):
+        holding = evaluate_for_status(scope, asked, status) if asked else False
+        if asked and holding is not False and _selects_next_gateway(scope, asked, status, depth):
             return True
         if isinstance(each, Jump):
             return False
-        found = [tries_next(scope, way, status, depth) for way in _ways(each, holding)]
+        found = [
+            tries_next_gateway(scope, way, status, depth)
+            for way in _possible_branches(each, holding)
+        ]
         if True in found:
             return True
         if None not in found:
@@ -104,10 +114,10 @@ def tries_next(
     return None
 
 
-def _ways(statement: Statement, holding: bool | None) -> list[list[Statement]]:
+def _possible_branches(statement: Statement, holding: bool | None) -> list[list[Statement]]:
     """Return the branches of a statement that may run, given its condition's value or None."""
     if isinstance(statement, Switch):
-        return [as_conditions(statement, statement.value)]
+        return [switch_to_conditions(statement, statement.value)]
     if isinstance(statement, While) and holding is not False:
         return [statement.body, []]
     if not isinstance(statement, If):
@@ -117,37 +127,43 @@ def _ways(statement: Statement, holding: bool | None) -> list[list[Statement]]:
     return [statement.then if holding else statement.other]
 
 
-def _is_next(scope: Scope, call: Call) -> bool:
+def _is_next_gateway_call(scope: TranslationScope, call: Call) -> bool:
     """Return True if a call selects the next gateway of the same set; another set is a new
     relay.
     """
     if call.name not in ("load_balance", "lb_start"):
-        return call.name in NEXT
-    return first(scope, call) in _balanced(scope)
+        return call.name in NEXT_GATEWAY_CALLS
+    return argument_text(scope, call) in _load_balancer_groups(scope)
 
 
-def _balanced(scope: Scope) -> set[str]:
+def _load_balancer_groups(scope: TranslationScope) -> set[str]:
     """Return the load_balancer groups that the script routes requests to."""
-    kept = scope.kept.get(BALANCED)
+    kept = scope.previous_variables.get(LOAD_BALANCER_GROUPS)
     return kept.kinds if kept else set()
 
 
-BALANCED: Final = "groups of load_balancer"
+LOAD_BALANCER_GROUPS: Final = "groups of load_balancer"
 
 
-def _asks_for_next(scope: Scope, value: Expression, status: int, depth: int) -> bool:
+def _selects_next_gateway(
+    scope: TranslationScope, value: Expression, status: int, depth: int
+) -> bool:
     """Return True if an expression selects the next gateway, directly or through a route."""
-    for call in (each for each in parts_of(value) if isinstance(each, Call)):
-        if _is_next(scope, call):
+    for call in (each for each in walk_expression(value) if isinstance(each, Call)):
+        if _is_next_gateway_call(scope, call):
             return True
-        name = text_of(call.arguments[0]).strip("\"'") if call.arguments else ""
+        name = format_expression(call.arguments[0]).strip("\"'") if call.arguments else ""
         block = scope.blocks.get(("route", name)) if call.name == "route" else None
-        if block and depth < DEEPEST and tries_next(scope, block.body, status, depth + 1):
+        if (
+            block
+            and depth < MAX_ROUTE_DEPTH
+            and tries_next_gateway(scope, block.body, status, depth + 1)
+        ):
             return True
     return False
 
 
-def as_set(statuses: set[int]) -> str:
+def format_status_set(statuses: set[int]) -> str:
     """Format status codes as a Python set literal, such as `{408, *range(500, 600)}`."""
     parts, rest = [], sorted(statuses)
     while rest:
@@ -162,21 +178,23 @@ def as_set(statuses: set[int]) -> str:
     return "{" + ", ".join(parts) + "}"
 
 
-def next_after(scope: Scope, armed: list[str]) -> str:
+def failover_argument(scope: TranslationScope, armed: list[str]) -> str:
     """Return the `relay_to()` failover argument that matches the armed failure_routes."""
-    key = ",".join([*armed, *sorted(_balanced(scope))])
-    if key not in scope.tries:
+    key = ",".join([*armed, *sorted(_load_balancer_groups(scope))])
+    if key not in scope.failover_statuses:
         bodies = [
             scope.blocks["failure_route", name].body
             for name in armed
             if ("failure_route", name) in scope.blocks
         ]
-        scope.tries[key] = {
+        scope.failover_statuses[key] = {
             status
             for status in range(300, 700)
-            if any(tries_next(scope, body, status) for body in bodies)
+            if any(tries_next_gateway(scope, body, status) for body in bodies)
         }
-    statuses = scope.tries[key]
+    statuses = scope.failover_statuses[key]
     if not statuses:
         return "at_most=1"
-    return "" if statuses == TRY_NEXT else f"try_next={as_set(statuses)}"
+    return (
+        "" if statuses == DEFAULT_FAILOVER_STATUSES else f"try_next={format_status_set(statuses)}"
+    )

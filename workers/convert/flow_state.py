@@ -16,10 +16,10 @@ from workers.convert.mappings import words
 METHODS: Final = words(
     "INVITE REGISTER OPTIONS MESSAGE SUBSCRIBE NOTIFY PUBLISH BYE UPDATE INFO REFER PRACK other"
 )
-Key = tuple[str, bool]  # a request kind: its method and whether it is in-dialog
+RequestKind = tuple[str, bool]  # a request kind: its method and whether it is in-dialog
 
 
-class Fact(NamedTuple):
+class FlowFact(NamedTuple):
     """The routing state of a request on one execution path through the script."""
 
     where: str = ""  # variable with the relay destination; "" for the Request-URI
@@ -31,36 +31,37 @@ class Fact(NamedTuple):
     failed: bool = False  # in a failure_route, which may send another response
 
 
-Facts = frozenset[Fact]
+FlowFacts = frozenset[FlowFact]
 
 
-class Path:
-    """The possible `Fact` sets at one point of the script, per request kind.
+class FlowState:
+    """The possible `FlowFact` sets at one point of the script, per request kind.
 
     An empty state is false and means that the point is unreachable.
     """
 
     __slots__ = ("facts",)
 
-    def __init__(self, facts: Mapping[Key, Facts]) -> None:
+    def __init__(self, facts: Mapping[RequestKind, FlowFacts]) -> None:
         self.facts = dict(facts)
 
     def __bool__(self) -> bool:
         return bool(self.facts)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Path) and self.facts == other.facts
+        return isinstance(other, FlowState) and self.facts == other.facts
 
     __hash__ = None  # type: ignore[assignment]
 
-    def copy(self) -> Path:
+    def copy(self) -> FlowState:
         """Return an independent copy of this state."""
-        return Path(self.facts)
+        return FlowState(self.facts)
 
-    def joined(self, other: Path) -> Path:
+    def merged_with(self, other: FlowState) -> FlowState:
         """Return the union of two states, at a point where two paths merge."""
         made = dict(self.facts)
-        known: dict[tuple[Facts, Facts], Facts] = {}  # cache: most request kinds share their facts
+        # cache: most request kinds share their facts
+        known: dict[tuple[FlowFacts, FlowFacts], FlowFacts] = {}
         for key, facts in other.facts.items():
             mine = made.get(key, facts)
             if mine is not facts:
@@ -70,43 +71,43 @@ class Path:
                 made[key] = both
             else:
                 made[key] = facts
-        return Path(made)
+        return FlowState(made)
 
-    def widened(self, ever: Iterable[set[str | bool]] = ()) -> Path:
+    def widened(self, ever: Iterable[set[str | bool]] = ()) -> FlowState:
         """Return a state with every combination of its field values and those in `ever`."""
-        known: dict[Facts, Facts] = {}
-        more = list(ever) or [set()] * len(Fact._fields)
+        known: dict[FlowFacts, FlowFacts] = {}
+        more = list(ever) or [set()] * len(FlowFact._fields)
         for facts in self.facts.values():
             if facts not in known:
                 found = zip(zip(*facts, strict=True), more, strict=True)
                 values = ({*each, *others} for each, others in found)
-                known[facts] = frozenset(map(Fact._make, product(*values)))
-        return Path({key: known[facts] for key, facts in self.facts.items()})
+                known[facts] = frozenset(map(FlowFact._make, product(*values)))
+        return FlowState({key: known[facts] for key, facts in self.facts.items()})
 
-    def only(self, holds: Callable[[Key], bool]) -> Path:
+    def filter_kinds(self, holds: Callable[[RequestKind], bool]) -> FlowState:
         """Return the state restricted to the request kinds that satisfy a predicate."""
-        return Path({key: facts for key, facts in self.facts.items() if holds(key)})
+        return FlowState({key: facts for key, facts in self.facts.items() if holds(key)})
 
-    def going(self, where: Iterable[str]) -> Path:
+    def with_destination(self, where: Iterable[str]) -> FlowState:
         """Return the state restricted to the paths whose destination is in `where`."""
         named = set(where)
         found = {
             key: frozenset(fact for fact in facts if fact.where in named)
             for key, facts in self.facts.items()
         }
-        return Path({key: facts for key, facts in found.items() if facts})
+        return FlowState({key: facts for key, facts in found.items() if facts})
 
-    def turn(self, change: Callable[[Fact], Iterable[Fact]]) -> None:
+    def map_facts(self, change: Callable[[FlowFact], Iterable[FlowFact]]) -> None:
         """Replace each fact, in place, with the facts that `change` returns for it."""
-        known: dict[Facts, Facts] = {}
+        known: dict[FlowFacts, FlowFacts] = {}
         for key, facts in self.facts.items():
             if facts not in known:
                 known[facts] = frozenset(new for fact in facts for new in change(fact))
             self.facts[key] = known[facts]
 
-    def change(self, **fields: str | bool) -> None:
+    def set_fields(self, **fields: str | bool) -> None:
         """Set the given fields in every fact, in place."""
-        self.turn(lambda fact: [fact._replace(**fields)])  # type: ignore[arg-type]
+        self.map_facts(lambda fact: [fact._replace(**fields)])  # type: ignore[arg-type]
 
     @property
     def methods(self) -> set[str]:
@@ -155,20 +156,20 @@ class Path:
         return {fact.extended for facts in set(self.facts.values()) for fact in facts}
 
 
-def done_in(paths: Iterable[Path | None]) -> list[set[str | bool]]:
-    """Return the set of values that each `Fact` field has in any of the given states."""
+def field_values_in(paths: Iterable[FlowState | None]) -> list[set[str | bool]]:
+    """Return the set of values that each `FlowFact` field has in any of the given states."""
     sets = {facts for path in paths if path for facts in path.facts.values()}
     facts = {fact for each in sets for fact in each}
     return [set(each) for each in zip(*facts, strict=True)]
 
 
-def beginning(acted: bool = False) -> Path:
+def initial_flow_state(acted: bool = False) -> FlowState:
     """Return the initial state, which allows every request kind."""
-    facts = frozenset({Fact(acted=acted)})
-    return Path({(method, up): facts for method in METHODS for up in (False, True)})
+    facts = frozenset({FlowFact(acted=acted)})
+    return FlowState({(method, up): facts for method in METHODS for up in (False, True)})
 
 
-def methods_asked(value: Expression, defined: Mapping[str, str]) -> set[str] | None:
+def tested_methods(value: Expression, defined: Mapping[str, str]) -> set[str] | None:
     """Return the methods that a condition tests for, or None if it is not a method test."""
     if isinstance(value, Call) and value.name == "is_method" and value.arguments:
         return _methods_in(value.arguments[0], defined)
@@ -176,7 +177,7 @@ def methods_asked(value: Expression, defined: Mapping[str, str]) -> set[str] | N
         left = value.left.text if isinstance(value.left, Literal | Variable) else ""
         if left in ("method", "$rm"):
             named = _methods_in(value.right, defined)
-            return named if value.sign == "==" or named is None else _meant_by(named)
+            return named if value.sign == "==" or named is None else _methods_matching(named)
     return None
 
 
@@ -188,35 +189,41 @@ def _methods_in(value: Expression, defined: Mapping[str, str]) -> set[str] | Non
     return words if all(word.isalpha() for word in words) else None
 
 
-def _meant_by(words: set[str]) -> set[str]:
+def _methods_matching(words: set[str]) -> set[str]:
     """Return the methods whose name contains one of `words`; unmatched words are kept as is."""
     found = {word: {each for each in METHODS if word in each} or {word} for word in words}
     return {each for methods in found.values() for each in methods}
 
 
-def assumed(path: Path, test: Expression, holds: bool, defined: Mapping[str, str]) -> Path:
+def assume_condition(
+    path: FlowState, test: Expression, holds: bool, defined: Mapping[str, str]
+) -> FlowState:
     """Return the state narrowed to the requests for which `test` can evaluate to `holds`."""
-    asked = methods_asked(test, defined)
+    asked = tested_methods(test, defined)
     if asked is not None:
         named = asked & set(METHODS)
         if asked == named or holds:
-            return path.only(lambda key: (key[0] in named or _is_odd(asked, key)) == holds)
-        return path.only(lambda key: key[0] not in named)
+            return path.filter_kinds(
+                lambda key: (key[0] in named or _matches_other_method(asked, key)) == holds
+            )
+        return path.filter_kinds(lambda key: key[0] not in named)
     if isinstance(test, Call) and test.name == "has_totag":
-        return path.only(lambda key: key[1] == holds)
+        return path.filter_kinds(lambda key: key[1] == holds)
     if isinstance(test, Unary) and test.sign == "!":
-        return assumed(path, test.value, not holds, defined)
+        return assume_condition(path, test.value, not holds, defined)
     if isinstance(test, Binary) and test.sign == "!=":
-        return assumed(path, Binary("==", test.left, test.right), not holds, defined)
+        return assume_condition(path, Binary("==", test.left, test.right), not holds, defined)
     if isinstance(test, Binary) and test.sign in ("&&", "||"):
         if holds == (test.sign == "&&"):
-            return assumed(assumed(path, test.left, holds, defined), test.right, holds, defined)
-        one = assumed(path, test.left, holds, defined)
-        left = assumed(path, test.left, not holds, defined)
-        return one.joined(assumed(left, test.right, holds, defined))
+            return assume_condition(
+                assume_condition(path, test.left, holds, defined), test.right, holds, defined
+            )
+        one = assume_condition(path, test.left, holds, defined)
+        left = assume_condition(path, test.left, not holds, defined)
+        return one.merged_with(assume_condition(left, test.right, holds, defined))
     return path.copy()
 
 
-def _is_odd(asked: set[str], key: Key) -> bool:
+def _matches_other_method(asked: set[str], key: RequestKind) -> bool:
     """Return True if `key` is the catch-all "other" method and `asked` has an unlisted method."""
     return key[0] == "other" and bool(asked - set(METHODS) - {"ACK", "CANCEL"})

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from workers.convert.code import quoted
-from workers.convert.layout import wrapped
+from workers.convert.layout import wrap_statement
 
 PASSWORD: Final = "secret"
 PHONE: Final = "192.0.2.2:5060"
 
 
-class Case(NamedTuple):
+class SampleRequest(NamedTuple):
     """A sample request and the name of the test generated for it."""
 
     name: str
@@ -25,27 +25,31 @@ class Case(NamedTuple):
     more: dict[str, Any]
 
 
-def cases(domain: str) -> list[Case]:
+def sample_requests(domain: str) -> list[SampleRequest]:
     """Return the sample requests, which cover the decisions that most scripts make."""
     alice = {"caller": f"sip:alice@{domain}", "password": PASSWORD}
     eve = {"caller": "sip:eve@example.net", "source": "198.51.100.9:5060"}
     scanner = {**eve, "headers": {"User-Agent": "friendly-scanner"}}
     routed = {**eve, "headers": {"Route": "<sip:192.0.2.66;lr>"}}
     return [
-        Case("a_keep_alive", "OPTIONS", f"sip:{domain}", alice),
-        Case("a_phone_registers", "REGISTER", f"sip:{domain}", {**alice, "to": alice["caller"]}),
-        Case("a_call_to_a_phone", "INVITE", f"sip:bob@{domain}", alice),
-        Case("a_call_to_nobody", "INVITE", f"sip:nobody@{domain}", alice),
-        Case("a_call_to_a_number", "INVITE", f"sip:0049301234567@{domain}", alice),
-        Case("a_message", "MESSAGE", f"sip:bob@{domain}", alice),
-        Case("a_call_from_outside", "INVITE", f"sip:bob@{domain}", eve),
-        Case("a_stranger_who_calls_elsewhere", "INVITE", "sip:x@example.org", eve),
-        Case("a_stranger_who_names_the_next_server", "INVITE", f"sip:bob@{domain}", routed),
-        Case("a_scanner", "INVITE", f"sip:100@{domain}", scanner),
+        SampleRequest("a_keep_alive", "OPTIONS", f"sip:{domain}", alice),
+        SampleRequest(
+            "a_phone_registers", "REGISTER", f"sip:{domain}", {**alice, "to": alice["caller"]}
+        ),
+        SampleRequest("a_call_to_a_phone", "INVITE", f"sip:bob@{domain}", alice),
+        SampleRequest("a_call_to_nobody", "INVITE", f"sip:nobody@{domain}", alice),
+        SampleRequest("a_call_to_a_number", "INVITE", f"sip:0049301234567@{domain}", alice),
+        SampleRequest("a_message", "MESSAGE", f"sip:bob@{domain}", alice),
+        SampleRequest("a_call_from_outside", "INVITE", f"sip:bob@{domain}", eve),
+        SampleRequest("a_stranger_who_calls_elsewhere", "INVITE", "sip:x@example.org", eve),
+        SampleRequest(
+            "a_stranger_who_names_the_next_server", "INVITE", f"sip:bob@{domain}", routed
+        ),
+        SampleRequest("a_scanner", "INVITE", f"sip:100@{domain}", scanner),
     ]
 
 
-HEAD: Final = '''"""Records how routing.py handles some requests. Run it with pytest.
+TEST_FILE_HEADER: Final = '''"""Records how routing.py handles some requests. Run it with pytest.
 
 Compare the expected messages with the old server's behaviour, then keep it as a regression test.
 """
@@ -70,7 +74,7 @@ def told(kit: PolicyKit, method: str, uri: str, **more: object) -> list[str]:
 '''
 
 
-def gateways_in(policy: str, settings: dict[str, Any]) -> dict[str, dict[str, Any]]:
+def placeholder_gateways(policy: str, settings: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """Return a placeholder gateway for each database gateway set that the policy uses."""
     names = sorted(set(re.findall(r'b?"((?:dispatcher|load_balancer):[\w.-]+)"', policy)))
     tables = settings.get("gateways", {})
@@ -82,12 +86,14 @@ def gateways_in(policy: str, settings: dict[str, Any]) -> dict[str, dict[str, An
     }
 
 
-def tests_of(folder: Path, domain: str, policy: str) -> str:
+def generate_policy_tests(folder: Path, domain: str, policy: str) -> str:
     """Return the source of test_routing.py for the policy and settings in a directory."""
     from workers.policy_kit import PolicyKit  # imports all of the routing code
 
     users = {"alice": PASSWORD, "bob": PASSWORD}
-    gateways = gateways_in(policy, tomllib.loads((folder / "sipherd.toml").read_text("utf-8")))
+    gateways = placeholder_gateways(
+        policy, tomllib.loads((folder / "sipherd.toml").read_text("utf-8"))
+    )
     options = "settings=SETTINGS"
     given: dict[str, Any] = {"settings": folder / "sipherd.toml"}
     if ".authorize(" in policy:
@@ -97,30 +103,30 @@ def tests_of(folder: Path, domain: str, policy: str) -> str:
         options += f", gateways={gateways!r}".replace("'", '"')
         given["gateways"] = gateways
     phone, contact = f"sip:bob@{domain}", f"sip:bob@{PHONE}"
-    text = HEAD.replace("{options}", options).replace("{phone}", quoted(phone))
+    text = TEST_FILE_HEADER.replace("{options}", options).replace("{phone}", quoted(phone))
     out = [text.replace("{contact}", quoted(contact))]
-    for case in cases(domain):
+    for case in sample_requests(domain):
         with redirect_stderr(StringIO()):  # hide the errors logged for unconverted statements
             kit = PolicyKit(**given)
             kit.register(phone, contact)
             sent = kit.request(case.method, case.uri, **case.more)
         lines = [str(each) for each in sent if "100 Trying" not in each.line]
-        out.append(_written(case, lines, _left_open(kit.log)))
+        out.append(_format_test(case, lines, _unconverted_location(kit.log)))
     return "\n\n".join(out)
 
 
-def _left_open(log: list[str]) -> str:
+def _unconverted_location(log: list[str]) -> str:
     """Return the location of the unconverted statement that a request reached, or ""."""
     found = re.search(r"NotImplementedError\(?[\"': ]*([\w./-]+:\d+)", " ".join(log))
     return found[1] if found else ""
 
 
-def _written(case: Case, lines: list[str], left_open: str) -> str:
+def _format_test(case: SampleRequest, lines: list[str], left_open: str) -> str:
     more = "".join(f", {name}={value!r}" for name, value in case.more.items()).replace("'", '"')
     expected = "".join(f"        {quoted(line)},\n" for line in lines)
     note = f"    # {left_open} is not converted: see convert.txt\n" if left_open else ""
     asked = f"sent = told(kit(), {quoted(case.method)}, {quoted(case.uri)}{more})"
     return (
-        f"def test_{case.name}() -> None:\n{note}" + "\n".join(wrapped(asked, 1)) + "\n"
+        f"def test_{case.name}() -> None:\n{note}" + "\n".join(wrap_statement(asked, 1)) + "\n"
         f"    assert sent == [{chr(10) + expected + '    ' if expected else ''}]\n"
     )

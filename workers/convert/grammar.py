@@ -17,18 +17,18 @@ from workers.convert.tokens import (
     VARIABLE,
     WORD,
     Comment,
-    Source,
+    ScriptSyntaxError,
     Token,
-    Unreadable,
+    TokenizedSource,
 )
 
-BLOCKS: Final = frozenset(
+ROUTE_KEYWORDS: Final = frozenset(
     words(
         "request_route failure_route branch_route onreply_route reply_route onsend_route"
         " error_route local_route startup_route timer_route event_route route"
     )
 )
-_LEVELS: Final = (
+_PRECEDENCE_LEVELS: Final = (
     ("||", "or"),
     ("&&", "and"),
     ("==", "!=", "=~", "!~", "<", ">", "<=", ">=", "eq", "ne", "ieq", "ine"),
@@ -145,7 +145,7 @@ class Switch(Statement):
 
 
 @dataclass(slots=True)
-class Block:
+class RouteBlock:
     """A route block of the script, such as `failure_route[X] { ... }`."""
 
     kind: str
@@ -154,43 +154,43 @@ class Block:
     last: int
     body: list[Statement]
     comments: list[str]
-    failure: Unreadable | None = None
+    failure: ScriptSyntaxError | None = None
 
 
-class Parser:
+class ScriptParser:
     """Recursive descent parser for route blocks, statements and expressions."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: TokenizedSource) -> None:
         self.tokens = source.tokens
         self.at = 0
         self.comments = [each for each in source.comments if each.alone]
-        self.behind = {each.row: each for each in source.comments if not each.alone}
+        self.trailing_comments = {each.row: each for each in source.comments if not each.alone}
         self._next = 0
 
     # -- tokens -------------------------------------------------------------------------------
 
     @property
-    def now(self) -> Token:
+    def current(self) -> Token:
         """The current token, not yet consumed."""
         return self.tokens[self.at]
 
-    def ahead(self, places: int = 1) -> Token:
+    def peek(self, places: int = 1) -> Token:
         """Return the token `places` positions after the current one."""
         return self.tokens[min(self.at + places, len(self.tokens) - 1)]
 
-    def sees(self, *texts: str) -> bool:
+    def is_at(self, *texts: str) -> bool:
         """Return True if the current token is one of these operators or words."""
         token = self.tokens[self.at]
         return token.text in texts and token.kind in (SIGN, WORD)
 
-    def take(self, text: str = "") -> Token:
+    def consume(self, text: str = "") -> Token:
         """Consume and return the current token, which must equal `text` if that is given."""
-        token = self.now
+        token = self.current
         if text and token.text != text:
             what = token.text[:30] or "the end of the file"
-            raise Unreadable(token.row, f"{what!r} found where {text!r} was expected")
+            raise ScriptSyntaxError(token.row, f"{what!r} found where {text!r} was expected")
         if token.kind == END:
-            raise Unreadable(token.row, "unexpected end of file inside a block")
+            raise ScriptSyntaxError(token.row, "unexpected end of file inside a block")
         self.at += 1
         return token
 
@@ -202,7 +202,7 @@ class Parser:
             self._next += 1
         return [each.text for each in found]
 
-    def _just_above(self, row: int) -> list[str]:
+    def _comments_above(self, row: int) -> list[str]:
         """Consume the comments before line `row`; return those directly above it."""
         found: list[Comment] = []
         while self._next < len(self.comments) and self.comments[self._next].row < row:
@@ -215,276 +215,286 @@ class Parser:
 
     # -- blocks -------------------------------------------------------------------------------
 
-    def block(self) -> Block:
+    def parse_block(self) -> RouteBlock:
         """Parse a route block; a syntax error is stored in its `failure` and parsing continues."""
         start = self.at
-        head = self.take()
-        comments = self._just_above(head.row)
+        head = self.consume()
+        comments = self._comments_above(head.row)
         name = ""
-        if self.sees("["):
-            self.take()
-            while not self.sees("]"):
-                name += self.take().text.strip("\"'")
-            self.take()
+        if self.is_at("["):
+            self.consume()
+            while not self.is_at("]"):
+                name += self.consume().text.strip("\"'")
+            self.consume()
         # route[0] is SER's name for the main route
         name = "" if head.text == "route" and name == "0" else name
         kind = {"request_route": "route", "reply_route": "onreply_route"}.get(head.text, head.text)
         opened = self.at
         try:
-            body = self.body()
+            body = self.parse_body()
             failure = None
-        except Unreadable as error:
+        except ScriptSyntaxError as error:
             body, failure = [], error
-            self._pass_over(opened)
+            self._skip_block(opened)
         last = self.tokens[max(self.at - 1, start)].last
         self.comments_before(last)
-        return Block(kind, name, head.row, last, body, comments, failure)
+        return RouteBlock(kind, name, head.row, last, body, comments, failure)
 
-    def _pass_over(self, opened: int) -> None:
+    def _skip_block(self, opened: int) -> None:
         """Skip an unparsable block, up to its closing brace or the start of the next block."""
         depth, self.at = 0, opened
-        while self.now.kind != END:
-            token = self.now
+        while self.current.kind != END:
+            token = self.current
             depth += (token.text == "{") - (token.text == "}") if token.kind == SIGN else 0
             self.at += 1
             if depth <= 0:
                 return
-            if token.text == "}" and self.now.text in BLOCKS and self.ahead().text in ("[", "{"):
+            if (
+                token.text == "}"
+                and self.current.text in ROUTE_KEYWORDS
+                and self.peek().text in ("[", "{")
+            ):
                 return
 
-    def body(self) -> list[Statement]:
+    def parse_body(self) -> list[Statement]:
         """Parse a brace-enclosed list of statements."""
-        self.take("{")
+        self.consume("{")
         found: list[Statement] = []
-        while not self.sees("}"):
-            found += self.statement()
-        self.comments_before(self.take("}").row)
+        while not self.is_at("}"):
+            found += self.parse_statement()
+        self.comments_before(self.consume("}").row)
         return found
 
     # -- statements ---------------------------------------------------------------------------
 
-    def statement(self) -> list[Statement]:
+    def parse_statement(self) -> list[Statement]:
         """Parse one statement; a nested brace block yields several, a lone semicolon none."""
-        if self.sees(";"):
-            self.take()
+        if self.is_at(";"):
+            self.consume()
             return []
-        if self.sees("{"):
-            return self.body()
-        token = self.now
+        if self.is_at("{"):
+            return self.parse_body()
+        token = self.current
         comments = self.comments_before(token.row)
         if token.kind == WORD and token.text in _STATEMENTS:
             made = _STATEMENTS[token.text](self)
         elif token.kind in (WORD, VARIABLE) or (token.kind == SIGN and token.text == "("):
-            made = self._plain()
+            made = self._simple_statement()
         else:
-            raise Unreadable(
+            raise ScriptSyntaxError(
                 token.row, f"{token.text[:30] or 'the end'!r} cannot start a statement"
             )
-        behind = self.behind.get(made.last) if made.first == made.last else None
+        behind = self.trailing_comments.get(made.last) if made.first == made.last else None
         made.comments = comments + ([behind.text] if behind else [])
         return [made]
 
-    def _plain(self) -> Statement:
-        first = self.now.row
-        left = self.expression()
+    def _simple_statement(self) -> Statement:
+        first = self.current.row
+        left = self.parse_expression()
         made: Statement
-        if self.sees(*_ASSIGNS):
-            sign = self.take().text
-            value = self.expression()
-            made = Assign(first, self._before(), left, sign, value)
-        elif self.sees("++", "--"):
-            sign = self.take().text
-            made = Assign(first, self._before(), left, sign[0] + "=", Literal(NUMBER, "1"))
+        if self.is_at(*_ASSIGNS):
+            sign = self.consume().text
+            value = self.parse_expression()
+            made = Assign(first, self._previous_row(), left, sign, value)
+        elif self.is_at("++", "--"):
+            sign = self.consume().text
+            made = Assign(first, self._previous_row(), left, sign[0] + "=", Literal(NUMBER, "1"))
         else:
             if isinstance(left, Literal) and left.kind == WORD:  # `force_rport;`
                 left = Call(left.text, [])
-            made = Action(first, self._before(), left)
-        self._end()
+            made = Action(first, self._previous_row(), left)
+        self._end_statement()
         return made
 
-    def _before(self) -> int:
+    def _previous_row(self) -> int:
         return self.tokens[self.at - 1].last
 
-    def _end(self) -> None:
+    def _end_statement(self) -> None:
         """Consume a statement's semicolon, which is optional before a brace or a line end."""
-        if self.sees(";"):
-            self.take()
-        elif not self.sees("}") and self.now.row == self._before():
-            raise Unreadable(self.now.row, f"unexpected {self.now.text[:30]!r} after a statement")
+        if self.is_at(";"):
+            self.consume()
+        elif not self.is_at("}") and self.current.row == self._previous_row():
+            raise ScriptSyntaxError(
+                self.current.row, f"unexpected {self.current.text[:30]!r} after a statement"
+            )
 
     def _if(self) -> Statement:
-        first = self.take().row
-        test = self.expression()
-        then = self.statement()
+        first = self.consume().row
+        test = self.parse_expression()
+        then = self.parse_statement()
         other: list[Statement] = []
-        if self.sees("else"):
-            self.take()
-            other = self.statement()
-        return If(first, self._before(), test, then, other)
+        if self.is_at("else"):
+            self.consume()
+            other = self.parse_statement()
+        return If(first, self._previous_row(), test, then, other)
 
     def _while(self) -> Statement:
-        first = self.take().row
-        test = self.expression()
-        return While(first, self._before(), test, self.statement())
+        first = self.consume().row
+        test = self.parse_expression()
+        return While(first, self._previous_row(), test, self.parse_statement())
 
     def _for(self) -> Statement:
         """Parse OpenSIPS' `for ($var(x) in ...)` as a loop over an unsupported call named "for"."""
-        first = self.take().row
-        self.take("(")
+        first = self.consume().row
+        self.consume("(")
         words: list[str] = []
-        while not self.sees(")"):
-            words.append(self.take().text)
-        self.take()
-        body = self.statement()
-        return While(first, self._before(), Call("for", [Literal(TEXT, " ".join(words))]), body)
+        while not self.is_at(")"):
+            words.append(self.consume().text)
+        self.consume()
+        body = self.parse_statement()
+        return While(
+            first, self._previous_row(), Call("for", [Literal(TEXT, " ".join(words))]), body
+        )
 
     def _switch(self) -> Statement:
-        first = self.take().row
-        value = self.expression()
-        self.take("{")
+        first = self.consume().row
+        value = self.parse_expression()
+        self.consume("{")
         cases: list[tuple[list[Expression | None], list[Statement]]] = []
-        while not self.sees("}"):
+        while not self.is_at("}"):
             labels: list[Expression | None] = []
-            while self.sees("case", "default"):
-                labels.append(self._label(value) if self.take().text == "case" else None)
-                self.take(":")
+            while self.is_at("case", "default"):
+                labels.append(self._label(value) if self.consume().text == "case" else None)
+                self.consume(":")
             if labels:
                 cases.append((labels, []))
             elif cases:
-                cases[-1][1].extend(self.statement())
+                cases[-1][1].extend(self.parse_statement())
             else:
-                raise Unreadable(self.now.row, "a switch must begin with a case")
-        self.take("}")
-        return Switch(first, self._before(), value, cases)
+                raise ScriptSyntaxError(self.current.row, "a switch must begin with a case")
+        self.consume("}")
+        return Switch(first, self._previous_row(), value, cases)
 
     def _label(self, value: Expression) -> Expression:
         """Parse a case label; Kamailio's `case /^0/:` becomes a regular expression test."""
-        is_pattern = self.sees("/")
-        label = self.expression()
+        is_pattern = self.is_at("/")
+        label = self.parse_expression()
         return Binary("=~", value, label) if is_pattern else label
 
     def _jump(self) -> Statement:
-        token = self.take()
+        token = self.consume()
         value = None
-        if self.sees("(") and self.ahead().text == ")":
+        if self.is_at("(") and self.peek().text == ")":
             self.at += 2
-        elif not self.sees(";", "}") and self.now.row == token.row:
-            value = self.expression()
-        made = Jump(token.row, self._before(), token.text, value)
-        self._end()
+        elif not self.is_at(";", "}") and self.current.row == token.row:
+            value = self.parse_expression()
+        made = Jump(token.row, self._previous_row(), token.text, value)
+        self._end_statement()
         return made
 
     # -- expressions --------------------------------------------------------------------------
 
-    def expression(self, level: int = 0) -> Expression:
+    def parse_expression(self, level: int = 0) -> Expression:
         """Parse an expression whose operators have at least precedence `level`."""
-        if level == len(_LEVELS):
+        if level == len(_PRECEDENCE_LEVELS):
             return self._unary()
-        left = self.expression(level + 1)
-        while self.sees(*_LEVELS[level]):
-            sign = self.take().text
-            left = Binary(_SAME.get(sign, sign), left, self.expression(level + 1))
+        left = self.parse_expression(level + 1)
+        while self.is_at(*_PRECEDENCE_LEVELS[level]):
+            sign = self.consume().text
+            left = Binary(_OPERATOR_ALIASES.get(sign, sign), left, self.parse_expression(level + 1))
         return left
 
     def _unary(self) -> Expression:
-        if self.sees("!", "not"):  # `!$au == $fU` negates the whole comparison
-            self.take()
-            return Unary("!", self.expression(_COMPARING))
-        if self.sees("-", "~", "+", "defined"):
-            return Unary(self.take().text, self._unary())
-        if self.sees("["):  # OpenSIPS' brackets for arithmetic
-            self.take()
-            inside = self.expression()
-            self.take("]")
+        if self.is_at("!", "not"):  # `!$au == $fU` negates the whole comparison
+            self.consume()
+            return Unary("!", self.parse_expression(_COMPARING))
+        if self.is_at("-", "~", "+", "defined"):
+            return Unary(self.consume().text, self._unary())
+        if self.is_at("["):  # OpenSIPS' brackets for arithmetic
+            self.consume()
+            inside = self.parse_expression()
+            self.consume("]")
             return inside
-        if not self.sees("("):
-            return self._single()
-        if self.ahead().text in ("int", "str") and self.ahead(2).text == ")":
-            is_number = self.ahead().text == "int"
+        if not self.is_at("("):
+            return self._primary()
+        if self.peek().text in ("int", "str") and self.peek(2).text == ")":
+            is_number = self.peek().text == "int"
             self.at += 3
             return Unary("(int)", self._unary()) if is_number else self._unary()
-        self.take()
-        inside = self.expression()
-        if self.sees("="):  # `if ($x = y)` is rare and usually a typo
-            raise Unreadable(self.now.row, "assignment inside a condition")
-        self.take(")")
+        self.consume()
+        inside = self.parse_expression()
+        if self.is_at("="):  # `if ($x = y)` is rare and usually a typo
+            raise ScriptSyntaxError(self.current.row, "assignment inside a condition")
+        self.consume(")")
         return inside
 
-    def _single(self) -> Expression:
-        token = self.take()
+    def _primary(self) -> Expression:
+        token = self.consume()
         if token.kind == TEXT:
             text = token.text
-            while self.now.kind == TEXT:  # Kamailio concatenates adjacent strings
-                text = text[:-1] + self.take().text[1:]
+            while self.current.kind == TEXT:  # Kamailio concatenates adjacent strings
+                text = text[:-1] + self.consume().text[1:]
             return Literal(TEXT, text)
         if token.kind == VARIABLE:
             return Variable(token.text)
         if token.kind in (NUMBER, ADDRESS):
             return Literal(token.kind, token.text)
         if token.kind == WORD:
-            if self.sees("("):
+            if self.is_at("("):
                 return Call(token.text, self._arguments())
-            if token.text in _PROTOCOLS and self.sees(":") and self.ahead().kind in (ADDRESS, WORD):
+            if token.text in _PROTOCOLS and self.is_at(":") and self.peek().kind in (ADDRESS, WORD):
                 return Literal(TEXT, f'"{token.text}:{self._socket()}"')
             return Literal(WORD, token.text)
         if token.text == "/":  # a bare regular expression
             parts = []
-            while not self.sees("/"):
-                parts.append(self.take().text)
-            self.take()
+            while not self.is_at("/"):
+                parts.append(self.consume().text)
+            self.consume()
             return Literal(TEXT, '"' + "".join(parts) + '"')
-        raise Unreadable(token.row, f"unexpected {token.text[:30] or 'the end'!r} in an expression")
+        raise ScriptSyntaxError(
+            token.row, f"unexpected {token.text[:30] or 'the end'!r} in an expression"
+        )
 
     def _socket(self) -> str:
-        self.take()
-        text = self.take().text
-        if self.sees(":"):
-            self.take()
-            text += ":" + self.take().text
+        self.consume()
+        text = self.consume().text
+        if self.is_at(":"):
+            self.consume()
+            text += ":" + self.consume().text
         return text
 
     def _arguments(self) -> list[Expression]:
-        self.take("(")
+        self.consume("(")
         found: list[Expression] = []
-        while not self.sees(")"):
-            if self.sees(","):
-                if self.ahead().text in (",", ")"):  # omitted argument
+        while not self.is_at(")"):
+            if self.is_at(","):
+                if self.peek().text in (",", ")"):  # omitted argument
                     found.append(Literal(TEXT, '""'))
-                self.take()
+                self.consume()
                 continue
-            found.append(self.expression())
+            found.append(self.parse_expression())
             loose = []
-            while not self.sees(",", ")"):  # such as /regular expression/g without quotes
-                loose.append(self.take().text)
+            while not self.is_at(",", ")"):  # such as /regular expression/g without quotes
+                loose.append(self.consume().text)
             if loose and isinstance(found[-1], Literal):
                 found[-1] = Literal(TEXT, f'"{found[-1].text}{"".join(loose)}"')
-        self.take(")")
+        self.consume(")")
         return found
 
 
 _TOP: Final = frozenset({"loadmodule", "modparam"})
-_SAME: Final = {"or": "||", "and": "&&", "not": "!", "eq": "==", "ne": "!=", "mod": "%"}
+_OPERATOR_ALIASES: Final = {"or": "||", "and": "&&", "not": "!", "eq": "==", "ne": "!=", "mod": "%"}
 _STATEMENTS: Final = {
-    "if": Parser._if,
-    "while": Parser._while,
-    "for": Parser._for,
-    "switch": Parser._switch,
-    **dict.fromkeys(("exit", "return", "drop", "break"), Parser._jump),
+    "if": ScriptParser._if,
+    "while": ScriptParser._while,
+    "for": ScriptParser._for,
+    "switch": ScriptParser._switch,
+    **dict.fromkeys(("exit", "return", "drop", "break"), ScriptParser._jump),
 }
 
 
-def text_of(value: Expression) -> str:
+def format_expression(value: Expression) -> str:
     """Format an expression in the script's own syntax."""
     if isinstance(value, Call):
-        return f"{value.name}({', '.join(map(text_of, value.arguments))})"
+        return f"{value.name}({', '.join(map(format_expression, value.arguments))})"
     if isinstance(value, Unary):
-        return f"{value.sign}{text_of(value.value)}"
+        return f"{value.sign}{format_expression(value.value)}"
     if isinstance(value, Binary):
-        return f"{text_of(value.left)} {value.sign} {text_of(value.right)}"
+        return f"{format_expression(value.left)} {value.sign} {format_expression(value.right)}"
     return re.sub(r"\s+", " ", value.text)
 
 
-def parts_of(value: Expression) -> Iterator[Expression]:
+def walk_expression(value: Expression) -> Iterator[Expression]:
     """Yield an expression and all of its subexpressions."""
     yield value
     inner: list[Expression] = []
@@ -495,12 +505,12 @@ def parts_of(value: Expression) -> Iterator[Expression]:
     elif isinstance(value, Binary):
         inner = [value.left, value.right]
     for each in inner:
-        yield from parts_of(each)
+        yield from walk_expression(each)
 
 
 def has_call(value: Expression) -> bool:
     """Return True if an expression contains a function or route call."""
-    return any(isinstance(each, Call) for each in parts_of(value))
+    return any(isinstance(each, Call) for each in walk_expression(value))
 
 
 @dataclass(slots=True)
@@ -513,33 +523,37 @@ class Setting:
     last: int
 
 
-class Script:
+class ParsedScript:
     """A parsed script: its route blocks, global settings and unrecognized lines."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: TokenizedSource) -> None:
         self.source = source
-        self.parser = Parser(source)
-        self.blocks: list[Block] = []
+        self.parser = ScriptParser(source)
+        self.blocks: list[RouteBlock] = []
         self.settings: list[Setting] = []
-        self.unread: list[tuple[int, int]] = []
+        self.unparsed_lines: list[tuple[int, int]] = []
         self._read()
 
     def _read(self) -> None:
         parser = self.parser
-        while parser.now.kind != END:
-            token = parser.now
-            if token.kind == WORD and token.text in BLOCKS and parser.ahead().text in ("[", "{"):
+        while parser.current.kind != END:
+            token = parser.current
+            if (
+                token.kind == WORD
+                and token.text in ROUTE_KEYWORDS
+                and parser.peek().text in ("[", "{")
+            ):
                 try:
-                    self.blocks.append(parser.block())
-                except Unreadable:
-                    self.unread.append((token.row, parser.now.last))
+                    self.blocks.append(parser.parse_block())
+                except ScriptSyntaxError:
+                    self.unparsed_lines.append((token.row, parser.current.last))
                 continue
             parser.comments_before(token.row)
-            if token.kind in (WORD, NUMBER) and parser.ahead().text in ("(", "="):
+            if token.kind in (WORD, NUMBER) and parser.peek().text in ("(", "="):
                 self._setting()
             elif token.text.startswith("loadmodule") or token.text in ("loadpath", "mpath"):
-                parser.take()
-                value = parser.take() if parser.now.row == token.row else token
+                parser.consume()
+                value = parser.consume() if parser.current.row == token.row else token
                 self.settings.append(
                     Setting(token.text, [value.text.strip("\"'")], token.row, value.last)
                 )
@@ -550,14 +564,14 @@ class Script:
 
     def _setting(self) -> None:
         """Parse a setting: `name = value` up to the end of the line, or `name(a, b, c)`."""
-        parser, token = self.parser, self.parser.take()
-        opened = parser.now
+        parser, token = self.parser, self.parser.consume()
+        opened = parser.current
         parser.at += 1
         values: list[Token] = []
         depth, last = 1, opened
-        while parser.now.kind != END:
-            now = parser.now
-            if now.row > last.last and (now.text in _TOP or now.text in BLOCKS):
+        while parser.current.kind != END:
+            now = parser.current
+            if now.row > last.last and (now.text in _TOP or now.text in ROUTE_KEYWORDS):
                 break  # a closing parenthesis is missing
             if opened.text == "(":
                 depth += (now.text == "(") - (now.text == ")") if now.kind == SIGN else 0
@@ -570,7 +584,7 @@ class Script:
             values.append(now)
             last = now
             parser.at += 1
-        while parser.sees(";"):
+        while parser.is_at(";"):
             parser.at += 1
         text = self.source.text
         if opened.text == "(":
@@ -580,12 +594,12 @@ class Script:
         self.settings.append(Setting(token.text, parts, token.row, last.last))
 
     def _rest_of_line(self, token: Token) -> None:
-        """Skip the rest of an unrecognized line and record it in `unread`."""
+        """Skip the rest of an unrecognized line and record it in `unparsed_lines`."""
         last = token
-        while self.parser.now.kind != END and self.parser.now.row == token.row:
-            last = self.parser.now
+        while self.parser.current.kind != END and self.parser.current.row == token.row:
+            last = self.parser.current
             self.parser.at += 1
-        self.unread.append((token.row, last.last))
+        self.unparsed_lines.append((token.row, last.last))
 
 
 def _split(tokens: list[Token]) -> list[str]:

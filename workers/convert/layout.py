@@ -11,24 +11,24 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from workers.convert.code import Code, both, is_quiet, opposite, split
+from workers.convert.code import Code, is_side_effect_free, logical_and, negate, split_top_level
 
 COLUMNS: Final = 100
-LONGEST_TEST: Final = 84
-_CODE: Final = re.compile(
+MAX_CONDITION_LENGTH: Final = 84
+_COMMENTED_OUT_CODE: Final = re.compile(
     r"[;{}]\s*$|^\w*(?:param|module)\b|^\$|^(?:if|else|exit|route|xlog)\b ?\("
 )
 
 
 @dataclass(slots=True)
-class Node:
+class CodeNode:
     """Base class of generated Python statements, with the comments that precede them."""
 
     comments: list[str] = field(default_factory=list, kw_only=True)
 
 
 @dataclass(slots=True)
-class Line(Node):
+class LineNode(CodeNode):
     """A generated simple statement; `note` becomes its trailing comment."""
 
     text: str
@@ -36,74 +36,74 @@ class Line(Node):
 
 
 @dataclass(slots=True)
-class Fork(Node):
+class IfNode(CodeNode):
     """A generated `if` statement; `acted` says whether each branch may reply or relay."""
 
     test: Code
-    then: list[Node]
-    other: list[Node]
+    then: list[CodeNode]
+    other: list[CodeNode]
     acted: tuple[set[bool], set[bool]] = field(default=(set(), set()), compare=False)
 
 
 @dataclass(slots=True)
-class Loop(Node):
+class LoopNode(CodeNode):
     """A generated `while` loop."""
 
     test: Code
-    body: list[Node]
+    body: list[CodeNode]
 
 
 @dataclass(slots=True)
-class Leave(Node):
+class JumpNode(CodeNode):
     """A generated jump that ends the whole script ("exit") or only this route ("return")."""
 
     kind: str
     value: str = ""
 
 
-Nodes = list[Node]
+Nodes = list[CodeNode]
 
 
-def ends(nodes: Nodes) -> bool:
+def always_jumps(nodes: Nodes) -> bool:
     """Return True if every path through `nodes` ends in a jump, so later code is unreachable."""
     if not nodes:
         return False
     last = nodes[-1]
-    if isinstance(last, Fork):
-        return ends(last.then) and ends(last.other)
-    return isinstance(last, Leave)
+    if isinstance(last, IfNode):
+        return always_jumps(last.then) and always_jumps(last.other)
+    return isinstance(last, JumpNode)
 
 
-def leaves(nodes: Nodes) -> set[str]:
+def jump_kinds(nodes: Nodes) -> set[str]:
     """Return the kinds of jump ("exit", "return", ...) that occur anywhere in `nodes`."""
     found: set[str] = set()
     for node in nodes:
-        if isinstance(node, Leave):
+        if isinstance(node, JumpNode):
             found.add(node.kind)
-        elif isinstance(node, Fork):
-            found |= leaves(node.then) | leaves(node.other)
-        elif isinstance(node, Loop):
-            found |= leaves(node.body)
+        elif isinstance(node, IfNode):
+            found |= jump_kinds(node.then) | jump_kinds(node.other)
+        elif isinstance(node, LoopNode):
+            found |= jump_kinds(node.body)
     return found
 
 
-def before_return(nodes: Nodes, returns: bool = True) -> tuple[str, bool]:
+def code_before_return(nodes: Nodes, returns: bool = True) -> tuple[str, bool]:
     """Return the code on the paths that return to the caller, and whether such a path exists."""
     text = ""
     for node in reversed(nodes):
-        if isinstance(node, Leave):
+        if isinstance(node, JumpNode):
             returns = node.kind != "exit"
-        elif isinstance(node, Fork):
-            then, other = (before_return(way, returns) for way in (node.then, node.other))
+        elif isinstance(node, IfNode):
+            then, other = (code_before_return(way, returns) for way in (node.then, node.other))
             returns = then[1] or other[1]
             text += f"{node.test.text}\n{then[0]}{other[0]}" if returns else ""
         else:
-            returns = returns or "return" in leaves([node])
-            text += flat([node]) if returns else ""
+            returns = returns or "return" in jump_kinds([node])
+            text += flatten_code([node]) if returns else ""
     return text, returns
 
 
-def said(comments: list[str]) -> list[str]:
+def clean_comments(comments: list[str]) -> list[str]:
     """Return script comments as plain lines, without commented-out code and rulers."""
     lines: list[str] = []
     for comment in comments:
@@ -111,35 +111,37 @@ def said(comments: list[str]) -> list[str]:
         text = text[2:].removesuffix("*/") if text.startswith("/*") else text
         for line in text.split("\n"):
             plain = line.strip().lstrip("#*/").strip().rstrip("#*").strip()
-            if re.search(r"\w", plain) and not _CODE.search(plain):
+            if re.search(r"\w", plain) and not _COMMENTED_OUT_CODE.search(plain):
                 lines.append(plain.expandtabs(1))
     return lines
 
 
-class Writer:
+class FunctionWriter:
     """Formats the node tree of one generated function as lines of Python."""
 
-    def __init__(self, words: dict[str, str]) -> None:
-        self.words = words  # the return value to write for "exit" and for "return"
+    def __init__(self, return_values: dict[str, str]) -> None:
+        self.return_values = return_values  # the return value to write for "exit" and for "return"
         self.out: list[str] = []
 
-    def body(self, nodes: Nodes, depth: int, is_tail: bool = False) -> None:
+    def write_body(self, nodes: Nodes, depth: int, is_tail: bool = False) -> None:
         """Write a block of nodes; a bare `return` at the end of the function is omitted."""
         for at, node in enumerate(nodes):
             self._comments(node.comments, depth)
             is_last = is_tail and at == len(nodes) - 1
-            if isinstance(node, Line):
+            if isinstance(node, LineNode):
                 self._line(node.text, depth, node.note)
-            elif isinstance(node, Leave):
+            elif isinstance(node, JumpNode):
                 self._leave(node, depth, is_last)
-            elif isinstance(node, Fork):
+            elif isinstance(node, IfNode):
                 self._fork(node, depth, is_last)
-            elif isinstance(node, Loop):
+            elif isinstance(node, LoopNode):
                 self._line(f"while {node.test.text}:", depth)
                 self._block(node.body, depth + 1, False)
 
-    def _leave(self, node: Leave, depth: int, is_last: bool) -> None:
-        value = node.value if node.kind == "return" and node.value else self.words[node.kind]
+    def _leave(self, node: JumpNode, depth: int, is_last: bool) -> None:
+        value = (
+            node.value if node.kind == "return" and node.value else self.return_values[node.kind]
+        )
         if node.kind in ("break", "continue"):
             self._line(node.kind, depth)
         elif value or not is_last:
@@ -147,17 +149,17 @@ class Writer:
 
     def _block(self, nodes: Nodes, depth: int, is_tail: bool) -> None:
         before = len(self.out)
-        self.body(nodes, depth, is_tail)
+        self.write_body(nodes, depth, is_tail)
         if not any(line.strip() and line.lstrip()[0] != "#" for line in self.out[before:]):
-            self._line("return" if nodes and isinstance(nodes[-1], Leave) else "pass", depth)
+            self._line("return" if nodes and isinstance(nodes[-1], JumpNode) else "pass", depth)
 
-    def _fork(self, node: Fork, depth: int, is_last: bool, word: str = "if") -> None:
+    def _fork(self, node: IfNode, depth: int, is_last: bool, word: str = "if") -> None:
         self._test(f"{word} ", node.test, depth)
         self._block(node.then, depth + 1, is_last)
         if not node.other:
             return
         only = node.other[0]
-        if len(node.other) == 1 and isinstance(only, Fork):
+        if len(node.other) == 1 and isinstance(only, IfNode):
             self._comments(only.comments, depth)
             self._fork(only, depth, is_last, "elif")
             return
@@ -167,8 +169,8 @@ class Writer:
     def _test(self, word: str, test: Code, depth: int) -> None:
         lead = "    " * depth
         line = f"{lead}{word}{test.text}:"
-        parts = split(test.text, (" and ", " or "))
-        lines = wrapped(test.text, depth) if len(parts) == 1 else []
+        parts = split_top_level(test.text, (" and ", " or "))
+        lines = wrap_statement(test.text, depth) if len(parts) == 1 else []
         if len(line) <= COLUMNS or len(lines) == 1:
             self.out.append(line)
         elif lines:
@@ -176,11 +178,11 @@ class Writer:
         else:
             self.out.append(f"{lead}{word}(")
             for part in parts:
-                self.out += wrapped(part.strip(), depth + 1)
+                self.out += wrap_statement(part.strip(), depth + 1)
             self.out.append(f"{lead}):")
 
     def _comments(self, comments: list[str], depth: int) -> None:
-        lines, lead = said(comments), "    " * depth + "# "
+        lines, lead = clean_comments(comments), "    " * depth + "# "
         if any(len(lead + line) > COLUMNS for line in lines):
             lines = textwrap.wrap(" ".join(lines), COLUMNS - len(lead))
         self.out += [lead + line for line in lines]
@@ -192,34 +194,38 @@ class Writer:
         if len(whole) <= COLUMNS:
             self.out.append(whole)
         else:
-            self.out += wrapped(text, depth)
+            self.out += wrap_statement(text, depth)
 
 
-def wrapped(text: str, depth: int) -> list[str]:
+def wrap_statement(text: str, depth: int) -> list[str]:
     """Wrap a long statement into several lines at its outermost parentheses."""
     lead = "    " * depth
     if len(lead + text) <= COLUMNS:
         return [lead + text]
     opened = re.match(r"""(?:[^"'(]|"[^"]*")*?\(""", text)
-    if not opened or text[-1] != ")" or closes(text, opened.end() - 1) != len(text) - 1:
+    if (
+        not opened
+        or text[-1] != ")"
+        or find_closing_bracket(text, opened.end() - 1) != len(text) - 1
+    ):
         return [lead + text]
     inside = text[opened.end() : -1]
-    parts = [part.lstrip(", ") for part in split(inside, (",",))]
+    parts = [part.lstrip(", ") for part in split_top_level(inside, (",",))]
     if len(parts) == 1:
-        chain = [part.strip() for part in split(inside, (" and ", " or "))]
+        chain = [part.strip() for part in split_top_level(inside, (" and ", " or "))]
         if len(chain) > 1:
             return [lead + opened[0], *(f"{lead}    {each}" for each in chain), lead + ")"]
         if len(lead) + len(inside) + 4 > COLUMNS:
-            halves = _halves(inside, COLUMNS - len(lead) - 6)
+            halves = _split_long_literal(inside, COLUMNS - len(lead) - 6)
             return [lead + opened[0], *[f"{lead}    {each}" for each in halves], lead + ")"]
     made = [lead + opened[0]]
     for part in parts:
-        made += wrapped(part, depth + 1)
+        made += wrap_statement(part, depth + 1)
         made[-1] += "," if len(parts) > 1 else ""
     return [*made, lead + ")"]
 
 
-def closes(text: str, at: int) -> int:
+def find_closing_bracket(text: str, at: int) -> int:
     """Return the index of the bracket that closes the one at `at`, or -1."""
     depth, quote = 0, ""
     for i in range(at, len(text)):
@@ -235,7 +241,7 @@ def closes(text: str, at: int) -> int:
     return -1
 
 
-def _halves(text: str, width: int) -> list[str]:
+def _split_long_literal(text: str, width: int) -> list[str]:
     """Split a long string literal into adjacent literals that fit into `width`."""
     found = re.fullmatch(r'(r?b?)"((?:[^"\\]|\\.)*)"', text)
     if not found:
@@ -250,82 +256,82 @@ def _halves(text: str, width: int) -> list[str]:
     return [*lines, f'{found[1]}"{line}"'] if line else lines
 
 
-def without_idle_end(nodes: Nodes, exits: bool) -> Nodes:
+def drop_trailing_returns(nodes: Nodes, exits: bool) -> Nodes:
     """Remove trailing conditions that only return where the function would end anyway."""
     nodes = list(nodes)
     while nodes:
         last = nodes[-1]
-        if not isinstance(last, Fork):
+        if not isinstance(last, IfNode):
             break
         inside = [*last.then, *last.other]
-        if not all(isinstance(each, Leave) and not each.value for each in inside):
+        if not all(isinstance(each, JumpNode) and not each.value for each in inside):
             break
-        if not exits and "exit" in leaves(inside):
+        if not exits and "exit" in jump_kinds(inside):
             break
         nodes.pop()
         if _CALL.fullmatch(last.test.text):
-            nodes.append(Line(last.test.text, comments=last.comments))
+            nodes.append(LineNode(last.test.text, comments=last.comments))
             break
-        if not is_quiet(last.test):
+        if not is_side_effect_free(last.test):
             nodes.append(last)
             break
     return nodes
 
 
-def _merged(fork: Fork) -> Fork:
+def _merge_nested_ifs(fork: IfNode) -> IfNode:
     """Merge `if a: if b:` into `if a and b:` if the result fits on one line."""
     inner = fork.then[0]
-    if len(fork.then) > 1 or fork.other or not isinstance(inner, Fork) or inner.other:
+    if len(fork.then) > 1 or fork.other or not isinstance(inner, IfNode) or inner.other:
         return fork
-    test = both(fork.test, inner.test)
-    if len(test.text) > LONGEST_TEST:
+    test = logical_and(fork.test, inner.test)
+    if len(test.text) > MAX_CONDITION_LENGTH:
         return fork
     within = fork.acted[0]  # fallback if the inner condition has no value
     acted = inner.acted[0] or within, fork.acted[1] | (inner.acted[1] or within)
-    return Fork(test, inner.then, [], acted, comments=fork.comments + inner.comments)
+    return IfNode(test, inner.then, [], acted, comments=fork.comments + inner.comments)
 
 
-def _turned(made: Nodes) -> Nodes:
+def _invert_last_guard(made: Nodes) -> Nodes:
     """Rewrite `if done: return`, one statement and the same return as `if not done: step`."""
-    if len(made) < 3 or not isinstance(made[-1], Leave) or not isinstance(made[-3], Fork):
+    if len(made) < 3 or not isinstance(made[-1], JumpNode) or not isinstance(made[-3], IfNode):
         return made
     fork, step, end = made[-3], made[-2], made[-1]
-    is_same = [(each.kind, each.value) for each in fork.then if isinstance(each, Leave)]
+    is_same = [(each.kind, each.value) for each in fork.then if isinstance(each, JumpNode)]
     if (
         len(fork.then) != 1
         or fork.other
         or is_same != [(end.kind, end.value)]
-        or not isinstance(step, Line)
+        or not isinstance(step, LineNode)
     ):
         return made
-    return [*made[:-3], Fork(opposite(fork.test), [step], [], comments=fork.comments), end]
+    return [*made[:-3], IfNode(negate(fork.test), [step], [], comments=fork.comments), end]
 
 
-def flat(nodes: Nodes) -> str:
+def flatten_code(nodes: Nodes) -> str:
     """Return all code in a node tree as one string, for searching."""
     found = ""
     for node in nodes:
-        if isinstance(node, Line):
+        if isinstance(node, LineNode):
             found += node.text + "\n"
-        elif isinstance(node, Fork):
-            found += f"{node.test.text}\n{flat(node.then)}{flat(node.other)}"
-        elif isinstance(node, Leave) and node.value:
+        elif isinstance(node, IfNode):
+            found += f"{node.test.text}\n{flatten_code(node.then)}{flatten_code(node.other)}"
+        elif isinstance(node, JumpNode) and node.value:
             found += node.value + "\n"
-        elif isinstance(node, Loop):
-            found += f"{node.test.text}\n{flat(node.body)}"
+        elif isinstance(node, LoopNode):
+            found += f"{node.test.text}\n{flatten_code(node.body)}"
     return found
 
 
-def inlined(nodes: Nodes, names: tuple[str, ...], whole: str) -> Nodes:
+def inline_variables(nodes: Nodes, names: tuple[str, ...], whole: str) -> Nodes:
     """Inline single-use variables that are used on the next line or are constants."""
     made: Nodes = []
     waiting: dict[str, tuple[int, str]] = {}
     for node in nodes:
-        if isinstance(node, Fork):
+        if isinstance(node, IfNode):
             node.then, node.other = (
-                inlined(each, names, whole) for each in (node.then, node.other)
+                inline_variables(each, names, whole) for each in (node.then, node.other)
             )
-        if isinstance(node, Line):
+        if isinstance(node, LineNode):
             for name in list(waiting):
                 at, value = waiting[name]
                 around = re.split(rf"(?<![\w.\"]){name}(?![\w=\"]| :?= )", node.text)
@@ -344,47 +350,51 @@ def inlined(nodes: Nodes, names: tuple[str, ...], whole: str) -> Nodes:
     return made
 
 
-def neat(nodes: Nodes) -> Nodes:
+def simplify_nodes(nodes: Nodes) -> Nodes:
     """Simplify a node tree: remove empty branches, dead code and `else` after a jump."""
     made: Nodes = []
     for node in nodes:
-        if isinstance(node, Fork):
-            then, other = neat(node.then), neat(node.other)
+        if isinstance(node, IfNode):
+            then, other = simplify_nodes(node.then), simplify_nodes(node.other)
             test, acted = node.test, node.acted
             if not then and other:
-                then, other, test, acted = other, [], opposite(test), acted[::-1]
+                then, other, test, acted = other, [], negate(test), acted[::-1]
             if not then:
                 continue
-            if _goes_on(made, test):
+            if _repeats_previous_test(made, test):
                 then = [*made.pop().then, *then]  # type: ignore[attr-defined]
-            whole = Fork(test, then, [] if ends(then) else other, acted, comments=node.comments)
-            made.append(_merged(whole))
-            if ends(then):
+            whole = IfNode(
+                test, then, [] if always_jumps(then) else other, acted, comments=node.comments
+            )
+            made.append(_merge_nested_ifs(whole))
+            if always_jumps(then):
                 made += other
         else:
             _drop_early_end(made, node)
             made.append(node)
-        if ends(made):
+        if always_jumps(made):
             break
-    return _turned(made)
+    return _invert_last_guard(made)
 
 
-def _goes_on(made: Nodes, test: Code) -> bool:
+def _repeats_previous_test(made: Nodes, test: Code) -> bool:
     """Return True if the previous node tests the same, unchanged variable and can be merged."""
     last = made[-1] if made else None
-    if not isinstance(last, Fork) or last.other or last.test != test or ends(last.then):
+    if not isinstance(last, IfNode) or last.other or last.test != test or always_jumps(last.then):
         return False
-    return re.fullmatch(r"\w+", test.text) is not None and f"{test.text} = " not in flat(last.then)
+    return re.fullmatch(r"\w+", test.text) is not None and f"{test.text} = " not in flatten_code(
+        last.then
+    )
 
 
-def _drop_early_end(made: Nodes, end: Node) -> None:
+def _drop_early_end(made: Nodes, end: CodeNode) -> None:
     """Rewrite `if done(request): return` as `done(request)` if the same return follows."""
     last = made[-1] if made else None
-    if not isinstance(end, Leave) or not isinstance(last, Fork) or last.other:
+    if not isinstance(end, JumpNode) or not isinstance(last, IfNode) or last.other:
         return
-    ways = [(each.kind, each.value) if isinstance(each, Leave) else None for each in last.then]
+    ways = [(each.kind, each.value) if isinstance(each, JumpNode) else None for each in last.then]
     if ways == [(end.kind, end.value)] and _CALL.fullmatch(last.test.text):
-        made[-1] = Line(last.test.text, comments=last.comments)
+        made[-1] = LineNode(last.test.text, comments=last.comments)
 
 
 _CALL: Final = re.compile(r"\w+\(request[^()]*\)")  # a route call, which may have side effects
@@ -393,55 +403,55 @@ _CALL: Final = re.compile(r"\w+\(request[^()]*\)")  # a route call, which may ha
 def lines_in(nodes: Nodes) -> Iterator[str]:
     """Yield the text of each simple statement in a node tree."""
     for node in nodes:
-        if isinstance(node, Line):
+        if isinstance(node, LineNode):
             yield node.text
-        elif isinstance(node, Fork):
+        elif isinstance(node, IfNode):
             yield from lines_in([*node.then, *node.other])
-        elif isinstance(node, Loop):
+        elif isinstance(node, LoopNode):
             yield from lines_in(node.body)
 
 
-def always_says(nodes: Nodes, text: str, instead: Nodes | None = None) -> bool:
+def always_reaches(nodes: Nodes, text: str, instead: Nodes | None = None) -> bool:
     """Return True if every path reaches a line containing `text` or ends with `instead`."""
-    if instead and ends(instead) and nodes[: len(instead)] == instead:
+    if instead and always_jumps(instead) and nodes[: len(instead)] == instead:
         return True
     for at, node in enumerate(nodes):
-        if isinstance(node, Line) and text in node.text:
+        if isinstance(node, LineNode) and text in node.text:
             return True
-        if isinstance(node, Fork) and (leaves([node]) or text in flat([node])):
+        if isinstance(node, IfNode) and (jump_kinds([node]) or text in flatten_code([node])):
             ways = ([*way, *nodes[at + 1 :]] for way in (node.then, node.other))
-            return all(always_says(way, text, instead) for way in ways)
-        if leaves([node]):
+            return all(always_reaches(way, text, instead) for way in ways)
+        if jump_kinds([node]):
             break
     return False
 
 
-def is_log(line: str) -> bool:
+def is_log_line(line: str) -> bool:
     """Return True if a line is a `request.log()` call."""
     return line.startswith("request.log(")
 
 
 def only_logs(nodes: Nodes) -> bool:
     """Return True if the nodes do nothing but log."""
-    return all(map(is_log, lines_in(nodes))) and goes_through(nodes)
+    return all(map(is_log_line, lines_in(nodes))) and always_falls_through(nodes)
 
 
-def goes_through(nodes: Nodes) -> bool:
+def always_falls_through(nodes: Nodes) -> bool:
     """Return True if the nodes contain no jumps and no conditions with side effects."""
-    return not leaves(nodes) and not asks_with_effect(nodes)
+    return not jump_kinds(nodes) and not has_side_effect_condition(nodes)
 
 
-def asks_with_effect(nodes: Nodes) -> bool:
+def has_side_effect_condition(nodes: Nodes) -> bool:
     """Return True if any condition has a side effect, such as sending a digest challenge."""
     for each in nodes:
-        if isinstance(each, Fork | Loop):
-            within = each.body if isinstance(each, Loop) else [*each.then, *each.other]
-            if not is_quiet(each.test) or asks_with_effect(within):
+        if isinstance(each, IfNode | LoopNode):
+            within = each.body if isinstance(each, LoopNode) else [*each.then, *each.other]
+            if not is_side_effect_free(each.test) or has_side_effect_condition(within):
                 return True
     return False
 
 
 def is_short(nodes: Nodes) -> bool:
     """Return True if a route is short enough to inline: no branches and at most two lines."""
-    plain = [node for node in nodes if isinstance(node, Line)]
-    return len(plain) <= 2 and all(isinstance(node, Line | Leave) for node in nodes)
+    plain = [node for node in nodes if isinstance(node, LineNode)]
+    return len(plain) <= 2 and all(isinstance(node, LineNode | JumpNode) for node in nodes)

@@ -6,9 +6,14 @@ import keyword
 import re
 from typing import Final
 
-from workers.convert.code import BYTES, Code, constant, quoted
-from workers.convert.scope import Scope
-from workers.convert.variables import OWN, name_in, parts, read
+from workers.convert.code import BYTES, Code, constant_value, quoted
+from workers.convert.scope import TranslationScope
+from workers.convert.variables import (
+    SCRIPT_VARIABLE_CLASSES,
+    parse_variable,
+    translate_variable,
+    variable_name,
+)
 
 _BY_NAME: Final = {"xdbg": "debug", "xwarn": "warning"} | dict.fromkeys(
     ("xerr", "xcrit", "xalert", "xbug"), "error"
@@ -18,7 +23,7 @@ _LEVEL: Final = re.compile(
 )
 _VARIABLE: Final = re.compile(r"(\$\((?:[^()]|\([^()]*\))*\)|\$\w+(?:\([^()]*\))?(?:\.\w+\b)?)")
 _LABEL: Final = re.compile(r"(?:\b[\w.-]+ ?=|\b[A-Z]{1,4}:|[<\[({'\"|/@:]+)\s*$")
-_SHELLS: Final = re.compile(
+_EMPTY_BRACKETS: Final = re.compile(
     r"[<\[({'\"][\s:,@/.|-]*[>\])}'\"]|\\?\x1b?\[\d+(?:;\d+)*m|\\0?33\[\d+m"
 )
 _RULERS: Final = re.compile(r"[-=*#!>+_<]{2,}")
@@ -26,7 +31,7 @@ _LAST_WORDS: Final = re.compile(
     r"(?:\s|^)(?:from|to|on|for|at|with|is|via|by|of|in|and|the|as|was)$", re.I
 )
 _ENDS: Final = " ,;:=-|/<>'\"\\"
-_TOLD: Final = frozenset(
+_OMITTED_VARIABLES: Final = frozenset(
     {
         "rm",
         "ci",
@@ -44,7 +49,7 @@ _TOLD: Final = frozenset(
         "rr",
     }
 )
-_NAMES: Final = {
+_FIELD_NAMES: Final = {
     "ru": "uri",
     "ruri": "uri",
     "rU": "number",
@@ -66,7 +71,7 @@ _NAMES: Final = {
 }
 
 
-def log_line(scope: Scope, function: str, texts: list[str]) -> str:
+def build_log_call(scope: TranslationScope, function: str, texts: list[str]) -> str:
     """Return the `request.log()` call for an `xlog` call, or "" if it is omitted."""
     level = _BY_NAME.get(function, "info")
     if len(texts) > 1 and _LEVEL.fullmatch(texts[-2]):  # a facility argument may precede the level
@@ -91,7 +96,7 @@ def _level_of(text: str) -> str:
     return "error" if re.search("ERR|CRIT|ALERT|BUG|-", text) else "info"
 
 
-def _parts(scope: Scope, text: str) -> tuple[str, dict[str, str]]:
+def _parts(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
     """Split a log format string into its constant phrase and its variables by field name."""
     text = text.replace("$si:$sp", "$su").replace("$(si):$(sp)", "$su")
     words = ""
@@ -105,16 +110,20 @@ def _parts(scope: Scope, text: str) -> tuple[str, dict[str, str]]:
         words += " "
         if piece.strip("$()") in ("rU", "rd", "rp") and "targets" in scope.path.uris:
             piece = "$ru"  # the script replaced the URI, so log all of it
-        own = name_in(scope, parts(piece)) if parts(piece).base in OWN else ""
+        own = (
+            variable_name(scope, parse_variable(piece))
+            if parse_variable(piece).base in SCRIPT_VARIABLE_CLASSES
+            else ""
+        )
         if own and not scope.is_read(own):
             continue  # the variable is only used for logging
         scope.unneeded = {own}
-        marks, code = len(scope.account.marks), read(scope, piece)
+        marks, code = len(scope.report.marks), translate_variable(scope, piece)
         scope.unneeded = set()
         if piece == "$su" and "missing(" not in code.text:
             code = Code("request.source.hostport", BYTES)
-        del scope.account.marks[marks:]  # logged values need no entry in the report
-        says_nothing = "missing(" in code.text or constant(code) is not None
+        del scope.report.marks[marks:]  # logged values need no entry in the report
+        says_nothing = "missing(" in code.text or constant_value(code) is not None
         if name := "" if says_nothing else _field(piece):
             fields.setdefault(name, code.text)
     return _phrase(words), fields
@@ -123,9 +132,11 @@ def _parts(scope: Scope, text: str) -> tuple[str, dict[str, str]]:
 def _field(variable: str) -> str:
     """Return the log field name for a variable, or "" if the variable is not logged."""
     name = re.sub(r"\W+", "_", variable.partition("{")[0]).strip("_")
-    if name in _TOLD:
+    if name in _OMITTED_VARIABLES:
         return ""
-    name = _NAMES.get(name, re.sub(r"^(?:var|avp|hdr|xavp|dlg_var)_(?:s_)?", "", name).lower())
+    name = _FIELD_NAMES.get(
+        name, re.sub(r"^(?:var|avp|hdr|xavp|dlg_var)_(?:s_)?", "", name).lower()
+    )
     if name in ("self", "event", "level", "call_id", "method") or keyword.iskeyword(name):
         return f"{name}_"
     return f"value_{name}" if name[:1].isdigit() else name
@@ -133,7 +144,7 @@ def _field(variable: str) -> str:
 
 def _phrase(words: str) -> str:
     """Clean up a log phrase: remove rulers, empty brackets and labels of removed variables."""
-    words = _SHELLS.sub(" ", _RULERS.sub(" ", words))
+    words = _EMPTY_BRACKETS.sub(" ", _RULERS.sub(" ", words))
     words = re.sub(r"^\s*\[?(?:ALERT|INFO|ERROR|WARNING|DEBUG|NOTICE|SCRIPT)\]?\s*:?\s", "", words)
     words = re.sub(r"\[[\w-]*\s+\]|(?<!\S)[\])}]+(?!\S)", " ", words)  # what is left of `[$ci]`
     words = re.sub(r"\s+", " ", re.sub(r"\s[,;:.|/-]+(?=\s|$)", " ", words)).strip(_ENDS)

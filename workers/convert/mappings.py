@@ -23,7 +23,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 SAFETY, CALLS, RECORDS, COMFORT = "safety", "calls", "records", "comfort"
-COSTS: Final = (SAFETY, CALLS, RECORDS, COMFORT)  # most severe first
+SEVERITIES: Final = (SAFETY, CALLS, RECORDS, COMFORT)  # most severe first
 
 
 def words(text: str) -> tuple[str, ...]:
@@ -31,17 +31,17 @@ def words(text: str) -> tuple[str, ...]:
     return tuple(text.split())
 
 
-class Word(NamedTuple):
+class NameMapping(NamedTuple):
     """Table entry that maps an OpenSIPS or Kamailio name to its sipherd equivalent."""
 
     name: str
-    ours: str
-    how: str
+    equivalent: str
+    mode: str
     cost: str = CALLS
 
 
 # Planned `Request` methods; until they exist, calls that map to them are unsupported.
-COMING: Final[frozenset[str]] = frozenset()
+PLANNED_METHODS: Final[frozenset[str]] = frozenset()
 
 FUNCTIONS: Final = """
 request.method == "INVITE" | own
@@ -476,8 +476,8 @@ the order of the targets | -
     T_branch_idx T_branch
 """
 
-# Module parameters, as MODULE.NAME, and core settings. `how` names the converter in settings.py, or
-# is "nothing" if no setting is needed, or "missing SEVERITY" if there is no equivalent.
+# Module parameters, as MODULE.NAME, and core settings. `mode` names the converter in settings.py,
+# or is "nothing" if no setting is needed, or "missing SEVERITY" if there is no equivalent.
 SETTINGS: Final = """
 [listen] udp, tcp, tls, ws, wss | listener
     listen socket
@@ -617,7 +617,7 @@ await request.watch() for BLF | nothing
 """
 
 
-def _read(table: str) -> dict[str, Word]:
+def _parse_table(table: str) -> dict[str, NameMapping]:
     found = {}
     ours = how = cost = ""
     for line in table.strip().splitlines():
@@ -626,15 +626,15 @@ def _read(table: str) -> dict[str, Word]:
             how, _, cost = how.partition(" ")
             continue
         for name in line.split():
-            found[name] = Word(name, ours, how, cost or CALLS)
+            found[name] = NameMapping(name, ours, how, cost or CALLS)
     return found
 
 
-def is_coming(ours: str) -> bool:
+def is_planned(ours: str) -> bool:
     """Return True if an entry's sipherd equivalent is planned but not implemented yet."""
-    return any(f"request.{name}(" in ours for name in COMING)
+    return any(f"request.{name}(" in ours for name in PLANNED_METHODS)
 
 
-CALLED: Final = _read(FUNCTIONS)
-READ: Final = _read(VARIABLES)
-SET: Final = _read(SETTINGS)
+FUNCTION_MAP: Final = _parse_table(FUNCTIONS)
+VARIABLE_MAP: Final = _parse_table(VARIABLES)
+SETTING_MAP: Final = _parse_table(SETTINGS)

@@ -12,20 +12,20 @@ from workers.convert.code import (
     TRUE,
     Code,
     as_bytes,
-    either,
+    logical_or,
     quoted,
-    raw,
+    regex_literal,
 )
-from workers.convert.failover import statuses_of
+from workers.convert.failover import matching_statuses
 from workers.convert.flow_state import METHODS
 from workers.convert.grammar import Expression, Literal
 from workers.convert.mappings import CALLS
-from workers.convert.scope import REPLY, Scope
+from workers.convert.scope import REPLY, TranslationScope
 from workers.convert.tokens import unquoted
-from workers.convert.variables import posix
+from workers.convert.variables import posix_to_python_regex
 
 
-def method_in(scope: Scope, asked: set[str]) -> Code:
+def build_method_test(scope: TranslationScope, asked: set[str]) -> Code:
     """Build the simplest test for the methods in `asked`, given those possible at this point."""
     possible = scope.path.methods
     odd = sorted(asked - set(METHODS) - {"ACK", "CANCEL"}) if "other" in possible else []
@@ -48,46 +48,48 @@ def _one_of(name: str, values: list[str], equals: str, among: str) -> Code:
     return Code(f"{name} {among} ({texts})", BOOL, COMPARED)
 
 
-def matched(scope: Scope, left: Code, right: Expression, by_lines: bool = False) -> Code:
+def translate_regex_match(
+    scope: TranslationScope, left: Code, right: Expression, by_lines: bool = False
+) -> Code:
     """Translate `left =~ "pattern"`, which is case-insensitive in both servers."""
     if not isinstance(right, Literal):
         pattern = as_bytes(scope.value(right)).text
         return Code(
             f"re.search({pattern}, {as_bytes(left).text}, re.I{' | re.M' * by_lines})", BOOL
         )
-    text = posix(unquoted(scope.defined.get(right.text, right.text)))
+    text = posix_to_python_regex(unquoted(scope.defined.get(right.text, right.text)))
     try:
         re.compile(text)
     except re.error:
-        return scope.missing(f"=~ {text}", "Python's `re` cannot compile this pattern")
+        return scope.unsupported(f"=~ {text}", "Python's `re` cannot compile this pattern")
     if left.text.endswith(".status"):
-        return status_in(scope, left.text, text)
+        return build_status_test(scope, left.text, text)
     flags = ", re.I" if re.search("[A-Za-z]", re.sub(r"\\.|\[[^]]*\]", "", text)) else ""
     if re.search(r"\[[^]]*[A-Za-z]", text):
         flags = ", re.I"
     if flags and scope.calling == "pcre_match" and "(?i)" not in text:
-        scope.remark(f"=~ {text}: case-insensitive here, unlike without pcre_caseless", CALLS)
+        scope.add_note(f"=~ {text}: case-insensitive here, unlike without pcre_caseless", CALLS)
     if re.search(r"(?<!\\)(?:\\\\)*\\d", text) and "pcre" not in scope.calling:
-        scope.remark(
+        scope.add_note(
             f"=~ {text}: \\d never matched in the original; here it matches a digit", CALLS
         )
     if by_lines and re.search(r"(?<!\[)\^|\$", text):  # anchors apply to each line of the message
-        return Code(f"re.search({raw(text)}, {left.text}, re.I | re.M)", BOOL)
+        return Code(f"re.search({regex_literal(text)}, {left.text}, re.I | re.M)", BOOL)
     plain = re.fullmatch(r"\^((?:[0-9#_-]|\\[+*])+)", text)
     value = as_bytes(left)
     if left.kind == TEXT and "UDP" not in left.text and re.fullmatch(r"[a-z]+", text):
         return Code(f'"{text}" in {left.text}', BOOL, COMPARED)
     if plain:
         head = plain[1].replace("\\", "")
-        return Code(f"{value.within(9)}.startswith({quoted(head.encode())})", BOOL)
-    return Code(f"re.search({raw(text)}, {value.text}{flags})", BOOL)
+        return Code(f"{value.as_operand(9)}.startswith({quoted(head.encode())})", BOOL)
+    return Code(f"re.search({regex_literal(text)}, {value.text}{flags})", BOOL)
 
 
-def status_in(scope: Scope, name: str, pattern: str) -> Code:
+def build_status_test(scope: TranslationScope, name: str, pattern: str) -> Code:
     """Translate a status code pattern into numeric comparisons."""
-    found = statuses_of(pattern)
+    found = matching_statuses(pattern)
     if found is None:
-        return scope.missing(pattern, "cannot tell which status codes this pattern matches")
+        return scope.unsupported(pattern, "cannot tell which status codes this pattern matches")
     runs: list[list[int]] = []
     for each in found:
         if runs and runs[-1][-1] == each - 1:
@@ -100,7 +102,7 @@ def status_in(scope: Scope, name: str, pattern: str) -> Code:
         runs = [run for run in runs if len(run) > 1]
         made = Code(f"{name} in ({', '.join(map(str, singles))})", BOOL, COMPARED)
     for run in runs:
-        made = either(made, _between(name, run[0], run[-1]))
+        made = logical_or(made, _between(name, run[0], run[-1]))
     return made
 
 

@@ -7,21 +7,37 @@ import textwrap
 from collections.abc import Iterable
 from typing import Final
 
-from workers.convert.calls import NEW, STANDS_BETWEEN, relay_within, route_refusal
-from workers.convert.code import INT, TRUE
-from workers.convert.grammar import Block
-from workers.convert.layout import COLUMNS, Fork, Leave, Line, Loop, Nodes, Writer, ends, flat, said
-from workers.convert.passwords import without_question
-from workers.convert.scope import (
-    ANSWERED,
-    EVERY_REPLY,
-    FAILURE,
-    KNOWS_ROUTE,
-    REPLY,
-    REQUEST,
-    Known,
+from workers.convert.calls import (
+    B2BUA_CALL,
+    OUT_OF_DIALOG,
+    build_in_dialog_relay,
+    build_preloaded_route_check,
 )
-from workers.convert.translator import HANDLED, Translator
+from workers.convert.code import INT, TRUE
+from workers.convert.grammar import RouteBlock
+from workers.convert.layout import (
+    COLUMNS,
+    FunctionWriter,
+    IfNode,
+    JumpNode,
+    LineNode,
+    LoopNode,
+    Nodes,
+    always_jumps,
+    clean_comments,
+    flatten_code,
+)
+from workers.convert.passwords import drop_password_queries
+from workers.convert.scope import (
+    CHECKS_PRELOADED_ROUTE,
+    DEFAULT_REPLY_ROUTE,
+    FAILURE,
+    REPLY,
+    REPLY_SUBROUTE,
+    REQUEST,
+    RouteSummary,
+)
+from workers.convert.translator import ROUTE_CONTEXTS, Translator
 
 # Helper functions that are added to the generated policy if it uses them.
 HELPERS: Final = {
@@ -200,28 +216,28 @@ IMPORTS: Final = {
 }
 
 
-class Policy:
+class PolicyBuilder:
     """Assembles the translated routes into the source text of the policy module."""
 
     def __init__(self, translator: Translator, title: str, timers: Iterable[str] = ()) -> None:
         self.translator = translator
         self.timers = timers  # source of the periodic task functions
         self.title = title
-        self.waiting: set[str] = set()
+        self.async_functions: set[str] = set()
         self.refuses_route = False
 
     def text(self) -> str:
         """Return the complete source text of routing.py."""
         functions = []
-        self._refuse_route()
-        called = self._called()
-        self.waiting = self._waiting(called)
+        self._add_route_checks()
+        called = self._function_routes()
+        self.async_functions = self._find_async_functions(called)
         for key in called:
             kind, _, name = key[:-1].partition("[")
             block = self.translator.blocks[kind, name]
-            functions.append(self._function(key, block, self.translator.found[key]))
+            functions.append(self._function(key, block, self.translator.route_summaries[key]))
         if any(each.startswith("onreply_route") for each in called):
-            first = "    every_reply(request, reply)\n" if EVERY_REPLY in called else ""
+            first = "    every_reply(request, reply)\n" if DEFAULT_REPLY_ROUTE in called else ""
             functions.append(_ON_REPLY.replace("    route =", f"{first}    route =", 1))
         passwords = dict.fromkeys(self.translator.passwords.values())
         body = "\n\n".join([*functions, *passwords, *self.timers])
@@ -239,94 +255,109 @@ class Policy:
         body = re.sub(r"\n{4,}", "\n\n\n", body.strip())
         return f'"""{self.title}\n"""\n\n{_imports(constants + body)}{constants}\n\n{body}\n'
 
-    def _refuse_route(self) -> None:
+    def _add_route_checks(self) -> None:
         """Add the preloaded Route check and the B2BUA in-dialog relay to the main route.
 
         The original t_relay() ignores the Route of an initial request, but sipherd would follow it.
         """
-        known = self.translator.found.get("route[]")
-        text = "".join(flat(each.nodes) for each in self.translator.found.values())
-        self.refuses_route = KNOWS_ROUTE not in self.translator.constants and "relay" in text
+        known = self.translator.route_summaries.get("route[]")
+        text = "".join(
+            flatten_code(each.nodes) for each in self.translator.route_summaries.values()
+        )
+        self.refuses_route = (
+            CHECKS_PRELOADED_ROUTE not in self.translator.constants and "relay" in text
+        )
         if known and self.refuses_route:
-            known.nodes = [route_refusal(NEW), *known.nodes]
-        if known and STANDS_BETWEEN in text:
-            known.nodes = [relay_within(), *known.nodes]
-        refusal = route_refusal(TRUE)
+            known.nodes = [build_preloaded_route_check(OUT_OF_DIALOG), *known.nodes]
+        if known and B2BUA_CALL in text:
+            known.nodes = [build_in_dialog_relay(), *known.nodes]
+        refusal = build_preloaded_route_check(TRUE)
         if known and refusal in known.nodes:  # the main route checks it, so other routes need not
-            for key, each in self.translator.found.items():
+            for key, each in self.translator.route_summaries.items():
                 if key != "route[]":
-                    each.nodes = without(each.nodes, refusal)
+                    each.nodes = remove_node(each.nodes, refusal)
 
-    def only_function(self) -> str | None:
+    def main_function_body(self) -> str | None:
         """Return the body of the main route's function, or None if it calls other routes."""
-        called = self._called()
+        called = self._function_routes()
         if called != ["route[]"]:
             return None
-        self.waiting = self._waiting(called)
-        block, known = self.translator.blocks["route", ""], self.translator.found["route[]"]
+        self.async_functions = self._find_async_functions(called)
+        block, known = (
+            self.translator.blocks["route", ""],
+            self.translator.route_summaries["route[]"],
+        )
         return self._function("route[]", block, known).partition(":\n")[2]
 
-    def _called(self) -> list[str]:
+    def _function_routes(self) -> list[str]:
         """Return the routes that become functions: the main route first, then in script order."""
-        text = "".join(flat(known.nodes) for known in self.translator.found.values())
+        text = "".join(
+            flatten_code(known.nodes) for known in self.translator.route_summaries.values()
+        )
         said = set(re.findall(r"(?<![.\w])\w+(?=\(|\)|$)|(?<=on_failure=)\w+", text, re.MULTILINE))
         names = []
         for (kind, name), block in self.translator.blocks.items():
             key = f"{kind}[{name}]"
-            known = self.translator.found.get(key)
-            if known is None or kind not in HANDLED:
+            known = self.translator.route_summaries.get(key)
+            if known is None or kind not in ROUTE_CONTEXTS:
                 continue
-            is_first = key == "route[]" or (key == EVERY_REPLY and known.is_of_use)
+            is_first = key == "route[]" or (key == DEFAULT_REPLY_ROUTE and known.has_effect)
             if is_first or self.translator.names[kind, name] in said:
                 names.append((key != "route[]", block.first, key))
         return [key for _, _, key in sorted(names)]
 
-    def _function(self, key: str, block: Block, known: Known) -> str:
-        context = HANDLED[key.partition("[")[0]]
+    def _function(self, key: str, block: RouteBlock, known: RouteSummary) -> str:
+        context = ROUTE_CONTEXTS[key.partition("[")[0]]
         name = "on_request" if key == "route[]" else self._name(key)
         exits, returns = "exit" in known.leaves, "return" in known.leaves
         both = (
-            exits and returns and key.partition("[")[0] in ("route", ANSWERED) and key != "route[]"
+            exits
+            and returns
+            and key.partition("[")[0] in ("route", REPLY_SUBROUTE)
+            and key != "route[]"
         )
         words = {"exit": "True" if both else "", "return": "False" if both else ""}
         gives = "bool" if both else "None"
-        if known.asked:
-            gives = "int" if known.asked == INT else "bool"
-            words = {"exit": "None", "return": "1" if known.asked == INT else "True"}
+        if known.return_kind:
+            gives = "int" if known.return_kind == INT else "bool"
+            words = {"exit": "None", "return": "1" if known.return_kind == INT else "True"}
             gives += " | None" if exits else ""
-        shortened = _shortened(known.nodes)
-        writer = Writer({**words, "break": "", "continue": ""})
-        nodes = without_question(list(known.nodes), self.translator.passwords.values())
-        while gives == "None" and nodes and isinstance(nodes[-1], Leave):
+        shortened = _extract_repeated_uris(known.nodes)
+        writer = FunctionWriter({**words, "break": "", "continue": ""})
+        nodes = drop_password_queries(list(known.nodes), self.translator.passwords.values())
+        while gives == "None" and nodes and isinstance(nodes[-1], JumpNode):
             nodes.pop()  # the function ends here anyway
-        writer.body(nodes, 1, is_tail=gives == "None")
-        if gives != "None" and not ends(nodes):
+        writer.write_body(nodes, 1, is_tail=gives == "None")
+        if gives != "None" and not always_jumps(nodes):
             writer.out.append(f"    return {words['return']}")
-        body = self._awaited("\n".join(writer.out or ["    return"])).split("\n")
+        body = self._insert_awaits("\n".join(writer.out or ["    return"])).split("\n")
         given = {REQUEST: "", REPLY: ", reply: Reply", FAILURE: ", outcome: Any"}[context]
         given += "".join(f", {_PARAMETERS[each]}" for each in known.parameters)
-        kind = "async def" if name in self.waiting or key == "route[]" else "def"
+        kind = "async def" if name in self.async_functions or key == "route[]" else "def"
         head = f"{kind} {name}(request: Request{given}) -> {gives}:"
         if len(head) > COLUMNS:
             given = "".join(f"    {each},\n" for each in f"request: Request{given}".split(", "))
             head = f"{kind} {name}(\n{given}) -> {gives}:"
-        body = _SAYS_SO.sub(r"\1return \2", "\n".join(body)).split("\n")
+        body = _FINAL_BOOLEAN_IF.sub(r"\1return \2", "\n".join(body)).split("\n")
         text = re.sub(r'"(?:\\.|[^"\\\n])*"', "", "\n".join(body))
         initial = [
             f"    {each} = {value}"
             for each, value in known.initial.items()
             if re.search(rf"\b{each}\b", text)
         ]
-        lines = [head, f'    """{_about(block, key)}"""', *initial, *shortened, *body]
+        lines = [head, f'    """{_route_docstring(block, key)}"""', *initial, *shortened, *body]
         return "\n" + "\n".join(lines) + "\n"
 
     def _name(self, key: str) -> str:
         kind, _, name = key[:-1].partition("[")
         return self.translator.names[kind, name]
 
-    def _waiting(self, called: list[str]) -> set[str]:
+    def _find_async_functions(self, called: list[str]) -> set[str]:
         """Return the names of the functions that must be async, directly or through a call."""
-        texts = {self._name(key): _code(self.translator.found[key].nodes) for key in called}
+        texts = {
+            self._name(key): _code_without_strings(self.translator.route_summaries[key].nodes)
+            for key in called
+        }
         found = {name for name, text in texts.items() if "await " in text}
         # any failure route may be the armed one
         if any(_ARMED.search(text) for text in texts.values()):
@@ -343,12 +374,12 @@ class Policy:
             found |= {name for name, text in texts.items() if calls and calls.search(text)}
         return found
 
-    def _awaited(self, text: str) -> str:
+    def _insert_awaits(self, text: str) -> str:
         """Insert `await` before each call of an async function."""
-        if not self.waiting:
+        if not self.async_functions:
             return text
-        names = "|".join(map(re.escape, sorted(self.waiting, key=len, reverse=True)))
-        return _in_code(rf"(?<![.\w])(?:{names})(?=\(\s*request)", r"await \g<0>", text)
+        names = "|".join(map(re.escape, sorted(self.async_functions, key=len, reverse=True)))
+        return _sub_in_code(rf"(?<![.\w])(?:{names})(?=\(\s*request)", r"await \g<0>", text)
 
     def _constants(self, body: str) -> str:
         found = [
@@ -359,19 +390,19 @@ class Policy:
         return "\n" + "\n".join(found) + "\n" if found else ""
 
 
-def _code(nodes: Nodes) -> str:
+def _code_without_strings(nodes: Nodes) -> str:
     """Return the code in a node tree without string literals and comments."""
-    return re.sub(_NO_CODE, "", flat(nodes))
+    return re.sub(_NO_CODE, "", flatten_code(nodes))
 
 
-def _in_code(pattern: str, new: str, text: str) -> str:
+def _sub_in_code(pattern: str, new: str, text: str) -> str:
     """Substitute like `re.sub()`, but not inside string literals and comments."""
     return re.sub(f"({_NO_CODE})|{pattern}", lambda found: found[1] or found.expand(new), text)
 
 
 _NO_CODE: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*'|#.*"""
 _ARMED: Final = re.compile(r"\bon_failure\(")
-_SAYS_SO: Final = re.compile(  # a final condition that can be returned directly
+_FINAL_BOOLEAN_IF: Final = re.compile(  # a final condition that can be returned directly
     r"^(    )if ((?:await )?\w+\([^()]*\)):\n        return True\n    return False$", re.MULTILINE
 )
 _PARAMETERS: Final = {
@@ -389,22 +420,24 @@ def on_reply(request: Request, reply: Reply) -> None:
 '''
 
 
-def _about(block: Block, key: str) -> str:
+def _route_docstring(block: RouteBlock, key: str) -> str:
     """Return a route function's docstring: the script's comment on the route, or its name."""
     text = ""
     for comment in block.comments[-3:]:
-        lines = [line for line in said([comment]) if line[0] not in "-["]
+        lines = [line for line in clean_comments([comment]) if line[0] not in "-["]
         text = " ".join([text, *lines]) if comment[:1] == "#" else " ".join(lines[:1])
     text = textwrap.shorten(text.replace("\\", "/").replace('"', "'"), COLUMNS - 12, placeholder="")
     text = text[:1].upper() + text[1:].rstrip(" ,-")
     if len(text) < 5:
-        return "The main route." if key == "route[]" else f"{key.replace(ANSWERED, 'route', 1)}."
+        return (
+            "The main route." if key == "route[]" else f"{key.replace(REPLY_SUBROUTE, 'route', 1)}."
+        )
     return text if text[-1] in ".!?" else f"{text}."
 
 
-def _shortened(nodes: Nodes) -> list[str]:
+def _extract_repeated_uris(nodes: Nodes) -> list[str]:
     """Replace repeated From and To URI parsing with variables; return their assignments."""
-    text = flat(nodes)
+    text = flatten_code(nodes)
     made = []
     for name, long in (
         ("caller", "parse_uri(request.message.from_uri)"),
@@ -413,30 +446,30 @@ def _shortened(nodes: Nodes) -> list[str]:
         if text.count(long) > 1 and not re.search(
             rf"(?<!\w){name}(?![\w=])", text.replace(long, "")
         ):
-            replace_in(nodes, long, name)
+            replace_in_nodes(nodes, long, name)
             made.append(f"    {name} = {long}")
     return made
 
 
-def without(nodes: Nodes, left_out: Fork) -> Nodes:
+def remove_node(nodes: Nodes, left_out: IfNode) -> Nodes:
     """Return the node tree with every occurrence of the `if` node `left_out` removed."""
     for each in nodes:
-        if isinstance(each, Fork):
-            each.then, each.other = (without(way, left_out) for way in (each.then, each.other))
+        if isinstance(each, IfNode):
+            each.then, each.other = (remove_node(way, left_out) for way in (each.then, each.other))
     return [each for each in nodes if each != left_out]
 
 
-def replace_in(nodes: Nodes, old: str, new: str) -> None:
+def replace_in_nodes(nodes: Nodes, old: str, new: str) -> None:
     """Replace `old` with `new` in the code of a node tree, but not in string literals."""
     for node in nodes:
-        if isinstance(node, Line):
-            node.text = _in_code(re.escape(old), new, node.text)
-        elif isinstance(node, Fork):
-            node.test = node.test._replace(text=_in_code(re.escape(old), new, node.test.text))
-            replace_in([*node.then, *node.other], old, new)
-        elif isinstance(node, Loop):
-            node.test = node.test._replace(text=_in_code(re.escape(old), new, node.test.text))
-            replace_in(node.body, old, new)
+        if isinstance(node, LineNode):
+            node.text = _sub_in_code(re.escape(old), new, node.text)
+        elif isinstance(node, IfNode):
+            node.test = node.test._replace(text=_sub_in_code(re.escape(old), new, node.test.text))
+            replace_in_nodes([*node.then, *node.other], old, new)
+        elif isinstance(node, LoopNode):
+            node.test = node.test._replace(text=_sub_in_code(re.escape(old), new, node.test.text))
+            replace_in_nodes(node.body, old, new)
 
 
 def _imports(body: str) -> str:

@@ -8,13 +8,13 @@ from operator import eq, ge, gt, le, lt, ne
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from workers.convert.code import split
-from workers.convert.reading import Line, lines_of, uses_m4
+from workers.convert.code import split_top_level
+from workers.convert.reading import SourceLine, read_source_lines, uses_m4
 
-DEEPEST: Final = 16  # maximum include depth
-MOST_LINES: Final = 200_000
+MAX_INCLUDE_DEPTH: Final = 16  # maximum include depth
+MAX_LINES: Final = 200_000
 _COMPARES: Final = re.compile(r"(\w+)\s*([=!<>]=|[<>])\s*(\w+|\"[^\"]*\"|'[^']*')")
-_SIGNS: Final[dict[str, Callable[[int, int], bool]]] = {
+_OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
     "==": eq,
     "!=": ne,
     "<": lt,
@@ -51,7 +51,7 @@ class Substitution(NamedTuple):
     text: str
     quoted: str = ""  # replacement outside strings, if it differs
 
-    def within(self, line: str) -> str:
+    def apply(self, line: str) -> str:
         """Return `line` with this substitution applied."""
         if not self.quoted:
             return self.pattern.sub(lambda _: self.text, line)
@@ -63,11 +63,13 @@ class Substitution(NamedTuple):
         )
 
 
-class Remark(NamedTuple):
-    """Report note for a line consumed by the preprocessor; `matters` if it needs a decision."""
+class PreprocessorNote(NamedTuple):
+    """Report note for a line consumed by the preprocessor; `needs_decision` if it needs a
+    decision.
+    """
 
-    line: Line
-    matters: bool
+    line: SourceLine
+    needs_decision: bool
     text: str
 
 
@@ -77,9 +79,9 @@ class Preprocessor:
     def __init__(self, script: Path, defined: dict[str, str]) -> None:
         self.root = script.parent
         self.defined = dict(defined)
-        self.lines: list[Line] = []
-        self.remarks: list[Remark] = []
-        self.total: list[Line] = []
+        self.lines: list[SourceLine] = []
+        self.remarks: list[PreprocessorNote] = []
+        self.all_lines: list[SourceLine] = []
         self.conditions: list[tuple[str, bool]] = []
         self.substitutions: list[Substitution] = []
         self.names = set(defined)
@@ -94,10 +96,10 @@ class Preprocessor:
             why = (
                 f"an #!endif is missing: the lines after `{self.conditions[-1][0]}` may be skipped"
             )
-            self.remarks.append(Remark(self.total[-1], True, why))
+            self.remarks.append(PreprocessorNote(self.all_lines[-1], True, why))
 
     def _read(self, path: Path, depth: int) -> None:
-        lines = lines_of(path, self.root)
+        lines = read_source_lines(path, self.root)
         self.mode &= path.stat().st_mode
         if not depth:
             text = "\n".join(line.text for line in lines)
@@ -106,15 +108,15 @@ class Preprocessor:
             lines.pop()
         pending = ""
         for line in lines:
-            self.total.append(line)
+            self.all_lines.append(line)
             if self._in_comment:
-                self._keep(line)
+                self._add_line(line)
                 continue
             text = pending + line.text
             directive = None if self.is_opensips else _DIRECTIVE.match(text)
             if directive and text.endswith("\\"):
                 pending = text[:-1]
-                self.remarks.append(Remark(line, False, "continues on the next line"))
+                self.remarks.append(PreprocessorNote(line, False, "continues on the next line"))
                 continue
             pending = ""
             include = _INCLUDE.match(text)
@@ -123,36 +125,38 @@ class Preprocessor:
                     continue
                 self._include(line, include, path.parent, depth)
             elif directive:
-                self._obey(line, directive[1].lower(), directive[2])
+                self._on_directive(line, directive[1].lower(), directive[2])
             elif not self._is_left_out(line):
-                self._keep(line)
+                self._add_line(line)
 
-    def _is_left_out(self, line: Line) -> bool:
+    def _is_left_out(self, line: SourceLine) -> bool:
         for name, holds in self.conditions:
             if not holds:
-                self.remarks.append(Remark(line, False, f"skipped: {name}"))
+                self.remarks.append(PreprocessorNote(line, False, f"skipped: {name}"))
                 return True
         return False
 
     def _substituted(self, text: str) -> str:
         for each in self.substitutions:
-            text = each.within(text)
+            text = each.apply(text)
         return text
 
-    def _keep(self, line: Line) -> None:
+    def _add_line(self, line: SourceLine) -> None:
         text = self._substituted(line.text)
         pieces = _TEXT_OR_COMMENT.finditer(f"/* {text}" if self._in_comment else text)
         self._in_comment = any(each["open"] for each in pieces)
         if _TEMPLATE.search(text):
             self.remarks.append(
-                Remark(line, True, "template syntax: render it first; both branches were kept")
+                PreprocessorNote(
+                    line, True, "template syntax: render it first; both branches were kept"
+                )
             )
             text = _TEMPLATE.sub("", text)
         if "{{" in text or "${" in text or "@@" in text:
             text = _PLACEHOLDER.sub(_name_of_placeholder, text)
         self.lines.append(line._replace(text=text))
 
-    def _include(self, line: Line, include: re.Match[str], folder: Path, depth: int) -> None:
+    def _include(self, line: SourceLine, include: re.Match[str], folder: Path, depth: int) -> None:
         kind, name = include[1], include[2]
         places = folder / name, self.root / Path(name).name
         sources = *places, *(each.parent / f"{each.name}.m4" for each in places)
@@ -164,19 +168,21 @@ class Preprocessor:
                 if is_needed
                 else "was not found (optional)"
             )
-            self.remarks.append(Remark(line, is_needed, f"{name} {why}"))
+            self.remarks.append(PreprocessorNote(line, is_needed, f"{name} {why}"))
             return
-        if depth == DEEPEST or len(self.total) > MOST_LINES:
-            self.remarks.append(Remark(line, True, f"{name} includes itself, or too many files"))
+        if depth == MAX_INCLUDE_DEPTH or len(self.all_lines) > MAX_LINES:
+            self.remarks.append(
+                PreprocessorNote(line, True, f"{name} includes itself, or too many files")
+            )
             return
-        self.remarks.append(Remark(line, False, f"included {name}"))
+        self.remarks.append(PreprocessorNote(line, False, f"included {name}"))
         self._read(found[0], depth + 1)
 
     # -- directives ---------------------------------------------------------------------------
 
-    def _obey(self, line: Line, word: str, rest: str) -> None:
+    def _on_directive(self, line: SourceLine, word: str, rest: str) -> None:
         if word in ("ifdef", "ifndef", "ifexp"):
-            self._begin(word, rest)
+            self._begin_conditional(word, rest)
         elif word == "else" and self.conditions:
             name, holds = self.conditions[-1]
             self.conditions[-1] = (_opposite(name), not holds)
@@ -201,37 +207,39 @@ class Preprocessor:
         elif word in ("substdef", "substdefs", "subst"):
             self._substitute(word, rest)
         elif word not in ("kamailio", "opensips", "ser", "all", "maxcompat"):
-            self.remarks.append(Remark(line, True, f"unknown directive {word}"))
+            self.remarks.append(PreprocessorNote(line, True, f"unknown directive {word}"))
             return
-        self.remarks.append(Remark(line, False, "followed"))
+        self.remarks.append(PreprocessorNote(line, False, "followed"))
 
-    def _begin(self, word: str, rest: str) -> None:
+    def _begin_conditional(self, word: str, rest: str) -> None:
         if word == "ifexp":
-            self.conditions.append((f"#!ifexp {rest}", self._is_so(_without_comments(rest))))
+            self.conditions.append(
+                (f"#!ifexp {rest}", self._evaluate_ifexp(_without_comments(rest)))
+            )
             return
         found = _WORD.search(rest)
         name = found[0] if found else ""
         holds = (name in self.names) == (word == "ifdef")
         self.conditions.append((f"{name} is {'not ' if word == 'ifdef' else ''}defined", holds))
 
-    def _is_so(self, text: str) -> bool:
+    def _evaluate_ifexp(self, text: str) -> bool:
         """Evaluate an `#!ifexp` expression: names, comparisons, `!`, `||`, `&&` and parentheses."""
         plain = text.strip()
         for sign, joined in (("||", any), ("&&", all)):
-            if len(ways := split(plain, (sign,))) > 1:
-                return joined(self._is_so(way.removeprefix(sign)) for way in ways)
+            if len(ways := split_top_level(plain, (sign,))) > 1:
+                return joined(self._evaluate_ifexp(way.removeprefix(sign)) for way in ways)
         if plain.startswith("("):
-            return self._is_so(plain[1:].removesuffix(")"))
+            return self._evaluate_ifexp(plain[1:].removesuffix(")"))
         if plain.startswith("!"):
-            return not self._is_so(plain[1:])
+            return not self._evaluate_ifexp(plain[1:])
         if compared := _COMPARES.fullmatch(plain):
-            one, other = (self._known(each) for each in compared.group(1, 3))
+            one, other = (self._value_of(each) for each in compared.group(1, 3))
             if one.isdigit() and other.isdigit():
-                return _SIGNS[compared[2]](int(one), int(other))
+                return _OPERATORS[compared[2]](int(one), int(other))
             return (one == other) == (compared[2] != "!=")
-        return (plain in self.names or plain.isdigit()) and self._known(plain) != "0"
+        return (plain in self.names or plain.isdigit()) and self._value_of(plain) != "0"
 
-    def _known(self, word: str) -> str:
+    def _value_of(self, word: str) -> str:
         return self.defined.get(word, _VERSIONS.get(word, word)).strip().strip("\"'")
 
     def _define(self, word: str, rest: str) -> None:
@@ -279,7 +287,7 @@ def _opposite(name: str) -> str:
     return name.replace("is not", "is") if "is not" in name else name.replace(" is ", " is not ")
 
 
-def left_out(remarks: list[Remark]) -> dict[str, None]:
+def unmet_conditions(remarks: list[PreprocessorNote]) -> dict[str, None]:
     """Return the distinct conditions that excluded lines and that defining a name would meet."""
     texts = (each.text.removeprefix("skipped: ") for each in remarks if "skipped: " in each.text)
     return dict.fromkeys(text for text in texts if not text.endswith(" is defined"))

@@ -9,17 +9,17 @@ from typing import Final, NamedTuple
 
 from proxy.errors import ConfigError
 
-MOST_BYTES: Final = 16 * 1024 * 1024
+MAX_SCRIPT_BYTES: Final = 16 * 1024 * 1024
 M4: Final = re.compile(
     r"^(?:dnl\b|changequote\(|include\(`|(?:define|ifelse|ifdef)\(`)", re.MULTILINE
 )
 _SYNC: Final = re.compile(r'#line (\d+)(?: "(.*)")?')
 M4_SECONDS: Final = 20
 # disabled m4 builtins that have side effects
-POWERS: Final = ("syscmd", "esyscmd", "builtin", "debugfile", "maketemp", "mkstemp")
+UNSAFE_M4_BUILTINS: Final = ("syscmd", "esyscmd", "builtin", "debugfile", "maketemp", "mkstemp")
 
 
-class Line(NamedTuple):
+class SourceLine(NamedTuple):
     """A source line with its file name and line number."""
 
     file: str
@@ -27,7 +27,7 @@ class Line(NamedTuple):
     text: str
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """The line's location, such as "opensips.cfg:310"."""
         return f"{self.file}:{self.number}"
 
@@ -44,32 +44,32 @@ def decode(data: bytes) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", "")
 
 
-def read(path: Path) -> str:
+def read_script_text(path: Path) -> str:
     """Return a script file's decoded text; raise OSError if it is missing."""
-    if path.stat().st_size > MOST_BYTES:
-        raise ConfigError([f"{path}: a script may not exceed {MOST_BYTES >> 20} MiB."])
+    if path.stat().st_size > MAX_SCRIPT_BYTES:
+        raise ConfigError([f"{path}: a script may not exceed {MAX_SCRIPT_BYTES >> 20} MiB."])
     return decode(path.read_bytes())
 
 
-def lines_of(path: Path, root: Path) -> list[Line]:
+def read_source_lines(path: Path, root: Path) -> list[SourceLine]:
     """Return a file's lines, after m4 if needed, with the file name relative to `root`."""
     name = path.relative_to(root).as_posix() if path.is_relative_to(root) else str(path)
-    text = read(path)
+    text = read_script_text(path)
     if M4.search(text):
-        return _after_m4(path, name)
-    return [Line(name, number, each) for number, each in enumerate(text.split("\n"), 1)]
+        return _run_m4(path, name)
+    return [SourceLine(name, number, each) for number, each in enumerate(text.split("\n"), 1)]
 
 
 def uses_m4(path: Path) -> bool:
     """Return True if a script contains m4 macros."""
-    return bool(M4.search(read(path)))
+    return bool(M4.search(read_script_text(path)))
 
 
-def _after_m4(path: Path, name: str) -> list[Line]:
+def _run_m4(path: Path, name: str) -> list[SourceLine]:
     """Run m4 on a file and return the output lines with their original locations."""
     try:
         ran = subprocess.run(
-            ["m4", "-s", *(f"-U{name}" for name in POWERS), "--", path.name],
+            ["m4", "-s", *(f"-U{name}" for name in UNSAFE_M4_BUILTINS), "--", path.name],
             cwd=path.parent,
             capture_output=True,
             timeout=M4_SECONDS,
@@ -89,5 +89,5 @@ def _after_m4(path: Path, name: str) -> list[Line]:
                 file = (Path(name).parent / sync[2]).as_posix()
             continue
         number += 1
-        lines.append(Line(file, number, text))
+        lines.append(SourceLine(file, number, text))
     return lines

@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from workers.convert.mappings import CALLS, COSTS
-from workers.convert.reading import Line
+from workers.convert.mappings import CALLS, SEVERITIES
+from workers.convert.reading import SourceLine
 
-CARRIED, IDLE, DECIDE = "carried over", "nothing to do", "to decide"
+CARRIED, NOTHING_TO_DO, DECIDE = "carried over", "nothing to do", "to decide"
 
 
-class Entry(NamedTuple):
+class ReportEntry(NamedTuple):
     """A verdict on source lines, with an explanation and a severity (`cost`)."""
 
     verdict: str
@@ -22,25 +22,25 @@ class Entry(NamedTuple):
     cost: str = CALLS
 
 
-class Account:
+class ReportCollector:
     """Collects verdicts on line ranges; the narrowest wins, but open decisions always do."""
 
-    def __init__(self, lines: list[Line]) -> None:
+    def __init__(self, lines: list[SourceLine]) -> None:
         self.lines = lines
-        self.marks: list[tuple[int, int, Entry]] = []
-        self.covered: list[tuple[int, int, Entry]] = []
+        self.marks: list[tuple[int, int, ReportEntry]] = []
+        self.overrides: list[tuple[int, int, ReportEntry]] = []
 
     def mark(self, first: int, last: int, verdict: str, text: str, cost: str = CALLS) -> None:
         """Record a verdict for the lines with indexes `first` to `last`."""
-        self.marks.append((first, last, Entry(verdict, text, cost)))
+        self.marks.append((first, last, ReportEntry(verdict, text, cost)))
 
-    def cover(self, first: int, last: int, text: str, verdict: str = IDLE) -> None:
+    def override(self, first: int, last: int, text: str, verdict: str = NOTHING_TO_DO) -> None:
         """Record a verdict for a line range that overrides all other verdicts on it."""
-        self.covered.append((first, last, Entry(verdict, text)))
+        self.overrides.append((first, last, ReportEntry(verdict, text)))
 
-    def entries(self) -> list[list[Entry]]:
+    def entries(self) -> list[list[ReportEntry]]:
         """Return the verdicts for each line: a single one, or all of its open decisions."""
-        found: list[list[Entry]] = [[] for _ in self.lines]
+        found: list[list[ReportEntry]] = [[] for _ in self.lines]
         for first, last, entry in sorted(self.marks, key=lambda mark: mark[0] - mark[1]):
             for row in range(first, last + 1):
                 has_decision = found[row] and found[row][0].verdict == DECIDE
@@ -49,12 +49,12 @@ class Account:
                         found[row] = [*(found[row] if has_decision else []), entry]
                 elif not has_decision:
                     found[row] = [entry]
-        for first, last, entry in self.covered:
+        for first, last, entry in self.overrides:
             found[first : last + 1] = [[entry] for _ in range(first, last + 1)]
         return found
 
 
-SAID: Final = {
+SEVERITY_HEADINGS: Final = {
     "safety": "security checks",
     "calls": "routing and message content",
     "records": "accounting, storage and events",
@@ -62,45 +62,47 @@ SAID: Final = {
 }
 
 
-class Told(NamedTuple):
+class LineReport(NamedTuple):
     """A source line and its verdict in the conversion report."""
 
-    line: Line
-    entry: Entry
+    line: SourceLine
+    entry: ReportEntry
 
 
-def grouped(told: list[Told]) -> Iterator[tuple[Line, Line, Entry]]:
+def group_line_reports(
+    told: list[LineReport],
+) -> Iterator[tuple[SourceLine, SourceLine, ReportEntry]]:
     """Yield (first, last, verdict) for each run of consecutive lines with the same verdict."""
     for (entry, _), rows in groupby(told, key=lambda each: (each.entry, each.line.file)):
         lines = [each.line for each in rows]
         yield lines[0], lines[-1], entry
 
 
-def sum_of(told: list[Told]) -> str:
+def summarize_verdicts(told: list[LineReport]) -> str:
     """Return a summary with the number of lines per verdict."""
     counts = Counter(each.entry.verdict for each in told)
-    parts = ", ".join(f"{counts[each]} {each}" for each in (CARRIED, IDLE, DECIDE))
+    parts = ", ".join(f"{counts[each]} {each}" for each in (CARRIED, NOTHING_TO_DO, DECIDE))
     return f"{len(told)} lines: {parts}"
 
 
 _SECRET: Final = re.compile(r"((?::[\w.-]+|//[\w.-]*):)[^@\s\"',)]+(?=@)")  # `//user:pw@`
 
 
-def written(told: list[Told], blank: int, remarks: list[str]) -> str:
+def format_report(told: list[LineReport], blank: int, remarks: list[str]) -> str:
     """Format the full report, with open decisions first in order of severity."""
     out = list(remarks)
-    seen: set[tuple[Line, Entry]] = set()
-    for cost in COSTS:
+    seen: set[tuple[SourceLine, ReportEntry]] = set()
+    for cost in SEVERITIES:
         found = [each for each in told if each.entry.verdict == DECIDE and each.entry.cost == cost]
         if found:
-            out += ["", f"For you to decide: {SAID[cost]}", ""]
-            out += [f"  {line.place}  {entry.text}" for line, entry in found]
+            out += ["", f"For you to decide: {SEVERITY_HEADINGS[cost]}", ""]
+            out += [f"  {line.location}  {entry.text}" for line, entry in found]
             seen.update(found)
-    for verdict, title in ((CARRIED, "Carried over"), (IDLE, "Nothing to do")):
-        rows = [each for each in grouped(told) if each[2].verdict == verdict]
+    for verdict, title in ((CARRIED, "Carried over"), (NOTHING_TO_DO, "Nothing to do")):
+        rows = [each for each in group_line_reports(told) if each[2].verdict == verdict]
         out += ["", f"{title}:", ""] if rows else []
         for first, last, entry in rows:
             upto = f"-{last.number}" if last.number != first.number else ""
-            out.append(f"  {first.place}{upto}  {entry.text}")
-    out += ["", f"{sum_of(told)}. Another {blank} are blank or comments.", ""]
+            out.append(f"  {first.location}{upto}  {entry.text}")
+    out += ["", f"{summarize_verdicts(told)}. Another {blank} are blank or comments.", ""]
     return _SECRET.sub(r"\1***", "\n".join(out).lstrip("\n"))

@@ -6,25 +6,25 @@ import re
 from collections.abc import Container
 
 from workers.convert.scope import BY_PRIORITY, BY_WEIGHT, REWRITES_URI
-from workers.convert.settings import LOCAL, TRANSPORTS, Settings, Value
+from workers.convert.settings import LOCAL, TRANSPORTS, SettingsBuilder, Value
 
 INACTIVE, DISABLED, PROBED = 1, 4, 8  # flags of dispatcher.list
 
 
-def complete(made: Settings, policy: str, notes: Container[str] = ()) -> None:
+def add_required_settings(made: SettingsBuilder, policy: str, notes: Container[str] = ()) -> None:
     """Add the settings without which the policy cannot run."""
     if not made.value("listen", "udp"):
-        others = [*made.listed("listen", "tcp"), *made.listed("listen", "ws")]
+        others = [*made.list_value("listen", "tcp"), *made.list_value("listen", "ws")]
         host = others[0].partition("=")[0].rpartition(":")[0] if others else LOCAL
-        made.add("listen", "udp", f"{host}:{made.port('udp')}")
+        made.add("listen", "udp", f"{host}:{made.default_port('udp')}")
     _advertise(made)
-    _without_certificate(made)
+    _defer_tls_listeners(made)
     made.put("[routing] script", "routing.py")
-    _order(made)
+    _order_expires(made)
     made.put("[registrar] short_expires", "raise", "same as the original server")
     _gateways(made, policy, REWRITES_URI in notes)
-    _listed(made, notes)
-    _beside_redis(made)
+    _add_dispatcher_list_sets(made, notes)
+    _add_sql_beside_redis(made)
     named = dict.fromkeys(re.findall(r'\.table\("(\w+)"\)', policy))
     made.tables = {name: made.tables.get(name, 0) for name in named}
     uses = {
@@ -38,16 +38,19 @@ def complete(made: Settings, policy: str, notes: Container[str] = ()) -> None:
     for name in dict.fromkeys(re.findall(r'\.count\("([^"]+)"', policy)):
         made.add("metrics", "counters", name)
     tracked = r"anchor_media|_dialog\(|_between|_profile\(|\bnoted?\(|request\.dialog|profile_size"
-    if re.search(tracked, policy) or "dialog" in made.found:
+    if re.search(tracked, policy) or "dialog" in made.sections:
         made.put("[dialog] enabled", True)
     for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
         key = "profiles" if value else "profiles_no_value"
-        known = [*made.listed("dialog", "profiles"), *made.listed("dialog", "profiles_no_value")]
+        known = [
+            *made.list_value("dialog", "profiles"),
+            *made.list_value("dialog", "profiles_no_value"),
+        ]
         if name not in known:
             made.add("dialog", key, name)
 
 
-def _order(made: Settings) -> None:
+def _order_expires(made: SettingsBuilder) -> None:
     """Adjust the registrar's expiry settings so that min <= default <= max."""
     given = {name: made.value("registrar", f"{name}_expires") for name in ("min", "default", "max")}
     least = 60 if given["min"] is None else int(str(given["min"]))
@@ -58,28 +61,28 @@ def _order(made: Settings) -> None:
             made.put(f"[registrar] {name}_expires", value)
 
 
-def _advertise(made: Settings) -> None:
+def _advertise(made: SettingsBuilder) -> None:
     """Apply `advertised_address` to each listener of its family that has none of its own."""
-    for host in made.hosts:
+    for host in made.advertised_hosts:
         for kind in TRANSPORTS:
-            listed = made.listed("listen", kind)
+            listed = made.list_value("listen", kind)
             for at, each in enumerate(listed):
                 if "=" not in each and ("[" in each) == ("[" in host):
                     port = made.ports.get("outside", each.rpartition(":")[2])
                     listed[at] = f"{each}={host}:{port}"
 
 
-def _without_certificate(made: Settings) -> None:
+def _defer_tls_listeners(made: SettingsBuilder) -> None:
     """Comment out the TLS and WSS listeners if no certificate was found."""
     if made.value("tls", "certificate"):
         return
-    made.found.pop("tls", None)
+    made.sections.pop("tls", None)
     for kind in ("tls", "wss"):
-        if kept := made.found.get("listen", {}).pop(kind, None):
-            made.waiting[kind] = kept.value
+        if kept := made.sections.get("listen", {}).pop(kind, None):
+            made.pending_tls_listeners[kind] = kept.value
 
 
-def _gateways(made: Settings, policy: str, rewrites_uri: bool) -> None:
+def _gateways(made: SettingsBuilder, policy: str, rewrites_uri: bool) -> None:
     """Add the database gateway sets that the policy uses.
 
     Only dr_gateways and ds_select_domain() rewrite the Request-URI; other sets get `keep_uri`.
@@ -110,7 +113,7 @@ def _gateways(made: Settings, policy: str, rewrites_uri: bool) -> None:
         )
 
 
-def _listed(made: Settings, notes: Container[str]) -> None:
+def _add_dispatcher_list_sets(made: SettingsBuilder, notes: Container[str]) -> None:
     """Add the sets from dispatcher.list, with priorities or weights if the algorithm uses them."""
     probe = made.constants.get("probe dispatcher")
     for number, rows in made.listed_gateways.items():
@@ -131,19 +134,19 @@ def _listed(made: Settings, notes: Container[str]) -> None:
             made.members.setdefault(name, {})[f"gateway-{number}-{at}"] = member
 
 
-def _beside_redis(made: Settings) -> None:
+def _add_sql_beside_redis(made: SettingsBuilder) -> None:
     """Add an SQLite database if only Redis is configured, which only stores registrations."""
-    urls = made.listed("storage", "urls")
+    urls = made.list_value("storage", "urls")
     if urls and all(each.startswith("redis") for each in urls):
         made.add("storage", "urls", "sqlite:///sipherd.db")
 
 
-def with_listeners(policy: str, made: Settings) -> str:
+def add_listeners_constant(policy: str, made: SettingsBuilder) -> str:
     """Add the LISTENERS constant to the policy if it refers to the receiving listener."""
     if "LISTENERS" not in policy:
         return policy
     rows = []
-    for each in made.listed("listen", "udp"):
+    for each in made.list_value("listen", "udp"):
         host, _, port = each.partition("=")[0].rpartition(":")
         name = made.names.get(each.partition("=")[0], "")
         rows.append(f'(b"{host}", {port}, b"{name}")')

@@ -17,7 +17,7 @@ from proxy.sip.header_ids import (
     WWW_AUTHENTICATE,
 )
 from proxy.sip.message import Message, parse
-from proxy.sip.patching import ack_for, cancel_for
+from proxy.sip.patching import build_ack, build_cancel
 from workers.testing.policy_kit import credentials
 
 PASSWORD: Final = "secret"
@@ -44,23 +44,23 @@ class Network(Protocol):
         """Return the datagrams received from the server, after waiting until no more arrive."""
 
 
-class Told(NamedTuple):
+class StepResult(NamedTuple):
     """Result of one scenario step: the start lines sent, each with its recipient."""
 
     step: str
     lines: list[str]
 
 
-class Phones:
-    """Simulated user agents that play the scenario steps; `told` collects the results."""
+class ScenarioPlayer:
+    """Simulated user agents that play the scenario steps; `results` collects the results."""
 
     def __init__(self, network: Network, domain: str) -> None:
         self.network = network
         self.domain = domain
         self.number = 0
-        self.told: list[Told] = []
+        self.results: list[StepResult] = []
 
-    def request(
+    def build_request(
         self, method: str, uri: str, caller: str = ALICE, *lines: str, to: str = "", hops: int = 70
     ) -> Message:
         """Build an out-of-dialog request from `caller`."""
@@ -94,12 +94,12 @@ class Phones:
                 self._acknowledge(message, answer, caller)
                 uri = message.request_uri.decode()
                 said = credentials(answer, message.method, uri, NAMES[caller], PASSWORD)
-                again = self._repeated(message, said)
+                again = self._with_credentials(message, said)
                 self.network.send(caller, again.data)
                 found = self.network.received()
                 message = again
                 break
-        self.note(step, found)
+        self.record_step(step, found)
         for each in found:
             answer = parse(each.data)
             if not answer.is_request and answer.status >= 300:
@@ -107,7 +107,7 @@ class Phones:
         self.last = message
         return found
 
-    def _repeated(self, message: Message, said: str) -> Message:
+    def _with_credentials(self, message: Message, said: str) -> Message:
         self.number += 1
         text = message.data.decode().replace("z9hG4bK-", "z9hG4bK-again-", 1)
         text = re.sub(r"CSeq: \d+", f"CSeq: {self.number}", text)
@@ -115,9 +115,9 @@ class Phones:
 
     def _acknowledge(self, request: Message, answer: Message, caller: str) -> None:
         if request.method == "INVITE":
-            self.network.send(caller, ack_for(request, answer))
+            self.network.send(caller, build_ack(request, answer))
 
-    def note(self, step: str, found: list[Datagram]) -> None:
+    def record_step(self, step: str, found: list[Datagram]) -> None:
         """Record each recipient and start line of a step, ignoring 100 Trying and
         retransmissions.
         """
@@ -125,9 +125,11 @@ class Phones:
             f"{NAMES.get(each.to, f'{each.to}:{each.port}')} < {first_line(each.data)}"
             for each in found
         }
-        self.told.append(Told(step, sorted(line for line in lines if " 100 " not in line)))
+        self.results.append(StepResult(step, sorted(line for line in lines if " 100 " not in line)))
 
-    def answer(self, step: str, request: Message, status: str, callee: str = BOB) -> list[Datagram]:
+    def respond(
+        self, step: str, request: Message, status: str, callee: str = BOB
+    ) -> list[Datagram]:
         """Send the callee's response to `request` and record the result."""
         lines = [f"SIP/2.0 {status}"]
         lines += [f"Via: {value.decode()}" for value in request.headers(VIA)]
@@ -138,10 +140,10 @@ class Phones:
         lines += [f"Contact: <sip:{NAMES[callee]}@{callee}:{PORT}>", "Content-Length: 0"]
         self.network.send(callee, ("\r\n".join(lines) + "\r\n\r\n").encode())
         found = self.network.received()
-        self.note(step, found)
+        self.record_step(step, found)
         return found
 
-    def within(self, step: str, method: str, up: Message) -> list[Datagram]:
+    def send_in_dialog(self, step: str, method: str, up: Message) -> list[Datagram]:
         """Send the caller's in-dialog request in the dialog established by the 200 `up`."""
         self.number += 1
         routes = [value.decode() for value in up.values(RECORD_ROUTE)][::-1]
@@ -160,18 +162,18 @@ class Phones:
         ]
         self.network.send(ALICE, ("\r\n".join(lines) + "\r\n\r\n").encode())
         found = self.network.received()
-        self.note(step, found)
+        self.record_step(step, found)
         return found
 
     def cancel(self, step: str) -> None:
         """Send a CANCEL for the last INVITE, and the callee's 200 for it."""
-        self.network.send(ALICE, cancel_for(self.last))
+        self.network.send(ALICE, build_cancel(self.last))
         found = self.network.received()
-        self.note(step, found)
+        self.record_step(step, found)
         for each in found:
             message = parse(each.data)
             if message.is_request and message.method == "CANCEL":
-                self.answer(f"{step}, answered", message, "200 OK")
+                self.respond(f"{step}, answered", message, "200 OK")
 
 
 def _text(message: Message, header: int) -> str:
@@ -195,10 +197,12 @@ def invites(found: list[Datagram]) -> Iterator[Message]:
             yield message
 
 
-def scenes(phones: Phones, numbers: list[str], methods: list[str]) -> list[Told]:
+def play_scenarios(
+    phones: ScenarioPlayer, numbers: list[str], methods: list[str]
+) -> list[StepResult]:
     """Play all scenarios: registrations, calls, rejections and the script's numbers and methods."""
     host = phones.domain
-    make, play = phones.request, phones.play
+    make, play = phones.build_request, phones.play
     play("OPTIONS to the server", make("OPTIONS", f"sip:{host}"))
     play("OPTIONS to a user", make("OPTIONS", f"sip:bob@{host}"))
     play("INVITE to an unregistered user", make("INVITE", f"sip:bob@{host}"))
@@ -210,7 +214,7 @@ def scenes(phones: Phones, numbers: list[str], methods: list[str]) -> list[Told]
     play(
         "REGISTER of a phone", make("REGISTER", f"sip:{host}", BOB, "Expires: 600", to=account), BOB
     )
-    _calls(phones, play, make)
+    _play_calls(phones, play, make)
     play("INVITE from a foreign domain", make("INVITE", f"sip:bob@{host}", EVE), EVE)
     for number in numbers:
         play(f"INVITE to {number}", make("INVITE", f"sip:{number}@{host}"))
@@ -219,32 +223,32 @@ def scenes(phones: Phones, numbers: list[str], methods: list[str]) -> list[Told]
         play(method, make(method, f"sip:{user}@{host}", ALICE, "Event: presence"))
     last = make("REGISTER", f"sip:{host}", BOB, "Expires: 0", to=account)
     play("REGISTER with Expires 0", last, BOB)
-    return phones.told
+    return phones.results
 
 
-def _calls(
-    phones: Phones,
+def _play_calls(
+    phones: ScenarioPlayer,
     play: Callable[[str, Message], list[Datagram]],
     make: Callable[[str, str], Message],
 ) -> None:
     """Play an answered call, a busy call, a cancelled call and a MESSAGE."""
     uri = f"sip:bob@{phones.domain}"
     for invite in invites(play("first call", make("INVITE", uri))):
-        phones.answer("180 to the first call", invite, "180 Ringing")
-        answered = phones.answer("200 to the first call", invite, "200 OK")
+        phones.respond("180 to the first call", invite, "180 Ringing")
+        answered = phones.respond("200 to the first call", invite, "200 OK")
         for up in (parse(each.data) for each in answered if b" 200 " in each.data[:12]):
-            phones.within("ACK", "ACK", up)
-            for each in phones.within("BYE", "BYE", up):
+            phones.send_in_dialog("ACK", "ACK", up)
+            for each in phones.send_in_dialog("BYE", "BYE", up):
                 message = parse(each.data)
                 if message.is_request:
-                    phones.answer("200 to the BYE", message, "200 OK")
+                    phones.respond("200 to the BYE", message, "200 OK")
         break
     for invite in invites(play("second call", make("INVITE", uri))):
-        phones.answer("486 to the second call", invite, "486 Busy Here")
+        phones.respond("486 to the second call", invite, "486 Busy Here")
         break
     for invite in invites(play("third call", make("INVITE", uri))):
-        phones.answer("180 to the third call", invite, "180 Ringing")
+        phones.respond("180 to the third call", invite, "180 Ringing")
         phones.cancel("CANCEL")
-        phones.answer("487 to the third call", invite, "487 Request Terminated")
+        phones.respond("487 to the third call", invite, "487 Request Terminated")
         break
     play("MESSAGE to a user", make("MESSAGE", uri))

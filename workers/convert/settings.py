@@ -12,14 +12,22 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from workers.convert.code import literal
+from workers.convert.code import bytes_literal
 from workers.convert.grammar import Setting
-from workers.convert.mappings import CALLS, COMFORT, RECORDS, SAFETY, SET, Word, words
-from workers.convert.reading import Line, read
-from workers.convert.report import CARRIED, DECIDE, IDLE, Account
+from workers.convert.mappings import (
+    CALLS,
+    COMFORT,
+    RECORDS,
+    SAFETY,
+    SETTING_MAP,
+    NameMapping,
+    words,
+)
+from workers.convert.reading import SourceLine, read_script_text
+from workers.convert.report import CARRIED, DECIDE, NOTHING_TO_DO, ReportCollector
 from workers.convert.scope import DIALOG_FLAG
-from workers.settings.database_url import LOGIN
-from workers.settings.gateways import checked_uri
+from workers.settings.database_url import USERINFO_PATTERN
+from workers.settings.gateways import validate_sip_uri
 from workers.settings.sections import Config
 
 Value = str | int | float | bool | list[str]
@@ -30,20 +38,20 @@ SECTIONS: Final = words(
 LOCAL: Final = "127.0.0.1"
 TRANSPORTS: Final = words("udp tcp tls ws wss")
 _KIND: Final = f"(?:{'|'.join(TRANSPORTS)}):"
-_OUTSIDE: Final = re.compile(
+_ADVERTISED: Final = re.compile(
     rf"\s(?:as|advertise)\s+[\"']?(?:{_KIND})?(\[[^\]]+\]|[\w.-]+)(?::(\w+))?", re.IGNORECASE
 )
 _NEXT_LISTENER: Final = re.compile(rf"(?i)(?<!\sas)(?<!\sadvertise)(?<!\s)\s+[\"']?(?={_KIND})")
 
 
-class Kept(NamedTuple):
+class SettingValue(NamedTuple):
     """A setting's value and the trailing comment written after it."""
 
     value: Value
     note: str
 
 
-class Listed(NamedTuple):
+class DispatcherEntry(NamedTuple):
     """One gateway entry from dispatcher.list."""
 
     uri: str
@@ -52,25 +60,32 @@ class Listed(NamedTuple):
     attributes: str
 
 
-class Settings:
+class SettingsBuilder:
     """Converts a script's global settings into the sections of sipherd.toml."""
 
-    def __init__(self, account: Account, lines: list[Line], defined: dict[str, str], folder: Path):
+    def __init__(
+        self,
+        account: ReportCollector,
+        lines: list[SourceLine],
+        defined: dict[str, str],
+        folder: Path,
+    ):
         self.account = account
         self.lines = lines
         self.defined = defined
         self.folder = folder
-        self.found: dict[str, dict[str, Kept]] = {}
+        self.sections: dict[str, dict[str, SettingValue]] = {}
         self.gateways: dict[str, dict[str, Value]] = {}
         self.members: dict[str, dict[str, dict[str, Value]]] = {}
-        self.listed_gateways: dict[str, list[Listed]] = {}  # by set
+        self.listed_gateways: dict[str, list[DispatcherEntry]] = {}  # by set
         self.constants: dict[str, str] = {}
         self.setting = Setting("", [], 0, 0)
-        self.hosts: list[str] = []
+        self.advertised_hosts: list[str] = []
         self.tables: dict[str, int] = {}  # entry lifetime in seconds, by table
         self.names: dict[str, str] = {}  # listener names, by address
         self.ports: dict[str, str] = {}  # default port, by transport
-        self.waiting: dict[str, Value] = {}  # listeners that need a TLS certificate first
+        # listeners that need a TLS certificate first
+        self.pending_tls_listeners: dict[str, Value] = {}
 
     # -- reading ------------------------------------------------------------------------------
 
@@ -79,21 +94,23 @@ class Settings:
         for each in settings:
             name = ".".join(each.values[:2]) if each.name == "modparam" else each.name
             if found := re.fullmatch(r"port|proto_\w+\.(\w+)_port|(tls)_port_no", name):
-                self.ports[found[1] or found[2] or ""] = self.resolved(each.values[-1])
+                self.ports[found[1] or found[2] or ""] = self.resolve_defines(each.values[-1])
         for each in settings:
             self.setting = each
             if each.name in ("modparam", "modparamx") and len(each.values) >= 2:
                 for module in each.values[0].split("|"):
                     value = each.values[2] if len(each.values) > 2 else ""
-                    self._one(f"{module}.{each.values[1]}", self.resolved(value))
+                    self._convert_setting(f"{module}.{each.values[1]}", self.resolve_defines(value))
             elif each.name.startswith("loadmodule") or each.name in ("mpath", "loadpath"):
-                self.mark(IDLE, "no modules need to be loaded")
+                self.mark(NOTHING_TO_DO, "no modules need to be loaded")
             elif "." in each.name:
                 self._custom(each)
             else:
-                self._one(each.name, self.resolved(each.values[0] if each.values else ""))
+                self._convert_setting(
+                    each.name, self.resolve_defines(each.values[0] if each.values else "")
+                )
 
-    def resolved(self, value: str) -> str:
+    def resolve_defines(self, value: str) -> str:
         """Return a value with the script's defined names substituted and quotes removed."""
         value = value.strip()
         if value in self.defined:
@@ -104,62 +121,66 @@ class Settings:
             value.strip("\"'"),
         )
 
-    def _one(self, name: str, value: str) -> None:
+    def _convert_setting(self, name: str, value: str) -> None:
         module, _, parameter = name.partition(".")
-        word = SET.get(name) or SET.get(f"*.{parameter}") or SET.get(f"{module}.*")
-        if word is None or word.how == "nothing":
-            self.mark(IDLE, word.ours if word else "not needed in sipherd")
-        elif word.how == "missing" and re.fullmatch(r"(?:\[.*\])?(?:0|no|off|false)", value, re.I):
-            self.mark(IDLE, "disabled in the original")
-        elif word.how == "missing":
-            self.mark(DECIDE, f"{name}: {word.ours}", word.cost)
+        word = (
+            SETTING_MAP.get(name)
+            or SETTING_MAP.get(f"*.{parameter}")
+            or SETTING_MAP.get(f"{module}.*")
+        )
+        if word is None or word.mode == "nothing":
+            self.mark(NOTHING_TO_DO, word.equivalent if word else "not needed in sipherd")
+        elif word.mode == "missing" and re.fullmatch(r"(?:\[.*\])?(?:0|no|off|false)", value, re.I):
+            self.mark(NOTHING_TO_DO, "disabled in the original")
+        elif word.mode == "missing":
+            self.mark(DECIDE, f"{name}: {word.equivalent}", word.cost)
         else:
-            self.mark(CARRIED, f"sipherd.toml, {word.ours}")
-            _MAKERS[word.how](self, word, name, value)
+            self.mark(CARRIED, f"sipherd.toml, {word.equivalent}")
+            _CONVERTERS[word.mode](self, word, name, value)
 
     def _custom(self, setting: Setting) -> None:
         """Convert a custom parameter, `pstn.gw_ip = "10.0.0.1" desc "..."`, into a policy
         constant.
         """
         value = re.split(r"\s+desc(?:r|ription)?\s", setting.values[0])[0]
-        found = re.match(r"[\"']?([^\"']*)[\"']?", self.resolved(value))
+        found = re.match(r"[\"']?([^\"']*)[\"']?", self.resolve_defines(value))
         name = setting.name.replace(".", "_").upper()
-        self.constants[name] = literal(found[1] if found else "").text
+        self.constants[name] = bytes_literal(found[1] if found else "").text
         self.mark(CARRIED, f"routing.py, {name}")
 
     def mark(self, verdict: str, text: str, cost: str = CALLS) -> None:
         """Record a report verdict for the setting that is being converted."""
         self.account.mark(self.setting.first, self.setting.last, verdict, text, cost)
 
-    def put(self, word: Word | str, value: Value, note: str = "") -> None:
+    def put(self, word: NameMapping | str, value: Value, note: str = "") -> None:
         """Set the sipherd setting that `word` names as `[section] key`."""
-        text = word if isinstance(word, str) else word.ours
+        text = word if isinstance(word, str) else word.equivalent
         found = re.match(r"\[(\w+)\] (\w+)", text)
         assert found is not None
-        self.found.setdefault(found[1], {})[found[2]] = Kept(value, note)
+        self.sections.setdefault(found[1], {})[found[2]] = SettingValue(value, note)
 
     def value(self, section: str, key: str) -> Value | None:
         """Return the current value of a setting, or None if it is not set."""
-        kept = self.found.get(section, {}).get(key)
+        kept = self.sections.get(section, {}).get(key)
         return None if kept is None else kept.value
 
-    def listed(self, section: str, key: str) -> list[str]:
+    def list_value(self, section: str, key: str) -> list[str]:
         """Return the current value of a list setting, or [] if it is not set."""
         value = self.value(section, key)
         return value if isinstance(value, list) else []
 
     def add(self, section: str, key: str, value: str, note: str = "") -> None:
         """Append a value to a list setting, unless it is already there."""
-        kept = self.found.setdefault(section, {}).setdefault(key, Kept([], note))
+        kept = self.sections.setdefault(section, {}).setdefault(key, SettingValue([], note))
         if isinstance(kept.value, list) and value not in kept.value:
             kept.value.append(value)
 
-    def file(self, name: str) -> Path | None:
+    def find_file(self, name: str) -> Path | None:
         """Find a file that the script names, at its path or next to the script; None if missing."""
         places = self.folder / name, self.folder / Path(name).name
         return next((each.absolute() for each in places if os.path.isfile(each)), None)
 
-    def port(self, kind: str) -> str:
+    def default_port(self, kind: str) -> str:
         """Return the default port for listeners of a transport."""
         usual = "5061" if kind == "tls" else self.ports.get("", "5060")
         port = self.ports.get(kind, usual)
@@ -171,7 +192,7 @@ class Settings:
         """Return the complete text of sipherd.toml."""
         out = [f"# {title}"]
         for section in SECTIONS:
-            keys = self.found.get(section)
+            keys = self.sections.get(section)
             if not keys:
                 continue
             out += ["", f"[{section}]"]
@@ -179,7 +200,10 @@ class Settings:
                 line = f"{key} = {_toml(kept.value)}"
                 out.append(f"{line:<38} # {kept.note}" if kept.note else line)
             if section == "listen":
-                out += [f"# {kind} = {_toml(value)}" for kind, value in self.waiting.items()]
+                out += [
+                    f"# {kind} = {_toml(value)}"
+                    for kind, value in self.pending_tls_listeners.items()
+                ]
         for name, seconds in self.tables.items():
             out += ["", f"[tables.{name}]", f"seconds = {seconds}"]
         for name, values in self.gateways.items():
@@ -193,7 +217,7 @@ class Settings:
         return "\n".join(out) + "\n"
 
 
-def toml_of(settings: dict[str, Any]) -> str:
+def format_toml(settings: dict[str, Any]) -> str:
     """Format a nested settings dict as TOML with dotted keys."""
     return "\n".join(_dotted("", settings)) + "\n"
 
@@ -220,36 +244,38 @@ def _number(value: str) -> int | None:
     return int(found[1]) if found else None
 
 
-def _bounded(word: Word, number: float) -> float:
+def _clamp_to_setting(word: NameMapping, number: float) -> float:
     """Clamp a number to the range that the sipherd setting allows."""
-    section, key = word.ours[1:].split("] ")
+    section, key = word.equivalent[1:].split("] ")
     model: Any = Config.model_fields[section].annotation
     for note in model.model_fields[key].metadata:
         number = min(max(number, getattr(note, "ge", 0)), getattr(note, "le", math.inf))
     return number
 
 
-def _listeners(made: Settings, word: Word, name: str, value: str) -> None:
+def _listeners(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     for each in _NEXT_LISTENER.split(value):
         _listener(made, word, name, each)
 
 
-def _listener(made: Settings, word: Word, name: str, value: str) -> None:
+def _listener(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Convert one listener, such as `udp:10.0.0.5:5060 as 203.0.113.5`."""
     found = re.match(r"(?:(\w+):+)?(\[[^\]]+\]|[^:\s\"']*)(?::(\w+))?", value)
     assert found is not None
     kind, host, port = (found[1] or "udp").lower(), found[2], found[3] or ""
     if kind in ("hep_udp", "hep_tcp", "bin", "sctp", "smpp", "msrp"):
         is_missed = kind in ("sctp", "msrp")
-        made.mark(DECIDE if is_missed else IDLE, f"{kind} is not a supported transport", CALLS)
+        made.mark(
+            DECIDE if is_missed else NOTHING_TO_DO, f"{kind} is not a supported transport", CALLS
+        )
         return
     if kind not in TRANSPORTS:
         kind, host, port = "udp", found[1] or host, host if found[1] and host.isdigit() else port
-    outside = _OUTSIDE.search(value)
+    outside = _ADVERTISED.search(value)
     if not _is_address(host):
         made.mark(DECIDE, f"replace {host or '*'} with an IP address", CALLS)
         host = LOCAL
-    port = port if port.isdigit() and 0 < int(port) < 65_536 else made.port(kind)
+    port = port if port.isdigit() and 0 < int(port) < 65_536 else made.default_port(kind)
     address = f"{host}:{port}"
     if outside and _is_address(outside[1]) and (":" in host) != (":" in outside[1]):
         made.mark(DECIDE, f"{outside[1]} and {host} are addresses of different families", CALLS)
@@ -273,7 +299,7 @@ def _is_address(host: str) -> bool:
         return False
 
 
-def _domain(made: Settings, word: Word, name: str, value: str) -> None:
+def _domain(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     for each in re.split(r"[\s,]+", value.replace('"', " ")):
         host = re.sub(r"^(?:udp|tcp|tls|ws|wss|sctp):", "", each.strip("\"'"))
         host = re.sub(r":\w+$", "", host).lower()
@@ -283,26 +309,26 @@ def _domain(made: Settings, word: Word, name: str, value: str) -> None:
             made.mark(DECIDE, f"{host} is not a valid domain", CALLS)
 
 
-def _port(made: Settings, word: Word, name: str, value: str) -> None:
-    """Ignore a port setting, which `Settings.read` has already applied to the listeners."""
+def _port(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+    """Ignore a port setting, which `SettingsBuilder.read` has already applied to the listeners."""
 
 
-def _workers(made: Settings, word: Word, name: str, value: str) -> None:
+def _workers(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     number = _number(value)
     if number:
-        made.put(word, _bounded(word, number), name)
+        made.put(word, _clamp_to_setting(word, number), name)
 
 
-def _advertised(made: Settings, word: Word, name: str, value: str) -> None:
+def _advertised(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     if name == "advertised_port":
         made.ports["outside"] = value
     elif _is_address(value):
-        made.hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
+        made.advertised_hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
     else:
         made.mark(DECIDE, f"replace {value} with an IP address", CALLS)
 
 
-def _database(made: Settings, word: Word, name: str, value: str) -> None:
+def _database(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Convert a database URL into `[storage] urls`, keeping its password out of the report."""
     url = re.sub(r"^\s*(?:\w+=>|\d+\s+)", "", value).strip()  # strip the connection name or number
     scheme, _, path = url.partition("://")
@@ -310,19 +336,22 @@ def _database(made: Settings, word: Word, name: str, value: str) -> None:
         made.mark(DECIDE, f"{name}: {scheme} databases are not supported", CALLS)
         return
     url = f"sqlite:///{path}" if scheme == "sqlite" else url
-    place = _place_of(url) if path else ""
+    place = _database_location(url) if path else ""
     if not place:
         made.mark(DECIDE, f"{name}: invalid host: set the database in [storage] urls", CALLS)
         return
     # Redis stores registrations in addition to an SQL database
     is_redis = scheme.startswith("redis")
     listed = [
-        each for each in made.listed("storage", "urls") if each.startswith("redis") == is_redis
+        each for each in made.list_value("storage", "urls") if each.startswith("redis") == is_redis
     ]
     if not listed:
         made.add("storage", "urls", url)
-    elif _place_of(listed[0]) != place:
-        text = f"{name}: differs from {_place_of(listed[0])}, but sipherd reads only one database"
+    elif _database_location(listed[0]) != place:
+        text = (
+            f"{name}: differs from {_database_location(listed[0])}, but sipherd reads only one "
+            "database"
+        )
         made.mark(DECIDE, text, CALLS)
 
 
@@ -334,10 +363,11 @@ DATABASES: Final = {  # URL schemes and their default ports
 }
 
 
-def _place_of(url: str) -> str:
+def _database_location(url: str) -> str:
     """Return a database URL's host, non-default port and name, or "" if it has none."""
     try:
-        parts = urlsplit(LOGIN.sub("://", url, count=1))  # the password may contain / ? #
+        # the password may contain / ? #
+        parts = urlsplit(USERINFO_PATTERN.sub("://", url, count=1))
         host, port = parts.hostname or "", parts.port
     except ValueError:
         return ""
@@ -346,7 +376,7 @@ def _place_of(url: str) -> str:
     return host + parts.path
 
 
-def _storage_mode(made: Settings, word: Word, name: str, value: str) -> None:
+def _storage_mode(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     names = {"1": "single-instance-sql-write-through", "2": "single-instance-sql-write-back"}
     names |= {"0": "single-instance-no-db", "3": "sql-only", "sql-only": "sql-only"}
     value = names.get(value, value)
@@ -357,56 +387,56 @@ def _storage_mode(made: Settings, word: Word, name: str, value: str) -> None:
         made.mark(DECIDE, f"{value}: see docs/cluster.md", CALLS)
 
 
-def _seconds(made: Settings, word: Word, name: str, value: str) -> None:
+def _seconds(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     number = _number(value)
-    if number or (number == 0 and word.ours in ("[nat] ping", "[registrar] min_expires")):
-        made.put(word, _bounded(word, number), name.replace(".", " "))
+    if number or (number == 0 and word.equivalent in ("[nat] ping", "[registrar] min_expires")):
+        made.put(word, _clamp_to_setting(word, number), name.replace(".", " "))
 
 
-def _truth(made: Settings, word: Word, name: str, value: str) -> None:
+def _boolean(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     made.put(word, value.lower() in ("1", "yes", "on", "true"), name.replace(".", " "))
 
 
-def _match_call_id(made: Settings, word: Word, name: str, value: str) -> None:
+def _match_call_id(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     if value == "1":
         made.put(word, True, "usrloc matching_mode 1")
 
 
-def _contacts(made: Settings, word: Word, name: str, value: str) -> None:
-    made.put(word, _bounded(word, _number(value) or math.inf), "registrar max_contacts")
+def _contacts(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+    made.put(word, _clamp_to_setting(word, _number(value) or math.inf), "registrar max_contacts")
 
 
-def _answer_seconds(made: Settings, word: Word, name: str, value: str) -> None:
+def _answer_seconds(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     number = _number(value)
     if number:
         seconds = number // 1000 if number >= 1000 and name.endswith("timer") else number
-        made.put(word, _bounded(word, seconds), name.replace(".", " "))
+        made.put(word, _clamp_to_setting(word, seconds), name.replace(".", " "))
 
 
-def _failover_seconds(made: Settings, word: Word, name: str, value: str) -> None:
+def _failover_seconds(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     number = _number(value)
     if number:
         seconds = number / 1000 if number >= 500 else number
-        made.put(word, float(_bounded(word, seconds)), name.replace(".", " "))
+        made.put(word, float(_clamp_to_setting(word, seconds)), name.replace(".", " "))
 
 
-def _dialog_mode(made: Settings, word: Word, name: str, value: str) -> None:
+def _dialog_mode(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     modes = {"0": "none", "1": "realtime", "2": "delayed", "3": "shutdown"}
     if value in modes:
         made.put(word, modes[value], f"dialog db_mode {value}")
 
 
-def _profiles(made: Settings, word: Word, name: str, value: str) -> None:
+def _profiles(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Add dialog profiles; a profile declared both with and without values keeps the last kind."""
-    key = word.ours.partition(" ")[2]
-    others = made.listed("dialog", "profiles_no_value" if key == "profiles" else "profiles")
+    key = word.equivalent.partition(" ")[2]
+    others = made.list_value("dialog", "profiles_no_value" if key == "profiles" else "profiles")
     names = [re.sub(r"/\w+$", "", each.strip()) for each in re.split("[;,]", value)]
     others[:] = [each for each in others if each not in names]
     for each in filter(None, names):
         made.add("dialog", key, each, name.replace(".", " "))
 
 
-def _engines(made: Settings, word: Word, name: str, value: str) -> None:
+def _media_relays(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     for each in value.split():
         found = re.fullmatch(r"(?:udp6?:)?((?:\[[^\]]+\]|[\w.-]+):\d+)(=\d+)?", each)
         if not found:
@@ -418,73 +448,73 @@ def _engines(made: Settings, word: Word, name: str, value: str) -> None:
             made.mark(DECIDE, f"replace {host} with an IP address", CALLS)
 
 
-def _rtpproxy(made: Settings, word: Word, name: str, value: str) -> None:
+def _rtpproxy(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     made.mark(DECIDE, "rtpproxy is not supported: install rtpengine and configure it", CALLS)
 
 
-def _gateway_list(made: Settings, word: Word, name: str, value: str) -> None:
+def _gateway_list(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Read the gateways from dispatcher.list: `1 sip:10.0.0.1:5060 flags priority attrs`."""
-    path = made.file(value)
+    path = made.find_file(value)
     if path is None:
         why = "was not found: put it next to the script and convert again"
         made.mark(DECIDE, f"{Path(value).name} {why}", CALLS)
         return
-    for row in read(path).split("\n"):
+    for row in read_script_text(path).split("\n"):
         words = row.split("#")[0].split()
         if len(words) < 2 or not words[0].isdecimal():
             continue
         try:
-            checked_uri(words[1])
+            validate_sip_uri(words[1])
         except ValueError:
             made.mark(DECIDE, f"{path.name}: {words[1]} is not a valid address", CALLS)
             continue
         flags, priority, attributes, *_ = [*words[2:], "", "", ""]
         numbers = [int(each) if re.fullmatch(r"-?\d+", each) else 0 for each in (flags, priority)]
-        listed = Listed(words[1], numbers[0], numbers[1], attributes)
+        listed = DispatcherEntry(words[1], numbers[0], numbers[1], attributes)
         made.listed_gateways.setdefault(words[0], []).append(listed)
 
 
-def _registrant(made: Settings, word: Word, name: str, value: str) -> None:
+def _registrant(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Configure outbound registrations with carriers from the `registrant` table."""
     made.gateways["registrant"] = {"table": "registrant"}
     _database(made, word, name, value)
 
 
-def _table_name(made: Settings, word: Word, name: str, value: str) -> None:
+def _table_name(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Report a non-default table name, because sipherd only reads the standard names."""
-    if value != word.ours.rpartition(" ")[2]:
-        text = f"{name}: sipherd reads {word.ours}, not {value}: create a view with that name"
+    if value != word.equivalent.rpartition(" ")[2]:
+        text = f"{name}: sipherd reads {word.equivalent}, not {value}: create a view with that name"
         made.mark(DECIDE, text, CALLS)
 
 
-def _dialog_flag(made: Settings, word: Word, name: str, value: str) -> None:
+def _dialog_flag(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     made.constants[DIALOG_FLAG] = value
 
 
-def _probe(made: Settings, word: Word, name: str, value: str) -> None:
+def _probe(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     made.constants[f"probe {name.partition('.')[0]}"] = str(_number(value) or 0)
 
 
-def _flood(made: Settings, word: Word, name: str, value: str) -> None:
+def _flood(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     made.put("[flood] enabled", True, "pike")
     number = _number(value)
     if number:
-        made.put(word, _bounded(word, number), name.replace(".", " "))
+        made.put(word, _clamp_to_setting(word, number), name.replace(".", " "))
 
 
-def _records(made: Settings, word: Word, name: str, value: str) -> None:
+def _cdr_output(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     if "db_flag" in name or "cdrs_table" in name:
         made.put("[dialog] cdr_tables", True, name.replace(".", " "))
     made.put("[dialog] cdr_file", "calls.jsonl", name.replace(".", " "))
 
 
-def _record_fields(made: Settings, word: Word, name: str, value: str) -> None:
+def _cdr_fields(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Add the dialog variables of an extra accounting field list to `cdr_variables`."""
     for each in re.findall(r"\$dlg_var\((\w+)\)", value):
         made.add("dialog", "cdr_variables", each, name.replace(".", " "))
 
 
-def _tracing(made: Settings, word: Word, name: str, value: str) -> None:
+def _tracing(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     found = re.search(r"([\w.-]+):(\d+)", value.replace("sip:", ""))
     if found and _is_address(found[1]):
         made.put(word, f"{'tcp' if 'tcp' in value else 'udp'}:{found[1]}:{found[2]}", name)
@@ -492,33 +522,33 @@ def _tracing(made: Settings, word: Word, name: str, value: str) -> None:
         made.mark(DECIDE, "the HEP collector must be given as an IP address", RECORDS)
 
 
-def _certificate(made: Settings, word: Word, name: str, value: str) -> None:
+def _certificate(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     path = re.sub(r"^\[[^\]]*\]", "", value)
-    if found := made.file(path):
+    if found := made.find_file(path):
         made.put(word, str(found), name.replace(".", " "))
     else:
         made.mark(DECIDE, f"{path} was not found: set it in [tls]", CALLS)
 
 
-def _tls_file(made: Settings, word: Word, name: str, value: str) -> None:
+def _tls_file(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Read the server certificate and key from Kamailio's tls.cfg, preferring the default."""
-    path = made.file(value)
+    path = made.find_file(value)
     if path is None:
         why = "was not found: set the certificate in [tls]"
         made.mark(DECIDE, f"{Path(value).name} {why}", CALLS)
         return
-    servers = re.findall(r"(?ms)^\s*\[(?:server|srv|s):(.*?)(?=^\s*\[|\Z)", read(path))
+    servers = re.findall(r"(?ms)^\s*\[(?:server|srv|s):(.*?)(?=^\s*\[|\Z)", read_script_text(path))
     text = "\n".join(sorted(servers, key=lambda each: not each.startswith("default")))
     for key, ours in (("certificate", "certificate"), ("private_key", "key")):
         found = re.search(rf"^\s*{key}\s*=\s*[\"']?([^\"'\s]+)", text, re.MULTILINE)
         if found:
-            _certificate(made, SET[f"tls.{key}"], f"{path.name} {ours}", found[1])
+            _certificate(made, SETTING_MAP[f"tls.{key}"], f"{path.name} {ours}", found[1])
     if re.search(r"(?im)^\s*require_certificate\s*=\s*(?:yes|on|true|1)", text):
-        needs = SET["tls.require_certificate"]
-        made.mark(DECIDE, f"require_certificate of {path.name}: {needs.ours}", needs.cost)
+        needs = SETTING_MAP["tls.require_certificate"]
+        made.mark(DECIDE, f"require_certificate of {path.name}: {needs.equivalent}", needs.cost)
 
 
-def _tables(made: Settings, word: Word, name: str, value: str) -> None:
+def _tables(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Convert an htable definition such as `abroad=>size=8;autoexpire=300;dbtable=x`."""
     table, _, rest = value.partition("=>")
     found = re.search(r"autoexpire=(\d+)", rest)
@@ -531,8 +561,8 @@ def _tables(made: Settings, word: Word, name: str, value: str) -> None:
         )
 
 
-_Maker = Callable[[Settings, Word, str, str], None]
-_MAKERS: Final[dict[str, _Maker]] = {
+_Converter = Callable[[SettingsBuilder, NameMapping, str, str], None]
+_CONVERTERS: Final[dict[str, _Converter]] = {
     "listener": _listeners,
     "domain": _domain,
     "port": _port,
@@ -541,14 +571,14 @@ _MAKERS: Final[dict[str, _Maker]] = {
     "database": _database,
     "storage_mode": _storage_mode,
     "seconds": _seconds,
-    "truth": _truth,
+    "truth": _boolean,
     "match_call_id": _match_call_id,
     "contacts": _contacts,
     "answer_seconds": _answer_seconds,
     "failover_seconds": _failover_seconds,
     "dialog_mode": _dialog_mode,
     "profiles": _profiles,
-    "engines": _engines,
+    "engines": _media_relays,
     "rtpproxy": _rtpproxy,
     "gateway_list": _gateway_list,
     "registrant": _registrant,
@@ -556,11 +586,11 @@ _MAKERS: Final[dict[str, _Maker]] = {
     "dialog_flag": _dialog_flag,
     "probe": _probe,
     "flood": _flood,
-    "records": _records,
-    "record_fields": _record_fields,
+    "records": _cdr_output,
+    "record_fields": _cdr_fields,
     "tracing": _tracing,
     "certificate": _certificate,
     "tls_file": _tls_file,
     "tables": _tables,
 }
-__all__ = ["COMFORT", "RECORDS", "SAFETY", "Settings"]
+__all__ = ["COMFORT", "RECORDS", "SAFETY", "SettingsBuilder"]

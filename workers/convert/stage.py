@@ -22,16 +22,24 @@ from typing import Any, Final
 
 from proxy.errors import BadMessage
 from proxy.sip.message import parse
-from workers.convert.scenarios import EVE, NAMES, PORT, Datagram, Phones, Told, scenes
+from workers.convert.scenarios import (
+    EVE,
+    NAMES,
+    PORT,
+    Datagram,
+    ScenarioPlayer,
+    StepResult,
+    play_scenarios,
+)
 
 QUIET_S: Final = 0.35  # silence after which no more messages are expected
-LONGEST_S: Final = 3.0
-START_S: Final = 20.0
-END_S: Final = 10.0
+MAX_RECEIVE_S: Final = 3.0
+START_TIMEOUT_S: Final = 20.0
+STOP_TIMEOUT_S: Final = 10.0
 BUFFER: Final = 65_535
 
 
-class World:
+class SimulatedNetwork:
     """UDP sockets for the simulated phones, gateways and other addresses in the script."""
 
     def __init__(self, server: tuple[str, int], places: list[tuple[str, int]]) -> None:
@@ -52,7 +60,7 @@ class World:
         retransmissions.
         """
         found: list[Datagram] = []
-        last = time.monotonic() + QUIET_S + LONGEST_S
+        last = time.monotonic() + QUIET_S + MAX_RECEIVE_S
         while time.monotonic() < last:
             ready, _, _ = select.select(self.sockets.values(), [], [], QUIET_S)
             if not ready:
@@ -62,7 +70,7 @@ class World:
                     continue
                 with suppress(ConnectionRefusedError):
                     data = each.recv(BUFFER)
-                    if data not in self.seen and is_message(data):
+                    if data not in self.seen and is_sip_message(data):
                         self.seen.add(data)
                         found.append(Datagram(host, port, data))
         return found
@@ -73,7 +81,7 @@ class World:
             each.close()
 
 
-def is_message(data: bytes) -> bool:
+def is_sip_message(data: bytes) -> bool:
     """Return True if a datagram is a SIP message rather than a keepalive."""
     try:
         parse(data)
@@ -82,25 +90,27 @@ def is_message(data: bytes) -> bool:
     return True
 
 
-def play(plan: dict[str, Any], command: list[str], log: Path) -> list[Told] | str:
+def run_against_server(
+    plan: dict[str, Any], command: list[str], log: Path
+) -> list[StepResult] | str:
     """Start a server, play the scenarios and stop it; return an error message if it fails to
     start.
     """
     server = (plan["host"], plan["port"])
-    world = World(server, [(host, port) for host, port in plan["places"]])
+    world = SimulatedNetwork(server, [(host, port) for host, port in plan["places"]])
     with log.open("wb") as out:
         process = subprocess.Popen(
             command, stdout=out, stderr=out, cwd=log.parent, start_new_session=True
         )
     try:
         if not _is_up(world, plan["domain"], process):
-            return _last_words(log)
-        phones = Phones(world, plan["domain"])
-        return scenes(phones, plan["numbers"], plan["methods"])
+            return _error_summary(log)
+        phones = ScenarioPlayer(world, plan["domain"])
+        return play_scenarios(phones, plan["numbers"], plan["methods"])
     finally:
         process.terminate()
         try:
-            process.wait(END_S)
+            process.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
@@ -109,18 +119,18 @@ def play(plan: dict[str, Any], command: list[str], log: Path) -> list[Told] | st
         world.close()
 
 
-def _is_up(world: World, domain: str, process: subprocess.Popen[bytes]) -> bool:
+def _is_up(world: SimulatedNetwork, domain: str, process: subprocess.Popen[bytes]) -> bool:
     """Wait for the server to respond to OPTIONS; return False if its process has exited."""
-    hello = Phones(world, domain)
-    deadline = time.monotonic() + START_S
+    hello = ScenarioPlayer(world, domain)
+    deadline = time.monotonic() + START_TIMEOUT_S
     while time.monotonic() < deadline and process.poll() is None:
-        world.send(EVE, hello.request("OPTIONS", f"sip:{domain}", EVE).data)
+        world.send(EVE, hello.build_request("OPTIONS", f"sip:{domain}", EVE).data)
         if world.received():
             return True
     return process.poll() is None
 
 
-def _last_words(log: Path) -> str:
+def _error_summary(log: Path) -> str:
     lines = log.read_text("utf-8", "replace").splitlines()
     errors = [line for line in lines if "ERROR" in line or "CRITICAL" in line] or lines
     return " / ".join(errors[:3])[:500] or "it exited without a message"
@@ -133,7 +143,7 @@ def main() -> None:
     for command in ("link set lo up", "route add local 0.0.0.0/0 dev lo"):
         subprocess.run(["ip", *command.split()], check=True)
     told = {
-        name: play(plan, command, file.parent / f"{name}.log")
+        name: run_against_server(plan, command, file.parent / f"{name}.log")
         for name, command in plan["commands"].items()
     }
     (file.parent / "told.json").write_text(json.dumps(told))

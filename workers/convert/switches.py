@@ -7,9 +7,9 @@ from dataclasses import replace
 from workers.convert.grammar import Binary, Expression, If, Jump, Statement, Switch
 
 
-def as_conditions(statement: Switch, value: Expression) -> list[Statement]:
+def switch_to_conditions(statement: Switch, value: Expression) -> list[Statement]:
     """Return a switch's cases as an if/else chain that tests `value`."""
-    cases = _whole_cases(statement)
+    cases = _expand_fallthrough(statement)
     # the default case, wherever it is
     chain = next((body for labels, body in cases if None in labels), [])
     for labels, body in reversed(cases):
@@ -28,30 +28,30 @@ def as_conditions(statement: Switch, value: Expression) -> list[Statement]:
     return chain
 
 
-def _whole_cases(statement: Switch) -> list[tuple[list[Expression | None], list[Statement]]]:
+def _expand_fallthrough(statement: Switch) -> list[tuple[list[Expression | None], list[Statement]]]:
     """Return the cases with fall-through code appended and `break` removed."""
     made: list[tuple[list[Expression | None], list[Statement]]] = []
     following: list[Statement] = []
     for labels, body in reversed(statement.cases):
-        following = _unbroken(body, following)
+        following = _remove_breaks(body, following)
         made.insert(0, (labels, following))
     return made
 
 
-def _unbroken(statements: list[Statement], following: list[Statement]) -> list[Statement]:
+def _remove_breaks(statements: list[Statement], following: list[Statement]) -> list[Statement]:
     """Append `following` to a case body, restructuring it to remove each `break`."""
     for at, each in enumerate(statements):
         if isinstance(each, Jump):
             return statements[:at] if each.kind == "break" else statements
-        if isinstance(each, If) and _breaks(each):
-            rest = _unbroken(statements[at + 1 :], following)
-            then, other = (_unbroken(way, rest) for way in (each.then, each.other))
+        if isinstance(each, If) and _may_break(each):
+            rest = _remove_breaks(statements[at + 1 :], following)
+            then, other = (_remove_breaks(way, rest) for way in (each.then, each.other))
             return [*statements[:at], replace(each, then=then, other=other)]
     return [*statements, *following]
 
 
-def _breaks(statement: Statement) -> bool:
+def _may_break(statement: Statement) -> bool:
     """Return True if a statement may `break` out of its switch case."""
     if isinstance(statement, If):
-        return any(map(_breaks, [*statement.then, *statement.other]))
+        return any(map(_may_break, [*statement.then, *statement.other]))
     return isinstance(statement, Jump) and statement.kind == "break"

@@ -7,37 +7,39 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from workers.convert.grammar import Block, Setting
+from workers.convert.grammar import RouteBlock, Setting
 from workers.convert.mappings import words
-from workers.convert.passes import translated
-from workers.convert.policy import Policy
-from workers.convert.reading import Line
-from workers.convert.report import CARRIED, DECIDE, Account
-from workers.convert.scope import TAKEN
+from workers.convert.passes import translate_routes
+from workers.convert.policy import PolicyBuilder
+from workers.convert.reading import SourceLine
+from workers.convert.report import CARRIED, DECIDE, ReportCollector
+from workers.convert.scope import RESERVED_NAMES
 from workers.convert.translator import Translator
 
 
-class Timed(NamedTuple):
+class PeriodicRoute(NamedTuple):
     """A periodic route, its interval and the modparam lines that define it."""
 
-    block: Block
+    block: RouteBlock
     seconds: int
     settings: list[Setting]
 
 
-def timed(blocks: list[Block], settings: list[Setting]) -> Iterator[Timed]:
+def find_periodic_routes(
+    blocks: list[RouteBlock], settings: list[Setting]
+) -> Iterator[PeriodicRoute]:
     """Yield all routes that the script runs periodically."""
     for block in blocks:
         name, _, seconds = block.name.partition(",")
         if block.kind == "timer_route" and seconds.strip().isdigit():
-            yield Timed(replace(block, name=name.strip()), int(seconds), [])
+            yield PeriodicRoute(replace(block, name=name.strip()), int(seconds), [])
     lines = [(each, _fields(each)) for each in settings if each.values[:1] == ["rtimer"]]
     routes = {block.name: block for block in blocks if block.kind == "route"}
     clocks = {fields["name"]: (line, fields) for line, fields in lines if "name" in fields}
     for line, fields in lines:
         clock, called = clocks.get(fields.get("timer", "")), routes.get(fields.get("route", ""))
         if clock and called and clock[1].get("interval", "").isdigit():
-            yield Timed(called, int(clock[1]["interval"]), [clock[0], line])
+            yield PeriodicRoute(called, int(clock[1]["interval"]), [clock[0], line])
 
 
 def _fields(setting: Setting) -> dict[str, str]:
@@ -47,57 +49,63 @@ def _fields(setting: Setting) -> dict[str, str]:
     return {name.strip(): value.strip() for name, _, value in pairs if name.strip()}
 
 
-def functions(
-    found: Iterator[Timed],
-    blocks: list[Block],
-    lines: list[Line],
+def build_periodic_functions(
+    found: Iterator[PeriodicRoute],
+    blocks: list[RouteBlock],
+    lines: list[SourceLine],
     defined: dict[str, str],
     main: Translator,
-    account: Account,
+    account: ReportCollector,
 ) -> Iterator[str]:
     """Yield an `@every(N)` function for each periodic route that needs no SIP message.
 
     The other periodic routes remain open decisions in the report.
     """
     others = [each for each in blocks if (each.kind, each.name) != ("route", "")]
-    taken = {each for key, each in main.names.items() if "{}[{}]".format(*key) in main.found}
+    taken = {
+        each for key, each in main.names.items() if "{}[{}]".format(*key) in main.route_summaries
+    }
     for block, seconds, settings in found:
         alone = replace(block, kind="route", name="")
-        own, said = translated([alone, *others], lines, defined, dict(main.constants))
+        own, said = translate_routes([alone, *others], lines, defined, dict(main.constants))
         if seconds < 1 or any(entry.verdict == DECIDE for _, _, entry in said.marks):
             continue
-        body = for_server(Policy(own, "").only_function() or "request")
+        body = rewrite_for_server(PolicyBuilder(own, "").main_function_body() or "request")
         if not _needs_no_message(body):
             continue
         body = body.replace('"""The main route."""', f'"""{block.kind}[{block.name}]."""')
         name = re.sub(r"\W+", "_", block.name).strip("_").lower()
-        name = f"timer_{name}" if name in TAKEN | taken or not name.isidentifier() else name
+        name = (
+            f"timer_{name}" if name in RESERVED_NAMES | taken or not name.isidentifier() else name
+        )
         while name in taken:
             name += "_"
         taken.add(name)
         main.constants |= own.constants
         for each in settings:
-            account.cover(each.first, each.last, f"routing.py, {name}", CARRIED)
-        if f"route[{block.name}]" not in main.found:
-            account.cover(block.first, block.last, f"routing.py, {name}", CARRIED)
+            account.override(each.first, each.last, f"routing.py, {name}", CARRIED)
+        if f"route[{block.name}]" not in main.route_summaries:
+            account.override(block.first, block.last, f"routing.py, {name}", CARRIED)
         yield f"\n@every({seconds})\nasync def {name}(server: Server) -> None:\n{body}"
 
 
-_TOLD: Final = re.compile(r"""(b?"(?:\\.|[^"\\\n])*"|b?'(?:\\.|[^'\\\n])*'|\#.*)|\brequest\b""")
+_REQUEST_NAME: Final = re.compile(
+    r"""(b?"(?:\\.|[^"\\\n])*"|b?'(?:\\.|[^'\\\n])*'|\#.*)|\brequest\b"""
+)
 _USED: Final = re.compile(r"\bserver\b(?:\.(\w+))?")
-SERVERS: Final = frozenset(
+SERVER_METHODS: Final = frozenset(
     words("log sql_query sql_execute http_get http_post table ban send_request translate count")
 )
 
 
 def _needs_no_message(body: str) -> bool:
     """Return True if a function body only uses `Server` methods that need no request."""
-    code = _TOLD.sub(lambda found: "" if found[1] else found[0], body)
-    return all(found[1] in SERVERS for found in _USED.finditer(code))
+    code = _REQUEST_NAME.sub(lambda found: "" if found[1] else found[0], body)
+    return all(found[1] in SERVER_METHODS for found in _USED.finditer(code))
 
 
-def for_server(text: str) -> str:
+def rewrite_for_server(text: str) -> str:
     """Rewrite a function body to use `server` instead of `request`, without `drop()` calls."""
     text = re.sub(r"request\.drop\(\)(?:\n *return\b)?", "return", text)
     text = re.sub(r"\n    return\n*$", "\n", text)
-    return _TOLD.sub(lambda found: found[1] or "server", text)
+    return _REQUEST_NAME.sub(lambda found: found[1] or "server", text)

@@ -6,13 +6,13 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from workers.convert.reading import Line
+from workers.convert.reading import SourceLine
 
 TEXT, NUMBER, VARIABLE, ADDRESS, WORD, SIGN, END = (
     *("text", "number", "variable", "address"),
     *("word", "sign", "end"),
 )
-DEEPEST: Final = 8  # maximum nesting depth of defined names
+MAX_DEFINE_DEPTH: Final = 8  # maximum nesting depth of defined names
 
 
 class Token(NamedTuple):
@@ -35,7 +35,7 @@ class Comment(NamedTuple):
     alone: bool
 
 
-class Unreadable(Exception):
+class ScriptSyntaxError(Exception):
     """Syntax error in the script, with the line index and a reason."""
 
     def __init__(self, row: int, why: str) -> None:
@@ -72,10 +72,10 @@ _CLOSERS: Final = {"(": ")", "[": "]", "{": "}"}
 _BEHIND: Final = re.compile(r"\.\w+\([^)\n]*\)|=>\w+(?:\[[^\]\n]*\])?")
 
 
-class Source:
+class TokenizedSource:
     """A preprocessed script as one text, with its tokens and comments."""
 
-    def __init__(self, lines: list[Line], defined: Mapping[str, str]) -> None:
+    def __init__(self, lines: list[SourceLine], defined: Mapping[str, str]) -> None:
         self.lines = lines
         self.text = "\n".join(line.text for line in lines)
         self.defined = defined
@@ -87,7 +87,7 @@ class Source:
     def _tokens(self) -> Iterator[Token]:
         row = 0
         begins = True  # only whitespace so far on this line
-        for kind, value, at in _cut(self.text):
+        for kind, value, at in _scan(self.text):
             last = row + value.count("\n")
             if kind == "comment":
                 self.comments.append(Comment(value, row, last, begins))
@@ -102,8 +102,8 @@ class Source:
 
     def _expanded(self, token: Token, depth: int) -> Iterator[Token]:
         """Expand a defined name into tokens; a single-token value keeps its more readable name."""
-        parts = [each for each in _cut(self.defined[token.text].strip()) if each[0] != "blank"]
-        if len(parts) < 2 or depth == DEEPEST:
+        parts = [each for each in _scan(self.defined[token.text].strip()) if each[0] != "blank"]
+        if len(parts) < 2 or depth == MAX_DEFINE_DEPTH:
             yield token
             return
         for kind, text, _ in parts:
@@ -114,7 +114,7 @@ class Source:
                 yield made
 
 
-def _cut(text: str) -> Iterator[tuple[str, str, int]]:
+def _scan(text: str) -> Iterator[tuple[str, str, int]]:
     """Yield (kind, text, offset) for each lexeme, including whitespace and comments."""
     at = 0
     while at < len(text):
@@ -134,19 +134,19 @@ def _end_of_variable(text: str, at: int) -> int:
     """Return the end offset of a variable such as `$hdr(X)` or `$(avp(x)[1]{s.substr,0,2})`."""
     end = at + 1
     if end < len(text) and text[end] == "(":
-        return _balanced(text, end)
+        return _after_closing_bracket(text, end)
     found = _NAME.match(text, end)
     end = found.end() if found else end
     if end < len(text) and text[end] == "(":
-        end = _balanced(text, end)
+        end = _after_closing_bracket(text, end)
     while found := _BEHIND.match(text, end):
         end = found.end()
     while end < len(text) and text[end] == "[":
-        end = _balanced(text, end)
+        end = _after_closing_bracket(text, end)
     return end
 
 
-def _balanced(text: str, at: int) -> int:
+def _after_closing_bracket(text: str, at: int) -> int:
     """Return the offset after the bracket that closes the one at `at`, or `at + 1` if none does."""
     opener, closer, depth = text[at], _CLOSERS[text[at]], 0
     for i in range(at, min(len(text), at + 2_000)):
@@ -159,7 +159,7 @@ def _balanced(text: str, at: int) -> int:
     return at + 1
 
 
-def number_in(text: str) -> int:
+def parse_script_number(text: str) -> int:
     """Parse an integer as both servers do: 0x10 is 16, and 010 is 8."""
     is_octal = re.fullmatch("0[0-7]+", text)
     return int(text, 8) if is_octal else int(text, 16 if text.startswith("0x") else 10)

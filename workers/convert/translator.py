@@ -6,7 +6,7 @@ import re
 from functools import reduce
 from typing import Final, NamedTuple
 
-from workers.convert.assignments import as_result, assign
+from workers.convert.assignments import as_return_code, translate_assignment
 from workers.convert.called_routes import ANCHOR, call_route
 from workers.convert.code import (
     ADDED,
@@ -14,214 +14,230 @@ from workers.convert.code import (
     BOOL,
     FALSE,
     INT,
+    LOOKUP_FAILURE_CODE,
     TRUE,
-    UNFOUND,
     Code,
     as_int,
-    is_quiet,
-    narrowed,
-    opposite,
+    is_side_effect_free,
+    narrow_return_code,
+    negate,
 )
-from workers.convert.expressions import ON_ITS_OWN, condition, value_of
-from workers.convert.flow_state import Path, beginning
+from workers.convert.expressions import ON_ITS_OWN, translate_condition, translate_value
+from workers.convert.flow_state import FlowState, initial_flow_state
 from workers.convert.gateway_selection import (
-    ANSWERS_503,
-    GOES_ON,
-    Choice,
-    remark_on,
-    remark_on_order,
-    with_choices,
+    NOTE_503,
+    NOTE_CONTINUES,
+    GatewayChoice,
+    merge_gateway_checks,
+    note_gateway_check_order,
+    note_gateway_result_use,
     with_fallback,
 )
 from workers.convert.grammar import (
     Action,
     Assign,
     Binary,
-    Block,
     Call,
     Expression,
     If,
     Jump,
     Literal,
+    RouteBlock,
     Statement,
     Switch,
     Unary,
     Variable,
     While,
+    format_expression,
     has_call,
-    parts_of,
-    text_of,
+    walk_expression,
 )
 from workers.convert.idioms import (
-    anchors,
-    asks_for_nat,
-    asks_outside,
-    asks_result,
-    does_unknown,
-    is_never_asked,
-    loses_nothing,
-    refuses,
-    with_media,
+    always_succeeds,
+    has_external_lookup,
+    has_unknown_side_effects,
+    is_nat_test,
+    is_other_branch_redundant,
+    media_branch,
+    only_rejects,
+    reads_return_code,
+    uses_media_relay,
 )
 from workers.convert.layout import (
-    Fork,
-    Leave,
-    Line,
-    Loop,
+    IfNode,
+    JumpNode,
+    LineNode,
+    LoopNode,
     Nodes,
-    always_says,
-    asks_with_effect,
-    closes,
-    ends,
-    flat,
-    goes_through,
-    inlined,
-    is_log,
+    always_falls_through,
+    always_jumps,
+    always_reaches,
+    drop_trailing_returns,
+    find_closing_bracket,
+    flatten_code,
+    has_side_effect_condition,
+    inline_variables,
+    is_log_line,
     is_short,
-    leaves,
+    jump_kinds,
     lines_in,
-    neat,
     only_logs,
-    without_idle_end,
+    simplify_nodes,
 )
-from workers.convert.mappings import CALLED, CALLS, COMFORT, SAFETY
-from workers.convert.relays import RESOURCE, has_tried_all
-from workers.convert.report import CARRIED, DECIDE, IDLE, Entry
+from workers.convert.mappings import CALLS, COMFORT, FUNCTION_MAP, SAFETY
+from workers.convert.relays import RESOURCE, is_exhausted_retry
+from workers.convert.report import CARRIED, DECIDE, NOTHING_TO_DO, ReportEntry
 from workers.convert.scope import (
-    ANSWERED,
-    CHOICES,
     DESTINATIONS,
     FAILURE,
+    GATEWAY_SELECTION_CALLS,
     HEADERS,
-    MISSED,
+    LOOKUP_FAILED,
     REPLY,
+    REPLY_SUBROUTE,
     REQUEST,
-    Entangled,
-    Function,
-    Kept,
-    Known,
-    Scope,
+    RouteFunction,
+    RouteSummary,
+    StatementNeededError,
+    TranslationScope,
+    VariableUsage,
 )
-from workers.convert.shared_tables import read_entry, write_entry
-from workers.convert.switches import as_conditions
+from workers.convert.shared_tables import read_table_entry, write_table_entry
+from workers.convert.switches import switch_to_conditions
 from workers.convert.tokens import NUMBER
-from workers.convert.unset import constant_in
-from workers.convert.variables import OWN, name_in, parts
+from workers.convert.unset import script_constant
+from workers.convert.variables import SCRIPT_VARIABLE_CLASSES, parse_variable, variable_name
 
-HANDLED: Final = {
+ROUTE_CONTEXTS: Final = {
     "route": REQUEST,
     "branch_route": REQUEST,
     "failure_route": FAILURE,
     "onreply_route": REPLY,
-    ANSWERED: REPLY,
+    REPLY_SUBROUTE: REPLY,
 }
 # `$rc` values of a failed call that returns 1 on success
-FAILED: Final = (Code("-1", INT), UNFOUND)
+FAILURE_CODES: Final = (Code("-1", INT), LOOKUP_FAILURE_CODE)
 
 
-class Breaks(NamedTuple):
+class LoopBreaks(NamedTuple):
     """The flow states at each `break` out of a loop."""
 
     depth: int  # inlining depth at the loop; in a deeper route, `break` ends that route
-    paths: list[Path]
+    paths: list[FlowState]
 
 
-class Translator(Scope):
+class Translator(TranslationScope):
     """Translates a route block into the node tree of a Python function."""
 
-    loop: Breaks | None = None  # enclosing loop; without one, `break` ends the route
-    choices: list[Choice]  # gateway selections in the current block
+    loop: LoopBreaks | None = None  # enclosing loop; without one, `break` ends the route
+    choices: list[GatewayChoice]  # gateway selections in the current block
 
     # -- routes -------------------------------------------------------------------------------
 
-    def route(self, key: str, block: Block, before: Path | None) -> Known:
+    def translate_route(
+        self, key: str, block: RouteBlock, before: FlowState | None
+    ) -> RouteSummary:
         """Translate one route with the entry facts `before` and return its summary."""
-        context = HANDLED.get(key.partition("[")[0], REQUEST)
-        self.path = before.copy() if before else beginning(acted=context != REQUEST)
+        context = ROUTE_CONTEXTS.get(key.partition("[")[0], REQUEST)
+        self.path = before.copy() if before else initial_flow_state(acted=context != REQUEST)
         if context == FAILURE:
-            self.path.change(failed=True)
-        self.function, self.results, self.choices = Function(key, context), {}, []
-        if key in self.settled and not self.asked.get(key):
+            self.path.set_fields(failed=True)
+        self.function, self.results, self.choices = RouteFunction(key, context), {}, []
+        if key in self.settled and not self.return_kinds.get(key):
             return self._settled(key, block)
         self.settled_next.pop(key, None)  # a caller now uses its return value
-        entered, marks = self.path.copy(), len(self.account.marks)
+        entered, marks = self.path.copy(), len(self.report.marks)
         self.rc = None
-        self.account.mark(
-            block.first, block.last, CARRIED, f"routing.py, {key.replace(ANSWERED, 'route', 1)}"
+        self.report.mark(
+            block.first,
+            block.last,
+            CARRIED,
+            f"routing.py, {key.replace(REPLY_SUBROUTE, 'route', 1)}",
         )
         if block.failure:
             self.row = block.failure.row
-            self.account.mark(self.row, self.row, DECIDE, f"syntax error: {block.failure.why}")
-            return Known([Line(self.refusal(f"syntax error: {block.failure.why}"))], {"return"})
-        self.returning = Path({})
-        nodes = neat(self.block(self._returning(key, block.body)))
-        self._unrefused()
-        nodes = inlined(nodes, (*DESTINATIONS, RESOURCE, HEADERS), flat(nodes))
-        if context == REQUEST and key == "route[]" and self.path and not ends(nodes):
-            self._silence(nodes, self.path.acted)
-        if not self.asked.get(key):
-            nodes = without_idle_end(nodes, context != REQUEST or key == "route[]")
+            self.report.mark(self.row, self.row, DECIDE, f"syntax error: {block.failure.why}")
+            return RouteSummary(
+                [LineNode(self.unsupported_statement(f"syntax error: {block.failure.why}"))],
+                {"return"},
+            )
+        self.returning = FlowState({})
+        nodes = simplify_nodes(self.translate_block(self._with_implicit_return(key, block.body)))
+        self._report_lost_fallback()
+        nodes = inline_variables(nodes, (*DESTINATIONS, RESOURCE, HEADERS), flatten_code(nodes))
+        if context == REQUEST and key == "route[]" and self.path and not always_jumps(nodes):
+            self._drop_if_unhandled(nodes, self.path.acted)
+        if not self.return_kinds.get(key):
+            nodes = drop_trailing_returns(nodes, context != REQUEST or key == "route[]")
         if self.path:
-            self.returning = self.returning.joined(self.path)
-        lines = [line for line in lines_in(nodes) if not self._is_idle(line)]
+            self.returning = self.returning.merged_with(self.path)
+        lines = [line for line in lines_in(nodes) if not self._has_no_effect(line)]
         if (
-            self.number
-            and not self.asked.get(key)
+            self.pass_number
+            and not self.return_kinds.get(key)
             and set(lines) <= {ANCHOR}
-            and (not lines or always_says(nodes, ANCHOR))
-            and "exit" not in leaves(nodes)
+            and (not lines or always_reaches(nodes, ANCHOR))
+            and "exit" not in jump_kinds(nodes)
             and self.returning == entered
-            and not any(self.function.keeps.get(each, Kept()).kinds for each in DESTINATIONS)
-            and not asks_with_effect(nodes)
-            and all(each.verdict != DECIDE for _, _, each in self.account.marks[marks:])
+            and not any(
+                self.function.variable_usage.get(each, VariableUsage()).kinds
+                for each in DESTINATIONS
+            )
+            and not has_side_effect_condition(nodes)
+            and all(each.verdict != DECIDE for _, _, each in self.report.marks[marks:])
         ):
             self.settled_next[key] = ANCHOR if lines else ""
-        found, moves = leaves(nodes), self._moves()
-        if not ends(nodes):
+        found, moves = jump_kinds(nodes), self._changes_destination()
+        if not always_jumps(nodes):
             found.add("return")
-        return Known(
+        return RouteSummary(
             nodes=nodes,
             leaves=found,
             entered=entered,
             after=self.returning,
-            asked=self.asked.get(key, ""),
+            return_kind=self.return_kinds.get(key, ""),
             is_short=is_short(nodes),
-            is_of_use=bool(lines)
-            or asks_with_effect(nodes)
+            has_effect=bool(lines)
+            or has_side_effect_condition(nodes)
             or (moves and key.startswith("branch_route[")),
-            moves=moves,
+            changes_destination=moves,
             initial=self.function.initial,
             parameters=self.function.parameters,
         )
 
-    def _moves(self) -> bool:
+    def _changes_destination(self) -> bool:
         """Return True if the current route, or one it calls, changes the request's destination."""
-        if any(self.function.keeps.get(each, Kept()).kinds for each in ("targets", "next_hop")):
+        if any(
+            self.function.variable_usage.get(each, VariableUsage()).kinds
+            for each in ("targets", "next_hop")
+        ):
             return True
         routes = (key for key in self.function.calls if key.startswith("route["))
-        return any((self.known.get(key) or Known()).moves for key in routes)
+        return any(
+            (self.previous_routes.get(key) or RouteSummary()).changes_destination for key in routes
+        )
 
-    def _returning(self, key: str, body: list[Statement]) -> list[Statement]:
+    def _with_implicit_return(self, key: str, body: list[Statement]) -> list[Statement]:
         """Make a route's final call its return value if a caller uses that value."""
-        last = body[-1] if body and self.asked.get(key) else None
+        last = body[-1] if body and self.return_kinds.get(key) else None
         if not isinstance(last, Action) or not isinstance(last.value, Call):
             return body
-        if last.value.name in CHOICES or is_never_asked(last.value.name):
+        if last.value.name in GATEWAY_SELECTION_CALLS or always_succeeds(last.value.name):
             return body
         back = Jump(last.first, last.last, "return", last.value, comments=last.comments)
         return [*body[:-1], back]
 
-    def _settled(self, key: str, block: Block) -> Known:
+    def _settled(self, key: str, block: RouteBlock) -> RouteSummary:
         """Return the summary of a route already known to only anchor media or only log."""
         line = self.settled[key]
-        self.account.mark(
+        self.report.mark(
             block.first,
             block.last,
-            CARRIED if line else IDLE,
+            CARRIED if line else NOTHING_TO_DO,
             "media is always anchored" if line else "only writes to the log",
         )
-        return Known(
-            [Line(line)] if line else [],
+        return RouteSummary(
+            [LineNode(line)] if line else [],
             {"return"},
             self.path,
             None,
@@ -231,48 +247,48 @@ class Translator(Scope):
             bool(line),
         )
 
-    def _is_idle(self, line: str) -> bool:
+    def _has_no_effect(self, line: str) -> bool:
         """Return True if a line only logs or sets a variable that only this route reads."""
         kept = re.match(r'(?:request\.values\["(\w+)"\]|(\w+)) = (.*)', line)
-        if kept and kept[1] != "on_reply" and is_quiet(Code(kept[3])):
-            readers = (self.kept.get(kept[1] or kept[2]) or Kept()).readers
+        if kept and kept[1] != "on_reply" and is_side_effect_free(Code(kept[3])):
+            readers = (self.previous_variables.get(kept[1] or kept[2]) or VariableUsage()).readers
             return readers <= {self.function.name}
-        return is_log(line)
+        return is_log_line(line)
 
-    def _silence(self, nodes: Nodes, acted: set[bool]) -> None:
+    def _drop_if_unhandled(self, nodes: Nodes, acted: set[bool]) -> None:
         """Append `request.drop()` on the paths where the script ends without a reply or relay."""
         if acted == {False}:
-            nodes.append(Line("request.drop()"))
+            nodes.append(LineNode("request.drop()"))
             return
-        last = next((each for each in reversed(nodes) if not _is_said(each)), None)
-        if acted == {True, False} and isinstance(last, Fork):
+        last = next((each for each in reversed(nodes) if not _is_log_node(each)), None)
+        if acted == {True, False} and isinstance(last, IfNode):
             for way, has_acted in zip((last.then, last.other), last.acted, strict=True):
-                self._silence(way, has_acted)
+                self._drop_if_unhandled(way, has_acted)
 
     # -- statements ---------------------------------------------------------------------------
 
-    def block(self, statements: list[Statement]) -> Nodes:
+    def translate_block(self, statements: list[Statement]) -> Nodes:
         """Translate a list of statements, up to the first unreachable one."""
         outer, self.nodes, self.choices = (self.nodes, self.choices), [], []
         is_main = self.function.name == "route[]" and statements is self.blocks["route", ""].body
-        unplaced = self.function.unplaced
-        statements = with_choices(statements)
+        unplaced = self.function.no_gateway_nodes
+        statements = merge_gateway_checks(statements)
         for at, statement in enumerate(statements):
             self.above, self.rest = statements[:at], statements[at + 1 :]
             if not self.path:
                 rest = statements[at:]
-                self.account.mark(rest[0].first, rest[-1].last, IDLE, "unreachable")
+                self.report.mark(rest[0].first, rest[-1].last, NOTHING_TO_DO, "unreachable")
                 break
-            self.statement(statement)
+            self.translate_statement(statement)
         for choice in self.choices:
-            remark_on_order(self, choice, not is_main and False in self.path.acted)
+            note_gateway_check_order(self, choice, not is_main and False in self.path.acted)
         # no gateway selection is pending
         if "gateways" not in self.path.where | self.returning.where:
-            self.function.unplaced = unplaced
+            self.function.no_gateway_nodes = unplaced
         made, (self.nodes, self.choices) = self.nodes, outer
         return made
 
-    def statement(self, statement: Statement) -> None:
+    def translate_statement(self, statement: Statement) -> None:
         """Translate one statement; it emits nothing if the core already does its work."""
         before, rc, row = self.nodes[:], self.rc, (self.row, self.last_row)
         self.row, self.last_row, self.rc = statement.first, statement.last, None
@@ -283,150 +299,154 @@ class Translator(Scope):
                 if isinstance(statement, Action | If)
                 else "the result is never used"
             )
-            self.account.mark(statement.first, statement.last, IDLE, text)
+            self.report.mark(statement.first, statement.last, NOTHING_TO_DO, text)
         elif statement.comments:  # the new line may have replaced the previous one
             node = self.nodes[min(len(before), len(self.nodes) - 1)]
             node.comments = statement.comments + node.comments
         self.row, self.last_row = row
 
     def _action(self, statement: Action, rc: Code | None) -> None:
-        value, is_asked = statement.value, asks_result(self.rest)
+        value, is_asked = statement.value, reads_return_code(self.rest)
         is_route = isinstance(value, Call) and value.name == "route"
         if isinstance(value, Call) and is_route:
             if not is_asked:
                 call_route(self, value)
                 return
             code = call_route(self, value, INT)
-        elif is_asked and (proven := self.proven(value)):
+        elif is_asked and (proven := self.auth_return_code(value)):
             self.rc = proven
             return
         else:
             before = self.path.copy()
-            code = self.test(value)
+            code = self.translate_test(value)
             if is_asked:
-                remark_on(self, value)
-            elif isinstance(value, Call) and value.name in CHOICES and code == TRUE:
-                self.account.mark(self.row, self.last_row, CARRIED, GOES_ON)
+                note_gateway_result_use(self, value)
+            elif isinstance(value, Call) and value.name in GATEWAY_SELECTION_CALLS and code == TRUE:
+                self.report.mark(self.row, self.last_row, CARRIED, NOTE_CONTINUES)
             if code != FALSE:
-                self._go_on_unfound(value, before)
-        if not is_asked and code.text.endswith(" is not None") and self._is_proof(value):
-            self.remark("the authentication result is ignored, so every request passes", SAFETY)
+                self._allow_lookup_failure(value, before)
+        if not is_asked and code.text.endswith(" is not None") and self._is_auth_call(value):
+            self.add_note("the authentication result is ignored, so every request passes", SAFETY)
             return
         if not is_asked or "missing(" in code.text:
-            self.effect(code)
-            self._end_unproven(value)
+            self.emit_side_effects(code)
+            self._exit_after_challenge(value)
             return
         missed = self.rc or Code("-1", INT)
-        if missed not in FAILED:  # the return code is more than success or failure
-            self.effect(code)
+        if missed not in FAILURE_CODES:  # the return code is more than success or failure
+            self.emit_side_effects(code)
         elif code in (TRUE, FALSE):
             self.rc = Code("1" if code == TRUE else "-1", INT)
         else:
             if code.text != "result":
-                self.line(f"result = {code.text}")
+                self.emit_line(f"result = {code.text}")
             self.rc = Code("result" if is_route else f"(1 if result else {missed.text})", INT)
 
-    def proven(self, value: Expression) -> Code | None:
+    def auth_return_code(self, value: Expression) -> Code | None:
         """Translate an authentication call whose return code is used; None for other expressions.
 
         The emitted code exits if authentication fails, so the return code is always 1.
         """
-        if not self._is_proof(value) or self.conditional:
+        if not self._is_auth_call(value) or self.conditional:
             return None
-        code = self.test(value)
+        code = self.translate_test(value)
         path = self.path.copy()
-        self.fork(opposite(code), [Leave("exit")], [])
+        self.emit_if(negate(code), [JumpNode("exit")], [])
         self.path = path
-        self.account.mark(self.row, self.last_row, CARRIED, "authorize() sends the rejection")
+        self.report.mark(self.row, self.last_row, CARRIED, "authorize() sends the rejection")
         return Code("1", INT)
 
-    def _is_proof(self, value: Expression) -> bool:
-        word = CALLED.get(value.name) if isinstance(value, Call) else None
-        return word is not None and "authorize(" in word.ours
+    def _is_auth_call(self, value: Expression) -> bool:
+        word = FUNCTION_MAP.get(value.name) if isinstance(value, Call) else None
+        return word is not None and "authorize(" in word.equivalent
 
-    def _end_unproven(self, value: Expression) -> None:
+    def _exit_after_challenge(self, value: Expression) -> None:
         """Exit after a digest challenge even if the script fails to do so."""
         if not isinstance(value, Call) or value.name not in CHALLENGES:
             return
         route = [self.function.name, *self.function.inlined][-1]
         # its return value is ignored
-        is_forgotten = route != "route[]" and not self.asked.get(route)
+        is_forgotten = route != "route[]" and not self.return_kinds.get(route)
         back = ("return", "break") if is_forgotten else ()
         jumps = [each for each in self.rest if isinstance(each, Jump)]
         if all(each.kind in back and not self._is_zero(each.value) for each in jumps):
-            self.account.mark(self.row, self.last_row, CARRIED, "processing ends here")
+            self.report.mark(self.row, self.last_row, CARRIED, "processing ends here")
             self.exit()
 
     def _if(self, statement: If, rc: Code | None) -> None:
         test = statement.test
         if self._arms_by_default(statement):
             return
-        if asks_for_nat(test) and self._guards_media(statement):
+        if is_nat_test(test) and self._guards_media(statement):
             self._folded([statement], "media is anchored for every call, with or without NAT")
-            self.nodes += neat(self.block(with_media(statement)))
+            self.nodes += simplify_nodes(self.translate_block(media_branch(statement)))
             return
-        if self._is_choice(test):
-            self._choose(statement, rc)
+        if self._is_gateway_selection(test):
+            self._translate_selection(statement, rc)
             return
-        parts = self._split_before_waiting(statement)
+        parts = self._split_external_lookup(statement)
         if parts is not None:
             self._if(parts, rc)
             return
         self.rc = rc
-        marks, before, read = len(self.account.marks), self.path.copy(), self._read_so_far()
-        code = self.test(test)
-        asked = self.account.marks[marks:]
-        held_rc, failed_rc = self._results(test, code)
+        marks, before, read = len(self.report.marks), self.path.copy(), self._read_so_far()
+        code = self.translate_test(test)
+        asked = self.report.marks[marks:]
+        held_rc, failed_rc = self._return_codes(test, code)
         start, self.rc = self.path, held_rc
-        self.path = self.assumed(start, test, True) if code != FALSE else Path({})
-        self.unfound_if(test, True, before)
+        self.path = self.assume(start, test, True) if code != FALSE else FlowState({})
+        self.apply_lookup_result(test, True, before)
         assigned = self.function.assigned
         self.function.assigned = set(assigned)
         results = dict(self.results)
-        then = self._way(code, True, statement.then)
+        then = self._translate_branch(code, True, statement.then)
         self.results, results = results, self.results
         mine = self.function.assigned if self.path else None
         self.function.assigned = set(assigned)
         after, self.rc = self.path, failed_rc
-        self.path = self.assumed(start, test, False) if code != TRUE else Path({})
-        self.unfound_if(test, False, before)
-        other = self._way(code, False, statement.other)
+        self.path = self.assume(start, test, False) if code != TRUE else FlowState({})
+        self.apply_lookup_result(test, False, before)
+        other = self._translate_branch(code, False, statement.other)
         its = self.function.assigned if self.path else mine
         self.function.assigned = (its or set()) & (mine if mine is not None else its or set())
         self._join_results(after, results)
         acted = after.acted, self.path.acted
-        self.rc = _rc_behind(statement, (after, self.path), (held_rc, failed_rc))
-        self.path = after.joined(self.path) if after or self.path else Path({})
-        self._never_taken(statement, code, then, other)
-        doing = {line for line in lines_in([*then, *other]) if not is_log(line)}
-        may_act = does_unknown(code.text) or any(ON_ITS_OWN in each.text for *_, each in asked)
-        acts = may_act or not is_quiet(Code(re.sub(r"missing\(", "(", code.text)))
-        is_anchored = doing == {ANCHOR} and all(always_says(way, ANCHOR) for way in (then, other))
-        if is_anchored and not acts and goes_through([*then, *other]):
+        self.rc = _rc_after_if(statement, (after, self.path), (held_rc, failed_rc))
+        self.path = after.merged_with(self.path) if after or self.path else FlowState({})
+        self._report_dead_branch(statement, code, then, other)
+        doing = {line for line in lines_in([*then, *other]) if not is_log_line(line)}
+        may_act = has_unknown_side_effects(code.text) or any(
+            ON_ITS_OWN in each.text for *_, each in asked
+        )
+        acts = may_act or not is_side_effect_free(Code(re.sub(r"missing\(", "(", code.text)))
+        is_anchored = doing == {ANCHOR} and all(
+            always_reaches(way, ANCHOR) for way in (then, other)
+        )
+        if is_anchored and not acts and always_falls_through([*then, *other]):
             # both branches anchor media, whatever their flags
-            then, other, code = [Line(ANCHOR)], [], TRUE
-            self._forget(asked, read)
+            then, other, code = [LineNode(ANCHOR)], [], TRUE
+            self._discard_condition(asked, read)
         if "missing(" in code.text and not may_act and only_logs([*then, *other]):
             # an unsupported test that only guards logging must not fail the request
             then = other = []
         if code in (TRUE, FALSE):
             self.nodes += then if code == TRUE else other
         elif then or other:
-            self.fork(code, then, other)
-            if isinstance(made := self.nodes[-1], Fork):
+            self.emit_if(code, then, other)
+            if isinstance(made := self.nodes[-1], IfNode):
                 made.acted = acted
         elif acts:
-            self.effect(code)
+            self.emit_side_effects(code)
         else:  # nothing depends on the condition
-            self._forget(asked, read)
+            self._discard_condition(asked, read)
 
-    def _join_results(self, after: Path, results: dict[str, Code]) -> None:
+    def _join_results(self, after: FlowState, results: dict[str, Code]) -> None:
         """Keep only the saved return codes on which both branches of an `if` agree."""
         if after:
             known = self.results if self.path else results
             self.results = {name: each for name, each in results.items() if known.get(name) == each}
 
-    def _never_taken(self, statement: If, code: Code, then: Nodes, other: Nodes) -> None:
+    def _report_dead_branch(self, statement: If, code: Code, then: Nodes, other: Nodes) -> None:
         """Report the branch that a constant condition makes unreachable."""
         if code == FALSE and not then:
             self._folded(statement.then, "unreachable, or handled by the core")
@@ -435,13 +455,13 @@ class Translator(Scope):
 
     def _read_so_far(self) -> set[str]:
         """Return the variables that the current route has read so far."""
-        return {name for name, kept in self.function.keeps.items() if kept.readers}
+        return {name for name, kept in self.function.variable_usage.items() if kept.readers}
 
-    def _forget(self, asked: list[tuple[int, int, Entry]], read: set[str]) -> None:
+    def _discard_condition(self, asked: list[tuple[int, int, ReportEntry]], read: set[str]) -> None:
         """Undo the report notes and variable reads of a condition that has been removed."""
-        self.account.marks = [each for each in self.account.marks if each not in asked]
+        self.report.marks = [each for each in self.report.marks if each not in asked]
         for name in self._read_so_far() - read:
-            self.function.keeps[name].readers.clear()
+            self.function.variable_usage[name].readers.clear()
 
     def _arms_by_default(self, statement: If) -> bool:
         """Translate `if (!t_is_set("failure_route")) t_on_failure("X");`; False if it is not
@@ -456,22 +476,25 @@ class Translator(Scope):
         call = action.value if isinstance(action, Action) else None
         if not isinstance(call, Call) or call.name not in ARMING or not call.arguments:
             return False
-        name, fact = text_of(call.arguments[0]).strip("\"'"), ARMING[call.name]
+        name, fact = format_expression(call.arguments[0]).strip("\"'"), ARMING[call.name]
         if not fact:
-            if self.does_something("onreply_route", name):
-                self.line(
+            if self.route_has_effect("onreply_route", name):
+                self.emit_line(
                     f'request.values.setdefault("on_reply", {self.names["onreply_route", name]})'
                 )
             return True
         if fact == "failure" and ("failure_route", name) not in self.blocks:
             return True
         if fact == "failure":
-            self.path.turn(lambda each: [each._replace(failure=each.failure or name)])
+            self.path.map_facts(lambda each: [each._replace(failure=each.failure or name)])
             if self.is_read_here("on_failure"):
-                before, value = self.read("on_failure").text, self.names["failure_route", name]
-                self.write("on_failure", Code(f"{before} or {value}", ANY))
+                before, value = (
+                    self.read_variable("on_failure").text,
+                    self.names["failure_route", name],
+                )
+                self.write_variable("on_failure", Code(f"{before} or {value}", ANY))
         else:
-            self.path.turn(lambda each: [each._replace(branch=each.branch or name)])
+            self.path.map_facts(lambda each: [each._replace(branch=each.branch or name)])
         return True
 
     def _guards_media(self, statement: If) -> bool:
@@ -479,30 +502,33 @@ class Translator(Scope):
         inside = [*statement.then, *statement.other]
         if isinstance(statement.test, Unary) and all(isinstance(each, Jump) for each in inside):
             inside = self.rest
-        is_harmless = self.function.context == REPLY or self._is_for_a_branch()
+        is_harmless = self.function.context == REPLY or self._is_in_branch_route()
         jumps = ("return", "break", "exit") if is_harmless else ("return", "break")
-        return anchors(inside) and loses_nothing(statement, jumps)
+        return uses_media_relay(inside) and is_other_branch_redundant(statement, jumps)
 
     def _folded(self, statements: list[Statement], why: str) -> None:
         if statements:
-            self.account.mark(statements[0].first, statements[-1].last, IDLE, why)
+            self.report.mark(statements[0].first, statements[-1].last, NOTHING_TO_DO, why)
 
-    def fork(self, test: Code, then: Nodes, other: Nodes) -> None:
+    def emit_if(self, test: Code, then: Nodes, other: Nodes) -> None:
         """Emit an `if` statement, moving a walrus assignment in its test to a line before it."""
         found = re.fullmatch(r"(not )?\((\w+) := (.*)\)( is (?:not )?None)?", test.text)
-        if found and closes(test.text, len(found[1] or "")) == found.end(3):
-            self.line(f"{found[2]} = {found[3]}")
+        if found and find_closing_bracket(test.text, len(found[1] or "")) == found.end(3):
+            self.emit_line(f"{found[2]} = {found[3]}")
             test = Code(f"{found[1] or ''}{found[2]}{found[4] or ''}", test.kind, test.level)
-        self.nodes.append(Fork(test, then, other))
+        self.nodes.append(IfNode(test, then, other))
 
-    def _results(self, test: Expression, code: Code) -> tuple[Code | None, Code | None]:
+    def _return_codes(self, test: Expression, code: Code) -> tuple[Code | None, Code | None]:
         """Return the values of `$rc` when a condition is true and when it is false."""
         asked = test.value if isinstance(test, Unary) and test.sign == "!" else test
         if self.rc is not None:
-            then, other = narrowed(self.rc, code), narrowed(self.rc, opposite(code))
-            if self.rc in FAILED and _succeeds(test, True):
+            then, other = (
+                narrow_return_code(self.rc, code),
+                narrow_return_code(self.rc, negate(code)),
+            )
+            if self.rc in FAILURE_CODES and _succeeds(test, True):
                 then = Code("1", INT)
-            if self.rc in FAILED and _succeeds(test, False):
+            if self.rc in FAILURE_CODES and _succeeds(test, False):
                 other = Code("1", INT)
             return then, other
         if not isinstance(asked, Call) or asked.name == "route":
@@ -510,63 +536,67 @@ class Translator(Scope):
         both_ways = Code("1", INT), Code("-1", INT)
         return both_ways if asked is test else both_ways[::-1]
 
-    def _way(self, code: Code, holds: bool, statements: list[Statement]) -> Nodes:
+    def _translate_branch(self, code: Code, holds: bool, statements: list[Statement]) -> Nodes:
         """Translate one branch of an `if`; the branch for a failed authorize() always exits."""
         refused = re.search(r"authorize\([^)]*\)\)? is (not )?None", code.text)
         if not (refused and (refused[1] is None) == holds and " or " not in code.text):
-            return neat(self.block(statements))
-        self.path.change(acted=True)
-        nodes = neat(self.block(statements))
+            return simplify_nodes(self.translate_block(statements))
+        self.path.set_fields(acted=True)
+        nodes = simplify_nodes(self.translate_block(statements))
         if self.path:
-            self.account.mark(self.row, self.row, CARRIED, "processing ends here")
-            nodes.append(Leave("exit"))
-            self.path = Path({})
+            self.report.mark(self.row, self.row, CARRIED, "processing ends here")
+            nodes.append(JumpNode("exit"))
+            self.path = FlowState({})
         return nodes
 
-    def _go_on_unfound(self, value: Expression, before: Path) -> None:
+    def _allow_lookup_failure(self, value: Expression, before: FlowState) -> None:
         """Update the flow facts for a `lookup()` whose result is ignored and may be a failure."""
         found = self.path.copy()
-        self.unfound_if(value, False, before)
-        self.path = found.joined(self.path)
+        self.apply_lookup_result(value, False, before)
+        self.path = found.merged_with(self.path)
 
-    def unfound_if(self, test: Expression, holds: bool, before: Path) -> None:
+    def apply_lookup_result(self, test: Expression, holds: bool, before: FlowState) -> None:
         """Restore the previous destination in the flow facts where `lookup()` has failed."""
-        found = has_found(test, holds)
+        found = lookup_succeeded(test, holds)
         if found and "targets" in self.path.where:
-            self.path = self.path.going(["targets"])
-        asks = any(isinstance(each, Call) and each.name == "lookup" for each in parts_of(test))
+            self.path = self.path.with_destination(["targets"])
+        asks = any(
+            isinstance(each, Call) and each.name == "lookup" for each in walk_expression(test)
+        )
         if found or not asks or not self.path:
             return
         olds = {
-            (fact.where or MISSED, fact.uri) for facts in before.facts.values() for fact in facts
+            (fact.where or LOOKUP_FAILED, fact.uri)
+            for facts in before.facts.values()
+            for fact in facts
         }
         # `lookup() && x` is false: the lookup may still have succeeded
-        perhaps = self.path.copy() if found is None else Path({})
-        self.path.turn(
+        perhaps = self.path.copy() if found is None else FlowState({})
+        self.path.map_facts(
             lambda fact: [fact._replace(where=where, uri=uri) for where, uri in sorted(olds)]
         )
-        self.path = self.path.joined(perhaps)
+        self.path = self.path.merged_with(perhaps)
 
-    def _split_before_waiting(self, statement: If) -> If | None:
+    def _split_external_lookup(self, statement: If) -> If | None:
         """Split `if (a && f(x))` into nested ifs if `f` is an external lookup; else return None."""
         test = statement.test
         if statement.other or not isinstance(test, Binary) or test.sign != "&&":
             return None
-        if not asks_outside(test.right):
+        if not has_external_lookup(test.right):
             return None
         inner = If(statement.first, statement.last, test.right, statement.then, [])
         return If(statement.first, statement.last, test.left, [inner], [])
 
     # -- gateway selection and its failure handling ---------------------------------------------
 
-    def _is_choice(self, test: Expression) -> bool:
+    def _is_gateway_selection(self, test: Expression) -> bool:
         """Return True if a condition is a gateway selection, possibly negated."""
         inner = test.value if isinstance(test, Unary) and test.sign == "!" else test
-        if not isinstance(inner, Call) or inner.name not in CHOICES:
+        if not isinstance(inner, Call) or inner.name not in GATEWAY_SELECTION_CALLS:
             return False
-        return self.function.context != REPLY and not has_tried_all(self, inner)
+        return self.function.context != REPLY and not is_exhausted_retry(self, inner)
 
-    def _choose(self, statement: If, rc: Code | None) -> None:
+    def _translate_selection(self, statement: If, rc: Code | None) -> None:
         """Translate `if (!ds_select_dst(...)) {...}`, moving the failure branch after
         relay_to().
         """
@@ -574,120 +604,128 @@ class Translator(Scope):
         if isinstance(test, Unary):
             test, found, refused = test.value, refused, found
         hops = {each if each == "next_hop" else "" for each in self.path.where}
-        self.effect(self.test(test))
+        self.emit_side_effects(self.translate_test(test))
         chosen = self.path.copy()
-        self.path.turn(lambda fact: [fact._replace(where=each, acted=False) for each in hops])
+        self.path.map_facts(lambda fact: [fact._replace(where=each, acted=False) for each in hops])
         start = self.path.copy()
         function = self.function
-        before, function.unplaced = function.unplaced, None
+        before, function.no_gateway_nodes = function.no_gateway_nodes, None
         assigned = set(function.assigned)
-        none_free, after_none = neat(self.block(refused)), self.path
-        inner = function.unplaced
-        self.path, function.unplaced, function.assigned = chosen, before, set(assigned)
-        made = self._for_gateway(found)
+        none_free, after_none = simplify_nodes(self.translate_block(refused)), self.path
+        inner = function.no_gateway_nodes
+        self.path, function.no_gateway_nodes, function.assigned = chosen, before, set(assigned)
+        made = self._translate_success_branch(found)
         function.assigned = set(assigned)
         placed = with_fallback(made, none_free)
         is_open = "gateways" in self.path.where
         # the failure branch selects other gateways and continues below
         if is_open and "gateways" in after_none.where:
-            path, self.path, function.unplaced = self.path, after_none.copy(), inner
-            none_free = [*none_free, *from_relay(neat(self.block(below)))]
-            self.path, function.unplaced, function.assigned = path, before, assigned
+            path, self.path, function.no_gateway_nodes = self.path, after_none.copy(), inner
+            none_free = [*none_free, *nodes_from_relay(simplify_nodes(self.translate_block(below)))]
+            self.path, function.no_gateway_nodes, function.assigned = path, before, assigned
         elif is_open and False in after_none.acted and (none_free or not refused):
-            self.remark(GOES_ON, CALLS)
+            self.add_note(NOTE_CONTINUES, CALLS)
         at = len(self.nodes)
         self.nodes += placed or made
         if found or not after_none:
             goes_on = bool(placed) and False in after_none.acted
-            self.choices.append(Choice(statement.first, at, len(self.nodes), none_free, goes_on))
+            self.choices.append(
+                GatewayChoice(statement.first, at, len(self.nodes), none_free, goes_on)
+            )
         if placed:
-            self.path = self.path.joined(after_none)
+            self.path = self.path.merged_with(after_none)
             if is_open and ((refused and not after_none) or "gateways" in after_none.where):
-                self._leave_to_relay(none_free, refused)
+                self._defer_no_gateway_code(none_free, refused)
         elif refused or self.path:
-            self._leave_to_relay(none_free, refused)
+            self._defer_no_gateway_code(none_free, refused)
         else:  # `if (ds_select_dst(...)) return;`: the following code handles the failure
             self.path = start
-            self._leave_to_relay(neat(self.block(below)), below)
-            self.path = Path({})
+            self._defer_no_gateway_code(simplify_nodes(self.translate_block(below)), below)
+            self.path = FlowState({})
 
-    def _for_gateway(self, statements: list[Statement]) -> Nodes:
+    def _translate_success_branch(self, statements: list[Statement]) -> Nodes:
         """Translate the branch for a successful selection; each relay in it saves its result."""
         function = self.function
-        outer = function.unplaced, function.follows
-        function.unplaced, function.follows = None, True
-        made = neat(self.block(statements))
-        function.unplaced, function.follows = outer
+        outer = function.no_gateway_nodes, function.continues_without_gateway
+        function.no_gateway_nodes, function.continues_without_gateway = None, True
+        made = simplify_nodes(self.translate_block(statements))
+        function.no_gateway_nodes, function.continues_without_gateway = outer
         return made
 
-    def _leave_to_relay(self, none_free: Nodes, refused: list[Statement]) -> None:
+    def _defer_no_gateway_code(self, none_free: Nodes, refused: list[Statement]) -> None:
         """Store the no-gateway code for the following relay, replacing any earlier such code."""
-        if flat(self.function.unplaced or []) not in ("", flat(none_free)):
-            self._unrefused()
-        self.function.unplaced, self.function.refusal = none_free, refused
+        if flatten_code(self.function.no_gateway_nodes or []) not in ("", flatten_code(none_free)):
+            self._report_lost_fallback()
+        self.function.no_gateway_nodes, self.function.no_gateway_statements = none_free, refused
 
-    def _unrefused(self) -> None:
+    def _report_lost_fallback(self) -> None:
         """Report no-gateway code that is lost because the relay is in another route."""
-        refusal = self.function.refusal
+        refusal = self.function.no_gateway_statements
         if not refusal:
             return
-        self.account.mark(
+        self.report.mark(
             refusal[0].first,
             refusal[-1].last,
-            IDLE if refuses(refusal, "503") else DECIDE,
-            ANSWERS_503,
-            COMFORT if refuses(refusal) else CALLS,
+            NOTHING_TO_DO if only_rejects(refusal, "503") else DECIDE,
+            NOTE_503,
+            COMFORT if only_rejects(refusal) else CALLS,
         )
 
     # -- the other statements -------------------------------------------------------------------
 
     def _while(self, statement: While, rc: Code | None) -> None:
-        outer, assigned, marks = self.loop, self.function.assigned, len(self.account.marks)
+        outer, assigned, marks = self.loop, self.function.assigned, len(self.report.marks)
         while True:  # iterate until the flow facts at the loop head are stable
             before, self.results = self.path.copy(), {}
-            del self.account.marks[marks:]
+            del self.report.marks[marks:]
             self.function.assigned = set(assigned)
-            self.loop = loop = Breaks(len(self.function.inlined), [])
-            code = self._asked_again(statement.test)
+            self.loop = loop = LoopBreaks(len(self.function.inlined), [])
+            code = self._loop_condition(statement.test)
             asked = self.path.copy()
-            body = neat(self.block(statement.body))
-            self.path = before.joined(self.path)
+            body = simplify_nodes(self.translate_block(statement.body))
+            self.path = before.merged_with(self.path)
             if self.path == before:
                 break
-        self.path, self.results = reduce(Path.joined, loop.paths, asked), {}
+        self.path, self.results = reduce(FlowState.merged_with, loop.paths, asked), {}
         self.loop, self.function.assigned = outer, assigned  # the body may not run at all
-        if body or not is_quiet(code):
-            self.nodes.append(Loop(code, body))
+        if body or not is_side_effect_free(code):
+            self.nodes.append(LoopNode(code, body))
 
-    def _asked_again(self, test: Expression) -> Code:
+    def _loop_condition(self, test: Expression) -> Code:
         """Translate a loop condition; it is unsupported if it needs a statement before it."""
         nodes = len(self.nodes)
         self.conditional += 1
         try:
             before = self.path.copy()
-            code = self.test(test)
-            self._go_on_unfound(test, before)
-        except Entangled:
+            code = self.translate_test(test)
+            self._allow_lookup_failure(test, before)
+        except StatementNeededError:
             code = TRUE
         finally:
             self.conditional -= 1
         if len(self.nodes) == nodes and not (code == TRUE and has_call(test)):
             return code
         del self.nodes[nodes:]
-        return self.missing(text_of(test), "evaluate this condition inside the loop")
+        return self.unsupported(format_expression(test), "evaluate this condition inside the loop")
 
     def _switch(self, statement: Switch, rc: Code | None) -> None:
         """Translate a `switch` into a chain of conditions."""
         value = statement.value
         if has_call(value):  # evaluate it only once for all cases
             value = Variable("$var(switched)")
-            self.statement(Assign(statement.first, statement.first, value, "=", statement.value))
-        named = parts(value.text) if isinstance(value, Variable) else None
-        if named and named.base in OWN and (kept := self.results.get(name_in(self, named))):
+            self.translate_statement(
+                Assign(statement.first, statement.first, value, "=", statement.value)
+            )
+        named = parse_variable(value.text) if isinstance(value, Variable) else None
+        if (
+            named
+            and named.base in SCRIPT_VARIABLE_CLASSES
+            and (kept := self.results.get(variable_name(self, named)))
+        ):
             value, rc = Variable("$rc"), kept  # saved earlier by `$var(rc) = $rc`
-        for each in as_conditions(statement, value):
+        for each in switch_to_conditions(statement, value):
             self.rc = rc
-            self.statement(each)
+            self.translate_statement(each)
 
     def _jump(self, statement: Jump, rc: Code | None) -> None:
         if (
@@ -696,12 +734,12 @@ class Translator(Scope):
             and self.loop.depth == len(self.function.inlined)
         ):
             self.loop.paths.append(self.path)
-            self.nodes.append(Leave("break"))
-            self.path = Path({})
+            self.nodes.append(JumpNode("break"))
+            self.path = FlowState({})
             return
         is_over = self.function.name == "route[]" and not self.function.inlined
         given = statement.value
-        is_asked = self.function.name in self.asked and not self.function.inlined
+        is_asked = self.function.name in self.return_kinds and not self.function.inlined
         if given and has_call(given) and not is_asked:
             # for its side effects
             self._action(Action(statement.first, statement.last, given), None)
@@ -713,74 +751,76 @@ class Translator(Scope):
         if given and _may_be_zero(given):
             rows, zero = (statement.first, statement.last), Literal(NUMBER, "0")
             self._if(If(*rows, Binary("==", given, zero), [Jump(*rows, "exit", None)], []), rc)
-        number = self._returned(given) if is_asked else ""
-        self.returning = self.returning.joined(self.path)
-        self.nodes.append(Leave("return", number))
-        self.path = Path({})
+        number = self._return_value(given) if is_asked else ""
+        self.returning = self.returning.merged_with(self.path)
+        self.nodes.append(JumpNode("return", number))
+        self.path = FlowState({})
 
     def _is_zero(self, value: Expression | None) -> bool:
         """Return True if a `return` value is the constant 0, which ends the script."""
-        return value is not None and constant_in(self, value) == 0
+        return value is not None and script_constant(self, value) == 0
 
-    def _returned(self, value: Expression | None) -> str:
+    def _return_value(self, value: Expression | None) -> str:
         if value is None:
-            return "1" if self.asked[self.function.name] == INT else "True"
+            return "1" if self.return_kinds[self.function.name] == INT else "True"
         is_call = isinstance(value, Call) and value.name != "route"
         before = self.path.copy()
-        code = self.test(value) if is_call else self.value(value)
-        self._go_on_unfound(value, before)
-        if self.asked[self.function.name] == INT:
-            return as_result(code).text if is_call else as_int(code).text
+        code = self.translate_test(value) if is_call else self.value(value)
+        self._allow_lookup_failure(value, before)
+        if self.return_kinds[self.function.name] == INT:
+            return as_return_code(code).text if is_call else as_int(code).text
         if is_call:
             return code.text if code.kind == BOOL else f"bool({code.text})"
         if re.fullmatch(r"-?\d+", code.text):
             return str(int(code.text) > 0)
-        return f"{as_int(code).within(ADDED)} > 0"
+        return f"{as_int(code).as_operand(ADDED)} > 0"
 
     def exit(self, drops: bool = False) -> None:
         """Translate `exit` or `drop`; a request without a reply or relay is dropped silently."""
-        if self._is_for_a_branch():
+        if self._is_in_branch_route():
             if drops:
-                self.effect(self.missing("drop", "single branches cannot be dropped", CALLS))
-            self.returning = self.returning.joined(self.path)
-            self.nodes.append(Leave("return"))
-            self.path = Path({})
+                self.emit_side_effects(
+                    self.unsupported("drop", "single branches cannot be dropped", CALLS)
+                )
+            self.returning = self.returning.merged_with(self.path)
+            self.nodes.append(JumpNode("return"))
+            self.path = FlowState({})
             return
         if self.function.context == REPLY:
             if drops:
-                self.line("reply.drop()")
+                self.emit_line("reply.drop()")
         else:
-            self._silence(self.nodes, self.path.acted)
-        self.nodes.append(Leave("exit"))
-        self.path = Path({})
+            self._drop_if_unhandled(self.nodes, self.path.acted)
+        self.nodes.append(JumpNode("exit"))
+        self.path = FlowState({})
 
-    def _is_for_a_branch(self) -> bool:
+    def _is_in_branch_route(self) -> bool:
         """Return True inside a branch_route, where the relay continues even after an exit."""
         routes = [self.function.name, *self.function.inlined]
         return any(each.startswith("branch_route[") for each in routes)
 
     def _assign(self, statement: Assign, rc: Code | None) -> None:
         self.rc, before = rc, self.path.copy()
-        assign(self, statement)
-        self._go_on_unfound(statement.value, before)
+        translate_assignment(self, statement)
+        self._allow_lookup_failure(statement.value, before)
 
     # -- expressions ----------------------------------------------------------------------------
 
-    def test(self, value: Expression) -> Code:
+    def translate_test(self, value: Expression) -> Code:
         """Translate an expression used as a condition."""
-        return condition(self, value)
+        return translate_condition(self, value)
 
     def value(self, value: Expression) -> Code:
         """Translate an expression used as a value."""
-        return value_of(self, value)
+        return translate_value(self, value)
 
     def read_entry(self, base: str, argument: str) -> Code:
         """Translate a read of the hash table entry `$sht(name=>key)`."""
-        return read_entry(self, base, argument)
+        return read_table_entry(self, base, argument)
 
     def write_entry(self, argument: str, code: Code) -> None:
         """Translate the hash table assignment `$sht(name=>key) = value`."""
-        write_entry(self, argument, code)
+        write_table_entry(self, argument, code)
 
 
 _STATEMENTS: Final = {
@@ -797,15 +837,15 @@ CHALLENGES: Final = ("www_challenge", "proxy_challenge", "auth_challenge")
 ARMING: Final = {"t_on_failure": "failure", "t_on_branch": "branch", "t_on_reply": ""}
 
 
-def has_found(test: Expression, holds: bool) -> bool | None:
+def lookup_succeeded(test: Expression, holds: bool) -> bool | None:
     """Return whether lookup() succeeded if `test` evaluates to `holds`; None if unknown."""
     if isinstance(test, Unary) and test.sign == "!":
-        return has_found(test.value, not holds)
+        return lookup_succeeded(test.value, not holds)
     if isinstance(test, Call) and test.name == "lookup":
         return holds
     # both operands have that value
     if isinstance(test, Binary) and test.sign == ("&&" if holds else "||"):
-        left, right = has_found(test.left, holds), has_found(test.right, holds)
+        left, right = lookup_succeeded(test.left, holds), lookup_succeeded(test.right, holds)
         return left if right is None else right
     return None
 
@@ -819,16 +859,16 @@ def _succeeds(test: Expression, holds: bool) -> bool:
     return holds and isinstance(test, Call) and test.name != "route"
 
 
-def from_relay(nodes: Nodes) -> Nodes:
+def nodes_from_relay(nodes: Nodes) -> Nodes:
     """Drop the nodes before the first relay or jump, which ran before the failed relay."""
     for at, node in enumerate(nodes):
-        if isinstance(node, Leave) or re.search(r"relay|gateways", flat([node])):
+        if isinstance(node, JumpNode) or re.search(r"relay|gateways", flatten_code([node])):
             return nodes[at:]
     return []
 
 
-def _rc_behind(
-    statement: If, ends: tuple[Path, Path], results: tuple[Code | None, Code | None]
+def _rc_after_if(
+    statement: If, ends: tuple[FlowState, FlowState], results: tuple[Code | None, Code | None]
 ) -> Code | None:
     """Return the value of `$rc` after an `if` if all continuing branches agree, else None."""
     ways = zip(ends, (statement.then, statement.other), results, strict=True)
@@ -839,10 +879,10 @@ def _rc_behind(
 def _may_be_zero(value: Expression) -> bool:
     """Return True if a return value is computed at run time and so may be 0."""
     if isinstance(value, Variable):
-        named = parts(value.text)
-        return named.base in OWN or bool(named.changes)
+        named = parse_variable(value.text)
+        return named.base in SCRIPT_VARIABLE_CLASSES or bool(named.transformations)
     return isinstance(value, Binary) and value.sign in "+-*/%" and not has_call(value)
 
 
-def _is_said(node: object) -> bool:
-    return isinstance(node, Line) and is_log(node.text)
+def _is_log_node(node: object) -> bool:
+    return isinstance(node, LineNode) and is_log_line(node.text)

@@ -19,20 +19,27 @@ from workers.convert.code import (
     INT,
     TRUE,
     Code,
-    both,
+    logical_and,
 )
-from workers.convert.grammar import Binary, Expression, Literal, Unary, Variable, text_of
-from workers.convert.mappings import CALLS, COMFORT, READ
-from workers.convert.scope import KAMAILIO, Scope
-from workers.convert.tokens import NUMBER, number_in, unquoted
+from workers.convert.grammar import Binary, Expression, Literal, Unary, Variable, format_expression
+from workers.convert.mappings import CALLS, COMFORT, VARIABLE_MAP
+from workers.convert.scope import KAMAILIO, TranslationScope
+from workers.convert.tokens import NUMBER, parse_script_number, unquoted
 from workers.convert.tokens import TEXT as QUOTED
-from workers.convert.variables import OWN, may_miss, name_in, parts, posix, untransformed
+from workers.convert.variables import (
+    SCRIPT_VARIABLE_CLASSES,
+    may_be_absent,
+    parse_variable,
+    posix_to_python_regex,
+    translate_base_variable,
+    variable_name,
+)
 
 _HEADER: Final = re.compile(r'header\((request|reply), ("[^"]*")\)')
 _ONE_HEADER: Final = re.compile(r'\((\w+\.message\.named\("[^"]*"\)\[[\d:-]+\]) or \[b""\]\)\[0\]')
 
 
-def header_there(code: Code) -> Code | None:
+def header_presence_test(code: Code) -> Code | None:
     """Return a test for the presence of the header that `code` reads; None if it reads none."""
     if found := _HEADER.fullmatch(code.text):
         return Code(f"{found[1]}.message.named({found[2]})")
@@ -40,43 +47,47 @@ def header_there(code: Code) -> Code | None:
     return Code(found[1]) if found else None
 
 
-def may_be_unset(scope: Scope, value: Expression) -> bool:
+def may_be_unset(scope: TranslationScope, value: Expression) -> bool:
     """Return True if an expression is a variable that may be unset at this point."""
     if not isinstance(value, Variable):
         return False
-    named = parts(value.text)
-    if named.base in OWN:
-        name = name_in(scope, named)
+    named = parse_variable(value.text)
+    if named.base in SCRIPT_VARIABLE_CLASSES:
+        name = variable_name(scope, named)
         return name not in scope.results and not scope.has_value(name)
-    marks = len(scope.account.marks)
-    code = untransformed(scope, value.text)
-    del scope.account.marks[marks:]
-    return may_miss(code)
+    marks = len(scope.report.marks)
+    code = translate_base_variable(scope, value.text)
+    del scope.report.marks[marks:]
+    return may_be_absent(code)
 
 
-def is_there(scope: Scope, variable: Variable) -> Code:
+def is_set_test(scope: TranslationScope, variable: Variable) -> Code:
     """Return code that tests whether a variable is set."""
-    named = parts(variable.text)
-    if named.base in OWN:
-        name = name_in(scope, named)
-        scope.keep(name).may_be_none = True  # so that it starts as None
-        return Code(f"{scope.read(name).text} is not None", BOOL, COMPARED)
-    code = untransformed(scope, variable.text)
-    return header_there(code) or code
+    named = parse_variable(variable.text)
+    if named.base in SCRIPT_VARIABLE_CLASSES:
+        name = variable_name(scope, named)
+        scope.usage_of(name).may_be_none = True  # so that it starts as None
+        return Code(f"{scope.read_variable(name).text} is not None", BOOL, COMPARED)
+    code = translate_base_variable(scope, variable.text)
+    return header_presence_test(code) or code
 
 
-def is_number_or_nothing(scope: Scope, value: Expression) -> bool:
+def is_optional_integer(scope: TranslationScope, value: Expression) -> bool:
     """Return True for an OpenSIPS variable that holds an integer, or None while unset."""
     if not isinstance(value, Variable) or KAMAILIO in scope.constants:
         return False
-    named = parts(value.text)
-    name = name_in(scope, named) if named.base in OWN and not named.changes else ""
-    return bool(name) and scope.knows_null(name) and scope.is_number(name)
+    named = parse_variable(value.text)
+    name = (
+        variable_name(scope, named)
+        if named.base in SCRIPT_VARIABLE_CLASSES and not named.transformations
+        else ""
+    )
+    return bool(name) and scope.is_null_tested(name) and scope.is_number(name)
 
 
-def as_compared(scope: Scope, value: Binary, code: Code) -> Code:
+def adjust_for_unset(scope: TranslationScope, value: Binary, code: Code) -> Code:
     """Adjust a translated comparison for a left operand that may be unset."""
-    left, said = value.left, constant_in(scope, value.right)
+    left, said = value.left, script_constant(scope, value.right)
     if "missing(" in code.text or not isinstance(left, Variable):
         return code
     if KAMAILIO in scope.constants:
@@ -85,40 +96,42 @@ def as_compared(scope: Scope, value: Binary, code: Code) -> Code:
         return code
     if isinstance(said, int) and _is_text(scope, left):
         told = "is a string in the original, so comparing it with a number was never true"
-        scope.remark(f"{left.text} {told}", CALLS)
+        scope.add_note(f"{left.text} {told}", CALLS)
     if code in (TRUE, FALSE) or not may_be_unset(scope, left):
         return code
-    if not _holds_for_nothing(value.sign, said):
+    if not _is_true_when_empty(value.sign, said):
         return code
-    if value.sign == "==" and said == 0 and is_number_or_nothing(scope, left):
+    if value.sign == "==" and said == 0 and is_optional_integer(scope, left):
         return code
-    there = is_there(scope, left)
-    if value.sign != "==" or said != "" or parts(left.text).changes:
-        return both(there, code)
+    there = is_set_test(scope, left)
+    if value.sign != "==" or said != "" or parse_variable(left.text).transformations:
+        return logical_and(there, code)
     if there.text.endswith(" is not None"):
         return Code(f'{there.text.removesuffix(" is not None")} == b""', BOOL, COMPARED)
     if ".named(" in there.text:
         one = there.text if there.text.endswith("]") else f"{there.text}[:1]"
         return Code(f'{one} == [b""]', BOOL, COMPARED)
-    scope.remark(f"{text_of(value)} was never true: a missing value is NULL there", CALLS)
+    scope.add_note(
+        f"{format_expression(value)} was never true: a missing value is NULL there", CALLS
+    )
     return FALSE
 
 
-def is_no_zero(scope: Scope, value: Binary) -> Code | None:
+def kamailio_not_empty_test(scope: TranslationScope, value: Binary) -> Code | None:
     """Translate Kamailio's `$var(x) != ""`, where 0 equals an empty string; else return None."""
-    if KAMAILIO not in scope.constants or constant_in(scope, value.right) != "":
+    if KAMAILIO not in scope.constants or script_constant(scope, value.right) != "":
         return None
-    if not isinstance(value.left, Variable) or parts(value.left.text).base != "var":
+    if not isinstance(value.left, Variable) or parse_variable(value.left.text).base != "var":
         return None
     code = scope.value(value.left)
     if not may_be_unset(scope, value.left):
         return None
     if code.kind == INT:
         return Code(f"{code.text} != 0", BOOL, COMPARED)
-    return Code(f'{code.within(ADDED)} not in (b"", b"0")', BOOL, COMPARED)
+    return Code(f'{code.as_operand(ADDED)} not in (b"", b"0")', BOOL, COMPARED)
 
 
-def remark_on_sum(scope: Scope, value: Binary) -> None:
+def note_unset_operand(scope: TranslationScope, value: Binary) -> None:
     """Add a report note if an OpenSIPS calculation starts with a variable that may be unset."""
     first: Expression = value
     while isinstance(first, Binary):
@@ -126,74 +139,97 @@ def remark_on_sum(scope: Scope, value: Binary) -> None:
     if KAMAILIO in scope.constants or not may_be_unset(scope, first):
         return
     assert isinstance(first, Variable)
-    named = parts(first.text)
-    if named.base not in OWN or not scope.is_shared(name_in(scope, named)):
+    named = parse_variable(first.text)
+    if named.base not in SCRIPT_VARIABLE_CLASSES or not scope.is_shared(
+        variable_name(scope, named)
+    ):
         text = f"if {first.text} is unset, the original skips this line; here it counts as 0"
-        scope.remark(text, COMFORT)
+        scope.add_note(text, COMFORT)
 
 
-def remark_on_zero(scope: Scope, value: Binary, first: Expression) -> None:
+def note_unset_as_zero(scope: TranslationScope, value: Binary, first: Expression) -> None:
     """Add a report note if a Kamailio `$var()` used as a string may be unset and so be 0."""
-    named = parts(first.text) if isinstance(first, Variable) else None
-    if not named or named.base != "var" or named.changes or not may_be_unset(scope, first):
+    named = parse_variable(first.text) if isinstance(first, Variable) else None
+    if not named or named.base != "var" or named.transformations or not may_be_unset(scope, first):
         return
-    if not scope.is_shared(name_in(scope, named)):
-        told = f"if unset, {text_of(first)} is 0 in the original and the comparison is numeric"
-        scope.remark(f"{text_of(value)}: {told}", CALLS)
+    if not scope.is_shared(variable_name(scope, named)):
+        told = (
+            f"if unset, {format_expression(first)} is 0 in the original and the comparison "
+            "is numeric"
+        )
+        scope.add_note(f"{format_expression(value)}: {told}", CALLS)
 
 
-def constant_in(scope: Scope, value: Expression) -> str | int | None:
+def script_constant(scope: TranslationScope, value: Expression) -> str | int | None:
     """Return the value of a string or number constant, or None for any other expression."""
     if isinstance(value, Unary) and value.sign == "-":
-        number = constant_in(scope, value.value)
+        number = script_constant(scope, value.value)
         return -number if isinstance(number, int) else None
     if not isinstance(value, Literal):
         return None
     if value.kind == NUMBER:
-        return number_in(value.text)
+        return parse_script_number(value.text)
     text = scope.defined.get(value.text, value.text).strip()
     if value.kind != QUOTED and text.isdigit():
         return int(text)
     return unquoted(text) if text[:1] in ("'", '"') else None
 
 
-def _holds_for_nothing(sign: str, said: str | int) -> bool:
-    """Return True if a comparison with the constant `said` is true for an empty string or 0."""
-    if isinstance(said, str):
-        return (sign == "=~" and bool(re.search(posix(said), ""))) or (sign, said) == ("==", "")
-    passes = {"==": said == 0, "<": said > 0, "<=": said >= 0, ">": said < 0, ">=": said <= 0}
+def _is_true_when_empty(sign: str, operand: str | int) -> bool:
+    """Return True if a comparison with the constant `operand` is true for an empty string or 0."""
+    if isinstance(operand, str):
+        return (sign == "=~" and bool(re.search(posix_to_python_regex(operand), ""))) or (
+            sign,
+            operand,
+        ) == ("==", "")
+    passes = {
+        "==": operand == 0,
+        "<": operand > 0,
+        "<=": operand >= 0,
+        ">": operand < 0,
+        ">=": operand <= 0,
+    }
     return passes.get(sign, False)
 
 
-def _is_text(scope: Scope, variable: Variable) -> bool:
+def _is_text(scope: TranslationScope, variable: Variable) -> bool:
     """Return True if a variable is a string taken directly from the SIP message."""
-    named = parts(variable.text)
+    named = parse_variable(variable.text)
     return (
-        named.base not in OWN
-        and not named.changes
-        and (named.base == "hdr" or (named.base in READ and READ[named.base].how == BYTES))
+        named.base not in SCRIPT_VARIABLE_CLASSES
+        and not named.transformations
+        and (
+            named.base == "hdr"
+            or (named.base in VARIABLE_MAP and VARIABLE_MAP[named.base].mode == BYTES)
+        )
     )
 
 
-def _is_number(scope: Scope, value: Expression) -> bool:
+def _is_number(scope: TranslationScope, value: Expression) -> bool:
     """Return True if an expression is a script variable that only holds integers."""
     if not isinstance(value, Variable):
         return False
-    named = parts(value.text)
-    return named.base in OWN and not named.changes and scope.kind_of(name_in(scope, named)) == INT
+    named = parse_variable(value.text)
+    return (
+        named.base in SCRIPT_VARIABLE_CLASSES
+        and not named.transformations
+        and scope.kind_of(variable_name(scope, named)) == INT
+    )
 
 
-def _compared_with_zero(scope: Scope, value: Binary, said: str | int | None, code: Code) -> Code:
+def _compared_with_zero(
+    scope: TranslationScope, value: Binary, said: str | int | None, code: Code
+) -> Code:
     """Adjust a Kamailio `==` for an unset `$var()`, which is 0 and forces a numeric comparison."""
     assert isinstance(value.left, Variable)
-    named = parts(value.left.text)
+    named = parse_variable(value.left.text)
     if value.sign != "==" or re.fullmatch(r"\s*[+-]?\d+\s*", str(said)):
         return code
-    if named.base != "var" or named.changes or not may_be_unset(scope, value.left):
+    if named.base != "var" or named.transformations or not may_be_unset(scope, value.left):
         return code
     if said == "":
         return FALSE if _is_number(scope, value.left) else code
     if said is None and (_is_number(scope, value.left) or _is_number(scope, value.right)):
         return code
-    remark_on_zero(scope, value, value.left)
+    note_unset_as_zero(scope, value, value.left)
     return code

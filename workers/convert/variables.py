@@ -19,47 +19,49 @@ from workers.convert.code import (
     Code,
     as_bytes,
     as_int,
-    joined,
-    literal,
+    bytes_literal,
+    concatenate,
     quoted,
-    raw,
+    regex_literal,
 )
-from workers.convert.mappings import CALLS, COMFORT, READ
+from workers.convert.mappings import CALLS, COMFORT, VARIABLE_MAP
 from workers.convert.scope import (
     CHANGES_URI,
     KAMAILIO,
     REPLY,
     REQUEST,
+    RESERVED_NAMES,
     REWRITES_URI,
-    TAKEN,
-    Scope,
+    TranslationScope,
 )
-from workers.convert.tokens import _balanced, _end_of_variable
+from workers.convert.tokens import _after_closing_bracket, _end_of_variable
 
-OWN: Final = frozenset(["var", "avp", "xavp", "xavu", "xavi", "avpx", "uac_req"])
-IN_DIALOG: Final = frozenset(["dlg_var", "dlg_val", "dlg_ctx"])
-ONLY_THERE: Final = frozenset(["DLG_status", "DLG_did", "dlg", "adu"])
+SCRIPT_VARIABLE_CLASSES: Final = frozenset(
+    ["var", "avp", "xavp", "xavu", "xavi", "avpx", "uac_req"]
+)
+DIALOG_VARIABLE_CLASSES: Final = frozenset(["dlg_var", "dlg_val", "dlg_ctx"])
+PRESENCE_ONLY_VARIABLES: Final = frozenset(["DLG_status", "DLG_did", "dlg", "adu"])
 # a regular expression may contain braces itself
 _TRANSFORMED: Final = re.compile(r"\{((?:[^{}]|\{[^{}]*\})*)\}")
 
 
-class Named(NamedTuple):
+class ParsedVariable(NamedTuple):
     """A parsed variable such as `$(avp(s:x)[1]{s.len})`: class, name, index, transformations."""
 
     base: str
     argument: str
-    place: str
-    changes: tuple[str, ...]
+    subscript: str
+    transformations: tuple[str, ...]
 
 
 @cache
-def parts(text: str) -> Named:
+def parse_variable(text: str) -> ParsedVariable:
     """Parse a variable's text into its class, name, index and transformations."""
     inner = text.lstrip("$")
     if inner.startswith("(") and inner.endswith(")"):
         inner = inner[1:-1]
     inner = inner.lstrip("$")
-    at = _behind(inner)
+    at = _transformations_start(inner)
     changes = tuple(_TRANSFORMED.findall(inner[at:])) if at >= 0 else ()
     plain = inner[:at] if at >= 0 else inner
     found = re.match(r"@?[\w.:?]+", plain)
@@ -67,52 +69,54 @@ def parts(text: str) -> Named:
     rest = plain[len(base) :]
     argument = ""
     if rest.startswith("("):
-        end = _balanced(rest, 0)
+        end = _after_closing_bracket(rest, 0)
         argument, rest = rest[1 : end - 1], rest[end:]
-    return Named(base, argument, rest.strip("[]") if rest.startswith("[") else rest, changes)
+    return ParsedVariable(
+        base, argument, rest.strip("[]") if rest.startswith("[") else rest, changes
+    )
 
 
-def _behind(text: str) -> int:
+def _transformations_start(text: str) -> int:
     """Return the offset of a variable's transformations, skipping nested brackets, or -1."""
     at = 0
     while at < len(text) and text[at] != "{":
-        at = _balanced(text, at) if text[at] in "([" else at + 1
+        at = _after_closing_bracket(text, at) if text[at] in "([" else at + 1
     return at if at < len(text) else -1
 
 
 @cache
-def own_name(named: Named) -> str:
+def python_variable_name(named: ParsedVariable) -> str:
     """Return the Python identifier for a script variable."""
     name = re.sub(r"^[si]:", "", named.argument)
     name = re.sub(r"\[0\]", "", name)
     name = re.sub(r"\W+", "_", name).strip("_").lower()
-    if named.place.startswith("=>"):
-        name += "_" + re.sub(r"\W+", "_", named.place).strip("_").lower()
+    if named.subscript.startswith("=>"):
+        name += "_" + re.sub(r"\W+", "_", named.subscript).strip("_").lower()
     if named.base == "uac_req" or not name or name[0].isdigit():
         name = f"{'uac' if named.base == 'uac_req' else 'value'}_{name}"
-    return f"{name}_" if name in TAKEN else name
+    return f"{name}_" if name in RESERVED_NAMES else name
 
 
 def flag_name(text: str) -> str:
     """Return the Python identifier for a script flag."""
     name = re.sub(r"\W+", "_", text).strip("_").lower()
-    return f"flag_{name}" if not name or name[0].isdigit() or name in TAKEN else name
+    return f"flag_{name}" if not name or name[0].isdigit() or name in RESERVED_NAMES else name
 
 
-def _identity(named: Named) -> tuple[str, str]:
+def _identity(named: ParsedVariable) -> tuple[str, str]:
     """Return the case-sensitive (class, name) pair that identifies a variable in the script."""
     name = re.sub(r"^[si]:|\[0\]", "", named.argument)
-    return named.base, name + (named.place if named.place.startswith("=>") else "")
+    return named.base, name + (named.subscript if named.subscript.startswith("=>") else "")
 
 
-def twins_in(text: str, routes: Iterable[str]) -> dict[tuple[str, str], str]:
+def resolve_name_collisions(text: str, routes: Iterable[str]) -> dict[tuple[str, str], str]:
     """Return distinct names for `$var(x)`, `$avp(x)`, flags and routes that would collide."""
     found: dict[str, dict[tuple[str, str], None]] = {
         name: {("route", name): None} for name in routes
     }
     for each in sorted(set(_OWN_ONE.findall(text)), key=lambda each: (each[:3] != "var", each)):
-        named = parts(f"${each}")
-        found.setdefault(own_name(named), {})[_identity(named)] = None
+        named = parse_variable(f"${each}")
+        found.setdefault(python_variable_name(named), {})[_identity(named)] = None
     for kind, flag in sorted(set(_FLAG.findall(text))):
         found.setdefault(flag_name(flag), {})[f"{kind}flag", flag_name(flag)] = None
     made: dict[tuple[str, str], str] = {}
@@ -129,101 +133,117 @@ _OWN_ONE: Final = re.compile(r"\$\(?((?:var|x?avp|xav[ui])\([^()$]*\))")
 _FLAG: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']?(\w+)")
 
 
-def name_in(scope: Scope, named: Named) -> str:
+def variable_name(scope: TranslationScope, named: ParsedVariable) -> str:
     """Return a variable's Python name in this conversion, with collisions resolved."""
-    return scope.twins.get(_identity(named)) or own_name(named)
+    return scope.twins.get(_identity(named)) or python_variable_name(named)
 
 
 # -- reading --------------------------------------------------------------------------------------
 
 
-def read(scope: Scope, text: str) -> Code:
+def translate_variable(scope: TranslationScope, text: str) -> Code:
     """Translate a read of a variable, including its transformations."""
-    named = parts(text)
+    named = parse_variable(text)
     code = _read(scope, text, named)
-    for change in named.changes:
+    for change in named.transformations:
         name, _, given = change.partition(",")
-        rule = scope.text_above(given) if name == "re.subst" and given.startswith("$") else None
+        rule = (
+            scope.preceding_literal(given) if name == "re.subst" and given.startswith("$") else None
+        )
         try:
-            made = transformed(code, change if rule is None else f"{name},{rule}")
+            made = apply_transformation(code, change if rule is None else f"{name},{rule}")
         except (IndexError, ValueError):  # such as {s.substr,a,1}
             made = None
         if made is None:
-            return scope.missing(text, f"unsupported transformation {{{change}}}")
+            return scope.unsupported(text, f"unsupported transformation {{{change}}}")
         code = made
     return code
 
 
-def untransformed(scope: Scope, text: str) -> Code:
+def translate_base_variable(scope: TranslationScope, text: str) -> Code:
     """Translate a read of a variable, ignoring transformations such as `{s.len}`."""
-    return _read(scope, text, parts(text))
+    return _read(scope, text, parse_variable(text))
 
 
-def _read(scope: Scope, text: str, named: Named) -> Code:
+def _read(scope: TranslationScope, text: str, named: ParsedVariable) -> Code:
     base = named.base
-    if base in OWN:
+    if base in SCRIPT_VARIABLE_CLASSES:
         if "$" in named.argument:
-            scope.read(name_in(scope, named))
-            return scope.missing(text, "variable names computed at run time are not supported")
-        if named.place and not named.place.startswith("=>") and named.place not in ("0", "*"):
-            return scope.missing(text, "indexed (stacked) values are not supported")
-        name = name_in(scope, named)
+            scope.read_variable(variable_name(scope, named))
+            return scope.unsupported(text, "variable names computed at run time are not supported")
+        if (
+            named.subscript
+            and not named.subscript.startswith("=>")
+            and named.subscript not in ("0", "*")
+        ):
+            return scope.unsupported(text, "indexed (stacked) values are not supported")
+        name = variable_name(scope, named)
         if base == "uac_req":  # so its assignment is not inlined into send_request()
-            scope.keep(f"asked {name}").kinds.add(base)
+            scope.usage_of(f"asked {name}").kinds.add(base)
         row = re.fullmatch(r"(\w+)(?:\[0\])?=>(\w+)", named.argument)
-        if row and scope.is_kept(answer_name(row[1])):
-            found = scope.read(answer_name(row[1])).text
+        if row and scope.is_assigned(sql_result_name(row[1])):
+            found = scope.read_variable(sql_result_name(row[1])).text
             return Code(f'({found}.first.get("{row[2]}") or b"")', BYTES)
         if name in scope.results:
             return scope.results[name]
         if scope.is_never_written(name):
-            scope.read(name)
+            scope.read_variable(name)
             if base != "var" or f"given {name}" in scope.constants:
-                return scope.missing(text, "it is never set in this script", CALLS)
+                return scope.unsupported(text, "it is never set in this script", CALLS)
             scope.function.initial[name] = "0"  # the initial value of every $var()
             return Code(name, INT)
-        return scope.read(name, is_zero=base == "var" and KAMAILIO in scope.constants)
-    if base in ONLY_THERE:
-        scope.remark(f"{text}: only its presence is converted, not its value", CALLS)
+        return scope.read_variable(name, is_zero=base == "var" and KAMAILIO in scope.constants)
+    if base in PRESENCE_ONLY_VARIABLES:
+        scope.add_note(f"{text}: only its presence is converted, not its value", CALLS)
     if base in _READERS:
         return _READERS[base](scope, named)
-    word = READ.get(base)
-    if word is None or word.how == "-":
-        return scope.missing(text, "unknown variable")
-    if "outcome." in word.ours and scope.function.context == REQUEST:
-        return scope.missing(text, "no response exists at this point")
+    word = VARIABLE_MAP.get(base)
+    if word is None or word.mode == "-":
+        return scope.unsupported(text, "unknown variable")
+    if "outcome." in word.equivalent and scope.function.context == REQUEST:
+        return scope.unsupported(text, "no response exists at this point")
     is_changed_later = scope.constants.keys() & {CHANGES_URI, REWRITES_URI}
-    if base in OF_URI and base != "rU" and is_changed_later and "gateways" in scope.path.where:
-        scope.remark(f"{text} lacks the gateway's address, which relay_to() sets later", CALLS)
-    if base in OF_URI and "targets" in scope.path.uris:
-        part, now = OF_URI[base], uri_now(scope)
+    if (
+        base in REQUEST_URI_PARTS
+        and base != "rU"
+        and is_changed_later
+        and "gateways" in scope.path.where
+    ):
+        scope.add_note(f"{text} lacks the gateway's address, which relay_to() sets later", CALLS)
+    if base in REQUEST_URI_PARTS and "targets" in scope.path.uris:
+        part, now = REQUEST_URI_PARTS[base], current_uri_code(scope)
         text = f"parse_uri({now}){part}" if part else now
-        return Code(_as_told(scope, _USUAL.get(base, "{}").format(text)), word.how)
-    if scope.function.context == REPLY and word.ours in _OF_SENDER:
-        return scope.missing(text, "use reply.target for the response's source")
-    return _in_context(scope, Code(_as_told(scope, word.ours), word.how, _level(word.ours)))
+        return Code(
+            _with_default_transport(scope, _URI_DEFAULTS.get(base, "{}").format(text)), word.mode
+        )
+    if scope.function.context == REPLY and word.equivalent in _SENDER_EXPRESSIONS:
+        return scope.unsupported(text, "use reply.target for the response's source")
+    return _in_context(
+        scope,
+        Code(_with_default_transport(scope, word.equivalent), word.mode, _level(word.equivalent)),
+    )
 
 
-def _as_told(scope: Scope, text: str) -> str:
+def _with_default_transport(scope: TranslationScope, text: str) -> str:
     """Use Kamailio's upper-case "UDP" as the default transport if the script is Kamailio's."""
     return text.replace('b"udp"', 'b"UDP"') if KAMAILIO in scope.constants else text
 
 
-def uri_now(scope: Scope) -> str:
+def current_uri_code(scope: TranslationScope) -> str:
     """Return code for the current Request-URI, which `$ru =` or lookup() may have replaced."""
     if "targets" not in scope.path.uris:
         return "request.uri.raw"
-    return f"uri_of(request, {scope.read('targets').text})"
+    return f"uri_of(request, {scope.read_variable('targets').text})"
 
 
-def is_for_us(scope: Scope) -> Code:
+def local_uri_test(scope: TranslationScope) -> Code:
     """Return code that tests whether the current Request-URI is a local domain or listener."""
     if "targets" not in scope.path.uris:
         return Code("request.is_for_us", BOOL)
-    return Code(f"request.worker.identity.is_ours(parse_uri({uri_now(scope)}))", BOOL)
+    return Code(f"request.worker.identity.is_ours(parse_uri({current_uri_code(scope)}))", BOOL)
 
 
-OF_URI: Final = {
+REQUEST_URI_PARTS: Final = {
     "ru": "",
     "ruri": "",
     "rU": ".user",
@@ -231,7 +251,7 @@ OF_URI: Final = {
     "rp": ".port",
     "rP": ".transport",
 }
-_USUAL: Final = {"rp": "({} or 5060)", "rP": '({} or b"udp").decode()'}
+_URI_DEFAULTS: Final = {"rp": "({} or 5060)", "rP": '({} or b"udp").decode()'}
 
 
 def _level(text: str) -> int:
@@ -239,18 +259,18 @@ def _level(text: str) -> int:
 
 
 # These describe the request's sender, so they are wrong for a response.
-_OF_SENDER: Final = frozenset(
+_SENDER_EXPRESSIONS: Final = frozenset(
     {
         "request.source.host",
         "request.source.port",
         "request.transport",
         'b"sip:" + request.source.hostport',
-        READ["sut"].ours,
+        VARIABLE_MAP["sut"].equivalent,
     }
 )
 
 
-def _in_context(scope: Scope, code: Code) -> Code:
+def _in_context(scope: TranslationScope, code: Code) -> Code:
     """In a reply route, rewrite code to read from the response instead of the request."""
     if scope.function.context != REPLY:
         return code
@@ -260,54 +280,56 @@ def _in_context(scope: Scope, code: Code) -> Code:
     return Code("reply.reason" if "outcome.response" in text else text, code.kind, code.level)
 
 
-def _header(scope: Scope, named: Named) -> Code:
+def _header(scope: TranslationScope, named: ParsedVariable) -> Code:
     name = named.argument.strip("\"'")
     if "$" in name:
-        return scope.missing(f"$hdr({name})", "the header name must be a constant")
+        return scope.unsupported(f"$hdr({name})", "the header name must be a constant")
     if named.base != "hdr":
         return _in_context(scope, Code(f"len(request.message.named({quoted(name)}))", INT))
-    if named.place in ("", "0"):
+    if named.subscript in ("", "0"):
         return _in_context(scope, Code(f"header(request, {quoted(name)})", BYTES))
-    if not re.fullmatch(r"-?\d+", named.place):
-        return scope.missing(f"$hdr({name})[{named.place}]", "request.message.named(name)", CALLS)
-    at = int(named.place)
+    if not re.fullmatch(r"-?\d+", named.subscript):
+        return scope.unsupported(
+            f"$hdr({name})[{named.subscript}]", "request.message.named(name)", CALLS
+        )
+    at = int(named.subscript)
     one = f"{at}:{at + 1 or ''}"
     text = f'(request.message.named({quoted(name)})[{one}] or [b""])[0]'
     return _in_context(scope, Code(text, BYTES))
 
 
-def answer_name(result: str) -> str:
+def sql_result_name(result: str) -> str:
     """Return the Python variable name for an SQL result that the script calls `result`."""
     return f"found_{re.sub(r'[^a-z0-9]+', '_', result.lower())}"
 
 
-def _answer(scope: Scope, named: Named) -> Code:
+def _sql_result(scope: TranslationScope, named: ParsedVariable) -> Code:
     """Translate a read of an SQL result: `$dbr(ra=>rows)` or `$dbr(ra=>[0,1])`."""
     result, _, what = named.argument.partition("=>")
-    found = scope.read(answer_name(result)).text
+    found = scope.read_variable(sql_result_name(result)).text
     if what == "rows":
         return Code(f"len({found}.rows)", INT)
     cell = re.fullmatch(r"\[(\d+|\$var\(\w+\)),\s*(\d+)\]", what)
     if not cell:
-        return scope.missing(f"$dbr({named.argument})", "use answer.rows, a dict for each row")
+        return scope.unsupported(f"$dbr({named.argument})", "use answer.rows, a dict for each row")
     names = scope.constants.get(f"columns of {result}", "").split()
     if cell[1] == "0" and int(cell[2]) < len(names):
         return Code(f'({found}.first.get({quoted(names[int(cell[2])])}) or b"")', BYTES)
-    row = cell[1] if cell[1].isdigit() else as_int(read(scope, cell[1])).text
+    row = cell[1] if cell[1].isdigit() else as_int(translate_variable(scope, cell[1])).text
     return Code(f"cell_of({found}, {row}, {cell[2]})", BYTES)
 
 
-def _environment(scope: Scope, named: Named) -> Code:
+def _environment(scope: TranslationScope, named: ParsedVariable) -> Code:
     name = re.sub(r"\W", "_", named.argument)
     scope.constants[name] = f'os.environ.get("{name}", "").encode()'
     return Code(name, BYTES)
 
 
-def _time(scope: Scope, named: Named) -> Code:
+def _time(scope: TranslationScope, named: ParsedVariable) -> Code:
     """Translate Kamailio's `$time(hour)` or OpenSIPS' `$time(%H)`."""
     form = _CLOCK.get(named.argument, named.argument)
     if "%" not in form:
-        return scope.missing(f"$time({named.argument})", "time.strftime(format)", CALLS)
+        return scope.unsupported(f"$time({named.argument})", "time.strftime(format)", CALLS)
     said = f"time.strftime({quoted(form)})"
     if named.argument == "wday":  # Kamailio counts Sunday as 1
         return Code(f"int({said}) + 1", INT, ADDED)
@@ -328,41 +350,41 @@ _CLOCK: Final = {
 }
 
 
-def _parameter(scope: Scope, named: Named) -> Code:
+def _parameter(scope: TranslationScope, named: ParsedVariable) -> Code:
     """Translate `$param(1)`, an argument passed by `route(name, value)`."""
-    return scope.read(f"param_{named.argument}")
+    return scope.read_variable(f"param_{named.argument}")
 
 
-def _socket_in(scope: Scope, named: Named) -> Code:
+def _socket_in(scope: TranslationScope, named: ParsedVariable) -> Code:
     if named.argument == "proto":
-        return read(scope, "$proto")
+        return translate_variable(scope, "$proto")
     if named.argument not in ("ip", "port"):
-        return scope.missing(
+        return scope.unsupported(
             f"$socket_in({named.argument})", "LISTENERS only has the address and port"
         )
     return _listener(scope, named._replace(base={"port": "Rp"}.get(named.argument, "Ri")))
 
 
-def _rc(scope: Scope, named: Named) -> Code:
+def _rc(scope: TranslationScope, named: ParsedVariable) -> Code:
     if scope.rc is None and scope.nodes and "raise Not" in getattr(scope.nodes[-1], "text", ""):
         return Code('missing("the result of the previous, unconverted function")', ANY)
     if scope.rc is None:
-        return scope.missing("$rc", "the previous function's return code is not available")
+        return scope.unsupported("$rc", "the previous function's return code is not available")
     return scope.rc
 
 
-def _user(scope: Scope, named: Named) -> Code:
-    scope.keep("user").readers.add(scope.function.name)
+def _user(scope: TranslationScope, named: ParsedVariable) -> Code:
+    scope.usage_of("user").readers.add(scope.function.name)
     name = "realm" if named.base in ("ar", "ad") else "name"
     if "user" in scope.function.assigned:
         return Code(f"user.{name}", BYTES)
     if name == "name":
         return Code("claimed_user(request)", BYTES)
-    scope.remark(f"${named.base} is empty here: use user.realm after authorize()", CALLS)
-    return literal("")
+    scope.add_note(f"${named.base} is empty here: use user.realm after authorize()", CALLS)
+    return bytes_literal("")
 
 
-def _accounted(scope: Scope, named: Named) -> Code:
+def _accounted(scope: TranslationScope, named: ParsedVariable) -> Code:
     """Translate `$Au`: the authenticated user, else the From user; with the domain in Kamailio."""
     name, caller = _user(scope, named), "parse_uri(request.message.from_uri)"
     if name.text != "user.name":
@@ -370,70 +392,72 @@ def _accounted(scope: Scope, named: Named) -> Code:
     if named.base == "AU" or KAMAILIO not in scope.constants:
         return name
     realm = "user.realm" if name.text == "user.name" else f"{caller}.host"
-    return joined([name, literal("@"), Code(realm, BYTES)])
+    return concatenate([name, bytes_literal("@"), Code(realm, BYTES)])
 
 
-def _digest_uri(scope: Scope, named: Named) -> Code:
+def _digest_uri(scope: TranslationScope, named: ParsedVariable) -> Code:
     """Translate `$adu`, which scripts use to test for the presence of credentials."""
     given = 'header(request, "Authorization") or header(request, "Proxy-Authorization")'
     return Code(given, BYTES, OR)
 
 
-def _dialog(scope: Scope, named: Named) -> Code:
+def _dialog(scope: TranslationScope, named: ParsedVariable) -> Code:
     return Code(f"noted(request, {quoted(named.argument)})", BYTES)
 
 
-def _dialog_state(scope: Scope, named: Named) -> Code:
+def _dialog_state(scope: TranslationScope, named: ParsedVariable) -> Code:
     return Code("request.dialog is not None", BOOL, COMPARED)
 
 
-def _listener(scope: Scope, named: Named) -> Code:
+def _listener(scope: TranslationScope, named: ParsedVariable) -> Code:
     if scope.function.context == REPLY:
-        return scope.missing(
+        return scope.unsupported(
             f"${named.base}", "the receiving socket of a response is not available"
         )
     place = {"Rp": 1, "RAp": 1, "Rn": 2}.get(named.base, 0)
     return Code(f"LISTENERS[request.listener][{place}]", INT if place == 1 else BYTES)
 
 
-def _setting(scope: Scope, named: Named) -> Code:
+def _setting(scope: TranslationScope, named: ParsedVariable) -> Code:
     """Translate `$sel(cfg_get.pstn.gw_ip)`, a custom parameter, into a policy constant."""
     name = named.argument.removeprefix("cfg_get.").replace(".", "_").upper()
     if not named.argument.startswith("cfg_get."):
-        return scope.missing(f"$sel({named.argument})", "unknown select")
-    return Code(name, BYTES) if name in scope.constants else literal("")
+        return scope.unsupported(f"$sel({named.argument})", "unknown select")
+    return Code(name, BYTES) if name in scope.constants else bytes_literal("")
 
 
-def _definition(scope: Scope, named: Named) -> Code:
+def _definition(scope: TranslationScope, named: ParsedVariable) -> Code:
     found = scope.defined.get(named.argument)
     if found is None:
-        return scope.missing(f"$def({named.argument})", "it is not defined")
-    return literal(found.strip("\"'"))
+        return scope.unsupported(f"$def({named.argument})", "it is not defined")
+    return bytes_literal(found.strip("\"'"))
 
 
-def _formatted(scope: Scope, named: Named) -> Code:
-    return text_with_variables(scope, named.argument)
+def _formatted(scope: TranslationScope, named: ParsedVariable) -> Code:
+    return translate_format_string(scope, named.argument)
 
 
-def _next_hop(scope: Scope, named: Named) -> Code:
+def _next_hop(scope: TranslationScope, named: ParsedVariable) -> Code:
     if scope.path.where != {"next_hop"}:
-        return scope.missing(f"${named.base}", "the destination is resolved later, by relay()")
-    code = scope.read("next_hop")
+        return scope.unsupported(f"${named.base}", "the destination is resolved later, by relay()")
+    code = scope.read_variable("next_hop")
     part = {"dd": "host", "dp": "port"}.get(named.base)
     if part is None:
         return code
-    return part_of(code.text, part)
+    return uri_part_code(code.text, part)
 
 
-def _contact(scope: Scope, named: Named) -> Code:
+def _contact(scope: TranslationScope, named: ParsedVariable) -> Code:
     if named.argument != "uri":
-        return scope.missing(f"$ct.fields({named.argument})", "use parse_contacts() for this field")
+        return scope.unsupported(
+            f"$ct.fields({named.argument})", "use parse_contacts() for this field"
+        )
     return _in_context(scope, Code("contact(request)", BYTES))
 
 
-_Reader = Callable[[Scope, Named], Code]
+_Reader = Callable[[TranslationScope, ParsedVariable], Code]
 _READERS: Final[dict[str, _Reader]] = {
-    "dbr": _answer,
+    "dbr": _sql_result,
     "env": _environment,
     "time": _time,
     "param": _parameter,
@@ -447,7 +471,7 @@ _READERS: Final[dict[str, _Reader]] = {
     **dict.fromkeys(("rc", "retcode", "?"), _rc),
     **dict.fromkeys(("au", "aU", "ar", "ad"), _user),
     **dict.fromkeys(("Au", "AU"), _accounted),
-    **dict.fromkeys(IN_DIALOG, _dialog),
+    **dict.fromkeys(DIALOG_VARIABLE_CLASSES, _dialog),
     **dict.fromkeys(("DLG_status", "DLG_did", "dlg"), _dialog_state),
     **dict.fromkeys(("Ri", "Rp", "RAi", "RAp", "Rn"), _listener),
     **dict.fromkeys(("du", "dd", "dp", "ds"), _next_hop),
@@ -460,7 +484,7 @@ _READERS: Final[dict[str, _Reader]] = {
 }
 
 
-def may_miss(code: Code) -> bool:
+def may_be_absent(code: Code) -> bool:
     """Return True if code reads a part that a message or a dialog may lack."""
     return bool(_OPTIONAL.fullmatch(code.text))
 
@@ -474,19 +498,23 @@ _OPTIONAL: Final = re.compile(
 )
 
 
-def shows_nothing(scope: Scope, text: str) -> None:
+def interpolate_unset_as_empty(scope: TranslationScope, text: str) -> None:
     """Make an unset numeric variable interpolate as an empty string rather than as 0."""
-    named = parts(text)
-    if named.changes[-1:] == ("s.int",) and may_miss(_read(scope, text, named)):
-        scope.remark(f"if unset, {text} expands to nothing in the original, but to 0 here", COMFORT)
-    if named.base not in OWN or (named.base == "var" and KAMAILIO in scope.constants):
+    named = parse_variable(text)
+    if named.transformations[-1:] == ("s.int",) and may_be_absent(_read(scope, text, named)):
+        scope.add_note(
+            f"if unset, {text} expands to nothing in the original, but to 0 here", COMFORT
+        )
+    if named.base not in SCRIPT_VARIABLE_CLASSES or (
+        named.base == "var" and KAMAILIO in scope.constants
+    ):
         return
-    name = name_in(scope, named)
+    name = variable_name(scope, named)
     if not scope.is_text(name) and not scope.has_value(name):
-        scope.keep(name).may_be_none = True
+        scope.usage_of(name).may_be_none = True
 
 
-def text_with_variables(scope: Scope, text: str) -> Code:
+def translate_format_string(scope: TranslationScope, text: str) -> Code:
     """Translate a string with embedded variables into a bytes expression."""
     found: list[Code] = []
     start = at = 0
@@ -496,23 +524,23 @@ def text_with_variables(scope: Scope, text: str) -> Code:
             at += 1
             continue
         if at > start:
-            found.append(literal(text[start:at]))
-        shows_nothing(scope, text[at:end])
-        found.append(read(scope, text[at:end]))
+            found.append(bytes_literal(text[start:at]))
+        interpolate_unset_as_empty(scope, text[at:end])
+        found.append(translate_variable(scope, text[at:end]))
         start = at = end
     if start < len(text) or not found:
-        found.append(literal(text[start:]))
-    return found[0] if len(found) == 1 else joined(found)
+        found.append(bytes_literal(text[start:]))
+    return found[0] if len(found) == 1 else concatenate(found)
 
 
 # -- transformations ------------------------------------------------------------------------------
 
 
-def transformed(code: Code, change: str) -> Code | None:
+def apply_transformation(code: Code, change: str) -> Code | None:
     """Apply a transformation such as `{s.len}` to code; return None if it is unsupported."""
     name, *given = change.split(",")
     value = as_bytes(code)
-    text = value.within(9)
+    text = value.as_operand(9)
     if re.search(r"\$[\w(]", ",".join(given)):
         return None
     if name == "s.substr" and len(given) == 2:
@@ -527,10 +555,10 @@ def transformed(code: Code, change: str) -> Code | None:
         return Code(f'({fields}[{at}:{at + 1 or ""}] or [b""])[0]', BYTES)
     if name == "s.int":
         return as_int(value)
-    if name in _OF_URI:
-        return part_of(value.text, _OF_URI[name])
-    if name in _CHANGES:
-        form, kind = _CHANGES[name]
+    if name in _URI_TRANSFORMATIONS:
+        return uri_part_code(value.text, _URI_TRANSFORMATIONS[name])
+    if name in _SIMPLE_TRANSFORMATIONS:
+        form, kind = _SIMPLE_TRANSFORMATIONS[name]
         return Code(form.format(value.text if "({})" in form else text), kind)
     if name == "re.subst" and given:
         return _substituted(value, ",".join(given))
@@ -539,7 +567,9 @@ def transformed(code: Code, change: str) -> Code | None:
         return Code(f"{text}.{part}", BYTES)
     if name in ("s.replace", "s.rm") and given:
         new = given[1] if name == "s.replace" and len(given) > 1 else ""
-        return Code(f"{text}.replace({literal(given[0]).text}, {literal(new).text})", BYTES)
+        return Code(
+            f"{text}.replace({bytes_literal(given[0]).text}, {bytes_literal(new).text})", BYTES
+        )
     if name in ("s.strip", "s.striptail") and given and given[0].isdigit():
         part = f"[{int(given[0])}:]" if name == "s.strip" else f"[:{-int(given[0]) or ''}]"
         return Code(text + part, BYTES)
@@ -551,26 +581,26 @@ def transformed(code: Code, change: str) -> Code | None:
     return None
 
 
-def part_of(uri: str, name: str) -> Code:
+def uri_part_code(uri: str, name: str) -> Code:
     """Return code for a URI component; it tolerates invalid URIs unless already validated."""
     kind = INT if name == "port" else BYTES
-    if _SURE.fullmatch(uri):
+    if _VALIDATED_URI.fullmatch(uri):
         return Code(f"parse_uri({uri}).{name}", kind)
     return Code(f'part_of({uri}, "{name}")', kind)
 
 
-_SURE: Final = re.compile(
+_VALIDATED_URI: Final = re.compile(
     r"request\.uri\.raw|uri_of\(request, \w+\)"
     r"|request\.message\.(?:request_uri|(?:from|to)_(?:uri|addr\.uri))"
 )
-_OF_URI: Final = {
+_URI_TRANSFORMATIONS: Final = {
     "uri.user": "user",
     "uri.host": "host",
     "uri.domain": "host",
     "uri.port": "port",
     "uri.transport": "transport",
 }
-_CHANGES: Final = {
+_SIMPLE_TRANSFORMATIONS: Final = {
     "s.len": ("len({})", INT),
     "s.tolower": ("{}.lower()", BYTES),
     "s.toupper": ("{}.upper()", BYTES),
@@ -606,10 +636,14 @@ def _substituted(value: Code, rule: str) -> Code | None:
     text = re.sub(r"\\(0|\d(?=\d))", r"\\g<\1>", found[2])
     flags = ", flags=re.I" if "i" in found[3] else ""
     count = "" if "g" in found[3] else ", count=1"
-    return Code(f"re.sub({raw(posix(found[1]))}, {raw(text)}, {value.text}{count}{flags})", BYTES)
+    return Code(
+        f"re.sub({regex_literal(posix_to_python_regex(found[1]))}, {regex_literal(text)}, "
+        f"{value.text}{count}{flags})",
+        BYTES,
+    )
 
 
-def posix(pattern: str) -> str:
+def posix_to_python_regex(pattern: str) -> str:
     """Convert the POSIX character classes in a regular expression into Python syntax."""
     names = {
         "digit": "0-9",

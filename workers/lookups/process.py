@@ -23,15 +23,15 @@ from proxy.features.lookups.http_lookup import (
     TOO_LATE,
     TOO_MANY,
     UNREACHABLE,
-    HttpQuestion,
-    encode_answer,
+    HttpLookupRequest,
+    encode_http_result,
 )
-from workers.lookups.unknown_tokens import NOT_SENT, UNKNOWN, is_unknown
-from workers.lookups.webhook import Webhook
+from workers.lookups.unknown_tokens import NOT_SENT, TOKEN_UNKNOWN, is_token_unknown
+from workers.lookups.webhook import WebhookSender
 from workers.runtime.child import Child
-from workers.runtime.internal_messages import Deliveries, InternalMessage
+from workers.runtime.internal_messages import InternalMessage, RetryingSender
 from workers.runtime.mailbox import Mailbox
-from workers.system.descriptors import allow_descriptors
+from workers.system.descriptors import raise_open_file_limit
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession
@@ -39,36 +39,36 @@ if TYPE_CHECKING:
     from workers.lookups.push_services import PushServices
 
 BATCH: Final = 64
-TURN_S: Final = 0.2  # heartbeat interval; also catches queries whose wake-up was lost
+HEARTBEAT_INTERVAL_S: Final = 0.2  # heartbeat interval; also catches queries whose wake-up was lost
 IDLE_S: Final = 1.5  # idle connection lifetime: some web servers close theirs after 2 s
-REPEAT_S: Final = 0.005  # retry interval for delivering a result to a busy worker
+DELIVERY_RETRY_S: Final = 0.005  # retry interval for delivering a result to a busy worker
 AGENT: Final = "sipherd"
-ALARM_S: Final = 60.0  # minimum interval between warnings about one push service
-TOKENS_FAULT: Final = (UNKNOWN, NOT_SENT)
+WARNING_INTERVAL_S: Final = 60.0  # minimum interval between warnings about one push service
+TOKEN_ERROR_STATUSES: Final = (TOKEN_UNKNOWN, NOT_SENT)
 
 
 def run(child: Child) -> int:
     """Serve HTTP lookups until the process is told to stop; return the exit code."""
     assert child.lookups is not None
-    allow_descriptors()
-    return asyncio.run(Asker(child, child.lookups).serve())
+    raise_open_file_limit()
+    return asyncio.run(HttpLookupService(child, child.lookups).serve())
 
 
-class Asker:
+class HttpLookupService:
     """Runs the HTTP queries from the mailbox and returns each result as an internal message."""
 
     def __init__(self, child: Child, mailbox: Mailbox) -> None:
         self.child = child
         self.mailbox = mailbox
         self.settings = child.config.lookups
-        self.deliveries = Deliveries(child)
-        self.repeating = False
+        self.deliveries = RetryingSender(child)
+        self.is_retry_scheduled = False
         self.tasks: set[asyncio.Task[None]] = set()
         self.pushes: set[asyncio.Task[None]] = set()
         # direct APNs and FCM client, if keys are configured
         self.services: PushServices | None = None
         self.silent_until: dict[str, float] = {}  # by service
-        self.ended = asyncio.Event()
+        self.stop_event = asyncio.Event()
         self.session: ClientSession | None = None
 
     async def serve(self) -> int:
@@ -82,11 +82,11 @@ class Asker:
         loop = asyncio.get_running_loop()
         webhook: set[asyncio.Task[None]] = set()
         if self.child.config.webhook.url:
-            webhook.add(asyncio.create_task(Webhook(self.child).serve()))
+            webhook.add(asyncio.create_task(WebhookSender(self.child).serve()))
         loop.set_exception_handler(self.child.log.callback_failed)
         for fd in (self.child.stop_fd, self.child.parent_fd):
-            loop.add_reader(fd, self.ended.set)
-        loop.add_reader(self.mailbox.eventfd, self.take)
+            loop.add_reader(fd, self.stop_event.set)
+        loop.add_reader(self.mailbox.eventfd, self.drain_mailbox)
         connector = aiohttp.TCPConnector(
             limit=self.settings.at_once + self.child.config.push.at_once, keepalive_timeout=IDLE_S
         )
@@ -98,14 +98,14 @@ class Asker:
             cookie_jar=aiohttp.DummyCookieJar(),  # do not leak cookies from one call to another
         ) as session:
             self.session = session
-            while not self.ended.is_set():
-                self.child.beat()
-                self.take()
+            while not self.stop_event.is_set():
+                self.child.heartbeat()
+                self.drain_mailbox()
                 for task in webhook:
                     if task.done():
                         task.result()  # the webhook task only ends with an exception; raise it
                 try:
-                    await asyncio.wait_for(self.ended.wait(), TURN_S)
+                    await asyncio.wait_for(self.stop_event.wait(), HEARTBEAT_INTERVAL_S)
                 except TimeoutError:
                     continue
             under_way = self.tasks | self.pushes | webhook
@@ -116,28 +116,28 @@ class Asker:
                 await self.services.client.aclose()
         return 0
 
-    def take(self) -> None:
+    def drain_mailbox(self) -> None:
         """Start an HTTP request for every query in the mailbox."""
-        self.mailbox.hear()
+        self.mailbox.clear_wakeup()
         while True:
-            for data in self.mailbox.take(BATCH):
-                self.begin(HttpQuestion.decode(data))
+            for data in self.mailbox.pop_messages(BATCH):
+                self.start_query(HttpLookupRequest.decode(data))
             if self.mailbox.may_sleep():
                 return
 
-    def begin(self, question: HttpQuestion) -> None:
+    def start_query(self, question: HttpLookupRequest) -> None:
         """Start a task for a query, or fail it with `TOO_MANY` at the concurrency limit."""
         push, tasks, most = self.child.config.push, self.tasks, self.settings.at_once
         if question.url == PUSH_URL:
             tasks, most = self.pushes, push.at_once
         if self.session is None or len(tasks) >= most:
-            self.answer(question, 0, TOO_MANY)
+            self.send_result(question, 0, TOO_MANY)
             return
-        task = asyncio.create_task(self.ask(question, self.session))
+        task = asyncio.create_task(self.run_query(question, self.session))
         tasks.add(task)
         task.add_done_callback(tasks.discard)
 
-    async def ask(self, question: HttpQuestion, session: ClientSession) -> None:
+    async def run_query(self, question: HttpLookupRequest, session: ClientSession) -> None:
         """Run one HTTP query and send the result; the timeout covers DNS to the last byte."""
         from aiohttp import ClientError
 
@@ -145,25 +145,25 @@ class Asker:
             async with asyncio.timeout(question.milliseconds / 1_000):
                 status, body = await self.fetch(question, session)
         except TimeoutError:
-            self.answer(question, 0, TOO_LATE)
+            self.send_result(question, 0, TOO_LATE)
         except (ClientError, OSError, ValueError) as error:
-            self.answer(question, 0, UNREACHABLE)
+            self.send_result(question, 0, UNREACHABLE)
             self.child.log.debug(
                 "HTTP lookup failed", host=host_of(question.url), error=type(error).__name__
             )
         else:
             if len(body) > self.settings.answer_bytes:
-                self.answer(question, 0, TOO_LARGE)
+                self.send_result(question, 0, TOO_LARGE)
             else:
-                self.answer(question, status, ANSWERED, body)
+                self.send_result(question, status, ANSWERED, body)
 
-    async def fetch(self, question: HttpQuestion, session: ClientSession) -> tuple[int, bytes]:
+    async def fetch(self, question: HttpLookupRequest, session: ClientSession) -> tuple[int, bytes]:
         """Perform the HTTP request, without following redirects, and return (status, body).
 
         An oversized body is cut off one byte past the limit, so that the caller can detect it.
         """
         if question.url == PUSH_URL:
-            return await self.push(question, session), b""
+            return await self.send_push(question, session), b""
         method = "GET" if question.body is None else "POST"
         headers = {"Content-Type": question.content_type} if question.body is not None else {}
         limit = self.settings.answer_bytes + 1
@@ -178,44 +178,46 @@ class Asker:
                 body += piece
             return response.status, bytes(body)
 
-    async def push(self, question: HttpQuestion, session: ClientSession) -> int:
+    async def send_push(self, question: HttpLookupRequest, session: ClientSession) -> int:
         """Send a push notification; return the HTTP status, 410 if the device token is unknown."""
         from aiohttp import ClientConnectionError
 
         push = orjson.loads(question.body or b"")
-        if self.services is not None and self.services.reaches(push["provider"]):
+        if self.services is not None and self.services.supports_provider(push["provider"]):
             return await self.services.send(push)
         question = replace(question, url=self.child.config.push.url)
         try:
             status, body = await self.fetch(question, session)
         except ClientConnectionError:  # the server has just closed an idle connection
             status, body = await self.fetch(question, session)
-        return UNKNOWN if is_unknown(status, body) else status
+        return TOKEN_UNKNOWN if is_token_unknown(status, body) else status
 
-    def answer(self, question: HttpQuestion, status: int, failure: int, body: bytes = b"") -> None:
+    def send_result(
+        self, question: HttpLookupRequest, status: int, failure: int, body: bytes = b""
+    ) -> None:
         """Send a query's result to its worker, retrying for a while if the inbox is full or
         locked.
         """
         if question.url == PUSH_URL and not 200 <= status < 300:
-            self.complain(question, status, FAILURES[failure])
-        data = encode_answer(question.number, status, failure, body)
-        self.deliveries.send(question.worker, InternalMessage.HTTP_ANSWER, data)
-        if self.deliveries.kept and not self.repeating:
-            self.repeat()
+            self.log_push_failure(question, status, FAILURES[failure])
+        data = encode_http_result(question.number, status, failure, body)
+        self.deliveries.send(question.worker, InternalMessage.HTTP_RESULT, data)
+        if self.deliveries.pending and not self.is_retry_scheduled:
+            self.retry_deliveries()
 
-    def complain(self, question: HttpQuestion, status: int, reason: str) -> None:
+    def log_push_failure(self, question: HttpLookupRequest, status: int, reason: str) -> None:
         """Log a failed push, at most once a minute per service; token errors are not logged."""
         provider, now = orjson.loads(question.body or b"")["provider"], time.monotonic()
-        if status not in TOKENS_FAULT and now >= self.silent_until.get(provider, 0.0):
-            self.silent_until[provider] = now + ALARM_S
+        if status not in TOKEN_ERROR_STATUSES and now >= self.silent_until.get(provider, 0.0):
+            self.silent_until[provider] = now + WARNING_INTERVAL_S
             self.child.log.warning("push failed", service=provider, code=status, reason=reason)
 
-    def repeat(self) -> None:
+    def retry_deliveries(self) -> None:
         """Retry undelivered results, and schedule another retry if any remain."""
-        self.deliveries.repeat(time.monotonic())
-        self.repeating = len(self.deliveries.kept) > 0
-        if self.repeating:
-            asyncio.get_running_loop().call_later(REPEAT_S, self.repeat)
+        self.deliveries.retry_pending(time.monotonic())
+        self.is_retry_scheduled = len(self.deliveries.pending) > 0
+        if self.is_retry_scheduled:
+            asyncio.get_running_loop().call_later(DELIVERY_RETRY_S, self.retry_deliveries)
 
 
 def host_of(url: str) -> str | None:

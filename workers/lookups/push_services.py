@@ -15,8 +15,8 @@ import httpx2
 import jwt
 import orjson
 
-from workers.lookups.unknown_tokens import NOT_SENT, UNKNOWN, is_unknown
-from workers.settings.push import APPLE, GOOGLE, KEY_ID, PushSettings
+from workers.lookups.unknown_tokens import NOT_SENT, TOKEN_UNKNOWN, is_token_unknown
+from workers.settings.push import APNS_PROVIDERS, APPLE_KEY_FILE_NAME, FCM_PROVIDERS, PushSettings
 
 HOSTS: Final = {
     "apns": "https://api.push.apple.com",
@@ -25,14 +25,14 @@ HOSTS: Final = {
 }
 SCOPE: Final = "https://www.googleapis.com/auth/firebase.messaging"
 GRANT: Final = "urn:ietf:params:oauth:grant-type:jwt-bearer"
-AGAIN_S: Final = 2.0  # retry delay after failing to obtain an auth token
-LIFE_S: Final = 2_400  # Apple accepts a token for 20 to 60 minutes, Google for an hour
-STRANGER: Final = 403  # the app belongs to another team, for which the key is not valid
+TOKEN_RETRY_S: Final = 2.0  # retry delay after failing to obtain an auth token
+TOKEN_LIFETIME_S: Final = 2_400  # Apple accepts a token for 20 to 60 minutes, Google for an hour
+WRONG_TEAM_STATUS: Final = 403  # the app belongs to another team, for which the key is not valid
 APP: Final = re.compile(r"(?:([A-Z0-9]{10})\.)?([A-Za-z0-9.-]+)")  # team ID and bundle ID
 
 # Connections are multiplexed and kept open: Apple treats frequent reconnects as an attack.
 CONNECTIONS: Final = httpx2.Limits(max_connections=16, keepalive_expiry=None)
-ALIVE: Final = (  # keeps firewall state alive, and detects quickly when it is lost
+KEEPALIVE_OPTIONS: Final = (  # keeps firewall state alive, and detects quickly when it is lost
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60),
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
@@ -40,15 +40,15 @@ ALIVE: Final = (  # keeps firewall state alive, and detects quickly when it is l
 )
 
 
-def connected() -> httpx2.AsyncClient:
+def create_http2_client() -> httpx2.AsyncClient:
     """Create an HTTP/2 client with long-lived connections."""
     way = httpx2.AsyncHTTPTransport(
-        http1=False, http2=True, limits=CONNECTIONS, socket_options=ALIVE
+        http1=False, http2=True, limits=CONNECTIONS, socket_options=KEEPALIVE_OPTIONS
     )
     return httpx2.AsyncClient(transport=way)
 
 
-class Login:
+class PushAuthToken:
     """Auth token for one push service, renewed when it expires or the service rejects it."""
 
     def __init__(self, make: Callable[[int], Awaitable[str]]) -> None:
@@ -66,13 +66,13 @@ class Login:
         """
         async with self.renewing:
             now = time.time()
-            life_s = self.pause_s if refused == self.token else LIFE_S
+            life_s = self.pause_s if refused == self.token else TOKEN_LIFETIME_S
             if time.monotonic() < self.failed_until:
                 raise ConnectionError("authentication at the push service failed")
             if not 0 <= now - self.made_at < life_s:  # the clock may have been set back
-                self.failed_until = time.monotonic() + AGAIN_S  # cleared below on success
+                self.failed_until = time.monotonic() + TOKEN_RETRY_S  # cleared below on success
                 self.token, self.made_at = await self.make(int(now)), now
-                self.pause_s = min(max(1.0, 2 * self.pause_s), LIFE_S) if refused else 0.0
+                self.pause_s = min(max(1.0, 2 * self.pause_s), TOKEN_LIFETIME_S) if refused else 0.0
                 self.failed_until = 0.0
             return self.token
 
@@ -85,19 +85,22 @@ class PushServices:
         self.apple_key, self.key_id = "", ""
         self.account: dict[str, str] = {}
         self.team = settings.apple_team
-        self.apple = Login(lambda now: self.apple_token(self.team, now))
-        self.google = Login(self.google_token)
+        self.apple = PushAuthToken(lambda now: self.apple_token(self.team, now))
+        self.google = PushAuthToken(self.google_token)
         if settings.apple_key is not None:
             self.apple_key = settings.apple_key.read_text()
-            found = KEY_ID.fullmatch(settings.apple_key.name)
+            found = APPLE_KEY_FILE_NAME.fullmatch(settings.apple_key.name)
             self.key_id = found[1] if found else ""
         if settings.google_account is not None:
             self.account = orjson.loads(settings.google_account.read_bytes())
-        self.client = connected()
+        self.client = create_http2_client()
 
-    def reaches(self, provider: str) -> bool:
+    def supports_provider(self, provider: str) -> bool:
         """Return True if pushes for this `pn-provider` value can be sent directly."""
-        return bool((self.apple_key and provider in APPLE) or (self.account and provider in GOOGLE))
+        return bool(
+            (self.apple_key and provider in APNS_PROVIDERS)
+            or (self.account and provider in FCM_PROVIDERS)
+        )
 
     async def send(self, push: dict[str, str]) -> int:
         """Send a push; return the HTTP status, 410 if the device token is unknown.
@@ -105,13 +108,13 @@ class PushServices:
         Raises OSError if the service is unreachable.
         """
         try:
-            if push["provider"] in GOOGLE:
-                return await self.tell_google(push)
-            return await self.tell_apple(push)
+            if push["provider"] in FCM_PROVIDERS:
+                return await self.send_fcm(push)
+            return await self.send_apns(push)
         except httpx2.HTTPError as error:
             raise ConnectionError(type(error).__name__) from None
 
-    async def tell_apple(self, push: dict[str, str]) -> int:
+    async def send_apns(self, push: dict[str, str]) -> int:
         """Send a push through APNs and return the HTTP status.
 
         No push is sent for a `cancel` event: an app that finds no call after a push ends it by
@@ -119,10 +122,10 @@ class PushServices:
         """
         app = APP.fullmatch(push["param"])
         if app is None:
-            return UNKNOWN
+            return TOKEN_UNKNOWN
         team, topic = app[1] or self.team, app[2]
         if not team or team != (self.team or team):
-            return STRANGER
+            return WRONG_TEAM_STATUS
         is_call, by_call = push["event"] == "call", topic.endswith(".voip")
         if push["event"] == "cancel":
             return 200
@@ -141,13 +144,14 @@ class PushServices:
             "aps": {"call-id": push["call_id"], **text}
             if by_call
             else {"alert": text, "sound": "default"},
-            **shown(push),
+            **call_payload_fields(push),
         }
         if self.team:
-            return await post(self.client, self.apple, url, headers, body)
-        async with connected() as client:  # only Apple can tell whether this team matches the key
-            login = Login(partial(self.apple_token, team))
-            status = await post(client, login, url, headers, body)
+            return await post_push(self.client, self.apple, url, headers, body)
+        # only Apple can tell whether this team matches the key
+        async with create_http2_client() as client:
+            login = PushAuthToken(partial(self.apple_token, team))
+            status = await post_push(client, login, url, headers, body)
             if status == 200:
                 self.team, self.apple = team, login
             return status
@@ -157,16 +161,16 @@ class PushServices:
         claims = {"iss": team, "iat": now}
         return "bearer " + jwt.encode(claims, self.apple_key, "ES256", headers={"kid": self.key_id})
 
-    async def tell_google(self, push: dict[str, str]) -> int:
+    async def send_fcm(self, push: dict[str, str]) -> int:
         """Send a push through FCM as a data message and return the HTTP status."""
         message = {
             "token": push["prid"],
             "android": {"priority": "high", "ttl": "30s"},
-            "data": {"event": push["event"], **shown(push)},
+            "data": {"event": push["event"], **call_payload_fields(push)},
         }
         project = self.account["project_id"]
         url = f"{self.hosts[push['provider']]}/v1/projects/{project}/messages:send"
-        return await post(self.client, self.google, url, {}, {"message": message})
+        return await post_push(self.client, self.google, url, {}, {"message": message})
 
     async def google_token(self, now: int) -> str:
         """Fetch an OAuth access token for the Google service account."""
@@ -178,14 +182,18 @@ class PushServices:
         return f"Bearer {answer.json()['access_token']}"
 
 
-def shown(push: dict[str, str]) -> dict[str, str]:
+def call_payload_fields(push: dict[str, str]) -> dict[str, str]:
     """Return the call details for a push payload, under Linphone's field names."""
     known = {"call-id": push["call_id"], "from-uri": push.get("caller", "")}
     return {**known, "display-name": push.get("name", "")}
 
 
-async def post(
-    client: httpx2.AsyncClient, login: Login, url: str, headers: dict[str, str], body: object
+async def post_push(
+    client: httpx2.AsyncClient,
+    login: PushAuthToken,
+    url: str,
+    headers: dict[str, str],
+    body: object,
 ) -> int:
     """POST to a push service, retrying once on a broken connection or a rejected auth token."""
     token, content = await login.get(), orjson.dumps(body)
@@ -204,4 +212,8 @@ async def post(
         if renewed == token:
             break
         token = renewed
-    return UNKNOWN if is_unknown(answer.status_code, answer.content) else answer.status_code
+    return (
+        TOKEN_UNKNOWN
+        if is_token_unknown(answer.status_code, answer.content)
+        else answer.status_code
+    )

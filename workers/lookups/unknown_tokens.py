@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-UNKNOWN: Final = 410  # the push service no longer knows the token
+TOKEN_UNKNOWN: Final = 410  # the push service no longer knows the token
 NOT_SENT: Final = 405  # a VoIP token may only announce calls, and this push was for a message
 
 # Found in APNs and FCM responses when a device token is expired or invalid.
-WORDS: Final = (
+BAD_TOKEN_MARKERS: Final = (
     b"BadDeviceToken",
     b"DeviceTokenNotForTopic",
     b"UNREGISTERED",
@@ -16,9 +16,11 @@ WORDS: Final = (
 )
 
 
-def is_unknown(status: int, body: bytes) -> bool:
+def is_token_unknown(status: int, body: bytes) -> bool:
     """Return True if a push response says that the device token is unknown.
 
     A bare 404 does not count, because it may only mean a wrong URL.
     """
-    return status == UNKNOWN or (status >= 400 and any(word in body for word in WORDS))
+    return status == TOKEN_UNKNOWN or (
+        status >= 400 and any(word in body for word in BAD_TOKEN_MARKERS)
+    )

@@ -5,8 +5,8 @@ it into the inbox of the worker that owns the call, as if it had arrived directl
 u8 listener, u8 length of the sender's sockaddr, the sockaddr, the datagram. The node number is
 omitted between nodes.
 
-A `COPY` goes to all other nodes. The worker that owns the call receives u16 node and the datagram;
-the copy of an INVITE goes to all workers.
+A `ANYCAST_COPY` goes to all other nodes. The worker that owns the call receives u16 node and the
+datagram; the copy of an INVITE goes to all workers.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from typing import Final, NamedTuple
 
 from proxy.errors import BadFrame
 
-STRAY: Final = 23  # in the same number space as `InternalMessage`
-COPY: Final = 24
+ANYCAST_DATAGRAM: Final = 23  # in the same number space as `InternalMessage`
+ANYCAST_COPY: Final = 24
 SOCKADDR_BYTES: Final = (16, 28)  # of IPv4 and IPv6
 
 
-class Stray(NamedTuple):
+class AnycastDatagram(NamedTuple):
     """A received datagram with its listener and source address, for passing to another node."""
 
     listener: int
@@ -32,7 +32,7 @@ class Stray(NamedTuple):
         return bytes((self.listener, len(self.sockaddr))) + self.sockaddr + self.data
 
     @classmethod
-    def decode(cls, body: bytes) -> Stray:
+    def decode(cls, body: bytes) -> AnycastDatagram:
         """Parse a datagram passed on by another node; raise `BadFrame` if it is malformed."""
         if len(body) < 2 or body[1] not in SOCKADDR_BYTES or len(body) <= 2 + body[1]:
             raise BadFrame(f"invalid forwarded SIP message of {len(body)} bytes")

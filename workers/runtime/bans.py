@@ -5,33 +5,33 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.limits import counters as ids
-from proxy.limits.source import Trusted, source_of, source_text
-from proxy.script_tables.table import ScriptTable, Writer
-from proxy.shm.history import Event, EventKind
+from proxy.limits.source import TrustedNetworks, format_source_key, parse_source_key
+from proxy.script_tables.table import ScriptTable, ScriptTableContext
+from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.process_table import Counters
-from proxy.shm.sources import Sources
+from proxy.shm.sources import FloodSourceTable
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import Child
 from workers.runtime.logs import Log
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.tables.script_tables import BANNED
+from workers.tables.script_tables import BANS_TABLE_NAME
 
-LONGEST_S: Final = 315_360_000  # ten years
-COUNTED_S: Final = 60  # window for counting wrong passwords
-WRONG: Final = "wrong"  # key prefix of the per-address count of wrong passwords
+MAX_BAN_S: Final = 315_360_000  # ten years
+WRONG_PASSWORD_WINDOW_S: Final = 60  # window for counting wrong passwords
+WRONG_PASSWORD_PREFIX: Final = "wrong"  # key prefix of the per-address count of wrong passwords
 
 
 class Bans:
     """Bans source addresses that exceed a limit or that the policy asks to ban.
 
     Bans for exceeding the datagram rate are local to this node; all others are cluster-wide. The
-    replicated table `shared` stores cluster-wide bans and counts wrong passwords.
+    replicated table `all_tables` stores cluster-wide bans and counts wrong passwords.
     """
 
     def __init__(
         self,
-        sources: Sources,
-        trusted: Trusted,
+        sources: FloodSourceTable,
+        trusted: TrustedNetworks,
         seconds: int,
         counters: Counters,
         log: Log,
@@ -46,7 +46,7 @@ class Bans:
         self._shared = shared
         self._wrong_passwords = wrong_passwords
 
-    def over(self, source: int, now_ms: int) -> None:
+    def on_rate_exceeded(self, source: int, now_ms: int) -> None:
         """Ban a source that exceeded the datagram rate limit, unless it is trusted."""
         if source in self._trusted:
             return
@@ -56,63 +56,67 @@ class Bans:
 
     def ban(self, address: str, seconds: float, reason: str = "policy") -> bool:
         """Ban an address on all nodes. Return False if it is trusted or the ban was not added."""
-        source = source_of(address)
-        if not 0 < seconds <= LONGEST_S:
+        source = parse_source_key(address)
+        if not 0 < seconds <= MAX_BAN_S:
             raise ValueError(
-                f"ban duration must be positive and at most {LONGEST_S} seconds, not {seconds}"
+                f"ban duration must be positive and at most {MAX_BAN_S} seconds, not {seconds}"
             )
         if source in self._trusted:
             return False
-        now_ms, shared, name = monotonic_ms(), self._shared, source_text(source)
+        now_ms, shared, name = monotonic_ms(), self._shared, format_source_key(source)
         if shared is not None:
             is_known = shared.get(name) is not None
             shared.set(name, reason, seconds)
             if is_known:  # already banned, e.g. from a blocklist that is reread periodically
-                return self._sources.keep_out(source, now_ms + int(1_000 * seconds), now_ms)
+                return self._sources.insert_and_ban(source, now_ms + int(1_000 * seconds), now_ms)
         return self._ban(source, seconds, now_ms, reason=reason)
 
-    def lift(self, source: int) -> bool:
+    def unban(self, source: int) -> bool:
         """Remove the ban on a source. Return False if the source was not banned."""
-        is_shared = self._shared is not None and self._shared.remove(source_text(source))
-        return self._sources.lift(source, monotonic_ms()) or is_shared
+        is_shared = self._shared is not None and self._shared.remove(format_source_key(source))
+        return self._sources.lift_ban(source, monotonic_ms()) or is_shared
 
     def note_wrong_password(self, address: str) -> None:
         """Count a wrong password; ban the address after too many per minute, cluster-wide."""
         if not self._wrong_passwords or self._shared is None:
             return
-        source = source_of(address)
+        source = parse_source_key(address)
         if source in self._trusted:
             return
-        name = f"{WRONG} {source_text(source)}"
+        name = f"{WRONG_PASSWORD_PREFIX} {format_source_key(source)}"
         if self._shared.increment(name) >= self._wrong_passwords:
             self._shared.remove(name)
             self.ban(address, self._seconds, "wrong passwords")
 
     def _ban(self, source: int, seconds: float, now_ms: int, **why: object) -> bool:
-        name = source_text(source).encode()
+        name = format_source_key(source).encode()
         banned_ms = int(seconds * 1_000)
         # Record the event first: if this process is killed here, the next one repeats the ban.
-        self._log.keep(Event(EventKind.BANNED, wall_ms(), name, source=name, duration_ms=banned_ms))
-        if not self._sources.keep_out(source, now_ms + banned_ms, now_ms):
+        self._log.add_to_history(
+            HistoryEvent(EventKind.BANNED, wall_ms(), name, source=name, duration_ms=banned_ms)
+        )
+        if not self._sources.insert_and_ban(source, now_ms + banned_ms, now_ms):
             return False
         self._counters.add(ids.FLOOD_BANS, 1)
         self._log.warning("source banned", source=name, **why, seconds=seconds)
         return True
 
 
-def bans_of(child: Child) -> Bans | None:
+def create_bans(child: Child) -> Bans | None:
     """Create the `Bans` object for a process, or return None if the flood guard is off."""
     settings, sources = child.config.flood, child.tables.sources
     if sources is None:
         return None
     counters = child.tables.slots.counters(child.slot)
-    writer = Writer(child.config.node.id, HybridClock(), wall_ms, counters)
+    writer = ScriptTableContext(child.config.node.id, HybridClock(), wall_ms, counters)
     return Bans(
         sources,
-        Trusted(settings.trusted),
+        TrustedNetworks(settings.trusted),
         settings.remove_latency,
         counters,
         child.log,
-        ScriptTable(BANNED, child.tables.scripts[BANNED], COUNTED_S, writer),
+        ScriptTable(
+            BANS_TABLE_NAME, child.tables.scripts[BANS_TABLE_NAME], WRONG_PASSWORD_WINDOW_S, writer
+        ),
         settings.wrong_passwords,
     )

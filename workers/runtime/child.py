@@ -18,7 +18,7 @@ from proxy.errors import ConfigError, ShmError, SipherdError
 from proxy.limits.counters import EVENTS_LOST
 from workers.settings.sections import Config
 from workers.system.priority import yield_cpu
-from workers.system.wakeups import Readers
+from workers.system.wakeups import ChangeRingReaders
 
 if TYPE_CHECKING:
     from proxy.sip.address import Address
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from workers.runtime.logs import Log
     from workers.runtime.mailbox import Mailbox
     from workers.runtime.revision import RevisionBoard
-    from workers.tables.shared_files import Tables
+    from workers.tables.shared_files import SharedTables
     from workers.tables.streams import StreamTables
 
 
@@ -35,7 +35,7 @@ from pathlib import Path
 from setproctitle import setproctitle
 
 BOOT_DEADLINE_S: Final = 30.0  # from the fork to the first heartbeat
-REST_S: Final = 2.0  # heartbeat interval of an idle process
+IDLE_HEARTBEAT_S: Final = 2.0  # heartbeat interval of an idle process
 
 
 class ExitCode(enum.IntEnum):
@@ -53,12 +53,9 @@ class Child:
 
     __slots__ = (
         "_beat",
+        "_heartbeat_disabled",
         "_ready",
-        "_stands_aside",
-        "_taker",
-        "beaten_at",
-        "bell",
-        "board",
+        "_revision_follower",
         "clusterer",
         "config",
         "first",
@@ -66,14 +63,16 @@ class Child:
         "index",
         "listeners",
         "log",
+        "log_levels",
         "lookups",
         "neighbours",
-        "page",
         "parent_fd",
         "predecessors",
         "prepare",
+        "previous_heartbeat_at",
         "reader_eventfds",
         "readers",
+        "revision_board",
         "role",
         "script",
         "secret",
@@ -82,6 +81,7 @@ class Child:
         "stop_fd",
         "streams",
         "tables",
+        "wakeup_fd",
     )
 
     config: Config
@@ -97,10 +97,11 @@ class Child:
     predecessors: dict[int, tuple[int, ...]]
     inbox_eventfds: list[int]  # one per worker index
     reader_eventfds: list[int]  # one per reader of the change ring
-    readers: Readers  # to be woken after a change, before this process sleeps
-    bell: int  # eventfd that wakes this process from a long sleep (wakeups.py)
-    beaten_at: float  # time of the previous process's last heartbeat; 0 if there was none
-    tables: Tables
+    readers: ChangeRingReaders  # to be woken after a change, before this process sleeps
+    wakeup_fd: int  # eventfd that wakes this process from a long sleep (wakeups.py)
+    # time of the previous process's last heartbeat; 0 if there was none
+    previous_heartbeat_at: float
+    tables: SharedTables
     stop_fd: int  # readable when the process must stop, or when a worker has new commands
     parent_fd: int  # end of file: the supervisor is gone
     secret: bytes
@@ -109,8 +110,9 @@ class Child:
     lookups: Mailbox | None  # mailbox of the HTTP lookup process
     # tables shared with the streams (TCP/TLS/WebSocket) processes, if any
     streams: StreamTables | None
-    page: LogLevels  # log levels
-    board: RevisionBoard  # shared state through which a reload offers a configuration revision
+    log_levels: LogLevels  # log levels
+    # shared state through which a reload offers a configuration revision
+    revision_board: RevisionBoard
     script: bytes  # the policy, compiled
     prepare: Prepare  # prepares for a new configuration revision; run() may replace it
 
@@ -118,44 +120,44 @@ class Child:
         for name, value in values.items():
             setattr(self, name, value)
         self._ready: Callable[[], object] | None = ready
-        self._beat = self.tables.slots.beat
-        self.readers = Readers(self.tables.changes, getattr(self, "reader_eventfds", []))
-        self._taker = RevisionFollower(self.board, self.slot)
+        self._beat = self.tables.slots.record_heartbeat
+        self.readers = ChangeRingReaders(self.tables.changes, getattr(self, "reader_eventfds", []))
+        self._revision_follower = RevisionFollower(self.revision_board, self.slot)
         self.prepare = nothing_to_prepare
-        self._stands_aside = False
+        self._heartbeat_disabled = False
         count_lost = partial(self.tables.slots.counters(self.slot).add, EVENTS_LOST)
-        self.log.keep_by(self.tables.events, count_lost)
+        self.log.set_event_inbox(self.tables.events, count_lost)
 
-    def step_aside(self) -> None:
+    def disable_heartbeat(self) -> None:
         """Disable heartbeats and reloads in a fork that only serves one request for its parent."""
-        self._stands_aside = True
+        self._heartbeat_disabled = True
 
-    def beat(self) -> None:
+    def heartbeat(self) -> None:
         """Update the heartbeat and apply any pending reload; the first call reports readiness."""
-        if self._stands_aside:
+        if self._heartbeat_disabled:
             return
-        self.breathe()
+        self.heartbeat_only()
         if self._ready is not None:
             self._ready()
             self._ready = None
-        self._taker.look(self)
+        self._revision_follower.poll(self)
 
-    def breathe(self) -> None:
+    def heartbeat_only(self) -> None:
         """Update the heartbeat without applying a pending reload."""
         self._beat(self.slot, time.monotonic_ns() // 1_000_000)
 
-    def pause(self) -> None:
+    def heartbeat_and_yield(self) -> None:
         """Update the heartbeat and yield the CPU between two chunks of long-running work."""
-        self.beat()
+        self.heartbeat()
         yield_cpu()
 
     @property
-    def rest_s(self) -> float:
+    def max_sleep_s(self) -> float:
         """Maximum sleep, in seconds, of an idle process that is woken by its eventfd."""
-        return min(REST_S, self.config.workers.hang_seconds / 4)
+        return min(IDLE_HEARTBEAT_S, self.config.workers.hang_seconds / 4)
 
     @property
-    def up(self) -> bool:
+    def is_ready(self) -> bool:
         """True once the process has sent its first heartbeat."""
         return self._ready is None
 
@@ -169,12 +171,12 @@ class ChildSpec:
     count: int = 1
     reads_sockets: bool = False
     grace_s: float = 5.0
-    last_work_s: float = 0.0  # extra time to finish its work when an upgrade replaces it
-    is_awaited: bool = False  # started before the workers, which wait for it
+    upgrade_grace_s: float = 0.0  # extra time to finish its work when an upgrade replaces it
+    starts_before_workers: bool = False  # started before the workers, which wait for it
 
     def load(self) -> Callable[[Child], int]:
         """Import and return the entry point. Importing before the fork shares it with the child."""
-        return load_run(self.target) if isinstance(self.target, str) else self.target
+        return import_entry_point(self.target) if isinstance(self.target, str) else self.target
 
     def title(self, index: int) -> str:
         """Return the process title of child `index`, as shown by `ps`."""
@@ -183,7 +185,7 @@ class ChildSpec:
         )
 
 
-def load_run(module: str, name: str = "run") -> Callable[[Child], int]:
+def import_entry_point(module: str, name: str = "run") -> Callable[[Child], int]:
     """Import a module and return one of its functions.
 
     The imported objects are permanent, so they are frozen out of garbage collection.
@@ -208,14 +210,14 @@ def run_target(child: Child, spec: ChildSpec) -> int:
         return ExitCode.CONFIG_ERROR
     except ShmError as error:
         child.log.error("shared file unusable", reason=error)
-        return ExitCode.CRASHED if child.up else ExitCode.SHM_CORRUPT
+        return ExitCode.CRASHED if child.is_ready else ExitCode.SHM_CORRUPT
     except SipherdError as error:
-        child.log.error("stopped by an error" if child.up else "cannot start", reason=error)
-        return ExitCode.CRASHED if child.up else ExitCode.BOOT_FAILED
+        child.log.error("stopped by an error" if child.is_ready else "cannot start", reason=error)
+        return ExitCode.CRASHED if child.is_ready else ExitCode.BOOT_FAILED
     except Exception as error:  # noqa: BLE001 - the one place that may: it ends the process
         trace = "".join(traceback.format_tb(error.__traceback__))
         child.log.error("unexpected error", error=repr(error), trace=trace[-2_500:])
-        return ExitCode.CRASHED if child.up else ExitCode.BOOT_FAILED
+        return ExitCode.CRASHED if child.is_ready else ExitCode.BOOT_FAILED
 
 
 Commit = Callable[[], None]
@@ -234,25 +236,25 @@ class RevisionFollower:
         self._is_open = False  # the offered revision is neither applied nor withdrawn yet
         self._candidate: Child | None = None
         self._commit: Commit | None = None
-        board.set_active(row, board.holds)
+        board.set_active(row, board.committed)
 
-    def look(self, child: Child) -> None:
+    def poll(self, child: Child) -> None:
         """Prepare for a newly offered configuration revision, and apply it once it is committed."""
         board = self._board
         if board.offered != self._seen:
             # committed since the last poll
-            if self._commit is not None and board.holds == self._seen:
-                self._take(child, self._commit)
+            if self._commit is not None and board.committed == self._seen:
+                self._apply(child, self._commit)
             self._seen, self._is_open = board.offered, True
             self._candidate = self._commit = None
         if not self._is_open:
             return
         is_settled = board.settled == self._seen
-        self._is_open = not is_settled or board.holds == self._seen
+        self._is_open = not is_settled or board.committed == self._seen
         if self._is_open and self._commit is None:
             self._prepare(child)
         if self._is_open and is_settled and self._commit is not None:
-            self._take(child, self._commit)
+            self._apply(child, self._commit)
         if not self._is_open:
             self._candidate = self._commit = None
 
@@ -267,9 +269,9 @@ class RevisionFollower:
             child.log.error("cannot apply configuration", error=repr(error))
             self._is_open = False
         if self._commit is not None or not self._is_open:
-            self._board.answer(self._row, self._seen, self._is_open)
+            self._board.cast_vote(self._row, self._seen, self._is_open)
 
-    def _take(self, child: Child, commit: Commit) -> None:
+    def _apply(self, child: Child, commit: Commit) -> None:
         assert self._candidate is not None
         child.config, child.script = self._candidate.config, self._candidate.script
         commit()

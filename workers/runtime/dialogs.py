@@ -10,37 +10,37 @@ from proxy.dialog.decoded import decode
 from proxy.dialog.profiles import Profiles
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.store import DialogStore
-from proxy.dialog.tracker import Tracker
-from proxy.features.b2bua.bridges import join_calls
-from proxy.features.blf.notify import Notifying
-from proxy.features.dialog_tracking.call_tracker import track
-from proxy.features.pickup.call_pickup import ring_too
+from proxy.dialog.tracker import DialogTracker
+from proxy.features.b2bua.bridges import enable_bridging
+from proxy.features.blf.notify import NotifySender
+from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
+from proxy.features.pickup.call_pickup import add_pickup_branch
 from proxy.subscriptions.subscriptions import Subscriptions
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.logs import Log
-from workers.settings.cluster_rules import dividing_places
+from workers.settings.cluster_rules import gateway_quota_cluster
 from workers.settings.storage import DialogSettings
-from workers.tables.dialogs import intervals_of
+from workers.tables.dialogs import dialog_intervals
 
 SETUP_MARGIN_S: Final = 120  # added to Timer C: the wait after a CANCEL, plus a margin
 
 
-def tracker_of(child: Child, clock: HybridClock) -> Tracker | None:
+def create_dialog_tracker(child: Child, clock: HybridClock) -> DialogTracker | None:
     """Create the dialog tracker for a process, or return None if dialog tracking is off."""
     table, members = child.tables.dialogs, child.tables.profiles
     if table is None or members is None:
         return None
     settings = child.config.dialog
     rules = dialog_rules_of(child)
-    divided = dividing_places(child.config) > 0
+    divided = gateway_quota_cluster(child.config) > 0
     profiles = Profiles(members, settings.profiles, settings.profiles_no_value, divided)
     counters = child.tables.slots.counters(child.slot)
-    return Tracker(DialogStore(table, profiles, rules, clock, counters, child.tables.cluster))
+    return DialogTracker(DialogStore(table, profiles, rules, clock, counters, child.tables.cluster))
 
 
-def subscriptions_of(child: Child, clock: HybridClock) -> Subscriptions:
+def create_subscriptions(child: Child, clock: HybridClock) -> Subscriptions:
     """Create the store of dialog event (BLF) subscriptions; requires dialog tracking."""
     table, config = child.tables.subscriptions, child.config
     assert table is not None
@@ -51,10 +51,10 @@ def dialog_rules_of(child: Child) -> DialogRules:
     """Build the dialog tracking rules from a child process's configuration."""
     config = child.config
     nodes = config.replicates("dialogs"), config.cluster.anycast
-    return rules_from(config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes)
+    return build_dialog_rules(config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes)
 
 
-def rules_from(
+def build_dialog_rules(
     settings: DialogSettings,
     node: int,
     timer_c: int,
@@ -67,7 +67,7 @@ def rules_from(
         automatic=settings.automatic,
         refuse_when_full=settings.when_full == "refuse",
         default_timeout=settings.default_timeout,
-        intervals=intervals_of(settings),
+        intervals=dialog_intervals(settings),
         refuse_late=settings.late_requests == "refuse",
         setup_seconds=timer_c + SETUP_MARGIN_S,
         replicated=replicated,
@@ -76,17 +76,19 @@ def rules_from(
     )
 
 
-class StateLog:
+class DialogStateLogger:
     """Logs dialog state changes with the fields of OpenSIPS' E_DLG_STATE_CHANGED event."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
 
-    def attend(self, tracker: Tracker) -> None:
+    def sync_with_log_level(self, tracker: DialogTracker) -> None:
         """Attach to the tracker only while debug logging is enabled; called once a second."""
-        tracker.store.watcher = self.tell if self._log.enabled("debug") else None
+        tracker.store.on_state_change = (
+            self.on_state_changed if self._log.enabled("debug") else None
+        )
 
-    def tell(self, key: bytes, before: int, payload: bytes) -> None:
+    def on_state_changed(self, key: bytes, before: int, payload: bytes) -> None:
         """Log a dialog state change at debug level."""
         record = decode(key, payload)
         self._log.debug(
@@ -101,19 +103,21 @@ class StateLog:
         )
 
 
-def track_calls(child: Child, worker: WorkerContext) -> StateLog:
+def enable_dialog_tracking(child: Child, worker: WorkerContext) -> DialogStateLogger:
     """Enable dialog tracking in a worker and register its internal message handlers."""
-    tracker = tracker_of(child, worker.clock)
-    track(worker, tracker)
+    tracker = create_dialog_tracker(child, worker.clock)
+    set_dialog_tracker(worker, tracker)
     if tracker is not None:
-        joints = join_calls(worker, tracker)
-        own_requests = joints.own
-        worker.internal_messages[int(InternalMessage.LOOK)] = joints.told
-        worker.internal_messages[int(InternalMessage.DIALOG)] = own_requests.look
-        worker.internal_messages[int(InternalMessage.ASK)] = own_requests.ask
-        worker.internal_messages[int(InternalMessage.RING_TOO)] = partial(ring_too, worker)
-        subscriptions = tracker.subscriptions = subscriptions_of(child, worker.clock)
-        notifying = Notifying(worker, subscriptions)
+        joints = enable_bridging(worker, tracker)
+        own_requests = joints.sender
+        worker.internal_messages[int(InternalMessage.CHECK_BRIDGED_LEG)] = joints.on_worker_message
+        worker.internal_messages[int(InternalMessage.DIALOG)] = own_requests.run_due_actions
+        worker.internal_messages[int(InternalMessage.PING_DIALOG)] = own_requests.probe_dialog
+        worker.internal_messages[int(InternalMessage.PICKUP)] = partial(add_pickup_branch, worker)
+        subscriptions = tracker.subscriptions = create_subscriptions(child, worker.clock)
+        notifying = NotifySender(worker, subscriptions)
         worker.internal_messages[int(InternalMessage.NOTIFY)] = notifying.send
-        worker.internal_messages[int(InternalMessage.GREEDY)] = notifying.hear
-    return StateLog(child.log)
+        worker.internal_messages[int(InternalMessage.SUBSCRIBERS_AT_LIMIT)] = (
+            notifying.set_watchers_at_limit
+        )
+    return DialogStateLogger(child.log)

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.cluster.destinations import WANTED, Destinations, Fact
+from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateRecord, GatewayStateStore
 from proxy.errors import ShmError, TableFull
 from proxy.gateways.choice import ORDERS
-from proxy.gateways.gateway import ACCOUNT, Gateway, GatewayEntry, GatewaySet
-from proxy.gateways.route_table import RouteBook
-from proxy.gateways.routes import Carrier, Router, Rule
+from proxy.gateways.gateway import REGISTRATION_FIELDS, Gateway, GatewayEntry, GatewaySet
+from proxy.gateways.route_table import RouteTable
+from proxy.gateways.routes import Carrier, DynamicRouter, Rule
 from proxy.shm.arena import Arena
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from proxy.sip.uri import Uri, parse_uri
@@ -33,13 +33,13 @@ if TYPE_CHECKING:
 
 DISPATCHER: Final = "dispatcher"  # table whose priority only sets the failover order
 ROUTING: Final = "dr_gateways"  # table whose gateways are selected by routing rules
-WHOLE: Final = {ROUTING, "registrant"}  # tables that form a single gateway set
+SINGLE_SET_TABLES: Final = {ROUTING, "registrant"}  # tables that form a single gateway set
 # Fields that have the same name in `GatewaySettings` and `GatewayEntry`.
-ALIKE: Final = settings.GatewaySettings.model_fields.keys() & {*GatewayEntry._fields}
+COMMON_FIELDS: Final = settings.GatewaySettings.model_fields.keys() & {*GatewayEntry._fields}
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class GatewayGroup:
     """Definition of a gateway set; `table` and `number` locate it in the database."""
 
     order: str
@@ -50,10 +50,10 @@ class Group:
     members: list[GatewayEntry] = field(default_factory=list)
 
 
-Groups = dict[str, Group]
+Groups = dict[str, GatewayGroup]
 
 
-def book_file(folder: Path, generation: int) -> Path:
+def gateway_snapshot_path(folder: Path, generation: int) -> Path:
     """Return the path of the gateway table snapshot with the given generation number."""
     return folder / f"gateways-{generation}.book"
 
@@ -66,39 +66,39 @@ class GatewaySource:
         self._table = table
         self._sets: Mapping[str, settings.GatewaySetSettings] | None = None
         self._generation = 0
-        self.book: RouteBook | None = None
-        self.read: dict[str, Any] = {}
+        self.snapshot: RouteTable | None = None
+        self.table_data: dict[str, Any] = {}
         self.groups: Groups = {}
 
-    def look(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
+    def refresh(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
         """Reload `groups` if the configuration or the snapshot changed; return True if so."""
         generation = self._table.generation
-        if is_same(sets, self._sets):
+        if has_same_gateways(sets, self._sets):
             self._sets = sets
         if sets is self._sets and generation == self._generation:
             return False
         if generation != self._generation:
             try:
-                path = book_file(self._folder, generation)
-                self.book = RouteBook(Arena.join(str(path)))
+                path = gateway_snapshot_path(self._folder, generation)
+                self.snapshot = RouteTable(Arena.open_shared(str(path)))
             except ShmError:  # the writer is restarting, or has already written the next snapshot
                 if sets is self._sets:
                     return False
             else:
                 self._generation = generation
-                self.read = orjson.loads(self.book.text)
+                self.table_data = orjson.loads(self.snapshot.text)
         self._sets = sets
-        self.groups = groups_of(sets, self.read)
+        self.groups = build_gateway_groups(sets, self.table_data)
         return True
 
     @property
     def carriers(self) -> list[GatewayEntry]:
         """The carriers in dr_carriers, each with its name and enabled flag."""
-        read = self.read.get("carriers", {})
+        read = self.table_data.get("carriers", {})
         return [carrier_entry(name, Carrier(*each).enabled) for name, each in read.items()]
 
 
-def is_same(
+def has_same_gateways(
     sets: Mapping[str, settings.GatewaySetSettings],
     others: Mapping[str, settings.GatewaySetSettings] | None,
 ) -> bool:
@@ -108,7 +108,9 @@ def is_same(
     )
 
 
-def groups_of(sets: Mapping[str, settings.GatewaySetSettings], read: Mapping[str, Any]) -> Groups:
+def build_gateway_groups(
+    sets: Mapping[str, settings.GatewaySetSettings], read: Mapping[str, Any]
+) -> Groups:
     """Build the gateway sets from the configuration and the rows read from database tables.
 
     Account settings given for a gateway in any section apply to that gateway in all sets.
@@ -117,45 +119,48 @@ def groups_of(sets: Mapping[str, settings.GatewaySetSettings], read: Mapping[str
     later = read.get("later", {})
     has_tables = any(each.table for each in sets.values())
     described = [each for group in sets.values() if has_tables for each in group.members.items()]
-    accounts = {name: account_of(entry_of(name, member)) for name, member in described}
+    accounts = {
+        name: gateway_account_fields(build_gateway_entry(name, member))
+        for name, member in described
+    }
     for title, each in sets.items():
         options = (each.order, each.probe, each.keep_uri)
         if not each.table:
-            members = [entry_of(name, member) for name, member in each.members.items()]
-            groups[title] = Group(*options, members=members)
+            members = [build_gateway_entry(name, member) for name, member in each.members.items()]
+            groups[title] = GatewayGroup(*options, members=members)
             continue
         numbered = read.get("groups", {}).get(title, {})
-        if read and each.table in WHOLE:
+        if read and each.table in SINGLE_SET_TABLES:
             numbered = numbered or {0: []}  # an empty table still yields a set
         for number, rows in numbered.items():
-            name = title if each.table in WHOLE else f"{title}:{number}"
+            name = title if each.table in SINGLE_SET_TABLES else f"{title}:{number}"
             members = [
                 entry._replace(**{**later.get(entry.name, {}), **accounts.get(entry.name, {})})
                 for entry in (GatewayEntry(*row) for row in rows)
             ]
             if each.table == DISPATCHER:
                 members.sort(key=lambda entry: entry.priority)
-            groups[name] = Group(*options, each.table, int(number), members)
+            groups[name] = GatewayGroup(*options, each.table, int(number), members)
     return groups
 
 
-def account_of(entry: GatewayEntry) -> dict[str, str]:
+def gateway_account_fields(entry: GatewayEntry) -> dict[str, str]:
     """Return a gateway's configured account fields, which apply in every set it is in."""
-    said = {*ACCOUNT} - {"uri", "socket"} if entry.username else ()
+    said = {*REGISTRATION_FIELDS} - {"uri", "socket"} if entry.username else ()
     named = ("our_name",) if entry.our_name else ()
     return {each: getattr(entry, each) for each in (*said, *named)}
 
 
-def entry_of(name: str, member: settings.GatewaySettings) -> GatewayEntry:
+def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayEntry:
     """Build a `GatewayEntry` from a gateway defined in the configuration file."""
     user, uri = member.username, parse_uri(member.uri.encode())
     at_gateway = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
     aor = member.aor or (f"sip:{user}" if "@" in user else at_gateway)
-    entry = GatewayEntry(name, **{each: getattr(member, each) for each in ALIKE})
+    entry = GatewayEntry(name, **{each: getattr(member, each) for each in COMMON_FIELDS})
     return entry._replace(
         socket="" if member.listener is None else str(member.listener),
         register=member.register_seconds,
-        registrar=member.registrar or ("" if aor == at_gateway else domain_of(aor)),
+        registrar=member.registrar or ("" if aor == at_gateway else aor_domain_uri(aor)),
         aor=aor,
         contact=member.contact or contact_by_name(aor, member.our_name, uri),
     )
@@ -170,13 +175,13 @@ def contact_by_name(aor: str, our_name: str, gateway: Uri) -> str:
     return "sip:" + f"{user}@" * bool(user) + our_name + f";transport={way}" * bool(way)
 
 
-def domain_of(aor: str) -> str:
+def aor_domain_uri(aor: str) -> str:
     """Return the URI of the domain of an address of record (RFC 3261 §10.2)."""
     scheme, _, rest = aor.partition(":")
     return f"{scheme}:{rest.rpartition('@')[2].partition(';')[0]}"
 
 
-def entries(groups: Groups) -> Iterator[GatewayEntry]:
+def unique_gateway_entries(groups: Groups) -> Iterator[GatewayEntry]:
     """Yield each gateway of all sets once."""
     seen = set()
     for group in groups.values():
@@ -186,7 +191,7 @@ def entries(groups: Groups) -> Iterator[GatewayEntry]:
                 yield entry
 
 
-def gateways_from(
+def build_gateways(
     source: GatewaySource, table: GatewayTable, uniform: Callable[[], float] = random.random
 ) -> Gateways:
     """Build the `Gateways` object that a worker's policy routes requests to."""
@@ -206,37 +211,39 @@ def gateways_from(
             found = made.get((entry, group.keep_uri))
             if found is None:
                 try:
-                    row = table.claim(entry.name.encode(), now)
+                    row = table.claim_row(entry.name.encode(), now)
                 except TableFull:
                     continue
                 found = made[entry, group.keep_uri] = Gateway(entry, row, group.keep_uri)
             members.append(found)
         by_turns = group.table == DISPATCHER
         sets[title] = GatewaySet(members, ORDERS[group.order], by_turns)
-        if group.table == ROUTING and source.book is not None:
-            router = router_from(source.book, source.read, members, table)
+        if group.table == ROUTING and source.snapshot is not None:
+            router = build_router(source.snapshot, source.table_data, members, table)
     gateways = Gateways(sets, table, uniform, router)
-    for name in (name for each in entries(source.groups) for name in each.counted_apart):
+    for name in (
+        name for each in unique_gateway_entries(source.groups) for name in each.resource_limits
+    ):
         with suppress(ShmError):
-            table.claim(name, now)
+            table.claim_row(name, now)
     return gateways
 
 
-def router_from(
-    book: RouteBook, read: Mapping[str, Any], members: list[Gateway], table: GatewayTable
-) -> Router:
+def build_router(
+    book: RouteTable, read: Mapping[str, Any], members: list[Gateway], table: GatewayTable
+) -> DynamicRouter:
     """Build the router that applies the dr_rules rules to the dr_gateways gateways."""
     carriers = {name: Carrier(*each) for name, each in read["carriers"].items()}
     now, rows = int(time.time()), {}
     for name in carriers:
         with suppress(TableFull):
-            rows[name] = table.claim(carrier_entry(name, True).name.encode(), now)
+            rows[name] = table.claim_row(carrier_entry(name, True).name.encode(), now)
 
     def is_enabled(name: str) -> bool:
         return not table.is_disabled(rows[name]) if name in rows else carriers[name].enabled
 
     gateways = {each.name: each for each in members}
-    return Router(book, gateways, carriers, read["users"], rules_from, is_enabled)
+    return DynamicRouter(book, gateways, carriers, read["users"], decode_rules, is_enabled)
 
 
 def carrier_entry(name: str, enabled: bool) -> GatewayEntry:
@@ -244,59 +251,67 @@ def carrier_entry(name: str, enabled: bool) -> GatewayEntry:
     return GatewayEntry(f"#{name}", "", enabled)
 
 
-def rules_from(value: bytes) -> list[Rule]:
+def decode_rules(value: bytes) -> list[Rule]:
     """Decode the routing rules of one group and prefix from the snapshot."""
     return [Rule(*each) for each in orjson.loads(value)]
 
 
-def take_names(worker: WorkerContext, groups: Groups) -> None:
+def add_local_names(worker: WorkerContext, groups: Groups) -> None:
     """Make a worker treat the host names by which gateways know this server as local."""
     members = (entry for group in groups.values() for entry in group.members)
     worker.identity.add_names({each.our_name.encode() for each in members if each.our_name})
     worker.registrar.rules.domains.add_hosts([host for host, _ in worker.identity.names])
 
 
-def switch(source: GatewaySource, table: GatewayTable, known: Destinations | None) -> None:
+def sync_disabled_flags(
+    source: GatewaySource, table: GatewayTable, known: GatewayStateStore | None
+) -> None:
     """Update the disabled flag of every gateway and carrier in the shared table."""
-    for entry in (*entries(source.groups), *source.carriers):
-        row = table.find(entry.name.encode())
+    for entry in (*unique_gateway_entries(source.groups), *source.carriers):
+        row = table.find_row(entry.name.encode())
         if row >= 0:
-            table.put(row, DISABLED, not is_wanted(entry, known))
+            table.write_u32(row, DISABLED, not is_gateway_enabled(entry, known))
 
 
-def is_wanted(entry: GatewayEntry, known: Destinations | None) -> bool:
+def is_gateway_enabled(entry: GatewayEntry, known: GatewayStateStore | None) -> bool:
     """Return True if a gateway is enabled, by its definition or by an operator command.
 
     A command's override lasts until the `enabled` value in the definition changes.
     """
-    found = None if known is None else known.look(WANTED, entry.name.encode())
+    found = None if known is None else known.get(ADMIN_STATE_RECORD, entry.name.encode())
     if found is None or len(found.payload) != 2 or found.payload[1] != entry.enabled:
         return entry.enabled
     return found.payload[0] != 0
 
 
-def overtaken(
-    source: GatewaySource, known: Destinations, before: set[Fact], now_ms: int
-) -> set[Fact]:
+def find_superseded_overrides(
+    source: GatewaySource, known: GatewayStateStore, before: set[GatewayStateRecord], now_ms: int
+) -> set[GatewayStateRecord]:
     """Return the enable/disable overrides that a changed gateway definition has superseded.
 
     An override in `before` is deleted if its definition changes back, so that it does not apply
     again. It is not deleted earlier because other nodes may still have the old definition.
     """
-    commands = {each.about[-1]: each for each in known.all(WANTED) if len(each.payload) == 2}
+    commands = {
+        each.subject[-1]: each
+        for each in known.records_of_kind(ADMIN_STATE_RECORD)
+        if len(each.payload) == 2
+    }
     found = set()
-    for entry in (*entries(source.groups), *source.carriers) if commands else ():
+    for entry in (*unique_gateway_entries(source.groups), *source.carriers) if commands else ():
         command = commands.get(entry.name.encode())
         if command is not None and command.payload[1] != entry.enabled:
             found.add(command)
         elif command in before:
-            known.forget(WANTED, entry.name.encode(), now_ms)
+            known.remove(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
     return found
 
 
-def want(entry: GatewayEntry, enabled: bool, known: Destinations, now_ms: int) -> None:
+def set_enabled_override(
+    entry: GatewayEntry, enabled: bool, known: GatewayStateStore, now_ms: int
+) -> None:
     """Store an operator's enable/disable override for a gateway, cluster-wide."""
     if enabled == entry.enabled:
-        known.forget(WANTED, entry.name.encode(), now_ms)
+        known.remove(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
     else:
-        known.tell(WANTED, entry.name.encode(), bytes((enabled, entry.enabled)), now_ms)
+        known.put(ADMIN_STATE_RECORD, entry.name.encode(), bytes((enabled, entry.enabled)), now_ms)

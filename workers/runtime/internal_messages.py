@@ -11,42 +11,43 @@ import time
 from collections import deque
 from typing import Final
 
-from proxy.constants import LOOK_MESSAGE, RING_TOO_MESSAGE
+from proxy.constants import DIALOG_DUE_MESSAGE, PICKUP_MESSAGE
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import Inbox
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.child import Child
 from workers.runtime.mailbox import Mailbox
-from workers.tables.shared_files import inbox_file, kept_file
+from workers.tables.shared_files import draining_calls_file, inbox_file
 
 CLUSTERER: Final = 0xFFFF  # pseudo worker index that addresses the clusterer
-KEPT: Final = 10_000
-KEPT_SECONDS: Final = 2.0  # after this, the message is no longer awaited
+MAX_QUEUED_MESSAGES: Final = 10_000
+MESSAGE_TTL_S: Final = 2.0  # after this, the message is no longer awaited
 
 
 class InternalMessage(enum.IntEnum):
     """Type of an internal message: the key into `WorkerContext.internal_messages`."""
 
-    HTTP_ANSWER = 8  # result of a policy's HTTP lookup
+    HTTP_RESULT = 8  # result of a policy's HTTP lookup
     DURABLE = 1  # the database has what was committed up to ring.done(READER_STORAGE)
-    ANSWER = 2  # part of a storage query result
+    STORAGE_RESULT = 2  # part of a storage query result
     CREDENTIALS = 3  # result of a credentials query: a state and the query key
     RELOAD_LIST = 4  # reload a list from the database; payload: its number
-    ORDER = 6  # operator command for the clusterer, as JSON
+    CLUSTER_COMMAND = 6  # operator command for the clusterer, as JSON
     UNSENT = 9  # a request whose connection was closed or never established
     PROBE = 10  # send an OPTIONS ping to a gateway: a Call-ID and its name
     REGISTER = 13  # register with a carrier, as JSON (11 was this without credentials)
     PONGS = 12  # numbers of NAT keepalive responses that another worker received
     ROWS = 20  # provisioned rows from the storage process, for one node or all
     NOTIFY = 14  # send a dialog event NOTIFY to a subscriber
-    GREEDY = 30  # names of subscribers that have reached their limit of watched users
+    SUBSCRIBERS_AT_LIMIT = 30  # names of subscribers that have reached their limit of watched users
     EVENT = 21  # for the history of other nodes (proxy/shm/history.py)
     AUTH_DROP = 24  # cached credentials that other nodes must drop (workers/runtime/user_cache.py)
     TRACES = 25  # tracing was started or stopped: reread the tracer's shared page
     DIALOG = 5  # a timer is due in the dialog with this key
-    RING_TOO = RING_TOO_MESSAGE  # call pickup: add a branch to a ringing call
-    LOOK = LOOK_MESSAGE  # like DIALOG, but sent by another worker for bridged legs
-    ASK = 15  # ping both legs of the dialog with this key
+    PICKUP = PICKUP_MESSAGE  # call pickup: add a branch to a ringing call
+    # like DIALOG, but sent by another worker for bridged legs
+    CHECK_BRIDGED_LEG = DIALOG_DUE_MESSAGE
+    PING_DIALOG = 15  # ping both legs of the dialog with this key
 
 
 def send_internal(child: Child, worker: int, message: int, data: bytes) -> bool:
@@ -66,40 +67,40 @@ def inbox_of(child: Child, place: int) -> Inbox:
     inbox = inboxes[place]
     if inbox is None:
         folder = child.config.node.runtime_dir
-        inbox = inboxes[place] = Inbox.join(str(folder / inbox_file(place)))
+        inbox = inboxes[place] = Inbox.open_shared(str(folder / inbox_file(place)))
     return inbox
 
 
-def kept_of(child: Child, place: int) -> DrainingCalls:
+def draining_calls_of(child: Child, place: int) -> DrainingCalls:
     """Return the set of calls that a draining worker still owns, mapping it on first use."""
     kept = child.tables.kept[place]
     if kept is None:
-        path = child.config.node.runtime_dir / kept_file(place)
-        kept = child.tables.kept[place] = DrainingCalls.join(str(path))
+        path = child.config.node.runtime_dir / draining_calls_file(place)
+        kept = child.tables.kept[place] = DrainingCalls.open_shared(str(path))
     return kept
 
 
-def owner_of(child: Child, call: int) -> int:
+def find_call_owner(child: Child, call: int) -> int:
     """Return the index of the worker that owns a Call-ID hash; a draining worker comes first."""
     tables = child.tables
-    for place in tables.places.draining():
-        if kept_of(child, place).has(call):
+    for place in tables.places.draining_slots():
+        if draining_calls_of(child, place).has(call):
             return place
     return tables.shards.owner(call)
 
 
 def send_to_owner(child: Child, call_id: bytes, message: int, data: bytes) -> bool:
     """Send an internal message to the worker that owns a Call-ID; False if its inbox is full."""
-    return send_internal(child, owner_of(child, hash_call_id(call_id)), message, data)
+    return send_internal(child, find_call_owner(child, hash_call_id(call_id)), message, data)
 
 
-def tell_workers(child: Child, message: int, data: bytes) -> None:
+def broadcast_to_workers(child: Child, message: int, data: bytes) -> None:
     """Send an internal message to every worker that handles calls."""
-    for place in child.tables.places.at_work():
+    for place in child.tables.places.active_slots():
         send_internal(child, place, message, data)
 
 
-class Deliveries:
+class RetryingSender:
     """Sends internal messages, retrying while a worker's inbox is full or locked.
 
     An inbox stays locked while the lock holder is descheduled; on an overloaded machine that can
@@ -108,20 +109,20 @@ class Deliveries:
 
     def __init__(self, child: Child) -> None:
         self.child = child
-        self.kept: deque[tuple[float, int, int, bytes]] = deque(maxlen=KEPT)
+        self.pending: deque[tuple[float, int, int, bytes]] = deque(maxlen=MAX_QUEUED_MESSAGES)
 
     def send(self, worker: int, message: int, data: bytes) -> None:
         """Send a message to a worker, or queue it if that fails or older messages are queued."""
-        if self.kept or not send_internal(self.child, worker, message, data):
-            self.kept.append((time.monotonic() + KEPT_SECONDS, worker, message, data))
+        if self.pending or not send_internal(self.child, worker, message, data):
+            self.pending.append((time.monotonic() + MESSAGE_TTL_S, worker, message, data))
 
-    def repeat(self, now: float) -> None:
+    def retry_pending(self, now: float) -> None:
         """Retry the queued messages, preserving the order per worker."""
         stuck: set[int] = set()
-        for _ in range(len(self.kept)):
-            until, worker, message, data = self.kept.popleft()
+        for _ in range(len(self.pending)):
+            until, worker, message, data = self.pending.popleft()
             if until <= now:
                 continue
             if worker in stuck or not send_internal(self.child, worker, message, data):
                 stuck.add(worker)
-                self.kept.append((until, worker, message, data))
+                self.pending.append((until, worker, message, data))

@@ -10,10 +10,10 @@ import mmap
 import os
 from typing import Final
 
-from proxy.shm.worker_table import PLACES
+from proxy.shm.worker_table import MAX_WORKER_SLOTS
 
 FIRST_WORKER_ROW: Final = 16  # row of worker 0; earlier rows belong to the other processes
-ROWS: Final = FIRST_WORKER_ROW + PLACES  # processes of one node
+ROWS: Final = FIRST_WORKER_ROW + MAX_WORKER_SLOTS  # processes of one node
 LEVELS: Final = {"error": -1, "warning": 1, "notice": 2, "info": 3, "debug": 4}  # OpenSIPS' numbers
 _SHIFT: Final = 8  # levels are stored as unsigned bytes
 
@@ -22,7 +22,7 @@ class LogLevels:
     """The log level of every process."""
 
     def __init__(self, level: str = "info", fd: int | None = None) -> None:
-        self.fd = shared_bytes(ROWS) if fd is None else os.dup(fd)
+        self.fd = create_memfd(ROWS) if fd is None else os.dup(fd)
         self.levels = memoryview(mmap.mmap(self.fd, ROWS))
         if fd is None:
             self.set_level(LEVELS[level])
@@ -37,7 +37,7 @@ class LogLevels:
         return self.levels[row] - _SHIFT
 
 
-def shared_bytes(size: int) -> int:
+def create_memfd(size: int) -> int:
     """Create anonymous shared memory (memfd) that children or a new program can map."""
     fd = os.memfd_create("sipherd", os.MFD_CLOEXEC)
     os.truncate(fd, size)

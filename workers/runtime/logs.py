@@ -22,10 +22,10 @@ from typing import Any, Final
 
 import orjson
 
-from proxy.shm.history import Event
+from proxy.shm.history import HistoryEvent
 from proxy.shm.inbox import Inbox
 from workers.runtime.log_levels import LogLevels, threshold
-from workers.system.terminal_json import plain_json
+from workers.system.terminal_json import terminal_safe_json
 
 LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this is one piece
 BURST: Final = 20  # lines per cause and period
@@ -34,12 +34,12 @@ CAUSES: Final = 1_024
 PIPE_BYTES: Final = 1 << 20
 BACKLOG_BYTES: Final = 1 << 20
 # Disk full or out of memory: probably temporary, and the lines from that period matter most.
-PASSING: Final = {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.ENOBUFS}
+TRANSIENT_ERRNOS: Final = {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.ENOBUFS}
 
 Write = Callable[[bytes], bool]
 
 
-class RateLimit:
+class LogRateLimiter:
     """Log rate limiter: allows `BURST` lines per cause and period, and counts the rest."""
 
     def __init__(self) -> None:
@@ -83,28 +83,30 @@ class Log:
         self.dropped = 0  # lines that found the pipe full
         self._levels = page.levels
         self._write = write
-        self._limit = RateLimit()
+        self._limit = LogRateLimiter()
         self._pid = os.getpid()
         self._events: Inbox | None = None
         self._count_lost: Callable[[], object] = int
 
     # -- event history ----------------------------------------------------------------------------
 
-    def keep_by(self, events: Inbox | None, count_lost: Callable[[], object]) -> None:
-        """Set the inbox that receives events from `keep`; None disables the event history."""
+    def set_event_inbox(self, events: Inbox | None, count_lost: Callable[[], object]) -> None:
+        """Set the inbox that receives events from `add_to_history`; None disables the event
+        history.
+        """
         self._events, self._count_lost = events, count_lost
 
     @property
-    def remembers(self) -> bool:
+    def has_history(self) -> bool:
         """True if the event history is enabled; check this before building an event."""
         return self._events is not None
 
-    def keep(self, event: Event) -> None:
+    def add_to_history(self, event: HistoryEvent) -> None:
         """Queue an event for the history and for webhook delivery."""
         if self._events is None:
             return
         message = (0, b"", 0, event.encode())
-        if not self._events.push(*message) and not self._events.insist(*message):
+        if not self._events.push(*message) and not self._events.push_waiting(*message):
             self._count_lost()
 
     # -- lines ------------------------------------------------------------------------------------
@@ -142,13 +144,13 @@ class Log:
             return
         try:  # a logging failure must never break the caller
             try:
-                self._say(level, event, fields)
+                self._write_line(level, event, fields)
             except MemoryError:  # memory may be available again immediately
-                self._say(level, event, fields)
+                self._write_line(level, event, fields)
         except (OSError, MemoryError):
             self.dropped += 1
 
-    def _say(self, level: str, event: str, fields: dict[str, object]) -> None:
+    def _write_line(self, level: str, event: str, fields: dict[str, object]) -> None:
         suppressed = self._limit.admit(event, time.monotonic())
         if suppressed < 0:
             return
@@ -163,9 +165,9 @@ class Log:
 def text_line(when: datetime, level: str, who: str, event: str, fields: dict[str, object]) -> bytes:
     """Format a human-readable log line: time, level, process, event, key=value."""
     words = [when.isoformat(timespec="milliseconds").replace("+00:00", "Z"), level, f"{who}:"]
-    words.append(_plain(event))
-    words.extend(f"{key}={_quoted(_shown(value))}" for key, value in fields.items())
-    return _cut(" ".join(words).encode("utf-8", "backslashreplace"))
+    words.append(_escape_unprintable(event))
+    words.extend(f"{key}={_quoted(_to_text(value))}" for key, value in fields.items())
+    return _truncate_line(" ".join(words).encode("utf-8", "backslashreplace"))
 
 
 def json_line(when: datetime, level: str, who: str, event: str, fields: dict[str, object]) -> bytes:
@@ -176,33 +178,33 @@ def json_line(when: datetime, level: str, who: str, event: str, fields: dict[str
         "level": level,
         "process": process,
         "pid": int(pid.rstrip("]")),
-        "event": _shown(event),
+        "event": _to_text(event),
     }
     # shorten the values, because truncated JSON is invalid
-    for show in (_json_value, _shortened, _gone):
+    for show in (_json_value, _shortened, _elided):
         more = {f"{key}_" if key in head else key: show(value) for key, value in fields.items()}
-        text = plain_json(orjson.dumps(head | more))
+        text = terminal_safe_json(orjson.dumps(head | more))
         if len(text) < LINE_BYTES:
             return text + b"\n"
         head["event"] = _shortened(event)
-    return plain_json(orjson.dumps(head)) + b"\n"
+    return terminal_safe_json(orjson.dumps(head)) + b"\n"
 
 
 def _shortened(value: object) -> object:
-    return _shown(value)[:256]
+    return _to_text(value)[:256]
 
 
-def _gone(value: object) -> object:
+def _elided(value: object) -> object:
     return "..."
 
 
 def _json_value(value: object) -> object:
     if isinstance(value, bool | int | float) and abs(value) < 2**53:
         return value
-    return _shown(value)
+    return _to_text(value)
 
 
-def _shown(value: object) -> str:
+def _to_text(value: object) -> str:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value).decode("utf-8", "backslashreplace")
     if isinstance(value, float):
@@ -210,18 +212,18 @@ def _shown(value: object) -> str:
     return str(value).encode("utf-8", "backslashreplace").decode()
 
 
-def _plain(text: str) -> str:
+def _escape_unprintable(text: str) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
 def _quoted(text: str) -> str:
-    plain = _plain(text.replace("\\", "\\\\"))
+    plain = _escape_unprintable(text.replace("\\", "\\\\"))
     if plain and not any(c in ' "=' for c in plain):
         return plain
     return '"' + plain.replace('"', '\\"') + '"'
 
 
-def _cut(line: bytes) -> bytes:
+def _truncate_line(line: bytes) -> bytes:
     if len(line) < LINE_BYTES:
         return line + b"\n"
     # Cut at a character boundary: journald does not display invalid UTF-8.
@@ -269,7 +271,7 @@ class LogSink:
             self._socket = socket.socket(fileno=os.dup(self._fd))
 
     @property
-    def waiting(self) -> bool:
+    def has_backlog(self) -> bool:
         """True if lines are buffered because the destination is slow."""
         return bool(self._backlog)
 
@@ -309,7 +311,7 @@ class LogSink:
                 except BlockingIOError:
                     raise
                 except OSError as error:
-                    if error.errno in PASSING:
+                    if error.errno in TRANSIENT_ERRNOS:
                         return
                     taken = len(piece)  # the reader is gone, so the error cannot be reported
                     self.dropped += piece.count(b"\n")

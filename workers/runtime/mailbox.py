@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from proxy.constants import INTERNAL_LISTENER
 from proxy.shm.arena import Arena
 from proxy.shm.inbox import FULL, WAKE, Inbox
-from workers.system.wakeups import add_to
+from workers.system.wakeups import signal_eventfd
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,10 +25,10 @@ class Mailbox:
         return cls(Inbox.create(None, size), os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
 
     @classmethod
-    def over(cls, fds: tuple[int, ...], name: str) -> Mailbox:
+    def from_inherited_fds(cls, fds: tuple[int, ...], name: str) -> Mailbox:
         """Adopt a mailbox inherited in an upgrade, given its ring and eventfd descriptors."""
         ring, eventfd = fds
-        return cls(Inbox.over(Arena.inherit(ring, name)), eventfd)
+        return cls(Inbox.from_arena(Arena.inherit(ring, name)), eventfd)
 
     @property
     def fds(self) -> tuple[int, int]:
@@ -39,18 +39,18 @@ class Mailbox:
         """Append a message and wake the reader; return False if the ring is full."""
         outcome = self.inbox.push(INTERNAL_LISTENER, b"", 0, data)
         if outcome == WAKE:
-            add_to(self.eventfd)
+            signal_eventfd(self.eventfd)
         return outcome != FULL
 
-    def hear(self) -> None:
+    def clear_wakeup(self) -> None:
         """Reset the eventfd. Not for readers that use edge-triggered polling."""
         with suppress(BlockingIOError):
             os.eventfd_read(self.eventfd)
 
-    def take(self, limit: int) -> list[bytes]:
+    def pop_messages(self, limit: int) -> list[bytes]:
         """Remove and return up to `limit` messages. Only the mailbox's reader may call this."""
-        self.inbox.awake()
-        return [data for _, _, _, data in self.inbox.pop(limit)]
+        self.inbox.mark_awake()
+        return [data for _, _, _, data in self.inbox.pop_batch(limit)]
 
     def may_sleep(self) -> bool:
         """Announce that the reader will wait on the eventfd; False if messages are pending."""

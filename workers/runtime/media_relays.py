@@ -7,27 +7,27 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from proxy.cluster.destinations import WANTED, Destinations
+from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateStore
 from proxy.errors import TableFull
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.gateway_table import GatewayTable
-from workers.runtime.gateways import is_wanted, want
-from workers.settings.media import IN_SET, MediaSettings
+from workers.runtime.gateways import is_gateway_enabled, set_enabled_override
+from workers.settings.media import RELAY_SET_SEPARATOR, MediaSettings
 
-PUBLISHED: Final = "engines"  # snapshot key for the rows of the rtpengine table
+RELAYS_KEY: Final = "engines"  # snapshot key for the rows of the rtpengine table
 
-EngineSets = dict[int, list[GatewayEntry]]
+MediaRelaySets = dict[int, list[GatewayEntry]]
 
 
-def engine_sets(settings: MediaSettings, read: Mapping[str, Any]) -> EngineSets:
+def build_media_relay_sets(settings: MediaSettings, read: Mapping[str, Any]) -> MediaRelaySets:
     """Return the media relays from the configuration and the database, by set number.
 
     Each entry's `uri` is the relay's ng protocol address.
     """
-    found: EngineSets = {}
-    stored = read.get(PUBLISHED, ()) if settings.table else ()
+    found: MediaRelaySets = {}
+    stored = read.get(RELAYS_KEY, ()) if settings.table else ()
     for described in (*settings.rtpengine, *stored):
-        number, _, engine = described.rpartition(IN_SET)
+        number, _, engine = described.rpartition(RELAY_SET_SEPARATOR)
         address, _, weight = engine.partition("=")
         members = found.setdefault(int(number or 0), [])
         if address not in {each.uri for each in members}:
@@ -36,18 +36,18 @@ def engine_sets(settings: MediaSettings, read: Mapping[str, Any]) -> EngineSets:
     return dict(sorted(found.items()))
 
 
-def engines_in(sets: EngineSets) -> Iterator[GatewayEntry]:
+def iter_media_relays(sets: MediaRelaySets) -> Iterator[GatewayEntry]:
     """Yield every media relay, once for each set it belongs to."""
     return (entry for members in sets.values() for entry in members)
 
 
-def gateways_in(sets: EngineSets, table: GatewayTable) -> dict[int, list[Gateway]]:
+def build_relay_gateways(sets: MediaRelaySets, table: GatewayTable) -> dict[int, list[Gateway]]:
     """Build a `Gateway` for each media relay, by set, with its row in the shared table."""
     members: dict[int, list[Gateway]] = {}
     for number, entries in sets.items():
         for entry in entries:
             with suppress(TableFull):
-                row = table.claim(entry.name.encode(), int(time.time()))
+                row = table.claim_row(entry.name.encode(), int(time.time()))
                 found = Gateway(entry._replace(name=entry.uri), row)
                 members.setdefault(number, []).append(found)
     return members
@@ -56,31 +56,35 @@ def gateways_in(sets: EngineSets, table: GatewayTable) -> dict[int, list[Gateway
 # -- operator overrides ---------------------------------------------------------------------------
 
 
-def is_used(number: int, entry: GatewayEntry, known: Destinations) -> bool:
+def is_relay_enabled(number: int, entry: GatewayEntry, known: GatewayStateStore) -> bool:
     """Return True if a media relay is enabled in a set; a per-set override takes precedence."""
-    said = known.look(WANTED, name_in(number, entry))
-    return is_wanted(entry, known) if said is None else said.payload == b"\1"
+    said = known.get(ADMIN_STATE_RECORD, relay_override_key(number, entry))
+    return is_gateway_enabled(entry, known) if said is None else said.payload == b"\1"
 
 
-def is_used_anywhere(sets: EngineSets, entry: GatewayEntry, known: Destinations) -> bool:
+def is_relay_enabled_anywhere(
+    sets: MediaRelaySets, entry: GatewayEntry, known: GatewayStateStore
+) -> bool:
     """Return True if a media relay is enabled in at least one set."""
-    return any(entry in sets[number] and is_used(number, entry, known) for number in sets)
+    return any(entry in sets[number] and is_relay_enabled(number, entry, known) for number in sets)
 
 
-def use(number: int, entry: GatewayEntry, enabled: bool, known: Destinations, now_ms: int) -> None:
+def set_relay_enabled(
+    number: int, entry: GatewayEntry, enabled: bool, known: GatewayStateStore, now_ms: int
+) -> None:
     """Enable or disable a media relay in one set, cluster-wide."""
-    known.tell(WANTED, name_in(number, entry), bytes((enabled,)), now_ms)
+    known.put(ADMIN_STATE_RECORD, relay_override_key(number, entry), bytes((enabled,)), now_ms)
 
 
-def use_everywhere(
-    sets: EngineSets, entry: GatewayEntry, enabled: bool, known: Destinations, now_ms: int
+def set_relay_enabled_everywhere(
+    sets: MediaRelaySets, entry: GatewayEntry, enabled: bool, known: GatewayStateStore, now_ms: int
 ) -> None:
     """Enable or disable a media relay in all sets, clearing any per-set overrides."""
-    want(entry, enabled, known, now_ms)
+    set_enabled_override(entry, enabled, known, now_ms)
     for number in sets:
-        known.forget(WANTED, name_in(number, entry), now_ms)
+        known.remove(ADMIN_STATE_RECORD, relay_override_key(number, entry), now_ms)
 
 
-def name_in(number: int, entry: GatewayEntry) -> bytes:
+def relay_override_key(number: int, entry: GatewayEntry) -> bytes:
     """Return the key under which a media relay's override for one set is stored."""
     return f"{entry.name} in {number}".encode()

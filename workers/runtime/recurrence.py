@@ -22,9 +22,9 @@ from dateutil.relativedelta import MO, SU, relativedelta
 from dateutil.rrule import DAILY, MONTHLY, WEEKLY, YEARLY, rrule, weekday
 from dateutil.tz import tzlocal
 
-from proxy.gateways.route_table import RouteBook
+from proxy.gateways.route_table import RouteTable
 
-Holds = Callable[[datetime], bool]
+TimePredicate = Callable[[datetime], bool]
 
 FREQUENCIES: Final[dict[str, Any]] = {
     "DAILY": DAILY,
@@ -56,7 +56,7 @@ _PERIODS: Final = {
 }
 _STEPS: Final = {DAILY: timedelta(days=1), WEEKLY: timedelta(days=7)}
 # Ordinal of the day, week, month or year that contains a time. Day 1 was a Monday.
-_NUMBERS: Final[dict[Any, Callable[[datetime], int]]] = {
+_PERIOD_ORDINALS: Final[dict[Any, Callable[[datetime], int]]] = {
     DAILY: datetime.toordinal,
     WEEKLY: lambda moment: (moment.toordinal() - 1) // 7,
     MONTHLY: lambda moment: 12 * moment.year + moment.month,
@@ -69,38 +69,38 @@ _DAY: Final = re.compile(r"([+-]?\d+)?([A-Z]{2})")
 _START: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
 
 
-class Source(Protocol):
+class RecurrenceSource(Protocol):
     """Provider of the routing rule snapshot and its time recurrences."""
 
-    book: RouteBook | None
-    read: dict[str, list[str]]
+    snapshot: RouteTable | None
+    table_data: dict[str, list[str]]
 
 
-class Recurrences:
+class RecurrenceUpdater:
     """Maintains the flags in the routing snapshot that say which recurrences are active."""
 
     def __init__(self) -> None:
-        self._book: RouteBook | None = None
-        self._times: list[Holds] = []
+        self._book: RouteTable | None = None
+        self._times: list[TimePredicate] = []
 
-    def look(self, source: Source, wall: int) -> None:
+    def update_active_flags(self, source: RecurrenceSource, wall: int) -> None:
         """Update the active flag of each time recurrence; call once a second."""
-        if source.book is None:
+        if source.snapshot is None:
             return
-        if source.book is not self._book:
-            self._book = source.book
-            self._times = [parse(each) for each in source.read["times"]]
+        if source.snapshot is not self._book:
+            self._book = source.snapshot
+            self._times = [parse_timerec(each) for each in source.table_data["times"]]
         now = datetime.fromtimestamp(wall, UTC)
         for number, holds in enumerate(self._times):
-            if source.book.holds(number) != holds(now):
-                source.book.set_holds(number, holds(now))
+            if source.snapshot.is_recurrence_active(number) != holds(now):
+                source.snapshot.set_recurrence_active(number, holds(now))
 
 
-def parse(text: str) -> Holds:
+def parse_timerec(text: str) -> TimePredicate:
     """Parse a recurrence expression into a predicate on datetimes; ValueError if invalid."""
-    tokens = [each.strip() for each in split(text)]
+    tokens = [each.strip() for each in tokenize_timerec(text)]
     try:
-        holds, rest = _either(tokens)
+        holds, rest = _parse_or(tokens)
     except OverflowError:
         raise ValueError("it extends beyond the year 9999") from None
     if rest:
@@ -108,7 +108,7 @@ def parse(text: str) -> Holds:
     return holds
 
 
-def split(text: str) -> list[str]:
+def tokenize_timerec(text: str) -> list[str]:
     """Split a recurrence expression into operators and recurrences.
 
     A / inside a time zone name, such as Europe/Berlin, is not an operator.
@@ -125,42 +125,44 @@ def split(text: str) -> list[str]:
     return [*tokens, word] if word.strip() else tokens
 
 
-def _either(tokens: list[str]) -> tuple[Holds, list[str]]:
-    left, rest = _both(tokens)
+def _parse_or(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
+    left, rest = _parse_and(tokens)
     while rest and rest[0] == "/":
-        right, rest = _both(rest[1:])
-        left = _joined(left, right, any)
+        right, rest = _parse_and(rest[1:])
+        left = _combine(left, right, any)
     return left, rest
 
 
-def _both(tokens: list[str]) -> tuple[Holds, list[str]]:
-    left, rest = _one(tokens)
+def _parse_and(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
+    left, rest = _parse_operand(tokens)
     while rest and rest[0] == "&":
-        right, rest = _one(rest[1:])
-        left = _joined(left, right, all)
+        right, rest = _parse_operand(rest[1:])
+        left = _combine(left, right, all)
     return left, rest
 
 
-def _joined(left: Holds, right: Holds, how: Callable[[list[bool]], bool]) -> Holds:
+def _combine(
+    left: TimePredicate, right: TimePredicate, how: Callable[[list[bool]], bool]
+) -> TimePredicate:
     return lambda now: how([left(now), right(now)])
 
 
-def _one(tokens: list[str]) -> tuple[Holds, list[str]]:
+def _parse_operand(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
     if not tokens:
         raise ValueError("the expression is incomplete")
     first, *rest = tokens
     if first == "!":
-        inner, rest = _one(rest)
+        inner, rest = _parse_operand(rest)
         return lambda now: not inner(now), rest
     if first == "(":
-        inner, rest = _either(rest)
+        inner, rest = _parse_or(rest)
         if not rest or rest[0] != ")":
             raise ValueError("a closing bracket is missing")
         return inner, rest[1:]
-    return recurrence(first), rest
+    return parse_recurrence(first), rest
 
 
-def recurrence(text: str) -> Holds:
+def parse_recurrence(text: str) -> TimePredicate:
     """Parse a single recurrence into a predicate on datetimes."""
     parts = [part.strip() for part in text.split("|")]
     zone: tzinfo = tzlocal()  # one shared tzinfo, so that date arithmetic uses wall-clock time
@@ -169,7 +171,7 @@ def recurrence(text: str) -> Holds:
     elif not parts[0]:
         parts.pop(0)
     parts += [""] * (11 - len(parts))
-    given, end = _moment(parts[0], zone), _moment(parts[1], zone)
+    given, end = _parse_datetime(parts[0], zone), _parse_datetime(parts[1], zone)
     start = given or _FIRST.replace(tzinfo=zone)
     length = _duration(parts[2]) if parts[2] else None
     if not parts[3]:
@@ -187,7 +189,9 @@ def recurrence(text: str) -> Holds:
     is_whole = length >= timedelta(days=days) if length else given is None
     if is_whole or (given is None and period == DAILY):
         begin, length = start + begins, timedelta(days=7) if period == WEEKLY else None
-    last = _last_begin(_rule(begin, parts[3:]), begin, _frequency(parts[3]), _interval(parts[5]))
+    last = _last_start_finder(
+        _rule(begin, parts[3:]), begin, _frequency(parts[3]), _interval(parts[5])
+    )
 
     def holds(now: datetime) -> bool:
         began = last(int(now.timestamp()) // 60)
@@ -207,7 +211,7 @@ def _period(parts: list[str]) -> Any:
     return max(chosen, MONTHLY) if bymonth else chosen
 
 
-def _last_begin(
+def _last_start_finder(
     rule: rrule, start: datetime, frequency: Any, interval: int
 ) -> Callable[[int], datetime | None]:
     """Return a function that finds the latest occurrence start up to the end of a minute.
@@ -219,7 +223,7 @@ def _last_begin(
     late = start.replace(year=_LATE_YEAR, tzinfo=None)
     if next(iter(rule.replace(dtstart=late, until=None)), None) is None:
         return lambda _: None
-    step, number = _STEPS.get(frequency), _NUMBERS[frequency]
+    step, number = _STEPS.get(frequency), _PERIOD_ORDINALS[frequency]
 
     @lru_cache(maxsize=1)
     def last(minute: int) -> datetime | None:
@@ -247,7 +251,7 @@ def _rule(start: datetime, parts: list[str]) -> rrule:
     return rrule(
         chosen,
         dtstart=start,
-        until=_moment(until, start.tzinfo),
+        until=_parse_datetime(until, start.tzinfo),
         byweekday=[_weekday(each, within) for each in byday.split(",")] if byday else None,
         bymonthday=_numbers(bymonthday),
         byyearday=_numbers(byyearday),
@@ -282,7 +286,7 @@ def _zone(name: str) -> tzinfo:
         raise ValueError(f"unknown time zone {name!r}") from None
 
 
-def _moment(text: str, zone: tzinfo | None) -> datetime | None:
+def _parse_datetime(text: str, zone: tzinfo | None) -> datetime | None:
     if not text:
         return None
     if not _START.fullmatch(text):

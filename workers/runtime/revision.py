@@ -14,16 +14,16 @@ from dataclasses import dataclass
 from typing import Final
 
 from proxy.errors import ConfigError
-from workers.runtime.log_levels import ROWS, shared_bytes
+from workers.runtime.log_levels import ROWS, create_memfd
 from workers.settings.sections import Config
 
 AREA_BYTES: Final = 4 << 20
 _OFFERED: Final = 0  # the number of the last offer
 _SETTLED: Final = 1  # the number of the last offer committed or withdrawn
-_HOLDS: Final = 2  # the number of the committed revision
+_COMMITTED: Final = 2  # the number of the committed revision
 _LENGTH: Final = 3
-_ANSWER: Final = 4  # per row from here: 2 * the last offer voted on, plus 1 for yes
-_ACTIVE: Final = _ANSWER + ROWS  # per row: the revision that the process runs
+_VOTES: Final = 4  # per row from here: 2 * the last offer voted on, plus 1 for yes
+_ACTIVE: Final = _VOTES + ROWS  # per row: the revision that the process runs
 _WORDS: Final = _ACTIVE + ROWS
 SUPERVISOR_ROW: Final = 0
 _TEXT_AT: Final = 4 * _WORDS
@@ -36,13 +36,13 @@ class ConfigRevision:
     config: Config
     script: bytes
 
-    def encoded(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """Serialize the revision; only the same program version can read the result."""
         return pickle.dumps(self)
 
     @staticmethod
-    def decoded(text: bytes) -> ConfigRevision:
-        """Deserialize a revision from the output of `encoded()`."""
+    def from_bytes(text: bytes) -> ConfigRevision:
+        """Deserialize a revision from the output of `to_bytes()`."""
         revision = pickle.loads(text)
         assert isinstance(revision, ConfigRevision)
         return revision
@@ -55,47 +55,47 @@ class RevisionBoard:
     """
 
     def __init__(self, first: int = 1, fd: int | None = None) -> None:
-        self.fd = shared_bytes(AREA_BYTES) if fd is None else fd
+        self.fd = create_memfd(AREA_BYTES) if fd is None else fd
         self._map = mmap.mmap(self.fd, AREA_BYTES)
         self._words = memoryview(self._map)[:_TEXT_AT].cast("I")
         if fd is None:
             self._words[_OFFERED] = self._words[_SETTLED] = first
-            self._hold(first)
+            self._commit(first)
 
     # -- the supervisor ----------------------------------------------------------------------------
 
-    def put(self, revision: ConfigRevision) -> None:
+    def store_revision(self, revision: ConfigRevision) -> None:
         """Store the revision to be offered next; processes do not read it until `offer()`."""
-        text = revision.encoded()
+        text = revision.to_bytes()
         if len(text) > AREA_BYTES - _TEXT_AT:
             raise ConfigError(["The configuration and its routing script are too large."])
         self._words[_LENGTH] = len(text)
         self._map[_TEXT_AT : _TEXT_AT + len(text)] = text
 
     def offer(self) -> None:
-        """Ask every process to prepare for the revision stored by `put()`."""
+        """Ask every process to prepare for the revision stored by `store_revision()`."""
         self._words[_OFFERED] += 1
 
     def settle(self, holds: bool) -> None:
         """Commit the current offer for all processes if `holds` is True; otherwise withdraw it."""
         if holds:
-            self._hold(self._words[_OFFERED])
+            self._commit(self._words[_OFFERED])
         self._words[_SETTLED] = self._words[_OFFERED]
 
-    def _hold(self, number: int) -> None:
-        self._words[_HOLDS] = number
+    def _commit(self, number: int) -> None:
+        self._words[_COMMITTED] = number
         self.set_active(SUPERVISOR_ROW, number)
 
-    def answer_of(self, row: int) -> bool | None:
+    def get_vote(self, row: int) -> bool | None:
         """Return whether a process can apply the offered revision, or None if it has not voted."""
-        number, ready = divmod(self._words[_ANSWER + row], 2)
+        number, ready = divmod(self._words[_VOTES + row], 2)
         return bool(ready) if number == self.offered else None
 
     # -- every process -----------------------------------------------------------------------------
 
     def revision(self) -> ConfigRevision:
-        """Return the revision stored by `put()`."""
-        return ConfigRevision.decoded(self._map[_TEXT_AT : _TEXT_AT + self._words[_LENGTH]])
+        """Return the revision stored by `store_revision()`."""
+        return ConfigRevision.from_bytes(self._map[_TEXT_AT : _TEXT_AT + self._words[_LENGTH]])
 
     @property
     def offered(self) -> int:
@@ -108,9 +108,9 @@ class RevisionBoard:
         return self._words[_SETTLED]
 
     @property
-    def holds(self) -> int:
+    def committed(self) -> int:
         """The number of the committed revision."""
-        return self._words[_HOLDS]
+        return self._words[_COMMITTED]
 
     def active(self, row: int) -> int:
         """Return the number of the revision that the process in `row` is running."""
@@ -120,6 +120,6 @@ class RevisionBoard:
         """Record that the process in `row` is running revision `number`."""
         self._words[_ACTIVE + row] = number
 
-    def answer(self, row: int, number: int, ready: bool) -> None:
+    def cast_vote(self, row: int, number: int, ready: bool) -> None:
         """Record whether the process in `row` is ready to apply offer `number`."""
-        self._words[_ANSWER + row] = 2 * number + ready
+        self._words[_VOTES + row] = 2 * number + ready

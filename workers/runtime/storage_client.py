@@ -1,8 +1,8 @@
 """A worker's non-blocking client for queries to the storage process.
 
 Each query has a number and a `Pending`. The result arrives in one or more messages in the worker's
-inbox and finishes the `Pending`. A query that times out finishes as `LATE`; a `Pending` that can
-still use the result is finished again when it arrives.
+inbox and finishes the `Pending`. A query that times out finishes as `TIMED_OUT`; a `Pending` that
+can still use the result is finished again when it arrives.
 """
 
 from __future__ import annotations
@@ -15,38 +15,44 @@ import orjson
 
 from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
-from proxy.limits.bounds import PENDINGS
+from proxy.limits.bounds import MAX_PENDING_LOOKUPS
 from proxy.shm.table_ids import LOCATION, READER_STORAGE
-from proxy.storage.queries import Fields, Status, StorageQuery, decode_part, encode_question
-from proxy.transaction.timers import Timed
+from proxy.storage.queries import (
+    Fields,
+    QueryStatus,
+    StorageQuery,
+    decode_result_part,
+    encode_storage_query,
+)
+from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
 
-NUMBERS: Final = 0xFFFF_FFFF
-AGAIN_SECONDS: Final = 0.1
-KEPT: Final = 2 * PENDINGS  # queries whose results are still accepted
-KEPT_SECONDS: Final = 60.0
+QUERY_NUMBER_MASK: Final = 0xFFFF_FFFF
+RETRY_DELAY_S: Final = 0.1
+MAX_OPEN_QUERIES: Final = 2 * MAX_PENDING_LOOKUPS  # queries whose results are still accepted
+LATE_RESULT_WINDOW_S: Final = 60.0
 READY_SECONDS: Final = 10.0
-LOOK_MS: Final = 5
+POLL_INTERVAL_MS: Final = 5
 
 
 class StorageResult(NamedTuple):
-    """Result of a storage query: a `Status`, and the rows if the query succeeded."""
+    """Result of a storage query: a `QueryStatus`, and the rows if the query succeeded."""
 
     status: int
     rows: list[Fields]
 
 
-class Open(NamedTuple):
+class OpenQuery(NamedTuple):
     """A storage query that has been sent, with the result rows received so far."""
 
     pending: Pending
     rows: list[Fields]
-    kept_until: float
+    expires_at: float
 
 
-UNAVAILABLE: Final = StorageResult(int(Status.UNAVAILABLE), [])
+UNAVAILABLE: Final = StorageResult(int(QueryStatus.UNAVAILABLE), [])
 
 
 def await_storage(child: Child, seconds: float = READY_SECONDS) -> None:
@@ -56,14 +62,14 @@ def await_storage(child: Child, seconds: float = READY_SECONDS) -> None:
     limited to `seconds` and ends if all databases are down. A restarted worker does not wait,
     because it has calls pending.
     """
-    if child.beaten_at:
+    if child.previous_heartbeat_at:
         return
     ended = select.poll()
     for fd in (child.stop_fd, child.parent_fd):
         ended.register(fd, select.POLLIN)
     until = time.monotonic() + seconds
     while child.config.uses_storage and not _is_ready(child) and time.monotonic() < until:
-        if ended.poll(LOOK_MS):
+        if ended.poll(POLL_INTERVAL_MS):
             return
 
 
@@ -81,7 +87,7 @@ def storage_mailbox(child: Child) -> Mailbox:
     return Mailbox(child.tables.questions, child.reader_eventfds[READER_STORAGE])
 
 
-class Again(Timed):
+class QueryRetry(TimerOwner):
     """Timer that retries a query the storage mailbox did not accept, until it times out."""
 
     def __init__(self, questions: StorageClient, message: bytes, pending: Pending) -> None:
@@ -89,7 +95,7 @@ class Again(Timed):
         self.message = message
         self.pending = pending
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Resend the query unless it has already finished."""
         if not self.pending.done:
             self.questions.send(self.message, self.pending)
@@ -106,56 +112,61 @@ class StorageClient:
         self.child = child
         self.worker = worker
         self.wait_s = child.config.storage.wait_seconds
-        self.is_answered = child.config.uses_storage
-        self.number = first & NUMBERS
-        self.open: dict[int, Open] = {}
-        worker.internal_messages[int(InternalMessage.ANSWER)] = self.receive
+        self.is_enabled = child.config.uses_storage
+        self.number = first & QUERY_NUMBER_MASK
+        self.open_queries: dict[int, OpenQuery] = {}
+        worker.internal_messages[int(InternalMessage.STORAGE_RESULT)] = self.receive
 
-    def ask(self, kind: int, fields: Fields, pending: Pending, seconds: float = 0.0) -> None:
-        """Send a query; `pending` finishes with a `StorageResult`, or as `LATE` after `seconds`.
+    def query(self, kind: int, fields: Fields, pending: Pending, seconds: float = 0.0) -> None:
+        """Send a query; `pending` finishes with a `StorageResult`, or as `TIMED_OUT` after
+        `seconds`.
 
         0 seconds means the configured timeout. The result is `UNAVAILABLE` if storage is not in
         use.
         """
-        if not self.is_answered:
+        if not self.is_enabled:
             pending.finish(UNAVAILABLE)
             return
         if not self.worker.pendings.begin(pending, seconds or self.wait_s, self.worker.now):
             return
-        self.number = self.number + 1 & NUMBERS
-        message = encode_question(StorageQuery(kind, self.child.index, self.number, fields))
-        self._forget_the_late()
-        self.open[self.number] = Open(pending, [], self.worker.now + KEPT_SECONDS)
+        self.number = self.number + 1 & QUERY_NUMBER_MASK
+        message = encode_storage_query(StorageQuery(kind, self.child.index, self.number, fields))
+        self._drop_expired_queries()
+        self.open_queries[self.number] = OpenQuery(
+            pending, [], self.worker.now + LATE_RESULT_WINDOW_S
+        )
         self.send(message, pending)
 
     def send(self, message: bytes, pending: Pending) -> None:
         """Put a query into the storage mailbox; retry shortly if it is full or locked."""
         if not storage_mailbox(self.child).put(message):
-            again = Again(self, message, pending)
-            self.worker.layer.timers.start(self.worker.now, AGAIN_SECONDS, again, 0)
+            again = QueryRetry(self, message, pending)
+            self.worker.layer.timers.start(self.worker.now, RETRY_DELAY_S, again, 0)
 
     def receive(self, data: bytes) -> None:
         """Handle one part of a query result, and finish the query on the last part."""
         try:
-            part = decode_part(data)
+            part = decode_result_part(data)
         except ValueError:
             return
-        if part.number not in self.open:
+        if part.query_id not in self.open_queries:
             return
-        asked = self.open[part.number]
+        asked = self.open_queries[part.query_id]
         asked.rows.extend(part.rows)
-        if not part.more:
-            del self.open[part.number]
+        if not part.has_more:
+            del self.open_queries[part.query_id]
             asked.pending.finish(StorageResult(part.status, asked.rows))
 
-    def _forget_the_late(self) -> None:
+    def _drop_expired_queries(self) -> None:
         """Drop timed-out queries, oldest first, once a late result is no longer worth waiting
         for.
         """
-        while self.open:
-            number = next(iter(self.open))
-            asked = self.open[number]
-            is_kept = self.worker.now < asked.kept_until and len(self.open) <= KEPT
+        while self.open_queries:
+            number = next(iter(self.open_queries))
+            asked = self.open_queries[number]
+            is_kept = (
+                self.worker.now < asked.expires_at and len(self.open_queries) <= MAX_OPEN_QUERIES
+            )
             if is_kept or not asked.pending.done:
                 return
-            del self.open[number]
+            del self.open_queries[number]

@@ -6,15 +6,15 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from proxy.features.auth.result_cache import ABSENT, AnswerCache
+from proxy.features.auth.result_cache import ABSENT, UserCache
 from proxy.features.auth.user_queries import subscriber_key
-from proxy.registrar.domains import plain_domain
-from proxy.shm.in_parts import in_parts
+from proxy.registrar.domains import normalize_domain
+from proxy.shm.in_parts import iter_batches
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
-from workers.tables.users import AccessTables, answers_of
+from workers.tables.users import AccessTables, build_query_cache
 
 SCAN_BATCH: Final = 500
 # How long a peer denies a removed user without asking its own copy of the table `subscriber`.
@@ -31,12 +31,12 @@ class CacheDrop(NamedTuple):
     issued_ms: int
 
 
-def kept_under(config: Config, user: str, realm: str) -> list[bytes]:
+def subscriber_cache_keys(config: Config, user: str, realm: str) -> list[bytes]:
     """Return all cache keys under which a user's credentials may be stored.
 
     A realm can serve several domains, so there are keys for each domain.
     """
-    realm = plain_domain(realm.encode()).decode()
+    realm = normalize_domain(realm.encode()).decode()
     realms = dict.fromkeys([realm, config.auth.realm or realm])
     if not config.auth.use_domain:  # the same row authenticates the user in every domain
         realms |= dict.fromkeys(config.node.domains)
@@ -49,17 +49,17 @@ def kept_under(config: Config, user: str, realm: str) -> list[bytes]:
     ]
 
 
-def cache_of(child: Child, tables: AccessTables) -> AnswerCache:
+def get_subscriber_cache(child: Child, tables: AccessTables) -> UserCache:
     """Return the subscriber lookup cache that all workers share."""
-    return answers_of(child.config.auth, tables)
+    return build_query_cache(child.config.auth, tables)
 
 
-def forget_all(child: Child, answers: AnswerCache) -> None:
+def clear_subscriber_cache(child: Child, answers: UserCache) -> None:
     """Clear the subscriber cache, so that the next request queries the database."""
-    for rows in in_parts(answers.table.scan, SCAN_BATCH):
+    for rows in iter_batches(answers.table.scan, SCAN_BATCH):
         for key, _ in rows:
-            answers.forget(key)
-        child.beat()
+            answers.invalidate(key)
+        child.heartbeat()
 
 
 def drop_on_peers(child: Child, user: str, realm: str, is_removed: bool) -> bool:
@@ -75,17 +75,17 @@ def apply_drop(child: Child, drop: CacheDrop) -> None:
     tables, config = child.tables.access, child.config
     if tables is None:
         return
-    cache = cache_of(child, tables)
+    cache = get_subscriber_cache(child, tables)
     if not drop.user:
-        forget_all(child, cache)
+        clear_subscriber_cache(child, cache)
         return
-    for key in kept_under(config, drop.user, drop.realm):
-        cache.forget(key)
+    for key in subscriber_cache_keys(config, drop.user, drop.realm):
+        cache.invalidate(key)
     if drop.is_removed and "subscriber" in config.cluster.provisioned:
         # This node's database has the row until the deletion is replicated, which clears these
         # entries again. Without them the user could register here in the meantime.
-        domain = plain_domain(drop.realm.encode())
+        domain = normalize_domain(drop.realm.encode())
         user, realm = drop.user.encode(), config.auth.realm.encode() or domain
         for full_name in (b"", user + b"@" + domain):
             key = subscriber_key(user, realm, domain, full_name)
-            cache.keep(key, ABSENT, b"", drop.issued_ms // 1_000 + REMOVAL_HOLD_S)
+            cache.store_result(key, ABSENT, b"", drop.issued_ms // 1_000 + REMOVAL_HOLD_S)

@@ -28,14 +28,14 @@ if TYPE_CHECKING:
 # Flags from OpenSSL's x509_vfy.h: trust the certificate itself, even if it has expired.
 PARTIAL_CHAIN: Final = 0x80000
 NO_CHECK_TIME: Final = 0x200000
-VERSIONS: Final = {
+TLS_VERSIONS: Final = {
     "1.0": ssl.TLSVersion.TLSv1,
     "1.1": ssl.TLSVersion.TLSv1_1,
     "1.2": ssl.TLSVersion.TLSv1_2,
     "1.3": ssl.TLSVersion.TLSv1_3,
 }
 DAY_S: Final = 86_400
-ENDS_SOON_DAYS: Final = 14
+EXPIRY_WARNING_DAYS: Final = 14
 
 
 class CertificateError(SipherdError):
@@ -43,34 +43,34 @@ class CertificateError(SipherdError):
 
 
 # PEM labels of certificates, and of files often mistaken for certificates (RFC 7468).
-CERTIFICATES: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
-OTHERS: Final = {
+CERTIFICATE_LABELS: Final = ("CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE")
+NON_CERTIFICATE_HINTS: Final = {
     "CERTIFICATE REQUEST": "a certificate signing request (CSR): use the certificate that the "
     "CA issued",
     "PKCS7": "a PKCS#7 bundle: convert it to PEM with `openssl pkcs7 -print_certs`",
     "PKCS12": "a PKCS#12 bundle: convert it to PEM with `openssl pkcs12 -nodes`",
 }
-PRIVATE: Final = "PRIVATE KEY"
-ENCRYPTED: Final = "ENCRYPTED PRIVATE KEY"
-_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
+PRIVATE_KEY_LABEL: Final = "PRIVATE KEY"
+ENCRYPTED_KEY_LABEL: Final = "ENCRYPTED PRIVATE KEY"
+_PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
 _SPACE: Final = re.compile(r"\\[nr]|\s")  # some tools store PEM on one line, with literal \n
-_SIZE: Final = rb"(?:[\x00-\x7f]|\x81.|\x82..|\x83...)"
-_DER: Final = [  # leading bytes of DER files, with the matching PEM label
-    (re.compile(rb"\x30" + _SIZE + inside, re.DOTALL), label)
+_DER_LENGTH: Final = rb"(?:[\x00-\x7f]|\x81.|\x82..|\x83...)"
+_DER_SIGNATURES: Final = [  # leading bytes of DER files, with the matching PEM label
+    (re.compile(rb"\x30" + _DER_LENGTH + inside, re.DOTALL), label)
     for inside, label in (
         (rb"\x02\x01\x03\x30", "PKCS12"),
-        (rb"\x02\x01[\x00\x01]\x30", PRIVATE),
+        (rb"\x02\x01[\x00\x01]\x30", PRIVATE_KEY_LABEL),
         (rb"\x02\x01\x00\x02", "RSA PRIVATE KEY"),
         (rb"\x02\x01\x01\x04", "EC PRIVATE KEY"),
         (rb"\x06", "PKCS7"),
-        (rb"\x30" + _SIZE + rb"\x06", ENCRYPTED),
-        (rb"\x30" + _SIZE + rb"\x02\x01\x00\x30", "CERTIFICATE REQUEST"),
+        (rb"\x30" + _DER_LENGTH + rb"\x06", ENCRYPTED_KEY_LABEL),
+        (rb"\x30" + _DER_LENGTH + rb"\x02\x01\x00\x30", "CERTIFICATE REQUEST"),
         (rb"\x30", "CERTIFICATE"),
     )
 ]
 
 
-def blocks_in(path: Path) -> list[tuple[str, bytes]]:
+def read_pem_blocks(path: Path) -> list[tuple[str, bytes]]:
     """Return the (PEM label, DER data) blocks of a PEM or DER file.
 
     Raise CertificateError if the file is unreadable, empty or damaged.
@@ -83,11 +83,15 @@ def blocks_in(path: Path) -> list[tuple[str, bytes]]:
         raise CertificateError(f"{path} is empty.")
     text = data.decode(detect_encoding(data), "replace")
     if "-----BEGIN " not in text:
-        return [(label, _element(data)) for start, label in _DER if start.match(data)][:1]
+        return [
+            (label, _first_der_element(data))
+            for start, label in _DER_SIGNATURES
+            if start.match(data)
+        ][:1]
     found = []
-    for label, body in _BLOCK.findall(text):
+    for label, body in _PEM_BLOCK.findall(text):
         if ":" in body:  # headers mean that the block is encrypted (RFC 1421)
-            found.append((ENCRYPTED, b""))
+            found.append((ENCRYPTED_KEY_LABEL, b""))
             continue
         try:
             inside = b64decode(_SPACE.sub("", body), validate=True)
@@ -96,14 +100,16 @@ def blocks_in(path: Path) -> list[tuple[str, bytes]]:
                 f"{path} has a corrupt {label} block: copy the file again."
             ) from None
         found.append(
-            ("CERTIFICATE", _element(inside)) if label in CERTIFICATES else (label, inside)
+            ("CERTIFICATE", _first_der_element(inside))
+            if label in CERTIFICATE_LABELS
+            else (label, inside)
         )
     if text.count("-----BEGIN ") > len(found):
         raise CertificateError(f"{path} is truncated: an END line is missing.")
     return found
 
 
-def _element(data: bytes) -> bytes:
+def _first_der_element(data: bytes) -> bytes:
     """Return the first DER element, without trailing data added by OpenSSL or an editor."""
     size, head = int.from_bytes(data[1:2], "big"), 2
     if size & 128:
@@ -112,28 +118,28 @@ def _element(data: bytes) -> bytes:
     return data[: head + size]
 
 
-def _pem(label: str, data: bytes) -> bytes:
+def _encode_pem(label: str, data: bytes) -> bytes:
     lines = b64encode(data)
     body = b"\n".join(lines[at : at + 64] for at in range(0, len(lines), 64))
     name = label.encode()
     return b"-----BEGIN %b-----\n%b\n-----END %b-----\n" % (name, body, name)
 
 
-def certificates_in(path: Path) -> list[bytes]:
+def read_certificates(path: Path) -> list[bytes]:
     """Return a file's certificates in DER. Raise CertificateError if it contains none."""
-    blocks = blocks_in(path)
+    blocks = read_pem_blocks(path)
     found = dict.fromkeys(data for label, data in blocks if label == "CERTIFICATE")
     if found:
         return list(found)
     for label, _ in blocks:
-        if label in OTHERS:
-            raise CertificateError(f"{path} is {OTHERS[label]}.")
+        if label in NON_CERTIFICATE_HINTS:
+            raise CertificateError(f"{path} is {NON_CERTIFICATE_HINTS[label]}.")
     but = ", but a private key" if any("KEY" in label for label, _ in blocks) else ""
     raise CertificateError(f"{path} is not a PEM certificate{but}.")
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class CertificateKeyPair:
     """A certificate chain (DER) with its private key (PEM)."""
 
     path: Path
@@ -141,13 +147,15 @@ class Pair:
     key: bytes
 
     @classmethod
-    def read(cls, certificate: Path, key: Path | None) -> Pair:
+    def read(cls, certificate: Path, key: Path | None) -> CertificateKeyPair:
         """Read a certificate chain, in any order, and its matching private key.
 
         If `key` is None, the key is read from the certificate file.
         """
-        chain = certificates_in(certificate)
-        keys = [block for block in blocks_in(key or certificate) if PRIVATE in block[0]]
+        chain = read_certificates(certificate)
+        keys = [
+            block for block in read_pem_blocks(key or certificate) if PRIVATE_KEY_LABEL in block[0]
+        ]
         if not keys and key is None:
             raise CertificateError(
                 f"{certificate} contains no private key: set key to the key file."
@@ -156,16 +164,16 @@ class Pair:
             raise CertificateError(f"{key} is not a PEM private key.")
         failure = None
         for label, data in keys:
-            if label == ENCRYPTED:
+            if label == ENCRYPTED_KEY_LABEL:
                 failure = (
                     f"{key or certificate} is protected by a passphrase: store the key without one."
                 )
                 continue
             for first in chain:
                 others = (each for each in chain if each is not first)
-                pair = cls(certificate, (first, *others), _pem(label, data))
+                pair = cls(certificate, (first, *others), _encode_pem(label, data))
                 try:
-                    pair.load_into(_lenient(ssl.PROTOCOL_TLS_SERVER))
+                    pair.load_into(_permissive_context(ssl.PROTOCOL_TLS_SERVER))
                 except CertificateError as error:
                     failure = failure or str(error)
                 else:
@@ -174,16 +182,16 @@ class Pair:
 
     def load_into(self, context: ssl.SSLContext) -> None:
         """Load the certificate chain and key into an SSL context."""
-        chain = b"".join(_pem("CERTIFICATE", each) for each in self.chain)
+        chain = b"".join(_encode_pem("CERTIFICATE", each) for each in self.chain)
         with _as_file(chain) as certificate, _as_file(self.key) as key:
             try:
                 context.load_cert_chain(certificate, key)
             except ssl.SSLError as error:
-                raise CertificateError(f"{self.path} {_meaning(error)}.") from None
+                raise CertificateError(f"{self.path} {_describe_ssl_error(error)}.") from None
 
-    def in_order(self, issuer: Any) -> Pair:
+    def with_sorted_chain(self, issuer: Any) -> CertificateKeyPair:
         """Return a copy with each certificate before its issuer, as old phones require."""
-        left = {each: _names_in(each) for each in self.chain[1:]}
+        left = {each: _subject_and_issuer(each) for each in self.chain[1:]}
         chain = [self.chain[0]]
         while found := next((each for each, names in left.items() if names[0] == issuer), None):
             chain.append(found)
@@ -191,7 +199,7 @@ class Pair:
         return replace(self, chain=(*chain, *left))
 
 
-def _names_in(authority: bytes) -> tuple[Any, Any]:
+def _subject_and_issuer(authority: bytes) -> tuple[Any, Any]:
     """Return the subject and issuer of a CA certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     with suppress(ssl.SSLError):
@@ -200,14 +208,14 @@ def _names_in(authority: bytes) -> tuple[Any, Any]:
     return said.get("subject"), said.get("issuer")
 
 
-def _lenient(protocol: int) -> ssl.SSLContext:
+def _permissive_context(protocol: int) -> ssl.SSLContext:
     """Create an SSL context that accepts certificates and keys of any strength."""
     context = ssl.SSLContext(protocol)
     context.set_ciphers("ALL:@SECLEVEL=0")
     return context
 
 
-def _meaning(error: ssl.SSLError) -> str:
+def _describe_ssl_error(error: ssl.SSLError) -> str:
     reason = (error.reason or "unreadable").lower().replace("_", " ")
     if "mismatch" in reason:
         return "does not match its private key"
@@ -226,32 +234,32 @@ def _as_file(data: bytes) -> Iterator[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class CertificateInfo:
     """A certificate's host names, validity period, key type and issuer."""
 
     names: tuple[str, ...]
-    begins_at: float  # Unix time in seconds
-    ends_at: float
+    not_before: float  # Unix time in seconds
+    not_after: float
     is_rsa: bool
     issuer: Any
 
 
-def facts_of(pair: Pair) -> Facts:
+def inspect_certificate(pair: CertificateKeyPair) -> CertificateInfo:
     """Test a key pair with an in-memory handshake and return the certificate's details.
 
     Raise CertificateError if the handshake fails.
     """
-    server = _lenient(ssl.PROTOCOL_TLS_SERVER)
+    server = _permissive_context(ssl.PROTOCOL_TLS_SERVER)
     pair.load_into(server)
-    client = _lenient(ssl.PROTOCOL_TLS_CLIENT)
+    client = _permissive_context(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     client.verify_flags = ssl.VerifyFlags(PARTIAL_CHAIN | NO_CHECK_TIME)
     client.maximum_version = ssl.TLSVersion.TLSv1_2  # TLS 1.2 cipher names reveal the key type
     try:
         client.load_verify_locations(cadata=b"".join(pair.chain))
-        shown = shake_hands(server, client)
+        shown = handshake_in_memory(server, client)
     except ssl.SSLError as error:
-        raise CertificateError(f"{pair.path} {_meaning(error)}.") from None
+        raise CertificateError(f"{pair.path} {_describe_ssl_error(error)}.") from None
     said: dict[str, Any] = shown.getpeercert() or {}
     names = [value for kind, value in said.get("subjectAltName", ()) if kind == "DNS"]
     if not names:
@@ -260,10 +268,10 @@ def facts_of(pair: Pair) -> Facts:
     cipher = shown.cipher()
     is_rsa = cipher is not None and "ECDSA" not in cipher[0]
     begins_at, ends_at = (ssl.cert_time_to_seconds(said[key]) for key in ("notBefore", "notAfter"))
-    return Facts(tuple(map(str.lower, names)), begins_at, ends_at, is_rsa, said["issuer"])
+    return CertificateInfo(tuple(map(str.lower, names)), begins_at, ends_at, is_rsa, said["issuer"])
 
 
-def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
+def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
     """Run a TLS handshake between two contexts in memory and return the client end."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)]
@@ -278,46 +286,50 @@ def shake_hands(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject
     return ends[0]
 
 
-class Certificates:
+class TlsContexts:
     """The tested server and client SSL contexts built from the `[tls]` section."""
 
     def __init__(self, settings: TlsSettings) -> None:
-        pairs = [Pair.read(each.certificate, each.key) for each in settings.pairs]
-        self.facts = [facts_of(pair) for pair in pairs]
-        issuers = (facts.issuer for facts in self.facts)
-        self.pairs = list(map(Pair.in_order, pairs, issuers))
+        pairs = [CertificateKeyPair.read(each.certificate, each.key) for each in settings.pairs]
+        self.infos = [inspect_certificate(pair) for pair in pairs]
+        issuers = (facts.issuer for facts in self.infos)
+        self.pairs = list(map(CertificateKeyPair.with_sorted_chain, pairs, issuers))
         self.server = None
         if self.pairs:
-            usual = self._for(*self.facts[0].names) or self.pairs[:1]
+            usual = self._pairs_for_names(*self.infos[0].names) or self.pairs[:1]
             self.server = self._server_context(settings, usual)
-        names = dict.fromkeys(name for facts in self.facts for name in facts.names)
-        self.by_name = {name: self._server_context(settings, self._for(name)) for name in names}
-        if self.server is not None and len({facts.names for facts in self.facts}) > 1:
-            self.server.sni_callback = self._choose
+        names = dict.fromkeys(name for facts in self.infos for name in facts.names)
+        self.by_name = {
+            name: self._server_context(settings, self._pairs_for_names(name)) for name in names
+        }
+        if self.server is not None and len({facts.names for facts in self.infos}) > 1:
+            self.server.sni_callback = self._on_sni
         self.client = _client_context(settings, self.pairs)
 
-    def _for(self, *names: str) -> list[Pair]:
+    def _pairs_for_names(self, *names: str) -> list[CertificateKeyPair]:
         """Return the key pairs that cover any of these names, such as one RSA and one ECDSA."""
-        shown = zip(self.pairs, self.facts, strict=True)
+        shown = zip(self.pairs, self.infos, strict=True)
         return [pair for pair, facts in shown if not {*names}.isdisjoint(facts.names)]
 
-    def _server_context(self, settings: TlsSettings, pairs: list[Pair]) -> ssl.SSLContext:
+    def _server_context(
+        self, settings: TlsSettings, pairs: list[CertificateKeyPair]
+    ) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         # Resuming with a TLS 1.3 ticket costs as much as a full ECDSA handshake, and issuing a
         # ticket an eighth of that. RSA handshakes cost more, so they get a ticket: one, because a
         # phone has one connection.
-        shown = zip(self.pairs, self.facts, strict=True)
+        shown = zip(self.pairs, self.infos, strict=True)
         context.num_tickets = int(all(facts.is_rsa for pair, facts in shown if pair in pairs))
-        _set_versions(context, settings)
+        _set_ciphers_and_version(context, settings)
         for pair in reversed(pairs):  # the last one loaded of each key type wins
             pair.load_into(context)
         if settings.client_ca is not None:
-            context.load_verify_locations(cadata=_authorities_in(settings.client_ca))
+            context.load_verify_locations(cadata=_read_ca_certificates(settings.client_ca))
             # the policy decides which clients need a certificate
             context.verify_mode = ssl.CERT_OPTIONAL
         return context
 
-    def _choose(self, connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
+    def _on_sni(self, connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> None:
         """Select the certificate for the SNI name. Without a match, the first one is kept."""
         if name is None:
             return
@@ -327,7 +339,7 @@ class Certificates:
             connection.context = found
 
     @property
-    def servers(self) -> list[ssl.SSLContext]:
+    def server_contexts(self) -> list[ssl.SSLContext]:
         """All server-side SSL contexts: the default one and one per host name."""
         first = [] if self.server is None else [self.server]
         return [*first, *self.by_name.values()]
@@ -335,29 +347,29 @@ class Certificates:
     @property
     def days_left(self) -> int:
         """Whole days until the first certificate expires, or 0 if one has expired."""
-        left = min((facts.ends_at for facts in self.facts), default=0.0) - time.time()
+        left = min((facts.not_after for facts in self.infos), default=0.0) - time.time()
         return max(int(left // DAY_S), 0)
 
-    def remarks(self, now: float) -> Iterator[str]:
+    def validity_warnings(self, now: float) -> Iterator[str]:
         """Yield warnings for certificates that are not yet valid, expired or about to expire."""
-        for pair, facts in zip(self.pairs, self.facts, strict=True):
+        for pair, facts in zip(self.pairs, self.infos, strict=True):
             begins, ends = (
                 time.strftime("%Y-%m-%d", time.gmtime(at))
-                for at in (facts.begins_at, facts.ends_at)
+                for at in (facts.not_before, facts.not_after)
             )
-            if now < facts.begins_at:
+            if now < facts.not_before:
                 yield (f"{pair.path} is not valid before {begins}: clients reject it until then")
-            elif now >= facts.ends_at:
+            elif now >= facts.not_after:
                 yield f"{pair.path} expired on {ends}: clients reject it"
-            elif facts.ends_at - now < ENDS_SOON_DAYS * DAY_S:
+            elif facts.not_after - now < EXPIRY_WARNING_DAYS * DAY_S:
                 yield f"{pair.path} expires on {ends}"
 
 
-def _client_context(settings: TlsSettings, pairs: list[Pair]) -> ssl.SSLContext:
+def _client_context(settings: TlsSettings, pairs: list[CertificateKeyPair]) -> ssl.SSLContext:
     """Create the SSL context for outgoing TLS connections."""
-    authorities = None if settings.server_ca is None else _authorities_in(settings.server_ca)
+    authorities = None if settings.server_ca is None else _read_ca_certificates(settings.server_ca)
     context = ssl.create_default_context(cadata=authorities)
-    _set_versions(context, settings)
+    _set_ciphers_and_version(context, settings)
     if not settings.verify_servers:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -366,9 +378,9 @@ def _client_context(settings: TlsSettings, pairs: list[Pair]) -> ssl.SSLContext:
     return context
 
 
-def _authorities_in(path: Path) -> bytes:
+def _read_ca_certificates(path: Path) -> bytes:
     """Return a CA file's certificates in DER. Raise CertificateError if OpenSSL rejects them."""
-    found = b"".join(certificates_in(path))
+    found = b"".join(read_certificates(path))
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=found)
     except (ssl.SSLError, ValueError):
@@ -378,11 +390,11 @@ def _authorities_in(path: Path) -> bytes:
     return found
 
 
-def _set_versions(context: ssl.SSLContext, settings: TlsSettings) -> None:
+def _set_ciphers_and_version(context: ssl.SSLContext, settings: TlsSettings) -> None:
     try:
         context.set_ciphers(settings.ciphers)
     except ssl.SSLError:
         raise CertificateError(
             f'ciphers "{settings.ciphers}" matches no cipher that OpenSSL supports.'
         ) from None
-    context.minimum_version = VERSIONS[settings.minimum_version]
+    context.minimum_version = TLS_VERSIONS[settings.minimum_version]

@@ -7,19 +7,19 @@ from typing import Annotated, Final, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
-from proxy.cluster.settings import Pace
+from proxy.cluster.settings import ClusterTimers
 from proxy.errors import ConfigError
 from proxy.limits import bounds
-from proxy.storage.provisioned import USUAL
+from proxy.storage.provisioned import DEFAULT_SHARED_TABLES
 from workers.settings.contents import CONTENTS
-from workers.settings.declaration import LIVE, Takes
+from workers.settings.declaration import RELOADABLE, ValueDescription
 from workers.settings.text_files import read_text
 from workers.settings.value_types import (
     Endpoint,
     FilePath,
     Milliseconds,
     Section,
-    Whole,
+    WholeNumber,
     WholeSeconds,
     parse_endpoint,
 )
@@ -31,10 +31,12 @@ _Z85: Final = (
 _KEY_CHARACTERS: Final = 40
 # the last two appear in the OpenSIPS `clusterer` table
 _SCHEMES: Final = ("tcp://", "bin:", "bins:")
-EXAMPLE: Final = f'write "tcp://192.0.2.1:{CLUSTER_PORT}", with an IP address, not a host name'
+CLUSTER_URL_HINT: Final = (
+    f'write "tcp://192.0.2.1:{CLUSTER_PORT}", with an IP address, not a host name'
+)
 
-PACE: Final = Pace()
-NAMES: Final = tuple(each.name for each in CONTENTS)
+DEFAULT_TIMING: Final = ClusterTimers()
+CONTENT_NAMES: Final = tuple(each.name for each in CONTENTS)
 
 
 def parse_cluster_url(value: object) -> Endpoint:
@@ -44,7 +46,7 @@ def parse_cluster_url(value: object) -> Endpoint:
     text = value if isinstance(value, str) else ""
     scheme = next((each for each in _SCHEMES if text.startswith(each)), None)
     if scheme is None:
-        raise ValueError(f"is not a valid node URL: {EXAMPLE}")
+        raise ValueError(f"is not a valid node URL: {CLUSTER_URL_HINT}")
     endpoint = parse_endpoint(text.removeprefix(scheme).removeprefix("//"), CLUSTER_PORT)
     if ipaddress.ip_address(endpoint.host).is_unspecified:
         raise ValueError("is a wildcard address: use a permanent address of this node")
@@ -53,47 +55,51 @@ def parse_cluster_url(value: object) -> Endpoint:
     return endpoint
 
 
-def _config_url(value: object) -> Endpoint:
+def _parse_config_url(value: object) -> Endpoint:
     if isinstance(value, str) and not value.startswith("tcp://"):
-        raise ValueError(f"is not a tcp URL: {EXAMPLE}")
+        raise ValueError(f"is not a tcp URL: {CLUSTER_URL_HINT}")
     return parse_cluster_url(value)
 
 
-def is_key(text: str) -> bool:
+def is_curve_key(text: str) -> bool:
     """Return True if the text is a CURVE key: 32 bytes in Z85 encoding."""
     if len(text) != _KEY_CHARACTERS or not set(text) <= set(_Z85):
         return False
     groups = (text[at : at + 5] for at in range(0, _KEY_CHARACTERS, 5))
-    return all(_value(group) < 2**32 for group in groups)
+    return all(_decode_z85_group(group) < 2**32 for group in groups)
 
 
-def _value(group: str) -> int:
+def _decode_z85_group(group: str) -> int:
     value = 0
     for letter in group:
         value = value * 85 + _Z85.index(letter)
     return value
 
 
-def _key(value: str) -> str:
-    if not is_key(value):
+def _validate_public_key(value: str) -> str:
+    if not is_curve_key(value):
         raise ValueError("is not a public key: `sipherd keygen` prints one of 40 characters")
     return value
 
 
-def _node(value: object) -> int:
+def _parse_node_id(value: object) -> int:
     number = int(value) if isinstance(value, str) and value.isdecimal() else value
-    if isinstance(number, bool) or not isinstance(number, int) or not 0 < number <= bounds.NODE_ID:
-        raise ValueError(f"is not a valid node ID: use 1 to {bounds.NODE_ID}")
+    if (
+        isinstance(number, bool)
+        or not isinstance(number, int)
+        or not 0 < number <= bounds.MAX_NODE_ID
+    ):
+        raise ValueError(f"is not a valid node ID: use 1 to {bounds.MAX_NODE_ID}")
     return number
 
 
-def _content(value: str) -> str:
-    if value not in NAMES:
-        raise ValueError(f"is not one of {', '.join(NAMES)}")
+def _validate_content_name(value: str) -> str:
+    if value not in CONTENT_NAMES:
+        raise ValueError(f"is not one of {', '.join(CONTENT_NAMES)}")
     return value
 
 
-def _tag_name(value: str) -> str:
+def _validate_tag_name(value: str) -> str:
     if not 0 < len(value.encode()) <= bounds.TAG_NAME_BYTES or "/" in value or not value.isascii():
         raise ValueError(
             f"is not a valid tag name: use 1 to {bounds.TAG_NAME_BYTES} characters, without /"
@@ -101,7 +107,7 @@ def _tag_name(value: str) -> str:
     return value
 
 
-def _table_name(value: str) -> str:
+def _validate_table_name(value: str) -> str:
     if not (value.isascii() and value.isidentifier() and len(value) <= 64):
         raise ValueError(
             "is not a valid table name: use up to 64 letters, digits and _, not starting with a "
@@ -110,30 +116,30 @@ def _table_name(value: str) -> str:
     return value
 
 
-def _address(value: str) -> str:
+def _normalize_ip(value: str) -> str:
     try:
         return str(ipaddress.ip_address(value))
     except ValueError:
         raise ValueError('is not an IP address: write "192.0.2.1" or "2001:db8::1"') from None
 
 
-def _provisioned(value: object) -> object:
+def _expand_provisioned(value: object) -> object:
     if isinstance(value, bool):
-        return USUAL if value else ()
+        return DEFAULT_SHARED_TABLES if value else ()
     return value
 
 
-def _home(value: str) -> str:
+def _normalize_home_address(value: str) -> str:
     return str(parse_endpoint(value))
 
 
 class TagSettings(Section):
     """Activation of a sharing tag on this node: by a local IP address or by a command."""
 
-    address: Annotated[StrictStr, AfterValidator(_address)] | None = None
+    address: Annotated[StrictStr, AfterValidator(_normalize_ip)] | None = None
 
 
-def _tag(value: object) -> object:
+def _parse_tag_setting(value: object) -> object:
     if value == "backup":
         return TagSettings()
     if isinstance(value, str):
@@ -144,32 +150,34 @@ def _tag(value: object) -> object:
 
 
 ContentName = Annotated[
-    StrictStr, AfterValidator(_content), Takes(", ".join(f'`"{name}"`' for name in NAMES))
+    StrictStr,
+    AfterValidator(_validate_content_name),
+    ValueDescription(", ".join(f'`"{name}"`' for name in CONTENT_NAMES)),
 ]
-NodeNumber = Annotated[int, BeforeValidator(_node)]
-NodeUrl = Annotated[Endpoint, BeforeValidator(_config_url), Takes("tcp URL")]
-PublicKey = Annotated[StrictStr, AfterValidator(_key)]
-HomeAddress = Annotated[StrictStr, AfterValidator(_home)]
-TableName = Annotated[StrictStr, AfterValidator(_table_name)]
-TagName = Annotated[StrictStr, AfterValidator(_tag_name)]
-TagSetting = Annotated[TagSettings, BeforeValidator(_tag)]
+NodeNumber = Annotated[int, BeforeValidator(_parse_node_id)]
+NodeUrl = Annotated[Endpoint, BeforeValidator(_parse_config_url), ValueDescription("tcp URL")]
+PublicKey = Annotated[StrictStr, AfterValidator(_validate_public_key)]
+HomeAddress = Annotated[StrictStr, AfterValidator(_normalize_home_address)]
+TableName = Annotated[StrictStr, AfterValidator(_validate_table_name)]
+TagName = Annotated[StrictStr, AfterValidator(_validate_tag_name)]
+TagSetting = Annotated[TagSettings, BeforeValidator(_parse_tag_setting)]
 
 
 class MemberSettings(Section):
     """Membership of this node in one cluster."""
 
-    id: Annotated[Whole, Field(ge=1, le=65_535)] = 1
+    id: Annotated[WholeNumber, Field(ge=1, le=65_535)] = 1
     """Cluster ID (OpenSIPS' `cluster_id`)."""
 
     peers: Annotated[
         dict[NodeNumber, NodeUrl],
-        Takes("up to 63 nodes"),
+        ValueDescription("up to 63 nodes"),
         Field(examples=[{2: "tcp://10.0.0.2:5555"}]),
-        LIVE,
+        RELOADABLE,
     ] = Field(default={})
     """The other nodes: each node ID with that node's `bind` URL."""
 
-    contents: Annotated[tuple[ContentName, ...] | None, Field(examples=[NAMES])] = None
+    contents: Annotated[tuple[ContentName, ...] | None, Field(examples=[CONTENT_NAMES])] = None
     """Data to replicate; use the same list on all nodes. If omitted, everything that is enabled:
     location unless the storage mode is `sql-only`, dialogs and profiles only with `[dialog]
     enabled`.
@@ -182,14 +190,14 @@ class MemberSettings(Section):
 
     tags: Annotated[
         dict[TagName, TagSetting],
-        Takes("up to 64 tags"),
+        ValueDescription("up to 64 tags"),
         Field(examples=[{"vip": {"address": "10.0.0.10"}}]),
     ] = Field(default={})
     """Sharing tags, which select the active node; see docs/cluster.md#who-acts-sharing-tags."""
 
     homes: Annotated[
         dict[HomeAddress, tuple[NodeNumber, ...]],
-        Takes("addresses with lists of nodes"),
+        ValueDescription("addresses with lists of nodes"),
         Field(examples=[{"10.0.0.10:5060": [1, 2], "10.1.0.10:5060": [3, 4]}]),
     ] = Field(default={})
     """SIP addresses, each with the nodes whose registered phones are reached through it; see
@@ -197,17 +205,17 @@ class MemberSettings(Section):
     """
 
     @model_validator(mode="after")
-    def _one_home_each(self) -> Self:
+    def _check_one_home_per_node(self) -> Self:
         nodes = [node for home in self.homes.values() for node in home]
         if len(set(nodes)) != len(nodes):
             raise ValueError("homes lists a node twice")
         return self
 
 
-class FurtherCluster(MemberSettings):
+class AdditionalClusterSettings(MemberSettings):
     """An additional cluster that uses the same sockets and has fewer settings."""
 
-    id: Annotated[Whole, Field(ge=1, le=65_535)]
+    id: Annotated[WholeNumber, Field(ge=1, le=65_535)]
     contents: tuple[ContentName, ...]
 
 
@@ -226,9 +234,9 @@ class ClusterSettings(MemberSettings):
 
     peer_keys: Annotated[
         dict[NodeNumber, PublicKey],
-        Takes("40 characters each"),
+        ValueDescription("40 characters each"),
         Field(examples=[{2: "the 40-character public key of node 2"}]),
-        LIVE,
+        RELOADABLE,
     ] = Field(default={})
     """Public keys of the peers, by node ID. A node without a listed key is rejected."""
 
@@ -239,8 +247,8 @@ class ClusterSettings(MemberSettings):
 
     provisioned: Annotated[
         tuple[TableName, ...],
-        BeforeValidator(_provisioned),
-        Takes("table"),
+        BeforeValidator(_expand_provisioned),
+        ValueDescription("table"),
         Field(max_length=64, examples=[True]),
     ] = ()
     """Database tables to replicate between nodes that each have their own database; see
@@ -253,20 +261,26 @@ class ClusterSettings(MemberSettings):
     docs/cluster.md#nodes-from-a-database.
     """
 
-    beat_ms: Annotated[Milliseconds, Field(ge=20, le=10_000)] = PACE.beat
+    beat_ms: Annotated[Milliseconds, Field(ge=20, le=10_000)] = DEFAULT_TIMING.heartbeat_ms
     """Heartbeat interval (OpenSIPS' `ping_interval`). It grows by up to 50 % while nothing
     changes.
     """
 
-    silence_ms: Annotated[Milliseconds, Field(ge=100, le=120_000)] = PACE.silence
+    silence_ms: Annotated[Milliseconds, Field(ge=100, le=120_000)] = (
+        DEFAULT_TIMING.failure_timeout_ms
+    )
     """Time without a heartbeat after which a peer is considered down. At least three times
     `beat_ms`.
     """
 
-    seed_fallback_interval: Annotated[WholeSeconds, Field(ge=0, le=3_600)] = PACE.seed_wait // 1_000
+    seed_fallback_interval: Annotated[WholeSeconds, Field(ge=0, le=3_600)] = (
+        DEFAULT_TIMING.seed_wait_ms // 1_000
+    )
     """How long a seed node waits for a synchronised peer."""
 
-    repair_seconds: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = PACE.repair // 1_000
+    repair_seconds: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = (
+        DEFAULT_TIMING.resync_interval_ms // 1_000
+    )
     """Interval between two comparisons with a peer whose data differs (anti-entropy repair)."""
 
     max_clock_lead_seconds: Annotated[WholeSeconds, Field(ge=1, le=3_600)] = 60
@@ -283,10 +297,10 @@ class ClusterSettings(MemberSettings):
     """Route cluster traffic through a third node while the direct link to a peer is down."""
 
     further: Annotated[
-        tuple[FurtherCluster, ...],
-        Takes("cluster"),
+        tuple[AdditionalClusterSettings, ...],
+        ValueDescription("cluster"),
         Field(
-            max_length=bounds.CLUSTERS - 1,
+            max_length=bounds.MAX_CLUSTERS - 1,
             examples=[[{"id": 2, "contents": ["limits"], "peers": {3: "tcp://10.1.0.1:5555"}}]],
         ),
     ] = ()
@@ -310,7 +324,7 @@ class ClusterSettings(MemberSettings):
         return (self, *self.further) if self.is_used else ()
 
     @property
-    def numbers(self) -> tuple[int, ...]:
+    def cluster_ids(self) -> tuple[int, ...]:
         """The ids of all clusters that this node is a member of."""
         return tuple(each.id for each in self.clusters)
 
@@ -332,7 +346,7 @@ def read_secret_key(file: Path) -> str:
         raise ConfigError([f'"{file}" cannot be read: {error.strerror}']) from None
     except UnicodeDecodeError:
         text = ""
-    if not stat.S_ISREG(mode) or not is_key(text):
+    if not stat.S_ISREG(mode) or not is_curve_key(text):
         raise ConfigError([f'"{file}" contains no secret key: create one with `sipherd keygen`'])
     if mode & 0o027:
         raise ConfigError([f'"{file}" is readable by other users: chmod 600 {file}'])

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from ipaddress import ip_address
 
-from proxy.cluster.settings import Pace, Settings
+from proxy.cluster.settings import ClusterProtocolSettings, ClusterTimers
 from proxy.errors import ConfigError
 from proxy.limits import bounds
 from proxy.storage.modes import SQL_ONLY
 from workers.settings.cluster import (
-    EXAMPLE,
+    CLUSTER_URL_HINT,
     ClusterSettings,
     MemberSettings,
     read_secret_key,
@@ -19,80 +19,84 @@ from workers.settings.contents import DIALOGS, LOCATION, PROFILES, SUBSCRIPTIONS
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 
-Mistake = tuple[tuple[str, ...], str]
+SettingProblem = tuple[tuple[str, ...], str]
 
 
-def hearing_profiles(config: Config) -> list[int]:
+def profile_count_clusters(config: Config) -> list[int]:
     """Return the ids of the clusters whose nodes exchange dialog profile counts.
 
     Clusters that replicate the dialogs themselves are excluded, because each node counts those
     locally.
     """
-    contents = {each.id: config.contents_of(each) for each in config.cluster.clusters}
+    contents = {each.id: config.replicated_contents(each) for each in config.cluster.clusters}
     return [n for n, each in contents.items() if PROFILES in each and DIALOGS not in each]
 
 
-def dividing_places(config: Config) -> int:
+def gateway_quota_cluster(config: Config) -> int:
     """Return the id of the cluster that divides gateway call limits into quotas, or 0.
 
     A cluster that spans several sites is preferred.
     """
     clusters = config.cluster.clusters
-    sharing = [each.id for each in clusters if DIALOGS in config.contents_of(each)]
-    return min(hearing_profiles(config) or sharing, default=0)
+    sharing = [each.id for each in clusters if DIALOGS in config.replicated_contents(each)]
+    return min(profile_count_clusters(config) or sharing, default=0)
 
 
-def longest_life_s(config: Config, contents: frozenset[str]) -> int:
+def max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
     """Return the longest time in seconds that a record can live without a new version.
 
     For that long, a stale copy could bring a removed record back.
     """
-    lives = [config.longest_registration]
+    lives = [config.max_registration_seconds]
     if DIALOGS in contents:
         lives.append(config.dialog.default_timeout)
     return max(lives)
 
 
-def cluster_settings(config: Config, member: MemberSettings, peers: tuple[int, ...]) -> Settings:
+def cluster_settings(
+    config: Config, member: MemberSettings, peers: tuple[int, ...]
+) -> ClusterProtocolSettings:
     """Build the runtime settings of one cluster. The store supplies the list of tables."""
     cluster = config.cluster
-    pace = Pace(
-        beat=cluster.beat_ms,
-        silence=cluster.silence_ms,
-        seed_wait=cluster.seed_fallback_interval * 1_000,
-        repair=cluster.repair_seconds * 1_000,
-        longest_life_s=longest_life_s(config, config.contents_of(member)),
+    pace = ClusterTimers(
+        heartbeat_ms=cluster.beat_ms,
+        failure_timeout_ms=cluster.silence_ms,
+        seed_wait_ms=cluster.seed_fallback_interval * 1_000,
+        resync_interval_ms=cluster.repair_seconds * 1_000,
+        max_record_lifetime_s=max_record_lifetime_s(config, config.replicated_contents(member)),
     )
-    return Settings(
+    return ClusterProtocolSettings(
         config.node.id,
         peers,
         cluster=member.id,
         seed=member.seed,
         tags=tuple(member.tags),
-        pace=pace,
+        timers=pace,
         rerouting=cluster.enable_rerouting,
         max_lead_ms=cluster.max_clock_lead_seconds * 1_000,
     )
 
 
-def mistakes(config: Config) -> list[Mistake]:
+def cluster_errors(config: Config) -> list[SettingProblem]:
     """Return the cross-setting errors of `[cluster]` as (setting path, message) pairs."""
     cluster = config.cluster
     if not cluster.is_used:
-        found = [*_of_sharing_tags(config)]
+        found = [*_check_sharing_tags(config)]
         if cluster != ClusterSettings.model_construct():
-            words = f"[cluster] needs bind, this node's own address: {EXAMPLE.split(',')[0]}"
+            words = (
+                f"[cluster] needs bind, this node's own address: {CLUSTER_URL_HINT.split(',')[0]}"
+            )
             found.append((("cluster",), words))
         return found
     return [
-        *_of_the_node(config),
-        *_of_keys(cluster),
-        *_of_clusters(config),
-        *_of_sharing_tags(config),
+        *_check_node(config),
+        *_check_keys(cluster),
+        *_check_clusters(config),
+        *_check_sharing_tags(config),
     ]
 
 
-def _of_sharing_tags(config: Config) -> Iterator[Mistake]:
+def _check_sharing_tags(config: Config) -> Iterator[SettingProblem]:
     for section, tag in (
         ("dialog", config.dialog.sharing_tag),
         ("location", config.location.sharing_tag),
@@ -102,7 +106,7 @@ def _of_sharing_tags(config: Config) -> Iterator[Mistake]:
             yield where, f'[{section}] sharing_tag: [cluster] tags has no "{tag}"'
 
 
-def remarks(config: Config) -> Iterator[str]:
+def cluster_warnings(config: Config) -> Iterator[str]:
     """Yield warnings about cluster settings that are valid but probably unintended."""
     tags = config.cluster.tag_names
     if tags and config.dialog.enabled and not config.dialog.sharing_tag:
@@ -112,7 +116,7 @@ def remarks(config: Config) -> Iterator[str]:
         )
 
 
-def _of_the_node(config: Config) -> Iterator[Mistake]:
+def _check_node(config: Config) -> Iterator[SettingProblem]:
     cluster = config.cluster
     if config.node.secret is None:
         yield (
@@ -130,7 +134,7 @@ def _of_the_node(config: Config) -> Iterator[Mistake]:
         yield where, "[cluster] has both peers and from_database: use only one of them"
 
 
-def _of_keys(cluster: ClusterSettings) -> Iterator[Mistake]:
+def _check_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]:
     if cluster.insecure:
         if cluster.key_file is not None or cluster.peer_keys:
             where = ("cluster", "insecure")
@@ -152,7 +156,7 @@ def _of_keys(cluster: ClusterSettings) -> Iterator[Mistake]:
         try:
             read_secret_key(cluster.key_file)
         except ConfigError as error:
-            yield ("cluster", "key_file"), f"[cluster] key_file {error.mistakes[0]}"
+            yield ("cluster", "key_file"), f"[cluster] key_file {error.errors[0]}"
     known = {node for each in cluster.clusters for node in each.peers}
     if missing := sorted(known - set(cluster.peer_keys)):
         nodes = ", ".join(map(str, missing))
@@ -168,14 +172,14 @@ def _of_keys(cluster: ClusterSettings) -> Iterator[Mistake]:
         yield ("cluster", "peer_keys"), "[cluster] peer_keys gives two nodes the same key"
 
 
-def _of_clusters(config: Config) -> Iterator[Mistake]:
+def _check_clusters(config: Config) -> Iterator[SettingProblem]:
     cluster = config.cluster
-    if len(set(cluster.numbers)) < len(cluster.numbers):
+    if len(set(cluster.cluster_ids)) < len(cluster.cluster_ids):
         yield ("cluster", "further"), "[cluster] gives two clusters the same id"
     if len(set(cluster.tag_names)) < len(cluster.tag_names):
         yield ("cluster", "tags"), "[cluster] gives two sharing tags the same name"
-    if len(cluster.tag_names) > bounds.CLUSTER_TAGS:
-        yield ("cluster", "tags"), f"[cluster] has more than {bounds.CLUSTER_TAGS} sharing tags"
+    if len(cluster.tag_names) > bounds.MAX_SHARING_TAGS:
+        yield ("cluster", "tags"), f"[cluster] has more than {bounds.MAX_SHARING_TAGS} sharing tags"
     urls: dict[int, Endpoint] = {}
     for at, member in enumerate(cluster.clusters, -1):
         name = f"[cluster] {member.id}:" if cluster.further else "[cluster]"
@@ -194,14 +198,17 @@ def _of_clusters(config: Config) -> Iterator[Mistake]:
                 yield (*path, "peers"), f"{name} peers: node {node} has two addresses"
         if len(set(member.peers.values())) < len(member.peers):
             yield (*path, "peers"), f"{name} peers gives two nodes the same address"
-        if len(member.peers) >= bounds.CLUSTER_NODES:
-            yield (*path, "peers"), f"{name} peers: at most {bounds.CLUSTER_NODES - 1} are allowed"
-        yield from _of_contents(config, member, name, (*path, "contents"))
+        if len(member.peers) >= bounds.MAX_CLUSTER_NODES:
+            yield (
+                (*path, "peers"),
+                f"{name} peers: at most {bounds.MAX_CLUSTER_NODES - 1} are allowed",
+            )
+        yield from _check_contents(config, member, name, (*path, "contents"))
 
 
-def _of_contents(
+def _check_contents(
     config: Config, member: MemberSettings, name: str, path: tuple[str, ...]
-) -> Iterator[Mistake]:
+) -> Iterator[SettingProblem]:
     contents = member.contents or ()
     if LOCATION in contents and config.storage.mode == SQL_ONLY:
         yield (
@@ -211,7 +218,7 @@ def _of_contents(
                 "cannot be replicated"
             ),
         )
-    if config.registrar.match_call_id and LOCATION in config.contents_of(member):
+    if config.registrar.match_call_id and LOCATION in config.replicated_contents(member):
         words = "has location, but bindings cannot be replicated with [registrar] match_call_id"
         yield path, f"{name} contents {words}"
     for content in (DIALOGS, SUBSCRIPTIONS, PROFILES):

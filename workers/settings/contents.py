@@ -1,7 +1,7 @@
 """The kinds of data that a cluster can replicate, with one declaration each.
 
-A new replicated table needs an entry here, a file in `workers/tables/` with its number as `notes`,
-and an adapter in `workers/clusterer/replicated.py`.
+A new replicated table needs an entry here, a file in `workers/tables/` with its number as
+`change_table_id`, and an adapter in `workers/clusterer/replicated.py`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ WAKING: Final = "waking"
 TABLES: Final = "tables"
 
 
-class Switches(Protocol):
+class ReplicationConfig(Protocol):
     """The configuration sections that determine what is replicated by default."""
 
     @property
@@ -56,52 +56,63 @@ class Switches(Protocol):
         """The `[storage]` section, whose mode says whether registrations are in memory."""
 
 
-def _has_phones(config: Switches) -> bool:
+def _has_location_in_memory(config: ReplicationConfig) -> bool:
     return config.storage.mode != SQL_ONLY
 
 
-def _has_calls(config: Switches) -> bool:
+def _tracks_dialogs(config: ReplicationConfig) -> bool:
     return config.dialog.enabled
 
 
-def _has_waiting_calls(config: Switches) -> bool:
-    return len(config.push.reached) > 0 or len(config.location.sharing_tag) > 0
+def _has_stored_requests(config: ReplicationConfig) -> bool:
+    return len(config.push.supported_providers) > 0 or len(config.location.sharing_tag) > 0
 
 
-def _has_tables(config: Switches) -> bool:
-    return len(config.tables) > 0 or config.flood.bans
+def _has_tables(config: ReplicationConfig) -> bool:
+    return len(config.tables) > 0 or config.flood.can_ban
 
 
-def _always(_: Switches) -> bool:
+def _always(_: ReplicationConfig) -> bool:
     return True
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
+class ReplicatedContent:
     """One kind of data that a cluster can replicate: a table's records, or counters."""
 
-    name: str  # as in [cluster] contents; for a table, also its field in `Tables`
+    name: str  # as in [cluster] contents; for a table, also its field in `SharedTables`
     capability: str  # its name in the OpenSIPS clusterer_list_cap output
-    exists: Callable[[Switches], bool]  # whether it is replicated if `contents` is omitted
+    # whether it is replicated if `contents` is omitted
+    is_default: Callable[[ReplicationConfig], bool]
     table: int = 0  # table id in the change ring and in frames; never reused
-    counts: int = 0  # counter type in frames
-    is_later: bool = False  # added after 0.1.0, so it must be hidden from 0.1.0 nodes
+    counter_type: int = 0  # counter type in frames
+    added_after_0_1: bool = False  # added after 0.1.0, so it must be hidden from 0.1.0 nodes
 
 
 CONTENTS: Final = (
-    Content(LOCATION, "usrloc-contact-repl", _has_phones, table=table_ids.LOCATION),
-    Content(DIALOGS, "dialog-dlg-repl", _has_calls, table=table_ids.DIALOGS),
-    Content(DESTINATIONS, "destination-status-repl", _always, table=table_ids.DESTINATIONS),
-    Content(
-        *(SUBSCRIPTIONS, "presence", _has_calls),
-        table=table_ids.SUBSCRIPTIONS,
-        is_later=True,
+    ReplicatedContent(
+        LOCATION, "usrloc-contact-repl", _has_location_in_memory, table=table_ids.LOCATION
     ),
-    Content(WAKING, "push-call-repl", _has_waiting_calls, table=table_ids.WAKING, is_later=True),
-    Content(TABLES, "htable-repl", _has_tables, table=table_ids.SCRIPTS, is_later=True),
-    Content(PROFILES, "dialog-prof-repl", _has_calls, counts=PROFILE),
-    Content(LIMITS, "ratelimit-pipe-repl", _always, counts=PIPE),
+    ReplicatedContent(DIALOGS, "dialog-dlg-repl", _tracks_dialogs, table=table_ids.DIALOGS),
+    ReplicatedContent(
+        DESTINATIONS, "destination-status-repl", _always, table=table_ids.DESTINATIONS
+    ),
+    ReplicatedContent(
+        *(SUBSCRIPTIONS, "presence", _tracks_dialogs),
+        table=table_ids.SUBSCRIPTIONS,
+        added_after_0_1=True,
+    ),
+    ReplicatedContent(
+        WAKING, "push-call-repl", _has_stored_requests, table=table_ids.WAKING, added_after_0_1=True
+    ),
+    ReplicatedContent(
+        TABLES, "htable-repl", _has_tables, table=table_ids.SCRIPTS, added_after_0_1=True
+    ),
+    ReplicatedContent(PROFILES, "dialog-prof-repl", _tracks_dialogs, counter_type=PROFILE),
+    ReplicatedContent(LIMITS, "ratelimit-pipe-repl", _always, counter_type=PIPE),
 )
-LATER: Final = frozenset(each.table for each in CONTENTS if each.is_later)
-CAPABILITIES: Final = {each.table: each.capability for each in CONTENTS if each.table}
-COUNTS: Final = {each.counts: each.capability for each in CONTENTS if each.counts}
+TABLES_ADDED_AFTER_0_1: Final = frozenset(each.table for each in CONTENTS if each.added_after_0_1)
+TABLE_CAPABILITIES: Final = {each.table: each.capability for each in CONTENTS if each.table}
+COUNTER_CAPABILITIES: Final = {
+    each.counter_type: each.capability for each in CONTENTS if each.counter_type
+}

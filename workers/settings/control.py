@@ -5,20 +5,20 @@ from typing import Annotated, Final, Self
 
 from pydantic import BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
-from workers.settings.declaration import Takes
+from workers.settings.declaration import ValueDescription
 from workers.settings.value_types import (
     Bytes,
     Endpoint,
     Secret,
     Section,
-    Whole,
+    WholeNumber,
     parse_endpoint,
 )
 
 CONTROL_PORT: Final = 8888  # the default of the OpenSIPS tools
 
 
-def _control_address(value: object) -> object:
+def _parse_control_address(value: object) -> object:
     return parse_endpoint(value, CONTROL_PORT)
 
 
@@ -27,8 +27,8 @@ class ControlSettings(Section):
 
     http: Annotated[
         Endpoint | None,
-        BeforeValidator(_control_address),
-        Takes("address"),
+        BeforeValidator(_parse_control_address),
+        ValueDescription("address"),
         Field(examples=["127.0.0.1:8888"]),
     ] = None
     """Listening address for management commands (`POST /mi`) and the status page."""
@@ -44,7 +44,7 @@ class ControlSettings(Section):
     changes: StrictBool = False
     """Add buttons to the status page that end a call and disable or enable a gateway."""
 
-    history_hours: Annotated[Whole, Field(ge=0, le=8_760)] = 24
+    history_hours: Annotated[WholeNumber, Field(ge=0, le=8_760)] = 24
     """Retention time of the registration and call history; see docs/trouble.md#history. The history
     records who called whom; 0 disables it.
     """
@@ -55,7 +55,7 @@ class ControlSettings(Section):
     """
 
     @model_validator(mode="after")
-    def _closed(self) -> Self:
+    def _check_credentials(self) -> Self:
         is_open = self.http is not None and not ipaddress.ip_address(self.http.host).is_loopback
         if is_open and not self.password:
             raise ValueError("http needs a password on any address other than 127.0.0.1")

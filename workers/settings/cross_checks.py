@@ -5,33 +5,39 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from proxy.errors import SipherdError
-from proxy.limits.bounds import GATEWAYS
+from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.storage.modes import SQL_ONLY
 from workers.settings import cluster_rules
-from workers.settings.extras import missing
+from workers.settings.extras import missing_packages_hint
 from workers.settings.gateways import GatewaySettings
 from workers.settings.sections import Config
 
-Mistake = tuple[tuple[str, ...], str]
+SettingProblem = tuple[tuple[str, ...], str]
 
 
-def mistakes_in(config: Config) -> Iterator[Mistake]:
+def cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
     """Yield all cross-setting errors of a configuration."""
-    for look in (cluster_rules.mistakes, gateways, pushes, tables, streams):
+    for look in (
+        cluster_rules.cluster_errors,
+        check_gateways,
+        check_push,
+        check_sql_requirements,
+        check_tls,
+    ):
         yield from look(config)
 
 
-def gateways(config: Config) -> Iterator[Mistake]:
+def check_gateways(config: Config) -> Iterator[SettingProblem]:
     """Yield the errors in the `[gateways]` sections."""
     known: dict[str, tuple[str, GatewaySettings]] = {}
     listeners = {str(each) for each in config.listen.udp}
     where: tuple[str, ...]
     described = {name for members in config.gateways.values() for name in members.members}
     count = len(described) + len(config.media.rtpengine)
-    if count > GATEWAYS:
+    if count > MAX_GATEWAYS:
         sentence = f"[gateways] has {count:,} gateways, including the media relays of [media]"
         largest = max(config.gateways, key=lambda name: len(config.gateways[name].members))
-        yield ("gateways", largest), f"{sentence}: the limit is {GATEWAYS:,}"
+        yield ("gateways", largest), f"{sentence}: the limit is {MAX_GATEWAYS:,}"
     for group, members in config.gateways.items():
         if members.table and members.members:
             where = ("gateways", group, "members")
@@ -42,7 +48,7 @@ def gateways(config: Config) -> Iterator[Mistake]:
         for name, member in members.members.items():
             where = ("gateways", group, "members", name)
             title = f"[gateways.{group}] {name}"
-            if member.is_counted and not config.dialog.enabled:
+            if member.needs_dialog_tracking and not config.dialog.enabled:
                 yield where, f"{title} sets calls or username, which need [dialog] enabled = true"
             if member.listener is not None and str(member.listener) not in listeners:
                 yield where, f"{title} has a listener that is not in [listen] udp"
@@ -52,16 +58,22 @@ def gateways(config: Config) -> Iterator[Mistake]:
                 yield where, f"{title} differs from the gateway {name} in [gateways.{other}]"
 
 
-def pushes(config: Config) -> Iterator[Mistake]:
+def check_push(config: Config) -> Iterator[SettingProblem]:
     """Yield the errors in `[push]`, `[webhook]` and `[lookups]`."""
-    if config.uses_lookups and (needs := missing("lookups", aiohttp="aiohttp")):
-        section = "push" if config.push.reached else "webhook" if config.webhook.url else "lookups"
+    if config.uses_lookups and (needs := missing_packages_hint("lookups", aiohttp="aiohttp")):
+        section = (
+            "push"
+            if config.push.supported_providers
+            else "webhook"
+            if config.webhook.url
+            else "lookups"
+        )
         yield (section,), f"[{section}] {needs}"
-    if config.push.reached and config.storage.mode == SQL_ONLY:
+    if config.push.supported_providers and config.storage.mode == SQL_ONLY:
         yield ("push",), "[push] does not work with [storage] mode sql-only"
 
 
-def tables(config: Config) -> Iterator[Mistake]:
+def check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
     """Yield an error for each feature that needs an SQL database if none is configured."""
     switched_on: dict[tuple[str, ...], bool] = {
         ("auth", "enabled"): config.auth.enabled,
@@ -88,7 +100,7 @@ def tables(config: Config) -> Iterator[Mistake]:
             yield place, f"[{'.'.join(place[:-1])}] {place[-1]} {needs}"
 
 
-def streams(config: Config) -> Iterator[Mistake]:
+def check_tls(config: Config) -> Iterator[SettingProblem]:
     """Yield the TLS errors in `[listen]` and `[tls]`."""
     listen, tls = config.listen, config.tls
     for name in ("tls", "wss"):
@@ -96,9 +108,9 @@ def streams(config: Config) -> Iterator[Mistake]:
             yield ("listen", name), f"[listen] {name} needs [tls] certificate and key"
             return
     if tls.certificate is not None:
-        from workers.settings.certificates import Certificates  # import ssl only if TLS is used
+        from workers.settings.certificates import TlsContexts  # import ssl only if TLS is used
 
         try:
-            Certificates(tls)
+            TlsContexts(tls)
         except SipherdError as error:
             yield ("tls", "certificate"), f"[tls] {str(error).removesuffix('.')}"

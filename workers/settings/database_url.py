@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
 
-from proxy.storage.backends import Product, product_of
-from workers.settings.extras import missing
+from proxy.storage.backends import KeyValueBackend, backend_for_url
+from workers.settings.extras import missing_packages_hint
 from workers.settings.text_files import read_text
 
 
-class Driver(NamedTuple):
+class SqlDriver(NamedTuple):
     """An SQL driver: its SQLAlchemy name, Python package name and PyPI project name."""
 
     name: str
@@ -22,51 +22,51 @@ class Driver(NamedTuple):
     extra: str  # the sipherd extra that installs it
 
 
-_MYSQL: Final = Driver("mysql+mysqldb", "MySQLdb", "mysqlclient", "mysql")
-_POSTGRESQL: Final = Driver("postgresql+psycopg", "psycopg", "psycopg", "postgresql")
+_MYSQL: Final = SqlDriver("mysql+mysqldb", "MySQLdb", "mysqlclient", "mysql")
+_POSTGRESQL: Final = SqlDriver("postgresql+psycopg", "psycopg", "psycopg", "postgresql")
 DRIVERS: Final = {
     **dict.fromkeys(("mysql", "mysql+mysqldb", "mariadb", "mariadb+mysqldb"), _MYSQL),
     **dict.fromkeys(("postgresql", "postgres", "postgresql+psycopg"), _POSTGRESQL),
 }
-ENVIRONMENT: Final = "env:"
-FILE: Final = "file:"
+ENV_PREFIX: Final = "env:"
+FILE_PREFIX: Final = "file:"
 HOST: Final = re.compile(r"[\w.:-]+")
 # as in SQLAlchemy, the password may contain # ? /
-LOGIN: Final = re.compile(r"://[^:/]*(?::[^@]*)?@")
-TIMES: Final = ("socket_timeout", "socket_connect_timeout")
-FILES: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
+USERINFO_PATTERN: Final = re.compile(r"://[^:/]*(?::[^@]*)?@")
+TIMEOUT_OPTIONS: Final = ("socket_timeout", "socket_connect_timeout")
+TLS_FILE_OPTIONS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 
 
-def read_url(value: str, folder: Path) -> str:
+def parse_database_url(value: str, folder: Path) -> str:
     """Validate and normalize a database URL, given directly or as `env:NAME` or `file:NAME`."""
-    url = kept_elsewhere(value, folder).strip()
-    parts = _split(url)
+    url = resolve_secret(value, folder).strip()
+    parts = _split_url(url)
     if parts.scheme == "sqlite":
         path = url.removeprefix("sqlite:///")
         if path in {url, "", ":memory:"}:
             raise ValueError('must name a file: "sqlite:///var/sipherd.db"')
         return f"sqlite:///{os.path.normpath(folder / path)}"
-    if product := product_of(url):
-        return _key_value(parts, product, folder)
+    if product := backend_for_url(url):
+        return _parse_key_value_url(parts, product, folder)
     if parts.scheme not in DRIVERS:
         raise ValueError(
             'must be a URL such as "mysql://user:password@host/opensips", "postgresql://…"'
             ' or "redis://host"'
         )
     driver = DRIVERS[parts.scheme]
-    login = LOGIN.match(url, len(parts.scheme))
-    place = _split(f"//{url[login.end() :]}") if login else parts
+    login = USERINFO_PATTERN.match(url, len(parts.scheme))
+    place = _split_url(f"//{url[login.end() :]}") if login else parts
     if "@" in place.netloc:  # the log would show the rest of the password as the host
         raise ValueError("has an @ in its password: write %40")
-    if not place.hostname or not _has_port(place) or not unquote(place.path).strip("/"):
+    if not place.hostname or not _has_valid_port(place) or not unquote(place.path).strip("/"):
         shown = f"{driver.name.partition('+')[0]}://user:password@host/opensips"
         raise ValueError(f'must name a host and a database: "{shown}"')
-    if needs := missing(driver.extra, **{driver.package: driver.project}):
+    if needs := missing_packages_hint(driver.extra, **{driver.package: driver.project}):
         raise ValueError(needs)
     return driver.name + url[len(parts.scheme) :]
 
 
-def _split(url: str) -> SplitResult:
+def _split_url(url: str) -> SplitResult:
     try:
         return urlsplit(url)
     except ValueError:  # its message could contain the password
@@ -75,32 +75,32 @@ def _split(url: str) -> SplitResult:
         ) from None
 
 
-def _key_value(parts: SplitResult, product: Product, folder: Path) -> str:
+def _parse_key_value_url(parts: SplitResult, product: KeyValueBackend, folder: Path) -> str:
     """Validate a key-value store URL and make its certificate paths absolute."""
     if parts.fragment or "@" in parts.path:
         raise ValueError("has a # or / in its password: write %23 or %2F")
-    if "@" in parts.query and not _is_server(parts):
+    if "@" in parts.query and not _has_valid_host_port(parts):
         raise ValueError("has a ? in its password: write %3F")
-    if not _is_server(parts) or not (parts.path.strip("/") or "0").isdecimal():
+    if not _has_valid_host_port(parts) or not (parts.path.strip("/") or "0").isdecimal():
         raise ValueError('must name one host, and a database by number: "redis://host:6379/0"')
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
     for name, value in options.items():
-        if name in FILES and parts.scheme == "rediss":
+        if name in TLS_FILE_OPTIONS and parts.scheme == "rediss":
             options[name] = os.path.normpath(folder / value)
-        elif name not in TIMES or not value.replace(".", "", 1).isdecimal():
-            known = ", ".join((*TIMES, *FILES))
+        elif name not in TIMEOUT_OPTIONS or not value.replace(".", "", 1).isdecimal():
+            known = ", ".join((*TIMEOUT_OPTIONS, *TLS_FILE_OPTIONS))
             raise ValueError(f"has unknown options after the ?; valid options are {known}")
-    if needs := missing(product.extra, **{product.package: product.package}):
+    if needs := missing_packages_hint(product.extra, **{product.package: product.package}):
         raise ValueError(needs)
     return parts._replace(query=urlencode(options)).geturl()
 
 
-def _is_server(parts: SplitResult) -> bool:
+def _has_valid_host_port(parts: SplitResult) -> bool:
     """Return True if a URL has a single valid host and a valid port."""
-    return bool(HOST.fullmatch(parts.hostname or "")) and _has_port(parts)
+    return bool(HOST.fullmatch(parts.hostname or "")) and _has_valid_port(parts)
 
 
-def _has_port(parts: SplitResult) -> bool:
+def _has_valid_port(parts: SplitResult) -> bool:
     """Return True if a URL's port is valid or omitted."""
     try:
         return parts.port != 0
@@ -108,15 +108,15 @@ def _has_port(parts: SplitResult) -> bool:
         return False
 
 
-def kept_elsewhere(value: str, folder: Path) -> str:
+def resolve_secret(value: str, folder: Path) -> str:
     """Resolve a secret: read `env:NAME` or `file:NAME`, or else return the value itself."""
-    if value.startswith(ENVIRONMENT):
-        name = value.removeprefix(ENVIRONMENT)
+    if value.startswith(ENV_PREFIX):
+        name = value.removeprefix(ENV_PREFIX)
         if name not in os.environ:
             raise ValueError(f"needs the environment variable {name}, which is not set")
         return os.environ[name].strip()
-    if value.startswith(FILE):
-        path = folder / value.removeprefix(FILE)
+    if value.startswith(FILE_PREFIX):
+        path = folder / value.removeprefix(FILE_PREFIX)
         try:
             return read_text(path).strip()
         except (OSError, UnicodeDecodeError):

@@ -10,15 +10,15 @@ from dataclasses import dataclass
 from typing import Final
 
 
-class Live:
+class Reloadable:
     """A marker for a setting that takes effect on reload, without a restart."""
 
 
-LIVE: Final = Live()
+RELOADABLE: Final = Reloadable()
 
 
 @dataclass(frozen=True, slots=True)
-class Takes:
+class ValueDescription:
     """An annotation that describes a setting's value in the manual: a unit or a noun."""
 
-    what: str
+    text: str

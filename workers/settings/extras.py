@@ -6,7 +6,7 @@ import sys
 from importlib.util import find_spec
 
 
-def missing(extra: str, **packages: str) -> str:
+def missing_packages_hint(extra: str, **packages: str) -> str:
     """Return an installation hint for the missing packages, or "" if all are installed.
 
     `packages` maps import names to PyPI names.

@@ -16,53 +16,55 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from proxy.errors import ConfigError
-from workers.settings.cross_checks import mistakes_in
+from workers.settings.cross_checks import cross_setting_errors
 from workers.settings.sections import Config
-from workers.settings.toml_file import RUNTIME_DIR, data_of, text_of
-from workers.settings.toml_lines import find_lines, line_of
+from workers.settings.toml_file import DEFAULT_RUNTIME_DIR, parse_config_toml, read_config_text
+from workers.settings.toml_lines import find_key_lines, line_of_key
 from workers.settings.value_types import Section
 
 
 def load(path: Path) -> Config:
     """Load the configuration file. Raise a ConfigError that lists every error in it."""
     path = path.absolute()
-    text = text_of(path)
-    return _validated(path, text, data_of(path, text))
+    text = read_config_text(path)
+    return _validate_config(path, text, parse_config_toml(path, text))
 
 
-def _validated(path: Path, text: str, data: dict[str, Any]) -> Config:
-    lines = find_lines(text)
+def _validate_config(path: Path, text: str, data: dict[str, Any]) -> Config:
+    lines = find_key_lines(text)
     mistakes: list[tuple[int, str]] = []
     if "path" in data:
-        mistakes.append((line_of(lines, ("path",)) or 1, "unknown setting path"))
+        mistakes.append((line_of_key(lines, ("path",)) or 1, "unknown setting path"))
     data.setdefault("node", {})
     if isinstance(data["node"], dict):
-        data["node"].setdefault("runtime_dir", RUNTIME_DIR)
+        data["node"].setdefault("runtime_dir", DEFAULT_RUNTIME_DIR)
     data.setdefault("storage", {})
     try:
         config = Config.model_validate({**data, "path": path}, context={"folder": path.parent})
     except ValidationError as failure:
-        for error in _distinct(failure.errors()):
+        for error in _drop_follow_up_errors(failure.errors()):
             where = tuple(str(part) for part in error["loc"])
-            mistakes.append((_line(text, lines, where, error), _sentence(error)))
+            mistakes.append((_error_line(text, lines, where, error), _format_error(error)))
     else:
-        mistakes += [(line_of(lines, where) or 1, words) for where, words in mistakes_in(config)]
+        mistakes += [
+            (line_of_key(lines, where) or 1, words) for where, words in cross_setting_errors(config)
+        ]
     if mistakes:
         raise ConfigError([f"{path}:{line}: {words}." for line, words in sorted(mistakes)])
     return config
 
 
-def _distinct(errors: list[ErrorDetails]) -> list[ErrorDetails]:
+def _drop_follow_up_errors(errors: list[ErrorDetails]) -> list[ErrorDetails]:
     """Drop "list too short" errors that only result from invalid entries in that list."""
     places = {error["loc"][:-1] for error in errors}
     return [each for each in errors if each["type"] != "too_short" or each["loc"] not in places]
 
 
-def _line(
+def _error_line(
     text: str, lines: dict[tuple[str, ...], int], path: tuple[str, ...], error: ErrorDetails
 ) -> int:
     """Return the line number of an error's key or, in an array, of the element itself."""
-    line = line_of(lines, path) or 1
+    line = line_of_key(lines, path) or 1
     value = error["input"]
     if path[-1:] and path[-1].isdigit() and isinstance(value, str):
         for number, content in enumerate(text.split("\n")[line - 1 :], line):
@@ -72,7 +74,7 @@ def _line(
 
 
 _KEY = "[key]"  # pydantic's marker for an error in a key rather than its value
-_WORDS = {
+_ERROR_MESSAGES = {
     "int_type": "must be an integer",
     "float_type": "must be a number",
     "finite_number": "must be a finite number",
@@ -92,39 +94,39 @@ _WORDS = {
 }
 
 
-def _sentence(error: ErrorDetails) -> str:
-    name = _name(error["loc"])
+def _format_error(error: ErrorDetails) -> str:
+    name = _setting_name(error["loc"])
     kind = error["type"]
     if kind == "extra_forbidden":
-        return _unknown(name, error["loc"], error["input"])
+        return _unknown_key_message(name, error["loc"], error["input"])
     if kind in {"model_type", "model_attributes_type"}:
-        section = ".".join(_parts(error["loc"]))
+        section = ".".join(_key_path(error["loc"]))
         return f"{name} is a section: write [{section}] on a line of its own"
     context = error.get("ctx") or {}
     if kind == "value_error":
         words = str(context["error"])
-    elif kind in _WORDS:
-        words = _WORDS[kind].format(**context)
+    elif kind in _ERROR_MESSAGES:
+        words = _ERROR_MESSAGES[kind].format(**context)
     else:
         words = error["msg"]
-    if _has_settings(error["input"]) or {"secret", "url", "urls", "password"} & set(error["loc"]):
+    if _contains_table(error["input"]) or {"secret", "url", "urls", "password"} & set(error["loc"]):
         return f"{name} {words}"
-    shown = _shown(error["input"])
-    if kind not in _WORDS:
+    shown = _format_value(error["input"])
+    if kind not in _ERROR_MESSAGES:
         return f"{name} {shown} {words}"
-    is_quoted = kind.endswith("_type") and _means_a_value(error["input"])
+    is_quoted = kind.endswith("_type") and _is_quoted_literal(error["input"])
     hint = ": remove the quotes" if is_quoted else ""
     return f"{name} {words}, not {shown}{hint}"
 
 
-def _has_settings(value: object) -> bool:
+def _contains_table(value: object) -> bool:
     """Return True if a value is or contains a TOML table, which could hold a password."""
     if isinstance(value, list):
-        return any(map(_has_settings, value))
+        return any(map(_contains_table, value))
     return isinstance(value, (dict, Section))
 
 
-def _unknown(name: str, loc: tuple[int | str, ...], found: object) -> str:
+def _unknown_key_message(name: str, loc: tuple[int | str, ...], found: object) -> str:
     """Return the error message for an unknown setting or section, with suggestions."""
     from difflib import get_close_matches  # imported lazily to keep startup fast
 
@@ -134,7 +136,7 @@ def _unknown(name: str, loc: tuple[int | str, ...], found: object) -> str:
     model: Any = Config
     for section in sections:  # a part that is not a field is a user-chosen name or a list index
         field = getattr(model, "model_fields", {}).get(section)
-        model = model if field is None else _model_in(field.annotation)
+        model = model if field is None else _section_class(field.annotation)
     known = list(getattr(model, "model_fields", {}))
     near = get_close_matches(last, known, 1)
     names = ", ".join(each if sections else f"[{each}]" for each in near or known)
@@ -144,30 +146,30 @@ def _unknown(name: str, loc: tuple[int | str, ...], found: object) -> str:
     )
 
 
-def _model_in(kind: Any) -> Any:
+def _section_class(kind: Any) -> Any:
     """Return the section class inside a type annotation such as a dict or list, or None."""
     if hasattr(kind, "model_fields"):
         return kind
-    return next(filter(None, map(_model_in, get_args(kind))), None)
+    return next(filter(None, map(_section_class, get_args(kind))), None)
 
 
-def _means_a_value(found: object) -> bool:
+def _is_quoted_literal(found: object) -> bool:
     """Return True if a string would be a TOML number or boolean without its quotes."""
     with suppress(tomllib.TOMLDecodeError):
         return isinstance(found, str) and not isinstance(tomllib.loads(f"x = {found}")["x"], str)
     return False
 
 
-def _parts(loc: tuple[int | str, ...]) -> list[str]:
+def _key_path(loc: tuple[int | str, ...]) -> list[str]:
     return [part for part in loc if isinstance(part, str) and part != _KEY]
 
 
-def _name(loc: tuple[int | str, ...]) -> str:
-    section, *rest = _parts(loc) or ["the file"]
+def _setting_name(loc: tuple[int | str, ...]) -> str:
+    section, *rest = _key_path(loc) or ["the file"]
     return f"[{section}] {'.'.join(rest)}" if rest else f"[{section}]"
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     text = json.dumps(value, ensure_ascii=False, default=str)

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from ipaddress import ip_address
 from pathlib import Path
 
-from workers.settings.media import IN_SET
+from workers.settings.media import RELAY_SET_SEPARATOR
 from workers.settings.sections import Config
 from workers.settings.value_types import parse_endpoint
 
 
-def hidden_from_server(config: Config) -> list[str]:
+def unreadable_file_warnings(config: Config) -> list[str]:
     """Return a warning for each file that the owner of `runtime_dir` cannot read.
 
     The check is only made when running as root.
@@ -34,13 +34,15 @@ def hidden_from_server(config: Config) -> list[str]:
         return []
     return [
         f"{file} cannot be read by {user.pw_name}, the owner of {folder}"
-        for file in _unreadable([config.path, config.routing.script, *pairs, *more], user)
+        for file in _files_unreadable_by([config.path, config.routing.script, *pairs, *more], user)
     ]
 
 
-def missing_music(config: Config) -> Iterator[str]:
+def missing_music_warnings(config: Config) -> Iterator[str]:
     """Yield a warning if the music-on-hold file of a local media relay does not exist."""
-    engines = [each.rpartition(IN_SET)[2].partition("=")[0] for each in config.media.rtpengine]
+    engines = [
+        each.rpartition(RELAY_SET_SEPARATOR)[2].partition("=")[0] for each in config.media.rtpengine
+    ]
     is_here = any(ip_address(parse_endpoint(each).host).is_loopback for each in engines)
     if config.media.music and is_here:
         try:
@@ -51,7 +53,7 @@ def missing_music(config: Config) -> Iterator[str]:
             pass  # the media relay may still have permission to read it
 
 
-def _unreadable(files: list[Path], user: pwd.struct_passwd) -> list[Path]:
+def _files_unreadable_by(files: list[Path], user: pwd.struct_passwd) -> list[Path]:
     """Return the files that `user` cannot read. Root switches to that user for the test."""
     groups, group = os.getgroups(), os.getegid()
     try:

@@ -8,29 +8,29 @@ from pydantic import AfterValidator, Field, StrictBool, StrictStr
 from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.sip.uri import parse_uri
-from workers.settings.declaration import Takes
+from workers.settings.declaration import ValueDescription
 from workers.settings.value_types import (
     ListenAddress,
     Seconds,
     Secret,
     Section,
-    Whole,
+    WholeNumber,
     WholeSeconds,
 )
 
 _NAME = re.compile(r"[A-Za-z0-9_.-]+")
-_DIALLED = re.compile(r"[0-9A-Za-z+*#.-]*")
+_DIAL_STRING = re.compile(r"[0-9A-Za-z+*#.-]*")
 _HOST = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?")
-MOST = 1_000_000
+MAX_SETTING_VALUE = 1_000_000
 
 
-def _name(value: str) -> str:
+def _validate_name(value: str) -> str:
     if not _NAME.fullmatch(value) or len(value) > bounds.GATEWAY_NAME_BYTES:
         raise ValueError("is not a valid name: use up to 64 letters, digits, and _ . -")
     return value
 
 
-def checked_uri(value: str) -> str:
+def validate_sip_uri(value: str) -> str:
     """Validate a SIP URI, adding "sip:" if the scheme is missing. Raise ValueError if invalid."""
     value = value.strip().strip('<>"')  # accept the form used in headers
     uri = value if value.lower().startswith(("sip:", "sips:")) else f"sip:{value}"
@@ -43,7 +43,7 @@ def checked_uri(value: str) -> str:
     return uri
 
 
-def checked_params(value: str) -> str:
+def validate_contact_params(value: str) -> str:
     """Validate Contact header parameters such as ";reg-id=1". Raise ValueError if invalid."""
     value = value.strip()
     if value and not (value.startswith(";") and value.isprintable()):
@@ -51,17 +51,17 @@ def checked_params(value: str) -> str:
     return value
 
 
-def _uri_if_any(value: str) -> str:
-    return checked_uri(value) if value else ""
+def _validate_optional_uri(value: str) -> str:
+    return validate_sip_uri(value) if value else ""
 
 
-def _prefix(value: str) -> str:
-    if not _DIALLED.fullmatch(value):
+def _validate_prefix(value: str) -> str:
+    if not _DIAL_STRING.fullmatch(value):
         raise ValueError("is not a valid dial prefix")
     return value
 
 
-def _own_name(value: str) -> str:
+def _validate_host_port(value: str) -> str:
     host, colon, port = value.lower().partition(":")
     is_port = not colon or (port.isascii() and port.isdecimal() and 0 < int(port) < 65_536)
     if value and not (_HOST.fullmatch(host) and is_port):
@@ -69,8 +69,8 @@ def _own_name(value: str) -> str:
     return value.lower()
 
 
-SipUri = Annotated[StrictStr, AfterValidator(_uri_if_any), Takes("SIP URI")]
-GatewayName = Annotated[StrictStr, AfterValidator(_name)]
+SipUri = Annotated[StrictStr, AfterValidator(_validate_optional_uri), ValueDescription("SIP URI")]
+GatewayName = Annotated[StrictStr, AfterValidator(_validate_name)]
 
 
 class GatewaySettings(Section):
@@ -78,8 +78,8 @@ class GatewaySettings(Section):
 
     uri: Annotated[
         StrictStr,
-        AfterValidator(checked_uri),
-        Takes("SIP URI"),
+        AfterValidator(validate_sip_uri),
+        ValueDescription("SIP URI"),
         Field(examples=["sip:192.0.2.50"]),
     ]
     """SIP URI of the gateway. A host name is resolved for each call, including SRV records."""
@@ -89,30 +89,32 @@ class GatewaySettings(Section):
     run time.
     """
 
-    weight: Annotated[Whole, Field(ge=0, le=MOST)] = 1
+    weight: Annotated[WholeNumber, Field(ge=0, le=MAX_SETTING_VALUE)] = 1
     """Relative share of calls: a gateway with twice the weight gets twice as many."""
 
-    priority: Annotated[Whole, Field(ge=0, le=MOST)] = 1
+    priority: Annotated[WholeNumber, Field(ge=0, le=MAX_SETTING_VALUE)] = 1
     """Gateways with the lowest value are tried first; the others are used when those fail or are at
     capacity.
     """
 
-    calls: Annotated[Whole, Field(ge=0, le=MOST)] = 0
+    calls: Annotated[WholeNumber, Field(ge=0, le=MAX_SETTING_VALUE)] = 0
     """Maximum number of concurrent calls. 0: unlimited."""
 
-    per_second: Annotated[Whole, Field(ge=0, le=MOST)] = 0
+    per_second: Annotated[WholeNumber, Field(ge=0, le=MAX_SETTING_VALUE)] = 0
     """Maximum number of calls per second (CPS). 0: unlimited."""
 
-    prefix: Annotated[StrictStr, Field(max_length=32), AfterValidator(_prefix)] = ""
+    prefix: Annotated[StrictStr, Field(max_length=32), AfterValidator(_validate_prefix)] = ""
     """Digits to prepend to the dialled number, after `strip` is applied."""
 
-    strip: Annotated[Whole, Field(ge=0, le=64)] = 0
+    strip: Annotated[WholeNumber, Field(ge=0, le=64)] = 0
     """Number of leading digits to remove from the dialled number."""
 
     listener: Annotated[ListenAddress | None, Field(examples=["192.0.2.10:5060"])] = None
     """Local address to send from; one of `[listen] udp`."""
 
-    our_name: Annotated[StrictStr, AfterValidator(_own_name), Takes("host name and port")] = ""
+    our_name: Annotated[
+        StrictStr, AfterValidator(_validate_host_port), ValueDescription("host name and port")
+    ] = ""
     """Host name to advertise to this gateway, such as "sbc.example.com:5061". It replaces the local
     address in Contact and Record-Route, and OPTIONS pings are then sent even during calls.
     """
@@ -141,7 +143,7 @@ class GatewaySettings(Section):
     contact: SipUri = ""
     """Contact URI to register. Empty: the user part of `aor` at the local address."""
 
-    contact_params: Annotated[StrictStr, AfterValidator(checked_params)] = ""
+    contact_params: Annotated[StrictStr, AfterValidator(validate_contact_params)] = ""
     """Parameters for the registered Contact, such as `;reg-id=1`."""
 
     third_party_registrant: SipUri = ""
@@ -154,7 +156,7 @@ class GatewaySettings(Section):
     """Description for operators."""
 
     @property
-    def is_counted(self) -> bool:
+    def needs_dialog_tracking(self) -> bool:
         """True if the gateway needs dialog tracking, for its call limit or for CSeq adjustment."""
         return self.calls > 0 or self.username != ""
 
@@ -192,7 +194,7 @@ class GatewaySetSettings(Section):
     table: Literal["", "dispatcher", "load_balancer", "dr_gateways", "registrant"] = ""
     """Load the gateways from this database table."""
 
-    members: Annotated[dict[GatewayName, GatewaySettings], Takes("gateways")] = Field(
+    members: Annotated[dict[GatewayName, GatewaySettings], ValueDescription("gateways")] = Field(
         default_factory=dict
     )
     """The gateways by name: up to 64 letters, digits, `_ . -`."""

@@ -5,8 +5,14 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, StrictBool, StrictStr, model_validator
 
 from proxy.limits import bounds
-from workers.settings.declaration import LIVE, Takes
-from workers.settings.value_types import Milliseconds, NetworkAddress, Section, Whole, WholeSeconds
+from workers.settings.declaration import RELOADABLE, ValueDescription
+from workers.settings.value_types import (
+    Milliseconds,
+    NetworkAddress,
+    Section,
+    WholeNumber,
+    WholeSeconds,
+)
 
 PipeAlgorithm = Literal["TAILDROP", "RED", "SBT", "HISTORY", "NETWORK", "FEEDBACK"]
 
@@ -14,13 +20,13 @@ PipeAlgorithm = Literal["TAILDROP", "RED", "SBT", "HISTORY", "NETWORK", "FEEDBAC
 class LimitSettings(Section):
     """Transaction limits of each worker."""
 
-    transactions: Annotated[Whole, Field(ge=16, le=10_000_000), LIVE] = 500_000
+    transactions: Annotated[WholeNumber, Field(ge=16, le=10_000_000), RELOADABLE] = 500_000
     """Maximum number of transactions per worker. Each takes about 2 kB and counts once more for
     every 2 kB of message; a relayed call leaves four behind for 32 seconds. Above the limit, new
     requests get 503.
     """
 
-    timer_c_seconds: Annotated[WholeSeconds, Field(ge=10, le=86_400), LIVE] = 181
+    timer_c_seconds: Annotated[WholeSeconds, Field(ge=10, le=86_400), RELOADABLE] = 181
     """Timer C: how long an INVITE may stay pending after the last provisional response. RFC 3261
     §16.6 requires more than three minutes.
     """
@@ -30,14 +36,14 @@ class PipeSettings(Section):
     """A named rate limit (pipe)."""
 
     name: Annotated[StrictStr, Field(min_length=1, max_length=bounds.PIPE_NAME_BYTES)]
-    limit: Annotated[Whole, Field(ge=0, le=bounds.PIPE_LIMIT)]
+    limit: Annotated[WholeNumber, Field(ge=0, le=bounds.MAX_PIPE_LIMIT)]
     algorithm: PipeAlgorithm | None = None
 
 
 class RatelimitSettings(Section):
     """Rate limits (pipes); see docs/limits.md."""
 
-    capacity: Annotated[Whole, Field(ge=16, le=65_536)] = 1_024
+    capacity: Annotated[WholeNumber, Field(ge=16, le=65_536)] = 1_024
     """Maximum number of pipes, 900 bytes each. When the table is full, a new pipe replaces an idle
     one; if none is idle, its requests are denied (`sipherd:pipes_full`).
     """
@@ -57,26 +63,26 @@ class RatelimitSettings(Section):
     expire_time: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = 3_600
     """Idle time after which a pipe is deleted. Pipes declared in `pipes` never expire."""
 
-    default_algorithm: Annotated[PipeAlgorithm, LIVE] = "TAILDROP"
+    default_algorithm: Annotated[PipeAlgorithm, RELOADABLE] = "TAILDROP"
     """Algorithm for pipes that do not specify one."""
 
     pipes: Annotated[
         tuple[PipeSettings, ...],
-        Takes("`{ name, limit, algorithm }`"),
+        ValueDescription("`{ name, limit, algorithm }`"),
         Field(examples=[[{"name": "carrier", "limit": 100, "algorithm": "SBT"}]]),
-        LIVE,
+        RELOADABLE,
     ] = ()
     """Declared pipes, which a policy can use by name without giving a limit."""
 
     @model_validator(mode="after")
-    def _possible(self) -> Self:
+    def _check_consistency(self) -> Self:
         window_ms = self.window_size * 1_000
         if window_ms % self.slot_period or window_ms == self.slot_period:
             raise ValueError(
                 "needs a window_size that is a multiple of slot_period, with at least two slots"
             )
-        if window_ms // self.slot_period > bounds.PIPE_SLOTS:
-            raise ValueError(f"needs at most {bounds.PIPE_SLOTS} slot_periods in a window_size")
+        if window_ms // self.slot_period > bounds.MAX_PIPE_SLOTS:
+            raise ValueError(f"needs at most {bounds.MAX_PIPE_SLOTS} slot_periods in a window_size")
         if len({each.name for each in self.pipes}) != len(self.pipes):
             raise ValueError("pipes lists a pipe twice")
         if len(self.pipes) > self.capacity:
@@ -93,15 +99,15 @@ class FloodSettings(Section):
     sampling_time_unit: Annotated[WholeSeconds, Field(ge=1, le=60)] = 2
     """Interval over which requests are counted."""
 
-    reqs_density_per_unit: Annotated[Whole, Field(ge=1, le=10_000_000)] = 400
+    reqs_density_per_unit: Annotated[WholeNumber, Field(ge=1, le=10_000_000)] = 400
     """Maximum number of requests per `sampling_time_unit` from one IPv4 address or IPv6 /64. An
     office with a thousand phones stays below the default.
     """
 
-    remove_latency: Annotated[WholeSeconds, Field(ge=1, le=86_400), LIVE] = 120
+    remove_latency: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 120
     """Duration of a ban."""
 
-    wrong_passwords: Annotated[Whole, Field(ge=0, le=1_000_000), LIVE] = 0
+    wrong_passwords: Annotated[WholeNumber, Field(ge=0, le=1_000_000), RELOADABLE] = 0
     """Ban a source on all nodes after this many wrong passwords within a minute, even without
     `enabled`. 0: no limit.
     """
@@ -109,17 +115,17 @@ class FloodSettings(Section):
     trusted: Annotated[
         tuple[NetworkAddress, ...],
         Field(max_length=256, examples=[["10.0.0.0/8", "2001:db8::/32"]]),
-        LIVE,
+        RELOADABLE,
     ] = ()
     """Networks that are never banned: trunks, gateways, load balancers, other nodes."""
 
-    capacity: Annotated[Whole, Field(ge=64, le=16_777_216)] = 65_536
+    capacity: Annotated[WholeNumber, Field(ge=64, le=16_777_216)] = 65_536
     """Maximum number of tracked sources, 32 bytes each. When the table is full, the least active
     are evicted.
     """
 
     @property
-    def bans(self) -> bool:
+    def can_ban(self) -> bool:
         """True if sources can be banned, either for flooding or for wrong passwords."""
         return self.enabled or self.wrong_passwords > 0
 
@@ -127,22 +133,22 @@ class FloodSettings(Section):
 class OverloadSettings(Section):
     """Overload control; see docs/operate.md#overload."""
 
-    target_ms: Annotated[Milliseconds, Field(ge=1, le=1_000), LIVE] = 5
+    target_ms: Annotated[Milliseconds, Field(ge=1, le=1_000), RELOADABLE] = 5
     """Queue delay above which a worker starts to reject new requests. A lower value also rejects
     short bursts; a higher one delays all messages.
     """
 
-    stale_ms: Annotated[Milliseconds, Field(ge=50, le=32_000), LIVE] = 500
+    stale_ms: Annotated[Milliseconds, Field(ge=50, le=32_000), RELOADABLE] = 500
     """New requests that were queued for longer are dropped, because the sender has already
     retransmitted them.
     """
 
-    answers_per_second: Annotated[Whole, Field(ge=0, le=1_000_000), LIVE] = 10_000
+    answers_per_second: Annotated[WholeNumber, Field(ge=0, le=1_000_000), RELOADABLE] = 10_000
     """Maximum number of overload 503 responses per second and worker. Further requests are dropped
     without a response.
     """
 
-    retry_after: Annotated[WholeSeconds, Field(ge=0, le=3_600), LIVE] = 10
+    retry_after: Annotated[WholeSeconds, Field(ge=0, le=3_600), RELOADABLE] = 10
     """Minimum Retry-After value in these responses; the actual value is random, up to twice as
     much.
     """

@@ -8,7 +8,7 @@ from typing import Annotated, Literal, Self
 from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictStr, model_validator
 
 from proxy.limits import bounds
-from workers.settings.declaration import LIVE, Takes
+from workers.settings.declaration import RELOADABLE, ValueDescription
 from workers.settings.value_types import (
     SIP_PORT,
     Bytes,
@@ -19,11 +19,11 @@ from workers.settings.value_types import (
     Seconds,
     Section,
     TlsAddress,
-    Whole,
+    WholeNumber,
     WsAddress,
     WssAddress,
     parse_endpoint,
-    possible_folder,
+    validate_directory_path,
 )
 
 METRICS_PORT = 9090
@@ -32,10 +32,10 @@ METRICS_PORT = 9090
 class NodeSettings(Section):
     """Identity of this node."""
 
-    id: Annotated[Whole, Field(ge=1, le=65_535)] = 1
+    id: Annotated[WholeNumber, Field(ge=1, le=65_535)] = 1
     """Node ID, unique within a cluster."""
 
-    domains: Annotated[tuple[Domain, ...], LIVE] = ()
+    domains: Annotated[tuple[Domain, ...], RELOADABLE] = ()
     """SIP domains that this node serves, in addition to its listening addresses. A REGISTER for any
     other domain gets 404, and a call between other domains gets 403.
     """
@@ -52,7 +52,9 @@ class NodeSettings(Section):
     requests of established calls are rejected.
     """
 
-    runtime_dir: Annotated[FilePath, AfterValidator(possible_folder), Takes("folder")] = Path("var")
+    runtime_dir: Annotated[
+        FilePath, AfterValidator(validate_directory_path), ValueDescription("folder")
+    ] = Path("var")
     """Directory for the shared tables, the control socket and the lock file; created if missing.
     Registrations survive a reboot if it is on a local disk, and only a restart if it is on a tmpfs.
     """
@@ -61,7 +63,7 @@ class NodeSettings(Section):
 class ListenSettings(Section):
     """Listening addresses; see docs/transports.md for TLS and WebSocket."""
 
-    udp: Annotated[tuple[ListenAddress, ...], Field(min_length=1, max_length=64), LIVE] = (
+    udp: Annotated[tuple[ListenAddress, ...], Field(min_length=1, max_length=64), RELOADABLE] = (
         Endpoint("127.0.0.1", SIP_PORT),
     )
     """UDP addresses, such as `"192.0.2.10:5060"` or `"[2001:db8::10]"`. 0.0.0.0 and host names are
@@ -105,7 +107,7 @@ class ListenSettings(Section):
         return list(dict.fromkeys(each.host for each in endpoints))
 
     @model_validator(mode="after")
-    def _distinct(self) -> Self:
+    def _check_no_duplicates(self) -> Self:
         if len(set(self.udp)) != len(self.udp):
             raise ValueError("udp lists an address twice")
         streams = [*self.tcp, *self.tls, *self.ws, *self.wss]
@@ -120,28 +122,28 @@ class ListenSettings(Section):
 class WorkerSettings(Section):
     """Worker processes."""
 
-    udp: Annotated[Whole, Field(ge=1, le=64), LIVE] = 2
+    udp: Annotated[WholeNumber, Field(ge=1, le=64), RELOADABLE] = 2
     """Number of SIP worker processes. More than one per CPU core brings no gain."""
 
     inbox_bytes: Annotated[Bytes, Field(ge=262_144, le=1 << 30)] = 4 << 20
     """Size of each worker's inbox, the ring buffer for messages from other workers."""
 
-    slow_seconds: Annotated[Seconds, Field(ge=0.5, le=3_600), LIVE] = 2.0
+    slow_seconds: Annotated[Seconds, Field(ge=0.5, le=3_600), RELOADABLE] = 2.0
     """A worker that is blocked for this long, usually in the policy, writes a stack trace to
     stderr.
     """
 
-    hang_seconds: Annotated[Seconds, Field(ge=0.5, le=3_600), LIVE] = 10.0
+    hang_seconds: Annotated[Seconds, Field(ge=0.5, le=3_600), RELOADABLE] = 10.0
     """A process that sends no heartbeat for this long writes a stack trace and is killed and
     restarted.
     """
 
-    memory_mb: Annotated[Whole, Field(ge=64, le=1_048_576), Takes("MiB")] = 4_096
+    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), ValueDescription("MiB")] = 4_096
     """Memory limit per worker. A policy that exceeds it gets a MemoryError, and the request gets
     500.
     """
 
-    drain_seconds: Annotated[Seconds, Field(ge=0, le=3_600), LIVE] = 20.0
+    drain_seconds: Annotated[Seconds, Field(ge=0, le=3_600), RELOADABLE] = 20.0
     """How long workers may finish pending transactions after SIGTERM. Ringing calls get at most
     three seconds.
     """
@@ -158,7 +160,7 @@ class WorkerSettings(Section):
 class LogSettings(Section):
     """Logging."""
 
-    level: Annotated[Literal["debug", "info", "notice", "warning", "error"], LIVE] = "info"
+    level: Annotated[Literal["debug", "info", "notice", "warning", "error"], RELOADABLE] = "info"
     """Minimum severity to log. The `log_level` command changes it at run time."""
 
     format: Literal["text", "json"] = "text"
@@ -168,17 +170,17 @@ class LogSettings(Section):
     """Log file to append to. If omitted, the log goes to stderr."""
 
 
-def _metrics_address(value: object) -> object:
+def _parse_metrics_address(value: object) -> object:
     return parse_endpoint(value, METRICS_PORT)
 
 
-def _figure(value: str) -> str:
+def _validate_counter_name(value: str) -> str:
     if not re.fullmatch(r"[A-Za-z][A-Za-z0-9_]{0,62}", value):
         raise ValueError("is not a valid name: use up to 63 letters, digits and _")
     return value
 
 
-FigureName = Annotated[StrictStr, AfterValidator(_figure), Takes("name")]
+CounterName = Annotated[StrictStr, AfterValidator(_validate_counter_name), ValueDescription("name")]
 
 
 class MetricSettings(Section):
@@ -186,8 +188,8 @@ class MetricSettings(Section):
 
     listen: Annotated[
         Endpoint | None,
-        BeforeValidator(_metrics_address),
-        Takes("address"),
+        BeforeValidator(_parse_metrics_address),
+        ValueDescription("address"),
         Field(examples=["127.0.0.1:9090"]),
     ] = None
     """Listening address for `GET /metrics` and `GET /health`. There is no authentication, so
@@ -195,9 +197,9 @@ class MetricSettings(Section):
     """
 
     counters: Annotated[
-        tuple[FigureName, ...],
-        Field(max_length=bounds.FIGURES, examples=[["from_abroad"]]),
-        LIVE,
+        tuple[CounterName, ...],
+        Field(max_length=bounds.MAX_POLICY_METRICS, examples=[["from_abroad"]]),
+        RELOADABLE,
     ] = ()
     """Custom counters for the policy: `count("from_abroad")` increments the statistic
     `policy:from_abroad`.

@@ -5,16 +5,16 @@ from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field, StrictBool, StrictStr, model_validator
 
-from workers.settings.declaration import LIVE
-from workers.settings.value_types import Fraction, Section, Whole, WholeSeconds
+from workers.settings.declaration import RELOADABLE
+from workers.settings.value_types import Fraction, Section, WholeNumber, WholeSeconds
 
-LONGEST_EXPIRES = 2**32 - 1
+MAX_EXPIRES_SECONDS = 2**32 - 1
 
 
 class LocationSettings(Section):
     """The location table, which stores registrations."""
 
-    capacity: Annotated[Whole, Field(ge=16, le=100_000_000)] = 100_000
+    capacity: Annotated[WholeNumber, Field(ge=16, le=100_000_000)] = 100_000
     """Maximum number of addresses of record (AoRs), 600 bytes each on disk and in memory. When the
     table is full, new registrations get 503. A change takes effect at the next start, if the
     existing records fit.
@@ -31,50 +31,52 @@ class RegistrarSettings(Section):
     `max_expires`.
     """
 
-    default_expires: Annotated[WholeSeconds, Field(ge=1, le=LONGEST_EXPIRES), LIVE] = 3_600
+    default_expires: Annotated[WholeSeconds, Field(ge=1, le=MAX_EXPIRES_SECONDS), RELOADABLE] = (
+        3_600
+    )
     """Expiry granted if the REGISTER requests none."""
 
-    min_expires: Annotated[WholeSeconds, Field(ge=0, le=LONGEST_EXPIRES), LIVE] = 60
+    min_expires: Annotated[WholeSeconds, Field(ge=0, le=MAX_EXPIRES_SECONDS), RELOADABLE] = 60
     """Minimum expiry. `short_expires` determines how shorter requests are handled."""
 
-    max_expires: Annotated[WholeSeconds, Field(ge=1, le=LONGEST_EXPIRES), LIVE] = 7_200
+    max_expires: Annotated[WholeSeconds, Field(ge=1, le=MAX_EXPIRES_SECONDS), RELOADABLE] = 7_200
     """Maximum expiry. Longer requests are reduced to it."""
 
-    nat_expires: Annotated[WholeSeconds, Field(ge=0, le=LONGEST_EXPIRES), LIVE] = 0
+    nat_expires: Annotated[WholeSeconds, Field(ge=0, le=MAX_EXPIRES_SECONDS), RELOADABLE] = 0
     """Maximum expiry for contacts behind NAT. With 60 to 120 they re-register soon after a NAT
     mapping or a site is lost. 0: use `max_expires`.
     """
 
-    max_contacts: Annotated[Whole, Field(ge=1, le=32), LIVE] = 10
+    max_contacts: Annotated[WholeNumber, Field(ge=1, le=32), RELOADABLE] = 10
     """Maximum number of contacts per AoR. When a phone changes its address, its old contact is
     replaced first.
     """
 
-    expires_jitter: Annotated[Fraction, Field(ge=0, le=0.5), LIVE] = 0.1
+    expires_jitter: Annotated[Fraction, Field(ge=0, le=0.5), RELOADABLE] = 0.1
     """Maximum fraction by which the granted expiry is shortened at random, to spread out
     re-registrations. The result is never below `min_expires`.
     """
 
-    when_full: Annotated[Literal["refuse", "replace"], LIVE] = "refuse"
+    when_full: Annotated[Literal["refuse", "replace"], RELOADABLE] = "refuse"
     """What happens to a contact beyond `max_contacts`: `refuse` responds with 503, `replace`
     removes the oldest contact.
     """
 
-    retry_after: Annotated[WholeSeconds, Field(ge=0, le=86_400), LIVE] = 30
+    retry_after: Annotated[WholeSeconds, Field(ge=0, le=86_400), RELOADABLE] = 30
     """Retry-After value in a 503 response to a REGISTER."""
 
-    short_expires: Annotated[Literal["refuse", "raise"], LIVE] = "refuse"
+    short_expires: Annotated[Literal["refuse", "raise"], RELOADABLE] = "refuse"
     """What happens to an expiry below `min_expires`: `refuse` responds with 423; `raise` increases
     it silently, as OpenSIPS does, for phones that do not handle 423.
     """
 
-    path_mode: Annotated[Literal["lazy", "strict", "off", "none"], LIVE] = "lazy"
+    path_mode: Annotated[Literal["lazy", "strict", "off", "none"], RELOADABLE] = "lazy"
     """Path support (RFC 3327). `lazy` stores Path and returns it to user agents that support it;
     `strict` rejects user agents that do not (420); `off` stores it but never returns it; `none`
     ignores it.
     """
 
-    cseq_delay: Annotated[WholeSeconds, Field(ge=0, le=3_600), LIVE] = 20
+    cseq_delay: Annotated[WholeSeconds, Field(ge=0, le=3_600), RELOADABLE] = 20
     """How long a REGISTER with the same Call-ID and CSeq as the previous one is treated as a
     retransmission. After that it gets 500.
     """
@@ -85,7 +87,7 @@ class RegistrarSettings(Section):
     """
 
     @model_validator(mode="after")
-    def _ordered(self) -> Self:
+    def _check_expires_order(self) -> Self:
         if not self.min_expires <= self.default_expires <= self.max_expires:
             raise ValueError("needs min_expires <= default_expires <= max_expires")
         return self
@@ -94,7 +96,7 @@ class RegistrarSettings(Section):
 class NatSettings(Section):
     """NAT traversal."""
 
-    ping: Annotated[WholeSeconds, Field(ge=0, le=3_600), LIVE] = 30
+    ping: Annotated[WholeSeconds, Field(ge=0, le=3_600), RELOADABLE] = 30
     """Interval between NAT keepalives (OPTIONS) to each contact behind NAT; most NATs drop an idle
     mapping after 30 to 60 seconds. A contact that misses three is tried last, and is removed when
     it expires. In a cluster, the active node sends the keepalives. 0: disabled.
@@ -104,7 +106,7 @@ class NatSettings(Section):
 _PLAIN_TEXT = re.compile(r"[^\x00-\x1f\x7f\"\\]*")
 
 
-def _realm(value: str) -> str:
+def _validate_realm(value: str) -> str:
     if not _PLAIN_TEXT.fullmatch(value):
         raise ValueError("must not contain quotes, backslashes or control characters")
     return value
@@ -123,10 +125,12 @@ class AuthSettings(Section):
     domains.
     """
 
-    realm: Annotated[StrictStr, Field(max_length=256), AfterValidator(_realm), LIVE] = ""
+    realm: Annotated[
+        StrictStr, Field(max_length=256), AfterValidator(_validate_realm), RELOADABLE
+    ] = ""
     """Realm for all users. Empty: the user's domain."""
 
-    algorithms: Annotated[tuple[DigestAlgorithm, ...], Field(min_length=1), LIVE] = (
+    algorithms: Annotated[tuple[DigestAlgorithm, ...], Field(min_length=1), RELOADABLE] = (
         "SHA-256",
         "MD5",
     )
@@ -134,30 +138,30 @@ class AuthSettings(Section):
     no hash column, because a phone picks the strongest that it supports.
     """
 
-    qop: Annotated[Literal["auth", "auth-int", "auth,auth-int"], LIVE] = "auth"
+    qop: Annotated[Literal["auth", "auth-int", "auth,auth-int"], RELOADABLE] = "auth"
     """Quality of protection: `auth` covers the method and URI; `auth-int` also covers the body, but
     few phones support it.
     """
 
-    allow_rfc2069: Annotated[StrictBool, LIVE] = False
+    allow_rfc2069: Annotated[StrictBool, RELOADABLE] = False
     """Accept credentials without qop (RFC 2069), as very old phones send them. Such a nonce is
     valid for one request.
     """
 
-    check_uri: Annotated[StrictBool, LIVE] = True
+    check_uri: Annotated[StrictBool, RELOADABLE] = True
     """Require the digest `uri` to match the Request-URI. Disable this behind a proxy that rewrites
     the Request-URI.
     """
 
-    nonce_lifetime: Annotated[WholeSeconds, Field(ge=5, le=86_400), LIVE] = 300
+    nonce_lifetime: Annotated[WholeSeconds, Field(ge=5, le=86_400), RELOADABLE] = 300
     """How long a nonce is valid."""
 
-    bind_source: Annotated[StrictBool, LIVE] = False
+    bind_source: Annotated[StrictBool, RELOADABLE] = False
     """Accept a nonce only from the IP address that it was issued to. Phones that change networks
     are then challenged more often.
     """
 
-    nonces: Annotated[Whole, Field(ge=100, le=100_000_000)] = 100_000
+    nonces: Annotated[WholeNumber, Field(ge=100, le=100_000_000)] = 100_000
     """Capacity of the nonce table, 50 bytes per entry. Allow one per phone and `nonce_lifetime`."""
 
     use_domain: Annotated[StrictBool, Field(examples=[True])] = True
@@ -169,24 +173,24 @@ class AuthSettings(Section):
     calculate_ha1: StrictBool = False
     """Use the plain-text `password` column instead of `ha1` (OpenSIPS' `calculate_ha1`)."""
 
-    cache: Annotated[Whole, Field(ge=64, le=100_000_000)] = 100_000
+    cache: Annotated[WholeNumber, Field(ge=64, le=100_000_000)] = 100_000
     """Capacity of the cache of database lookups, 400 bytes per entry. Allow at least one per
     user.
     """
 
-    cache_ttl: Annotated[WholeSeconds, Field(ge=1, le=86_400), LIVE] = 600
+    cache_ttl: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 600
     """How long cached credentials are used. `auth_drop` removes them at once, for example after a
     password change.
     """
 
-    negative_ttl: Annotated[WholeSeconds, Field(ge=1, le=86_400), LIVE] = 30
+    negative_ttl: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 30
     """How long the result "no such user" is cached."""
 
-    stale_seconds: Annotated[WholeSeconds, Field(ge=1, le=31_536_000), LIVE] = 604_800
+    stale_seconds: Annotated[WholeSeconds, Field(ge=1, le=31_536_000), RELOADABLE] = 604_800
     """How long cached credentials are used while the database is down. At least `cache_ttl`."""
 
     @model_validator(mode="after")
-    def _ordered(self) -> Self:
+    def _check_ttl_order(self) -> Self:
         if self.stale_seconds < self.cache_ttl:
             raise ValueError("needs cache_ttl <= stale_seconds")
         return self

@@ -16,29 +16,29 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Final, cast
 
 from proxy.errors import ConfigError
-from proxy.limits.bounds import SCRIPT_TIMERS
-from workers.settings.script_modules import named_in
-from workers.settings.text_files import as_text
+from proxy.limits.bounds import MAX_SCRIPT_TIMERS
+from workers.settings.script_modules import names_used_by
+from workers.settings.text_files import decode_text_file
 
 if TYPE_CHECKING:
     from proxy.api.password_source import FindPassword
     from proxy.api.request import Policy
-    from proxy.api.server import Work
+    from proxy.api.server import PolicyJob
     from proxy.core.context import ReplyHandler
 
-# Reference count of an idle handler: the `Script`, its namespace and getrefcount's argument.
+# Reference count of an idle handler: the `RoutingScript`, its namespace and getrefcount's argument.
 _IDLE_REFERENCES: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Script:
+class RoutingScript:
     """A loaded routing script: its handlers and global namespace."""
 
     on_request: Policy
     on_reply: ReplyHandler | None = None
     namespace: dict[str, object] = field(default_factory=dict, repr=False)
     # names used in the script or its local modules
-    named: frozenset[str] = field(default=frozenset(), repr=False)
+    used_names: frozenset[str] = field(default=frozenset(), repr=False)
 
     @property
     def find_password(self) -> FindPassword | None:
@@ -46,30 +46,30 @@ class Script:
         return cast("FindPassword | None", self.namespace.get("find_password"))
 
     @property
-    def works(self) -> list[Work]:
+    def periodic_tasks(self) -> list[PolicyJob]:
         """The script's periodic tasks: its functions decorated with `@every`."""
         functions = filter(inspect.isfunction, self.namespace.values())
         return [each for each in functions if hasattr(each, "every")]
 
     @property
-    def renames(self) -> bool:
+    def uses_change_from(self) -> bool:
         """True if the script may rewrite the From header with `change_from`."""
-        return self._names("change_from")
+        return self._uses_any("change_from")
 
     @property
-    def hides(self) -> bool:
+    def uses_topology_hiding(self) -> bool:
         """True if the script may use topology hiding or B2BUA mode."""
-        return self._names("hide", "stand_between")
+        return self._uses_any("hide", "stand_between")
 
     @property
-    def transfers(self) -> bool:
+    def uses_transfers(self) -> bool:
         """True if the script may transfer or park calls, or use `on_hang_up`."""
-        return self._names("transfer", "park", "on_hang_up")
+        return self._uses_any("transfer", "park", "on_hang_up")
 
-    def _names(self, *methods: str) -> bool:
-        return not self.named.isdisjoint(methods)
+    def _uses_any(self, *methods: str) -> bool:
+        return not self.used_names.isdisjoint(methods)
 
-    def test_itself(self) -> None:
+    def run_self_test(self) -> None:
         """Run the script's `self_test`, if it has one. Raise ConfigError if it fails."""
         test = self.namespace.get("self_test")
         if not inspect.isfunction(test):
@@ -87,7 +87,7 @@ class Script:
                 [f"{name}: self_test of the routing script failed: {error!r}."]
             ) from error
 
-    def let_go(self) -> bool:
+    def release_if_idle(self) -> bool:
         """Free a replaced script. Return False while a request is still running its handler.
 
         Its functions and namespace form a reference cycle, and workers run without the cycle
@@ -99,7 +99,7 @@ class Script:
         return True
 
 
-def load_policy(path: Path) -> Script:
+def load_policy(path: Path) -> RoutingScript:
     """Compile and run a routing script. Raise ConfigError with file and line on failure."""
     return run_script(compile_script(path), path)
 
@@ -107,7 +107,7 @@ def load_policy(path: Path) -> Script:
 def compile_script(path: Path) -> bytes:
     """Compile a routing script without running it and return the marshalled code."""
     try:
-        return marshal.dumps(compile(source_of(path), str(path), "exec"))
+        return marshal.dumps(compile(read_script_source(path), str(path), "exec"))
     except OSError as error:
         raise ConfigError(
             [f"The routing script {path} cannot be read: {error.strerror}. Check [routing] script."]
@@ -119,14 +119,14 @@ def compile_script(path: Path) -> bytes:
         ) from None
 
 
-def source_of(path: Path) -> str | bytes:
+def read_script_source(path: Path) -> str | bytes:
     """Read a script's source in a form that `compile` accepts."""
     source = path.read_bytes()
     # UTF-16; Python decodes other encodings itself
-    return as_text(source) if b"\0" in source else source
+    return decode_text_file(source) if b"\0" in source else source
 
 
-def run_script(code: bytes, path: Path) -> Script:
+def run_script(code: bytes, path: Path) -> RoutingScript:
     """Run a compiled script and return its handlers. Raise ConfigError if it is invalid."""
     module = ModuleType("sipherd_routing")
     namespace: dict[str, object] = vars(module)
@@ -149,11 +149,11 @@ def run_script(code: bytes, path: Path) -> Script:
         raise ConfigError(
             [f"{path}: on_reply must be a plain `def`: response handlers cannot await."]
         )
-    script = Script(handler, on_reply, namespace, named_in(whole, namespace))
+    script = RoutingScript(handler, on_reply, namespace, names_used_by(whole, namespace))
     if script.find_password is not None and not inspect.iscoroutinefunction(script.find_password):
         raise ConfigError([f"{path}: find_password must be an `async def`."])
-    if len(script.works) > SCRIPT_TIMERS:
+    if len(script.periodic_tasks) > MAX_SCRIPT_TIMERS:
         raise ConfigError(
-            [f"{path}: more than {SCRIPT_TIMERS} functions are decorated with @every."]
+            [f"{path}: more than {MAX_SCRIPT_TIMERS} functions are decorated with @every."]
         )
     return script

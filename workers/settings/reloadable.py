@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from workers.settings.declaration import LIVE
+from workers.settings.declaration import RELOADABLE
 from workers.settings.sections import Config
 from workers.settings.value_types import Section
 
@@ -15,20 +15,22 @@ _CANNOT_CHANGE: Final = (
 TABLES: Final = "tables"  # each table has a file whose size depends on its capacity
 
 # All other settings require a restart, because they determine files, sockets or processes.
-LIVE_SETTINGS: Final[dict[str, frozenset[str]]] = {
+RELOADABLE_SETTINGS: Final[dict[str, frozenset[str]]] = {
     section: frozenset(
-        name for name, field in model.annotation.model_fields.items() if LIVE in field.metadata
+        name
+        for name, field in model.annotation.model_fields.items()
+        if RELOADABLE in field.metadata
     )
     for section, model in Config.model_fields.items()
     if isinstance(model.annotation, type) and issubclass(model.annotation, Section)
 }
 
 
-def fixed(config: Config) -> dict[str, dict[str, Any]]:
+def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
     """Return the settings that require a restart, in a form that other versions can read."""
     found = {
         section: getattr(config, section).model_dump(mode="json", exclude=live)
-        for section, live in LIVE_SETTINGS.items()
+        for section, live in RELOADABLE_SETTINGS.items()
     }
     # with flood protection enabled, its files exist regardless of wrong_passwords
     if not config.flood.enabled:
@@ -36,12 +38,13 @@ def fixed(config: Config) -> dict[str, dict[str, Any]]:
     return {**found, TABLES: {name: each.capacity for name, each in config.tables.items()}}
 
 
-def moved(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
+def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
     """Return an error message for each restart-only setting that `config` changes.
 
-    `old` is the result of `fixed` in the running server, which may be another version.
+    `old` is the result of `restart_only_settings` in the running server, which may be another
+    version.
     """
-    now = fixed(config)
+    now = restart_only_settings(config)
     tables = now.pop(TABLES)
     before = old.get(TABLES, tables)  # version 0.1.0 has no tables
     names = sorted(tables.keys() | before.keys())
@@ -51,11 +54,11 @@ def moved(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
         for section, values in now.items()
         for name, value in values.items()
         if name in old.get(section, {})
-        and _differ(old[section][name], value, getattr(getattr(config, section), name))
+        and _value_changed(old[section][name], value, getattr(getattr(config, section), name))
     ]
 
 
-def _differ(old: Any, new: Any, typed: Any) -> bool:
+def _value_changed(old: Any, new: Any, typed: Any) -> bool:
     """Return True if a setting changed. `typed` is the new value before serialization.
 
     A field that only one version knows is ignored, but an added or removed table key counts as a
@@ -65,16 +68,16 @@ def _differ(old: Any, new: Any, typed: Any) -> bool:
         return new is not None
     if isinstance(new, dict) and not isinstance(typed, dict):
         known = old.keys() & new.keys()
-        return any(_differ(old[name], new[name], getattr(typed, name)) for name in known)
+        return any(_value_changed(old[name], new[name], getattr(typed, name)) for name in known)
     if isinstance(typed, dict):
         pairs = zip(new.items(), typed.values(), strict=True)
-        return old.keys() != new.keys() or any(_differ(old[k], v, t) for (k, v), t in pairs)
+        return old.keys() != new.keys() or any(_value_changed(old[k], v, t) for (k, v), t in pairs)
     if isinstance(typed, tuple) and isinstance(new, list):
-        return len(old) != len(new) or any(map(_differ, old, new, typed))
+        return len(old) != len(new) or any(map(_value_changed, old, new, typed))
     return bool(old != new)
 
 
-def changes(old: Config, new: Config) -> list[tuple[str, str]]:
+def changed_settings(old: Config, new: Config) -> list[tuple[str, str]]:
     """Return (section, setting) for every difference between two configurations."""
     found = []
     for section in type(old).model_fields:

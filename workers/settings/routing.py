@@ -5,7 +5,7 @@ from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, StrictBool, model_validator
 
-from workers.settings.declaration import LIVE
+from workers.settings.declaration import RELOADABLE
 from workers.settings.value_types import (
     Bytes,
     EmergencyName,
@@ -13,9 +13,9 @@ from workers.settings.value_types import (
     NameServer,
     Seconds,
     Section,
-    Whole,
+    WholeNumber,
     WholeSeconds,
-    readable_file,
+    require_readable_file,
 )
 
 
@@ -31,15 +31,15 @@ DEFAULT_SCRIPT = default_script(Path(__file__).resolve().parents[1])
 class RoutingSettings(Section):
     """The policy (routing script)."""
 
-    script: Annotated[FilePath, AfterValidator(readable_file), LIVE] = DEFAULT_SCRIPT
+    script: Annotated[FilePath, AfterValidator(require_readable_file), RELOADABLE] = DEFAULT_SCRIPT
     """Python file that defines `on_request`; see docs/policy.md."""
 
-    answer_seconds: Annotated[WholeSeconds, Field(ge=0, le=3_600), LIVE] = 0
+    answer_seconds: Annotated[WholeSeconds, Field(ge=0, le=3_600), RELOADABLE] = 0
     """Ring timeout for calls for which the policy sets no `timeout`; the caller then gets 408. 0:
     only timer C applies.
     """
 
-    emergency: Annotated[tuple[EmergencyName, ...], Field(max_length=64), LIVE] = (
+    emergency: Annotated[tuple[EmergencyName, ...], Field(max_length=64), RELOADABLE] = (
         "112",
         "911",
         "urn:service:sos",
@@ -74,7 +74,7 @@ class ResolverSettings(Section):
     """
 
     @model_validator(mode="after")
-    def _one_port(self) -> Self:
+    def _check_same_port(self) -> Self:
         if len({each.port for each in self.nameservers}) > 1:
             raise ValueError("nameservers must all listen on the same port")
         return self
@@ -88,7 +88,7 @@ class LookupSettings(Section):
     Needs `pip install 'sipherd[lookups]'`.
     """
 
-    at_once: Annotated[Whole, Field(ge=1, le=10_000)] = 100
+    at_once: Annotated[WholeNumber, Field(ge=1, le=10_000)] = 100
     """Maximum number of concurrent HTTP requests. Further ones fail immediately."""
 
     answer_bytes: Annotated[Bytes, Field(ge=256, le=65_536)] = 16_384

@@ -17,148 +17,161 @@ from typing import Final, NamedTuple
 from proxy.api.server import Server
 from proxy.core.reply import Reply
 from proxy.routing.request import Request
-from workers.settings.policy_script import Script, source_of
-from workers.settings.script_modules import modules_of
-from workers.settings.script_types import Function, Member, members
+from workers.settings.policy_script import RoutingScript, read_script_source
+from workers.settings.script_modules import local_modules
+from workers.settings.script_types import ClassMember, FunctionNode, class_members
 
-HANDLERS: Final = {
+HANDLER_PARAMETER_TYPES: Final = {
     "on_request": (Request,),
     "on_reply": (Request, Reply),
     "find_password": (Server, bytes, bytes),
 }
 # for handlers whose parameter names do not follow from their types
-NAMES: Final = {"find_password": "server, name, realm"}
-KINDS: Final = {each.__name__: each for each in (Server, Request, Reply)}
+HANDLER_PARAMETER_NAMES: Final = {"find_password": "server, name, realm"}
+API_CLASSES: Final = {each.__name__: each for each in (Server, Request, Reply)}
 
 
-class Text(NamedTuple):
+class ParsedSource(NamedTuple):
     """A parsed source file with its global namespace."""
 
     path: Path
     tree: ast.Module
-    names: dict[str, object]
+    namespace: dict[str, object]
 
 
-class ScriptCalls:
+class ScriptAnalysis:
     """An index of the calls, scopes and types in a routing script and its local modules.
 
-    `calls` lists every call, and `kinds` holds the known parameter types of each function.
+    `calls` lists every call, and `parameter_types` holds the known parameter types of each
+    function.
     """
 
-    def __init__(self, script: Script, path: Path) -> None:
-        self.texts = [Text(path, ast.parse(source_of(path)), script.namespace)]
-        for file, names in modules_of(script.namespace).items():
-            self.texts.append(Text(file, ast.parse(source_of(file)), names))
+    def __init__(self, script: RoutingScript, path: Path) -> None:
+        self.sources = [ParsedSource(path, ast.parse(read_script_source(path)), script.namespace)]
+        for file, names in local_modules(script.namespace).items():
+            self.sources.append(ParsedSource(file, ast.parse(read_script_source(file)), names))
         self._parents: dict[ast.AST, ast.AST] = {}
-        self._homes: dict[ast.AST, Text] = {}
-        self._functions: dict[tuple[str, int], Function] = {}
+        self._source_by_tree: dict[ast.AST, ParsedSource] = {}
+        self._functions: dict[tuple[str, int], FunctionNode] = {}
         # nested functions, by enclosing scope and name
-        self._inner: dict[tuple[ast.AST, str], Function] = {}
-        self._own: dict[ast.AST, set[str]] = {}  # parameters and local variables of each function
-        self._set: dict[ast.AST, set[str]] = {}  # the locals that are assigned to
+        self._nested_functions: dict[tuple[ast.AST, str], FunctionNode] = {}
+        # parameters and local variables of each function
+        self._local_names: dict[ast.AST, set[str]] = {}
+        self._assigned_names: dict[ast.AST, set[str]] = {}  # the locals that are assigned to
         # values assigned to each local; None if unknown
-        self._given: dict[ast.AST, dict[str, list[ast.expr | None]]] = {}
+        self._assigned_values: dict[ast.AST, dict[str, list[ast.expr | None]]] = {}
         self._types: dict[ast.AST, type | None] = {}
-        self.kinds: dict[ast.AST, dict[str, type]] = {}
+        self.parameter_types: dict[ast.AST, dict[str, type]] = {}
         self.calls: list[ast.Call] = []
         # reads of each function's variables
-        self.uses: dict[tuple[ast.AST, str], list[ast.Name]] = {}
+        self.variable_reads: dict[tuple[ast.AST, str], list[ast.Name]] = {}
         self.generators: set[ast.AST | None] = set()
         self.last_await: dict[ast.AST, int] = {}  # line of each function's last await
-        for text in self.texts:
-            self._homes[text.tree] = text
+        for text in self.sources:
+            self._source_by_tree[text.tree] = text
             for node in ast.walk(text.tree):
                 self._parents.update((child, node) for child in ast.iter_child_nodes(node))
             for node in ast.walk(text.tree):
-                self._enter(node, text)
+                self._index_node(node, text)
             for node in ast.walk(text.tree):
                 if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
-                    self.uses.setdefault((self.owner(node), node.id), []).append(node)
+                    self.variable_reads.setdefault((self.defining_scope(node), node.id), []).append(
+                        node
+                    )
                 elif isinstance(node, ast.Yield):
-                    self.generators.add(self.function_around(node))
+                    self.generators.add(self.enclosing_function(node))
                 elif isinstance(node, ast.Await):
                     for function in self.scopes(node):
                         last = max(node.lineno, self.last_await.get(function, 0))
                         self.last_await[function] = last
                 elif isinstance(node, ast.Global | ast.Nonlocal):
-                    self._own.get(self.function_around(node), set()).difference_update(node.names)
+                    self._local_names.get(self.enclosing_function(node), set()).difference_update(
+                        node.names
+                    )
                     for function in self.scopes(node):
-                        self._set.setdefault(function, set()).update(node.names)
-                        self._given.get(function, {}).update({each: [] for each in node.names})
+                        self._assigned_names.setdefault(function, set()).update(node.names)
+                        self._assigned_values.get(function, {}).update(
+                            {each: [] for each in node.names}
+                        )
         inside: dict[ast.AST, list[ast.Call]] = {}
         for call in self.calls:
             for scope in self.scopes(call):
                 inside.setdefault(scope, []).append(call)
         waiting = [*self.calls]
         while waiting:
-            if told := self._pass_on(waiting.pop()):
+            if told := self._propagate_types(waiting.pop()):
                 waiting += inside.get(told, ())
 
-    def _enter(self, node: ast.AST, text: Text) -> None:
+    def _index_node(self, node: ast.AST, text: ParsedSource) -> None:
         if isinstance(node, ast.Call):
             self.calls.append(node)
-        elif isinstance(node, Function):
+        elif isinstance(node, FunctionNode):
             first = min([node.lineno, *(each.lineno for each in node.decorator_list)])
             self._functions[str(text.path), first] = node
-            is_handler = text is self.texts[0] and node in text.tree.body
-            self.kinds[node] = declared(node, is_handler)
-            around = self.function_around(node)
-            self._own.setdefault(around, set()).add(node.name)
-            self._inner.setdefault((around, node.name), node)
+            is_handler = text is self.sources[0] and node in text.tree.body
+            self.parameter_types[node] = declared_parameter_types(node, is_handler)
+            around = self.enclosing_function(node)
+            self._local_names.setdefault(around, set()).add(node.name)
+            self._nested_functions.setdefault((around, node.name), node)
         elif isinstance(node, ast.arg):
-            self._own.setdefault(next(self.scopes(node)), set()).add(node.arg)
-            self._give(node, node.arg)
+            self._local_names.setdefault(next(self.scopes(node)), set()).add(node.arg)
+            self._record_assignment(node, node.arg)
         elif isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load):
-            function = self.function_around(node)
-            self._own.setdefault(function, set()).add(node.id)
-            self._set.setdefault(function, set()).add(node.id)
+            function = self.enclosing_function(node)
+            self._local_names.setdefault(function, set()).add(node.id)
+            self._assigned_names.setdefault(function, set()).add(node.id)
             above = self._parents[node]
             whole = above if isinstance(above, ast.Assign | ast.AnnAssign | ast.NamedExpr) else None
-            self._give(node, node.id, None if whole is None else whole.value)
+            self._record_assignment(node, node.id, None if whole is None else whole.value)
         # names bound by `except` and `case`
         elif isinstance(name := getattr(node, "name", None), str):
-            self._give(node, name)
+            self._record_assignment(node, name)
 
-    def _give(self, node: ast.AST, name: str, value: ast.expr | None = None) -> None:
+    def _record_assignment(self, node: ast.AST, name: str, value: ast.expr | None = None) -> None:
         """Record an assignment to a variable of the function that encloses `node`."""
-        self._given.setdefault(self.function_around(node), {}).setdefault(name, []).append(value)
+        self._assigned_values.setdefault(self.enclosing_function(node), {}).setdefault(
+            name, []
+        ).append(value)
 
     def parent(self, node: ast.AST) -> ast.AST | None:
         """Return an AST node's parent, or None for a module."""
         return self._parents.get(node)
 
-    def around(self, node: ast.AST) -> Iterator[ast.AST]:
+    def ancestors(self, node: ast.AST) -> Iterator[ast.AST]:
         """Iterate over an AST node's ancestors, innermost first."""
         above = self._parents.get(node)
         while above is not None:
             yield above
             above = self._parents.get(above)
 
-    def home(self, node: ast.AST) -> Text:
+    def source_file_of(self, node: ast.AST) -> ParsedSource:
         """Return the source file that contains an AST node."""
-        return self._homes[[node, *self.around(node)][-1]]
+        return self._source_by_tree[[node, *self.ancestors(node)][-1]]
 
     def scopes(self, node: ast.AST) -> Iterator[ast.AST]:
         """Iterate over the functions that enclose a node, innermost first, then the module."""
         scopes = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.Module)
-        return (each for each in self.around(node) if isinstance(each, scopes))
+        return (each for each in self.ancestors(node) if isinstance(each, scopes))
 
-    def function_around(self, node: ast.AST) -> ast.AST:
+    def enclosing_function(self, node: ast.AST) -> ast.AST:
         """Return the function that encloses a node, or the module at top level."""
         return next(each for each in self.scopes(node) if not isinstance(each, ast.Lambda))
 
-    def owner(self, name: ast.Name) -> ast.AST:
+    def defining_scope(self, name: ast.Name) -> ast.AST:
         """Return the function in which a name is local, or the module for a global."""
         *functions, module = self.scopes(name)
-        return next((each for each in functions if name.id in self._own.get(each, ())), module)
+        return next(
+            (each for each in functions if name.id in self._local_names.get(each, ())), module
+        )
 
-    def kind(self, node: ast.expr) -> type | None:
+    def api_class_of(self, node: ast.expr) -> type | None:
         """Return `Server`, `Request` or `Reply` if a name certainly holds one, else None."""
         if not isinstance(node, ast.Name):
             return None
-        owner = self.owner(node)
-        changes = node.id in self._set.get(owner, ())  # a reassigned parameter may hold anything
-        return None if changes else self.kinds.get(owner, {}).get(node.id)
+        owner = self.defining_scope(node)
+        # a reassigned parameter may hold anything
+        changes = node.id in self._assigned_names.get(owner, ())
+        return None if changes else self.parameter_types.get(owner, {}).get(node.id)
 
     def type_of(self, node: ast.expr) -> type | None:
         """Return an expression's type if it is certain: a policy API class or a built-in type.
@@ -168,87 +181,89 @@ class ScriptCalls:
         if node not in self._types:
             # stops the recursion for a variable defined in terms of itself
             self._types[node] = None
-            self._types[node] = self._find_type(node)
+            self._types[node] = self._infer_type(node)
         return self._types[node]
 
-    def _find_type(self, node: ast.expr) -> type | None:
+    def _infer_type(self, node: ast.expr) -> type | None:
         if isinstance(node, ast.Name):
-            given = self._given.get(self.owner(node), {}).get(node.id, [])
+            given = self._assigned_values.get(self.defining_scope(node), {}).get(node.id, [])
             value = given[0] if len(given) == 1 else None
-            return self.kind(node) or (None if value is None else self.type_of(value))
+            return self.api_class_of(node) or (None if value is None else self.type_of(value))
         if isinstance(node, ast.NamedExpr):
             return self.type_of(node.value)
         if isinstance(node, ast.Subscript) and (whole := self.type_of(node.value)) in (bytes, str):
             return int if whole is bytes and not isinstance(node.slice, ast.Slice) else whole
         is_awaited = isinstance(node, ast.Await)
         call = node.value if isinstance(node, ast.Await) else node
-        member = self.member(call.func if isinstance(call, ast.Call) else call)
+        member = self.api_member(call.func if isinstance(call, ast.Call) else call)
         if member is None or isinstance(call, ast.Call) == (member.signature is None):
             return None
         # awaiting such a result returns the result itself
-        is_outcome = hasattr(member.gives, "__await__")
-        return member.gives if is_awaited == member.is_awaited or is_outcome else None
+        is_outcome = hasattr(member.result_type, "__await__")
+        return member.result_type if is_awaited == member.is_awaitable or is_outcome else None
 
-    def member(self, node: ast.expr) -> Member | None:
+    def api_member(self, node: ast.expr) -> ClassMember | None:
         """Return the signature and type of a policy API attribute, or None if unknown."""
         if not isinstance(node, ast.Attribute) or (owner := self.type_of(node.value)) is None:
             return None
-        return members(owner).get(node.attr)
+        return class_members(owner).get(node.attr)
 
-    def meaning(self, node: ast.expr) -> object:
+    def static_value(self, node: ast.expr) -> object:
         """Return the value of an expression if it is known without running it, else None."""
         if isinstance(node, ast.Constant):
             return node.value
         if isinstance(node, ast.Name):
-            owner = self.owner(node)
+            owner = self.defining_scope(node)
             if not isinstance(owner, ast.Module):
-                return self._within(owner, node.id)
-            return self.home(node).names.get(node.id, getattr(builtins, node.id, None))
+                return self._resolve_local(owner, node.id)
+            return self.source_file_of(node).namespace.get(
+                node.id, getattr(builtins, node.id, None)
+            )
         if isinstance(node, ast.Attribute):
-            base = self.meaning(node.value)
+            base = self.static_value(node.value)
             found = None if base is None else inspect.getattr_static(base, node.attr, None)
             return found.__func__ if isinstance(found, staticmethod | classmethod) else found
         return None
 
-    def _within(self, function: ast.AST, name: str) -> object:
+    def _resolve_local(self, function: ast.AST, name: str) -> object:
         """Resolve a local name to a nested function or, for `self`, to the method's class."""
-        if inner := self._inner.get((function, name)):
+        if inner := self._nested_functions.get((function, name)):
             return inner
         above = self._parents[function]
         if name == "self" and isinstance(above, ast.ClassDef):
-            return self.home(function).names.get(above.name)
+            return self.source_file_of(function).namespace.get(above.name)
         return None
 
-    def called(self, call: ast.Call) -> Function | None:
+    def called_function(self, call: ast.Call) -> FunctionNode | None:
         """Return the definition that a call runs, or None if it is not in the analysed files."""
-        meaning = self.meaning(call.func)
+        meaning = self.static_value(call.func)
         if isinstance(meaning, FunctionType):
             code = meaning.__code__
             return self._functions.get((code.co_filename, code.co_firstlineno))
-        return meaning if isinstance(meaning, Function) else None
+        return meaning if isinstance(meaning, FunctionNode) else None
 
-    def _pass_on(self, call: ast.Call) -> ast.AST | None:
+    def _propagate_types(self, call: ast.Call) -> ast.AST | None:
         """Propagate a call's API argument types to the parameters of the called function.
 
         Return that function if it gained a new parameter type, otherwise None.
         """
-        given = [(place, self.kind(each)) for place, each in enumerate(call.args)]
-        named = [(each.arg, self.kind(each.value)) for each in call.keywords if each.arg]
+        given = [(place, self.api_class_of(each)) for place, each in enumerate(call.args)]
+        named = [(each.arg, self.api_class_of(each.value)) for each in call.keywords if each.arg]
         if not any(kind for _, kind in (*given, *named)):
             return None
-        function = self.called(call)
+        function = self.called_function(call)
         if function is None or any(isinstance(each, ast.Starred) for each in call.args):
             return None
         takes = [each.arg for each in function.args.posonlyargs + function.args.args]
         if self._is_bound(call.func, function):
             takes = takes[1:]
-        known, news = self.kinds[function], False
+        known, news = self.parameter_types[function], False
         for name, kind in [(takes[at], kind) for at, kind in given if at < len(takes)] + named:
             if kind is not None and name not in known:
                 known[name], news = kind, True
         return function if news else None
 
-    def _is_bound(self, called: ast.expr, function: Function) -> bool:
+    def _is_bound(self, called: ast.expr, function: FunctionNode) -> bool:
         """Return True if the call passes `self` or `cls` implicitly."""
         marks = set(map(ast.unparse, function.decorator_list))
         is_method = (
@@ -256,27 +271,27 @@ class ScriptCalls:
         )
         if not is_method or not isinstance(called, ast.Attribute):
             return False
-        is_class = isinstance(self.meaning(called.value), type)
+        is_class = isinstance(self.static_value(called.value), type)
         return "classmethod" in marks or not is_class or ast.unparse(called.value) == "self"
 
 
-def is_every(decorator: ast.expr) -> bool:
+def is_every_decorator(decorator: ast.expr) -> bool:
     """Return True if a decorator is `@every(...)`, which makes a function periodic."""
     return isinstance(decorator, ast.Call) and ast.unparse(decorator.func).endswith("every")
 
 
-def declared(function: Function, is_top: bool) -> dict[str, type]:
+def declared_parameter_types(function: FunctionNode, is_top: bool) -> dict[str, type]:
     """Return a function's API parameter types, by position in a handler or by annotation."""
     arguments = [*function.args.posonlyargs, *function.args.args]
-    if is_top and function.name in HANDLERS:
-        kinds = HANDLERS[function.name]
+    if is_top and function.name in HANDLER_PARAMETER_TYPES:
+        kinds = HANDLER_PARAMETER_TYPES[function.name]
         given = zip(arguments, kinds, strict=False)
         return {each.arg: kind for each, kind in given if kind is not bytes}
-    if any(map(is_every, function.decorator_list)):
+    if any(map(is_every_decorator, function.decorator_list)):
         return {each.arg: Server for each in arguments[:1]}
     found: dict[str, type] = {}
     for each in (*arguments, *function.args.kwonlyargs):
         name = getattr(each.annotation, "id", getattr(each.annotation, "value", None))
-        if isinstance(name, str) and name in KINDS:
-            found[each.arg] = KINDS[name]
+        if isinstance(name, str) and name in API_CLASSES:
+            found[each.arg] = API_CLASSES[name]
     return found

@@ -10,45 +10,47 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from workers.settings.script_analysis import ScriptCalls
+from workers.settings.script_analysis import ScriptAnalysis
 from workers.settings.script_modules import module_name
 
-WEB: Final = "write `await request.http_get(...)`"
-DATABASE: Final = "write `await request.sql_query(...)`"
-PROGRAM: Final = "move it to an HTTP service and call `await request.http_post(...)`"
-FILE: Final = "read files at module level"
-VERBS: Final = ("get", "post", "put", "patch", "delete", "head", "request")
-INSTEAD: Final = {  # advice by (package, function name)
-    **{(package, verb): WEB for package in ("requests", "httpx") for verb in VERBS},
+HTTP_ADVICE: Final = "write `await request.http_get(...)`"
+SQL_ADVICE: Final = "write `await request.sql_query(...)`"
+SUBPROCESS_ADVICE: Final = "move it to an HTTP service and call `await request.http_post(...)`"
+FILE_ADVICE: Final = "read files at module level"
+HTTP_FUNCTIONS: Final = ("get", "post", "put", "patch", "delete", "head", "request")
+BLOCKING_CALL_ADVICE: Final = {  # advice by (package, function name)
     **{
-        (package, "connect"): DATABASE
+        (package, verb): HTTP_ADVICE for package in ("requests", "httpx") for verb in HTTP_FUNCTIONS
+    },
+    **{
+        (package, "connect"): SQL_ADVICE
         for package in ("sqlite3", "psycopg", "psycopg2", "pymysql", "MySQLdb")
     },
     **{
-        ("subprocess", name): PROGRAM
+        ("subprocess", name): SUBPROCESS_ADVICE
         for name in ("run", "call", "check_call", "check_output", "getoutput", "Popen")
     },
-    ("urllib", "urlopen"): WEB,
-    ("posix", "system"): PROGRAM,
-    ("os", "popen"): PROGRAM,
-    ("io", "open"): FILE,
+    ("urllib", "urlopen"): HTTP_ADVICE,
+    ("posix", "system"): SUBPROCESS_ADVICE,
+    ("os", "popen"): SUBPROCESS_ADVICE,
+    ("io", "open"): FILE_ADVICE,
 }
 
 
-def waits_of(calls: ScriptCalls, call: ast.Call) -> Iterator[tuple[ast.expr, str]]:
+def blocking_call_warnings(calls: ScriptAnalysis, call: ast.Call) -> Iterator[tuple[ast.expr, str]]:
     """Yield a warning with an alternative if a call in a handler blocks or awaits asyncio."""
-    function = calls.function_around(call)
-    if not isinstance(function, ast.AsyncFunctionDef) and not calls.kinds.get(function):
+    function = calls.enclosing_function(call)
+    if not isinstance(function, ast.AsyncFunctionDef) and not calls.parameter_types.get(function):
         return
-    called, name = calls.meaning(call.func), ast.unparse(call.func)
+    called, name = calls.static_value(call.func), ast.unparse(call.func)
     package = module_name(called).partition(".")[0].removeprefix("_")
     sleep = f"write `await request.sleep({', '.join(map(ast.unparse, call.args))})`"
     if package == "asyncio" and isinstance(calls.parent(call), ast.Await):
         how = sleep if name.endswith("sleep") else "await only the request's methods"
         yield call, f"policies do not run under asyncio, so {name}() never returns: {how}"
         return
-    how = INSTEAD.get((package, getattr(called, "__name__", "")), "")
-    if called is time.sleep and [*map(calls.meaning, call.args)] != [0]:
+    how = BLOCKING_CALL_ADVICE.get((package, getattr(called, "__name__", "")), "")
+    if called is time.sleep and [*map(calls.static_value, call.args)] != [0]:
         how = sleep
     if how:
         yield call, f"{name}() blocks all calls of this worker: {how}"

@@ -20,56 +20,71 @@ from types import CodeType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from proxy.api.server import Server
-from proxy.dialog.profiles import UNDECLARED
+from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.errors import ConfigError
 from proxy.features.lookups.sql_query import Value, encode_change, encode_query
 from proxy.routing.request import Request
-from workers.runtime.gateways import ROUTING, WHOLE
-from workers.settings.policy_script import Script, compile_script
-from workers.settings.script_analysis import HANDLERS, NAMES, ScriptCalls
-from workers.settings.script_modules import codes_in
+from workers.runtime.gateways import ROUTING, SINGLE_SET_TABLES
+from workers.settings.policy_script import RoutingScript, compile_script
+from workers.settings.script_analysis import (
+    HANDLER_PARAMETER_NAMES,
+    HANDLER_PARAMETER_TYPES,
+    ScriptAnalysis,
+)
+from workers.settings.script_modules import walk_code_objects
 from workers.settings.script_open_relay import find_open_relays
-from workers.settings.script_types import members
-from workers.settings.script_warnings import doubts_of, is_starred
+from workers.settings.script_types import class_members
+from workers.settings.script_warnings import is_starred, lint_warnings
 
 if TYPE_CHECKING:
     from workers.settings.sections import Config
 
 # Methods that may be awaited but also do their work if they are not.
-AT_ONCE: Final = {"http_post", "relay", "send_request", "sql_execute"}
+OPTIONAL_AWAIT_METHODS: Final = {"http_post", "relay", "send_request", "sql_execute"}
 # used by tests that drive a coroutine manually
-BY_HAND: Final = {"__await__", "close", "send", "throw"}
+COROUTINE_METHODS: Final = {"__await__", "close", "send", "throw"}
 
 
-class Slip(NamedTuple):
+class LintError(NamedTuple):
     """A lint error in a routing script, with its file and line."""
 
     path: Path
     line: int
-    sentence: str
+    message: str
 
 
-def slips_of(
-    code: bytes, script: Script, path: Path, config: Config | None = None, doubts: bool = False
+def lint_script(
+    code: bytes,
+    script: RoutingScript,
+    path: Path,
+    config: Config | None = None,
+    warnings: bool = False,
 ) -> list[str]:
     """Lint a loaded routing script and return one "file:line: message" per finding.
 
     With `config`, also report features that the script uses but the configuration lacks. With
-    `doubts`, also report lint warnings.
+    `warnings`, also report lint warnings.
     """
-    calls = ScriptCalls(script, path)
-    found = [*_other_arguments(script, path), *_forgotten(calls), *_wrong_calls(calls)]
+    calls = ScriptAnalysis(script, path)
+    found = [
+        *_wrong_handler_signatures(script, path),
+        *_missing_awaits(calls),
+        *_wrong_calls(calls),
+    ]
     found += _undefined_names(marshal.loads(code), script.namespace, path)
     found += _unknown_attributes(calls)
     if config is not None:
         found += [*_missing_settings(calls, config), *_unknown_tags(script, config, path)]
-    if doubts:
-        strange = [(calls.home(node).path, node.lineno, what) for node, what in doubts_of(calls)]
-        found += [Slip(file, line, f"{what}.") for file, line, what in strange]
-    return _told(found)
+    if warnings:
+        strange = [
+            (calls.source_file_of(node).path, node.lineno, what)
+            for node, what in lint_warnings(calls)
+        ]
+        found += [LintError(file, line, f"{what}.") for file, line, what in strange]
+    return _format_errors(found)
 
 
-def refuse_forgotten(code: bytes, script: Script, path: Path) -> None:
+def reject_missing_awaits(code: bytes, script: RoutingScript, path: Path) -> None:
     """Raise ConfigError if a script omits an `await`, which could bypass authentication.
 
     The check is skipped if the file has changed since it was compiled.
@@ -78,36 +93,40 @@ def refuse_forgotten(code: bytes, script: Script, path: Path) -> None:
         is_here = marshal.loads(compile_script(path)) == marshal.loads(code)
     except ConfigError:
         return
-    if is_here and (found := _told(_forgotten(ScriptCalls(script, path)))):
+    if is_here and (found := _format_errors(_missing_awaits(ScriptAnalysis(script, path)))):
         raise ConfigError(found)
 
 
-def _told(found: list[Slip] | Iterator[Slip]) -> list[str]:
+def _format_errors(found: list[LintError] | Iterator[LintError]) -> list[str]:
     return [f"{path}:{line}: {sentence}" for path, line, sentence in sorted(set(found))]
 
 
-def _other_arguments(script: Script, path: Path) -> Iterator[Slip]:
+def _wrong_handler_signatures(script: RoutingScript, path: Path) -> Iterator[LintError]:
     handlers = (script.on_request, script.on_reply, script.find_password)
-    for handler, (name, kinds) in zip(handlers, HANDLERS.items(), strict=True):
+    for handler, (name, kinds) in zip(handlers, HANDLER_PARAMETER_TYPES.items(), strict=True):
         if not inspect.isfunction(handler):
             continue
         try:
             inspect.signature(handler).bind(*kinds)
         except TypeError:
-            wanted = NAMES.get(name) or ", ".join(kind.__name__.lower() for kind in kinds)
-            yield Slip(
+            wanted = HANDLER_PARAMETER_NAMES.get(name) or ", ".join(
+                kind.__name__.lower() for kind in kinds
+            )
+            yield LintError(
                 path, handler.__code__.co_firstlineno, f"the signature must be {name}({wanted})."
             )
-    for work in script.works:
+    for work in script.periodic_tasks:
         try:
             inspect.signature(work).bind(None)
         except TypeError:
             wanted = f"{work.__name__}(server)"
-            yield Slip(path, work.__code__.co_firstlineno, f"the signature must be {wanted}.")
+            yield LintError(path, work.__code__.co_firstlineno, f"the signature must be {wanted}.")
 
 
-def _undefined_names(module: CodeType, namespace: dict[str, object], path: Path) -> Iterator[Slip]:
-    codes = list(codes_in(module))
+def _undefined_names(
+    module: CodeType, namespace: dict[str, object], path: Path
+) -> Iterator[LintError]:
+    codes = list(walk_code_objects(module))
     steps = {code: list(dis.get_instructions(code)) for code in codes}
     known = {*namespace, *dir(builtins)}
     known |= {
@@ -122,50 +141,50 @@ def _undefined_names(module: CodeType, namespace: dict[str, object], path: Path)
         for step in steps[code]:
             if step.opname == "LOAD_GLOBAL" and step.argval not in known:
                 line = step.positions.lineno if step.positions else None
-                perhaps = _perhaps(step.argval, {*known, *code.co_varnames})
+                perhaps = _did_you_mean(step.argval, {*known, *code.co_varnames})
                 sentence = f"{step.argval} is not defined{perhaps}."
-                yield Slip(path, line or code.co_firstlineno, sentence)
+                yield LintError(path, line or code.co_firstlineno, sentence)
 
 
 # -- Unknown attributes and arguments -------------------------------------------------------------
 
 
-def _unknown_attributes(calls: ScriptCalls) -> Iterator[Slip]:
-    nodes = [node for text in calls.texts for node in ast.walk(text.tree)]
+def _unknown_attributes(calls: ScriptAnalysis) -> Iterator[LintError]:
+    nodes = [node for text in calls.sources for node in ast.walk(text.tree)]
     attributes = [each for each in nodes if isinstance(each, ast.Attribute)]
     # Attributes that the script assigns, or names in a string, may exist.
-    own = {each.attr for each in attributes if _is_set(each)}
+    own = {each.attr for each in attributes if _is_assigned(each)}
     own |= {str(each.value) for each in nodes if isinstance(each, ast.Constant)}
     for each in attributes:
         kind = calls.type_of(each.value)
         if kind is None or each.attr in own:
             continue
-        known = {*dir(kind), *members(kind)}
+        known = {*dir(kind), *class_members(kind)}
         if each.attr not in known and not issubclass(kind, Enum):
-            is_given = calls.kind(each.value) is not None
+            is_given = calls.api_class_of(each.value) is not None
             owner = f"a {kind.__name__.lower()}" if is_given else f"`{ast.unparse(each.value)}`"
-            what = f"{owner} has no attribute `{each.attr}`{_perhaps(each.attr, known)}."
-            yield Slip(calls.home(each).path, each.lineno, what)
+            what = f"{owner} has no attribute `{each.attr}`{_did_you_mean(each.attr, known)}."
+            yield LintError(calls.source_file_of(each).path, each.lineno, what)
 
 
-def _is_set(node: ast.Attribute) -> bool:
+def _is_assigned(node: ast.Attribute) -> bool:
     return isinstance(node.ctx, ast.Store)
 
 
-def _wrong_calls(calls: ScriptCalls) -> Iterator[Slip]:
+def _wrong_calls(calls: ScriptAnalysis) -> Iterator[LintError]:
     """Yield errors for policy API calls with wrong arguments or a needless `await`."""
     for call in calls.calls:
         if not isinstance(call.func, ast.Attribute):
             continue
-        owner = calls.kind(call.func.value)
-        member = None if owner is None else members(owner).get(call.func.attr)
+        owner = calls.api_class_of(call.func.value)
+        member = None if owner is None else class_members(owner).get(call.func.attr)
         if member is None or member.signature is None:
             continue
         signature = member.signature
-        is_done = not member.is_awaited and call.func.attr not in AT_ONCE
+        is_done = not member.is_awaitable and call.func.attr not in OPTIONAL_AWAIT_METHODS
         if is_done and isinstance(calls.parent(call), ast.Await):
             what = f"`{call.func.attr}` is not awaitable: remove `await`."
-            yield Slip(calls.home(call).path, call.lineno, what)
+            yield LintError(calls.source_file_of(call).path, call.lineno, what)
         names = {each.arg for each in call.keywords}
         if None in names or any(map(is_starred, call.args)):
             continue
@@ -174,35 +193,39 @@ def _wrong_calls(calls: ScriptCalls) -> Iterator[Slip]:
         except TypeError as error:
             takes = {*signature.parameters}
             odd = next((name for name in names if name and name not in takes), "")
-            wrong = f"has no parameter `{odd}`{_perhaps(odd, takes)}" if odd else f"is {error}"
+            wrong = f"has no parameter `{odd}`{_did_you_mean(odd, takes)}" if odd else f"is {error}"
             what = f"`{call.func.attr}` {wrong}."
-            yield Slip(calls.home(call).path, call.lineno, what.replace("is too", "gets too"))
+            yield LintError(
+                calls.source_file_of(call).path, call.lineno, what.replace("is too", "gets too")
+            )
 
 
 # -- Missing await --------------------------------------------------------------------------------
 
 
-def _forgotten(calls: ScriptCalls) -> Iterator[Slip]:
+def _missing_awaits(calls: ScriptAnalysis) -> Iterator[LintError]:
     """Yield an error for each awaitable that is never awaited."""
-    givers = _givers(calls)
+    givers = _awaitable_wrappers(calls)
     for call in calls.calls:
-        wanted = _wants_await(calls, call, givers)
-        if wanted and _is_forgotten(calls, call, at_once=wanted in AT_ONCE):
+        wanted = _awaitable_call_name(calls, call, givers)
+        if wanted and _is_await_missing(
+            calls, call, await_optional=wanted in OPTIONAL_AWAIT_METHODS
+        ):
             name = ast.unparse(call.func)
-            inside = isinstance(calls.function_around(call), ast.AsyncFunctionDef)
+            inside = isinstance(calls.enclosing_function(call), ast.AsyncFunctionDef)
             where = "" if inside else " in an `async def`"
             what = f"{name}() is never awaited: write `await {name}(...)`{where}."
-            yield Slip(calls.home(call).path, call.lineno, what)
+            yield LintError(calls.source_file_of(call).path, call.lineno, what)
 
 
-def _givers(calls: ScriptCalls) -> set[ast.AST]:
+def _awaitable_wrappers(calls: ScriptAnalysis) -> set[ast.AST]:
     """Return the non-async functions that return an awaitable."""
     found: set[ast.AST] = set()
-    passed_on = {call: by for call in calls.calls if (by := _returned_by(calls, call))}
-    waiting = [by for call, by in passed_on.items() if _wants_await(calls, call, found)]
+    passed_on = {call: by for call in calls.calls if (by := _returning_function(calls, call))}
+    waiting = [by for call, by in passed_on.items() if _awaitable_call_name(calls, call, found)]
     callers: dict[ast.AST | None, list[ast.AST]] = {}
     for call, by in passed_on.items():
-        callers.setdefault(calls.called(call), []).append(by)
+        callers.setdefault(calls.called_function(call), []).append(by)
     while waiting:
         function = waiting.pop()
         if function not in found:
@@ -211,41 +234,43 @@ def _givers(calls: ScriptCalls) -> set[ast.AST]:
     return found
 
 
-def _is_server(calls: ScriptCalls, node: ast.expr) -> bool:
+def _is_server(calls: ScriptAnalysis, node: ast.expr) -> bool:
     """Return True if an expression is certainly a `Server` or a `Request`."""
-    return calls.kind(node) in (Server, Request)
+    return calls.api_class_of(node) in (Server, Request)
 
 
-def _wants_await(calls: ScriptCalls, call: ast.Call, givers: set[ast.AST]) -> str:
+def _awaitable_call_name(calls: ScriptAnalysis, call: ast.Call, givers: set[ast.AST]) -> str:
     """Return the name of the called function if it returns an awaitable, otherwise ""."""
     function = call.func
     if isinstance(function, ast.Attribute) and _is_server(calls, function.value):
-        member = calls.member(function)
-        is_wanted = function.attr in AT_ONCE or (member is not None and member.is_awaited)
+        member = calls.api_member(function)
+        is_wanted = function.attr in OPTIONAL_AWAIT_METHODS or (
+            member is not None and member.is_awaitable
+        )
         return function.attr if is_wanted else ""
-    called = calls.called(call)
+    called = calls.called_function(call)
     is_async = isinstance(called, ast.AsyncFunctionDef)
     if called in calls.generators:
         return ""  # a generator is iterated with `async for`, not awaited
-    if is_async or called in givers or inspect.iscoroutinefunction(calls.meaning(function)):
+    if is_async or called in givers or inspect.iscoroutinefunction(calls.static_value(function)):
         return ast.unparse(function)
     return ""
 
 
-def _returned_by(calls: ScriptCalls, call: ast.Call) -> ast.AST | None:
+def _returning_function(calls: ScriptAnalysis, call: ast.Call) -> ast.AST | None:
     """Return the non-async function that directly returns this call's result, or None."""
     node: ast.AST = call
-    for above in calls.around(call):
+    for above in calls.ancestors(call):
         if isinstance(above, ast.Return):
-            function = calls.function_around(above)
+            function = calls.enclosing_function(above)
             return function if isinstance(function, ast.FunctionDef) else None
-        if not _passes_on(above, node):
+        if not _propagates_value(above, node):
             return None
         node = above
     return None
 
 
-def _passes_on(node: ast.AST, part: ast.AST) -> bool:
+def _propagates_value(node: ast.AST, part: ast.AST) -> bool:
     """Return True if the value of `part` can become the value of its parent `node`."""
     if isinstance(node, ast.IfExp):
         return part is not node.test
@@ -254,39 +279,39 @@ def _passes_on(node: ast.AST, part: ast.AST) -> bool:
     )
 
 
-def _is_forgotten(calls: ScriptCalls, node: ast.AST, at_once: bool) -> bool:
+def _is_await_missing(calls: ScriptAnalysis, node: ast.AST, await_optional: bool) -> bool:
     """Return True if an awaitable is discarded, or used as if it were its result."""
     above = calls.parent(node)
-    while above is not None and _passes_on(above, node):
+    while above is not None and _propagates_value(above, node):
         node, above = above, calls.parent(above)
     if isinstance(above, ast.Expr):
-        return not at_once
+        return not await_optional
     # the caller of an async function would get the awaitable, not its result
     if isinstance(above, ast.Return):
-        within = isinstance(calls.function_around(above), ast.AsyncFunctionDef)
-        return within and not at_once
+        within = isinstance(calls.enclosing_function(above), ast.AsyncFunctionDef)
+        return within and not await_optional
     if isinstance(above, ast.Assign | ast.AnnAssign):
         target = above.target if isinstance(above, ast.AnnAssign) else above.targets[0]
-        return isinstance(target, ast.Name) and _is_never_awaited(calls, target, at_once)
-    return _is_used_up(above, node)
+        return isinstance(target, ast.Name) and _is_never_awaited(calls, target, await_optional)
+    return _consumes_value(above, node)
 
 
-def _is_never_awaited(calls: ScriptCalls, target: ast.Name, at_once: bool) -> bool:
+def _is_never_awaited(calls: ScriptAnalysis, target: ast.Name, await_optional: bool) -> bool:
     """Return True if an awaitable in a variable is unused, or used without being awaited."""
-    function = calls.function_around(target)
-    uses = calls.uses.get((calls.owner(target), target.id), [])
-    if any(isinstance(above, ast.Await) for use in uses for above in calls.around(use)):
+    function = calls.enclosing_function(target)
+    uses = calls.variable_reads.get((calls.defining_scope(target), target.id), [])
+    if any(isinstance(above, ast.Await) for use in uses for above in calls.ancestors(use)):
         return False
-    if any(_is_used_up(calls.parent(use), use) for use in uses):
+    if any(_consumes_value(calls.parent(use), use) for use in uses):
         # The result of `relay` may be read after the script has awaited something else.
-        return not at_once or calls.last_await.get(function, 0) <= target.lineno
-    return not uses and not at_once
+        return not await_optional or calls.last_await.get(function, 0) <= target.lineno
+    return not uses and not await_optional
 
 
-def _is_used_up(node: ast.AST | None, part: ast.AST) -> bool:
+def _consumes_value(node: ast.AST | None, part: ast.AST) -> bool:
     """Return True if `node` uses the value of `part` rather than passing it on."""
     if isinstance(node, ast.Attribute):
-        return node.attr not in BY_HAND
+        return node.attr not in COROUTINE_METHODS
     if isinstance(node, ast.Subscript | ast.For | ast.comprehension):
         return part is not getattr(node, "slice", None)
     looks = ast.Compare | ast.UnaryOp | ast.BinOp | ast.BoolOp | ast.FormattedValue
@@ -296,33 +321,36 @@ def _is_used_up(node: ast.AST | None, part: ast.AST) -> bool:
 # -- Missing configuration ------------------------------------------------------------------------
 
 
-def _missing_settings(calls: ScriptCalls, config: Config) -> Iterator[Slip]:
+def _missing_settings(calls: ScriptAnalysis, config: Config) -> Iterator[LintError]:
     """Yield an error for each API call that needs something the configuration lacks."""
-    nodes = (node for text in calls.texts for node in ast.walk(text.tree))
+    nodes = (node for text in calls.sources for node in ast.walk(text.tree))
     named = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     for call in calls.calls:
         if not isinstance(call.func, ast.Attribute) or not _is_server(calls, call.func.value):
             continue
         name = call.func.attr
-        if name not in WANTED or any(each.arg is None for each in call.keywords):
+        if name not in CONFIG_CHECKS or any(each.arg is None for each in call.keywords):
             continue
         if name == "authorize" and "must_authenticate" in named:
             continue  # the script checks whether [auth] is enabled
-        signature = members(Request)[name].signature
+        signature = class_members(Request)[name].signature
         assert signature is not None
         takes = signature.parameters
         given = dict(zip(takes, call.args, strict=False))
         given |= {str(each.arg): each.value for each in call.keywords}
-        if what := WANTED[name]({key: calls.meaning(each) for key, each in given.items()}, config):
-            yield Slip(calls.home(call).path, call.lineno, f"{name}(): {what}.")
+        if what := CONFIG_CHECKS[name](
+            {key: calls.static_value(each) for key, each in given.items()}, config
+        ):
+            yield LintError(calls.source_file_of(call).path, call.lineno, f"{name}(): {what}.")
 
 
-def remarks_on(script: Script, path: Path, config: Config) -> Iterator[str]:
+def script_config_warnings(script: RoutingScript, path: Path, config: Config) -> Iterator[str]:
     """Yield warnings about media features that the script uses but are not configured."""
-    calls = ScriptCalls(script, path)
+    calls = ScriptAnalysis(script, path)
     for call in find_open_relays(calls):
         yield (
-            f"warning: possible open relay at {calls.home(call).path}:{call.lineno}: relay() "
+            "warning: possible open relay at "
+            f"{calls.source_file_of(call).path}:{call.lineno}: relay() "
             "forwards a request with a forged To tag to any host. Relay in-dialog requests only "
             "if `request.came_by_our_route` is true"
         )
@@ -341,100 +369,110 @@ def remarks_on(script: Script, path: Path, config: Config) -> Iterator[str]:
         yield "anchor_media() without [media] rtpengine: media flows directly between endpoints"
 
 
-def _unknown_tags(script: Script, config: Config, path: Path) -> Iterator[Slip]:
+def _unknown_tags(script: RoutingScript, config: Config, path: Path) -> Iterator[LintError]:
     """Yield an error for each `@every` task whose sharing tag is not configured."""
     names = {*config.cluster.tag_names}
-    for work in script.works:
+    for work in script.periodic_tasks:
         tag = work.every[1]  # type: ignore[attr-defined]
         if tag and tag not in names and config.cluster.is_used:
-            what = f"every(): [cluster] tags does not list {tag}{_perhaps(tag, names)}."
-            yield Slip(path, work.__code__.co_firstlineno, what)
+            what = f"every(): [cluster] tags does not list {tag}{_did_you_mean(tag, names)}."
+            yield LintError(path, work.__code__.co_firstlineno, what)
 
 
-Given = dict[str, object]  # a call's arguments by name; None if not statically known
+CallArguments = dict[str, object]  # a call's arguments by name; None if not statically known
 
 
-def _text(value: object) -> str:
+def _as_str(value: object) -> str:
     """Return a str or bytes argument as str, or "" for any other value."""
     if isinstance(value, bytes):
         return value.decode(errors="replace")
     return value if isinstance(value, str) else ""
 
 
-def _unknown_set(given: Given, config: Config) -> str:
-    name = _text(given.get("gateways"))
-    tables = {title for title, each in config.gateways.items() if each.table not in {"", *WHOLE}}
+def _check_gateway_set(given: CallArguments, config: Config) -> str:
+    name = _as_str(given.get("gateways"))
+    tables = {
+        title
+        for title, each in config.gateways.items()
+        if each.table not in {"", *SINGLE_SET_TABLES}
+    }
     names = set(config.gateways) - tables
     if not name or name in names or name.rpartition(":")[0] in tables:
         return ""
-    return f"there is no [gateways.{name}]{_perhaps(name, names)}"
+    return f"there is no [gateways.{name}]{_did_you_mean(name, names)}"
 
 
-def _no_routes(given: Given, config: Config) -> str:
+def _check_routing_table(given: CallArguments, config: Config) -> str:
     tables = {each.table for each in config.gateways.values()}
     return "" if ROUTING in tables else f'no [gateways.NAME] section has table = "{ROUTING}"'
 
 
-def _no_passwords(given: Given, config: Config) -> str:
+def _check_auth_enabled(given: CallArguments, config: Config) -> str:
     return "" if config.auth.enabled else "[auth] is not enabled"
 
 
-def _no_dialogs(given: Given, config: Config) -> str:
+def _check_dialogs_enabled(given: CallArguments, config: Config) -> str:
     return "" if config.dialog.enabled else "[dialog] is not enabled"
 
 
-def _unknown_profile(given: Given, config: Config) -> str:
-    name, dialog = _text(given.get("name")), config.dialog
+def _check_profile(given: CallArguments, config: Config) -> str:
+    name, dialog = _as_str(given.get("name")), config.dialog
     names = {*dialog.profiles, *dialog.profiles_no_value}
-    if not dialog.enabled or not name or name in names or name.encode() in UNDECLARED:
-        return _no_dialogs(given, config)
-    return f"[dialog] does not declare the profile {name}{_perhaps(name, names)}"
+    if not dialog.enabled or not name or name in names or name.encode() in BUILTIN_PROFILES:
+        return _check_dialogs_enabled(given, config)
+    return f"[dialog] does not declare the profile {name}{_did_you_mean(name, names)}"
 
 
-def _wrong_value(given: Given, config: Config) -> str:
-    needs = _text(given.get("name")) in config.dialog.profiles and "value" not in given
-    return "the profile needs a value" if needs else _unknown_profile(given, config)
+def _check_profile_value(given: CallArguments, config: Config) -> str:
+    needs = _as_str(given.get("name")) in config.dialog.profiles and "value" not in given
+    return "the profile needs a value" if needs else _check_profile(given, config)
 
 
-def _unknown_pipe(given: Given, config: Config) -> str:
-    name, names = _text(given.get("name")), {each.name for each in config.ratelimit.pipes}
+def _check_pipe(given: CallArguments, config: Config) -> str:
+    name, names = _as_str(given.get("name")), {each.name for each in config.ratelimit.pipes}
     if not name or name in names or "limit" in given:
         return ""
-    return f"{name} is not declared in [ratelimit] pipes and has no limit{_perhaps(name, names)}"
-
-
-def _unknown_table(given: Given, config: Config) -> str:
-    name, names = _text(given.get("name")), set(config.tables)
     return (
-        f"there is no [tables.{name}]{_perhaps(name, names)}" if name and name not in names else ""
+        f"{name} is not declared in [ratelimit] pipes and has no limit{_did_you_mean(name, names)}"
     )
 
 
-def _no_flood_guard(given: Given, config: Config) -> str:
-    return "" if config.flood.bans else "[flood] is not enabled"
+def _check_table(given: CallArguments, config: Config) -> str:
+    name, names = _as_str(given.get("name")), set(config.tables)
+    return (
+        f"there is no [tables.{name}]{_did_you_mean(name, names)}"
+        if name and name not in names
+        else ""
+    )
 
 
-def _unknown_figure(given: Given, config: Config) -> str:
-    name, names = _text(given.get("name")), set(config.metrics.counters)
+def _check_flood_enabled(given: CallArguments, config: Config) -> str:
+    return "" if config.flood.can_ban else "[flood] is not enabled"
+
+
+def _check_counter(given: CallArguments, config: Config) -> str:
+    name, names = _as_str(given.get("name")), set(config.metrics.counters)
     if not name or name in names:
         return ""
-    return f"[metrics] counters does not list {name}{_perhaps(name, names)}"
+    return f"[metrics] counters does not list {name}{_did_you_mean(name, names)}"
 
 
-def _no_lookups(given: Given, config: Config) -> str:
+def _check_lookups_enabled(given: CallArguments, config: Config) -> str:
     return "" if config.uses_lookups else "[lookups] is not enabled"
 
 
-def _wrong_query(given: Given, config: Config) -> str:
-    return _wrong_statement(given, encode_query)
+def _check_sql_query(given: CallArguments, config: Config) -> str:
+    return _check_sql_statement(given, encode_query)
 
 
-def _wrong_change(given: Given, config: Config) -> str:
-    return _wrong_statement(given, encode_change)
+def _check_sql_execute(given: CallArguments, config: Config) -> str:
+    return _check_sql_statement(given, encode_change)
 
 
-def _wrong_statement(given: Given, encode: Callable[[str, dict[str, Value], float], object]) -> str:
-    statement = _text(given.get("statement"))
+def _check_sql_statement(
+    given: CallArguments, encode: Callable[[str, dict[str, Value], float], object]
+) -> str:
+    statement = _as_str(given.get("statement"))
     values: dict[str, Value] = dict.fromkeys(set(given) - {"statement", "timeout"})
     try:
         if statement:
@@ -444,29 +482,29 @@ def _wrong_statement(given: Given, encode: Callable[[str, dict[str, Value], floa
     return ""
 
 
-WANTED: Final[dict[str, Callable[[Given, Config], str]]] = {
-    "authorize": _no_passwords,
-    "ban": _no_flood_guard,
-    "challenge": _no_passwords,
-    "count": _unknown_figure,
-    "create_dialog": _no_dialogs,
-    "http_get": _no_lookups,
-    "http_post": _no_lookups,
-    "fetch": _no_dialogs,
-    "join_profile": _wrong_value,
-    "leave_profile": _wrong_value,
-    "on_hang_up": _no_dialogs,
-    "park": _no_dialogs,
-    "pipe": _unknown_pipe,
-    "profile_size": _unknown_profile,
-    "relay_to": _unknown_set,
-    "routes": _no_routes,
-    "sql_execute": _wrong_change,
-    "sql_query": _wrong_query,
-    "table": _unknown_table,
+CONFIG_CHECKS: Final[dict[str, Callable[[CallArguments, Config], str]]] = {
+    "authorize": _check_auth_enabled,
+    "ban": _check_flood_enabled,
+    "challenge": _check_auth_enabled,
+    "count": _check_counter,
+    "create_dialog": _check_dialogs_enabled,
+    "http_get": _check_lookups_enabled,
+    "http_post": _check_lookups_enabled,
+    "fetch": _check_dialogs_enabled,
+    "join_profile": _check_profile_value,
+    "leave_profile": _check_profile_value,
+    "on_hang_up": _check_dialogs_enabled,
+    "park": _check_dialogs_enabled,
+    "pipe": _check_pipe,
+    "profile_size": _check_profile,
+    "relay_to": _check_gateway_set,
+    "routes": _check_routing_table,
+    "sql_execute": _check_sql_execute,
+    "sql_query": _check_sql_query,
+    "table": _check_table,
 }
 
 
-def _perhaps(name: str, known: set[str]) -> str:
+def _did_you_mean(name: str, known: set[str]) -> str:
     near = get_close_matches(name, sorted(each for each in known if not each.startswith("_")), 1)
     return f": perhaps you mean {near[0]}" if near else ""

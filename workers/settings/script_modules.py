@@ -11,22 +11,24 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Final
 
-OURS: Final = {"proxy", "workers"}
-INSTALLED: Final = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
+SIPHERD_PACKAGES: Final = {"proxy", "workers"}
+LIBRARY_PATHS: Final = [Path(sysconfig.get_path(name)) for name in ("stdlib", "purelib", "platlib")]
 
 
-def named_in(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
+def names_used_by(script: CodeType, namespace: dict[str, object]) -> frozenset[str]:
     """Return all names and attributes used by a script and its local modules' functions."""
     codes = [script]
-    for names in modules_of(namespace).values():
+    for names in local_modules(namespace).values():
         own = [each for each in names.values() if module_name(each) == names["__name__"]]
         classes = [each for each in own if isinstance(each, type)]
         for values in (names, *map(vars, classes)):
-            codes += _codes_of(values.values())
-    return frozenset(name for code in codes for each in codes_in(code) for name in each.co_names)
+            codes += _function_code_objects(values.values())
+    return frozenset(
+        name for code in codes for each in walk_code_objects(code) for name in each.co_names
+    )
 
 
-def _codes_of(values: Iterable[object]) -> Iterator[CodeType]:
+def _function_code_objects(values: Iterable[object]) -> Iterator[CodeType]:
     """Yield the code of the functions in `values` and of the functions that they wrap."""
     left, seen = [*values], set()
     while left:
@@ -46,15 +48,15 @@ def _codes_of(values: Iterable[object]) -> Iterator[CodeType]:
             left.append(inner)
 
 
-def codes_in(code: CodeType) -> Iterator[CodeType]:
+def walk_code_objects(code: CodeType) -> Iterator[CodeType]:
     """Yield a code object and those of all functions and classes nested in it."""
     yield code
     for each in code.co_consts:
         if isinstance(each, CodeType):
-            yield from codes_in(each)
+            yield from walk_code_objects(each)
 
 
-def modules_of(names: dict[str, object]) -> dict[Path, dict[str, object]]:
+def local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]]:
     """Return the namespaces of a script's local modules, by file path.
 
     The standard library, installed packages and sipherd itself are excluded.
@@ -65,11 +67,13 @@ def modules_of(names: dict[str, object]) -> dict[Path, dict[str, object]]:
         for value in left.pop().values():
             name = value.__name__ if isinstance(value, ModuleType) else module_name(value)
             module = sys.modules.get(name)
-            if name in seen or module is None or name.partition(".")[0] in OURS:
+            if name in seen or module is None or name.partition(".")[0] in SIPHERD_PACKAGES:
                 continue
             seen.add(name)
             path = Path(getattr(module, "__file__", None) or "")
-            if path.suffix == ".py" and not any(path.is_relative_to(each) for each in INSTALLED):
+            if path.suffix == ".py" and not any(
+                path.is_relative_to(each) for each in LIBRARY_PATHS
+            ):
                 found[path] = vars(module)
                 left.append(vars(module))
             elif not path.name and hasattr(module, "__path__"):  # a namespace package

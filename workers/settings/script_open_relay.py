@@ -13,8 +13,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from proxy.routing.request import Request
-from workers.settings.script_analysis import ScriptCalls
-from workers.settings.script_types import Function
+from workers.settings.script_analysis import ScriptAnalysis
+from workers.settings.script_types import FunctionNode
 
 _UNKNOWN: Final = object()
 _UNLISTED_SOURCE: Final = object()  # differs from every address that the policy names
@@ -45,10 +45,10 @@ _COMPARISONS: Final[dict[type, Callable[[Any, Any], object]]] = {
 Variables = dict[str, object]
 
 
-def find_open_relays(calls: ScriptCalls) -> list[ast.Call]:
+def find_open_relays(calls: ScriptAnalysis) -> list[ast.Call]:
     """Return the `relay()` calls that would forward a forged in-dialog request to any host."""
     tracer = _Tracer(calls)
-    for node in calls.texts[0].tree.body:
+    for node in calls.sources[0].tree.body:
         if isinstance(node, ast.AsyncFunctionDef) and node.name == "on_request":
             tracer.returned_by(node)
     return list(tracer.open_relays)
@@ -57,13 +57,13 @@ def find_open_relays(calls: ScriptCalls) -> list[ast.Call]:
 class _Tracer:
     """Abstract interpreter that records the `relay()` calls it reaches."""
 
-    def __init__(self, calls: ScriptCalls) -> None:
+    def __init__(self, calls: ScriptAnalysis) -> None:
         self._calls = calls
-        self._returns: dict[Function, list[object]] = {}
+        self._returns: dict[FunctionNode, list[object]] = {}
         self._pending: list[list[object]] = []  # return values of the functions being traced
         self.open_relays: dict[ast.Call, None] = {}
 
-    def returned_by(self, function: Function) -> list[object]:
+    def returned_by(self, function: FunctionNode) -> list[object]:
         """Trace a function once and return its possible results; none if it always raises."""
         if function not in self._returns:
             self._returns[function] = [_UNKNOWN]  # for recursive calls
@@ -92,7 +92,7 @@ class _Tracer:
                 variables[name] = self._evaluate(value, variables)
             case ast.Expr(value=ast.Await(value=ast.Call() as call) | (ast.Call() as call)):
                 self._evaluate(call, variables)
-                function = self._calls.called(call)
+                function = self._calls.called_function(call)
                 return function is None or bool(self.returned_by(function))
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 pass
@@ -132,7 +132,7 @@ class _Tracer:
             case ast.Name(id=name, ctx=ast.Store()):
                 variables[name] = _UNKNOWN
             case ast.Name():
-                constant_value = self._calls.meaning(node)
+                constant_value = self._calls.static_value(node)
                 return constant_value if isinstance(constant_value, int) else _UNKNOWN
             case ast.Await(value=value):
                 return self._evaluate(value, variables)
@@ -148,7 +148,7 @@ class _Tracer:
                 operands = self._evaluate(left, variables), self._evaluate(right, variables)
                 return _compare(comparison, *operands)
             case ast.Attribute(value=owner, attr=name):
-                if self._calls.kind(owner) is Request:
+                if self._calls.api_class_of(owner) is Request:
                     return _FORGED_REQUEST.get(name, _UNKNOWN)
                 if self._evaluate(owner, variables) is _UNLISTED_SOURCE:
                     return _UNLISTED_SOURCE
@@ -171,7 +171,7 @@ class _Tracer:
     def _call(self, call: ast.Call, variables: Variables) -> object:
         for argument in (*call.args, *(keyword.value for keyword in call.keywords)):
             self._evaluate(argument, variables)
-        if function := self._calls.called(call):
+        if function := self._calls.called_function(call):
             return _common(self.returned_by(function))
         if self._is_relay_without_targets(call):
             self.open_relays[call] = None
@@ -182,7 +182,9 @@ class _Tracer:
 
     def _is_relay_without_targets(self, call: ast.Call) -> bool:
         match call.func:
-            case ast.Attribute(value=owner, attr="relay") if self._calls.kind(owner) is Request:
+            case ast.Attribute(value=owner, attr="relay") if (
+                self._calls.api_class_of(owner) is Request
+            ):
                 named = [each.value for each in call.keywords if each.arg in ("targets", None)]
                 return all(ast.unparse(each) == "None" for each in (*call.args[:1], *named))
         return False

@@ -8,28 +8,28 @@ from typing import Annotated
 from pydantic import AfterValidator, Field, StrictStr
 
 from proxy.limits import bounds
-from workers.settings.declaration import LIVE
-from workers.settings.value_types import Section, Whole, WholeSeconds
+from workers.settings.declaration import RELOADABLE
+from workers.settings.value_types import Section, WholeNumber, WholeSeconds
 
 _NAME = re.compile(r"[A-Za-z0-9_-]+")
 
 
-def _name(value: str) -> str:
+def _validate_name(value: str) -> str:
     if not _NAME.fullmatch(value) or len(value) > bounds.SCRIPT_TABLE_NAME_BYTES:
         raise ValueError("is not a valid name: use up to 32 letters, digits, _ and -")
     return value
 
 
-TableName = Annotated[StrictStr, AfterValidator(_name)]
+TableName = Annotated[StrictStr, AfterValidator(_validate_name)]
 
 
 class TableSettings(Section):
     """A shared key-value table for the policy; see docs/policy.md#tables."""
 
-    seconds: Annotated[WholeSeconds, Field(ge=0, le=315_360_000), LIVE] = 3_600
+    seconds: Annotated[WholeSeconds, Field(ge=0, le=315_360_000), RELOADABLE] = 3_600
     """Lifetime of a record, counted from its creation. 0: records never expire."""
 
-    capacity: Annotated[Whole, Field(ge=1, le=10_000_000)] = 10_000
+    capacity: Annotated[WholeNumber, Field(ge=1, le=10_000_000)] = 10_000
     """Maximum number of records, about 300 bytes each and at least 8 MB in total. When the table is
     full, a new record replaces one that expires soon (`sipherd:tables_full`).
     """

@@ -15,107 +15,112 @@ from typing import Final, NamedTuple
 
 from workers.system.pure_python import ROOT
 
-Function = ast.FunctionDef | ast.AsyncFunctionDef
-OURS: Final = ("proxy.", "workers.")
-TO_AWAIT: Final = {"Awaitable", "Coroutine"}
-KNOWN: Final[dict[str, type]] = {
+FunctionNode = ast.FunctionDef | ast.AsyncFunctionDef
+SIPHERD_PREFIXES: Final = ("proxy.", "workers.")
+AWAITABLE_TYPES: Final = {"Awaitable", "Coroutine"}
+BUILTIN_TYPES: Final[dict[str, type]] = {
     each.__name__: each for each in (bool, bytes, dict, float, int, list, str, tuple)
 } | {"bint": bool, "double": float, "long": int, "Py_ssize_t": int}
-SAME: Final = {  # str and bytes methods that return the same type
+SAME_TYPE_METHODS: Final = {  # str and bytes methods that return the same type
     *("lower", "upper", "strip", "lstrip", "rstrip", "replace", "removeprefix", "removesuffix"),
     *("translate", "zfill"),
 }
-FIELDS: Final = re.compile(r"^    cdef (?:readonly|public) (?:unsigned )?(\w+) ([\w, ]+)", re.M)
-CIMPORTED: Final = re.compile(r"^from ([\w.]+) cimport (?:\(([^)]*)\)|(.*))", re.M)
+PXD_FIELD_PATTERN: Final = re.compile(
+    r"^    cdef (?:readonly|public) (?:unsigned )?(\w+) ([\w, ]+)", re.M
+)
+CIMPORT_PATTERN: Final = re.compile(r"^from ([\w.]+) cimport (?:\(([^)]*)\)|(.*))", re.M)
 _NONE: Final = Parameter.empty
 
 
-class Member(NamedTuple):
+class ClassMember(NamedTuple):
     """An attribute or method of a class: its result type (None if unknown) and signature."""
 
-    gives: type | None = None
+    result_type: type | None = None
     signature: Signature | None = None
-    is_awaited: bool = False  # the result must be awaited
+    is_awaitable: bool = False  # the result must be awaited
 
 
 @cache
-def members(kind: type) -> dict[str, Member]:
+def class_members(kind: type) -> dict[str, ClassMember]:
     """Return the attributes and methods of a sipherd class, str or bytes, by name."""
-    found: dict[str, Member] = {}
+    found: dict[str, ClassMember] = {}
     if kind in (bytes, str):
-        changed = {"decode": str, "encode": bytes} | dict.fromkeys(SAME, kind)
+        changed = {"decode": str, "encode": bytes} | dict.fromkeys(SAME_TYPE_METHODS, kind)
         methods = (name for name in dir(kind) if callable(getattr(kind, name)))
-        return {name: Member(changed.get(name), Signature()) for name in methods}
-    if not kind.__module__.startswith(OURS):
+        return {name: ClassMember(changed.get(name), Signature()) for name in methods}
+    if not kind.__module__.startswith(SIPHERD_PREFIXES):
         return found
     for base in reversed(kind.__bases__):
-        if base.__module__.startswith(OURS):
-            found |= members(base)
+        if base.__module__.startswith(SIPHERD_PREFIXES):
+            found |= class_members(base)
     source = ROOT.joinpath(*kind.__module__.split(".")).with_suffix(".py")
     if not source.exists():
         return found
     tree, declared = ast.parse(source.read_bytes()), source.with_suffix(".pxd")
-    names = dict(_imported(tree.body))
+    names = dict(_imported_names(tree.body))
     if declared.exists():
         text = declared.read_text(encoding="utf-8")
         names |= {
             name.strip(): module
-            for module, several, one in CIMPORTED.findall(text)
+            for module, several, one in CIMPORT_PATTERN.findall(text)
             for name in (several or one).split(",")
         }
-        found |= _fields(text, kind, names)
+        found |= _pxd_fields(text, kind, names)
     for node in tree.body:
         if isinstance(node, ast.ClassDef) and node.name == kind.__name__:
-            found |= dict(_written(node, kind, names, found))
+            found |= dict(_source_members(node, kind, names, found))
     return found
 
 
-def _imported(body: list[ast.stmt]) -> Iterator[tuple[str, str]]:
+def _imported_names(body: list[ast.stmt]) -> Iterator[tuple[str, str]]:
     """Yield (name, module) for each name imported with `from ... import`."""
     for node in body:
         if isinstance(node, ast.ImportFrom) and node.module:
             yield from ((each.asname or each.name, node.module) for each in node.names)
         elif isinstance(node, ast.If):  # TYPE_CHECKING
-            yield from _imported(node.body)
+            yield from _imported_names(node.body)
 
 
-def _fields(text: str, owner: type, names: Mapping[str, str]) -> dict[str, Member]:
+def _pxd_fields(text: str, owner: type, names: Mapping[str, str]) -> dict[str, ClassMember]:
     """Return the public attributes that a .pxd file declares for a class."""
     _, _, body = text.partition(f"cdef class {owner.__name__}")
     return {
-        name.strip(): Member(_type(kind, owner, names))
-        for kind, several in FIELDS.findall(body.partition("\ncdef class ")[0])
+        name.strip(): ClassMember(_resolve_type(kind, owner, names))
+        for kind, several in PXD_FIELD_PATTERN.findall(body.partition("\ncdef class ")[0])
         for name in several.split(",")
     }
 
 
-def _written(
-    definition: ast.ClassDef, owner: type, names: Mapping[str, str], known: Mapping[str, Member]
-) -> Iterator[tuple[str, Member]]:
+def _source_members(
+    definition: ast.ClassDef,
+    owner: type,
+    names: Mapping[str, str],
+    known: Mapping[str, ClassMember],
+) -> Iterator[tuple[str, ClassMember]]:
     """Yield the members defined in a class body, including attributes assigned to `self`."""
     for node in ast.walk(definition):
         match node:
             case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
-                yield name, known.get(name, Member())
+                yield name, known.get(name, ClassMember())
     for node in definition.body:
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-            yield node.target.id, Member(_annotated(node.annotation, owner, names)[0])
-        elif isinstance(node, Function):
-            gives, is_awaited = _annotated(node.returns, owner, names)
+            yield node.target.id, ClassMember(_resolve_annotation(node.annotation, owner, names)[0])
+        elif isinstance(node, FunctionNode):
+            gives, is_awaited = _resolve_annotation(node.returns, owner, names)
             if any(
                 isinstance(each, ast.Name) and "prop" in each.id for each in node.decorator_list
             ):
-                yield node.name, Member(gives)
+                yield node.name, ClassMember(gives)
             else:
                 is_awaited |= isinstance(node, ast.AsyncFunctionDef)
                 kinds = {
-                    each.arg: _annotated(each.annotation, owner, names)[0]
+                    each.arg: _resolve_annotation(each.annotation, owner, names)[0]
                     for each in (*node.args.args, *node.args.kwonlyargs)
                 }
-                yield node.name, Member(gives, _signature(node.args, kinds), is_awaited)
+                yield node.name, ClassMember(gives, _signature(node.args, kinds), is_awaited)
 
 
-def _annotated(
+def _resolve_annotation(
     node: ast.expr | None, owner: type, names: Mapping[str, str]
 ) -> tuple[type | None, bool]:
     """Return an annotation's type, ignoring `| None`, and whether it is awaitable."""
@@ -123,21 +128,23 @@ def _annotated(
         node = ast.parse(node.value, mode="eval").body
     if isinstance(node, ast.BinOp):
         parts = [each for each in (node.left, node.right) if not isinstance(each, ast.Constant)]
-        return _annotated(parts[0], owner, names) if len(parts) == 1 else (None, False)
+        return _resolve_annotation(parts[0], owner, names) if len(parts) == 1 else (None, False)
     if isinstance(node, ast.Subscript) and isinstance(node.value, ast.Name):
-        if node.value.id not in TO_AWAIT:
-            return _annotated(node.value, owner, names)
+        if node.value.id not in AWAITABLE_TYPES:
+            return _resolve_annotation(node.value, owner, names)
         last = node.slice.elts[-1] if isinstance(node.slice, ast.Tuple) else node.slice
-        return _annotated(last, owner, names)[0], True
-    return (_type(node.id, owner, names) if isinstance(node, ast.Name) else None), False
+        return _resolve_annotation(last, owner, names)[0], True
+    return (_resolve_type(node.id, owner, names) if isinstance(node, ast.Name) else None), False
 
 
-def _type(name: str, owner: type, names: Mapping[str, str]) -> type | None:
+def _resolve_type(name: str, owner: type, names: Mapping[str, str]) -> type | None:
     """Resolve a class name in the module of `owner`. Return None if it is unknown."""
-    if name in KNOWN:
-        return KNOWN[name]
+    if name in BUILTIN_TYPES:
+        return BUILTIN_TYPES[name]
     module = names.get(name, owner.__module__)
-    found = getattr(import_module(module), name, None) if module.startswith(OURS) else None
+    found = (
+        getattr(import_module(module), name, None) if module.startswith(SIPHERD_PREFIXES) else None
+    )
     return found if isinstance(found, type) else None
 
 

@@ -39,7 +39,7 @@ from workers.settings.webhook import WebhookSettings
 AnySection = TypeVar("AnySection", bound=Section)
 
 
-class _Alone:
+class _LazyValidation:
     """Validates a section separately, so its slow schema is built only if the file uses it."""
 
     def __get_pydantic_core_schema__(
@@ -51,10 +51,10 @@ class _Alone:
         return core_schema.with_info_plain_validator_function(checked)
 
 
-Alone = Annotated[AnySection, _Alone()]
+LazySection = Annotated[AnySection, _LazyValidation()]
 
 
-def usual(section: type[AnySection]) -> Any:
+def default_section(section: type[AnySection]) -> Any:
     """Return a field whose default is the section's defaults, created without validation."""
     return Field(default_factory=section.model_construct)
 
@@ -62,40 +62,40 @@ def usual(section: type[AnySection]) -> Any:
 class Config(Section):
     """The complete configuration. `path` is the file that it was read from."""
 
-    node: Alone[NodeSettings] = usual(NodeSettings)
-    listen: Alone[ListenSettings] = usual(ListenSettings)
-    workers: Alone[WorkerSettings] = usual(WorkerSettings)
-    location: Alone[LocationSettings] = usual(LocationSettings)
-    registrar: Alone[RegistrarSettings] = usual(RegistrarSettings)
-    nat: Alone[NatSettings] = usual(NatSettings)
-    push: Alone[PushSettings] = usual(PushSettings)
-    auth: Alone[AuthSettings] = usual(AuthSettings)
-    routing: Alone[RoutingSettings] = usual(RoutingSettings)
-    resolver: Alone[ResolverSettings] = usual(ResolverSettings)
-    lookups: Alone[LookupSettings] = usual(LookupSettings)
-    limits: Alone[LimitSettings] = usual(LimitSettings)
-    ratelimit: Alone[RatelimitSettings] = usual(RatelimitSettings)
-    flood: Alone[FloodSettings] = usual(FloodSettings)
-    overload: Alone[OverloadSettings] = usual(OverloadSettings)
-    storage: Alone[StorageSettings] = usual(StorageSettings)
-    dialog: Alone[DialogSettings] = usual(DialogSettings)
-    gateways: dict[GatewayName, Alone[GatewaySetSettings]] = Field(default_factory=dict)
+    node: LazySection[NodeSettings] = default_section(NodeSettings)
+    listen: LazySection[ListenSettings] = default_section(ListenSettings)
+    workers: LazySection[WorkerSettings] = default_section(WorkerSettings)
+    location: LazySection[LocationSettings] = default_section(LocationSettings)
+    registrar: LazySection[RegistrarSettings] = default_section(RegistrarSettings)
+    nat: LazySection[NatSettings] = default_section(NatSettings)
+    push: LazySection[PushSettings] = default_section(PushSettings)
+    auth: LazySection[AuthSettings] = default_section(AuthSettings)
+    routing: LazySection[RoutingSettings] = default_section(RoutingSettings)
+    resolver: LazySection[ResolverSettings] = default_section(ResolverSettings)
+    lookups: LazySection[LookupSettings] = default_section(LookupSettings)
+    limits: LazySection[LimitSettings] = default_section(LimitSettings)
+    ratelimit: LazySection[RatelimitSettings] = default_section(RatelimitSettings)
+    flood: LazySection[FloodSettings] = default_section(FloodSettings)
+    overload: LazySection[OverloadSettings] = default_section(OverloadSettings)
+    storage: LazySection[StorageSettings] = default_section(StorageSettings)
+    dialog: LazySection[DialogSettings] = default_section(DialogSettings)
+    gateways: dict[GatewayName, LazySection[GatewaySetSettings]] = Field(default_factory=dict)
     tables: Annotated[
-        dict[TableName, Alone[TableSettings]], Field(max_length=bounds.SCRIPT_TABLES)
+        dict[TableName, LazySection[TableSettings]], Field(max_length=bounds.MAX_SCRIPT_TABLES)
     ] = Field(default_factory=dict)
-    media: Alone[MediaSettings] = usual(MediaSettings)
-    cluster: Alone[ClusterSettings] = usual(ClusterSettings)
-    streams: Alone[StreamSettings] = usual(StreamSettings)
-    tls: Alone[TlsSettings] = usual(TlsSettings)
-    log: Alone[LogSettings] = usual(LogSettings)
-    metrics: Alone[MetricSettings] = usual(MetricSettings)
-    control: Alone[ControlSettings] = usual(ControlSettings)
-    trace: Alone[TraceSettings] = usual(TraceSettings)
-    webhook: Alone[WebhookSettings] = usual(WebhookSettings)
+    media: LazySection[MediaSettings] = default_section(MediaSettings)
+    cluster: LazySection[ClusterSettings] = default_section(ClusterSettings)
+    streams: LazySection[StreamSettings] = default_section(StreamSettings)
+    tls: LazySection[TlsSettings] = default_section(TlsSettings)
+    log: LazySection[LogSettings] = default_section(LogSettings)
+    metrics: LazySection[MetricSettings] = default_section(MetricSettings)
+    control: LazySection[ControlSettings] = default_section(ControlSettings)
+    trace: LazySection[TraceSettings] = default_section(TraceSettings)
+    webhook: LazySection[WebhookSettings] = default_section(WebhookSettings)
     path: Path = Field(default=Path("sipherd.toml"), exclude=True)
 
     @property
-    def tells_domains_apart(self) -> bool:
+    def distinguishes_domains(self) -> bool:
         """True if equal usernames in different domains are different users.
 
         They are when authentication is enabled, unless `[auth] use_domain` is false. Without
@@ -106,15 +106,15 @@ class Config(Section):
         )
 
     @property
-    def longest_registration(self) -> int:
+    def max_registration_seconds(self) -> int:
         """The maximum lifetime of a registered contact, in seconds."""
-        longest = self.push.max_expires if self.push.reached else 0
+        longest = self.push.max_expires if self.push.supported_providers else 0
         return max(self.registrar.max_expires, longest)
 
     @property
     def uses_lookups(self) -> bool:
         """True if the lookup process is needed, for HTTP lookups, push or the webhook."""
-        return self.lookups.enabled or bool(self.push.reached or self.webhook.url)
+        return self.lookups.enabled or bool(self.push.supported_providers or self.webhook.url)
 
     @property
     def uses_storage(self) -> bool:
@@ -123,17 +123,17 @@ class Config(Section):
         asked = self.auth.enabled or self.dialog.uses_database or self.cluster.uses_database
         return named or asked or self.storage.mode != NO_DB
 
-    def contents_of(self, member: MemberSettings) -> frozenset[str]:
+    def replicated_contents(self, member: MemberSettings) -> frozenset[str]:
         """Return what a cluster replicates: its `contents`, or else every enabled feature."""
         if member.contents is not None:
             return frozenset(member.contents)
-        return frozenset(each.name for each in CONTENTS if each.exists(self))
+        return frozenset(each.name for each in CONTENTS if each.is_default(self))
 
     def replicates(self, content: str) -> bool:
         """Return True if any of this node's clusters replicates the given content."""
-        return any(content in self.contents_of(each) for each in self.cluster.clusters)
+        return any(content in self.replicated_contents(each) for each in self.cluster.clusters)
 
     @property
-    def folder(self) -> Path:
+    def directory(self) -> Path:
         """The directory against which relative paths in the configuration are resolved."""
         return self.path.parent

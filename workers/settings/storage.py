@@ -4,18 +4,18 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, StrictBool, StrictStr, model_validator
 
-from proxy.storage.backends import product_of
+from proxy.storage.backends import backend_for_url
 from proxy.storage.modes import (
     FULL_SHARING,
-    MIRRORED,
+    MIRRORED_MODES,
     NO_DB,
     NONE,
     SQL_ONLY,
+    DatabaseSelection,
     DialogMode,
-    Mode,
-    Policy,
+    LocationMode,
 )
-from workers.settings.declaration import LIVE, Takes
+from workers.settings.declaration import RELOADABLE, ValueDescription
 from workers.settings.value_types import (
     Bytes,
     DatabaseUrl,
@@ -23,7 +23,7 @@ from workers.settings.value_types import (
     ProfileName,
     Seconds,
     Section,
-    Whole,
+    WholeNumber,
     WholeSeconds,
 )
 
@@ -50,7 +50,7 @@ class StorageSettings(Section):
     are read. The default is used only if another setting needs a database.
     """
 
-    mode: Mode = NO_DB
+    mode: LocationMode = NO_DB
     """When registrations are written to the database; see docs/storage.md#modes. With `redis://`
     the default is `full-sharing-cachedb-cluster`.
     """
@@ -61,7 +61,7 @@ class StorageSettings(Section):
     a domain.
     """
 
-    policy: Policy = "failover"
+    policy: DatabaseSelection = "failover"
     """How multiple databases are used; see docs/storage.md#several-databases."""
 
     interval_seconds: Annotated[Seconds, Field(ge=0.1, le=3_600)] = 10.0
@@ -70,7 +70,7 @@ class StorageSettings(Section):
     wait_seconds: Annotated[Seconds, Field(ge=0.1, le=30)] = 3.0
     """How long a response may wait for the database before 503 is sent instead."""
 
-    parked: Annotated[Whole, Field(ge=1, le=1_000_000)] = 20_000
+    parked: Annotated[WholeNumber, Field(ge=1, le=1_000_000)] = 20_000
     """Maximum number of responses per worker that wait for the database, 2 kB each. Further
     requests get 503 immediately.
     """
@@ -79,7 +79,7 @@ class StorageSettings(Section):
     """Shared memory for each of the tables `domain`, `address` and `dialplan`."""
 
     @model_validator(mode="after")
-    def _sensible(self) -> Self:
+    def _check_mode(self) -> Self:
         if len(set(self.urls)) != len(self.urls):
             raise ValueError("urls lists a database twice")
         if self.mode == SQL_ONLY and self.policy == "parallel":
@@ -87,7 +87,7 @@ class StorageSettings(Section):
                 "mode sql-only supports only one database: it keeps no copy from which to update "
                 "a second one"
             )
-        if not self.is_shared:
+        if not self.uses_key_value_store:
             if self.mode == FULL_SHARING:
                 raise ValueError(f"mode {FULL_SHARING} needs a key-value store: redis://host")
             return self
@@ -97,7 +97,7 @@ class StorageSettings(Section):
             raise ValueError(
                 f"mode {NO_DB} stores no registrations, which is all that redis:// is used for"
             )
-        if self.mode not in MIRRORED:
+        if self.mode not in MIRRORED_MODES:
             raise ValueError(
                 f"mode {self.mode} needs an SQL database: with redis://, use mode {FULL_SHARING}, "
                 "in which every server also keeps all registrations in memory"
@@ -105,14 +105,14 @@ class StorageSettings(Section):
         return self
 
     @property
-    def is_shared(self) -> bool:
+    def uses_key_value_store(self) -> bool:
         """True if registrations are stored in a key-value store instead of SQL."""
-        return any(map(product_of, self.urls))
+        return any(map(backend_for_url, self.urls))
 
     @property
     def sql_urls(self) -> tuple[str, ...]:
         """The URLs of the SQL databases, without key-value stores."""
-        return tuple(url for url in self.urls if not product_of(url))
+        return tuple(url for url in self.urls if not backend_for_url(url))
 
 
 class DialogSettings(Section):
@@ -123,33 +123,33 @@ class DialogSettings(Section):
     capacities.
     """
 
-    automatic: Annotated[StrictBool, LIVE] = True
+    automatic: Annotated[StrictBool, RELOADABLE] = True
     """Track every call that the policy record-routes. If false, only calls for which it calls
     `create_dialog()` are tracked.
     """
 
-    capacity: Annotated[Whole, Field(ge=16, le=50_000_000)] = 20_000
+    capacity: Annotated[WholeNumber, Field(ge=16, le=50_000_000)] = 20_000
     """Maximum number of dialogs, including those that have just ended, 1.5 kB each. The same limit
     applies to BLF subscriptions, 0.6 kB each.
     """
 
-    when_full: Annotated[Literal["relay", "refuse"], LIVE] = "relay"
+    when_full: Annotated[Literal["relay", "refuse"], RELOADABLE] = "relay"
     """What happens to a new call when the table is full: `relay` forwards it untracked, `refuse`
     responds with 503. Profile limits are guaranteed only with `refuse`.
     """
 
-    default_timeout: Annotated[WholeSeconds, Field(ge=1, le=31_536_000), LIVE] = 43_200
+    default_timeout: Annotated[WholeSeconds, Field(ge=1, le=31_536_000), RELOADABLE] = 43_200
     """Maximum call duration."""
 
-    delete_delay: Annotated[WholeSeconds, Field(ge=0, le=3_600), LIVE] = 5
+    delete_delay: Annotated[WholeSeconds, Field(ge=0, le=3_600), RELOADABLE] = 5
     """How long an ended dialog is kept to match late messages."""
 
-    late_requests: Annotated[Literal["refuse", "relay"], LIVE] = "refuse"
+    late_requests: Annotated[Literal["refuse", "relay"], RELOADABLE] = "refuse"
     """What happens to requests other than BYE and ACK in an ended dialog: `relay` forwards them,
     `refuse` responds with 481.
     """
 
-    renegotiate: Annotated[StrictBool, LIVE] = False
+    renegotiate: Annotated[StrictBool, RELOADABLE] = False
     """When a management command transfers a call, request a new SDP offer from the transferee; see
     docs/dialogs.md#by-a-command.
     """
@@ -159,20 +159,20 @@ class DialogSettings(Section):
     writes CDRs; see docs/cluster.md#who-acts-sharing-tags.
     """
 
-    lamps_show_callers: Annotated[StrictBool, LIVE] = False
+    lamps_show_callers: Annotated[StrictBool, RELOADABLE] = False
     """Include the remote party, and the dialog identifiers needed for call pickup, in BLF
     notifications.
     """
 
-    options_ping_interval: Annotated[WholeSeconds, Field(ge=1, le=86_400), LIVE] = 30
+    options_ping_interval: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 30
     """Interval between in-dialog OPTIONS pings (dialog flag `P` for the caller, `p` for the
     callee).
     """
 
-    reinvite_ping_interval: Annotated[WholeSeconds, Field(ge=1, le=86_400), LIVE] = 300
+    reinvite_ping_interval: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 300
     """Interval between re-INVITE pings (dialog flag `R` for the caller, `r` for the callee)."""
 
-    race_condition_timeout: Annotated[WholeSeconds, Field(ge=1, le=3_600), LIVE] = 5
+    race_condition_timeout: Annotated[WholeSeconds, Field(ge=1, le=3_600), RELOADABLE] = 5
     """Delay before a call is ended whose 2xx crossed a CANCEL (dialog flag `E`)."""
 
     db_mode: DialogMode = NONE
@@ -181,7 +181,7 @@ class DialogSettings(Section):
     db_update_period: Annotated[WholeSeconds, Field(ge=1, le=86_400)] = 60
     """Interval between writes when `db_mode` is `delayed`."""
 
-    hash_size: Annotated[Whole, Field(ge=1, le=1 << 24)] = 4_096
+    hash_size: Annotated[WholeNumber, Field(ge=1, le=1 << 24)] = 4_096
     """The `hash_size` of an OpenSIPS server that shares the `dialog` table."""
 
     cdr_file: Annotated[FilePath | None, Field(examples=["/var/spool/sipherd/cdr.jsonl"])] = None
@@ -193,7 +193,9 @@ class DialogSettings(Section):
     """Also write CDRs to the table `acc` or `missed_calls` of each database in `[storage]`."""
 
     cdr_variables: Annotated[
-        tuple[StrictStr, ...], Takes("name"), Field(max_length=32, examples=[["account"]])
+        tuple[StrictStr, ...],
+        ValueDescription("name"),
+        Field(max_length=32, examples=[["account"]]),
     ] = ()
     """Dialog variables to include in CDRs."""
 
@@ -210,7 +212,7 @@ class DialogSettings(Section):
     """Dialog profiles without a value."""
 
     @model_validator(mode="after")
-    def _distinct(self) -> Self:
+    def _check_consistency(self) -> Self:
         names = self.profiles + self.profiles_no_value
         if len(set(names)) != len(names):
             raise ValueError("profiles and profiles_no_value list a profile twice")

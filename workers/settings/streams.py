@@ -6,23 +6,23 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, StrictBool, StrictStr, model_validator
 
-from workers.settings.declaration import Takes
+from workers.settings.declaration import ValueDescription
 from workers.settings.value_types import (
     Bytes,
     FilePath,
     NetworkAddress,
     Section,
-    Whole,
-    readable_file,
+    WholeNumber,
+    require_readable_file,
 )
 
 SPARE_DESCRIPTORS = 1_000  # file descriptors that a process needs besides its connections
-MOST_CONNECTIONS = 131_072  # per process
+MAX_CONNECTIONS = 131_072  # per process
 
 DEFAULT_PORTS = {"http": 80, "https": 443}  # browsers omit these in Origin
 
 
-def page_in(value: str) -> str:
+def normalize_origin(value: str) -> str:
     """Normalize a URL to the form that browsers send in Origin (RFC 6454 §6.2).
 
     Raise ValueError for a value that could never match.
@@ -45,42 +45,42 @@ def page_in(value: str) -> str:
     return f"{usual}://{host}" if is_usual else f"{usual}://{host}:{port}"
 
 
-def _origin(value: str) -> str:
+def _normalize_origin_leniently(value: str) -> str:
     """Normalize an origin, but keep an invalid one: only `sipherd check` reports it."""
     try:
-        return page_in(value)
+        return normalize_origin(value)
     except ValueError:
         return value
 
 
-Origin = Annotated[StrictStr, AfterValidator(_origin)]
-ReadableFile = Annotated[FilePath, AfterValidator(readable_file)]
+Origin = Annotated[StrictStr, AfterValidator(_normalize_origin_leniently)]
+ReadableFile = Annotated[FilePath, AfterValidator(require_readable_file)]
 
 
-def possible_connections() -> int:
+def max_connections_by_rlimit() -> int:
     """Return how many connections the file descriptor limit allows."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     return max(files - SPARE_DESCRIPTORS, 100)
 
 
-def _usual_connections() -> int:
-    return min(possible_connections(), 100_000)
+def _default_connections() -> int:
+    return min(max_connections_by_rlimit(), 100_000)
 
 
 class StreamSettings(Section):
     """TCP, TLS and WebSocket connections; see docs/transports.md#bounds."""
 
-    processes: Annotated[Whole, Field(ge=1, le=4)] = 1
+    processes: Annotated[WholeNumber, Field(ge=1, le=4)] = 1
     """Number of processes that handle connections. One serves about 50,000 phones over TLS."""
 
-    connections: Annotated[Whole, Field(ge=1, le=MOST_CONNECTIONS)] = Field(
-        default_factory=_usual_connections, examples=[100_000]
+    connections: Annotated[WholeNumber, Field(ge=1, le=MAX_CONNECTIONS)] = Field(
+        default_factory=_default_connections, examples=[100_000]
     )
     """Maximum number of connections per process. If omitted, the open file limit minus 1,000, at
     most 100,000.
     """
 
-    per_source: Annotated[Whole, Field(ge=1, le=MOST_CONNECTIONS)] = 256
+    per_source: Annotated[WholeNumber, Field(ge=1, le=MAX_CONNECTIONS)] = 256
     """Maximum number of connections from one IPv4 address or IPv6 /64."""
 
     trusted: Annotated[tuple[NetworkAddress, ...], Field(max_length=256)] = ()
@@ -91,17 +91,17 @@ class StreamSettings(Section):
     servers that pass the client address in X-Forwarded-For.
     """
 
-    origins: Annotated[tuple[Origin, ...], Takes("URL")] = ()
+    origins: Annotated[tuple[Origin, ...], ValueDescription("URL")] = ()
     """Origins that may open WebSocket connections, such as `"https://phone.example.com"`. Empty:
     any origin.
     """
 
-    handshakes: Annotated[Whole, Field(ge=1, le=10_000)] = 64
+    handshakes: Annotated[WholeNumber, Field(ge=1, le=10_000)] = 64
     """Maximum number of concurrent TLS or WebSocket handshakes. Further connections wait in the
     kernel's accept queue.
     """
 
-    udp_bytes: Annotated[Whole, Field(ge=0, le=65_535), Takes("bytes")] = 1_300
+    udp_bytes: Annotated[WholeNumber, Field(ge=0, le=65_535), ValueDescription("bytes")] = 1_300
     """Requests to a carrier that exceed this size are tried over TCP first; see
     docs/transports.md#how-phones-are-reached. 0: use UDP for any size.
     """
@@ -109,16 +109,16 @@ class StreamSettings(Section):
     unsent_bytes: Annotated[Bytes, Field(ge=65_536, le=1 << 26)] = 1 << 18
     """Maximum unsent data per connection. A peer that exceeds it by not reading is disconnected."""
 
-    memory_mb: Annotated[Whole, Field(ge=64, le=1_048_576), Takes("MiB")] = 4_096
+    memory_mb: Annotated[WholeNumber, Field(ge=64, le=1_048_576), ValueDescription("MiB")] = 4_096
     """Memory limit per process. A TLS connection takes about 17 kB."""
 
     @property
-    def mistakes(self) -> list[str]:
+    def origin_errors(self) -> list[str]:
         """An error message for each entry of `origins` that can never match."""
         found = []
         for origin in self.origins:
             try:
-                page_in(origin)
+                normalize_origin(origin)
             except ValueError as error:
                 found.append(f'[streams] origins: "{origin}" {error}.')
         return found
@@ -148,7 +148,7 @@ class TlsSettings(Section):
 
     more: Annotated[
         tuple[CertificatePair, ...],
-        Takes("pair"),
+        ValueDescription("pair"),
         Field(max_length=256, examples=[[{"certificate": "rsa.pem", "key": "rsa.key"}]]),
     ] = ()
     """Additional certificates with their keys: for other server names, or an RSA certificate for
@@ -177,7 +177,7 @@ class TlsSettings(Section):
     """On outgoing connections, require a server certificate that is valid for the target domain."""
 
     @model_validator(mode="after")
-    def _whole(self) -> Self:
+    def _require_certificate(self) -> Self:
         if self.certificate is None and (self.key is not None or self.more):
             raise ValueError("needs certificate, the default for clients that send no server name")
         return self

@@ -9,9 +9,9 @@ from pathlib import Path
 
 def read_text(path: Path) -> str:
     """Read a UTF-8, UTF-16 or UTF-32 file, removing the BOM and normalizing newlines."""
-    return as_text(path.read_bytes())
+    return decode_text_file(path.read_bytes())
 
 
-def as_text(data: bytes) -> str:
+def decode_text_file(data: bytes) -> str:
     """Decode UTF-8, UTF-16 or UTF-32 bytes, removing the BOM and normalizing newlines."""
     return io.StringIO(data.decode(detect_encoding(data)), newline=None).read()

@@ -12,20 +12,20 @@ from typing import Any, Final
 
 from proxy.errors import ConfigError
 from workers.settings.text_files import read_text
-from workers.settings.toml_lines import find_lines, line_of
+from workers.settings.toml_lines import find_key_lines, line_of_key
 
-RUNTIME_DIR: Final = "var"
-LINES: Final = "each line must be a [section], a name = value pair or a # comment"
-ADVICE: Final = {
-    "Invalid statement": LINES,
-    "Expected '=' after a key in a key/value pair": LINES,
+DEFAULT_RUNTIME_DIR: Final = "var"
+LINE_SYNTAX_HINT: Final = "each line must be a [section], a name = value pair or a # comment"
+SYNTAX_ERROR_HINTS: Final = {
+    "Invalid statement": LINE_SYNTAX_HINT,
+    "Expected '=' after a key in a key/value pair": LINE_SYNTAX_HINT,
     "Invalid value": "strings need quotes, and booleans are true or false",
     "Cannot overwrite a value": "the setting appears twice",
     "Expected newline or end of document after a statement": "only a # comment may follow a value",
 }
 
 
-def text_of(path: Path) -> str:
+def read_config_text(path: Path) -> str:
     """Read a configuration file's text. Raise ConfigError if it is unreadable."""
     try:
         return read_text(path)
@@ -38,12 +38,12 @@ def text_of(path: Path) -> str:
         ) from None
 
 
-def data_of(path: Path, text: str) -> dict[str, Any]:
+def parse_config_toml(path: Path, text: str) -> dict[str, Any]:
     """Parse a configuration's TOML text. Raise ConfigError with the line of a syntax error."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError([_syntax_mistake(path, str(error), text)]) from None
+        raise ConfigError([_format_syntax_error(path, str(error), text)]) from None
 
 
 def runtime_dir(path: Path) -> Path:
@@ -52,29 +52,33 @@ def runtime_dir(path: Path) -> Path:
     A running server must stay reachable while its configuration file is broken.
     """
     path = path.absolute()
-    text = text_of(path)
+    text = read_config_text(path)
     try:
         node = tomllib.loads(text).get("node", {})
     except tomllib.TOMLDecodeError:
-        node = _node_alone(text)
-    value = node.get("runtime_dir", RUNTIME_DIR) if isinstance(node, dict) else RUNTIME_DIR
+        node = _salvage_node_section(text)
+    value = (
+        node.get("runtime_dir", DEFAULT_RUNTIME_DIR)
+        if isinstance(node, dict)
+        else DEFAULT_RUNTIME_DIR
+    )
     if not isinstance(value, str):
-        line = line_of(find_lines(text), ("node", "runtime_dir"))
+        line = line_of_key(find_key_lines(text), ("node", "runtime_dir"))
         raise ConfigError([f"{path}:{line}: [node] runtime_dir must be a directory path."])
     # like the server, resolve .. without following symlinks
     return Path(os.path.normpath(path.parent / value))
 
 
-def _node_alone(text: str) -> object:
+def _salvage_node_section(text: str) -> object:
     """Extract `[node] runtime_dir` from a file that is not valid TOML as a whole."""
-    if number := find_lines(text).get(("node", "runtime_dir")):
+    if number := find_key_lines(text).get(("node", "runtime_dir")):
         with suppress(tomllib.TOMLDecodeError):
             found = tomllib.loads(text.split("\n")[number - 1])
             return found.get("node", found)
     return {}
 
 
-def _syntax_mistake(path: Path, reason: str, text: str) -> str:
+def _format_syntax_error(path: Path, reason: str, text: str) -> str:
     place = re.search(r"^(.*) \(at (?:line (\d+), column (\d+)|end of document)\)$", reason)
     if place is None:
         return f"{path}: {reason}."
@@ -84,15 +88,15 @@ def _syntax_mistake(path: Path, reason: str, text: str) -> str:
         return f"{path}:{last}: invalid TOML: {place[1]}."
     found = lines[int(place[2]) - 1][int(place[3]) - 1 :][:1]
     if not found.isascii():
-        advice = f"{_named(found)} is allowed only in quotes and comments"
+        advice = f"{_describe_character(found)} is allowed only in quotes and comments"
     elif place[1].startswith("Cannot declare"):
         advice = "merge the two sections"
     else:
-        advice = ADVICE.get(place[1], "")
+        advice = SYNTAX_ERROR_HINTS.get(place[1], "")
     return f"{path}:{place[2]}: invalid TOML: {place[1]}{advice and f'; {advice}'}."
 
 
-def _named(character: str) -> str:
+def _describe_character(character: str) -> str:
     """Return a character's Unicode name and code point, since it may be invisible or a
     lookalike.
     """

@@ -10,15 +10,15 @@ _KEY = re.compile(rf"\s*({_PART}(?:\s*\.\s*{_PART})*)\s*=")
 _QUOTED = re.compile(r'"(?:\\.|[^"\\])*"|\'[^\']*\'')
 _LONG_QUOTES = ('"""', "'''")
 
-Lines = dict[tuple[str, ...], int]
+KeyLineNumbers = dict[tuple[str, ...], int]
 
 
-def find_lines(text: str) -> Lines:
+def find_key_lines(text: str) -> KeyLineNumbers:
     """Return the 1-based line number of every table and key in a TOML text, by path.
 
     The path of a table in an array of tables includes its index, counted from 0.
     """
-    found: Lines = {}
+    found: KeyLineNumbers = {}
     last: dict[tuple[str, ...], int] = {}  # latest index of each array of tables
     table: tuple[str, ...] = ()
     depth, quotes = 0, ""
@@ -28,7 +28,7 @@ def find_lines(text: str) -> Lines:
             continue
         if depth == 0:
             if header := _TABLE.match(line):
-                *outer, name = _parts(header[1])
+                *outer, name = _split_key(header[1])
                 table = ()
                 for part in outer:
                     table += (part,)
@@ -41,13 +41,13 @@ def find_lines(text: str) -> Lines:
                     found[table] = number
                 continue
             if key := _KEY.match(line):
-                found.setdefault(table + _parts(key[1]), number)
+                found.setdefault(table + _split_key(key[1]), number)
         quotes = next((mark for mark in _LONG_QUOTES if line.count(mark) % 2), "")
-        depth = max(0, depth + _brackets(line))
+        depth = max(0, depth + _bracket_balance(line))
     return found
 
 
-def line_of(found: Lines, path: tuple[str, ...]) -> int | None:
+def line_of_key(found: KeyLineNumbers, path: tuple[str, ...]) -> int | None:
     """Return the line of `path` or of its nearest known parent, or None."""
     while path:
         if path in found:
@@ -56,12 +56,12 @@ def line_of(found: Lines, path: tuple[str, ...]) -> int | None:
     return None
 
 
-def _parts(name: str) -> tuple[str, ...]:
+def _split_key(name: str) -> tuple[str, ...]:
     """Split a dotted TOML key, leaving dots inside quotes alone."""
     return tuple(part.strip("\"'") for part in re.findall(_PART, name)) or (name,)
 
 
-def _brackets(line: str) -> int:
+def _bracket_balance(line: str) -> int:
     """Return the net number of array and inline table brackets that a line opens."""
     bare = _QUOTED.sub("", line).partition("#")[0]
     return sum(bare.count(mark) for mark in "[{") - sum(bare.count(mark) for mark in "]}")

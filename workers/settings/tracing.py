@@ -4,14 +4,14 @@ from typing import Annotated, Final
 
 from pydantic import AfterValidator, Field, StrictStr
 
-from workers.settings.declaration import LIVE, Takes
+from workers.settings.declaration import RELOADABLE, ValueDescription
 from workers.settings.value_types import Section, WholeSeconds, parse_endpoint
 
 HEP_PORT: Final = 9060
 TRANSPORTS: Final = ("udp", "tcp")
 
 
-def collector(value: str) -> str:
+def normalize_collector(value: str) -> str:
     """Normalize a HEP collector to "transport:address:port". Raise ValueError if invalid."""
     transport, _, address = value.partition(":")
     if transport not in TRANSPORTS:
@@ -23,12 +23,12 @@ class TraceSettings(Section):
     """SIP tracing to Homer or another HEP collector; see docs/tracing.md."""
 
     hep: Annotated[
-        Annotated[StrictStr, AfterValidator(collector)] | None,
-        Takes("address"),
+        Annotated[StrictStr, AfterValidator(normalize_collector)] | None,
+        ValueDescription("address"),
         Field(examples=["udp:192.0.2.70:9060"]),
-        LIVE,
+        RELOADABLE,
     ] = None
     """Collector that receives a copy of every SIP message, as HEP 3 over UDP or TCP."""
 
-    longest_seconds: Annotated[WholeSeconds, Field(ge=10, le=604_800), LIVE] = 3_600
+    longest_seconds: Annotated[WholeSeconds, Field(ge=10, le=604_800), RELOADABLE] = 3_600
     """Maximum duration of a trace that was started with `trace_start`."""

@@ -22,14 +22,14 @@ from pydantic import (
 )
 
 from proxy.limits.source import Network
-from workers.settings.database_url import kept_elsewhere, read_url
-from workers.settings.declaration import Takes
+from workers.settings.database_url import parse_database_url, resolve_secret
+from workers.settings.declaration import ValueDescription
 
 SIP_PORT = 5060
 SIPS_PORT = 5061
 WS_PORT = 80
 WSS_PORT = 443
-LISTENED = frozenset({SIP_PORT, SIPS_PORT, WS_PORT, WSS_PORT})
+SIP_LISTENER_PORTS = frozenset({SIP_PORT, SIPS_PORT, WS_PORT, WSS_PORT})
 DNS_PORT = 53
 BROADCAST = ipaddress.ip_address("255.255.255.255")
 _DOMAIN = re.compile(r"[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?)*\.?")
@@ -66,14 +66,14 @@ def parse_endpoint(value: object, default_port: int = SIP_PORT) -> Endpoint:
             f'is not an IP address: write "192.0.2.1:{default_port}" or '
             f'"[2001:db8::1]:{default_port}", not a host name'
         ) from None
-    if address.is_unspecified and default_port in LISTENED:
+    if address.is_unspecified and default_port in SIP_LISTENER_PORTS:
         raise ValueError("is a wildcard address, but Via needs a specific one: list each address")
     if address.is_multicast or address == BROADCAST or "%" in host:
         raise ValueError("must be a unicast address without a zone")
     return Endpoint(str(address), port)
 
 
-def _listen_address(default_port: int, value: object) -> Endpoint:
+def _parse_listen_address(default_port: int, value: object) -> Endpoint:
     """Parse a listener with an optional advertised address: "10.0.0.5:5060=203.0.113.5:5060"."""
     if not isinstance(value, str) or "=" not in value:
         return parse_endpoint(value, default_port)
@@ -98,11 +98,11 @@ def _split_endpoint(value: str, default_port: int) -> tuple[str, int]:
     return plain[1], port
 
 
-def _name_server(value: object) -> Endpoint:
+def _parse_name_server(value: object) -> Endpoint:
     return parse_endpoint(value, DNS_PORT)
 
 
-def _network(value: object) -> Network:
+def _parse_network(value: object) -> Network:
     if isinstance(value, (ipaddress.IPv4Network, ipaddress.IPv6Network)):
         return value
     try:
@@ -111,13 +111,13 @@ def _network(value: object) -> Network:
         raise ValueError('is not a network: write "10.0.0.0/8" or "2001:db8::/32"') from None
 
 
-def _domain(value: str) -> str:
+def _normalize_domain(value: str) -> str:
     if not _DOMAIN.fullmatch(value.lower()):
         raise ValueError("is not a domain name")
     return value.lower().rstrip(".")
 
 
-def _emergency_name(value: str) -> str:
+def _normalize_emergency_name(value: str) -> str:
     if not _EMERGENCY.fullmatch(value.lower()):
         raise ValueError(
             'must be a number, a "urn:service:…" or a Resource-Priority namespace such as "esnet"'
@@ -125,13 +125,13 @@ def _emergency_name(value: str) -> str:
     return value.lower()
 
 
-def _profile_name(value: str) -> str:
+def _validate_profile_name(value: str) -> str:
     if not _PROFILE.fullmatch(value):
         raise ValueError("is not a valid profile name: use 1 to 31 letters, digits, and _ . -")
     return value
 
 
-def _path(value: object, info: ValidationInfo) -> Path:
+def _resolve_path(value: object, info: ValidationInfo) -> Path:
     if isinstance(value, Path):
         return value
     if not isinstance(value, str) or not value or "\0" in value:
@@ -140,17 +140,17 @@ def _path(value: object, info: ValidationInfo) -> Path:
     return Path(os.path.normpath(folder.joinpath(value).absolute()))
 
 
-def _database_url(value: object, info: ValidationInfo) -> object:
+def _resolve_database_url(value: object, info: ValidationInfo) -> object:
     folder: Path = info.context["folder"] if info.context else Path.cwd()
-    return read_url(value, folder) if isinstance(value, str) else value
+    return parse_database_url(value, folder) if isinstance(value, str) else value
 
 
-def _secret(value: object, info: ValidationInfo) -> object:
+def _resolve_secret_setting(value: object, info: ValidationInfo) -> object:
     folder: Path = info.context["folder"] if info.context else Path.cwd()
-    return kept_elsewhere(value, folder) if isinstance(value, str) else value
+    return resolve_secret(value, folder) if isinstance(value, str) else value
 
 
-def readable_file(value: Path) -> Path:
+def require_readable_file(value: Path) -> Path:
     """Return the path if this process can read the file, otherwise raise ValueError."""
     try:
         value.open("rb").close()
@@ -159,7 +159,7 @@ def readable_file(value: Path) -> Path:
     return value
 
 
-def possible_folder(value: Path) -> Path:
+def validate_directory_path(value: Path) -> Path:
     """Return the path if it is a directory or does not exist yet, else raise ValueError."""
     try:
         if value.exists() and not value.is_dir():
@@ -169,32 +169,36 @@ def possible_folder(value: Path) -> Path:
     return value
 
 
-FilePath = Annotated[Path, BeforeValidator(_path), Takes("file")]
-Domain = Annotated[StrictStr, AfterValidator(_domain), Takes("domain name")]
+FilePath = Annotated[Path, BeforeValidator(_resolve_path), ValueDescription("file")]
+Domain = Annotated[StrictStr, AfterValidator(_normalize_domain), ValueDescription("domain name")]
 ListenAddress = Annotated[
-    Endpoint, BeforeValidator(partial(_listen_address, SIP_PORT)), Takes("address")
+    Endpoint, BeforeValidator(partial(_parse_listen_address, SIP_PORT)), ValueDescription("address")
 ]
-Secret = Annotated[StrictStr, BeforeValidator(_secret), Takes("text")]
+Secret = Annotated[StrictStr, BeforeValidator(_resolve_secret_setting), ValueDescription("text")]
 TlsAddress = Annotated[
-    Endpoint, BeforeValidator(partial(_listen_address, SIPS_PORT)), Takes("address")
+    Endpoint,
+    BeforeValidator(partial(_parse_listen_address, SIPS_PORT)),
+    ValueDescription("address"),
 ]
 WsAddress = Annotated[
-    Endpoint, BeforeValidator(partial(_listen_address, WS_PORT)), Takes("address")
+    Endpoint, BeforeValidator(partial(_parse_listen_address, WS_PORT)), ValueDescription("address")
 ]
 WssAddress = Annotated[
-    Endpoint, BeforeValidator(partial(_listen_address, WSS_PORT)), Takes("address")
+    Endpoint, BeforeValidator(partial(_parse_listen_address, WSS_PORT)), ValueDescription("address")
 ]
-DatabaseUrl = Annotated[StrictStr, BeforeValidator(_database_url), Takes("URL")]
-NameServer = Annotated[Endpoint, BeforeValidator(_name_server), Takes("address")]
-NetworkAddress = Annotated[Network, BeforeValidator(_network), Takes("network")]
-EmergencyName = Annotated[StrictStr, AfterValidator(_emergency_name), Takes("name")]
-ProfileName = Annotated[StrictStr, AfterValidator(_profile_name), Takes("name")]
-Whole = StrictInt
+DatabaseUrl = Annotated[StrictStr, BeforeValidator(_resolve_database_url), ValueDescription("URL")]
+NameServer = Annotated[Endpoint, BeforeValidator(_parse_name_server), ValueDescription("address")]
+NetworkAddress = Annotated[Network, BeforeValidator(_parse_network), ValueDescription("network")]
+EmergencyName = Annotated[
+    StrictStr, AfterValidator(_normalize_emergency_name), ValueDescription("name")
+]
+ProfileName = Annotated[StrictStr, AfterValidator(_validate_profile_name), ValueDescription("name")]
+WholeNumber = StrictInt
 Fraction = Annotated[float, Field(strict=True, allow_inf_nan=False)]
-Seconds = Annotated[Fraction, Takes("s")]
-WholeSeconds = Annotated[Whole, Takes("s")]
-Milliseconds = Annotated[Whole, Takes("ms")]
-Bytes = Annotated[Whole, Takes("bytes")]
+Seconds = Annotated[Fraction, ValueDescription("s")]
+WholeSeconds = Annotated[WholeNumber, ValueDescription("s")]
+Milliseconds = Annotated[WholeNumber, ValueDescription("ms")]
+Bytes = Annotated[WholeNumber, ValueDescription("bytes")]
 
 
 class Section(BaseModel):

@@ -6,9 +6,9 @@ from typing import Annotated, Final, Literal, get_args
 
 from pydantic import AfterValidator, Field
 
-from workers.settings.declaration import LIVE
-from workers.settings.push import web_url
-from workers.settings.value_types import Bytes, Secret, Section, Whole
+from workers.settings.declaration import RELOADABLE
+from workers.settings.push import validate_http_url
+from workers.settings.value_types import Bytes, Secret, Section, WholeNumber
 
 EventName = Literal[
     "registered",
@@ -26,25 +26,25 @@ EventName = Literal[
     "node_back",
 ]
 EVENTS: Final[tuple[EventName, ...]] = get_args(EventName)
-KEY_MARK: Final = "whsec_"
+SECRET_PREFIX: Final = "whsec_"
 
 
-def key_of(secret: str) -> bytes:
+def decode_webhook_secret(secret: str) -> bytes:
     """Decode a "whsec_" secret into the signing key. Raise ValueError if it is invalid."""
     try:
-        key = base64.b64decode(secret.removeprefix(KEY_MARK), validate=True)
+        key = base64.b64decode(secret.removeprefix(SECRET_PREFIX), validate=True)
     except binascii.Error:
         key = b""
-    if not secret.startswith(KEY_MARK) or len(key) < 16:
+    if not secret.startswith(SECRET_PREFIX) or len(key) < 16:
         raise ValueError(
             "must be whsec_ followed by at least 16 bytes in base64: `openssl rand -base64 32`"
         )
     return key
 
 
-def _secret(value: str) -> str:
+def _validate_secret(value: str) -> str:
     if value:
-        key_of(value)
+        decode_webhook_secret(value)
     return value
 
 
@@ -53,7 +53,7 @@ class WebhookSettings(Section):
 
     url: Annotated[
         Secret,
-        AfterValidator(web_url),
+        AfterValidator(validate_http_url),
         Field(repr=False, examples=["https://user:password@example.com/events"]),
     ] = ""
     """URL to which events are posted. Needs `pip install 'sipherd[lookups]'`. `"env:NAME"` and
@@ -61,16 +61,19 @@ class WebhookSettings(Section):
     """
 
     secret: Annotated[
-        Secret, AfterValidator(_secret), Field(repr=False, examples=["env:SIPHERD_WEBHOOK"]), LIVE
+        Secret,
+        AfterValidator(_validate_secret),
+        Field(repr=False, examples=["env:SIPHERD_WEBHOOK"]),
+        RELOADABLE,
     ] = ""
     """Signing key: `whsec_` followed by at least 16 bytes in base64. Empty: requests are not
     signed.
     """
 
-    events: Annotated[tuple[EventName, ...], Field(min_length=1), LIVE] = EVENTS
+    events: Annotated[tuple[EventName, ...], Field(min_length=1), RELOADABLE] = EVENTS
     """Event types to send."""
 
-    batch: Annotated[Whole, Field(ge=1, le=1_000), LIVE] = 100
+    batch: Annotated[WholeNumber, Field(ge=1, le=1_000), RELOADABLE] = 100
     """Maximum number of events per request."""
 
     queue_bytes: Annotated[Bytes, Field(ge=1 << 20, le=1 << 30)] = 1 << 26

@@ -5,9 +5,9 @@ SQLAlchemy and the driver are imported after the fork, so no other process loads
 
 from __future__ import annotations
 
-from workers.runtime.child import Child, load_run
+from workers.runtime.child import Child, import_entry_point
 
 
 def run(child: Child) -> int:
     """Run the storage process until it is told to stop, and return the exit status."""
-    return load_run("workers.storage.process", "serve")(child)
+    return import_entry_point("workers.storage.process", "serve")(child)

@@ -24,60 +24,62 @@ from workers.storage.database import BadStatement, Database
 from workers.storage.database_clock import DatabaseClock
 from workers.system.rotated_files import latest_files
 
-LINES: Final = 500  # CDR lines per transaction
+CDRS_PER_TRANSACTION: Final = 500  # CDR lines per transaction
 BLOCK_BYTES: Final = 1 << 20
-LOOK_S: Final = 1.0
-REFUSED_S: Final = 30.0  # delay before retrying a database that rejected the rows
-SECOND_NOTE: Final = 1 << 30  # added to the node id for the row that stores `first_ms`
-_notes: Final = schema.accounted.c
+POLL_INTERVAL_S: Final = 1.0
+REJECTED_RETRY_S: Final = 30.0  # delay before retrying a database that rejected the rows
+SECOND_ROW_ID_OFFSET: Final = 1 << 30  # added to the node id for the row that stores `first_ms`
+_progress_columns: Final = schema.accounted.c
 
-Detail = Mapping[str, Any]
+CdrFields = Mapping[str, Any]
 
 
-class Place(NamedTuple):
+class CdrFilePosition(NamedTuple):
     """A database's position in the CDR files: a file's first call id and a byte offset."""
 
-    first: str
+    first_did: str
     position: int
     first_ms: int = 0  # end time of that call; identifies older files once this one is deleted
 
 
-def unread(path: Path, place: Place | None) -> tuple[list[Detail], Place | None]:
+def read_next_cdrs(
+    path: Path, place: CdrFilePosition | None
+) -> tuple[list[CdrFields], CdrFilePosition | None]:
     """Read the next batch of CDRs after a position. Return them with the new position."""
-    files = _files(path)
-    names = [top.first for top, _ in files]
-    start = names.index(place.first) if place and place.first in names else 0
+    files = _list_cdr_files(path)
+    names = [top.first_did for top, _ in files]
+    start = names.index(place.first_did) if place and place.first_did in names else 0
     for top, file in files[start:]:
         if place and top.first_ms < place.first_ms and file != path:
             continue
-        position = place.position if place and place.first == top.first else 0
+        position = place.position if place and place.first_did == top.first_did else 0
         with file.open("rb") as opened:
             opened.seek(position)
-            lines = opened.read(BLOCK_BYTES).split(b"\n")[:-1][:LINES]
+            lines = opened.read(BLOCK_BYTES).split(b"\n")[:-1][:CDRS_PER_TRANSACTION]
         if lines:
             place = top._replace(position=position + sum(map(len, lines)) + len(lines))
-            return [detail for line in lines if (detail := _detail(line))], place
+            return [detail for line in lines if (detail := _parse_cdr_line(line))], place
     return [], place
 
 
-def _files(path: Path) -> list[tuple[Place, Path]]:
+def _list_cdr_files(path: Path) -> list[tuple[CdrFilePosition, Path]]:
     """List the current and recently rotated CDR files with start positions, oldest first.
 
     A copy of a file is placed right after its original, because otherwise the reader would loop
     back to it.
     """
-    found: dict[Place, list[Path]] = {}
+    found: dict[CdrFilePosition, list[Path]] = {}
     for file in latest_files(path):
         if file.is_file():
             with file.open("rb") as opened:
-                first = _detail(opened.readline())
+                first = _parse_cdr_line(opened.readline())
             if first:
-                top = Place(str(first["did"]), 0, round(first.get("end", 0) * 1_000))
+                top = CdrFilePosition(str(first["did"]), 0, round(first.get("end", 0) * 1_000))
                 found.setdefault(top, []).append(file)
     return [(top, file) for top, alike in found.items() for file in alike]
 
 
-def _detail(line: bytes) -> Detail:
+def _parse_cdr_line(line: bytes) -> CdrFields:
     """Parse one line of the CDR file. Return {} if it is not a sipherd CDR."""
     try:
         detail = orjson.loads(line)
@@ -86,11 +88,13 @@ def _detail(line: bytes) -> Detail:
     return detail if isinstance(detail, dict) and "did" in detail else {}
 
 
-def row_of(detail: Detail, table: Table, clock: DatabaseClock, plainly: bool) -> dict[str, Any]:
+def cdr_to_row(
+    detail: CdrFields, table: Table, clock: DatabaseClock, ascii_only: bool
+) -> dict[str, Any]:
     """Build the `acc` or `missed_calls` row for a CDR.
 
-    Extra columns are filled from the CDR fields or variables of the same name. With `plainly`, text
-    is escaped to ASCII.
+    Extra columns are filled from the CDR fields or variables of the same name. With `ascii_only`,
+    text is escaped to ASCII.
     """
     answered, ms_duration = detail["answer"], round(detail["duration"] * 1_000)
     moment = answered or detail["end"]
@@ -103,8 +107,8 @@ def row_of(detail: Detail, table: Table, clock: DatabaseClock, plainly: bool) ->
         "callid": detail["call_id"],
         "sip_code": str(detail["code"]),
         "sip_reason": detail.get("phrase") or reason_phrase(detail["code"]).decode(),
-        "time": clock.as_time(int(moment)),
-        "created": clock.as_time(int(detail["start"])),
+        "time": clock.to_datetime(int(moment)),
+        "created": clock.to_datetime(int(detail["start"])),
         "setuptime": int(moment) - int(detail["start"]),
         "duration": -(-ms_duration // 1_000),  # round up to whole seconds, as OpenSIPS does
         "ms_duration": ms_duration,
@@ -115,14 +119,14 @@ def row_of(detail: Detail, table: Table, clock: DatabaseClock, plainly: bool) ->
             value = told[column.name]
             if isinstance(value, list | dict):
                 value = orjson.dumps(value).decode()
-            if plainly and isinstance(value, str):
+            if ascii_only and isinstance(value, str):
                 value = value.encode("ascii", "backslashreplace").decode().replace("\0", r"\x00")
             width = getattr(column.type, "length", None)
             row[column.name] = value[:width] if isinstance(value, str) and width else value
     return row
 
 
-class CallRecords:
+class CdrTableWriter:
     """Copies new lines of the CDR file to every SQL database."""
 
     def __init__(self, child: Child, databases: list[Database]) -> None:
@@ -131,26 +135,26 @@ class CallRecords:
         self._path = dialog.cdr_file if dialog.cdr_tables else None
         self._due = dict.fromkeys(databases, 0.0)
         # the file's inode and size when each database last caught up
-        self._known: dict[Database, tuple[int, int]] = {}
+        self._caught_up_at: dict[Database, tuple[int, int]] = {}
 
     def tick(self, now: float) -> bool:
         """Write new CDRs to each database that is due. Return True if more may be waiting."""
         more = False
         for database, at in self._due.items():
-            if self._path is None or now < at or not database.is_well():
+            if self._path is None or now < at or not database.is_available():
                 continue
-            self._due[database] = now + LOOK_S
+            self._due[database] = now + POLL_INTERVAL_S
             try:
                 file = self._path.stat()
-                if self._known.get(database) == (file.st_ino, file.st_size):
+                if self._caught_up_at.get(database) == (file.st_ino, file.st_size):
                     continue
-                if self._write(database):
+                if self._write_batch(database):
                     self._due[database] = now
                     more = True
                 else:
-                    self._known[database] = (file.st_ino, file.st_size)
+                    self._caught_up_at[database] = (file.st_ino, file.st_size)
             except BadStatement as error:
-                self._due[database] = now + REFUSED_S
+                self._due[database] = now + REJECTED_RETRY_S
                 self._child.log.error(
                     "cannot write CDRs, will retry", database=database.name, reason=error
                 )
@@ -158,44 +162,51 @@ class CallRecords:
                 continue
         return more
 
-    def _write(self, database: Database) -> bool:
+    def _write_batch(self, database: Database) -> bool:
         """Write the next batch of CDRs, retrying in ASCII if the database rejects it.
 
         Return False if there was nothing to write.
         """
         try:
-            return database.transaction(self._follow)
+            return database.transaction(self._copy_batch)
         except BadStatement:
-            return database.transaction(partial(self._follow, plainly=True))
+            return database.transaction(partial(self._copy_batch, plainly=True))
 
-    def _follow(self, connection: Connection, plainly: bool = False) -> bool:
+    def _copy_batch(self, connection: Connection, plainly: bool = False) -> bool:
         assert self._path is not None
         node = self._child.config.node.id
         schema.accounted.create(connection, checkfirst=True)
-        ours = _notes.id.in_((node, node + SECOND_NOTE))
-        query = select(_notes.first, _notes.position).where(ours).order_by(_notes.id)
+        ours = _progress_columns.id.in_((node, node + SECOND_ROW_ID_OFFSET))
+        query = (
+            select(_progress_columns.first, _progress_columns.position)
+            .where(ours)
+            .order_by(_progress_columns.id)
+        )
         notes = connection.execute(query).all()
         first_ms = notes[1].position if len(notes) > 1 else 0  # earlier versions wrote only one row
-        noted = Place(notes[0].first, notes[0].position, first_ms) if notes else None
-        details, place = unread(self._path, noted)
+        noted = CdrFilePosition(notes[0].first, notes[0].position, first_ms) if notes else None
+        details, place = read_next_cdrs(self._path, noted)
         if place is None or place == noted:  # foreign lines also advance the position
             return False
-        for table, rows in self._rows(connection, details, plainly):
+        for table, rows in self._rows_by_table(connection, details, plainly):
             # A bulk insert uses the columns of its first row, and calls differ in their variables.
             for _, alike in groupby(rows, key=tuple):
                 connection.execute(insert(table), list(alike))
         connection.execute(delete(schema.accounted).where(ours))
-        both = [(node, place.first, place.position), (node + SECOND_NOTE, "", place.first_ms)]
+        both = [
+            (node, place.first_did, place.position),
+            (node + SECOND_ROW_ID_OFFSET, "", place.first_ms),
+        ]
         connection.execute(insert(schema.accounted).values(both))
         return True
 
-    def _rows(
-        self, connection: Connection, details: list[Detail], plainly: bool
+    def _rows_by_table(
+        self, connection: Connection, details: list[CdrFields], plainly: bool
     ) -> Iterator[tuple[Table, list[dict[str, Any]]]]:
         clock = DatabaseClock(connection.dialect)
-        clock.read(connection)
+        clock.query_time(connection)
         for name, answered in (("acc", True), ("missed_calls", False)):
             times = [Column(each, schema.TIME) for each in ("time", "created")]
             table = Table(name, MetaData(), *times, autoload_with=connection)
             some = [each for each in details if (each["answer"] is not None) == answered]
-            yield table, [row_of(each, table, clock, plainly) for each in some]
+            yield table, [cdr_to_row(each, table, clock, plainly) for each in some]

@@ -18,23 +18,29 @@ from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
 from proxy.limits.measures import SLOW_US
 from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import Reachable, Unavailable
-from workers.storage.database_errors import Fault, fault_of, keep_state, sentence
-from workers.storage.row_writer import kind_of
+from workers.storage.circuit_breaker import MonitoredDatabase, Unavailable
+from workers.storage.database_errors import (
+    DatabaseErrorKind,
+    attach_sqlstate,
+    classify_database_error,
+    database_error_text,
+)
+from workers.storage.row_writer import dialect_family
 
-CONNECT_S: Final = 2
+CONNECT_TIMEOUT_S: Final = 2
 # below [workers] hang_seconds, so a hung database does not get the process killed
-LONGEST_CALL_S: Final = 4
+STATEMENT_TIMEOUT_S: Final = 4
 RETRIES: Final = 5
-REPEAT_S: Final = 2.0  # no retries after this long, so that the heartbeat stays current
-TRUSTED_S: Final = 30.0  # a firewall may have dropped a connection that was idle for longer
-SILENCE_S: Final = 5  # idle time within a transaction before the database rolls it back
-LOCKED_S: Final = 1  # wait for rows locked by another transaction
+RETRY_WINDOW_S: Final = 2.0  # no retries after this long, so that the heartbeat stays current
+MAX_IDLE_S: Final = 30.0  # a firewall may have dropped a connection that was idle for longer
+# idle time within a transaction before the database rolls it back
+IDLE_TRANSACTION_TIMEOUT_S: Final = 5
+LOCK_WAIT_TIMEOUT_S: Final = 1  # wait for rows locked by another transaction
 SQLITE_BUSY_MS: Final = 1_000
 SQLITE_STEPS: Final = 10_000  # SQLite VM steps between deadline checks
-CHANGING: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
-SLOW_S: Final = SLOW_US / 1_000_000
-BEGAN: Final = "began"  # key in `connection.info` for a statement's start time
+WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
+SLOW_QUERY_S: Final = SLOW_US / 1_000_000
+STARTED_AT_KEY: Final = "began"  # key in `connection.info` for a statement's start time
 DRIVERS: Final = {"mysql": "mysqldb", "mariadb": "mysqldb", "postgresql": "psycopg"}
 
 Result = TypeVar("Result")
@@ -48,30 +54,30 @@ class BadSchema(BadStatement):
     """A table or column does not exist."""
 
 
-class TooSlow(BadStatement):
+class StatementTimeout(BadStatement):
     """The database aborted a query that exceeded its time limit."""
 
 
-class UnknownLetters(BadStatement):
+class UnsupportedCharacters(BadStatement):
     """A string has characters outside the column's character set, so no row can contain it."""
 
 
-REFUSALS: Final = {
-    Fault.STATEMENT: BadStatement,
-    Fault.SCHEMA: BadSchema,
-    Fault.LETTERS: UnknownLetters,
-    Fault.SLOW: TooSlow,
+EXCEPTION_BY_ERROR_KIND: Final = {
+    DatabaseErrorKind.STATEMENT: BadStatement,
+    DatabaseErrorKind.SCHEMA: BadSchema,
+    DatabaseErrorKind.CHARSET: UnsupportedCharacters,
+    DatabaseErrorKind.TIMEOUT: StatementTimeout,
 }
 
 
-class Database(Reachable):
+class Database(MonitoredDatabase):
     """An SQL database with one connection and a circuit breaker.
 
-    With `reading`, the connection is read-only. With `reading` or `of_policies`, statements come
-    from a policy and may be invalid in any way.
+    With `reading`, the connection is read-only. With `reading` or `runs_policy_sql`, statements
+    come from a policy and may be invalid in any way.
 
-    `breathe` is called before each statement to update the heartbeat, so that many slow statements
-    do not get the process killed.
+    `heartbeat_only` is called before each statement to update the heartbeat, so that many slow
+    statements do not get the process killed.
     """
 
     def __init__(
@@ -79,72 +85,76 @@ class Database(Reachable):
         url: str,
         log: Log,
         reading: bool = False,
-        of_policies: bool = False,
-        breathe: Callable[[], None] | None = None,
+        runs_policy_sql: bool = False,
+        heartbeat: Callable[[], None] | None = None,
     ) -> None:
         self.url = make_url(url)
-        super().__init__(shown(self.url), log)
-        self.of_policies = reading or of_policies
+        super().__init__(redact_url(self.url), log)
+        self.runs_policy_sql = reading or runs_policy_sql
         self.engine = make_engine(self.url, reading)
-        if breathe is not None:
+        if heartbeat is not None:
             for moment in ("before_cursor_execute", "commit"):
-                event.listen(self.engine, moment, lambda *_: breathe())
+                event.listen(self.engine, moment, lambda *_: heartbeat())
         self._connection: Connection | None = None
         self._used_at = 0.0
         self._at_commit = False
-        self._changes = False  # whether the current transaction modifies data
-        event.listen(self.engine, "before_cursor_execute", self._note_change)
+        self._has_written = False  # whether the current transaction modifies data
+        event.listen(self.engine, "before_cursor_execute", self._on_statement)
 
-    def transaction(self, work: Callable[[Connection], Result], asks: bool = False) -> Result:
+    def transaction(self, work: Callable[[Connection], Result], read_only: bool = False) -> Result:
         """Run `work` in a transaction, retrying after a conflict with another transaction.
 
         Raise Unavailable if the database is down and `BadStatement` if it rejects a statement. With
-        `asks`, the work is a read-only query and is not retried after a timeout.
+        `read_only`, the work is a read-only query and is not retried after a timeout.
         """
-        if not self.is_well():
+        if not self.is_available():
             raise Unavailable(self.last_error)
-        until = time.monotonic() + REPEAT_S
-        self._changes = False
+        until = time.monotonic() + RETRY_WINDOW_S
+        self._has_written = False
         for attempt in range(1, RETRIES + 1):
             try:
                 result = self._attempt(work)
             except OverflowError as error:  # SQLite cannot store integers above 64 bits
                 raise BadStatement(str(error)) from None
             except UnicodeEncodeError as error:  # the URL's `charset` cannot encode the text
-                raise UnknownLetters(str(error)) from None
+                raise UnsupportedCharacters(str(error)) from None
             except SQLAlchemyError as error:
-                fault = self._fault_of(error, asks)
-                self.last_error = sentence(error)
-                if fault in REFUSALS:
+                fault = self._classify_error(error, read_only)
+                self.last_error = database_error_text(error)
+                if fault in EXCEPTION_BY_ERROR_KIND:
                     self._roll_back()
-                    raise REFUSALS[fault](self.last_error) from None
-                if fault is Fault.AWAY or attempt == RETRIES or time.monotonic() > until:
+                    raise EXCEPTION_BY_ERROR_KIND[fault](self.last_error) from None
+                if (
+                    fault is DatabaseErrorKind.UNAVAILABLE
+                    or attempt == RETRIES
+                    or time.monotonic() > until
+                ):
                     break
                 self._roll_back()
-                self.repeated += 1
+                self.retry_count += 1
                 time.sleep(random.random() * 0.005 * 2**attempt)
             else:
-                self.answered(self._changes)
+                self.on_success(self._has_written)
                 return result
-        self.went_away(self._changes)
+        self.on_failure(self._has_written)
         raise Unavailable(self.last_error)
 
-    def knock(self) -> str:
+    def probe(self) -> str:
         """Probe the database with SELECT 1. Return the error message, or "" on success."""
         try:
             with self.engine.connect() as connection:
                 connection.exec_driver_sql("SELECT 1").all()
         except SQLAlchemyError as error:
-            return sentence(error)
+            return database_error_text(error)
         return ""
 
     def fetch(self, statement: Executable, **values: Any) -> Sequence[Any]:
         """Run one query in a transaction and return its rows."""
         return self.transaction(
-            lambda connection: connection.execute(statement, values).all(), asks=True
+            lambda connection: connection.execute(statement, values).all(), read_only=True
         )
 
-    def bound(self, connection: Connection, seconds: float, rows: int) -> None:
+    def set_query_limits(self, connection: Connection, seconds: float, rows: int) -> None:
         """Make the database limit the run time of queries and, on MySQL, the rows returned."""
         until = time.monotonic() + seconds
         driver: Any = connection.connection.driver_connection
@@ -152,7 +162,7 @@ class Database(Reachable):
             driver.set_progress_handler(lambda: time.monotonic() > until, SQLITE_STEPS)
             return
         milliseconds = max(1, round(seconds * 1_000))
-        if kind_of(connection.dialect) == "postgresql":
+        if dialect_family(connection.dialect) == "postgresql":
             connection.exec_driver_sql(f"SET LOCAL statement_timeout = {milliseconds}")
             return
         limit = f"max_execution_time = {milliseconds}"
@@ -165,37 +175,47 @@ class Database(Reachable):
         super().close()
         self.engine.dispose()
 
-    def _fault_of(self, error: SQLAlchemyError, asks: bool) -> Fault:
+    def _classify_error(self, error: SQLAlchemyError, read_only: bool) -> DatabaseErrorKind:
         """Classify a database error to decide how to handle it.
 
         An unknown error counts as an outage for sipherd's own statements, which are known to be
         valid, and as a bad statement for those of a policy.
         """
-        fault = fault_of(error)
-        if fault is Fault.SLOW and not asks:
-            return Fault.AGAIN
-        if fault is Fault.UNCLEAR:
-            return Fault.STATEMENT if self.of_policies else Fault.AWAY
+        fault = classify_database_error(error)
+        if fault is DatabaseErrorKind.TIMEOUT and not read_only:
+            return DatabaseErrorKind.CONFLICT
+        if fault is DatabaseErrorKind.UNKNOWN:
+            return (
+                DatabaseErrorKind.STATEMENT
+                if self.runs_policy_sql
+                else DatabaseErrorKind.UNAVAILABLE
+            )
         return fault
 
-    def _note_change(self, _: Any, __: Any, statement: str, *___: Any) -> None:
-        self._changes |= statement.startswith(CHANGING)
+    def _on_statement(self, _: Any, __: Any, statement: str, *___: Any) -> None:
+        self._has_written |= statement.startswith(WRITE_KEYWORDS)
 
     def _attempt(self, work: Callable[[Connection], Result]) -> Result:
         """Run `work` and commit, reconnecting if the connection was closed while idle."""
         began = time.monotonic()
-        if self._connection is not None and began < self._used_at + TRUSTED_S:
+        if self._connection is not None and began < self._used_at + MAX_IDLE_S:
             try:
-                return self._commit(self._connection, work)
+                return self._run_and_commit(self._connection, work)
             except SQLAlchemyError as error:
-                is_silent = time.monotonic() >= began + CONNECT_S
-                if self._at_commit or is_silent or fault_of(error) is not Fault.AWAY:
+                is_silent = time.monotonic() >= began + CONNECT_TIMEOUT_S
+                if (
+                    self._at_commit
+                    or is_silent
+                    or classify_database_error(error) is not DatabaseErrorKind.UNAVAILABLE
+                ):
                     raise
         self.drop_connection()
         self._connection = self.engine.connect()
-        return self._commit(self._connection, work)
+        return self._run_and_commit(self._connection, work)
 
-    def _commit(self, connection: Connection, work: Callable[[Connection], Result]) -> Result:
+    def _run_and_commit(
+        self, connection: Connection, work: Callable[[Connection], Result]
+    ) -> Result:
         self._at_commit = False
         # reset what inspect() leaves set
         connection.execution_options(skip_user_error_events=False)
@@ -222,19 +242,19 @@ class Database(Reachable):
             connection.invalidate()
             connection.close()
         except SQLAlchemyError as error:
-            self.log.debug("connection not closed", error=sentence(error))
+            self.log.debug("connection not closed", error=database_error_text(error))
 
 
-def make_engine(url: URL, reading: bool = False, longest_s: int = LONGEST_CALL_S) -> Engine:
+def make_engine(url: URL, reading: bool = False, longest_s: int = STATEMENT_TIMEOUT_S) -> Engine:
     """Create an unpooled SQLAlchemy engine whose calls all have a timeout."""
-    make = MAKERS.get(url.get_backend_name(), _mysql_engine)
+    make = ENGINE_FACTORIES.get(url.get_backend_name(), _mysql_engine)
     return make(url, reading, longest_s)
 
 
 def _sqlite_engine(url: URL, reading: bool, _: int) -> Engine:
     engine = create_engine(url, poolclass=NullPool)
     event.listen(engine, "connect", _prepare_sqlite_reader if reading else _prepare_sqlite)
-    event.listen(engine, "begin", _unbind)
+    event.listen(engine, "begin", _clear_sqlite_deadline)
     event.listen(engine, "begin", _begin_deferred if reading else _begin_immediate)
     return engine
 
@@ -243,13 +263,18 @@ def _postgresql_engine(url: URL, reading: bool, longest_s: int) -> Engine:
     from workers.storage import postgresql
 
     return postgresql.make_engine(
-        url, reading, longest_s, connect_s=CONNECT_S, silence_s=SILENCE_S, locked_s=LOCKED_S
+        url,
+        reading,
+        longest_s,
+        connect_s=CONNECT_TIMEOUT_S,
+        silence_s=IDLE_TRANSACTION_TIMEOUT_S,
+        locked_s=LOCK_WAIT_TIMEOUT_S,
     )
 
 
 def _mysql_engine(url: URL, reading: bool, longest_s: int) -> Engine:
     arguments = {
-        "connect_timeout": CONNECT_S,
+        "connect_timeout": CONNECT_TIMEOUT_S,
         "read_timeout": longest_s,
         "write_timeout": longest_s,
         "charset": "utf8mb4",
@@ -257,43 +282,43 @@ def _mysql_engine(url: URL, reading: bool, longest_s: int) -> Engine:
     # one connection for the work, and one for the thread that probes a server that is down
     asked = {name: value for name, value in arguments.items() if name not in url.query}
     engine = create_engine(url, connect_args=asked, poolclass=NullPool)
-    event.listen(engine, "connect", _prepare_reader if reading else _prepare_writer)
-    event.listen(engine, "handle_error", keep_state)
+    event.listen(engine, "connect", _prepare_mysql_reader if reading else _prepare_mysql_writer)
+    event.listen(engine, "handle_error", attach_sqlstate)
     return engine
 
 
-MAKERS: Final = {"sqlite": _sqlite_engine, "postgresql": _postgresql_engine}
+ENGINE_FACTORIES: Final = {"sqlite": _sqlite_engine, "postgresql": _postgresql_engine}
 
 
-def _prepare_reader(connection: Any, _record: Any) -> None:
+def _prepare_mysql_reader(connection: Any, _record: Any) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SET SESSION TRANSACTION READ ONLY")
 
 
-def _prepare_writer(connection: Any, _record: Any) -> None:
+def _prepare_mysql_writer(connection: Any, _record: Any) -> None:
     """Set MySQL timeouts so that a disconnected node holds no locks and lock waits are short."""
-    ends = f"wait_timeout = {TRUSTED_S:.0f}"  # MySQL has no idle transaction timeout
+    ends = f"wait_timeout = {MAX_IDLE_S:.0f}"  # MySQL has no idle transaction timeout
     if "MariaDB" in connection.get_server_info():
-        ends = f"idle_transaction_timeout = {SILENCE_S}"
+        ends = f"idle_transaction_timeout = {IDLE_TRANSACTION_TIMEOUT_S}"
     with connection.cursor() as cursor:
-        cursor.execute(f"SET SESSION {ends}, innodb_lock_wait_timeout = {LOCKED_S}")
+        cursor.execute(f"SET SESSION {ends}, innodb_lock_wait_timeout = {LOCK_WAIT_TIMEOUT_S}")
 
 
 def _prepare_sqlite(connection: Any, _record: Any) -> None:
     connection.isolation_level = None  # transactions are begun explicitly
-    connection.text_factory = _lenient
+    connection.text_factory = _decode_leniently
     for pragma in ("journal_mode=WAL", "synchronous=FULL", f"busy_timeout={SQLITE_BUSY_MS}"):
         connection.execute(f"PRAGMA {pragma}")
 
 
 def _prepare_sqlite_reader(connection: Any, _record: Any) -> None:
     connection.isolation_level = None
-    connection.text_factory = _lenient
+    connection.text_factory = _decode_leniently
     for pragma in ("query_only=1", f"busy_timeout={SQLITE_BUSY_MS}"):
         connection.execute(f"PRAGMA {pragma}")
 
 
-def _unbind(connection: Connection) -> None:
+def _clear_sqlite_deadline(connection: Connection) -> None:
     """Clear the previous query's deadline, which may have passed and would abort BEGIN."""
     driver: Any = connection.connection.driver_connection
     driver.set_progress_handler(None, 0)
@@ -303,7 +328,7 @@ def _begin_deferred(connection: Connection) -> None:
     connection.exec_driver_sql("BEGIN")
 
 
-def _lenient(text: bytes) -> str:
+def _decode_leniently(text: bytes) -> str:
     """Decode stored text, replacing invalid UTF-8 so that one bad row cannot fail a query."""
     return text.decode("utf-8", "replace")
 
@@ -312,7 +337,7 @@ def _begin_immediate(connection: Connection) -> None:
     connection.exec_driver_sql("BEGIN IMMEDIATE")
 
 
-def shown(url: URL) -> str:
+def redact_url(url: URL) -> str:
     """Render a URL for logging, without passwords, including those in query parameters."""
     hidden = [name for name in url.query if "passw" in name.lower()]
     return url.difference_update_query(hidden).render_as_string(hide_password=True)
@@ -323,10 +348,10 @@ def count_statements(counters: Counters, engines: Engine | type[Engine] = Engine
 
     def begins(connection: Connection, *_: Any) -> None:
         counters.add(SQL_TOTAL_QUERIES)
-        connection.info[BEGAN] = time.monotonic()
+        connection.info[STARTED_AT_KEY] = time.monotonic()
 
     def ends(connection: Connection, *_: Any) -> None:
-        if time.monotonic() - connection.info.pop(BEGAN, inf) > SLOW_S:
+        if time.monotonic() - connection.info.pop(STARTED_AT_KEY, inf) > SLOW_QUERY_S:
             counters.add(SQL_SLOW_QUERIES)
 
     def fails(context: ExceptionContext) -> None:

@@ -15,60 +15,64 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, Dialect, text
 
-from workers.storage.row_writer import kind_of
+from workers.storage.row_writer import dialect_family
 
-ASK_MYSQL: Final = (
+MYSQL_TIME_QUERY: Final = (
     "SELECT UNIX_TIMESTAMP(), TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), "
     "CONVERT_TZ(UTC_TIMESTAMP(), '+00:00', @@global.time_zone))"
 )
-ASK_SQLITE: Final = (
+SQLITE_TIME_QUERY: Final = (
     "SELECT CAST(strftime('%s', 'now') AS INTEGER), "
     "CAST(strftime('%s', 'now', 'localtime') AS INTEGER) - CAST(strftime('%s', 'now') AS INTEGER)"
 )
-ASK_POSTGRESQL: Final = (
+POSTGRESQL_TIME_QUERY: Final = (
     "SELECT CAST(EXTRACT(EPOCH FROM now()) AS BIGINT), "
     "CAST(EXTRACT(TIMEZONE FROM now()) AS INTEGER)"
 )
-ASK: Final = {"mysql": ASK_MYSQL, "sqlite": ASK_SQLITE, "postgresql": ASK_POSTGRESQL}
+TIME_QUERIES: Final = {
+    "mysql": MYSQL_TIME_QUERY,
+    "sqlite": SQLITE_TIME_QUERY,
+    "postgresql": POSTGRESQL_TIME_QUERY,
+}
 
 
 class DatabaseClock:
     """Converts between Unix time and DATETIME values, using one database's UTC offset."""
 
     def __init__(self, dialect: Dialect) -> None:
-        self._ask = text(ASK[kind_of(dialect)])
+        self._time_query = text(TIME_QUERIES[dialect_family(dialect)])
         self._offset = 0  # seconds east of UTC
-        self.is_local = False  # True: DATETIME values use this machine's local time
+        self.uses_local_time = False  # True: DATETIME values use this machine's local time
 
-    def read(self, connection: Connection) -> int:
+    def query_time(self, connection: Connection) -> int:
         """Query the database's Unix time and return it, updating the stored UTC offset."""
-        now, offset = connection.execute(self._ask).one()
+        now, offset = connection.execute(self._time_query).one()
         self._offset = offset or 0
         return int(now)
 
-    def as_time(self, seconds: int) -> str:
+    def to_datetime(self, seconds: int) -> str:
         """Format a Unix time as a DATETIME string."""
-        if self.is_local:
-            return _written(seconds + time.localtime(seconds).tm_gmtoff)
-        return _written(seconds + self._offset)
+        if self.uses_local_time:
+            return _format_datetime(seconds + time.localtime(seconds).tm_gmtoff)
+        return _format_datetime(seconds + self._offset)
 
-    def as_seconds(self, value: Any) -> int:
+    def to_unix_time(self, value: Any) -> int:
         """Convert a DATETIME to Unix time. Return 0 if invalid, such as MySQL's 0000-00-00."""
-        seconds = _read(value)
-        if seconds and self.is_local:
+        seconds = _parse_datetime(value)
+        if seconds and self.uses_local_time:
             # inexact for some hours around a daylight saving change
             return seconds - time.localtime(seconds).tm_gmtoff
         return seconds - self._offset if seconds else 0
 
 
 @lru_cache(maxsize=4_096)
-def _written(seconds: int) -> str:
+def _format_datetime(seconds: int) -> str:
     moment = datetime(1970, 1, 1) + timedelta(seconds=seconds)
     return moment.isoformat(" ")
 
 
 @lru_cache(maxsize=4_096)
-def _read(value: Any) -> int:
+def _parse_datetime(value: Any) -> int:
     try:
         if isinstance(value, str):
             value = datetime.fromisoformat(value)

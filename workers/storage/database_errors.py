@@ -11,21 +11,21 @@ from sqlalchemy import ExceptionContext
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 
-class Fault(enum.Enum):
+class DatabaseErrorKind(enum.Enum):
     """The category of a database error, which determines how it is handled."""
 
-    AWAY = "away"  # the database is unreachable or not serving
-    AGAIN = "again"  # conflict with another transaction; retry
-    SLOW = "slow"  # aborted by a timeout or by an administrator
+    UNAVAILABLE = "away"  # the database is unreachable or not serving
+    CONFLICT = "again"  # conflict with another transaction; retry
+    TIMEOUT = "slow"  # aborted by a timeout or by an administrator
     SCHEMA = "schema"  # a table, a column or a privilege is missing
     STATEMENT = "statement"  # the statement is invalid, but the database is healthy
-    LETTERS = "letters"  # a string has characters outside the column's character set
-    UNCLEAR = "unclear"  # treated as a bad statement or an outage, depending on who wrote the SQL
+    CHARSET = "letters"  # a string has characters outside the column's character set
+    UNKNOWN = "unclear"  # treated as a bad statement or an outage, depending on who wrote the SQL
 
 
 # fmt: off
-_MYSQL: Final[dict[Fault, set[int]]] = {
-    Fault.AWAY: {
+_MYSQL_CODES: Final[dict[DatabaseErrorKind, set[int]]] = {
+    DatabaseErrorKind.UNAVAILABLE: {
         1036, 1040, 1042, 1043, 1044, 1045, 1047, 1049, 1053, 1077, 1079, 1080, 1081, 1129, 1130,
         1152, 1153, 1158, 1159, 1160, 1161, 1184, 1203, 1226, 1290, 1429, 1698, 1836, 1927,
         3, 1021, 1026, 1030, 1037, 1041, 1114, 1135,  # disk full or out of memory
@@ -36,96 +36,111 @@ _MYSQL: Final[dict[Fault, set[int]]] = {
     },
     # Deadlocks and lock wait timeouts; certification failures in Galera, also at commit (1180), and
     # in Group Replication (3101); temporary errors in MySQL Cluster (1297).
-    Fault.AGAIN: {1020, 1180, 1205, 1213, 1297, 1412, 1637, 3101},
-    Fault.SLOW: {1317, 1969, 3024},
+    DatabaseErrorKind.CONFLICT: {1020, 1180, 1205, 1213, 1297, 1412, 1637, 3101},
+    DatabaseErrorKind.TIMEOUT: {1317, 1969, 3024},
     # Includes missing table privileges and broken triggers or views.
-    Fault.SCHEMA: {1054, 1136, 1142, 1143, 1146, 1356, 1364, 1370, 1449, 1932},
+    DatabaseErrorKind.SCHEMA: {1054, 1136, 1142, 1143, 1146, 1356, 1364, 1370, 1449, 1932},
     # Invalid values, duplicate keys, constraint violations and trigger errors.
-    Fault.STATEMENT: {
+    DatabaseErrorKind.STATEMENT: {
         1048, 1062, 1064, 1118, 1149, 1169, 1216, 1217, 1235, 1264, 1265, 1292, 1300, 1305, 1365,
         1367, 1406, 1411, 1451, 1452, 1526, 1586, 1644, 1690, 1748, 3140, 3819, 4025,
     },
-    Fault.LETTERS: {1267, 1366, 3854, 3988},  # such as an emoji compared with a latin1 column
+    # such as an emoji compared with a latin1 column
+    DatabaseErrorKind.CHARSET: {1267, 1366, 3854, 3988},
     # All other codes are unknown, such as a read-only session (1792).
 }
-_SQLITE: Final[dict[Fault, set[int]]] = {
-    Fault.AGAIN: {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED},
-    Fault.SLOW: {sqlite3.SQLITE_INTERRUPT},
-    Fault.UNCLEAR: {sqlite3.SQLITE_READONLY, sqlite3.SQLITE_AUTH},
-    Fault.STATEMENT: {
+_SQLITE_CODES: Final[dict[DatabaseErrorKind, set[int]]] = {
+    DatabaseErrorKind.CONFLICT: {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED},
+    DatabaseErrorKind.TIMEOUT: {sqlite3.SQLITE_INTERRUPT},
+    DatabaseErrorKind.UNKNOWN: {sqlite3.SQLITE_READONLY, sqlite3.SQLITE_AUTH},
+    DatabaseErrorKind.STATEMENT: {
         sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_MISMATCH,
         sqlite3.SQLITE_RANGE, sqlite3.SQLITE_TOOBIG,
     },
 }
 # fmt: on
 # PostgreSQL reports only an SQLSTATE. The first matching prefix applies.
-_POSTGRESQL: Final = {
-    "08": Fault.AWAY,  # connection failure
-    "28": Fault.AWAY,  # authentication failure
-    "3D": Fault.AWAY,  # no such database
-    "53": Fault.AWAY,  # disk full, out of memory or too many connections
-    "57014": Fault.SLOW,
-    "57": Fault.AWAY,  # shut down by an operator
-    "58": Fault.AWAY,  # I/O error
-    "XX": Fault.AWAY,  # internal error or corrupt data
-    "40": Fault.AGAIN,
-    "55P03": Fault.AGAIN,  # lock not available
-    "42P01": Fault.SCHEMA,
-    "42703": Fault.SCHEMA,
-    "42501": Fault.SCHEMA,  # insufficient privilege
-    "21": Fault.STATEMENT,
-    "22021": Fault.LETTERS,
-    "22P05": Fault.LETTERS,
-    "22": Fault.STATEMENT,
-    "23": Fault.STATEMENT,
-    "42": Fault.STATEMENT,
-    "44": Fault.STATEMENT,
-    "P0": Fault.STATEMENT,  # raised by a trigger
+_POSTGRESQL_STATES: Final = {
+    "08": DatabaseErrorKind.UNAVAILABLE,  # connection failure
+    "28": DatabaseErrorKind.UNAVAILABLE,  # authentication failure
+    "3D": DatabaseErrorKind.UNAVAILABLE,  # no such database
+    "53": DatabaseErrorKind.UNAVAILABLE,  # disk full, out of memory or too many connections
+    "57014": DatabaseErrorKind.TIMEOUT,
+    "57": DatabaseErrorKind.UNAVAILABLE,  # shut down by an operator
+    "58": DatabaseErrorKind.UNAVAILABLE,  # I/O error
+    "XX": DatabaseErrorKind.UNAVAILABLE,  # internal error or corrupt data
+    "40": DatabaseErrorKind.CONFLICT,
+    "55P03": DatabaseErrorKind.CONFLICT,  # lock not available
+    "42P01": DatabaseErrorKind.SCHEMA,
+    "42703": DatabaseErrorKind.SCHEMA,
+    "42501": DatabaseErrorKind.SCHEMA,  # insufficient privilege
+    "21": DatabaseErrorKind.STATEMENT,
+    "22021": DatabaseErrorKind.CHARSET,
+    "22P05": DatabaseErrorKind.CHARSET,
+    "22": DatabaseErrorKind.STATEMENT,
+    "23": DatabaseErrorKind.STATEMENT,
+    "42": DatabaseErrorKind.STATEMENT,
+    "44": DatabaseErrorKind.STATEMENT,
+    "P0": DatabaseErrorKind.STATEMENT,  # raised by a trigger
     # All other states are unknown, such as a read-only transaction (25006).
 }
 # SQLSTATEs caused by a row or a trigger, whatever the error number: values, keys, a view's check
 # option, and all non-standard classes, such as the 45000 that triggers usually raise.
-_OF_THE_ROW: Final = re.compile(r"2[1237]|44")
-_OF_A_TRIGGER: Final = re.compile(r"45|[5689I-WYZ]")
-_MYSQL_FAULTS: Final = {code: fault for fault, codes in _MYSQL.items() for code in codes}
-_SQLITE_FAULTS: Final = {code: fault for fault, codes in _SQLITE.items() for code in codes}
+_ROW_ERROR_STATE: Final = re.compile(r"2[1237]|44")
+_TRIGGER_ERROR_STATE: Final = re.compile(r"45|[5689I-WYZ]")
+_MYSQL_KIND_BY_CODE: Final = {
+    code: fault for fault, codes in _MYSQL_CODES.items() for code in codes
+}
+_SQLITE_KIND_BY_CODE: Final = {
+    code: fault for fault, codes in _SQLITE_CODES.items() for code in codes
+}
 _SQLITE_SCHEMA: Final = re.compile(r"no such (table|column)|has no column|ON CONFLICT clause")
 
 
-def fault_of(error: SQLAlchemyError) -> Fault:
+def classify_database_error(error: SQLAlchemyError) -> DatabaseErrorKind:
     """Classify an SQLAlchemy exception."""
     if not isinstance(error, DBAPIError):
-        return Fault.AWAY if "timeout" in type(error).__name__.lower() else Fault.STATEMENT
+        return (
+            DatabaseErrorKind.UNAVAILABLE
+            if "timeout" in type(error).__name__.lower()
+            else DatabaseErrorKind.STATEMENT
+        )
     if error.connection_invalidated:
-        return Fault.AWAY
+        return DatabaseErrorKind.UNAVAILABLE
     if isinstance(error.orig, sqlite3.Error):
         if _SQLITE_SCHEMA.search(str(error.orig)):
-            return Fault.SCHEMA
+            return DatabaseErrorKind.SCHEMA
         # The low byte is the primary result code. Errors raised by the driver itself have no code.
         code = getattr(error.orig, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
-        return _SQLITE_FAULTS.get(code & 0xFF, Fault.AWAY)
+        return _SQLITE_KIND_BY_CODE.get(code & 0xFF, DatabaseErrorKind.UNAVAILABLE)
     if type(error.orig).__module__.startswith("psycopg"):
-        return _postgresql_fault(error.orig)
+        return _classify_postgresql_error(error.orig)
     arguments: tuple[Any, ...] = getattr(error.orig, "args", ())
     if len(arguments) < 2:  # raised by the driver, not the server
-        return Fault.STATEMENT
+        return DatabaseErrorKind.STATEMENT
     state = getattr(error.orig, "sqlstate", "")
-    if _OF_A_TRIGGER.match(state):
-        return Fault.STATEMENT
-    unknown = Fault.STATEMENT if _OF_THE_ROW.match(state) else Fault.UNCLEAR
-    return _MYSQL_FAULTS.get(arguments[0], unknown)
+    if _TRIGGER_ERROR_STATE.match(state):
+        return DatabaseErrorKind.STATEMENT
+    unknown = (
+        DatabaseErrorKind.STATEMENT if _ROW_ERROR_STATE.match(state) else DatabaseErrorKind.UNKNOWN
+    )
+    return _MYSQL_KIND_BY_CODE.get(arguments[0], unknown)
 
 
-def _postgresql_fault(error: Any) -> Fault:
+def _classify_postgresql_error(error: Any) -> DatabaseErrorKind:
     state = error.sqlstate
     if state is None:  # raised by the driver: no connection, or invalid values
         kinds = {kind.__name__ for kind in type(error).__mro__}
-        return Fault.AWAY if "OperationalError" in kinds else Fault.STATEMENT
-    found = (fault for begin, fault in _POSTGRESQL.items() if state.startswith(begin))
-    return next(found, Fault.UNCLEAR)
+        return (
+            DatabaseErrorKind.UNAVAILABLE
+            if "OperationalError" in kinds
+            else DatabaseErrorKind.STATEMENT
+        )
+    found = (fault for begin, fault in _POSTGRESQL_STATES.items() if state.startswith(begin))
+    return next(found, DatabaseErrorKind.UNKNOWN)
 
 
-def keep_state(context: ExceptionContext) -> None:
+def attach_sqlstate(context: ExceptionContext) -> None:
     """Attach the SQLSTATE to a MySQL exception, which otherwise has only an error number."""
     connection = context.connection
     if connection is not None and not connection.invalidated:
@@ -133,7 +148,7 @@ def keep_state(context: ExceptionContext) -> None:
         vars(context.original_exception)["sqlstate"] = driver.sqlstate()
 
 
-def sentence(error: SQLAlchemyError) -> str:
+def database_error_text(error: SQLAlchemyError) -> str:
     """Return the database's error message for the log, without statement or values."""
     original = getattr(error, "orig", None)
     words = str(original) if original is not None else type(error).__name__

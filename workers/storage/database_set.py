@@ -12,23 +12,23 @@ from typing import Any, Final, TypeVar
 from sqlalchemy import Connection
 from sqlalchemy.sql.expression import Executable
 
-from proxy.shm.change_reader import Change
+from proxy.shm.change_reader import TableChange
 from proxy.shm.table_ids import DIALOGS, LOCATION
-from proxy.storage.backends import product_of
-from proxy.storage.modes import MIRRORED
+from proxy.storage.backends import backend_for_url
+from proxy.storage.modes import MIRRORED_MODES
 from workers.runtime.child import Child
 from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import Database
 from workers.storage.dialog_mirror import DialogMirror
-from workers.storage.key_value_mirror import SharedGroup, SharedRecords
+from workers.storage.key_value_mirror import KeyValueGroup, KeyValueMirror
 from workers.storage.location_mirror import LocationMirror
 from workers.storage.mirror import version_at
-from workers.storage.mirrored_table import FollowedTable
-from workers.storage.record_store import kind_of_store
-from workers.storage.store_group import FollowedStore, StoreGroup
+from workers.storage.mirrored_table import MirroredTable
+from workers.storage.record_store import store_class_for_url
+from workers.storage.store_group import DatabaseGroup, MirroredDatabase
 
 # margin, because a change gets its version before it is committed and queued
-UNDER_WAY_S: Final = 60
+IN_FLIGHT_MARGIN_S: Final = 60
 
 Result = TypeVar("Result")
 
@@ -42,29 +42,29 @@ class DatabaseSet:
         self.policy = settings.policy
         self.loaded: set[int] = set()
         self.databases: list[Database] = []  # SQL databases only
-        self.stores: list[FollowedStore] = []
-        shared: list[FollowedStore] = []
-        is_shared = any(map(product_of, settings.urls))
+        self.stores: list[MirroredDatabase] = []
+        shared: list[MirroredDatabase] = []
+        is_shared = any(map(backend_for_url, settings.urls))
         for url in settings.urls:
-            if kind := kind_of_store(url):
+            if kind := store_class_for_url(url):
                 store = kind(url, child.log)
                 store.counters = child.tables.slots.counters(child.slot)
-                shared.append(FollowedStore(store, [SharedRecords(child, store)]))
+                shared.append(MirroredDatabase(store, [KeyValueMirror(child, store)]))
                 self.stores.append(shared[-1])
             else:
-                database = Database(url, child.log, breathe=child.breathe)
+                database = Database(url, child.log, heartbeat=child.heartbeat_only)
                 self.databases.append(database)
                 self.stores.append(
-                    FollowedStore(database, mirrors_of(child, database, not is_shared))
+                    MirroredDatabase(database, create_sql_mirrors(child, database, not is_shared))
                 )
         others = [store for store in self.stores if store not in shared]
         self.groups = [
             kind(stores, settings.policy, child.log, self.loaded)
-            for kind, stores in ((SharedGroup, shared), (StoreGroup, others))
+            for kind, stores in ((KeyValueGroup, shared), (DatabaseGroup, others))
             if stores
         ]
-        self.read_at = 0  # Unix time up to which all changes have been queued
-        self._turn = 0
+        self.queued_until = 0  # Unix time up to which all changes have been queued
+        self._round_robin_index = 0
 
     # -- Queries ---------------------------------------------------------------------------------
 
@@ -75,17 +75,17 @@ class DatabaseSet:
         """
         if not self.databases:
             return []
-        return self._first(lambda database: database.fetch(statement, **values))
+        return self._run_with_failover(lambda database: database.fetch(statement, **values))
 
     def transaction(self, work: Callable[[Connection], Result]) -> Result:
         """Run a transaction on the first available database. Raise Unavailable if there is none."""
-        return self._first(lambda database: database.transaction(work), rotate=False)
+        return self._run_with_failover(lambda database: database.transaction(work), rotate=False)
 
-    def _first(self, ask: Callable[[Database], Result], rotate: bool = True) -> Result:
+    def _run_with_failover(self, ask: Callable[[Database], Result], rotate: bool = True) -> Result:
         order = self.databases
         if self.policy == "round-robin" and rotate:
-            self._turn = (self._turn + 1) % len(order)
-            order = order[self._turn :] + order[: self._turn]
+            self._round_robin_index = (self._round_robin_index + 1) % len(order)
+            order = order[self._round_robin_index :] + order[: self._round_robin_index]
         reason = Unavailable("no database is available")
         for database in order:
             try:
@@ -97,17 +97,17 @@ class DatabaseSet:
     # -- Mirrored tables -------------------------------------------------------------------------
 
     @property
-    def followed(self) -> list[FollowedTable[Any]]:
+    def mirrors(self) -> list[MirroredTable[Any]]:
         """All mirrored tables of all databases."""
-        return [each for store in self.stores for each in store.followed]
+        return [each for store in self.stores for each in store.mirrors]
 
     @property
-    def active(self) -> list[FollowedStore]:
+    def active(self) -> list[MirroredDatabase]:
         """The databases that currently receive writes."""
         return [store for group in self.groups for store in group.active]
 
     @property
-    def is_served(self) -> bool:
+    def has_active_databases(self) -> bool:
         """True if every group of databases has at least one active database."""
         return all(group.active for group in self.groups)
 
@@ -119,71 +119,71 @@ class DatabaseSet:
         missing = tables - self.loaded
         if len(self.groups) == 1:
             return not missing
-        return not any(group.holds(missing) and not group.is_away for group in self.groups)
+        return not any(group.stores_any_of(missing) and not group.is_down for group in self.groups)
 
-    def choose(self) -> None:
+    def select_active(self) -> None:
         """Select the databases that receive writes, and synchronize them."""
         for group in self.groups:
-            group.choose()
+            group.select_active()
 
     def rewrite_dialogs(self) -> None:
         """Schedule a rewrite of all active dialogs and the deletion of all other dialog rows."""
-        for each in self.followed:
+        for each in self.mirrors:
             if isinstance(each, DialogMirror):
-                each.rewrite = True
+                each.needs_rewrite = True
                 each.retry_at = 0.0
-                each.forget()
+                each.invalidate()
 
-    def compare(self, table_id: int) -> None:
+    def resync_table(self, table_id: int) -> None:
         """Discard the cached state of a table and compare it with every database again."""
-        for each in self.followed:
+        for each in self.mirrors:
             if each.table_id == table_id:
-                each.forget()
+                each.invalidate()
         for group in self.groups:
             group.active = []
-        self.choose()
+        self.select_active()
 
-    def note(self, changes: list[Change]) -> None:
+    def queue_changes(self, changes: list[TableChange]) -> None:
         """Queue changes for every database that is in sync, even if it is temporarily down."""
-        for each in self.followed:
-            if each.current:
+        for each in self.mirrors:
+            if each.is_in_sync:
                 mine = [change for change in changes if change.table == each.table_id]
-                each.note([change.key for change in mine if change.stripe < 0])
+                each.queue_keys([change.key for change in mine if change.stripe < 0])
                 for change in mine:
                     if change.stripe >= 0:
-                        each.note_stripe(change.stripe)
+                        each.queue_stripe(change.stripe)
 
-    def note_all(self) -> None:
+    def queue_all(self) -> None:
         """Queue every record for comparison, because changes were missed."""
-        for each in self.followed:
-            if each.current:
-                each.note_all()
+        for each in self.mirrors:
+            if each.is_in_sync:
+                each.queue_all()
 
-    def look_on(self) -> bool:
+    def continue_rescan(self) -> bool:
         """Run one step of rescanning databases that were down. Return True if more remains."""
-        return any(group.look_on() for group in self.groups)
+        return any(group.continue_rescan() for group in self.groups)
 
-    def hear(self, now: float) -> None:
+    def poll_remote_changes(self, now: float) -> None:
         """Poll the databases for changes that other nodes have made."""
         for group in self.groups:
-            group.hear(now)
+            group.poll_remote_changes(now)
 
     def flush(self, table_id: int) -> bool:
         """Write a table's pending changes. Return True if all active databases now have them."""
-        group = next(each for each in self.groups if each.holds({table_id}))
-        return group.flush(table_id, self.read_at)
+        group = next(each for each in self.groups if each.stores_any_of({table_id}))
+        return group.flush(table_id, self.queued_until)
 
-    def take_refused(self) -> set[int]:
+    def pop_rejected_writes(self) -> set[int]:
         """Return and clear the hashes of registration writes that all active databases rejected."""
         phones = [
-            each for store in self.active for each in store.followed if each.table_id == LOCATION
+            each for store in self.active for each in store.mirrors if each.table_id == LOCATION
         ]
-        refused = set.intersection(*(each.refused for each in phones)) if phones else set()
+        refused = set.intersection(*(each.rejected_writes for each in phones)) if phones else set()
         for each in phones:
-            each.refused = set()
+            each.rejected_writes = set()
         return refused
 
-    def settled(self, now: int) -> dict[str, int]:
+    def tombstone_cutoffs(self, now: int) -> dict[str, int]:
         """Return, for each table, the version below which tombstones can be dropped.
 
         Those removals have reached the databases. A database that is not in use may keep a contact
@@ -191,19 +191,19 @@ class DatabaseSet:
         """
         settings, found = self.child.config, {}
         for table_id, all_of, longest in (
-            (LOCATION, min, settings.longest_registration),
+            (LOCATION, min, settings.max_registration_seconds),
             (DIALOGS, max, settings.dialog.default_timeout),
         ):
-            whole = [each.whole_at for each in self.followed if each.table_id == table_id]
+            whole = [each.complete_at for each in self.mirrors if each.table_id == table_id]
             if whole:
-                told = all_of(whole) - UNDER_WAY_S
+                told = all_of(whole) - IN_FLIGHT_MARGIN_S
                 found[str(table_id)] = version_at(max(told, now - longest, 0))
         return found
 
     @property
-    def is_whole(self) -> bool:
+    def is_in_sync(self) -> bool:
         """True if all tables of all active databases are in sync and writable."""
-        return all(each.current for store in self.active for each in store.followed)
+        return all(each.is_in_sync for store in self.active for each in store.mirrors)
 
     @property
     def pending(self) -> int:
@@ -219,9 +219,9 @@ class DatabaseSet:
                 "state": "up" if not store.database.breaker.failures else "down",
                 "allowed": store.database.breaker.allowed,
                 "in_use": store in active,
-                "current": store.is_current,
+                "current": store.is_up_to_date,
                 "pending": store.pending,
-                "repeated": store.database.repeated,
+                "repeated": store.database.retry_count,
                 "error": store.database.last_error,
             }
             for store in self.stores
@@ -233,10 +233,12 @@ class DatabaseSet:
             store.database.close()
 
 
-def mirrors_of(child: Child, database: Database, has_phones: bool) -> list[FollowedTable[Any]]:
+def create_sql_mirrors(
+    child: Child, database: Database, stores_location: bool
+) -> list[MirroredTable[Any]]:
     """Create the mirrors of the tables that an SQL database is to store."""
-    mirrors: list[FollowedTable[Any]] = []
-    if child.config.storage.mode in MIRRORED and has_phones:
+    mirrors: list[MirroredTable[Any]] = []
+    if child.config.storage.mode in MIRRORED_MODES and stores_location:
         mirrors.append(LocationMirror(child, database))
     dialogs, profiles = child.tables.dialogs, child.tables.profiles
     if child.config.dialog.is_stored and dialogs is not None and profiles is not None:

@@ -6,17 +6,24 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from proxy.dialog.deadlines import next_due, presume_ack
+from proxy.dialog.deadlines import next_check_time, presume_ack
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.layout import AT_STATE
 from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import did_of, is_sound, units_of
-from proxy.dialog.rows import STORED, basis_of, dialog_row, plain_row, read_row, version_of
+from proxy.dialog.record import did_of, gauge_units, is_well_formed
+from proxy.dialog.rows import (
+    STORED_STATES,
+    ascii_only_row,
+    base_version_of,
+    dialog_row,
+    read_row,
+    version_of,
+)
 from proxy.dialog.store import version_of as stored_version
 from proxy.errors import CorruptRecord, ShmError
-from proxy.registrar.row_differences import IN_DOUBT, NOTHING, Difference, known_of
+from proxy.registrar.row_differences import IN_DOUBT, NO_ROWS, RowChanges, make_known_rows
 from proxy.registrar.rows import Row
-from proxy.shm.continuity import whole_since
+from proxy.shm.continuity import complete_since_ms
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.table_ids import DIALOGS
@@ -25,24 +32,24 @@ from proxy.versions.hlc import HybridClock
 from workers.runtime.child import Child
 from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadSchema, Database
-from workers.storage.mirror import Mirror, version_at
-from workers.tables.dialogs import intervals_of, join_profiles
+from workers.storage.mirror import SqlMirror, version_at
+from workers.tables.dialogs import dialog_intervals, join_profiles
 
-PAGE: Final = 1_000  # rows may be large
-CLOCK_LEAD_S: Final = 86_400
+ROWS_PER_PAGE: Final = 1_000  # rows may be large
+MAX_CLOCK_LEAD_S: Final = 86_400
 RETRY_S: Final = 15.0  # delay before retrying a table with the wrong schema
 
 
-class DialogMirror(Mirror):
+class DialogMirror(SqlMirror):
     """The mirror of the dialog table in one database, with one row per active dialog.
 
     Other nodes that write to the table are told apart by node id, unless dialogs are replicated
     between them.
     """
 
-    rows = statements.DIALOG
-    page_rows = PAGE
-    is_vital = False
+    version_column = statements.DIALOG
+    page_rows = ROWS_PER_PAGE
+    is_required = False
 
     def __init__(
         self, child: Child, database: Database, dialogs: DialogTable, profiles: ProfileTable
@@ -50,70 +57,72 @@ class DialogMirror(Mirror):
         super().__init__(child, database, DIALOGS, dialogs)
         settings = child.config.dialog
         self.dialogs = dialogs
-        self.members = profiles
-        self.declared = Profiles(profiles, settings.profiles, settings.profiles_no_value)
+        self.profile_table = profiles
+        self.declared_profiles = Profiles(profiles, settings.profiles, settings.profiles_no_value)
         self.node = child.config.node.id
-        self.knows_others = child.config.replicates("dialogs")
+        self.replicates_dialogs = child.config.replicates("dialogs")
         self.clock = HybridClock()
-        self.rewrite = False  # rewrite all active dialogs and delete all other rows
-        self.started = version_at(int(child.tables.slots.row(0).started_at))
+        self.needs_rewrite = False  # rewrite all active dialogs and delete all other rows
+        self.startup_version = version_at(int(child.tables.slots.row(0).started_at))
 
-    def difference(self, key: bytes, payload: bytes | None) -> Difference | None:
+    def diff_record(self, key: bytes, payload: bytes | None) -> RowChanges | None:
         """Return the row changes for a dialog, which has one row while active, or None."""
-        had = self.known.get(key, NOTHING).versions
-        if payload is None or not self._is_up(payload):
-            return Difference([], had, [], None) if had else None
+        had = self.known.get(key, NO_ROWS).versions
+        if payload is None or not self._is_active(payload):
+            return RowChanges([], had, [], None) if had else None
         version = stored_version(payload)
-        if version < self.left and not had:
+        if version < self.shutdown_version and not had:
             self._forget_ended(key, version)
             return None
-        if list(had.values()) == [version] and self.known[key].rest != IN_DOUBT:
+        if list(had.values()) == [version] and self.known[key].static_digest != IN_DOUBT:
             return None
         try:
             row = dialog_row(decode(key, payload))
         except CorruptRecord as error:
-            self.refuse("row refused", key, error)
+            self.report_bad_record("row refused", key, error)
             return None
         identity = row["dlg_id"]
         gone = {each: known for each, known in had.items() if each != identity or known > version}
-        return Difference([row], gone, [], known_of([(identity, version)]))
+        return RowChanges([row], gone, [], make_known_rows([(identity, version)]))
 
     def _forget_ended(self, key: bytes, version: int) -> None:
         """Drop a dialog whose row was deleted while this node was stopped, since it has ended."""
-        payload, stamp = self.table.snapshot(key)
+        payload, stamp = self.table.read_with_stamp(key)
         if payload is not None and stored_version(payload) == version:
             with suppress(ShmError):
                 self.table.commit(key, stamp, None, 0, 0)
 
     @staticmethod
-    def _is_up(payload: bytes | None) -> bool:
-        return payload is not None and is_sound(payload) and payload[AT_STATE] in STORED
+    def _is_active(payload: bytes | None) -> bool:
+        return (
+            payload is not None and is_well_formed(payload) and payload[AT_STATE] in STORED_STATES
+        )
 
-    def unusable(self, error: BadSchema) -> Unavailable:
+    def on_bad_schema(self, error: BadSchema) -> Unavailable:
         """Suspend this table and retry it periodically. Registrations are still written."""
-        if self.current or not self.retry_at:
+        if self.is_in_sync or not self.retry_at:
             self.child.log.error("dialogs not written", database=self.database.name, error=error)
-        self.forget()
+        self.invalidate()
         self.retry_at = time.monotonic() + RETRY_S
         return Unavailable(str(error))
 
-    def plain_row(self, row: Row) -> Row:
+    def ascii_row(self, row: Row) -> Row:
         """Return the row with its text escaped to ASCII."""
-        return plain_row(row)
+        return ascii_only_row(row)
 
-    def compare(self) -> int:
+    def reconcile(self) -> int:
         """Compare the table with the database and return the number of changed records.
 
         For a rewrite, all rows count as outdated, and unreadable rows as this node's.
         """
-        changed = super().compare()
-        for key, known in list(self.known.items()) if self.rewrite else ():
-            if self._is_up(self.table.snapshot(key)[0]):
-                self.known[key] = known._replace(rest=IN_DOUBT)
-        self.rewrite = False
+        changed = super().reconcile()
+        for key, known in list(self.known.items()) if self.needs_rewrite else ():
+            if self._is_active(self.table.read_with_stamp(key)[0]):
+                self.known[key] = known._replace(static_digest=IN_DOUBT)
+        self.needs_rewrite = False
         return changed
 
-    def take_over(self, rows: list[Row]) -> int:
+    def load_rows(self, rows: list[Row]) -> int:
         """Restore dialogs from rows and return how many changed.
 
         Expired dialogs are ended later by the sweep. Unreadable rows are left alone, and so are the
@@ -123,34 +132,36 @@ class DialogMirror(Mirror):
         for row in rows:
             try:
                 record = read_row(row)
-                if record.owner in (0, self.node) or self.knows_others:
-                    changed += self._take_over_one(record, row)
-                    self._remember(record, row)
+                if record.owner in (0, self.node) or self.replicates_dialogs:
+                    changed += self._load_dialog(record, row)
+                    self._remember_row(record, row)
             except (CorruptRecord, ShmError) as error:
-                if self.rewrite:
-                    self.known[b"\0%d" % int(row["dlg_id"])] = known_of(_held(row))
+                if self.needs_rewrite:
+                    self.known[b"\0%d" % int(row["dlg_id"])] = make_known_rows(
+                        _row_id_and_version(row)
+                    )
                 else:
-                    self.refuse("row not loaded", str(row["callid"]).encode(), error)
+                    self.report_bad_record("row not loaded", str(row["callid"]).encode(), error)
         return changed
 
-    def _remember(self, record: DialogRecord, row: Row) -> None:
-        rows = self.known.get(record.key, NOTHING).versions | dict(_held(row))
+    def _remember_row(self, record: DialogRecord, row: Row) -> None:
+        rows = self.known.get(record.key, NO_ROWS).versions | dict(_row_id_and_version(row))
         rest = 0 if record.db_id in rows else IN_DOUBT  # version 0.1.0 used its own row ids
-        known = known_of(rows.items(), rest)
+        known = make_known_rows(rows.items(), rest)
         if known != self.known.get(record.key):
             self.known[record.key] = known
             self.pending[record.key] = None  # the in-memory record may be newer
 
-    def _take_over_one(self, record: DialogRecord, row: Row) -> bool:
+    def _load_dialog(self, record: DialogRecord, row: Row) -> bool:
         now = int(time.time())
-        if record.version > version_at(now + CLOCK_LEAD_S):
+        if record.version > version_at(now + MAX_CLOCK_LEAD_S):
             raise CorruptRecord("the dialog row has a version from the future: check the clocks")
-        while record.state in STORED:
-            payload, stamp = self.table.snapshot(record.key)
+        while record.state in STORED_STATES:
+            payload, stamp = self.table.read_with_stamp(record.key)
             floor = 0
-            if payload is not None and is_sound(payload):
+            if payload is not None and is_well_formed(payload):
                 floor = stored_version(payload)
-                if floor >= (record.version or max(basis_of(row) + 1, self.started)):
+                if floor >= (record.version or max(base_version_of(row) + 1, self.startup_version)):
                     return False
                 if not record.version:
                     record = read_row(row, decode(record.key, payload))
@@ -159,17 +170,23 @@ class DialogMirror(Mirror):
             if not record.version:
                 self._adopt(record, now, floor)
             presume_ack(record)  # the ACK reaches the callee before it reaches the database
-            record.due = next_due(record, now, intervals_of(self.child.config.dialog))
+            record.next_check_at = next_check_time(
+                record, now, dialog_intervals(self.child.config.dialog)
+            )
             made = encode(record)
-            if self.table.commit(record.key, stamp, made, record.due, units_of(made[AT_STATE])):
+            if self.table.commit(
+                record.key, stamp, made, record.next_check_at, gauge_units(made[AT_STATE])
+            ):
                 hash32 = self.table.hash_of(record.key)
-                join_profiles(self.members, self.declared, record, did_of(made), hash32, now)
+                join_profiles(
+                    self.profile_table, self.declared_profiles, record, did_of(made), hash32, now
+                )
                 return True
         return False
 
     def _has_ended(self, record: DialogRecord) -> bool:
         """Return True if a dialog missing from memory was created there, so it must have ended."""
-        return record.node == self.node and 0 < whole_since(self.table) <= record.created_ms
+        return record.node == self.node and 0 < complete_since_ms(self.table) <= record.created_ms
 
     def _adopt(self, record: DialogRecord, now: int, floor: int) -> None:
         """Take ownership of a dialog that OpenSIPS wrote, giving it a newer version."""
@@ -178,6 +195,6 @@ class DialogMirror(Mirror):
         record.version = self.clock.tick(now * 1_000, floor)
 
 
-def _held(row: Row) -> list[tuple[int, int]]:
+def _row_id_and_version(row: Row) -> list[tuple[int, int]]:
     """Return a row's (dlg_id, version) as a one-element list."""
     return [(int(row["dlg_id"]), version_of(row))]

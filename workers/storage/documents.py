@@ -24,60 +24,64 @@ from proxy.registrar.replica import BindingsCodec
 from proxy.registrar.rows import VERSIONS_PER_SECOND
 
 CODEC: Final = BindingsCodec()
-BEGINS: Final = b'{"version":"'
-DIGITS: Final = 32  # hex digits: the newest contact version, then a checksum of all contacts
-NEWEST: Final = 16
-ALL: Final = 0xFFFF_FFFF_FFFF_FFFF
-SPARE_S: Final = 60  # allows for clock skew; a document may outlive its contacts
+DOCUMENT_PREFIX: Final = b'{"version":"'
+# hex digits: the newest contact version, then a checksum of all contacts
+VERSION_DIGITS: Final = 32
+NEWEST_VERSION_DIGITS: Final = 16
+MASK_64: Final = 0xFFFF_FFFF_FFFF_FFFF
+EXPIRY_MARGIN_S: Final = 60  # allows for clock skew; a document may outlive its contacts
 
 
-class Document(NamedTuple):
+class LocationDocument(NamedTuple):
     """A location document with its version and expiry (Unix time; 0 means never)."""
 
     version: bytes
     text: bytes
-    ends_at: int
+    expires_at: int
 
 
-def version_of(record: bytes) -> bytes:
+def document_version(record: bytes) -> bytes:
     """Return a location record's document version, which is equal for equal contents."""
-    CODEC.look(record)
-    return b"%016x%016x" % (CODEC.newest(record), (CODEC.live + 3 * CODEC.dead) & ALL)
+    CODEC.compute_fingerprints(record)
+    return b"%016x%016x" % (
+        CODEC.highest_version(record),
+        (CODEC.live_fingerprint + 3 * CODEC.dead_fingerprint) & MASK_64,
+    )
 
 
-def is_later(version: bytes, known: bytes) -> bool:
+def has_newer_contact(version: bytes, known: bytes) -> bool:
     """Return True if `version` includes a contact change newer than any in `known`."""
-    return version[:NEWEST] > known[:NEWEST]
+    return version[:NEWEST_VERSION_DIGITS] > known[:NEWEST_VERSION_DIGITS]
 
 
-def version_in(document: bytes) -> bytes:
+def read_document_version(document: bytes) -> bytes:
     """Return the bytes at the version's position in a document, without validating it."""
-    return document[len(BEGINS) : len(BEGINS) + DIGITS]
+    return document[len(DOCUMENT_PREFIX) : len(DOCUMENT_PREFIX) + VERSION_DIGITS]
 
 
-def document_of(record: bytes, version: bytes, longest_s: int) -> Document:
+def encode_document(record: bytes, version: bytes, longest_s: int) -> LocationDocument:
     """Build the document for a valid record. `longest_s` is the maximum registration time."""
     bindings = decode(record)
     contacts = {
-        each.contact.decode("utf-8", "replace"): _moment(each.expires)
+        each.contact.decode("utf-8", "replace"): _format_expiry(each.expires)
         for each in bindings
         if not each.flags & REMOVED
     }
     rest = orjson.dumps({"contacts": contacts, "record": b64encode(record).decode()})
-    text = b'%s%s",%s' % (BEGINS, version, rest[1:])
-    return Document(version, text, _end_of(bindings, longest_s))
+    text = b'%s%s",%s' % (DOCUMENT_PREFIX, version, rest[1:])
+    return LocationDocument(version, text, _document_expiry(bindings, longest_s))
 
 
-def record_in(document: bytes) -> bytes | None:
+def decode_document(document: bytes) -> bytes | None:
     """Extract the location record from a document, or return None if it is invalid."""
     try:
         record = b64decode(orjson.loads(document)["record"], validate=True)
     except (ValueError, KeyError, TypeError, Error):
         return None
-    return record if CODEC.sound(record) else None
+    return record if CODEC.is_valid_body(record) else None
 
 
-def _end_of(bindings: Iterable[Binding], longest_s: int) -> int:
+def _document_expiry(bindings: Iterable[Binding], longest_s: int) -> int:
     """Return a document's expiry time, or 0 if it has a permanent contact.
 
     A tombstone is kept for as long as the removed contact could have lived.
@@ -90,11 +94,11 @@ def _end_of(bindings: Iterable[Binding], longest_s: int) -> int:
             return 0
         else:
             latest = max(latest, each.expires)
-    return latest + SPARE_S
+    return latest + EXPIRY_MARGIN_S
 
 
 @lru_cache(maxsize=4_096)
-def _moment(expires: int) -> str:
+def _format_expiry(expires: int) -> str:
     """Format an expiry time as ISO 8601, or as "never" for a permanent contact."""
     if not expires:
         return "never"

@@ -13,56 +13,56 @@ from sqlalchemy import Connection
 
 from proxy.limits import counters as ids
 from proxy.registrar.binding import Binding
-from proxy.registrar.row_differences import Difference, KnownRows, known_of, uncertain
-from proxy.registrar.row_refreshes import Refresh
+from proxy.registrar.row_differences import KnownRows, RowChanges, make_known_rows, rows_in_doubt
+from proxy.registrar.row_refreshes import RefreshValues
 from proxy.registrar.rows import Row
-from proxy.shm.table import Table
-from proxy.storage.statements import Versioned, delete_known, page
+from proxy.shm.table import SharedHashTable
+from proxy.storage.statements import VersionColumn, delete_unless_newer, select_page
 from workers.runtime.child import Child
 from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadSchema, BadStatement, Database
-from workers.storage.mirrored_table import BATCH, FollowedTable
-from workers.storage.row_writer import DELETED, RowWriter, kind_of, parts
-from workers.storage.shutdown_marker import left_since
+from workers.storage.mirrored_table import SCAN_BATCH, MirroredTable
+from workers.storage.row_writer import DELETE_CHUNK_ROWS, RowWriter, chunked, dialect_family
+from workers.storage.shutdown_marker import consume_shutdown_marker
 from workers.system.clocks import wall_ms
 
 COUNTER_BITS: Final = 16
-ROWS: Final = 500  # rows read per rescan step
-RECORDS: Final = 2_000  # records checked per rescan step
+RESCAN_ROWS: Final = 500  # rows read per rescan step
+RESCAN_RECORDS: Final = 2_000  # records checked per rescan step
 
 
-class NotAsKnown(Exception):
+class RowChangedExternally(Exception):
     """Another writer changed a row, so the transaction was rolled back."""
 
 
-class CommitGroup:
+class WriteBatch:
     """The row changes of one transaction, and each record's known state after the commit."""
 
     def __init__(self) -> None:
         self.rows: list[Row] = []
-        self.refreshed: list[Refresh] = []
+        self.refreshed: list[RefreshValues] = []
         self.deleted: list[dict[str, Any]] = []
-        self.removed: list[tuple[bytes, Binding]] = []  # tombstones to publish for other nodes
+        self.tombstones: list[tuple[bytes, Binding]] = []  # tombstones to publish for other nodes
         self.known: dict[bytes, KnownRows | None] = {}  # None: the record has no rows left
 
-    def pieces(self, replaced: dict[int, Row]) -> Iterator[CommitGroup]:
+    def split_by_row(self, replaced: dict[int, Row]) -> Iterator[WriteBatch]:
         """Split the batch into transactions: deletions, then each row with those it replaces.
 
         Refreshes are omitted, because none are made for a record after a failed transaction.
         """
-        rest = CommitGroup()
-        rest.removed = self.removed
+        rest = WriteBatch()
+        rest.tombstones = self.tombstones
         rest.deleted = [each for each in self.deleted if each["identity"] not in replaced]
-        if rest.deleted or rest.removed:
+        if rest.deleted or rest.tombstones:
             yield rest
         for row in self.rows:
-            piece = CommitGroup()
+            piece = WriteBatch()
             piece.rows = [row]
             piece.deleted = [each for each in self.deleted if replaced.get(each["identity"]) is row]
             yield piece
 
 
-def second_look(mirror: Mirror, since: int) -> Iterator[bool]:
+def rescan_database(mirror: SqlMirror, since: int) -> Iterator[bool]:
     """Rescan a database in steps: load other writers' rows and requeue the missing ones.
 
     `since` is the version of a change made now. Rows with later versions may be written during the
@@ -73,100 +73,105 @@ def second_look(mirror: Mirror, since: int) -> Iterator[bool]:
     steps.
     """
     seen = array("Q")
-    for rows in mirror.pages(ROWS):
-        seen.extend(int(row[mirror.identity]) for row in rows)
-        mirror.take_over(rows)
+    for rows in mirror.read_pages(RESCAN_ROWS):
+        seen.extend(int(row[mirror.id_column]) for row in rows)
+        mirror.load_rows(rows)
         yield True
-    mirror.all_read()
-    mirror.hear()  # rows that other nodes removed do not count as missing
+    mirror.on_all_rows_read()
+    mirror.poll_remote_changes()  # rows that other nodes removed do not count as missing
     keys = list(mirror.known)
-    for start in range(0, len(keys), RECORDS):
-        for key in keys[start : start + RECORDS]:
+    for start in range(0, len(keys), RESCAN_RECORDS):
+        for key in keys[start : start + RESCAN_RECORDS]:
             known = mirror.known.get(key)
             if known is None:
                 continue
             there = [
                 (identity, version)
                 for identity, version in known.versions.items()
-                if version >= since or has(seen, identity)
+                if version >= since or sorted_contains(seen, identity)
             ]
             if 2 * len(there) < len(known.rows):
-                mirror.known[key] = known_of(there, 0, known.told)
-                mirror.note([key])
+                mirror.known[key] = make_known_rows(there, 0, known.removal_version)
+                mirror.queue_keys([key])
         yield True
 
 
-def has(numbers: array[int], wanted: int) -> bool:
+def sorted_contains(numbers: array[int], wanted: int) -> bool:
     """Return True if a sorted array contains a number."""
     at = bisect_left(numbers, wanted)
     return at < len(numbers) and numbers[at] == wanted
 
 
-class Mirror(FollowedTable[KnownRows]):
+class SqlMirror(MirroredTable[KnownRows]):
     """This node's view of one table's rows in one SQL database.
 
     Subclasses compute the row changes for a record and load rows into memory.
     """
 
-    rows: Versioned
+    version_column: VersionColumn
     page_rows: int
 
-    def __init__(self, child: Child, database: Database, table_id: int, table: Table) -> None:
+    def __init__(
+        self, child: Child, database: Database, table_id: int, table: SharedHashTable
+    ) -> None:
         super().__init__(child, database, table_id, table)
         self.database = database
-        self.title = self.rows.table.name
-        self.left = 0  # lower versions were in the database at the last shutdown; 0 if unknown
-        (key,) = self.rows.table.primary_key.columns
-        self.identity = key.name
-        self._as_bytes = isinstance(self.rows.mark, bytes)
-        self._writer = RowWriter(self.rows, database.engine.dialect)
-        self._delete = delete_known(self.rows, kind_of(database.engine.dialect))
+        self.table_name = self.version_column.table.name
+        # lower versions were in the database at the last shutdown; 0 if unknown
+        self.shutdown_version = 0
+        (key,) = self.version_column.table.primary_key.columns
+        self.id_column = key.name
+        self._as_bytes = isinstance(self.version_column.marker, bytes)
+        self._writer = RowWriter(self.version_column, database.engine.dialect)
+        self._delete = delete_unless_newer(
+            self.version_column, dialect_family(database.engine.dialect)
+        )
 
     # -- Implemented by subclasses ---------------------------------------------------------------
 
-    def difference(self, key: bytes, payload: bytes | None) -> Difference | None:
+    def diff_record(self, key: bytes, payload: bytes | None) -> RowChanges | None:
         """Return the row changes that bring the database in line with a record, or None."""
         raise NotImplementedError
 
-    def plain_row(self, row: Row) -> Row:
+    def ascii_row(self, row: Row) -> Row:
         """Return the row in ASCII, for a database that rejects other characters."""
         raise NotImplementedError
 
-    def take_over(self, rows: list[Row]) -> int:
+    def load_rows(self, rows: list[Row]) -> int:
         """Load rows into the in-memory table and return the number of changed records.
 
         Loaded rows are recorded in `known`. Rows that the table cannot hold are left alone.
         """
         raise NotImplementedError
 
-    def replaced(self, group: CommitGroup) -> dict[int, Row]:
+    def replacement_rows(self, group: WriteBatch) -> dict[int, Row]:
         """Map the id of each of a record's deleted rows to the new row that replaces it."""
         return {each["identity"]: row for each in group.deleted for row in group.rows}
 
-    def unusable(self, error: BadSchema) -> Unavailable:
+    def on_bad_schema(self, error: BadSchema) -> Unavailable:
         """Handle a table with the wrong schema and return the exception to raise."""
-        self.database.give_up(str(error))
+        self.database.mark_unusable(str(error))
         return Unavailable(str(error))
 
-    def look_again(self) -> None:
+    def start_rescan(self) -> None:
         """Start an incremental rescan, which does not hold up pending writes."""
-        self.looks = second_look(self, wall_ms() << COUNTER_BITS)
+        self.rescan_steps = rescan_database(self, wall_ms() << COUNTER_BITS)
 
     # -- Writing to the database -----------------------------------------------------------------
 
     def flush(self) -> None:
         """Write all pending changes, one transaction per batch. Raise Unavailable if down."""
         while self.pending:
-            keys = list(islice(self.pending, BATCH))
-            self._write(keys)
+            keys = list(islice(self.pending, SCAN_BATCH))
+            self._write_records(keys)
             for key in keys:
                 self.pending.pop(key, None)
-            self.child.beat()
-        self.left = 0
+            self.child.heartbeat()
+        self.shutdown_version = 0
 
-    def _write(self, keys: list[bytes]) -> None:
+    def _write_records(self, keys: list[bytes]) -> None:
         """Write records in one transaction. If it is rejected, bisect to find the bad record."""
-        group = self.group_of(keys)
+        group = self.build_batch(keys)
         if not group.known:
             return
         try:
@@ -174,70 +179,70 @@ class Mirror(FollowedTable[KnownRows]):
         except BadStatement:
             middle = len(keys) // 2
             if middle:
-                self._write(keys[:middle])
-                self._write(keys[middle:])
+                self._write_records(keys[:middle])
+                self._write_records(keys[middle:])
             else:
-                self._write_plainly(keys[0])
+                self._write_as_ascii(keys[0])
 
-    def _write_plainly(self, key: bytes) -> None:
+    def _write_as_ascii(self, key: bytes) -> None:
         """Retry a rejected record row by row, in ASCII.
 
         Rows that are still rejected are retried when the record next changes.
         """
-        group = self.group_of([key])
-        group.rows = [self.plain_row(row) for row in group.rows]
+        group = self.build_batch([key])
+        group.rows = [self.ascii_row(row) for row in group.rows]
         is_whole = True
-        for piece in group.pieces(self.replaced(group)):
+        for piece in group.split_by_row(self.replacement_rows(group)):
             try:
                 self._commit(piece)
             except BadStatement as error:
                 is_whole = False
-                self.refuse_piece(key, piece, error)
+                self.on_write_rejected(key, piece, error)
         if is_whole:
-            self._learn(group)
+            self._update_known(group)
 
-    def refuse_piece(self, key: bytes, piece: CommitGroup, error: BadStatement) -> None:
+    def on_write_rejected(self, key: bytes, piece: WriteBatch, error: BadStatement) -> None:
         """Report a part of a record that the database rejected."""
-        self.refuse("row refused", key, error)
+        self.report_bad_record("row refused", key, error)
 
-    def group_of(self, keys: list[bytes]) -> CommitGroup:
+    def build_batch(self, keys: list[bytes]) -> WriteBatch:
         """Build the write batch that brings the database in line with these records."""
-        group = CommitGroup()
+        group = WriteBatch()
         for key in keys:
-            self.add_to(group, key, self.table.snapshot(key)[0])
+            self.add_to_batch(group, key, self.table.read_with_stamp(key)[0])
         return group
 
-    def add_to(self, group: CommitGroup, key: bytes, payload: bytes | None) -> None:
+    def add_to_batch(self, group: WriteBatch, key: bytes, payload: bytes | None) -> None:
         """Add one record's row changes to a write batch."""
-        found = self.difference(key, payload)
+        found = self.diff_record(key, payload)
         if found is not None:
             group.rows += found.rows
-            group.removed += [(key, tombstone) for tombstone in found.removed]
+            group.tombstones += [(key, tombstone) for tombstone in found.removed]
             group.known[key] = found.known
             for identity, version in found.deleted.items():
-                group.deleted.append({"identity": identity, "known": self._digits(version)})
+                group.deleted.append({"identity": identity, "known": self._version_hex(version)})
 
-    def _commit(self, group: CommitGroup) -> None:
+    def _commit(self, group: WriteBatch) -> None:
         """Commit a write batch, with rows in key order so that two nodes cannot deadlock."""
-        group.rows.sort(key=itemgetter(self.identity))
+        group.rows.sort(key=itemgetter(self.id_column))
         group.refreshed.sort()
         group.deleted.sort(key=itemgetter("identity"))
         try:
-            self.database.transaction(lambda connection: self.execute(connection, group))
+            self.database.transaction(lambda connection: self.execute_batch(connection, group))
         except BaseException as error:
-            if not isinstance(error, NotAsKnown):
+            if not isinstance(error, RowChangedExternally):
                 self.counters.add(ids.STORAGE_FAILURES)
             for key, known in group.known.items():
-                self.known[key] = uncertain(self.known.get(key), known)
+                self.known[key] = rows_in_doubt(self.known.get(key), known)
             if isinstance(error, BadSchema):
-                raise self.unusable(error) from None
+                raise self.on_bad_schema(error) from None
             raise
-        self._learn(group)
+        self._update_known(group)
         self.counters.add(ids.STORAGE_TRANSACTIONS)
         self.counters.add(ids.STORAGE_ROWS_WRITTEN, len(group.rows) + len(group.refreshed))
         self.counters.add(ids.STORAGE_ROWS_DELETED, len(group.deleted))
 
-    def _learn(self, group: CommitGroup) -> None:
+    def _update_known(self, group: WriteBatch) -> None:
         """Update the known database state after a batch has been written."""
         for key, known in group.known.items():
             if known is None:
@@ -245,42 +250,44 @@ class Mirror(FollowedTable[KnownRows]):
             else:
                 self.known[key] = known
 
-    def execute(self, connection: Connection, group: CommitGroup) -> None:
+    def execute_batch(self, connection: Connection, group: WriteBatch) -> None:
         """Execute a write batch's deletes and upserts inside a transaction."""
-        for some in parts(group.deleted, DELETED):
+        for some in chunked(group.deleted, DELETE_CHUNK_ROWS):
             connection.execute(self._delete, some)
         if group.rows:
             self._writer.write(connection, group.rows)
 
-    def _digits(self, version: int) -> str | bytes:
+    def _version_hex(self, version: int) -> str | bytes:
         digits = f"{version:016x}"
         return digits.encode() if self._as_bytes else digits
 
     # -- Reading from the database ---------------------------------------------------------------
 
-    def compare(self) -> int:
+    def reconcile(self) -> int:
         """Load the records that only the database has, and queue every other difference.
 
         Return the number of in-memory records that changed.
         """
-        self.forget()
+        self.invalidate()
         changed = 0
-        for rows in self.pages(self.page_rows):
-            changed += self.take_over(rows)
-            self.child.beat()
-        self.all_read()
-        self.hear()
-        self.left = left_since(self.database, self.child.config.node.id, self.table)
-        self.note_all()
-        self.current = True
+        for rows in self.read_pages(self.page_rows):
+            changed += self.load_rows(rows)
+            self.child.heartbeat()
+        self.on_all_rows_read()
+        self.poll_remote_changes()
+        self.shutdown_version = consume_shutdown_marker(
+            self.database, self.child.config.node.id, self.table
+        )
+        self.queue_all()
+        self.is_in_sync = True
         return changed
 
-    def all_read(self) -> None:
+    def on_all_rows_read(self) -> None:
         """Hook that is called after all rows of the table have been read."""
 
-    def pages(self, limit: int) -> Iterator[list[Row]]:
+    def read_pages(self, limit: int) -> Iterator[list[Row]]:
         """Yield all rows in primary key order, in pages of `limit` rows."""
-        statement = page(self.rows.table, limit)
+        statement = select_page(self.version_column.table, limit)
         after = -1
         names = [column.name for column in statement.selected_columns]
         while True:
@@ -289,13 +296,13 @@ class Mirror(FollowedTable[KnownRows]):
             yield rows
             if len(rows) < limit:
                 return
-            after = rows[-1][self.identity]
+            after = rows[-1][self.id_column]
 
     def _fetch(self, statement: Any, after: int) -> Any:
         try:
             return self.database.fetch(statement, after=after)
         except BadStatement as error:  # this query can only fail on a wrong schema
-            raise self.unusable(BadSchema(str(error))) from None
+            raise self.on_bad_schema(BadSchema(str(error))) from None
 
 
 def version_at(seconds: int) -> int:
@@ -310,6 +317,6 @@ def default_domain(child: Child) -> bytes:
     return next(iter(config.node.domains), f"[{host}]" if ":" in host else host).encode()
 
 
-def home_left_out(child: Child) -> bytes:
+def omitted_location_domain(child: Child) -> bytes:
     """Return the domain that is omitted from `location` rows, or b"" if none is."""
     return b"" if child.config.storage.use_domain else default_domain(child)

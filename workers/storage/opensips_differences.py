@@ -12,31 +12,31 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, func, inspect, select
 
-from proxy.dialog.opensips_fields import split
+from proxy.dialog.opensips_fields import parse_opensips_list
 from proxy.dialog.rows import version_of
-from proxy.registrar.rows import OURS
+from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
 from proxy.storage.modes import NO_DB
 from workers.settings.sections import Config
 from workers.storage.setup import with_database
 
-ROWS: Final = 100_000  # rows examined per table
+MAX_SAMPLED_ROWS: Final = 100_000  # rows examined per table
 ZONE_STEP_S: Final = 900  # a DATETIME has no zone, and zones differ by multiples of 15 minutes
-LARGEST_HASH: Final = 24
-USUAL_HASH: Final = 4_096
+MAX_HASH_BITS: Final = 24
+DEFAULT_HASH_SIZE: Final = 4_096
 
-Habit = Callable[[Connection, Config], Iterator[str]]
+CompatibilityCheck = Callable[[Connection, Config], Iterator[str]]
 
 
-def habits(url: str, config: Config) -> list[str]:
+def find_opensips_differences(url: str, config: Config) -> list[str]:
     """Return a message for each difference from OpenSIPS that the database's rows suggest."""
 
     def work(connection: Connection) -> list[str]:
         have = set(inspect(connection).get_table_names())
         return [
             sentence
-            for table, habit in HABITS
+            for table, habit in COMPATIBILITY_CHECKS
             if table.name in have
             for sentence in habit(connection, config)
         ]
@@ -44,16 +44,18 @@ def habits(url: str, config: Config) -> list[str]:
     return with_database(url, work)
 
 
-def _rows(connection: Connection, *columns: Any) -> Sequence[Any]:
-    return connection.execute(select(*columns).limit(ROWS)).all()
+def _sample_rows(connection: Connection, *columns: Any) -> Sequence[Any]:
+    return connection.execute(select(*columns).limit(MAX_SAMPLED_ROWS)).all()
 
 
-def contacts(connection: Connection, config: Config) -> Iterator[str]:
+def check_location_rows(connection: Connection, config: Config) -> Iterator[str]:
     """Yield the differences suggested by OpenSIPS rows in the `location` table."""
     table, settings = schema.location.c, config.registrar
     columns = (table.username, table.domain, table.expires, table.last_modified, table.kv_store)
     rows = [
-        row for row in _rows(connection, *columns) if not str(row.kv_store or "").startswith(OURS)
+        row
+        for row in _sample_rows(connection, *columns)
+        if not str(row.kv_store or "").startswith(KV_STORE_PREFIX)
     ]
     if rows and config.storage.mode == NO_DB:
         yield f'{len(rows)} contacts are not loaded with [storage] mode = "{NO_DB}"'
@@ -85,11 +87,11 @@ def _lifetime(row: Any) -> int:
         return 0
 
 
-def calls(connection: Connection, config: Config) -> Iterator[str]:
+def check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
     """Yield the differences suggested by OpenSIPS rows in the `dialog` table."""
     table, settings = schema.dialog.c, config.dialog
     columns = (table.dlg_id, table.callid, table.profiles, table.vars, table.caller_sock)
-    rows = [row for row in _rows(connection, *columns) if not version_of(row._mapping)]
+    rows = [row for row in _sample_rows(connection, *columns) if not version_of(row._mapping)]
     if rows and not settings.is_stored:
         yield (
             f"{len(rows)} established calls would not be tracked: set [dialog] enabled = true, "
@@ -97,18 +99,19 @@ def calls(connection: Connection, config: Config) -> Iterator[str]:
         )
     fitting = [
         1 << bits
-        for bits in range(LARGEST_HASH + 1)
+        for bits in range(MAX_HASH_BITS + 1)
         if all(
-            opensips_hash(_text(row.callid)) & (1 << bits) - 1 == row.dlg_id >> 32 for row in rows
+            opensips_hash(_to_bytes(row.callid)) & (1 << bits) - 1 == row.dlg_id >> 32
+            for row in rows
         )
     ]
     if rows and fitting and settings.hash_size not in fitting:
-        size = USUAL_HASH if USUAL_HASH in fitting else fitting[0]
+        size = DEFAULT_HASH_SIZE if DEFAULT_HASH_SIZE in fitting else fitting[0]
         yield f"OpenSIPS uses a different dialog hash size: set [dialog] hash_size = {size}"
     used = {
         (name.partition(b"/")[0].decode(errors="replace"), bool(value))
         for row in rows
-        for name, value in split(_text(row.profiles or ""))
+        for name, value in parse_opensips_list(_to_bytes(row.profiles or ""))
     }
     for name, has_value in sorted(used):
         declared = settings.profiles if has_value else settings.profiles_no_value
@@ -121,7 +124,7 @@ def calls(connection: Connection, config: Config) -> Iterator[str]:
         yield f'calls came in at {socket}: set [listen] udp = [..., "{socket[4:]}"]'
 
 
-def users(connection: Connection, config: Config) -> Iterator[str]:
+def check_subscriber_rows(connection: Connection, config: Config) -> Iterator[str]:
     """Yield a message if subscribers have only plaintext passwords that would be ignored."""
     table = schema.subscriber.c
     plain = select(func.count()).where(table.ha1 == "", table.password != "")
@@ -130,12 +133,12 @@ def users(connection: Connection, config: Config) -> Iterator[str]:
         yield f"{count} users have only a plain-text password: set [auth] calculate_ha1 = true"
 
 
-def _text(value: Any) -> bytes:
+def _to_bytes(value: Any) -> bytes:
     return value if isinstance(value, bytes) else str(value).encode()
 
 
-HABITS: Final[tuple[tuple[Any, Habit], ...]] = (
-    (schema.location, contacts),
-    (schema.dialog, calls),
-    (schema.subscriber, users),
+COMPATIBILITY_CHECKS: Final[tuple[tuple[Any, CompatibilityCheck], ...]] = (
+    (schema.location, check_location_rows),
+    (schema.dialog, check_dialog_rows),
+    (schema.subscriber, check_subscriber_rows),
 )

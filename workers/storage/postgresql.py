@@ -15,26 +15,26 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import URL
 from sqlalchemy.pool import NullPool
 
-INTERVAL_S: Final = 0.1  # interval between checks for signals
+SIGNAL_CHECK_S: Final = 0.1  # interval between checks for signals
 READ_TIMEOUT: Final = "read_timeout"  # URL query parameter, as for MySQL
 
 
-class MortalConnection(psycopg.Connection[Any]):
+class TimeoutConnection(psycopg.Connection[Any]):
     """A psycopg connection with a client-side timeout, the only way to detect a hung server."""
 
-    longest_s = 0.0
+    timeout_s = 0.0
 
     def wait(
-        self, gen: PQGen[RV], interval: float = INTERVAL_S, timeout: float | None = None
+        self, gen: PQGen[RV], interval: float = SIGNAL_CHECK_S, timeout: float | None = None
     ) -> RV:
         """Wait for the server's response, and close the connection on timeout."""
         try:
-            return super().wait(gen, interval, timeout or self.longest_s)
+            return super().wait(gen, interval, timeout or self.timeout_s)
         except psycopg.OperationalError:  # the driver's timeout exception is not public
             if self.pgconn.transaction_status != TransactionStatus.ACTIVE:
                 raise  # not a timeout: the server responded or the connection ended
             self.pgconn.finish()
-            raise psycopg.OperationalError(f"no response within {self.longest_s} s") from None
+            raise psycopg.OperationalError(f"no response within {self.timeout_s} s") from None
 
 
 def make_engine(
@@ -57,7 +57,7 @@ def make_engine(
         poolclass=NullPool,
         use_native_hstore=False,  # avoids an OID query on each connection
     )
-    kind = type("Connection", (MortalConnection,), {"longest_s": patience})
+    kind = type("Connection", (TimeoutConnection,), {"timeout_s": patience})
     event.listen(engine, "do_connect", partial(_connect, kind))
     settings = [
         f"SET LOCAL statement_timeout = {round(patience * 1_000)}",
@@ -70,7 +70,7 @@ def make_engine(
     return engine
 
 
-def _connect(kind: type[MortalConnection], _: Any, __: Any, where: Any, how: Any) -> Any:
+def _connect(kind: type[TimeoutConnection], _: Any, __: Any, where: Any, how: Any) -> Any:
     return kind.connect(*where, **how)
 
 

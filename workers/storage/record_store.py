@@ -1,8 +1,8 @@
 """The interface of a key-value store for registrations: AoR documents and a change feed.
 
 A backend is one module with one `RecordStore` subclass (see redis_store.py) and an entry in
-`KEY_VALUE`. Its methods raise one of `errors` when the store is unavailable. The error handling is
-here, shared by all backends.
+`KEY_VALUE_BACKENDS`. Its methods raise one of `errors` when the store is unavailable. The error
+handling is here, shared by all backends.
 """
 
 from __future__ import annotations
@@ -17,52 +17,54 @@ from sqlalchemy.engine import make_url
 
 from proxy.limits.counters import CDB_SLOW_QUERIES, CDB_TOTAL_QUERIES
 from proxy.shm.process_table import Counters
-from proxy.storage.backends import product_of
+from proxy.storage.backends import backend_for_url
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import Reachable, Unavailable
-from workers.storage.database import SLOW_S, shown
-from workers.storage.documents import Document
+from workers.storage.circuit_breaker import MonitoredDatabase, Unavailable
+from workers.storage.database import SLOW_QUERY_S, redact_url
+from workers.storage.documents import LocationDocument
 
-CONNECT_S: Final = 2
+CONNECT_TIMEOUT_S: Final = 2
 # below [workers] hang_seconds, so a hung store does not get the process killed
-LONGEST_CALL_S: Final = 4
+CALL_TIMEOUT_S: Final = 4
 
 Result = TypeVar("Result")
 
 
-class Replacement(NamedTuple):
-    """A conditional write that replaces the document with version `before` (b"" if none)."""
+class DocumentReplacement(NamedTuple):
+    """A conditional write that replaces the document with version `expected_version` (b"" if
+    none).
+    """
 
     aor: bytes
-    before: bytes
-    document: Document
+    expected_version: bytes
+    document: LocationDocument
 
 
-class News(NamedTuple):
+class ChangeFeedBatch(NamedTuple):
     """A batch from a store's change feed: the version of each written AoR, and the new position.
 
-    `has_all` is False if the store has already discarded some of the changes.
+    `is_complete` is False if the store has already discarded some of the changes.
     """
 
     versions: dict[bytes, bytes]
-    place: str
-    has_all: bool
+    position: str
+    is_complete: bool
 
 
-class RecordStore(Reachable, ABC):
+class RecordStore(MonitoredDatabase, ABC):
     """Base class for a key-value server, or a proxy for several, that holds registrations.
 
-    `lives` increases whenever the server may have lost data.
+    `generation` increases whenever the server may have lost data.
     """
 
     errors: tuple[type[Exception], ...]
 
     def __init__(self, url: str, log: Log) -> None:
-        super().__init__(shown(make_url(url)), log)
+        super().__init__(redact_url(make_url(url)), log)
         self.url = url
-        self.lives = 0
+        self.generation = 0
         self.counters: Counters | None = None  # the calling process's statistics
-        self._life = ""
+        self._run_id = ""
         self._is_connected = False
 
     # -- Implemented by each backend -------------------------------------------------------------
@@ -79,49 +81,49 @@ class RecordStore(Reachable, ABC):
         """Close the connection, whatever its state."""
 
     @abstractmethod
-    def replace(self, changes: Sequence[Replacement]) -> dict[bytes, bytes]:
+    def compare_and_set(self, changes: Sequence[DocumentReplacement]) -> dict[bytes, bytes]:
         """Write each document if the stored version is the expected one (compare-and-set).
 
         Return the stored documents of the AoRs that conflicted, with b"" for a missing one.
         """
 
     @abstractmethod
-    def read(self, aors: Sequence[bytes]) -> list[bytes]:
+    def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
         """Return the document of each AoR, or b"" if it has none."""
 
     @abstractmethod
-    def scan(self, cursor: str) -> tuple[list[bytes], str]:
+    def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:
         """Return the next batch of AoRs and the next cursor. A scan starts and ends with "".
 
         A full scan returns every AoR at least once.
         """
 
     @abstractmethod
-    def place(self) -> str:
+    def feed_position(self) -> str:
         """Return the current end position of the change feed."""
 
     @abstractmethod
-    def written_at(self) -> int:
+    def last_write_time(self) -> int:
         """Return the time of the last write by the store's clock, or 0 if there was none."""
 
     @abstractmethod
-    def news(self, place: str) -> News:
+    def read_feed(self, place: str) -> ChangeFeedBatch:
         """Return the next batch of the change feed after a position."""
 
     @classmethod
     @abstractmethod
-    def faults(cls, url: str) -> list[str]:
+    def check_server(cls, url: str) -> list[str]:
         """Return a message for each server setting that is unsafe for registrations."""
 
     # -- Shared by all backends ------------------------------------------------------------------
 
-    def ask(self, work: Callable[..., Result], *values: Any) -> Result:
+    def run_operation(self, work: Callable[..., Result], *values: Any) -> Result:
         """Call a backend method, connecting if needed. Raise Unavailable on failure.
 
         The call is retried on a new connection if the old one was closed while idle. A write cannot
         be applied twice, because its first attempt changes the version.
         """
-        if not self.is_well():
+        if not self.is_available():
             raise Unavailable(self.last_error)
         while True:
             was_connected, began = self._is_connected, time.monotonic()
@@ -129,33 +131,33 @@ class RecordStore(Reachable, ABC):
                 if not was_connected:
                     self._connect()
                 result = work(*values)
-                self._count(time.monotonic() - began)
+                self._count_query(time.monotonic() - began)
             except self.errors as error:
-                self.last_error = sentence(error)
-                if was_connected and time.monotonic() < began + CONNECT_S:
+                self.last_error = store_error_text(error)
+                if was_connected and time.monotonic() < began + CONNECT_TIMEOUT_S:
                     self.drop_connection()
                     continue
-                self.went_away(work == self.replace)
+                self.on_failure(work == self.compare_and_set)
                 raise Unavailable(self.last_error) from None
-            self.answered(work == self.replace)
+            self.on_success(work == self.compare_and_set)
             return result
 
-    def _count(self, seconds: float) -> None:
+    def _count_query(self, seconds: float) -> None:
         if self.counters is not None:
             self.counters.add(CDB_TOTAL_QUERIES)
-            self.counters.add(CDB_SLOW_QUERIES, seconds > SLOW_S)
+            self.counters.add(CDB_SLOW_QUERIES, seconds > SLOW_QUERY_S)
 
     def _connect(self) -> None:
         life = self.connect()
         self._is_connected = True
-        if life != self._life:
-            self._life = life
-            self.lives += 1
+        if life != self._run_id:
+            self._run_id = life
+            self.generation += 1
 
-    def went_away(self, changing: bool = False) -> None:
+    def on_failure(self, changing: bool = False) -> None:
         """Record a failure and forget the server's id, since another may take its place."""
-        super().went_away(changing)
-        self._life = ""
+        super().on_failure(changing)
+        self._run_id = ""
 
     def drop_connection(self) -> None:
         """Close the connection. The next call opens a new one."""
@@ -163,15 +165,15 @@ class RecordStore(Reachable, ABC):
         self.disconnect()
 
 
-def kind_of_store(url: str) -> type[RecordStore] | None:
+def store_class_for_url(url: str) -> type[RecordStore] | None:
     """Return the `RecordStore` class for a key-value URL, or None for an SQL URL."""
-    product = product_of(url)
+    product = backend_for_url(url)
     if product is None:
         return None
     kind: type[RecordStore] = import_module(product.module).Store
     return kind
 
 
-def sentence(error: Exception) -> str:
+def store_error_text(error: Exception) -> str:
     """Return a store's error message as a single line for the log."""
     return (str(error) or type(error).__name__).replace("\n", " ").rstrip(".")[:300]

@@ -17,31 +17,32 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from workers.runtime.logs import Log
-from workers.storage.documents import BEGINS, DIGITS
+from workers.storage.documents import DOCUMENT_PREFIX, VERSION_DIGITS
 from workers.storage.record_store import (
-    CONNECT_S,
-    LONGEST_CALL_S,
-    News,
+    CALL_TIMEOUT_S,
+    CONNECT_TIMEOUT_S,
+    ChangeFeedBatch,
+    DocumentReplacement,
     RecordStore,
-    Replacement,
-    sentence,
+    store_error_text,
 )
 
-PREFIX: Final = b"sipherd:location:"
-CHANGES: Final = "sipherd:changes"
-REMEMBERED: Final = 100_000  # a node that misses more changes than this re-reads everything
-AT_ONCE: Final = 1_000  # stream entries or keys per request
-BEGINNING: Final = "0-0"
+LOCATION_KEY_PREFIX: Final = b"sipherd:location:"
+CHANGE_STREAM_KEY: Final = "sipherd:changes"
+MAX_STREAM_LENGTH: Final = 100_000  # a node that misses more changes than this re-reads everything
+BATCH_SIZE: Final = 1_000  # stream entries or keys per request
+STREAM_START_ID: Final = "0-0"
 NOEVICTION: Final = "noeviction"
 
 # KEYS: the stream, then one key per change. ARGV: the maximum stream length, then for each change
 # the AoR, the expected version, the new version, the expiry time (0: never) and the document.
 # Returns the index of each change that found another version, followed by the stored document.
-REPLACE: Final = f"""
+COMPARE_AND_SET_SCRIPT: Final = f"""
 local others = {{}}
 for i = 2, #KEYS do
   local at = 2 + (i - 2) * 5
-  local found = redis.pcall('GETRANGE', KEYS[i], {len(BEGINS)}, {len(BEGINS) + DIGITS - 1})
+  local found = redis.pcall('GETRANGE', KEYS[i], {len(DOCUMENT_PREFIX)},
+    {len(DOCUMENT_PREFIX) + VERSION_DIGITS - 1})
   if type(found) ~= 'string' then found = '' end
   if found == ARGV[at + 1] then
     redis.call('XADD', KEYS[1], 'MAXLEN', '~', ARGV[1], '*', ARGV[at], ARGV[at + 2])
@@ -64,13 +65,13 @@ class Store(RecordStore):
     def __init__(self, url: str, log: Log) -> None:
         super().__init__(url, log)
         self._client: Any = None
-        self._replace: Any = None
+        self._script: Any = None
 
     def connect(self) -> str:
         """Connect to the server and return its run_id."""
         self._client = open_client(self.url)
-        self._replace = self._client.register_script(REPLACE)
-        return life_of(self._client)
+        self._script = self._client.register_script(COMPARE_AND_SET_SCRIPT)
+        return master_run_id(self._client)
 
     def disconnect(self) -> None:
         """Close the Redis client."""
@@ -78,63 +79,71 @@ class Store(RecordStore):
         if client is not None:
             client.close()
 
-    def knock(self) -> str:
+    def probe(self) -> str:
         """Test that the server is reachable and a master. Return the error, or "" on success."""
         try:
             with open_client(self.url) as client:
-                life_of(client)
+                master_run_id(client)
         except self.errors as error:
-            return sentence(error)
+            return store_error_text(error)
         return ""
 
-    def replace(self, changes: Sequence[Replacement]) -> dict[bytes, bytes]:
+    def compare_and_set(self, changes: Sequence[DocumentReplacement]) -> dict[bytes, bytes]:
         """Run the compare-and-set script once for all changes, and return the conflicts."""
-        keys: list[Any] = [CHANGES]
-        values: list[Any] = [REMEMBERED]
+        keys: list[Any] = [CHANGE_STREAM_KEY]
+        values: list[Any] = [MAX_STREAM_LENGTH]
         for aor, before, (version, text, ends_at) in changes:
-            keys.append(PREFIX + aor)
+            keys.append(LOCATION_KEY_PREFIX + aor)
             values += (aor, before, version, ends_at, text)
-        found = self._replace(keys, values)
+        found = self._script(keys, values)
         return {changes[at].aor: text for at, text in zip(found[::2], found[1::2], strict=True)}
 
-    def read(self, aors: Sequence[bytes]) -> list[bytes]:
+    def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
         """Return each AoR's document, or b"" if its key is missing or not a string."""
-        return [each or b"" for each in self._client.mget([PREFIX + aor for aor in aors])]
+        return [
+            each or b"" for each in self._client.mget([LOCATION_KEY_PREFIX + aor for aor in aors])
+        ]
 
-    def scan(self, cursor: str) -> tuple[list[bytes], str]:
+    def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:
         """Return the next batch of AoRs and the next cursor, using SCAN."""
-        after, keys = self._client.scan(int(cursor or 0), match=PREFIX + b"*", count=AT_ONCE)
-        return [key.removeprefix(PREFIX) for key in keys], str(after) if int(after) else ""
+        after, keys = self._client.scan(
+            int(cursor or 0), match=LOCATION_KEY_PREFIX + b"*", count=BATCH_SIZE
+        )
+        return [key.removeprefix(LOCATION_KEY_PREFIX) for key in keys], str(after) if int(
+            after
+        ) else ""
 
-    def place(self) -> str:
+    def feed_position(self) -> str:
         """Return the id of the last entry in the change stream."""
-        last = self._client.xrevrange(CHANGES, count=1)
-        return last[0][0].decode() if last else BEGINNING
+        last = self._client.xrevrange(CHANGE_STREAM_KEY, count=1)
+        return last[0][0].decode() if last else STREAM_START_ID
 
-    def written_at(self) -> int:
+    def last_write_time(self) -> int:
         """Return the timestamp in the id of the last stream entry, in milliseconds."""
-        return int(self.place().partition("-")[0])
+        return int(self.feed_position().partition("-")[0])
 
-    def news(self, place: str) -> News:
+    def read_feed(self, place: str) -> ChangeFeedBatch:
         """Return the stream entries after a position.
 
         If the entry at that position has been trimmed, later ones may be lost too, so the batch is
         incomplete.
         """
-        found = self._client.xrange(CHANGES, min=place, count=AT_ONCE + 1)
-        has_all = place == BEGINNING or bool(found and found[0][0].decode() == place)
+        found = self._client.xrange(CHANGE_STREAM_KEY, min=place, count=BATCH_SIZE + 1)
+        has_all = place == STREAM_START_ID or bool(found and found[0][0].decode() == place)
         versions: dict[bytes, bytes] = {}
         for number, fields in found:
             if number.decode() != place:
                 versions.update(fields)
-        return News(versions, found[-1][0].decode() if found else BEGINNING, has_all)
+        return ChangeFeedBatch(
+            versions, found[-1][0].decode() if found else STREAM_START_ID, has_all
+        )
 
     @classmethod
-    def faults(cls, url: str) -> list[str]:
+    def check_server(cls, url: str) -> list[str]:
         """Return a message for each Redis setting that could lose registrations."""
         with open_client(url) as client:
-            life_of(client)
-            return faults_in(client.info("everything"))
+            master_run_id(client)
+            return unsafe_redis_settings(client.info("everything"))
 
 
 def open_client(url: str) -> Any:
@@ -144,12 +153,12 @@ def open_client(url: str) -> Any:
         single_connection_client=True,
         protocol=2,  # RESP2, which every server and proxy supports
         retry=Retry(NoBackoff(), 0),
-        socket_connect_timeout=CONNECT_S,
-        socket_timeout=LONGEST_CALL_S,
+        socket_connect_timeout=CONNECT_TIMEOUT_S,
+        socket_timeout=CALL_TIMEOUT_S,
     )
 
 
-def life_of(client: Any) -> str:
+def master_run_id(client: Any) -> str:
     """Return the server's run_id. Raise ConnectionError if the server is a replica."""
     told = client.info("replication")
     if told["role"] != "master":
@@ -158,14 +167,14 @@ def life_of(client: Any) -> str:
     return str(client.info("server")["run_id"])
 
 
-def faults_in(told: dict[str, Any]) -> list[str]:
+def unsafe_redis_settings(info: dict[str, Any]) -> list[str]:
     """Return a message for each setting in the INFO output that is unsafe for registrations."""
     found = []
-    policy = str(told.get("maxmemory_policy", NOEVICTION))
+    policy = str(info.get("maxmemory_policy", NOEVICTION))
     if policy != NOEVICTION:
         found.append(
             f"maxmemory-policy is {policy}, which can evict registrations: it must be {NOEVICTION}"
         )
-    if told.get("cluster_enabled"):
+    if info.get("cluster_enabled"):
         found.append("Redis Cluster is not supported: use a primary with replicas")
     return found

@@ -5,60 +5,68 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from proxy.features.auth.user_queries import AliasQuestion, UrisQuestion
-from proxy.registrar.domains import plain_domain
-from proxy.storage.queries import Kind, StorageQuery
+from proxy.features.auth.user_queries import AliasQuery, UrisQuery
+from proxy.registrar.domains import normalize_domain
+from proxy.storage.queries import QueryKind, StorageQuery
 from workers.runtime.child import Child
 from workers.runtime.gateways import ROUTING
 from workers.runtime.internal_messages import InternalMessage, send_internal
-from workers.runtime.user_cache import cache_of, forget_all, kept_under
-from workers.storage.gateway_tables import GatewayTables
-from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
+from workers.runtime.user_cache import (
+    clear_subscriber_cache,
+    get_subscriber_cache,
+    subscriber_cache_keys,
+)
+from workers.storage.gateway_tables import GatewayTableLoader
+from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
 
-LISTS: Final = {"domain": DOMAINS, "address": ADDRESSES, "dialplan": DIALPLAN}
+LIST_IDS: Final = {"domain": DOMAINS_LIST, "address": ADDRESSES_LIST, "dialplan": DIALPLAN_LIST}
 # number of columns in each table's standard key
-USERS: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
-MANY: Final = 200  # with more changed users, the whole cache is flushed
+USER_KEY_LENGTHS: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
+MAX_SINGLE_INVALIDATIONS: Final = 200  # with more changed users, the whole cache is flushed
 
-Changes = Mapping[str, list[list[str]]]
+ChangedKeys = Mapping[str, list[list[str]]]
 
 
-class RowReaders:
+class RowCacheInvalidator:
     """Refreshes this node's caches of provisioned tables after their rows change."""
 
-    def __init__(self, child: Child, gateways: GatewayTables) -> None:
+    def __init__(self, child: Child, gateways: GatewayTableLoader) -> None:
         self._child, self._gateways = child, gateways
 
-    def changed(self, changes: Changes) -> None:
+    def on_rows_changed(self, changes: ChangedKeys) -> None:
         """Reload or invalidate everything that depends on these changed records."""
-        for name in LISTS.keys() & changes.keys():
+        for name in LIST_IDS.keys() & changes.keys():
             worker = self._child.tables.shards.owner(0)  # any active worker will do
-            number = bytes((LISTS[name],))
+            number = bytes((LIST_IDS[name],))
             send_internal(self._child, worker, InternalMessage.RELOAD_LIST, number)
         config = self._child.config
         read = {config.media.table, *(each.table for each in config.gateways.values())}
         if read & {ROUTING if name.startswith("dr_") else name for name in changes}:
-            self._gateways.ask(StorageQuery(Kind.GATEWAYS, 0, 0, []))
-        if USERS.keys() & changes.keys():
-            self._forget(changes)
+            self._gateways.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
+        if USER_KEY_LENGTHS.keys() & changes.keys():
+            self._invalidate_users(changes)
 
-    def _forget(self, changes: Changes) -> None:
+    def _invalidate_users(self, changes: ChangedKeys) -> None:
         tables = self._child.tables.access
         if tables is None:
             return
-        answers = cache_of(self._child, tables)
-        are_usual = [len(key) == USERS[name] for name in USERS for key in changes.get(name, ())]
+        answers = get_subscriber_cache(self._child, tables)
+        are_usual = [
+            len(key) == USER_KEY_LENGTHS[name]
+            for name in USER_KEY_LENGTHS
+            for key in changes.get(name, ())
+        ]
         # a non-standard key does not identify the user
-        if len(are_usual) > MANY or not all(are_usual):
-            forget_all(self._child, answers)
+        if len(are_usual) > MAX_SINGLE_INVALIDATIONS or not all(are_usual):
+            clear_subscriber_cache(self._child, answers)
             return
-        for key in self._kept(changes):
-            answers.forget(key)
+        for key in self._cache_keys(changes):
+            answers.invalidate(key)
 
-    def _kept(self, changes: Changes) -> Iterator[bytes]:
+    def _cache_keys(self, changes: ChangedKeys) -> Iterator[bytes]:
         for user, domain in changes.get("subscriber", ()):
-            yield from kept_under(self._child.config, user, domain)
+            yield from subscriber_cache_keys(self._child.config, user, domain)
         for user, domain in changes.get("dbaliases", ()):
-            yield AliasQuestion(user.encode(), plain_domain(domain.encode())).key
+            yield AliasQuery(user.encode(), normalize_domain(domain.encode())).key
         for user, domain, _ in changes.get("uri", ()):
-            yield UrisQuestion(user.encode(), plain_domain(domain.encode())).key
+            yield UrisQuery(user.encode(), normalize_domain(domain.encode())).key

@@ -8,59 +8,61 @@ from typing import Final, TypeVar
 
 from sqlalchemy import ClauseElement, Connection, Dialect
 
-from proxy.registrar.row_refreshes import REFRESH, Refresh
+from proxy.registrar.row_refreshes import REFRESH_PARAMETERS, RefreshValues
 from proxy.registrar.rows import Row
 from proxy.storage import statements
 
-ROWS: Final = 500  # rows per statement
-DELETED: Final = 50  # smaller, because each delete is a separate round trip
+WRITE_CHUNK_ROWS: Final = 500  # rows per statement
+DELETE_CHUNK_ROWS: Final = 50  # smaller, because each delete is a separate round trip
 
-Part = TypeVar("Part")
+Item = TypeVar("Item")
 
 
 class RowWriter:
     """A precompiled bulk upsert for one table in one SQL dialect."""
 
-    def __init__(self, rows: statements.Versioned, dialect: Dialect) -> None:
-        self._sql, names = compiled(statements.upsert(rows, kind_of(dialect)), dialect)
+    def __init__(self, rows: statements.VersionColumn, dialect: Dialect) -> None:
+        self._sql, names = compile_positional(
+            statements.upsert(rows, dialect_family(dialect)), dialect
+        )
         self._values = itemgetter(*names)
 
     def write(self, connection: Connection, rows: Sequence[Row]) -> None:
         """Insert the rows, or update the existing rows with the same keys."""
-        for some in parts(rows):
+        for some in chunked(rows):
             connection.exec_driver_sql(self._sql, [self._values(row) for row in some])
 
 
-class Refresher:
+class ContactRefresher:
     """A precompiled bulk update of refreshed contacts in `location`, for one SQL dialect."""
 
     def __init__(self, dialect: Dialect) -> None:
-        kind = kind_of(dialect)
-        self._sql, names = compiled(statements.refresh(kind), dialect)
-        self._values = itemgetter(*map(REFRESH.index, names))
-        self._counted = 2 if kind == "mysql" else 1
+        kind = dialect_family(dialect)
+        self._sql, names = compile_positional(statements.refresh_contact(kind), dialect)
+        self._values = itemgetter(*map(REFRESH_PARAMETERS.index, names))
+        self._rowcount_per_row = 2 if kind == "mysql" else 1
 
-    def write(self, connection: Connection, rows: Sequence[Refresh]) -> bool:
+    def write(self, connection: Connection, rows: Sequence[RefreshValues]) -> bool:
         """Refresh rows. Return False if one was not at its known version; do not commit then."""
         counted = 0
-        for some in parts(rows):
+        for some in chunked(rows):
             values = [self._values(row) for row in some]
             counted += connection.exec_driver_sql(self._sql, values).rowcount
-        return counted == self._counted * len(rows)
+        return counted == self._rowcount_per_row * len(rows)
 
 
-def parts(rows: Sequence[Part], count: int = ROWS) -> Iterator[Sequence[Part]]:
+def chunked(rows: Sequence[Item], count: int = WRITE_CHUNK_ROWS) -> Iterator[Sequence[Item]]:
     """Split rows into chunks that even a slow database handles within seconds."""
     for start in range(0, len(rows), count):
         yield rows[start : start + count]
 
 
-def kind_of(dialect: Dialect) -> str:
+def dialect_family(dialect: Dialect) -> str:
     """Return the statement family of a dialect: "sqlite", "postgresql" or "mysql"."""
-    return dialect.name if dialect.name in statements.INSERTS else "mysql"
+    return dialect.name if dialect.name in statements.ON_CONFLICT_INSERTS else "mysql"
 
 
-def compiled(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:
+def compile_positional(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:
     """Compile a statement and return its SQL text and its parameter names in order."""
     made = statement.compile(dialect=dialect)
     names = getattr(made, "positiontup", None)

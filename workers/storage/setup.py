@@ -26,24 +26,24 @@ from sqlalchemy.schema import CreateColumn
 from sqlalchemy.types import TypeEngine
 
 from proxy.errors import SipherdError
-from proxy.registrar.rows import WIDTHS
+from proxy.registrar.rows import COLUMN_WIDTHS
 from proxy.storage import schema
-from proxy.storage.provisioned import added, sum_of
-from workers.storage.database import make_engine, shown
-from workers.storage.database_errors import sentence
+from proxy.storage.provisioned import combine_checksums, row_checksum
+from workers.storage.database import make_engine, redact_url
+from workers.storage.database_errors import database_error_text
 from workers.storage.provisioned_table import ProvisionedTable
-from workers.storage.record_store import kind_of_store
-from workers.storage.record_store import sentence as store_sentence
-from workers.storage.row_writer import kind_of
+from workers.storage.record_store import store_class_for_url
+from workers.storage.record_store import store_error_text as store_sentence
+from workers.storage.row_writer import dialect_family
 
-LONGEST_CHANGE_S: Final = 3_600  # adding a column to millions of rows takes long
-LONG_TEXT: Final = WIDTHS["contact"]
+MIGRATION_TIMEOUT_S: Final = 3_600  # adding a column to millions of rows takes long
+MIN_TEXT_WIDTH: Final = COLUMN_WIDTHS["contact"]
 _version: Final = schema.version.c
 
 
-NAME: Final = "sipherd_one_password"
-OTHERS: Final = ("ha1_sha256", "ha1_sha512t256", "ha1b")
-_FOUND: Final = {
+TRIGGER_NAME: Final = "sipherd_one_password"
+OTHER_HASH_COLUMNS: Final = ("ha1_sha256", "ha1_sha512t256", "ha1b")
+_TRIGGER_EXISTS_SQL: Final = {
     "sqlite": "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name = '{name}'",
     "mysql": "SELECT 1 FROM information_schema.triggers"
     " WHERE trigger_schema = DATABASE() AND trigger_name = '{name}'",
@@ -52,97 +52,103 @@ _FOUND: Final = {
 }
 
 
-def make_trigger(connection: Connection) -> list[str]:
+def create_password_trigger(connection: Connection) -> list[str]:
     """Create the trigger that clears stale password hashes, and return messages about it.
 
     opensips-cli and the control panel update only `ha1` (MD5), so the old password would still be
     accepted through the other hashes. The trigger makes the database clear them.
     """
-    kind = kind_of(connection.dialect)
-    if connection.exec_driver_sql(_FOUND[kind].format(name=NAME)).first():
+    kind = dialect_family(connection.dialect)
+    if connection.exec_driver_sql(_TRIGGER_EXISTS_SQL[kind].format(name=TRIGGER_NAME)).first():
         return []
     have = {each["name"].lower() for each in inspect(connection).get_columns("subscriber")}
     # the trigger would make every password change fail
-    if missing := [name for name in OTHERS if name not in have]:
+    if missing := [name for name in OTHER_HASH_COLUMNS if name not in have]:
         return [
-            f"trigger {NAME} not created, because subscriber lacks {missing[0]}: "
+            f"trigger {TRIGGER_NAME} not created, because subscriber lacks {missing[0]}: "
             "`sipherd db upgrade` adds both"
         ]
     try:
-        connection.exec_driver_sql(statement_for(kind))
+        connection.exec_driver_sql(password_trigger_sql(kind))
     except SQLAlchemyError as error:
         return [
-            f"trigger {NAME} not created, so after OpenSIPS' tools change a password, the old one "
-            f"remains valid with the SHA hashes: {sentence(error)}"
+            f"trigger {TRIGGER_NAME} not created, so after OpenSIPS' tools change a "
+            "password, the old one "
+            f"remains valid with the SHA hashes: {database_error_text(error)}"
         ]
-    return [f"trigger {NAME} created"]
+    return [f"trigger {TRIGGER_NAME} created"]
 
 
-def statement_for(kind: str) -> str:
+def password_trigger_sql(kind: str) -> str:
     """Return the CREATE TRIGGER statement for an SQL dialect."""
     table = schema.subscriber.name
     if kind == "sqlite":
         emptied = ", ".join(
-            f"{name} = CASE WHEN NEW.{name} = OLD.{name} THEN '' ELSE {name} END" for name in OTHERS
+            f"{name} = CASE WHEN NEW.{name} = OLD.{name} THEN '' ELSE {name} END"
+            for name in OTHER_HASH_COLUMNS
         )
         return (
-            f"CREATE TRIGGER {NAME} AFTER UPDATE OF ha1 ON {table} WHEN NEW.ha1 <> OLD.ha1 "
+            f"CREATE TRIGGER {TRIGGER_NAME} AFTER UPDATE OF ha1 ON {table} WHEN NEW.ha1 <> OLD.ha1 "
             f"BEGIN UPDATE {table} SET {emptied} WHERE id = NEW.id; END"
         )
     if kind == "postgresql":
         emptied = " ".join(
-            f"IF NEW.{name} = OLD.{name} THEN NEW.{name} := ''; END IF;" for name in OTHERS
+            f"IF NEW.{name} = OLD.{name} THEN NEW.{name} := ''; END IF;"
+            for name in OTHER_HASH_COLUMNS
         )
         return (
-            f"CREATE OR REPLACE FUNCTION {NAME}() RETURNS trigger LANGUAGE plpgsql AS $$ "
+            f"CREATE OR REPLACE FUNCTION {TRIGGER_NAME}() RETURNS trigger LANGUAGE plpgsql AS $$ "
             f"BEGIN IF NEW.ha1 <> OLD.ha1 THEN {emptied} END IF; RETURN NEW; END $$; "
-            f"CREATE TRIGGER {NAME} BEFORE UPDATE ON {table} "
-            f"FOR EACH ROW EXECUTE FUNCTION {NAME}()"
+            f"CREATE TRIGGER {TRIGGER_NAME} BEFORE UPDATE ON {table} "
+            f"FOR EACH ROW EXECUTE FUNCTION {TRIGGER_NAME}()"
         )
     emptied = ", ".join(
         f"NEW.{name} = IF(NEW.ha1 <> OLD.ha1 AND NEW.{name} = OLD.{name}, '', NEW.{name})"
-        for name in OTHERS
+        for name in OTHER_HASH_COLUMNS
     )
-    return f"CREATE TRIGGER {NAME} BEFORE UPDATE ON {table} FOR EACH ROW SET {emptied}"
+    return f"CREATE TRIGGER {TRIGGER_NAME} BEFORE UPDATE ON {table} FOR EACH ROW SET {emptied}"
 
 
-def create(url: str) -> list[str]:
+def create_tables(url: str) -> list[str]:
     """Create the missing tables and return a message for each action."""
-    if kind_of_store(url):
-        return check(url)  # a key-value store needs no schema
-    return with_database(_made(url), lambda each: _create(each) + make_trigger(each))
-
-
-def upgrade(url: str) -> list[str]:
-    """Add missing tables and columns, update `version`, and return a message for each action."""
-    if kind_of_store(url):
-        return check(url)
+    if store_class_for_url(url):
+        return check_database(url)  # a key-value store needs no schema
     return with_database(
-        _made(url), lambda each: _create(each) + _upgrade(each) + make_trigger(each)
+        _ensure_sqlite_file(url), lambda each: _create(each) + create_password_trigger(each)
     )
 
 
-def check(url: str) -> list[str]:
+def upgrade_tables(url: str) -> list[str]:
+    """Add missing tables and columns, update `version`, and return a message for each action."""
+    if store_class_for_url(url):
+        return check_database(url)
+    return with_database(
+        _ensure_sqlite_file(url),
+        lambda each: _create(each) + _upgrade(each) + create_password_trigger(each),
+    )
+
+
+def check_database(url: str) -> list[str]:
     """Return a message for each problem with a database, or [] if it is usable."""
-    if kind := kind_of_store(url):
+    if kind := store_class_for_url(url):
         try:
-            return kind.faults(url)
+            return kind.check_server(url)
         except kind.errors as error:
             words = store_sentence(error)
-            raise SipherdError(f"{shown(make_url(url))}: {words}.") from None
-    return with_database(url, _faults)
+            raise SipherdError(f"{redact_url(make_url(url))}: {words}.") from None
+    return with_database(url, _schema_problems)
 
 
 def with_database(url: str, work: Callable[[Connection], list[str]]) -> list[str]:
     """Run `work` in one transaction, converting database errors to SipherdError."""
     if (file := _sqlite_file(url)) and not file.exists():
         raise SipherdError(f"{file} does not exist: create it with `sipherd db create`")
-    engine = make_engine(make_url(url), longest_s=LONGEST_CHANGE_S)
+    engine = make_engine(make_url(url), longest_s=MIGRATION_TIMEOUT_S)
     try:
         with engine.begin() as connection:
             return work(connection)
     except SQLAlchemyError as error:
-        raise SipherdError(f"{shown(engine.url)}: {sentence(error)}.") from None
+        raise SipherdError(f"{redact_url(engine.url)}: {database_error_text(error)}.") from None
     finally:
         engine.dispose()
 
@@ -153,20 +159,20 @@ def _sqlite_file(url: str) -> Path | None:
     return Path(parts.database or "") if parts.get_backend_name() == "sqlite" else None
 
 
-def _made(url: str) -> str:
+def _ensure_sqlite_file(url: str) -> str:
     """Create the file of an SQLite database if it is missing, and return the URL."""
     if file := _sqlite_file(url):
         try:
             file.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
             if not file.exists():
                 file.touch(0o640)  # not world-readable, because it holds passwords
-                _give_to_owner_of_folder(file)
+                _chown_to_directory_owner(file)
         except OSError as error:
             raise SipherdError(f"{file} cannot be created: {error.strerror}") from None
     return url
 
 
-def _give_to_owner_of_folder(file: Path) -> None:
+def _chown_to_directory_owner(file: Path) -> None:
     """When run as root, give a file to its directory's owner, so the server can write to it."""
     if os.geteuid() == 0:
         folder = file.parent.stat()
@@ -190,7 +196,7 @@ def _upgrade(connection: Connection) -> list[str]:
             clause = str(CreateColumn(column).compile(dialect=connection.dialect))
             connection.exec_driver_sql(f"ALTER TABLE {table.name} ADD COLUMN {clause}")
             done.append(f"column {table.name}.{column.name} added")
-    done += _enter_versions(connection)
+    done += _update_versions(connection)
     names = {index["name"] for index in inspect(connection).get_indexes(schema.location.name)}
     for index in schema.location.indexes:
         if index.name not in names:
@@ -199,25 +205,25 @@ def _upgrade(connection: Connection) -> list[str]:
     return done
 
 
-def _enter_versions(connection: Connection) -> list[str]:
+def _update_versions(connection: Connection) -> list[str]:
     """Update the `version` table for each table whose columns are all suitable."""
-    have, told = set(inspect(connection).get_table_names()), _versions(connection)
-    unfit = {table.name for table, _ in _unfit_columns(connection)}
+    have, told = set(inspect(connection).get_table_names()), _read_versions(connection)
+    unfit = {table.name for table, _ in _incompatible_columns(connection)}
     done = []
     for table, number in schema.VERSIONS.items():
-        least = schema.FORMER_VERSIONS.get(table, number)
+        least = schema.LEGACY_TABLE_VERSIONS.get(table, number)
         if table.name in have - unfit and told.get(table.name, 0) < least:
             _set_version(connection, table)
             done.append(f"table {table.name} set to version {number}")
     return done
 
 
-def _versions(connection: Connection) -> dict[str, int]:
+def _read_versions(connection: Connection) -> dict[str, int]:
     query = select(_version.table_name, _version.table_version)
     return dict(map(tuple, connection.execute(query).all()))
 
 
-def _faults(connection: Connection) -> list[str]:
+def _schema_problems(connection: Connection) -> list[str]:
     have = set(inspect(connection).get_table_names())
     faults = [
         f"table {table.name} is missing"
@@ -230,12 +236,12 @@ def _faults(connection: Connection) -> list[str]:
             for column in missing
             if not column.info.get("optional")
         ]
-    faults += [words for _, words in _unfit_columns(connection)]
+    faults += [words for _, words in _incompatible_columns(connection)]
     if schema.version.name not in have:
         return [*faults, "table version is missing"]
-    told = _versions(connection)
+    told = _read_versions(connection)
     for table, number in schema.VERSIONS.items():
-        fitting = {number, schema.FORMER_VERSIONS.get(table, number)}
+        fitting = {number, schema.LEGACY_TABLE_VERSIONS.get(table, number)}
         if table.name in have and told.get(table.name) not in fitting:
             faults.append(f"table {table.name} has version {told.get(table.name)}, not {number}")
     return faults
@@ -244,10 +250,10 @@ def _faults(connection: Connection) -> list[str]:
 def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]]:
     inspector = inspect(connection)
     have = set(inspector.get_table_names())
-    told = _versions(connection) if schema.version.name in have else {}
+    told = _read_versions(connection) if schema.version.name in have else {}
     found = []
     for table in schema.VERSIONS:
-        is_former = told.get(table.name) == schema.FORMER_VERSIONS.get(table, -1)
+        is_former = told.get(table.name) == schema.LEGACY_TABLE_VERSIONS.get(table, -1)
         if table.name in have and not is_former:
             names = {column["name"].lower() for column in inspector.get_columns(table.name)}
             missing = [column for column in table.columns if column.name.lower() not in names]
@@ -256,7 +262,7 @@ def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]
     return found
 
 
-def _unfit_columns(connection: Connection) -> list[tuple[Table, str]]:
+def _incompatible_columns(connection: Connection) -> list[tuple[Table, str]]:
     """Return the columns whose type is wrong or too narrow. SQLite columns accept anything."""
     if connection.dialect.name == "sqlite":
         return []
@@ -266,15 +272,15 @@ def _unfit_columns(connection: Connection) -> list[tuple[Table, str]]:
     for table in schema.VERSIONS:
         columns = inspector.get_columns(table.name) if table.name in have else []
         for name, kind in ((each["name"], each["type"]) for each in columns):
-            if name in table.columns and (why := _unfit(kind, table.columns[name].type)):
+            if name in table.columns and (why := _type_mismatch(kind, table.columns[name].type)):
                 found.append((table, f"column {table.name}.{name} {why}"))
     return found
 
 
-def _unfit(kind: TypeEngine[Any], wanted: TypeEngine[Any]) -> str:
+def _type_mismatch(kind: TypeEngine[Any], wanted: TypeEngine[Any]) -> str:
     if isinstance(wanted, Integer | Float):
         return "" if isinstance(kind, Numeric | Integer | Float) else "is not numeric"
-    width, least = getattr(kind, "length", None), getattr(wanted, "length", None) or LONG_TEXT
+    width, least = getattr(kind, "length", None), getattr(wanted, "length", None) or MIN_TEXT_WIDTH
     if isinstance(wanted, String) and width is not None and width < least:
         return f"holds {width} characters but needs {least}"
     return ""
@@ -293,30 +299,30 @@ def _set_version(connection: Connection, table: Table) -> None:
 
 HOW_TO_COMPARE: Final = "pipe in the other node's rows: ssh NODE sipherd db rows | sipherd db diff"
 
-Records = dict[tuple[str, str], str]  # (table, key) -> checksum
+RecordChecksums = dict[tuple[str, str], str]  # (table, key) -> checksum
 
 
-def listing(url: str, tables: Sequence[str]) -> list[str]:
+def list_record_checksums(url: str, tables: Sequence[str]) -> list[str]:
     """List a database's provisioned records for `sipherd db rows`.
 
     Each line has a record's table, its key as JSON and a checksum of its rows. It contains no
     passwords or password hashes.
     """
-    return with_database(url, lambda each: list(_lines(each, tables)))
+    return with_database(url, lambda each: list(_checksum_lines(each, tables)))
 
 
-def _lines(connection: Connection, names: Sequence[str]) -> Iterator[str]:
+def _checksum_lines(connection: Connection, names: Sequence[str]) -> Iterator[str]:
     have = set(inspect(connection).get_table_names())
     for name in (each for each in names if each in have):
         table = ProvisionedTable(connection, name)
         sums: dict[str, int] = {}
         for row in table.rows(connection):
-            key = orjson.dumps(table.key_of(row.values)).decode()
-            sums[key] = added(sums.get(key, 0), sum_of(table.columns, row.values))
+            key = orjson.dumps(table.record_key(row.values)).decode()
+            sums[key] = combine_checksums(sums.get(key, 0), row_checksum(table.columns, row.values))
         yield from (f"{name} {key} {said:016x}" for key, said in sorted(sums.items()))
 
 
-def read_listing(lines: Iterable[str]) -> Records:
+def parse_record_listing(lines: Iterable[str]) -> RecordChecksums:
     """Parse the output of `sipherd db rows` into checksums by table and key."""
     found = {}
     for line in filter(None, map(str.strip, lines)):
@@ -330,7 +336,7 @@ def read_listing(lines: Iterable[str]) -> Records:
     return found
 
 
-def differences(here: Records, there: Records) -> list[str]:
+def diff_record_listings(here: RecordChecksums, there: RecordChecksums) -> list[str]:
     """Return a message for each record that differs between two listings."""
     found = []
     for record in sorted(here.keys() | there.keys()):

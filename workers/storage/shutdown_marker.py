@@ -16,46 +16,50 @@ from typing import Final
 from sqlalchemy import delete, insert, select
 from sqlalchemy.exc import SQLAlchemyError
 
-from proxy.shm.continuity import farewell_of, leave
-from proxy.shm.table import Table
+from proxy.shm.continuity import last_shutdown, record_shutdown
+from proxy.shm.table import SharedHashTable
 from proxy.storage import schema
 from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadStatement, Database
 
-FOR_EVER: Final = 0xFFFF_FFFF  # tombstones expire, but the marker does not
-VERSION_MS: Final = 1 << 16
+NEVER_EXPIRES: Final = 0xFFFF_FFFF  # tombstones expire, but the marker does not
+VERSIONS_PER_MS: Final = 1 << 16
 
-_notes: Final = schema.removed
+_marker_table: Final = schema.removed
 
 
-def say_farewell(databases: Iterable[Database], node: int, tables: Iterable[Table]) -> None:
+def write_shutdown_marker(
+    databases: Iterable[Database], node: int, tables: Iterable[SharedHashTable]
+) -> None:
     """Store a shutdown marker in the databases and tables, once all changes are written."""
     number = secrets.randbits(62) | 1
     note = {"id": node, "aor": b"", "record": number.to_bytes(8, "big")}
     try:
         for database in databases:
             with database.engine.begin() as connection:
-                _notes.create(connection, checkfirst=True)
-                connection.execute(delete(_notes).where(_notes.c.id == node))
-                connection.execute(insert(_notes).values(**note, version=0, noted_at=FOR_EVER))
+                _marker_table.create(connection, checkfirst=True)
+                connection.execute(delete(_marker_table).where(_marker_table.c.id == node))
+                connection.execute(
+                    insert(_marker_table).values(**note, version=0, noted_at=NEVER_EXPIRES)
+                )
     except SQLAlchemyError:
         return  # without a marker, the next start rewrites missing rows
     for table in tables:
-        leave(table, number, int(time.time()) + 1)
+        record_shutdown(table, number, int(time.time()) + 1)
 
 
-def left_since(database: Database, node: int, table: Table) -> int:
+def consume_shutdown_marker(database: Database, node: int, table: SharedHashTable) -> int:
     """Return the version below which a table was fully in this database at shutdown.
 
     Return 0 if that is unknown. The marker is cleared, so it is valid for one start only.
     """
-    number, left_at = farewell_of(table)
-    leave(table, 0, 0)
+    number, left_at = last_shutdown(table)
+    record_shutdown(table, 0, 0)
     if not number:
         return 0
     try:
-        found = database.fetch(select(_notes.c.record).where(_notes.c.id == node))
+        found = database.fetch(select(_marker_table.c.record).where(_marker_table.c.id == node))
     except (BadStatement, Unavailable):
         return 0
     is_same = [bytes(row.record) for row in found] == [number.to_bytes(8, "big")]
-    return left_at * 1_000 * VERSION_MS if is_same else 0
+    return left_at * 1_000 * VERSIONS_PER_MS if is_same else 0

@@ -14,94 +14,102 @@ from sqlalchemy import Connection
 from proxy.constants import reason_phrase
 from proxy.errors import BadMessage, CorruptRecord
 from proxy.limits.counters import STORAGE_ROWS_REFUSED
-from proxy.registrar.binding import Binding, Faults, decode, encode
+from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.history_events import Witness, expired
-from proxy.registrar.opensips_fields import KeptParts
-from proxy.registrar.row_differences import KnownRows, difference, known_of
-from proxy.registrar.rows import WIDTHS, RowReader, plain_row, split_aor
+from proxy.registrar.history_events import RegistrationEventLogger, expiry_event
+from proxy.registrar.opensips_fields import OpensipsDataCache
+from proxy.registrar.row_differences import KnownRows, compute_row_changes, make_known_rows
+from proxy.registrar.rows import COLUMN_WIDTHS, LocationRowReader, ascii_only_row, split_aor
 from proxy.registrar.save import RegisterResult, Registrar
 from proxy.shm.location_table import LocationTable
-from proxy.sip.address import address_from
+from proxy.sip.address import address_from_sockaddr
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri
 from proxy.storage import statements
-from proxy.storage.queries import Status, StorageQuery
+from proxy.storage.queries import QueryStatus, StorageQuery
 from proxy.storage.schema import location
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import Child
-from workers.settings.registrar_rules import rules_of
+from workers.settings.registrar_rules import build_registrar_rules
 from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadSchema, BadStatement, UnknownLetters
+from workers.storage.database import BadSchema, BadStatement, UnsupportedCharacters
 from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_set import DatabaseSet
-from workers.storage.mirror import default_domain, home_left_out, version_at
+from workers.storage.mirror import default_domain, omitted_location_domain, version_at
 from workers.storage.query_handlers import QueryHandler
-from workers.storage.row_writer import RowWriter, kind_of
+from workers.storage.row_writer import RowWriter, dialect_family
 from workers.system.clocks import wall_ms
-from workers.tables.location import private_location
-from workers.tables.users import DOMAINS
+from workers.tables.location import create_private_location
+from workers.tables.users import DOMAINS_LIST
 
-SWEEP_S: Final = 10.0
+SWEEP_INTERVAL_S: Final = 10.0
 
 
-class SqlOnly:
+class SqlOnlyRegistrar:
     """The registrar and location lookup of sql-only mode, working directly on the database."""
 
-    def __init__(self, child: Child, stores: DatabaseSet, answerer: QueryHandler) -> None:
+    def __init__(self, child: Child, stores: DatabaseSet, query_handler: QueryHandler) -> None:
         self.child = child
         self.stores = stores
-        self.answerer = answerer
+        self.query_handler = query_handler
         self.counters = child.tables.slots.counters(child.slot)
-        self.by_call_id = child.config.registrar.match_call_id
-        self.table: LocationTable = private_location(child.config, f"storage-{child.slot}")
-        self.begin_anew()
-        self.select = statements.of_aor(lock=False)
-        self.select_locked = statements.of_aor(lock=True)
+        self.match_call_id = child.config.registrar.match_call_id
+        self.table: LocationTable = create_private_location(child.config, f"storage-{child.slot}")
+        self.apply_settings()
+        self.select = statements.select_user_contacts(lock=False)
+        self.select_locked = statements.select_user_contacts(lock=True)
         self.writers: dict[str, RowWriter] = {}
         self.clocks: dict[str, DatabaseClock] = {}
-        self.kept = KeptParts()  # for the rows that were read last
+        self.preserved_columns = OpensipsDataCache()  # for the rows that were read last
         self.sweep_at = 0.0
 
-    def begin_anew(self) -> None:
+    def apply_settings(self) -> None:
         """Rebuild the registrar from the current configuration, at startup and after a reload."""
-        self.domain, self.home = default_domain(self.child), home_left_out(self.child)
-        rules, witness = rules_of(self.child), Witness(self.child.log).tell
-        self.registrar = Registrar(self.table, rules, HybridClock(), Faults(), witness)
-        self.domains_seen = 0  # generation of the `domain` list in use
+        self.domain, self.omitted_domain = (
+            default_domain(self.child),
+            omitted_location_domain(self.child),
+        )
+        rules, witness = (
+            build_registrar_rules(self.child),
+            RegistrationEventLogger(self.child.log).log_change,
+        )
+        self.registrar = Registrar(self.table, rules, HybridClock(), LocationErrorCounts(), witness)
+        self.domains_generation = 0  # generation of the `domain` list in use
 
     def register(self, question: StorageQuery) -> None:
         """Process a REGISTER in one transaction and send the result to the worker."""
         datagram, source, listener = (field or b"" for field in question.fields)
-        self._use_domains()
+        self._refresh_domains()
         try:
             message = parse(datagram)
             aor = self.registrar.rules.domains.aor(parse_uri(message.to_addr.uri))
-            result = self._saved(message, aor, source, listener)
+            result = self._save_with_fallback(message, aor, source, listener)
         except Unavailable:
-            self.answerer.send(question, Status.UNAVAILABLE, [])
+            self.query_handler.send_result(question, QueryStatus.UNAVAILABLE, [])
         except (BadSchema, BadMessage) as error:
             self.child.log.error("register failed", error=error)
-            self.answerer.send(question, Status.FAILED, [])
+            self.query_handler.send_result(question, QueryStatus.FAILED, [])
         except BadStatement as error:
             self.counters.add(STORAGE_ROWS_REFUSED)
             self.child.log.error("row refused", table=location.name, key=aor, error=error)
-            self.answerer.send(question, Status.ANSWERED, [[b"500", reason_phrase(500), b""]])
+            self.query_handler.send_result(
+                question, QueryStatus.ANSWERED, [[b"500", reason_phrase(500), b""]]
+            )
         else:
             row: list[bytes | None] = [b"%d" % result.status, result.reason, result.headers]
-            self.answerer.send(question, Status.ANSWERED, [row])
+            self.query_handler.send_result(question, QueryStatus.ANSWERED, [row])
 
-    def _use_domains(self) -> None:
+    def _refresh_domains(self) -> None:
         """Update the registrar's domains from the `domain` list that the workers use."""
         access = self.child.tables.access
-        if access is None or access.lists.generation(DOMAINS) == self.domains_seen:
+        if access is None or access.lists.generation(DOMAINS_LIST) == self.domains_generation:
             return
-        found = access.lists.read(DOMAINS)
+        found = access.lists.read(DOMAINS_LIST)
         if found is not None:
-            self.domains_seen, rows = found
-            self.registrar.rules.domains.replace(rows)
+            self.domains_generation, rows = found
+            self.registrar.rules.domains.load_rows(rows)
 
-    def _saved(
+    def _save_with_fallback(
         self, message: Message, aor: bytes, source: bytes, listener: bytes
     ) -> RegisterResult:
         """Save a registration, retrying in ASCII if the database rejects it."""
@@ -122,40 +130,42 @@ class SqlOnly:
         listener: bytes,
         plainly: bool = False,
     ) -> RegisterResult:
-        stored, known = self._read(connection, aor, locked=True)
-        self._put(aor, stored)
+        stored, known = self._read_bindings(connection, aor, locked=True)
+        self._set_private_record(aor, stored)
         now_ms = wall_ms()
-        result = self.registrar.save(message, address_from(source), listener, now_ms)
-        payload, _ = self.table.snapshot(aor)
-        self._put(aor, [])
+        result = self.registrar.save(message, address_from_sockaddr(source), listener, now_ms)
+        payload, _ = self.table.read_with_stamp(aor)
+        self._set_private_record(aor, [])
         if result.changed:
             bindings = decode(payload) if payload is not None else []
-            self._write(connection, aor, known, bindings, plainly)
+            self._write_changes(connection, aor, known, bindings, plainly)
         return result
 
-    def _read(
+    def _read_bindings(
         self, connection: Connection, aor: bytes, locked: bool
     ) -> tuple[list[Binding], KnownRows]:
         user, _ = split_aor(aor)
-        username = user.decode("utf-8", "replace")[: WIDTHS["username"]]
+        username = user.decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]]
         chosen = self.select_locked if locked else self.select
-        reader = RowReader(self.domain, self._clock_of(connection).as_seconds, not self.home)
+        reader = LocationRowReader(
+            self.domain, self._clock_of(connection).to_unix_time, not self.omitted_domain
+        )
         bindings, versions = [], {}
-        self.kept = KeptParts()
+        self.preserved_columns = OpensipsDataCache()
         for found in connection.execute(chosen, {"username": username}).all():
             row = dict(found._mapping)
-            key, binding = reader.binding(row)
+            key, binding = reader.read_binding(row)
             if key == aor:
                 binding.version = binding.version or version_at(binding.modified)
                 bindings.append(binding)
                 versions[int(row["contact_id"])] = binding.version
-                self.kept.note(aor, row)
-        return bindings, known_of(versions.items())
+                self.preserved_columns.store_row(aor, row)
+        return bindings, make_known_rows(versions.items())
 
-    def _put(self, aor: bytes, bindings: list[Binding]) -> None:
-        commit_bindings(self.table, aor, self.table.snapshot(aor)[1], bindings)
+    def _set_private_record(self, aor: bytes, bindings: list[Binding]) -> None:
+        commit_bindings(self.table, aor, self.table.read_with_stamp(aor)[1], bindings)
 
-    def _write(
+    def _write_changes(
         self,
         connection: Connection,
         aor: bytes,
@@ -163,23 +173,25 @@ class SqlOnly:
         bindings: list[Binding],
         plainly: bool,
     ) -> None:
-        as_time = self._clock_of(connection).as_time
-        change = difference(aor, known, bindings, as_time, self.by_call_id, self.home)
+        as_time = self._clock_of(connection).to_datetime
+        change = compute_row_changes(
+            aor, known, bindings, as_time, self.match_call_id, self.omitted_domain
+        )
         if change is None:
             return
-        self.kept.restore(aor, change.rows)
+        self.preserved_columns.restore_rows(aor, change.rows)
         if change.deleted:
             gone = [
                 {"identity": identity, "known": f"{version:016x}"}
                 for identity, version in change.deleted.items()
             ]
-            kind = kind_of(connection.dialect)
-            connection.execute(statements.delete_known(statements.LOCATION, kind), gone)
+            kind = dialect_family(connection.dialect)
+            connection.execute(statements.delete_unless_newer(statements.LOCATION, kind), gone)
         if change.rows:
             dialect = connection.dialect
             if dialect.name not in self.writers:
                 self.writers[dialect.name] = RowWriter(statements.LOCATION, dialect)
-            rows = [plain_row(row) for row in change.rows] if plainly else change.rows
+            rows = [ascii_only_row(row) for row in change.rows] if plainly else change.rows
             self.writers[dialect.name].write(connection, rows)
 
     def lookup(self, question: StorageQuery) -> None:
@@ -187,38 +199,39 @@ class SqlOnly:
         aor = question.fields[0] or b""
         try:
             bindings, _ = self.stores.transaction(
-                lambda connection: self._read(connection, aor, locked=False)
+                lambda connection: self._read_bindings(connection, aor, locked=False)
             )
             rows: list[list[bytes | None]] = [[encode(bindings)]] if bindings else []
         except Unavailable:
-            self.answerer.send(question, Status.UNAVAILABLE, [])
-        except UnknownLetters:  # a caller can dial such characters, but no row can contain them
-            self.answerer.send(question, Status.ANSWERED, [])
+            self.query_handler.send_result(question, QueryStatus.UNAVAILABLE, [])
+        # a caller can dial such characters, but no row can contain them
+        except UnsupportedCharacters:
+            self.query_handler.send_result(question, QueryStatus.ANSWERED, [])
         except (BadStatement, CorruptRecord) as error:
             self.child.log.error("lookup failed", error=error)
-            self.answerer.send(question, Status.FAILED, [])
+            self.query_handler.send_result(question, QueryStatus.FAILED, [])
         else:
-            self.answerer.send(question, Status.ANSWERED, rows)
+            self.query_handler.send_result(question, QueryStatus.ANSWERED, rows)
 
-    def sweep(self, now: float) -> None:
+    def sweep_expired(self, now: float) -> None:
         """Delete expired rows periodically. Any number of servers may do this concurrently."""
         if now < self.sweep_at:
             return
-        self.sweep_at = now + SWEEP_S
+        self.sweep_at = now + SWEEP_INTERVAL_S
         try:
-            for aor, binding in self.stores.transaction(self._delete_run_out):
-                self.child.log.keep(expired(aor, binding))
+            for aor, binding in self.stores.transaction(self._delete_expired):
+                self.child.log.add_to_history(expiry_event(aor, binding))
         except (Unavailable, BadStatement) as error:
             self.child.log.debug("expired rows not deleted", error=error)
 
-    def _delete_run_out(self, connection: Connection) -> list[tuple[bytes, Binding]]:
+    def _delete_expired(self, connection: Connection) -> list[tuple[bytes, Binding]]:
         clock = self._clock_of(connection)
-        now = clock.read(connection)
-        reader = RowReader(self.domain, clock.as_seconds, not self.home)
-        found = connection.execute(statements.run_out(), {"now": now}).all()
-        delete = statements.delete_run_out()
+        now = clock.query_time(connection)
+        reader = LocationRowReader(self.domain, clock.to_unix_time, not self.omitted_domain)
+        found = connection.execute(statements.select_expired_contacts(), {"now": now}).all()
+        delete = statements.delete_expired_contact()
         return [  # skip rows that were just refreshed, or deleted by another server
-            reader.binding(dict(row._mapping))
+            reader.read_binding(dict(row._mapping))
             for row in found
             if connection.execute(delete, {"identity": row.contact_id, "now": now}).rowcount
         ]
@@ -228,6 +241,6 @@ class SqlOnly:
         name = connection.dialect.name
         if name not in self.clocks:
             clock = DatabaseClock(connection.dialect)
-            clock.read(connection)
+            clock.query_time(connection)
             self.clocks[name] = clock
         return self.clocks[name]

@@ -16,126 +16,127 @@ from contextlib import suppress
 from typing import Any
 
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import Reachable, Unavailable
-from workers.storage.mirrored_table import FollowedTable
+from workers.storage.circuit_breaker import MonitoredDatabase, Unavailable
+from workers.storage.mirrored_table import MirroredTable
 
 
-class FollowedStore:
+class MirroredDatabase:
     """One database and the tables that are mirrored to it."""
 
-    def __init__(self, database: Reachable, followed: list[FollowedTable[Any]]) -> None:
+    def __init__(self, database: MonitoredDatabase, mirrors: list[MirroredTable[Any]]) -> None:
         self.database = database
-        self.followed = followed
+        self.mirrors = mirrors
 
     @property
     def pending(self) -> int:
         """The number of records that have yet to be written to this database."""
-        return sum(len(each.pending) for each in self.followed)
+        return sum(len(each.pending) for each in self.mirrors)
 
     @property
-    def is_current(self) -> bool:
+    def is_up_to_date(self) -> bool:
         """True if all tables are in sync and nothing is pending."""
-        return all(each.current and not each.pending for each in self.followed)
+        return all(each.is_in_sync and not each.pending for each in self.mirrors)
 
-    def is_lost_by(self, followed: FollowedTable[Any]) -> bool:
+    def is_disabled_by(self, followed: MirroredTable[Any]) -> bool:
         """Return True if a failure of this table makes the whole database unusable."""
-        return followed.is_vital or bool(self.database.breaker.failures)
+        return followed.is_required or bool(self.database.breaker.failures)
 
 
-class StoreGroup:
+class DatabaseGroup:
     """Databases that hold the same tables, in order of preference."""
 
     def __init__(
-        self, stores: list[FollowedStore], policy: str, log: Log, loaded: set[int]
+        self, stores: list[MirroredDatabase], policy: str, log: Log, loaded: set[int]
     ) -> None:
         self.stores = stores
         self.policy = policy
         self.log = log
         self.loaded = loaded  # ids of the tables that have been loaded from any database
-        self.active: list[FollowedStore] = []
+        self.active: list[MirroredDatabase] = []
 
-    def holds(self, tables: set[int]) -> bool:
+    def stores_any_of(self, tables: set[int]) -> bool:
         """Return True if any of these tables is mirrored to this group."""
-        return any(each.table_id in tables for store in self.stores for each in store.followed)
+        return any(each.table_id in tables for store in self.stores for each in store.mirrors)
 
     @property
-    def is_away(self) -> bool:
+    def is_down(self) -> bool:
         """True if all databases of the group are down."""
         return all(store.database.breaker.failures for store in self.stores)
 
-    def order(self) -> list[FollowedStore]:
+    def preference_order(self) -> list[MirroredDatabase]:
         """Return the databases in the order in which they should be tried."""
         return self.stores
 
-    def choose(self) -> None:
+    def select_active(self) -> None:
         """Select the databases that receive writes, and synchronize them."""
-        wanted: list[FollowedStore] = []
-        for store in self.order():
-            if store.database.is_well() and self._bring_in(store):
+        wanted: list[MirroredDatabase] = []
+        for store in self.preference_order():
+            if store.database.is_available() and self._try_activate(store):
                 wanted.append(store)
                 if self.policy != "parallel":
                     break
         for store in self.stores:
             if store not in wanted and wanted and self.policy != "parallel":
-                for each in store.followed:
-                    each.set_aside()
+                for each in store.mirrors:
+                    each.enter_standby()
         self.active = wanted
 
-    def _bring_in(self, store: FollowedStore) -> bool:
-        for each in store.followed:
-            if each.current and store in self.active:
+    def _try_activate(self, store: MirroredDatabase) -> bool:
+        for each in store.mirrors:
+            if each.is_in_sync and store in self.active:
                 continue
             if each.retry_at > time.monotonic():
                 continue
             try:
-                self._bring_up_to_date(each)
+                self._synchronize(each)
             except Unavailable:
-                if store.is_lost_by(each):
+                if store.is_disabled_by(each):
                     return False
         return True
 
-    def _bring_up_to_date(self, followed: FollowedTable[Any]) -> None:
-        if not followed.current:
-            changed = followed.compare()
+    def _synchronize(self, followed: MirroredTable[Any]) -> None:
+        if not followed.is_in_sync:
+            changed = followed.reconcile()
             self.loaded.add(followed.table_id)
-            names = {"table": followed.title, "database": followed.name}
+            names = {"table": followed.table_name, "database": followed.name}
             self.log.info("rows loaded", **names, records=changed)
         else:
-            followed.hear()  # first, because another node may have removed a pending contact
-            followed.look_again()
+            # first, because another node may have removed a pending contact
+            followed.poll_remote_changes()
+            followed.start_rescan()
         followed.flush()
         followed.retry_at = 0.0
 
-    def look_on(self) -> bool:
+    def continue_rescan(self) -> bool:
         """Run one step of rescanning the active databases. Return True if more remains."""
         more = False
         for store in self.active:
-            for each in store.followed:
+            for each in store.mirrors:
                 with suppress(Unavailable):
-                    more = each.look_on() or more
+                    more = each.continue_rescan() or more
         return more
 
-    def hear(self, now: float) -> None:
+    def poll_remote_changes(self, now: float) -> None:
         """Poll the active databases for other nodes' changes, where a poll is due."""
         for store in self.active:
-            for each in store.followed:
-                if each.current and now >= each.hear_at:
-                    each.hear_at = now + each.hears_every_s
+            for each in store.mirrors:
+                if each.is_in_sync and now >= each.next_poll_at:
+                    each.next_poll_at = now + each.poll_interval_s
                     with suppress(Unavailable):
-                        each.hear()
+                        each.poll_remote_changes()
 
-    def flush(self, table_id: int, read_at: int) -> bool:
+    def flush(self, table_id: int, queued_until: int) -> bool:
         """Write a table's pending changes. Return True if all active databases now have them."""
         written = bool(self.active)
         for store in self.active:
-            for each in store.followed:
-                if each.table_id != table_id or not each.current:
+            for each in store.mirrors:
+                if each.table_id != table_id or not each.is_in_sync:
                     continue
                 try:
                     each.flush()
-                    each.has_all_until(read_at)
+                    each.mark_complete_until(queued_until)
                 except Unavailable:
-                    written = written and not store.is_lost_by(each)
+                    written = written and not store.is_disabled_by(each)
         if written:
             return True
         left = [store for store in self.active if not store.database.breaker.failures]

@@ -2,49 +2,49 @@ cimport cython
 
 from proxy.sip.address cimport Address
 from proxy.streams.framing cimport Framer
-from proxy.transaction.timers cimport Timed
+from proxy.transaction.timers cimport TimerOwner
 from workers.streams.tls cimport TlsLayer
 
 
-cdef class Connection
+cdef class StreamConnection
 
 
-cdef class Owner:
-    cpdef look_at(self, Connection connection, int matter, double now)
+cdef class ConnectionOwner:
+    cpdef on_connection_timer(self, StreamConnection connection, int matter, double now)
 
 
 @cython.final
-cdef class Connection(Timed):
-    cdef readonly Owner loop
+cdef class StreamConnection(TimerOwner):
+    cdef readonly ConnectionOwner loop
     cdef readonly int fd
     cdef readonly int listener
     cdef public Address source
-    cdef public object counted_as
-    cdef readonly bint is_ours
+    cdef public object source_key
+    cdef readonly bint is_outbound
     cdef public int state
     cdef public TlsLayer tls
     cdef public object upgrade
     cdef public object frames
     cdef readonly Framer framer
-    cdef public bytes came
-    cdef public bint is_waiting
-    cdef public Address called
-    cdef public double heard_at
-    cdef public double begun_at
-    cdef public bint has_spoken
+    cdef public bytes input_buffer
+    cdef public bint is_handshake_queued
+    cdef public Address destination
+    cdef public double last_received_at
+    cdef public double partial_since
+    cdef public bint has_received_message
     cdef public bytes output
-    cdef list more
+    cdef list extra_output
     cdef public bytes unsent
-    cdef public double asked_at
+    cdef public double last_request_at
     cdef public dict ringing
-    cdef public bint has_ended
+    cdef public bint is_half_closed
     @cython.locals(found=list, payload=bytes)
-    cpdef list messages(self, bytes data)
-    cpdef object fault(self)
+    cpdef list extract_messages(self, bytes data)
+    cpdef object framing_error(self)
     @cython.locals(rest=bytearray)
-    cpdef Py_ssize_t unfinished(self) except -1
+    cpdef Py_ssize_t buffered_bytes(self) except -1
     cpdef bint has_output(self) except *
-    cpdef queue(self, bytes message)
-    cpdef add(self, bytes data)
+    cpdef queue_message(self, bytes message)
+    cpdef queue_bytes(self, bytes data)
     @cython.locals(data=bytes)
-    cpdef bytes taken(self)
+    cpdef bytes take_output(self)

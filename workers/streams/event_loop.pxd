@@ -1,16 +1,29 @@
 cimport cython
 
 from proxy.shm.inbox cimport Inbox
-from proxy.streams.header_scan cimport Head, head_of, is_response, pair_of, with_length
-from proxy.streams.retransmission cimport Repetition
-from workers.streams.connection cimport Connection
+from proxy.streams.header_scan cimport (
+    HeaderScan,
+    scan_headers,
+    is_response,
+    scan_branch_and_method,
+    ensure_content_length,
+)
+from proxy.streams.retransmission cimport StreamRetransmitter
+from workers.streams.connection cimport StreamConnection
 from workers.streams.open_connections cimport OpenConnections
-from workers.streams.socket_calls cimport events_of, failure, let_in, receive, transmit
+from workers.streams.socket_calls cimport (
+    wait_epoll,
+    connect_error,
+    accept_connection,
+    receive,
+    transmit,
+)
 
-cdef int LARGEST_FD, INTERNAL_LISTENER, ACK, CANCEL, PROVISIONAL, CLOSED, CONNECTING, OPEN, OUT
-cdef int BATCH, ACCEPTS, STATUS_AT
-cdef int GREETING, LOOK, MESSAGE
-cdef double IDLE_S, SILENT_S, WATCH_S
+cdef int LARGEST_FD, INTERNAL_LISTENER, ACK_KIND, CANCEL_KIND, PROVISIONAL, CLOSED, CONNECTING, OPEN
+cdef int OUT
+cdef int BATCH_SIZE, ACCEPTS_PER_ITERATION, STATUS_AT
+cdef int HANDSHAKE_TIMER, IDLE_CHECK_TIMER, PARTIAL_MESSAGE_TIMER
+cdef double IDLE_TIMEOUT_S, FIRST_MESSAGE_TIMEOUT_S, IDLE_CHECK_INTERVAL_S
 cdef bytes PING, PONG
 
 
@@ -19,33 +32,34 @@ cdef class StreamLoop(OpenConnections):
     cdef readonly Inbox inbox
     cdef readonly int wake_fd
     cdef readonly dict listeners
-    cdef public object greeter
-    cdef readonly list written
-    cdef readonly object early
-    cdef readonly bint listens
-    @cython.locals(connection=Connection, others=list, callers=list, heard=list, fd=int, mask=int,
+    cdef public object handshaker
+    cdef readonly list pending_writes
+    cdef readonly object pending_handshakes
+    cdef readonly bint is_accepting
+    @cython.locals(connection=StreamConnection, others=list, callers=list, heard=list, fd=int,
+                   mask=int,
                    event="long long", is_busy=bint)
-    cpdef list tick(self, list events)
-    cpdef list rest(self, double longest)
+    cpdef list run_iteration(self, list events)
+    cpdef list wait_for_events(self, double longest)
     @cython.locals(data=bytes)
-    cpdef bint readable(self, Connection connection) except *
+    cpdef bint on_readable(self, StreamConnection connection) except *
     @cython.locals(data=bytes)
-    cpdef take_in(self, Connection connection)
+    cpdef process_input(self, StreamConnection connection)
     @cython.locals(at=Py_ssize_t, size=Py_ssize_t, message=bytes)
-    cpdef take_plain(self, Connection connection, bytes data)
+    cpdef process_plaintext(self, StreamConnection connection, bytes data)
     @cython.locals(message=bytes)
-    cpdef take_pieces(self, Connection connection, bytes data)
-    @cython.locals(head=Head, call="unsigned int")
-    cpdef take(self, Connection connection, bytes message)
-    @cython.locals(inbox=Inbox, data=bytes, connection=Connection)
-    cpdef send(self)
-    @cython.locals(head=Head)
-    cpdef note_sent(self, Connection connection, bytes data)
-    cpdef note_answer(self, Connection connection, Head head, bytes data)
-    cpdef queue(self, Connection connection, bytes message)
-    @cython.locals(written=list, output=list, at=Py_ssize_t, connection=Connection)
+    cpdef process_fragments(self, StreamConnection connection, bytes data)
+    @cython.locals(head=HeaderScan, call="unsigned int")
+    cpdef on_message(self, StreamConnection connection, bytes message)
+    @cython.locals(inbox=Inbox, data=bytes, connection=StreamConnection)
+    cpdef queue_worker_messages(self)
+    @cython.locals(head=HeaderScan)
+    cpdef track_sent_message(self, StreamConnection connection, bytes data)
+    cpdef update_ringing(self, StreamConnection connection, HeaderScan head, bytes data)
+    cpdef queue_message(self, StreamConnection connection, bytes message)
+    @cython.locals(written=list, output=list, at=Py_ssize_t, connection=StreamConnection)
     cpdef flush(self)
-    cpdef bytes taken(self, Connection connection)
-    cpdef write(self, Connection connection, bytes data)
+    cpdef bytes take_output(self, StreamConnection connection)
+    cpdef write(self, StreamConnection connection, bytes data)
     @cython.locals(sent=Py_ssize_t)
-    cpdef bytes put(self, Connection connection, bytes data)
+    cpdef bytes write_to_socket(self, StreamConnection connection, bytes data)

@@ -1,25 +1,25 @@
 cimport cython
 
-from proxy.sip.address cimport Address, address_by
-from workers.streams.connection cimport Connection
+from proxy.sip.address cimport Address, address_with_transport
+from workers.streams.connection cimport StreamConnection
 from workers.streams.tls cimport TlsLayer
 
-cdef int ENCRYPTING, INTRODUCED, OPEN, UPGRADING
+cdef int TLS_HANDSHAKE, AWAITING_PROXY_HEADER, OPEN, WEBSOCKET_UPGRADE
 
 
 @cython.final
-cdef class Greeter:
-    cdef readonly object balancers
+cdef class Handshaker:
+    cdef readonly object trusted_proxies
     cdef readonly object origins
     cdef readonly object certificates
-    cpdef int begin(self, Connection connection, object listener) except -1
-    cpdef int answered(self, Connection connection) except -1
-    cdef int _after_introduction(self, Connection connection) except -1
-    cdef int _after_encryption(self, Connection connection) except -1
+    cpdef int start_inbound(self, StreamConnection connection, object listener) except -1
+    cpdef int start_outbound(self, StreamConnection connection) except -1
+    cdef int _after_proxy_header(self, StreamConnection connection) except -1
+    cdef int _after_tls(self, StreamConnection connection) except -1
     @cython.locals(tls=TlsLayer)
-    cpdef bytes go_on(self, Connection connection, bytes data)
-    cdef bytes _introduce(self, Connection connection, bytes data)
+    cpdef bytes continue_handshake(self, StreamConnection connection, bytes data)
+    cdef bytes _read_proxy_header(self, StreamConnection connection, bytes data)
     @cython.locals(source=Address, names=tuple, name=bytes)
-    cdef _identify(self, Connection connection, TlsLayer tls)
-    cdef bytes _upgrade(self, Connection connection, bytes data)
-    cpdef ping(self, Connection connection)
+    cdef _attach_peer_names(self, StreamConnection connection, TlsLayer tls)
+    cdef bytes _upgrade(self, StreamConnection connection, bytes data)
+    cpdef send_websocket_ping(self, StreamConnection connection)

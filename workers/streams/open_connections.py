@@ -14,14 +14,19 @@ import cython
 from proxy.constants import UDP
 from proxy.errors import BadMessage
 from proxy.limits import counters as ids
-from proxy.limits.source import source_at
-from proxy.sip.address import Address, address_by, address_from, sockaddr_by
-from proxy.sip.patching import new_way_back
-from proxy.sip.scanner import call_id_hash
-from proxy.streams.admission import Admission
-from proxy.streams.retransmission import LAST_S, Repetition
+from proxy.limits.source import source_key_from_sockaddr
+from proxy.sip.address import (
+    Address,
+    address_from_sockaddr,
+    address_with_transport,
+    sockaddr_with_transport,
+)
+from proxy.sip.patching import reconnect_address
+from proxy.sip.scanner import datagram_call_id_hash
+from proxy.streams.admission import ConnectionAdmission
+from proxy.streams.retransmission import GIVE_UP_AFTER_S, StreamRetransmitter
 from proxy.transaction.timers import Timers
-from workers.streams.connection import CLOSED, CONNECTING, OPEN, Connection, Owner
+from workers.streams.connection import CLOSED, CONNECTING, OPEN, ConnectionOwner, StreamConnection
 from workers.streams.socket_calls import transmit
 
 if not cython.compiled:
@@ -31,263 +36,278 @@ if TYPE_CHECKING:
     from proxy.shm.flows import FlowTable
     from proxy.shm.process_table import Counters
     from workers.runtime.logs import Log
-    from workers.streams.worker_dispatch import Delivery
+    from workers.streams.worker_dispatch import WorkerDispatcher
     from workers.system.stream_listeners import StreamListener
 
-WATCH_S: Final = 20.0  # interval between idle checks of a connection
-CONNECT_S: Final = 4.0
+IDLE_CHECK_INTERVAL_S: Final = 20.0  # interval between idle checks of a connection
+CONNECT_TIMEOUT_S: Final = 4.0
 # silence after which a handshake stops counting; a distant phone can still finish
-QUIET_S: Final = 0.05
-LOOK: Final = 0  # connection timer IDs
-MESSAGE: Final = 1
-GREETING: Final = 2
+HANDSHAKE_STALL_S: Final = 0.05
+IDLE_CHECK_TIMER: Final = 0  # connection timer IDs
+PARTIAL_MESSAGE_TIMER: Final = 1
+HANDSHAKE_TIMER: Final = 2
 V4: Final = int(socket.AF_INET)
-TELL_AGAIN_S: Final = 300.0  # minimum interval between log lines about the same failure
-FAILURES: Final = 1_000
+FAILURE_LOG_INTERVAL_S: Final = 300.0  # minimum interval between log lines about the same failure
+MAX_TRACKED_FAILURES: Final = 1_000
 READING: Final = select.EPOLLIN
 WRITING: Final = select.EPOLLIN | select.EPOLLOUT
 
 
-class OpenConnections(Owner):
+class OpenConnections(ConnectionOwner):
     """The open connections of one streams process, indexed by descriptor, slot and address."""
 
     def __init__(
         self,
         flows: FlowTable,
-        delivery: Delivery,
+        dispatcher: WorkerDispatcher,
         listeners: tuple[StreamListener, ...],
-        admission: Admission,
+        admission: ConnectionAdmission,
         counters: Counters,
         log: Log,
     ) -> None:
         self.flows = flows
-        self.delivery = delivery
-        self.by_number = {each.number: each for each in listeners}
+        self.dispatcher = dispatcher
+        self.listeners_by_id = {each.number: each for each in listeners}
         self.admission = admission
         self.counters = counters
         self.log = log
         self.timers = Timers()
-        self.watching = self.timers.queue(WATCH_S)
-        most = admission.bounds.held_bytes
-        self.repetition = Repetition(self.timers, most, self.say_again)
+        self.idle_check_timers = self.timers.queue_for(IDLE_CHECK_INTERVAL_S)
+        most = admission.limits.pending_request_bytes
+        self.inbound_requests = StreamRetransmitter(self.timers, most, self.resend_to_worker)
         # requests that we sent; never retransmitted
-        self.asked = Repetition(self.timers, most, self.say_again, LAST_S)
+        self.outbound_requests = StreamRetransmitter(
+            self.timers, most, self.resend_to_worker, GIVE_UP_AFTER_S
+        )
         self.poller = select.epoll()
         self.poll_fd = self.poller.fileno()
-        self.connections: dict[int, Connection] = {}  # by descriptor
-        self.slots: list[Connection | None] = []
-        self.free: list[int] = []
-        self.to: dict[bytes, Connection] = {}  # by peer address, for messages without a flow ID
-        self.greeting: dict[Connection, None] = {}  # in a handshake, oldest first
-        self.quiet: dict[Connection, None] = {}  # stalled in a handshake
+        self.connections: dict[int, StreamConnection] = {}  # by descriptor
+        self.slots: list[StreamConnection | None] = []
+        self.free_slots: list[int] = []
+        # by peer address, for messages without a flow ID
+        self.by_address: dict[bytes, StreamConnection] = {}
+        self.handshaking: dict[StreamConnection, None] = {}  # in a handshake, oldest first
+        self.stalled_handshakes: dict[StreamConnection, None] = {}  # stalled in a handshake
         self.failures: dict[bytes, tuple[str, float]] = {}  # by destination: (reason, time logged)
         self.now = time.monotonic()
         self.wall_ns = time.time_ns()
 
-    def say_again(self, connection: Connection, message: bytes) -> bool:
+    def resend_to_worker(self, connection: StreamConnection, message: bytes) -> bool:
         """Retransmit a request to its worker; return False if its connection is closed."""
         if connection.state == CLOSED:
             return False
         self.counters.add(ids.STREAMS_REPEATED, 1)
-        call = call_id_hash(message)
+        call = datagram_call_id_hash(message)
         # Use timestamp 0, because the request was not actually received again.
-        self.delivery.pass_on(call, connection.listener, connection.source, 0, message)
+        self.dispatcher.dispatch(call, connection.listener, connection.source, 0, message)
         return True
 
-    def enter(
+    def add_connection(
         self, fd: int, listener: StreamListener, peer: Address, is_ours: bool
-    ) -> Connection | None:
+    ) -> StreamConnection | None:
         """Register a new connection; close it and return None if a limit is exceeded."""
-        counted_as = source_at(peer.sockaddr)
-        if self.admission.is_full or not self.admission.enter(counted_as):
+        counted_as = source_key_from_sockaddr(peer.sockaddr)
+        if self.admission.is_full or not self.admission.try_admit(counted_as):
             self.counters.add(ids.STREAMS_REFUSED, 1)
             self.log.warning(
-                "connection limit reached", source=peer.hostport, open=self.admission.open
+                "connection limit reached", source=peer.hostport, open=self.admission.open_count
             )
             os.close(fd)
             return None
-        slot = self.free.pop() if self.free else len(self.slots)
+        slot = self.free_slots.pop() if self.free_slots else len(self.slots)
         wall_s = self.wall_ns // 1_000_000_000
         number = self.flows.open(
             slot, listener.number, listener.transport, is_ours, wall_s, peer.sockaddr
         )
-        source = address_by(peer, listener.transport, number)
-        connection = Connection(self, fd, listener.number, source, is_ours, self.now)
-        connection.counted_as = counted_as
+        source = address_with_transport(peer, listener.transport, number)
+        connection = StreamConnection(self, fd, listener.number, source, is_ours, self.now)
+        connection.source_key = counted_as
         if slot == len(self.slots):
             self.slots.append(connection)
         else:
             self.slots[slot] = connection
         self.connections[connection.fd] = connection
-        self.to.setdefault(sockaddr_by(peer, listener.transport), connection)
+        self.by_address.setdefault(sockaddr_with_transport(peer, listener.transport), connection)
         self.poller.register(connection.fd, WRITING if is_ours else READING)
-        self.timers.start(self.now, WATCH_S, connection, LOOK)
+        self.timers.start(self.now, IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER)
         self.counters.add(ids.STREAMS_OPENED, 1)
-        self.counters.set(ids.STREAMS_OPEN, self.admission.open)
+        self.counters.set(ids.STREAMS_OPEN, self.admission.open_count)
         return connection
 
-    def await_greeting(self, connection: Connection, longest: float) -> None:
+    def begin_handshake(self, connection: StreamConnection, longest: float) -> None:
         """Count a connection as handshaking and give it `longest` seconds to finish."""
-        self.greeting[connection] = None
+        self.handshaking[connection] = None
         self.admission.handshakes += 1
-        self.timers.start(self.now, longest, connection, GREETING)
+        self.timers.start(self.now, longest, connection, HANDSHAKE_TIMER)
 
-    def greeted(self, connection: Connection) -> None:
+    def end_handshake(self, connection: StreamConnection) -> None:
         """Stop counting a connection as handshaking, whether it succeeded or not."""
-        if connection in self.greeting:
-            del self.greeting[connection]
+        if connection in self.handshaking:
+            del self.handshaking[connection]
             self.admission.handshakes -= 1
         else:
-            self.quiet.pop(connection, None)
+            self.stalled_handshakes.pop(connection, None)
 
-    def make_room(self) -> None:
+    def set_aside_stalled(self) -> None:
         """Stop counting stalled handshakes against the limit, so that they cannot block others.
 
         They keep their timeout, but may take at most a tenth of the connection limit.
         """
-        for connection in list(self.greeting):
-            if self.now - connection.heard_at >= QUIET_S:
-                self.greeted(connection)
-                self.quiet[connection] = None
-        while len(self.quiet) > self.admission.bounds.connections // 10:
-            self.close(next(iter(self.quiet)), "too many idle connections")
+        for connection in list(self.handshaking):
+            if self.now - connection.last_received_at >= HANDSHAKE_STALL_S:
+                self.end_handshake(connection)
+                self.stalled_handshakes[connection] = None
+        while len(self.stalled_handshakes) > self.admission.limits.connections // 10:
+            self.close(next(iter(self.stalled_handshakes)), "too many idle connections")
 
-    def rename(self, connection: Connection, named: Address) -> None:
+    def set_client_address(self, connection: StreamConnection, named: Address) -> None:
         """Set the client address that a load balancer reported; BadMessage if over limit."""
-        counted_as = source_at(named.sockaddr)
-        if not self.admission.enter(counted_as):
+        counted_as = source_key_from_sockaddr(named.sockaddr)
+        if not self.admission.try_admit(counted_as):
             self.counters.add(ids.STREAMS_REFUSED, 1)
             raise BadMessage("too many connections from this source", 503)
-        self.admission.leave(connection.counted_as)
+        self.admission.release(connection.source_key)
         source = connection.source
-        connection.counted_as = counted_as
-        self.forget_way(connection)
-        connection.source = address_by(named, source.transport, source.flow)
-        self.to.setdefault(sockaddr_by(named, source.transport), connection)
-        self.flows.name(connection.slot, sockaddr_by(named, UDP))
+        connection.source_key = counted_as
+        self.remove_from_index(connection)
+        connection.source = address_with_transport(named, source.transport, source.flow)
+        self.by_address.setdefault(sockaddr_with_transport(named, source.transport), connection)
+        self.flows.set_peer_address(connection.slot, sockaddr_with_transport(named, UDP))
 
-    def find(self, sockaddr: bytes, listener: int) -> Connection | None:
+    def find_or_connect(self, sockaddr: bytes, listener: int) -> StreamConnection | None:
         """Return the connection for a sockaddr, connecting if it has no flow ID; None if gone."""
-        flow = flow_in(sockaddr)
+        flow = flow_id_from_sockaddr(sockaddr)
         if not flow:
-            return self.to.get(sockaddr) or self.call(address_from(sockaddr), listener)
+            return self.by_address.get(sockaddr) or self.reuse_or_connect(
+                address_from_sockaddr(sockaddr), listener
+            )
         slot = flow >> 32 & 0xFFFFFF
         connection = self.slots[slot] if slot < len(self.slots) else None
         if connection is None or connection.source.flow != flow:
             return None
         return connection
 
-    def call(self, to: Address, listener: int) -> Connection | None:
+    def reuse_or_connect(self, to: Address, listener: int) -> StreamConnection | None:
         """Return an outbound connection to `to`, reusing an open one if it names only an IP.
 
         Carriers put an IP address in Contact although their certificate is for their domain.
         """
         if to.name == to.host:
-            found: Connection | None = self.to.get(sockaddr_by(to, to.transport))
-            if found is not None and found.is_ours:
+            found: StreamConnection | None = self.by_address.get(
+                sockaddr_with_transport(to, to.transport)
+            )
+            if found is not None and found.is_outbound:
                 return found
         return self.connect(to, listener)
 
-    def call_back(self, response: bytes, sockaddr: bytes, listener: int) -> Connection | None:
+    def connect_for_response(
+        self, response: bytes, sockaddr: bytes, listener: int
+    ) -> StreamConnection | None:
         """Find or open a connection for a response whose own has closed (RFC 3261 §18.2.2)."""
-        to = new_way_back(response, address_from(sockaddr))
-        return None if to is None else self.find(to.sockaddr, listener)
+        to = reconnect_address(response, address_from_sockaddr(sockaddr))
+        return None if to is None else self.find_or_connect(to.sockaddr, listener)
 
-    def connect(self, to: Address, listener: int) -> Connection | None:
+    def connect(self, to: Address, listener: int) -> StreamConnection | None:
         """Start an outbound connection; None on failure. Output waits until it is open."""
-        by = self.by_number.get(listener)
+        by = self.listeners_by_id.get(listener)
         if by is None:
             return None
         family = socket.AF_INET6 if to.is_v6 else socket.AF_INET
         try:
             sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         except OSError as error:  # out of sockets
-            self.tell_failure(to, error.strerror or "")
+            self.log_connect_failure(to, error.strerror or "")
             return None
         try:
-            by.prepare(sock)
+            by.bind_outgoing_socket(sock)
             sock.connect((to.host.decode(), to.port))
         except BlockingIOError:
             pass
         except OSError as error:
-            self.tell_failure(to, error.strerror or "")
+            self.log_connect_failure(to, error.strerror or "")
             sock.close()
             return None
-        connection = self.enter(sock.detach(), by, address_by(to, 0), is_ours=True)
+        connection = self.add_connection(
+            sock.detach(), by, address_with_transport(to, 0), is_ours=True
+        )
         if connection is not None:
             connection.state = CONNECTING
-            self.to[to.sockaddr] = connection
-            connection.called = to
-            self.await_greeting(connection, CONNECT_S)
+            self.by_address[to.sockaddr] = connection
+            connection.destination = to
+            self.begin_handshake(connection, CONNECT_TIMEOUT_S)
         return connection
 
-    def tell_failure(self, to: Address, why: str) -> None:
+    def log_connect_failure(self, to: Address, why: str) -> None:
         """Log a connection failure unless it was logged recently.
 
         A gateway that is down is retried every second, which would flood the log.
         """
         before, told_at = self.failures.get(to.sockaddr, ("", 0.0))
-        if why == before and self.now - told_at < TELL_AGAIN_S:
+        if why == before and self.now - told_at < FAILURE_LOG_INTERVAL_S:
             return
-        if len(self.failures) >= FAILURES:
+        if len(self.failures) >= MAX_TRACKED_FAILURES:
             self.failures.clear()
         self.failures[to.sockaddr] = why, self.now
         self.log.warning("connection failed", to=to.hostport, reason=why)
 
-    def awaits_answer(self, connection: Connection, now: float) -> bool:
+    def awaits_response(self, connection: StreamConnection, now: float) -> bool:
         """Return True if a request sent on this connection may still get a response."""
-        return connection.asked_at > 0 and now - connection.asked_at < LAST_S
+        return connection.last_request_at > 0 and now - connection.last_request_at < GIVE_UP_AFTER_S
 
-    def is_awaited(self, connection: Connection) -> bool:
+    def is_peer_waiting(self, connection: StreamConnection) -> bool:
         """Return True if the peer may still be waiting for data on this connection."""
         return (
             connection.has_output()
             or len(connection.unsent) > 0
-            or connection.rings(self.now)
-            or self.repetition.has(connection)
+            or connection.has_ringing_call(self.now)
+            or self.inbound_requests.has_pending(connection)
         )
 
-    def forget_way(self, connection: Connection) -> None:
+    def remove_from_index(self, connection: StreamConnection) -> None:
         """Remove a connection from the address index, so that it is not reused."""
-        called = b"" if connection.called is None else connection.called.sockaddr
-        for to in (sockaddr_by(connection.source, connection.source.transport), called):
-            if self.to.get(to) is connection:
-                del self.to[to]
+        called = b"" if connection.destination is None else connection.destination.sockaddr
+        for to in (sockaddr_with_transport(connection.source, connection.source.transport), called):
+            if self.by_address.get(to) is connection:
+                del self.by_address[to]
 
-    def return_requests(self, connection: Connection) -> None:
+    def fail_pending_requests(self, connection: StreamConnection) -> None:
         """Report the unanswered requests sent on this connection to their workers as failed."""
-        if self.awaits_answer(connection, self.now):
-            for data in self.asked.end(connection):
-                self.delivery.give_back(data)
+        if self.awaits_response(connection, self.now):
+            for data in self.outbound_requests.drop_connection(connection):
+                self.dispatcher.report_unsent(data)
 
-    def close(self, connection: Connection, why: str) -> None:
+    def close(self, connection: StreamConnection, why: str) -> None:
         """Close a connection and release its resources; `why` is logged."""
         if connection.state == CLOSED:
             return
-        if connection.called is not None and connection.asked_at and connection.state != OPEN:
-            self.tell_failure(connection.called, why)
+        if (
+            connection.destination is not None
+            and connection.last_request_at
+            and connection.state != OPEN
+        ):
+            self.log_connect_failure(connection.destination, why)
         else:
             self.log.debug("connection closed", source=connection.source.hostport, why=why)
         with suppress(OSError):  # the peer may already be gone
-            said = connection.last_words()
+            said = connection.closing_bytes()
             if said:
                 transmit(connection.fd, said)
-        self.greeted(connection)
+        self.end_handshake(connection)
         connection.state = CLOSED
         self.flows.close(connection.slot)
         del self.connections[connection.fd]
         self.slots[connection.slot] = None
-        self.free.append(connection.slot)
-        self.forget_way(connection)
+        self.free_slots.append(connection.slot)
+        self.remove_from_index(connection)
         os.close(connection.fd)  # also removes it from epoll
-        self.admission.leave(connection.counted_as)
-        self.return_requests(connection)
-        connection.let_go()
+        self.admission.release(connection.source_key)
+        self.fail_pending_requests(connection)
+        connection.free_buffers()
         self.counters.add(ids.STREAMS_CLOSED, 1)
-        self.counters.set(ids.STREAMS_OPEN, self.admission.open)
+        self.counters.set(ids.STREAMS_OPEN, self.admission.open_count)
 
 
-def flow_in(sockaddr: bytes) -> int:
+def flow_id_from_sockaddr(sockaddr: bytes) -> int:
     """Return the flow ID appended to a sockaddr (see `Address`), or 0 if there is none."""
     p = sockaddr
     at = 17 if p[0] == V4 else 29

@@ -7,39 +7,39 @@ import select
 from itertools import chain
 from pathlib import Path
 
-from proxy.constants import WAYS
+from proxy.constants import TRANSPORT_SPECS
 from proxy.errors import SipherdError
 from proxy.limits import counters
-from proxy.limits.source import Trusted
-from proxy.shm.flows import NOBODY
-from proxy.streams.admission import Admission, Bounds
-from proxy.streams.retransmission import LAST_S
+from proxy.limits.source import TrustedNetworks
+from proxy.shm.flows import NO_PROCESS
+from proxy.streams.admission import ConnectionAdmission, StreamLimits
+from proxy.streams.retransmission import GIVE_UP_AFTER_S
 from workers.runtime.child import Child, Commit
-from workers.settings.certificates import Certificates
+from workers.settings.certificates import TlsContexts
 from workers.settings.sections import Config
-from workers.settings.streams import possible_connections
+from workers.settings.streams import max_connections_by_rlimit
 from workers.streams.event_loop import StreamLoop
-from workers.streams.handshake import Greeter
-from workers.streams.tickets import share_tickets
-from workers.streams.worker_dispatch import Delivery
+from workers.streams.handshake import Handshaker
+from workers.streams.tickets import set_ticket_key
+from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system import memory, priority
-from workers.system.descriptors import allow_descriptors
+from workers.system.descriptors import raise_open_file_limit
 
-BEAT_S = 0.1
-GARBAGE = 50_000  # net allocations between GC runs; freed objects leave no cycles
-KEEP_OUT_S = 1.0
-LOOK_S = 60.0  # interval between checks for renewed certificates
-AFTERWARDS_S = 60.0  # grace beyond the longest registration, for late refreshes
-HELD_BYTES = 8 << 20
+HEARTBEAT_INTERVAL_S = 0.1
+GC_THRESHOLD = 50_000  # net allocations between GC runs; freed objects leave no cycles
+BAN_CHECK_INTERVAL_S = 1.0
+CERT_CHECK_INTERVAL_S = 60.0  # interval between checks for renewed certificates
+REGISTRATION_GRACE_S = 60.0  # grace beyond the longest registration, for late refreshes
+PENDING_REQUEST_BYTES = 8 << 20
 
 
 def run(child: Child) -> int:
     """Run a streams process and return its exit status."""
-    memory.bound(child.config.streams.memory_mb)
-    allow_descriptors()
+    memory.set_memory_limit(child.config.streams.memory_mb)
+    raise_open_file_limit()
     process = StreamsProcess(child)
     gc.freeze()
-    gc.set_threshold(GARBAGE)
+    gc.set_threshold(GC_THRESHOLD)
     priority.use_batch_scheduling()
     return process.serve()
 
@@ -51,76 +51,78 @@ class StreamsProcess:
         assert child.streams is not None
         self.child = child
         self.flows = child.streams.flows.tables[child.index]
-        self.delivery = Delivery(child)
+        self.dispatcher = WorkerDispatcher(child)
         self.loop = StreamLoop(
             self.flows,
             child.streams.mailboxes[child.index],
-            self.delivery,
+            self.dispatcher,
             child.streams.listeners,
-            Admission(bounds_of(child.config)),
-            self.greeter(child),
+            ConnectionAdmission(build_stream_limits(child.config)),
+            self.build_handshaker(child),
             child.tables.slots.counters(child.slot),
             child.log,
         )
-        self.changed = files_changed(child.config)
-        self.tell_days()
-        child.prepare = self.prepare
+        self.tls_file_states = stat_tls_files(child.config)
+        self.update_cert_days_left()
+        child.prepare = self.prepare_reload
 
-    def greeter(self, child: Child) -> Greeter:
+    def build_handshaker(self, child: Child) -> Handshaker:
         """Build the handshake driver from the configuration; may raise CertificateError."""
         assert child.streams is not None
-        encrypts = any(WAYS[each.transport].is_secure for each in child.streams.listeners)
+        encrypts = any(
+            TRANSPORT_SPECS[each.transport].is_secure for each in child.streams.listeners
+        )
         config = child.config
         if not encrypts:
-            return Greeter(config.streams, None)
-        certificates = Certificates(config.tls)
-        share_tickets(certificates.servers, child.streams.ticket_key)
-        return Greeter(config.streams, certificates)
+            return Handshaker(config.streams, None)
+        certificates = TlsContexts(config.tls)
+        set_ticket_key(certificates.server_contexts, child.streams.ticket_key)
+        return Handshaker(config.streams, certificates)
 
-    def renew(self) -> None:
+    def reload_certificates(self) -> None:
         """Update the certificate expiry gauge and load changed certificates if they are valid."""
-        self.tell_days()
-        changed = files_changed(self.child.config)
-        if changed == self.changed:
+        self.update_cert_days_left()
+        changed = stat_tls_files(self.child.config)
+        if changed == self.tls_file_states:
             return
-        self.changed = changed
+        self.tls_file_states = changed
         try:
-            self.loop.greeter = self.greeter(self.child)
+            self.loop.handshaker = self.build_handshaker(self.child)
         except (SipherdError, OSError) as error:
             self.child.log.error("cannot reload certificate", reason=error)
             return
-        self.child.log.notice("certificate reloaded", days_left=self.tell_days())
+        self.child.log.notice("certificate reloaded", days_left=self.update_cert_days_left())
 
-    def keep_out(self) -> None:
+    def enforce_bans(self) -> None:
         """Close the connections of sources that the flood guard has banned, and reject new ones."""
         sources, loop = self.child.tables.sources, self.loop
         if sources is None:
             return
         now_ms = int(1_000 * loop.now)
-        banned = frozenset(source for source, _ in sources.banned(now_ms))
+        banned = frozenset(source for source, _ in sources.list_bans(now_ms))
         before, loop.admission.banned = loop.admission.banned, banned
         if banned - before:
             for connection in list(loop.connections.values()):
-                if connection.counted_as in banned:
+                if connection.source_key in banned:
                     loop.close(connection, "banned")
 
-    def tell_days(self) -> int:
+    def update_cert_days_left(self) -> int:
         """Update the gauge of days until the first certificate expires, and return that number."""
-        certificates = self.loop.greeter.certificates
+        certificates = self.loop.handshaker.certificates
         days = 0 if certificates is None else certificates.days_left
         if self.child.index == 0:
             self.loop.counters.set(counters.CERTIFICATE_DAYS_LEFT, days)
         return days
 
-    def prepare(self, child: Child) -> Commit:
+    def prepare_reload(self, child: Child) -> Commit:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
-        greeter, bounds = self.greeter(child), bounds_of(child.config)
+        greeter, bounds = self.build_handshaker(child), build_stream_limits(child.config)
 
         def commit() -> None:
-            self.loop.greeter = greeter
-            self.loop.admission.bounds = bounds
-            self.changed = files_changed(child.config)
-            self.tell_days()
+            self.loop.handshaker = greeter
+            self.loop.admission.limits = bounds
+            self.tls_file_states = stat_tls_files(child.config)
+            self.update_cert_days_left()
 
         return commit
 
@@ -129,35 +131,35 @@ class StreamsProcess:
         child, loop = self.child, self.loop
         for fd in (loop.wake_fd, child.stop_fd, child.parent_fd):
             loop.poller.register(fd, select.EPOLLIN | select.EPOLLET)
-        self.flows.begin()
+        self.flows.reset()
         beaten_at = 0.0
         looked_at = kept_out_at = loop.now
         events: list[int] = []
         while True:
-            others = loop.tick(events)
-            if loop.now - beaten_at >= BEAT_S:
+            others = loop.run_iteration(events)
+            if loop.now - beaten_at >= HEARTBEAT_INTERVAL_S:
                 beaten_at = loop.now
-                child.beat()
-                self.delivery.attend()
-            if loop.now - kept_out_at >= KEEP_OUT_S:
+                child.heartbeat()
+                self.dispatcher.refresh_draining()
+            if loop.now - kept_out_at >= BAN_CHECK_INTERVAL_S:
                 kept_out_at = loop.now
-                self.keep_out()
-            if loop.now - looked_at >= LOOK_S:
+                self.enforce_bans()
+            if loop.now - looked_at >= CERT_CHECK_INTERVAL_S:
                 looked_at = loop.now
-                self.renew()
+                self.reload_certificates()
             if others:
-                self.flows.enter(NOBODY)
+                self.flows.set_state(NO_PROCESS)
                 return 0
-            events = loop.rest(BEAT_S)
+            events = loop.wait_for_events(HEARTBEAT_INTERVAL_S)
 
 
-def files_changed(config: Config) -> tuple[tuple[int, ...], ...]:
+def stat_tls_files(config: Config) -> tuple[tuple[int, ...], ...]:
     """Return the mtime, mode and owner of each [tls] file; () for an inaccessible one."""
     paths = [path for pair in config.tls.pairs for path in (pair.certificate, pair.key) if path]
-    return tuple(map(_state_of, paths))
+    return tuple(map(_file_state, paths))
 
 
-def _state_of(path: Path) -> tuple[int, ...]:
+def _file_state(path: Path) -> tuple[int, ...]:
     try:
         found = path.stat()
     except OSError:
@@ -165,17 +167,17 @@ def _state_of(path: Path) -> tuple[int, ...]:
     return found.st_mtime_ns, found.st_mode, found.st_uid, found.st_gid
 
 
-def bounds_of(config: Config) -> Bounds:
+def build_stream_limits(config: Config) -> StreamLimits:
     """Build the connection limits of one streams process from the configuration."""
     settings = config.streams
-    exempt = Trusted(chain(settings.trusted, settings.proxies))
-    return Bounds(
-        connections=min(settings.connections, possible_connections()),
+    exempt = TrustedNetworks(chain(settings.trusted, settings.proxies))
+    return StreamLimits(
+        connections=min(settings.connections, max_connections_by_rlimit()),
         per_source=settings.per_source,
         handshakes=settings.handshakes,
         is_exempt=exempt.__contains__,
-        held_bytes=HELD_BYTES,
+        pending_request_bytes=PENDING_REQUEST_BYTES,
         unsent_bytes=settings.unsent_bytes,
-        bound_s=config.registrar.max_expires + AFTERWARDS_S,
-        ringing_s=config.limits.timer_c_seconds + LAST_S,
+        registered_idle_s=config.registrar.max_expires + REGISTRATION_GRACE_S,
+        ringing_idle_s=config.limits.timer_c_seconds + GIVE_UP_AFTER_S,
     )

@@ -42,7 +42,7 @@ cdef unsigned char _room[ROOM]
 cdef epoll_event _events[EVENTS]
 
 
-cpdef list events_of(int poller, double seconds):
+cpdef list wait_epoll(int poller, double seconds):
     """Wait up to `seconds` for epoll events; return each as mask << 32 | descriptor."""
     cdef int milliseconds = <int>(seconds * 1_000 + 0.999)
     cdef int count, at
@@ -56,7 +56,7 @@ cpdef list events_of(int poller, double seconds):
     return found
 
 
-cpdef tuple let_in(int fd):
+cpdef tuple accept_connection(int fd):
     """Accept a connection and return (descriptor, sockaddr), or None if none is pending."""
     cdef sockaddr_storage name
     cdef socklen_t size = sizeof(name)
@@ -66,7 +66,7 @@ cpdef tuple let_in(int fd):
     return found, PyBytes_FromStringAndSize(<char *>&name, size)
 
 
-cpdef int failure(int fd) except -1:
+cpdef int connect_error(int fd) except -1:
     """Return the errno of a failed outbound connect (SO_ERROR), or 0 on success."""
     cdef int value = 0
     cdef socklen_t size = sizeof(value)
@@ -75,7 +75,7 @@ cpdef int failure(int fd) except -1:
     return value
 
 
-cpdef acknowledge(int fd):
+cpdef send_quick_ack(int fd):
     """Send a TCP ACK immediately (TCP_QUICKACK), although there is no data to send.
 
     The peer's next write may wait for the ACK (Nagle's algorithm), which is otherwise delayed by 40

@@ -14,20 +14,24 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
-SET_KEYS: Final = 59  # SSL_CTRL_SET_TLSEXT_TICKET_KEYS in openssl/ssl.h
+SSL_CTRL_SET_TICKET_KEYS: Final = 59  # SSL_CTRL_SET_TLSEXT_TICKET_KEYS in openssl/ssl.h
 # Python versions whose SSLContext is known to start with its SSL_CTX (PySSLContext in
 # Modules/_ssl.c).
-KNOWN: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
+SUPPORTED_PYTHON_VERSIONS: Final = ((3, 11), (3, 12), (3, 13), (3, 14))
 
 
-def share_tickets(contexts: Iterable[ssl.SSLContext], key: bytes) -> bool:
+def set_ticket_key(contexts: Iterable[ssl.SSLContext], key: bytes) -> bool:
     """Set the same ticket key on these contexts; return False if this Python does not allow it.
 
     Contexts that verify client certificates are skipped. A resumed session is not verified again,
     although its CA may no longer be trusted.
     """
     file = getattr(_ssl, "__file__", None)
-    if file is None or sys.implementation.name != "cpython" or sys.version_info[:2] not in KNOWN:
+    if (
+        file is None
+        or sys.implementation.name != "cpython"
+        or sys.version_info[:2] not in SUPPORTED_PYTHON_VERSIONS
+    ):
         return False
     control = getattr(ctypes.CDLL(file), "SSL_CTX_ctrl", None)
     if control is None:
@@ -37,5 +41,5 @@ def share_tickets(contexts: Iterable[ssl.SSLContext], key: bytes) -> bool:
     for context in contexts:
         if context.verify_mode == ssl.CERT_NONE:
             own = ctypes.c_void_p.from_address(id(context) + object.__basicsize__)
-            control(own.value, SET_KEYS, len(key), key)
+            control(own.value, SSL_CTRL_SET_TICKET_KEYS, len(key), key)
     return True

@@ -7,13 +7,13 @@ cdef object _incoming, _outgoing
 
 @cython.final
 cdef class TlsLayer:
-    cdef readonly object object
-    cdef bint is_whole
-    cdef readonly bytes said
-    cdef readonly bint has_ended
-    cpdef bytes shake_hands(self, bytes data)
+    cdef readonly object ssl_object
+    cdef bint is_record_aligned
+    cdef readonly bytes pending_output
+    cdef readonly bint is_peer_closed
+    cpdef bytes do_handshake(self, bytes data)
     @cython.locals(found=bytes, piece=bytes, most=Py_ssize_t, is_one=bint)
-    cpdef bytes decrypted(self, bytes data)
+    cpdef bytes decrypt(self, bytes data)
     @cython.locals(p=Bytes, at=Py_ssize_t, count=int, size=Py_ssize_t)
-    cdef bint is_one(self, bytes data) except *
-    cpdef bytes encrypted(self, bytes data)
+    cdef bint is_single_record(self, bytes data) except *
+    cpdef bytes encrypt(self, bytes data)

@@ -11,64 +11,64 @@ from contextlib import suppress
 from typing import Any, Final
 
 # The subjectAltName types that identify a peer (RFC 5922 §7.1).
-_NAMES: Final = ("DNS", "URI", "IP Address")
+_SAN_TYPES: Final = ("DNS", "URI", "IP Address")
 
 _incoming = ssl.MemoryBIO()
 _outgoing = ssl.MemoryBIO()
 
 
-def leave_nothing() -> None:
+def clear_shared_bios() -> None:
     """Discard what a failed connection left in the shared BIOs, usually an alert."""
     _incoming.read()
     _outgoing.read()
 
 
 class TlsLayer:
-    """The TLS state of one connection. `said` holds protocol bytes not yet written."""
+    """The TLS state of one connection. `pending_output` holds protocol bytes not yet written."""
 
     def __init__(self, context: ssl.SSLContext, is_server: bool, name: str | None = None) -> None:
-        self.object: Any = context.wrap_bio(
+        self.ssl_object: Any = context.wrap_bio(
             _incoming, _outgoing, server_side=is_server, server_hostname=name
         )
-        self.is_whole = True  # the input so far ends at a record boundary
-        self.said = b""
-        self.has_ended = False  # the peer has sent close_notify
+        self.is_record_aligned = True  # the input so far ends at a record boundary
+        self.pending_output = b""
+        self.is_peer_closed = False  # the peer has sent close_notify
 
-    def shake_hands(self, data: bytes) -> bytes | None:
+    def do_handshake(self, data: bytes) -> bytes | None:
         """Continue the handshake; return None until it is done, then any data that followed it.
 
         May raise ssl.SSLError.
         """
         _incoming.write(data)
         try:
-            self.object.do_handshake()
+            self.ssl_object.do_handshake()
         except ssl.SSLWantReadError:
             return None
         finally:
-            self.said += _outgoing.read()
+            self.pending_output += _outgoing.read()
             data = _incoming.read()
         # Bypass the Python wrapper for speed. It was needed only to select a certificate.
-        self.object = getattr(self.object, "_sslobj", self.object)
+        self.ssl_object = getattr(self.ssl_object, "_sslobj", self.ssl_object)
         return data
 
-    def decrypted(self, data: bytes) -> bytes:
+    def decrypt(self, data: bytes) -> bytes:
         """Decrypt received data and return the plaintext; may raise ssl.SSLError."""
-        is_one = self.is_one(data)
+        is_one = self.is_single_record(data)
         most = len(data)
         found = b""
         _incoming.write(data)
         while True:  # drain the shared BIO, or another connection would read it
             try:
-                piece: bytes = self.object.read(most)
+                piece: bytes = self.ssl_object.read(most)
             except ssl.SSLWantReadError:
                 break
             except Exception:
-                leave_nothing()
+                clear_shared_bios()
                 raise
             if is_one and piece:
                 return piece  # a single record: nothing else can be left
             if not piece:
-                self.has_ended = True
+                self.is_peer_closed = True
                 break
             found = found + piece if found else piece
             if len(piece) < most and not _incoming.pending:
@@ -76,10 +76,10 @@ class TlsLayer:
         if _incoming.pending:
             _incoming.read()  # discard data after close_notify
         if _outgoing.pending:
-            self.said += _outgoing.read()
+            self.pending_output += _outgoing.read()
         return found
 
-    def is_one(self, data: bytes) -> bool:
+    def is_single_record(self, data: bytes) -> bool:
         """Return True if `data` is exactly one TLS record, which is the common case."""
         p = data
         at = count = 0
@@ -87,32 +87,32 @@ class TlsLayer:
         while at + 5 <= size:
             at += 5 + p[at + 3] * 256 + p[at + 4]
             count += 1
-        self.is_whole = self.is_whole and at == size
-        return self.is_whole and count == 1
+        self.is_record_aligned = self.is_record_aligned and at == size
+        return self.is_record_aligned and count == 1
 
-    def encrypted(self, data: bytes) -> bytes:
+    def encrypt(self, data: bytes) -> bytes:
         """Encrypt `data` and return the bytes to write, including pending protocol bytes."""
         if data:
             try:
-                self.object.write(data)
+                self.ssl_object.write(data)
             except Exception:
-                leave_nothing()
+                clear_shared_bios()
                 raise
-        if not self.said:
+        if not self.pending_output:
             return _outgoing.read()
-        said, self.said = self.said, b""
+        said, self.pending_output = self.pending_output, b""
         return said + _outgoing.read()
 
-    def last_word(self) -> bytes:
+    def close_notify(self) -> bytes:
         """Return the close_notify alert, which shows the peer that nothing was truncated."""
         with suppress(ssl.SSLError):  # shutdown would wait for the peer's close_notify
-            self.object.shutdown()
-        said, self.said = self.said, b""
+            self.ssl_object.shutdown()
+        said, self.pending_output = self.pending_output, b""
         return said + _outgoing.read()
 
     @property
     def peer_names(self) -> tuple[str, ...]:
         """The subjectAltName values in the peer's certificate, if it was verified."""
-        certificate: dict[str, Any] = self.object.getpeercert() or {}
+        certificate: dict[str, Any] = self.ssl_object.getpeercert() or {}
         names = certificate.get("subjectAltName", ())
-        return tuple(value for kind, value in names if kind in _NAMES)
+        return tuple(value for kind, value in names if kind in _SAN_TYPES)

@@ -9,26 +9,27 @@ from typing import Final
 
 import h11
 
-MOST_BYTES: Final = 16_384
+MAX_REQUEST_BYTES: Final = 16_384
 GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 VERSION: Final = b"13"
-SIP: Final = b"sip"
+SIP_SUBPROTOCOL: Final = b"sip"
 # An IPv4 or IPv6 address with an optional port: "[2001:db8::1]:443", "192.0.2.1:443".
-HOST: Final = re.compile(rb"\[([^]]*)\](?::\d+)?|([^:]*)(?::\d+)?|(.*)")
+HOST_PATTERN: Final = re.compile(rb"\[([^]]*)\](?::\d+)?|([^:]*)(?::\d+)?|(.*)")
 V4_IN_V6: Final = re.compile(rb"::ffff:(?=\d+\.)")
 
 
 class WebSocketUpgrade:
     """The server side of a WebSocket opening handshake.
 
-    `answer` is the HTTP response to send, and `rest` is the data that followed the request.
+    `response` is the HTTP response to send, and `trailing_data` is the data that followed the
+    request.
     """
 
     def __init__(self, origins: tuple[str, ...]) -> None:
         self.origins = {origin.lower().encode() for origin in origins}
-        self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=MOST_BYTES)
-        self.answer = b""
-        self.rest = b""
+        self.http = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_REQUEST_BYTES)
+        self.response = b""
+        self.trailing_data = b""
         self.forwarded_for: list[bytes] = []  # hosts from X-Forwarded-For
 
     def feed(self, data: bytes) -> bool | None:
@@ -37,57 +38,59 @@ class WebSocketUpgrade:
         try:
             event = self.http.next_event()
         except h11.RemoteProtocolError as error:
-            return self.refuse(error.error_status_hint)
+            return self.reject(error.error_status_hint)
         if event is h11.NEED_DATA:
             return None
         if not isinstance(event, h11.Request):
-            return self.refuse(400)
+            return self.reject(400)
         headers = dict(event.headers)
         key = headers.get(b"sec-websocket-key", b"")
-        if b"websocket" not in values_of(event, b"upgrade") or not key:
-            return self.refuse(426)
+        if b"websocket" not in header_values(event, b"upgrade") or not key:
+            return self.reject(426)
         if headers.get(b"sec-websocket-version") != VERSION:
-            return self.refuse(426)  # the 426 lists our version (§4.4)
-        if SIP not in values_of(event, b"sec-websocket-protocol"):
-            return self.refuse(400)
+            return self.reject(426)  # the 426 lists our version (§4.4)
+        if SIP_SUBPROTOCOL not in header_values(event, b"sec-websocket-protocol"):
+            return self.reject(400)
         if self.origins and headers.get(b"origin", b"").lower() not in self.origins:
-            return self.refuse(403)
-        self.forwarded_for = list(map(host_in, values_of(event, b"x-forwarded-for")))
+            return self.reject(403)
+        self.forwarded_for = list(
+            map(parse_forwarded_host, header_values(event, b"x-forwarded-for"))
+        )
         accept = b64encode(sha1(key + GUID, usedforsecurity=False).digest())
-        self.answer = self._send(
+        self.response = self._format_response(
             101,
             [
                 (b"Upgrade", b"websocket"),
                 (b"Connection", b"Upgrade"),
                 (b"Sec-WebSocket-Accept", accept),
-                (b"Sec-WebSocket-Protocol", SIP),
+                (b"Sec-WebSocket-Protocol", SIP_SUBPROTOCOL),
             ],
         )
-        self.rest = self.http.trailing_data[0]
+        self.trailing_data = self.http.trailing_data[0]
         return True
 
-    def refuse(self, status: int) -> bool:
+    def reject(self, status: int) -> bool:
         """Prepare an HTTP error response with this status, and return False."""
         headers = [(b"Content-Length", b"0"), (b"Connection", b"close")]
         if status == 426:
             headers += [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", VERSION)]
-        self.answer = self._send(status, headers)
+        self.response = self._format_response(status, headers)
         return False
 
-    def _send(self, status: int, headers: list[tuple[bytes, bytes]]) -> bytes:
+    def _format_response(self, status: int, headers: list[tuple[bytes, bytes]]) -> bytes:
         lines = b"".join(name + b": " + value + b"\r\n" for name, value in headers)
         return b"HTTP/1.1 %d %b\r\n%b\r\n" % (status, PHRASES[status], lines)
 
 
-def values_of(request: h11.Request, name: bytes) -> list[bytes]:
+def header_values(request: h11.Request, name: bytes) -> list[bytes]:
     """Return all comma-separated values of an HTTP header, in lower case (RFC 9110 §5.3)."""
     lines = [value for key, value in request.headers if key == name]
     return [value.strip().lower() for value in b",".join(lines).split(b",") if value.strip()]
 
 
-def host_in(forwarded: bytes) -> bytes:
+def parse_forwarded_host(forwarded: bytes) -> bytes:
     """Return the host of an X-Forwarded-For value, without port or brackets."""
-    matched = HOST.fullmatch(forwarded)
+    matched = HOST_PATTERN.fullmatch(forwarded)
     host = b"" if matched is None else matched[matched.lastindex or 0]
     return V4_IN_V6.sub(b"", host)
 

@@ -9,45 +9,47 @@ from proxy.limits.counters import HANDED_OFF, INBOX_FULL
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import FULL, WAKE, Inbox
 from proxy.sip.address import Address
-from proxy.sip.scanner import call_id_hash
+from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.child import Child
-from workers.runtime.internal_messages import InternalMessage, inbox_of, kept_of
-from workers.system.wakeups import wake_owners
+from workers.runtime.internal_messages import InternalMessage, draining_calls_of, inbox_of
+from workers.system.wakeups import wake_inbox_owners
 
-RESPONSE: Final = b"SIP/2.0 "
+RESPONSE_PREFIX: Final = b"SIP/2.0 "
 UNSENT: Final = bytes([InternalMessage.UNSENT])
 
 
-class Delivery:
+class WorkerDispatcher:
     """A dispatcher that pushes stream messages into worker inboxes, including draining ones."""
 
     def __init__(self, child: Child) -> None:
         self.child = child
-        self.places = child.tables.places
+        self.worker_table = child.tables.places
         self.inboxes = child.tables.inboxes
         self.shards = child.tables.shards
         self.counters = child.tables.slots.counters(child.slot)
         self.draining: list[tuple[int, DrainingCalls]] = []
-        self.sleepers: dict[int, Inbox] = {}
+        self.inboxes_to_wake: dict[int, Inbox] = {}
         self.version = -1
 
-    def attend(self) -> None:
+    def refresh_draining(self) -> None:
         """Refresh the list of draining workers if the worker table has changed."""
-        version = self.places.version
+        version = self.worker_table.version
         if version != self.version:
             self.version = version
-            self.draining = [(n, kept_of(self.child, n)) for n in self.places.draining()]
+            self.draining = [
+                (n, draining_calls_of(self.child, n)) for n in self.worker_table.draining_slots()
+            ]
 
-    def pass_on(
+    def dispatch(
         self, call: int, listener: int, source: Address, received_ns: int, data: bytes
     ) -> None:
         """Push a message to the worker that owns its call; `call` is the Call-ID hash."""
         self._put(call, listener, source.sockaddr, received_ns, data)
 
-    def give_back(self, data: bytes) -> None:
+    def report_unsent(self, data: bytes) -> None:
         """Tell the owning worker that its request could not be sent. Responses are just dropped."""
-        if not data.startswith(RESPONSE):
-            self._put(call_id_hash(data), INTERNAL_LISTENER, b"", 0, UNSENT + data)
+        if not data.startswith(RESPONSE_PREFIX):
+            self._put(datagram_call_id_hash(data), INTERNAL_LISTENER, b"", 0, UNSENT + data)
 
     def _put(
         self, call: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
@@ -56,10 +58,10 @@ class Delivery:
         inbox = self.inboxes[place] or inbox_of(self.child, place)
         outcome = inbox.push(listener, sockaddr, received_ns, data)
         if outcome == FULL:
-            outcome = inbox.insist(listener, sockaddr, received_ns, data)
+            outcome = inbox.push_waiting(listener, sockaddr, received_ns, data)
         self.counters.add(INBOX_FULL if outcome == FULL else HANDED_OFF, 1)
         if outcome == WAKE:
-            self.sleepers[place] = inbox
+            self.inboxes_to_wake[place] = inbox
 
     def _owner(self, call: int) -> int:
         for place, kept in self.draining:
@@ -67,6 +69,6 @@ class Delivery:
                 return place
         return self.shards.owner(call)
 
-    def wake(self) -> None:
+    def wake_workers(self) -> None:
         """Wake the workers that were asleep when a message was pushed to their inbox."""
-        wake_owners(self.sleepers, self.child.inbox_eventfds)
+        wake_inbox_owners(self.inboxes_to_wake, self.child.inbox_eventfds)

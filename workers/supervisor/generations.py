@@ -14,27 +14,27 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from proxy.errors import SipherdError
-from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase
+from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
 from workers.runtime.child import BOOT_DEADLINE_S, ChildSpec
 from workers.runtime.log_levels import FIRST_WORKER_ROW
 from workers.settings.value_types import Endpoint
-from workers.supervisor.slots import FOREVER, Children, Generation, GenerationStep, Slot
-from workers.system.wakeups import add_to
+from workers.supervisor.slots import FOREVER, Children, ChildSlot, Generation, GenerationStep
+from workers.system.wakeups import signal_eventfd
 
 if TYPE_CHECKING:
-    from workers.supervisor.resources import Resources
+    from workers.supervisor.resources import SupervisorResources
     from workers.supervisor.system import System
 
-MOST_WORKERS: Final = 64  # per generation, the maximum of [workers] udp
-MOST_LEAVING: Final = 8  # draining generations; each may take minutes to finish
+MAX_WORKERS: Final = 64  # per generation, the maximum of [workers] udp
+MAX_DRAINING_GENERATIONS: Final = 8  # draining generations; each may take minutes to finish
 SWITCH_S: Final = 1.0  # time for old workers to publish their calls before the switch is forced
 CLOSE_S: Final = 2.0  # time for all processes to stop sending to a closing generation
 AFTER_RINGING_S: Final = 60.0  # added to Timer C: time an answered or cancelled call still needs
-LOOK_S: Final = 0.002
-LOOK_LEAVING_S: Final = 0.1
+SWITCH_POLL_S: Final = 0.002
+DRAIN_POLL_S: Final = 0.1
 
 
-class Generations:
+class WorkerGenerations:
     """Manages the serving, draining and incoming generations of workers.
 
     Worker slots are added to and removed from the supervisor's child list only here.
@@ -42,10 +42,10 @@ class Generations:
 
     def __init__(
         self,
-        resources: Resources,
+        resources: SupervisorResources,
         system: System,
         children: Children,
-        spawn: Callable[[Slot], None],
+        spawn: Callable[[ChildSlot], None],
     ) -> None:
         self._resources = resources
         self._places = resources.tables.places
@@ -54,10 +54,10 @@ class Generations:
         self._slots = children.slots
         self._spawn = spawn
         *self.leaving, self.serving = children.generations
-        self.coming: Generation | None = None
-        self.numbers = max(each.number for each in children.generations)
-        self.wanted = len(self.serving.slots)
-        self._holds = False
+        self.incoming: Generation | None = None
+        self.last_number = max(each.number for each in children.generations)
+        self.target_count = len(self.serving.slots)
+        self._waits_for_switch = False
         self.failure = ""  # why the last incoming generation was abandoned
 
     # -- queries -----------------------------------------------------------------------------------
@@ -65,56 +65,56 @@ class Generations:
     @property
     def all(self) -> list[Generation]:
         """All generations: draining, serving and incoming."""
-        return [*self.leaving, self.serving, *([self.coming] if self.coming else [])]
+        return [*self.leaving, self.serving, *([self.incoming] if self.incoming else [])]
 
     @property
-    def idle(self) -> bool:
+    def can_start_generation(self) -> bool:
         """True if a new generation can be started now."""
-        room = PLACES - sum(len(each.slots) for each in self.all) >= MOST_WORKERS
-        return self.coming is None and room and len(self.leaving) < MOST_LEAVING
+        room = MAX_WORKER_SLOTS - sum(len(each.slots) for each in self.all) >= MAX_WORKERS
+        return self.incoming is None and room and len(self.leaving) < MAX_DRAINING_GENERATIONS
 
     @property
-    def ready(self) -> bool:
+    def is_incoming_ready(self) -> bool:
         """True if every worker of the incoming generation is ready to take over."""
-        slots = self.coming.slots if self.coming is not None else []
+        slots = self.incoming.slots if self.incoming is not None else []
         return bool(slots) and all(slot.pid and self._places.phase(slot.index) for slot in slots)
 
-    def is_coming(self, slot: Slot) -> bool:
+    def is_incoming(self, slot: ChildSlot) -> bool:
         """Return True if a slot belongs to the incoming generation."""
-        return self.coming is not None and slot.generation == self.coming.number
+        return self.incoming is not None and slot.generation == self.incoming.number
 
     @property
-    def empty(self) -> bool:
+    def is_drained(self) -> bool:
         """True if all workers have seen the shutdown command and have nothing in progress."""
         places = self._places
         return all(
             places.phase(slot.index) is WorkerPhase.EMPTY
-            and places.seen(slot.index) >= self.serving.version
+            and places.acknowledged_version(slot.index) >= self.serving.version
             for each in self.all
             for slot in each.living
         )
 
-    def due(self, now: float) -> float:
+    def next_deadline(self, now: float) -> float:
         """Return the latest time at which `tick` must be called again."""
-        if self.coming is not None:
-            return now + LOOK_S
-        return now + LOOK_LEAVING_S if self.leaving else FOREVER
+        if self.incoming is not None:
+            return now + SWITCH_POLL_S
+        return now + DRAIN_POLL_S if self.leaving else FOREVER
 
     # -- starting a generation ---------------------------------------------------------------------
 
-    def renew(
+    def start_generation(
         self, why: str, count: int, endpoints: tuple[Endpoint, ...], hold: bool = False
     ) -> None:
         """Start a new generation of workers; with `hold`, it waits for `switch()` once ready.
 
         Raises `SipherdError`, with nothing changed, if its sockets or files cannot be opened.
         """
-        number, now = self.numbers + 1, self._system.now()
-        places = self._free_places(count)
+        number, now = self.last_number + 1, self._system.now()
+        places = self._free_worker_indexes(count)
         try:
-            self._resources.make_room(endpoints, places)
+            self._resources.allocate_for_workers(endpoints, places)
         except SipherdError:
-            self._resources.give_back(self._endpoints())
+            self._resources.close_unused_sockets(self._endpoints())
             raise
         spec = self.serving.slots[0].spec
         slots = [worker_slot(spec, place, number, index) for index, place in enumerate(places)]
@@ -123,31 +123,36 @@ class Generations:
         )
         for slot in slots:
             slot.respawn_at = now  # retried if the fork below fails
-            self._places.enter(slot.index, number, WorkerCommand.PREPARE)
+            self._places.init_slot(slot.index, number, WorkerCommand.PREPARE)
         self._slots += slots
-        self.coming, self.numbers, self.failure, self._holds = coming, number, "", hold
-        self.wanted = len(slots)  # later requests change the count from here
+        self.incoming, self.last_number, self.failure, self._waits_for_switch = (
+            coming,
+            number,
+            "",
+            hold,
+        )
+        self.target_count = len(slots)  # later requests change the count from here
         self._log.notice("workers starting", generation=number, workers=len(slots), why=why)
         for slot in slots:
             self._spawn(slot)
 
-    def _free_places(self, count: int) -> list[int]:
+    def _free_worker_indexes(self, count: int) -> list[int]:
         taken = {slot.index for each in self.all for slot in each.slots}
-        return [place for place in range(PLACES) if place not in taken][:count]
+        return [place for place in range(MAX_WORKER_SLOTS) if place not in taken][:count]
 
     def _endpoints(self) -> set[Endpoint]:
         return {endpoint for each in self.all for endpoint in each.endpoints}
 
     def abandon(self, reason: str) -> None:
         """Abandon the incoming generation; the serving one continues."""
-        coming = self.coming
+        coming = self.incoming
         assert coming is not None
         self.leaving.append(coming)
-        self.coming, self.failure, self.wanted = None, reason, len(self.serving.slots)
+        self.incoming, self.failure, self.target_count = None, reason, len(self.serving.slots)
         coming.endpoints = ()
         self._log.error("new workers aborted", generation=coming.number, reason=reason)
-        self._dismiss(coming, self._system.now())
-        self._resources.give_back(self._endpoints())
+        self._stop_generation(coming, self._system.now())
+        self._resources.close_unused_sockets(self._endpoints())
 
     # -- the hand-over -----------------------------------------------------------------------------
 
@@ -155,120 +160,122 @@ class Generations:
         """Start the hand-over from the serving to the incoming generation, unless already
         started.
         """
-        old, coming = self.serving, self.coming
+        old, coming = self.serving, self.incoming
         if coming is None or coming.step is not GenerationStep.PREPARING:
             return
         kept = set(coming.endpoints)
         for slot in old.slots:
             left = [number for number, one in enumerate(old.endpoints) if one not in kept]
             slot.leaving, slot.respawn_at = True, None
-            self._places.leave_listeners(slot.index, sum(1 << number for number in left))
-            self._places.order(slot.index, WorkerCommand.DRAIN)
+            self._places.set_retained_listeners(slot.index, sum(1 << number for number in left))
+            self._places.set_command(slot.index, WorkerCommand.DRAIN)
         for each in self.leaving:
             again = [number for number, one in enumerate(each.endpoints) if one in kept]
             for slot in each.slots:
-                listeners = self._places.listeners(slot.index)
+                listeners = self._places.retained_listeners(slot.index)
                 for number in again:
                     listeners &= ~(1 << number)
-                self._places.leave_listeners(slot.index, listeners)
+                self._places.set_retained_listeners(slot.index, listeners)
         for slot in coming.slots:
             slot.ever_up = True  # no way back now: a worker that exits is restarted
-        coming.version = self.announce()
+        coming.version = self.publish_commands()
         coming.step = GenerationStep.TAKING_OVER
         coming.deadline = self._system.now() + SWITCH_S
 
-    def _complete(self, now: float, order: WorkerCommand = WorkerCommand.SERVE) -> None:
+    def _complete_handover(self, now: float, order: WorkerCommand = WorkerCommand.SERVE) -> None:
         """Finish the hand-over: the new workers read the sockets and the old ones drain."""
-        old, new = self.serving, self.coming
+        old, new = self.serving, self.incoming
         assert new is not None
         self._resources.bind_sockets(len(new.slots))
-        self._resources.tables.shards.spread([slot.index for slot in new.slots])
+        self._resources.tables.shards.distribute([slot.index for slot in new.slots])
         for slot in new.slots:
-            self._places.order(slot.index, order)
-        self.announce()
-        self._resources.keep_sockets()
+            self._places.set_command(slot.index, order)
+        self.publish_commands()
+        self._resources.store_sockets_in_systemd()
         ringing_s = self._resources.config.limits.timer_c_seconds
         deadline = now + ringing_s + AFTER_RINGING_S
         self.leaving.append(old)
         old.step, old.deadline = GenerationStep.DRAINING, deadline
         new.step, new.deadline = GenerationStep.SERVING, FOREVER
-        self.serving, self.coming = new, None
+        self.serving, self.incoming = new, None
         self._log.notice("workers serving", generation=new.number, workers=len(new.slots))
 
     # -- timers ------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
         """Advance the incoming and the draining generations."""
-        coming = self.coming
+        coming = self.incoming
         if coming is not None:
-            self._bring(coming, now)
-        elif not self.idle:
+            self._advance_incoming(coming, now)
+        elif not self.can_start_generation:
             self.leaving[0].deadline = min(self.leaving[0].deadline, now)
         for each in list(self.leaving):
-            self._see_off(each, now)
+            self._advance_draining(each, now)
 
-    def follow(self) -> None:
+    def apply_target_count(self) -> None:
         """Start a new generation if the requested worker count differs from the current one."""
-        if self.wanted == len(self.serving.slots) or not self.idle:
+        if self.target_count == len(self.serving.slots) or not self.can_start_generation:
             return
         try:
-            self.renew(
-                f"worker count changed to {self.wanted}", self.wanted, self.serving.endpoints
+            self.start_generation(
+                f"worker count changed to {self.target_count}",
+                self.target_count,
+                self.serving.endpoints,
             )
         except SipherdError as error:
-            self.wanted = len(self.serving.slots)
-            self._log.error("new workers aborted", generation=self.numbers + 1, reason=error)
+            self.target_count = len(self.serving.slots)
+            self._log.error("new workers aborted", generation=self.last_number + 1, reason=error)
 
-    def want(self, more: int) -> None:
-        """Change the requested worker count by `more`, within 1 and `MOST_WORKERS`."""
-        self.wanted = max(1, min(self.wanted + more, MOST_WORKERS))
+    def adjust_target_count(self, more: int) -> None:
+        """Change the requested worker count by `more`, within 1 and `MAX_WORKERS`."""
+        self.target_count = max(1, min(self.target_count + more, MAX_WORKERS))
 
-    def _bring(self, coming: Generation, now: float) -> None:
+    def _advance_incoming(self, coming: Generation, now: float) -> None:
         if coming.step is GenerationStep.TAKING_OVER:
             if self._is_seen(coming.version) or now >= coming.deadline:
-                self._complete(now)
-        elif self.ready and not self._holds:
+                self._complete_handover(now)
+        elif self.is_incoming_ready and not self._waits_for_switch:
             self.switch()
-        elif now >= coming.deadline and not self.ready:
+        elif now >= coming.deadline and not self.is_incoming_ready:
             self.abandon(f"not ready within {BOOT_DEADLINE_S:.0f} s")
 
-    def _see_off(self, going: Generation, now: float) -> None:
+    def _advance_draining(self, going: Generation, now: float) -> None:
         if not going.living:
-            self._finish(going)
+            self._remove_generation(going)
         elif going.step is GenerationStep.DRAINING:
             phases = {self._places.phase(slot.index) for slot in going.living}
             if phases == {WorkerPhase.EMPTY} or now >= going.deadline:
                 self._close(going, now)
         elif going.step is GenerationStep.CLOSING:
             if self._is_seen(going.version) or now >= going.deadline:
-                self._dismiss(going, now)
+                self._stop_generation(going, now)
         # abandoned, but the exit command was not sent
         elif going.step is not GenerationStep.LEAVING:
-            self._dismiss(going, now)
+            self._stop_generation(going, now)
         elif now >= going.deadline:
             for slot in going.living:
                 self._system.kill(slot.pid, signal.SIGKILL)
             going.deadline = FOREVER
 
     def _close(self, going: Generation, now: float) -> None:
-        live = sum(self._places.live(slot.index) for slot in going.living)
+        live = sum(self._places.active_calls(slot.index) for slot in going.living)
         for slot in going.living:
-            self._places.order(slot.index, WorkerCommand.CLOSE)
-        going.version = self.announce()
+            self._places.set_command(slot.index, WorkerCommand.CLOSE)
+        going.version = self.publish_commands()
         going.step, going.deadline = GenerationStep.CLOSING, now + CLOSE_S
         if live:
             self._log.warning(
                 "workers stop with calls in progress", generation=going.number, calls=live
             )
 
-    def _dismiss(self, going: Generation, now: float) -> None:
+    def _stop_generation(self, going: Generation, now: float) -> None:
         for slot in going.slots:
             slot.leaving, slot.respawn_at = True, None
-            self._places.order(slot.index, WorkerCommand.LEAVE)
-        self.announce()
+            self._places.set_command(slot.index, WorkerCommand.LEAVE)
+        self.publish_commands()
         going.step, going.deadline = GenerationStep.LEAVING, now + going.slots[0].spec.grace_s
 
-    def _finish(self, gone: Generation) -> None:
+    def _remove_generation(self, gone: Generation) -> None:
         """Remove a generation whose workers have all exited; safe to repeat after a failure."""
         gone.endpoints = ()
         for slot in gone.slots:
@@ -277,32 +284,32 @@ class Generations:
             fd, slot.stop_fd = slot.stop_fd, -1
             if fd >= 0:
                 os.close(fd)
-        self.announce()
-        self._resources.give_back(self._endpoints())
+        self.publish_commands()
+        self._resources.close_unused_sockets(self._endpoints())
         self.leaving.remove(gone)
         self._log.notice("old workers exited", generation=gone.number)
 
     # -- shutdown ----------------------------------------------------------------------------------
 
-    def refuse(self, now: float) -> None:
+    def reject_new_requests(self, now: float) -> None:
         """Begin shutdown: make all workers reject new requests."""
-        if self.coming is not None and self.coming.step is GenerationStep.TAKING_OVER:
-            self._complete(now, WorkerCommand.REFUSE)
-        elif self.coming is not None:
+        if self.incoming is not None and self.incoming.step is GenerationStep.TAKING_OVER:
+            self._complete_handover(now, WorkerCommand.REFUSE)
+        elif self.incoming is not None:
             self.abandon("the server is stopping")
-        self._places.stop()
+        self._places.set_stopping()
         for slot in self.serving.slots:
-            self._places.order(slot.index, WorkerCommand.REFUSE)
-        self.serving.version = self.announce()
+            self._places.set_command(slot.index, WorkerCommand.REFUSE)
+        self.serving.version = self.publish_commands()
 
-    def dismiss(self) -> None:
+    def stop_all_workers(self) -> None:
         """Tell all workers to exit because the server is stopping."""
         for each in self.all:
             for slot in each.slots:
-                self._places.order(slot.index, WorkerCommand.LEAVE)
-        self.announce()
+                self._places.set_command(slot.index, WorkerCommand.LEAVE)
+        self.publish_commands()
 
-    def announce(self) -> int:
+    def publish_commands(self) -> int:
         """Publish the workers' commands, mark exited workers as gone and wake the rest.
 
         Returns the new version of the worker table.
@@ -310,35 +317,35 @@ class Generations:
         for each in self.all:
             for slot in each.slots:
                 if slot.leaving and not slot.pid:
-                    self._places.order(slot.index, WorkerCommand.GONE)
-        version = self._places.announce()
+                    self._places.set_command(slot.index, WorkerCommand.GONE)
+        version = self._places.announce_change()
         for each in self.all:
             for slot in each.living:
-                ring(slot)
+                wake_child(slot)
         return version
 
     def _is_seen(self, version: int) -> bool:
         """Return True if all serving and draining workers have seen this worker table version."""
         return all(
-            self._places.seen(slot.index) >= version
+            self._places.acknowledged_version(slot.index) >= version
             for each in (*self.leaving, self.serving)
             if each.step is not GenerationStep.LEAVING
             for slot in each.living
         )
 
 
-def worker_slot(spec: ChildSpec, place: int, generation: int, number: int) -> Slot:
+def worker_slot(spec: ChildSpec, place: int, generation: int, number: int) -> ChildSlot:
     """Create the slot for worker `number` of a generation, at worker index `place`."""
-    return Slot(spec, place, FIRST_WORKER_ROW + place, generation=generation, number=number)
+    return ChildSlot(spec, place, FIRST_WORKER_ROW + place, generation=generation, number=number)
 
 
-def ring(slot: Slot) -> None:
+def wake_child(slot: ChildSlot) -> None:
     """Wake a child process so that it reads its commands."""
     if slot.stop_fd >= 0:
-        add_to(slot.stop_fd)
+        signal_eventfd(slot.stop_fd)
 
 
-def first_children(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]) -> Children:
+def create_initial_slots(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]) -> Children:
     """Create the initial slot of every child; process table row 0 is the supervisor's."""
     others = [
         (spec, index) for spec in specs if not spec.reads_sockets for index in range(spec.count)
@@ -349,6 +356,6 @@ def first_children(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]) -> C
         if spec.reads_sockets
         for place in range(spec.count)
     ]
-    slots = [Slot(spec, index, row) for row, (spec, index) in enumerate(others, 1)]
+    slots = [ChildSlot(spec, index, row) for row, (spec, index) in enumerate(others, 1)]
     first = Generation(1, endpoints, workers, GenerationStep.SERVING)
     return Children([*slots, *workers], [first])

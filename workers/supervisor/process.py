@@ -20,106 +20,111 @@ from typing import TYPE_CHECKING, Final
 from proxy.limits import counters
 from workers.runtime.child import BOOT_DEADLINE_S, ExitCode, run_target
 from workers.supervisor import signals
-from workers.supervisor.generations import Generations, ring
+from workers.supervisor.generations import WorkerGenerations, wake_child
 from workers.supervisor.reload import Reload
-from workers.supervisor.resources import Resources
-from workers.supervisor.restarts import Expected, GiveUp, Replace, decide, note_failure
-from workers.supervisor.slots import Children, Exit, Slot
-from workers.supervisor.sockets import is_reachable
-from workers.supervisor.steps import Steps, Until
-from workers.supervisor.system import REFUSED, System, reason_of
+from workers.supervisor.resources import SupervisorResources
+from workers.supervisor.restarts import ExpectedExit, GiveUp, Restart, decide_restart, note_failure
+from workers.supervisor.slots import Children, ChildSlot, ProcessExit
+from workers.supervisor.sockets import has_listening_address
+from workers.supervisor.steps import Steps, WaitUntil
+from workers.supervisor.system import SYSTEM_ERRORS, System, describe_error
 from workers.supervisor.upgrade import Upgrade
-from workers.supervisor.validation import Trial
+from workers.supervisor.validation import ValidationProcess
 from workers.system.version import FOLDER, VERSION
 
 if TYPE_CHECKING:
-    from workers.supervisor.generations import Generations
-    from workers.supervisor.resources import Resources
+    from workers.supervisor.generations import WorkerGenerations
+    from workers.supervisor.resources import SupervisorResources
     from workers.supervisor.system import System
 
 ABORT_GRACE_S: Final = 1.0  # time for a hung process to write its traceback
-WATCH_S: Final = 0.5
+HEARTBEAT_CHECK_S: Final = 0.5
 FLUSH_S: Final = 0.05
 FORK_RETRY_S: Final = 0.1
-FAULT_PAUSE_S: Final = 0.05  # delay after a failed loop iteration
-FAULTS_BORNE: Final = 5  # failed iterations before the pending signals and exits are dropped
-LOOK_S: Final = 0.01  # interval for checking whether the workers have drained
+ERROR_PAUSE_S: Final = 0.05  # delay after a failed loop iteration
+# failed iterations before the pending signals and exits are dropped
+MAX_FAILED_ITERATIONS: Final = 5
+DRAIN_POLL_S: Final = 0.01  # interval for checking whether the workers have drained
 
 
-class Changes:
+class ChangeScheduler:
     """Runs reloads and upgrades one at a time.
 
     Requests that arrive while one is running are queued, without duplicates, in order of arrival.
     """
 
     def __init__(
-        self, resources: Resources, system: System, generations: Generations, slots: list[Slot]
+        self,
+        resources: SupervisorResources,
+        system: System,
+        generations: WorkerGenerations,
+        slots: list[ChildSlot],
     ) -> None:
         self._generations = generations
-        self._trial = Trial(system)
+        self._trial = ValidationProcess(system)
         self._reload = Reload(resources, generations, slots, self._trial).steps
         self._upgrade = Upgrade(
-            resources, generations, slots, self._trial, lambda: self._reload in self._asked
+            resources, generations, slots, self._trial, lambda: self._reload in self._queue
         )
-        self._asked: list[Callable[[], Steps[None]]] = []
+        self._queue: list[Callable[[], Steps[None]]] = []
         self._steps: Steps[None] | None = None  # None: must be started or restarted
-        self._until: Until
+        self._until: WaitUntil
         self._deadline: float
 
     def reload(self) -> None:
         """Queue a reload of the configuration and the policy."""
-        self._ask(self._reload)
+        self._enqueue(self._reload)
 
     def upgrade(self) -> None:
         """Queue a live upgrade to the currently installed program version."""
-        self._ask(self._upgrade.steps)
+        self._enqueue(self._upgrade.steps)
 
-    def _ask(self, change: Callable[[], Steps[None]]) -> None:
-        if change not in self._asked:
-            self._asked.append(change)
+    def _enqueue(self, change: Callable[[], Steps[None]]) -> None:
+        if change not in self._queue:
+            self._queue.append(change)
 
     def stop(self) -> None:
         """Kill any running validation process because the server is stopping."""
         self._trial.kill()
 
-    def process_ended(self, exit: Exit) -> None:
+    def on_process_exit(self, exit: ProcessExit) -> None:
         """Handle the exit of a child process, which may be the validation process."""
-        self._trial.note(exit)
+        self._trial.on_process_exit(exit)
 
-    def due(self, now: float) -> float:
+    def next_deadline(self, now: float) -> float:
         """Return the latest time at which `tick` must be called again."""
         if self._steps is None:
             return now
-        return min(self._generations.due(now), self._deadline, now + self._until.look_s)
+        return min(self._generations.next_deadline(now), self._deadline, now + self._until.poll_s)
 
     def tick(self, now: float) -> None:
         """Advance the worker generations and the running reload or upgrade."""
         self._generations.tick(now)
         if self._steps is None:
-            self._go_on(None, now)
-        while (came := self._until.holds()) or now >= self._deadline:
-            self._go_on(came, now)
+            self._resume(None, now)
+        while (came := self._until.condition()) or now >= self._deadline:
+            self._resume(came, now)
 
-    def _go_on(self, came: bool | None, now: float) -> None:
+    def _resume(self, came: bool | None, now: float) -> None:
         """Resume the running change until its next wait; an exception aborts the change."""
-        steps, self._steps = self._steps or self._one_by_one(), None
+        steps, self._steps = self._steps or self._run_queue(), None
         self._until = next(steps) if came is None else steps.send(came)
-        self._deadline = now + self._until.within_s
+        self._deadline = now + self._until.timeout_s
         self._steps = steps
 
-    def _one_by_one(self) -> Steps[None]:
+    def _run_queue(self) -> Steps[None]:
         yield from self._upgrade.finish()
         while True:
-            yield Until(self._may_begin)
-            yield from self._asked.pop(0)()
+            yield WaitUntil(self._may_begin)
+            yield from self._queue.pop(0)()
 
     def _may_begin(self) -> bool:
-        if not self._asked:
-            self._generations.follow()
-        return bool(self._asked) and self._generations.idle
+        if not self._queue:
+            self._generations.apply_target_count()
+        return bool(self._queue) and self._generations.can_start_generation
 
 
-class Stage(enum.Enum):
+class SupervisorStage(enum.Enum):
     """Lifecycle stage of the supervisor."""
 
     STARTING = "starting"
@@ -129,17 +134,18 @@ class Stage(enum.Enum):
     STOPPED = "stopped"
 
 
-ENDING: Final = frozenset({Stage.DRAINING, Stage.STOPPING})
+SHUTDOWN_STAGES: Final = frozenset({SupervisorStage.DRAINING, SupervisorStage.STOPPING})
 
 
 @dataclass(slots=True)
-class Life:
+class SupervisorState:
     """The supervisor's current lifecycle stage, its deadline and the exit status."""
 
-    stage: Stage = Stage.STARTING
+    stage: SupervisorStage = SupervisorStage.STARTING
     deadline: float | None = None
-    told: Stage | None = None  # the last stage announced to the children and to systemd
-    over: bool = False  # a plain flag, because the loop condition must not raise
+    # the last stage announced to the children and to systemd
+    announced: SupervisorStage | None = None
+    is_finished: bool = False  # a plain flag, because the loop condition must not raise
     exit_status: int = 0
     clean: bool = True  # no child had to be killed while it was stopping
 
@@ -147,67 +153,71 @@ class Life:
 class Supervisor:
     """The supervisor's main loop over all child process slots."""
 
-    def __init__(self, children: Children, resources: Resources, system: System) -> None:
+    def __init__(self, children: Children, resources: SupervisorResources, system: System) -> None:
         self.resources = resources
         self.log = resources.log
         self.slots = children.slots
         # inherited from the previous version in an upgrade
         runs = any(slot.pid for slot in self.slots)
-        self.life = Life(Stage.RUNNING, told=Stage.RUNNING) if runs else Life()
+        self.life = (
+            SupervisorState(SupervisorStage.RUNNING, announced=SupervisorStage.RUNNING)
+            if runs
+            else SupervisorState()
+        )
         self._system = system
-        self.generations = Generations(resources, system, children, self._spawn)
-        self.changes = Changes(resources, system, self.generations, self.slots)
+        self.generations = WorkerGenerations(resources, system, children, self._spawn)
+        self.changes = ChangeScheduler(resources, system, self.generations, self.slots)
         self._watched_at = self._fed_at = system.now()
         # Events read from the kernel are not delivered again, so they stay queued until handled.
         self._signals: deque[int] = deque()
-        self._exits: deque[Exit] = deque()
+        self._exits: deque[ProcessExit] = deque()
         self._arrived: set[int] = set()
-        self._faults = 0  # consecutive failed iterations
+        self._failed_iterations = 0  # consecutive failed iterations
 
     def run(self) -> int:
         """Run until stopped and return the exit status."""
-        if self.life.stage is Stage.STARTING:
-            self._begin()
-        while not self.life.over:
+        if self.life.stage is SupervisorStage.STARTING:
+            self._spawn_all()
+        while not self.life.is_finished:
             try:
-                self._turn()
-                self._faults = 0
+                self._run_iteration()
+                self._failed_iterations = 0
             except Exception as error:  # noqa: BLE001 - nothing would restart the supervisor
-                self._survive(error)
+                self._on_iteration_error(error)
         return self.life.exit_status
 
-    def _begin(self) -> None:
+    def _spawn_all(self) -> None:
         """Fork all children: those the workers wait for, then the workers, then the rest."""
 
-        def turn_of(slot: Slot) -> int:
-            return 0 if slot.spec.is_awaited else 1 if slot.spec.reads_sockets else 2
+        def turn_of(slot: ChildSlot) -> int:
+            return 0 if slot.spec.starts_before_workers else 1 if slot.spec.reads_sockets else 2
 
         for slot in sorted(self.slots, key=turn_of):
             self._spawn(slot)
 
-    def _turn(self) -> None:
+    def _run_iteration(self) -> None:
         self._system.wait(self._timeout(), self._signals)
         while self._signals:
             self._on_signal(self._signals[0])
             self._signals.popleft()
         now = self._system.now()
         # first, so a child that exits right after start-up counts as started
-        self._notice_ready(now)
+        self._mark_ready_children(now)
         self._system.reap(self._exits)
         while self._exits:
             self._on_exit(self._exits[0], now)
             self._exits.popleft()
-        self._watch(now)
+        self._check_heartbeats(now)
         self._respawn(now)
-        self._advance(now)
-        if self.life.stage is Stage.RUNNING:
+        self._advance_stage(now)
+        if self.life.stage is SupervisorStage.RUNNING:
             self.changes.tick(now)
         self.resources.log_output.sink.flush()
 
-    def _survive(self, error: Exception) -> None:
+    def _on_iteration_error(self, error: Exception) -> None:
         """Log a failed loop iteration; drop the pending events after repeated failures."""
-        self._faults += 1
-        if self._faults > FAULTS_BORNE:
+        self._failed_iterations += 1
+        if self._failed_iterations > MAX_FAILED_ITERATIONS:
             self._signals.clear()
             self._exits.clear()
         with contextlib.suppress(Exception):
@@ -219,18 +229,18 @@ class Supervisor:
     # Waiting
 
     def _timeout(self) -> float:
-        if self._faults:
-            return FAULT_PAUSE_S
+        if self._failed_iterations:
+            return ERROR_PAUSE_S
         now = self._system.now()
-        due = [self._watched_at + WATCH_S]
+        due = [self._watched_at + HEARTBEAT_CHECK_S]
         due += [slot.respawn_at for slot in self.slots if slot.respawn_at is not None]
         if self.life.deadline is not None:
             due.append(self.life.deadline)
-        if self.life.stage is Stage.DRAINING:
-            due.append(now + LOOK_S)
-        if self.life.stage is Stage.RUNNING:
-            due.append(self.changes.due(now))
-        if self.resources.log_output.sink.waiting:
+        if self.life.stage is SupervisorStage.DRAINING:
+            due.append(now + DRAIN_POLL_S)
+        if self.life.stage is SupervisorStage.RUNNING:
+            due.append(self.changes.next_deadline(now))
+        if self.resources.log_output.sink.has_backlog:
             due.append(now + FLUSH_S)
         return max(0.0, min(due) - now)
 
@@ -248,21 +258,21 @@ class Supervisor:
             self.changes.upgrade()
         elif number in signals.REOPEN:
             self._reopen_log()
-        elif number in signals.MORE | signals.FEWER:
-            self.generations.want(1 if number in signals.MORE else -1)
+        elif number in signals.MORE_WORKERS | signals.FEWER_WORKERS:
+            self.generations.adjust_target_count(1 if number in signals.MORE_WORKERS else -1)
 
     def _on_stop(self, number: int) -> None:
         name = signal.Signals(number).name
-        if self.life.stage in ENDING:
+        if self.life.stage in SHUTDOWN_STAGES:
             self.log.notice("stopping immediately on second signal", signal=name)
             self._enter_stopping(0.0)
             return
         config = self.resources.config
         # If the addresses have failed over to another node, no response can arrive here.
-        drain_s = config.workers.drain_seconds if is_reachable(config.listen.udp) else 0.0
+        drain_s = config.workers.drain_seconds if has_listening_address(config.listen.udp) else 0.0
         self.log.notice("stopping", signal=name, drain_s=drain_s, grace_s=self._grace_s)
         self.life.deadline = self._system.now() + drain_s
-        self.life.stage = Stage.DRAINING
+        self.life.stage = SupervisorStage.DRAINING
 
     @property
     def _grace_s(self) -> float:
@@ -270,32 +280,32 @@ class Supervisor:
 
     def _enter_stopping(self, grace_s: float) -> None:
         self.life.deadline = self._system.now() + grace_s
-        self.life.stage = Stage.STOPPING
+        self.life.stage = SupervisorStage.STOPPING
 
-    def _tell(self, now: float) -> None:
+    def _announce_stage(self, now: float) -> None:
         """Announce a new lifecycle stage to the children and systemd; retried on failure."""
         stage = self.life.stage
-        if stage in {Stage.STARTING, self.life.told}:
+        if stage in {SupervisorStage.STARTING, self.life.announced}:
             return
-        if stage is Stage.RUNNING:
-            self.resources.keep_sockets()
+        if stage is SupervisorStage.RUNNING:
+            self.resources.store_sockets_in_systemd()
             self.log.notice("running", **self._summary())
-            self.resources.manager.ready("running")
+            self.resources.manager.notify_ready("running")
         else:
-            self.resources.manager.stopping()
+            self.resources.manager.notify_stopping()
             self.changes.stop()
-            if stage is Stage.DRAINING:
-                self.generations.refuse(now)
+            if stage is SupervisorStage.DRAINING:
+                self.generations.reject_new_requests(now)
             else:
-                self._tell_to_stop()
-        self.life.told = stage
+                self._stop_children()
+        self.life.announced = stage
 
-    def _tell_to_stop(self) -> None:
-        self.generations.dismiss()
+    def _stop_children(self) -> None:
+        self.generations.stop_all_workers()
         for slot in self.slots:
             slot.respawn_at = None
             if slot.pid:
-                ring(slot)
+                wake_child(slot)
 
     def _reopen_log(self) -> None:
         if failure := self.resources.log_output.sink.reopen():
@@ -305,25 +315,25 @@ class Supervisor:
 
     # Child exits and restarts
 
-    def _on_exit(self, exit: Exit, now: float) -> None:
+    def _on_exit(self, exit: ProcessExit, now: float) -> None:
         slot = next((each for each in self.slots if each.pid == exit.pid), None)
-        self.changes.process_ended(exit)
+        self.changes.on_process_exit(exit)
         if slot is None:  # an inherited process that is not one of the supervised children
             return
-        if slot.ends_by is not None and self.life.stage not in ENDING:
-            self._renew(slot, exit)
+        if slot.ends_by is not None and self.life.stage not in SHUTDOWN_STAGES:
+            self._restart_after_upgrade(slot, exit)
             return
-        stopping = self.life.stage is Stage.STOPPING or slot.leaving
-        stopping |= self.life.stage is Stage.DRAINING and exit.code == ExitCode.OK
-        decision = decide(exit, slot, stopping, now)
-        self.resources.tables.slots.release(slot.row)
+        stopping = self.life.stage is SupervisorStage.STOPPING or slot.leaving
+        stopping |= self.life.stage is SupervisorStage.DRAINING and exit.code == ExitCode.OK
+        decision = decide_restart(exit, slot, stopping, now)
+        self.resources.tables.slots.release_row(slot.row)
         self.resources.wake_all()  # it may have died just before waking the reader of its messages
         lived_s = now - slot.started_at
         note_failure(exit, slot, now)
         if not stopping:
             slot.respawn_at = now  # remains in effect if the code below fails
         slot.pid = 0
-        if isinstance(decision, Replace):
+        if isinstance(decision, Restart):
             self._replace(slot, decision.after_s, now)
             self.log.warning(
                 "process replaced" if slot.pid else "process ended",
@@ -332,33 +342,33 @@ class Supervisor:
                 lived_s=round(lived_s, 3),
                 wait_s=decision.after_s,
             )
-        elif isinstance(decision, GiveUp) and self.generations.is_coming(slot):
+        elif isinstance(decision, GiveUp) and self.generations.is_incoming(slot):
             self.generations.abandon(decision.reason)
         elif isinstance(decision, GiveUp):
             self.log.error("giving up", reason=decision.reason)
             self.life.exit_status = 1
             self._enter_stopping(slot.spec.grace_s)
-        elif isinstance(decision, Expected):
+        elif isinstance(decision, ExpectedExit):
             slot.respawn_at = None
-            self.life.clean &= exit.signal is None or self.life.stage not in ENDING
+            self.life.clean &= exit.signal is None or self.life.stage not in SHUTDOWN_STAGES
             self._clear_gauges(slot)
             if slot.leaving:
-                self.generations.announce()
+                self.generations.publish_commands()
 
-    def _renew(self, slot: Slot, exit: Exit) -> None:
+    def _restart_after_upgrade(self, slot: ChildSlot, exit: ProcessExit) -> None:
         slot.pid, slot.ends_by = 0, None
         slot.heartbeat_at = slot.respawn_at = self._system.now()
-        self.resources.tables.slots.release(slot.row)
+        self.resources.tables.slots.release_row(slot.row)
         self._clear_gauges(slot)
         self._spawn(slot)
         self.log.info("process restarted as planned", what=slot.title, ended=exit)
 
-    def _clear_gauges(self, slot: Slot) -> None:
+    def _clear_gauges(self, slot: ChildSlot) -> None:
         row = self.resources.tables.slots.counters(slot.row)
         for gauge in counters.GAUGES:
             row.set(gauge, 0)
 
-    def _replace(self, slot: Slot, after_s: float, now: float) -> None:
+    def _replace(self, slot: ChildSlot, after_s: float, now: float) -> None:
         self._clear_gauges(slot)
         self.resources.tables.slots.counters(0).add(counters.RESTARTS)
         if after_s:
@@ -367,51 +377,51 @@ class Supervisor:
             self._spawn(slot)
 
     def _respawn(self, now: float) -> None:
-        if self.life.stage is Stage.STOPPING:
+        if self.life.stage is SupervisorStage.STOPPING:
             return
         for slot in self.slots:
             if slot.respawn_at is not None and slot.respawn_at <= now:
                 self._spawn(slot)
 
-    def _spawn(self, slot: Slot) -> None:
+    def _spawn(self, slot: ChildSlot) -> None:
         now = self._system.now()
         slot.respawn_at = now + FORK_RETRY_S  # remains in effect if the code below fails
         slot.up_at = slot.aborted_at = slot.ends_by = None
         try:
             if slot.generation:
-                self.resources.tables.places.begin(slot.index)
+                self.resources.tables.places.reset_phase(slot.index)
             slot.spec.load()
             self.resources.open_slot(slot)
-            pid = self._system.fork(partial(self._be_child, slot))
-        except REFUSED as error:
-            self.log.error("cannot fork", what=slot.title, reason=reason_of(error))
+            pid = self._system.fork(partial(self._child_main, slot))
+        except SYSTEM_ERRORS as error:
+            self.log.error("cannot fork", what=slot.title, reason=describe_error(error))
             return
         slot.pid, slot.respawn_at = pid, None
         slot.started_at = slot.heartbeat_at = now
         slot.heartbeat = 0
         slot.image = self.resources.lineage.number
 
-    def _be_child(self, slot: Slot) -> int:
+    def _child_main(self, slot: ChildSlot) -> int:
         """Run a child's entry point in the forked process and return its exit status."""
         try:
             child = self.resources.enter_child(slot, self.slots, self.generations.all)
             return run_target(child, slot.spec)
-        except REFUSED as error:
-            self.log.error("process failed to start", what=slot.title, reason=reason_of(error))
+        except SYSTEM_ERRORS as error:
+            self.log.error("process failed to start", what=slot.title, reason=describe_error(error))
         return ExitCode.CRASHED
 
     # Heartbeat monitoring
 
-    def _notice_ready(self, now: float) -> None:
-        self.resources.newly_up(self._arrived)
+    def _mark_ready_children(self, now: float) -> None:
+        self.resources.read_ready_pids(self._arrived)
         for slot in self.slots:
             if slot.pid in self._arrived:
                 slot.up_at = slot.heartbeat_at = now
                 slot.ever_up = True
                 self.log.debug("process is up", what=slot.title, after_s=now - slot.started_at)
         self._arrived.clear()
-        if self.life.stage is Stage.STARTING and all(slot.up_at for slot in self.slots):
-            self.life.stage = Stage.RUNNING
+        if self.life.stage is SupervisorStage.STARTING and all(slot.up_at for slot in self.slots):
+            self.life.stage = SupervisorStage.RUNNING
 
     def _summary(self) -> dict[str, object]:
         listens = self.resources.config.listen.by_transport.items()
@@ -424,16 +434,16 @@ class Supervisor:
             "folder": FOLDER,
         }
 
-    def _watch(self, now: float) -> None:
+    def _check_heartbeats(self, now: float) -> None:
         """Check the children's heartbeats for hung or slow processes."""
         asleep_s = now - self._watched_at
-        if asleep_s < WATCH_S:
+        if asleep_s < HEARTBEAT_CHECK_S:
             return
         self._watched_at = now
-        self.resources.tables.slots.beat(0, int(now * 1_000))
+        self.resources.tables.slots.record_heartbeat(0, int(now * 1_000))
         hang_s = self.resources.config.workers.hang_seconds
         # the machine was suspended, so missed heartbeats do not count
-        suspended = asleep_s > WATCH_S + hang_s / 2
+        suspended = asleep_s > HEARTBEAT_CHECK_S + hang_s / 2
         for slot in self.slots:
             if not slot.pid:
                 continue
@@ -441,7 +451,7 @@ class Supervisor:
             if suspended or beat != slot.heartbeat:
                 slot.heartbeat, slot.heartbeat_at = beat, now
                 slot.found_slow = False
-            self._judge(slot, now, hang_s if slot.up_at is not None else BOOT_DEADLINE_S)
+            self._check_child(slot, now, hang_s if slot.up_at is not None else BOOT_DEADLINE_S)
         self._feed_watchdog(now)
 
     def _feed_watchdog(self, now: float) -> None:
@@ -450,9 +460,9 @@ class Supervisor:
             return
         if all(slot.heartbeat_at > self._fed_at or not slot.pid for slot in self.slots):
             self._fed_at = now
-            self.resources.manager.alive()
+            self.resources.manager.notify_watchdog()
 
-    def _judge(self, slot: Slot, now: float, patience_s: float) -> None:
+    def _check_child(self, slot: ChildSlot, now: float, patience_s: float) -> None:
         if slot.ends_by is not None and now >= slot.ends_by:
             self._system.kill(slot.pid, signal.SIGKILL)
         elif slot.aborted_at is not None:
@@ -466,7 +476,7 @@ class Supervisor:
         elif slot.spec.reads_sockets and slot.up_at is not None and not slot.found_slow:
             self._trace_if_slow(slot, now - slot.heartbeat_at)
 
-    def _trace_if_slow(self, slot: Slot, silent_s: float) -> None:
+    def _trace_if_slow(self, slot: ChildSlot, silent_s: float) -> None:
         """Make a slow worker log its stack trace; the cause is usually the policy."""
         if silent_s > self.resources.config.workers.slow_seconds:
             slot.found_slow = True
@@ -476,14 +486,14 @@ class Supervisor:
 
     # Shutdown
 
-    def _advance(self, now: float) -> None:
-        self._tell(now)
-        if self.life.stage is Stage.DRAINING and (
-            self.generations.empty or now >= (self.life.deadline or now)
+    def _advance_stage(self, now: float) -> None:
+        self._announce_stage(now)
+        if self.life.stage is SupervisorStage.DRAINING and (
+            self.generations.is_drained or now >= (self.life.deadline or now)
         ):
             self._enter_stopping(self._grace_s)
-            self._tell(now)
-        if self.life.stage is not Stage.STOPPING:
+            self._announce_stage(now)
+        if self.life.stage is not SupervisorStage.STOPPING:
             return
         living = [slot for slot in self.slots if slot.pid]
         if not living:
@@ -494,8 +504,8 @@ class Supervisor:
             self.life.deadline = None  # the kernel does the rest
 
     def _finish(self) -> None:
-        self.life.stage, self.life.over = Stage.STOPPED, True
-        self.resources.log_output.pass_on()
-        self.resources.tables.slots.release(0)
+        self.life.stage, self.life.is_finished = SupervisorStage.STOPPED, True
+        self.resources.log_output.forward_child_lines()
+        self.resources.tables.slots.release_row(0)
         self.resources.tables.close(clean=self.life.clean)
         self.log.notice("stopped", clean=self.life.clean)

@@ -17,8 +17,8 @@ from itertools import chain
 from typing import Final
 
 from proxy.limits import counters
-from proxy.shm.changes import READERS
-from proxy.shm.worker_table import PLACES
+from proxy.shm.changes import MAX_READERS
+from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from proxy.sip.address import Address
 from workers.runtime.child import Child, set_title
 from workers.runtime.log_levels import LEVELS, LogLevels
@@ -29,22 +29,23 @@ from workers.settings.policy_script import compile_script
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
-from workers.supervisor.slots import Generation, Slot
-from workers.supervisor.sockets import SocketGroup, is_here, kept_name, open_group
-from workers.supervisor.steering import steer
-from workers.supervisor.systemd import ServiceManager, let_go
+from workers.supervisor.slots import ChildSlot, Generation
+from workers.supervisor.sockets import SocketGroup, fd_store_name, is_local_address, open_group
+from workers.supervisor.steering import attach_steering
+from workers.supervisor.systemd import ServiceManager, close_unused_fds
 from workers.supervisor.upgrade_state import ProgramHistory
 from workers.system import priority
 from workers.system.version import FOLDER, VERSION
-from workers.system.wakeups import add_to
+from workers.system.wakeups import signal_eventfd
 from workers.tables.limits import declare_pipes
-from workers.tables.runtime_dir import lock_folder, node_secret, prepare_folder
-from workers.tables.shared_files import Tables, open_tables
-from workers.tables.streams import STREAMS, StreamTables
+from workers.tables.runtime_dir import lock_runtime_dir, node_secret, prepare_runtime_dir
+from workers.tables.shared_files import SharedTables, open_tables
+from workers.tables.streams import STREAMS_ROLE, StreamTables
 
 SUPERVISOR: Final = "supervisor"
 LOOKUPS_BYTES: Final = 1 << 20  # mailbox size for HTTP queries
-ORDERS_BYTES: Final = 1 << 18  # mailbox size for the clusterer: operator commands and table rows
+# mailbox size for the clusterer: operator commands and table rows
+CLUSTERER_MAILBOX_BYTES: Final = 1 << 18
 _PID: Final = struct.Struct("=i")
 
 
@@ -52,7 +53,7 @@ _PID: Final = struct.Struct("=i")
 class LogOutput:
     """The logging infrastructure: shared log levels, the children's pipe and the sink."""
 
-    page: LogLevels
+    log_levels: LogLevels
     pipe: LogPipe
     sink: LogSink
     json: bool
@@ -66,9 +67,9 @@ class LogOutput:
 
     def supervisor_log(self) -> Log:
         """Create the supervisor's logger, which writes directly to the sink."""
-        return Log(LogStyle(SUPERVISOR, 0, self.json), self.page, self.sink.write)
+        return Log(LogStyle(SUPERVISOR, 0, self.json), self.log_levels, self.sink.write)
 
-    def child_log(self, slot: Slot, count_dropped: Callable[[], object]) -> Log:
+    def child_log(self, slot: ChildSlot, count_dropped: Callable[[], object]) -> Log:
         """Create a child's logger, which writes to the pipe and counts dropped lines."""
 
         def write(line: bytes) -> bool:
@@ -77,16 +78,16 @@ class LogOutput:
                 count_dropped()
             return taken
 
-        return Log(LogStyle(slot.title, slot.row, self.json), self.page, write)
+        return Log(LogStyle(slot.title, slot.row, self.json), self.log_levels, write)
 
-    def pass_on(self) -> None:
+    def forward_child_lines(self) -> None:
         """Copy the children's pending log lines from the pipe to the sink."""
         if lines := self.pipe.read():
             self.sink.write(lines)
 
 
 @dataclass(slots=True)
-class Resources:
+class SupervisorResources:
     """The sockets, shared tables, mailboxes and pipes that the supervisor owns."""
 
     config: Config
@@ -99,18 +100,19 @@ class Resources:
     clusterer: Mailbox | None
     streams: StreamTables | None
     reader_eventfds: list[int]
-    tables: Tables
+    tables: SharedTables
     secret: bytes
     life: tuple[int, int]  # never written to: EOF tells the children that the supervisor is gone
     nice: int  # nice value of children once they are ready
     ready: tuple[int, int]  # pipe to which each child writes its PID when it is ready
     script: bytes  # the policy, compiled
-    board: RevisionBoard  # shared state through which a reload offers a configuration revision
+    # shared state through which a reload offers a configuration revision
+    revision_board: RevisionBoard
     manager: ServiceManager
     lineage: ProgramHistory = field(default_factory=ProgramHistory)
     # wakes all processes of this program version
-    bell: int = field(default_factory=lambda: _eventfd())
-    _arrivals: bytearray = field(default_factory=lambda: bytearray(signals.AT_ONCE))
+    wakeup_fd: int = field(default_factory=lambda: _eventfd())
+    _arrivals: bytearray = field(default_factory=lambda: bytearray(signals.SAFE_READ_BYTES))
     _unread: int = 0  # unprocessed bytes in `_arrivals`
 
     @classmethod
@@ -120,45 +122,45 @@ class Resources:
         log_output: LogOutput,
         manager: ServiceManager,
         kept: dict[str, list[int]],
-    ) -> Resources:
+    ) -> SupervisorResources:
         """Lock the runtime directory, bind the sockets and open the shared files."""
         log = log_output.supervisor_log()
         script = compile_script(config.routing.script)
-        prepare_folder(config.node.runtime_dir)
-        lock_fd = lock_folder(config.node.runtime_dir)
+        prepare_runtime_dir(config.node.runtime_dir)
+        lock_fd = lock_runtime_dir(config.node.runtime_dir)
         groups = _open_groups(config, log, kept)
-        steer(groups.values(), config.workers.udp, log)
+        attach_steering(groups.values(), config.workers.udp, log)
         tables = open_tables(config, log)
-        tables.slots.claim(0, os.getpid(), SUPERVISOR, int(time.time()), VERSION, FOLDER)
+        tables.slots.claim_row(0, os.getpid(), SUPERVISOR, int(time.time()), VERSION, FOLDER)
         return cls(
             config=config,
             log_output=log_output,
             log=log,
             lock_fd=lock_fd,
             groups=groups,
-            inbox_eventfds=[_eventfd() for _ in range(PLACES)],
+            inbox_eventfds=[_eventfd() for _ in range(MAX_WORKER_SLOTS)],
             lookups=Mailbox.open(LOOKUPS_BYTES) if config.uses_lookups else None,
-            clusterer=Mailbox.open(ORDERS_BYTES) if config.cluster.is_used else None,
+            clusterer=Mailbox.open(CLUSTERER_MAILBOX_BYTES) if config.cluster.is_used else None,
             streams=StreamTables.open(config),
-            reader_eventfds=[_eventfd() for _ in range(READERS)],
+            reader_eventfds=[_eventfd() for _ in range(MAX_READERS)],
             tables=tables,
             secret=node_secret(config),
             life=os.pipe2(os.O_CLOEXEC),
-            nice=priority.AT_START,
+            nice=priority.INITIAL_NICE,
             ready=os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC),
             script=script,
-            board=RevisionBoard(),
+            revision_board=RevisionBoard(),
             manager=manager,
         )
 
-    def open_slot(self, slot: Slot) -> None:
+    def open_slot(self, slot: ChildSlot) -> None:
         """Give a slot a new eventfd through which its child is told to stop."""
         old, slot.stop_fd = slot.stop_fd, -1
         if old >= 0:
             os.close(old)
         slot.stop_fd = _eventfd()
 
-    def newly_up(self, found: set[int]) -> None:
+    def read_ready_pids(self, found: set[int]) -> None:
         """Add the PIDs of children that have reported readiness to `found`.
 
         Data read from the pipe stays buffered until it has been added, so an exception loses
@@ -176,7 +178,7 @@ class Resources:
             found.update([_PID.unpack_from(self._arrivals, start)[0] for start in starts])
             self._unread = 0
 
-    def make_room(self, endpoints: Iterable[Endpoint], places: list[int]) -> None:
+    def allocate_for_workers(self, endpoints: Iterable[Endpoint], places: list[int]) -> None:
         """Open sockets and shared files for workers at these indexes; may raise `SipherdError`."""
         workers = self.config.workers
         for endpoint in endpoints:
@@ -185,9 +187,11 @@ class Resources:
                 wanted = self.config.listen.receive_buffer
                 self.groups[endpoint] = open_group(endpoint, len(places), wanted, [])
             else:
-                group.widen(len(places))
+                group.grow_to(len(places))
         for place in places:
-            self.tables.open_place(place, self.config.node.runtime_dir, workers.inbox_bytes)
+            self.tables.prepare_worker_slot(
+                place, self.config.node.runtime_dir, workers.inbox_bytes
+            )
 
     def bind_sockets(self, workers: int) -> None:
         """Bind the sockets created for additional workers and update Call-ID steering."""
@@ -196,19 +200,21 @@ class Resources:
                 group.bind()
             except OSError as error:
                 self.log.error("cannot bind socket", address=group.endpoint, reason=error.strerror)
-        steer(self.groups.values(), workers, self.log)
+        attach_steering(self.groups.values(), workers, self.log)
 
-    def give_back(self, used: set[Endpoint]) -> None:
+    def close_unused_sockets(self, used: set[Endpoint]) -> None:
         """Close the sockets that no worker reads or will read."""
         for endpoint, group in list(self.groups.items()):
             if endpoint in used:
-                group.narrow()
+                group.close_unbound()
             else:
-                self.manager.forget(kept_name(endpoint))
+                self.manager.remove_stored_fds(fd_store_name(endpoint))
                 group.close()
                 del self.groups[endpoint]
 
-    def enter_child(self, slot: Slot, siblings: list[Slot], generations: list[Generation]) -> Child:
+    def enter_child(
+        self, slot: ChildSlot, siblings: list[ChildSlot], generations: list[Generation]
+    ) -> Child:
         """Initialize a forked child: close what it does not need and return its `Child` context."""
         set_title(slot.title, self.config.path)
         signals.enter_child()
@@ -221,15 +227,15 @@ class Resources:
             if other is not slot and other.stop_fd >= 0:
                 os.close(other.stop_fd)
         now = int(time.time())
-        self.tables.slots.claim(slot.row, os.getpid(), slot.title, now, VERSION, FOLDER)
+        self.tables.slots.claim_row(slot.row, os.getpid(), slot.title, now, VERSION, FOLDER)
         own = self.tables.slots.counters(slot.row)
         generation = next(each for each in generations if slot.generation in {0, each.number})
         sockets, neighbours = self._sockets(slot, generation, 0), self._sockets(slot, generation, 1)
         self._close_sockets(set(chain(*sockets, *neighbours)))
-        if self.streams is not None and slot.spec.role != STREAMS:
+        if self.streams is not None and slot.spec.role != STREAMS_ROLE:
             self.streams.stop_listening()
         return Child(
-            ready=self._child_is_up,
+            ready=self._report_child_ready,
             config=self.config,
             role=slot.spec.role,
             index=slot.index,
@@ -244,45 +250,45 @@ class Resources:
             clusterer=self.clusterer,
             streams=self.streams,
             reader_eventfds=self.reader_eventfds,
-            bell=self.bell,
-            beaten_at=slot.heartbeat_at if slot.ever_up else 0.0,
+            wakeup_fd=self.wakeup_fd,
+            previous_heartbeat_at=slot.heartbeat_at if slot.ever_up else 0.0,
             tables=self.tables,
             stop_fd=slot.stop_fd,
             parent_fd=self.life[0],
             secret=self.secret,
             log=self.log_output.child_log(slot, partial(own.add, counters.LOG_LINES_DROPPED)),
-            page=self.log_output.page,
-            board=self.board,
+            log_levels=self.log_output.log_levels,
+            revision_board=self.revision_board,
             script=self.script,
         )
 
-    def take_over(self, revision: ConfigRevision) -> None:
+    def apply_revision(self, revision: ConfigRevision) -> None:
         """Apply a new configuration revision in the supervisor; later forks inherit it."""
         old, new = self.config, revision.config
         self.config, self.script = new, revision.script
         if new.log.level != old.log.level:
-            self.log_output.page.set_level(LEVELS[new.log.level])
+            self.log_output.log_levels.set_level(LEVELS[new.log.level])
         declare_pipes(self.tables.pipes, new)
 
     def wake_all(self) -> None:
         """Wake every child process immediately."""
-        add_to(self.bell)
-        for place in self.tables.places.at_work():
-            add_to(self.inbox_eventfds[place])
+        signal_eventfd(self.wakeup_fd)
+        for place in self.tables.places.active_slots():
+            signal_eventfd(self.inbox_eventfds[place])
 
-    def keep_sockets(self) -> None:
+    def store_sockets_in_systemd(self) -> None:
         """Store the UDP sockets in systemd's descriptor store, to survive a supervisor crash."""
         for endpoint, group in self.groups.items():
-            name = kept_name(endpoint)
-            self.manager.forget(name)  # drop any previously stored descriptors
-            self.manager.keep(name, group.fds)
+            name = fd_store_name(endpoint)
+            self.manager.remove_stored_fds(name)  # drop any previously stored descriptors
+            self.manager.store_fds(name, group.fds)
 
-    def _child_is_up(self) -> None:
+    def _report_child_ready(self) -> None:
         """Restore normal priority and report readiness to the supervisor; called once per child."""
         priority.restore_priority(self.nice)
         os.write(self.ready[1], _PID.pack(os.getpid()))
 
-    def _sockets(self, slot: Slot, generation: Generation, further: int) -> list[list[int]]:
+    def _sockets(self, slot: ChildSlot, generation: Generation, further: int) -> list[list[int]]:
         """Return, per listener, the sockets read by the worker `further` positions after `slot`."""
         if not slot.generation or further >= len(generation.slots):
             return []
@@ -319,12 +325,12 @@ def _open_groups(
 ) -> dict[Endpoint, SocketGroup]:
     wanted = config.listen.receive_buffer
     groups = {
-        each: open_group(each, config.workers.udp, wanted, kept.pop(kept_name(each), []))
+        each: open_group(each, config.workers.udp, wanted, kept.pop(fd_store_name(each), []))
         for each in config.listen.udp
     }
-    let_go(kept)
+    close_unused_fds(kept)
     for host in config.listen.hosts:
-        if not is_here(host):
+        if not is_local_address(host):
             log.notice("address is not on this machine yet", address=host)
     granted = min(group.receive_buffer for group in groups.values())
     if granted < wanted:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from workers.runtime.child import BOOT_DEADLINE_S, ExitCode
-from workers.supervisor.slots import Exit, Slot
+from workers.supervisor.slots import ChildSlot, ProcessExit
 
 FREE_FAILURES: Final = 5  # crashes within the window that are restarted without delay
 FREE_EARLY_KILLS: Final = 20  # the same limit for external kills before the child was ready
@@ -17,12 +17,12 @@ LONGEST_DELAY_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Expected:
+class ExpectedExit:
     """Restart decision: the exit was expected, so nothing is done."""
 
 
 @dataclass(frozen=True, slots=True)
-class Replace:
+class Restart:
     """Restart decision: fork the child again after `after_s` seconds."""
 
     after_s: float
@@ -35,49 +35,51 @@ class GiveUp:
     reason: str
 
 
-Decision = Expected | Replace | GiveUp
+RestartDecision = ExpectedExit | Restart | GiveUp
 _FATAL_AT_BOOT: Final = {ExitCode.BOOT_FAILED, ExitCode.CONFIG_ERROR, ExitCode.SHM_CORRUPT}
-FROM_OUTSIDE: Final = {signal.SIGKILL, signal.SIGTERM}
+EXTERNAL_KILL_SIGNALS: Final = {signal.SIGKILL, signal.SIGTERM}
 
 
-def decide(exit: Exit, slot: Slot, stopping: bool, now: float) -> Decision:
+def decide_restart(
+    exit: ProcessExit, slot: ChildSlot, stopping: bool, now: float
+) -> RestartDecision:
     """Decide whether and when to restart the process that has exited from `slot`."""
     if stopping:
-        return Expected()
+        return ExpectedExit()
     if not slot.ever_up and exit.code in _FATAL_AT_BOOT:
         return GiveUp(f"{slot.title} could not start")
     if not slot.ever_up and slot.aborted_at is not None:
         return GiveUp(f"{slot.title} did not start within {BOOT_DEADLINE_S:.0f} s")
-    if _is_other_peoples_doing(exit, slot) and slot.up_at is not None:
-        return Replace(0.0)  # an external kill does not suggest that the next process will fail
+    if _was_killed_externally(exit, slot) and slot.up_at is not None:
+        return Restart(0.0)  # an external kill does not suggest that the next process will fail
     recent = 1 + sum(1 for at in slot.failures if now - at <= FAILURE_WINDOW_S)
     if not slot.ever_up and recent > FREE_FAILURES:
         return GiveUp(f"{slot.title} exited {recent} times during startup: {exit}")
     free = _free_failures(exit, slot)
     if recent <= free:
-        return Replace(0.0)
-    return Replace(min(LONGEST_DELAY_S, FIRST_DELAY_S * 2.0 ** (_streak(slot, now) - free)))
+        return Restart(0.0)
+    return Restart(min(LONGEST_DELAY_S, FIRST_DELAY_S * 2.0 ** (_failure_streak(slot, now) - free)))
 
 
-def _is_other_peoples_doing(exit: Exit, slot: Slot) -> bool:
+def _was_killed_externally(exit: ProcessExit, slot: ChildSlot) -> bool:
     """Return True if the process was killed externally, not by the supervisor for hanging."""
-    return exit.signal in FROM_OUTSIDE and slot.aborted_at is None
+    return exit.signal in EXTERNAL_KILL_SIGNALS and slot.aborted_at is None
 
 
-def _free_failures(exit: Exit, slot: Slot) -> int:
+def _free_failures(exit: ProcessExit, slot: ChildSlot) -> int:
     """Return how many exits within the failure window are restarted without delay."""
-    if _is_other_peoples_doing(exit, slot):
+    if _was_killed_externally(exit, slot):
         return FREE_EARLY_KILLS  # limited, because it may be the OOM killer
     return FREE_FAILURES if slot.up_at is not None else 1
 
 
-def note_failure(exit: Exit, slot: Slot, now: float) -> None:
+def note_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None:
     """Record an unexpected exit in the slot's failure history, for later restart decisions."""
-    if slot.up_at is None or not _is_other_peoples_doing(exit, slot):
+    if slot.up_at is None or not _was_killed_externally(exit, slot):
         slot.failures.append(now)
 
 
-def _streak(slot: Slot, now: float) -> int:
+def _failure_streak(slot: ChildSlot, now: float) -> int:
     """Count consecutive failures, including this one, without a long quiet period between."""
     streak, later = 1, now
     for at in reversed(slot.failures):

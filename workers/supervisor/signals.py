@@ -20,10 +20,10 @@ STOP: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 QUIT: Final = frozenset({signal.SIGQUIT})
 RELOAD: Final = frozenset({signal.SIGHUP})
 REOPEN: Final = frozenset({signal.SIGUSR1})
-MORE: Final = frozenset({signal.SIGTTIN})
-FEWER: Final = frozenset({signal.SIGTTOU})
+MORE_WORKERS: Final = frozenset({signal.SIGTTIN})
+FEWER_WORKERS: Final = frozenset({signal.SIGTTOU})
 UPGRADE: Final = frozenset({signal.SIGUSR2})
-COMMANDS: Final = STOP | QUIT | RELOAD | REOPEN | MORE | FEWER | UPGRADE
+COMMANDS: Final = STOP | QUIT | RELOAD | REOPEN | MORE_WORKERS | FEWER_WORKERS | UPGRADE
 WAITED_FOR: Final = COMMANDS | {signal.SIGCHLD}
 # A child is stopped only through its stop_fd: signals that a terminal or init system sends to the
 # whole process group must not kill a worker that the supervisor wants to stop gracefully.
@@ -37,11 +37,11 @@ _SIGSET_BYTES: Final = 128
 _SIGINFO_BYTES: Final = 128
 # Bytes to read at once from a source that cannot be reread. CPython caches integers up to 256; a
 # larger result would need an allocation, which could fail after the data has been consumed.
-AT_ONCE: Final = 256
+SAFE_READ_BYTES: Final = 256
 _PR_SET_PDEATHSIG: Final = 1
 
 
-def block() -> None:
+def block_signals() -> None:
     """Block all signals that the supervisor waits for."""
     signal.pthread_sigmask(signal.SIG_BLOCK, WAITED_FOR)
 
@@ -73,12 +73,12 @@ def _signal_fd(numbers: Iterable[int]) -> int:
     return fd
 
 
-class SupervisorWait:
+class SupervisorPoller:
     """The supervisor's only wait point: polls for signals and readable files, with a timeout."""
 
     def __init__(self) -> None:
         self.signal_fd = _signal_fd(WAITED_FOR)
-        self._infos = bytearray(AT_ONCE)
+        self._infos = bytearray(SAFE_READ_BYTES)
         self._filled = 0
         self._readers: dict[int, Callable[[], None]] = {}
         self._poll = select.poll()
@@ -96,9 +96,9 @@ class SupervisorWait:
         for fd, _ in events:
             if reader := self._readers.get(fd):
                 reader()
-        self._take_signals(found)
+        self._read_signals(found)
 
-    def _take_signals(self, found: deque[int]) -> None:
+    def _read_signals(self, found: deque[int]) -> None:
         """Drain the signalfd into `found`; data stays buffered until decoded, so none is lost."""
         while True:
             if not self._filled:

@@ -13,7 +13,7 @@ from workers.settings.value_types import Endpoint
 
 
 @dataclass(slots=True)
-class Slot:
+class ChildSlot:
     """State of one child process position; it persists across restarts of the process."""
 
     spec: ChildSpec
@@ -54,7 +54,7 @@ class Slot:
 
 
 @dataclass(frozen=True, slots=True)
-class Exit:
+class ProcessExit:
     """Exit status of a process: an exit `code` or a terminating `signal`."""
 
     pid: int
@@ -95,13 +95,13 @@ class Generation:
 
     number: int
     endpoints: tuple[Endpoint, ...]
-    slots: list[Slot]
+    slots: list[ChildSlot]
     step: GenerationStep
     deadline: float = FOREVER
     version: int = 0  # worker table version that all must see before the next step
 
     @property
-    def living(self) -> list[Slot]:
+    def living(self) -> list[ChildSlot]:
         """The slots that currently have a running process."""
         return [slot for slot in self.slots if slot.pid]
 
@@ -110,5 +110,5 @@ class Generation:
 class Children:
     """All child process slots, and the worker generations with the serving one last."""
 
-    slots: list[Slot]
+    slots: list[ChildSlot]
     generations: list[Generation]

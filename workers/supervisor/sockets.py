@@ -16,7 +16,7 @@ from typing import Final
 
 from proxy.errors import SocketError
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_sockets import socket_for, why_refused
+from workers.system.kernel_sockets import create_freebind_socket, describe_bind_error
 
 # Not named by Python 3.11's socket module.
 SO_RCVBUFFORCE: Final = 33
@@ -35,13 +35,15 @@ class SocketGroup:
     receive_buffer: int
     bound: int
 
-    def widen(self, count: int) -> None:
+    def grow_to(self, count: int) -> None:
         """Create unbound sockets until the group has at least `count`."""
         try:
             while len(self.fds) < count:
-                self.fds.append(_member(self.endpoint, self.receive_buffer).detach())
+                self.fds.append(
+                    _create_reuseport_socket(self.endpoint, self.receive_buffer).detach()
+                )
         except OSError as error:
-            raise SocketError(why_refused(f"udp {self.endpoint}", error)) from None
+            raise SocketError(describe_bind_error(f"udp {self.endpoint}", error)) from None
 
     def bind(self) -> None:
         """Bind the sockets that are not bound yet."""
@@ -53,7 +55,7 @@ class SocketGroup:
                 member.detach()
             self.bound += 1
 
-    def narrow(self) -> None:
+    def close_unbound(self) -> None:
         """Close the sockets that were never bound."""
         while len(self.fds) > self.bound:
             os.close(self.fds.pop())
@@ -69,16 +71,16 @@ def open_group(endpoint: Endpoint, count: int, receive_buffer: int, kept: list[i
     opened: list[socket.socket] = []
     try:
         for fd in kept:
-            opened.append(_taken_over(fd, endpoint))
+            opened.append(_adopt_socket(fd, endpoint))
         if not opened:
-            _refuse_if_taken(endpoint)
+            _check_address_free(endpoint)
         while len(opened) < count:
             opened.append(_open(endpoint, receive_buffer))
         granted = opened[0].getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
     except OSError as error:
         for each in opened:
             each.close()
-        raise SocketError(why_refused(f"udp {endpoint}", error)) from None
+        raise SocketError(describe_bind_error(f"udp {endpoint}", error)) from None
     return SocketGroup(endpoint, [each.detach() for each in opened], granted, len(opened))
 
 
@@ -86,12 +88,12 @@ def adopt_group(endpoint: Endpoint, fds: Sequence[int]) -> SocketGroup:
     """Build a `SocketGroup` from descriptors inherited in an upgrade."""
     granted = 0
     for fd in fds:
-        with _taken_over(os.dup(fd), endpoint) as member:
+        with _adopt_socket(os.dup(fd), endpoint) as member:
             granted = member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
     return SocketGroup(endpoint, list(fds), granted, len(fds))
 
 
-def _taken_over(fd: int, endpoint: Endpoint) -> socket.socket:
+def _adopt_socket(fd: int, endpoint: Endpoint) -> socket.socket:
     """Wrap an inherited descriptor; raise `SocketError` unless it is bound to `endpoint`."""
     member = socket.socket(fileno=fd)
     wanted = endpoint.host, endpoint.port
@@ -102,16 +104,16 @@ def _taken_over(fd: int, endpoint: Endpoint) -> socket.socket:
     raise SocketError(f"inherited descriptor {fd} is not the socket for udp {endpoint}.")
 
 
-def is_reachable(endpoints: Sequence[Endpoint]) -> bool:
+def has_listening_address(endpoints: Sequence[Endpoint]) -> bool:
     """Return True if this machine still has one of the listening addresses.
 
     A virtual IP may have moved to another node. Loopback counts only if there is no other address.
     """
     hosts = {each.host for each in endpoints}
-    return any(map(is_here, hosts - {"127.0.0.1", "::1"} or hosts))
+    return any(map(is_local_address, hosts - {"127.0.0.1", "::1"} or hosts))
 
 
-def is_here(host: str) -> bool:
+def is_local_address(host: str) -> bool:
     """Return True if this machine has an address or may bind to it (`ip_nonlocal_bind`)."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
@@ -122,19 +124,19 @@ def is_here(host: str) -> bool:
     return True
 
 
-def kept_name(endpoint: Endpoint) -> str:
+def fd_store_name(endpoint: Endpoint) -> str:
     """Return a socket group's name in systemd's descriptor store, which allows no colons."""
     return f"udp-{endpoint.host.replace(':', '.')}-{endpoint.port}"
 
 
-def _refuse_if_taken(endpoint: Endpoint) -> None:
+def _check_address_free(endpoint: Endpoint) -> None:
     """Raise OSError if the address is in use, even by an SO_REUSEPORT group we could join."""
-    with socket_for(endpoint, socket.SOCK_DGRAM) as probe:
+    with create_freebind_socket(endpoint, socket.SOCK_DGRAM) as probe:
         probe.bind((endpoint.host, endpoint.port))
 
 
 def _open(endpoint: Endpoint, receive_buffer: int) -> socket.socket:
-    member = _member(endpoint, receive_buffer)
+    member = _create_reuseport_socket(endpoint, receive_buffer)
     try:
         member.bind((endpoint.host, endpoint.port))
     except OSError:
@@ -143,16 +145,16 @@ def _open(endpoint: Endpoint, receive_buffer: int) -> socket.socket:
     return member
 
 
-def _member(endpoint: Endpoint, receive_buffer: int) -> socket.socket:
+def _create_reuseport_socket(endpoint: Endpoint, receive_buffer: int) -> socket.socket:
     """Create an unbound, non-blocking UDP socket with SO_REUSEPORT."""
-    member = socket_for(endpoint, socket.SOCK_DGRAM)
+    member = create_freebind_socket(endpoint, socket.SOCK_DGRAM)
     member.setblocking(False)
     member.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    _ask_for_buffer(member, receive_buffer)
+    _set_receive_buffer(member, receive_buffer)
     return member
 
 
-def _ask_for_buffer(member: socket.socket, size: int) -> None:
+def _set_receive_buffer(member: socket.socket, size: int) -> None:
     try:
         member.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, size)
     except PermissionError:  # beyond net.core.rmem_max only with CAP_NET_ADMIN

@@ -1,9 +1,9 @@
 """Call-ID steering: the kernel delivers each datagram to the worker that owns its call.
 
 An unprivileged classic BPF program on a listener's sockets finds the Call-ID and hashes it as
-`call_id_hash` does. Messages it cannot parse, such as those with the compact header form, go to a
-worker chosen by source address and from there through an inbox (R3). REGISTER and OPTIONS are not
-steered either, because any worker can handle them.
+`datagram_call_id_hash` does. Messages it cannot parse, such as those with the compact header form,
+go to a worker chosen by source address and from there through an inbox (R3). REGISTER and OPTIONS
+are not steered either, because any worker can handle them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 Line = tuple[int, int | str, int, int | str] | str  # an instruction or a label
 
 
-class Reach(NamedTuple):
+class SearchLimits(NamedTuple):
     """Search limits of the BPF program in bytes; the kernel limits the program's length."""
 
     first: int  # from the start; upstream proxies put their Via and Record-Route first
@@ -31,33 +31,36 @@ class Reach(NamedTuple):
     call_id: int  # length of the Call-ID, including its terminator
 
 
-REACHES: Final = (Reach(1_024, 512, 96), Reach(576, 128, 56))  # Linux before 6.7 takes the second
-NAME: Final = b"\r\nCall-ID: "
-BEFORE: Final = 64  # bytes skipped: the start line and the first Via
+# Linux before 6.7 takes the second
+SEARCH_LIMITS: Final = (SearchLimits(1_024, 512, 96), SearchLimits(576, 128, 56))
+CALL_ID_PREFIX: Final = b"\r\nCall-ID: "
+SKIPPED_BYTES: Final = 64  # bytes skipped: the start line and the first Via
 STRIDE: Final = 8  # one of any 8 consecutive offsets has four bytes of the header name
 BLOCK: Final = 8 * STRIDE
 WORD: Final = 4
 HASH, BEGIN, LETTERS = range(3)  # BPF scratch memory cells
-NOBODY: Final = 0xFFFF_FFFF  # not a valid socket index, so the kernel chooses
+NO_SOCKET: Final = 0xFFFF_FFFF  # not a valid socket index, so the kernel chooses
 
-CHOOSE: Final = (bpf.RETURN, 0, 0, NOBODY)
-WORDS: Final = tuple(bpf.word(NAME[at : at + WORD]) for at in range(STRIDE))
+RETURN_NO_SOCKET: Final = (bpf.RETURN, 0, 0, NO_SOCKET)
+WORDS: Final = tuple(bpf.bpf_word(CALL_ID_PREFIX[at : at + WORD]) for at in range(STRIDE))
 
 
-def program(workers: int, reach: Reach = REACHES[0]) -> list[bpf.Instruction]:
+def build_steering_program(
+    workers: int, reach: SearchLimits = SEARCH_LIMITS[0]
+) -> list[bpf.Instruction]:
     """Build the BPF program that returns the index of the worker that owns the call."""
     if workers == 1:
-        return [CHOOSE]  # only one worker to choose from
-    code: list[Line] = [(bpf.LOAD_LENGTH, 0, 0, 0), (bpf.JUMP_IF_AT_LEAST, 1, 0, BEFORE)]
-    code += [CHOOSE, (bpf.LOAD, 0, 0, 0)]
+        return [RETURN_NO_SOCKET]  # only one worker to choose from
+    code: list[Line] = [(bpf.LOAD_LENGTH, 0, 0, 0), (bpf.JUMP_IF_AT_LEAST, 1, 0, SKIPPED_BYTES)]
+    code += [RETURN_NO_SOCKET, (bpf.LOAD, 0, 0, 0)]
     for alone in (b"REGI", b"OPTI"):
-        code += [(bpf.JUMP_IF_EQUAL, 0, 1, bpf.word(alone)), CHOOSE]
-    code += [(bpf.SET_INDEX, 0, 0, BEFORE - STRIDE)]
-    for search, bytes_long in (("first", reach.first - BEFORE), ("second", reach.second)):
+        code += [(bpf.JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(alone)), RETURN_NO_SOCKET]
+    code += [(bpf.SET_INDEX, 0, 0, SKIPPED_BYTES - STRIDE)]
+    for search, bytes_long in (("first", reach.first - SKIPPED_BYTES), ("second", reach.second)):
         code += [*_search(search, bytes_long), *_compare()]
-    code += [CHOOSE, "hash", *_hash(reach.call_id)]
+    code += [RETURN_NO_SOCKET, "hash", *_hash(reach.call_id)]
     code += [(bpf.AND, 0, 0, SHARDS - 1), (bpf.MODULO, 0, 0, workers)]
-    return _linked([*code, (bpf.RETURN_RESULT, 0, 0, 0)])
+    return _resolve_labels([*code, (bpf.RETURN_RESULT, 0, 0, 0)])
 
 
 def _search(name: str, bytes_long: int) -> list[Line]:
@@ -65,15 +68,16 @@ def _search(name: str, bytes_long: int) -> list[Line]:
     code: list[Line] = []
     for block in range(bytes_long // BLOCK):
         code += [(bpf.LOAD_LENGTH, 0, 0, 0), (bpf.SUBTRACT_INDEX, 0, 0, 0)]
-        enough = STRIDE + BLOCK + len(NAME)  # a load past the end makes the program return 0
-        code += [(bpf.JUMP_IF_AT_LEAST, 1, 0, enough), CHOOSE]
+        # a load past the end makes the program return 0
+        enough = STRIDE + BLOCK + len(CALL_ID_PREFIX)
+        code += [(bpf.JUMP_IF_AT_LEAST, 1, 0, enough), RETURN_NO_SOCKET]
         found = f"{name} {block}"
         for _ in range(BLOCK // STRIDE):
             code += [*_move(STRIDE), (bpf.LOAD_AT_INDEX, 0, 0, 0)]
             code += [(bpf.JUMP_IF_EQUAL, found, 0, each) for each in WORDS]
         # conditional jumps reach at most 255 instructions
         code += [(bpf.JUMP, 0, 0, 1), found, (bpf.JUMP, 0, 0, name)]
-    return [*code, CHOOSE, name]
+    return [*code, RETURN_NO_SOCKET, name]
 
 
 def _move(by: int) -> list[Line]:
@@ -91,9 +95,9 @@ def _compare() -> list[Line]:
     for at, each in enumerate(WORDS):
         others = 5 * (len(WORDS) - at - 1)
         code += [(bpf.JUMP_IF_EQUAL, 0, 4, each), *_move(-at), (bpf.JUMP, 0, 0, others)]
-    parts = (0, 4, len(NAME) - WORD)
+    parts = (0, 4, len(CALL_ID_PREFIX) - WORD)
     for left, at in zip((4, 2, 0), parts, strict=True):
-        part = bpf.word(NAME[at : at + WORD])
+        part = bpf.bpf_word(CALL_ID_PREFIX[at : at + WORD])
         code += [(bpf.LOAD_AT_INDEX, 0, 0, at), (bpf.JUMP_IF_EQUAL, 0, left + 1, part)]
     return [*code, (bpf.JUMP, 0, 0, "hash")]
 
@@ -103,17 +107,17 @@ def _hash(longest: int) -> list[Line]:
     code: list[Line] = [(bpf.STORE_INDEX, 0, 0, BEGIN), (bpf.SET_INDEX, 0, 0, FNV_OFFSET)]
     for at in range(0, longest, WORD):
         code += [(bpf.STORE_INDEX, 0, 0, HASH), (bpf.LOAD_INDEX, 0, 0, BEGIN)]
-        code += [(bpf.LOAD_AT_INDEX, 0, 0, len(NAME) + at), (bpf.STORE, 0, 0, LETTERS)]
+        code += [(bpf.LOAD_AT_INDEX, 0, 0, len(CALL_ID_PREFIX) + at), (bpf.STORE, 0, 0, LETTERS)]
         code += [(bpf.LOAD_INDEX, 0, 0, HASH)]
         for shift in (24, 16, 8, 0):
             code += [(bpf.LOAD_CELL, 0, 0, LETTERS), (bpf.SHIFT_RIGHT, 0, 0, shift)]
             code += [(bpf.AND, 0, 0, 0xFF), (bpf.JUMP_IF_ABOVE, 1, 0, ord(" "))]
             code += [(bpf.JUMP, 0, 0, "hashed"), (bpf.XOR_INDEX, 0, 0, 0)]
             code += [(bpf.MULTIPLY, 0, 0, FNV_PRIME), (bpf.TO_INDEX, 0, 0, 0)]
-    return [*code, CHOOSE, "hashed", (bpf.LOAD_NUMBER, 0, 0, 0), (bpf.ADD_INDEX, 0, 0, 0)]
+    return [*code, RETURN_NO_SOCKET, "hashed", (bpf.LOAD_NUMBER, 0, 0, 0), (bpf.ADD_INDEX, 0, 0, 0)]
 
 
-def _linked(code: Sequence[Line]) -> list[bpf.Instruction]:
+def _resolve_labels(code: Sequence[Line]) -> list[bpf.Instruction]:
     """Resolve labels into relative jump offsets and return the instructions."""
     places: dict[str, int] = {}
     plain: list[tuple[int, int | str, int, int | str]] = []
@@ -132,7 +136,7 @@ def _linked(code: Sequence[Line]) -> list[bpf.Instruction]:
     ]
 
 
-def steer(groups: Iterable[SocketGroup], workers: int, log: Log) -> None:
+def attach_steering(groups: Iterable[SocketGroup], workers: int, log: Log) -> None:
     """Attach the Call-ID steering program for `workers` workers to each socket group."""
     for group in groups:
         try:
@@ -143,10 +147,12 @@ def steer(groups: Iterable[SocketGroup], workers: int, log: Log) -> None:
 
 def _attach(fd: int, workers: int) -> None:
     """Attach the steering program with the largest search limits that the kernel accepts."""
-    for reach in REACHES:
+    for reach in SEARCH_LIMITS:
         try:
-            bpf.attach_program(fd, bpf.SO_ATTACH_REUSEPORT_CBPF, program(workers, reach))
+            bpf.attach_program(
+                fd, bpf.SO_ATTACH_REUSEPORT_CBPF, build_steering_program(workers, reach)
+            )
             return
         except OSError as error:
-            if error.errno != errno.ENOMEM or reach is REACHES[-1]:
+            if error.errno != errno.ENOMEM or reach is SEARCH_LIMITS[-1]:
                 raise

@@ -12,16 +12,16 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Until:
+class WaitUntil:
     """A condition that a generator waits for; it is resumed with True, or False on timeout.
 
-    `holds` is called again if it raises, so it is also the place for work that must not stop
+    `condition` is called again if it raises, so it is also the place for work that must not stop
     halfway.
     """
 
-    holds: Callable[[], bool]
-    within_s: float = FOREVER
-    look_s: float = FOREVER  # polling interval if nothing else wakes the supervisor
+    condition: Callable[[], bool]
+    timeout_s: float = FOREVER
+    poll_s: float = FOREVER  # polling interval if nothing else wakes the supervisor
 
 
-Steps = Generator[Until, bool, T]
+Steps = Generator[WaitUntil, bool, T]

@@ -13,11 +13,11 @@ from typing import Final, Protocol
 from proxy.errors import SipherdError
 from workers.runtime.child import ExitCode
 from workers.supervisor import signals
-from workers.supervisor.slots import Exit
+from workers.supervisor.slots import ProcessExit
 from workers.system import priority
 
 # Exceptions that mean a resource shortage; without memory the interpreter itself may fail.
-REFUSED: Final = (OSError, MemoryError, SystemError)
+SYSTEM_ERRORS: Final = (OSError, MemoryError, SystemError)
 _FAILED: Final = int(ExitCode.CRASHED)
 
 
@@ -33,10 +33,10 @@ class System(Protocol):
     def kill(self, pid: int, number: int) -> None:
         """Send a signal; a process that is gone already is no error."""
 
-    def hurry(self, pid: int) -> None:
+    def restore_scheduling(self, pid: int) -> None:
         """Return a child that runs at idle priority to normal scheduling."""
 
-    def reap(self, ended: deque[Exit]) -> None:
+    def reap(self, ended: deque[ProcessExit]) -> None:
         """Append every child that has ended since the last call."""
 
     def wait(self, timeout_s: float | None, found: deque[int]) -> None:
@@ -46,10 +46,10 @@ class System(Protocol):
 class RealSystem:
     """The `System` implementation that makes real system calls."""
 
-    def __init__(self, waiter: signals.SupervisorWait) -> None:
+    def __init__(self, waiter: signals.SupervisorPoller) -> None:
         self.wait = waiter.wait
         self.now = time.monotonic
-        self.hurry = priority.run_normally
+        self.restore_scheduling = priority.run_normally
 
     def fork(self, child: Callable[[], int]) -> int:
         """Fork a process that runs `child` and dies with its parent; return the PID.
@@ -65,7 +65,7 @@ class RealSystem:
                 os.write(tell, b"1")
             else:
                 os.close(tell)
-                status = _run_if_known(known, child, parent)
+                status = _run_after_parent_ack(known, child, parent)
         finally:
             if pid == 0:
                 os._exit(status)  # on any exception too: never unwind into the parent's frames
@@ -78,7 +78,7 @@ class RealSystem:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, number)
 
-    def reap(self, ended: deque[Exit]) -> None:
+    def reap(self, ended: deque[ProcessExit]) -> None:
         """Append every child that has ended since the last call."""
         while True:
             try:
@@ -88,13 +88,13 @@ class RealSystem:
             if found is None:
                 return
             if found.si_code == os.CLD_EXITED:
-                ended.append(Exit(found.si_pid, found.si_status))
+                ended.append(ProcessExit(found.si_pid, found.si_status))
             else:
-                ended.append(Exit(found.si_pid, None, found.si_status))
+                ended.append(ProcessExit(found.si_pid, None, found.si_status))
             os.waitpid(found.si_pid, os.WNOHANG)  # reap only after the exit has been recorded
 
 
-def _run_if_known(known: int, child: Callable[[], int], parent: int) -> int:
+def _run_after_parent_ack(known: int, child: Callable[[], int], parent: int) -> int:
     told = os.read(known, 1)
     os.close(known)
     if not told:
@@ -107,7 +107,7 @@ def _run_if_known(known: int, child: Callable[[], int], parent: int) -> int:
     return _FAILED
 
 
-def reason_of(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Return a short human-readable reason for a `SipherdError` or a system error."""
     if isinstance(error, SipherdError):
         return str(error)

@@ -16,7 +16,7 @@ from typing import Final
 
 FIRST_FD: Final = 3
 WATCHDOGS_PER_PERIOD: Final = 2
-MOST_FDS: Final = 253  # in one message: the kernel's SCM_MAX_FD
+MAX_FDS_PER_MESSAGE: Final = 253  # in one message: the kernel's SCM_MAX_FD
 
 
 class ServiceManager:
@@ -48,45 +48,45 @@ class ServiceManager:
         period = environment.pop("WATCHDOG_USEC", "0")
         return cls(address, int(period) / 1e6 if watched and period.isdigit() else 0.0)
 
-    def ready(self, status: str) -> None:
+    def notify_ready(self, status: str) -> None:
         """Send READY=1 with a status text, after start-up or after a reload."""
-        self._tell(f"READY=1\nSTATUS={status}")
+        self._notify(f"READY=1\nSTATUS={status}")
 
-    def says(self, status: str) -> None:
+    def notify_status(self, status: str) -> None:
         """Send the status text that `systemctl status` shows."""
-        self._tell(f"STATUS={status}")
+        self._notify(f"STATUS={status}")
 
-    def reloading(self) -> None:
+    def notify_reloading(self) -> None:
         """Notify systemd that a reload has started."""
-        self._tell(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1_000}")
+        self._notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1_000}")
 
-    def stopping(self) -> None:
+    def notify_stopping(self) -> None:
         """Notify systemd that shutdown has started."""
-        self._tell("STOPPING=1")
+        self._notify("STOPPING=1")
 
-    def alive(self) -> None:
+    def notify_watchdog(self) -> None:
         """Ping the systemd watchdog."""
-        self._tell("WATCHDOG=1")
+        self._notify("WATCHDOG=1")
 
-    def keep(self, name: str, fds: list[int]) -> None:
+    def store_fds(self, name: str, fds: list[int]) -> None:
         """Put descriptors into systemd's descriptor store, so the next supervisor inherits them."""
-        for start in range(0, len(fds), MOST_FDS):
-            rights = array.array("i", fds[start : start + MOST_FDS])
-            self._tell(
+        for start in range(0, len(fds), MAX_FDS_PER_MESSAGE):
+            rights = array.array("i", fds[start : start + MAX_FDS_PER_MESSAGE])
+            self._notify(
                 f"FDSTORE=1\nFDNAME={name}", [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)]
             )
 
-    def forget(self, name: str) -> None:
+    def remove_stored_fds(self, name: str) -> None:
         """Remove the descriptors with this name from systemd's descriptor store."""
-        self._tell(f"FDSTOREREMOVE=1\nFDNAME={name}")
+        self._notify(f"FDSTOREREMOVE=1\nFDNAME={name}")
 
-    def _tell(self, text: str, ancillary: list[tuple[int, int, array.array[int]]] = []) -> None:  # noqa: B006
+    def _notify(self, text: str, ancillary: list[tuple[int, int, array.array[int]]] = []) -> None:  # noqa: B006
         if self._socket is not None:
             with contextlib.suppress(OSError):  # systemd is busy or gone; nothing can be done
                 self._socket.sendmsg([text.encode()], ancillary)
 
 
-def handed_down(environment: MutableMapping[str, str]) -> dict[str, list[int]]:
+def take_systemd_fds(environment: MutableMapping[str, str]) -> dict[str, list[int]]:
     """Take ownership of the descriptors passed by systemd and return them by name."""
     pid, count = environment.pop("LISTEN_PID", ""), environment.pop("LISTEN_FDS", "")
     names = environment.pop("LISTEN_FDNAMES", "").split(":")
@@ -100,7 +100,7 @@ def handed_down(environment: MutableMapping[str, str]) -> dict[str, list[int]]:
     return found
 
 
-def let_go(fds: Mapping[str, list[int]]) -> None:
+def close_unused_fds(fds: Mapping[str, list[int]]) -> None:
     """Close the descriptors passed by systemd that are not needed."""
     for each in fds.values():
         for fd in each:

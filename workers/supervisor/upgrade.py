@@ -19,37 +19,43 @@ import orjson
 from proxy.errors import SipherdError
 from proxy.limits import counters
 from workers.runtime.child import BOOT_DEADLINE_S
-from workers.supervisor.generations import ring
-from workers.supervisor.reload import wanted_workers
-from workers.supervisor.slots import Children, Exit, Slot
-from workers.supervisor.steps import Steps, Until
-from workers.supervisor.system import REFUSED, reason_of
-from workers.supervisor.upgrade_environment import TRIAL
-from workers.supervisor.upgrade_restore import state_of
-from workers.supervisor.upgrade_state import Program, UpgradeState, hand_over, returned
-from workers.supervisor.validation import Trial
-from workers.system.pure_python import end_permission
+from workers.supervisor.generations import wake_child
+from workers.supervisor.reload import target_worker_count
+from workers.supervisor.slots import Children, ChildSlot, ProcessExit
+from workers.supervisor.steps import Steps, WaitUntil
+from workers.supervisor.system import SYSTEM_ERRORS, describe_error
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR
+from workers.supervisor.upgrade_restore import build_upgrade_state
+from workers.supervisor.upgrade_state import (
+    Program,
+    UpgradeState,
+    build_rollback_state,
+    exec_with_state,
+)
+from workers.supervisor.validation import ValidationProcess
+from workers.system.pure_python import clear_pure_override
 from workers.system.version import FOLDER, VERSION
-from workers.tables.streams import STREAMS
+from workers.tables.streams import STREAMS_ROLE
 
 if TYPE_CHECKING:
-    from workers.supervisor.generations import Generations
-    from workers.supervisor.resources import Resources
+    from workers.supervisor.generations import WorkerGenerations
+    from workers.supervisor.resources import SupervisorResources
 
-TRIAL_S: Final = 120.0  # dry run timeout; it can be slow on a busy machine
-RETURN_TRIAL_S: Final = 600.0  # generous, because there is no alternative to the rollback
-SENTENCE: Final = 600
+DRY_RUN_TIMEOUT_S: Final = 120.0  # dry run timeout; it can be slow on a busy machine
+# generous, because there is no alternative to the rollback
+ROLLBACK_DRY_RUN_TIMEOUT_S: Final = 600.0
+MAX_ERROR_LENGTH: Final = 600
 
 
 @dataclass(frozen=True, slots=True)
 class Upgrade:
     """The upgrade procedure: run by the old version until exec, then by the new version."""
 
-    resources: Resources
-    generations: Generations
-    slots: list[Slot]
-    trial: Trial
-    is_reload_asked: Callable[[], bool]
+    resources: SupervisorResources
+    generations: WorkerGenerations
+    slots: list[ChildSlot]
+    trial: ValidationProcess
+    is_reload_pending: Callable[[], bool]
 
     # -- the old version ---------------------------------------------------------------------------
 
@@ -57,100 +63,111 @@ class Upgrade:
         """Dry-run the currently installed program version, then exec it."""
         held, log = self.resources, self.resources.log
         try:
-            version = yield from self._try(held.lineage.command, self._state(), TRIAL_S)
+            version = yield from self._dry_run(
+                held.lineage.command, self._state(), DRY_RUN_TIMEOUT_S
+            )
             log.notice("upgrading", version=VERSION, to=version)
-            hand_over(held.lineage.command, self._state(), held.manager.environment)
-        except (SipherdError, *REFUSED) as error:
-            log.error("upgrade refused", reason=reason_of(error), version=VERSION)
+            exec_with_state(held.lineage.command, self._state(), held.manager.environment)
+        except (SipherdError, *SYSTEM_ERRORS) as error:
+            log.error("upgrade refused", reason=describe_error(error), version=VERSION)
             self._count(counters.UPGRADES_REFUSED)
 
-    def _try(self, program: Program, state: UpgradeState, limit_s: float) -> Steps[str]:
+    def _dry_run(self, program: Program, state: UpgradeState, limit_s: float) -> Steps[str]:
         """Dry-run a program's takeover and return its version; raise `SipherdError` on failure."""
-        exit, lines = yield from self.trial.run(partial(be_program, program, state), limit_s)
-        return version_said(exit, lines)
+        exit, lines = yield from self.trial.run(partial(exec_dry_run, program, state), limit_s)
+        return parse_dry_run_result(exit, lines)
 
     def _state(self) -> UpgradeState:
         staying = [*self.generations.leaving, self.generations.serving]
-        return state_of(self.resources, Children(self.slots, staying), self.is_reload_asked())
+        return build_upgrade_state(
+            self.resources, Children(self.slots, staying), self.is_reload_pending()
+        )
 
     # -- the new version ---------------------------------------------------------------------------
 
     def finish(self) -> Steps[None]:
         """Replace the previous version's children; roll back the upgrade if one fails to start."""
         held, lineage = self.resources, self.resources.lineage
-        if lineage.came is None:
+        if lineage.received_state is None:
             return
-        if lineage.failed:
-            held.log.error("upgrade failed", reason=lineage.failed, version=VERSION)
+        if lineage.rollback_reason:
+            held.log.error("upgrade failed", reason=lineage.rollback_reason, version=VERSION)
             self._count(counters.UPGRADES_FAILED)
-            lineage.failed = ""
-        before = lineage.before
+            lineage.rollback_reason = ""
+        before = lineage.previous
         try:
-            yield from self._renew_all()
+            yield from self._replace_all_children()
             if before is not None:
                 held.log.notice(
                     "upgraded", version=VERSION, before=before.command.version, folder=FOLDER
                 )
                 self._count(counters.UPGRADES)
         except SipherdError as error:
-            yield from self._go_back(lineage.came, str(error))
-        lineage.came = None
+            yield from self._roll_back(lineage.received_state, str(error))
+        lineage.received_state = None
         if before is not None:
             os.close(before.area)
-            end_permission()  # the previous version, which may have needed it, cannot return
-            held.manager.ready(f"running, version {VERSION}")
+            clear_pure_override()  # the previous version, which may have needed it, cannot return
+            held.manager.notify_ready(f"running, version {VERSION}")
 
-    def _renew_all(self) -> Steps[None]:
+    def _replace_all_children(self) -> Steps[None]:
         """Replace all children with processes of this version.
 
         Roles that are new in this version start first, because they replace nothing. Then come the
         workers, as one generation, and then the other children one at a time.
         """
         while left := [slot for slot in self.slots if not self._is_done(slot)]:
-            slot = min(left, key=lambda slot: (not self._is_ours(slot), not slot.generation))
-            if slot.generation and not self._is_ours(slot):
-                yield from self._renew_workers()
+            slot = min(
+                left, key=lambda slot: (not self._runs_this_version(slot), not slot.generation)
+            )
+            if slot.generation and not self._runs_this_version(slot):
+                yield from self._replace_workers()
             else:
-                yield from self._renew(slot)
+                yield from self._replace_child(slot)
 
-    def _is_ours(self, slot: Slot) -> bool:
+    def _runs_this_version(self, slot: ChildSlot) -> bool:
         return slot.image == self.resources.lineage.number
 
-    def _is_done(self, slot: Slot) -> bool:
+    def _is_done(self, slot: ChildSlot) -> bool:
         """Return True if a slot needs no more work: it is upgraded, exiting or exempt.
 
         Streams processes are exempt, because replacing them would force all phones to reconnect.
         """
-        stays = slot.up_at is not None if self._is_ours(slot) else slot.role == STREAMS
+        stays = (
+            slot.up_at is not None if self._runs_this_version(slot) else slot.role == STREAMS_ROLE
+        )
         return stays or slot.leaving
 
-    def _renew_workers(self) -> Steps[None]:
+    def _replace_workers(self) -> Steps[None]:
         """Replace the workers with a new generation of the configured size."""
         generations, config = self.generations, self.resources.config
-        yield Until(lambda: generations.idle)  # old generations may have to be cut short first
-        count = wanted_workers(config, len(generations.serving.slots))
-        generations.renew("upgrade", count, config.listen.udp)
-        yield Until(lambda: generations.coming is None)
+        # old generations may have to be cut short first
+        yield WaitUntil(lambda: generations.can_start_generation)
+        count = target_worker_count(config, len(generations.serving.slots))
+        generations.start_generation("upgrade", count, config.listen.udp)
+        yield WaitUntil(lambda: generations.incoming is None)
         if generations.failure:
             raise SipherdError(f"new workers: {generations.failure}")
 
-    def _renew(self, slot: Slot) -> Steps[None]:
+    def _replace_child(self, slot: ChildSlot) -> Steps[None]:
         """Start this version's child in a slot, after stopping the old process if there is one."""
-        grace_s = slot.spec.grace_s + slot.spec.last_work_s
+        grace_s = slot.spec.grace_s + slot.spec.upgrade_grace_s
         now = self.trial.system.now()
-        if slot.pid and not self._is_ours(slot):
-            ring(slot)
+        if slot.pid and not self._runs_this_version(slot):
+            wake_child(slot)
             slot.ends_by = now + grace_s
-        elif not self._is_ours(slot):  # the old process failed; that says nothing about the new one
+        # the old process failed; that says nothing about the new one
+        elif not self._runs_this_version(slot):
             slot.respawn_at = now
         within_s = grace_s + 2 * BOOT_DEADLINE_S
-        yield Until(
-            lambda: self._is_done(slot) or (self._is_ours(slot) and slot.is_failing), within_s
+        yield WaitUntil(
+            lambda: self._is_done(slot) or (self._runs_this_version(slot) and slot.is_failing),
+            within_s,
         )
         if not self._is_done(slot):
             raise SipherdError(f"{slot.title} could not start")
 
-    def _go_back(self, came: UpgradeState, reason: str) -> Steps[None]:
+    def _roll_back(self, came: UpgradeState, reason: str) -> Steps[None]:
         """Roll back by executing the previous version; returns only if that is impossible."""
         log, before = self.resources.log, came.before
         failure = f"version {VERSION}: {reason}"
@@ -159,8 +176,8 @@ class Upgrade:
                 raise SipherdError(reason)
             log.error("rolling back upgrade", reason=reason, version=VERSION)
             program = before.command
-            state = returned(self._state(), came, failure)
-            version = yield from self._try(program, state, RETURN_TRIAL_S)
+            state = build_rollback_state(self._state(), came, failure)
+            version = yield from self._dry_run(program, state, ROLLBACK_DRY_RUN_TIMEOUT_S)
             if version != program.version:
                 raise SipherdError(f"{program} has been replaced by version {version}")
             known = {child.role for child in came.children}
@@ -168,11 +185,11 @@ class Upgrade:
                 if slot.pid and slot.role not in known:
                     self.trial.system.kill(slot.pid, signal.SIGKILL)
                     # the previous version does not know this slot
-                    self.resources.tables.slots.release(slot.row)
-            state = returned(self._state(), came, failure)
-            hand_over(program, state, self.resources.manager.environment)
-        except (SipherdError, *REFUSED) as error:
-            log.error("upgrade not undone", reason=reason_of(error))
+                    self.resources.tables.slots.release_row(slot.row)
+            state = build_rollback_state(self._state(), came, failure)
+            exec_with_state(program, state, self.resources.manager.environment)
+        except (SipherdError, *SYSTEM_ERRORS) as error:
+            log.error("upgrade not undone", reason=describe_error(error))
 
     def _count(self, column: int) -> None:
         self.resources.tables.slots.counters(0).add(column)
@@ -181,26 +198,26 @@ class Upgrade:
 # -- the dry run -----------------------------------------------------------------------------------
 
 
-def be_program(program: Program, state: UpgradeState, said: int) -> NoReturn:
+def exec_dry_run(program: Program, state: UpgradeState, report_fd: int) -> NoReturn:
     """Exec `program` in dry-run mode, with its output redirected to the report pipe."""
-    os.dup2(said, 1)
-    os.dup2(said, 2)
-    hand_over(program, state, {TRIAL: "1"})
+    os.dup2(report_fd, 1)
+    os.dup2(report_fd, 2)
+    exec_with_state(program, state, {DRY_RUN_ENV_VAR: "1"})
 
 
-def version_said(exit: Exit, lines: list[str]) -> str:
+def parse_dry_run_result(exit: ProcessExit, lines: list[str]) -> str:
     """Return the version reported by a dry run; raise `SipherdError` with its error if it
     failed.
     """
     last = lines[-1] if lines else "no output"
     if exit.code != 0:
-        raise SipherdError(f"{last[-SENTENCE:]} ({exit})")
+        raise SipherdError(f"{last[-MAX_ERROR_LENGTH:]} ({exit})")
     try:
         return str(orjson.loads(last)["version"])
     except (orjson.JSONDecodeError, KeyError, TypeError):
         raise SipherdError("it does not support in-place upgrades") from None
 
 
-def say_ready() -> None:
+def report_dry_run_success() -> None:
     """Print the version as JSON, to report that the dry run succeeded."""
     print(orjson.dumps({"version": VERSION}).decode(), flush=True)

@@ -4,5 +4,5 @@ from __future__ import annotations
 
 from typing import Final
 
-VARIABLE: Final = "SIPHERD_HANDOVER"  # descriptor of the hand-over state
-TRIAL: Final = "SIPHERD_TRIAL"  # dry run: only check that the takeover would work
+HANDOVER_ENV_VAR: Final = "SIPHERD_HANDOVER"  # descriptor of the hand-over state
+DRY_RUN_ENV_VAR: Final = "SIPHERD_TRIAL"  # dry run: only check that the takeover would work

@@ -16,16 +16,16 @@ from workers.runtime.logs import LogPipe, LogSink
 from workers.runtime.mailbox import Mailbox
 from workers.runtime.revision import ConfigRevision, RevisionBoard
 from workers.settings.policy_script import compile_script
-from workers.settings.reloadable import fixed, moved
+from workers.settings.reloadable import restart_only_settings, restart_required_errors
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint, parse_endpoint
-from workers.supervisor.resources import LogOutput, Resources
-from workers.supervisor.slots import Children, Generation, Slot
+from workers.supervisor.resources import LogOutput, SupervisorResources
+from workers.supervisor.slots import Children, ChildSlot, Generation
 from workers.supervisor.sockets import SocketGroup, adopt_group
 from workers.supervisor.systemd import ServiceManager
 from workers.supervisor.upgrade_state import (
-    COUNTERS_OF_ALL,
-    FORM,
+    BASELINE_COUNTERS,
+    FORMAT_VERSION,
     IPC_VERSION,
     PreviousProgram,
     ProgramHistory,
@@ -33,82 +33,84 @@ from workers.supervisor.upgrade_state import (
     SavedGeneration,
     UpgradeState,
 )
-from workers.tables.inherited import files_of, inherit_tables
-from workers.tables.opening import Opening
+from workers.tables.inherited import inherit_tables, mapped_files
+from workers.tables.opening import OpenContext
 from workers.tables.runtime_dir import node_secret
-from workers.tables.streams import STREAMS, StreamTables
+from workers.tables.streams import STREAMS_ROLE, StreamTables
 
 LEVELS: Final = "levels"
 LOOKUPS: Final = "lookups"
-ORDERS: Final = "orders"
+CLUSTERER_MAILBOX: Final = "orders"
 INBOXES: Final = "inboxes"
 READERS: Final = "readers"
 
 
-def image_of(resources: Resources) -> PreviousProgram:
+def describe_rollback_target(resources: SupervisorResources) -> PreviousProgram:
     """Describe the running program as the rollback target of an upgrade."""
     edition = ConfigRevision(resources.config, resources.script)
     return PreviousProgram(
         number=resources.lineage.number,
         command=resources.lineage.pinned,
-        edition=base64.b64encode(edition.encoded()).decode(),
-        area=resources.board.fd,
+        edition=base64.b64encode(edition.to_bytes()).decode(),
+        area=resources.revision_board.fd,
     )
 
 
-def state_of(resources: Resources, family: Children, reload_asked: bool) -> UpgradeState:
+def build_upgrade_state(
+    resources: SupervisorResources, family: Children, reload_asked: bool
+) -> UpgradeState:
     """Build the `UpgradeState` to hand over to the next program version."""
-    files = {name: arena.descriptor for name, arena in files_of(resources.tables).items()}
+    files = {name: arena.descriptor for name, arena in mapped_files(resources.tables).items()}
     events = {INBOXES: tuple(resources.inbox_eventfds), READERS: tuple(resources.reader_eventfds)}
-    for name, mailbox in ((LOOKUPS, resources.lookups), (ORDERS, resources.clusterer)):
+    for name, mailbox in ((LOOKUPS, resources.lookups), (CLUSTERER_MAILBOX, resources.clusterer)):
         if mailbox is not None:
             files[name], eventfd = mailbox.fds
             events[name] = (eventfd,)
     streams = resources.streams
     if streams is not None:
-        files.update(streams.files())
-        events[STREAMS] = tuple(each.eventfd for each in streams.mailboxes)
+        files.update(streams.file_descriptors())
+        events[STREAMS_ROLE] = tuple(each.eventfd for each in streams.mailboxes)
     log_output = resources.log_output
     return UpgradeState(
-        form=FORM,
+        form=FORMAT_VERSION,
         family=IPC_VERSION,
         pid=os.getpid(),
         image=resources.lineage.number + 1,
         command=resources.lineage.command,
-        before=resources.lineage.before or image_of(resources),
+        before=resources.lineage.previous or describe_rollback_target(resources),
         own=None,
         failed="",
         reload_asked=reload_asked,
-        settings=fixed(resources.config),
-        counters=COUNTERS_OF_ALL,
-        edition=resources.board.holds,
+        settings=restart_only_settings(resources.config),
+        counters=BASELINE_COUNTERS,
+        edition=resources.revision_board.committed,
         nice=resources.nice,
         lock=resources.lock_fd,
-        files={**files, LEVELS: log_output.page.fd},
+        files={**files, LEVELS: log_output.log_levels.fd},
         sockets={str(each): tuple(group.fds) for each, group in resources.groups.items()},
         events=events,
         pipes={"log": log_output.pipe.ends, "life": resources.life, "ready": resources.ready},
         children=tuple(map(SavedChild.model_validate, family.slots)),
         generations=tuple(map(SavedGeneration.model_validate, family.generations)),
         backlog=log_output.sink.backlog.decode("latin-1"),
-        streams={} if streams is None else streams.listening(),
+        streams={} if streams is None else streams.listener_descriptors(),
     )
 
 
-def adopt(
+def adopt_resources(
     config: Config, handover: UpgradeState, manager: ServiceManager, folder: Path
-) -> Resources:
+) -> SupervisorResources:
     """Rebuild the supervisor's resources from an `UpgradeState`; may raise `SipherdError`.
 
     Shared files that the previous version did not have are created in `folder`.
     """
     handover.check()
-    if differences := moved(handover.settings, config):
+    if differences := restart_required_errors(handover.settings, config):
         raise SipherdError(f"{config.path}: {'; '.join(differences)}")
     log_output = _log_output(config, handover)
     log = log_output.supervisor_log()
-    board, script = _serves_by(config, handover)
-    return Resources(
+    board, script = _adopt_revision(config, handover)
+    return SupervisorResources(
         config=config,
         log_output=log_output,
         log=log,
@@ -116,28 +118,28 @@ def adopt(
         groups=_groups(handover),
         inbox_eventfds=list(handover.events[INBOXES]),
         lookups=_mailbox(handover, LOOKUPS),
-        clusterer=_mailbox(handover, ORDERS),
+        clusterer=_mailbox(handover, CLUSTERER_MAILBOX),
         streams=_streams(config, handover),
         reader_eventfds=list(handover.events[READERS]),
-        tables=inherit_tables(handover.files, Opening(folder, config, log)),
+        tables=inherit_tables(handover.files, OpenContext(folder, config, log)),
         secret=node_secret(config),
         life=handover.pipes["life"],
         nice=handover.nice,
         ready=handover.pipes["ready"],
         script=script,
-        board=board,
+        revision_board=board,
         manager=manager,
-        lineage=ProgramHistory.of(handover),
+        lineage=ProgramHistory.from_upgrade_state(handover),
     )
 
 
-def _serves_by(config: Config, handover: UpgradeState) -> tuple[RevisionBoard, bytes]:
+def _adopt_revision(config: Config, handover: UpgradeState) -> tuple[RevisionBoard, bytes]:
     """Return this program's revision board and compiled policy.
 
     The board used by another version's children is left unchanged.
     """
     if handover.own is not None:
-        return RevisionBoard(fd=handover.own.area), revision_of(handover.own).script
+        return RevisionBoard(fd=handover.own.area), saved_revision(handover.own).script
     board = RevisionBoard(first=handover.edition + 1)
     if handover.before is not None:
         looked_at = RevisionBoard(fd=handover.before.area)
@@ -147,9 +149,9 @@ def _serves_by(config: Config, handover: UpgradeState) -> tuple[RevisionBoard, b
     return board, compile_script(config.routing.script)
 
 
-def revision_of(image: PreviousProgram) -> ConfigRevision:
+def saved_revision(image: PreviousProgram) -> ConfigRevision:
     """Return the configuration revision a program saved; only that version can decode it."""
-    return ConfigRevision.decoded(base64.b64decode(image.edition))
+    return ConfigRevision.from_bytes(base64.b64decode(image.edition))
 
 
 def _log_output(config: Config, handover: UpgradeState) -> LogOutput:
@@ -161,14 +163,16 @@ def _log_output(config: Config, handover: UpgradeState) -> LogOutput:
 def _mailbox(handover: UpgradeState, name: str) -> Mailbox | None:
     if name not in handover.files:
         return None
-    return Mailbox.over((handover.files[name], *handover.events[name]), name)
+    return Mailbox.from_inherited_fds((handover.files[name], *handover.events[name]), name)
 
 
 def _streams(config: Config, handover: UpgradeState) -> StreamTables | None:
     """Adopt the stream tables, or create them if the previous version had none."""
     if not handover.streams:
         return StreamTables.open(config)
-    return StreamTables.over(config, handover.streams, handover.files, handover.events[STREAMS])
+    return StreamTables.from_descriptors(
+        config, handover.streams, handover.files, handover.events[STREAMS_ROLE]
+    )
 
 
 def _groups(handover: UpgradeState) -> dict[Endpoint, SocketGroup]:
@@ -176,7 +180,7 @@ def _groups(handover: UpgradeState) -> dict[Endpoint, SocketGroup]:
     return {endpoint: adopt_group(endpoint, fds) for endpoint, fds in named.items()}
 
 
-def adopt_family(handover: UpgradeState, specs: Sequence[ChildSpec]) -> Children:
+def adopt_children(handover: UpgradeState, specs: Sequence[ChildSpec]) -> Children:
     """Rebuild the slots of the inherited children, and add slots for this version's new roles."""
     kinds = {spec.role: spec for spec in specs}
     if unknown := {place.role for place in handover.children} - kinds.keys():
@@ -191,17 +195,17 @@ def adopt_family(handover: UpgradeState, specs: Sequence[ChildSpec]) -> Children
     ]
     for further, (spec, index) in enumerate(added, row + 1):
         # A failure here rolls back the upgrade (upgrade.py) instead of stopping the server.
-        slots.append(Slot(spec, index, further, ever_up=True, respawn_at=0.0))
+        slots.append(ChildSlot(spec, index, further, ever_up=True, respawn_at=0.0))
     return Children(slots, [_generation(crew, slots) for crew in handover.generations])
 
 
-def _generation(crew: SavedGeneration, slots: Sequence[Slot]) -> Generation:
+def _generation(crew: SavedGeneration, slots: Sequence[ChildSlot]) -> Generation:
     own = [slot for slot in slots if slot.generation == crew.number]
     endpoints = tuple(map(parse_endpoint, crew.endpoints))
     return Generation(**{**dict(crew), "endpoints": endpoints}, slots=own)
 
 
-def _slot(place: SavedChild, spec: ChildSpec) -> Slot:
+def _slot(place: SavedChild, spec: ChildSpec) -> ChildSlot:
     known = {**dict(place), "failures": deque(place.failures, maxlen=64)}
     del known["role"]
-    return Slot(spec, **known)
+    return ChildSlot(spec, **known)

@@ -18,21 +18,21 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 from proxy.errors import SipherdError
 from proxy.limits import counters
 from workers.supervisor.slots import GenerationStep
-from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
 from workers.system import priority
 from workers.system.version import VERSION
 
-FORM: Final = 1
+FORMAT_VERSION: Final = 1
 # Version of the communication between a node's processes, apart from file layouts: messages,
 # queries, mailboxes. Increment it when old and new processes would be incompatible.
 IPC_VERSION: Final = 2
-MOST_BYTES: Final = 64 << 20
+MAX_STATE_BYTES: Final = 64 << 20
 # The counters of version 0.1.0. A version refuses to take over if the state names a counter that it
 # lacks.
-COUNTERS_OF_ALL: Final = counters.NAMES[:163]
+BASELINE_COUNTERS: Final = counters.NAMES[:163]
 
 
-class Model(BaseModel):
+class UpgradeModel(BaseModel):
     """Base class for the parts of the upgrade state."""
 
     model_config = ConfigDict(
@@ -44,7 +44,7 @@ class Model(BaseModel):
     )
 
 
-class Program(Model):
+class Program(UpgradeModel):
     """A program's command line and its version at the time it was started."""
 
     executable: str
@@ -89,7 +89,7 @@ class Program(Model):
         return " ".join([self.executable, *self.arguments])
 
 
-class SavedChild(Model):
+class SavedChild(UpgradeModel):
     """Serialized fields of a child process's `Slot`."""
 
     role: str
@@ -109,7 +109,7 @@ class SavedChild(Model):
     failures: tuple[float, ...]
 
 
-class SavedGeneration(Model):
+class SavedGeneration(UpgradeModel):
     """Serialized fields of a worker `Generation`; its slots are the children with its number."""
 
     number: int
@@ -119,7 +119,7 @@ class SavedGeneration(Model):
     version: int
 
 
-class PreviousProgram(Model):
+class PreviousProgram(UpgradeModel):
     """The program version that ran before an upgrade and is the rollback target."""
 
     number: int
@@ -128,7 +128,7 @@ class PreviousProgram(Model):
     area: int  # descriptor of its revision board, which its children poll
 
 
-class UpgradeState(Model):
+class UpgradeState(UpgradeModel):
     """All state handed from one program version to the next in a live upgrade."""
 
     form: int
@@ -167,7 +167,7 @@ class UpgradeState(Model):
 
     def check(self) -> None:
         """Raise `SipherdError` if the state is incompatible or a descriptor has the wrong type."""
-        if (self.form, self.family) != (FORM, IPC_VERSION):
+        if (self.form, self.family) != (FORMAT_VERSION, IPC_VERSION):
             raise SipherdError(
                 "the running version uses a different inter-process protocol: restart the server "
                 "instead"
@@ -194,7 +194,7 @@ def _kind_of(fd: int) -> str:
         return "closed"
 
 
-def write(handover: UpgradeState) -> int:
+def write_upgrade_state(handover: UpgradeState) -> int:
     """Write the upgrade state to a memfd and return its descriptor."""
     fd = os.memfd_create("sipherd-handover", os.MFD_CLOEXEC)
     with os.fdopen(os.dup(fd), "wb") as file:
@@ -202,14 +202,16 @@ def write(handover: UpgradeState) -> int:
     return fd
 
 
-def hand_over(program: Program, state: UpgradeState, environment: Mapping[str, str]) -> NoReturn:
+def exec_with_state(
+    program: Program, state: UpgradeState, environment: Mapping[str, str]
+) -> NoReturn:
     """Exec `program` and pass it `state`; raise OSError if it cannot be executed.
 
     The supervisor keeps its PID and so its children; sockets and files survive because they are
     made inheritable. The state is passed in a memfd.
     """
-    fd, kept = write(state), [*chain(*state.descriptors().values())]
-    variables = {**os.environ, **environment, VARIABLE: str(fd), "PYTHONPATH": program.path}
+    fd, kept = write_upgrade_state(state), [*chain(*state.descriptors().values())]
+    variables = {**os.environ, **environment, HANDOVER_ENV_VAR: str(fd), "PYTHONPATH": program.path}
     if not program.path:
         del variables["PYTHONPATH"]
     priority.restore_priority(state.nice)  # loading a program is not urgent
@@ -224,23 +226,23 @@ def hand_over(program: Program, state: UpgradeState, environment: Mapping[str, s
             os.set_inheritable(each, False)
 
 
-def read(environment: MutableMapping[str, str]) -> UpgradeState:
+def read_upgrade_state(environment: MutableMapping[str, str]) -> UpgradeState:
     """Read the upgrade state passed to this process, checking only its format and PID."""
     try:
-        fd = int(environment[VARIABLE])
-        data = os.pread(fd, MOST_BYTES, 0)
+        fd = int(environment[HANDOVER_ENV_VAR])
+        data = os.pread(fd, MAX_STATE_BYTES, 0)
         handover = UpgradeState.model_validate_json(data)
     except (OSError, ValueError) as error:
         what = error.title if isinstance(error, ValidationError) else str(error)
         raise SipherdError(f"the upgrade state cannot be read: {what}") from None
-    if handover.pid != (os.getppid() if TRIAL in environment else os.getpid()):
+    if handover.pid != (os.getppid() if DRY_RUN_ENV_VAR in environment else os.getpid()):
         raise SipherdError("the upgrade state belongs to another process")
     return handover
 
 
-def accept(handover: UpgradeState, environment: MutableMapping[str, str]) -> None:
+def accept_upgrade_state(handover: UpgradeState, environment: MutableMapping[str, str]) -> None:
     """Complete the takeover: close redundant descriptors and mark the rest close-on-exec."""
-    os.close(int(environment.pop(VARIABLE)))
+    os.close(int(environment.pop(HANDOVER_ENV_VAR)))
     mapped = handover.files.values()  # mapping these has duplicated their descriptors
     for fd in chain(*handover.descriptors().values()):
         if fd in mapped:
@@ -249,7 +251,7 @@ def accept(handover: UpgradeState, environment: MutableMapping[str, str]) -> Non
             os.set_inheritable(fd, False)
 
 
-def returned(state: UpgradeState, came: UpgradeState, reason: str) -> UpgradeState:
+def build_rollback_state(state: UpgradeState, came: UpgradeState, reason: str) -> UpgradeState:
     """Build the state for a rollback, so that the previous version resumes where it left off.
 
     It contains only what that version knows: the settings and counters it handed over in `came`,
@@ -280,17 +282,18 @@ class ProgramHistory:
     number: int = 1  # how many programs have run in this process
     command: Program = field(default_factory=Program.running)
     pinned: Program = field(default_factory=lambda: Program.running().pinned())
-    came: UpgradeState | None = None  # state handed over, kept until all children are replaced
-    failed: str = ""  # reason for a rollback to this version
+    # state handed over, kept until all children are replaced
+    received_state: UpgradeState | None = None
+    rollback_reason: str = ""  # reason for a rollback to this version
 
     @property
-    def before(self) -> PreviousProgram | None:
+    def previous(self) -> PreviousProgram | None:
         """The rollback target, or None if there is none."""
-        return None if self.came is None else self.came.before
+        return None if self.received_state is None else self.received_state.before
 
     @classmethod
-    def of(cls, state: UpgradeState) -> ProgramHistory:
+    def from_upgrade_state(cls, state: UpgradeState) -> ProgramHistory:
         """Build the history of a program that has taken over by upgrade or rollback."""
         command = Program.running() if state.own is None else state.command
         command = command.model_copy(update={"version": VERSION})
-        return cls(state.image, command, came=state, failed=state.failed)
+        return cls(state.image, command, received_state=state, rollback_reason=state.failed)

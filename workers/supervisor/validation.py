@@ -10,29 +10,30 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import SipherdError
 from workers.supervisor import signals
-from workers.supervisor.steps import Steps, Until
-from workers.supervisor.system import REFUSED, reason_of
+from workers.supervisor.steps import Steps, WaitUntil
+from workers.supervisor.system import SYSTEM_ERRORS, describe_error
 
 if TYPE_CHECKING:
-    from workers.supervisor.slots import Exit
+    from workers.supervisor.slots import ProcessExit
     from workers.supervisor.system import System
 
-SAID_BYTES: Final = 65_536  # one pipe buffer; a process that writes more blocks until its timeout
+# one pipe buffer; a process that writes more blocks until its timeout
+MAX_OUTPUT_BYTES: Final = 65_536
 
 NO_MEMORY: Final = os.EX_OSERR  # exit status when there is no memory even for an error message
 
 
-class Trial:
+class ValidationProcess:
     """Runs and tracks the process that validates a reload or an upgrade."""
 
     def __init__(self, system: System) -> None:
         self.system = system
         self._pid = 0
-        self._exit: Exit | None = None
+        self._exit: ProcessExit | None = None
 
     def run(
         self, work: Callable[[int], int], limit_s: float, gentle_s: float = 0.0
-    ) -> Steps[tuple[Exit, list[str]]]:
+    ) -> Steps[tuple[ProcessExit, list[str]]]:
         """Run `work` in a forked process; return its exit status and the lines it wrote.
 
         The process may run at idle priority for `gentle_s`. After `limit_s` it is killed and
@@ -41,11 +42,11 @@ class Trial:
         said, write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
             self._begin(work, write)
-            if gentle_s and not (yield Until(self._is_over, gentle_s)):
-                self.system.hurry(self._pid)
-            if not (yield Until(self._is_over, limit_s - gentle_s)):
+            if gentle_s and not (yield WaitUntil(self._has_exited, gentle_s)):
+                self.system.restore_scheduling(self._pid)
+            if not (yield WaitUntil(self._has_exited, limit_s - gentle_s)):
                 self.kill()
-                yield Until(self._is_over)
+                yield WaitUntil(self._has_exited)
                 raise SipherdError(f"validation timed out after {limit_s:.0f} s")
             assert self._exit is not None
             return self._exit, _lines(said)
@@ -56,17 +57,17 @@ class Trial:
     def _begin(self, work: Callable[[int], int], write: int) -> None:
         self._exit = None
         try:
-            self._pid = self.system.fork(partial(be_trial, work, write))
-        except REFUSED as error:
-            reason = f"cannot fork the validation process: {reason_of(error)}"
+            self._pid = self.system.fork(partial(run_validation, work, write))
+        except SYSTEM_ERRORS as error:
+            reason = f"cannot fork the validation process: {describe_error(error)}"
             raise SipherdError(reason) from None
         finally:
             os.close(write)
 
-    def _is_over(self) -> bool:
+    def _has_exited(self) -> bool:
         return self._exit is not None
 
-    def note(self, exit: Exit) -> None:
+    def on_process_exit(self, exit: ProcessExit) -> None:
         """Record a child's exit status if that child is the validation process."""
         if exit.pid == self._pid:
             self._exit = exit
@@ -80,13 +81,13 @@ class Trial:
 def _lines(said: int) -> list[str]:
     """Read the validation process's output from the pipe and return the non-empty lines."""
     try:
-        text = os.read(said, SAID_BYTES).decode(errors="replace")
+        text = os.read(said, MAX_OUTPUT_BYTES).decode(errors="replace")
     except BlockingIOError:
         return []
     return [line.strip() for line in text.split("\n") if line.strip()]
 
 
-def be_trial(work: Callable[[int], int], write: int) -> int:
+def run_validation(work: Callable[[int], int], write: int) -> int:
     """Run `work` in the newly forked validation process and return its exit status."""
     try:
         os.set_blocking(write, True)

@@ -41,7 +41,7 @@ RETURN_RESULT: Final = 0x16
 Instruction = tuple[int, int, int, int]  # code, jump if true, jump if false, operand
 
 
-def word(text: bytes) -> int:
+def bpf_word(text: bytes) -> int:
     """Return four bytes as the big-endian integer that a BPF `LOAD` instruction yields."""
     return int.from_bytes(text, "big")
 
@@ -50,10 +50,10 @@ def attach_program(fd: int, option: int, code: Sequence[Instruction]) -> None:
     """Attach a classic BPF program to a socket with the given socket option."""
     packed = array("B", b"".join(struct.pack("HBBI", *each) for each in code))
     address, _ = packed.buffer_info()
-    set_option(fd, option, struct.pack("HP", len(code), address))
+    set_socket_option(fd, option, struct.pack("HP", len(code), address))
 
 
-def set_option(fd: int, option: int, value: int | bytes) -> None:
+def set_socket_option(fd: int, option: int, value: int | bytes) -> None:
     """Set an option of a socket that is known by its descriptor."""
     same = socket.socket(fileno=fd)
     try:

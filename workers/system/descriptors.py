@@ -3,7 +3,7 @@
 import resource
 
 
-def allow_descriptors() -> None:
+def raise_open_file_limit() -> None:
     """Raise the open-file limit to the hard limit; shells and systemd default to 1,024."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

@@ -34,12 +34,12 @@ UNUSABLE: Final = 0x08 | 0x40  # IFA_F_DADFAILED, IFA_F_TENTATIVE
 UP_AND_RUNNING: Final = 0x1 | 0x40  # IFF_UP, IFF_RUNNING
 
 _HEADER: Final = struct.Struct("=IHHII")  # length, type, flags, sequence, port
-_OF_ADDRESS: Final = struct.Struct("=BBBBI")  # family, prefix, flags, scope, interface
-_OF_LINK: Final = struct.Struct("=BBHiII")  # family, -, type, interface, flags, changed
+_IFADDRMSG: Final = struct.Struct("=BBBBI")  # family, prefix, flags, scope, interface
+_IFINFOMSG: Final = struct.Struct("=BBHiII")  # family, -, type, interface, flags, changed
 _ATTRIBUTE: Final = struct.Struct("=HH")  # length, type
 _DUMPS: Final = (RTM_GETLINK, RTM_GETADDR)
 BUFFER: Final = 65_536
-MESSAGES: Final = 64  # maximum read per loop iteration
+MAX_MESSAGES_PER_READ: Final = 64  # maximum read per loop iteration
 BACKLOG: Final = 10_000  # maximum number of messages discarded before a dump
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -58,7 +58,7 @@ class AddressTable:
         self._interrupted = False
         self.has_failed = False  # the dump failed and must be requested again
 
-    def begin(self) -> None:
+    def start_dump(self) -> None:
         """Clear the table and start a new dump; the caller must send `request()`."""
         self._links.clear()
         self._addresses.clear()
@@ -73,7 +73,7 @@ class AddressTable:
 
     def request(self) -> bytes:
         """Build the netlink request for the current dump."""
-        body = _OF_LINK.pack(0, 0, 0, 0, 0, 0)
+        body = _IFINFOMSG.pack(0, 0, 0, 0, 0, 0)
         length = _HEADER.size + len(body)
         flags = NLM_F_REQUEST | NLM_F_DUMP
         return _HEADER.pack(length, self._waiting[0], flags, self._sequence, 0) + body
@@ -110,7 +110,7 @@ class AddressTable:
             if self._waiting and sequence == self._sequence:
                 self._interrupted |= bool(flags & NLM_F_DUMP_INTR)
                 asks |= kind in (NLMSG_DONE, NLMSG_ERROR) and self._next_dump(kind)
-            self._take(kind, data[at + _HEADER.size : at + length])
+            self._apply_message(kind, data[at + _HEADER.size : at + length])
             at += _aligned(length)
         return asks
 
@@ -122,9 +122,9 @@ class AddressTable:
         self._waiting.pop(0)
         return bool(self._waiting)
 
-    def _take(self, kind: int, body: bytes) -> None:
-        if kind in (RTM_NEWLINK, RTM_DELLINK) and len(body) >= _OF_LINK.size:
-            family, _, _, interface, flags, _ = _OF_LINK.unpack_from(body)
+    def _apply_message(self, kind: int, body: bytes) -> None:
+        if kind in (RTM_NEWLINK, RTM_DELLINK) and len(body) >= _IFINFOMSG.size:
+            family, _, _, interface, flags, _ = _IFINFOMSG.unpack_from(body)
             if family == socket.AF_BRIDGE:  # describes a bridge port, not the interface itself
                 return
             if kind == RTM_DELLINK:
@@ -132,12 +132,12 @@ class AddressTable:
                 self._addresses.pop(interface, None)
             else:
                 self._links[interface] = flags & UP_AND_RUNNING == UP_AND_RUNNING
-        elif kind in (RTM_NEWADDR, RTM_DELADDR) and len(body) >= _OF_ADDRESS.size:
-            self._take_address(kind == RTM_NEWADDR, body)
+        elif kind in (RTM_NEWADDR, RTM_DELADDR) and len(body) >= _IFADDRMSG.size:
+            self._apply_address_message(kind == RTM_NEWADDR, body)
 
-    def _take_address(self, is_new: bool, body: bytes) -> None:
-        family, prefix, flags, _, interface = _OF_ADDRESS.unpack_from(body)
-        values = dict(attributes(body[_OF_ADDRESS.size :]))
+    def _apply_address_message(self, is_new: bool, body: bytes) -> None:
+        family, prefix, flags, _, interface = _IFADDRMSG.unpack_from(body)
+        values = dict(parse_netlink_attributes(body[_IFADDRMSG.size :]))
         address = _address(family, values.get(IFA_LOCAL) or values.get(IFA_ADDRESS, b""))
         if address is None or prefix > address.max_prefixlen:
             return
@@ -155,7 +155,7 @@ def _aligned(length: int) -> int:
     return (length + 3) & ~3
 
 
-def attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
+def parse_netlink_attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the (type, value) attributes that follow a netlink message header."""
     at = 0
     while at + _ATTRIBUTE.size <= len(data):
@@ -193,7 +193,7 @@ class AddressWatch:
         """Read pending netlink messages into the address table."""
         if self.table.has_failed:
             self._dump()
-        for _ in range(MESSAGES):
+        for _ in range(MAX_MESSAGES_PER_READ):
             try:
                 data, flags, port = self._receive()
             except BlockingIOError:
@@ -212,7 +212,7 @@ class AddressWatch:
 
     def read_all(self) -> None:
         """Read until the address table is complete; the kernel responds immediately."""
-        for _ in range(MESSAGES):
+        for _ in range(MAX_MESSAGES_PER_READ):
             self.read()
             if self.table.is_complete:
                 return
@@ -231,7 +231,7 @@ class AddressWatch:
             except OSError as error:
                 if error.errno != errno.ENOBUFS:
                     raise
-        self.table.begin()
+        self.table.start_dump()
         self._socket.send(self.table.request())
 
     def close(self) -> None:

@@ -18,7 +18,7 @@ IPV6_FREEBIND: Final = 78
 QUEUES: Final = (Path("/proc/net/udp"), Path("/proc/net/udp6"))
 
 
-def socket_for(endpoint: Endpoint, kind: int) -> socket.socket:
+def create_freebind_socket(endpoint: Endpoint, kind: int) -> socket.socket:
     """Create a socket that can bind to an address this node does not have yet (IP_FREEBIND)."""
     is_v6 = ":" in endpoint.host
     made = socket.socket(socket.AF_INET6 if is_v6 else socket.AF_INET, kind | socket.SOCK_CLOEXEC)
@@ -30,7 +30,7 @@ def socket_for(endpoint: Endpoint, kind: int) -> socket.socket:
     return made
 
 
-def why_refused(what: str, error: OSError) -> str:
+def describe_bind_error(what: str, error: OSError) -> str:
     """Return the error message for a failure to bind a listening address."""
     if error.errno == errno.EADDRINUSE:
         return f"{what} is already in use by another program."
@@ -39,14 +39,14 @@ def why_refused(what: str, error: OSError) -> str:
     return f"{what} cannot be bound: {os.strerror(error.errno or 0)}."
 
 
-def kernel_name(address: Endpoint) -> str:
+def proc_net_address(address: Endpoint) -> str:
     """Format an address as /proc/net/udp does: 32-bit words in host byte order."""
     packed = ipaddress.ip_address(address.host).packed
     words = (packed[at : at + 4][::-1].hex() for at in range(0, len(packed), 4))
     return f"{''.join(words)}:{address.port:04x}".upper()
 
 
-def waiting_bytes(text: str, names: Iterable[str]) -> int:
+def receive_queue_bytes(text: str, names: Iterable[str]) -> int:
     """Return the bytes queued on the sockets bound to `names`, given /proc/net/udp's text."""
     wanted = set(names)
     total = 0
@@ -57,7 +57,7 @@ def waiting_bytes(text: str, names: Iterable[str]) -> int:
     return total
 
 
-def read_text(path: Path) -> str:
+def read_proc_file(path: Path) -> str:
     """Read a /proc file; return "" if it cannot be read."""
     try:
         # runs five times a second, so skip the text layer

@@ -12,13 +12,13 @@ from collections.abc import Callable
 from typing import Final
 
 MIB: Final = 1 << 20
-FLOOD: Final = 5_000  # transactions, about 2 kB each
-SHARE: Final = 4  # a flood is over when usage drops below a quarter of the peak
+FLOOD_TRANSACTIONS: Final = 5_000  # transactions, about 2 kB each
+FLOOD_END_DIVISOR: Final = 4  # a flood is over when usage drops below a quarter of the peak
 
 _trim: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)  # glibc's
 
 
-def bound(megabytes: int) -> None:
+def set_memory_limit(megabytes: int) -> None:
     """Limit this process's private memory (RLIMIT_DATA); shared files do not count."""
     hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
     wanted = megabytes * MIB
@@ -33,10 +33,10 @@ class MemoryTrimmer:
         self._trim = trim
         self._highest = 0
 
-    def watch(self, taken: int) -> None:
+    def record_usage(self, taken: int) -> None:
         """Record the current transaction count and trim if a flood is over; call every second."""
         if taken > self._highest:
             self._highest = taken
-        elif self._highest >= FLOOD and taken * SHARE < self._highest:
+        elif self._highest >= FLOOD_TRANSACTIONS and taken * FLOOD_END_DIVISOR < self._highest:
             self._highest = taken
             self._trim(0)

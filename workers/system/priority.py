@@ -14,12 +14,13 @@ import os
 from contextlib import suppress
 from typing import Final
 
-AHEAD: Final = 10  # steps of nice
-FIRST: Final = -20
-AT_START: Final = os.getpriority(os.PRIO_PROCESS, 0)  # the nice value that the program was given
+PRIORITY_BOOST: Final = 10  # steps of nice
+MIN_NICE: Final = -20
+# the nice value that the program was given
+INITIAL_NICE: Final = os.getpriority(os.PRIO_PROCESS, 0)
 
 
-def usual() -> int:
+def current_nice() -> int:
     """Return the current nice value of this process."""
     return os.getpriority(os.PRIO_PROCESS, 0)
 
@@ -27,7 +28,7 @@ def usual() -> int:
 def raise_priority() -> None:
     """Raise this process's priority, which children inherit. Needs CAP_SYS_NICE or LimitNICE."""
     with suppress(PermissionError):
-        os.setpriority(os.PRIO_PROCESS, 0, max(FIRST, AT_START - AHEAD))
+        os.setpriority(os.PRIO_PROCESS, 0, max(MIN_NICE, INITIAL_NICE - PRIORITY_BOOST))
 
 
 def restore_priority(nice: int) -> None:
@@ -39,7 +40,7 @@ def restore_priority(nice: int) -> None:
 def run_when_idle(nice: int) -> None:
     """Run this process only when the CPU is idle (SCHED_IDLE), until `run_normally`."""
     # without the right to raise priority, SCHED_IDLE could not be undone
-    may_come_back = usual() < nice
+    may_come_back = current_nice() < nice
     restore_priority(nice)
     if may_come_back:
         with suppress(OSError):

@@ -1,8 +1,8 @@
 """Ensures that a process runs either all compiled modules or only plain Python.
 
-A compiled module cannot use objects of an uncompiled one. `setup.py` installs `LAST` after all
-other modules, so a process that starts without it uses only sources, even if modules are compiled
-in the meantime.
+A compiled module cannot use objects of an uncompiled one. `setup.py` installs
+`LAST_COMPILED_MODULE` after all other modules, so a process that starts without it uses only
+sources, even if modules are compiled in the meantime.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from typing import Final
 
 # environment equivalent of [workers] pure, for ./run while it compiles
 PURE: Final = "SIPHERD_PURE"
-LAST: Final = "proxy.sip.message"
+LAST_COMPILED_MODULE: Final = "proxy.sip.message"
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 
-class PlainSources:
+class SourceOnlyFinder:
     """Import finder that loads sipherd's modules from source even if a compiled one exists."""
 
     def find_spec(
@@ -37,17 +37,17 @@ class PlainSources:
 
 def is_compiled() -> bool:
     """Return True if this process runs the compiled modules."""
-    spec = find_spec(LAST)
+    spec = find_spec(LAST_COMPILED_MODULE)
     return spec is not None and not str(spec.origin).endswith(".py")
 
 
-def choose_form() -> None:
+def select_module_variant() -> None:
     """Import only Python sources unless all compiled modules are present."""
     if not is_compiled():
-        sys.meta_path.insert(0, PlainSources())
+        sys.meta_path.insert(0, SourceOnlyFinder())
 
 
-def end_permission() -> None:
+def clear_pure_override() -> None:
     """Unset SIPHERD_PURE once compiled modules run, so that upgrades require them too."""
     if is_compiled():
         os.environ.pop(PURE, None)

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-RENAMED: Final = 3  # rotated files to include besides the current one
+MAX_ROTATED_FILES: Final = 3  # rotated files to include besides the current one
 
 
 def latest_files(path: Path) -> list[Path]:
@@ -17,4 +17,4 @@ def latest_files(path: Path) -> list[Path]:
         if each.is_file() and os.access(each, os.R_OK, effective_ids=True)
     ]
     beside.sort(key=lambda each: (each.stat().st_mtime_ns, each))
-    return [*beside[-RENAMED:], path]
+    return [*beside[-MAX_ROTATED_FILES:], path]

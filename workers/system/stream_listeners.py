@@ -6,19 +6,19 @@ import socket
 from dataclasses import dataclass
 from typing import Final
 
-from proxy.constants import STREAM_LISTENERS, TCP, TRANSPORTS, UDP
+from proxy.constants import FIRST_STREAM_LISTENER, TCP, TRANSPORT_NAMES, UDP
 from proxy.errors import SocketError
-from proxy.sip.address import Address, address_by, address_of
+from proxy.sip.address import Address, address_with_transport, parse_address
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_sockets import IPV6_FREEBIND, socket_for, why_refused
+from workers.system.kernel_sockets import IPV6_FREEBIND, create_freebind_socket, describe_bind_error
 
 BACKLOG: Final = 4_096
 KEEP_IDLE_S: Final = 120  # idle time before the kernel sends TCP keepalive probes
 KEEP_INTERVAL_S: Final = 30
 KEEP_COUNT: Final = 4
-SILENT_S: Final = 1  # TCP_DEFER_ACCEPT: how long a silent client waits in the kernel
-GIVE_UP_MS: Final = 30_000  # TCP_USER_TIMEOUT for unacknowledged data
+DEFER_ACCEPT_S: Final = 1  # TCP_DEFER_ACCEPT: how long a silent client waits in the kernel
+USER_TIMEOUT_MS: Final = 30_000  # TCP_USER_TIMEOUT for unacknowledged data
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,9 +46,11 @@ class StreamListener:
         return self._address_at(self.endpoint.advertised or self.endpoint)
 
     def _address_at(self, endpoint: Endpoint) -> Address:
-        return address_by(address_of(endpoint.host.encode(), endpoint.port), self.transport)
+        return address_with_transport(
+            parse_address(endpoint.host.encode(), endpoint.port), self.transport
+        )
 
-    def prepare(self, sock: socket.socket) -> None:
+    def bind_outgoing_socket(self, sock: socket.socket) -> None:
         """Set the options of an outgoing socket and bind it to this listener's IP address."""
         _set_options(sock)
         if ":" in self.endpoint.host:
@@ -60,12 +62,12 @@ class StreamListener:
 IP_BIND_ADDRESS_NO_PORT: Final = 24  # linux/in.h
 
 
-def endpoints_of(config: Config) -> list[tuple[int, Endpoint]]:
+def stream_endpoints(config: Config) -> list[tuple[int, Endpoint]]:
     """Return the (transport, endpoint) pairs of all stream listeners, in listener order."""
     known = config.listen.by_transport
     return [
         (transport, endpoint)
-        for transport, name in enumerate(TRANSPORTS)
+        for transport, name in enumerate(TRANSPORT_NAMES)
         for endpoint in (known[name.decode()] if transport != UDP else ())
     ]
 
@@ -74,27 +76,27 @@ def open_listeners(config: Config) -> list[StreamListener]:
     """Open all stream listeners; raise `SocketError` if an address cannot be bound."""
     return [
         StreamListener(
-            STREAM_LISTENERS + index, transport, endpoint, open_socket(transport, endpoint)
+            FIRST_STREAM_LISTENER + index, transport, endpoint, open_socket(transport, endpoint)
         )
-        for index, (transport, endpoint) in enumerate(endpoints_of(config))
+        for index, (transport, endpoint) in enumerate(stream_endpoints(config))
     ]
 
 
 def open_socket(transport: int, endpoint: Endpoint) -> socket.socket:
     """Open a listening socket; raise `SocketError` with the reason on failure."""
-    made = socket_for(endpoint, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    made = create_freebind_socket(endpoint, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         _set_options(made)  # accepted sockets inherit them
         # the client sends first, so defer accept() until it has, or SILENT_S passes
         if transport != TCP:
-            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, SILENT_S)
+            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_ACCEPT_S)
         made.bind((endpoint.host, endpoint.port))
         made.listen(BACKLOG)
     except OSError as error:
         made.close()
-        name = TRANSPORTS[transport].decode()
-        raise SocketError(why_refused(f"{name} {endpoint}", error)) from None
+        name = TRANSPORT_NAMES[transport].decode()
+        raise SocketError(describe_bind_error(f"{name} {endpoint}", error)) from None
     return made
 
 
@@ -104,4 +106,4 @@ def _set_options(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_IDLE_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEP_INTERVAL_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEP_COUNT)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GIVE_UP_MS)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)

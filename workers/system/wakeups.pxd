@@ -5,7 +5,7 @@ from proxy.shm.changes cimport ChangeRing
 from proxy.shm.inbox cimport Inbox
 
 @cython.final
-cdef class Readers:
+cdef class ChangeRingReaders:
     cdef readonly ChangeRing changes
     cdef readonly list eventfds
     cdef unsigned long long told
@@ -13,5 +13,5 @@ cdef class Readers:
     cpdef wake(self)
 
 @cython.locals(inbox=Inbox, sleep=uint32_t)
-cpdef wake_owners(dict sleepers, list eventfds)
-cpdef add_to(object eventfd)
+cpdef wake_inbox_owners(dict sleepers, list eventfds)
+cpdef signal_eventfd(object eventfd)

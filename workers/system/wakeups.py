@@ -13,7 +13,7 @@ from proxy.shm.changes import ChangeRing
 from proxy.shm.inbox import Inbox
 
 
-class Readers:
+class ChangeRingReaders:
     """The readers of the change ring, and the eventfds that wake them."""
 
     def __init__(self, changes: ChangeRing, eventfds: list[int]) -> None:
@@ -25,15 +25,15 @@ class Readers:
         """Wake the sleeping readers if this process has written to the change ring since last
         time.
         """
-        if self.changes.noted == self.told:
+        if self.changes.last_appended == self.told:
             return
-        self.told = self.changes.noted
+        self.told = self.changes.last_appended
         for reader in range(len(self.eventfds)):
-            if self.changes.sleeps(reader):
-                add_to(self.eventfds[reader])
+            if self.changes.is_sleeping(reader):
+                signal_eventfd(self.eventfds[reader])
 
 
-class Bell:
+class WakeupListener:
     """Edge-triggered listener on shared eventfds: becomes readable once per write.
 
     The eventfds themselves are never read, so every process sees each write.
@@ -48,22 +48,22 @@ class Bell:
         """Return the descriptor to poll for wake-ups."""
         return self._poll.fileno()
 
-    def hear(self) -> None:
+    def clear_wakeup(self) -> None:
         """Clear the pending wake-up."""
         self._poll.poll(0)
 
 
-def wake_owners(sleepers: dict[int, Inbox], eventfds: list[int]) -> None:
+def wake_inbox_owners(sleepers: dict[int, Inbox], eventfds: list[int]) -> None:
     """Wake the processes, by index, that were asleep when a message was put into their inbox."""
     for place, inbox in sleepers.items():
-        sleep = inbox.sleep()
+        sleep = inbox.sleep_id()
         if sleep:
-            add_to(eventfds[place])
-            inbox.woken(sleep)
+            signal_eventfd(eventfds[place])
+            inbox.mark_woken(sleep)
     sleepers.clear()
 
 
-def add_to(eventfd: int) -> None:
+def signal_eventfd(eventfd: int) -> None:
     """Signal an eventfd to wake the process that waits on it."""
     try:  # noqa: SIM105 - a context manager costs as much as the rest of a turn
         os.eventfd_write(eventfd, 1)

@@ -9,19 +9,19 @@ from proxy.limits import bounds
 from proxy.shm import table_ids
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.gateway_table import GatewayTable
-from workers.tables.opening import made_anew
-from workers.tables.persistent import lasting
+from workers.tables.opening import transient_file
+from workers.tables.persistent import persistent_file
 
 
-def live_destinations(body: bytes) -> int:
+def destination_units(body: bytes) -> int:
     """Return 1 if a stored destination record is live, or 0 if it is a tombstone."""
     return int(payload_of(body) is not None)
 
 
 FILES: Final = (
-    lasting(
-        *("destinations", "destinations.table", DestinationTable, bounds.DESTINATIONS),
-        *(live_destinations, table_ids.DESTINATIONS),
+    persistent_file(
+        *("destinations", "destinations.table", DestinationTable, bounds.MAX_DESTINATIONS),
+        *(destination_units, table_ids.DESTINATIONS),
     ),
-    made_anew("gateways", "gateways.table", GatewayTable, bounds.GATEWAYS),
+    transient_file("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),
 )

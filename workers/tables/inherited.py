@@ -16,33 +16,39 @@ from proxy.shm.arena import Arena
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.worker_table import PLACES
-from workers.tables.opening import Opening, SharedFile
-from workers.tables.script_tables import file_of
-from workers.tables.shared_files import FILES, Tables, inbox_file, kept_file, tables_of
+from proxy.shm.worker_table import MAX_WORKER_SLOTS
+from workers.tables.opening import OpenContext, SharedFile
+from workers.tables.script_tables import script_file_name
+from workers.tables.shared_files import (
+    FILES,
+    SharedTables,
+    assemble_tables,
+    draining_calls_file,
+    inbox_file,
+)
 
 
-def files_of(tables: Tables) -> dict[str, Arena]:
+def mapped_files(tables: SharedTables) -> dict[str, Arena]:
     """Return the mapping of every shared file, by file name."""
     found = {file.name: getattr(tables, file.field) for file in FILES}
-    further = tables.slots.further
+    further = tables.slots.extension
     for number in count(2):
         if further is None:
             break
-        found[counters_file(number)] = further
-        further = further.further
-    found |= {file_of(name): each for name, each in tables.scripts.items()}
+        found[counters_file_name(number)] = further
+        further = further.extension
+    found |= {script_file_name(name): each for name, each in tables.scripts.items()}
     found |= {inbox_file(place): each for place, each in enumerate(tables.inboxes)}
-    found |= {kept_file(place): each for place, each in enumerate(tables.kept)}
+    found |= {draining_calls_file(place): each for place, each in enumerate(tables.kept)}
     return {name: each.arena for name, each in found.items() if each is not None}
 
 
-def counters_file(number: int) -> str:
+def counters_file_name(number: int) -> str:
     """Return the name of an extension file for counters that an older process table lacks."""
     return f"processes-{number}.table"
 
 
-def inherit_tables(fds: Mapping[str, int], opening: Opening) -> Tables:
+def inherit_tables(fds: Mapping[str, int], opening: OpenContext) -> SharedTables:
     """Map the tables of a running node from its descriptors; ShmError if a layout differs."""
 
     def find(name: str, over: Callable[[Arena], Any]) -> Any:
@@ -53,22 +59,27 @@ def inherit_tables(fds: Mapping[str, int], opening: Opening) -> Tables:
 
     def table_in(file: SharedFile) -> Any:
         if file.name in fds:
-            return find(file.name, lambda arena: file.find(arena, opening.config))
+            return find(file.name, lambda arena: file.from_inherited(arena, opening.config))
         return file.open(opening)
 
-    tables = tables_of(opening, table_in)
-    for place in range(PLACES):
-        if inbox_file(place) in fds and kept_file(place) in fds:
-            tables.inboxes[place] = find(inbox_file(place), Inbox.over)
-            tables.kept[place] = find(kept_file(place), DrainingCalls.over)
+    tables = assemble_tables(opening, table_in)
+    for place in range(MAX_WORKER_SLOTS):
+        if inbox_file(place) in fds and draining_calls_file(place) in fds:
+            tables.inboxes[place] = find(inbox_file(place), Inbox.from_arena)
+            tables.kept[place] = find(draining_calls_file(place), DrainingCalls.from_arena)
     last = tables.slots
     for number in count(2):
-        name, missing = counters_file(number), measures.COLUMNS - tables.slots.columns
+        name, missing = (
+            counters_file_name(number),
+            measures.TOTAL_COLUMNS - tables.slots.column_count,
+        )
         if name in fds:
-            last.further = find(name, ProcessTable.over)
+            last.extension = find(name, ProcessTable.from_arena)
         elif missing > 0:
-            last.further = ProcessTable.create(opening.anew(name), tables.slots.rows, missing)
+            last.extension = ProcessTable.create(
+                opening.fresh_path(name), tables.slots.rows, missing
+            )
         else:
             break
-        last = last.further
+        last = last.extension
     return tables

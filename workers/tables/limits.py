@@ -5,34 +5,34 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
-from proxy.limits.algorithms import number_of
+from proxy.limits.algorithms import algorithm_id
 from proxy.limits.feedback import Gains
 from proxy.shm import pipe_view
-from proxy.shm.pipe_layout import Timing
-from proxy.shm.pipes import Pipes
-from proxy.shm.sources import Sources
+from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipes import PipeTable
+from proxy.shm.sources import FloodSourceTable
 from workers.settings.limits import RatelimitSettings
 from workers.settings.sections import Config
-from workers.tables.opening import Opening, SharedFile, by
+from workers.tables.opening import OpenContext, SharedFile, inherit_as
 
-LIMITS: Final = "limits.table"
-SOURCES: Final = "sources.table"
-ANY_NUMBER: Final = 0xFFFF_FFFF  # a request count that is never reached in one time unit
+PIPES_FILE: Final = "limits.table"
+SOURCES_FILE: Final = "sources.table"
+UNLIMITED_DENSITY: Final = 0xFFFF_FFFF  # a request count that is never reached in one time unit
 
 
-def open_pipes(opening: Opening) -> Pipes:
+def open_pipes(opening: OpenContext) -> PipeTable:
     """Create the rate limit table with the pipes declared in the configuration."""
     settings = opening.config.ratelimit
-    path, timing = opening.anew(LIMITS), timing_of(settings)
-    pipes = Pipes.create(path, settings.capacity, timing, seed=secrets.randbits(63))
+    path, timing = opening.fresh_path(PIPES_FILE), pipe_timing(settings)
+    pipes = PipeTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
     pipe_view.set_gains(pipes, Gains())
     declare_pipes(pipes, opening.config)
     return pipes
 
 
-def timing_of(settings: RatelimitSettings) -> Timing:
+def pipe_timing(settings: RatelimitSettings) -> PipeTiming:
     """Convert the [ratelimit] settings to the pipes' timing parameters in ms."""
-    return Timing(
+    return PipeTiming(
         timer_interval=settings.timer_interval * 1_000,
         window_size=settings.window_size * 1_000,
         slot_period=settings.slot_period,
@@ -41,29 +41,29 @@ def timing_of(settings: RatelimitSettings) -> Timing:
     )
 
 
-def declare_pipes(pipes: Pipes, config: Config) -> None:
+def declare_pipes(pipes: PipeTable, config: Config) -> None:
     """Create the pipes listed in the configuration, with their limits."""
     settings = config.ratelimit
     for pipe in settings.pipes:
-        algorithm = number_of(pipe.algorithm or settings.default_algorithm)
-        pipe_view.declare(pipes, pipe.name.encode(), pipe.limit, algorithm, 0)
+        algorithm = algorithm_id(pipe.algorithm or settings.default_algorithm)
+        pipe_view.declare_pipe(pipes, pipe.name.encode(), pipe.limit, algorithm, 0)
 
 
-def open_sources(opening: Opening) -> Sources | None:
+def open_sources(opening: OpenContext) -> FloodSourceTable | None:
     """Create the flood guard's source table; return None if bans are not used."""
     settings = opening.config.flood
-    if not settings.bans:
+    if not settings.can_ban:
         return None
-    return Sources.create(
-        opening.anew(SOURCES),
+    return FloodSourceTable.create(
+        opening.fresh_path(SOURCES_FILE),
         settings.capacity,
         unit=settings.sampling_time_unit * 1_000,
-        density=settings.reqs_density_per_unit if settings.enabled else ANY_NUMBER,
+        density=settings.reqs_density_per_unit if settings.enabled else UNLIMITED_DENSITY,
         seed=secrets.randbits(63),
     )
 
 
 FILES: Final = (
-    SharedFile("pipes", LIMITS, open_pipes, by(Pipes)),
-    SharedFile("sources", SOURCES, open_sources, by(Sources)),
+    SharedFile("pipes", PIPES_FILE, open_pipes, inherit_as(PipeTable)),
+    SharedFile("sources", SOURCES_FILE, open_sources, inherit_as(FloodSourceTable)),
 )

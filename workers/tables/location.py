@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.registrar.record import binding_count, units_of
+from proxy.registrar.record import binding_count, gauge_units
 from proxy.shm import table_ids
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
-from workers.tables.persistent import lasting
+from workers.tables.persistent import persistent_file
 
-LOCATION: Final = "location.table"
-WAITING: Final = 4  # a stored request needs the space of this many registrations
-RINGING: Final = 2_500  # ringing calls stored for worker recovery if push is not used
+LOCATION_FILE: Final = "location.table"
+SLOTS_PER_STORED_REQUEST: Final = 4  # a stored request needs the space of this many registrations
+DEFAULT_STORED_CALLS: Final = 2_500  # ringing calls stored for worker recovery if push is not used
 PRIVATE_RECORDS: Final = 4_096
 
 
-def bindings_in(payload: bytes) -> int:
+def location_units(payload: bytes) -> int:
     """Return the units of a stored location record, based on its live bindings."""
-    return units_of(payload, binding_count(payload))
+    return gauge_units(payload, binding_count(payload))
 
 
-def private_location(config: Config, name: str) -> LocationTable:
+def create_private_location(config: Config, name: str) -> LocationTable:
     """Create a small process-private location table for records fetched from a database."""
     path = config.node.runtime_dir / f"{name}.private"
     path.unlink(missing_ok=True)
@@ -30,26 +30,35 @@ def private_location(config: Config, name: str) -> LocationTable:
     return table
 
 
-def watched(config: Config) -> int:
+def subscription_capacity(config: Config) -> int:
     """Return the capacity of the BLF subscription table; 0 without dialog tracking."""
     return config.dialog.capacity if config.dialog.enabled else 0
 
 
-def waited_for(config: Config) -> int:
+def stored_request_capacity(config: Config) -> int:
     """Return the capacity of the table of stored requests that wait for phones."""
-    return WAITING * (config.push.calls if config.push.reached else RINGING)
+    return SLOTS_PER_STORED_REQUEST * (
+        config.push.calls if config.push.supported_providers else DEFAULT_STORED_CALLS
+    )
 
 
 FILES: Final = (
-    lasting(
-        *("location", LOCATION, LocationTable, lambda config: config.location.capacity),
-        *(bindings_in, table_ids.LOCATION),
+    persistent_file(
+        *("location", LOCATION_FILE, LocationTable, lambda config: config.location.capacity),
+        *(location_units, table_ids.LOCATION),
     ),
-    lasting(
-        *("subscriptions", "subscriptions.table", LocationTable, watched),
-        *(bindings_in, table_ids.SUBSCRIPTIONS),
+    persistent_file(
+        *("subscriptions", "subscriptions.table", LocationTable, subscription_capacity),
+        *(location_units, table_ids.SUBSCRIPTIONS),
     ),
-    lasting(
-        *("waking", "waking.table", LocationTable, waited_for, bindings_in, table_ids.WAKING),
+    persistent_file(
+        *(
+            "waking",
+            "waking.table",
+            LocationTable,
+            stored_request_capacity,
+            location_units,
+            table_ids.WAKING,
+        ),
     ),
 )

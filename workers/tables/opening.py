@@ -14,16 +14,16 @@ from workers.tables.runtime_dir import read_boot_id
 
 
 @dataclass(frozen=True, slots=True)
-class Opening:
+class OpenContext:
     """The context for opening shared files: directory, configuration and tables opened so far."""
 
     folder: Path
     config: Config
     log: Log
     boot_id: bytes = field(default_factory=read_boot_id)
-    opened: dict[str, Any] = field(default_factory=dict)  # by field name of `Tables`
+    opened: dict[str, Any] = field(default_factory=dict)  # by field name of `SharedTables`
 
-    def anew(self, name: str) -> str:
+    def fresh_path(self, name: str) -> str:
         """Delete any old file with this name and return the path for a new one."""
         path = self.folder / name
         path.unlink(missing_ok=True)
@@ -35,22 +35,24 @@ class SharedFile:
     """The declaration of one file that all processes of a node share.
 
     `open` attaches or creates the file, and returns None if the configuration does not need it.
-    `find` returns the table in an inherited mapping without modifying it.
+    `from_inherited` returns the table in an inherited mapping without modifying it.
     """
 
-    field: str  # field name in `Tables`
+    field: str  # field name in `SharedTables`
     name: str
-    open: Callable[[Opening], Any]
-    find: Callable[[Arena, Config], Any]
-    lasts: bool = False  # survives a server restart
-    notes: int = 0  # table ID in the change ring, for storage and replication; 0: none
+    open: Callable[[OpenContext], Any]
+    from_inherited: Callable[[Arena, Config], Any]
+    is_persistent: bool = False  # survives a server restart
+    change_table_id: int = 0  # table ID in the change ring, for storage and replication; 0: none
 
 
-def made_anew(field: str, name: str, kind: Any, *size: int) -> SharedFile:
+def transient_file(field: str, name: str, kind: Any, *size: int) -> SharedFile:
     """Declare a shared file of fixed size that is recreated at every start."""
-    return SharedFile(field, name, lambda opening: kind.create(opening.anew(name), *size), by(kind))
+    return SharedFile(
+        field, name, lambda opening: kind.create(opening.fresh_path(name), *size), inherit_as(kind)
+    )
 
 
-def by(kind: Any) -> Callable[[Arena, Config], Any]:
+def inherit_as(kind: Any) -> Callable[[Arena, Config], Any]:
     """Return a function that wraps an inherited mapping in a table of class `kind`."""
-    return lambda arena, _: kind.over(arena)
+    return lambda arena, _: kind.from_arena(arena)

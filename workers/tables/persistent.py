@@ -9,55 +9,57 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from proxy.errors import ShmError, ShmRefused, TableFull
+from proxy.errors import ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileTable
-from proxy.shm.continuity import hand_on, resume
-from proxy.shm.in_parts import in_parts
+from proxy.shm.continuity import copy_continuity, resume_continuity
+from proxy.shm.in_parts import iter_batches
 from workers.settings.sections import Config
-from workers.tables.opening import Opening, SharedFile, by
+from workers.tables.opening import OpenContext, SharedFile, inherit_as
 
-BAD_FILES: Final = 3
+MAX_BAD_FILES: Final = 3
 COPY_BATCH: Final = 1_000
 File = TypeVar("File")
 TableType = TypeVar("TableType", bound=FileTable)
-Units = Callable[[bytes], int]  # returns the units that a record adds to its table
+UnitsFunction = Callable[[bytes], int]  # returns the units that a record adds to its table
 
 
-def lasting(
+def persistent_file(
     field: str,
     name: str,
     kind: type[TableType],
     room: int | Callable[[Config], int],
-    units: Units,
+    units: UnitsFunction,
     notes: int,
 ) -> SharedFile:
     """Declare a table that survives a restart; `room` is its capacity, and 0 disables it."""
 
-    def opened(opening: Opening) -> TableType | None:
+    def opened(opening: OpenContext) -> TableType | None:
         capacity = room if isinstance(room, int) else room(opening.config)
-        return open_lasting(opening, name, kind, capacity, units) if capacity else None
+        return open_persistent(opening, name, kind, capacity, units) if capacity else None
 
-    return SharedFile(field, name, opened, by(kind), lasts=True, notes=notes)
+    return SharedFile(
+        field, name, opened, inherit_as(kind), is_persistent=True, change_table_id=notes
+    )
 
 
-def open_lasting(
-    opening: Opening, name: str, kind: type[TableType], capacity: int, units: Units
+def open_persistent(
+    opening: OpenContext, name: str, kind: type[TableType], capacity: int, units: UnitsFunction
 ) -> TableType:
     """Open or create a persistent table and resume its continuity tracking."""
-    table = open_sized(opening, name, kind, capacity, units)
-    resume(table, time.time())
+    table = open_with_capacity(opening, name, kind, capacity, units)
+    resume_continuity(table, time.time())
     return table
 
 
-def open_sized(
-    opening: Opening, name: str, kind: type[TableType], capacity: int, units: Units
+def open_with_capacity(
+    opening: OpenContext, name: str, kind: type[TableType], capacity: int, units: UnitsFunction
 ) -> TableType:
     """Open a persistent table and resize it to `capacity`, unless its records would not fit."""
     path, log = opening.folder / name, opening.log
-    table = as_left(path, partial(kind.attach, boot_id=opening.boot_id), log.error)
+    table = attach_existing(path, partial(kind.attach, boot_id=opening.boot_id), log.error)
     if table is None:
         return new_table(opening, kind, capacity, str(path))
-    loaded = table.loaded
+    loaded = table.recovery_result
     log.info("table attached", file=path, **({} if loaded is None else loaded._asdict()))
     if table.capacity == capacity:
         return table
@@ -69,7 +71,7 @@ def open_sized(
     beside.unlink(missing_ok=True)
     larger = new_table(opening, kind, capacity, str(beside))
     try:
-        for records in in_parts(table.scan, COPY_BATCH):
+        for records in iter_batches(table.scan, COPY_BATCH):
             for key, payload in records:
                 larger.commit(key, 0, payload, table.expires_at(key), units(payload))
     except TableFull:
@@ -78,21 +80,21 @@ def open_sized(
         reason, have = "the records are too large", table.count
         log.warning("table not resized", reason=reason, file=path, have=have, want=capacity)
         return table
-    hand_on(table, larger)
+    copy_continuity(table, larger)
     log.info("table resized", file=path, records=larger.count, capacity=capacity)
     table.close()
     beside.rename(path)
     return larger
 
 
-def new_table(opening: Opening, kind: type[TableType], capacity: int, path: str) -> TableType:
+def new_table(opening: OpenContext, kind: type[TableType], capacity: int, path: str) -> TableType:
     """Create an empty table file with a random hash seed."""
     seed, now = secrets.randbits(63), int(time.time())
     return kind.create(path, capacity, seed=seed, boot_id=opening.boot_id, created_at=now)
 
 
-def as_left(
-    path: Path, attach: Callable[[str], File], complain: Callable[..., None]
+def attach_existing(
+    path: Path, attach: Callable[[str], File], log_error: Callable[..., None]
 ) -> File | None:
     """Attach an existing file; return None if it is missing, or corrupt and thus renamed.
 
@@ -102,16 +104,16 @@ def as_left(
         return None
     try:
         return attach(str(path))
-    except ShmRefused:
+    except ShmUnavailable:
         raise
     except ShmError as error:
-        complain("table file refused", reason=error, kept_as=put_aside(path))
+        log_error("table file refused", reason=error, kept_as=quarantine_file(path))
         return None
 
 
-def put_aside(path: Path) -> Path:
+def quarantine_file(path: Path) -> Path:
     """Rename a corrupt file to `.bad-1`, moving older ones to `.bad-2` and `.bad-3`."""
-    for number in range(BAD_FILES, 1, -1):
+    for number in range(MAX_BAD_FILES, 1, -1):
         older = Path(f"{path}.bad-{number - 1}")
         if older.exists():
             older.rename(f"{path}.bad-{number}")

@@ -14,22 +14,22 @@ from proxy.errors import ExitStatus, ShmError
 if TYPE_CHECKING:  # keeps control clients from importing the configuration validation
     from workers.settings.sections import Config
 
-LOCK: Final = "sipherd.lock"
+LOCK_FILE: Final = "sipherd.lock"
 CONTROL_SOCKET: Final = "control.sock"
-HISTORY: Final = "history.ring"
-DAY: Final = "day.json"  # statistics of the last 24 hours
-MESSAGES: Final = "messages.ring"  # traced messages for the status page
-WEBHOOK: Final = "webhook.ring"  # events queued for `[webhook] url`
+HISTORY_FILE: Final = "history.ring"
+DAILY_STATS_FILE: Final = "day.json"  # statistics of the last 24 hours
+TRACED_MESSAGES_FILE: Final = "messages.ring"  # traced messages for the status page
+WEBHOOK_FILE: Final = "webhook.ring"  # events queued for `[webhook] url`
 LOCK_WAIT_S: Final = 2.0  # time for the children of a killed supervisor to exit
 
 
-class FolderInUse(ShmError):
+class RuntimeDirInUse(ShmError):
     """Another server is using the runtime directory."""
 
     exit_status = ExitStatus.IN_USE
 
 
-def prepare_folder(folder: Path) -> None:
+def prepare_runtime_dir(folder: Path) -> None:
     """Create the private runtime directory and check that it is writable."""
     try:
         folder.mkdir(mode=0o750, parents=True, exist_ok=True)
@@ -42,9 +42,9 @@ def prepare_folder(folder: Path) -> None:
         raise ShmError(f"{folder} is not writable: {error.strerror}.") from None
 
 
-def lock_folder(folder: Path) -> int:
+def lock_runtime_dir(folder: Path) -> int:
     """Lock the runtime directory and return the lock's descriptor, which children inherit."""
-    path = folder / LOCK
+    path = folder / LOCK_FILE
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
     except PermissionError:
@@ -64,7 +64,9 @@ def lock_folder(folder: Path) -> int:
                 raise ShmError(f"{path} cannot be locked: {error.strerror}.") from None
             if time.monotonic() > deadline:
                 os.close(fd)
-                raise FolderInUse(f"{folder} is in use by another sipherd (PID {owner}).") from None
+                raise RuntimeDirInUse(
+                    f"{folder} is in use by another sipherd (PID {owner})."
+                ) from None
             time.sleep(0.01)
     os.ftruncate(fd, 0)
     os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
@@ -74,7 +76,7 @@ def lock_folder(folder: Path) -> int:
 def is_in_use(folder: Path) -> bool:
     """Return True if a server holds the directory's lock. The PID in the file may be stale."""
     try:
-        fd = os.open(folder / LOCK, os.O_RDONLY | os.O_CLOEXEC)
+        fd = os.open(folder / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError):
         return False
     try:
@@ -86,11 +88,11 @@ def is_in_use(folder: Path) -> bool:
     return False
 
 
-def owner_of(folder: Path) -> int:
+def supervisor_pid(folder: Path) -> int:
     """Return the PID of the supervisor that uses the directory, or 0 if there is none."""
     if not is_in_use(folder):
         return 0
-    text = (folder / LOCK).read_text(encoding="ascii").strip()
+    text = (folder / LOCK_FILE).read_text(encoding="ascii").strip()
     return int(text) if text.isdigit() else 0  # the PID may not be written yet
 
 
@@ -103,7 +105,7 @@ def read_boot_id() -> bytes:
     return bytes.fromhex(text.strip().replace("-", ""))
 
 
-SECRET: Final = "secret"
+SECRET_FILE: Final = "secret"
 
 
 def node_secret(config: Config) -> bytes:
@@ -112,7 +114,7 @@ def node_secret(config: Config) -> bytes:
 
     if config.node.secret is not None:
         return blake2b(config.node.secret.encode(), digest_size=32).digest()
-    path = config.node.runtime_dir / SECRET
+    path = config.node.runtime_dir / SECRET_FILE
     try:
         kept = path.read_bytes()
         if len(kept) == 32:

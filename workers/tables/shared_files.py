@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from proxy.errors import ShmError
 from proxy.limits import measures
-from proxy.limits.bounds import FIGURES, SCRIPT_TIMERS
-from proxy.shm.answer_table import AnswerTable
+from proxy.limits.bounds import MAX_POLICY_METRICS, MAX_SCRIPT_TIMERS
+from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.changes import ChangeRing
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.destination_table import DestinationTable
@@ -30,15 +30,15 @@ from proxy.shm.inbox import Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_words import NamedWords
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.page import Page
-from proxy.shm.pipes import Pipes
+from proxy.shm.page import SharedPage
+from proxy.shm.pipes import PipeTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.row_page import RowPage
-from proxy.shm.script_records import ScriptRecords
-from proxy.shm.shards import Shards
-from proxy.shm.sources import Sources
-from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerTable
+from proxy.shm.row_page import SharedRowLists
+from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.shards import ShardTable
+from proxy.shm.sources import FloodSourceTable
+from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerTable
 from workers.runtime.log_levels import ROWS
 from workers.runtime.logs import Log
 from workers.runtime.reload_outcome import RELOADS
@@ -51,34 +51,34 @@ from workers.tables import (
     location,
     users,
 )
-from workers.tables.opening import Opening, SharedFile, by, made_anew
-from workers.tables.script_tables import ban_again, script_files
+from workers.tables.opening import OpenContext, SharedFile, inherit_as, transient_file
+from workers.tables.script_tables import restore_bans, script_files
 from workers.tables.users import AccessTables
 
-CHANGE_UNITS: Final = 65_536
-QUESTION_BYTES: Final = 4 << 20
-TRACED_BYTES: Final = 8 << 20  # queue of traced messages; unused space takes no memory
-EVENT_BYTES: Final = 1 << 23
-EVENTS: Final = "events.ring"
-PROCESSES: Final = "processes.table"
+CHANGE_RING_UNITS: Final = 65_536
+QUERY_RING_BYTES: Final = 4 << 20
+TRACE_RING_BYTES: Final = 8 << 20  # queue of traced messages; unused space takes no memory
+EVENT_RING_BYTES: Final = 1 << 23
+EVENTS_FILE: Final = "events.ring"
+PROCESSES_FILE: Final = "processes.table"
 
 
-def open_processes(opening: Opening) -> ProcessTable:
+def open_processes(opening: OpenContext) -> ProcessTable:
     """Create the process table, which holds the supervisor's children and their counters."""
-    path = opening.anew(PROCESSES)
-    return ProcessTable.create(path, ROWS, measures.COLUMNS, boot_id=opening.boot_id)
+    path = opening.fresh_path(PROCESSES_FILE)
+    return ProcessTable.create(path, ROWS, measures.TOTAL_COLUMNS, boot_id=opening.boot_id)
 
 
-def open_events(opening: Opening) -> Inbox | None:
+def open_events(opening: OpenContext) -> Inbox | None:
     """Open the queue of history and webhook events, keeping old ones; None if both are off."""
     if opening.config.control.history_hours == 0 and not opening.config.webhook.url:
         return None
     with suppress(ShmError):
-        events = Inbox.attach(str(opening.folder / EVENTS))
-        if events.size == EVENT_BYTES:
+        events = Inbox.attach(str(opening.folder / EVENTS_FILE))
+        if events.size == EVENT_RING_BYTES:
             return events
         events.arena.close()
-    return Inbox.create(opening.anew(EVENTS), EVENT_BYTES)
+    return Inbox.create(opening.fresh_path(EVENTS_FILE), EVENT_RING_BYTES)
 
 
 FILES: Final[tuple[SharedFile, ...]] = (
@@ -88,60 +88,60 @@ FILES: Final[tuple[SharedFile, ...]] = (
     *limits.FILES,
     *cluster.FILES,
     *gateways.FILES,
-    SharedFile("slots", PROCESSES, open_processes, by(ProcessTable)),
-    made_anew("places", "workers.table", WorkerTable),
-    made_anew("shards", "shards.table", Shards, 1),
-    made_anew("runs", "runs.state", NamedWords, 2 * SCRIPT_TIMERS),
-    made_anew("figures", "figures.state", NamedWords, 4 * FIGURES),
-    made_anew("changes", "changes.ring", ChangeRing, CHANGE_UNITS),
-    made_anew("questions", "questions.ring", Inbox, QUESTION_BYTES),
-    made_anew("storage", "storage.state", Page),
-    made_anew("refusals", "refusals.state", Page),
-    made_anew("reloads", RELOADS, Page),
-    made_anew("traces", "traces.state", Page),
-    made_anew("traced", "traced.ring", Inbox, TRACED_BYTES),
-    made_anew("trace_off", "trace-off.state", Page),
-    SharedFile("events", EVENTS, open_events, by(Inbox), lasts=True),
+    SharedFile("slots", PROCESSES_FILE, open_processes, inherit_as(ProcessTable)),
+    transient_file("places", "workers.table", WorkerTable),
+    transient_file("shards", "shards.table", ShardTable, 1),
+    transient_file("runs", "runs.state", NamedWords, 2 * MAX_SCRIPT_TIMERS),
+    transient_file("figures", "figures.state", NamedWords, 4 * MAX_POLICY_METRICS),
+    transient_file("changes", "changes.ring", ChangeRing, CHANGE_RING_UNITS),
+    transient_file("questions", "questions.ring", Inbox, QUERY_RING_BYTES),
+    transient_file("storage", "storage.state", SharedPage),
+    transient_file("refusals", "refusals.state", SharedPage),
+    transient_file("reloads", RELOADS, SharedPage),
+    transient_file("traces", "traces.state", SharedPage),
+    transient_file("traced", "traced.ring", Inbox, TRACE_RING_BYTES),
+    transient_file("trace_off", "trace-off.state", SharedPage),
+    SharedFile("events", EVENTS_FILE, open_events, inherit_as(Inbox), is_persistent=True),
 )
-OF_PLACES: Final = ("inbox-*.ring", "kept-*.set", "processes-*.table")
+PER_WORKER_FILE_PATTERNS: Final = ("inbox-*.ring", "kept-*.set", "processes-*.table")
 
 
 @dataclass(slots=True)
-class Tables:
+class SharedTables:
     """All shared memory tables of a node, including those of each worker slot."""
 
     location: LocationTable
     slots: ProcessTable
     places: WorkerTable
-    shards: Shards
+    shards: ShardTable
     runs: NamedWords  # run state of the policy's periodic tasks
     figures: NamedWords  # the policy's custom counters
-    pipes: Pipes
-    sources: Sources | None  # None: no flood guard
+    pipes: PipeTable
+    sources: FloodSourceTable | None  # None: no flood guard
     changes: ChangeRing
     questions: Inbox  # queries for the storage process
-    storage: Page  # status of the storage process
+    storage: SharedPage  # status of the storage process
     events: Inbox | None  # events for the history, which the timekeeper writes
-    refusals: Page  # registrations that the database rejected
-    reloads: Page  # result of the last reload
-    cluster_status: Page | None  # status of the clusterer; None: no [cluster]
+    refusals: SharedPage  # registrations that the database rejected
+    reloads: SharedPage  # result of the last reload
+    cluster_status: SharedPage | None  # status of the clusterer; None: no [cluster]
     cluster: ClusterPage | None  # sharing tag states and sync status
     gateways: GatewayTable
     destinations: DestinationTable  # gateway states set by nodes and operators
     waking: LocationTable  # stored requests that wait for phones
-    traces: Page  # the active traces
+    traces: SharedPage  # the active traces
     traced: Inbox  # traced messages and commands for the tracer
-    trace_off: Page  # configuration revision in which a command disabled [trace] hep, if any
+    trace_off: SharedPage  # configuration revision in which a command disabled [trace] hep, if any
     dialogs: DialogTable | None  # None: dialog tracking is disabled
     profiles: ProfileTable | None
     subscriptions: LocationTable | None  # BLF subscriptions
-    answers: AnswerTable | None  # database query cache; None: no database is used
-    lists: RowPage | None
-    more_lists: RowPage | None
+    answers: QueryCacheTable | None  # database query cache; None: no database is used
+    lists: SharedRowLists | None
+    more_lists: SharedRowLists | None
     nonces: NonceTable | None  # None: authentication is disabled
     inboxes: list[Inbox | None]  # per worker slot, created on first use
     kept: list[DrainingCalls | None]
-    scripts: dict[str, ScriptRecords]  # script tables by name
+    scripts: dict[str, ScriptRecordStore]  # script tables by name
 
     @property
     def access(self) -> AccessTables | None:
@@ -150,12 +150,12 @@ class Tables:
             return None
         return AccessTables(self.answers, self.lists, self.more_lists, self.nonces)
 
-    def open_place(self, place: int, folder: Path, size: int) -> None:
+    def prepare_worker_slot(self, place: int, folder: Path, size: int) -> None:
         """Create or clear the inbox and the draining call set of a slot for a new worker."""
         inbox, kept = self.inboxes[place], self.kept[place]
         if inbox is None or kept is None:
             self.inboxes[place] = Inbox.create(str(folder / inbox_file(place)), size)
-            self.kept[place] = DrainingCalls.create(str(folder / kept_file(place)))
+            self.kept[place] = DrainingCalls.create(str(folder / draining_calls_file(place)))
         else:
             inbox.clear()
             kept.clear()
@@ -186,37 +186,44 @@ def inbox_file(place: int) -> str:
     return f"inbox-{place + 1}.ring"
 
 
-def kept_file(place: int) -> str:
+def draining_calls_file(place: int) -> str:
     """Return the file name of a worker slot's set of draining calls."""
     return f"kept-{place + 1}.set"
 
 
-def open_tables(config: Config, log: Log) -> Tables:
+def open_tables(config: Config, log: Log) -> SharedTables:
     """Attach or create every shared file of this node."""
-    opening = Opening(config.node.runtime_dir, config, log)
-    of_places = [path for pattern in OF_PLACES for path in opening.folder.glob(pattern)]
-    for path in [*of_places, *(opening.folder / each.name for each in FILES if not each.lasts)]:
+    opening = OpenContext(config.node.runtime_dir, config, log)
+    of_places = [
+        path for pattern in PER_WORKER_FILE_PATTERNS for path in opening.folder.glob(pattern)
+    ]
+    for path in [
+        *of_places,
+        *(opening.folder / each.name for each in FILES if not each.is_persistent),
+    ]:
         path.unlink(missing_ok=True)
-    tables = tables_of(opening, lambda file: file.open(opening))
-    ban_again(config, tables.scripts, tables.sources)
+    tables = assemble_tables(opening, lambda file: file.open(opening))
+    restore_bans(config, tables.scripts, tables.sources)
     workers = range(config.workers.udp)
-    tables.shards.spread(list(workers))
+    tables.shards.distribute(list(workers))
     for place in workers:
-        tables.open_place(place, opening.folder, config.workers.inbox_bytes)
-        tables.places.enter(place, 1, WorkerCommand.SERVE)
+        tables.prepare_worker_slot(place, opening.folder, config.workers.inbox_bytes)
+        tables.places.init_slot(place, 1, WorkerCommand.SERVE)
     return tables
 
 
-def tables_of(opening: Opening, table_in: Callable[[SharedFile], Any]) -> Tables:
-    """Open every shared file with `table_in`, and connect replicated tables to the change ring."""
+def assemble_tables(opening: OpenContext, open_file: Callable[[SharedFile], Any]) -> SharedTables:
+    """Open every shared file with `open_file`, and connect replicated tables to the change ring."""
     opened = opening.opened
     for file in FILES:
-        opened[file.field] = table_in(file)
+        opened[file.field] = open_file(file)
     for file in FILES:
-        if file.notes and opened[file.field] is not None:
-            opened[file.field].note_changes(opened["changes"], file.notes)
+        if file.change_table_id and opened[file.field] is not None:
+            opened[file.field].enable_change_log(opened["changes"], file.change_table_id)
     scripts = {}
     for file in script_files(opening.config):
-        scripts[file.field] = table_in(file)
-        scripts[file.field].note_changes(opened["changes"], file.notes)
-    return Tables(**opened, inboxes=[None] * PLACES, kept=[None] * PLACES, scripts=scripts)
+        scripts[file.field] = open_file(file)
+        scripts[file.field].enable_change_log(opened["changes"], file.change_table_id)
+    return SharedTables(
+        **opened, inboxes=[None] * MAX_WORKER_SLOTS, kept=[None] * MAX_WORKER_SLOTS, scripts=scripts
+    )

@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from proxy.shm.arena import Arena
-from proxy.shm.flows import Flows, FlowTable
+from proxy.shm.flows import FlowTable, FlowTables
 from proxy.sip.address import Address
 from workers.runtime.mailbox import Mailbox
 from workers.settings.sections import Config
-from workers.system.stream_listeners import StreamListener, endpoints_of, open_listeners
+from workers.system.stream_listeners import StreamListener, open_listeners, stream_endpoints
 
-STREAMS: Final = "streams"  # role name of the streams processes
-PLACES: Final = 8  # slots for streams processes, both serving and exiting
+STREAMS_ROLE: Final = "streams"  # role name of the streams processes
+MAX_STREAMS_SLOTS: Final = 8  # slots for streams processes, both serving and exiting
 TICKET_KEY_BYTES: Final = 80  # OpenSSL's format: key name, HMAC key and AES key
 RING_BYTES: Final = 16 << 20  # queue of outgoing messages per streams process
 
@@ -27,7 +27,7 @@ class StreamTables:
 
     listeners: tuple[StreamListener, ...]
     mailboxes: tuple[Mailbox, ...]
-    flows: Flows
+    flows: FlowTables
     ticket_key: bytes = field(default_factory=lambda: secrets.token_bytes(TICKET_KEY_BYTES))
 
     @classmethod
@@ -41,12 +41,17 @@ class StreamTables:
             return None
         return cls(
             tuple(listeners),
-            tuple(Mailbox.open(RING_BYTES) for _ in range(PLACES)),
-            Flows([FlowTable.create(place, secrets.randbits(32)) for place in range(PLACES)]),
+            tuple(Mailbox.open(RING_BYTES) for _ in range(MAX_STREAMS_SLOTS)),
+            FlowTables(
+                [
+                    FlowTable.create(place, secrets.randbits(32))
+                    for place in range(MAX_STREAMS_SLOTS)
+                ]
+            ),
         )
 
     @classmethod
-    def over(
+    def from_descriptors(
         cls,
         config: Config,
         sockets: Mapping[str, int],
@@ -56,25 +61,25 @@ class StreamTables:
         """Rebuild the stream tables from inherited descriptors; connections stay open."""
         listeners = [
             StreamListener(int(number), transport, endpoint, socket.socket(fileno=sockets[number]))
-            for number, (transport, endpoint) in zip(sockets, endpoints_of(config), strict=True)
+            for number, (transport, endpoint) in zip(sockets, stream_endpoints(config), strict=True)
         ]
         mailboxes = [
-            Mailbox.over((files[ring_name(place)], eventfd), ring_name(place))
+            Mailbox.from_inherited_fds((files[ring_name(place)], eventfd), ring_name(place))
             for place, eventfd in enumerate(eventfds)
         ]
         tables = [
-            FlowTable.over(Arena.inherit(files[flows_name(place)], flows_name(place)))
+            FlowTable.from_arena(Arena.inherit(files[flows_name(place)], flows_name(place)))
             for place in range(len(mailboxes))
         ]
-        return cls(tuple(listeners), tuple(mailboxes), Flows(tables))
+        return cls(tuple(listeners), tuple(mailboxes), FlowTables(tables))
 
-    def files(self) -> dict[str, int]:
+    def file_descriptors(self) -> dict[str, int]:
         """Return the descriptors of the queues and flow tables, by file name."""
         rings = {ring_name(n): each.fds[0] for n, each in enumerate(self.mailboxes)}
         tables = {flows_name(n): e.arena.descriptor for n, e in enumerate(self.flows.tables)}
         return rings | tables
 
-    def listening(self) -> dict[str, int]:
+    def listener_descriptors(self) -> dict[str, int]:
         """Return the descriptors of the listening sockets, by listener ID."""
         return {str(each.number): each.fd for each in self.listeners}
 

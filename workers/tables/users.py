@@ -11,46 +11,46 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeVar
 
-from proxy.features.auth.result_cache import AnswerCache
-from proxy.shm.answer_table import AnswerTable
+from proxy.features.auth.result_cache import UserCache
+from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.nonce_table import NonceTable
-from proxy.shm.row_page import RowPage
+from proxy.shm.row_page import SharedRowLists
 from workers.settings.phones import AuthSettings
-from workers.tables.opening import Opening, SharedFile, by
-from workers.tables.persistent import as_left, new_table
+from workers.tables.opening import OpenContext, SharedFile, inherit_as
+from workers.tables.persistent import attach_existing, new_table
 
-ANSWERS: Final = "answers.table"
-NONCES: Final = "nonces.table"
-LISTS: Final = "lists.page"
-MORE_LISTS: Final = "dialplan.page"  # lists added in later versions
-DOMAINS: Final = 0
-ADDRESSES: Final = 1
+QUERY_CACHE_FILE: Final = "answers.table"
+NONCES_FILE: Final = "nonces.table"
+LISTS_FILE: Final = "lists.page"
+EXTRA_LISTS_FILE: Final = "dialplan.page"  # lists added in later versions
+DOMAINS_LIST: Final = 0
+ADDRESSES_LIST: Final = 1
 LIST_COUNT: Final = 2
-DIALPLAN: Final = 2
-MORE_COUNT: Final = 1
+DIALPLAN_LIST: Final = 2
+EXTRA_LIST_COUNT: Final = 1
 
-File = TypeVar("File", AnswerTable, NonceTable, RowPage)
+File = TypeVar("File", QueryCacheTable, NonceTable, SharedRowLists)
 
 
 @dataclass(frozen=True, slots=True)
 class AccessTables:
     """The workers' shared copies of database data on users, domains and addresses."""
 
-    answers: AnswerTable
-    lists: RowPage
-    more_lists: RowPage
+    answers: QueryCacheTable
+    lists: SharedRowLists
+    extra_lists: SharedRowLists
     nonces: NonceTable | None  # None: authentication is disabled
 
-    def list_in(self, number: int) -> tuple[RowPage, int]:
+    def locate_list(self, number: int) -> tuple[SharedRowLists, int]:
         """Return the shared file that holds list `number`, and the list's index in that file."""
         if number < LIST_COUNT:
             return self.lists, number
-        return self.more_lists, number - LIST_COUNT
+        return self.extra_lists, number - LIST_COUNT
 
 
-def answers_of(settings: AuthSettings, tables: AccessTables) -> AnswerCache:
+def build_query_cache(settings: AuthSettings, tables: AccessTables) -> UserCache:
     """Build the database query cache with the configured TTLs."""
-    return AnswerCache(
+    return UserCache(
         tables.answers,
         ttl=settings.cache_ttl,
         negative_ttl=settings.negative_ttl,
@@ -58,29 +58,33 @@ def answers_of(settings: AuthSettings, tables: AccessTables) -> AnswerCache:
     )
 
 
-def open_answers(opening: Opening) -> AnswerTable | None:
+def open_query_cache(opening: OpenContext) -> QueryCacheTable | None:
     """Open the shared cache of user query results; return None if no database is used."""
     if not opening.config.uses_storage:
         return None
     capacity = opening.config.auth.cache
-    attach = partial(AnswerTable.attach, boot_id=opening.boot_id)
-    create = partial(new_table, opening, AnswerTable, capacity)
-    return _open(opening, ANSWERS, attach, create, lambda table: table.capacity == capacity)
+    attach = partial(QueryCacheTable.attach, boot_id=opening.boot_id)
+    create = partial(new_table, opening, QueryCacheTable, capacity)
+    return _reuse_or_create(
+        opening, QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity
+    )
 
 
-def open_lists(name: str, count: int, opening: Opening) -> RowPage | None:
+def open_lists(name: str, count: int, opening: OpenContext) -> SharedRowLists | None:
     """Open a file of complete small database tables; return None if no database is used."""
     room = opening.config.storage.list_bytes
 
-    def create(path: str) -> RowPage:
-        return RowPage.create(path, count, room)
+    def create(path: str) -> SharedRowLists:
+        return SharedRowLists.create(path, count, room)
 
     if not opening.config.uses_storage:
         return None
-    return _open(opening, name, RowPage.attach, create, lambda page: page.room >= room)
+    return _reuse_or_create(
+        opening, name, SharedRowLists.attach, create, lambda page: page.max_list_bytes >= room
+    )
 
 
-def open_nonces(opening: Opening) -> NonceTable | None:
+def open_nonces(opening: OpenContext) -> NonceTable | None:
     """Open the nonce table; return None unless authentication and a database are in use."""
     auth = opening.config.auth
 
@@ -90,18 +94,24 @@ def open_nonces(opening: Opening) -> NonceTable | None:
 
     if not (opening.config.uses_storage and auth.enabled):
         return None
-    return _open(opening, NONCES, NonceTable.attach, create, lambda table: _fits(table, auth))
+    return _reuse_or_create(
+        opening,
+        NONCES_FILE,
+        NonceTable.attach,
+        create,
+        lambda table: _matches_settings(table, auth),
+    )
 
 
-def _fits(nonces: NonceTable, auth: AuthSettings) -> bool:
+def _matches_settings(nonces: NonceTable, auth: AuthSettings) -> bool:
     """Return True if a nonce table has the configured capacity and nonce lifetime."""
     half_too_large = nonces.capacity >= 2 * max(auth.nonces, 10)
     same = nonces.lifetime_ms == auth.nonce_lifetime * 1_000
     return same and nonces.capacity >= auth.nonces and not half_too_large
 
 
-def _open(
-    opening: Opening,
+def _reuse_or_create(
+    opening: OpenContext,
     name: str,
     attach: Callable[[str], File],
     create: Callable[[str], File],
@@ -111,20 +121,37 @@ def _open(
 
     Its contents can always be fetched again.
     """
-    file = as_left(opening.folder / name, attach, opening.log.error)
+    file = attach_existing(opening.folder / name, attach, opening.log.error)
     if file is not None:
         if fits(file):
             return file
         file.close()
-    return create(opening.anew(name))
+    return create(opening.fresh_path(name))
 
 
 FILES: Final = (
-    SharedFile("answers", ANSWERS, open_answers, by(AnswerTable), lasts=True),
-    SharedFile("lists", LISTS, partial(open_lists, LISTS, LIST_COUNT), by(RowPage), lasts=True),
     SharedFile(
-        *("more_lists", MORE_LISTS, partial(open_lists, MORE_LISTS, MORE_COUNT), by(RowPage)),
-        lasts=True,
+        "answers",
+        QUERY_CACHE_FILE,
+        open_query_cache,
+        inherit_as(QueryCacheTable),
+        is_persistent=True,
     ),
-    SharedFile("nonces", NONCES, open_nonces, by(NonceTable), lasts=True),
+    SharedFile(
+        "lists",
+        LISTS_FILE,
+        partial(open_lists, LISTS_FILE, LIST_COUNT),
+        inherit_as(SharedRowLists),
+        is_persistent=True,
+    ),
+    SharedFile(
+        *(
+            "more_lists",
+            EXTRA_LISTS_FILE,
+            partial(open_lists, EXTRA_LISTS_FILE, EXTRA_LIST_COUNT),
+            inherit_as(SharedRowLists),
+        ),
+        is_persistent=True,
+    ),
+    SharedFile("nonces", NONCES_FILE, open_nonces, inherit_as(NonceTable), is_persistent=True),
 )

@@ -13,17 +13,23 @@ from proxy.errors import SipherdError
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways import health
-from proxy.gateways.route_table import RouteBook
-from proxy.gateways.routes import ALWAYS, Router, Rule
-from proxy.limits.bounds import GATEWAYS
+from proxy.gateways.route_table import RouteTable
+from proxy.gateways.routes import ALWAYS, DynamicRouter, Rule
+from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.shm.gateway_table import DISABLED, GatewayTable
-from workers.runtime.gateways import GatewaySource, gateways_from, rules_from, switch, take_names
+from workers.runtime.gateways import (
+    GatewaySource,
+    add_local_names,
+    build_gateways,
+    decode_rules,
+    sync_disabled_flags,
+)
 from workers.settings.gateways import GatewaySetSettings
 
 if TYPE_CHECKING:
     from workers.testing.fake_worker import FakeWorker
 
-ELSEWHERE: Final = 2  # ID of the fictitious node that carries a gateway's simulated calls
+OTHER_NODE_ID: Final = 2  # ID of the fictitious node that carries a gateway's simulated calls
 FOR_EVER: Final = 2**31 - 1
 
 
@@ -37,40 +43,46 @@ class FakeGateways:
         routes: Mapping[str, Sequence[str]],
     ) -> None:
         self._world = world
-        self._table = GatewayTable.create(None, GATEWAYS)
+        self._table = GatewayTable.create(None, MAX_GATEWAYS)
         checked = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
         source = GatewaySource(Path(), self._table)
-        source.look(checked)
-        world.worker.features[Gateways] = gateways = gateways_from(source, self._table, lambda: 0.0)
-        gateways.take_patience(checked)
-        take_names(world.worker, source.groups)
+        source.refresh(checked)
+        world.worker.features[Gateways] = gateways = build_gateways(
+            source, self._table, lambda: 0.0
+        )
+        gateways.load_timeouts(checked)
+        add_local_names(world.worker, source.groups)
         if routes:
-            gateways.router = router_of(gateways, routes)
-        switch(source, self._table, None)
-        GatewayAddresses(world.worker).look()
+            gateways.router = build_fake_router(gateways, routes)
+        sync_disabled_flags(source, self._table, None)
+        GatewayAddresses(world.worker).refresh_addresses()
 
-    def play(self, name: str, up: bool | None, enabled: bool | None, calls: int | None) -> None:
+    def set_gateway_state(
+        self, name: str, up: bool | None, enabled: bool | None, calls: int | None
+    ) -> None:
         """Set a gateway's up state, enabled flag and call count; None leaves a value unchanged."""
-        row = self._table.find(name.encode())
+        row = self._table.find_row(name.encode())
         if row < 0:
             raise SipherdError(f"unknown gateway {name}")
         if up is not None:
-            health.switch(self._table, row, not up, b"", self._world.worker.wall_ms)
+            health.set_health(self._table, row, not up, b"", self._world.worker.wall_ms)
         if enabled is not None:
-            self._table.put(row, DISABLED, not enabled)
+            self._table.write_u32(row, DISABLED, not enabled)
         if calls is not None:
-            self._fill(name, calls)
+            self._set_call_count(name, calls)
 
-    def _fill(self, name: str, calls: int) -> None:
+    def _set_call_count(self, name: str, calls: int) -> None:
         self._world.worker.features[Gateways].loads.clear()
         tracker = self._world.worker.dialogs
         if tracker is None:
             raise SipherdError("counting calls needs profiles=[...]")
         members, wall = tracker.store.profiles.table, self._world.worker.wall
-        members.accept(GATEWAY + b"\0" + name.encode(), ELSEWHERE, 1, calls, FOR_EVER, wall)
+        members.store_peer_count(
+            GATEWAY + b"\0" + name.encode(), OTHER_NODE_ID, 1, calls, FOR_EVER, wall
+        )
 
 
-def router_of(gateways: Gateways, routes: Mapping[str, Sequence[str]]) -> Router:
+def build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) -> DynamicRouter:
     """Build the router behind `request.routes()` from ordered gateway names per prefix."""
     rules = {}
     for number, (prefix, names) in enumerate(routes.items()):
@@ -80,4 +92,4 @@ def router_of(gateways: Gateways, routes: Mapping[str, Sequence[str]]) -> Router
         rule = Rule(number, 0, ALWAYS, "N", [(name, 1) for name in names])
         rules[0, prefix.encode()] = orjson.dumps([tuple(rule)])
     known = {each.name: each for group in gateways.sets.values() for each in group.members}
-    return Router(RouteBook.write(None, rules, 0, b""), known, {}, {}, rules_from)
+    return DynamicRouter(RouteTable.write(None, rules, 0, b""), known, {}, {}, decode_rules)

@@ -13,38 +13,38 @@ from pathlib import Path
 from typing import Any, Final
 
 from proxy.api.worker import apply_policy_traits, create_worker_context
-from proxy.constants import TRANSPORTS
+from proxy.constants import TRANSPORT_NAMES
 from proxy.core.context import WorkerContext
-from proxy.core.local_names import Identity
-from proxy.core.next_hop.locate import Located, NextHop, known_hop
+from proxy.core.local_names import ServerIdentity
+from proxy.core.next_hop.locate import NextHop, NextHopResult, literal_hop_address
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.signing.signer import Signer
 from proxy.dialog.profiles import Profiles
 from proxy.dialog.store import DialogStore
-from proxy.dialog.tracker import Tracker
-from proxy.features.b2bua.bridges import join_calls
-from proxy.features.b2bua.resume import resume
-from proxy.features.dialog_tracking.call_tracker import track
-from proxy.features.policy_tools.ratelimit import Declared, Ratelimit
+from proxy.dialog.tracker import DialogTracker
+from proxy.features.b2bua.bridges import enable_bridging
+from proxy.features.b2bua.resume import resume_transfer
+from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
+from proxy.features.policy_tools.ratelimit import PipeConfig, Ratelimit
 from proxy.limits import counters as ids
 from proxy.limits import measures
 from proxy.registrar.rules import RegistrarRules
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.history import Event
+from proxy.shm.history import HistoryEvent
 from proxy.shm.location_table import LocationTable
-from proxy.shm.pipe_layout import Timing
-from proxy.shm.pipes import Pipes
+from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipes import PipeTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.sip.address import Address, address_by, address_reached
+from proxy.sip.address import Address, address_from_uri_target, address_with_transport
 from proxy.sip.message import Message, parse
 from proxy.subscriptions.subscriptions import Subscriptions
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.states import Stimulus
 from proxy.transaction.timers import TimerConfig
-from workers.runtime.dialogs import rules_from
-from workers.settings.policy_script import Script
+from workers.runtime.dialogs import build_dialog_rules
+from workers.settings.policy_script import RoutingScript
 from workers.settings.storage import DialogSettings
 
 SECRET: Final = b"sixteen bytes or more"
@@ -52,18 +52,18 @@ TRANSPORT_ERROR: Final = int(Stimulus.TRANSPORT_ERROR)
 WALL_MS: Final = 1_700_000_000_000
 
 
-class KeptLog:
+class RecordingLog:
     """Logger that stores log lines and history events in memory for tests to inspect."""
 
-    remembers = True
+    has_history = True
 
     def __init__(self) -> None:
-        self.kept: list[Event] = []  # for the history
+        self.history_events: list[HistoryEvent] = []  # for the history
         self.events: list[tuple[str, str, dict[str, object]]] = []
 
-    def keep(self, event: Event) -> None:
+    def add_to_history(self, event: HistoryEvent) -> None:
         """Store a history event."""
-        self.kept.append(event)
+        self.history_events.append(event)
 
     def debug(self, event: str, **fields: object) -> None:
         """Store a debug-level log line."""
@@ -93,7 +93,7 @@ class FakeWorker:
     def __init__(
         self,
         folder: Path,
-        script: Script,
+        script: RoutingScript,
         listeners: tuple[str, ...] = ("192.0.2.100:5060",),
         streams: tuple[str, ...] = (),  # like listeners, prefixed with tcp:, tls:, ws: or wss:
         domains: tuple[bytes, ...] = (b"example.com",),
@@ -104,18 +104,18 @@ class FakeWorker:
         **rules: Any,
     ) -> None:
         self.location = LocationTable.create(str(folder / "location.table"), 1000)
-        self.slots = ProcessTable.create(None, 4, measures.COLUMNS)
+        self.slots = ProcessTable.create(None, 4, measures.TOTAL_COLUMNS)
         self.counters = self.slots.counters(3)
-        self.pipes = Pipes.create(None, 64, Timing())
+        self.pipes = PipeTable.create(None, 64, PipeTiming())
         self.dialogs = dialogs
         self.node = 1
         self.cluster = cluster
         if dialogs is not None:
             self.dialog_table = DialogTable.create(str(folder / "dialogs.table"), dialogs.capacity)
-            self.dialog_table.begin_epoch(1)
+            self.dialog_table.begin_id_epoch(1)
             self.members = ProfileTable.create(None, 1_000, 1_000)
             self.watchers = LocationTable.create(str(folder / "subscriptions.table"), 2_000)
-        self.declared: dict[str, Declared] = {}
+        self.declared: dict[str, PipeConfig] = {}
         self.listeners = [address(text.partition("=")[0]) for text in listeners]
         self.advertised = [address(text.rpartition("=")[2]) for text in listeners]
         self.streams: tuple[Address, ...] = ()
@@ -130,13 +130,13 @@ class FakeWorker:
         self.rules = RegistrarRules(
             [*domains, *(one.host for one in self.listeners)], **{"expires_jitter": 0.0, **rules}
         )
-        self.log = KeptLog()
+        self.log = RecordingLog()
         self.now = self.started = 1000.0
         self.unreachable: set[Address] = set()
         self.dns_waits = False
         self.trying_after = 0.0  # no delay, so a test always gets the 100 Trying first
         self.cores: list[ProxyCore] = []  # the last one is current
-        self.questions: list[tuple[bytes, bytes, Callable[[Any], None]]] = []
+        self.dns_queries: list[tuple[bytes, bytes, Callable[[Any], None]]] = []
         self.start_worker()
 
     @property
@@ -148,8 +148,8 @@ class FakeWorker:
         """Start a fresh worker with no transaction state, as after a kill -9."""
         self.layer = TransactionLayer(TimerConfig(), self.capacity)
         several = len(self.listeners) > 1
-        ways = self.ways if several else None
-        identity = Identity(self.listeners, self.domains, self.streams, self.advertised, ways)
+        ways = self.listeners_for if several else None
+        identity = ServerIdentity(self.listeners, self.domains, self.streams, self.advertised, ways)
         self.worker = create_worker_context(
             self.layer,
             Signer(SECRET),
@@ -165,36 +165,39 @@ class FakeWorker:
             self.pipes, self.declared, "TAILDROP", self.counters
         )
         if self.dialogs is not None:
-            tracker = self.tracker(self.dialogs, self.worker)
+            tracker = self.create_tracker(self.dialogs, self.worker)
             tracker.subscriptions = Subscriptions(self.watchers, self.worker.clock)
-            track(self.worker, tracker)
-            self.joints = join_calls(self.worker, tracker)
+            set_dialog_tracker(self.worker, tracker)
+            self.joints = enable_bridging(self.worker, tracker)
         apply_policy_traits(
-            self.worker, self.script.on_reply, self.script.hides, self.script.transfers
+            self.worker,
+            self.script.on_reply,
+            self.script.uses_topology_hiding,
+            self.script.uses_transfers,
         )
         self.worker.trying_after = self.trying_after
         self.cores.append(ProxyCore(self.worker, self.script.on_request))
-        self.core.renames = self.script.renames
+        self.core.rewrites_caller = self.script.uses_change_from
         if self.dialogs is not None:
-            self.joints.resume = partial(resume, self.core)
-        self.tell_time()
+            self.joints.resume = partial(resume_transfer, self.core)
+        self.sync_clock()
 
-    def ways(self, to: Address) -> int:
+    def listeners_for(self, to: Address) -> int:
         """Return a bitmask of the listeners in the same /24 network as `to`."""
         network = to.host.rpartition(b".")[0]
         here = enumerate(self.listeners)
         return sum(1 << i for i, one in here if network and one.host.startswith(network + b"."))
 
-    def tracker(self, settings: DialogSettings, worker: WorkerContext) -> Tracker:
+    def create_tracker(self, settings: DialogSettings, worker: WorkerContext) -> DialogTracker:
         """Create a dialog tracker from `[dialog]` settings."""
         profiles = Profiles(self.members, settings.profiles, settings.profiles_no_value)
-        rules = rules_from(settings, node=self.node, timer_c=181)
+        rules = build_dialog_rules(settings, node=self.node, timer_c=181)
         store = DialogStore(
             self.dialog_table, profiles, rules, worker.clock, self.counters, self.cluster
         )
-        return Tracker(store)
+        return DialogTracker(store)
 
-    def tell_time(self) -> None:
+    def sync_clock(self) -> None:
         """Set the worker's clocks to the simulated time `now`."""
         self.worker.set_time(self.now, WALL_MS + round((self.now - 1000.0) * 1000))
 
@@ -202,23 +205,23 @@ class FakeWorker:
         self, host: bytes, port: int, transport: bytes, callback: Callable[[Any], None]
     ) -> None:
         """Resolve a host from `names`, immediately or, with `dns_waits`, in `answer_dns`."""
-        known = known_hop(NextHop(host, port, transport))
+        known = literal_hop_address(NextHop(host, port, transport))
         if known is not None:
-            callback(Located((known,)))
+            callback(NextHopResult((known,)))
             return
-        self.questions.append((host, transport, callback))
+        self.dns_queries.append((host, transport, callback))
         if not self.dns_waits:
             self.answer_dns()
 
     def answer_dns(self) -> None:
         """Complete all pending DNS queries."""
-        questions, self.questions = self.questions, []
+        questions, self.dns_queries = self.dns_queries, []
         for host, transport, callback in questions:
             found = self.names.get(host, ())
-            if self.streams and transport in TRANSPORTS:
-                way = TRANSPORTS.index(transport)
-                found = tuple(address_by(each, way) for each in found)
-            callback(Located(found, "" if found else "no such name"))
+            if self.streams and transport in TRANSPORT_NAMES:
+                way = TRANSPORT_NAMES.index(transport)
+                found = tuple(address_with_transport(each, way) for each in found)
+            callback(NextHopResult(found, "" if found else "no such name"))
 
     def deliver(self, data: bytes, source: Address, listener: int = 0) -> list[Sent]:
         """Deliver a datagram to the proxy and return the messages it sends as a result."""
@@ -233,7 +236,7 @@ class FakeWorker:
             for data, to, listener, transaction in outbox:
                 if to in self.unreachable:
                     if transaction is not None:
-                        self.layer.drive(transaction, TRANSPORT_ERROR, None, self.now)
+                        self.layer.run_transition(transaction, TRANSPORT_ERROR, None, self.now)
                 else:
                     sent.append(Sent(self.now, data, to, listener))
         return sent
@@ -247,14 +250,14 @@ class FakeWorker:
             if deadline is None or deadline > end:
                 break
             self.now = max(self.now, deadline)
-            self.tell_time()
+            self.sync_clock()
             self.layer.timers.fire_due(self.now)
             sent += self.collect()
         self.now = end
-        self.tell_time()
+        self.sync_clock()
         return sent
 
-    def left(self) -> tuple[int, int, int]:
+    def remaining_state(self) -> tuple[int, int, int]:
         """Return the numbers of server transactions, client transactions and timers."""
         layer = self.layer
         return len(layer.servers), len(layer.clients), len(layer.timers)
@@ -299,7 +302,7 @@ class Sent:
 
 def address(text: str) -> Address:
     """Parse host:port or [host]:port, with an optional `;transport=`, into an `Address`."""
-    if reached := address_reached(text.encode()):
+    if reached := address_from_uri_target(text.encode()):
         return reached
     host, _, port = text.rpartition(":")
     return Address.parse(host.encode(), int(port))

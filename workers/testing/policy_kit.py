@@ -30,41 +30,47 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from proxy.api.password_source import PolicyPasswords
-from proxy.constants import SIP_PORT, TRANSPORTS, UDP
+from proxy.constants import SIP_PORT, TRANSPORT_NAMES, UDP
 from proxy.core.pending import Pending
 from proxy.errors import BadMessage, SipherdError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.nonce import Nonces
-from proxy.features.auth.result_cache import AnswerCache
+from proxy.features.auth.result_cache import UserCache
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER
-from proxy.features.lookups.http_lookup import UNREACHABLE, HttpAnswer, HttpLookup, Lookups, failed
+from proxy.features.lookups.http_lookup import (
+    UNREACHABLE,
+    HttpLookup,
+    HttpLookupClient,
+    HttpResult,
+    failed_http_result,
+)
 from proxy.features.lookups.sql_query import SqlQueries, decode_query
-from proxy.features.policy_tools.toolbox import Toolbox
-from proxy.limits.bounds import SQL_ROWS
-from proxy.shm.answer_table import AnswerTable
+from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.limits.bounds import MAX_SQL_ROWS
+from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO, VIA
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message, parse
-from proxy.sip.patching import ack_for, cancel_for
+from proxy.sip.patching import build_ack, build_cancel
 from proxy.sip.uri import parse_uri
-from proxy.storage.queries import Fields, Kind, Status, field_of
+from proxy.storage.queries import Fields, QueryKind, QueryStatus, column_to_field
 from workers.runtime.storage_client import StorageResult
 from workers.settings.file import load
 from workers.settings.policy_script import load_policy
-from workers.settings.routing_rules import authentication_rules_of
+from workers.settings.routing_rules import build_auth_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.testing.configured import (
-    AnyTables,
+    AutoCreatedTables,
     FakeBans,
-    FakeFigures,
-    options_for,
-    run_by_the_clock,
-    settle,
+    FakePolicyCounters,
+    apply_config,
+    fake_worker_options,
+    start_periodic_tasks,
 )
 from workers.testing.fake_gateways import FakeGateways
 from workers.testing.fake_worker import SECRET, WALL_MS, FakeWorker, Sent, address
@@ -92,31 +98,32 @@ class FakeDatabase:
         """Record a policy's SQL query and finish `pending` with its result immediately."""
         _, statement, values = decode_query(fields)
         self.asked.append((statement, dict(values)))
-        pending.finish(self.answer(statement, dict(values), kind == Kind.CHANGE))
+        pending.finish(self.answer(statement, dict(values), kind == QueryKind.CHANGE))
 
     def answer(
         self, statement: str, values: dict[str, object], changes: bool = False
     ) -> StorageResult:
         """Execute an SQL statement and return the result as the storage process would."""
         if self.away:
-            return StorageResult(Status.UNAVAILABLE, [])
+            return StorageResult(QueryStatus.UNAVAILABLE, [])
         try:
             found = self.connection.execute(statement, values)
             if changes:
                 count: Fields = [b"%d" % found.rowcount]
-                return StorageResult(Status.ANSWERED, [[b"count"], count])
-            rows = found.fetchmany(SQL_ROWS + 1)
+                return StorageResult(QueryStatus.ANSWERED, [[b"count"], count])
+            rows = found.fetchmany(MAX_SQL_ROWS + 1)
         except sqlite3.Error:
-            return StorageResult(Status.FAILED, [])
-        if len(rows) > SQL_ROWS:
-            return StorageResult(Status.TOO_LARGE, [])
+            return StorageResult(QueryStatus.FAILED, [])
+        if len(rows) > MAX_SQL_ROWS:
+            return StorageResult(QueryStatus.TOO_LARGE, [])
         names: Fields = [column[0].encode() for column in found.description]
         return StorageResult(
-            Status.ANSWERED, [names, *([field_of(each) for each in row] for row in rows)]
+            QueryStatus.ANSWERED,
+            [names, *([column_to_field(each) for each in row] for row in rows)],
         )
 
 
-CALLS: Final = 1_000  # dialog capacity in tests, regardless of the configured one
+DIALOG_CAPACITY: Final = 1_000  # dialog capacity in tests, regardless of the configured one
 TABLE_ENTRIES: Final = 1_000
 _FIELD: Final = re.compile(rb'(\w+)=("[^"]*"|[^,]*)')
 
@@ -128,7 +135,7 @@ class FakeRows(NamedTuple):
     rows: list[list[bytes | None]]
 
 
-class Users:
+class FakeUsers:
     """Fake subscriber database: passwords by user name, and alias URIs mapped to user URIs."""
 
     def __init__(self, passwords: dict[str, str]) -> None:
@@ -150,27 +157,29 @@ class Users:
         return []
 
 
-def guard(world: FakeWorker, users: Users, config: Config, folder: Path) -> None:
+def enable_authentication(
+    world: FakeWorker, users: FakeUsers, config: Config, folder: Path
+) -> None:
     """Enable digest authentication in a `FakeWorker`, with the `[auth]` settings and `users`."""
     # Test users have plaintext passwords.
     settings = config.auth.model_copy(update={"calculate_ha1": True})
     config = config.model_copy(update={"auth": settings})
     worker = world.worker
-    table = AnswerTable.create(str(folder / "answers.table"), TABLE_ENTRIES)
-    answers = AnswerCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
-    worker.features[Toolbox].find_password = world.script.find_password
-    ask = PolicyPasswords(worker, users.ask).ask
+    table = QueryCacheTable.create(str(folder / "answers.table"), TABLE_ENTRIES)
+    answers = UserCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
+    worker.features[PolicyServices].find_password = world.script.find_password
+    ask = PolicyPasswords(worker, users.ask).send_query
     worker.features[UserLookup] = UserLookup(worker, answers, ask, lambda key: None)
     lifetime_ms = settings.nonce_lifetime * 1_000
     worker.features[Authentication] = Authentication(
-        authentication_rules_of(config, worker.identity.host),
+        build_auth_rules(config, worker.identity.host),
         Nonces(SECRET, 1, lifetime_ms=lifetime_ms, binds_source=settings.bind_source),
         NonceTable.create(None, TABLE_ENTRIES, lifetime_ms, WALL_MS - lifetime_ms),
         worker.features[UserLookup],
     )
 
 
-def _asks_for_password(answer: Message) -> bool:
+def _is_digest_challenge(answer: Message) -> bool:
     """Return True for a digest challenge; a policy may also send 401 or 407 without one."""
     header = {401: b"WWW-Authenticate", 407: b"Proxy-Authenticate"}.get(answer.status)
     return header is not None and bool(answer.named(header))
@@ -190,7 +199,7 @@ def credentials(
     realm, nonce = offer[b"realm"].decode(), offer[b"nonce"].decode()
     algorithm = offer.get(b"algorithm", b"MD5").decode()
     qop = offer.get(b"qop", b"auth").partition(b",")[0].decode()
-    digest = partial(digest_by, algorithm.removesuffix("-sess"))
+    digest = partial(hex_digest, algorithm.removesuffix("-sess"))
     ha1, ha2 = digest(f"{user}:{realm}:{password}"), f"{method}:{uri}"
     if algorithm.endswith("-sess"):
         ha1 = digest(f"{ha1}:{nonce}:kit")
@@ -203,7 +212,7 @@ def credentials(
     )
 
 
-def digest_by(algorithm: str, text: str) -> str:
+def hex_digest(algorithm: str, text: str) -> str:
     """Return the hex digest of `text` with one of the RFC 8760 algorithms."""
     name = {"SHA-256": "sha256", "SHA-512-256": "sha512_256"}.get(algorithm, "md5")
     return hashlib.new(name, text.encode(), usedforsecurity=False).hexdigest()
@@ -211,32 +220,32 @@ def digest_by(algorithm: str, text: str) -> str:
 
 def md5(text: str) -> str:
     """Return the MD5 hex digest of `text`."""
-    return digest_by("MD5", text)
+    return hex_digest("MD5", text)
 
 
-class Web(Lookups):
+class FakeWebServers(HttpLookupClient):
     """Fake HTTP servers for a policy's lookups; URLs not in `answers` are unreachable."""
 
     def __init__(self) -> None:  # makes no real requests
         self.answers: dict[str, tuple[int, bytes]] = {}
         self.asked: list[tuple[str, bytes | None]] = []
 
-    def ask(
+    def start_lookup(
         self, url: str, body: bytes | None, content_type: str, seconds: float, now: float
     ) -> HttpLookup:
         """Record an HTTP request and return a lookup that is already finished."""
         self.asked.append((url, body))
         lookup = HttpLookup()
         found = self.answers.get(url)
-        lookup.finish(HttpAnswer(*found) if found else failed(UNREACHABLE))
+        lookup.finish(HttpResult(*found) if found else failed_http_result(UNREACHABLE))
         return lookup
 
 
-def tracking(
+def dialog_settings_for_test(
     settings: DialogSettings, profiles: Sequence[str] | None, is_needed: bool
 ) -> DialogSettings | None:
     """Return the dialog settings for a test, or None if dialog tracking is off."""
-    more: dict[str, object] = {"capacity": CALLS}
+    more: dict[str, object] = {"capacity": DIALOG_CAPACITY}
     if profiles is not None:
         more["profiles"] = tuple(profiles)
     is_enabled = settings.enabled or is_needed or profiles is not None
@@ -272,7 +281,7 @@ class PolicyKit:
         tracking. `routes` lists the gateway names for each prefix, in order, as dr_rules does.
         """
         config = Config() if settings is None else load(Path(settings))
-        options = {} if settings is None else options_for(config)
+        options = {} if settings is None else fake_worker_options(config)
         if domains is not None:
             options["domains"] = tuple(domain.encode() for domain in domains)
         if listeners is not None:
@@ -286,28 +295,33 @@ class PolicyKit:
                 name.encode(): tuple(address(each) for each in found)
                 for name, found in (names or {}).items()
             },
-            dialogs=tracking(config.dialog, profiles, gateways is not None),
+            dialogs=dialog_settings_for_test(config.dialog, profiles, gateways is not None),
             **options,
         )
-        self.users = Users(dict(users or {}))
+        self.users = FakeUsers(dict(users or {}))
         if users is not None or config.auth.enabled or self.world.script.find_password:
-            guard(self.world, self.users, config, folder)
+            enable_authentication(self.world, self.users, config, folder)
         sets: dict[str, Any] = {**config.gateways, **(gateways or {})}
         self._gateways = FakeGateways(self.world, sets, routes or {})
         self._addresses: list[list[bytes | None]] = []
         self._rules: list[list[bytes | None]] = []
-        self.web = Web()
+        self.web = FakeWebServers()
         features = self.world.worker.features
-        features[Lookups] = self.web
+        features[HttpLookupClient] = self.web
         self.database = FakeDatabase()
         features[SqlQueries] = SqlQueries(self.database.ask, self.world.worker.counters)
         self.banned = FakeBans()
-        self._figures = FakeFigures(None if settings is None else config.metrics.counters)
-        features[Toolbox].bans, features[Toolbox].figures = self.banned, self._figures
-        features[Toolbox].tables = AnyTables(self.world.worker, folder)
+        self._policy_counters = FakePolicyCounters(
+            None if settings is None else config.metrics.counters
+        )
+        features[PolicyServices].bans, features[PolicyServices].custom_counters = (
+            self.banned,
+            self._policy_counters,
+        )
+        features[PolicyServices].tables = AutoCreatedTables(self.world.worker, folder)
         if settings is not None:
-            settle(config, self.world, folder, self.web.answers)
-        run_by_the_clock(self.world)
+            apply_config(config, self.world, folder, self.web.answers)
+        start_periodic_tasks(self.world)
         self._serial = 0
         self._callees: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
         self._invites: list[tuple[Message, Address, int]] = []
@@ -324,7 +338,7 @@ class PolicyKit:
         place = source or parse_uri(contact.encode()).hostport.decode()
         if ":" not in place.rpartition("]")[2]:
             place += f":{SIP_PORT}"
-        message = parse(self._text("REGISTER", f"sip:{domain}", aor, aor, place, lines))
+        message = parse(self._build_request("REGISTER", f"sip:{domain}", aor, aor, place, lines))
         worker = self.world.worker
         listener = worker.identity.listeners[0].hostport
         result = worker.registrar.save(message, address(place), listener, worker.wall_ms)
@@ -345,7 +359,7 @@ class PolicyKit:
         """Add a row to the `dialplan` table: a regular expression and its replacement."""
         row = [str(plan), "0", "1", match, "0", match, replacement, None, "0", attrs]
         self._rules.append([None if each is None else each.encode() for each in row])
-        self.world.worker.features[Toolbox].dialplan.replace(self._rules)
+        self.world.worker.features[PolicyServices].dialplan.replace(self._rules)
 
     def gateway(
         self,
@@ -356,7 +370,7 @@ class PolicyKit:
         calls: int | None = None,
     ) -> None:
         """Mark a gateway as up or down, enable or disable it, or set its number of calls."""
-        self._gateways.play(name, up, enabled, calls)
+        self._gateways.set_gateway_state(name, up, enabled, calls)
 
     # -- incoming messages ----------------------------------------------------------------------
 
@@ -388,12 +402,12 @@ class PolicyKit:
         if method == "INVITE" and not any(name.lower() == "contact" for name in headers or {}):
             user = caller.partition(":")[2].partition("@")[0]
             lines.append(f"Contact: <sip:{user}@{source}>")
-        data = self._text(method, uri, caller, to or uri, source, lines)
+        data = self._build_request(method, uri, caller, to or uri, source, lines)
         sent = self.receive(data, source=source, listener=listener)
-        if password and sent and _asks_for_password(sent[-1].message):
+        if password and sent and _is_digest_challenge(sent[-1].message):
             user = caller.partition(":")[2].partition("@")[0]
             lines.append(credentials(sent[-1].message, method, uri, user, password))
-            data = self._text(method, uri, caller, to or uri, source, lines)
+            data = self._build_request(method, uri, caller, to or uri, source, lines)
             sent = self.receive(data, source=source, listener=listener)
         return sent
 
@@ -420,7 +434,7 @@ class PolicyKit:
     def hang_up(self) -> list[Sent]:
         """Send a CANCEL for the last INVITE and return what the proxy sends."""
         invite, source, listener = self._invites[-1]
-        return self._deliver(cancel_for(invite), source, listener)
+        return self._deliver(build_cancel(invite), source, listener)
 
     def follow_up(self, answer: Sent, method: str, *, listener: int = 0) -> list[Sent]:
         """Send an in-dialog request, such as ACK or BYE, from the caller that got the 2xx
@@ -433,7 +447,7 @@ class PolicyKit:
         number = message.cseq if method == "ACK" else message.cseq + self._serial
         lines = [
             f"{method} {target} SIP/2.0",
-            via_of(answer.to, self._serial),
+            build_via_line(answer.to, self._serial),
             "Max-Forwards: 70",
             *(f"Route: {route}" for route in routes),
             f"From: {(message.header(FROM) or b'').decode()}",
@@ -447,14 +461,14 @@ class PolicyKit:
 
     def advance(self, seconds: float) -> list[Sent]:
         """Advance the clock, firing timers on time, and return what the proxy sends."""
-        return self._acknowledged(self.world.wait(seconds))
+        return self._ack_failures(self.world.wait(seconds))
 
     # -- results --------------------------------------------------------------------------------
 
     def count(self, statistic: str) -> int:
         """Return the value of a statistic, such as `sipherd:policy_errors`."""
         group, _, name = statistic.partition(":")
-        return self._figures[name] if group == "policy" else self.world.count(statistic)
+        return self._policy_counters[name] if group == "policy" else self.world.count(statistic)
 
     @property
     def log(self) -> list[str]:
@@ -479,10 +493,10 @@ class PolicyKit:
 
     def _deliver(self, data: bytes, source: Address, listener: int) -> list[Sent]:
         if source.transport != UDP and not listener:
-            listener = self.world.worker.identity.listener_towards(source, 0)
-        return self._acknowledged(self.world.deliver(data, source, listener))
+            listener = self.world.worker.identity.compatible_listener(source, 0)
+        return self._ack_failures(self.world.deliver(data, source, listener))
 
-    def _acknowledged(self, sent: list[Sent]) -> list[Sent]:
+    def _ack_failures(self, sent: list[Sent]) -> list[Sent]:
         """Send the caller's ACK for each INVITE failure response in `sent`, and return `sent`."""
         for one in sent:
             try:
@@ -493,10 +507,10 @@ class PolicyKit:
                 continue
             for invite, source, listener in self._invites:
                 if invite.branch == message.branch:
-                    self.world.deliver(ack_for(invite, message), source, listener)
+                    self.world.deliver(build_ack(invite, message), source, listener)
         return sent
 
-    def _text(
+    def _build_request(
         self, method: str, uri: str, caller: str, to: str, source: str, lines: list[str]
     ) -> bytes:
         self._serial += 1
@@ -511,7 +525,7 @@ class PolicyKit:
         given = {line.partition(":")[0].lower() for line in lines}
         head = [
             f"{method} {uri} SIP/2.0",
-            via_of(address(source), number),
+            build_via_line(address(source), number),
             *(f"{name}: {value}" for name, value in usual.items() if name.lower() not in given),
             *lines,
             "Content-Length: 0",
@@ -521,9 +535,9 @@ class PolicyKit:
         return "\r\n".join(head).encode()
 
 
-def via_of(sender: Address, number: int) -> str:
+def build_via_line(sender: Address, number: int) -> str:
     """Build the Via header line for a request from `sender`."""
-    way, place = TRANSPORTS[sender.transport].decode().upper(), sender.hostport.decode()
+    way, place = TRANSPORT_NAMES[sender.transport].decode().upper(), sender.hostport.decode()
     return f"Via: SIP/2.0/{way} {place};branch=z9hG4bK-kit-{number};rport"
 
 

@@ -9,27 +9,29 @@ from typing import Final
 import orjson
 
 from workers.runtime.child import Child
-from workers.runtime.day_samples import DAY_S, STEP_S, samples_in
-from workers.tables.runtime_dir import DAY
+from workers.runtime.day_samples import DAY_S, STEP_S, load_samples
+from workers.tables.runtime_dir import DAILY_STATS_FILE
 
-LOOK_S: Final = 10
+UPDATE_INTERVAL_S: Final = 10
 
 
-class DayKeeper:
+class DaySampler:
     """Starts a new metric sample every five minutes and stores one day of them in a file."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
-        self._path: Path = child.config.node.runtime_dir / DAY
-        self._samples = samples_in(self._path)
-        self._look_at = 0
+        self._path: Path = child.config.node.runtime_dir / DAILY_STATS_FILE
+        self._samples = load_samples(self._path)
+        self._next_update_at = 0
         self.failures = 0  # since the last update
 
     def tick(self, wall: int) -> None:
-        """Update the current sample every `LOOK_S` seconds; drop samples dated in the future."""
-        if self._look_at - LOOK_S <= wall < self._look_at:
+        """Update the current sample every `UPDATE_INTERVAL_S` seconds; drop samples dated in the
+        future.
+        """
+        if self._next_update_at - UPDATE_INTERVAL_S <= wall < self._next_update_at:
             return
-        self._look_at = wall + LOOK_S
+        self._next_update_at = wall + UPDATE_INTERVAL_S
         tables = self._child.tables
         calls = 0 if tables.dialogs is None else sum(tables.dialogs.gauges())
         now = [calls, tables.location.gauges()[0]]

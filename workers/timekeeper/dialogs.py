@@ -16,35 +16,35 @@ from typing import Final
 import orjson
 
 from proxy.dialog import layout as at
-from proxy.dialog.call_detail import call_detail
+from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.deadlines import may_be_removed
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.store import version_of
-from proxy.dialog.sweep import GRAVES_AT_A_TIME, Sweep
-from proxy.dialog.tracker import Tracker
+from proxy.dialog.sweep import TOMBSTONE_BATCH_SIZE, DialogSweep
+from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters
 from proxy.limits.counters import SLOTS_SCAVENGED
 from proxy.shm.repair import scavenge
 from proxy.shm.table_ids import DIALOGS
 from proxy.shm.words import get_u32, put_u32
 from proxy.storage.modes import DELAYED, REALTIME
-from proxy.storage.status import settled
+from proxy.storage.status import persisted_removal_version
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import Child, Commit
-from workers.runtime.dialogs import dialog_rules_of, tracker_of
+from workers.runtime.dialogs import create_dialog_tracker, dialog_rules_of
 from workers.runtime.internal_messages import InternalMessage, send_to_owner
 from workers.system.rotated_files import latest_files
-from workers.system.terminal_json import plain_json
-from workers.timekeeper.history import HistoryKeeper
-from workers.timekeeper.sweep_schedule import Rest
-from workers.timekeeper.webhook import AnsweredCalls
+from workers.system.terminal_json import terminal_safe_json
+from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.sweep_schedule import SweepSchedule
+from workers.timekeeper.webhook import AnsweredCallReporter
 
-AGAIN_S: Final = 5  # retry delay after a failed CDR write
+CDR_RETRY_S: Final = 5  # retry delay after a failed CDR write
 
 
 TAIL_BYTES: Final = 1 << 20  # more than can be written before the dialogs are removed
-REMEMBERED: Final = 20_000  # dialog IDs remembered as already written
+MAX_REMEMBERED_IDS: Final = 20_000  # dialog IDs remembered as already written
 BLOCK_BYTES: Final = 65_536
 MODE: Final = 0o640
 
@@ -63,7 +63,7 @@ class CdrFile:
         self._fd = -1
         self._written: dict[str, None] = {}  # recently written dialog IDs, oldest first
 
-    def has(self, did: str) -> bool:
+    def was_written(self, did: str) -> bool:
         """Return True if the CDR of this dialog ID was written recently."""
         return did in self._written
 
@@ -75,7 +75,7 @@ class CdrFile:
             first = self._fd < 0
             self.close()
             self._fd = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, MODE)
-            _cut_torn_line(self._fd)
+            _truncate_partial_line(self._fd)
             if first:
                 self._read_tails()
         except OSError as error:
@@ -88,7 +88,7 @@ class CdrFile:
         """Append CDRs, all or none, and sync them to disk; return False on failure."""
         if not self.open():
             return False
-        block = b"".join(plain_json(orjson.dumps(detail)) + b"\n" for detail in details)
+        block = b"".join(terminal_safe_json(orjson.dumps(detail)) + b"\n" for detail in details)
         before = os.fstat(self._fd).st_size
         try:
             written = os.write(self._fd, block)
@@ -123,15 +123,15 @@ class CdrFile:
     def _read_tails(self) -> None:
         """Load the dialog IDs last written by the previous process, including rotated files."""
         for path in latest_files(self.path):
-            self._remember(dids_at_end(path))
+            self._remember(last_dialog_ids(path))
 
     def _remember(self, dids: Iterable[str]) -> None:
         self._written.update(dict.fromkeys(dids))
-        while len(self._written) > REMEMBERED:
+        while len(self._written) > MAX_REMEMBERED_IDS:
             del self._written[next(iter(self._written))]
 
 
-def dids_at_end(path: Path) -> list[str]:
+def last_dialog_ids(path: Path) -> list[str]:
     """Return the dialog IDs in the last lines of a CDR file, skipping invalid lines."""
     with path.open("rb") as file:
         file.seek(max(0, os.fstat(file.fileno()).st_size - TAIL_BYTES))
@@ -143,7 +143,7 @@ def dids_at_end(path: Path) -> list[str]:
     return found
 
 
-def _cut_torn_line(fd: int) -> None:
+def _truncate_partial_line(fd: int) -> None:
     """Truncate a partial last line left by a crash; its dialog is still in the table."""
     size = end = os.fstat(fd).st_size
     while end > 0:
@@ -157,16 +157,16 @@ def _cut_torn_line(fd: int) -> None:
         os.ftruncate(fd, end)
 
 
-class Lifetimes(Sweep):
+class DialogExpirySweep(DialogSweep):
     """The timekeeper's dialog sweep: notifies workers of due timers and writes CDRs."""
 
     def __init__(
         self,
         child: Child,
-        tracker: Tracker,
+        tracker: DialogTracker,
         file: CdrFile | None,
         variables: Iterable[str] = (),
-        history: HistoryKeeper | None = None,
+        history: HistoryWriter | None = None,
     ) -> None:
         super().__init__(tracker)
         self._history = history
@@ -178,62 +178,64 @@ class Lifetimes(Sweep):
         self._write_at = 0
         self._ended: list[tuple[Dialog, DialogRecord]] = []
 
-    def see_to(self, key: bytes) -> None:
+    def process_due_dialog(self, key: bytes) -> None:
         """Handle one due dialog; an ended one is removed directly if nothing needs its CDR."""
         if self._history is not None:
-            self._history.keep_call(self._store, key)
-        is_told = self._file is not None or self._log.enabled("debug") or self._is_awaited()
-        if is_told or not self._store.clear(key):
-            super().see_to(key)
+            self._history.record_ended_call(self._store, key)
+        is_told = (
+            self._file is not None or self._log.enabled("debug") or self._webhook_needs_calls()
+        )
+        if is_told or not self._store.release_if_finished(key):
+            super().process_due_dialog(key)
 
-    def _is_awaited(self) -> bool:
+    def _webhook_needs_calls(self) -> bool:
         """Return True if ended calls must be passed to the webhook before they are removed."""
         webhook = None if self._history is None else self._history.webhook
-        return webhook is not None and (webhook.wants_calls or not webhook.is_ready)
+        return webhook is not None and (webhook.reports_calls or not webhook.is_ready)
 
-    def due_live(self, dialog: Dialog) -> None:
+    def on_live_dialog_due(self, dialog: Dialog) -> None:
         """Notify the worker that owns the Call-ID that a timer is due in a live dialog."""
         send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
-    def due_ended(self, dialog: Dialog) -> None:
+    def on_ended_dialog_due(self, dialog: Dialog) -> None:
         """Queue an ended dialog for removal, or notify its worker if a BYE is still pending."""
         record = dialog.record()
         if may_be_removed(record, self._store.wall, self._store.rules.intervals):
             self._ended.append((dialog, record))
         else:
-            self.due_live(dialog)
+            self.on_live_dialog_due(dialog)
 
-    def take_breath(self) -> None:
+    def on_batch_done(self) -> None:
         """After each batch, write CDRs for the ended dialogs, remove them and yield the CPU."""
         ended, self._ended = self._ended, []
         now = self._store.wall
-        if ended and now >= self._write_at and not self._close(ended):
-            self._write_at = now + AGAIN_S
-        self._child.pause()
+        if ended and now >= self._write_at and not self._finalize_dialogs(ended):
+            self._write_at = now + CDR_RETRY_S
+        self._child.heartbeat_and_yield()
 
-    def _close(self, ended: list[tuple[Dialog, DialogRecord]]) -> bool:
+    def _finalize_dialogs(self, ended: list[tuple[Dialog, DialogRecord]]) -> bool:
         """Write the CDRs of ended dialogs and remove the dialogs; False if they must stay."""
         sealed = [(dialog, record) for dialog, record in ended if self._seal(dialog)]
         if self._file is not None and not self._write(self._file, [each for _, each in sealed]):
             return False
-        if self._history is not None and self._is_awaited():
+        if self._history is not None and self._webhook_needs_calls():
             if not self._history.webhook.is_ready:
                 return False
             for _, record in sealed:
-                detail = call_detail(record, self._variables)
-                self._history.webhook.tell_ended(detail, record.answered_ms, record.ended_ms)
+                detail = build_cdr(record, self._variables)
+                self._history.webhook.queue_call_ended(detail, record.answered_ms, record.ended_ms)
         for dialog, record in sealed:
-            self._store.let_go(dialog.key, dialog.stamp, dialog.payload)
+            self._store.release_ended(dialog.key, dialog.stamp, dialog.payload)
             if self._log.enabled("debug"):
-                self._log.debug("call ended", **call_detail(record, self._variables))
+                self._log.debug("call ended", **build_cdr(record, self._variables))
         return True
 
     def _write(self, file: CdrFile, records: list[DialogRecord]) -> bool:
         file.open()  # loads the recently written dialog IDs
         details = [
-            call_detail(record, self._variables)
+            build_cdr(record, self._variables)
             for record in records
-            if not file.has(record.whole_did)
+            if not file.was_written(record.unique_did)
         ]
         if not details:
             return True
@@ -252,13 +254,13 @@ class Lifetimes(Sweep):
     def _seal(self, dialog: Dialog) -> bool:
         """Mark an ended dialog as final, so a late 2xx cannot revive it; False if one just did."""
         flags = get_u32(dialog.payload, at.AT_FLAGS)
-        if flags & at.SEALED:
+        if flags & at.CDR_STARTED:
             return True
         draft = bytearray(dialog.payload)
-        put_u32(draft, at.AT_FLAGS, flags | at.SEALED)
-        sealed = self._store.sealed(draft, version_of(dialog.payload))
+        put_u32(draft, at.AT_FLAGS, flags | at.CDR_STARTED)
+        sealed = self._store.with_new_version(draft, version_of(dialog.payload))
         stamp = self._store.write(dialog.key, dialog.stamp, sealed)
-        if stamp <= at.REFUSED:
+        if stamp <= at.WRITE_FAILED:
             return False
         dialog.payload, dialog.stamp = sealed, stamp
         return True
@@ -267,27 +269,27 @@ class Lifetimes(Sweep):
 RECORDS_PER_SECOND: Final = 20_000  # sweep rate: a large table is swept less often than a small one
 LONGEST_PERIOD_S: Final = 5.0
 SCAVENGE_SLOTS: Final = 1_000
-STRETCHES: Final = 10  # chunks per second in which a long table scan is done
+CHUNKS_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
 FAILOVER_SETTLE_S: Final = 1.0  # time for changes begun by the previously active node to replicate
 
 
-class DialogKeeper:
+class DialogMaintenance:
     """The timekeeper's dialog tasks: timers, CDRs and removal of stale profile members."""
 
-    def __init__(self, child: Child, history: HistoryKeeper | None = None) -> None:
+    def __init__(self, child: Child, history: HistoryWriter | None = None) -> None:
         self._child = child
-        self._tracker = tracker_of(child, HybridClock())
-        self._lifetimes: Lifetimes | None = None
+        self._tracker = create_dialog_tracker(child, HybridClock())
+        self._lifetimes: DialogExpirySweep | None = None
         if self._tracker is not None:
             path = child.config.dialog.cdr_file
             file = None if path is None else CdrFile(path)
             variables = child.config.dialog.cdr_variables
-            self._lifetimes = Lifetimes(child, self._tracker, file, variables, history)
-        self._answered: AnsweredCalls | None = None
+            self._lifetimes = DialogExpirySweep(child, self._tracker, file, variables, history)
+        self._answered: AnsweredCallReporter | None = None
         if self._tracker is not None:
-            self._rest = Rest(child, self._tracker.store.table)
+            self._rest = SweepSchedule(child, self._tracker.store.table)
         if self._tracker is not None and history is not None:
-            self._answered = AnsweredCalls(child, self._tracker.store, history.webhook)
+            self._answered = AnsweredCallReporter(child, self._tracker.store, history.webhook)
         self._next_at = 0.0
         self._cluster = child.tables.cluster
         self._tag_changes = 0
@@ -304,11 +306,11 @@ class DialogKeeper:
         return commit
 
     @property
-    def is_followed(self) -> bool:
+    def reports_answered_calls(self) -> bool:
         """True if answered calls are reported to the webhook."""
-        return self._answered is not None and self._answered.is_wanted
+        return self._answered is not None and self._answered.is_enabled
 
-    def follow(self, now: float, wall_ms: int) -> None:
+    def report_answered_calls(self, now: float, wall_ms: int) -> None:
         """Report newly answered calls; called several times a second."""
         if self._answered is not None:
             self._answered.tick(now, wall_ms)
@@ -320,37 +322,39 @@ class DialogKeeper:
         store = self._tracker.store
         store.set_time(wall_ms)
         recovered = scavenge(store.table, SCAVENGE_SLOTS)
-        self._child.pause()
+        self._child.heartbeat_and_yield()
         if recovered:
             store.counters.add(SLOTS_SCAVENGED, recovered)
-        self._notice_tags(now)
-        is_over = self._rest.is_over(store.wall)
-        stretches = STRETCHES if is_over else 1
+        self._check_sharing_tags(now)
+        is_over = self._rest.is_sweep_needed(store.wall)
+        stretches = CHUNKS_PER_SECOND if is_over else 1
         if is_over and now >= self._next_at:
             period_s = min(LONGEST_PERIOD_S, store.table.count / RECORDS_PER_SECOND)
             self._next_at = now + period_s
             self._lifetimes.sweep()
         if self._cluster is not None and store.rules.replicated and store.table.count:
-            before = max(self._cluster.settled(), self._cluster.horizon()[2])
+            before = max(self._cluster.settled_version(), self._cluster.expiry_horizon()[2])
             if self._child.config.dialog.db_mode in {REALTIME, DELAYED}:
-                before = min(before, settled(self._child.tables.storage.read(), DIALOGS))
-            at_once = RECORDS_PER_SECOND // GRAVES_AT_A_TIME
-            for _ in range(at_once if self._lifetimes.is_crowded else stretches):
-                self._lifetimes.sweep_graves(before)
-                self._child.pause()
-                if self._lifetimes.grave_cursor == 0:
+                before = min(
+                    before, persisted_removal_version(self._child.tables.storage.read(), DIALOGS)
+                )
+            at_once = RECORDS_PER_SECOND // TOMBSTONE_BATCH_SIZE
+            for _ in range(at_once if self._lifetimes.is_table_nearly_full else stretches):
+                self._lifetimes.sweep_tombstones(before)
+                self._child.heartbeat_and_yield()
+                if self._lifetimes.tombstone_cursor == 0:
                     break
         removed = 0
         for _ in range(stretches):
             removed += self._lifetimes.sweep_profiles()
-            self._child.pause()
+            self._child.heartbeat_and_yield()
             if self._lifetimes.member_cursor == 0:
                 break
         if removed:
             self._child.log.debug("stale profile members removed", members=removed)
 
-    def _notice_tags(self, now: float) -> None:
+    def _check_sharing_tags(self, now: float) -> None:
         """Schedule a sweep soon after a sharing tag change, as this node may have become active."""
-        if self._cluster is not None and self._cluster.tag_changes() != self._tag_changes:
-            self._tag_changes = self._cluster.tag_changes()
+        if self._cluster is not None and self._cluster.tag_change_count() != self._tag_changes:
+            self._tag_changes = self._cluster.tag_change_count()
             self._next_at = now + FAILOVER_SETTLE_S

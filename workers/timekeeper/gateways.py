@@ -12,33 +12,49 @@ from typing import Final
 
 import orjson
 
-from proxy.cluster.destinations import FOUND, SITE, Destinations, Fact
+from proxy.cluster.destinations import (
+    HEALTH_RECORD,
+    SITE_RECORD,
+    GatewayStateRecord,
+    GatewayStateStore,
+)
 from proxy.errors import ShmError
 from proxy.gateways import health
-from proxy.gateways.gateway import ASKED_NEVER, ASKED_WHILE_DOWN, GatewayEntry
+from proxy.gateways.gateway import PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.shm.flows import OPEN
-from proxy.shm.gateway_table import CHANGED_AT, DOWN, HEARD_AT, MISSES, GatewayTable
-from proxy.shm.history import Event, EventKind
+from proxy.shm.gateway_table import (
+    CHANGED_AT,
+    CONSECUTIVE_TIMEOUTS,
+    DOWN,
+    LAST_RESPONSE_AT,
+    GatewayTable,
+)
+from proxy.shm.history import EventKind, HistoryEvent
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import Child
-from workers.runtime.gateways import GatewaySource, entries, overtaken, switch
+from workers.runtime.gateways import (
+    GatewaySource,
+    find_superseded_overrides,
+    sync_disabled_flags,
+    unique_gateway_entries,
+)
 from workers.runtime.internal_messages import InternalMessage, send_to_owner
-from workers.runtime.recurrence import Recurrences
-from workers.timekeeper.history import HistoryKeeper
-from workers.timekeeper.registrations import Registrations
+from workers.runtime.recurrence import RecurrenceUpdater
+from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.registrations import RegistrationScheduler
 
 SHARE_S: Final = 1.0
-WORRIED_S: Final = 1.0  # ping interval for a gateway that has not responded
-PATIENT_S: Final = 10.0  # ping interval for a gateway that has been down for long
-LONG_DOWN: Final = 60  # unanswered pings before the slower interval applies
-AT_ONCE: Final = 100  # maximum pings per loop iteration
+SUSPECT_PING_INTERVAL_S: Final = 1.0  # ping interval for a gateway that has not responded
+DOWN_PING_INTERVAL_S: Final = 10.0  # ping interval for a gateway that has been down for long
+LONG_DOWN_PINGS: Final = 60  # unanswered pings before the slower interval applies
+MAX_PINGS_PER_TICK: Final = 100  # maximum pings per loop iteration
 
 
-class GatewayKeeper:
+class GatewayMonitor:
     """Schedules OPTIONS pings to gateways and shares their health with other nodes."""
 
-    def __init__(self, child: Child, history: HistoryKeeper | None = None) -> None:
+    def __init__(self, child: Child, history: HistoryWriter | None = None) -> None:
         tables = child.tables
         self._history = history
         self._child = child
@@ -46,36 +62,38 @@ class GatewayKeeper:
         self._source = GatewaySource(child.config.node.runtime_dir, tables.gateways)
         self._node = child.config.node.id
         self._site = child.config.node.site.encode()
-        self._known = Destinations(tables.destinations, self._node, HybridClock())
-        self._told: dict[str, int] = {}  # per gateway: the down state last shared within the site
+        self._known = GatewayStateStore(tables.destinations, self._node, HybridClock())
+        # per gateway: the down state last shared within the site
+        self._shared_states: dict[str, int] = {}
         self._seen: dict[str, int] = {}  # per gateway: the version of that shared state
-        self._overtaken: set[Fact] = set()  # superseded operator overrides
-        self._asked: dict[str, float] = {}
-        self._questions: defaultdict[str, int] = defaultdict(int)  # pings since the last response
+        self._overtaken: set[GatewayStateRecord] = set()  # superseded operator overrides
+        self._last_ping_at: dict[str, float] = {}
+        # pings since the last response
+        self._unanswered_pings: defaultdict[str, int] = defaultdict(int)
         self._serial = 0
         self._share_at = 0.0
         self._acts = self._reaches = False
-        self._times = Recurrences()
-        self._registrations = Registrations(child)
+        self._times = RecurrenceUpdater()
+        self._registrations = RegistrationScheduler(child)
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Send due pings and, once a second, share gateway health and renew registrations."""
-        self._reaches = self._reaches or self._reaches_all()
+        self._reaches = self._reaches or self._can_connect()
         if not self._reaches:
             return
-        self._source.look(self._child.config.gateways)
+        self._source.refresh(self._child.config.gateways)
         if now >= self._share_at:
             self._share_at = now + SHARE_S
             try:
-                self._share(wall_ms)
+                self._share_health(wall_ms)
             except ShmError:  # retried in the next iteration
                 self._child.tables.slots.counters(self._child.slot).add(LOCK_TIMEOUTS)
-            self._times.look(self._source, wall_ms // 1_000)
-            self._registrations.look(self._source.groups, self._acts, wall_ms // 1_000)
+            self._times.update_active_flags(self._source, wall_ms // 1_000)
+            self._registrations.run_due(self._source.groups, self._acts, wall_ms // 1_000)
         if self._acts:
             self._probe(now)
 
-    def _reaches_all(self) -> bool:
+    def _can_connect(self) -> bool:
         """Return True once TCP/TLS connections can be made; earlier pings would wrongly fail."""
         streams = self._child.streams
         return streams is None or any(each.state == OPEN for each in streams.flows.tables)
@@ -83,11 +101,11 @@ class GatewayKeeper:
     # -- OPTIONS pings ------------------------------------------------------------------------
 
     def _probe(self, now: float) -> None:
-        left = AT_ONCE
+        left = MAX_PINGS_PER_TICK
         for group in self._source.groups.values():
             for entry in group.members if group.probe else ():
                 if left and self._is_due(entry, float(group.probe), now):
-                    self._ask(entry, now)
+                    self._send_ping(entry, now)
                     left -= 1
 
     def _is_due(self, entry: GatewayEntry, interval: float, now: float) -> bool:
@@ -95,80 +113,91 @@ class GatewayKeeper:
 
         A down or suspect gateway is pinged more often; one that responds to calls is not pinged.
         """
-        row = self._table.find(entry.name.encode())
+        row = self._table.find_row(entry.name.encode())
         if row < 0 or self._table.is_disabled(row):
             return False
-        asked = self._asked.get(entry.name, -1e9)
-        in_doubt = self._table.get(row, DOWN) or self._table.get(row, MISSES) >= health.SUSPICIOUS
+        asked = self._last_ping_at.get(entry.name, -1e9)
+        in_doubt = (
+            self._table.read_u32(row, DOWN)
+            or self._table.read_u32(row, CONSECUTIVE_TIMEOUTS) >= health.FAILURES_FOR_FAST_PING
+        )
         if not in_doubt:
-            self._questions[entry.name] = 0
-        if entry.probing == ASKED_NEVER or (entry.probing == ASKED_WHILE_DOWN and not in_doubt):
+            self._unanswered_pings[entry.name] = 0
+        if entry.probing == PROBE_NEVER or (entry.probing == PROBE_WHILE_DOWN and not in_doubt):
             return False
         if in_doubt:
-            patient = self._questions[entry.name] >= LONG_DOWN
-            return now - asked >= min(interval, PATIENT_S if patient else WORRIED_S)
+            patient = self._unanswered_pings[entry.name] >= LONG_DOWN_PINGS
+            return now - asked >= min(
+                interval, DOWN_PING_INTERVAL_S if patient else SUSPECT_PING_INTERVAL_S
+            )
         if entry.our_name:  # such a gateway expects pings even while calls are flowing
             return now - asked >= interval
-        heard = self._table.time(row, HEARD_AT) / 1_000
+        heard = self._table.read_u64(row, LAST_RESPONSE_AT) / 1_000
         return now - max(asked, heard) >= interval
 
-    def _ask(self, entry: GatewayEntry, now: float) -> None:
+    def _send_ping(self, entry: GatewayEntry, now: float) -> None:
         self._serial += 1
         call_id = f"probe-{self._serial}-{int(now * 1_000):x}@node{self._node}".encode()
         message = call_id + b"\0" + entry.name.encode()
         if send_to_owner(self._child, call_id, InternalMessage.PROBE, message):
-            self._asked[entry.name] = now
-            self._questions[entry.name] += 1
+            self._last_ping_at[entry.name] = now
+            self._unanswered_pings[entry.name] += 1
 
     # -- other nodes --------------------------------------------------------------------------
 
-    def _share(self, wall_ms: int) -> None:
+    def _share_health(self, wall_ms: int) -> None:
         known = self._known
-        self._overtaken = overtaken(self._source, known, self._overtaken, wall_ms)
-        switch(self._source, self._table, known)
+        self._overtaken = find_superseded_overrides(self._source, known, self._overtaken, wall_ms)
+        sync_disabled_flags(self._source, self._table, known)
         if not self._source.groups:
             self._acts = False
             return
-        known.tell(SITE, b"%d" % self._node, self._site, wall_ms)
+        known.put(SITE_RECORD, b"%d" % self._node, self._site, wall_ms)
         self._acts = self._is_active()
-        found = {each.about[-1]: each for each in known.all(FOUND) if each.about[0] == self._site}
-        for entry in entries(self._source.groups):
+        found = {
+            each.subject[-1]: each
+            for each in known.records_of_kind(HEALTH_RECORD)
+            if each.subject[0] == self._site
+        }
+        for entry in unique_gateway_entries(self._source.groups):
             name = entry.name.encode()
-            row = self._table.find(name)
+            row = self._table.find_row(name)
             if row < 0:
                 continue
-            down = self._table.get(row, DOWN)
+            down = self._table.read_u32(row, DOWN)
             other = found.get(name)
             is_news = other is not None and other.version > self._seen.get(entry.name, 0)
             # after a restart, adopt the previously shared state
-            is_first = entry.name not in self._told
+            is_first = entry.name not in self._shared_states
             if other is not None and is_news and (is_first or other.node != self._node):
-                self._take_over(entry.name, row, other, wall_ms)
-                down = self._table.get(row, DOWN)
-            elif down != self._told.get(entry.name, 0):
+                self._adopt_shared_state(entry.name, row, other, wall_ms)
+                down = self._table.read_u32(row, DOWN)
+            elif down != self._shared_states.get(entry.name, 0):
                 # first, so that it is repeated if this process is killed here
-                self._remember(name, row, down)
-                payload = bytes((down,)) + self._table.reason(row)
-                known.tell(FOUND, self._site + b"\0" + name, payload, wall_ms)
-                other = known.look(FOUND, self._site + b"\0" + name)
+                self._record_state_change(name, row, down)
+                payload = bytes((down,)) + self._table.down_reason(row)
+                known.put(HEALTH_RECORD, self._site + b"\0" + name, payload, wall_ms)
+                other = known.get(HEALTH_RECORD, self._site + b"\0" + name)
             if other is not None:
                 self._seen[entry.name] = other.version
-            self._told[entry.name] = down
+            self._shared_states[entry.name] = down
 
-    def _remember(self, name: bytes, row: int, down: int) -> None:
+    def _record_state_change(self, name: bytes, row: int, down: int) -> None:
         """Record a gateway-down or gateway-up event in the history."""
         kind = EventKind.GATEWAY_DOWN if down else EventKind.GATEWAY_UP
-        reason = self._table.reason(row) if down else b""
+        reason = self._table.down_reason(row) if down else b""
         if self._history is not None:
-            at_ms = self._table.time(row, CHANGED_AT) * 1_000
-            self._history.keep(Event(kind, at_ms, name, phrase=reason))
+            at_ms = self._table.read_u64(row, CHANGED_AT) * 1_000
+            self._history.record_event(HistoryEvent(kind, at_ms, name, phrase=reason))
 
-    def _take_over(self, name: str, row: int, found: Fact, wall_ms: int) -> None:
+    def _adopt_shared_state(
+        self, name: str, row: int, found: GatewayStateRecord, wall_ms: int
+    ) -> None:
         """Adopt a gateway state found by another node of the site, or by this one before a
         restart.
         """
         down, reason = found.payload[:1] == b"\1", found.payload[1:]
-        if health.switch(self._table, row, down, reason, wall_ms):
+        if health.set_health(self._table, row, down, reason, wall_ms):
             state = "gateway is down" if down else "gateway is up again"
             by = "this node, before its restart" if found.node == self._node else "another node"
             self._child.log.notice(state, gateway=name, reason=reason, found_by=by)
@@ -179,13 +208,15 @@ class GatewayKeeper:
         if page is None:
             return True
         if page.has_tag(tag):
-            return page.acts(tag)
-        sites = {int(each.about[0]): each.payload for each in self._known.all(SITE)}
+            return page.is_active(tag)
+        sites = {
+            int(each.subject[0]): each.payload for each in self._known.records_of_kind(SITE_RECORD)
+        }
         return not any(
-            node < self._node and sites.get(node) == self._site for node in self._neighbours()
+            node < self._node and sites.get(node) == self._site for node in self._live_peers()
         )
 
-    def _neighbours(self) -> set[int]:
+    def _live_peers(self) -> set[int]:
         """Return the IDs of the other nodes that are up, from the clusterer's last status."""
         page = self._child.tables.cluster_status
         said = page.read() if page is not None else b""

@@ -5,50 +5,50 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.dialog.decoded import decode
-from proxy.dialog.ended_call import event_of, keep_answered
-from proxy.dialog.layout import AT_CREATED, AT_FLAGS, AT_STATE, BYES_OPEN, WRITTEN
+from proxy.dialog.ended_call import call_history_event, log_answered_call
+from proxy.dialog.layout import AT_CREATED, AT_FLAGS, AT_STATE, BYES_PENDING, CDR_WRITTEN
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
 from proxy.registrar.binding import decode as bindings_in
 from proxy.registrar.expire import ExpiryHorizon
-from proxy.registrar.history_events import expired
+from proxy.registrar.history_events import expiry_event
 from proxy.registrar.layout import REMOVED
 from proxy.registrar.record import binding_count
-from proxy.shm.event_file import SMALLEST
-from proxy.shm.history import Event, History, Thread
+from proxy.shm.event_file import MIN_FILE_BYTES
+from proxy.shm.history import EventCategory, History, HistoryEvent
 from proxy.shm.words import get_u32, get_u64
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage
-from workers.tables.runtime_dir import HISTORY
-from workers.timekeeper.day import DayKeeper
-from workers.timekeeper.event_files import open_events
-from workers.timekeeper.webhook import PATIENCE, WebhookWriter
+from workers.tables.runtime_dir import HISTORY_FILE
+from workers.timekeeper.day import DaySampler
+from workers.timekeeper.event_files import open_event_file
+from workers.timekeeper.webhook import MAX_OPEN_FAILURES, WebhookWriter
 
-AGAIN_S: Final = 5.0  # retry delay if the file cannot be opened
-FORGOTTEN_AT_ONCE: Final = 1_000
-TAKEN_AT_ONCE: Final = 20_000
+REOPEN_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
+EXPIRE_BATCH: Final = 1_000
+MAX_EVENTS_PER_TICK: Final = 20_000
 PAUSE_AFTER: Final = 64
 REFUSALS_SHARE: Final = 4  # rejections may fill at most 1/4 of the file per retention period
 TYPICAL_BYTES: Final = 160
 SUCCESS: Final = 200
-KEPT: Final = 20_000  # ended calls remembered as already recorded
+MAX_REMEMBERED_CALLS: Final = 20_000  # ended calls remembered as already recorded
 HOUR_MS: Final = 3_600_000
 BYTES_PER_PHONE: Final = 640  # four events per day
 
 
-class HistoryKeeper:
+class HistoryWriter:
     """Writer of the history file; expires events older than `[control] history_hours`."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
         settings = child.config.control
-        self._path = child.config.node.runtime_dir / HISTORY
+        self._path = child.config.node.runtime_dir / HISTORY_FILE
         self._hours = settings.history_hours
         wanted = settings.history_bytes or BYTES_PER_PHONE * child.config.location.capacity
-        self._bytes = max(SMALLEST, wanted)
+        self._bytes = max(MIN_FILE_BYTES, wanted)
         self.webhook = WebhookWriter(child)
-        self.day = DayKeeper(child)
+        self.day = DaySampler(child)
         self._history: History | None = None
         self._open_at = self._ticked_at = 0.0
         self._failures = 0
@@ -63,28 +63,30 @@ class HistoryKeeper:
         if self._hours == 0:
             self._path.unlink(missing_ok=True)
         elif self._history is None and now >= self._open_at:
-            self._open_at = now + AGAIN_S
+            self._open_at = now + REOPEN_DELAY_S
             try:
                 complain = self._child.log.error
-                self._history = open_events(History, self._path, self._bytes, complain)
+                self._history = open_event_file(History, self._path, self._bytes, complain)
             except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._failures += 1
                 self._child.log.warning("cannot write history", reason=error)
-        self._take_in()
+        self._drain_event_queue()
         if self._history is not None:
             share = self._bytes / REFUSALS_SHARE
             earned = share * (now - self._ticked_at) / (self._hours * 3_600)
             self._left_for_refusals = min(share, self._left_for_refusals + earned)
             self._ticked_at = now
-            self._history.forget(wall_ms - self._hours * HOUR_MS, FORGOTTEN_AT_ONCE)
+            self._history.delete_older_than(wall_ms - self._hours * HOUR_MS, EXPIRE_BATCH)
 
     @property
     def _is_ready(self) -> bool:
         """True once the history and webhook files are open, unused or given up on."""
-        is_settled = self._history is not None or self._hours == 0 or self._failures > PATIENCE
+        is_settled = (
+            self._history is not None or self._hours == 0 or self._failures > MAX_OPEN_FAILURES
+        )
         return is_settled and self.webhook.is_ready
 
-    def _take_in(self) -> None:
+    def _drain_event_queue(self) -> None:
         """Record the events queued by other processes.
 
         Until both files are ready, events stay queued unless the queue is half full.
@@ -94,18 +96,18 @@ class HistoryKeeper:
             return
         if not self._is_ready and events.used_bytes < events.size // 2:
             return
-        for number in range(TAKEN_AT_ONCE):
+        for number in range(MAX_EVENTS_PER_TICK):
             body = events.peek()
             if body is None:
                 break
             try:
-                self._keep(Event.decode(body))
+                self._dispatch_event(HistoryEvent.decode(body))
             except ShmError:  # possibly an event from another program version
                 continue
             finally:
-                events.done()
+                events.consume_peeked()
             if number % PAUSE_AFTER == 0:
-                self._child.pause()
+                self._child.heartbeat_and_yield()
 
     def close(self) -> None:
         """Close the history file."""
@@ -113,26 +115,30 @@ class HistoryKeeper:
             self._history.close()
             self._history = None
 
-    def keep(self, event: Event) -> None:
+    def record_event(self, event: HistoryEvent) -> None:
         """Record one of the timekeeper's own events, or queue it if the files are not ready."""
         if self._is_ready:
-            self._keep(event)
+            self._dispatch_event(event)
         else:
-            self._child.log.keep(event)
+            self._child.log.add_to_history(event)
 
-    def _keep(self, event: Event) -> None:
+    def _dispatch_event(self, event: HistoryEvent) -> None:
         """Store an event; local events also go to the webhook and to the other nodes."""
-        if event.node == 0 and self._is_news(event):
-            self.webhook.tell(event)
-        self._remember(event)
+        if event.node == 0 and self._is_not_repeated(event):
+            self.webhook.queue_event(event)
+        self._store_event(event)
 
-    def _is_news(self, event: Event) -> bool:
+    def _is_not_repeated(self, event: HistoryEvent) -> bool:
         """Return False if the event repeats a rejection that is already in the history."""
         is_refusal = event.code not in (0, SUCCESS)
-        return not is_refusal or self._history is None or self._history.earlier(event) is None
+        return (
+            not is_refusal
+            or self._history is None
+            or self._history.find_earlier_match(event) is None
+        )
 
-    def _remember(self, event: Event) -> None:
-        if event.thread == Thread.FAILURES:
+    def _store_event(self, event: HistoryEvent) -> None:
+        if event.category == EventCategory.FAILURES:
             self.day.failures += event.times
         if self._history is None:
             return
@@ -141,15 +147,15 @@ class HistoryKeeper:
             return
         if event.node == 0:
             event = event._replace(node=self._child.config.node.id)
-            self._tell(event.encode())
+            self._replicate_event(event.encode())
         if self._history.add(event) and is_refusal:
             self._left_for_refusals -= TYPICAL_BYTES
 
-    def _tell(self, body: bytes) -> None:
+    def _replicate_event(self, body: bytes) -> None:
         if self._child.clusterer is not None:
             self._child.clusterer.put(bytes((InternalMessage.EVENT,)) + body)
 
-    def keep_call(self, store: DialogStore, key: bytes) -> None:
+    def record_ended_call(self, store: DialogStore, key: bytes) -> None:
         """Record a due dialog in the history if it has ended and this node is responsible for
         it.
         """
@@ -158,29 +164,33 @@ class HistoryKeeper:
         payload = store.read(key)[0]
         if payload is None or payload[AT_STATE] != DialogState.DELETED:
             return
-        if get_u32(payload, AT_FLAGS) & (BYES_OPEN | WRITTEN) or not store.acts(payload):
+        if get_u32(payload, AT_FLAGS) & (
+            BYES_PENDING | CDR_WRITTEN
+        ) or not store.is_responsible_for(payload):
             return
-        if body := keep_answered(self._history.ring, key, payload, store.rules.node):
-            self._tell(body)
+        if body := log_answered_call(self._history.ring, key, payload, store.rules.node):
+            self._replicate_event(body)
         elif self._is_new((key, get_u64(payload, AT_CREATED))):
-            self._remember(event_of(decode(key, payload)))
+            self._store_event(call_history_event(decode(key, payload)))
 
     def _is_new(self, call: tuple[bytes, int]) -> bool:
         """Return True the first time an ended call is seen; it recurs until it is removed."""
         if call in self._kept:
             return False
         self._kept[call] = None
-        if len(self._kept) > KEPT:
+        if len(self._kept) > MAX_REMEMBERED_CALLS:
             del self._kept[next(iter(self._kept))]
         return True
 
 
-def expired_in(aor: bytes, payload: bytes | None, horizon: ExpiryHorizon) -> list[Event]:
+def expired_binding_events(
+    aor: bytes, payload: bytes | None, horizon: ExpiryHorizon
+) -> list[HistoryEvent]:
     """Return an expiry event for each expired binding in an address of record's entry."""
     if payload is None or binding_count(payload) < 0:
         return []
     return [
-        expired(aor, one)
+        expiry_event(aor, one)
         for one in bindings_in(payload)
-        if not one.flags & REMOVED and horizon.is_over(one.expires, one.origin)
+        if not one.flags & REMOVED and horizon.is_expired(one.expires, one.origin)
     ]

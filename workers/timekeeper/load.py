@@ -17,78 +17,87 @@ from proxy.limits.feedback import ControllerState, resume, step
 from proxy.shm import pipe_view
 from workers.runtime.child import Child
 from workers.runtime.log_levels import FIRST_WORKER_ROW
-from workers.system.kernel_sockets import QUEUES, kernel_name, read_text, waiting_bytes
+from workers.system.kernel_sockets import (
+    QUEUES,
+    proc_net_address,
+    read_proc_file,
+    receive_queue_bytes,
+)
 
 SAMPLE_S: Final = 0.2  # queues fill and empty in less than a second
 LOAD_S: Final = 1.0
-FED: Final = (algorithms.NETWORK, algorithms.FEEDBACK)  # the pipe algorithms that use these samples
+# the pipe algorithms that use these samples
+LOAD_BASED_ALGORITHMS: Final = (algorithms.NETWORK, algorithms.FEEDBACK)
 EXPIRE_S: Final = 10.0
 STAT: Final = Path("/proc/stat")
 
 
-class Ticks(NamedTuple):
+class CpuTicks(NamedTuple):
     """Busy and total clock ticks of all CPUs since boot."""
 
     busy: int
     total: int
 
 
-def ticks_of(text: str) -> Ticks:
+def parse_cpu_ticks(text: str) -> CpuTicks:
     """Parse the first line of /proc/stat; iowait counts as idle time."""
     values = [int(word) for word in text.partition("\n")[0].split()[1:9]]
     if len(values) < 5:
-        return Ticks(0, 0)
+        return CpuTicks(0, 0)
     idle = values[3] + values[4]
-    return Ticks(sum(values) - idle, sum(values))
+    return CpuTicks(sum(values) - idle, sum(values))
 
 
-def busy_share(before: Ticks, after: Ticks) -> float:
+def cpu_load_between(before: CpuTicks, after: CpuTicks) -> float:
     """Return the CPU load between two readings, from 0 to 1."""
     total = after.total - before.total
     return min(max((after.busy - before.busy) / total, 0.0), 1.0) if total > 0 else 0.0
 
 
-class LoadGauge:
+class SystemLoadSampler:
     """Samples system load, adjusts the drop rates of FEEDBACK pipes and expires unused pipes."""
 
     def __init__(self, child: Child) -> None:
         self._pipes = child.tables.pipes
         self._child = child
-        self._ticks = ticks_of(read_text(STAT))
+        self._ticks = parse_cpu_ticks(read_proc_file(STAT))
         self._load = 0.0
         self._load_at = 0.0
         self._expire_at = 0.0
         self._courses: dict[bytes, ControllerState] = {}
-        self.is_wanted = False
+        self.is_needed = False
 
     def tick(self, now: float) -> None:
         """Sample the receive queues and, once a second, the CPU load, if a pipe needs them."""
         if now >= self._expire_at:
             self._expire_at = now + EXPIRE_S
-            self._pipes.expire(int(now * 1_000))
+            self._pipes.expire_idle(int(now * 1_000))
         if now >= self._load_at:
-            self.is_wanted = any(pipe_view.exists(self._pipes, each) for each in FED)
-            if not self.is_wanted:
+            self.is_needed = any(
+                pipe_view.has_pipe_with_algorithm(self._pipes, each)
+                for each in LOAD_BASED_ALGORITHMS
+            )
+            if not self.is_needed:
                 self._load_at = now + LOAD_S
-        if self.is_wanted:
+        if self.is_needed:
             self._sample(now)
 
     def _sample(self, now: float) -> None:
-        names = {kernel_name(listener) for listener in self._child.config.listen.udp}
-        waiting = sum(waiting_bytes(read_text(path), names) for path in QUEUES)
+        names = {proc_net_address(listener) for listener in self._child.config.listen.udp}
+        waiting = sum(receive_queue_bytes(read_proc_file(path), names) for path in QUEUES)
         if now >= self._load_at:
             self._load_at = now + LOAD_S
-            ticks = ticks_of(read_text(STAT))
-            self._load = busy_share(self._ticks, ticks)
+            ticks = parse_cpu_ticks(read_proc_file(STAT))
+            self._load = cpu_load_between(self._ticks, ticks)
             self._ticks = ticks
-            self.feed_back(self._load, int(now * 1_000))
-        pipe_view.sample(self._pipes, self._load, waiting, int(now * 1_000))
+            self.update_feedback_pipes(self._load, int(now * 1_000))
+        pipe_view.store_load_sample(self._pipes, self._load, waiting, int(now * 1_000))
 
-    def feed_back(self, load: float, now_ms: int) -> None:
+    def update_feedback_pipes(self, load: float, now_ms: int) -> None:
         """Run one controller step for each FEEDBACK pipe and set its drop rate."""
-        gains = pipe_view.gains(self._pipes)
+        gains = pipe_view.get_gains(self._pipes)
         courses: dict[bytes, ControllerState] = {}
-        for pipe in pipe_view.listing(self._pipes, now_ms, algorithms.FEEDBACK):
+        for pipe in pipe_view.list_pipes(self._pipes, now_ms, algorithms.FEEDBACK):
             course = self._courses.get(pipe.name) or resume(gains, pipe.drop_rate)
             rate, courses[pipe.name] = step(gains, pipe.limit / 100, load, course)
             pipe_view.set_drop_rate(self._pipes, pipe.name, rate)
@@ -96,39 +105,39 @@ class LoadGauge:
 
 
 PERIOD_S: Final = 1.0
-LONG: Final = 600  # periods
-SHORT: Final = 60
+LONG_WINDOW: Final = 600  # periods
+SHORT_WINDOW: Final = 60
 
 
-class Share(NamedTuple):
+class CpuUsage(NamedTuple):
     """Mean CPU usage in percent, over the workers and over all processes."""
 
     workers: float
     all: float
 
 
-class Average:
+class CpuUsageAverage:
     """Moving average of CPU usage over a fixed number of samples."""
 
     def __init__(self, most: int, workers: int, all: int) -> None:
         self.columns = workers, all  # the gauges that publish it
         self._most = most
-        self._shares: deque[Share] = deque()
+        self._shares: deque[CpuUsage] = deque()
         self._sums = [0.0, 0.0]
 
-    def add(self, share: Share) -> None:
+    def add(self, share: CpuUsage) -> None:
         """Add a sample, dropping the oldest one if the window is full."""
-        gone = self._shares.popleft() if len(self._shares) == self._most else Share(0.0, 0.0)
+        gone = self._shares.popleft() if len(self._shares) == self._most else CpuUsage(0.0, 0.0)
         self._shares.append(share)
         self._sums = [a + b - c for a, b, c in zip(self._sums, share, gone, strict=True)]
 
     @property
-    def now(self) -> list[int]:
+    def percentages(self) -> list[int]:
         """The current averages in whole percent: workers, then all processes."""
         return [round(each / max(len(self._shares), 1)) for each in self._sums]
 
 
-def processor_time(pid: int) -> int:
+def cpu_time_ns(pid: int) -> int:
     """Return a process's CPU time in nanoseconds, or 0 if it has exited."""
     clock = ~pid << 3 | 2  # clock_getcpuclockid(3): a hundredth of what /proc costs
     try:
@@ -145,16 +154,16 @@ def mean(shares: list[float]) -> float:
 class ProcessLoad:
     """Samples each process's CPU usage every second and publishes averages up to 10 minutes."""
 
-    def __init__(self, child: Child, time_of: Callable[[int], int] = processor_time) -> None:
+    def __init__(self, child: Child, time_of: Callable[[int], int] = cpu_time_ns) -> None:
         self._child = child
         self._time_of = time_of
         self._slots = child.tables.slots
         self._counters = self._slots.counters(child.slot)
         self._used: dict[int, int] = {}  # CPU time by PID
         self._averages = (
-            Average(1, counters.LOAD, counters.LOAD_ALL),
-            Average(SHORT, counters.LOAD1M, counters.LOAD1M_ALL),
-            Average(LONG, counters.LOAD10M, counters.LOAD10M_ALL),
+            CpuUsageAverage(1, counters.LOAD, counters.LOAD_ALL),
+            CpuUsageAverage(SHORT_WINDOW, counters.LOAD1M, counters.LOAD1M_ALL),
+            CpuUsageAverage(LONG_WINDOW, counters.LOAD10M, counters.LOAD10M_ALL),
         )
         self._at = 0.0
 
@@ -166,7 +175,7 @@ class ProcessLoad:
         self._at = now
         self._sample(passed)
         for average in self._averages:
-            for column, value in zip(average.columns, average.now, strict=True):
+            for column, value in zip(average.columns, average.percentages, strict=True):
                 self._counters.set(column, value)
         used = self._child.tables.location.used_bytes
         if used > self._counters.get(counters.SHMEM_MAX_USED_SIZE):
@@ -185,6 +194,6 @@ class ProcessLoad:
             if row >= FIRST_WORKER_ROW:
                 workers.append(share)
         if everybody:
-            share_now = Share(mean(workers), mean(everybody))
+            share_now = CpuUsage(mean(workers), mean(everybody))
             for average in self._averages:
                 average.add(share_now)

@@ -20,44 +20,44 @@ from typing import Final
 from proxy.cluster import destinations
 from proxy.errors import LockTimeout
 from proxy.limits import counters
-from proxy.registrar.expire import ExpiryHorizon, alone, expire
+from proxy.registrar.expire import ExpiryHorizon, expire_bindings, standalone_horizon
 from proxy.registrar.tombstone_collection import TombstoneCollector
 from proxy.script_tables import table as script_table
-from proxy.shm.answer_table import AnswerTable
-from proxy.shm.in_parts import in_parts
+from proxy.shm.answer_table import QueryCacheTable
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.repair import scavenge
 from proxy.shm.table_ids import LOCATION
-from proxy.storage.modes import MIRRORED
-from proxy.storage.status import settled
+from proxy.storage.modes import MIRRORED_MODES
+from proxy.storage.status import persisted_removal_version
 from workers.runtime.child import Child
-from workers.runtime.periodic_loop import take_turns
+from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.contents import DESTINATIONS, TABLES
-from workers.timekeeper.dialogs import DialogKeeper
-from workers.timekeeper.gateways import GatewayKeeper
-from workers.timekeeper.history import HistoryKeeper, expired_in
-from workers.timekeeper.load import SAMPLE_S, LoadGauge, ProcessLoad
-from workers.timekeeper.sweep_schedule import Rest
+from workers.timekeeper.dialogs import DialogMaintenance
+from workers.timekeeper.gateways import GatewayMonitor
+from workers.timekeeper.history import HistoryWriter, expired_binding_events
+from workers.timekeeper.load import SAMPLE_S, ProcessLoad, SystemLoadSampler
+from workers.timekeeper.sweep_schedule import SweepSchedule
 
-TURN_S: Final = 1.0
+TICK_INTERVAL_S: Final = 1.0
 SWEEP_BATCH: Final = 64  # keys per chunk
-GRAVES_BATCH: Final = 200  # records per chunk; they must be copied to be inspected
+TOMBSTONE_BATCH: Final = 200  # records per chunk; they must be copied to be inspected
 RECORDS_PER_SECOND: Final = 20_000  # sweep rate: a large table is swept less often than a small one
 LONGEST_PERIOD_S: Final = 10.0
 SCAVENGE_SLOTS: Final = 1_000
-ALL: Final = 0xFFFF_FFFF_FFFF_FFFF  # version horizon when nothing has to be replicated
+MAX_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF  # version horizon when nothing has to be replicated
 ALARM_S: Final = 60.0  # minimum interval between log lines about the same condition
 
 
 def run(child: Child) -> int:
     """Run the timekeeper's periodic tasks until told to stop; return the exit code."""
-    history = HistoryKeeper(child)
-    sweeper = Sweeper(child, history)
-    dialogs = DialogKeeper(child, history)
-    gateways = GatewayKeeper(child, history)
-    gauge = LoadGauge(child)
+    history = HistoryWriter(child)
+    sweeper = TableSweeper(child, history)
+    dialogs = DialogMaintenance(child, history)
+    gateways = GatewayMonitor(child, history)
+    gauge = SystemLoadSampler(child)
     load = ProcessLoad(child)
-    next_turn = time.monotonic() + TURN_S
+    next_turn = time.monotonic() + TICK_INTERVAL_S
     child.log.debug("timekeeper started")
 
     def turn(now: float, wall_ms: int) -> int:
@@ -65,118 +65,120 @@ def run(child: Child) -> int:
         gauge.tick(now)
         load.tick(now)
         gateways.tick(now, wall_ms)
-        dialogs.follow(now, wall_ms)
+        dialogs.report_answered_calls(now, wall_ms)
         if now >= next_turn:
-            next_turn = now + TURN_S
+            next_turn = now + TICK_INTERVAL_S
             history.tick(now, wall_ms)
             sweeper.tick(now, wall_ms // 1_000)
             dialogs.tick(now, wall_ms)
         has_gateways = child.config.gateways or child.tables.gateways.generation
-        if gauge.is_wanted or has_gateways or dialogs.is_followed:
+        if gauge.is_needed or has_gateways or dialogs.reports_answered_calls:
             return int(SAMPLE_S * 1_000)
         return max(1, ceil(1_000 * (next_turn - time.monotonic())))
 
-    return take_turns(child, turn)
+    return run_periodic_loop(child, turn)
 
 
-class Sweeper:
+class TableSweeper:
     """Removes expired bindings, tombstones and other stale records from the shared tables."""
 
-    def __init__(self, child: Child, history: HistoryKeeper | None = None) -> None:
+    def __init__(self, child: Child, history: HistoryWriter | None = None) -> None:
         self._child = child
         self._history = history
         self._table: LocationTable = child.tables.location
         self._counters = child.tables.slots.counters(child.slot)
         self._replicated = child.config.replicates("location")
         self._graves = TombstoneCollector(self._table)
-        self._rest = Rest(child, self._table)
+        self._rest = SweepSchedule(child, self._table)
         self._next_at = self._graves_at = 0.0
-        self._alarms = Alarms(child)
+        self._alarms = AlarmLogger(child)
 
     def tick(self, now: float, now_wall: int) -> None:
         """Run the once-per-second sweeps and log any alarms."""
         recovered = scavenge(self._table, SCAVENGE_SLOTS)
-        self._child.pause()
+        self._child.heartbeat_and_yield()
         if recovered:
             self._counters.add(counters.SLOTS_SCAVENGED, recovered)
             # Not only after a crash: a freed slot whose list is locked is also left to the
             # scavenger.
             self._child.log.debug("table slots reclaimed", slots=recovered)
         dialogs = self._child.tables.dialogs
-        repairs = self._table.repairs + (0 if dialogs is None else dialogs.repairs)
+        repairs = self._table.repair_count + (0 if dialogs is None else dialogs.repair_count)
         self._counters.set(counters.REPAIRS, repairs)
         self._alarms.tick(now)
-        self._child.pause()
+        self._child.heartbeat_and_yield()
         if now >= self._next_at:
             period_s = min(LONGEST_PERIOD_S, self._table.count / RECORDS_PER_SECOND)
-            self._next_at = now + max(TURN_S, period_s) - TURN_S / 2
-            is_over = self._rest.is_over(now_wall)
+            self._next_at = now + max(TICK_INTERVAL_S, period_s) - TICK_INTERVAL_S / 2
+            is_over = self._rest.is_sweep_needed(now_wall)
             if is_over:
                 self.sweep(now_wall)
             if is_over or now >= self._graves_at:
                 self._graves_at = now + LONGEST_PERIOD_S
-                self.sweep_graves(now_wall)
+                self.sweep_tombstones(now_wall)
                 self.sweep_destinations(now_wall)
-            self.forget(now_wall)
-            self.sweep_scripts()
+            self.expire_lookup_cache(now_wall)
+            self.sweep_script_tables()
 
-    def sweep_graves(self, now_wall: int) -> None:
+    def sweep_tombstones(self, now_wall: int) -> None:
         """Purge tombstones when they take up too much of the location table."""
-        before = self._horizon(now_wall).before
-        for _ in range(RECORDS_PER_SECOND // GRAVES_BATCH):
-            self._graves.tick(before, GRAVES_BATCH)
-            self._child.pause()
-            if not self._graves.under_way:
+        before = self._horizon(now_wall).tombstone_cutoff
+        for _ in range(RECORDS_PER_SECOND // TOMBSTONE_BATCH):
+            self._graves.tick(before, TOMBSTONE_BATCH)
+            self._child.heartbeat_and_yield()
+            if not self._graves.is_scanning:
                 break
-        if self._graves.forgotten:
-            self._counters.add(counters.REMOVALS_FORGOTTEN, self._graves.forgotten)
-            self._graves.forgotten = 0
+        if self._graves.dropped_early:
+            self._counters.add(counters.REMOVALS_FORGOTTEN, self._graves.dropped_early)
+            self._graves.dropped_early = 0
 
     def sweep_destinations(self, now_wall: int) -> None:
         """Purge the destination tombstones that have been replicated to every node."""
-        tables, before = self._child.tables, self._known_to_all(DESTINATIONS)
+        tables, before = self._child.tables, self._replicated_version(DESTINATIONS)
         try:
-            destinations.sweep(tables.destinations, now_wall, before)
+            destinations.sweep_tombstones(tables.destinations, now_wall, before)
         except LockTimeout:  # the next sweep finds them again
             self._counters.add(counters.LOCK_TIMEOUTS)
 
-    def sweep_scripts(self) -> None:
+    def sweep_script_tables(self) -> None:
         """Remove expired entries from the policies' script tables."""
         tables = self._child.tables
         me, grace_s = self._child.config.node.id, 0
         if tables.cluster is not None:
-            me, grace_s, _ = tables.cluster.horizon()
-        horizon = me, grace_s, self._known_to_all(TABLES)
+            me, grace_s, _ = tables.cluster.expiry_horizon()
+        horizon = me, grace_s, self._replicated_version(TABLES)
         for records in tables.scripts.values():
             try:
-                script_table.sweep(records, horizon, time.time_ns() // 1_000_000, self._child.pause)
+                script_table.sweep_expired(
+                    records, horizon, time.time_ns() // 1_000_000, self._child.heartbeat_and_yield
+                )
             except LockTimeout:  # the next sweep finds them again
                 self._counters.add(counters.LOCK_TIMEOUTS)
             scavenge(records, SCAVENGE_SLOTS)
 
-    def _known_to_all(self, content: str) -> int:
+    def _replicated_version(self, content: str) -> int:
         """Return the version below which every node has all changes to `content`.
 
         Purging newer tombstones could bring back entries that have no expiry.
         """
         nodes = self._child.tables.cluster
         if nodes is None or not self._child.config.replicates(content):
-            return ALL
-        return min(nodes.settled(), nodes.horizon()[2])
+            return MAX_VERSION
+        return min(nodes.settled_version(), nodes.expiry_horizon()[2])
 
-    def forget(self, now_wall: int) -> None:
+    def expire_lookup_cache(self, now_wall: int) -> None:
         """Remove expired entries from the cache of database lookups."""
         access = self._child.tables.access
         if access is None:
             return
-        for keys in in_parts(partial(access.answers.due, now_wall), SWEEP_BATCH):
+        for keys in iter_batches(partial(access.answers.scan_expired, now_wall), SWEEP_BATCH):
             for key in keys:
-                self._forget(access.answers, key, now_wall)
-            self._child.pause()
+                self._expire_cache_entry(access.answers, key, now_wall)
+            self._child.heartbeat_and_yield()
         scavenge(access.answers, SCAVENGE_SLOTS)
 
-    def _forget(self, answers: AnswerTable, key: bytes, now_wall: int) -> None:
-        stamp = answers.snapshot(key)[1]
+    def _expire_cache_entry(self, answers: QueryCacheTable, key: bytes, now_wall: int) -> None:
+        stamp = answers.read_with_stamp(key)[1]
         try:
             if answers.expires_at(key) <= now_wall:
                 answers.commit(key, stamp, None, 0, 0)
@@ -187,10 +189,10 @@ class Sweeper:
         """Remove all expired bindings and return how many there were."""
         expired = 0
         horizon = self._horizon(now_wall)
-        for keys in in_parts(partial(self._table.due, now_wall), SWEEP_BATCH):
+        for keys in iter_batches(partial(self._table.scan_expired, now_wall), SWEEP_BATCH):
             for key in keys:
                 expired += self._expire(key, horizon)
-            self._child.pause()
+            self._child.heartbeat_and_yield()
         self._counters.add(counters.USRLOC_LOCATION_EXPIRES, expired)
         return expired
 
@@ -199,28 +201,32 @@ class Sweeper:
         has.
         """
         config, tables = self._child.config, self._child.tables
-        horizon = alone(config.node.id, now_wall)
+        horizon = standalone_horizon(config.node.id, now_wall)
         if tables.cluster is not None and self._replicated:
-            node, grace, before = tables.cluster.horizon(config.location.sharing_tag.encode())
+            node, grace, before = tables.cluster.expiry_horizon(
+                config.location.sharing_tag.encode()
+            )
             horizon = ExpiryHorizon(node, now_wall, grace, before)
-        if config.storage.mode in MIRRORED:
-            before = min(horizon.before, settled(tables.storage.read(), LOCATION))
-            horizon = horizon._replace(before=before)
+        if config.storage.mode in MIRRORED_MODES:
+            before = min(
+                horizon.tombstone_cutoff, persisted_removal_version(tables.storage.read(), LOCATION)
+            )
+            horizon = horizon._replace(tombstone_cutoff=before)
         return horizon
 
     def _expire(self, key: bytes, horizon: ExpiryHorizon) -> int:
         # first, so that it is repeated if this process is killed here
         if self._history is not None:
-            for event in expired_in(key, self._table.read(key), horizon):
-                self._history.keep(event)
+            for event in expired_binding_events(key, self._table.read(key), horizon):
+                self._history.record_event(event)
         try:
-            return expire(self._table, key, horizon)
+            return expire_bindings(self._table, key, horizon)
         except LockTimeout:  # the next sweep finds it again
             self._counters.add(counters.LOCK_TIMEOUTS)
             return 0
 
 
-class Alarms:
+class AlarmLogger:
     """Logs full tables and corrupt records from their counters, at most once a minute (R9)."""
 
     def __init__(self, child: Child) -> None:
@@ -243,24 +249,24 @@ class Alarms:
     def tick(self, now: float) -> None:
         """Log each alarm counter that has increased since it was last logged."""
         log, table = self._log, self._table
-        if refused := self._news(counters.TABLE_FULL, now):
+        if refused := self._unreported_increase(counters.TABLE_FULL, now):
             users, _ = table.gauges()
             room = {"registered": users, "removed": table.count - users}
             log.error("location table full", refused=refused, **room, capacity=table.capacity)
-        if refused := self._news(counters.TRANSACTIONS_REFUSED, now):
+        if refused := self._unreported_increase(counters.TRANSACTIONS_REFUSED, now):
             log.error("too many transactions", refused=refused)
-        if lost := self._news(counters.INBOX_FULL, now):
+        if lost := self._unreported_increase(counters.INBOX_FULL, now):
             log.error("inbox full", lost=lost)
-        if lost := self._news(counters.RECEIVE_DROPS, now):
+        if lost := self._unreported_increase(counters.RECEIVE_DROPS, now):
             log.error("receive queue full", lost=lost)
-        if damaged := self._news(counters.CORRUPT_RECORDS, now):
+        if damaged := self._unreported_increase(counters.CORRUPT_RECORDS, now):
             log.error("record unreadable", times=damaged)
-        if forgotten := self._news(counters.REMOVALS_FORGOTTEN, now):
+        if forgotten := self._unreported_increase(counters.REMOVALS_FORGOTTEN, now):
             log.warning("tombstones dropped early", records=forgotten, capacity=table.capacity)
-        if refused := self._news(counters.PIPES_FULL, now):
+        if refused := self._unreported_increase(counters.PIPES_FULL, now):
             log.error("pipe table full", refused=refused)
 
-    def _news(self, column: int, now: float) -> int:
+    def _unreported_increase(self, column: int, now: float) -> int:
         """Return a counter's increase since it was last logged, or 0 if that was too recent."""
         total = self._slots.total(column)
         told, at = self._told[column]

@@ -13,33 +13,34 @@ import orjson
 
 from proxy.features.gateways.registration import (
     CSEQ_STEP,
-    FAILED,
-    LEAVING,
+    FAILED_STATES,
     NOT_REGISTERED,
     REGISTERED,
     REGISTERING,
     UNREGISTERING,
+    UNREGISTERING_STATES,
     GatewayRegistration,
 )
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import (
     REGISTER_CSEQ,
-    REGISTERED_AS,
     REGISTERED_AT,
     REGISTERED_UNTIL,
-    REGISTRATION,
+    REGISTRATION_HASH,
+    REGISTRATION_STATE,
 )
 from workers.runtime.child import Child
-from workers.runtime.gateways import Groups, entries
+from workers.runtime.gateways import Groups, unique_gateway_entries
 from workers.runtime.internal_messages import InternalMessage, send_to_owner
 
-EARLY: Final = 0.1  # fraction of the lifetime left when a registration is refreshed
-AGAIN_S: Final = 60  # retry delay after a failure
-UNDER_WAY_S: Final = 80  # longer than two transactions, so the sending worker must have died
-AT_ONCE: Final = 50
+REFRESH_MARGIN: Final = 0.1  # fraction of the lifetime left when a registration is refreshed
+RETRY_DELAY_S: Final = 60  # retry delay after a failure
+# longer than two transactions, so the sending worker must have died
+IN_PROGRESS_TIMEOUT_S: Final = 80
+MAX_REGISTERS_PER_TICK: Final = 50
 
 
-class Registrations:
+class RegistrationScheduler:
     """Checks once a second which outbound registrations are due, and starts them."""
 
     def __init__(self, child: Child) -> None:
@@ -48,76 +49,80 @@ class Registrations:
         # by gateway: registrations that may be active
         self._sent: dict[str, GatewayRegistration] = {}
 
-    def look(self, groups: Groups, acts: bool, wall: int) -> None:
+    def run_due(self, groups: Groups, acts: bool, wall: int) -> None:
         """Start the due registrations and unregistrations that this node is responsible for."""
-        wanted = {entry.name: entry for entry in entries(groups) if entry.register}
+        wanted = {entry.name: entry for entry in unique_gateway_entries(groups) if entry.register}
         for name in self._sent.keys() - wanted.keys():
-            self._leave(self._sent.pop(name))
-        left = AT_ONCE
+            self._unregister_old_account(self._sent.pop(name))
+        left = MAX_REGISTERS_PER_TICK
         for entry in wanted.values():
-            row = self._table.find(entry.name.encode())
+            row = self._table.find_row(entry.name.encode())
             if row < 0 or not left:
                 continue
-            if not self._acts(entry, acts):
-                self._table.put(row, REGISTRATION, NOT_REGISTERED)
+            if not self._is_responsible(entry, acts):
+                self._table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
                 self._sent.pop(entry.name, None)
             elif self._table.is_disabled(row):
                 left -= self._unregister(entry, row, wall)
             else:
                 left -= self._register(entry, row, wall)
 
-    def _acts(self, entry: GatewayEntry, acts: bool) -> bool:
+    def _is_responsible(self, entry: GatewayEntry, acts: bool) -> bool:
         page, tag = self._child.tables.cluster, entry.tag.encode()
-        return page.acts(tag) if page is not None and page.has_tag(tag) else acts
+        return page.is_active(tag) if page is not None and page.has_tag(tag) else acts
 
     def _register(self, entry: GatewayEntry, row: int, wall: int) -> bool:
         """Register with a gateway if that is due or its account changed; return True if so."""
         before, wanted = self._sent.get(entry.name), self._registration(entry)
-        is_new = self._table.time(row, REGISTERED_AS) != hash_of(wanted.entry)
+        is_new = self._table.read_u64(row, REGISTRATION_HASH) != account_hash(wanted.entry)
         if not is_new and not self._is_due(row, wall):
             return False
         if before is not None and before.binding != wanted.binding:
-            self._leave(before)
-        has_failed = before is not None and self._table.get(row, REGISTRATION) in FAILED
+            self._unregister_old_account(before)
+        has_failed = (
+            before is not None and self._table.read_u32(row, REGISTRATION_STATE) in FAILED_STATES
+        )
         attempt = 1 + before.attempt if before is not None and has_failed and not is_new else 1
         self._send(wanted._replace(attempt=attempt), row, REGISTERING, wall)
         return True
 
     def _is_due(self, row: int, wall: int) -> bool:
-        state = self._table.get(row, REGISTRATION)
-        sent_at = self._table.time(row, REGISTERED_AT)
-        if state in {NOT_REGISTERED, *LEAVING}:
+        state = self._table.read_u32(row, REGISTRATION_STATE)
+        sent_at = self._table.read_u64(row, REGISTERED_AT)
+        if state in {NOT_REGISTERED, *UNREGISTERING_STATES}:
             return True
         if state == REGISTERED:
-            until = self._table.time(row, REGISTERED_UNTIL)
+            until = self._table.read_u64(row, REGISTERED_UNTIL)
             whole = until - sent_at
-            return wall >= until - max(int(EARLY * whole), min(2, whole // 2))
-        return wall >= sent_at + (AGAIN_S if state in FAILED else UNDER_WAY_S)
+            return wall >= until - max(int(REFRESH_MARGIN * whole), min(2, whole // 2))
+        return wall >= sent_at + (
+            RETRY_DELAY_S if state in FAILED_STATES else IN_PROGRESS_TIMEOUT_S
+        )
 
     def _unregister(self, entry: GatewayEntry, row: int, wall: int) -> bool:
         """Unregister a disabled gateway, retrying until it succeeds or the binding expires."""
-        state = self._table.get(row, REGISTRATION)
+        state = self._table.read_u32(row, REGISTRATION_STATE)
         if state == NOT_REGISTERED:
             return False
         if state != REGISTERED:
-            patience = AGAIN_S if state in FAILED else UNDER_WAY_S
-            if wall < self._table.time(row, REGISTERED_AT) + patience:
+            patience = RETRY_DELAY_S if state in FAILED_STATES else IN_PROGRESS_TIMEOUT_S
+            if wall < self._table.read_u64(row, REGISTERED_AT) + patience:
                 return False
-            if wall >= self._table.time(row, REGISTERED_UNTIL):
-                self._table.put(row, REGISTRATION, NOT_REGISTERED)
+            if wall >= self._table.read_u64(row, REGISTERED_UNTIL):
+                self._table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
                 return False
         wanted = self._sent.get(entry.name) or self._registration(entry)
-        self._send(wanted.end, row, UNREGISTERING, wall)
+        self._send(wanted.unregistration, row, UNREGISTERING, wall)
         return True
 
-    def _leave(self, before: GatewayRegistration) -> None:
+    def _unregister_old_account(self, before: GatewayRegistration) -> None:
         """Unregister an account that is no longer configured; on failure the binding expires."""
-        row = self._table.find(before.entry.name.encode())
+        row = self._table.find_row(before.entry.name.encode())
         cseq = before.cseq + CSEQ_STEP
         if row >= 0:
-            self._table.put(row, REGISTER_CSEQ, cseq)
-            self._table.put(row, REGISTRATION, NOT_REGISTERED)
-        self._tell(before.end._replace(cseq=cseq))
+            self._table.write_u32(row, REGISTER_CSEQ, cseq)
+            self._table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
+        self._send_to_worker(before.unregistration._replace(cseq=cseq))
 
     def _registration(self, entry: GatewayEntry) -> GatewayRegistration:
         started = self._child.tables.slots.row(0).started_at
@@ -132,24 +137,24 @@ class Registrations:
         overwritten.
         """
         table = self._table
-        before = table.get(row, REGISTRATION)
-        wanted = wanted._replace(cseq=table.get(row, REGISTER_CSEQ) + CSEQ_STEP)
-        table.put(row, REGISTER_CSEQ, wanted.cseq)
-        table.put(row, REGISTRATION, state)
-        if not self._tell(wanted):
-            table.put(row, REGISTRATION, before)
+        before = table.read_u32(row, REGISTRATION_STATE)
+        wanted = wanted._replace(cseq=table.read_u32(row, REGISTER_CSEQ) + CSEQ_STEP)
+        table.write_u32(row, REGISTER_CSEQ, wanted.cseq)
+        table.write_u32(row, REGISTRATION_STATE, state)
+        if not self._send_to_worker(wanted):
+            table.write_u32(row, REGISTRATION_STATE, before)
             return
-        table.put_time(row, REGISTERED_AT, wall)
+        table.write_u64(row, REGISTERED_AT, wall)
         if wanted.entry.register:
-            table.put_time(row, REGISTERED_AS, hash_of(wanted.entry))
+            table.write_u64(row, REGISTRATION_HASH, account_hash(wanted.entry))
             self._sent[wanted.entry.name] = wanted
 
-    def _tell(self, wanted: GatewayRegistration) -> bool:
+    def _send_to_worker(self, wanted: GatewayRegistration) -> bool:
         call_id = wanted.call_id.encode()
         return send_to_owner(self._child, call_id, InternalMessage.REGISTER, wanted.message)
 
 
-def hash_of(entry: GatewayEntry) -> int:
+def account_hash(entry: GatewayEntry) -> int:
     """Return a hash of a gateway's account settings that is stable across restarts."""
-    text = orjson.dumps(entry.account)
+    text = orjson.dumps(entry.registration_values)
     return int.from_bytes(blake2b(text, digest_size=8).digest(), "little")

@@ -4,38 +4,38 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.shm.earliest import NEVER, earliest
+from proxy.shm.earliest import NEVER, earliest_expiry
 
 if TYPE_CHECKING:
-    from proxy.shm.table import Table
+    from proxy.shm.table import SharedHashTable
     from workers.runtime.child import Child
 
 BUCKETS: Final = 4_096  # hash buckets scanned per chunk
 
 
-class Rest:
+class SweepSchedule:
     """Decides from the change ring (R10) and the earliest deadline if a table needs a sweep."""
 
-    def __init__(self, child: Child, table: Table) -> None:
+    def __init__(self, child: Child, table: SharedHashTable) -> None:
         self._child = child
         self._table = table
         self._head = -1  # change ring position at the last check
         self._due_at = -1  # earliest record deadline; -1 if unknown
 
-    def is_over(self, now: int) -> bool:
+    def is_sweep_needed(self, now: int) -> bool:
         """Return True if a sweep at `now`, in the table's time unit, may find due records."""
         head = self._child.tables.changes.head
         if head != self._head:
             self._head, self._due_at = head, -1
             return True
         if self._due_at < 0:
-            self._due_at = self._first()
+            self._due_at = self._earliest_deadline()
         return now >= self._due_at
 
-    def _first(self) -> int:
+    def _earliest_deadline(self) -> int:
         first, cursor = NEVER, -1
         while cursor:
-            found, cursor = earliest(self._table, max(cursor, 0), BUCKETS)
+            found, cursor = earliest_expiry(self._table, max(cursor, 0), BUCKETS)
             first = min(first, found)
-            self._child.pause()
+            self._child.heartbeat_and_yield()
         return first

@@ -11,48 +11,51 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from proxy.dialog.call_detail import Detail, call_detail, seconds, shown
+from proxy.dialog.call_detail import CdrDict, build_cdr, decode_for_json, ms_to_seconds
 from proxy.dialog.decoded import decode
 from proxy.dialog.layout import AT_ANSWERED
-from proxy.dialog.record import is_sound
-from proxy.dialog.replica import is_buried
+from proxy.dialog.record import is_well_formed
+from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
 from proxy.limits.counters import WEBHOOK_DROPPED
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import OVERRUN, READ, WAITING
-from proxy.shm.history import Event, EventKind
-from proxy.shm.in_parts import in_parts
+from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.outbox import ID_BYTES, Outbox
 from proxy.shm.table_ids import DIALOGS
 from proxy.shm.words import get_u64
-from workers.tables.runtime_dir import WEBHOOK
-from workers.timekeeper.event_files import open_events
+from workers.tables.runtime_dir import WEBHOOK_FILE
+from workers.timekeeper.event_files import open_event_file
 
 if TYPE_CHECKING:
     from workers.runtime.child import Child
 
-AGAIN_S: Final = 5.0  # retry delay if the file cannot be opened
-PATIENCE: Final = 12  # failed attempts after which events are dropped
-NOTES: Final = 100_000  # change ring entries per tick: more than the ring holds
-RECORDS: Final = 500  # records read per chunk
+REOPEN_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
+MAX_OPEN_FAILURES: Final = 12  # failed attempts after which events are dropped
+MAX_CHANGES_PER_TICK: Final = 100_000  # change ring entries per tick: more than the ring holds
+SCAN_BATCH: Final = 500  # records read per chunk
 # per tick, so that floods of rejected requests do not displace other events
-MOST_REFUSALS: Final = 200
+MAX_REJECTIONS_PER_TICK: Final = 200
 LATE_MS: Final = 10_000  # maximum delay between a call's answer and its detection
 
-PHONE: Final = {"aor": "who", "source": "source", "user_agent": "phrase"}
-ANSWER: Final = {"code": "code", "refused_by": "refuser", "phrase": "phrase"}
-# Per event kind: the webhook event name, and its fields mapped to `Event` attributes.
-FORMS: Final[dict[int, tuple[str, dict[str, str]]]] = {
-    EventKind.REGISTERED: ("registered", PHONE),
-    EventKind.MOVED: ("moved", PHONE),
-    EventKind.UNREGISTERED: ("unregistered", PHONE),
-    EventKind.EXPIRED: ("expired", PHONE),
-    EventKind.REFUSED: ("registration_refused", {"aor": "who", "source": "source"} | ANSWER),
+BINDING_FIELDS: Final = {"aor": "who", "source": "source", "user_agent": "phrase"}
+RESPONSE_FIELDS: Final = {"code": "code", "refused_by": "refuser", "phrase": "phrase"}
+# Per event kind: the webhook event name, and its fields mapped to `HistoryEvent` attributes.
+EVENT_FORMATS: Final[dict[int, tuple[str, dict[str, str]]]] = {
+    EventKind.REGISTERED: ("registered", BINDING_FIELDS),
+    EventKind.MOVED: ("moved", BINDING_FIELDS),
+    EventKind.UNREGISTERED: ("unregistered", BINDING_FIELDS),
+    EventKind.EXPIRED: ("expired", BINDING_FIELDS),
+    EventKind.REFUSED: (
+        "registration_refused",
+        {"aor": "who", "source": "source"} | RESPONSE_FIELDS,
+    ),
     EventKind.CALL: (
         "call_failed",
         {"call_id": "call_id", "caller": "caller", "callee": "callee", "source": "source"}
-        | ANSWER
+        | RESPONSE_FIELDS
         | {"gateways": "gateways", "number": "number"},
     ),
     EventKind.GATEWAY_DOWN: ("gateway_down", {"gateway": "who", "reason": "phrase"}),
@@ -61,8 +64,8 @@ FORMS: Final[dict[int, tuple[str, dict[str, str]]]] = {
     EventKind.NODE_LOST: ("node_lost", {"peer": "who"}),
     EventKind.NODE_BACK: ("node_back", {"peer": "who"}),
 }
-CALLS: Final = {"call_started", "call_ended", "call_failed"}
-STARTED: Final = (
+CALL_EVENTS: Final = {"call_started", "call_ended", "call_failed"}
+CALL_STARTED_FIELDS: Final = (
     *("did", "call_id", "caller", "callee", "source", "destination", "start", "answer"),
     *("setup_time", "gateways", "number", "profiles", "variables", "billed_to"),
 )
@@ -73,7 +76,7 @@ class WebhookWriter:
 
     def __init__(self, child: Child) -> None:
         self._child = child
-        self._path = child.config.node.runtime_dir / WEBHOOK
+        self._path = child.config.node.runtime_dir / WEBHOOK_FILE
         self._open_at = 0.0
         self._counters = child.tables.slots.counters(child.slot)
         self._failures = 0
@@ -87,9 +90,9 @@ class WebhookWriter:
         if not settings.url:
             self._path.unlink(missing_ok=True)
         elif self.outbox is None and now >= self._open_at:
-            self._open_at = now + AGAIN_S
+            self._open_at = now + REOPEN_DELAY_S
             try:
-                self.outbox = open_events(
+                self.outbox = open_event_file(
                     Outbox, self._path, settings.queue_bytes, self._child.log.error
                 )
             except ShmError as error:  # the previous version's timekeeper may still be writing
@@ -100,9 +103,9 @@ class WebhookWriter:
     def is_ready(self) -> bool:
         """True if events need not wait: the outbox is open, unused or given up on."""
         is_open = self.outbox is not None or not self._child.config.webhook.url
-        return is_open or self._failures > PATIENCE
+        return is_open or self._failures > MAX_OPEN_FAILURES
 
-    def wants(self, name: str) -> bool:
+    def is_subscribed(self, name: str) -> bool:
         """Return True if the outbox is open and the webhook subscribes to this event type."""
         return self.outbox is not None and name in self._wanted
 
@@ -111,51 +114,59 @@ class WebhookWriter:
         return self._child.config.webhook.events
 
     @property
-    def wants_calls(self) -> bool:
+    def reports_calls(self) -> bool:
         """True if the webhook subscribes to any call event."""
-        return self.outbox is not None and any(name in CALLS for name in self._wanted)
+        return self.outbox is not None and any(name in CALL_EVENTS for name in self._wanted)
 
-    def tell(self, event: Event) -> None:
+    def queue_event(self, event: HistoryEvent) -> None:
         """Queue a local history event for the webhook, if it subscribes to that type."""
-        name, fields = FORMS.get(event.kind, ("", {}))
-        if not self.wants(name):
+        name, fields = EVENT_FORMATS.get(event.kind, ("", {}))
+        if not self.is_subscribed(name):
             return
         self._refusals += event.code > 0
-        if event.code and self._refusals > MOST_REFUSALS:
+        if event.code and self._refusals > MAX_REJECTIONS_PER_TICK:
             self._counters.add(WEBHOOK_DROPPED)
         else:
             found = ((key, getattr(event, field)) for key, field in fields.items())
-            data = {key: shown(each) if isinstance(each, bytes) else each for key, each in found}
+            data = {
+                key: decode_for_json(each) if isinstance(each, bytes) else each
+                for key, each in found
+            }
             # another node may report the same expiry; keep the IDs equal
             if event.kind != EventKind.EXPIRED:
                 event = event._replace(node=self._child.config.node.id)
             self._add(name, event.encode(), event.at_ms, data)
 
-    def tell_started(self, detail: Detail, at_ms: int) -> None:
+    def queue_call_started(self, detail: CdrDict, at_ms: int) -> None:
         """Queue a `call_started` event for an answered call."""
-        data = {name: detail[name] for name in STARTED}
+        data = {name: detail[name] for name in CALL_STARTED_FIELDS}
         self._add("call_started", str(detail["did"]).encode(), at_ms, data)
 
-    def tell_ended(self, detail: Detail, answered_ms: int, at_ms: int) -> None:
+    def queue_call_ended(self, detail: CdrDict, answered_ms: int, at_ms: int) -> None:
         """Queue a `call_ended` or `call_failed` event from a call's CDR."""
         assert self.outbox is not None
         name = "call_ended" if detail["answer"] else "call_failed"
         # the answer may not have been reported yet
-        is_new = answered_ms > self.outbox.time_ms - LATE_MS
-        if answered_ms and is_new and self.wants("call_started"):
-            self.tell_started(detail, answered_ms)
-        if self.wants(name):
+        is_new = answered_ms > self.outbox.processed_until_ms - LATE_MS
+        if answered_ms and is_new and self.is_subscribed("call_started"):
+            self.queue_call_started(detail, answered_ms)
+        if self.is_subscribed(name):
             self._add(name, str(detail["did"]).encode(), at_ms, detail)
 
-    def _add(self, name: str, what: bytes, at_ms: int, data: Detail) -> None:
+    def _add(self, name: str, what: bytes, at_ms: int, data: CdrDict) -> None:
         assert self.outbox is not None
         event_id = blake2b(name.encode() + b"\0" + what, digest_size=ID_BYTES // 2).hexdigest()
         node = self._child.config.node.id
-        told: dict[str, Any] = {"type": name, "time": seconds(at_ms), "node": node, "data": data}
+        told: dict[str, Any] = {
+            "type": name,
+            "time": ms_to_seconds(at_ms),
+            "node": node,
+            "data": data,
+        }
         self.outbox.add(event_id.encode(), orjson.dumps(told))
 
 
-class AnsweredCalls:
+class AnsweredCallReporter:
     """Detects answered calls from the change ring (R10), so workers need not report them."""
 
     def __init__(self, child: Child, store: DialogStore, writer: WebhookWriter) -> None:
@@ -170,36 +181,36 @@ class AnsweredCalls:
         self._told: dict[bytes, int] = {}  # answer times of the calls already reported
 
     @property
-    def is_wanted(self) -> bool:
+    def is_enabled(self) -> bool:
         """True if the webhook subscribes to `call_started` events."""
-        return self._writer.wants("call_started")
+        return self._writer.is_subscribed("call_started")
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Report the calls answered since the last tick."""
         outbox = self._writer.outbox
-        if outbox is None or not self.is_wanted:
+        if outbox is None or not self.is_enabled:
             self._is_whole = False
             return
         cluster = self._child.tables.cluster
-        tags = 0 if cluster is None else cluster.tag_changes()
+        tags = 0 if cluster is None else cluster.tag_change_count()
         is_whole = self._is_whole and tags == self._tags
         self._tags = tags
-        self._since_ms = (outbox.time_ms or wall_ms) - LATE_MS
+        self._since_ms = (outbox.processed_until_ms or wall_ms) - LATE_MS
         self._told = {key: at for key, at in self._told.items() if at >= self._since_ms}
-        if not (is_whole and self._follow(now)):
+        if not (is_whole and self._check_changes(now)):
             self._reader.resume()
-            for records in in_parts(self._store.table.scan, RECORDS):
+            for records in iter_batches(self._store.table.scan, SCAN_BATCH):
                 for key, payload in records:
-                    self._look(key, payload)
-                self._child.pause()
+                    self._report_if_answered(key, payload)
+                self._child.heartbeat_and_yield()
         self._is_whole = True
-        outbox.time_ms = wall_ms
+        outbox.processed_until_ms = wall_ms
 
-    def _follow(self, now: float) -> bool:
+    def _check_changes(self, now: float) -> bool:
         """Check the dialogs in the change ring; return False if a full scan is needed instead."""
         ring = self._reader.ring
         changed: dict[bytes, None] = {}
-        for _ in range(NOTES):
+        for _ in range(MAX_CHANGES_PER_TICK):
             state = self._reader.advance(int(now * 1_000))
             if state == WAITING:
                 break
@@ -208,16 +219,16 @@ class AnsweredCalls:
             if ring.table == DIALOGS:
                 changed[ring.key] = None
         for key in changed:
-            self._look(key, self._store.read(key)[0])
+            self._report_if_answered(key, self._store.read(key)[0])
         return True
 
-    def _look(self, key: bytes, payload: bytes | None) -> None:
-        if payload is None or not is_sound(payload) or is_buried(payload):
+    def _report_if_answered(self, key: bytes, payload: bytes | None) -> None:
+        if payload is None or not is_well_formed(payload) or is_dialog_tombstone(payload):
             return
         answered_ms = get_u64(payload, AT_ANSWERED)
         is_late = answered_ms < self._since_ms or self._told.get(key) == answered_ms
-        if not is_late and self._store.acts(payload):
+        if not is_late and self._store.is_responsible_for(payload):
             self._told[key] = answered_ms
-            self._writer.tell_started(
-                call_detail(decode(key, payload), self._variables), answered_ms
+            self._writer.queue_call_started(
+                build_cdr(decode(key, payload), self._variables), answered_ms
             )

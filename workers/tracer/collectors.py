@@ -13,25 +13,26 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
-from proxy.tracing.traces import PAGE, Trace
+from proxy.tracing.traces import STATUS_PAGE_COLLECTOR, Trace
 
-HELD_BYTES: Final = 4 << 20  # buffer for a collector that is slow or not yet connected
-TRY_S: Final = 0.1  # connect retry interval for an on-demand trace
-ASKER_S: Final = 5.0  # how long those retries continue
-AGAIN_S: Final = 5.0  # reconnect interval for the configured collector
-UNDER_WAY: Final = {errno.EINPROGRESS, errno.EALREADY}
+MAX_BUFFERED_BYTES: Final = 4 << 20  # buffer for a collector that is slow or not yet connected
+ON_DEMAND_RETRY_S: Final = 0.1  # connect retry interval for an on-demand trace
+ON_DEMAND_TIMEOUT_S: Final = 5.0  # how long those retries continue
+RECONNECT_S: Final = 5.0  # reconnect interval for the configured collector
+IN_PROGRESS_ERRNOS: Final = {errno.EINPROGRESS, errno.EALREADY}
 CONNECTED: Final = {0, errno.EISCONN}
 
 
-class Collector:
-    """Destination of one trace; `ended` holds the reason once the trace is over."""
+class TraceCollector:
+    """Destination of one trace; `end_reason` holds the reason once the trace is over."""
 
     def __init__(self, trace: Trace, kind: int = socket.SOCK_DGRAM) -> None:
         self.trace = trace
         self.lost = 0  # dropped packets not yet added to the counter
-        self.ended = ""
+        self.end_reason = ""
         self.sock: socket.socket | None = None
-        if trace.collector == PAGE:  # status page traces are only stored by the tracer
+        # status page traces are only stored by the tracer
+        if trace.collector == STATUS_PAGE_COLLECTOR:
             return
         host, _, port = trace.collector.partition(":")[2].rpartition(":")
         self.address = (host.strip("[]"), int(port))
@@ -40,7 +41,7 @@ class Collector:
     def send(self, packet: bytes) -> None:
         """Send or queue a HEP packet; the base class discards it."""
 
-    def attend(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Maintain the connection and flush queued packets; the base class does nothing."""
 
     def open(self) -> socket.socket:
@@ -56,7 +57,7 @@ class Collector:
             self.sock = None
 
 
-class DatagramCollector(Collector):
+class DatagramCollector(TraceCollector):
     """Trace collector that receives HEP packets over UDP."""
 
     def __init__(self, trace: Trace) -> None:
@@ -74,7 +75,7 @@ class DatagramCollector(Collector):
             except ConnectionRefusedError:
                 self.lost += 1
                 if self.trace.ends_at:
-                    self.ended = "the collector is not listening"
+                    self.end_reason = "the collector is not listening"
             except OSError as error:  # buffer full or no route
                 self.lost += 1
                 if error.errno != errno.EAGAIN:  # connect() may have failed
@@ -82,41 +83,41 @@ class DatagramCollector(Collector):
                 return
 
 
-class StreamCollector(Collector):
+class StreamCollector(TraceCollector):
     """Trace collector that receives HEP packets over TCP."""
 
     def __init__(self, trace: Trace, now: float) -> None:
         super().__init__(trace, socket.SOCK_STREAM)
         self.packets: deque[bytes] = deque()
-        self.rest = b""  # unsent remainder of partly written packets
-        self.resting = 0  # number of packets in that write
-        self.held = 0  # total buffered bytes
+        self.unsent = b""  # unsent remainder of partly written packets
+        self.unsent_packets = 0  # number of packets in that write
+        self.buffered_bytes = 0  # total buffered bytes
         self.is_up = False
         self.try_at = now
-        self.until = now + ASKER_S
+        self.until = now + ON_DEMAND_TIMEOUT_S
 
     def send(self, packet: bytes) -> None:
-        """Queue a HEP packet until `attend()`, or drop it if the buffer is full."""
-        if self.held + len(packet) > HELD_BYTES:
+        """Queue a HEP packet until `poll()`, or drop it if the buffer is full."""
+        if self.buffered_bytes + len(packet) > MAX_BUFFERED_BYTES:
             self.lost += 1
             return
         self.packets.append(packet)
-        self.held += len(packet)
+        self.buffered_bytes += len(packet)
 
-    def attend(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Connect if needed, detect a closed connection and write the queued packets."""
         try:
             if not self.is_up:
-                self._call(now)
+                self._connect(now)
             if self.is_up:
-                self._hear()
+                self._check_peer_closed()
                 self._write()
         except BlockingIOError:
             return
         except OSError as error:
-            self._hang_up(now, error.strerror or "the collector closed the connection")
+            self._on_disconnect(now, error.strerror or "the collector closed the connection")
 
-    def _call(self, now: float) -> None:
+    def _connect(self, now: float) -> None:
         if now < self.try_at:
             return
         if self.sock is None:
@@ -124,10 +125,10 @@ class StreamCollector(Collector):
         found = self.sock.connect_ex(self.address)
         if found in CONNECTED:
             self.is_up = True
-        elif found not in UNDER_WAY:
+        elif found not in IN_PROGRESS_ERRNOS:
             raise OSError(found, os.strerror(found))
 
-    def _hear(self) -> None:
+    def _check_peer_closed(self) -> None:
         assert self.sock is not None
         with suppress(BlockingIOError):
             if not self.sock.recv(4_096):
@@ -135,29 +136,33 @@ class StreamCollector(Collector):
 
     def _write(self) -> None:
         assert self.sock is not None
-        while self.packets or self.rest:
-            if not self.rest:
-                self.rest, self.resting = b"".join(self.packets), len(self.packets)
+        while self.packets or self.unsent:
+            if not self.unsent:
+                self.unsent, self.unsent_packets = b"".join(self.packets), len(self.packets)
                 self.packets.clear()
-            sent = self.sock.send(self.rest)
-            self.rest = self.rest[sent:]
-            self.held -= sent
+            sent = self.sock.send(self.unsent)
+            self.unsent = self.unsent[sent:]
+            self.buffered_bytes -= sent
 
-    def _hang_up(self, now: float, why: str) -> None:
+    def _on_disconnect(self, now: float, why: str) -> None:
         """Handle a lost connection: drop partly sent packets, keep the rest for the next one."""
         self.close()
-        if self.rest:
-            self.lost += self.resting
-            self.held -= len(self.rest)
-            self.rest = b""
+        if self.unsent:
+            self.lost += self.unsent_packets
+            self.buffered_bytes -= len(self.unsent)
+            self.unsent = b""
         if self.trace.ends_at and (self.is_up or now >= self.until):
-            self.ended = why
+            self.end_reason = why
         self.is_up = False
-        self.try_at = now + (TRY_S if self.trace.ends_at else AGAIN_S)
+        self.try_at = now + (ON_DEMAND_RETRY_S if self.trace.ends_at else RECONNECT_S)
 
 
-def collector_of(trace: Trace, now: float) -> Collector:
+def create_collector(trace: Trace, now: float) -> TraceCollector:
     """Create the collector that matches a trace's address: TCP, UDP or the status page."""
     if trace.collector.startswith("tcp:"):
         return StreamCollector(trace, now)
-    return Collector(trace) if trace.collector == PAGE else DatagramCollector(trace)
+    return (
+        TraceCollector(trace)
+        if trace.collector == STATUS_PAGE_COLLECTOR
+        else DatagramCollector(trace)
+    )

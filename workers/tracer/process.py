@@ -17,30 +17,37 @@ from proxy.constants import INTERNAL_LISTENER
 from proxy.limits import bounds
 from proxy.limits.counters import TRACE_DROPS, TRACED
 from proxy.tracing import hep
-from proxy.tracing.traces import CONFIGURED, PAGE, SENT, Trace, decode, encode
-from workers.runtime.internal_messages import InternalMessage, tell_workers
-from workers.runtime.periodic_loop import take_turns
-from workers.tracer.collectors import Collector, collector_of
-from workers.tracer.trace_store import TraceMemory
+from proxy.tracing.traces import (
+    CONFIGURED_TRACE_NAME,
+    OUTGOING_FLAG,
+    STATUS_PAGE_COLLECTOR,
+    Trace,
+    decode_traces,
+    encode_traces,
+)
+from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
+from workers.runtime.periodic_loop import run_periodic_loop
+from workers.tracer.collectors import TraceCollector, create_collector
+from workers.tracer.trace_store import TraceStore
 
 if TYPE_CHECKING:
     from workers.runtime.child import Child, Commit
 
 BATCH: Final = 500  # messages per loop iteration
-TURN_MS: Final = 20  # time for messages to accumulate
+BATCH_INTERVAL_MS: Final = 20  # time for messages to accumulate
 IDLE_MS: Final = 2_000  # sleep while no trace is active; starting one wakes the process
 NICENESS: Final = 5  # call processing has priority
-NUMBERS: Final = 14  # bits available for traces; a new trace gets a long-unused one
-FIRST: Final = 0  # the bit of [trace] hep
+TRACE_BITS: Final = 14  # bits available for traces; a new trace gets a long-unused one
+CONFIGURED_TRACE_BIT: Final = 0  # the bit of [trace] hep
 V6: Final = 10  # first byte of an IPv6 sockaddr (AF_INET6)
 
 
 def run(child: Child) -> int:
     """Run the tracer until told to stop; return the exit code."""
     tracer = Tracer(child)
-    child.beat()
+    child.heartbeat()
     os.nice(NICENESS)
-    return take_turns(child, tracer.turn)
+    return run_periodic_loop(child, tracer.run_iteration)
 
 
 class Tracer:
@@ -50,117 +57,119 @@ class Tracer:
         self._child = child
         self._page, self._ring = child.tables.traces, child.tables.traced
         self._counters = child.tables.slots.counters(child.slot)
-        self._collectors: dict[int, Collector] = {}  # by trace bit number
-        self._is_on = child.tables.trace_off.read() != self._edition  # [trace] hep
-        self._last = FIRST  # the bit of the last trace that began
+        self._collectors: dict[int, TraceCollector] = {}  # by trace bit number
+        self._is_on = child.tables.trace_off.read() != self._revision  # [trace] hep
+        self._last = CONFIGURED_TRACE_BIT  # the bit of the last trace that began
         # left by a previous tracer, whose TCP connections are gone
-        for trace in decode(self._page.read()):
-            if trace.ends_at and trace.collector.startswith(("udp:", PAGE)):
-                self._collectors[trace.number] = collector_of(trace, time.monotonic())
+        for trace in decode_traces(self._page.read()):
+            if trace.ends_at and trace.collector.startswith(("udp:", STATUS_PAGE_COLLECTOR)):
+                self._collectors[trace.number] = create_collector(trace, time.monotonic())
                 self._last = trace.number
-        self._memory = TraceMemory(child)
-        self._use(child.config.trace.hep)
+        self._memory = TraceStore(child)
+        self._set_configured_collector(child.config.trace.hep)
         child.prepare = self._prepare
 
     @property
-    def _edition(self) -> bytes:
+    def _revision(self) -> bytes:
         """The current configuration revision; `mode=off` lasts until the revision changes."""
-        return b"%d" % self._child.board.active(self._child.slot)
+        return b"%d" % self._child.revision_board.active(self._child.slot)
 
     def _prepare(self, child: Child) -> Commit:
         wanted = child.config.trace.hep
 
         def commit() -> None:
             self._is_on = True
-            self._use(wanted)
+            self._set_configured_collector(wanted)
 
         return commit
 
-    def turn(self, now: float, wall_ms: int) -> int:
+    def run_iteration(self, now: float, wall_ms: int) -> int:
         """Forward pending messages; return the milliseconds until the next iteration."""
-        messages, wall = self._ring.pop(BATCH), wall_ms // 1_000
+        messages, wall = self._ring.pop_batch(BATCH), wall_ms // 1_000
         for wanted, addresses, moment_ns, data in messages:
             if wanted == INTERNAL_LISTENER:
-                self._obey(data, now)
+                self._on_command(data, now)
             else:
-                self._pass_on(wanted, addresses, moment_ns, data)
+                self._forward_message(wanted, addresses, moment_ns, data)
         for collector in list(self._collectors.values()):
-            collector.attend(now)
+            collector.poll(now)
             self._counters.add(TRACE_DROPS, collector.lost)
             collector.lost = 0
             if 0 < collector.trace.ends_at <= wall:
-                collector.ended = "time limit reached"
-            if collector.ended:
+                collector.end_reason = "time limit reached"
+            if collector.end_reason:
                 self._end(collector)
         self._memory.tick(now, wall)
         if len(messages) == BATCH:
             return 0
-        return TURN_MS if self._collectors else IDLE_MS
+        return BATCH_INTERVAL_MS if self._collectors else IDLE_MS
 
-    def _pass_on(self, wanted: int, addresses: bytes, moment_ns: int, data: bytes) -> None:
+    def _forward_message(self, wanted: int, addresses: bytes, moment_ns: int, data: bytes) -> None:
         takers = [one for number, one in self._collectors.items() if wanted >> number & 1]
         if not takers:
             return
         size = 28 if addresses[0] == V6 else 16
         own, other = addresses[:size], addresses[size:]
-        source, to = (own, other) if wanted & SENT else (other, own)
+        source, to = (own, other) if wanted & OUTGOING_FLAG else (other, own)
         is_stream = len(other) > size
-        message = hep.without_logins(data)
+        message = hep.redact_secrets(data)
         node = self._child.config.node.id
-        packet = hep.encode(source, to, is_stream, moment_ns, node, message)
+        packet = hep.encode_hep(source, to, is_stream, moment_ns, node, message)
         for collector in takers:
             collector.send(packet)
-        self._memory.keep(source, to, moment_ns // 1_000, message)
+        self._memory.store_message(source, to, moment_ns // 1_000, message)
         self._counters.add(TRACED, 1)
 
     # -- starting and stopping traces --------------------------------------------------------------
 
-    def _obey(self, order: bytes, now: float) -> None:
+    def _on_command(self, order: bytes, now: float) -> None:
         """Run an operator command: start or end a trace, or toggle the configured one."""
         wanted = orjson.loads(order)
         if "begin" in wanted:
-            if len(self._collectors) < bounds.TRACES:
-                self._begin(Trace(number=self._free(), **wanted["begin"]), now)
+            if len(self._collectors) < bounds.MAX_TRACES:
+                self._begin(Trace(number=self._allocate_bit(), **wanted["begin"]), now)
         elif "end" in wanted:
             for collector in list(self._collectors.values()):
                 if collector.trace.name == wanted["end"]:
-                    collector.ended = "stopped by command"
+                    collector.end_reason = "stopped by command"
                     self._end(collector)
         else:
             self._is_on = wanted["on"]
-            self._use(self._child.config.trace.hep)
+            self._set_configured_collector(self._child.config.trace.hep)
 
-    def _free(self) -> int:
+    def _allocate_bit(self) -> int:
         number = self._last
-        while number in {*self._collectors, FIRST, self._last}:
-            number = number % NUMBERS + 1
+        while number in {*self._collectors, CONFIGURED_TRACE_BIT, self._last}:
+            number = number % TRACE_BITS + 1
         self._last = number
         return number
 
     def _begin(self, trace: Trace, now: float) -> None:
-        self._collectors[trace.number] = collector_of(trace, now)
+        self._collectors[trace.number] = create_collector(trace, now)
         self._child.log.notice("trace started", name=trace.name, collector=trace.collector)
         self._publish()
 
-    def _end(self, collector: Collector) -> None:
+    def _end(self, collector: TraceCollector) -> None:
         collector.close()
         del self._collectors[collector.trace.number]
-        self._child.log.notice("trace ended", name=collector.trace.name, reason=collector.ended)
+        self._child.log.notice(
+            "trace ended", name=collector.trace.name, reason=collector.end_reason
+        )
         self._publish()
 
-    def _use(self, wanted: str | None) -> None:
+    def _set_configured_collector(self, wanted: str | None) -> None:
         """Start, change or stop the trace to the `[trace] hep` collector."""
-        self._child.tables.trace_off.write(b"" if self._is_on else self._edition)
-        before = self._collectors.get(FIRST)
+        self._child.tables.trace_off.write(b"" if self._is_on else self._revision)
+        before = self._collectors.get(CONFIGURED_TRACE_BIT)
         if before is not None and (not self._is_on or before.trace.collector != wanted):
             before.close()
-            del self._collectors[FIRST]
-        if wanted is not None and self._is_on and FIRST not in self._collectors:
-            trace = Trace(FIRST, CONFIGURED, wanted)
-            self._collectors[FIRST] = collector_of(trace, time.monotonic())
+            del self._collectors[CONFIGURED_TRACE_BIT]
+        if wanted is not None and self._is_on and CONFIGURED_TRACE_BIT not in self._collectors:
+            trace = Trace(CONFIGURED_TRACE_BIT, CONFIGURED_TRACE_NAME, wanted)
+            self._collectors[CONFIGURED_TRACE_BIT] = create_collector(trace, time.monotonic())
         self._publish()
 
     def _publish(self) -> None:
         """Publish the active traces and notify the workers, which also poll once a second."""
-        self._page.write(encode([each.trace for each in self._collectors.values()]))
-        tell_workers(self._child, InternalMessage.TRACES, b"")
+        self._page.write(encode_traces([each.trace for each in self._collectors.values()]))
+        broadcast_to_workers(self._child, InternalMessage.TRACES, b"")

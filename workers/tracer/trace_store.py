@@ -4,32 +4,32 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.errors import ShmError, ShmRefused
-from proxy.sip.address import address_from
+from proxy.errors import ShmError, ShmUnavailable
+from proxy.sip.address import address_from_sockaddr
 from proxy.sip.scanner import find_call_id
-from proxy.tracing.message_store import KeptMessage, KeptMessages
+from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from workers.runtime.child import Child
-from workers.tables.runtime_dir import MESSAGES
+from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 
 FILE_BYTES: Final = 16 << 20
-LOOK_S: Final = 10.0  # interval between expiry checks
-FORGOTTEN_AT_ONCE: Final = 1_000
+EXPIRY_INTERVAL_S: Final = 10.0  # interval between expiry checks
+EXPIRE_BATCH: Final = 1_000
 HOUR_US: Final = 3_600_000_000
 
 
-class TraceMemory:
+class TraceStore:
     """Stores traced messages for the history's retention time, in a file created on demand."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
-        self._path = child.config.node.runtime_dir / MESSAGES
-        self._file: KeptMessages | None = None
+        self._path = child.config.node.runtime_dir / TRACED_MESSAGES_FILE
+        self._file: TracedMessageStore | None = None
         self._look_at = 0.0
         self._has_failed = False
         if self._path.exists():
             self._open()
 
-    def keep(self, source: bytes, to: bytes, at_us: int, message: bytes) -> None:
+    def store_message(self, source: bytes, to: bytes, at_us: int, message: bytes) -> None:
         """Store a traced message with its source and destination sockaddrs."""
         if self._child.config.control.history_hours == 0:
             return
@@ -38,15 +38,15 @@ class TraceMemory:
         found = find_call_id(message)
         if self._file is None or found <= 0:
             return
-        here, there = address_from(source).hostport, address_from(to).hostport
+        here, there = address_from_sockaddr(source).hostport, address_from_sockaddr(to).hostport
         call_id = message[found >> 16 : found & 0xFFFF]
-        self._file.keep(KeptMessage(at_us, here, there, call_id, message))
+        self._file.store(TracedMessage(at_us, here, there, call_id, message))
 
     def tick(self, now: float, wall: int) -> None:
         """Remove the stored messages that are older than `[control] history_hours`."""
         if now < self._look_at:
             return
-        self._look_at = now + LOOK_S
+        self._look_at = now + EXPIRY_INTERVAL_S
         self._has_failed = False
         hours = self._child.config.control.history_hours
         if self._file is not None and hours == 0:
@@ -54,16 +54,16 @@ class TraceMemory:
             self._file = None
             self._path.unlink(missing_ok=True)
         elif self._file is not None:
-            self._file.forget(wall * 1_000_000 - hours * HOUR_US, FORGOTTEN_AT_ONCE)
+            self._file.delete_older_than(wall * 1_000_000 - hours * HOUR_US, EXPIRE_BATCH)
 
     def _open(self) -> None:
         try:
             if not self._path.exists():
-                KeptMessages.create(str(self._path), FILE_BYTES).close()
-            self._file = KeptMessages.own(str(self._path))
+                TracedMessageStore.create(str(self._path), FILE_BYTES).close()
+            self._file = TracedMessageStore.open_exclusive(str(self._path))
         except (ShmError, OSError) as error:
             self._has_failed = True
             self._child.log.warning("cannot store traced messages", reason=error)
             # ShmRefused: a previous tracer still owns the file
-            if not isinstance(error, ShmRefused):
+            if not isinstance(error, ShmUnavailable):
                 self._path.unlink(missing_ok=True)

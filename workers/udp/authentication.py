@@ -16,7 +16,7 @@ import orjson
 
 from proxy.api.password_source import PolicyPasswords
 from proxy.core.context import WorkerContext
-from proxy.core.pending import Late, Pending
+from proxy.core.pending import Pending, TimedOut
 from proxy.errors import ShmError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
@@ -24,39 +24,45 @@ from proxy.features.auth.nonce import Nonces
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS, Field
 from proxy.features.policy_tools.dialplan import Dialplan
-from proxy.features.policy_tools.toolbox import Toolbox
-from proxy.shm.row_page import Row, packed, unpacked
-from proxy.storage.queries import Kind, Status
-from proxy.transaction.timers import Timed
+from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.shm.row_page import Row, pack_row_chunk, unpack_rows
+from proxy.storage.queries import QueryKind, QueryStatus
+from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage, send_internal
 from workers.settings.phones import AuthSettings
-from workers.settings.routing_rules import authentication_rules_of
-from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, AccessTables, answers_of
+from workers.settings.routing_rules import build_auth_rules
+from workers.tables.users import (
+    ADDRESSES_LIST,
+    DIALPLAN_LIST,
+    DOMAINS_LIST,
+    AccessTables,
+    build_query_cache,
+)
 
 WORKERS_PER_NODE: Final = 1_024  # spacing of worker IDs, so that two nodes' nonces never collide
 LIST_KINDS: Final = {
-    DOMAINS: Kind.DOMAINS,
-    ADDRESSES: Kind.ADDRESSES,
-    DIALPLAN: Kind.DIALPLAN,
+    DOMAINS_LIST: QueryKind.DOMAINS,
+    ADDRESSES_LIST: QueryKind.ADDRESSES,
+    DIALPLAN_LIST: QueryKind.DIALPLAN,
 }
-KINDS: Final = {SUBSCRIBER: Kind.SUBSCRIBER, ALIAS: Kind.ALIASES, URIS: Kind.URIS}
-NAMES: Final = {ADDRESSES: "address", DIALPLAN: "dialplan"}
+KINDS: Final = {SUBSCRIBER: QueryKind.SUBSCRIBER, ALIAS: QueryKind.ALIASES, URIS: QueryKind.URIS}
+NAMES: Final = {ADDRESSES_LIST: "address", DIALPLAN_LIST: "dialplan"}
 RETRY_SECONDS: Final = 5.0
 LATE_SECONDS: Final = 60.0  # retry delay after a timeout; the late result is still accepted
 STEP_SECONDS: Final = 0.01
-ROWS_OF_A_STEP: Final = 500
-REFUSED_SECONDS: Final = 300.0  # a missing table will not appear within five seconds
+ROWS_PER_STEP: Final = 500
+MISSING_TABLE_RETRY_S: Final = 300.0  # a missing table will not appear within five seconds
 HASHES_SECONDS: Final = 300.0  # interval between checks of which digest hashes the users have
 
-AskStorage = Callable[[int, list[Field], Pending], None]
+StorageQueryFunction = Callable[[int, list[Field], Pending], None]
 
 
-class Lists:
+class DatabaseLists:
     """The domain, address and dialplan lists: loaded by one worker and applied by all."""
 
     def __init__(
-        self, child: Child, tables: AccessTables, worker: WorkerContext, ask: AskStorage
+        self, child: Child, tables: AccessTables, worker: WorkerContext, ask: StorageQueryFunction
     ) -> None:
         self.child = child
         self.tables = tables
@@ -64,24 +70,24 @@ class Lists:
         self.ask = ask
         self.seen = dict.fromkeys(LIST_KINDS, 0)
         self.load_at = dict.fromkeys(LIST_KINDS, 0.0 if child.first else float("inf"))
-        self.look_at = 0.0
-        self.has_looked = False
+        self.next_hash_query_at = 0.0
+        self.has_hash_result = False
         # available hashes: MD5, SHA-256, SHA-512-256
         self.hashes: tuple[bool, bool, bool] | None = None
-        self.serves = False
-        self.taken: dict[int, int] = {}  # content hashes of the lists in use
-        self.being_taken: set[int] = set()
-        self.readings = 0  # number of list loads by this worker
+        self.is_serving = False
+        self.applied_hashes: dict[int, int] = {}  # content hashes of the lists in use
+        self.being_applied: set[int] = set()
+        self.load_count = 0  # number of list loads by this worker
         self.published: dict[int, int] = {}  # per list: the last load that was published
 
     def tick(self) -> None:
         """Query the lists that are due and apply newly published ones; called once a second."""
-        self.serves = True
+        self.is_serving = True
         for number in LIST_KINDS:
             if self.worker.now >= self.load_at[number]:
                 self.load(number)
-        if self.worker.now >= self.look_at:
-            self.look()
+        if self.worker.now >= self.next_hash_query_at:
+            self.query_digest_algorithms()
         self.refresh()
 
     @property
@@ -92,65 +98,65 @@ class Lists:
             return bool(status)
         # The storage process of version 0.1.0, replaced after the workers in an upgrade, does not
         # report hashes.
-        has_looked = self.has_looked or "away" not in status
+        has_looked = self.has_hash_result or "away" not in status
         # It does not support the dialplan query either.
-        known = {DOMAINS, ADDRESSES, *(LIST_KINDS if "lists" in status else ())}
+        known = {DOMAINS_LIST, ADDRESSES_LIST, *(LIST_KINDS if "lists" in status else ())}
         seen = [self.seen[number] for number in known]
         return has_looked and all(seen) and status["loaded"]
 
-    def look(self) -> None:
+    def query_digest_algorithms(self) -> None:
         """Query which digest algorithms the stored hashes support; only those are offered.
 
         The query is skipped if the policy supplies the passwords, because the table need not exist
         then.
         """
-        self.look_at = self.worker.now + HASHES_SECONDS
+        self.next_hash_query_at = self.worker.now + HASHES_SECONDS
         auth = self.worker.features.get(Authentication)
-        if auth is not None and auth.asks_policy:
-            self.has_looked = True
+        if auth is not None and auth.uses_policy_passwords:
+            self.has_hash_result = True
             return
         pending = Pending()
-        pending.waiter = ListWaiter(self.looked)
-        self.ask(Kind.HASHES, [], pending)
+        pending.waiter = CallbackWaiter(self.on_digest_algorithms)
+        self.ask(QueryKind.HASHES, [], pending)
 
-    def looked(self, pending: Pending) -> None:
+    def on_digest_algorithms(self, pending: Pending) -> None:
         """Handle the result of the digest algorithm query; retry later if it failed."""
         found = pending.result
-        if not found or found.status == Status.UNAVAILABLE:
-            self.look_at = self.worker.now + RETRY_SECONDS
+        if not found or found.status == QueryStatus.UNAVAILABLE:
+            self.next_hash_query_at = self.worker.now + RETRY_SECONDS
             return
-        self.has_looked = True
+        self.has_hash_result = True
         if found.rows:
             sha256, sha512_256 = (field in (b"1", b"True") for field in found.rows[0])
             self.hashes = True, sha256, sha512_256
-            self.offer()
+            self.apply_digest_algorithms()
 
-    def offer(self) -> None:
+    def apply_digest_algorithms(self) -> None:
         """Set the digest algorithms offered in challenges from the last database result."""
         if self.hashes is not None and Authentication in self.worker.features:
-            self.worker.features[Authentication].offer(self.hashes)
+            self.worker.features[Authentication].set_available_hashes(self.hashes)
 
     def refresh(self) -> None:
         """Apply any lists that have been published since the last check."""
         for number in LIST_KINDS:
-            page, place = self.tables.list_in(number)
+            page, place = self.tables.locate_list(number)
             is_new = page.generation(place) != self.seen[number]
-            if is_new and number not in self.being_taken:
-                self.do(self.take_over(number))
+            if is_new and number not in self.being_applied:
+                self.run_in_steps(self.apply_list(number))
 
-    def do(self, steps: Iterator[None]) -> None:
+    def run_in_steps(self, steps: Iterator[None]) -> None:
         """Run a long task in timed steps while serving, or to completion before that."""
-        if self.serves:
-            Steps(self.worker, steps).fire(0, self.worker.now)
+        if self.is_serving:
+            StepwiseTask(self.worker, steps).on_timer(0, self.worker.now)
         else:
             for _ in steps:
                 pass
 
-    def begin_anew(self) -> None:
+    def reload_all(self) -> None:
         """Reapply the domain list to newly created objects, and reload all lists."""
-        self.seen[DOMAINS] = 0
-        self.offer()
-        self.look_at = self.worker.now
+        self.seen[DOMAINS_LIST] = 0
+        self.apply_digest_algorithms()
+        self.next_hash_query_at = self.worker.now
         if self.child.first:
             self.load_at = dict.fromkeys(LIST_KINDS, self.worker.now)
         self.refresh()
@@ -158,84 +164,84 @@ class Lists:
     def load(self, number: int) -> None:
         """Query the database for a list, and schedule a retry in case no result arrives."""
         self.load_at[number] = self.worker.now + RETRY_SECONDS
-        self.ask(LIST_KINDS[number], [], ListQuestion(partial(self.loaded, number)))
+        self.ask(LIST_KINDS[number], [], ListQuery(partial(self.on_list_loaded, number)))
 
-    def loaded(self, number: int, fetched: Any) -> None:
+    def on_list_loaded(self, number: int, fetched: Any) -> None:
         """Handle the result of a list query: rows, a failure or a timeout."""
-        if isinstance(fetched, Late):
+        if isinstance(fetched, TimedOut):
             self.load_at[number] = self.worker.now + LATE_SECONDS
-        if fetched and fetched.status == Status.FAILED:
-            self.load_at[number] = self.worker.now + REFUSED_SECONDS
-            page, place = self.tables.list_in(number)
+        if fetched and fetched.status == QueryStatus.FAILED:
+            self.load_at[number] = self.worker.now + MISSING_TABLE_RETRY_S
+            page, place = self.tables.locate_list(number)
             if not page.generation(place):
                 page.publish(place, [])  # a missing table counts as an empty list
-        if fetched and fetched.status == Status.ANSWERED:
+        if fetched and fetched.status == QueryStatus.ANSWERED:
             self.load_at[number] = float("inf")
-            self.do(self.publish(number, fetched.rows))
+            self.run_in_steps(self.publish(number, fetched.rows))
 
     def publish(self, number: int, rows: list[Row]) -> Iterator[None]:
         """Publish a list to all workers, in steps, unless a newer load was published first."""
-        reading = self.readings = self.readings + 1
+        reading = self.load_count = self.load_count + 1
         data = [len(rows).to_bytes(4, "little")]
-        for place in range(0, len(rows), ROWS_OF_A_STEP):
-            data.append(packed(rows[place : place + ROWS_OF_A_STEP]))
+        for place in range(0, len(rows), ROWS_PER_STEP):
+            data.append(pack_row_chunk(rows[place : place + ROWS_PER_STEP]))
             yield
         if reading < self.published.get(number, 0):
             return
         self.published[number] = reading
         try:
-            page, place = self.tables.list_in(number)
+            page, place = self.tables.locate_list(number)
             page.publish_packed(place, b"".join(data))
         except ShmError as error:
             self.child.log.error("list too long", reason=error)
 
-    def take_over(self, number: int) -> Iterator[None]:
+    def apply_list(self, number: int) -> Iterator[None]:
         """Apply a published list to this worker, in steps."""
-        page, place = self.tables.list_in(number)
+        page, place = self.tables.locate_list(number)
         found = page.read_packed(place)
         if found is None:
             return  # it is being published right now
         generation, data = found
-        if number == DOMAINS:
-            rows = list(unpacked(data))
-            self.worker.identity.domains.replace(rows)
-            self.worker.registrar.rules.domains.replace(rows)
-        elif hash(data) != self.taken.get(number):
-            rules: AddressGroups | Dialplan = self.worker.features[Toolbox].dialplan
-            if number == ADDRESSES:
+        if number == DOMAINS_LIST:
+            rows = list(unpack_rows(data))
+            self.worker.identity.domains.load_rows(rows)
+            self.worker.registrar.rules.domains.load_rows(rows)
+        elif hash(data) != self.applied_hashes.get(number):
+            rules: AddressGroups | Dialplan = self.worker.features[PolicyServices].dialplan
+            if number == ADDRESSES_LIST:
                 rules = self.worker.features[AddressGroups]
-            self.being_taken.add(number)
-            yield from rules.replacing(unpacked(data))
-            self.being_taken.discard(number)
-            self.taken[number] = hash(data)
+            self.being_applied.add(number)
+            yield from rules.replace_in_steps(unpack_rows(data))
+            self.being_applied.discard(number)
+            self.applied_hashes[number] = hash(data)
             if self.child.first:
-                self.tell_mistakes(NAMES[number], rules)
+                self.log_invalid_rows(NAMES[number], rules)
         self.seen[number] = generation
 
-    def tell_mistakes(self, table: str, rules: AddressGroups | Dialplan) -> None:
+    def log_invalid_rows(self, table: str, rules: AddressGroups | Dialplan) -> None:
         """Log the invalid rows of an address or dialplan table."""
         log = self.child.log
-        for reason in rules.mistakes:
+        for reason in rules.errors:
             log.warning("row ignored", table=table, reason=reason)
         if rules.bad_rows:
             log.warning("rows ignored", table=table, rows=rules.bad_rows)
 
 
-class Steps(Timed):
+class StepwiseTask(TimerOwner):
     """Timer that runs a long task one step at a time, so the worker can handle messages."""
 
     def __init__(self, worker: WorkerContext, steps: Iterator[None]) -> None:
         self.worker = worker
         self.steps = steps
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Run the next step and schedule the following one, unless the task is finished."""
         for _ in self.steps:
             self.worker.layer.timers.start(now, STEP_SECONDS, self, timer)
             return
 
 
-class ListQuestion(Pending):
+class ListQuery(Pending):
     """Pending query for a database list, which also accepts a late result."""
 
     def __init__(self, loaded: Callable[[Any], None]) -> None:
@@ -243,14 +249,14 @@ class ListQuestion(Pending):
         self.loaded = loaded
 
     def finish(self, result: Any) -> None:
-        """Pass a result to the callback; after a `LATE` timeout, the real result may still
+        """Pass a result to the callback; after a `TIMED_OUT` timeout, the real result may still
         follow.
         """
         Pending.finish(self, result)
         self.loaded(result)
 
 
-class ListWaiter:
+class CallbackWaiter:
     """Adapter that passes a finished `Pending` to a callback."""
 
     def __init__(self, loaded: Callable[[Pending], None]) -> None:
@@ -261,49 +267,55 @@ class ListWaiter:
         self.loaded(pending)
 
 
-def access_of(child: Child, worker: WorkerContext, ask: AskStorage) -> Lists | None:
+def setup_database_access(
+    child: Child, worker: WorkerContext, ask: StorageQueryFunction
+) -> DatabaseLists | None:
     """Set up a worker's user lookup, authentication and lists; None if no database is used."""
     tables = child.tables.access
     if tables is None:
         return None
     settings = child.config.auth
-    answers = answers_of(child.config.auth, tables)
+    answers = build_query_cache(child.config.auth, tables)
 
     def ask_kind(kind: bytes, fields: list[Field], pending: Pending) -> None:
         ask(KINDS[kind], fields, pending)
 
-    ask_policy = PolicyPasswords(worker, ask_kind).ask
+    ask_policy = PolicyPasswords(worker, ask_kind).send_query
     worker.features[UserLookup] = UserLookup(
-        worker, answers, ask_policy, partial(tell_others, child)
+        worker, answers, ask_policy, partial(broadcast_credentials, child)
     )
     if tables.nonces is not None:
-        rules, nonces = rules_of(child), nonces_of(child, settings)
+        rules, nonces = auth_rules_for_child(child), create_nonces(child, settings)
         worker.features[Authentication] = Authentication(
             rules, nonces, tables.nonces, worker.features[UserLookup]
         )
-    lists = Lists(child, tables, worker, ask)
-    worker.internal_messages[int(InternalMessage.CREDENTIALS)] = worker.features[UserLookup].told
+    lists = DatabaseLists(child, tables, worker, ask)
+    worker.internal_messages[int(InternalMessage.CREDENTIALS)] = worker.features[
+        UserLookup
+    ].on_worker_notification
     worker.internal_messages[int(InternalMessage.RELOAD_LIST)] = lambda data: lists.load(data[0])
     lists.refresh()
     return lists
 
 
-def use_rules(child: Child, worker: WorkerContext) -> None:
+def apply_auth_settings(child: Child, worker: WorkerContext) -> None:
     """Apply a new configuration revision's `[auth]` settings to a worker."""
     tables, settings = child.tables.access, child.config.auth
     if tables is None:
         return
     users, known = worker.features.get(UserLookup), worker.features.get(Authentication)
     assert users is not None
-    users.answers = answers_of(settings, tables)
+    users.cache = build_query_cache(settings, tables)
     if known is None:
         return
     nonces = known.nonces
     nonces.lifetime_ms, nonces.binds_source = settings.nonce_lifetime * 1_000, settings.bind_source
-    worker.features[Authentication] = Authentication(rules_of(child), nonces, known.used, users)
+    worker.features[Authentication] = Authentication(
+        auth_rules_for_child(child), nonces, known.used_nonces, users
+    )
 
 
-def nonces_of(child: Child, settings: AuthSettings) -> Nonces:
+def create_nonces(child: Child, settings: AuthSettings) -> Nonces:
     """Create a worker's nonce generator, whose nonces differ from all other workers'."""
     return Nonces(
         child.secret,
@@ -314,14 +326,14 @@ def nonces_of(child: Child, settings: AuthSettings) -> Nonces:
     )
 
 
-def rules_of(child: Child) -> AuthenticationRules:
+def auth_rules_for_child(child: Child) -> AuthenticationRules:
     """Build the digest authentication rules from the configuration."""
-    return authentication_rules_of(child.config, child.listeners[0].host)
+    return build_auth_rules(child.config, child.listeners[0].host)
 
 
-def tell_others(child: Child, news: bytes) -> None:
+def broadcast_credentials(child: Child, news: bytes) -> None:
     """Broadcast the result of a credentials query to the other workers."""
     tables = child.tables
-    for worker in tables.places.at_work():
+    for worker in tables.places.active_slots():
         if worker != child.index and tables.inboxes[worker] is not None:
             send_internal(child, worker, InternalMessage.CREDENTIALS, news)

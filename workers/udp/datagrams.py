@@ -10,13 +10,13 @@ import socket
 import struct
 from typing import Any, Final
 
-from proxy.limits.source import source_at
-from proxy.registrar.nat_pings import pong_of
+from proxy.limits.source import source_key_from_sockaddr
+from proxy.registrar.nat_pings import parse_ping_response
 from proxy.shm.flood_guard import FloodGuard
-from proxy.sip.address import Address, address_of
-from proxy.sip.scanner import call_id_hash, stands_alone
+from proxy.sip.address import Address, parse_address
+from proxy.sip.scanner import datagram_call_id_hash, is_stateless_request
 from proxy.transaction.layer import Transaction
-from workers.udp.dispatch import Dispatch
+from workers.udp.dispatch import CallDispatcher
 
 Incoming = tuple[int, bytes, int, bytes]
 Outgoing = tuple[bytes, Address, int, Transaction | None]
@@ -37,11 +37,11 @@ NOTHING: Final = (BlockingIOError, InterruptedError, ConnectionRefusedError)
 
 def stops(guard: FloodGuard, sockaddr: bytes, data: bytes) -> bool:
     """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
-    if data.startswith(b"SIP/2.0") or not guard.stops(source_at(sockaddr)):
+    if data.startswith(b"SIP/2.0") or not guard.should_drop(source_key_from_sockaddr(sockaddr)):
         return False
-    if guard.may_look() and guard.spares(data[:LOOKED_AT]):
+    if guard.may_inspect() and guard.is_exempt(data[:LOOKED_AT]):
         return False
-    guard.drop()
+    guard.count_drop()
     return True
 
 
@@ -64,7 +64,7 @@ class DatagramSocket:
 
     def receive(
         self,
-        dispatch: Dispatch,
+        dispatch: CallDispatcher,
         now_ns: int,
         most_ns: int,
         batch: list[Incoming],
@@ -83,14 +83,14 @@ class DatagramSocket:
                 continue
             if self.siblings is not None and self.siblings.takes(self.listener, source, data):
                 continue
-            if dispatch.pongs is not None and (pong := pong_of(data)) >= 0:
+            if dispatch.pongs is not None and (pong := parse_ping_response(data)) >= 0:
                 dispatch.pongs.append(pong)
                 continue
             datagram = (self.listener, source, received_ns, data)
-            if spread or not stands_alone(data):
-                if dispatch.pass_on(*datagram):
+            if spread or not is_stateless_request(data):
+                if dispatch.pass_to_owner(*datagram):
                     continue
-            elif dispatch.pass_back(call_id_hash(data), *datagram):
+            elif dispatch.pass_to_draining_worker(datagram_call_id_hash(data), *datagram):
                 continue
             batch.append(datagram)
         return len(found)
@@ -142,7 +142,7 @@ class DatagramSocket:
 
 def _sockaddr(name: tuple[str, int] | tuple[str, int, int, int]) -> bytes:
     """Convert a Python socket address tuple into raw sockaddr bytes."""
-    raw = address_of(name[0].partition("%")[0].encode(), name[1]).sockaddr
+    raw = parse_address(name[0].partition("%")[0].encode(), name[1]).sockaddr
     return raw if len(name) == 2 else raw[:24] + struct.pack("=I", name[3])
 
 

@@ -13,12 +13,12 @@ from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memset
 
-from proxy.registrar.nat_pings cimport pong_of
+from proxy.registrar.nat_pings cimport parse_ping_response
 from proxy.shm.flood_guard cimport FloodGuard
 from proxy.sip.address cimport Address
-from proxy.sip.scanner cimport call_id_hash, stands_alone
+from proxy.sip.scanner cimport datagram_call_id_hash, is_stateless_request
 from proxy.transaction.layer cimport Transaction
-from workers.udp.dispatch cimport Dispatch
+from workers.udp.dispatch cimport CallDispatcher
 
 import os
 
@@ -98,12 +98,12 @@ cdef bint is_stopped(FloodGuard guard, const unsigned char *sockaddr, const char
     """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
     if size >= 7 and memcmp(data, <const char *>b"SIP/2.0", 7) == 0:
         return False
-    if not guard.stops(source_number(sockaddr)):
+    if not guard.should_drop(source_number(sockaddr)):
         return False
     size = min(size, <size_t>LOOKED_AT)
-    if guard.may_look() and guard.spares(PyBytes_FromStringAndSize(data, size)):
+    if guard.may_inspect() and guard.is_exempt(PyBytes_FromStringAndSize(data, size)):
         return False
-    guard.drop()
+    guard.count_drop()
     return True
 
 
@@ -192,7 +192,7 @@ cdef class DatagramSocket:
         free(self.stamp)
 
     def receive(
-        self, Dispatch dispatch, int64_t now_ns, int64_t most_ns, list batch, int limit=BATCH
+        self, CallDispatcher dispatch, int64_t now_ns, int64_t most_ns, list batch, int limit=BATCH
     ):
         """Receive up to `limit` datagrams and return the number read.
 
@@ -232,15 +232,15 @@ cdef class DatagramSocket:
             data = PyBytes_FromStringAndSize(self.buffers + i * ROOM, self.incoming[i].msg_len)
             if siblings is not None and siblings.takes(self.listener, self.source_of(i), data):
                 continue
-            if pongs is not None and (pong := pong_of(data)) >= 0:
+            if pongs is not None and (pong := parse_ping_response(data)) >= 0:
                 pongs.append(pong)
                 continue
             source = self.source_of(i)
-            if spread or not stands_alone(data):
-                if dispatch.pass_on(self.listener, source, received_ns, data):
+            if spread or not is_stateless_request(data):
+                if dispatch.pass_to_owner(self.listener, source, received_ns, data):
                     continue
-            elif dispatch.predecessors is not None and dispatch.pass_back(
-                call_id_hash(data), self.listener, source, received_ns, data
+            elif dispatch.predecessors is not None and dispatch.pass_to_draining_worker(
+                datagram_call_id_hash(data), self.listener, source, received_ns, data
             ):
                 continue
             batch.append((self.listener, source, moment, data))
@@ -429,9 +429,9 @@ cdef order_window(list outbox, Py_ssize_t at, int count, list ordered):
         rank = 0
         # a stateless response has no ordering constraint with other messages
         if transaction is not None or (<const unsigned char *>data)[0] != c"S":
-            call = 0 if transaction is None else transaction.call
+            call = 0 if transaction is None else transaction.call_id_hash
             if not call:
-                call = call_id_hash(data)
+                call = datagram_call_id_hash(data)
             rank = ranks[call % WINDOW]
             ranks[call % WINDOW] += 1
         destination = (<uint64_t><size_t><void *>entry[1] >> 4) & 0xFFFFFFFFu

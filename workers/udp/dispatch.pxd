@@ -3,39 +3,39 @@ from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.inbox cimport Inbox
 from proxy.shm.draining_calls cimport DrainingCalls
-from proxy.shm.shards cimport Shards
+from proxy.shm.shards cimport ShardTable
 from proxy.shm.process_table cimport Counters
-from proxy.sip.scanner cimport call_id_hash
-from workers.system.wakeups cimport wake_owners
+from proxy.sip.scanner cimport datagram_call_id_hash
+from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int STREAM_LISTENERS, HANDED_OFF, INBOX_FULL, FULL, WAKE
+cdef int FIRST_STREAM_LISTENER, HANDED_OFF, INBOX_FULL, FULL, WAKE
 
 
 @cython.final
-cdef class Predecessor:
+cdef class DrainingWorker:
     cdef readonly int place
-    cdef readonly DrainingCalls kept
+    cdef readonly DrainingCalls calls
     cdef readonly Inbox inbox
     cdef readonly tuple listeners
 
 
 @cython.final
-cdef class Dispatch:
+cdef class CallDispatcher:
     cdef readonly int index
-    cdef public Shards shards
+    cdef public ShardTable shards
     cdef readonly list inboxes
     cdef readonly list eventfds
     cdef readonly Counters counters
-    cdef readonly dict sleepers
+    cdef readonly dict workers_to_wake
     cdef readonly list predecessors
     cdef public list pongs
     cpdef bint hand_over(self, int listener, bytes sockaddr, bytes data) except *
     @cython.locals(call="uint32_t", owner=int)
-    cpdef bint pass_on(
+    cpdef bint pass_to_owner(
         self, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *
-    @cython.locals(each=Predecessor, number=int)
-    cpdef bint pass_back(
+    @cython.locals(each=DrainingWorker, number=int)
+    cpdef bint pass_to_draining_worker(
         self, uint32_t call, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *
     @cython.locals(outcome=int)

@@ -14,18 +14,18 @@ from proxy.shm import inbox as rings
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import Counters
-from proxy.shm.shards import Shards
-from proxy.sip.scanner import call_id_hash, hash_call_id
-from workers.system.wakeups import wake_owners
+from proxy.shm.shards import ShardTable
+from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
+from workers.system.wakeups import wake_inbox_owners
 
 HANDED_OFF = ids.HANDED_OFF
 INBOX_FULL = ids.INBOX_FULL
 FULL = rings.FULL
-STREAM_LISTENERS = constants.STREAM_LISTENERS
+FIRST_STREAM_LISTENER = constants.FIRST_STREAM_LISTENER
 WAKE = rings.WAKE
 
 
-class Predecessor:
+class DrainingWorker:
     """A draining worker of an older generation: its remaining calls and its inbox.
 
     `listeners` holds its number for each of this worker's listeners, or -1 if it has none.
@@ -34,23 +34,23 @@ class Predecessor:
     def __init__(
         self,
         place: int,
-        kept: DrainingCalls,
+        calls: DrainingCalls,
         inbox: Inbox,
         listeners: tuple[int, ...],
     ) -> None:
         self.place = place
-        self.kept = kept
+        self.calls = calls
         self.inbox = inbox
         self.listeners = listeners
 
 
-class Dispatch:
+class CallDispatcher:
     """Passes datagrams to the inbox of the worker that owns their Call-ID, and wakes it."""
 
     def __init__(
         self,
         index: int,
-        shards: Shards,
+        shards: ShardTable,
         inboxes: list[Inbox | None],
         eventfds: list[int],
         counters: Counters,
@@ -60,8 +60,8 @@ class Dispatch:
         self.inboxes = inboxes
         self.eventfds = eventfds
         self.counters = counters
-        self.sleepers: dict[int, Inbox] = {}
-        self.predecessors: list[Predecessor] | None = None
+        self.workers_to_wake: dict[int, Inbox] = {}
+        self.predecessors: list[DrainingWorker] | None = None
         # NAT keepalive responses; None if they are not collected
         self.pongs: list[int] | None = None
 
@@ -69,21 +69,21 @@ class Dispatch:
         """Return True if this worker owns new calls with this Call-ID."""
         return self.shards.owner(hash_call_id(call_id)) == self.index
 
-    def precede(self, predecessors: list[Predecessor]) -> None:
+    def set_draining_workers(self, predecessors: list[DrainingWorker]) -> None:
         """Set the draining workers, whose remaining calls are still routed to them."""
         self.predecessors = predecessors or None
 
     def hand_over(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         """Pass a request that needs state to its owner and wake it; False if the call is local."""
-        if not self.pass_on(listener, sockaddr, 0, data):
+        if not self.pass_to_owner(listener, sockaddr, 0, data):
             return False
         self.wake()
         return True
 
-    def pass_on(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
+    def pass_to_owner(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
         """Pass a datagram to the worker that owns its call; return False if that is this worker."""
-        call = call_id_hash(data)
-        if self.predecessors is not None and self.pass_back(
+        call = datagram_call_id_hash(data)
+        if self.predecessors is not None and self.pass_to_draining_worker(
             call, listener, sockaddr, received_ns, data
         ):
             return True
@@ -96,13 +96,13 @@ class Dispatch:
         self.put(owner, inbox, listener, sockaddr, received_ns, data)
         return True
 
-    def pass_back(
+    def pass_to_draining_worker(
         self, call: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> bool:
         """Pass a datagram to the draining worker that has its call; return False if none has."""
         for each in self.predecessors or ():
-            if each.kept.has(call):
-                number = listener if listener >= STREAM_LISTENERS else each.listeners[listener]
+            if each.calls.has(call):
+                number = listener if listener >= FIRST_STREAM_LISTENER else each.listeners[listener]
                 if number >= 0:
                     self.put(each.place, each.inbox, number, sockaddr, received_ns, data)
                     return True
@@ -124,8 +124,8 @@ class Dispatch:
             return
         self.counters.add(HANDED_OFF, 1)
         if outcome == WAKE:
-            self.sleepers[place] = inbox
+            self.workers_to_wake[place] = inbox
 
     def wake(self) -> None:
         """Wake the workers that were asleep when a datagram was put into their inbox."""
-        wake_owners(self.sleepers, self.eventfds)
+        wake_inbox_owners(self.workers_to_wake, self.eventfds)

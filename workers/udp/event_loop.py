@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from proxy.constants import INTERNAL_LISTENER, TRANSPORTS
+from proxy.constants import INTERNAL_LISTENER, TRANSPORT_NAMES
 from proxy.core.proxy_core import ProxyCore
 from proxy.limits.counters import (
     HANDED_IN,
@@ -28,13 +28,13 @@ from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
 from proxy.transaction.layer import Outgoing
 from proxy.transaction.states import Stimulus
-from workers.system.wakeups import Readers
+from workers.system.wakeups import ChangeRingReaders
 from workers.udp.stream_sender import StreamSender
-from workers.udp.traffic import Traffic
+from workers.udp.traffic import TrafficStats
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket, Incoming
-    from workers.udp.dispatch import Dispatch
+    from workers.udp.dispatch import CallDispatcher
     from workers.udp.draining import DrainingPublisher
     from workers.udp.resolver import Resolver
 
@@ -42,15 +42,15 @@ Event = tuple[int, int]  # a descriptor and its epoll event mask
 
 BATCH = 64
 EVENTS = 16  # per epoll call; the default allocates room for a thousand each time
-FEWEST = 8  # minimum batch size, however slow each message is
-LONG_TURN = 0.002  # seconds of work after which responses should be sent
+MIN_BATCH = 8  # minimum batch size, however slow each message is
+LONG_ITERATION_S = 0.002  # seconds of work after which responses should be sent
 IDLE_SECONDS = 0.1  # maximum sleep between heartbeats while the worker is busy
 STALE_SECONDS = 2.0  # after a stall this long, queued datagrams are considered stale
 SECOND = 1.0
-NAP = 0.002  # seconds to let NAT keepalive responses accumulate, saving wake-ups
-OFTEN = 0.05  # seconds between timeout checks
-BRIEF = 0.01  # seconds that timers may be delayed to share a wake-up
-SHORT = 80  # bytes of a message shown in the log
+PONG_BATCH_SLEEP_S = 0.002  # seconds to let NAT keepalive responses accumulate, saving wake-ups
+TIMEOUT_CHECK_S = 0.05  # seconds between timeout checks
+TIMER_SLACK_S = 0.01  # seconds that timers may be delayed to share a wake-up
+LOGGED_MESSAGE_BYTES = 80  # bytes of a message shown in the log
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
@@ -61,10 +61,10 @@ class EventLoop:
         self,
         core: ProxyCore,
         sockets: list[DatagramSocket],
-        dispatch: Dispatch,
+        dispatch: CallDispatcher,
         inbox: Inbox,
         wake_fd: int,
-        readers: Readers,
+        readers: ChangeRingReaders,
         resolver: Resolver,
     ) -> None:
         self.core = core
@@ -75,7 +75,7 @@ class EventLoop:
         self.reading: list[DatagramSocket] = []  # the sockets currently being read
         self.by_descriptor: dict[int, DatagramSocket] = {}  # the same sockets, by descriptor
         # sockets that epoll found readable; None if not polled
-        self.found: list[DatagramSocket] | None = None
+        self.ready_sockets: list[DatagramSocket] | None = None
         self.senders = {sock.listener: sock for sock in reversed(sockets)}
         self.dispatch = dispatch
         self.inbox = inbox
@@ -84,71 +84,83 @@ class EventLoop:
         self.resolver = resolver
         # the next worker's sockets, read when epoll reports them
         self.neighbours: dict[int, DatagramSocket] = {}
-        self.lent: list[DatagramSocket] = []  # the next worker's sockets that were found readable
+        # the next worker's sockets that were found readable
+        self.ready_neighbour_sockets: list[DatagramSocket] = []
         self.guard: FloodGuard | None = None
         # timeout checks, called with the current time
-        self.waits: list[Callable[[float], None]] = []
-        self.waits_at = 0.0  # time of the next timeout check; iterations may be much shorter
+        self.timeout_checks: list[Callable[[float], None]] = []
+        # time of the next timeout check; iterations may be much shorter
+        self.next_timeout_check_at = 0.0
         self.each_second: list[Callable[[], None]] = []
         self.second_at = 0.0
-        self.taken_at = 0.0  # start of the last iteration; 0 if no stale data can be queued
+        # start of the last iteration; 0 if no stale data can be queued
+        self.last_iteration_at = 0.0
         self.emptied_at = 0.0  # start of the last iteration that emptied the sockets
-        self.traffic = Traffic(self.counters)
+        self.traffic = TrafficStats(self.counters)
         self.waited_ns = 0  # queueing time of the oldest datagram in this iteration
-        self.standing_ns = 0  # the same, counting only queues that were not emptied
-        self.heard_at = 0.0  # time of the last received message
-        self.passed_at = 0.0  # time when timers were last run
-        self.longest = IDLE_SECONDS  # maximum duration of the next sleep; reset after each sleep
+        self.backlog_ns = 0  # the same, counting only queues that were not emptied
+        self.last_received_at = 0.0  # time of the last received message
+        self.timers_run_at = 0.0  # time when timers were last run
+        # maximum duration of the next sleep; reset after each sleep
+        self.max_sleep_s = IDLE_SECONDS
         self.streams: StreamSender | None = None  # None if only UDP is configured
         self.pongs = 0  # NAT keepalive responses not yet processed by the pinger
         self.may_nap = False  # only NAT keepalive responses arrived, and more will follow
         # set while draining: publishes calls before sending
-        self.keeping: DrainingPublisher | None = None
-        self.most = BATCH  # current batch size
-        self.worked = 0.0  # CPU time after the last full batch
+        self.draining_publisher: DrainingPublisher | None = None
+        self.batch_size = BATCH  # current batch size
+        self.cpu_time_at_full_batch = 0.0  # CPU time after the last full batch
 
-    def take(self) -> bool:
+    def run_iteration(self) -> bool:
         """Run one iteration: receive, route, fire timers, send. Return True if a batch was full."""
-        received_ns = self.tell_time()
-        stood_still = self.worker.now - self.taken_at
-        if stood_still > STALE_SECONDS and self.taken_at > 0:
-            self.discard(stood_still)
+        received_ns = self.update_clocks()
+        stood_still = self.worker.now - self.last_iteration_at
+        if stood_still > STALE_SECONDS and self.last_iteration_at > 0:
+            self.discard_stale_datagrams(stood_still)
         if self.emptied_at <= 0:
-            self.emptied_at = self.taken_at if self.taken_at > 0 else self.worker.now
-        self.taken_at = self.worker.now
+            self.emptied_at = (
+                self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
+            )
+        self.last_iteration_at = self.worker.now
         batch: list[Incoming] = []
         count = self.receive(received_ns, batch)
-        more = self.standing_ns > 0
-        handed_in = self.inbox.pop(self.most)
+        more = self.backlog_ns > 0
+        handed_in = self.inbox.pop_batch(self.batch_size)
         if handed_in:
             self.counters.add(HANDED_IN, len(handed_in))
             handed_ns = handed_in[0][2]
             if handed_ns:  # otherwise it is not a datagram or has no timestamp
-                self.look_at(received_ns - handed_ns, len(handed_in) == self.most)
-        self.watch_queues(received_ns)
-        if count and not (batch or handed_in) and self.worker.now < self.passed_at + BRIEF:
-            self.heard_at = self.taken_at
+                self.record_queue_delay(received_ns - handed_ns, len(handed_in) == self.batch_size)
+        self.report_queue_delay(received_ns)
+        if (
+            count
+            and not (batch or handed_in)
+            and self.worker.now < self.timers_run_at + TIMER_SLACK_S
+        ):
+            self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
             self.gather_pongs(count, more)
             return more  # only keepalive responses or handed-off datagrams: nothing to do
-        self.passed_at = self.worker.now
+        self.timers_run_at = self.worker.now
         if handed_in:
             self.traffic.received(handed_in)
             self.core.receive_batch(handed_in)
         if batch:
             self.traffic.received(batch)
             self.core.receive_batch(batch)
-        self.let_time_pass(self.worker.now)
+        self.run_timers(self.worker.now)
         self.readers.wake()
         if self.layer.outbox:
             self.flush()
         if count or handed_in:
-            self.heard_at = self.taken_at
+            self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
-            self.traffic.settle(self.waited_ns, int((time.monotonic() - self.worker.now) * 1e9))
-        self.fit(self.standing_ns > 0)
+            self.traffic.record_latency(
+                self.waited_ns, int((time.monotonic() - self.worker.now) * 1e9)
+            )
+        self.adapt_batch_size(self.backlog_ns > 0)
         return more
 
     def gather_pongs(self, count: int, more: bool) -> None:
@@ -157,25 +169,25 @@ class EventLoop:
         self.may_nap = not more and pongs == self.pongs + count
         self.pongs = pongs
 
-    def listen(self) -> list[Incoming]:
+    def process_internal_messages(self) -> list[Incoming]:
         """Process internal messages during start-up; return the datagrams found in the inbox."""
-        self.tell_time()
-        came = self.inbox.pop(BATCH)
+        self.update_clocks()
+        came = self.inbox.pop_batch(BATCH)
         self.core.receive_batch([each for each in came if each[0] == INTERNAL_LISTENER])
-        self.let_time_pass(self.worker.now)
+        self.run_timers(self.worker.now)
         return [each for each in came if each[0] != INTERNAL_LISTENER]
 
-    def fit(self, is_full: bool) -> None:
+    def adapt_batch_size(self, is_full: bool) -> None:
         """Adapt the batch size to the CPU time per batch, because output waits for the whole
         batch.
         """
-        before = self.worked
-        self.worked = time.thread_time() if is_full else 0.0
-        took = self.worked - before if before > 0 else 0.0
-        if took > LONG_TURN:
-            self.most = max(self.most // 2, FEWEST)
-        elif took < LONG_TURN / 4:
-            self.most = min(self.most * 2, BATCH)
+        before = self.cpu_time_at_full_batch
+        self.cpu_time_at_full_batch = time.thread_time() if is_full else 0.0
+        took = self.cpu_time_at_full_batch - before if before > 0 else 0.0
+        if took > LONG_ITERATION_S:
+            self.batch_size = max(self.batch_size // 2, MIN_BATCH)
+        elif took < LONG_ITERATION_S / 4:
+            self.batch_size = min(self.batch_size * 2, BATCH)
 
     def receive(self, now_ns: int, batch: list[Incoming]) -> int:
         """Read the ready sockets into `batch`; return the datagram count, including hand-offs."""
@@ -183,45 +195,45 @@ class EventLoop:
         # Cap queueing times, because the wall clock may have been changed.
         most_ns = int((now - self.emptied_at) * 1e9)
         count = 0
-        self.waited_ns = self.standing_ns = 0
-        reading = self.reading if self.found is None else self.found
-        self.found = None
+        self.waited_ns = self.backlog_ns = 0
+        reading = self.reading if self.ready_sockets is None else self.ready_sockets
+        self.ready_sockets = None
         for sock in reading:
-            received = sock.receive(self.dispatch, now_ns, most_ns, batch, self.most)
+            received = sock.receive(self.dispatch, now_ns, most_ns, batch, self.batch_size)
             if received:
                 count += received
-                self.look_at(sock.waited_ns, received == self.most)
-        if self.standing_ns == 0:
+                self.record_queue_delay(sock.waited_ns, received == self.batch_size)
+        if self.backlog_ns == 0:
             self.emptied_at = now
-        if self.lent:
-            count += self.help_out(now_ns, most_ns, batch)
+        if self.ready_neighbour_sockets:
+            count += self.read_neighbour_sockets(now_ns, most_ns, batch)
         if len(batch) < count:
             self.dispatch.wake()
         return count
 
-    def look_at(self, waited_ns: int, is_full: bool) -> None:
+    def record_queue_delay(self, waited_ns: int, is_full: bool) -> None:
         """Record the queueing time of a batch's oldest message; a full batch means a backlog."""
         self.waited_ns = max(self.waited_ns, waited_ns)
         if is_full:
-            self.standing_ns = max(self.standing_ns, waited_ns, 1)
+            self.backlog_ns = max(self.backlog_ns, waited_ns, 1)
 
-    def watch_queues(self, now_ns: int) -> None:
+    def report_queue_delay(self, now_ns: int) -> None:
         """Report the current queueing times to overload control."""
         shedder = self.worker.shedder
-        waited, standing = self.waited_ns / 1e9, self.standing_ns / 1e9
-        shedder.observe(waited, standing, self.worker.now)
-        shedder.date(waited, standing, now_ns)
+        waited, standing = self.waited_ns / 1e9, self.backlog_ns / 1e9
+        shedder.observe_delay(waited, standing, self.worker.now)
+        shedder.set_age_cutoffs(waited, standing, now_ns)
 
-    def help_out(self, now_ns: int, most_ns: int, batch: list[Incoming]) -> int:
+    def read_neighbour_sockets(self, now_ns: int, most_ns: int, batch: list[Incoming]) -> int:
         """Read the next worker's ready sockets into `batch`; return the datagram count."""
         count = 0
-        for sock in self.lent:
+        for sock in self.ready_neighbour_sockets:
             count += sock.receive(self.dispatch, now_ns, most_ns, batch)
-        self.lent = []
+        self.ready_neighbour_sockets = []
         self.counters.add(NEIGHBOUR_DATAGRAMS, count)
         return count
 
-    def discard(self, stood_still: float) -> None:
+    def discard_stale_datagrams(self, stood_still: float) -> None:
         """Discard the datagrams that were queued while this process was stopped or starved.
 
         Their senders will retransmit or have failed over to another node, where an old REGISTER
@@ -233,13 +245,13 @@ class EventLoop:
         self.counters.add(STALE_DATAGRAMS, count)
         self.worker.log.warning("stood still", seconds=round(stood_still, 1), dropped=count)
 
-    def use_guard(self, guard: FloodGuard | None) -> None:
+    def set_flood_guard(self, guard: FloodGuard | None) -> None:
         """Install a new flood guard on all sockets, after a configuration change."""
         self.guard = guard
         for sock in (*self.sockets, *self.neighbours.values()):
             sock.guard = guard
 
-    def tell_time(self) -> int:
+    def update_clocks(self) -> int:
         """Update the worker's and the flood guard's clocks; return the wall time in nanoseconds."""
         wall_ns = time.time_ns()
         self.worker.set_time(time.monotonic(), wall_ns // 1_000_000)
@@ -247,7 +259,7 @@ class EventLoop:
             self.guard.now_ms = int(self.worker.now * 1_000)
         return wall_ns
 
-    def let_time_pass(self, now: float) -> None:
+    def run_timers(self, now: float) -> None:
         """Fire due timers and periodic tasks; an exception affects only the timer that raised
         it.
         """
@@ -255,12 +267,12 @@ class EventLoop:
             self.layer.timers.fire_due(now)
             if self.resolver.running or self.resolver.waiting:
                 self.resolver.expire()
-            if now >= self.waits_at:
-                self.waits_at = now + OFTEN
-                for expire in self.waits:
+            if now >= self.next_timeout_check_at:
+                self.next_timeout_check_at = now + TIMEOUT_CHECK_S
+                for expire in self.timeout_checks:
                     expire(now)
         except Exception as error:  # noqa: BLE001 - one transaction must not end a worker
-            self.core.survive(error)
+            self.core.log_internal_error(error)
         if now >= self.second_at:
             self.second_at = now + SECOND
             for act in self.each_second:
@@ -270,23 +282,23 @@ class EventLoop:
         """Send the outbox, each message through its listener's socket."""
         outbox = self.layer.outbox
         self.layer.outbox = []
-        if self.keeping is not None:
-            self.keeping.note(outbox)
+        if self.draining_publisher is not None:
+            self.draining_publisher.publish_outgoing(outbox)
         failed: list[Outgoing] = []
-        datagrams = outbox if self.streams is None else self.streams.take(outbox, failed)
+        datagrams = outbox if self.streams is None else self.streams.send_requests(outbox, failed)
         if len(self.senders) == 1:
             self.sockets[0].send(datagrams, failed)
         else:
             for listener, sender in self.senders.items():
                 sender.send([entry for entry in datagrams if entry[2] == listener], failed)
         if self.streams is not None:
-            self.streams.finish(failed)
+            self.streams.send_responses(failed)
         self.traffic.sent(outbox)
         self.counters.add(SENT_DATAGRAMS, len(outbox) - len(failed))
         if failed:
-            self.report(failed)
+            self.on_send_failures(failed)
 
-    def report(self, failed: list[Outgoing]) -> None:
+    def on_send_failures(self, failed: list[Outgoing]) -> None:
         """Log failed sends and signal a transport error to their transactions (RFC 3261
         §17.1.4).
         """
@@ -294,44 +306,44 @@ class EventLoop:
         for data, address, listener, transaction in failed:
             self.worker.log.warning(
                 "send failed",
-                message=data[:SHORT].partition(b"\r\n")[0],
+                message=data[:LOGGED_MESSAGE_BYTES].partition(b"\r\n")[0],
                 address=address.hostport,
-                transport=TRANSPORTS[address.transport],
-                reason=self.reason_unsent(address, listener),
+                transport=TRANSPORT_NAMES[address.transport],
+                reason=self.describe_send_failure(address, listener),
             )
             if transaction is not None:
                 try:
-                    self.layer.drive(transaction, TRANSPORT_ERROR, None, self.worker.now)
+                    self.layer.run_transition(transaction, TRANSPORT_ERROR, None, self.worker.now)
                 except Exception as error:  # noqa: BLE001 - as in let_time_pass
-                    self.core.survive(error)
+                    self.core.log_internal_error(error)
 
-    def reason_unsent(self, address: Address, listener: int) -> str:
+    def describe_send_failure(self, address: Address, listener: int) -> str:
         """Return a log text that explains why a message could not be sent."""
         if address.transport:
             return "the connection is closed" if address.flow else "no streams process is available"
         sock = self.senders.get(listener, self.sockets[0])
         return os.strerror(sock.refusal)
 
-    def rest(self, poll: Callable[[float, int], list[Event]]) -> list[Event]:
+    def wait_for_events(self, poll: Callable[[float, int], list[Event]]) -> list[Event]:
         """Sleep in `poll` until an event arrives; return the events this loop does not handle."""
         if self.may_nap:
             self.may_nap = False
-            time.sleep(NAP)
+            time.sleep(PONG_BATCH_SLEEP_S)
         if not self.inbox.announce_sleep():
             return []
         ready = poll(self.poll_timeout(), EVENTS)
-        self.longest = IDLE_SECONDS
-        self.inbox.awake()
-        self.found = []
+        self.max_sleep_s = IDLE_SECONDS
+        self.inbox.mark_awake()
+        self.ready_sockets = []
         others: list[Event] = []
         for event in ready:
             fd = event[0]
             if fd in self.by_descriptor:
-                self.found.append(self.by_descriptor[fd])
+                self.ready_sockets.append(self.by_descriptor[fd])
             elif fd == self.wake_fd:
                 self.counters.add(INBOX_WAKEUPS, 1)
             elif fd in self.neighbours:
-                self.lent.append(self.neighbours[fd])
+                self.ready_neighbour_sockets.append(self.neighbours[fd])
             else:
                 others.append(event)
         return others
@@ -340,11 +352,11 @@ class EventLoop:
         """Return how long the worker may sleep, in seconds."""
         if self.layer.outbox:  # messages caused by a failed send
             return 0.0
-        wait = self.longest
+        wait = self.max_sleep_s
         if wait > IDLE_SECONDS:
             wait = min(wait, self.second_at - time.monotonic())
         deadline = self.layer.timers.next_deadline()
         # delay timers slightly: a message will probably wake the worker anyway
         if deadline is not None:
-            wait = min(wait, max(deadline - time.monotonic(), BRIEF))
+            wait = min(wait, max(deadline - time.monotonic(), TIMER_SLACK_S))
         return max(wait, 0.0)

@@ -2,65 +2,76 @@
 
 from __future__ import annotations
 
-from proxy.cluster.destinations import Destinations
+from proxy.cluster.destinations import GatewayStateStore
 from proxy.core.context import WorkerContext
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
-from proxy.features.gateways.health_check import Prober
-from proxy.features.gateways.registration import GatewayRegistration, Registering
+from proxy.features.gateways.health_check import GatewayProber
+from proxy.features.gateways.registration import GatewayRegistration, TrunkRegistration
 from workers.runtime.child import Child
-from workers.runtime.gateways import GatewaySource, gateways_from, switch, take_names
+from workers.runtime.gateways import (
+    GatewaySource,
+    add_local_names,
+    build_gateways,
+    sync_disabled_flags,
+)
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.media_relays import PUBLISHED, engine_sets
+from workers.runtime.media_relays import RELAYS_KEY, build_media_relay_sets
 from workers.settings.sections import Config
-from workers.udp.media import EngineFollower
+from workers.udp.media import MediaRelayUpdater
 
 
-class GatewayFollower:
+class GatewayUpdater:
     """Applies gateway and media relay changes from a reload or the database to a worker."""
 
-    def __init__(self, child: Child, worker: WorkerContext, engines: EngineFollower | None) -> None:
+    def __init__(
+        self, child: Child, worker: WorkerContext, engines: MediaRelayUpdater | None
+    ) -> None:
         tables = child.tables
         self._child = child
         self._worker = worker
         self._engines = engines
         self._config: Config | None = None  # configuration at the last refresh
         self._source = GatewaySource(child.config.node.runtime_dir, tables.gateways)
-        self._known = Destinations(tables.destinations, child.config.node.id, worker.clock)
+        self._known = GatewayStateStore(tables.destinations, child.config.node.id, worker.clock)
         self._addresses = GatewayAddresses(worker)
-        worker.internal_messages[int(InternalMessage.PROBE)] = Prober(worker).ask
+        worker.internal_messages[int(InternalMessage.PROBE)] = GatewayProber(worker).start_probe
         worker.internal_messages[int(InternalMessage.REGISTER)] = self._register
-        self.look()
+        self.tick()
 
     @property
     def is_complete(self) -> bool:
         """True once the gateway tables are loaded, possibly from an old snapshot, or unreadable."""
         wanted = {name for name, each in self._child.config.gateways.items() if each.table}
-        read = self._source.read  # an old snapshot lacks newly configured sets
-        has_engines = PUBLISHED in read or not self._child.config.media.table
+        read = self._source.table_data  # an old snapshot lacks newly configured sets
+        has_engines = RELAYS_KEY in read or not self._child.config.media.table
         is_there = has_engines and wanted <= read.get("groups", {}).keys()
-        return is_there or self._child.tables.gateways.loads > 0
+        return is_there or self._child.tables.gateways.load_count > 0
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Refresh the gateways and their addresses; called once a second and after a reload."""
         self.refresh()
-        self._addresses.look()
+        self._addresses.refresh_addresses()
 
     def refresh(self) -> None:
         """Rebuild the worker's gateways and media relays if their definitions have changed."""
         table, config = self._child.tables.gateways, self._child.config
-        is_new = self._source.look(config.gateways)
+        is_new = self._source.refresh(config.gateways)
         if is_new:
-            self._worker.features[Gateways] = gateways = gateways_from(self._source, table)
-            gateways.take_patience(config.gateways)
-            switch(self._source, table, self._known)
-            self._addresses.look()  # their addresses are protected from the first request on
+            self._worker.features[Gateways] = gateways = build_gateways(self._source, table)
+            gateways.load_timeouts(config.gateways)
+            sync_disabled_flags(self._source, table, self._known)
+            # their addresses are protected from the first request on
+            self._addresses.refresh_addresses()
         if is_new or config is not self._config:  # a reload resets the worker's local host names
             self._config = config
-            take_names(self._worker, self._source.groups)
+            add_local_names(self._worker, self._source.groups)
             if self._engines is not None:
-                self._engines.use(engine_sets(config.media, self._source.read), config.media.music)
+                self._engines.configure(
+                    build_media_relay_sets(config.media, self._source.table_data),
+                    config.media.music,
+                )
 
     def _register(self, data: bytes) -> None:
         """Start an outbound registration with a carrier, as requested by the timekeeper."""
-        Registering(self._worker, GatewayRegistration.read(data)).begin()
+        TrunkRegistration(self._worker, GatewayRegistration.read(data)).send_register()

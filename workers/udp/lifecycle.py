@@ -17,29 +17,30 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from proxy.features.sql_location.delayed_responses import DelayedAnswers
+from proxy.features.sql_location.delayed_responses import DelayedResponses
 from proxy.limits.counters import REFUSED_STOPPING
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
-from proxy.transaction.states import State
+from proxy.transaction.states import TransactionState
 from workers.udp.draining import DrainingPublisher
 
 if TYPE_CHECKING:
     from proxy.api.request import Policy
     from proxy.shm.process_table import Counters
     from workers.runtime.child import Child
-    from workers.udp.dispatch import Predecessor
+    from workers.udp.dispatch import DrainingWorker
     from workers.udp.event_loop import EventLoop
-    from workers.udp.tallies import Tallies
+    from workers.udp.tallies import CounterCollector
 
 BEAT_MS: Final = 100
-OPEN_S: Final = 3.0  # wait for responses at shutdown; calls still ringing continue elsewhere
+# wait for responses at shutdown; calls still ringing continue elsewhere
+RESPONSE_WAIT_S: Final = 3.0
 ACK_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
 RETRY_AFTER: Final = (5, 15)  # seconds; by then another node has the address, or this one is back
 TIMESPEC: Final = struct.Struct("qq")
-AWAY: Final = frozenset({WorkerCommand.DRAIN, WorkerCommand.CLOSE})
+DRAINING_COMMANDS: Final = frozenset({WorkerCommand.DRAIN, WorkerCommand.CLOSE})
 
 
-class Lifecycle:
+class WorkerLifecycle:
     """Executes the supervisor's commands in a worker: prepare, serve, drain, reject, exit."""
 
     def __init__(
@@ -47,8 +48,8 @@ class Lifecycle:
         child: Child,
         loop: EventLoop,
         poller: select.epoll,
-        tallies: Tallies,
-        predecessors: list[Predecessor],
+        tallies: CounterCollector,
+        predecessors: list[DrainingWorker],
         use_policy: Callable[[], None],
     ) -> None:
         self.child = child
@@ -62,7 +63,7 @@ class Lifecycle:
         self.bell = select.poll()
         for fd in (child.stop_fd, child.parent_fd):
             self.bell.register(fd, select.POLLIN)
-        self.order = WorkerCommand.PREPARE
+        self.command = WorkerCommand.PREPARE
         self.seen = -1
         # times of the shutdown command and the last final INVITE response
         self.refused_at = self.answered_at = 0.0
@@ -71,13 +72,13 @@ class Lifecycle:
 
     # -- before serving ----------------------------------------------------------------------------
 
-    def stand_by(self) -> bool:
+    def wait_until_started(self) -> bool:
         """Report readiness and wait for the next command; return False if the worker must exit."""
-        self.places.reach(self.place, WorkerPhase.READY)
+        self.places.report_phase(self.place, WorkerPhase.READY)
         while True:
-            order = self.places.ordered(self.place)
+            order = self.places.get_command(self.place)
             # after reading the command, so a committed revision is applied before serving
-            self.child.beat()
+            self.child.heartbeat()
             if order is not WorkerCommand.PREPARE:
                 return order is not WorkerCommand.LEAVE
             if not self.wait(BEAT_MS):
@@ -88,51 +89,53 @@ class Lifecycle:
         for fd, _ in self.bell.poll(most_ms):
             if fd == self.child.parent_fd:
                 return False
-            self.hear()
+            self.clear_wakeup()
         return True
 
-    def hear(self) -> None:
+    def clear_wakeup(self) -> None:
         """Reset the eventfd through which the supervisor signals new commands."""
         with suppress(BlockingIOError):
             os.eventfd_read(self.child.stop_fd)
 
     # -- commands ----------------------------------------------------------------------------------
 
-    def look(self) -> bool:
+    def poll_command(self) -> bool:
         """Execute and acknowledge the supervisor's current command; return False to exit."""
-        version, order = self.places.version, self.places.ordered(self.place)
-        if order is not self.order:
-            before, self.order = self.order, order
+        version, order = self.places.version, self.places.get_command(self.place)
+        if order is not self.command:
+            before, self.command = self.command, order
             if before is WorkerCommand.PREPARE and order is not WorkerCommand.LEAVE:
-                self.serve()
-            if order in AWAY and before not in AWAY:
+                self.start_serving()
+            if order in DRAINING_COMMANDS and before not in DRAINING_COMMANDS:
                 self.drain()
             elif order is WorkerCommand.REFUSE:
                 self.refused_at = self.worker.now
                 self.use_policy()
         if version != self.seen:
-            self.notice()
+            self.on_worker_table_change()
         if order is WorkerCommand.LEAVE:
             return False
-        if self.order is not WorkerCommand.SERVE:
-            self.report()
+        if self.command is not WorkerCommand.SERVE:
+            self.report_progress()
         if version != self.seen:
             self.seen = version
-            self.places.see(self.place, version)
+            self.places.acknowledge_version(self.place, version)
         return True
 
-    def serve(self) -> None:
+    def start_serving(self) -> None:
         """Start reading this worker's sockets and enter the serving phase."""
-        self.read_only(self.loop.sockets)
+        self.set_read_sockets(self.loop.sockets)
         # a restart: the loop discards datagrams that have been queued too long
-        if self.child.beaten_at:
+        if self.child.previous_heartbeat_at:
             waited_s = max((longest_wait_s(each.fd) for each in self.loop.sockets), default=0.0)
-            self.loop.taken_at = max(self.child.beaten_at, time.monotonic() - waited_s)
-        before = self.tallies.answer_for_sockets(self.places.drops(self.place))
-        self.places.note_drops(self.place, before)
-        self.places.reach(self.place, WorkerPhase.SERVING)
+            self.loop.last_iteration_at = max(
+                self.child.previous_heartbeat_at, time.monotonic() - waited_s
+            )
+        before = self.tallies.start_counting_drops(self.places.drop_baseline(self.place))
+        self.places.set_drop_baseline(self.place, before)
+        self.places.report_phase(self.place, WorkerPhase.SERVING)
 
-    def read_only(self, wanted: list[Any]) -> None:
+    def set_read_sockets(self, wanted: list[Any]) -> None:
         """Register exactly these sockets with epoll for reading."""
         wanted_fds = {each.fd: each for each in wanted}
         before = self.loop.by_descriptor
@@ -145,76 +148,80 @@ class Lifecycle:
 
     def drain(self) -> None:
         """Start draining: new workers read the sockets, and calls in progress stay here."""
-        self.tallies.let_go_of_sockets()
+        self.tallies.stop_counting_drops()
         dispatch = self.loop.dispatch
         # keep the old mapping; the shared one now belongs to the new workers
         dispatch.shards = dispatch.shards.copy()
         kept = self.child.tables.kept[self.place]
         assert kept is not None
-        self.loop.keeping = DrainingPublisher(kept, self.worker.layer)
-        self.loop.each_second.append(self.loop.keeping.sweep)
+        self.loop.draining_publisher = DrainingPublisher(kept, self.worker.layer)
+        self.loop.each_second.append(self.loop.draining_publisher.sweep)
 
-    def notice(self) -> None:
+    def on_worker_table_change(self) -> None:
         """Update the list of draining workers and the sockets to read after a worker table
         change.
         """
         places = self.places
         # a worker index may have been reused by a newer generation
         own = places.generation(self.place)
-        self.loop.dispatch.precede(
+        self.loop.dispatch.set_draining_workers(
             [
                 each
                 for each in self.predecessors
-                if places.ordered(each.place) is WorkerCommand.DRAIN
+                if places.get_command(each.place) is WorkerCommand.DRAIN
                 and places.generation(each.place) < own
             ]
         )
-        if self.order in AWAY:
-            ours = places.listeners(self.place)
-            self.read_only([each for each in self.loop.sockets if ours >> each.listener & 1])
+        if self.command in DRAINING_COMMANDS:
+            ours = places.retained_listeners(self.place)
+            self.set_read_sockets([each for each in self.loop.sockets if ours >> each.listener & 1])
             self.use_policy()
 
     # -- remaining work ----------------------------------------------------------------------------
 
-    def report(self) -> None:
+    def report_progress(self) -> None:
         """Report the draining phase and the number of unfinished requests to the supervisor."""
-        unfinished = self.unfinished()
-        has_more = bool(unfinished) or self.may_be_asked_again()
+        unfinished = self.count_unfinished()
+        has_more = bool(unfinished) or self.expects_more_messages()
         phase = WorkerPhase.DRAINING if has_more else WorkerPhase.EMPTY
-        self.places.reach(self.place, phase, unfinished)
+        self.places.report_phase(self.place, phase, unfinished)
 
-    def unfinished(self) -> int:
+    def count_unfinished(self) -> int:
         """Return the number of requests that still await a response in this worker.
 
         At shutdown, transactions count only for a few seconds; the next start or another node takes
         them over.
         """
         worker = self.worker
-        delayed = worker.features.get(DelayedAnswers)
+        delayed = worker.features.get(DelayedResponses)
         parked = 0 if delayed is None else len(delayed.queue)
-        waits = not self.places.stopping or worker.now - self.refused_at < OPEN_S
-        return worker.pendings.open + parked + (worker.layer.unfinished() if waits else 0)
+        waits = not self.places.is_stopping or worker.now - self.refused_at < RESPONSE_WAIT_S
+        return worker.pendings.count + parked + (worker.layer.count_pending() if waits else 0)
 
-    def may_be_asked_again(self) -> bool:
+    def expects_more_messages(self) -> bool:
         """Return True if retransmissions or ACKs may still arrive that only this worker can
         handle.
         """
         worker, layer = self.worker, self.worker.layer
-        if not self.places.stopping:
+        if not self.places.is_stopping:
             return bool(len(layer.servers) + len(layer.clients))
-        open_invites = [one for one in layer.servers.of("INVITE") if one.state < State.COMPLETED]
+        open_invites = [
+            one
+            for one in layer.servers.with_method("INVITE")
+            if one.state < TransactionState.COMPLETED
+        ]
         before, self.invites = self.invites, len(open_invites)
         if self.invites < before:
             self.answered_at = worker.now
         return self.answered_at > 0 and worker.now - self.answered_at < ACK_S
 
-    def refuses(self, policy: Policy) -> Policy:
+    def wrap_policy(self, policy: Policy) -> Policy:
         """Return the policy to run, wrapped to reject new requests while stopping or draining."""
-        if self.order is WorkerCommand.REFUSE:
-            return refusing(policy, None, self.worker.counters)
-        if self.order in AWAY and self.loop.reading:
+        if self.command is WorkerCommand.REFUSE:
+            return reject_new_requests(policy, None, self.worker.counters)
+        if self.command in DRAINING_COMMANDS and self.loop.reading:
             closing = frozenset(each.listener for each in self.loop.reading)
-            return refusing(policy, closing, self.worker.counters)
+            return reject_new_requests(policy, closing, self.worker.counters)
         return policy
 
 
@@ -228,7 +235,9 @@ def longest_wait_s(fd: int) -> float:
     return 0.0
 
 
-def refusing(policy: Policy, listeners: frozenset[int] | None, counters: Counters) -> Policy:
+def reject_new_requests(
+    policy: Policy, listeners: frozenset[int] | None, counters: Counters
+) -> Policy:
     """Wrap a policy to reject out-of-dialog requests with 503, on `listeners` or on all."""
 
     async def decide(request: Any) -> None:

@@ -8,30 +8,30 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from proxy.cluster.destinations import Destinations
+from proxy.cluster.destinations import GatewayStateStore
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_core import ProxyCore
-from proxy.features.media.anchoring import Anchoring
+from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.hooks import install_media
-from proxy.features.media.relays import MediaEngines
+from proxy.features.media.relays import MediaRelayClient
 from proxy.limits.bounds import DATAGRAM_BYTES
 from proxy.shm.gateway_table import DISABLED
 from workers.runtime.child import Child
 from workers.runtime.media_relays import (
-    EngineSets,
-    engines_in,
-    gateways_in,
-    is_used,
-    is_used_anywhere,
+    MediaRelaySets,
+    build_relay_gateways,
+    is_relay_enabled,
+    is_relay_enabled_anywhere,
+    iter_media_relays,
 )
 from workers.settings.media import NG_PORT
 from workers.settings.value_types import parse_endpoint
 from workers.udp.resolver import SocketWatcher
 
-AT_ONCE: Final = 64  # maximum responses read in one go
+MAX_READS: Final = 64  # maximum responses read in one go
 
 
-class EngineSockets:
+class MediaRelaySockets:
     """Connected UDP sockets to media relays, so that only the relays' datagrams are received."""
 
     def __init__(self, watch: SocketWatcher) -> None:
@@ -59,56 +59,61 @@ class EngineSockets:
         self._watch(opened.fileno(), True, False)
         return opened
 
-    def receive(self, fd: int, media: Anchoring, core: ProxyCore) -> None:
+    def receive(self, fd: int, media: MediaAnchor, core: ProxyCore) -> None:
         """Read and process a media relay's responses; an exception affects only that response."""
-        for _ in range(AT_ONCE):
+        for _ in range(MAX_READS):
             try:
                 datagram = self.by_descriptor[fd].recv(DATAGRAM_BYTES)
             except OSError:  # nothing more to read, or the relay is unreachable
                 return
             try:
-                media.engines.received(datagram)
+                media.engines.on_datagram(datagram)
             except Exception as error:  # noqa: BLE001 - as for any datagram
-                core.survive(error)
+                core.log_internal_error(error)
 
 
-class EngineFollower:
+class MediaRelayUpdater:
     """Keeps a worker's media relay sets and their enabled state up to date."""
 
-    def __init__(self, child: Child, worker: WorkerContext, sockets: EngineSockets) -> None:
+    def __init__(self, child: Child, worker: WorkerContext, sockets: MediaRelaySockets) -> None:
         self._table = child.tables.gateways
-        self._sets: EngineSets = {}
+        self._sets: MediaRelaySets = {}
         self._unused: set[tuple[int, str]] | None = (
             None  # (set, relay) pairs disabled in that set but enabled in another
         )
-        self._known = Destinations(child.tables.destinations, child.config.node.id, worker.clock)
+        self._known = GatewayStateStore(
+            child.tables.destinations, child.config.node.id, worker.clock
+        )
         name = f"{child.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
-        self._engines = MediaEngines(worker, self._table, sockets.send, name)
-        self._media = Anchoring(worker, self._engines)
+        self._engines = MediaRelayClient(worker, self._table, sockets.send, name)
+        self._media = MediaAnchor(worker, self._engines)
         install_media(worker, self._media)
 
-    def use(self, sets: EngineSets, music: str) -> None:
+    def configure(self, sets: MediaRelaySets, music: str) -> None:
         """Set the media relays for new calls and the music on hold file."""
         self._media.music = music
-        self._media.silent.clear()
+        self._media.playback_failed.clear()
         self._sets = sets
         self._unused = None
-        self.look()
+        self.tick()
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Apply the operator's enable/disable overrides; called once a second and on changes."""
         sets, known = self._sets, self._known
         unused = {
             (number, entry.uri)
             for number, entries in sets.items()
             for entry in entries
-            if not is_used(number, entry, known) and is_used_anywhere(sets, entry, known)
+            if not is_relay_enabled(number, entry, known)
+            and is_relay_enabled_anywhere(sets, entry, known)
         }
         if unused != self._unused:
             self._unused = unused
-            self._engines.use(gateways_in(sets, self._table), unused)
-        for entry in engines_in(sets):
-            row = self._table.find(entry.name.encode())
+            self._engines.set_relays(build_relay_gateways(sets, self._table), unused)
+        for entry in iter_media_relays(sets):
+            row = self._table.find_row(entry.name.encode())
             if row >= 0:
-                self._table.put(row, DISABLED, not is_used_anywhere(sets, entry, known))
+                self._table.write_u32(
+                    row, DISABLED, not is_relay_enabled_anywhere(sets, entry, known)
+                )
         self._engines.tick()

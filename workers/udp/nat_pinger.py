@@ -7,8 +7,8 @@ from array import array
 from typing import TYPE_CHECKING, Final
 
 from proxy.limits.counters import NAT_PINGS, RCV_REPLIES
-from proxy.registrar.edit import Editor
-from proxy.registrar.nat_pings import NatPings
+from proxy.registrar.edit import LocationEditor
+from proxy.registrar.nat_pings import NatPingScheduler
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.internal_messages import InternalMessage, send_internal
 
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from workers.runtime.child import Child
     from workers.udp.event_loop import EventLoop
 
-TURN_S: Final = 0.2
-TOLD: Final = 4_096  # ping numbers per internal message
+TICK_INTERVAL_S: Final = 0.2
+PONGS_PER_MESSAGE: Final = 4_096  # ping numbers per internal message
 TRIES: Final = 1_000  # each try succeeds with probability 1 / number of workers
 
 
@@ -36,61 +36,61 @@ class NatPinger:
         self.next_at = 0.0
         self.call_id = b""
         registrar = worker.registrar
-        self.pings = NatPings(
+        self.pings = NatPingScheduler(
             registrar.table,
-            Editor(registrar.table, registrar.rules, registrar.clock),
+            LocationEditor(registrar.table, registrar.rules, registrar.clock),
             worker.identity.sockets,
             child.tables.cluster,
         )
         worker.nat_pings = self.pings
-        worker.internal_messages[int(InternalMessage.PONGS)] = self.hear_of
+        worker.internal_messages[int(InternalMessage.PONGS)] = self.on_forwarded_pongs
 
     def tick(self, now: float) -> None:
         """Process collected keepalive responses and send the NAT pings that are due."""
         interval = self.child.config.nat.ping
         if now < self.next_at:
             return
-        self.next_at = now + TURN_S
-        workers = self.child.tables.places.at_work()
+        self.next_at = now + TICK_INTERVAL_S
+        workers = self.child.tables.places.active_slots()
         # while tracing, responses must take the normal path to be seen
         aside = interval and self.traffic.tap is None
         pongs, self.dispatch.pongs = self.dispatch.pongs, [] if aside else None
         if pongs:
-            self.hear(pongs, workers)
+            self.on_pongs(pongs, workers)
         if not interval or not self.worker.registrar.table.count:
             return
         if self.child.index not in workers:
             return  # this worker is draining
-        self.use_rules()
+        self.apply_config()
         share, call_id = workers.index(self.child.index), self.own_call_id()
         if not call_id:
             return  # other workers already own its calls
-        due = self.pings.due(self.worker.wall_ms, interval, share, len(workers), call_id)
+        due = self.pings.due_pings(self.worker.wall_ms, interval, share, len(workers), call_id)
         for datagram, address, listener in due:
-            self.worker.layer.send(datagram, address, listener)
+            self.worker.layer.send_stateless(datagram, address, listener)
         self.worker.counters.add(NAT_PINGS, len(due))
 
-    def hear(self, pongs: list[int], workers: list[int]) -> None:
+    def on_pongs(self, pongs: list[int], workers: list[int]) -> None:
         """Record keepalive responses and pass those for other workers' pings on to them."""
-        self.traffic.answered(pongs)
+        self.traffic.count_pongs(pongs)
         self.worker.counters.add(RCV_REPLIES, len(pongs))
-        others = self.pings.hear(pongs, self.worker.wall_ms)
-        for at in range(0, len(others), TOLD):
-            told = array("I", others[at : at + TOLD]).tobytes()
+        others = self.pings.record_responses(pongs, self.worker.wall_ms)
+        for at in range(0, len(others), PONGS_PER_MESSAGE):
+            told = array("I", others[at : at + PONGS_PER_MESSAGE]).tobytes()
             for place in workers:
                 if place != self.child.index:
                     send_internal(self.child, place, InternalMessage.PONGS, told)
 
-    def hear_of(self, data: bytes) -> None:
+    def on_forwarded_pongs(self, data: bytes) -> None:
         """Record keepalive responses that another worker received and passed on."""
-        self.pings.hear(array("I", data).tolist(), self.worker.wall_ms)
+        self.pings.record_responses(array("I", data).tolist(), self.worker.wall_ms)
 
-    def use_rules(self) -> None:
+    def apply_config(self) -> None:
         """Apply the current configuration to the NAT pings."""
         self.pings.editor.rules = self.worker.registrar.rules
         self.pings.listeners = self.worker.identity.sockets
         config = self.child.config
-        self.pings.node = b";node=%d" % config.node.id if config.cluster.anycast else b""
+        self.pings.node_parameter = b";node=%d" % config.node.id if config.cluster.anycast else b""
 
     def own_call_id(self) -> bytes:
         """Return a Call-ID that hashes to this worker, or b"" if it owns none."""

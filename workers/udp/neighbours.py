@@ -19,12 +19,14 @@ if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
     from workers.udp.event_loop import EventLoop
 
-GATHERED: Final = 4  # datagrams per iteration above which helping stops
-SINGLE: Final = 2  # datagrams per iteration at or below which helping starts
-ALONE: Final = tuple(RECEIVED_METHOD + METHODS.index(each) for each in ("OPTIONS", "REGISTER"))
+STOP_HELPING_BATCH: Final = 4  # datagrams per iteration above which helping stops
+START_HELPING_BATCH: Final = 2  # datagrams per iteration at or below which helping starts
+STATELESS_METHOD_COUNTERS: Final = tuple(
+    RECEIVED_METHOD + METHODS.index(each) for each in ("OPTIONS", "REGISTER")
+)
 
 
-class Neighbours:
+class NeighbourSockets:
     """Adds the next worker's sockets to this worker's epoll set while traffic is low."""
 
     def __init__(
@@ -35,15 +37,15 @@ class Neighbours:
         self.poller = poller
         self.taken = self.turns = self.alone = 0
 
-    def attend(self, serves: bool) -> None:
+    def update_watch(self, serves: bool) -> None:
         """Start or stop watching the next worker's sockets, based on recent traffic.
 
         Called on each heartbeat, and immediately when this worker stops reading sockets.
         """
         counters = self.loop.counters
         turns, taken = counters.get(TURNS), counters.get(RECEIVED_DATAGRAMS)
-        alone = sum(counters.get(each) for each in ALONE)
-        wanted = serves and helps(
+        alone = sum(counters.get(each) for each in STATELESS_METHOD_COUNTERS)
+        wanted = serves and should_watch_neighbour(
             bool(self.loop.neighbours),
             turns - self.turns,
             taken - self.taken,
@@ -59,13 +61,16 @@ class Neighbours:
         elif not wanted and self.loop.neighbours:
             for fd in self.sockets:
                 self.poller.unregister(fd)
-            self.loop.neighbours, self.loop.lent = {}, []
+            self.loop.neighbours, self.loop.ready_neighbour_sockets = {}, []
 
 
-def helps(helped: bool, turns: int, taken: int, alone: int) -> bool:
+def should_watch_neighbour(helped: bool, turns: int, taken: int, alone: int) -> bool:
     """Return True if the next worker's sockets should be watched.
 
     `turns` iterations received `taken` datagrams, of which `alone` were REGISTER or OPTIONS
     requests that any worker can handle.
     """
-    return taken <= (GATHERED if helped else SINGLE) * turns and taken <= 2 * alone
+    return (
+        taken <= (STOP_HELPING_BATCH if helped else START_HELPING_BATCH) * turns
+        and taken <= 2 * alone
+    )

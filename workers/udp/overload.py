@@ -6,7 +6,7 @@ import os
 from typing import Final
 
 from proxy.limits.counters import OVERLOADS
-from proxy.limits.overload import OverloadRules, Shedder
+from proxy.limits.overload import LoadShedder, OverloadRules
 from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
@@ -25,22 +25,22 @@ def overload_rules(config: Config) -> OverloadRules:
     )
 
 
-def salt() -> int:
+def random_shedding_salt() -> int:
     """Return a random salt, so that each process sheds a different subset of requests."""
     return int.from_bytes(os.urandom(4), "little")
 
 
-class OverloadWatch:
+class OverloadLogger:
     """Logs when a worker starts and stops rejecting requests because of overload."""
 
-    def __init__(self, shedder: Shedder, counters: Counters, log: Log) -> None:
+    def __init__(self, shedder: LoadShedder, counters: Counters, log: Log) -> None:
         self._shedder = shedder
         self._counters = counters
         self._log = log
         self._seconds = 0  # duration of the current overload
         self._calm = 0  # trailing seconds without load shedding
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Check the shedding rate and log the start or end of an overload; call once a second."""
         pressure = self._shedder.pressure
         if not self._seconds:

@@ -7,13 +7,13 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.features.b2bua.resume import resume
+from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.stored_requests.request_store import KeptRequests, Row
-from proxy.registrar.expire import ExpiryHorizon, alone
+from proxy.features.stored_requests.request_store import RequestStore, StoredRequest
+from proxy.registrar.expire import ExpiryHorizon, standalone_horizon
 from proxy.sip.message import parse
-from proxy.sip.scanner import call_id_hash
-from workers.runtime.internal_messages import owner_of
+from proxy.sip.scanner import datagram_call_id_hash
+from workers.runtime.internal_messages import find_call_owner
 
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
@@ -22,19 +22,19 @@ if TYPE_CHECKING:
 SWEEP_S: Final = 10.0
 
 
-class Inheritance:
+class RequestRecovery:
     """Resumes stored requests, still waiting for a phone, whose worker or node has died."""
 
-    def __init__(self, child: Child, core: ProxyCore, kept: KeptRequests) -> None:
+    def __init__(self, child: Child, core: ProxyCore, kept: RequestStore) -> None:
         self.child = child
         self.core = core
         self.kept = kept
         self.cluster = child.tables.cluster
         self.tag = child.config.location.sharing_tag.encode()
-        self.tags = 0 if self.cluster is None else self.cluster.tag_changes()
+        self.tags = 0 if self.cluster is None else self.cluster.tag_change_count()
         self.swept_at = 0.0
         if CallTracker in core.worker.features:
-            core.worker.features[CallTracker].joints.resume = partial(resume, core)
+            core.worker.features[CallTracker].bridges.resume = partial(resume_transfer, core)
 
     def tick(self) -> None:
         """Resume requests after a sharing tag change and purge expired ones; called once a
@@ -42,42 +42,43 @@ class Inheritance:
         """
         if not self.kept.table.count:
             return
-        if self.cluster is not None and self.cluster.tag_changes() != self.tags:
-            self.tags = self.cluster.tag_changes()
-            self.take()
+        if self.cluster is not None and self.cluster.tag_change_count() != self.tags:
+            self.tags = self.cluster.tag_change_count()
+            self.resume_orphaned()
         if self.core.worker.now >= self.swept_at + SWEEP_S:
             self.swept_at = self.core.worker.now
             self.kept.sweep(self._horizon())
 
-    def take(self) -> None:
+    def resume_orphaned(self) -> None:
         """Reprocess the orphaned stored requests whose Call-ID this worker owns."""
         child, worker = self.child, self.core.worker
         worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         left = [
             row
             for row in self.kept.rows()
-            if self._is_left(row) and owner_of(child, call_id_hash(row.data)) == child.index
+            if self._is_orphaned(row)
+            and find_call_owner(child, datagram_call_id_hash(row.data)) == child.index
         ]
         if CallTracker in worker.features:
             for row in left:
-                worker.features[CallTracker].take_over(parse(row.data))
+                worker.features[CallTracker].adopt_invite(parse(row.data))
         # no timestamp, because they were not received again
         self.core.receive_batch([(row.listener, row.sockaddr, 0, row.data) for row in left])
 
-    def _is_left(self, row: Row) -> bool:
+    def _is_orphaned(self, row: StoredRequest) -> bool:
         if row.origin == self.child.config.node.id:
-            return not lives(row.process)
-        return self.cluster is not None and self.cluster.acts_for(self.tag, row.origin)
+            return not is_process_alive(row.process)
+        return self.cluster is not None and self.cluster.is_responsible_for(self.tag, row.origin)
 
     def _horizon(self) -> ExpiryHorizon:
         now = int(time.time())
         if self.cluster is None:
-            return alone(self.child.config.node.id, now)
-        node, grace, before = self.cluster.horizon(self.tag)
+            return standalone_horizon(self.child.config.node.id, now)
+        node, grace, before = self.cluster.expiry_horizon(self.tag)
         return ExpiryHorizon(node, now, grace, before)
 
 
-def lives(process: int) -> bool:
+def is_process_alive(process: int) -> bool:
     """Return True if a process with this PID exists."""
     try:
         os.kill(process, 0)

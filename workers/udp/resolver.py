@@ -17,25 +17,25 @@ import pycares
 
 from proxy.constants import UDP
 from proxy.core.next_hop.dns_cache import (
-    CLOSED,
-    FULL,
+    DNS_QUEUE_FULL,
+    DNS_TIMEOUT,
     NO_SUCH_HOST,
-    SILENT,
+    RESOLVER_CLOSED,
     DnsAnswer,
     DnsCache,
+    DnsQuery,
     Naptr,
-    Query,
     Srv,
 )
 from proxy.core.next_hop.locate import (
-    Located,
     NextHop,
-    Search,
-    is_name,
-    known_hop,
-    listed_at,
-    literal,
+    NextHopLookup,
+    NextHopResult,
+    is_dns_name,
+    literal_address,
+    literal_hop_address,
     locate,
+    static_addresses,
 )
 from proxy.errors import ConfigError
 from proxy.limits.measures import SLOW_US
@@ -44,8 +44,8 @@ from workers.settings.hosts_file import HOSTS_FILE, read_hosts
 DNS_PORT = 53
 UNKNOWN_TTL = 60  # c-ares does not report a TTL for every record type
 NO_SOCKET = -1
-SEARCHED = 16  # maximum search domains tried for a short name
-LOOK_SECONDS = 1.0  # interval between checks for file changes
+MAX_SEARCH_DOMAINS = 16  # maximum search domains tried for a short name
+FILE_CHECK_INTERVAL_S = 1.0  # interval between checks for file changes
 SLOW_S = SLOW_US / 1_000_000
 _TYPES = {
     "A": pycares.QUERY_TYPE_A,
@@ -55,16 +55,16 @@ _TYPES = {
 }
 _NO_RECORDS = (pycares.errno.ARES_ENODATA, pycares.errno.ARES_ENOTFOUND)
 
-Callback = Callable[[Located], object]
+Callback = Callable[[NextHopResult], object]
 SocketWatcher = Callable[[int, bool, bool], object]
 
 
-class _Running:
+class _ActiveLookup:
     """State of one RFC 3263 lookup in progress: its callbacks and pending DNS answers."""
 
     __slots__ = ("answers", "callbacks", "deadline", "hop", "missing", "search")
 
-    def __init__(self, hop: NextHop, search: Search, deadline: float) -> None:
+    def __init__(self, hop: NextHop, search: NextHopLookup, deadline: float) -> None:
         self.hop = hop
         self.search = search
         self.deadline = deadline
@@ -85,7 +85,7 @@ class WatchedFile:
         """Return True if the file changed since the last check; a missing file is unchanged."""
         if now < self._look_at:
             return False
-        self._look_at = now + LOOK_SECONDS
+        self._look_at = now + FILE_CHECK_INTERVAL_S
         before, stamp = self._seen, self._stamp()
         if stamp is None or stamp == before:
             return False
@@ -132,7 +132,7 @@ class Resolver:
         self._hosts = read_hosts(hosts_file)
         self._servers_file = WatchedFile(servers_file)
         self._search_file = WatchedFile(servers_file)
-        self._search = read_search(servers_file)
+        self._search = read_search_list(servers_file)
         self._clock = clock
         self._uniform = uniform
         self._cache = DnsCache() if cache is None else cache
@@ -140,10 +140,10 @@ class Resolver:
         self._opened_at = 0.0
         self._closed = False
         self._fds: dict[int, tuple[bool, bool]] = {}
-        self.running: dict[NextHop, _Running] = {}
-        self.waiting: dict[Query, list[tuple[_Running, int]]] = {}
-        self._arrived: deque[tuple[Query, Any, int | None]] = deque()
-        self._asked_at: dict[Query, float] = {}
+        self.running: dict[NextHop, _ActiveLookup] = {}
+        self.waiting: dict[DnsQuery, list[tuple[_ActiveLookup, int]]] = {}
+        self._arrived: deque[tuple[DnsQuery, Any, int | None]] = deque()
+        self._asked_at: dict[DnsQuery, float] = {}
         self.queries = 0
         self.slow = 0
         self.failures = 0
@@ -163,15 +163,15 @@ class Resolver:
         returns.
         """
         hop = NextHop(host.lower(), port, transport)
-        address = known_hop(hop)
+        address = literal_hop_address(hop)
         if address is not None:
-            callback(Located((address,)))
+            callback(NextHopResult((address,)))
             return
         if self._hosts_file.has_changed(self._clock()):
             self._hosts = read_hosts(self._hosts_file.path)
         listed = self._hosts.get(hop.host)
         if listed:
-            callback(Located(listed_at(hop, listed)))
+            callback(NextHopResult(static_addresses(hop, listed)))
             return
         self._find_first([NextHop(name, port, transport) for name in self._names(host)], callback)
 
@@ -180,10 +180,10 @@ class Resolver:
         list.
         """
         if self._search_file.has_changed(self._clock()):
-            self._search = read_search(self._search_file.path)
+            self._search = read_search_list(self._search_file.path)
         name = host.lower()
         dots = name.count(b".")
-        if dots >= self._search.dots or name.endswith(b".") or not is_name(name):
+        if dots >= self._search.dots or name.endswith(b".") or not is_dns_name(name):
             return [name]
         longer = [name + b"." + domain for domain in self._search.domains]
         return [name, *longer] if dots else [*longer, name]
@@ -191,7 +191,7 @@ class Resolver:
     def _find_first(self, hops: list[NextHop], callback: Callback) -> None:
         """Resolve `hops` in order and call back with the first one whose name exists."""
 
-        def found(located: Located) -> None:
+        def found(located: NextHopResult) -> None:
             if located.failure == NO_SUCH_HOST:
                 self._find_first(hops[1:], callback)
             else:
@@ -206,10 +206,10 @@ class Resolver:
             return
         if self._closed:
             self.refused += 1
-            callback(Located((), FULL))
+            callback(NextHopResult((), DNS_QUEUE_FULL))
             return
         search = locate(hop, self._uniform, self._families, self._transports)
-        running = _Running(hop, search, self._clock() + self._deadline)
+        running = _ActiveLookup(hop, search, self._clock() + self._deadline)
         running.callbacks.append(callback)
         self.running[hop] = running
         self._step(running, None, may_ask=len(self.waiting) < self._limit)
@@ -230,7 +230,7 @@ class Resolver:
         late = [running for running in self.running.values() if running.deadline <= now]
         for running in late:
             running.search.close()
-            self._finish(running, Located((), SILENT))
+            self._finish(running, NextHopResult((), DNS_TIMEOUT))
 
     def close(self) -> None:
         """Fail all running lookups and close the sockets.
@@ -241,13 +241,13 @@ class Resolver:
         self._closed = True
         for running in list(self.running.values()):
             running.search.close()
-            self._finish(running, Located((), CLOSED))
+            self._finish(running, NextHopResult((), RESOLVER_CLOSED))
         self.waiting.clear()
         self._asked_at.clear()
         self._close_channel()
 
     def _step(
-        self, running: _Running, answers: tuple[DnsAnswer, ...] | None, may_ask: bool = True
+        self, running: _ActiveLookup, answers: tuple[DnsAnswer, ...] | None, may_ask: bool = True
     ) -> None:
         """Advance a lookup until it needs a DNS response or finishes, using the cache if
         possible.
@@ -260,14 +260,14 @@ class Resolver:
                 return
             if not may_ask and any(self._cache.get(q, self._clock()) is None for q in queries):
                 self.refused += 1
-                self._finish(running, Located((), FULL))
+                self._finish(running, NextHopResult((), DNS_QUEUE_FULL))
                 return
-            self._ask(running, queries)
+            self._start_queries(running, queries)
             if running.missing:
                 return
             answers = tuple(running.answers)
 
-    def _ask(self, running: _Running, queries: tuple[Query, ...]) -> None:
+    def _start_queries(self, running: _ActiveLookup, queries: tuple[DnsQuery, ...]) -> None:
         running.answers = [DnsAnswer(failed=True)] * len(queries)
         running.missing = 0
         now = self._clock()
@@ -284,7 +284,7 @@ class Resolver:
             self.waiting[query] = [(running, index)]
             self._send(query)
 
-    def _send(self, query: Query) -> None:
+    def _send(self, query: DnsQuery) -> None:
         self.queries += 1
         now = self._asked_at[query] = self._clock()
         has_others = not self._servers and self._servers_file.has_changed(now)
@@ -292,11 +292,11 @@ class Resolver:
         if has_others or now - self._opened_at >= self._cache.negative_ttl:
             self._close_channel()
             for each in self.waiting:  # includes this query
-                self._put(each)
+                self._submit_query(each)
         else:
-            self._put(query)
+            self._submit_query(query)
 
-    def _put(self, query: Query) -> None:
+    def _submit_query(self, query: DnsQuery) -> None:
         def arrived(result: Any, error: int | None) -> None:
             # Called from inside c-ares, which is not reentrant, so only queue the result.
             self._arrived.append((query, result, error))
@@ -341,7 +341,7 @@ class Resolver:
         """Pass the results reported by c-ares to the lookups that are waiting for them."""
         while self._arrived:
             query, result, error = self._arrived.popleft()
-            answer = make_answer(query.kind, result, error)
+            answer = make_dns_answer(query.kind, result, error)
             now = self._clock()
             self.slow += now - self._asked_at.pop(query, now) > SLOW_S
             self.failures += answer.failed
@@ -354,7 +354,7 @@ class Resolver:
                 if running.missing == 0:
                     self._step(running, tuple(running.answers))
 
-    def _finish(self, running: _Running, located: Located) -> None:
+    def _finish(self, running: _ActiveLookup, located: NextHopResult) -> None:
         del self.running[running.hop]
         for callback in running.callbacks:
             callback(located)
@@ -367,7 +367,7 @@ class SearchList(NamedTuple):
     dots: int = 1
 
 
-def read_search(path: str) -> SearchList:
+def read_search_list(path: str) -> SearchList:
     """Read the search list from a resolv.conf(5) file; it is empty if the file is unreadable."""
     domains: tuple[bytes, ...] = ()
     dots = 1
@@ -378,15 +378,15 @@ def read_search(path: str) -> SearchList:
     for line in lines:
         word, *values = line.split() or [b""]
         if word in (b"search", b"domain"):  # the last line wins
-            names = [value.lower().strip(b".") for value in values[:SEARCHED]]
-            domains = tuple(name for name in names if is_name(name))
+            names = [value.lower().strip(b".") for value in values[:MAX_SEARCH_DOMAINS]]
+            domains = tuple(name for name in names if is_dns_name(name))
         elif word == b"options":
             given = [value[6:] for value in values if value.startswith(b"ndots:")]
             dots = next((int(each) for each in given if each.isdigit()), dots)
     return SearchList(domains, dots)
 
 
-def make_answer(kind: str, result: Any, error: int | None) -> DnsAnswer:
+def make_dns_answer(kind: str, result: Any, error: int | None) -> DnsAnswer:
     """Convert a c-ares result or error into a `DnsAnswer`."""
     if error is not None or not result:
         return DnsAnswer(failed=error is not None and error not in _NO_RECORDS)
@@ -429,7 +429,7 @@ def parse_nameservers(nameservers: Iterable[str]) -> tuple[list[str], int]:
     mistakes: list[str] = []
     for text in nameservers:
         host, port = _split_port(text)
-        address = literal(host.encode("ascii", "replace"), port) if port else None
+        address = literal_address(host.encode("ascii", "replace"), port) if port else None
         if address is None:
             mistakes.append(f"{text!r} is not the address of a name server")
         else:

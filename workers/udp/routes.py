@@ -13,13 +13,13 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from proxy.constants import STREAM_LISTENERS
+from proxy.constants import FIRST_STREAM_LISTENER
 from proxy.sip.address import Address
 from workers.system.kernel_addresses import (
     NETLINK_ROUTE,
     AddressTable,
     AddressWatch,
-    attributes,
+    parse_netlink_attributes,
 )
 
 # linux/rtnetlink.h
@@ -30,11 +30,11 @@ RTA_DST: Final = 1
 RTA_OIF: Final = 4
 RTA_PREFSRC: Final = 7
 _HEADER: Final = struct.Struct("=IHHII")
-_OF_ROUTE: Final = struct.Struct("=BBBBBBBBI")
+_RTMSG: Final = struct.Struct("=BBBBBBBBI")
 BUFFER: Final = 4_096
 
-REMEMBERED_S: Final = 10.0  # cache lifetime; routes rarely change, and changes are not monitored
-DESTINATIONS: Final = 10_000
+ROUTE_CACHE_S: Final = 10.0  # cache lifetime; routes rarely change, and changes are not monitored
+MAX_CACHED_ROUTES: Final = 10_000
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -72,27 +72,31 @@ class ListenerRoutes:
     def __call__(self, address: Address) -> int:
         """Return the bitmask of the listeners that can reach `address`, with caching."""
         now = self._clock()
-        if now >= self._until or len(self._known) >= DESTINATIONS:
+        if now >= self._until or len(self._known) >= MAX_CACHED_ROUTES:
             self._own = self._own_addresses()
             self._known.clear()
-            self._until = now + REMEMBERED_S
+            self._until = now + ROUTE_CACHE_S
         found = self._known.get(address.host)
         if found is None:
-            found = self._known[address.host] = self._leading(self._way_to(address.host))
+            found = self._known[address.host] = self._listeners_on_route(self._way_to(address.host))
         return found
 
-    def _leading(self, way: KernelRoute) -> int:
+    def _listeners_on_route(self, way: KernelRoute) -> int:
         own = self._own
         here = [
             number
             for number, host in self._hosts.items()
             if way.interface and own.interface_of(host) == way.interface
         ]
-        near = [n for n in here if way.source and not _are_apart(own, self._hosts[n], way.source)]
+        near = [
+            n
+            for n in here
+            if way.source and not _in_different_networks(own, self._hosts[n], way.source)
+        ]
         return sum(1 << number for number in near or here)
 
 
-def _are_apart(own: AddressTable, one: IpAddress, other: IpAddress) -> bool:
+def _in_different_networks(own: AddressTable, one: IpAddress, other: IpAddress) -> bool:
     """Return True if two local addresses are in different networks; False for a /32 or /128."""
     first, second = own.network_of(one), own.network_of(other)
     if first is None or second is None or 1 in (first.num_addresses, second.num_addresses):
@@ -100,18 +104,18 @@ def _are_apart(own: AddressTable, one: IpAddress, other: IpAddress) -> bool:
     return other not in first and one not in second
 
 
-def way_to(host: bytes) -> KernelRoute:
+def query_kernel_route(host: bytes) -> KernelRoute:
     """Query the kernel's route to a host; return an empty `KernelRoute` on failure."""
     ip = _ip(host)
     family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
-    body = _OF_ROUTE.pack(family, ip.max_prefixlen, 0, 0, 0, 0, 0, 0, 0)
+    body = _RTMSG.pack(family, ip.max_prefixlen, 0, 0, 0, 0, 0, 0, 0)
     body += struct.pack("=HH", 4 + len(ip.packed), RTA_DST) + ip.packed
     head = _HEADER.pack(_HEADER.size + len(body), RTM_GETROUTE, NLM_F_REQUEST, 0, 0)
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
     try:
         with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as kernel:
             kernel.send(head + body)  # the response is ready when send() returns
-            return way_in(kernel.recv(BUFFER))
+            return parse_route_response(kernel.recv(BUFFER))
     except OSError:
         return KernelRoute()
 
@@ -127,14 +131,14 @@ def own_addresses() -> AddressTable:
     return watch.table
 
 
-def way_in(answer: bytes) -> KernelRoute:
+def parse_route_response(answer: bytes) -> KernelRoute:
     """Parse a netlink route response; return an empty `KernelRoute` for an error."""
-    if len(answer) < _HEADER.size + _OF_ROUTE.size:
+    if len(answer) < _HEADER.size + _RTMSG.size:
         return KernelRoute()
     length, kind, _, _, _ = _HEADER.unpack_from(answer)
     if kind != RTM_NEWROUTE:
         return KernelRoute()
-    found = dict(attributes(answer[_HEADER.size + _OF_ROUTE.size : length]))
+    found = dict(parse_netlink_attributes(answer[_HEADER.size + _RTMSG.size : length]))
     interface, source = found.get(RTA_OIF, b""), found.get(RTA_PREFSRC, b"")
     return KernelRoute(
         int(struct.unpack("=I", interface)[0]) if len(interface) == 4 else 0,
@@ -142,16 +146,16 @@ def way_in(answer: bytes) -> KernelRoute:
     )
 
 
-def routes_of(
+def create_listener_routes(
     listeners: Sequence[Address], streams: Sequence[Address] = ()
 ) -> ListenerRoutes | None:
     """Create `ListenerRoutes` if an address family has several listener IPs, else return None."""
-    ours = dict([*enumerate(listeners), *enumerate(streams, STREAM_LISTENERS)])
+    ours = dict([*enumerate(listeners), *enumerate(streams, FIRST_STREAM_LISTENER)])
     v4 = {listener.host for listener in ours.values() if not listener.is_v6}
     v6 = {listener.host for listener in ours.values() if listener.is_v6}
     if len(v4) < 2 and len(v6) < 2:
         return None
-    return ListenerRoutes(ours, way_to, own_addresses)
+    return ListenerRoutes(ours, query_kernel_route, own_addresses)
 
 
 def _ip(host: bytes) -> IpAddress:

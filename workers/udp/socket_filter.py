@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from proxy.limits.counters import SHED_UNREAD
-from proxy.limits.overload import DRAWN_BYTES, FACTOR, REFRESH, Shedder
+from proxy.limits.overload import HASH_MULTIPLIER, HASHED_BYTES, REFRESH, LoadShedder
 from proxy.shm.process_table import Counters
 from workers.system import bpf
 
@@ -21,32 +21,32 @@ if TYPE_CHECKING:
     from workers.runtime.logs import Log
     from workers.udp.datagrams import DatagramSocket
 
-WHOLE: Final = 0xFFFFFFFF
+ACCEPT_PACKET: Final = 0xFFFFFFFF
 PAYLOAD: Final = 8  # offset after the UDP header
-WORDS: Final = tuple(map(bpf.word, (b"REGI", b"STER")))
+WORDS: Final = tuple(map(bpf.bpf_word, (b"REGI", b"STER")))
 INTERVAL_S: Final = 0.1
-WORTH_IT: Final = 1_024  # out of 65,536; below this the filter costs more than it saves
+MIN_FILTER_THRESHOLD: Final = 1_024  # out of 65,536; below this the filter costs more than it saves
 
 
-def program(salt: int, below: int) -> list[bpf.Instruction]:
+def build_shedding_filter(salt: int, below: int) -> list[bpf.Instruction]:
     """Build a BPF filter that drops only REGISTERs whose hash is less than `below`.
 
     A datagram shorter than the hashed prefix is accepted.
     """
-    accept = (bpf.RETURN, 0, 0, WHOLE)
+    accept = (bpf.RETURN, 0, 0, ACCEPT_PACKET)
     code: list[bpf.Instruction] = [
         (bpf.LOAD_LENGTH, 0, 0, 0),
-        (bpf.JUMP_IF_AT_LEAST, 1, 0, PAYLOAD + DRAWN_BYTES),
+        (bpf.JUMP_IF_AT_LEAST, 1, 0, PAYLOAD + HASHED_BYTES),
         accept,
     ]
     for place, part in enumerate(WORDS):
         code += [(bpf.LOAD, 0, 0, PAYLOAD + 4 * place), (bpf.JUMP_IF_EQUAL, 1, 0, part), accept]
     code.append((bpf.SET_INDEX, 0, 0, salt))
-    for at in range(PAYLOAD, PAYLOAD + DRAWN_BYTES, 4):
+    for at in range(PAYLOAD, PAYLOAD + HASHED_BYTES, 4):
         code += [
             (bpf.LOAD, 0, 0, at),
             (bpf.XOR_INDEX, 0, 0, 0),
-            (bpf.MULTIPLY, 0, 0, FACTOR),
+            (bpf.MULTIPLY, 0, 0, HASH_MULTIPLIER),
             (bpf.TO_INDEX, 0, 0, 0),
             (bpf.SHIFT_RIGHT, 0, 0, 15),
             (bpf.XOR_INDEX, 0, 0, 0),
@@ -61,20 +61,20 @@ def program(salt: int, below: int) -> list[bpf.Instruction]:
     return code
 
 
-def attach(fd: int, code: Sequence[bpf.Instruction]) -> None:
+def attach_filter(fd: int, code: Sequence[bpf.Instruction]) -> None:
     """Replace a socket's BPF filter.
 
     The old filter is removed first: each takes 11 KB, and Linux before 6.7 allows 20 KB of options
     per socket.
     """
-    detach(fd)
+    detach_filter(fd)
     bpf.attach_program(fd, bpf.SO_ATTACH_FILTER, code)
 
 
-def detach(fd: int) -> None:
+def detach_filter(fd: int) -> None:
     """Remove a socket's BPF filter, if it has one."""
     try:
-        bpf.set_option(fd, bpf.SO_DETACH_FILTER, 0)
+        bpf.set_socket_option(fd, bpf.SO_DETACH_FILTER, 0)
     except OSError as error:
         if error.errno != errno.ENOENT:  # ENOENT: no filter was attached
             raise
@@ -88,7 +88,7 @@ class SocketFilter:
 
     def __init__(
         self,
-        shedder: Shedder,
+        shedder: LoadShedder,
         reading: Callable[[], Sequence[DatagramSocket]],
         counters: Counters,
         log: Log,
@@ -101,38 +101,38 @@ class SocketFilter:
         self._below = 0  # threshold of the attached filters
         self._drops = 0
         self._calmed: Sequence[DatagramSocket] = ()  # sockets known to have no filter
-        self.calm()
+        self.remove_filters()
 
-    def follow(self, now: float) -> None:
+    def update_filters(self, now: float) -> None:
         """Update the filters to the current shedding rate and count what they dropped."""
         if now < self._looked_at + INTERVAL_S:
             return
         self._looked_at = now
         self._count()
         shedder = self._shedder
-        below = int(shedder.threshold(REFRESH) * shedder.silent)
-        if below < WORTH_IT:
+        below = int(shedder.threshold(REFRESH) * shedder.silent_drop_fraction)
+        if below < MIN_FILTER_THRESHOLD:
             if self._below or self._reading() is not self._calmed:
-                self.calm()
-        elif abs(below - self._below) >= WORTH_IT:
-            self._put(below)
+                self.remove_filters()
+        elif abs(below - self._below) >= MIN_FILTER_THRESHOLD:
+            self._attach_filters(below)
 
-    def calm(self) -> None:
+    def remove_filters(self) -> None:
         """Remove all filters, including any left by a previous reader of these sockets."""
         self._count()
         self._below = 0
         self._calmed = self._reading()
         for each in self._calmed:
-            detach(each.fd)
+            detach_filter(each.fd)
 
-    def _put(self, below: int) -> None:
+    def _attach_filters(self, below: int) -> None:
         if not self._below:
             self._drops = self._dropped()
         self._below = below
-        code = program(self._shedder.salt, below)
+        code = build_shedding_filter(self._shedder.salt, below)
         try:
             for each in self._reading():
-                attach(each.fd, code)
+                attach_filter(each.fd, code)
         except OSError as error:  # the worker then drops them itself, as time allows
             self._log.warning("cannot attach overload filter", reason=error)
 
@@ -140,7 +140,7 @@ class SocketFilter:
         if self._below:
             before, self._drops = self._drops, self._dropped()
             unread = max(self._drops - before, 0)  # the worker may now read fewer sockets
-            self._shedder.unread(unread)
+            self._shedder.count_kernel_drops(unread)
             self._counters.add(SHED_UNREAD, unread)
 
     def _dropped(self) -> int:

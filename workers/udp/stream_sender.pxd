@@ -1,27 +1,27 @@
 cimport cython
 from libc.stdint cimport uint32_t, uint64_t
 
-from proxy.shm.flows cimport Flows
+from proxy.shm.flows cimport FlowTables
 from proxy.shm.inbox cimport Inbox
 from proxy.sip.address cimport Address
 from proxy.streams.header_scan cimport is_response
-from workers.system.wakeups cimport wake_owners
+from workers.system.wakeups cimport wake_inbox_owners
 
 cdef int FULL, WAKE, OPEN
 
 
 @cython.final
 cdef class StreamSender:
-    cdef readonly Flows flows
+    cdef readonly FlowTables flows
     cdef readonly list inboxes
     cdef readonly list eventfds
-    cdef readonly dict sleepers
-    cdef list answers
+    cdef readonly dict processes_to_wake
+    cdef list responses
     @cython.locals(datagrams=list, entry=tuple, address=Address, data=bytes)
-    cpdef list take(self, list outbox, list failed)
+    cpdef list send_requests(self, list outbox, list failed)
     @cython.locals(answers=list)
-    cpdef finish(self, list failed)
+    cpdef send_responses(self, list failed)
     @cython.locals(address=Address, left=Address, flow=uint64_t, place=int, outcome=int,
                    inbox=Inbox)
     cdef push(self, tuple entry, list failed)
-    cdef int place_towards(self, Address address) except -2
+    cdef int process_for_address(self, Address address) except -2

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 from proxy.core.context import WorkerContext
 from proxy.shm import flows as states
 from proxy.shm import inbox as rings
-from proxy.shm.flows import Flows, FlowTable
+from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.inbox import Inbox
 from proxy.sip.address import Address
 from proxy.sip.message import parse
-from proxy.sip.patching import new_way_back
+from proxy.sip.patching import reconnect_address
 from proxy.streams.header_scan import is_response
 from proxy.transaction.layer import Outgoing
 from proxy.transaction.states import Stimulus
-from workers.system.wakeups import wake_owners
+from workers.system.wakeups import wake_inbox_owners
 
 if TYPE_CHECKING:
     from workers.tables.streams import StreamTables
@@ -30,13 +30,13 @@ class StreamSender:
     """Queues outgoing stream messages in the ring of the streams process with the connection."""
 
     def __init__(self, streams: StreamTables) -> None:
-        self.flows: Flows = streams.flows
+        self.flows: FlowTables = streams.flows
         self.inboxes = [each.inbox for each in streams.mailboxes]
         self.eventfds = [each.eventfd for each in streams.mailboxes]
-        self.sleepers: dict[int, Inbox] = {}
-        self.answers: list[Outgoing] = []
+        self.processes_to_wake: dict[int, Inbox] = {}
+        self.responses: list[Outgoing] = []
 
-    def take(self, outbox: list[Outgoing], failed: list[Outgoing]) -> list[Outgoing]:
+    def send_requests(self, outbox: list[Outgoing], failed: list[Outgoing]) -> list[Outgoing]:
         """Send the outbox's stream requests, hold its stream responses, and return the UDP entries.
 
         Requests leave before responses, so if the worker dies in between, the caller has no
@@ -49,65 +49,65 @@ class StreamSender:
             if not address.transport:
                 datagrams.append(entry)
             elif is_response(data):
-                self.answers.append(entry)
+                self.responses.append(entry)
             else:
                 self.push(entry, failed)
         return datagrams
 
-    def finish(self, failed: list[Outgoing]) -> None:
+    def send_responses(self, failed: list[Outgoing]) -> None:
         """Send the held responses and wake the streams processes."""
-        answers = self.answers
+        answers = self.responses
         if answers:
-            self.answers = []
+            self.responses = []
             for entry in answers:
                 self.push(entry, failed)
-        wake_owners(self.sleepers, self.eventfds)
+        wake_inbox_owners(self.processes_to_wake, self.eventfds)
 
     def push(self, entry: Outgoing, failed: list[Outgoing]) -> None:
         """Queue a message for the streams process that has, or will open, its connection."""
         address: Address = entry[1]
         flow = address.flow
         if flow and not self.flows.is_open(flow):
-            left = self.way_left(entry[0], address)
+            left = self.fallback_destination(entry[0], address)
             if left is None:
                 failed.append(entry)
                 return
             address = left
             flow = address.flow
-        place = flow >> 56 if flow else self.place_towards(address)
+        place = flow >> 56 if flow else self.process_for_address(address)
         if place < 0:
             failed.append(entry)
             return
         inbox: Inbox = self.inboxes[place]
         outcome = inbox.push(entry[2], address.sockaddr, 0, entry[0])
         if outcome == FULL:
-            outcome = inbox.insist(entry[2], address.sockaddr, 0, entry[0])
+            outcome = inbox.push_waiting(entry[2], address.sockaddr, 0, entry[0])
         if outcome == FULL:
             failed.append(entry)
         elif outcome == WAKE:
-            self.sleepers[place] = inbox
+            self.processes_to_wake[place] = inbox
 
-    def way_left(self, data: bytes, closed: Address) -> Address | None:
+    def fallback_destination(self, data: bytes, closed: Address) -> Address | None:
         """Return the destination for a response whose connection is closed; None for a request."""
         if not is_response(data):
             return None
-        if self.flows.takes_answers(closed.flow):
+        if self.flows.accepts_responses(closed.flow):
             return closed
-        return new_way_back(data, closed)
+        return reconnect_address(data, closed)
 
-    def place_towards(self, address: Address) -> int:
+    def process_for_address(self, address: Address) -> int:
         """Return the index of the streams process that connects to `address`, or -1 if none is up.
 
         The choice is stable, so that one connection is reused.
         """
         tables: list[FlowTable] = self.flows.tables
-        taking = [table.place for table in tables if table.state == OPEN]
+        taking = [table.process_index for table in tables if table.state == OPEN]
         return taking[hash(address.sockaddr) % len(taking)] if taking else -1
 
 
-def request_unsent(worker: WorkerContext, data: bytes) -> None:
+def on_request_unsent(worker: WorkerContext, data: bytes) -> None:
     """Signal a transport error to the client transaction of a request that could not be sent."""
     message = parse(data)
-    client = worker.layer.client_of(message.branch, message.method)
+    client = worker.layer.find_client(message.branch, message.method)
     if client is not None:
-        worker.layer.drive(client, TRANSPORT_ERROR, None, worker.now)
+        worker.layer.run_transition(client, TRANSPORT_ERROR, None, worker.now)

@@ -9,26 +9,26 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from proxy.limits import counters as ids
-from proxy.registrar.binding import Faults
+from proxy.registrar.binding import LocationErrorCounts
 from proxy.shm.process_table import Counters
 from proxy.transaction.layer import TransactionLayer
-from proxy.transaction.states import Tally
+from proxy.transaction.states import TransactionStat
 from workers.udp.resolver import Resolver
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
 
 # A column of TransactionLayer.tallies and the counter it goes into.
-LAYER: Final = (
-    *((Tally.ENDED + digit, ids.TM_CLASS_TRANSACTIONS + digit) for digit in range(2, 7)),
-    (Tally.RESENT_T1, ids.TM_RETRANSMISSION_REQ_T1_1),
-    (Tally.RESENT_T1 + 1, ids.TM_RETRANSMISSION_REQ_T1_2),
-    (Tally.RESENT_T1 + 2, ids.TM_RETRANSMISSION_REQ_T1_3),
-    (Tally.RESENT_T2, ids.TM_RETRANSMISSION_REQ_T2),
-    (Tally.REPEATED, ids.TM_RETRANSMISSION_RPL_T2),
-    (Tally.UNANSWERED, ids.TM_TIMEOUT_FINALRESPONSE),
+TRANSACTION_COUNTERS: Final = (
+    *((TransactionStat.ENDED + digit, ids.TM_CLASS_TRANSACTIONS + digit) for digit in range(2, 7)),
+    (TransactionStat.RESENT_T1, ids.TM_RETRANSMISSION_REQ_T1_1),
+    (TransactionStat.RESENT_T1 + 1, ids.TM_RETRANSMISSION_REQ_T1_2),
+    (TransactionStat.RESENT_T1 + 2, ids.TM_RETRANSMISSION_REQ_T1_3),
+    (TransactionStat.RESENT_T2, ids.TM_RETRANSMISSION_REQ_T2),
+    (TransactionStat.REPEATED, ids.TM_RETRANSMISSION_RPL_T2),
+    (TransactionStat.UNANSWERED, ids.TM_TIMEOUT_FINALRESPONSE),
 )
-OTHERS: Final = (
+OTHER_COUNTERS: Final = (
     ids.DNS_QUERIES,
     ids.DNS_SLOW_QUERIES,
     ids.DNS_FAILURES,
@@ -37,11 +37,11 @@ OTHERS: Final = (
     ids.CORRUPT_RECORDS,
     ids.COMMIT_CONFLICTS,
 )
-COUNTERS: Final = (*(counter for _, counter in LAYER), *OTHERS)
+COUNTERS: Final = (*(counter for _, counter in TRANSACTION_COUNTERS), *OTHER_COUNTERS)
 WRAP: Final = 1 << 32  # the kernel's per-socket drop counter wraps here
 
 
-class Tallies:
+class CounterCollector:
     """Copies one worker's internal counts into its row of the shared counters."""
 
     def __init__(
@@ -49,7 +49,7 @@ class Tallies:
         counters: Counters,
         transactions: TransactionLayer,
         resolver: Resolver,
-        faults: Faults,
+        faults: LocationErrorCounts,
         sockets: Sequence[DatagramSocket],
     ) -> None:
         self._counters = counters
@@ -60,7 +60,7 @@ class Tallies:
         self._taken = [0] * len(COUNTERS)
         self._drops_before: int | None = None  # None while this worker does not own the sockets
 
-    def take(self) -> None:
+    def flush_counts(self) -> None:
         """Add the counts since the last call to the shared counters and update the gauges."""
         counters, transactions = self._counters, self._transactions
         counted = self._counted()
@@ -76,7 +76,7 @@ class Tallies:
             more = self._drops() - self._drops_before - unread - counters.get(ids.RECEIVE_DROPS)
             counters.add(ids.RECEIVE_DROPS, (more + WRAP // 2) % WRAP - WRAP // 2)
 
-    def answer_for_sockets(self, drops_before: int | None) -> int:
+    def start_counting_drops(self, drops_before: int | None) -> int:
         """Start counting the kernel's drops on the sockets; return the baseline drop count.
 
         The kernel counts per socket, and sockets outlive workers. `drops_before` is None if no
@@ -88,18 +88,18 @@ class Tallies:
         self._drops_before = drops_before
         return drops_before
 
-    def let_go_of_sockets(self) -> None:
+    def stop_counting_drops(self) -> None:
         """Stop counting the sockets' drops, because another worker reads them now."""
-        self.take()
+        self.flush_counts()
         self._drops_before = None
 
     def _drops(self) -> int:
         return sum(each.drops() for each in self._sockets)
 
     def _counted(self) -> list[int]:
-        tallies, faults = self._transactions.tallies(), self._faults
+        tallies, faults = self._transactions.get_stats(), self._faults
         return [
-            *(tallies[column] for column, _ in LAYER),
+            *(tallies[column] for column, _ in TRANSACTION_COUNTERS),
             self._resolver.queries,
             self._resolver.slow,
             self._resolver.failures,

@@ -3,15 +3,15 @@ cimport cython
 from proxy.shm.inbox cimport Inbox
 from proxy.shm.process_table cimport Counters
 from proxy.sip.address cimport Address
-from proxy.tracing.selection cimport Selection
+from proxy.tracing.selection cimport TraceSelector
 
-cdef int FIRST_LETTER, FULL, INTERNAL_LISTENER, SENT, TRACE_DROPS
+cdef int FIRST_LETTER, FULL, INTERNAL_LISTENER, OUTGOING_FLAG, TRACE_DROPS
 cdef long long SECOND_NS, STEP_NS
 
 @cython.final
-cdef class Tap:
+cdef class TraceTap:
     cdef readonly Inbox ring
-    cdef readonly Selection selection
+    cdef readonly TraceSelector selection
     cdef readonly tuple own
     cdef readonly Counters counters
     cdef long long last_ns

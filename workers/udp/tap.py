@@ -11,25 +11,25 @@ from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import Counters
 from proxy.sip.address import Address
 from proxy.tracing import traces
-from proxy.tracing.selection import Selection
+from proxy.tracing.selection import TraceSelector
 from proxy.transaction.layer import Transaction
 
 FULL = rings.FULL
-SENT = traces.SENT
+OUTGOING_FLAG = traces.OUTGOING_FLAG
 TRACE_DROPS = ids.TRACE_DROPS
 FIRST_LETTER = ord("A")  # below it: keep-alives, STUN
 STEP_NS = 1_000
 SECOND_NS = 1_000_000_000
 
 
-class Tap:
+class TraceTap:
     """Copies messages that match a trace into the tracer's ring.
 
     `own` holds the sockaddrs of the local listeners.
     """
 
     def __init__(
-        self, ring: Inbox, selection: Selection, own: tuple[bytes, ...], counters: Counters
+        self, ring: Inbox, selection: TraceSelector, own: tuple[bytes, ...], counters: Counters
     ) -> None:
         self.ring = ring
         self.selection = selection
@@ -46,7 +46,7 @@ class Tap:
         for listener, sockaddr, received_ns, data in batch:
             if listener == INTERNAL_LISTENER or len(data) == 0 or data[0] < FIRST_LETTER:
                 continue
-            wanted = self.selection.wanted(data, sockaddr)
+            wanted = self.selection.matching_traces(data, sockaddr)
             if wanted == 0 or received_ns == 0:
                 continue
             if dropped or not self.copy(wanted, listener, sockaddr, received_ns, data):
@@ -60,10 +60,12 @@ class Tap:
         for data, address, listener, _ in outbox:
             if data[0] < FIRST_LETTER:
                 continue
-            wanted = self.selection.wanted(data, address.sockaddr)
+            wanted = self.selection.matching_traces(data, address.sockaddr)
             if wanted == 0:
                 continue
-            if dropped or not self.copy(wanted | SENT, listener, address.sockaddr, now_ns, data):
+            if dropped or not self.copy(
+                wanted | OUTGOING_FLAG, listener, address.sockaddr, now_ns, data
+            ):
                 dropped += 1
         self.counters.add(TRACE_DROPS, dropped)
 

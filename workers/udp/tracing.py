@@ -4,44 +4,44 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.tracing.selection import Selection
-from proxy.tracing.traces import decode
+from proxy.tracing.selection import TraceSelector
+from proxy.tracing.traces import decode_traces
 from workers.runtime.internal_messages import InternalMessage
-from workers.udp.tap import Tap
+from workers.udp.tap import TraceTap
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
-    from proxy.core.local_names import Identity
+    from proxy.core.local_names import ServerIdentity
     from workers.runtime.child import Child
-    from workers.udp.traffic import Traffic
+    from workers.udp.traffic import TrafficStats
 
 
 class TraceFollower:
     """Installs a tap on a worker's traffic while traces are active, and removes it afterwards."""
 
-    def __init__(self, child: Child, worker: WorkerContext, traffic: Traffic) -> None:
+    def __init__(self, child: Child, worker: WorkerContext, traffic: TrafficStats) -> None:
         self.page, self.ring = child.tables.traces, child.tables.traced
         self.worker = worker
         self.traffic = traffic
-        self.seen: tuple[int, Identity | None] = (0, None)
-        worker.internal_messages[int(InternalMessage.TRACES)] = self.hear
+        self.seen: tuple[int, ServerIdentity | None] = (0, None)
+        worker.internal_messages[int(InternalMessage.TRACES)] = self.on_traces_changed
 
-    def hear(self, data: bytes) -> None:
+    def on_traces_changed(self, data: bytes) -> None:
         """Handle the internal message that a trace has started or ended."""
-        self.look()
+        self.update_tap()
 
-    def look(self) -> None:
+    def update_tap(self) -> None:
         """Rebuild the tap if the active traces or the listeners changed; called once a second."""
         identity = self.worker.identity
         if self.seen == (self.page.serial, identity):
             return
         self.seen = (self.page.serial, identity)
-        traces, before = decode(self.page.read()), self.traffic.tap
+        traces, before = decode_traces(self.page.read()), self.traffic.tap
         if not traces:
             self.traffic.tap = None
             return
-        selection = Selection(traces)
+        selection = TraceSelector(traces)
         if before is not None:
-            selection.inherit(before.selection)
+            selection.inherit_calls(before.selection)
         own = tuple(each.sockaddr[: 28 if each.is_v6 else 16] for each in identity.listeners)
-        self.traffic.tap = Tap(self.ring, selection, own, self.traffic.counters)
+        self.traffic.tap = TraceTap(self.ring, selection, own, self.traffic.counters)

@@ -1,12 +1,13 @@
 cimport cython
 from proxy.shm.process_table cimport Counters
-from workers.udp.tap cimport Tap
+from workers.udp.tap cimport TraceTap
 
 ctypedef const unsigned char *Bytes
 
 cdef int INTERNAL_LISTENER
-cdef int RECEIVED_METHOD, SENT_METHOD, RECEIVED_CODE, SENT_CODE, WAITED, TAKEN
-cdef int CLASS_COUNT, HISTOGRAM, STEPS, OTHER, OTHER_CLASS, RESPONSE_CLASS, BYTES
+cdef int RECEIVED_METHOD, SENT_METHOD, RECEIVED_CODE, SENT_CODE, QUEUE_TIME_COLUMN
+cdef int PROCESSING_TIME_COLUMN
+cdef int CLASS_COUNT, HISTOGRAM_COLUMNS, BUCKET_COUNT, OTHER, OTHER_CLASS, RESPONSE_CLASS, BYTES
 cdef int LONGEST
 cdef int FIRST_OF[256]
 cdef int FIRST[14]
@@ -17,23 +18,23 @@ cdef int CLASS_OF[15]
 cdef long long ENDS_US[14]
 
 @cython.locals(p=Bytes, at=int)
-cpdef int method_of(bytes data) except -1
+cpdef int method_index(bytes data) except -1
 @cython.locals(p=Bytes, code=int)
-cpdef int code_of(bytes data) except -1
+cpdef int status_code_of(bytes data) except -1
 @cython.locals(step=int)
-cpdef int step_of(long long time_us) except -1
+cpdef int histogram_bucket(long long time_us) except -1
 
 @cython.final
-cdef class Traffic:
+cdef class TrafficStats:
     cdef readonly Counters counters
-    cdef public Tap tap
+    cdef public TraceTap tap
     cdef int seen[5]
     @cython.locals(listener=int, data=bytes, code=int, method=int)
     cpdef received(self, list batch)
     @cython.locals(pong="long long")
-    cpdef answered(self, list pongs)
+    cpdef count_pongs(self, list pongs)
     @cython.locals(data=bytes, code=int)
     cpdef sent(self, list outbox)
     @cython.locals(total=int, kind=int, count=int)
-    cpdef settle(self, long long waited_ns, long long taken_ns)
+    cpdef record_latency(self, long long waited_ns, long long taken_ns)
     cdef observe(self, int histogram, int count, long long time_us)

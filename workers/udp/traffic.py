@@ -13,26 +13,26 @@ from proxy.limits import measures
 from proxy.shm.process_table import Counters
 from proxy.sip.address import Address
 from proxy.transaction.layer import Transaction
-from workers.udp.tap import Tap
+from workers.udp.tap import TraceTap
 
 RECEIVED_METHOD = measures.RECEIVED_METHOD
 SENT_METHOD = measures.SENT_METHOD
 RECEIVED_CODE = measures.RECEIVED_CODE - measures.FIRST_CODE
 SENT_CODE = measures.SENT_CODE - measures.FIRST_CODE
-WAITED = measures.WAITED
-TAKEN = measures.TAKEN
+QUEUE_TIME_COLUMN = measures.QUEUE_TIME_COLUMN
+PROCESSING_TIME_COLUMN = measures.PROCESSING_TIME_COLUMN
 CLASS_COUNT = measures.CLASS_COUNT
-HISTOGRAM = measures.HISTOGRAM
-STEPS = measures.STEPS
+HISTOGRAM_COLUMNS = measures.HISTOGRAM_COLUMNS
+BUCKET_COUNT = measures.BUCKET_COUNT
 OTHER = measures.METHOD_COUNT - 1
-OTHER_CLASS = measures.CLASSES.index("other request")
-RESPONSE_CLASS = measures.CLASSES.index("response")
+OTHER_CLASS = measures.MESSAGE_CLASSES.index("other request")
+RESPONSE_CLASS = measures.MESSAGE_CLASSES.index("response")
 LONGEST = 12  # longest method name in bytes, plus a margin
 BYTES = 256
 if not cython.compiled:
     FIRST_OF, LENGTH = [OTHER] * BYTES, [0] * OTHER
     FIRST, SECOND, THIRD = [0] * OTHER, [0] * OTHER, [0] * OTHER
-    CLASS_OF, ENDS_US = [OTHER_CLASS] * (OTHER + 1), [0] * STEPS
+    CLASS_OF, ENDS_US = [OTHER_CLASS] * (OTHER + 1), [0] * BUCKET_COUNT
 for byte in range(BYTES):
     FIRST_OF[byte] = OTHER
 for place in range(OTHER - 1, -1, -1):
@@ -40,13 +40,13 @@ for place in range(OTHER - 1, -1, -1):
     FIRST_OF[word[0]], LENGTH[place] = place, len(word)
     FIRST[place], SECOND[place], THIRD[place] = word[0], word[1], word[2]
 for place, method in enumerate(measures.METHODS):
-    known = method in measures.CLASSES
-    CLASS_OF[place] = measures.CLASSES.index(method) if known else OTHER_CLASS
-for place, end_us in enumerate(measures.STEPS_US):
+    known = method in measures.MESSAGE_CLASSES
+    CLASS_OF[place] = measures.MESSAGE_CLASSES.index(method) if known else OTHER_CLASS
+for place, end_us in enumerate(measures.BUCKET_BOUNDS_US):
     ENDS_US[place] = end_us
 
 
-def method_of(data: bytes) -> int:
+def method_index(data: bytes) -> int:
     """Return a request's index in `measures.METHODS`, from three letters and the name's length."""
     p = data
     if len(data) < LONGEST:
@@ -59,7 +59,7 @@ def method_of(data: bytes) -> int:
     return OTHER
 
 
-def code_of(data: bytes) -> int:
+def status_code_of(data: bytes) -> int:
     """Return the status code of a response, or 0 if `data` is not a response."""
     p = data
     if len(data) < 12 or p[0] != ord("S") or p[1] != ord("I") or p[2] != ord("P"):
@@ -70,20 +70,20 @@ def code_of(data: bytes) -> int:
     return code if 100 <= code < 700 else 0
 
 
-def step_of(time_us: int) -> int:
+def histogram_bucket(time_us: int) -> int:
     """Return the histogram bucket for a duration in microseconds."""
     step = 0
-    while step < STEPS - 1 and time_us > ENDS_US[step]:
+    while step < BUCKET_COUNT - 1 and time_us > ENDS_US[step]:
         step += 1
     return step
 
 
-class Traffic:
+class TrafficStats:
     """Counts one worker's messages by method and status code, and records their latency."""
 
     def __init__(self, counters: Counters) -> None:
         self.counters = counters
-        self.tap: Tap | None = None  # set while a trace is active
+        self.tap: TraceTap | None = None  # set while a trace is active
         if not cython.compiled:
             self.seen = [0] * CLASS_COUNT
         for kind in range(CLASS_COUNT):
@@ -92,18 +92,18 @@ class Traffic:
     def received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Count a batch of received messages and pass it to the trace tap."""
         for listener, _, _, data in batch:
-            code = code_of(data)
+            code = status_code_of(data)
             if code:
                 self.counters.add(RECEIVED_CODE + code, 1)
                 self.seen[RESPONSE_CLASS] += 1
             elif listener != INTERNAL_LISTENER:
-                method = method_of(data)
+                method = method_index(data)
                 self.counters.add(RECEIVED_METHOD + method, 1)
                 self.seen[CLASS_OF[method]] += 1
         if self.tap is not None:
             self.tap.received(batch)
 
-    def answered(self, pongs: list[int]) -> None:
+    def count_pongs(self, pongs: list[int]) -> None:
         """Count NAT keepalive responses; each entry has the status code in its upper 32 bits."""
         for pong in pongs:
             self.counters.add(RECEIVED_CODE + (pong >> 32), 1)
@@ -111,15 +111,15 @@ class Traffic:
     def sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Count the outgoing messages and pass them to the trace tap."""
         for data, _, _, _ in outbox:
-            code = code_of(data)
+            code = status_code_of(data)
             if code:
                 self.counters.add(SENT_CODE + code, 1)
             else:
-                self.counters.add(SENT_METHOD + method_of(data), 1)
+                self.counters.add(SENT_METHOD + method_index(data), 1)
         if self.tap is not None:
             self.tap.sent(outbox)
 
-    def settle(self, waited_ns: int, taken_ns: int) -> None:
+    def record_latency(self, waited_ns: int, taken_ns: int) -> None:
         """Record the queueing and total latency of the messages of the finished loop iteration."""
         total = 0
         for kind in range(CLASS_COUNT):
@@ -127,10 +127,14 @@ class Traffic:
             if count:
                 total += count
                 self.seen[kind] = 0
-                self.observe(TAKEN + kind * HISTOGRAM, count, (waited_ns + taken_ns) // 1_000)
-        self.observe(WAITED, total, waited_ns // 1_000)
+                self.observe(
+                    PROCESSING_TIME_COLUMN + kind * HISTOGRAM_COLUMNS,
+                    count,
+                    (waited_ns + taken_ns) // 1_000,
+                )
+        self.observe(QUEUE_TIME_COLUMN, total, waited_ns // 1_000)
 
     def observe(self, histogram: int, count: int, time_us: int) -> None:
         """Add `count` observations of `time_us` to a histogram."""
-        self.counters.add(histogram + step_of(time_us), count)
-        self.counters.add(histogram + STEPS, count * time_us)
+        self.counters.add(histogram + histogram_bucket(time_us), count)
+        self.counters.add(histogram + BUCKET_COUNT, count * time_us)

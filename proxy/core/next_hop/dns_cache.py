@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from proxy.limits.bounds import DNS_CACHE
+from proxy.limits.bounds import DNS_CACHE_ENTRIES
 
 # Reasons for a failed lookup.
 NO_SUCH_HOST = "no such host"
-SILENT = "DNS timeout"
-FULL = "too many pending DNS queries"
-CLOSED = "the resolver is closed"
-UNKNOWN = frozenset({SILENT, FULL, CLOSED})  # temporary failures: the host may exist
+DNS_TIMEOUT = "DNS timeout"
+DNS_QUEUE_FULL = "too many pending DNS queries"
+RESOLVER_CLOSED = "the resolver is closed"
+# temporary failures: the host may exist
+TEMPORARY_DNS_FAILURES = frozenset({DNS_TIMEOUT, DNS_QUEUE_FULL, RESOLVER_CLOSED})
 
 
-class Query(NamedTuple):
+class DnsQuery(NamedTuple):
     """A DNS query: a lower-case name without trailing dot, and "A", "AAAA", "SRV" or "NAPTR"."""
 
     name: bytes
@@ -54,7 +55,7 @@ class DnsCache:
 
     def __init__(
         self,
-        capacity: int = DNS_CACHE,
+        capacity: int = DNS_CACHE_ENTRIES,
         max_ttl: int = 3600,
         negative_ttl: int = 30,
         failure_ttl: int = 2,
@@ -63,12 +64,12 @@ class DnsCache:
         self.max_ttl = max_ttl
         self.negative_ttl = negative_ttl
         self.failure_ttl = failure_ttl
-        self._answers: dict[Query, tuple[float, DnsAnswer]] = {}
+        self._answers: dict[DnsQuery, tuple[float, DnsAnswer]] = {}
 
     def __len__(self) -> int:
         return len(self._answers)
 
-    def get(self, query: Query, now: float) -> DnsAnswer | None:
+    def get(self, query: DnsQuery, now: float) -> DnsAnswer | None:
         """Return the cached result of a query, or None if it is missing or expired."""
         entry = self._answers.get(query)
         if entry is None:
@@ -78,9 +79,9 @@ class DnsCache:
             return None
         return entry[1]
 
-    def put(self, query: Query, answer: DnsAnswer, now: float) -> None:
+    def put(self, query: DnsQuery, answer: DnsAnswer, now: float) -> None:
         """Cache a DNS result, evicting the oldest entry if the cache is full."""
-        seconds = self._seconds(answer)
+        seconds = self._ttl_for(answer)
         self._answers.pop(query, None)
         if seconds <= 0 or self.capacity <= 0:
             return
@@ -88,7 +89,7 @@ class DnsCache:
             del self._answers[next(iter(self._answers))]
         self._answers[query] = (now + seconds, answer)
 
-    def _seconds(self, answer: DnsAnswer) -> int:
+    def _ttl_for(self, answer: DnsAnswer) -> int:
         if answer.failed:
             return self.failure_ttl
         if not answer.records:

@@ -2,20 +2,20 @@ cimport cython
 
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.core.context cimport WorkerContext
-from proxy.shm.flows cimport Flows
-from proxy.sip.address cimport Address, address_reached
+from proxy.shm.flows cimport FlowTables
+from proxy.sip.address cimport Address, address_from_uri_target
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
 
 @cython.locals(target=Target)
-cpdef list reachable(WorkerContext worker, list targets)
-@cython.locals(flows=Flows, address=Address)
+cpdef list filter_reachable(WorkerContext worker, list targets)
+@cython.locals(flows=FlowTables, address=Address)
 cpdef bint is_reachable(WorkerContext worker, Target target) except -1
 @cython.locals(user=bytes, phones=list, phone=Target)
-cpdef find_again(WorkerContext worker, bytes aor, Target target)
+cpdef switch_to_current_flow(WorkerContext worker, bytes aor, Target target)
 @cython.locals(target=Target)
-cpdef bytes reached_now(WorkerContext worker, bytes aor, bytes contact, bytes reached)
-@cython.locals(flows=Flows, found=Address)
-cpdef Address address_now(WorkerContext worker, Message request, Address address)
+cpdef bytes current_received(WorkerContext worker, bytes aor, bytes contact, bytes reached)
+@cython.locals(flows=FlowTables, found=Address)
+cpdef Address current_address(WorkerContext worker, Message request, Address address)
 cpdef bytes flow_name(Address source)

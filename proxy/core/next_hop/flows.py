@@ -8,17 +8,17 @@ connection (R4).
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.locate import literal
+from proxy.core.next_hop.locate import literal_address
 from proxy.registrar.lookup import Target, target_for
-from proxy.shm.flows import Flows
-from proxy.sip.address import Address, address_reached
+from proxy.shm.flows import FlowTables
+from proxy.sip.address import Address, address_from_uri_target
 from proxy.sip.headers import Via
 from proxy.sip.message import Message
 from proxy.sip.patching import response_address
 from proxy.sip.uri import parse_uri
 
 
-def reachable(worker: WorkerContext, targets: list[Target]) -> list[Target]:
+def filter_reachable(worker: WorkerContext, targets: list[Target]) -> list[Target]:
     """Return the targets, omitting those whose connection has closed."""
     if worker.flows is None:
         return targets
@@ -27,16 +27,16 @@ def reachable(worker: WorkerContext, targets: list[Target]) -> list[Target]:
 
 def is_reachable(worker: WorkerContext, target: Target) -> bool:
     """Return True unless a target depends on a connection that has closed."""
-    flows: Flows | None = worker.flows
+    flows: FlowTables | None = worker.flows
     if flows is None or not target.received:
         return True
-    address: Address | None = worker.literals.get(target.received)
+    address: Address | None = worker.address_cache.get(target.received)
     if address is None:
-        address = address_reached(target.received)
+        address = address_from_uri_target(target.received)
     return address is None or not address.flow or flows.is_open(address.flow)
 
 
-def find_again(worker: WorkerContext, aor: bytes, target: Target) -> None:
+def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) -> None:
     """Point a target at the current connection of the same phone of the user `aor`.
 
     The phone may have re-registered from another port or network, with another Contact. Of several
@@ -44,8 +44,8 @@ def find_again(worker: WorkerContext, aor: bytes, target: Target) -> None:
     """
     before = parse_uri(target.uri)
     user, is_alike = before.user, False
-    phones = worker.registrar.phones_of(parse_uri(aor), "", worker.wall)
-    for phone in reachable(worker, phones):
+    phones = worker.registrar.lookup_targets(parse_uri(aor), "", worker.wall)
+    for phone in filter_reachable(worker, phones):
         uri = parse_uri(phone.uri)
         if uri.user == user and (uri.transport == before.transport or not is_alike):
             is_alike = uri.transport == before.transport
@@ -54,37 +54,37 @@ def find_again(worker: WorkerContext, aor: bytes, target: Target) -> None:
             return
 
 
-def reached_now(worker: WorkerContext, aor: bytes, contact: bytes, reached: bytes) -> bytes:
+def current_received(worker: WorkerContext, aor: bytes, contact: bytes, reached: bytes) -> bytes:
     """Return a party's address `reached`, or its new connection if the old one has closed."""
     target = target_for(contact)
     target.received = reached
     if not is_reachable(worker, target):
-        find_again(worker, aor, target)
+        switch_to_current_flow(worker, aor, target)
     return target.received
 
 
-def address_now(worker: WorkerContext, request: Message, address: Address) -> Address | None:
+def current_address(worker: WorkerContext, request: Message, address: Address) -> Address | None:
     """Return the current address of a phone that got `request` at `address`; None if gone."""
-    flows: Flows | None = worker.flows
+    flows: FlowTables | None = worker.flows
     if flows is None or not address.flow or flows.is_open(address.flow):
         return address
-    reach = reached_now(worker, request.to_addr.uri, request.request_uri, address.reach)
+    reach = current_received(worker, request.to_addr.uri, request.request_uri, address.uri_target)
     if b";flow=" not in reach:
         place = parse_uri(b"sip:" + reach)
-        return literal(place.host, place.port)
-    found = address_reached(reach)
+        return literal_address(place.host, place.port)
+    found = address_from_uri_target(reach)
     return None if found is None or not flows.is_open(found.flow) else found
 
 
 def flow_name(source: Address) -> bytes:
     """Return the name of a connection, as used in the `i` parameter of our Via."""
-    if not source.way:
-        way = source.reach[len(source.hostport) + len(b";transport=") :]
-        source.way = way.replace(b";flow=", b"-")
-    return source.way
+    if not source.via_flow_text:
+        way = source.uri_target[len(source.hostport) + len(b";transport=") :]
+        source.via_flow_text = way.replace(b";flow=", b"-")
+    return source.via_flow_text
 
 
-def way_back(ours: Via, below: Via) -> tuple[Address | None, bytes]:
+def response_destination(ours: Via, below: Via) -> tuple[Address | None, bytes]:
     """Return a response's destination from the two top Vias, and the origin our branch signs."""
     address = response_address(below)
     name = ours.param(b"i")
@@ -92,4 +92,4 @@ def way_back(ours: Via, below: Via) -> tuple[Address | None, bytes]:
         return address, b"" if address is None else address.host
     transport, _, flow = name.partition(b"-")
     reach = b"%b;transport=%b;flow=%b" % (address.hostport, transport, flow)
-    return address_reached(reach), address.host + name
+    return address_from_uri_target(reach), address.host + name

@@ -11,12 +11,12 @@ from typing import Final
 
 from proxy.constants import TCP, UDP
 from proxy.registrar.lookup import Target
-from proxy.sip.address import Address, address_by
+from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
-REMEMBERED_S: Final = 600.0
-HOPS: Final = 4_096
+NO_TCP_CACHE_S: Final = 600.0
+NO_TCP_CACHE_SIZE: Final = 4_096
 
 
 class LargeRequests:
@@ -24,18 +24,24 @@ class LargeRequests:
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
-        self._deaf: dict[Address, float] = {}  # next hops without TCP, and when that entry expires
+        # next hops without TCP, and when that entry expires
+        self._no_tcp_until: dict[Address, float] = {}
 
-    def way(self, message: Message, target: Target, address: Address, now: float) -> Address | None:
+    def tcp_address(
+        self, message: Message, target: Target, address: Address, now: float
+    ) -> Address | None:
         """Return the TCP address to try first for a large request, or None to use UDP."""
         if address.transport != UDP or message.to_tag or target.methods:
             return None
-        if parse_uri(target.next_hop or target.uri).transport or self._deaf.get(address, 0.0) > now:
+        if (
+            parse_uri(target.next_hop or target.uri).transport
+            or self._no_tcp_until.get(address, 0.0) > now
+        ):
             return None
-        return address_by(address, TCP)
+        return address_with_transport(address, TCP)
 
-    def give_up_on(self, address: Address, now: float) -> None:
+    def mark_no_tcp(self, address: Address, now: float) -> None:
         """Remember that a next hop did not respond over TCP."""
-        if len(self._deaf) >= HOPS:
-            self._deaf.clear()
-        self._deaf[address] = now + REMEMBERED_S
+        if len(self._no_tcp_until) >= NO_TCP_CACHE_SIZE:
+            self._no_tcp_until.clear()
+        self._no_tcp_until[address] = now + NO_TCP_CACHE_S

@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.sip.address cimport Address, address_of
+from proxy.sip.address cimport Address, parse_address
 from proxy.sip.uri cimport Uri, parse_uri
 
 cdef int SIP_PORT
@@ -13,7 +13,7 @@ cdef class NextHop:
 
 
 @cython.locals(transport=bytes)
-cpdef Uri spoken_as(Uri uri, bytes transport)
+cpdef Uri with_default_transport(Uri uri, bytes transport)
 cpdef NextHop next_hop(Uri uri, tuple served)
-cpdef Address known_hop(NextHop hop)
-cpdef Address literal(bytes host, int port)
+cpdef Address literal_hop_address(NextHop hop)
+cpdef Address literal_address(bytes host, int port)

@@ -11,11 +11,11 @@ from typing import NamedTuple, TypeAlias, cast
 
 import cython
 
-from proxy.constants import SIP_PORT, TRANSPORTS, UDP, WAYS
-from proxy.core.next_hop.dns_cache import NO_SUCH_HOST, SILENT, DnsAnswer, Naptr, Query, Srv
+from proxy.constants import SIP_PORT, TRANSPORT_NAMES, TRANSPORT_SPECS, UDP
+from proxy.core.next_hop.dns_cache import DNS_TIMEOUT, NO_SUCH_HOST, DnsAnswer, DnsQuery, Naptr, Srv
 from proxy.errors import LocateError
-from proxy.limits.bounds import DNS_NAME_BYTES, DNS_RECORDS, LOCATED_TARGETS
-from proxy.sip.address import Address, address_by, address_of
+from proxy.limits.bounds import DNS_NAME_BYTES, MAX_DNS_RECORDS, MAX_RESOLVED_TARGETS
+from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.sip.uri import Uri, parse_uri
 
 LABEL_BYTES = 63
@@ -50,7 +50,7 @@ class NextHop:
         return f"<NextHop {self.host!r} {self.port} {self.transport!r}>"
 
 
-class Located(NamedTuple):
+class NextHopResult(NamedTuple):
     """The result of a next-hop lookup: addresses in the order to try, or a failure reason."""
 
     targets: tuple[Address, ...]
@@ -58,15 +58,15 @@ class Located(NamedTuple):
 
 
 Uniform: TypeAlias = Callable[[], float]
-Search: TypeAlias = Generator[tuple[Query, ...], tuple[DnsAnswer, ...], Located]
-Places: TypeAlias = Generator[tuple[Query, ...], tuple[DnsAnswer, ...], tuple[int, list[Srv]]]
+NextHopLookup: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsAnswer, ...], NextHopResult]
+SrvLookup: TypeAlias = Generator[tuple[DnsQuery, ...], tuple[DnsAnswer, ...], tuple[int, list[Srv]]]
 
 
-class SearchFailed(LocateError):
+class NextHopLookupError(LocateError):
     """Raised to end a next-hop lookup that cannot succeed; the message gives the reason."""
 
 
-def spoken_as(uri: Uri, transport: bytes) -> Uri:
+def with_default_transport(uri: Uri, transport: bytes) -> Uri:
     """Return a URI with `transport` added if it has none; b"" leaves it unchanged."""
     if not transport or uri.transport:
         return uri
@@ -89,37 +89,41 @@ def next_hop(uri: Uri, served: tuple[bytes, ...]) -> NextHop:
     return NextHop(uri.maddr or uri.host, uri.port, transport)
 
 
-def known_hop(hop: NextHop) -> Address | None:
+def literal_hop_address(hop: NextHop) -> Address | None:
     """Return the address of a next hop whose host is an IP literal, else None."""
     if hop.transport in (b"", b"udp"):
-        return literal(hop.host, hop.port)
-    transport = TRANSPORTS.index(hop.transport)
-    return by_transport(literal(hop.host, hop.port or WAYS[transport].port), transport, hop.host)
+        return literal_address(hop.host, hop.port)
+    transport = TRANSPORT_NAMES.index(hop.transport)
+    return with_transport(
+        literal_address(hop.host, hop.port or TRANSPORT_SPECS[transport].port), transport, hop.host
+    )
 
 
-def listed_at(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...]:
+def static_addresses(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...]:
     """Return a next hop's addresses from a static list of hosts, without DNS."""
-    transport = TRANSPORTS.index(hop.transport) if hop.transport else UDP
-    port = hop.port or WAYS[transport].port
-    found = [by_transport(literal(host, port), transport, hop.host) for host in hosts]
+    transport = TRANSPORT_NAMES.index(hop.transport) if hop.transport else UDP
+    port = hop.port or TRANSPORT_SPECS[transport].port
+    found = [with_transport(literal_address(host, port), transport, hop.host) for host in hosts]
     return tuple(address for address in found if address is not None)
 
 
-def by_transport(address: Address | None, transport: int, domain: bytes) -> Address | None:
+def with_transport(address: Address | None, transport: int, domain: bytes) -> Address | None:
     """Return an address with `transport` set; for TLS, the certificate must name `domain`."""
     if address is None or transport == UDP:
         return address
-    return address_by(address, transport, 0, domain if WAYS[transport].is_secure else b"")
+    return address_with_transport(
+        address, transport, 0, domain if TRANSPORT_SPECS[transport].is_secure else b""
+    )
 
 
-def literal(host: bytes, port: int) -> Address | None:
+def literal_address(host: bytes, port: int) -> Address | None:
     """Return the address if `host` is an IP literal (§4.2), else None.
 
     Broadcast and multicast addresses give None too, so that a request cannot target a whole
     network.
     """
     try:
-        address = address_of(host, port or SIP_PORT)
+        address = parse_address(host, port or SIP_PORT)
     except ValueError:
         return None
     return address if address.is_unicast else None
@@ -130,74 +134,79 @@ def locate(
     uniform: Uniform,
     families: Sequence[int] = (4, 6),
     transports: Sequence[int] = (UDP,),
-) -> Search:
+) -> NextHopLookup:
     """Resolve `hop` to addresses, as a generator of DNS queries.
 
     `uniform` returns random numbers in [0, 1). `families` lists the IP versions in order of
     preference, and `transports` those that this node supports.
     """
-    address = known_hop(hop)
+    address = literal_hop_address(hop)
     if address is not None:
-        return Located((address,))
+        return NextHopResult((address,))
     try:
-        name = checked_name(hop.host)
-        transport, places = yield from _places(name, hop, uniform, transports)
-        return (yield from _addresses(places, families, transport, name))
-    except SearchFailed as failure:
-        return Located((), str(failure))
+        name = normalize_dns_name(hop.host)
+        transport, places = yield from _select_srv_targets(name, hop, uniform, transports)
+        return (yield from _resolve_srv_targets(places, families, transport, name))
+    except NextHopLookupError as failure:
+        return NextHopResult((), str(failure))
 
 
-def checked_name(host: bytes) -> bytes:
+def normalize_dns_name(host: bytes) -> bytes:
     """Return `host` normalised for a DNS query; raise SearchFailed if it is invalid."""
     name = host.lower().removesuffix(b".")
-    if not is_name(name):
-        raise SearchFailed("not a host name")
+    if not is_dns_name(name):
+        raise NextHopLookupError("not a host name")
     return name
 
 
-def is_name(name: bytes) -> bool:
+def is_dns_name(name: bytes) -> bool:
     """Return True if the lower-case `name` is a valid DNS host name."""
     if not 0 < len(name) <= DNS_NAME_BYTES or not _NAME_BYTES.issuperset(name):
         return False
     labels = name.split(b".")
-    if labels[-1].isdigit():  # an IP address that `literal` rejected, or an unusual spelling of one
+    # an IP address that `literal_address` rejected, or an unusual spelling of one
+    if labels[-1].isdigit():
         return False
     return all(0 < len(label) <= LABEL_BYTES for label in labels)
 
 
-def _places(name: bytes, hop: NextHop, uniform: Uniform, transports: Sequence[int]) -> Places:
+def _select_srv_targets(
+    name: bytes, hop: NextHop, uniform: Uniform, transports: Sequence[int]
+) -> SrvLookup:
     """Return the transport (§4.1) and the ordered hosts and ports to try (§4.2)."""
-    transport = TRANSPORTS.index(hop.transport) if hop.transport else UDP
+    transport = TRANSPORT_NAMES.index(hop.transport) if hop.transport else UDP
     if hop.port:
         return transport, [Srv(0, 0, hop.port, name)]
-    services = [(transport, WAYS[transport].prefix + name)]
+    services = [(transport, TRANSPORT_SPECS[transport].srv_prefix + name)]
     if not hop.transport:
-        (answer,) = yield (Query(name, "NAPTR"),)
+        (answer,) = yield (DnsQuery(name, "NAPTR"),)
         # A NAPTR failure is ignored, because such servers often handle SRV correctly.
         chosen = naptr_service(cast("tuple[Naptr, ...]", answer.records), transports)
-        streams = [one for one in transports if one != UDP and not WAYS[one].is_web]
-        others = [(one, WAYS[one].prefix + name) for one in streams]
+        streams = [
+            one for one in transports if one != UDP and not TRANSPORT_SPECS[one].is_websocket
+        ]
+        others = [(one, TRANSPORT_SPECS[one].srv_prefix + name) for one in streams]
         services = [chosen] if chosen else services + others
     declined = ""
     for transport, service in services:
-        (answer,) = yield (Query(service, "SRV"),)
+        (answer,) = yield (DnsQuery(service, "SRV"),)
         if answer.failed:
-            raise SearchFailed(SILENT)
+            raise NextHopLookupError(DNS_TIMEOUT)
         records = cast("tuple[Srv, ...]", answer.records)
-        if offered := _offered(records, uniform):
+        if offered := _usable_srv_records(records, uniform):
             return transport, offered
         if records and not declined:  # RFC 2782: the service is explicitly not offered
-            declined = TRANSPORTS[transport].decode().upper()
+            declined = TRANSPORT_NAMES[transport].decode().upper()
     if declined:
-        raise SearchFailed(f"the domain offers no SIP over {declined}")
+        raise NextHopLookupError(f"the domain offers no SIP over {declined}")
     transport = services[0][0]
-    return transport, [Srv(0, 0, WAYS[transport].port, name)]
+    return transport, [Srv(0, 0, TRANSPORT_SPECS[transport].port, name)]
 
 
-def _offered(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
-    offered = [record for record in records if record.port and is_name(record.target)]
+def _usable_srv_records(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
+    offered = [record for record in records if record.port and is_dns_name(record.target)]
     offered.sort(key=_priority)
-    return srv_order(offered[:DNS_RECORDS], uniform)
+    return srv_order(offered[:MAX_DNS_RECORDS], uniform)
 
 
 def _priority(record: Srv) -> int:
@@ -208,14 +217,14 @@ def naptr_service(
     records: Sequence[Naptr], transports: Sequence[int] = (UDP,)
 ) -> tuple[int, bytes] | None:
     """Return the transport and SRV name of the best usable NAPTR record (§4.1), or None."""
-    services = {WAYS[transport].service: transport for transport in transports}
+    services = {TRANSPORT_SPECS[transport].naptr_service: transport for transport in transports}
     usable = [
         record
         for record in records
         if record.service in services
         and record.flags == b"S"
         and not record.regexp
-        and is_name(record.replacement)
+        and is_dns_name(record.replacement)
     ]
     if not usable:
         return None
@@ -234,7 +243,7 @@ def srv_order(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
         # Weight 0 goes first, so that it keeps a very small chance.
         waiting = sorted((r for r in records if r.priority == priority), key=_weight)
         while waiting:
-            ordered.append(waiting.pop(_draw(waiting, uniform)))
+            ordered.append(waiting.pop(_pick_by_weight(waiting, uniform)))
     return ordered
 
 
@@ -242,7 +251,7 @@ def _weight(record: Srv) -> int:
     return record.weight
 
 
-def _draw(waiting: list[Srv], uniform: Uniform) -> int:
+def _pick_by_weight(waiting: list[Srv], uniform: Uniform) -> int:
     total = sum(record.weight for record in waiting)
     mark = int(uniform() * (total + 1))
     running = 0
@@ -253,19 +262,23 @@ def _draw(waiting: list[Srv], uniform: Uniform) -> int:
     return len(waiting) - 1
 
 
-def _addresses(places: list[Srv], families: Sequence[int], transport: int, domain: bytes) -> Search:
+def _resolve_srv_targets(
+    places: list[Srv], families: Sequence[int], transport: int, domain: bytes
+) -> NextHopLookup:
     """Resolve all SRV targets to addresses; targets that fail are skipped."""
-    queries = tuple(Query(place.target, _KINDS[family]) for place in places for family in families)
+    queries = tuple(
+        DnsQuery(place.target, _KINDS[family]) for place in places for family in families
+    )
     answers = yield queries
     targets: list[Address] = []
     failed = False
     for index, answer in enumerate(answers):
         failed = failed or answer.failed
-        for text in cast("tuple[bytes, ...]", answer.records[:DNS_RECORDS]):
+        for text in cast("tuple[bytes, ...]", answer.records[:MAX_DNS_RECORDS]):
             port = places[index // len(families)].port
-            address = by_transport(literal(text, port), transport, domain)
+            address = with_transport(literal_address(text, port), transport, domain)
             if address is not None and address not in targets:
                 targets.append(address)
     if targets:
-        return Located(tuple(targets[:LOCATED_TARGETS]))
-    return Located((), SILENT if failed else NO_SUCH_HOST)
+        return NextHopResult(tuple(targets[:MAX_RESOLVED_TARGETS]))
+    return NextHopResult((), DNS_TIMEOUT if failed else NO_SUCH_HOST)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from proxy.core.next_hop.locate import Located, NextHop, next_hop
+from proxy.core.next_hop.locate import NextHop, NextHopResult, next_hop
 from proxy.core.pending import Pending
 from proxy.errors import LocateError
 from proxy.registrar.domains import is_address
@@ -20,30 +20,30 @@ if TYPE_CHECKING:
 
     from proxy.core.request import ServerRequest
 
-PATIENCE_S: Final = 2.0
-MOST_OPEN: Final = 32  # limit on pending lookups, because any sender can choose the names
+DNS_TIMEOUT_S: Final = 2.0
+MAX_PENDING_LOOKUPS: Final = 32  # limit on pending lookups, because any sender can choose the names
 
 
-class Question(Pending):
+class RouteNameLookup(Pending):
     """A pending DNS lookup of a Route entry's host name."""
 
-    open = 0
+    pending_count = 0
 
-    def ask(self, request: ServerRequest, hop: NextHop) -> None:
+    def start_lookup(self, request: ServerRequest, hop: NextHop) -> None:
         """Start the lookup; it completes at once if the result is cached."""
-        Question.open += 1
-        request.worker.resolve(hop.host, hop.port, hop.transport, self.located)
+        RouteNameLookup.pending_count += 1
+        request.worker.resolve(hop.host, hop.port, hop.transport, self.on_resolved)
 
-    def located(self, located: Located) -> None:
+    def on_resolved(self, located: NextHopResult) -> None:
         """Complete the lookup with the resolver's result."""
-        Question.open -= 1
+        RouteNameLookup.pending_count -= 1
         self.finish(located)
 
 
-def named_first(request: ServerRequest) -> NextHop | None:
+def top_route_hostname(request: ServerRequest) -> NextHop | None:
     """Return the next hop of the top remaining Route if it is a host name without a user."""
     routes = request.relaying.routes()
-    if not routes or Question.open >= MOST_OPEN:
+    if not routes or RouteNameLookup.pending_count >= MAX_PENDING_LOOKUPS:
         return None
     uri = parse_uri(parse_name_addr(routes[0]).uri)
     if uri.user or is_address(uri.host):
@@ -54,37 +54,37 @@ def named_first(request: ServerRequest) -> NextHop | None:
         return None
 
 
-def take_off(request: ServerRequest, located: Any) -> bool:
+def pop_route_if_local(request: ServerRequest, located: Any) -> bool:
     """Remove the top Route and return True if it resolved to one of our listeners."""
     identity = request.worker.identity
     if not located or not any(identity.is_listener(at.host, at.port) for at in located.targets):
         return False
     relay = request.relaying
     relay.drop_routes += 1
-    relay.left, relay.loop = None, -1
-    request.prepare()
+    relay.remaining_routes, relay.loop_hash = None, -1
+    request.preprocess_route()
     return True
 
 
-def take_off_known(request: ServerRequest) -> Question | None:
+def pop_cached_local_routes(request: ServerRequest) -> RouteNameLookup | None:
     """Remove Routes cached as local; return the first lookup that must be awaited, or None."""
-    while (hop := named_first(request)) is not None:
-        question = Question()
-        question.ask(request, hop)
+    while (hop := top_route_hostname(request)) is not None:
+        question = RouteNameLookup()
+        question.start_lookup(request, hop)
         if not question.done:
             return question
-        if not take_off(request, question.result):
+        if not pop_route_if_local(request, question.result):
             break
     return None
 
 
-async def after_names(
+async def resolve_routes_then_run(
     policy: Callable[[Any], Coroutine[Any, Any, None]], request: ServerRequest
 ) -> None:
     """Resolve and remove Route entries that name this server, then run the policy."""
     worker = request.worker
-    while (question := take_off_known(request)) is not None:
-        worker.pendings.begin(question, PATIENCE_S, worker.now)
-        if not take_off(request, await question):
+    while (question := pop_cached_local_routes(request)) is not None:
+        worker.pendings.begin(question, DNS_TIMEOUT_S, worker.now)
+        if not pop_route_if_local(request, await question):
             break
     await policy(request)

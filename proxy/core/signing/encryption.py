@@ -12,19 +12,19 @@ from typing import Any
 import cython
 
 from proxy.core.signing.signer import Signer
-from proxy.sip.draft import Draft
+from proxy.sip.draft import BytesBuilder
 
 if not cython.compiled:
-    from proxy.shm.words import drafted, fixed
-    from proxy.sip.grammar import same_text
+    from proxy.shm.words import frozen_copy, mutable_copy
+    from proxy.sip.grammar import slice_equals
 
 MAC_BYTES = 8
-ROOM = bytes(MAC_BYTES)
-LATEST = 16_384  # cached tokens; ringing calls get theirs back in responses
+MAC_PLACEHOLDER = bytes(MAC_BYTES)
+TOKEN_CACHE_SIZE = 16_384  # cached tokens; ringing calls get theirs back in responses
 TO_URL = bytes.maketrans(b"+/", b"-_")  # characters allowed in a URI parameter
 FROM_URL = bytes.maketrans(b"-_", b"+/")
 # Compression dictionary for Via and Route. Other nodes decode with it, so it must not change.
-WORDS = (
+COMPRESSION_WORDS = (
     (b"SIP/2.0/UDP ", b"\x80"),
     (b"SIP/2.0/T", b"\x81"),
     (b"<sip:", b"\x82"),
@@ -35,11 +35,11 @@ WORDS = (
     (b";lr;did=", b"\x87"),
     (b";k=", b"\x88"),
 )
-AS_IT_IS = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
-_draft = Draft()
+UNCOMPRESSED_MARKER = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
+_draft = BytesBuilder()
 
 
-def sealed(signer: Signer, bound: bytes, texts: list[bytes], packs: bool = False) -> bytes:
+def encrypt_token(signer: Signer, bound: bytes, texts: list[bytes], packs: bool = False) -> bytes:
     """Encrypt NUL-free `texts` into a URL-safe token that is the same on every node.
 
     `bound` is the context that the token is valid for, such as a Call-ID. With `packs` the texts
@@ -47,53 +47,53 @@ def sealed(signer: Signer, bound: bytes, texts: list[bytes], packs: bool = False
     """
     text = b"\0".join(texts)
     if packs:
-        text = packed(text)
-    mac = signer.names_mac(bound, text)
-    whole = drafted(ROOM + text)
-    blend(whole, 0, mac)
-    cover(signer, mac, whole)
+        text = compress_headers(text)
+    mac = signer.token_mac(bound, text)
+    whole = mutable_copy(MAC_PLACEHOLDER + text)
+    xor_word(whole, 0, mac)
+    apply_keystream(signer, mac, whole)
     made: bytes = b2a_base64(whole, newline=False).translate(TO_URL).rstrip(b"=")
-    remember(signer.opened, made, (bound, texts))
+    cache_put(signer.token_cache, made, (bound, texts))
     return made
 
 
-def opened(signer: Signer, bound: bytes, text: bytes, packs: bool = False) -> list[bytes]:
+def decrypt_token(signer: Signer, bound: bytes, text: bytes, packs: bool = False) -> list[bytes]:
     """Decrypt a token into its texts; return [] unless it is valid for the context `bound`."""
-    known = signer.opened.get(text)
+    known = signer.token_cache.get(text)
     if known is not None and known[0] == bound:
         return known[1]
     try:
-        whole = drafted(a2b_base64(text.translate(FROM_URL) + b"=="))
+        whole = mutable_copy(a2b_base64(text.translate(FROM_URL) + b"=="))
     except ValueError:
         return []
     if len(whole) <= MAC_BYTES:
         return []
     mac = int.from_bytes(whole[:MAC_BYTES], "big")
-    cover(signer, mac, whole)
-    found = fixed(whole)[MAC_BYTES:]
-    if signer.names_mac(bound, found) != mac:
+    apply_keystream(signer, mac, whole)
+    found = frozen_copy(whole)[MAC_BYTES:]
+    if signer.token_mac(bound, found) != mac:
         return []
-    texts = (unpacked(found) if packs else found).split(b"\0")
-    remember(signer.opened, text, (bound, texts))
+    texts = (decompress_headers(found) if packs else found).split(b"\0")
+    cache_put(signer.token_cache, text, (bound, texts))
     return texts
 
 
-def remember(known: dict[bytes, Any], name: bytes, meaning: Any) -> int:
+def cache_put(known: dict[bytes, Any], name: bytes, meaning: Any) -> int:
     """Cache a value for a call's later messages; a full cache is cleared first."""
-    if len(known) >= LATEST:
+    if len(known) >= TOKEN_CACHE_SIZE:
         known.clear()
     known[name] = meaning
     return 0
 
 
-def cover(signer: Signer, mac: int, whole: bytearray) -> int:
+def apply_keystream(signer: Signer, mac: int, whole: bytearray) -> int:
     """Encrypt or decrypt the bytes after the MAC in place, by XOR with the keystream."""
     for at in range(MAC_BYTES, len(whole), 8):
-        blend(whole, at, signer.names_key(mac, at // 8 - 1))
+        xor_word(whole, at, signer.token_keystream(mac, at // 8 - 1))
     return 0
 
 
-def blend(whole: bytearray, at: int, word: int) -> int:
+def xor_word(whole: bytearray, at: int, word: int) -> int:
     """XOR up to eight bytes at offset `at` with a big-endian 64-bit `word`."""
     p = whole
     for i in range(min(8, len(whole) - at)):
@@ -101,34 +101,34 @@ def blend(whole: bytearray, at: int, word: int) -> int:
     return 0
 
 
-def packed(text: bytes) -> bytes:
+def compress_headers(text: bytes) -> bytes:
     """Compress text by replacing common Via and Route substrings with single bytes."""
     if not text.isascii():
-        return AS_IT_IS + text
+        return UNCOMPRESSED_MARKER + text
     p = text
     draft = _draft
-    draft.begin()
+    draft.reset()
     start = at = 0
     end = len(text)
     while at < end:
         if p[at] == ord(";") or p[at] == ord("<") or p[at] == ord("S"):
-            for word, byte in WORDS:
+            for word, byte in COMPRESSION_WORDS:
                 stop = at + len(word)
-                if stop <= end and same_text(p, at, stop, word):
-                    draft.add_part(text, start, at)
+                if stop <= end and slice_equals(p, at, stop, word):
+                    draft.add_slice(text, start, at)
                     draft.add(byte)
                     start = stop
                     at = stop - 1
                     break
         at += 1
-    draft.add_part(text, start, end)
-    return draft.take()
+    draft.add_slice(text, start, end)
+    return draft.to_bytes()
 
 
-def unpacked(text: bytes) -> bytes:
-    """Decompress text that `packed` has compressed."""
-    if text.startswith(AS_IT_IS):
+def decompress_headers(text: bytes) -> bytes:
+    """Decompress text that `compress_headers` has compressed."""
+    if text.startswith(UNCOMPRESSED_MARKER):
         return text[1:]
-    for word, byte in WORDS:
+    for word, byte in COMPRESSION_WORDS:
         text = text.replace(byte, word)
     return text

@@ -2,13 +2,13 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.string cimport memcpy
 
-from proxy.core.signing.signer cimport Signer, has_digits, put_digits
-from proxy.sip.grammar cimport Bytes, cut, find_byte, find_text, same_text, scan_number
+from proxy.core.signing.signer cimport Signer, matches_hex16, put_digits
+from proxy.sip.grammar cimport Bytes, slice_bytes, find_byte, find_text, slice_equals, scan_number
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, uri_with
 
 cdef int MAC_BYTES, RECORD_ROUTE, SIP_PORT
-cdef bytes COOKIE_IS
+cdef bytes COOKIE_PARAM
 
 cdef inline char *put_place(char *room, Bytes p, Py_ssize_t size, bint is_read) noexcept:
     """Copy an address, escaping `;` and `=` for a URI parameter, or unescaping if `is_read`."""
@@ -23,7 +23,7 @@ cdef inline char *put_place(char *room, Bytes p, Py_ssize_t size, bint is_read) 
         room[i] = <char>one
     return room + size
 
-cdef inline bytes written(bytes side, bytes reach, unsigned long long mac):
+cdef inline bytes format_flow_token(bytes side, bytes reach, unsigned long long mac):
     """Build a flow token from its parameter prefix, address and MAC."""
     cdef Py_ssize_t size = PyBytes_GET_SIZE(side)
     cdef Py_ssize_t length = PyBytes_GET_SIZE(reach)
@@ -35,7 +35,7 @@ cdef inline bytes written(bytes side, bytes reach, unsigned long long mac):
     put_digits(<unsigned char *>room + 1, mac)
     return made
 
-cdef inline bytes read(bytes tokens, Py_ssize_t start, Py_ssize_t end):
+cdef inline bytes unescape_flow_address(bytes tokens, Py_ssize_t start, Py_ssize_t end):
     """Return the unescaped address between two offsets of a flow token."""
     cdef bytes made = PyBytes_FromStringAndSize(NULL, end - start)
     put_place(PyBytes_AS_STRING(made), <Bytes>tokens + start, end - start, True)
@@ -43,12 +43,16 @@ cdef inline bytes read(bytes tokens, Py_ssize_t start, Py_ssize_t end):
 
 cpdef bytes flow_token(Signer signer, bytes side, bytes call_id, bytes contact, bytes reach)
 @cython.locals(at=int, start=int, end=int, reach=bytes)
-cpdef bytes reach_in(Signer signer, bytes tokens, bytes side, bytes call_id, bytes contact)
+cpdef bytes flow_token_address(
+    Signer signer, bytes tokens, bytes side, bytes call_id, bytes contact
+)
 @cython.locals(p=Bytes, start=int, end=int, size=int, after=int, port=int, uri=Uri)
-cdef unsigned long long mac_of(
+cdef unsigned long long flow_token_mac(
     Signer signer, bytes call_id, bytes contact, bytes reach
 ) except? 0
 @cython.locals(index=int, start=Py_ssize_t, at=Py_ssize_t, value=bytes, token=bytes)
-cpdef tuple tell_caller(Signer signer, bytes route, Message response, bytes contact, bytes reach)
+cpdef tuple callee_token_edits(
+    Signer signer, bytes route, Message response, bytes contact, bytes reach
+)
 @cython.locals(hostport=bytes, params=bytes, host=bytes, port=bytes, uri=bytes)
-cpdef bytes contact_at(bytes contact, bytes reach)
+cpdef bytes contact_with_address(bytes contact, bytes reach)

@@ -22,35 +22,37 @@ from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri, uri_with
 
 if not cython.compiled:
-    from proxy.core.signing.signer import has_digits
-    from proxy.sip.grammar import cut, find_byte, find_text, same_text, scan_number
+    from proxy.core.signing.signer import matches_hex16
+    from proxy.sip.grammar import find_byte, find_text, scan_number, slice_bytes, slice_equals
 
     # Characters that a URI parameter cannot contain, and their replacements.
-    WRITTEN = bytes.maketrans(b";=", b"~+")
-    READ = bytes.maketrans(b"~+", b";=")
+    ESCAPE_TABLE = bytes.maketrans(b";=", b"~+")
+    UNESCAPE_TABLE = bytes.maketrans(b"~+", b";=")
 
-    def written(side: bytes, reach: bytes, mac: int) -> bytes:
+    def format_flow_token(side: bytes, reach: bytes, mac: int) -> bytes:
         """Build a flow token from its parameter prefix, address and MAC."""
-        return b"%b%b~%016x" % (side, reach.translate(WRITTEN), mac)
+        return b"%b%b~%016x" % (side, reach.translate(ESCAPE_TABLE), mac)
 
-    def read(tokens: bytes, start: int, end: int) -> bytes:
+    def unescape_flow_address(tokens: bytes, start: int, end: int) -> bytes:
         """Return the unescaped address between two offsets of a flow token."""
-        return tokens[start:end].translate(READ)
+        return tokens[start:end].translate(UNESCAPE_TABLE)
 
 
-CALLER = b";caller="
-CALLEE = b";callee="
-COOKIE_IS = b";k="
+CALLER_PARAM = b";caller="
+CALLEE_PARAM = b";callee="
+COOKIE_PARAM = b";k="
 MAC_BYTES = 16
-WAY = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
+TRANSPORT_PARAMS = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
 
 
 def flow_token(signer: Signer, side: bytes, call_id: bytes, contact: bytes, reach: bytes) -> bytes:
     """Return the signed URI parameter that maps `contact` to its real address `reach`."""
-    return written(side, reach, mac_of(signer, call_id, contact, reach))
+    return format_flow_token(side, reach, flow_token_mac(signer, call_id, contact, reach))
 
 
-def reach_in(signer: Signer, tokens: bytes, side: bytes, call_id: bytes, contact: bytes) -> bytes:
+def flow_token_address(
+    signer: Signer, tokens: bytes, side: bytes, call_id: bytes, contact: bytes
+) -> bytes:
     """Return a Contact's real address from a Route's flow tokens; empty if none is valid."""
     at = find_text(tokens, side)
     while at >= 0:
@@ -59,15 +61,17 @@ def reach_in(signer: Signer, tokens: bytes, side: bytes, call_id: bytes, contact
         if end < 0:
             end = len(tokens)
         if end - start > MAC_BYTES and tokens[end - MAC_BYTES - 1] == ord("~"):
-            reach = read(tokens, start, end - MAC_BYTES - 1)
-            if has_digits(tokens, end - MAC_BYTES, mac_of(signer, call_id, contact, reach)):
+            reach = unescape_flow_address(tokens, start, end - MAC_BYTES - 1)
+            if matches_hex16(
+                tokens, end - MAC_BYTES, flow_token_mac(signer, call_id, contact, reach)
+            ):
                 return reach
-        tokens = cut(tokens, end, len(tokens))
+        tokens = slice_bytes(tokens, end, len(tokens))
         at = find_text(tokens, side)
     return b""
 
 
-def mac_of(signer: Signer, call_id: bytes, contact: bytes, reach: bytes) -> int:
+def flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, reach: bytes) -> int:
     """Return the MAC of a flow token, over Call-ID, Contact host and port, and address."""
     p = contact
     size = len(contact)
@@ -78,12 +82,12 @@ def mac_of(signer: Signer, call_id: bytes, contact: bytes, reach: bytes) -> int:
         after = find_byte(p, end, size, ord(";"))
         port = scan_number(p, end + 1, after if after >= 0 else size, 65_535)
         if port > 0:
-            return signer.flow_mac(call_id, cut(contact, start, end), port, reach)
+            return signer.flow_mac(call_id, slice_bytes(contact, start, end), port, reach)
     uri = parse_uri(contact)
     return signer.flow_mac(call_id, uri.host, uri.port or SIP_PORT, reach)
 
 
-def tell_caller(
+def callee_token_edits(
     signer: Signer, route: bytes, response: Message, contact: bytes, reach: bytes
 ) -> tuple[tuple[int, bytes | None], ...]:
     """Return the edit that adds the callee's flow token to our Record-Route in a response.
@@ -95,21 +99,21 @@ def tell_caller(
     if index < 0 or not contact:
         return ()
     start = response.value_start[index]
-    if not same_text(response.data, start, start + len(route), route):
+    if not slice_equals(response.data, start, start + len(route), route):
         return ()
     value = response.value(index)
-    token = flow_token(signer, CALLEE, response.call_id, contact, reach)
-    at = find_text(value, COOKIE_IS)
+    token = flow_token(signer, CALLEE_PARAM, response.call_id, contact, reach)
+    at = find_text(value, COOKIE_PARAM)
     if at < 0 or token in value:
         return ()
     return ((index, value[:at] + token + value[at:]),)
 
 
-def contact_at(contact: bytes, reach: bytes) -> bytes:
+def contact_with_address(contact: bytes, reach: bytes) -> bytes:
     """Return a Contact value that points to `reach`, for a party whose NAT mapping changed."""
     hostport, _, params = reach.partition(b";")
     host, _, port = hostport.rpartition(b":")
     uri = uri_with(parse_uri(contact), None, host, int(port))
     if params:  # a parameter must not occur twice (RFC 3261 §19.1.1)
-        uri = WAY.sub(b"", uri) + b";" + params
+        uri = TRANSPORT_PARAMS.sub(b"", uri) + b";" + params
     return b"<" + uri + b">"

@@ -7,31 +7,31 @@ original caller. So does the caller's Contact if a gateway got our host name ins
 
 from __future__ import annotations
 
-from proxy.core.signing.encryption import opened, sealed
+from proxy.core.signing.encryption import decrypt_token, encrypt_token
 from proxy.core.signing.signer import Signer
 from proxy.errors import BadMessage
 from proxy.sip.headers import parse_contacts
 
-NAMES = b";names="
-CALLER_AT = b";caller-at="
+NAMES_PARAM = b";names="
+CALLER_CONTACT_PARAM = b";caller-at="
 
 
 def names_token(
-    signer: Signer, call_id: bytes, names: list[bytes], parameter: bytes = NAMES
+    signer: Signer, call_id: bytes, names: list[bytes], parameter: bytes = NAMES_PARAM
 ) -> bytes:
     """Return a Record-Route parameter that carries the NUL-free `names`, encrypted."""
-    return parameter + sealed(signer, call_id, names)
+    return parameter + encrypt_token(signer, call_id, names)
 
 
-def names_in(
-    signer: Signer, call_id: bytes, tokens: bytes, parameter: bytes = NAMES
+def decode_names_token(
+    signer: Signer, call_id: bytes, tokens: bytes, parameter: bytes = NAMES_PARAM
 ) -> list[bytes]:
     """Decrypt the values of a token parameter in our Route; [] if it is missing or forged."""
     token = tokens.partition(parameter)[2].partition(b";")[0]
-    return opened(signer, call_id, token)
+    return decrypt_token(signer, call_id, token)
 
 
-def contact_by(value: bytes, place: bytes) -> bytes:
+def contact_with_host(value: bytes, place: bytes) -> bytes:
     """Return a Contact value with the same user but `place` as host, port and parameters."""
     try:
         first = parse_contacts([value])[0]

@@ -20,13 +20,13 @@ cdef inline void put_digits(unsigned char *room, unsigned long long number) noex
     memcpy(room, &high, 8)
     memcpy(room + 8, &low, 8)
 
-cdef inline bytes digits_of(unsigned long long number):
+cdef inline bytes hex16(unsigned long long number):
     """Return a 64-bit number as sixteen hex digits."""
     cdef unsigned char digits[16]
     put_digits(digits, number)
     return digits[:16]
 
-cdef inline bint has_digits(
+cdef inline bint matches_hex16(
     const unsigned char *p, Py_ssize_t at, unsigned long long number
 ) noexcept:
     """Return True if the sixteen characters at offset `at` are the hex digits of `number`."""
@@ -34,12 +34,12 @@ cdef inline bint has_digits(
     put_digits(digits, number)
     return memcmp(p + at, digits, 16) == 0
 
-cdef unsigned long long LOW, ROUTE_COOKIE, FLOW, NAMES, NAMES_KEY, OWN_TAG, OWN_BRANCH
+cdef unsigned long long LOW_32_BITS, ROUTE_COOKIE, FLOW, NAMES, NAMES_KEY, OWN_TAG, OWN_BRANCH
 cdef Py_ssize_t BRANCH_BYTES
 cdef bytes COOKIE
 cdef SipHash _hash
 
-cdef inline bytes branch_text(unsigned long long mac, unsigned long long suffix):
+cdef inline bytes format_branch(unsigned long long mac, unsigned long long suffix):
     """Format a Via branch from its MAC and suffix."""
     cdef unsigned char text[39]
     memcpy(text, b"z9hG4bK", 7)
@@ -51,14 +51,14 @@ cpdef bytes hex_digits(unsigned long long value, int width)
 
 @cython.final
 cdef class Signer:
-    cdef readonly unsigned long long key0, key1, lean0, lean1
-    cdef readonly dict shown, opened
+    cdef readonly unsigned long long key0, key1, hash_key0, hash_key1
+    cdef readonly dict external_id_cache, token_cache
     @cython.locals(made=SipHash)
     cpdef unsigned long long loop_hash(
         self, Message request, bytes request_uri, bytes routes
     ) except? 0
     @cython.locals(made=SipHash)
-    cpdef unsigned long long aim_hash(
+    cpdef unsigned long long target_hash(
         self, bytes uri, bytes received, bytes path, unsigned int attempt
     ) except? 0
     @cython.locals(suffix="unsigned long long")
@@ -66,7 +66,7 @@ cdef class Signer:
         self, Message request, bytes origin, unsigned long long loop, unsigned long long aim
     )
     @cython.locals(suffix="unsigned long long")
-    cpdef bint is_ours(
+    cpdef bint verify_branch(
         self, bytes branch, bytes next_branch, bytes origin, Message response
     ) except *
     @cython.locals(made=SipHash)
@@ -74,7 +74,7 @@ cdef class Signer:
         self, bytes branch, bytes origin, Message message, unsigned long long suffix
     ) except? 0
     cpdef bytes route_cookie(self, bytes call_id, bytes caller_tag, bytes did=*)
-    cpdef bint is_cookie(
+    cpdef bint verify_cookie(
         self, bytes data, Py_ssize_t at, bytes call_id, bytes caller_tag, bytes did
     ) except -1
     @cython.locals(made=SipHash)
@@ -84,11 +84,11 @@ cdef class Signer:
         self, bytes call_id, bytes host, unsigned long long port, bytes reach
     ) except? 0
     @cython.locals(made=SipHash)
-    cpdef unsigned long long names_mac(self, bytes call_id, bytes names) except? 0
+    cpdef unsigned long long token_mac(self, bytes call_id, bytes names) except? 0
     @cython.locals(made=SipHash)
-    cpdef unsigned long long names_key(
+    cpdef unsigned long long token_keystream(
         self, unsigned long long mac, unsigned long long at
     ) except? 0
     @cython.locals(made=SipHash)
-    cpdef bytes own_tag(self, Message request)
-    cpdef bytes own_branch(self, bytes request)
+    cpdef bytes local_to_tag(self, Message request)
+    cpdef bytes local_branch(self, bytes request)

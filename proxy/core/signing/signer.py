@@ -20,21 +20,21 @@ from proxy.sip.message import Message
 
 if not cython.compiled:
 
-    def branch_text(mac: int, suffix: int) -> bytes:
+    def format_branch(mac: int, suffix: int) -> bytes:
         """Format a Via branch from its MAC and suffix."""
         return BRANCH_COOKIE + b"%016x%016x" % (mac, suffix)
 
-    def digits_of(number: int) -> bytes:
+    def hex16(number: int) -> bytes:
         """Return a 64-bit number as sixteen hex digits."""
         return b"%016x" % number
 
-    def has_digits(p: bytes, at: int, number: int) -> bool:
+    def matches_hex16(p: bytes, at: int, number: int) -> bool:
         """Return True if the sixteen characters at offset `at` are the hex digits of `number`."""
         return p[at : at + 16] == b"%016x" % number
 
 
 # When compiled, a literal of more than 31 bits would be a slow Python integer.
-LOW = 0xFFFFFFFF
+LOW_32_BITS = 0xFFFFFFFF
 # Domain separation bits, placed above the length fields; a branch MAC has none of them.
 ROUTE_COOKIE = 1 << 62
 FLOW = 1 << 62 | 1 << 61
@@ -48,7 +48,7 @@ _hash = SipHash()
 
 def hex_digits(value: int, width: int) -> bytes:
     """Return the lowest `width` hex digits of a number; `width` is at most 16."""
-    return digits_of(value)[16 - width :]
+    return hex16(value)[16 - width :]
 
 
 class Signer:
@@ -60,11 +60,11 @@ class Signer:
         self.key0 = siphash(0x627A6E6368, 1, 0, secret)
         self.key1 = siphash(0x627A6E6368, 2, 0, secret)
         # keys for hashes that only distinguish values and never authenticate on their own
-        self.lean0 = siphash(0x627A6E6368, 3, 0, secret)
-        self.lean1 = siphash(0x627A6E6368, 4, 0, secret)
+        self.hash_key0 = siphash(0x627A6E6368, 3, 0, secret)
+        self.hash_key1 = siphash(0x627A6E6368, 4, 0, secret)
         # Caches for a call's later messages: masked Call-IDs and tags, and decrypted tokens.
-        self.shown: dict[bytes, bytes] = {}
-        self.opened: dict[bytes, tuple[bytes, list[bytes]]] = {}
+        self.external_id_cache: dict[bytes, bytes] = {}
+        self.token_cache: dict[bytes, tuple[bytes, list[bytes]]] = {}
 
     def loop_hash(self, request: Message, request_uri: bytes, routes: bytes) -> int:
         """Return a 32-bit hash of the fields that determine routing (RFC 5393 §4.2.1).
@@ -73,7 +73,7 @@ class Signer:
         INVITE's branch.
         """
         made = _hash
-        made.begin(self.lean0, self.lean1, True)
+        made.begin(self.hash_key0, self.hash_key1, True)
         made.add_number(request.cseq | len(request_uri) << 32)
         made.add_number(len(routes) | len(request.from_tag) << 32)
         made.add(request_uri)
@@ -81,19 +81,19 @@ class Signer:
             made.add(routes)
         made.add(request.from_tag)
         made.add(request.call_id)
-        return made.end() & LOW
+        return made.end() & LOW_32_BITS
 
-    def aim_hash(self, uri: bytes, received: bytes, path: bytes, attempt: int) -> int:
+    def target_hash(self, uri: bytes, received: bytes, path: bytes, attempt: int) -> int:
         """Return a 32-bit hash of a branch's target; `path` separates flows (RFC 5626)."""
         made = _hash
-        made.begin(self.lean1, self.lean0, True)
+        made.begin(self.hash_key1, self.hash_key0, True)
         made.add_number(attempt | len(uri) << 32)
         made.add(uri)
         if received or path:
             made.add_number(len(received))
             made.add(received)
             made.add(path)
-        return made.end() & LOW
+        return made.end() & LOW_32_BITS
 
     def branch(self, request: Message, origin: bytes, loop: int, aim: int) -> bytes:
         """Return the Via branch for forwarding `request` from `origin` to the target hash `aim`.
@@ -101,9 +101,11 @@ class Signer:
         ACK and CANCEL get the same branch as their INVITE.
         """
         suffix = loop << 32 | aim
-        return branch_text(self._mac(request.branch, origin, request, suffix), suffix)
+        return format_branch(self._mac(request.branch, origin, request, suffix), suffix)
 
-    def is_ours(self, branch: bytes, next_branch: bytes, origin: bytes, response: Message) -> bool:
+    def verify_branch(
+        self, branch: bytes, next_branch: bytes, origin: bytes, response: Message
+    ) -> bool:
         """Return True if we generated `branch` for a request from `origin` with `next_branch`."""
         if len(branch) != BRANCH_BYTES:
             return False
@@ -111,7 +113,7 @@ class Signer:
             suffix = int(branch[23:], 16)
         except (ValueError, OverflowError):  # when compiled, a minus sign raises OverflowError
             return False
-        return has_digits(branch, len(COOKIE), self._mac(next_branch, origin, response, suffix))
+        return matches_hex16(branch, len(COOKIE), self._mac(next_branch, origin, response, suffix))
 
     def _mac(self, branch: bytes, origin: bytes, message: Message, suffix: int) -> int:
         made = _hash
@@ -128,13 +130,13 @@ class Signer:
 
         The cookie also authenticates the dialog ID `did`.
         """
-        return digits_of(self._cookie(call_id, caller_tag, did))
+        return hex16(self._cookie(call_id, caller_tag, did))
 
-    def is_cookie(
+    def verify_cookie(
         self, data: bytes, at: int, call_id: bytes, caller_tag: bytes, did: bytes
     ) -> bool:
         """Return True if the sixteen characters at offset `at` are the dialog's Route cookie."""
-        return has_digits(data, at, self._cookie(call_id, caller_tag, did))
+        return matches_hex16(data, at, self._cookie(call_id, caller_tag, did))
 
     def _cookie(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:
         made = _hash
@@ -156,7 +158,7 @@ class Signer:
         made.add(reach)
         return made.end()
 
-    def names_mac(self, call_id: bytes, names: bytes) -> int:
+    def token_mac(self, call_id: bytes, names: bytes) -> int:
         """Return the MAC of a token's plaintext, which also selects its keystream."""
         made = _hash
         made.begin(self.key0, self.key1, False)
@@ -165,7 +167,7 @@ class Signer:
         made.add(names)
         return made.end()
 
-    def names_key(self, mac: int, at: int) -> int:
+    def token_keystream(self, mac: int, at: int) -> int:
         """Return the eight keystream bytes with index `at` for a token's MAC."""
         made = _hash
         made.begin(self.key0, self.key1, False)
@@ -173,27 +175,27 @@ class Signer:
         made.add_number(mac)
         return made.end()
 
-    def own_tag(self, request: Message) -> bytes:
+    def local_to_tag(self, request: Message) -> bytes:
         """Return the To tag for a stateless response; an INVITE's ACK is recognised by it.
 
         For other methods the tag only has to be stable across retransmissions.
         """
         made = _hash
         if request.data[request.start] != ord("I") and request.data[request.start] != ord("A"):
-            made.begin(self.lean0, self.lean1, True)
+            made.begin(self.hash_key0, self.hash_key1, True)
             made.add_number(OWN_TAG | len(request.call_id))
             made.add(request.call_id)
-            return digits_of(made.end())
+            return hex16(made.end())
         made.begin(self.key0, self.key1, False)
         made.add_number(OWN_TAG | len(request.call_id) | len(request.from_tag) << 24)
         made.add(request.call_id)
         made.add(request.from_tag)
         made.add(request.branch)
-        return digits_of(made.end())
+        return hex16(made.end())
 
-    def own_branch(self, request: bytes) -> bytes:
+    def local_branch(self, request: bytes) -> bytes:
         """Return the Via branch of a locally generated request, derived from the ID `request`.
 
         A request that is resent after a crash thus looks like a retransmission.
         """
-        return COOKIE + digits_of(siphash(self.key0, self.key1, OWN_BRANCH, request))
+        return COOKIE + hex16(siphash(self.key0, self.key1, OWN_BRANCH, request))

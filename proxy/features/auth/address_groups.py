@@ -19,8 +19,8 @@ ANY_GROUP = 0
 ANY_PORT = 0
 ANY_PROTO = "any"
 _PROTOCOLS = frozenset({"any", "udp", "tcp", "tls", "sctp", "ws", "wss"})
-ROWS_AT_ONCE = 200  # some milliseconds
-TOLD = 20  # at most this many invalid rows are reported individually
+ROWS_PER_STEP = 200  # some milliseconds
+MAX_REPORTED_ROWS = 20  # at most this many invalid rows are reported individually
 
 Row = Sequence[bytes | None]
 
@@ -44,7 +44,7 @@ class AddressGroups(Feature):
         self.entries: list[AddressRow] = []
         self.revision = 0  # incremented whenever `entries` changes
         self.bad_rows = 0
-        self.mistakes: list[str] = []  # error messages for the first invalid rows
+        self.errors: list[str] = []  # error messages for the first invalid rows
         # (version, prefix length) -> network number -> entries; longest prefixes first
         self._prefixes: list[tuple[int, int, dict[int, list[AddressRow]]]] = []
 
@@ -57,29 +57,29 @@ class AddressGroups(Feature):
 
         The columns are grp, ip, mask, port, proto, pattern and context_info.
         """
-        for _ in self.replacing(rows):
+        for _ in self.replace_in_steps(rows):
             pass
 
-    def replacing(self, rows: Iterable[Row]) -> Iterator[None]:
+    def replace_in_steps(self, rows: Iterable[Row]) -> Iterator[None]:
         """Replace all entries incrementally; the old entries apply until the last step."""
         prefixes: dict[tuple[int, int], dict[int, list[AddressRow]]] = {}
         entries: list[AddressRow] = []
         bad = 0
         mistakes: list[str] = []
         for place, row in enumerate(rows):
-            if place % ROWS_AT_ONCE == ROWS_AT_ONCE - 1:
+            if place % ROWS_PER_STEP == ROWS_PER_STEP - 1:
                 yield
             try:
-                entry, version, number = entry_of(row)
+                entry, version, number = parse_address_row(row)
             except ValueError as error:
                 bad += 1
-                if len(mistakes) < TOLD:
+                if len(mistakes) < MAX_REPORTED_ROWS:
                     mistakes.append(str(error))
                 continue
             entries.append(entry)
             networks = prefixes.setdefault((entry.mask, version), {})
             networks.setdefault(number, []).append(entry)
-        self.entries[:], self.bad_rows, self.mistakes = entries, bad, mistakes
+        self.entries[:], self.bad_rows, self.errors = entries, bad, mistakes
         self.revision += 1
         self._prefixes = [
             (version, mask, networks)
@@ -90,7 +90,7 @@ class AddressGroups(Feature):
         self, group: int, ip: str, port: int = ANY_PORT, proto: str = ANY_PROTO, pattern: str = ""
     ) -> AddressRow | None:
         """Return the group's entry that matches an address, or None. Group or port 0 means any."""
-        for entry in self._matching(ip):
+        for entry in self._matching_entries(ip):
             if (
                 (group in (ANY_GROUP, entry.group) or entry.group == ANY_GROUP)
                 and (port == ANY_PORT or entry.port in (ANY_PORT, port))
@@ -102,16 +102,16 @@ class AddressGroups(Feature):
 
     def group_of(self, ip: str, port: int) -> int:
         """Return the group of the longest-prefix entry that matches an address, or -1."""
-        for entry in self._matching(ip):
+        for entry in self._matching_entries(ip):
             if entry.port in (ANY_PORT, port):
                 return entry.group
         return -1
 
-    def _matching(self, ip: str) -> list[AddressRow]:
+    def _matching_entries(self, ip: str) -> list[AddressRow]:
         if not self._prefixes:
             return []
         try:
-            version, number, bits = _number(ip)
+            version, number, bits = _parse_ip(ip)
         except ValueError:
             return []
         found: list[AddressRow] = []
@@ -121,7 +121,7 @@ class AddressGroups(Feature):
         return found
 
 
-def _number(text: str) -> tuple[int, int, int]:
+def _parse_ip(text: str) -> tuple[int, int, int]:
     """Return an address's IP version, integer value and bit length. IPv4-mapped is IPv4."""
     address = ip_address(text)
     if not isinstance(address, IPv4Address) and address.ipv4_mapped is not None:
@@ -129,7 +129,7 @@ def _number(text: str) -> tuple[int, int, int]:
     return address.version, int(address), address.max_prefixlen
 
 
-def entry_of(row: Row) -> tuple[AddressRow, int, int]:
+def parse_address_row(row: Row) -> tuple[AddressRow, int, int]:
     """Parse a table row into (entry, IP version, network number without the host bits).
 
     Raises ValueError with a description if the row is invalid.
@@ -137,14 +137,14 @@ def entry_of(row: Row) -> tuple[AddressRow, int, int]:
     texts = [(value or b"").decode("utf-8", "backslashreplace").strip() for value in row]
     ip, slash, _ = texts[1].partition("/")
     try:
-        version, number, bits = _number(ip)
+        version, number, bits = _parse_ip(ip)
         if slash:  # CIDR notation in `ip`: the mask column may just hold the OpenSIPS default
             prefix = ip_network(texts[1], strict=False).prefixlen
             if prefix > bits:  # IPv4-mapped IPv6: the prefix includes 96 leading bits
                 prefix = ip_network(f"0.0.0.0/{prefix - 96}").prefixlen
     except ValueError:
         raise ValueError(f"{texts[1]!r} is not an IP address: write 192.0.2.0 and a mask") from None
-    mask = _within(texts[2], bits, "mask", 128)
+    mask = _parse_int_column(texts[2], bits, "mask", 128)
     if mask > bits:
         if mask != 128:
             raise ValueError(f"{ip} has an invalid mask {mask}: use 0 to {bits}")
@@ -153,8 +153,8 @@ def entry_of(row: Row) -> tuple[AddressRow, int, int]:
         if mask not in (32, bits, prefix):
             raise ValueError(f"{texts[1]!r} conflicts with the mask column, {mask}")
         mask = prefix
-    group = _within(texts[0], 0, "grp", 0xFFFFFFFF)
-    port = _within(texts[3], 0, "port", 65_535)
+    group = _parse_int_column(texts[0], 0, "grp", 0xFFFFFFFF)
+    port = _parse_int_column(texts[3], 0, "port", 65_535)
     proto = texts[4].lower() or ANY_PROTO
     if proto not in _PROTOCOLS:
         raise ValueError(
@@ -164,12 +164,12 @@ def entry_of(row: Row) -> tuple[AddressRow, int, int]:
     return entry, version, number >> (bits - mask)
 
 
-def _within(text: str, usual: int, column: str, most: int) -> int:
+def _parse_int_column(text: str, default: int, column: str, maximum: int) -> int:
     if not text:
-        return usual
-    if text.isdecimal() and int(text) <= most:
+        return default
+    if text.isdecimal() and int(text) <= maximum:
         return int(text)
-    raise ValueError(f"{column} {text!r} is not a number from 0 to {most}")
+    raise ValueError(f"{column} {text!r} is not a number from 0 to {maximum}")
 
 
 def source_group(request: ServerRequest) -> int:

@@ -3,25 +3,26 @@ from proxy.core.hooks cimport Feature
 from proxy.core.user cimport User
 from proxy.sip.address cimport Address
 from proxy.registrar.domains cimport Domains
-from proxy.features.auth.result_cache cimport CachedAnswer
-from proxy.features.auth.user_queries cimport AliasQuestion, SubscriberQuestion, UrisQuestion
-from proxy.features.auth.subscriber cimport ha1_in, has_ha1
+from proxy.features.auth.result_cache cimport CachedResult
+from proxy.features.auth.user_queries cimport AliasQuery, SubscriberQuery, UrisQuery
+from proxy.features.auth.subscriber cimport get_ha1, has_ha1
 from proxy.core.request cimport ServerRequest
 from proxy.features.auth.user_lookup cimport UserLookup
-from proxy.core.privacy cimport caller_of, is_nobody
+from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri
 from proxy.core.context cimport WorkerContext
-from proxy.features.auth.nonce cimport Nonces, serial_of
+from proxy.features.auth.nonce cimport Nonces, nonce_serial
 from proxy.shm.nonce_table cimport NonceTable
 from proxy.sip.credentials cimport Credentials, parse_credentials
-from proxy.sip.digest cimport Verifier, challenge
+from proxy.sip.digest cimport DigestVerifier, build_challenge
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, unescape_user, uri_equal
 
 cdef int AUTH_ACCEPTED, AUTH_CHALLENGES, AUTH_NO_HASH, AUTH_NOT_OWNER, AUTH_REPLAYS, AUTH_STALE
 cdef int AUTH_OTHER_URI
 cdef int AUTH_UNAVAILABLE, AUTH_WRONG, LOCK_TIMEOUTS, NONCES_EVICTED
-cdef int AUTHORIZATION, PROXY_AUTHORIZATION, ACCEPTED, EVICTING, FOUND, CREDENTIALS
-cdef tuple HASH_OF
+cdef int AUTHORIZATION, PROXY_AUTHORIZATION, ACCEPTED, ACCEPTED_WITH_EVICTION, FOUND
+cdef int MAX_AUTH_HEADERS
+cdef tuple HASH_BY_ALGORITHM
 
 
 @cython.final
@@ -35,11 +36,11 @@ cdef class AuthenticationRules:
 cdef class Authentication(Feature):
     cdef readonly AuthenticationRules rules
     cdef readonly Nonces nonces
-    cdef readonly NonceTable used
+    cdef readonly NonceTable used_nonces
     cdef readonly UserLookup user_lookup
-    cdef readonly Verifier verifier
-    cdef public object usual
-    cdef readonly tuple offered
+    cdef readonly DigestVerifier verifier
+    cdef public object fast_path
+    cdef readonly tuple offered_algorithms
 
     cpdef bint serves_realm(self, bytes realm) except -1
     @cython.locals(index=int, given=Credentials, made_ms="long long")
@@ -49,32 +50,34 @@ cdef class Authentication(Feature):
     cpdef bytes realm_of(self, ServerRequest request, Uri uri)
     @cython.locals(domains=Domains)
     cpdef bytes domain_of(self, ServerRequest request, Uri uri, bytes realm)
-    cpdef Credentials given(self, ServerRequest request, int header, bytes realm, Uri uri)
-    cpdef bytes realm_about(self, ServerRequest request, bint www)
+    cpdef Credentials find_credentials(
+        self, ServerRequest request, int header, bytes realm, Uri uri
+    )
+    cpdef bytes realm_for_request(self, ServerRequest request, bint www)
     @cython.locals(message=Message, best=Credentials, given=Credentials, rank=Py_ssize_t,
                    place=Py_ssize_t, index=int, count=int, algorithms=tuple)
-    cpdef Credentials credentials(self, ServerRequest request, int header, bytes realm)
+    cpdef Credentials credentials_for_realm(self, ServerRequest request, int header, bytes realm)
     @cython.locals(lines=bytes, name=bytes, nonce=bytes, worker=WorkerContext)
     cpdef challenge(self, ServerRequest request, bint www, bytes realm, bint stale, int below=*)
     @cython.locals(asked=bytes)
-    cpdef bint is_usable(self, ServerRequest request, Credentials given) except *
+    cpdef bint is_acceptable_digest(self, ServerRequest request, Credentials given) except *
     @cython.locals(kind=int, record=bytes, method=bytes, body=bytes, right=bint)
-    cpdef bint matches(
-        self, ServerRequest request, Credentials given, CachedAnswer answer) except *
+    cpdef bint verify_response(
+        self, ServerRequest request, Credentials given, CachedResult answer) except *
     @cython.locals(twin="unsigned long long", worker=WorkerContext, verdict=int)
     cpdef int use_nonce(
         self, ServerRequest request, Credentials given, long long issued_ms) except -2
-    cpdef long long issued_ms(self, Credentials given, bytes realm, bytes source) except? 0
-    cpdef SubscriberQuestion question(self, bytes name, bytes realm, bytes domain,
+    cpdef long long nonce_issued_ms(self, Credentials given, bytes realm, bytes source) except? 0
+    cpdef SubscriberQuery subscriber_query(self, bytes name, bytes realm, bytes domain,
                                       bytes full_name=*)
     @cython.locals(message=Message, index=int, given=Credentials)
-    cpdef consume(self, ServerRequest request, bytes realm)
-    cpdef bint is_at_home(self, ServerRequest request, User user, Uri uri) except *
-    cpdef bint is_own(self, ServerRequest request, User user, Uri uri) except *
+    cpdef consume_credentials(self, ServerRequest request, bytes realm)
+    cpdef bint is_in_user_realm(self, ServerRequest request, User user, Uri uri) except *
+    cpdef bint is_own_uri(self, ServerRequest request, User user, Uri uri) except *
 
 @cython.locals(message=Message)
-cpdef Uri address_asked(ServerRequest request, bint www)
-cpdef unavailable(ServerRequest request)
+cpdef Uri claimed_uri(ServerRequest request, bint www)
+cpdef reply_auth_unavailable(ServerRequest request)
 
 @cython.locals(plain=bytes)
-cpdef bint spells(bytes user, bytes name) except *
+cpdef bint user_part_equals(bytes user, bytes name) except *

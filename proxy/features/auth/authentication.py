@@ -12,17 +12,17 @@ import re
 from typing import Any
 
 from proxy.core.hooks import Feature
-from proxy.core.privacy import caller_of, is_nobody
+from proxy.core.privacy import claimed_caller_uri, is_anonymous_uri
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.rejection_sources import DATABASE, OTHER_USER, PASSWORD
 from proxy.errors import BadMessage, LockTimeout
-from proxy.features.auth.nonce import Nonces, serial_of
-from proxy.features.auth.result_cache import FOUND, CachedAnswer
-from proxy.features.auth.subscriber import ha1_in, has_ha1
+from proxy.features.auth.nonce import Nonces, nonce_serial
+from proxy.features.auth.result_cache import FOUND, CachedResult
+from proxy.features.auth.subscriber import get_ha1, has_ha1
 from proxy.features.auth.user_lookup import UserLookup
-from proxy.features.auth.user_queries import AliasQuestion, SubscriberQuestion, UrisQuestion
-from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.auth.user_queries import AliasQuery, SubscriberQuery, UrisQuery
+from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits import bounds
 from proxy.limits.counters import (
     AUTH_ACCEPTED,
@@ -37,19 +37,21 @@ from proxy.limits.counters import (
     LOCK_TIMEOUTS,
     NONCES_EVICTED,
 )
-from proxy.shm.nonce_table import ACCEPTED, EVICTING, NonceTable
+from proxy.shm.nonce_table import ACCEPTED, ACCEPTED_WITH_EVICTION, NonceTable
 from proxy.sip.address import Address
 from proxy.sip.credentials import Credentials, parse_credentials
-from proxy.sip.digest import Verifier, challenge
-from proxy.sip.digest_algorithms import HASH_OF, MD5, STRENGTH
+from proxy.sip.digest import DigestVerifier, build_challenge
+from proxy.sip.digest_algorithms import HASH_BY_ALGORITHM, MD5, STRONGEST_FIRST
 from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal
 
 RETRY_AFTER = b"Retry-After: 5\r\n"
-CREDENTIALS = bounds.CREDENTIALS
+MAX_AUTH_HEADERS = bounds.MAX_AUTH_HEADERS
 # baresip before 3.12 (Debian 12 has 1.0) and PJSIP before 2.11, by their User-Agent.
-MD5_ALONE = re.compile(rb"baresip v([0-2]|3\.(\d|1[01]))\.|PJSUA v([01]\.|2\.(\d|10)(\D|$))")
+MD5_ONLY_USER_AGENTS = re.compile(
+    rb"baresip v([0-2]|3\.(\d|1[01]))\.|PJSUA v([01]\.|2\.(\d|10)(\D|$))"
+)
 
 
 class AuthenticationRules:
@@ -67,7 +69,7 @@ class AuthenticationRules:
         check_uri: bool = True,
         allow_rfc2069: bool = False,
     ) -> None:
-        self.algorithms = tuple(each for each in STRENGTH if each in algorithms)
+        self.algorithms = tuple(each for each in STRONGEST_FIRST if each in algorithms)
         self.realm = realm
         self.default_realm = default_realm
         self.qop = qop
@@ -82,15 +84,21 @@ class Authentication(Feature):
     """One worker's digest authentication state: settings, nonces and user lookup."""
 
     def __init__(
-        self, rules: AuthenticationRules, nonces: Nonces, used: NonceTable, user_lookup: UserLookup
+        self,
+        rules: AuthenticationRules,
+        nonces: Nonces,
+        used_nonces: NonceTable,
+        user_lookup: UserLookup,
     ) -> None:
         self.rules = rules
         self.nonces = nonces
-        self.used = used
+        self.used_nonces = used_nonces
         self.user_lookup = user_lookup
-        self.verifier = Verifier()
-        self.usual: Any = None  # the compiled fast path (`UsualDigest`), created on first use
-        self.offered = rules.algorithms  # the algorithms for which at least one user has an HA1
+        self.verifier = DigestVerifier()
+        # the compiled fast path (`DigestFastPath`), created on first use
+        self.fast_path: Any = None
+        # the algorithms for which at least one user has an HA1
+        self.offered_algorithms = rules.algorithms
 
     def serves_realm(self, realm: bytes) -> bool:
         """Return True for the configured realm."""
@@ -118,39 +126,41 @@ class Authentication(Feature):
         # Without `use_domain`, forged subdomains must not fill the cache.
         if not self.rules.use_domain and uri.host not in domains.served:
             return self.rules.default_realm
-        return domains.home_of(uri.host) or self.rules.default_realm
+        return domains.local_domain_of(uri.host) or self.rules.default_realm
 
     def domain_of(self, request: ServerRequest, uri: Uri, realm: bytes) -> bytes:
         """Return the domain under which the URI's user is stored in the database."""
         domains = request.worker.registrar.rules.domains
         if realm == uri.host or (not self.rules.use_domain and uri.host not in domains.served):
             return realm
-        return domains.home_of(uri.host) or realm
+        return domains.local_domain_of(uri.host) or realm
 
-    def given(
+    def find_credentials(
         self, request: ServerRequest, header: int, realm: bytes, uri: Uri
     ) -> Credentials | None:
         """Return the request's credentials for `realm`, or for the legacy 0.1.0 realm, or None."""
-        found = self.credentials(request, header, realm)
-        if found is None and uri.host != realm and self.was_realm(request, uri, realm):
-            found = self.credentials(request, header, uri.host)
+        found = self.credentials_for_realm(request, header, realm)
+        if found is None and uri.host != realm and self.is_legacy_realm(request, uri, realm):
+            found = self.credentials_for_realm(request, header, uri.host)
         return found
 
-    def was_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
+    def is_legacy_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
         """Return True if the URI's host is a local alias of `realm` and was a realm in 0.1.0.
 
         Users who registered at a local IP address have HA1 values with that address as the realm.
         No other host is accepted, because a user belongs to the realm of their credentials.
         """
-        if self.rules.realm or uri.host not in request.worker.identity.domains.homes:
+        if self.rules.realm or uri.host not in request.worker.identity.domains.domain_by_host:
             return False
         return self.realm_of(request, uri) == realm
 
-    def realm_about(self, request: ServerRequest, www: bool) -> bytes:
+    def realm_for_request(self, request: ServerRequest, www: bool) -> bytes:
         """Return the realm of the To URI if `www` (registrar), else that of the caller's URI."""
-        return self.realm_of(request, address_asked(request, www))
+        return self.realm_of(request, claimed_uri(request, www))
 
-    def credentials(self, request: ServerRequest, header: int, realm: bytes) -> Credentials | None:
+    def credentials_for_realm(
+        self, request: ServerRequest, header: int, realm: bytes
+    ) -> Credentials | None:
         """Return the credentials for `realm` with the strongest enabled algorithm (§22.3)."""
         message = request.message
         best: Credentials | None = None
@@ -160,7 +170,7 @@ class Authentication(Feature):
         count = 0
         while index >= 0:
             count += 1
-            if count > CREDENTIALS:
+            if count > MAX_AUTH_HEADERS:
                 raise BadMessage("Too many credentials")
             given = parse_credentials(message.value(index))
             if given is not None and given.realm == realm:
@@ -181,32 +191,36 @@ class Authentication(Feature):
         """
         name = b"WWW-Authenticate: " if www else b"Proxy-Authenticate: "
         lines = b""
-        offered = self.offered
-        if MD5 in offered and knows_md5_alone(request.message):
+        offered = self.offered_algorithms
+        if MD5 in offered and supports_only_md5(request.message):
             offered = (MD5,)
         for algorithm in offered:
-            if below and HASH_OF[algorithm] >= HASH_OF[below]:
+            if below and HASH_BY_ALGORITHM[algorithm] >= HASH_BY_ALGORITHM[below]:
                 continue
-            nonce = self.nonces.make(request.worker.wall_ms, realm, algorithm, request.source.host)
-            lines += name + challenge(realm, nonce, algorithm, self.rules.qop, stale) + b"\r\n"
+            nonce = self.nonces.generate(
+                request.worker.wall_ms, realm, algorithm, request.source.host
+            )
+            lines += (
+                name + build_challenge(realm, nonce, algorithm, self.rules.qop, stale) + b"\r\n"
+            )
         request.worker.counters.add(AUTH_CHALLENGES, 1)
-        request.refuse(401 if www else 407, lines)
+        request.reject(401 if www else 407, lines)
 
     @property
-    def asks_policy(self) -> bool:
+    def uses_policy_passwords(self) -> bool:
         """True if the policy's `find_password` supplies passwords, so all HA1 types exist."""
-        return self.user_lookup.worker.features[Toolbox].find_password is not None
+        return self.user_lookup.worker.features[PolicyServices].find_password is not None
 
-    def offer(self, hashes: tuple[bool, bool, bool]) -> None:
+    def set_available_hashes(self, hashes: tuple[bool, bool, bool]) -> None:
         """Offer only algorithms for which some user has an HA1; `hashes` is indexed like HASHES."""
-        if self.rules.calculate_ha1 or self.asks_policy:
+        if self.rules.calculate_ha1 or self.uses_policy_passwords:
             return
-        self.offered = (
-            tuple(each for each in self.rules.algorithms if hashes[HASH_OF[each]])
+        self.offered_algorithms = (
+            tuple(each for each in self.rules.algorithms if hashes[HASH_BY_ALGORITHM[each]])
             or self.rules.algorithms
         )
 
-    def ask_again(
+    def rechallenge(
         self, request: ServerRequest, given: Credentials, www: bool, realm: bytes
     ) -> None:
         """Challenge again after a failure, with weaker algorithms if there are any.
@@ -214,17 +228,21 @@ class Authentication(Feature):
         The user may only have an HA1 for a weaker algorithm. Unknown users get the same challenge,
         so it does not reveal which user has which HA1.
         """
-        weaker = [each for each in self.offered if HASH_OF[each] < HASH_OF[given.algorithm]]
+        weaker = [
+            each
+            for each in self.offered_algorithms
+            if HASH_BY_ALGORITHM[each] < HASH_BY_ALGORITHM[given.algorithm]
+        ]
         if weaker:
             self.challenge(request, www, given.realm, True, given.algorithm)
             return
-        uri = address_asked(request, www)
-        again = given.realm == realm != uri.host and self.was_realm(request, uri, realm)
+        uri = claimed_uri(request, www)
+        again = given.realm == realm != uri.host and self.is_legacy_realm(request, uri, realm)
         self.challenge(request, www, uri.host if again else realm, again)
 
     # -- authentication steps -------------------------------------------------------------------
 
-    def is_usable(self, request: ServerRequest, given: Credentials) -> bool:
+    def is_acceptable_digest(self, request: ServerRequest, given: Credentials) -> bool:
         """Return True if the credentials use an offered qop and match the Request-URI."""
         if given.qop == 0:
             if not self.rules.allow_rfc2069 or given.algorithm not in (1, 3, 5):
@@ -232,12 +250,16 @@ class Authentication(Feature):
         elif given.qop_text not in self.rules.qops:
             return False
         asked = request.message.request_uri
-        if not self.rules.check_uri or given.uri == asked or self.is_same(request, given.uri):
+        if (
+            not self.rules.check_uri
+            or given.uri == asked
+            or self.digest_uri_matches(request, given.uri)
+        ):
             return True
         request.worker.counters.add(AUTH_OTHER_URI, 1)
         return False
 
-    def is_same(self, request: ServerRequest, signed: bytes) -> bool:
+    def digest_uri_matches(self, request: ServerRequest, signed: bytes) -> bool:
         """Return True if the digest `uri` matches the Request-URI, ignoring port and parameters.
 
         Many phones omit those. The match never permits a callee or registrar that the phone did not
@@ -257,10 +279,11 @@ class Authentication(Feature):
             return False
         domains = request.worker.registrar.rules.domains
         return uri.host == asked.host or (
-            domains.serves(uri.host) and domains.home_of(uri.host) == domains.home_of(asked.host)
+            domains.serves(uri.host)
+            and domains.local_domain_of(uri.host) == domains.local_domain_of(asked.host)
         )
 
-    def issued_ms(self, given: Credentials, realm: bytes, source: bytes) -> int:
+    def nonce_issued_ms(self, given: Credentials, realm: bytes, source: bytes) -> int:
         """Return the time when the credentials' nonce was issued, or 0 if we did not issue it.
 
         All algorithms are tried, because a phone without algorithm support uses the nonce of the
@@ -271,52 +294,60 @@ class Authentication(Feature):
             found = found or self.nonces.issued_ms(given.nonce, realm, algorithm, source)
         return found
 
-    def matches(self, request: ServerRequest, given: Credentials, answer: CachedAnswer) -> bool:
+    def verify_response(
+        self, request: ServerRequest, given: Credentials, answer: CachedResult
+    ) -> bool:
         """Return True if the digest response is correct. Unknown users take the same time."""
-        kind = HASH_OF[given.algorithm]
+        kind = HASH_BY_ALGORITHM[given.algorithm]
         record = answer.body if answer.state == FOUND else b""
         method = request.method.encode()
         body = request.message.body if given.qop == 2 else b""
-        right = self.verifier.matches(given, method, body, ha1_in(record, kind))
+        right = self.verifier.matches(given, method, body, get_ha1(record, kind))
         if record and not has_ha1(record, kind):
             request.worker.counters.add(AUTH_NO_HASH, 1)
             return False
         return right and answer.state == FOUND
 
-    def kept(self, given: Credentials, domain: bytes) -> CachedAnswer:
-        """Return the cached result for the credentials' user, trying the queries of `user_of`."""
-        question = self.question(given.username, given.realm, domain)
+    def cached_subscriber(self, given: Credentials, domain: bytes) -> CachedResult:
+        """Return the cached result for the credentials' user, trying the queries of
+        `authenticate_user`.
+        """
+        question = self.subscriber_query(given.username, given.realm, domain)
         tried = 0
         while True:
-            answer = self.user_lookup.answers.look(question.key)
+            answer = self.user_lookup.cache.get_result(question.key)
             tried += 1
-            other = self.other_question(given, domain, tried)
+            other = self.fallback_query(given, domain, tried)
             if other is None or (answer.state == FOUND and not question.full_name):
                 return answer
             question = other
 
-    def may_be_new(self, given: Credentials, domain: bytes) -> bool:
+    def should_refetch_user(self, given: Credentials, domain: bytes) -> bool:
         """Return True if the database should be queried again for a new password or user."""
-        answer = self.kept(given, domain)
-        return not self.lacks(answer, given) and self.user_lookup.may_ask_anew(answer)
+        answer = self.cached_subscriber(given, domain)
+        return not self.has_only_weaker_ha1(answer, given) and self.user_lookup.allow_refresh(
+            answer
+        )
 
-    def lacks(self, answer: CachedAnswer, given: Credentials) -> bool:
+    def has_only_weaker_ha1(self, answer: CachedResult, given: Credentials) -> bool:
         """Return True if the user has no HA1 for the algorithm tried, but one for a weaker one."""
-        tried = HASH_OF[given.algorithm]
+        tried = HASH_BY_ALGORITHM[given.algorithm]
         if answer.state != FOUND or has_ha1(answer.body, tried):
             return False
-        kinds = [HASH_OF[each] for each in self.offered]
+        kinds = [HASH_BY_ALGORITHM[each] for each in self.offered_algorithms]
         return any(kind < tried and has_ha1(answer.body, kind) for kind in kinds)
 
-    def tell_wrong(self, request: ServerRequest, given: Credentials, domain: bytes) -> None:
+    def report_auth_failure(
+        self, request: ServerRequest, given: Credentials, domain: bytes
+    ) -> None:
         """Log a failed authentication and count it towards a ban.
 
         See docs/authentication.md#who-guesses-passwords.
         """
-        answer = self.kept(given, domain)
+        answer = self.cached_subscriber(given, domain)
         request.refuser = PASSWORD
-        if not self.lacks(answer, given):
-            bans = request.worker.features[Toolbox].bans
+        if not self.has_only_weaker_ha1(answer, given):
+            bans = request.worker.features[PolicyServices].bans
             if bans is not None:
                 bans.note_wrong_password(request.source.host.decode())
             request.worker.log.warning(
@@ -330,22 +361,24 @@ class Authentication(Feature):
     def use_nonce(self, request: ServerRequest, given: Credentials, issued_ms: int) -> int:
         """Record one use of a nonce. Return 1 if accepted, 0 for a replay, -1 on lock timeout."""
         worker = request.worker
-        if not self.nonces.counts(given.nonce):
+        if not self.nonces.is_tracked_locally(given.nonce):
             return 0  # the issuing node is unreachable, or the phone has a new connection
-        twin = self.nonces.twin(request.message.data, request.source.hostport)
+        twin = self.nonces.retransmission_hash(request.message.data, request.source.hostport)
         nc = given.nc if given.nc else 1
         try:
-            verdict = self.used.use(serial_of(given.nonce), issued_ms, nc, twin, worker.wall)
+            verdict = self.used_nonces.record_use(
+                nonce_serial(given.nonce), issued_ms, nc, twin, worker.wall
+            )
         except LockTimeout:
             worker.counters.add(LOCK_TIMEOUTS, 1)
             return -1
-        if verdict == EVICTING:
+        if verdict == ACCEPTED_WITH_EVICTION:
             worker.counters.add(NONCES_EVICTED, 1)
-        return 1 if verdict in (ACCEPTED, EVICTING) else 0
+        return 1 if verdict in (ACCEPTED, ACCEPTED_WITH_EVICTION) else 0
 
-    def other_question(
+    def fallback_query(
         self, given: Credentials, domain: bytes, tried: int
-    ) -> SubscriberQuestion | None:
+    ) -> SubscriberQuery | None:
         """Return the next subscriber query after `tried` misses, or None if none is left.
 
         When several domains share a realm, each may have its own users. A username may also include
@@ -353,27 +386,27 @@ class Authentication(Feature):
         """
         name, realm = given.username, given.realm
         if tried == 1 and domain != realm:
-            return self.question(name, realm, realm)
+            return self.subscriber_query(name, realm, realm)
         user, at, named = name.rpartition(b"@")
         if tried > 3 or not at or not user or named.lower() not in (domain, realm):
             return None
-        return self.question(user, realm, named.lower(), name if tried < 3 else b"")
+        return self.subscriber_query(user, realm, named.lower(), name if tried < 3 else b"")
 
-    def question(
+    def subscriber_query(
         self, name: bytes, realm: bytes, domain: bytes, full_name: bytes = b""
-    ) -> SubscriberQuestion:
+    ) -> SubscriberQuery:
         """Build the database query for one subscriber."""
         rules = self.rules
-        return SubscriberQuestion(
+        return SubscriberQuery(
             name,
             realm,
             domain,
             use_domain=rules.use_domain,
-            calculate_ha1=rules.calculate_ha1 and not self.asks_policy,
+            calculate_ha1=rules.calculate_ha1 and not self.uses_policy_passwords,
             full_name=full_name,
         )
 
-    def consume(self, request: ServerRequest, realm: bytes) -> None:
+    def consume_credentials(self, request: ServerRequest, realm: bytes) -> None:
         """Remove the credentials for our realm from the request to be forwarded (§22.3)."""
         message = request.message
         for header in (AUTHORIZATION, PROXY_AUTHORIZATION):
@@ -381,49 +414,49 @@ class Authentication(Feature):
             while index >= 0:
                 given = parse_credentials(message.value(index))
                 if given is not None and given.realm == realm:
-                    request.relaying.amended().edit(index, None)
+                    request.relaying.header_changes().edit(index, None)
                 index = message.next_of(index)
 
     # -- address ownership ----------------------------------------------------------------------
 
-    def is_at_home(self, request: ServerRequest, user: User, uri: Uri) -> bool:
+    def is_in_user_realm(self, request: ServerRequest, user: User, uri: Uri) -> bool:
         """Return True if a URI is in the user's domain, or in a domain with the same realm."""
         if uri.host == user.realm:
             return True
-        ours = request.worker.registrar.rules.domains.home_of(uri.host) is not None
+        ours = request.worker.registrar.rules.domains.local_domain_of(uri.host) is not None
         return ours and self.realm_of(request, uri) == user.realm
 
-    def is_own(self, request: ServerRequest, user: User, uri: Uri) -> bool:
+    def is_own_uri(self, request: ServerRequest, user: User, uri: Uri) -> bool:
         """Return True if a URI has the user's own name and domain (no alias lookup)."""
-        return spells(uri.user, user.name) and self.is_at_home(request, user, uri)
+        return user_part_equals(uri.user, user.name) and self.is_in_user_realm(request, user, uri)
 
-    async def owns(self, request: ServerRequest, user: User, uri: Uri) -> bool | None:
+    async def owns_alias(self, request: ServerRequest, user: User, uri: Uri) -> bool | None:
         """Return whether `dbaliases` or `uri` assigns a URI to the user; None if a lookup
         failed.
         """
-        alias = await self.user_lookup.find(AliasQuestion(unescape_user(uri.user), uri.host))
+        alias = await self.user_lookup.lookup(AliasQuery(unescape_user(uri.user), uri.host))
         if alias is not None and alias.state == FOUND:
             name, _, domain = alias.body.partition(b"\0")
             # With `use_domain`, the realm may be the domain of another user with the same name.
             same = domain == user.domain or (domain == user.realm and not self.rules.use_domain)
             if name == user.name and same:
                 return True
-        if not uri.user or not self.is_at_home(request, user, uri):
+        if not uri.user or not self.is_in_user_realm(request, user, uri):
             # no user owns a bare domain, and the `uri` table has no names of other domains
             return False
-        uris = await self.user_lookup.find(UrisQuestion(user.name, user.domain))
+        uris = await self.user_lookup.lookup(UrisQuery(user.name, user.domain))
         if uris is not None and unescape_user(uri.user) in uris.body.split(b"\0"):
             return True
         return None if alias is None or uris is None else False
 
 
-def knows_md5_alone(message: Message) -> bool:
+def supports_only_md5(message: Message) -> bool:
     """Return True if the User-Agent is known to fail when offered any algorithm besides MD5."""
     agents = message.named(b"User-Agent")
-    return len(agents) > 0 and MD5_ALONE.match(agents[0]) is not None
+    return len(agents) > 0 and MD5_ONLY_USER_AGENTS.match(agents[0]) is not None
 
 
-def spells(user: bytes, name: bytes) -> bool:
+def user_part_equals(user: bytes, name: bytes) -> bool:
     """Return True if a URI's user part equals `name`, ignoring escaping (RFC 3261 §19.1.4)."""
     plain = unescape_user(user)
     if plain == name and b"%" not in name:
@@ -431,20 +464,25 @@ def spells(user: bytes, name: bytes) -> bool:
     return plain == unescape_user(escape_user(name))  # ü is %C3%BC in a URI, and % is %25
 
 
-def address_asked(request: ServerRequest, www: bool) -> Uri:
+def claimed_uri(request: ServerRequest, www: bool) -> Uri:
     """Return the URI that the user must own: To for a registrar, the caller's for a proxy."""
     message = request.message
     if www:
         return parse_uri(message.to_addr.uri)
-    return caller_of(message) or parse_uri(message.from_uri)
+    return claimed_caller_uri(message) or parse_uri(message.from_uri)
 
 
-def ask(
-    request: ServerRequest, auth: Authentication, www: bool, realm: bytes, uri: Uri, ours: bool
+def challenge_or_reject(
+    request: ServerRequest,
+    auth: Authentication,
+    www: bool,
+    realm: bytes,
+    uri: Uri,
+    local_only: bool,
 ) -> None:
-    """Send a challenge, or 404 if `ours` is set and the URI's domain is not local."""
-    if ours and request.worker.registrar.rules.domains.home_of(uri.host) is None:
-        request.refuse(404)  # after a challenge, the phone would report a wrong password
+    """Send a challenge, or 404 if `local_only` is set and the URI's domain is not local."""
+    if local_only and request.worker.registrar.rules.domains.local_domain_of(uri.host) is None:
+        request.reject(404)  # after a challenge, the phone would report a wrong password
     else:
         auth.challenge(request, www, realm, False)
 
@@ -454,16 +492,18 @@ async def authorize(
 ) -> User | None:
     """Authenticate a request and return its user, or None after replying 401, 407, 403 or 503."""
     worker = request.worker
-    uri = address_asked(request, www)
+    uri = claimed_uri(request, www)
     domain = realm or b""  # a realm named by the policy is also the domain of its users
     realm = realm or auth.realm_of(request, uri)
     header = AUTHORIZATION if www else PROXY_AUTHORIZATION
-    given = auth.given(request, header, realm, uri)
-    if given is None or not auth.is_usable(request, given):
-        ask(request, auth, www, realm, uri, own and not domain and request.method == "REGISTER")
+    given = auth.find_credentials(request, header, realm, uri)
+    if given is None or not auth.is_acceptable_digest(request, given):
+        challenge_or_reject(
+            request, auth, www, realm, uri, own and not domain and request.method == "REGISTER"
+        )
         return None
     asked_in, realm = realm, given.realm
-    issued_ms = auth.issued_ms(given, realm, request.source.host)
+    issued_ms = auth.nonce_issued_ms(given, realm, request.source.host)
     if issued_ms == 0:
         auth.challenge(request, www, realm, False)
         return None
@@ -472,40 +512,40 @@ async def authorize(
         auth.challenge(request, www, realm, True)
         return None
     domain = domain or auth.domain_of(request, uri, realm)
-    user = await user_of(request, auth, given, domain, False)
-    if user is None and not is_settled(request) and auth.may_be_new(given, domain):
-        user = await user_of(request, auth, given, domain, True)
+    user = await authenticate_user(request, auth, given, domain, False)
+    if user is None and not is_request_handled(request) and auth.should_refetch_user(given, domain):
+        user = await authenticate_user(request, auth, given, domain, True)
     if user is None:
-        if not is_settled(request):
+        if not is_request_handled(request):
             worker.counters.add(AUTH_WRONG, 1)
-            auth.tell_wrong(request, given, domain)
-            auth.ask_again(request, given, www, asked_in)
+            auth.report_auth_failure(request, given, domain)
+            auth.rechallenge(request, given, www, asked_in)
         return None
     used = auth.use_nonce(request, given, issued_ms)
     if used < 0:
-        unavailable(request)
+        reply_auth_unavailable(request)
         return None
     if not used:
         worker.counters.add(AUTH_REPLAYS, 1)
         auth.challenge(request, www, realm, True)
         return None
-    named = www or not is_nobody(uri)  # an anonymous caller has no address to own
-    foreign = own and named and not auth.is_own(request, user, uri)
-    if foreign and not await has_name(request, auth, user, uri):
+    named = www or not is_anonymous_uri(uri)  # an anonymous caller has no address to own
+    foreign = own and named and not auth.is_own_uri(request, user, uri)
+    if foreign and not await require_alias_owner(request, auth, user, uri):
         return None
     worker.counters.add(AUTH_ACCEPTED, 1)
     if request.method != "REGISTER":
-        auth.consume(request, realm)
+        auth.consume_credentials(request, realm)
     return user
 
 
-def is_settled(request: ServerRequest) -> bool:
+def is_request_handled(request: ServerRequest) -> bool:
     """Return True if the request has a final response or was handed to another worker."""
     return request.answered > 0 or request.dropped
 
 
-async def user_of(
-    request: ServerRequest, auth: Authentication, given: Credentials, domain: bytes, anew: bool
+async def authenticate_user(
+    request: ServerRequest, auth: Authentication, given: Credentials, domain: bytes, refresh: bool
 ) -> User | None:
     """Return the user whose password matches the credentials, or None.
 
@@ -513,41 +553,43 @@ async def user_of(
     or the request was handed to another worker.
     """
     realm = given.realm
-    question: SubscriberQuestion | None = auth.question(given.username, realm, domain)
+    question: SubscriberQuery | None = auth.subscriber_query(given.username, realm, domain)
     tried = 0
     while question is not None:
-        answer = None if anew else auth.user_lookup.known(question)
+        answer = None if refresh else auth.user_lookup.get_cached(question)
         if answer is None:
-            if not request.hold():
+            if not request.ensure_transaction():
                 return None
-            answer = await auth.user_lookup.find(question, anew)
+            answer = await auth.user_lookup.lookup(question, refresh)
             if answer is None:
-                unavailable(request)
+                reply_auth_unavailable(request)
                 return None
-        if auth.matches(request, given, answer):
+        if auth.verify_response(request, given, answer):
             return User(question.username, realm, question.domain)
         tried += 1
         found = answer.state == FOUND and not question.full_name
-        question = None if found else auth.other_question(given, domain, tried)
+        question = None if found else auth.fallback_query(given, domain, tried)
     return None
 
 
-async def has_name(request: ServerRequest, auth: Authentication, user: User, uri: Uri) -> bool:
+async def require_alias_owner(
+    request: ServerRequest, auth: Authentication, user: User, uri: Uri
+) -> bool:
     """Return True if the URI is an alias of the user; otherwise reject the request."""
-    if not request.hold():
+    if not request.ensure_transaction():
         return False
-    owner = await auth.owns(request, user, uri)
+    owner = await auth.owns_alias(request, user, uri)
     if owner is None:
-        unavailable(request)
+        reply_auth_unavailable(request)
     elif not owner:
         request.worker.counters.add(AUTH_NOT_OWNER, 1)
         request.refuser = OTHER_USER
-        request.answer(403, b"Forbidden auth ID", b"", b"")
+        request.send_response(403, b"Forbidden auth ID", b"", b"")
     return owner is True
 
 
-def unavailable(request: ServerRequest) -> None:
+def reply_auth_unavailable(request: ServerRequest) -> None:
     """Reply 503 with Retry-After, so that the phone does not treat its password as wrong."""
     request.worker.counters.add(AUTH_UNAVAILABLE, 1)
     request.refuser = DATABASE
-    request.refuse(503, RETRY_AFTER)
+    request.reject(503, RETRY_AFTER)

@@ -2,7 +2,7 @@
 
 cimport cython
 
-from proxy.features.auth.result_cache cimport AnswerCache
+from proxy.features.auth.result_cache cimport UserCache
 from proxy.core.user cimport User
 from proxy.features.auth.authentication cimport Authentication
 from proxy.core.request cimport ServerRequest
@@ -27,7 +27,7 @@ cdef struct Parameters:
 
 
 @cython.final
-cdef class UsualDigest:
+cdef class DigestFastPath:
     cdef frozenset served  # the served domains at the time `home` was found among them
     cdef bytes home
     cdef bytes uri  # digest URI of the last REGISTER; its HA2 is cached in `target`
@@ -36,14 +36,14 @@ cdef class UsualDigest:
     cdef bint applies
     cdef bint offers[4]  # indexed by algorithm number
 
-    cdef User user_of(self, ServerRequest request, Authentication auth)
-    cdef int usable(self, Message message, Parameters *found) except -1
-    cdef bint is_own(self, WorkerContext worker, Message message, Parameters *found) except -1
-    cdef User judged(
+    cdef User authenticate(self, ServerRequest request, Authentication auth)
+    cdef int accepted_algorithm(self, Message message, Parameters *found) except -1
+    cdef bint is_own_aor(self, WorkerContext worker, Message message, Parameters *found) except -1
+    cdef User verify_credentials(
         self, ServerRequest request, Authentication auth, Parameters *found, int algorithm)
-    cdef bint proves(
-        self, AnswerCache answers, long long now, Bytes p, Parameters *found, int algorithm
+    cdef bint verify_response(
+        self, UserCache answers, long long now, Bytes p, Parameters *found, int algorithm
     ) except -1
 
 
-cpdef User usual_user(ServerRequest request, Authentication auth)
+cpdef User authenticate_fast(ServerRequest request, Authentication auth)

@@ -1,27 +1,27 @@
 """Fast path that verifies the credentials of a typical REGISTER in place in the datagram.
 
 Nearly all phones respond to a challenge alike: one Authorization header with `qop=auth`, MD5 or
-SHA-256, the Request-URI as `uri`, and the user's own address in To. `usual_user` handles exactly
-that case and copies only the cache key. In any other case it stops without side effects, and
-`authorize` starts over. An unknown user takes as long as a wrong password.
+SHA-256, the Request-URI as `uri`, and the user's own address in To. `authenticate_fast` handles
+exactly that case and copies only the cache key. In any other case it stops without side effects,
+and `authorize` starts over. An unknown user takes as long as a wrong password.
 """
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.string cimport memcmp, memcpy
 
-from proxy.features.auth.result_cache cimport AnswerCache
+from proxy.features.auth.result_cache cimport UserCache
 from proxy.core.user cimport User
 from proxy.features.auth.authentication cimport Authentication
 from proxy.features.auth.nonce cimport Nonces
-from proxy.core.signing.signer cimport has_digits
+from proxy.core.signing.signer cimport matches_hex16
 from proxy.core.request cimport ServerRequest
 from proxy.core.signing.siphash cimport siphash
 from proxy.core.context cimport WorkerContext
 from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport TOKEN, Bytes, find_byte, word_at
 from proxy.sip.message cimport Message
-from proxy.sip.fast_address cimport is_way
+from proxy.sip.fast_address cimport is_port_transport_suffix
 
 from proxy.errors import BadMessage, LockTimeout, ShmError
 from proxy.limits import counters
@@ -37,7 +37,7 @@ cdef int AUTHORIZATION = header_ids.AUTHORIZATION
 cdef int AUTH_ACCEPTED = counters.AUTH_ACCEPTED
 cdef int NONCES_EVICTED = counters.NONCES_EVICTED
 cdef int ACCEPTED = nonce_table.ACCEPTED
-cdef int EVICTING = nonce_table.EVICTING
+cdef int ACCEPTED_WITH_EVICTION = nonce_table.ACCEPTED_WITH_EVICTION
 cdef int MD5 = digest_algorithms.MD5
 cdef int SHA_256 = digest_algorithms.SHA_256
 cdef int FOUND = result_cache.FOUND
@@ -47,7 +47,7 @@ cdef inline bint is_text(Bytes p, int at, int size, const char *text, int length
     return size == length and memcmp(p + at, text, length) == 0
 
 
-cdef inline bint begins(Bytes p, int *at, const char *name, int size) noexcept:
+cdef inline bint skip_prefix(Bytes p, int *at, const char *name, int size) noexcept:
     """If `name` is at the current offset, skip past it and return True."""
     if memcmp(p + at[0], name, size) != 0:
         return False
@@ -55,26 +55,26 @@ cdef inline bint begins(Bytes p, int *at, const char *name, int size) noexcept:
     return True
 
 
-cdef inline int place_at(Bytes p, int *at) noexcept:
+cdef inline int parameter_index_at(Bytes p, int *at) noexcept:
     """Return the index of the digest parameter at the offset and skip to its value, or -1."""
     cdef int first = p[at[0]]
     if first == c"u":
-        if begins(p, at, b"username=", 9):
+        if skip_prefix(p, at, b"username=", 9):
             return USERNAME
-        return URI if begins(p, at, b"uri=", 4) else -1
+        return URI if skip_prefix(p, at, b"uri=", 4) else -1
     if first == c"r":
-        if begins(p, at, b"realm=", 6):
+        if skip_prefix(p, at, b"realm=", 6):
             return REALM
-        return RESPONSE if begins(p, at, b"response=", 9) else -1
+        return RESPONSE if skip_prefix(p, at, b"response=", 9) else -1
     if first == c"n":
-        if begins(p, at, b"nonce=", 6):
+        if skip_prefix(p, at, b"nonce=", 6):
             return NONCE
-        return NC if begins(p, at, b"nc=", 3) else -1
+        return NC if skip_prefix(p, at, b"nc=", 3) else -1
     if first == c"a":
-        return ALGORITHM if begins(p, at, b"algorithm=", 10) else -1
+        return ALGORITHM if skip_prefix(p, at, b"algorithm=", 10) else -1
     if first == c"c":
-        return CNONCE if begins(p, at, b"cnonce=", 7) else -1
-    return QOP if begins(p, at, b"qop=", 4) else -1
+        return CNONCE if skip_prefix(p, at, b"cnonce=", 7) else -1
+    return QOP if skip_prefix(p, at, b"qop=", 4) else -1
 
 
 cdef bint read_parameters(Bytes p, int at, int end, Parameters *found) noexcept:
@@ -92,7 +92,7 @@ cdef bint read_parameters(Bytes p, int at, int end, Parameters *found) noexcept:
         at += 1
         while p[at] == c" ":
             at += 1
-        place = -1 if end - at < SHORTEST else place_at(p, &at)
+        place = -1 if end - at < SHORTEST else parameter_index_at(p, &at)
         if place < 0 or seen >> place & 1:
             return False
         seen |= 1 << place
@@ -121,7 +121,7 @@ cdef bint is_plain(Bytes p, int at, int size) noexcept:
     return True
 
 
-cdef long long number_of(Bytes p, int size) noexcept:
+cdef long long parse_hex(Bytes p, int size) noexcept:
     """Parse a lower-case hexadecimal number; return -1 if it is invalid."""
     cdef unsigned long long value = 0
     cdef int i, digit
@@ -137,7 +137,7 @@ cdef long long number_of(Bytes p, int size) noexcept:
     return <long long>value
 
 
-cdef inline unsigned long long eight_of(Bytes p) noexcept:
+cdef inline unsigned long long parse_hex8(Bytes p) noexcept:
     """Parse eight hex digits of one of our own nonces, without validation."""
     cdef unsigned long long n = word_at(p, 0)
     n = (n & 0x0F0F0F0F0F0F0F0FULL) + (n >> 6 & 0x0101010101010101ULL) * 9  # "a" has this bit
@@ -146,15 +146,15 @@ cdef inline unsigned long long eight_of(Bytes p) noexcept:
     return (n << 16 | n >> 32) & 0xFFFFFFFFULL
 
 
-cdef inline int put(unsigned char *room, int at, Bytes p, int size) noexcept:
+cdef inline int append_field(unsigned char *room, int at, Bytes p, int size) noexcept:
     """Append text and a colon to the buffer; return the new offset."""
     memcpy(room + at, p, size)
     room[at + size] = c":"
     return at + size + 1
 
 
-cdef bint secret_of(
-    AnswerCache answers, long long now, Bytes p, Parameters *found, bint sha256,
+cdef bint read_cached_ha1(
+    UserCache answers, long long now, Bytes p, Parameters *found, bint sha256,
     unsigned char *secret
 ) except -1:
     """Copy the user's fresh cached HA1 to `secret`; if there is none, zero it and return False."""
@@ -186,16 +186,16 @@ cdef bint secret_of(
     return True
 
 
-cpdef User usual_user(ServerRequest request, Authentication auth):
+cpdef User authenticate_fast(ServerRequest request, Authentication auth):
     """Return the authenticated user, or None (no side effects) if `authorize` must decide."""
-    cdef UsualDigest usual = auth.usual
+    cdef DigestFastPath usual = auth.fast_path
     if usual is None:
-        usual = auth.usual = UsualDigest(auth)
-    return usual.user_of(request, auth)
+        usual = auth.fast_path = DigestFastPath(auth)
+    return usual.authenticate(request, auth)
 
 
 @cython.final
-cdef class UsualDigest:
+cdef class DigestFastPath:
     def __init__(self, Authentication auth):
         rules = auth.rules
         self.served = frozenset()
@@ -208,7 +208,7 @@ cdef class UsualDigest:
             and not auth.nonces.binds_source
         )
 
-    cdef User user_of(self, ServerRequest request, Authentication auth):
+    cdef User authenticate(self, ServerRequest request, Authentication auth):
         """Return the authenticated user, or None if the fast path does not apply."""
         cdef Message message = request.message
         cdef Parameters found
@@ -221,14 +221,14 @@ cdef class UsualDigest:
                 message.data, message.value_start[index], message.value_end[index], &found
             ):
                 return None
-            algorithm = self.usable(message, &found)
-            if algorithm == 0 or not self.is_own(request.worker, message, &found):
+            algorithm = self.accepted_algorithm(message, &found)
+            if algorithm == 0 or not self.is_own_aor(request.worker, message, &found):
                 return None
-            return self.judged(request, auth, &found, algorithm)
+            return self.verify_credentials(request, auth, &found, algorithm)
         except (BadMessage, ShmError):
             return None  # the general path reports the error
 
-    cdef int usable(self, Message message, Parameters *found) except -1:
+    cdef int accepted_algorithm(self, Message message, Parameters *found) except -1:
         """Return the algorithm if the credentials are typical and match the request, else 0."""
         cdef Bytes p = message.data
         cdef int algorithm = 0
@@ -253,7 +253,7 @@ cdef class UsualDigest:
             return 0
         return algorithm
 
-    cdef bint is_own(self, WorkerContext worker, Message message, Parameters *found) except -1:
+    cdef bint is_own_aor(self, WorkerContext worker, Message message, Parameters *found) except -1:
         """Return True if To is `sip:username@realm` and the realm is a local domain.
 
         A username with a colon is rejected: in a URI it would denote another user plus a password.
@@ -272,7 +272,7 @@ cdef class UsualDigest:
             or memcmp(p + at + 4, p + found.at[USERNAME], name) != 0
             or p[at + 4 + name] != c"@"
             or memcmp(p + at + 5 + name, p + found.at[REALM], realm) != 0
-            or not is_way(p, at + 5 + name + realm, message.to_at[3])
+            or not is_port_transport_suffix(p, at + 5 + name + realm, message.to_at[3])
             or find_byte(p, at + 4, at + 4 + name, c":") >= 0
         ):
             return False
@@ -288,7 +288,7 @@ cdef class UsualDigest:
             self.home = home
         return True
 
-    cdef User judged(
+    cdef User verify_credentials(
         self, ServerRequest request, Authentication auth, Parameters *found, int algorithm
     ):
         """Verify nonce and response, then record the nonce use; return the user or None."""
@@ -296,8 +296,8 @@ cdef class UsualDigest:
         cdef WorkerContext worker = request.worker
         cdef Bytes p = request.message.data
         cdef Bytes given = p + found.at[NONCE]
-        cdef long long issued_ms = eight_of(given) << 16 | (eight_of(given + 4) & 0xFFFF)
-        cdef long long nc = number_of(p + found.at[NC], 8)
+        cdef long long issued_ms = parse_hex8(given) << 16 | (parse_hex8(given + 4) & 0xFFFF)
+        cdef long long nc = parse_hex(p + found.at[NC], 8)
         cdef unsigned long long serial, twin
         cdef unsigned char head[29 + LONGEST]
         cdef bytes bound
@@ -308,23 +308,23 @@ cdef class UsualDigest:
         memcpy(head + 29, PyBytes_AS_STRING(self.home), found.size[REALM])
         bound = PyBytes_FromStringAndSize(<char *>head, 29 + found.size[REALM])
         if (
-            not has_digits(given, 28, siphash(nonces.key1, nonces.key0, algorithm, bound))
+            not matches_hex16(given, 28, siphash(nonces.key1, nonces.key0, algorithm, bound))
             or nc < 1
             or not nonces.is_fresh(issued_ms, worker.wall_ms)
-            or not self.proves(auth.user_lookup.answers, worker.wall, p, found, algorithm)
+            or not self.verify_response(auth.user_lookup.cache, worker.wall, p, found, algorithm)
         ):
             return None
-        serial = eight_of(given + 12) << 32 | eight_of(given + 20)
+        serial = parse_hex8(given + 12) << 32 | parse_hex8(given + 20)
         if nonces.node != 0 and serial >> 48 != nonces.node:
             return None  # another node records the use of this nonce
-        twin = nonces.twin(request.message.data, request.source.hostport)
+        twin = nonces.retransmission_hash(request.message.data, request.source.hostport)
         try:
-            verdict = auth.used.use(
+            verdict = auth.used_nonces.record_use(
                 serial if serial else 1, issued_ms, <unsigned int>nc, twin, worker.wall
             )
         except LockTimeout:
             return None  # the nonce use was not recorded
-        if verdict == EVICTING:
+        if verdict == ACCEPTED_WITH_EVICTION:
             worker.counters.add(NONCES_EVICTED, 1)
         elif verdict != ACCEPTED:
             return None  # a replay; checking it again has no side effects
@@ -334,8 +334,8 @@ cdef class UsualDigest:
         worker.counters.add(AUTH_ACCEPTED, 1)
         return user
 
-    cdef bint proves(
-        self, AnswerCache answers, long long now, Bytes p, Parameters *found, int algorithm
+    cdef bint verify_response(
+        self, UserCache answers, long long now, Bytes p, Parameters *found, int algorithm
     ) except -1:
         """Return True if the response matches the cached HA1. Unknown users take the same time."""
         cdef bint sha256 = algorithm == SHA_256
@@ -344,23 +344,23 @@ cdef class UsualDigest:
         cdef unsigned char secret[32]
         cdef unsigned long long differs = 0
         cdef int at, i, digits
-        cdef bint known = secret_of(answers, now, p, found, sha256, secret)
+        cdef bint known = read_cached_ha1(answers, now, p, found, sha256, secret)
         if algorithm != self.hashed_by or not is_text(
             p, found.at[URI], found.size[URI], PyBytes_AS_STRING(self.uri), <int>len(self.uri)
         ):
-            at = put(room, 0, b"REGISTER", 8)
-            at = put(room, at, p + found.at[URI], found.size[URI])
+            at = append_field(room, 0, b"REGISTER", 8)
+            at = append_field(room, at, p + found.at[URI], found.size[URI])
             hash_hex(sha256, room, at - 1, self.target)
             self.uri = p[found.at[URI] : found.at[URI] + found.size[URI]]
             self.hashed_by = algorithm
         digits = 64 if sha256 else 32
         put_hex(secret, digits // 2, room)
         room[digits] = c":"
-        at = put(room, digits + 1, p + found.at[NONCE], found.size[NONCE])
-        at = put(room, at, p + found.at[NC], 8)
-        at = put(room, at, p + found.at[CNONCE], found.size[CNONCE])
-        at = put(room, at, b"auth", 4)
-        at = put(room, at, self.target, digits)
+        at = append_field(room, digits + 1, p + found.at[NONCE], found.size[NONCE])
+        at = append_field(room, at, p + found.at[NC], 8)
+        at = append_field(room, at, p + found.at[CNONCE], found.size[CNONCE])
+        at = append_field(room, at, b"auth", 4)
+        at = append_field(room, at, self.target, digits)
         hash_hex(sha256, room, at - 1, expected)
         for i in range(0, digits, 8):
             differs |= word_at(expected, i) ^ word_at(p, found.at[RESPONSE] + i)

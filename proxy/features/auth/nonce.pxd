@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.core.signing.signer cimport hex_digits
 from proxy.core.signing.siphash cimport SipHash, siphash
-from proxy.sip.grammar cimport cut, word_at
+from proxy.sip.grammar cimport slice_bytes, word_at
 
 cdef extern from *:
     """
@@ -14,8 +14,8 @@ cdef extern from *:
     """
     unsigned long long folded(unsigned long long a, unsigned long long b) noexcept
 
-cdef Py_ssize_t _BYTES
-cdef long long _AHEAD
+cdef Py_ssize_t _NONCE_BYTES
+cdef long long _MAX_CLOCK_SKEW_MS
 cdef SipHash _hash
 
 
@@ -30,15 +30,15 @@ cdef class Nonces:
     cdef unsigned long long _count
 
     @cython.locals(name=bytes, head=bytes, serial="unsigned long long")
-    cpdef bytes make(self, unsigned long long now_ms, bytes realm, int algorithm, bytes source)
+    cpdef bytes generate(self, unsigned long long now_ms, bytes realm, int algorithm, bytes source)
     @cython.locals(head=bytes)
     cpdef long long issued_ms(
         self, bytes nonce, bytes realm, int algorithm, bytes source
     ) except? 0
     @cython.locals(p="const unsigned char *", whole=Py_ssize_t, at=Py_ssize_t,
                    mark="unsigned long long")
-    cpdef unsigned long long twin(self, bytes data, bytes hostport) except? 0
-    cpdef bint counts(self, bytes nonce) except *
+    cpdef unsigned long long retransmission_hash(self, bytes data, bytes hostport) except? 0
+    cpdef bint is_tracked_locally(self, bytes nonce) except *
     cpdef bint is_fresh(self, long long issued_ms, long long now_ms) except *
     @cython.locals(bound=bytes)
     cdef unsigned long long _mac(
@@ -47,4 +47,4 @@ cdef class Nonces:
 
 
 @cython.locals(serial="unsigned long long")
-cpdef unsigned long long serial_of(bytes nonce) except 0
+cpdef unsigned long long nonce_serial(bytes nonce) except 0

@@ -18,13 +18,13 @@ from proxy.core.signing.signer import hex_digits
 from proxy.core.signing.siphash import SipHash, siphash
 
 NONCE_BYTES = 44
-FROM_THE_FUTURE_MS = 10_000  # tolerated clock skew between nodes
-_BYTES = NONCE_BYTES
-_AHEAD = FROM_THE_FUTURE_MS
+MAX_CLOCK_SKEW_MS = 10_000  # tolerated clock skew between nodes
+_NONCE_BYTES = NONCE_BYTES
+_MAX_CLOCK_SKEW_MS = MAX_CLOCK_SKEW_MS
 _hash = SipHash()
 
 if not cython.compiled:
-    from proxy.sip.grammar import cut, word_at
+    from proxy.sip.grammar import slice_bytes, word_at
 
     def folded(a: int, b: int) -> int:
         """Multiply two 64-bit numbers and XOR the two halves of the 128-bit product."""
@@ -53,7 +53,7 @@ class Nonces:
         self.node = node  # this node's ID if its nonces can reach other nodes, else 0
         self._count = 0
 
-    def make(self, now_ms: int, realm: bytes, algorithm: int, source: bytes) -> bytes:
+    def generate(self, now_ms: int, realm: bytes, algorithm: int, source: bytes) -> bytes:
         """Return a new nonce for a realm and algorithm."""
         self._count += 1
         name = b"%d %d" % (self.origin, self._count)
@@ -65,22 +65,22 @@ class Nonces:
 
     def issued_ms(self, nonce: bytes, realm: bytes, algorithm: int, source: bytes) -> int:
         """Return a nonce's issue time, or 0 if its MAC is wrong for realm, algorithm or source."""
-        if len(nonce) != _BYTES:
+        if len(nonce) != _NONCE_BYTES:
             return 0
         head = nonce[:28]
         if nonce[28:] != hex_digits(self._mac(head, realm, algorithm, source), 16):
             return 0
         return int(head[:12], 16)
 
-    def counts(self, nonce: bytes) -> bool:
+    def is_tracked_locally(self, nonce: bytes) -> bool:
         """Return True if this node is the one that records the use of a nonce."""
         return self.node == 0 or int(nonce[12:16], 16) == self.node
 
     def is_fresh(self, issued_ms: int, now_ms: int) -> bool:
         """Return True if a nonce issued at `issued_ms` has not expired."""
-        return issued_ms - _AHEAD <= now_ms < issued_ms + self.lifetime_ms
+        return issued_ms - _MAX_CLOCK_SKEW_MS <= now_ms < issued_ms + self.lifetime_ms
 
-    def twin(self, data: bytes, hostport: bytes) -> int:
+    def retransmission_hash(self, data: bytes, hostport: bytes) -> int:
         """Return a hash of a datagram and its source, used to recognise retransmissions.
 
         The hash is keyed, because an attacker could otherwise force a collision by varying the
@@ -93,7 +93,7 @@ class Nonces:
             mark = folded(mark ^ word_at(p, at), self.key1 ^ word_at(p, at + 8))
         _hash.begin(self.key0, self.key1, True)
         _hash.add_number(mark)
-        _hash.add(cut(data, whole, len(data)))
+        _hash.add(slice_bytes(data, whole, len(data)))
         _hash.add(hostport)
         return _hash.end()
 
@@ -104,7 +104,7 @@ class Nonces:
         return siphash(self.key1, self.key0, algorithm, bound)
 
 
-def serial_of(nonce: bytes) -> int:
+def nonce_serial(nonce: bytes) -> int:
     """Return the non-zero serial number under which a valid nonce's use is recorded."""
     serial = int(nonce[12:28], 16)
     return serial if serial else 1

@@ -1,35 +1,35 @@
 cimport cython
 
-from proxy.shm.answer_table cimport AnswerTable
+from proxy.shm.answer_table cimport QueryCacheTable
 from proxy.shm.packed cimport get_u32
 
-cdef int _FOUND, _ABSENT, _UNKNOWN, _HEAD
-cdef long long _ASK_AGAIN
+cdef int _FOUND, _ABSENT, _UNKNOWN, _HEADER_BYTES
+cdef long long _QUERY_RETRY_SECONDS
 
 
 @cython.final
-cdef class CachedAnswer:
+cdef class CachedResult:
     cdef readonly int state
-    cdef readonly long long fetched
-    cdef readonly long long asked
+    cdef readonly long long fetched_at
+    cdef readonly long long queried_at
     cdef readonly bytes body
     cdef readonly unsigned long long stamp
 
 
-@cython.locals(made=CachedAnswer)
-cpdef CachedAnswer answer_of(int state, bytes body, long long now)
+@cython.locals(made=CachedResult)
+cpdef CachedResult make_cached_result(int state, bytes body, long long now)
 
 
-cdef class AnswerCache:
-    cdef readonly AnswerTable table
+cdef class UserCache:
+    cdef readonly QueryCacheTable table
     cdef readonly long long ttl
     cdef readonly long long negative_ttl
     cdef readonly long long stale_seconds
-    cdef long long _negatives
+    cdef long long _negative_count
     cdef long long _counted_at
 
-    @cython.locals(payload=bytes, made=CachedAnswer, p="const unsigned char *")
-    cpdef CachedAnswer look(self, bytes key)
-    cpdef bint is_fresh(self, CachedAnswer answer, long long now) except *
-    cpdef bint is_ageing(self, CachedAnswer answer, long long now) except *
-    cpdef bint is_tolerable(self, CachedAnswer answer, long long now) except *
+    @cython.locals(payload=bytes, made=CachedResult, p="const unsigned char *")
+    cpdef CachedResult get_result(self, bytes key)
+    cpdef bint is_fresh(self, CachedResult answer, long long now) except *
+    cpdef bint needs_refresh(self, CachedResult answer, long long now) except *
+    cpdef bint is_usable_stale(self, CachedResult answer, long long now) except *

@@ -4,8 +4,8 @@ Record layout:
 
     <state: 1> <fetched: 4, wall seconds> <asked: 4, wall seconds> <body>
 
-`CachedAnswer.fetched` is when the database returned the result, `CachedAnswer.asked` when it was
-last queried. A process updates the query time before it queries. Only one concurrent update
+`CachedResult.fetched_at` is when the database returned the result, `CachedResult.queried_at` when
+it was last queried. A process updates the query time before it queries. Only one concurrent update
 succeeds, so each query runs once per node.
 """
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 import cython
 
 from proxy.errors import LockTimeout, ShmError, TableFull
-from proxy.shm.answer_table import AnswerTable
+from proxy.shm.answer_table import QueryCacheTable
 
 if not cython.compiled:
     from proxy.shm.words import get_u32
@@ -25,113 +25,117 @@ UNKNOWN = 3  # queried, no result yet
 _FOUND = FOUND
 _ABSENT = ABSENT
 _UNKNOWN = UNKNOWN
-_HEAD = 9
-ASK_AGAIN_SECONDS = 3  # a query without a result is retried after this time
-_ASK_AGAIN = ASK_AGAIN_SECONDS
-NEGATIVE_SHARE = 4  # at most one record in this many may be a negative result
-ATTEMPTS = 5
+_HEADER_BYTES = 9
+QUERY_RETRY_SECONDS = 3  # a query without a result is retried after this time
+_QUERY_RETRY_SECONDS = QUERY_RETRY_SECONDS
+NEGATIVE_LIMIT_DIVISOR = 4  # at most one record in this many may be a negative result
+COMMIT_ATTEMPTS = 5
 
 
 @cython.freelist(16)
 @cython.cclass
-class CachedAnswer:
+class CachedResult:
     """A snapshot of one cached database result."""
 
-    __slots__ = ("asked", "body", "fetched", "stamp", "state")
+    __slots__ = ("body", "fetched_at", "queried_at", "stamp", "state")
 
     state: int
-    fetched: int
-    asked: int
+    fetched_at: int
+    queried_at: int
     body: bytes
     stamp: int
 
 
-def answer_of(state: int, body: bytes, now: int) -> CachedAnswer:
-    """Create a `CachedAnswer` that is not stored in the shared table."""
-    made = CachedAnswer.__new__(CachedAnswer)
+def make_cached_result(state: int, body: bytes, now: int) -> CachedResult:
+    """Create a `CachedResult` that is not stored in the shared table."""
+    made = CachedResult.__new__(CachedResult)
     made.state = state
     made.body = body
-    made.fetched = made.asked = now
+    made.fetched_at = made.queried_at = now
     made.stamp = 0
     return made
 
 
-class AnswerCache:
+class UserCache:
     """One process's view of the shared cache of user query results, with its TTLs."""
 
     def __init__(
-        self, table: AnswerTable, *, ttl: int, negative_ttl: int, stale_seconds: int
+        self, table: QueryCacheTable, *, ttl: int, negative_ttl: int, stale_seconds: int
     ) -> None:
         self.table = table
         self.ttl = ttl
         self.negative_ttl = negative_ttl
         self.stale_seconds = stale_seconds
-        self._negatives = 0
+        self._negative_count = 0
         self._counted_at = -1
 
-    def look(self, key: bytes) -> CachedAnswer:
+    def get_result(self, key: bytes) -> CachedResult:
         """Return the cached result for a key; its state is UNKNOWN if there is none."""
-        payload, stamp = self.table.snapshot(key)
-        made = CachedAnswer.__new__(CachedAnswer)
+        payload, stamp = self.table.read_with_stamp(key)
+        made = CachedResult.__new__(CachedResult)
         made.stamp = stamp
         made.body = b""
         made.state = _UNKNOWN
-        made.fetched = made.asked = 0
-        if payload is not None and len(payload) >= _HEAD and 0 < payload[0] <= _UNKNOWN:
+        made.fetched_at = made.queried_at = 0
+        if payload is not None and len(payload) >= _HEADER_BYTES and 0 < payload[0] <= _UNKNOWN:
             p = payload
             made.state = p[0]
-            made.fetched = get_u32(p, 1)
-            made.asked = get_u32(p, 5)
-            made.body = payload[_HEAD:]
+            made.fetched_at = get_u32(p, 1)
+            made.queried_at = get_u32(p, 5)
+            made.body = payload[_HEADER_BYTES:]
         return made
 
-    def is_fresh(self, answer: CachedAnswer, now: int) -> bool:
+    def is_fresh(self, answer: CachedResult, now: int) -> bool:
         """Return True if a cached result is still within its TTL."""
         if answer.state == _FOUND:
-            return now < answer.fetched + self.ttl
-        return answer.state == _ABSENT and now < answer.fetched + self.negative_ttl
+            return now < answer.fetched_at + self.ttl
+        return answer.state == _ABSENT and now < answer.fetched_at + self.negative_ttl
 
-    def is_ageing(self, answer: CachedAnswer, now: int) -> bool:
+    def needs_refresh(self, answer: CachedResult, now: int) -> bool:
         """Return True if a positive result is in the last quarter of its TTL and due a refresh."""
-        if answer.state != _FOUND or now < answer.fetched + self.ttl - self.ttl // 4:
+        if answer.state != _FOUND or now < answer.fetched_at + self.ttl - self.ttl // 4:
             return False
-        return now >= answer.asked + _ASK_AGAIN
+        return now >= answer.queried_at + _QUERY_RETRY_SECONDS
 
-    def is_tolerable(self, answer: CachedAnswer, now: int) -> bool:
+    def is_usable_stale(self, answer: CachedResult, now: int) -> bool:
         """Return True if an expired positive result may be used while the database is down."""
-        return answer.state == _FOUND and now < answer.fetched + self.stale_seconds
+        return answer.state == _FOUND and now < answer.fetched_at + self.stale_seconds
 
-    def may_ask(self, key: bytes, answer: CachedAnswer, now: int) -> bool:
+    def claim_query(self, key: bytes, answer: CachedResult, now: int) -> bool:
         """Claim the database query for a key; return False if another process is running it."""
-        is_open = answer.fetched < answer.asked
-        if now < answer.asked + _ASK_AGAIN and (is_open or self.is_fresh(answer, now)):
+        is_open = answer.fetched_at < answer.queried_at
+        if now < answer.queried_at + _QUERY_RETRY_SECONDS and (
+            is_open or self.is_fresh(answer, now)
+        ):
             return False
-        if answer.state != _FOUND and self.negatives_full(now):
+        if answer.state != _FOUND and self.is_negative_cache_full(now):
             return True
         try:
-            return self._commit(key, answer.stamp, answer.state, answer.fetched, now, answer.body)
+            return self._commit(
+                key, answer.stamp, answer.state, answer.fetched_at, now, answer.body
+            )
         except (TableFull, LockTimeout):
             return True  # the claim is not recorded, so other processes may query too
 
-    def keep(self, key: bytes, state: int, body: bytes, now: int) -> bool:
+    def store_result(self, key: bytes, state: int, body: bytes, now: int) -> bool:
         """Cache a database result; return False if it could not be stored."""
-        if state != _FOUND and self.negatives_full(now):
-            self.forget(key)
+        if state != _FOUND and self.is_negative_cache_full(now):
+            self.invalidate(key)
             return False
         try:
-            for _ in range(ATTEMPTS):
-                stamp = self.table.snapshot(key)[1]
+            for _ in range(COMMIT_ATTEMPTS):
+                stamp = self.table.read_with_stamp(key)[1]
                 if self._commit(key, stamp, state, now, now, body):
                     return True
         except (TableFull, LockTimeout):
             pass
         return False
 
-    def forget(self, key: bytes) -> bool:
+    def invalidate(self, key: bytes) -> bool:
         """Remove a cached result, forcing a new query; return True if one was removed."""
         try:
-            for _ in range(ATTEMPTS):
-                payload, stamp = self.table.snapshot(key)
+            for _ in range(COMMIT_ATTEMPTS):
+                payload, stamp = self.table.read_with_stamp(key)
                 if payload is None:
                     return False
                 if self.table.commit(key, stamp, None, 0, 0):
@@ -140,12 +144,12 @@ class AnswerCache:
             pass
         return False
 
-    def negatives_full(self, now: int) -> bool:
+    def is_negative_cache_full(self, now: int) -> bool:
         """Return True if the limit on negative results is reached (user names can be forged)."""
         if now != self._counted_at:
             self._counted_at = now
-            self._negatives = self.table.units
-        return self._negatives * NEGATIVE_SHARE >= self.table.capacity
+            self._negative_count = self.table.units
+        return self._negative_count * NEGATIVE_LIMIT_DIVISOR >= self.table.capacity
 
     def _commit(
         self, key: bytes, stamp: int, state: int, fetched: int, asked: int, body: bytes
@@ -154,7 +158,7 @@ class AnswerCache:
         if state == _FOUND:
             expires_at = fetched + self.stale_seconds
         else:
-            expires_at = max(fetched + self.negative_ttl, asked + _ASK_AGAIN)
-            self._negatives += 1
+            expires_at = max(fetched + self.negative_ttl, asked + _QUERY_RETRY_SECONDS)
+            self._negative_count += 1
         units = 0 if state == _FOUND else 1
         return self.table.commit(key, stamp, head + body, expires_at, units)

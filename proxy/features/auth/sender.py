@@ -42,7 +42,7 @@ def _store_account(request: ProxyRequest, account: bytes) -> None:
     request.relaying.account = account
     dialog = request.relaying.dialog
     if dialog is not None and not request.in_dialog:
-        dialog.change(partial(_set_account, account=account))
+        dialog.edit_record(partial(_set_account, account=account))
 
 
 def _set_account(record: DialogRecord, account: bytes) -> bool:

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from binascii import unhexlify
 
-from proxy.sip.digest import NOBODY, ha1s_of
+from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
 
-_SIZES = (16, 32, 32)
-_RECORD_BYTES = 1 + sum(_SIZES)
+_HA1_SIZES = (16, 32, 32)
+_RECORD_BYTES = 1 + sum(_HA1_SIZES)
 
 
 def encode(
@@ -24,22 +24,26 @@ def encode(
 ) -> bytes:
     """Build a user's cache record from the HA1 columns or (`calculate_ha1`) the password."""
     if calculate_ha1:
-        return pack(ha1s_of(username, realm, password)) if password else pack((None, None, None))
-    return pack(columns)
+        return (
+            pack_ha1s(compute_all_ha1s(username, realm, password))
+            if password
+            else pack_ha1s((None, None, None))
+        )
+    return pack_ha1s(columns)
 
 
-def pack(columns: tuple[bytes | None, bytes | None, bytes | None]) -> bytes:
+def pack_ha1s(columns: tuple[bytes | None, bytes | None, bytes | None]) -> bytes:
     """Pack HA1 columns into a cache record; a malformed hash counts as absent."""
     present = 0
     pieces: list[bytes] = []
-    for kind, size in enumerate(_SIZES):
-        raw = _raw(columns[kind], size)
+    for kind, size in enumerate(_HA1_SIZES):
+        raw = _decode_ha1(columns[kind], size)
         present |= (raw is not None) << kind
         pieces.append(raw or bytes(size))
     return bytes((present,)) + b"".join(pieces)
 
 
-def _raw(column: bytes | None, size: int) -> bytes | None:
+def _decode_ha1(column: bytes | None, size: int) -> bytes | None:
     try:
         raw = unhexlify((column or b"").strip())
     except ValueError:
@@ -52,9 +56,9 @@ def has_ha1(record: bytes, kind: int) -> bool:
     return len(record) == _RECORD_BYTES and (record[0] >> kind) & 1 == 1
 
 
-def ha1_in(record: bytes, kind: int) -> bytes:
+def get_ha1(record: bytes, kind: int) -> bytes:
     """Return a record's HA1 for the hash function `kind`, or a dummy HA1 if it has none."""
     if not has_ha1(record, kind):
-        return NOBODY[kind]
+        return DUMMY_HA1S[kind]
     start = 1 if kind == 0 else 17 if kind == 1 else 49
-    return record[start : start + _SIZES[kind]].hex().encode()
+    return record[start : start + _HA1_SIZES[kind]].hex().encode()

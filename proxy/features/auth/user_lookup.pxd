@@ -1,43 +1,43 @@
 cimport cython
-from proxy.features.auth.result_cache cimport CachedAnswer, AnswerCache
-from proxy.features.auth.user_queries cimport UserQuestion
+from proxy.features.auth.result_cache cimport CachedResult, UserCache
+from proxy.features.auth.user_queries cimport UserQuery
 from proxy.core.context cimport WorkerContext
 from proxy.core.pending cimport Pending
 
-cdef double FETCH_SECONDS, AWAY_SECONDS
-cdef int WAITERS, ASKED_ANEW, ASK_AGAIN_SECONDS
+cdef double USER_FETCH_TIMEOUT_SECONDS, DB_DOWN_PAUSE_SECONDS
+cdef int MAX_WAITERS, MAX_REFRESH_RATE, QUERY_RETRY_SECONDS
 
 
-cdef class Inquiry(Pending):
+cdef class PendingUserQuery(Pending):
     cdef readonly UserLookup user_lookup
-    cdef readonly UserQuestion question
+    cdef readonly UserQuery query
     cpdef finish(self, object result)
 
 
 @cython.final
 cdef class UserLookup:
     cdef readonly WorkerContext worker
-    cdef public AnswerCache answers
-    cdef readonly object ask
-    cdef readonly object tell
-    cdef readonly dict waiting
-    cdef readonly set asking
-    cdef readonly bint away
-    cdef readonly double away_until
-    cdef readonly double heard_at
-    cdef long long anew_at
-    cdef int asked_anew
+    cdef public UserCache cache
+    cdef readonly object send_query
+    cdef readonly object notify_workers
+    cdef readonly dict waiters
+    cdef readonly set own_query_keys
+    cdef readonly bint is_db_down
+    cdef readonly double paused_until
+    cdef readonly double last_result_at
+    cdef long long refresh_second
+    cdef int refresh_count
 
-    @cython.locals(now="long long", answer=CachedAnswer)
-    cpdef CachedAnswer known(self, UserQuestion question)
-    cpdef fetch(self, UserQuestion question, CachedAnswer answer)
-    cpdef bint may_ask(self, bytes key) except *
-    cpdef put(self, UserQuestion question)
-    cpdef answered(self, bytes key, bytes body)
-    cpdef failed(self, bytes key, int why)
-    cpdef give_up(self, bytes key, int why)
-    cpdef told(self, bytes news)
-    cpdef bint is_heard_of(self) except *
-    cpdef is_away(self)
-    cpdef is_back(self)
-    cpdef go_on(self, bytes key, CachedAnswer answer)
+    @cython.locals(now="long long", answer=CachedResult)
+    cpdef CachedResult get_cached(self, UserQuery question)
+    cpdef query_if_unclaimed(self, UserQuery question, CachedResult answer)
+    cpdef bint claim_query(self, bytes key) except *
+    cpdef start_query(self, UserQuery question)
+    cpdef on_query_result(self, bytes key, bytes body)
+    cpdef on_query_failed(self, bytes key, int why)
+    cpdef fail_waiters(self, bytes key, int why)
+    cpdef on_worker_notification(self, bytes notification)
+    cpdef bint has_recent_result(self) except *
+    cpdef mark_db_down(self)
+    cpdef mark_db_up(self)
+    cpdef resume_waiters(self, bytes key, CachedResult answer)

@@ -1,13 +1,13 @@
 cimport cython
 
 
-cdef class UserQuestion:
+cdef class UserQuery:
     cdef readonly bytes kind
     cdef readonly bytes key
 
 
 @cython.final
-cdef class SubscriberQuestion(UserQuestion):
+cdef class SubscriberQuery(UserQuery):
     cdef readonly bytes username
     cdef readonly bytes realm
     cdef readonly bytes domain
@@ -17,12 +17,12 @@ cdef class SubscriberQuestion(UserQuestion):
 
 
 @cython.final
-cdef class AliasQuestion(UserQuestion):
+cdef class AliasQuery(UserQuery):
     cdef readonly bytes user
     cdef readonly bytes domain
 
 
 @cython.final
-cdef class UrisQuestion(UserQuestion):
+cdef class UrisQuery(UserQuery):
     cdef readonly bytes username
     cdef readonly bytes domain

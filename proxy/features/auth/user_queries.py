@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.features.auth import subscriber
-from proxy.registrar.domains import plain_domain
+from proxy.registrar.domains import normalize_domain
 
 SUBSCRIBER: Final = b"s"
 ALIAS: Final = b"a"
@@ -21,7 +21,7 @@ _FULL_NAME = 6  # Kamailio's and older OpenSIPS' `ha1b`: the HA1 of user@domain
 # The other two HA1 values for that name follow; only `find_password` supplies them.
 
 
-class UserQuestion:
+class UserQuery:
     """Base class of user queries. `key` is the cache key; `kind` selects the SQL query."""
 
     kind: bytes
@@ -36,7 +36,7 @@ class UserQuestion:
         raise NotImplementedError
 
 
-class SubscriberQuestion(UserQuestion):
+class SubscriberQuery(UserQuery):
     """A query for a subscriber's password or HA1 values.
 
     `domain` is the user's domain if it differs from the realm. `full_name` is set when the digest
@@ -72,7 +72,7 @@ class SubscriberQuestion(UserQuestion):
         if not found:
             return None
         # Without `use_domain` several rows may match: prefer the requested domain.
-        named = (row for row in found if plain_domain(row[_DOMAIN] or b"") == self.domain)
+        named = (row for row in found if normalize_domain(row[_DOMAIN] or b"") == self.domain)
         row = next(named, found[0])
         hashes = [*row[_FULL_NAME if self.full_name else _HA1 :], None, None, None]
         columns = (hashes[0], hashes[1], hashes[2])
@@ -88,7 +88,7 @@ def subscriber_key(username: bytes, realm: bytes, domain: bytes, full_name: byte
     return key + b"\0" + full_name if full_name else key
 
 
-class AliasQuestion(UserQuestion):
+class AliasQuery(UserQuery):
     """A query for the owner of an alias in the `dbaliases` table."""
 
     def __init__(self, user: bytes, domain: bytes) -> None:
@@ -106,11 +106,11 @@ class AliasQuestion(UserQuestion):
         """Encode the alias's owner as username, NUL, domain; return None if there is none."""
         for row in rows:
             if row[0] == self.user and row[2] and row[3]:
-                return row[2] + b"\0" + plain_domain(row[3])
+                return row[2] + b"\0" + normalize_domain(row[3])
         return None
 
 
-class UrisQuestion(UserQuestion):
+class UrisQuery(UserQuery):
     """A query for the other URI user names that a subscriber may use (`uri` table)."""
 
     def __init__(self, username: bytes, domain: bytes) -> None:

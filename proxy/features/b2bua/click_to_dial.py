@@ -13,140 +13,153 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.context import WorkerContext
-from proxy.core.proxy_request import call_from
+from proxy.core.proxy_request import make_billed_request
 from proxy.core.user import User
-from proxy.dialog.bridge import End, Plan, confirm, keep_plan, last_sent, leave_open, plan_in
+from proxy.dialog.bridge import (
+    CallEnd,
+    TransferState,
+    confirm_leg,
+    last_sent_cseq,
+    read_transfer_state,
+    store_transfer_state,
+    vacate_end,
+)
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.transitions import description_kept
-from proxy.features.b2bua.attended_transfer import on_hold
-from proxy.features.b2bua.bridged_media import seen_by_engine, with_values
-from proxy.features.b2bua.bridges import Joints
-from proxy.features.b2bua.messages import within
-from proxy.features.b2bua.refer_handler import Accepted
-from proxy.features.b2bua.transfer import WATCH, Transfer
+from proxy.dialog.transitions import storable_sdp
+from proxy.features.b2bua.attended_transfer import inactive_sdp
+from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg, with_header_values
+from proxy.features.b2bua.bridges import BridgeManager
+from proxy.features.b2bua.messages import request_for_media_relay
+from proxy.features.b2bua.refer_handler import AcceptedTransfer
+from proxy.features.b2bua.transfer import WATCHDOG_TIMER, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.sip.address import address_of
+from proxy.sip.address import parse_address
 from proxy.sip.header_ids import VIA
 from proxy.sip.message import Message, parse
-from proxy.sip.sdp import description_of
+from proxy.sip.sdp import extract_sdp
 from proxy.sip.uri import parse_uri, unescape_user
 
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
 
-ALIVE: Final = WATCH + 1  # timer ID, following those of `Transfer`
-ALIVE_S: Final = 1.0
+HEARTBEAT_TIMER: Final = WATCHDOG_TIMER + 1  # timer ID, following those of `Transfer`
+HEARTBEAT_S: Final = 1.0
 
 
-class Start(Transfer):
+class ClickToCall(Transfer):
     """The click-to-call INVITE to the first party."""
 
-    follower: Transfer | None = None  # the transfer that calls the second party
+    second_call: Transfer | None = None  # the transfer that calls the second party
 
-    def hear(self, response: Message) -> None:
+    def on_response(self, response: Message) -> None:
         """Handle a response to the first party's INVITE."""
         if response.status >= 300:
-            if self.call is not None:
-                self.joints.home.acknowledge(self.call)
+            if self.target_request is not None:
+                self.bridges.loopback.ack_failure(self.target_request)
             self.close()
         elif response.status >= 200:
-            self.answered(response)
+            self.on_2xx(response)
 
-    def stay(self) -> None:
+    def heartbeat(self) -> None:
         """Mark the plan as being worked on, and schedule the next heartbeat."""
-        if self.joints.transfers.get(self.key) is self and self.note():
-            self.worker.layer.timers.start(self.worker.now, ALIVE_S, self, ALIVE)
+        if self.bridges.transfers.get(self.key) is self and self.set_plan_fields():
+            self.worker.layer.timers.start(self.worker.now, HEARTBEAT_S, self, HEARTBEAT_TIMER)
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Handle the heartbeat timer or one of the transfer's timers."""
-        if timer == ALIVE:
-            self.outlive()
-            self.stay()
+        if timer == HEARTBEAT_TIMER:
+            self.keep_alive()
+            self.heartbeat()
         else:
-            super().fire(timer, now)
+            super().on_timer(timer, now)
 
-    def answered(self, response: Message) -> None:
+    def on_2xx(self, response: Message) -> None:
         """Handle the first party's 2xx: put it on hold until the second party answers."""
         tag, dialog = response.to_tag, self.dialog()
-        if self.taker:
-            demand = None if self.follower is None else self.follower.demand
-            if tag != self.taker:
-                self.turn_away(response, self.invite)
+        if self.target_tag:
+            demand = None if self.second_call is None else self.second_call.offer_request
+            if tag != self.target_tag:
+                self.reject_late_2xx(response, self.invite)
             elif demand is not None and demand.cseq == response.cseq:
-                demand.hear(response)
+                demand.on_response(response)
             elif self.acknowledgement is not None:
                 self.acknowledgement.send()
             return
-        self.taker = tag
+        self.target_tag = tag
         record = None if dialog is None else dialog.record()
-        leg = None if record is None else record.callee(tag)
-        if dialog is None or record is None or leg is None or not description_of(response):
-            self.acknowledgement = self.joints.drop(self.key, tag)
+        leg = None if record is None else record.find_callee(tag)
+        if dialog is None or record is None or leg is None or not extract_sdp(response):
+            self.acknowledgement = self.bridges.ack_and_bye(self.key, tag)
             self.close()
             return
-        number, offer = last_sent(leg, False), description_kept(response)
-        plan = plan_in(dialog.payload)
-        if plan is not None and plan.asks and offer:
-            self.go_over(number, b"", offer)
+        number, offer = last_sent_cseq(leg, False), storable_sdp(response)
+        plan = read_transfer_state(dialog.payload)
+        if plan is not None and plan.needs_transferee_offer and offer:
+            self.call_second_party(number, b"", offer)
             return
-        ack = within(record, leg, False, "ACK", number, on_hold(description_of(response)))
-        seen_by_engine(
-            self.worker, dialog, ack, lambda seen: self.go_over(number, description_of(seen), offer)
+        ack = request_for_media_relay(
+            record, leg, False, "ACK", number, inactive_sdp(extract_sdp(response))
+        )
+        rewrite_sdp_for_leg(
+            self.worker,
+            dialog,
+            ack,
+            lambda seen: self.call_second_party(number, extract_sdp(seen), offer),
         )
 
-    def go_over(self, number: int, answer: bytes, offer: bytes) -> None:
+    def call_second_party(self, number: int, answer: bytes, offer: bytes) -> None:
         """Switch the plan to calling the second party; the first party's ACK is sent with that.
 
         The second party gets the first one's `offer`, because many carriers reject an INVITE
         without SDP.
         """
-        dialog, tag = self.dialog(), self.taker
+        dialog, tag = self.dialog(), self.target_tag
         if dialog is None:
             return
 
         def follow(record: DialogRecord) -> bool:
-            leg = record.callee(tag)
-            if leg is None or not record.plan:
+            leg = record.find_callee(tag)
+            if leg is None or not record.transfer:
                 return False
-            plan = Plan.decode(Plan.decode(record.plan).then)
-            plan.tag, plan.held, plan.held_as = tag, answer, number
+            plan = TransferState.decode(TransferState.decode(record.transfer).next_transfer)
+            plan.callee_tag, plan.interim_answer_sdp, plan.interim_ack_cseq = tag, answer, number
             leg.sdp = offer
-            confirm(leg, record)
-            leave_open(record, End(record.key, b"", tag, True))
-            keep_plan(record, plan)
-            record.due = self.worker.wall
+            confirm_leg(leg, record)
+            vacate_end(record, CallEnd(record.key, b"", tag, True))
+            store_transfer_state(record, plan)
+            record.next_check_at = self.worker.wall
             return True
 
-        if dialog.change(follow):
+        if dialog.edit_record(follow):
             if answer:
-                end = End(self.key, b"", tag, False)
-                self.acknowledgement = self.joints.acknowledgement(end, number, answer)
+                end = CallEnd(self.key, b"", tag, False)
+                self.acknowledgement = self.bridges.build_ack(end, number, answer)
             self.retire()
-            self.joints.own.look(self.key)
-            self.follower = self.joints.transfers.get(self.key)
+            self.bridges.sender.run_due_actions(self.key)
+            self.second_call = self.bridges.transfers.get(self.key)
 
 
-def start(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
+def start_click_to_call(core: ProxyCore, dialog: Dialog, plan: TransferState) -> None:
     """Call the first party, billing the call to whichever party is a local user."""
     worker = core.worker
-    joints: Joints = worker.features[CallTracker].joints
-    wanted, here = parse(plan.refer), worker.identity.named(0, b"").partition(b";")[0]
-    invite = with_values(wanted, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (here, wanted.branch)})
-    user, nowhere = payer(worker, wanted), address_of(b"127.0.0.1", 0)
-    started = Start(joints, dialog.key)
-    started.take_up()
-    call = call_from(worker, invite, nowhere, 0, user)
-    Accepted(started, plan, invite, user, nowhere).begin(call)
+    joints: BridgeManager = worker.features[CallTracker].bridges
+    wanted, here = parse(plan.refer), worker.identity.contact_address(0, b"").partition(b";")[0]
+    invite = with_header_values(wanted, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (here, wanted.branch)})
+    user, nowhere = first_local_user(worker, wanted), parse_address(b"127.0.0.1", 0)
+    started = ClickToCall(joints, dialog.key)
+    started.register()
+    call = make_billed_request(worker, invite, nowhere, 0, user)
+    AcceptedTransfer(started, plan, invite, user, nowhere).inject_invite(call)
     call.run(core.policy)
-    started.stay()
+    started.heartbeat()
 
 
-def payer(worker: WorkerContext, invite: Message) -> User | None:
+def first_local_user(worker: WorkerContext, invite: Message) -> User | None:
     """Return the first local user among an INVITE's Request-URI and From, or None."""
     for each in (invite.request_uri, invite.from_uri):
         uri = parse_uri(each)
-        home = worker.registrar.rules.domains.home_of(uri.host)
+        home = worker.registrar.rules.domains.local_domain_of(uri.host)
         if home is not None and uri.user:
             return User(unescape_user(uri.user), home, home)
     return None

@@ -1,4 +1,4 @@
-"""Music on hold for the transferee until the transfer target answers: `transfer(music=…)`.
+"""Music on hold for the transferee until the transfer target answers: `transfer(moh_uri=…)`.
 
 The call to the media server is a separate dialog without a real caller; the transfer itself is
 unaffected. The steps are:
@@ -11,7 +11,7 @@ goes into the ACK. With `renegotiate`, the transferee makes the offer instead.
 3. If the target answers, the transferee is connected as usual and the media server gets a BYE.
 Otherwise the transferor is asked for an offer, which another re-INVITE takes to the transferee.
 
-Each request is stored in the `Plan` before it is sent, so another worker can repeat it.
+Each request is stored in the `TransferState` before it is sent, so another worker can repeat it.
 """
 
 from __future__ import annotations
@@ -20,18 +20,24 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import CALLING, End, Plan, confirm, last_sent
+from proxy.dialog.bridge import (
+    STEP_CALLING_TARGET,
+    CallEnd,
+    TransferState,
+    confirm_leg,
+    last_sent_cseq,
+)
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.attended_transfer import on_hold
-from proxy.features.b2bua.messages import Acknowledgement
-from proxy.features.b2bua.offer_answer import is_as_told
-from proxy.features.b2bua.reinvite import Reinvite, Then, nothing
-from proxy.features.b2bua.session_refresh import Renewal
-from proxy.features.media.music_on_hold import play
+from proxy.features.b2bua.attended_transfer import inactive_sdp
+from proxy.features.b2bua.messages import AckRequest
+from proxy.features.b2bua.offer_answer import is_sdp_compatible
+from proxy.features.b2bua.reinvite import Reinvite, SdpCallback, ignore_sdp
+from proxy.features.b2bua.session_refresh import SessionRefreshReinvite
+from proxy.features.media.music_on_hold import start_music
 from proxy.sip.message import Message
-from proxy.sip.sdp import description_of
-from proxy.transaction.timers import Timed
+from proxy.sip.sdp import extract_sdp
+from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
@@ -40,184 +46,210 @@ if TYPE_CHECKING:
 HOLD_AFTER_S: Final = 1.0  # most phones hold before a transfer, or hang up right after it
 
 
-class Interlude(Timed):
+class MusicOnHold(TimerOwner):
     """The transferee's hold during a transfer; `key` is the media server's dialog, if any."""
 
-    def __init__(self, transfer: Transfer, moved: End, key: bytes = b"") -> None:
+    def __init__(self, transfer: Transfer, transferee: CallEnd, key: bytes = b"") -> None:
         self.transfer = transfer
-        self.joints = transfer.joints
+        self.joints = transfer.bridges
         self.worker = transfer.worker
-        self.moved = moved
+        self.transferee = transferee
         self.key = key
         self.call: ServerRequest | None = None  # the INVITE to the media server
-        self.taker = b""  # the media server's tag
-        self.acknowledgement: Acknowledgement | None = None
-        self.is_asking = False  # a re-INVITE to the transferee is pending
-        self.next: list[Callable[[], None]] = []  # steps deferred until it completes
-        self.said = b""  # the transferee's latest SDP
-        self.offer: Reinvite | None = None  # asks the transferor for an offer after a failure
+        self.media_server_tag = b""  # the media server's tag
+        self.acknowledgement: AckRequest | None = None
+        self.is_reinvite_pending = False  # a re-INVITE to the transferee is pending
+        self.deferred_steps: list[Callable[[], None]] = []  # steps deferred until it completes
+        self.transferee_sdp = b""  # the transferee's latest SDP
+        # asks the transferor for an offer after a failure
+        self.transferor_reinvite: Reinvite | None = None
 
-    def holds_up(self, step: Callable[[], None]) -> bool:
+    def defer_if_pending(self, step: Callable[[], None]) -> bool:
         """Defer `step` and return True if a re-INVITE to the transferee is pending."""
-        if self.is_asking:
-            self.next.append(step)
-        return self.is_asking
+        if self.is_reinvite_pending:
+            self.deferred_steps.append(step)
+        return self.is_reinvite_pending
 
-    def forget(self) -> None:
+    def detach(self) -> None:
         """Stop handling responses from the media server."""
-        self.offer = None
+        self.transferor_reinvite = None
         if self.call is not None:
-            self.joints.home.hearers.pop(self.call.message.branch, None)
+            self.joints.loopback.handlers.pop(self.call.message.branch, None)
 
     # -- the media server -------------------------------------------------------------------------
 
-    def hear(self, response: Message) -> None:
+    def on_response(self, response: Message) -> None:
         """Handle a response to the INVITE to the media server."""
         if response.status >= 300:
             if self.call is not None:
-                self.joints.home.acknowledge(self.call)
-            self.do_without()
+                self.joints.loopback.ack_failure(self.call)
+            self.skip_media_server()
         elif response.status >= 200:
-            self.answered(response)
+            self.on_media_server_2xx(response)
 
-    def answered(self, response: Message) -> None:
+    def on_media_server_2xx(self, response: Message) -> None:
         """Handle a media server's 2xx: connect the first one if still needed, end any other."""
-        if response.to_tag == self.taker:
+        if response.to_tag == self.media_server_tag:
             if self.acknowledgement is not None:
                 self.acknowledgement.send()
             return
-        if self.taker:
-            self.turn_away(response)
+        if self.media_server_tag:
+            self.reject_late_2xx(response)
             return
-        if self.holds_up(partial(self.answered, response)):
+        if self.defer_if_pending(partial(self.on_media_server_2xx, response)):
             return
-        self.taker = response.to_tag
-        _, plan = self.transfer.opened()
-        said, connect = description_of(response), partial(self.connect, response)
-        if plan is None or plan.step != CALLING or not said or plan.held or plan.hung_up:
+        self.media_server_tag = response.to_tag
+        _, plan = self.transfer.load_plan()
+        said, connect = extract_sdp(response), partial(self.connect_media_server, response)
+        if (
+            plan is None
+            or plan.step != STEP_CALLING_TARGET
+            or not said
+            or plan.interim_answer_sdp
+            or plan.bye_pending
+        ):
             connect(b"", b"")
-        elif self.transfer.demand is not None and plan.held_as:
-            go_on = self.held_up(connect)
-            own = self.transfer.demand.said
-            self.transfer.settle(said, lambda: go_on(own, b""))
+        elif self.transfer.offer_request is not None and plan.interim_ack_cseq:
+            go_on = self.block_steps_until(connect)
+            own = self.transfer.offer_request.received_sdp
+            self.transfer.answer_open_offer(said, lambda: go_on(own, b""))
         else:
-            self.send_off(said, connect)
+            self.send_hold_offer(said, connect)
 
-    def turn_away(self, response: Message) -> Acknowledgement | None:
+    def reject_late_2xx(self, response: Message) -> AckRequest | None:
         """Send ACK and BYE for a media server's unwanted 2xx."""
-        return self.transfer.turn_away(response, None if self.call is None else self.call.message)
+        return self.transfer.reject_late_2xx(
+            response, None if self.call is None else self.call.message
+        )
 
-    def connect(self, response: Message, said: bytes, answer: bytes) -> None:
+    def connect_media_server(self, response: Message, raw_sdp: bytes, answer: bytes) -> None:
         """Send the transferee's SDP answer in the media server's ACK; hang up if there is none."""
         dialog = self.joints.open(self.key)
         if dialog is None:
             return
-        if not said:
-            self.acknowledgement = self.turn_away(response)
-            self.do_without()
+        if not raw_sdp:
+            self.acknowledgement = self.reject_late_2xx(response)
+            self.skip_media_server()
             return
         number = [0]
 
         def take(record: DialogRecord) -> bool:
-            leg = record.callee(self.taker)
+            leg = record.find_callee(self.media_server_tag)
             if leg is not None:
-                confirm(leg, record)
-                number[0] = last_sent(leg, False)
+                confirm_leg(leg, record)
+                number[0] = last_sent_cseq(leg, False)
             return leg is not None
 
-        if dialog.change(take):
-            end = End(self.key, b"", self.taker, False)
-            self.acknowledgement = self.joints.acknowledge(end, number[0], answer)
-            self.said = said
+        if dialog.edit_record(take):
+            end = CallEnd(self.key, b"", self.media_server_tag, False)
+            self.acknowledgement = self.joints.send_ack(end, number[0], answer)
+            self.transferee_sdp = raw_sdp
             self.worker.layer.timers.start(self.worker.now, HOLD_AFTER_S, self, 0)
 
-    def do_without(self) -> None:
+    def skip_media_server(self) -> None:
         """Continue without the media server, using the media relay's music if it has any."""
-        if self.transfer.hold(self.do_without):
+        if self.transfer.hold_open_offer(self.skip_media_server):
             return
-        _, plan = self.transfer.opened()
-        if plan is None or plan.step != CALLING:
+        _, plan = self.transfer.load_plan()
+        if plan is None or plan.step != STEP_CALLING_TARGET:
             return
-        self.transfer.note(music=b"", brought_as=plan.held_as)
-        if plan.left and not plan.held:
-            self.transfer.entertain(self.moved, play)
+        self.transfer.set_plan_fields(moh_uri=b"", moh_reinvite_cseq=plan.interim_ack_cseq)
+        if plan.transferor_left and not plan.interim_answer_sdp:
+            self.transfer.control_relay_music(self.transferee, start_music)
 
     # -- transferee and transferor ----------------------------------------------------------------
 
-    def ask(self, invite: Callable[[bytes], None]) -> None:
+    def request_transferee_offer(self, invite: Callable[[bytes], None]) -> None:
         """Ask the transferee for an offer, then call `invite` with it (empty if it has none)."""
 
         def offered(said: bytes, offer: bytes) -> None:
-            _, plan = self.transfer.opened()
+            _, plan = self.transfer.load_plan()
             if plan is None:
                 return
-            is_new = offer != b"" and not is_as_told(plan.offered, offer, offer)
-            self.transfer.note(asks=int(is_new), held_as=plan.held_as if offer else 0)
-            self.transfer.limit()
+            is_new = offer != b"" and not is_sdp_compatible(
+                plan.sdp_offered_to_target, offer, offer
+            )
+            self.transfer.set_plan_fields(
+                needs_transferee_offer=int(is_new),
+                interim_ack_cseq=plan.interim_ack_cseq if offer else 0,
+            )
+            self.transfer.start_offer_timer()
             invite(offer)
 
-        self.transfer.ask(self.held_up(offered))
+        self.transfer.request_transferee_offer(self.block_steps_until(offered))
 
-    def send_off(self, offer: bytes, then: Then) -> None:
+    def send_hold_offer(self, offer: bytes, then: SdpCallback) -> None:
         """Re-INVITE the transferee with the hold or music offer; store it if it is accepted."""
 
         def note(said: bytes, answer: bytes) -> None:
             if said:
-                self.transfer.note(brought=offer)
+                self.transfer.set_plan_fields(moh_offer_sdp=offer)
             then(said, answer)
 
-        self.bring("brought_as", offer, note)
+        self.reinvite_transferee("moh_reinvite_cseq", offer, note)
 
-    def renew(self, plan: Plan, text: bytes) -> None:
+    def refresh_session(self, plan: TransferState, text: bytes) -> None:
         """Refresh the transferee's session, unless another re-INVITE is pending."""
-        if not self.is_asking:
-            Renewal(self.transfer, self.moved, plan, text, self.held_up(nothing)).begin()
+        if not self.is_reinvite_pending:
+            SessionRefreshReinvite(
+                self.transfer, self.transferee, plan, text, self.block_steps_until(ignore_sdp)
+            ).begin()
 
-    def bring(self, number: str, offer: bytes, then: Then) -> None:
-        """Send the transferee a re-INVITE with `offer`; `number` names the plan's CSeq field."""
-        Reinvite(self.transfer, self.moved, number, offer, self.held_up(then)).begin()
+    def reinvite_transferee(self, cseq_field: str, offer: bytes, then: SdpCallback) -> None:
+        """Send the transferee a re-INVITE with `offer`; `cseq_field` names the plan's CSeq
+        field.
+        """
+        Reinvite(
+            self.transfer, self.transferee, cseq_field, offer, self.block_steps_until(then)
+        ).begin()
 
-    def held_up(self, then: Then) -> Then:
+    def block_steps_until(self, then: SdpCallback) -> SdpCallback:
         """Defer further transfer steps until the returned wrapper of `then` is called."""
 
         def go_on(said: bytes, answer: bytes) -> None:
-            self.is_asking = False
+            self.is_reinvite_pending = False
             then(said, answer)
-            steps, self.next = self.next, []
+            steps, self.deferred_steps = self.deferred_steps, []
             for step in steps:
                 step()
 
-        self.is_asking = True
+        self.is_reinvite_pending = True
         return go_on
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Put the transferor on hold if it is still in the call."""
-        _, plan = self.transfer.opened()
-        if plan is not None and plan.step == CALLING and plan.has_both:
-            leaver, held = plan.leaver(self.transfer.key), on_hold(self.said)
-            self.transfer.is_holding = True
-            Reinvite(self.transfer, leaver, "held_off_as", held, self.held_off).begin()
+        _, plan = self.transfer.load_plan()
+        if plan is not None and plan.step == STEP_CALLING_TARGET and plan.has_both_parties:
+            leaver, held = plan.transferor_end(self.transfer.key), inactive_sdp(self.transferee_sdp)
+            self.transfer.is_hold_pending = True
+            Reinvite(
+                self.transfer, leaver, "transferor_hold_cseq", held, self.on_transferor_held
+            ).begin()
 
-    def held_off(self, said: bytes, answer: bytes) -> None:
+    def on_transferor_held(self, raw_sdp: bytes, answer: bytes) -> None:
         """Note that the transferor's hold re-INVITE has completed, whether accepted or not."""
-        self.transfer.is_holding = False
+        self.transfer.is_hold_pending = False
 
-    def give_back(self, plan: Plan) -> None:
+    def reconnect_transferor(self, plan: TransferState) -> None:
         """Reconnect transferee and transferor after the transfer has failed."""
-        leaver = plan.leaver(self.transfer.key)
-        self.offer = Reinvite(self.transfer, leaver, "asked_as", b"", self.offered)
-        self.offer.begin()
+        leaver = plan.transferor_end(self.transfer.key)
+        self.transferor_reinvite = Reinvite(
+            self.transfer, leaver, "transferor_reinvite_cseq", b"", self.on_transferor_offer
+        )
+        self.transferor_reinvite.begin()
 
-    def offered(self, said: bytes, offer: bytes) -> None:
+    def on_transferor_offer(self, raw_sdp: bytes, offer: bytes) -> None:
         """Pass the transferor's offer on to the transferee; end the call if there is none."""
         if offer:
-            self.bring("returned_as", offer, self.returned)
+            self.reinvite_transferee("return_reinvite_cseq", offer, self.on_transferee_answer)
         else:
             self.transfer.close()
-            self.joints.end(self.transfer.key, EndReason.UPSTREAM_BYE)
+            self.joints.end_call(self.transfer.key, EndReason.UPSTREAM_BYE)
 
-    def returned(self, said: bytes, answer: bytes) -> None:
+    def on_transferee_answer(self, raw_sdp: bytes, answer: bytes) -> None:
         """Send the transferee's answer in the transferor's ACK, and close the transfer."""
-        if self.offer is not None:
-            self.offer.acknowledge(answer or on_hold(self.offer.said))
+        if self.transferor_reinvite is not None:
+            self.transferor_reinvite.send_ack(
+                answer or inactive_sdp(self.transferor_reinvite.received_sdp)
+            )
         self.transfer.close()

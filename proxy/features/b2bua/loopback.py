@@ -4,51 +4,53 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proxy.constants import OURSELVES
+from proxy.constants import LOCAL_LISTENER
 from proxy.core.context import WorkerContext
 from proxy.core.request import ServerRequest
-from proxy.features.topology_hiding.b2bua_tags import as_meant
+from proxy.features.topology_hiding.b2bua_tags import internalize_response
 from proxy.sip.address import Address
 from proxy.sip.header_ids import VIA
 from proxy.sip.message import Message, parse
 from proxy.transaction.states import Stimulus
-from proxy.transaction.timers import Timed
+from proxy.transaction.timers import TimerOwner
 
 ACK = int(Stimulus.ACK)
-Hear = Callable[[Message], None]
+LoopbackHandler = Callable[[Message], None]
 
 
-class Home(Timed):
+class Loopback(TimerOwner):
     """Injects server-generated requests and dispatches their responses by Via branch."""
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
-        self.hearers: dict[bytes, Hear] = {}
-        self.came: list[bytes] = []
-        worker.layer.come_home = self.take
+        self.handlers: dict[bytes, LoopbackHandler] = {}
+        self.queued_responses: list[bytes] = []
+        worker.layer.on_local_response = self.queue_response
 
-    def take(self, datagram: bytes) -> None:
+    def queue_response(self, datagram: bytes) -> None:
         """Queue a response, to be dispatched after its sender's code has returned."""
         self.worker.layer.timers.start(self.worker.now, 0.0, self, 0)
-        self.came.append(datagram)
+        self.queued_responses.append(datagram)
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Dispatch the queued responses to their handlers."""
-        while self.came:
-            message = as_meant(self.worker.signer, parse(self.came.pop(0)))
-            hear = self.hearers.get(message.branch)
+        while self.queued_responses:
+            message = internalize_response(self.worker.signer, parse(self.queued_responses.pop(0)))
+            hear = self.handlers.get(message.branch)
             if hear is not None:
                 hear(message)
 
-    def receive(self, request: ServerRequest, receiver: Address, hear: Hear) -> None:
+    def inject_request(
+        self, request: ServerRequest, receiver: Address, handler: LoopbackHandler
+    ) -> None:
         """Create a server transaction for a local request; responses are built for `receiver`."""
         message, relay = request.message, request.relaying
         relay.top_via = message.value(message.first_of(VIA))
         relay.origin = message.via.host
-        request.server = self.worker.layer.serve(message, receiver, OURSELVES, request)
-        self.hearers[message.branch] = hear
+        request.server = self.worker.layer.create_server(message, receiver, LOCAL_LISTENER, request)
+        self.handlers[message.branch] = handler
 
-    def acknowledge(self, request: ServerRequest) -> None:
+    def ack_failure(self, request: ServerRequest) -> None:
         """Acknowledge a non-2xx final response to an injected INVITE."""
         if request.server is not None:
-            self.worker.layer.drive(request.server, ACK, None, self.worker.now)
+            self.worker.layer.run_transition(request.server, ACK, None, self.worker.now)

@@ -6,29 +6,36 @@ from typing import Final
 
 from proxy.core.client_request import ClientRequest
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.local_requests import Content, Way, request_within, way_to
+from proxy.dialog.local_requests import (
+    DialogRouting,
+    RequestContent,
+    build_in_dialog_request,
+    routing_to_party,
+)
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 
-PAUSE_S: Final = 2.1  # delay before retrying a re-INVITE after glare (§14.1)
-NO_VIA: Final = b"Via: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bK-engine\r\n"
+GLARE_BACKOFF_S: Final = 2.1  # delay before retrying a re-INVITE after glare (§14.1)
+DUMMY_VIA: Final = b"Via: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bK-engine\r\n"
 
 
-def within(
+def request_for_media_relay(
     record: DialogRecord, leg: Leg, to_caller: bool, method: str, number: int, body: bytes
 ) -> Message:
     """Build an in-dialog request that is only passed to the media relay, never sent."""
     side = record.caller if to_caller else leg
-    content = Content(b"", body)
+    content = RequestContent(b"", body)
     return parse(
-        request_within(record, leg, to_caller, method, number, way_to(side), NO_VIA, content)
+        build_in_dialog_request(
+            record, leg, to_caller, method, number, routing_to_party(side), DUMMY_VIA, content
+        )
     )
 
 
-class Acknowledgement(ClientRequest):
+class AckRequest(ClientRequest):
     """The ACK for a 2xx, which is resent for each retransmission of the 2xx."""
 
-    way: Way
+    way: DialogRouting
 
     def send(self) -> None:
         """Send or resend the ACK."""
@@ -36,8 +43,8 @@ class Acknowledgement(ClientRequest):
 
     def _send(self, address: Address) -> None:
         identity = self.worker.identity
-        listener = identity.listener_by(address, self.preferred, 0)
+        listener = identity.select_listener(address, self.preferred_listener, 0)
         if listener >= 0 and (self.may_reach is None or self.may_reach(address)):
-            here = identity.named(listener, self.our_name)
+            here = identity.contact_address(listener, self.our_name)
             datagram = self.build("ACK", self._via(listener, b"ACK"), here)
-            self.worker.layer.send(datagram, address, listener)
+            self.worker.layer.send_stateless(datagram, address, listener)

@@ -16,45 +16,51 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import AGREEING, End, Plan
+from proxy.dialog.bridge import STEP_UPDATING_TARGET, CallEnd, TransferState
 from proxy.dialog.dialog import Dialog
-from proxy.features.b2bua.attended_transfer import DIRECTION, on_hold
-from proxy.features.b2bua.bridged_media import is_carried, seen_by_engine
-from proxy.features.b2bua.messages import within
-from proxy.features.b2bua.refer import side_of
-from proxy.features.b2bua.reinvite import Reinvite, Then
+from proxy.features.b2bua.attended_transfer import SDP_DIRECTION, inactive_sdp
+from proxy.features.b2bua.bridged_media import has_media_relay, rewrite_sdp_for_leg
+from proxy.features.b2bua.messages import request_for_media_relay
+from proxy.features.b2bua.refer import party_leg
+from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
 from proxy.features.b2bua.states import TransferEvent
-from proxy.features.media.anchoring import caller_of, session_of
-from proxy.features.media.session import Side
+from proxy.features.media.anchoring import caller_tag_of, load_media_session
+from proxy.features.media.session import PartySdp
 from proxy.sip.message import Message
-from proxy.sip.sdp import NOWHERE, description_of, parse_description
+from proxy.sip.sdp import NULL_ADDRESSES, extract_sdp, parse_sdp
 
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-FOR_ONE: Final = re.compile(rb"(?m)^a=(?:crypto|fingerprint|ice-ufrag|candidate):")
-NUMBERS: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # payload type and codec name
-PENDING: Final = 491
+SINGLE_USE_ATTRIBUTES: Final = re.compile(rb"(?m)^a=(?:crypto|fingerprint|ice-ufrag|candidate):")
+RTPMAP: Final = re.compile(rb"(?m)^a=rtpmap:(\S+ [^/\r\n]+)")  # payload type and codec name
+REQUEST_PENDING: Final = 491
 
 
-def offer_of(dialog: Dialog, end: End) -> bytes:
+def reusable_offer(dialog: Dialog, end: CallEnd) -> bytes:
     """Return a party's latest SDP as an offer for another call; empty if it is not reusable."""
     record = dialog.record()
-    if is_carried(dialog):
-        tag = caller_of(dialog) if end.is_caller else end.tag
-        text = session_of(dialog).sides.get(tag, Side()).sent
+    if has_media_relay(dialog):
+        tag = caller_tag_of(dialog) if end.is_caller else end.tag
+        text = load_media_session(dialog).sides.get(tag, PartySdp()).sent
     else:
-        side = side_of(record, end)
+        side = party_leg(record, end)
         text = b"" if side is None else side.sdp
-    places = parse_description(text).addresses
-    if not places or FOR_ONE.search(text) or not set(places).isdisjoint(NOWHERE):
+    places = parse_sdp(text).addresses
+    if (
+        not places
+        or SINGLE_USE_ATTRIBUTES.search(text)
+        or not set(places).isdisjoint(NULL_ADDRESSES)
+    ):
         return b""
-    return DIRECTION.sub(b"", text)  # the party may be on hold
+    return SDP_DIRECTION.sub(b"", text)  # the party may be on hold
 
 
-def is_as_told(said: bytes, told: bytes, chosen: bytes) -> bool:
-    """Return True if the SDP `said` has the same transport as `told` and all codecs of `chosen`."""
-    streams = [parse_description(each).streams for each in (said, told, chosen)]
+def is_sdp_compatible(current: bytes, offered: bytes, chosen: bytes) -> bool:
+    """Return True if the SDP `current` has the same transport as `offered` and all codecs of
+    `chosen`.
+    """
+    streams = [parse_sdp(each).streams for each in (current, offered, chosen)]
     if len({len(each) for each in streams}) > 1:
         return False
     for now, before, other in zip(*streams, strict=True):
@@ -68,139 +74,164 @@ def is_as_told(said: bytes, told: bytes, chosen: bytes) -> bool:
     return True
 
 
-def is_answer(said: bytes, offer: bytes) -> bool:
+def is_valid_answer(sdp: bytes, offer: bytes) -> bool:
     """Return True if an SDP can serve as the answer to `offer`: same streams and codecs.
 
     Payload types must match too, because some phones receive only those that they send.
     """
     taken, offered = (
         [(each.kind, each.protocol, each.direction, {*each.codecs}) for each in found.streams]
-        for found in map(parse_description, (said, offer))
+        for found in map(parse_sdp, (sdp, offer))
     )
-    return taken == offered != [] and {*NUMBERS.findall(said)} == {*NUMBERS.findall(offer)}
+    return taken == offered != [] and {*RTPMAP.findall(sdp)} == {*RTPMAP.findall(offer)}
 
 
-def has_moved(said: bytes, before: bytes) -> bool:
+def has_media_moved(sdp: bytes, before: bytes) -> bool:
     """Return True if two SDPs differ in any media address or port."""
     places = [
-        [(stream.port, stream.address) for stream in parse_description(each).streams]
-        for each in (said, before)
+        [(stream.port, stream.address) for stream in parse_sdp(each).streams]
+        for each in (sdp, before)
     ]
     return places[0] != places[1]
 
 
-class Demand(Reinvite):
+class TransfereeOfferRequest(Reinvite):
     """A re-INVITE without SDP that asks the transferee for an offer; the ACK has the answer.
 
-    While the offer is open, `Plan.held_as` is set and `Plan.held` is empty. The answer comes from
-    the transfer target or the music-on-hold server, or it is a hold answer.
+    While the offer is open, `TransferState.interim_ack_cseq` is set and
+    `TransferState.interim_answer_sdp` is empty. The answer comes from the transfer target or the
+    music-on-hold server, or it is a hold answer.
     """
 
-    def __init__(self, transfer: Transfer, moved: End, then: Then) -> None:
-        super().__init__(transfer, moved, "held_as", b"", then)
-        self.is_settled = False
+    def __init__(self, transfer: Transfer, moved: CallEnd, on_sdp: SdpCallback) -> None:
+        super().__init__(transfer, moved, "interim_ack_cseq", b"", on_sdp)
+        self.is_answered = False
 
-    def answer(self, text: bytes, then: Callable[[], None]) -> bool:
+    def send_answer(self, text: bytes, then: Callable[[], None]) -> bool:
         """Send the SDP answer in the ACK; return False if no offer is open or the call is gone."""
-        found = self.transfer.joints.found(self.end)
-        has_refused = self.reply is not None and not self.said
-        if found is None or self.is_settled or has_refused:
+        found = self.transfer.bridges.find_party(self.end)
+        has_refused = self.reply is not None and not self.received_sdp
+        if found is None or self.is_answered or has_refused:
             return False
         dialog, record, leg = found
-        self.is_settled = True
+        self.is_answered = True
 
         def send(message: Message) -> None:
-            self.acknowledge(description_of(message))
+            self.send_ack(extract_sdp(message))
             then()
 
-        said = self.said or (record.caller if self.end.is_caller else leg).sdp
-        ack = within(record, leg, self.end.is_caller, "ACK", self.cseq, text or on_hold(said))
-        seen_by_engine(self.transfer.worker, dialog, ack, send)
+        said = self.received_sdp or (record.caller if self.end.is_caller else leg).sdp
+        ack = request_for_media_relay(
+            record, leg, self.end.is_caller, "ACK", self.cseq, text or inactive_sdp(said)
+        )
+        rewrite_sdp_for_leg(self.transfer.worker, dialog, ack, send)
         return True
 
-    def acknowledge(self, answer: bytes) -> None:
+    def send_ack(self, answer: bytes) -> None:
         """Store the SDP answer in the plan, then send the ACK."""
-        if self.transfer.note(held=answer, brought_as=self.cseq):
-            super().acknowledge(answer)
+        if self.transfer.set_plan_fields(interim_answer_sdp=answer, moh_reinvite_cseq=self.cseq):
+            super().send_ack(answer)
 
 
-def demanded(transfer: Transfer, said: bytes, offer: bytes) -> None:
+def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> None:
     """Pass the transferee's offer on to the transfer target, or fail the transfer with 488."""
-    reply = None if transfer.demand is None else transfer.demand.reply
+    reply = None if transfer.offer_request is None else transfer.offer_request.reply
     if offer and reply is not None:
-        transfer.bring_answer(reply)
+        transfer.pass_sdp_to_target(reply)
     else:
-        transfer.give_up(b"488 Not Acceptable Here")
+        transfer.abort_after_answer(b"488 Not Acceptable Here")
 
 
-class Move(Reinvite):
+class TransfereeReinvite(Reinvite):
     """The re-INVITE that gives the transferee the transfer target's SDP."""
 
-    def __init__(self, transfer: Transfer, moved: End, offer: bytes) -> None:
-        super().__init__(transfer, moved, "moved_as", offer, partial(left_alone, transfer))
+    def __init__(self, transfer: Transfer, moved: CallEnd, offer: bytes) -> None:
+        super().__init__(
+            transfer,
+            moved,
+            "transferee_reinvite_cseq",
+            offer,
+            partial(on_transferee_gone, transfer),
+        )
 
-    def report(self, status: int) -> None:
+    def on_final_status(self, status: int) -> None:
         """Handle the final status: continue, fail the transfer, or back off after glare."""
         reply = self.reply
-        if status == PENDING:
-            self.transfer.pause()
+        if status == REQUEST_PENDING:
+            self.transfer.back_off_after_glare()
         elif reply is None:
-            self.transfer.give_up(b"408 Request Timeout")
-        elif reply.status < 300 and self.said:
-            self.transfer.bring_answer(reply)
+            self.transfer.abort_after_answer(b"408 Request Timeout")
+        elif reply.status < 300 and self.received_sdp:
+            self.transfer.pass_sdp_to_target(reply)
         elif reply.status < 300:
-            self.transfer.give_up(b"488 Not Acceptable Here")
+            self.transfer.abort_after_answer(b"488 Not Acceptable Here")
         else:
-            self.transfer.give_up(b"%d %b" % (reply.status, reply.reason))
+            self.transfer.abort_after_answer(b"%d %b" % (reply.status, reply.reason))
 
 
-def left_alone(transfer: Transfer, said: bytes, answer: bytes) -> None:
+def on_transferee_gone(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None:
     """Fail the transfer with 481 because the transferee has hung up."""
-    transfer.give_up(b"481 Call/Transaction Does Not Exist")
+    transfer.abort_after_answer(b"481 Call/Transaction Does Not Exist")
 
 
-class Correction(Reinvite):
+class TargetReinvite(Reinvite):
     """The re-INVITE that corrects the transfer target's copy of the transferee's SDP."""
 
-    def __init__(self, transfer: Transfer, plan: Plan) -> None:
-        super().__init__(transfer, plan.newcomer, "agreed_as", plan.said, partial(agreed, transfer))
+    def __init__(self, transfer: Transfer, plan: TransferState) -> None:
+        super().__init__(
+            transfer,
+            plan.target_end,
+            "target_reinvite_cseq",
+            plan.transferee_updated_sdp,
+            partial(on_target_answer, transfer),
+        )
 
-    def report(self, status: int) -> None:
+    def on_final_status(self, status: int) -> None:
         """Handle the final status; after glare, back off and retry."""
-        _, plan = self.transfer.opened()
-        if plan is None or plan.step != AGREEING:
+        _, plan = self.transfer.load_plan()
+        if plan is None or plan.step != STEP_UPDATING_TARGET:
             return
-        if status != PENDING:
-            super().report(status)
-        elif not self.transfer.settle(plan.offer, self.transfer.pause):
-            self.transfer.pause()
+        if status != REQUEST_PENDING:
+            super().on_final_status(status)
+        elif not self.transfer.answer_open_offer(
+            plan.target_sdp, self.transfer.back_off_after_glare
+        ):
+            self.transfer.back_off_after_glare()
 
 
-def correct(transfer: Transfer, text: bytes) -> None:
+def update_target_sdp(transfer: Transfer, text: bytes) -> None:
     """Send the transferee's changed SDP to the target; if attended, request a new offer."""
-    _, plan = transfer.opened()
-    if plan is not None and plan.is_known:
-        transfer.advance(TransferEvent.TARGET_OFFER_NEEDED, offer=b"", offered=b"")
-        transfer.taker = b""
-        transfer.go_on()
+    _, plan = transfer.load_plan()
+    if plan is not None and plan.is_attended:
+        transfer.advance(
+            TransferEvent.TARGET_OFFER_NEEDED, target_sdp=b"", sdp_offered_to_target=b""
+        )
+        transfer.target_tag = b""
+        transfer.continue_attended()
     elif plan is not None:
-        plan.said = text
-        transfer.advance(TransferEvent.TRANSFEREE_CHANGED_SDP, said=text, agreed_as=0)
-        Correction(transfer, plan).begin()
+        plan.transferee_updated_sdp = text
+        transfer.advance(
+            TransferEvent.TRANSFEREE_CHANGED_SDP,
+            transferee_updated_sdp=text,
+            target_reinvite_cseq=0,
+        )
+        TargetReinvite(transfer, plan).begin()
 
 
-def agreed(transfer: Transfer, said: bytes, answer: bytes) -> None:
+def on_target_answer(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None:
     """Handle the target's answer: bridge the calls, or renegotiate if its media moved."""
-    _, plan = transfer.opened()
+    _, plan = transfer.load_plan()
     if plan is None:
         return
-    join = partial(transfer.join, plan.acked_as, b"")
+    join = partial(transfer.start_bridging, plan.target_ack_cseq, b"")
     if not answer:
-        transfer.give_up(b"488 Not Acceptable Here")
-    elif transfer.settle(answer, join):
+        transfer.abort_after_answer(b"488 Not Acceptable Here")
+    elif transfer.answer_open_offer(answer, join):
         return
-    elif has_moved(answer, plan.offer):
-        transfer.advance(TransferEvent.TARGET_CHANGED_SDP, moved_as=0, asks=1)
-        transfer.move_again()
+    elif has_media_moved(answer, plan.target_sdp):
+        transfer.advance(
+            TransferEvent.TARGET_CHANGED_SDP, transferee_reinvite_cseq=0, needs_transferee_offer=1
+        )
+        transfer.retry_transferee_reinvite()
     else:
         join()

@@ -1,8 +1,9 @@
-"""Call parking and retrieval: the implementation of `request.park()` and `request.fetch()`.
+"""Call parking and retrieval: the implementation of `request.park()` and
+`request.retrieve_parked_call()`.
 
-The parked party has called the server or was transferred to it (`OwnSide`). The retrieving party
-calls the server too. The two calls are then bridged as in an attended transfer with the server as
-transferor.
+The parked party has called the server or was transferred to it (`LocalCallee`). The retrieving
+party calls the server too. The two calls are then bridged as in an attended transfer with the
+server as transferor.
 
 If both parties use the same codecs, the retrieving party gets the parked party's SDP at once and
 only the parked party is re-INVITEd. Otherwise, or if the parked party's media address has changed,
@@ -16,100 +17,106 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.constants import BRANCH_COOKIE
 from proxy.dialog.bridge import (
-    ASKING,
-    End,
-    Parked,
-    Plan,
-    is_there,
-    joint_in,
-    keep_plan,
-    parked_in,
-    plan_in,
+    STEP_AWAITING_OFFER,
+    CallEnd,
+    ParkingState,
+    TransferState,
+    is_party_present,
+    read_bridge,
+    read_parking_state,
+    read_transfer_state,
+    store_transfer_state,
 )
 from proxy.dialog.deadlines import presume_ack
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import account_of
+from proxy.dialog.ended_call import caller_account
 from proxy.dialog.profiles import PARKED
-from proxy.dialog.record import key_of
+from proxy.dialog.record import dialog_key
 from proxy.dialog.rejection_sources import LIMIT
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.transitions import description_kept
+from proxy.dialog.transitions import storable_sdp
 from proxy.features.auth.sender import authenticate, needs_authentication
-from proxy.features.b2bua.local_leg import note
-from proxy.features.b2bua.offer_answer import is_answer, offer_of
-from proxy.features.b2bua.refer import is_callable, plan_of
+from proxy.features.b2bua.local_leg import store_parked
+from proxy.features.b2bua.offer_answer import is_valid_answer, reusable_offer
+from proxy.features.b2bua.refer import is_sip_uri, synthetic_transfer_plan
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.media.anchoring import is_anchored
-from proxy.features.pickup.call_pickup import is_refused
+from proxy.features.pickup.call_pickup import reject_unauthorized_pickup
 from proxy.sip.uri import parse_uri, uri_with
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
-    from proxy.features.b2bua.bridges import Joints
+    from proxy.features.b2bua.bridges import BridgeManager
 
 BUSY: Final = 486
-HANG_UP: Final = b"on_hang_up"  # recorded instead of the transferor
-LONGEST_S: Final = 86_400
-FOR_EVER_S: Final = 10 * 365 * LONGEST_S
+ON_HANG_UP_ORIGIN: Final = b"on_hang_up"  # recorded instead of the transferor
+MAX_PARK_SECONDS: Final = 86_400
+NO_TIMEOUT_S: Final = 10 * 365 * MAX_PARK_SECONDS
 
 
 def park(request: ProxyRequest, place: bytes, seconds: int, back_to: bytes, music: bytes) -> bool:
     """Park a caller in the slot `place`; return False if the slot is occupied."""
-    if not 1 <= seconds <= LONGEST_S:
-        raise ValueError(f"the parking time must be 1 to {LONGEST_S} seconds, not {seconds!r}")
+    if not 1 <= seconds <= MAX_PARK_SECONDS:
+        raise ValueError(
+            f"the parking time must be 1 to {MAX_PARK_SECONDS} seconds, not {seconds!r}"
+        )
     for each in filter(None, (back_to, music)):
-        if not is_callable(each):
+        if not is_sip_uri(each):
             raise ValueError(f"{each!r} is not a SIP URI that can be called")
-    dialog = begun(request)
+    dialog = create_waiting_dialog(request)
     if dialog is None:
         return True
-    aor = named(request, place)
-    if not dialog.join(PARKED, aor, 1):
-        request.unplaced, request.refuser = BUSY, LIMIT + PARKED
+    aor = slot_aor(request, place)
+    if not dialog.join_profile(PARKED, aor, 1):
+        request.fallback_status, request.refuser = BUSY, LIMIT + PARKED
         return False
     until = request.worker.wall + seconds
-    parked = Parked(b"", aor, seconds, until, back_to)
+    parked = ParkingState(b"", aor, seconds, until, back_to)
     if music:
-        dialog.change(partial(note, parked=parked))
+        dialog.edit_record(partial(store_parked, parked=parked))
         request.redirect(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
-        calls_of(request).joints.own_side.take(request, dialog, parked)
+        require_call_tracker(request).bridges.local_callee.answer_call(request, dialog, parked)
     return True
 
 
-def go_on_with(request: ProxyRequest, uri: bytes) -> None:
+def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
     """Arrange to connect the caller to `uri` when the callee hangs up."""
-    if not is_callable(uri):
+    if not is_sip_uri(uri):
         raise ValueError(f"{uri!r} is not a SIP URI that can be called")
-    dialog = begun(request)
+    dialog = create_waiting_dialog(request)
     if dialog is not None:
-        parked = Parked(seconds=FOR_EVER_S, until=request.worker.wall + FOR_EVER_S, back_to=uri)
-        dialog.change(partial(note, parked=parked))
+        parked = ParkingState(
+            recall_after_s=NO_TIMEOUT_S,
+            expires_at=request.worker.wall + NO_TIMEOUT_S,
+            recall_uri=uri,
+        )
+        dialog.edit_record(partial(store_parked, parked=parked))
 
 
-async def fetch(request: ProxyRequest, place: bytes, strangers: bool) -> bool:
+async def retrieve_parked_call(request: ProxyRequest, place: bytes, strangers: bool) -> bool:
     """Connect the caller to the call parked in the slot `place`; False if the slot is empty."""
     taker = await authenticate(request) if needs_authentication(request) else None
-    if is_refused(request, taker, strangers):
+    if reject_unauthorized_pickup(request, taker, strangers):
         return True
-    joints: Joints = calls_of(request).joints
-    waiting, message = waiting_at(joints, named(request, place)), request.message
-    if waiting is None or waiting.key == key_of(message.call_id, message.from_tag):
+    joints: BridgeManager = require_call_tracker(request).bridges
+    waiting, message = find_parked_call(joints, slot_aor(request, place)), request.message
+    if waiting is None or waiting.key == dialog_key(message.call_id, message.from_tag):
         return False  # or it holds this very call, whose INVITE is being rerun after a worker crash
-    dialog = begun(request)
+    dialog = create_waiting_dialog(request)
     if dialog is None:
         return True
-    wanted = Parked(until=request.worker.wall, wanted=waiting.key)
-    offer, told = description_kept(message), last_said(waiting)
-    if not is_anchored(dialog) and is_answer(told, offer):
-        wanted.offer, wanted.told = offer, told
-    joints.own_side.take(request, dialog, wanted)
+    wanted = ParkingState(expires_at=request.worker.wall, retrieved_call_key=waiting.key)
+    offer, told = storable_sdp(message), parked_party_sdp(waiting)
+    if not is_anchored(dialog) and is_valid_answer(told, offer):
+        wanted.offer_sdp, wanted.answer_sdp = offer, told
+    joints.local_callee.answer_call(request, dialog, wanted)
     return True
 
 
-def calls_of(request: ProxyRequest) -> CallTracker:
+def require_call_tracker(request: ProxyRequest) -> CallTracker:
     """Return the worker's `CallTracker`; raise RuntimeError if dialog tracking is off."""
     calls: CallTracker | None = request.worker.features.get(CallTracker)
     if calls is None:
@@ -117,142 +124,151 @@ def calls_of(request: ProxyRequest) -> CallTracker:
     return calls
 
 
-def begun(request: ProxyRequest) -> Dialog | None:
+def create_waiting_dialog(request: ProxyRequest) -> Dialog | None:
     """Create the dialog of an initial INVITE; reply 503 and return None if the table is full."""
-    calls, relay = calls_of(request), request.relaying
+    calls, relay = require_call_tracker(request), request.relaying
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError(
             "only an initial INVITE can be parked; park an established call by a transfer"
         )
-    request.stay()
+    request.ensure_owner()
     relay.record_route = True
-    if not calls.begin(relay, 0, 0, b"") or relay.dialog is None:
-        request.refuse(503)
+    if not calls.create_dialog(relay, 0, 0, b"") or relay.dialog is None:
+        request.reject(503)
     return relay.dialog
 
 
-def named(request: ProxyRequest, place: bytes) -> bytes:
+def slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
     """Return a parking slot's AoR in the called domain."""
     domains = request.worker.registrar.rules.domains
-    return domains.aor(parse_uri(uri_with(request.uri, place, None, None)))
+    return domains.aor(parse_uri(uri_with(request.uri, slot, None, None)))
 
 
-def waiting_at(joints: Joints, place: bytes) -> Dialog | None:
+def find_parked_call(joints: BridgeManager, slot: bytes) -> Dialog | None:
     """Return the call parked in a slot, unless it is being retrieved or is on another node."""
     store = joints.tracker.store
-    key = store.profiles.key(PARKED, place)
-    for hash32 in store.profiles.table.list_dialogs(key):
-        for name, _, _ in store.table.alike(hash32):
+    key = store.profiles.key(PARKED, slot)
+    for hash32 in store.profiles.table.list_dialog_hashes(key):
+        for name, _, _ in store.table.bucket_records(hash32):
             found = joints.open(name)
-            if found is None or not found.is_live or not store.acts(found.payload):
+            if found is None or not found.is_live or not store.is_responsible_for(found.payload):
                 continue
-            parked = parked_in(found.payload)
-            if parked is None or parked.place != place:
+            parked = read_parking_state(found.payload)
+            if parked is None or parked.slot != slot:
                 continue
-            plan = plan_in(found.payload)
-            if plan is not None and not plan.has_new_caller(name):
+            plan = read_transfer_state(found.payload)
+            if plan is not None and not plan.is_caller_replaced(name):
                 continue
             # otherwise it is still ringing at the media server
-            if callee_of(found.record(), parked):
+            if waiting_callee_tag(found.record(), parked):
                 return found
     return None
 
 
-def is_arriving(joints: Joints, dialog: Dialog) -> bool:
+def is_parking_in_progress(joints: BridgeManager, dialog: Dialog) -> bool:
     """Return True while the transfer that parks a call is still in progress."""
-    plan, joint = plan_in(dialog.payload), joint_in(dialog.payload)
+    plan, joint = read_transfer_state(dialog.payload), read_bridge(dialog.payload)
     if plan is not None:
-        return plan.has_new_caller(dialog.key)
+        return plan.is_caller_replaced(dialog.key)
     if joint is None:
         return False
-    return joints.is_wanted(dialog.key, joint.asked_in) or joints.is_being_moved(dialog.key)
+    return joints.is_transfer_active(
+        dialog.key, joint.transfer_call_key
+    ) or joints.is_being_transferred(dialog.key)
 
 
-def last_said(waiting: Dialog) -> bytes:
+def parked_party_sdp(waiting: Dialog) -> bytes:
     """Return the parked party's latest SDP, or empty bytes if it is not reusable."""
-    parked = parked_in(waiting.payload) or Parked()
-    tag = callee_of(waiting.record(), parked)
-    return offer_of(waiting, End(waiting.key, waiting.did, tag, True))
+    parked = read_parking_state(waiting.payload) or ParkingState()
+    tag = waiting_callee_tag(waiting.record(), parked)
+    return reusable_offer(waiting, CallEnd(waiting.key, waiting.did, tag, True))
 
 
-def look_after(joints: Joints, dialog: Dialog, parked: Parked) -> None:
+def run_parking_actions(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
     """Run a waiting call's due action: assume a lost ACK, retrieve, or recall on timeout."""
-    if joints.own_side.has_missed_ack(dialog, parked):
-        dialog.change(take_for_up)
-        joints.own_side.begin(dialog)
-    elif parked.wanted:
+    if joints.local_callee.has_missed_ack(dialog, parked):
+        dialog.edit_record(confirm_without_ack)
+        joints.local_callee.start_waiting(dialog)
+    elif parked.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
-            connect(joints, dialog, parked)
-    elif parked.until > joints.worker.wall or is_arriving(joints, dialog):
+            bridge_parked_call(joints, dialog, parked)
+    elif parked.expires_at > joints.worker.wall or is_parking_in_progress(joints, dialog):
         return
-    elif not call_for(joints, dialog, parked):
-        joints.own.end(dialog, EndReason.LIFETIME_TIMEOUT)
+    elif not start_recall(joints, dialog, parked):
+        joints.sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
 
 
-def take_for_up(record: DialogRecord) -> bool:
+def confirm_without_ack(record: DialogRecord) -> bool:
     """Mark a dialog as confirmed although its ACK was never seen."""
     presume_ack(record)
     return True
 
 
-def call_for(joints: Joints, dialog: Dialog, parked: Parked) -> bool:
+def start_recall(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> bool:
     """Transfer a waiting caller to its recall target; return False if there is none."""
-    target, wall = parked.back_to or who_parked(dialog.record()), joints.worker.wall
+    target, wall = parked.recall_uri or parker_uri(dialog.record()), joints.worker.wall
     if not target:
         return False
-    name = b"parked %b %d" % (dialog.key, parked.until)
-    chance = joints.worker.signer.own_branch(name)[len(BRANCH_COOKIE) :]
-    leaver = End(dialog.key, dialog.did, callee_of(dialog.record(), parked), False)
-    plan = plan_of(leaver, target, chance, parked.place or HANG_UP)
-    parked.until = wall + parked.seconds
+    name = b"parked %b %d" % (dialog.key, parked.expires_at)
+    chance = joints.worker.signer.local_branch(name)[len(BRANCH_COOKIE) :]
+    leaver = CallEnd(dialog.key, dialog.did, waiting_callee_tag(dialog.record(), parked), False)
+    plan = synthetic_transfer_plan(leaver, target, chance, parked.slot or ON_HANG_UP_ORIGIN)
+    parked.expires_at = wall + parked.recall_after_s
 
     def call(record: DialogRecord) -> bool:
-        if record.plan or not record.parked:
+        if record.transfer or not record.parked:
             return False
-        record.parked, record.due = parked.encode(), wall
-        keep_plan(record, plan)
+        record.parked, record.next_check_at = parked.encode(), wall
+        store_transfer_state(record, plan)
         return True
 
-    if dialog.change(call):
-        joints.own.look(dialog.key)
+    if dialog.edit_record(call):
+        joints.sender.run_due_actions(dialog.key)
     return True
 
 
-def callee_of(record: DialogRecord, parked: Parked) -> bytes:
+def waiting_callee_tag(record: DialogRecord, parked: ParkingState) -> bytes:
     """Return the tag of a waiting caller's callee: the server's own or the media server's."""
-    return parked.tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
+    return parked.local_tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
 
 
-def who_parked(record: DialogRecord) -> bytes:
+def parker_uri(record: DialogRecord) -> bytes:
     """Return the URI of the user who parked a call; empty if unknown or parked by a command."""
     if record.transferred_by:
         return b"sip:" + record.transferred_by if b"@" in record.transferred_by else b""
-    if is_there(record, True):
+    if is_party_present(record, True):
         return b""
-    account = account_of(record)  # of an attended transfer's transferor, who called the slot first
+    # of an attended transfer's transferor, who called the slot first
+    account = caller_account(record)
     return b"sip:" + account if account else record.from_uri
 
 
-def connect(joints: Joints, dialog: Dialog, parked: Parked) -> None:
+def bridge_parked_call(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
     """Start bridging the parked call to the retrieving call, or end the latter if too late."""
-    waiting = joints.open(parked.wanted)
-    there = None if waiting is None else parked_in(waiting.payload)
+    waiting = joints.open(parked.retrieved_call_key)
+    there = None if waiting is None else read_parking_state(waiting.payload)
     if waiting is not None and waiting.is_live and there is not None:
-        if is_arriving(joints, waiting):
+        if is_parking_in_progress(joints, waiting):
             return  # the retrieving call stays due and is retried
-        tag = callee_of(waiting.record(), there)
-        plan = Plan(ASKING, tag=tag, silent=1, is_known=1, new=dialog.key)
-        plan.callee, plan.open_callee = parked.tag, 1
-        plan.offer, plan.offered = parked.offer, parked.told
+        tag = waiting_callee_tag(waiting.record(), there)
+        plan = TransferState(
+            STEP_AWAITING_OFFER,
+            callee_tag=tag,
+            suppress_notify=1,
+            is_attended=1,
+            target_call_key=dialog.key,
+        )
+        plan.target_call_tag, plan.target_is_caller = parked.local_tag, 1
+        plan.target_sdp, plan.sdp_offered_to_target = parked.offer_sdp, parked.answer_sdp
 
         def want(record: DialogRecord) -> bool:
-            if record.plan:
-                return Plan.decode(record.plan).new == dialog.key
-            record.due = joints.worker.wall
-            keep_plan(record, plan)
+            if record.transfer:
+                return TransferState.decode(record.transfer).target_call_key == dialog.key
+            record.next_check_at = joints.worker.wall
+            store_transfer_state(record, plan)
             return True
 
-        if waiting.change(want):
-            joints.tell(waiting.key)
+        if waiting.edit_record(want):
+            joints.notify_owner(waiting.key)
             return
-    joints.own.end(dialog, EndReason.UPSTREAM_BYE)
+    joints.sender.end_call(dialog, EndReason.UPSTREAM_BYE)

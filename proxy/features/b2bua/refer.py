@@ -7,27 +7,27 @@ from urllib.parse import unquote_to_bytes
 
 from proxy.constants import ALLOW
 from proxy.core.header_changes import check_value
-from proxy.dialog.bridge import CALLING, End, Plan
+from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEnd, TransferState
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.record import key_of
+from proxy.dialog.record import dialog_key
 from proxy.errors import BadMessage
 from proxy.registrar.domains import Domains
 from proxy.sip.header_ids import REFER_TO
-from proxy.sip.headers import parse_name_addr, renamed
+from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri, uri_with
 
-NUMBER: Final = 1  # can start at 1 because the From tag is new
+INITIAL_CSEQ: Final = 1  # can start at 1 because the From tag is new
 
 
-class Wish(NamedTuple):
+class ReferTarget(NamedTuple):
     """The content of Refer-To: the transfer target's URI and optional Replaces (RFC 3891)."""
 
     uri: bytes
     replaces: bytes = b""
 
 
-def wish_in(refer: Message, domains: Domains) -> Wish | None:
+def parse_refer_to(refer: Message, domains: Domains) -> ReferTarget | None:
     """Parse a REFER's Refer-To; return None if it is invalid or does not ask for an INVITE.
 
     Many phones append their own host to the number that the user entered; it is replaced by the
@@ -43,16 +43,20 @@ def wish_in(refer: Message, domains: Domains) -> Wish | None:
         method = uri.param(b"method") or b"INVITE"
         if method.upper() != b"INVITE" or not (uri.is_sip or uri.scheme == b"tel"):
             return None
-        own = {parse_uri(each).host for each in map(contact_in, refer.named(b"Contact")) if each}
-        home = domains.home_of(sender.host)
+        own = {
+            parse_uri(each).host for each in map(uri_of_contact, refer.named(b"Contact")) if each
+        }
+        home = domains.local_domain_of(sender.host)
         if home and (uri.scheme == b"tel" or uri.host in own):
-            return Wish(uri_with(sender, uri.user, None, None), replaces_in(headers))
-        return Wish(without_method(named), replaces_in(headers))
+            return ReferTarget(
+                uri_with(sender, uri.user, None, None), replaces_from_uri_headers(headers)
+            )
+        return ReferTarget(without_method(named), replaces_from_uri_headers(headers))
     except (BadMessage, ValueError):
         return None
 
 
-def is_callable(uri: bytes) -> bool:
+def is_sip_uri(uri: bytes) -> bool:
     """Return True if `uri` is a valid SIP or SIPS URI."""
     try:
         return parse_uri(uri).is_sip
@@ -60,7 +64,7 @@ def is_callable(uri: bytes) -> bool:
         return False
 
 
-def contact_in(value: bytes) -> bytes:
+def uri_of_contact(value: bytes) -> bytes:
     """Return the URI of a Contact header value."""
     return parse_name_addr(value).uri
 
@@ -71,7 +75,7 @@ def without_method(uri: bytes) -> bytes:
     return b";".join([head, *(each for each in params if not each.lower().startswith(b"method="))])
 
 
-def replaces_in(headers: bytes) -> bytes:
+def replaces_from_uri_headers(headers: bytes) -> bytes:
     """Return the unescaped Replaces value from URI headers (RFC 3261 §19.1.1), or empty bytes.
 
     Raises ValueError if it contains line breaks or control characters.
@@ -85,21 +89,21 @@ def replaces_in(headers: bytes) -> bytes:
     return b""
 
 
-def wants_no_news(refer: Message) -> bool:
+def has_refer_sub_false(refer: Message) -> bool:
     """Return True if a REFER has `Refer-Sub: false` (RFC 4488)."""
     return any(value.strip().lower() == b"false" for value in refer.named(b"Refer-Sub"))
 
 
-def moved_name(refer: Message, record: DialogRecord, end: End) -> bytes:
+def transferee_name_addr(refer: Message, record: DialogRecord, end: CallEnd) -> bytes:
     """Return the transferee's display name and URI as the transferor saw them."""
     caller = record.mangled_from_uri or record.from_uri
     uri = caller if end.is_caller else record.to_uri
     shown = refer.to_addr.display if refer.to_addr.uri == uri else None
-    return renamed(parse_name_addr(b"<" + uri + b">"), shown or None, uri)
+    return rewrite_name_addr(parse_name_addr(b"<" + uri + b">"), shown or None, uri)
 
 
-def invite_for(
-    wish: Wish,
+def build_target_invite(
+    wish: ReferTarget,
     refer: Message,
     caller: bytes,
     tag: bytes,
@@ -115,7 +119,7 @@ def invite_for(
         b"From: %b;tag=%b\r\n" % (caller, tag),
         b"To: <%b>\r\n" % wish.uri,
         b"Call-ID: %b\r\n" % refer.call_id,
-        b"CSeq: %d INVITE\r\n" % NUMBER,
+        b"CSeq: %d INVITE\r\n" % INITIAL_CSEQ,
         b"Contact: <%b>\r\n" % contact,
         ALLOW,
         # omitted for a command
@@ -127,36 +131,45 @@ def invite_for(
     return b"".join(lines)
 
 
-def plan_of(leaver: End, target: bytes, chance: bytes, command: bytes, moved: bytes = b"") -> Plan:
+def synthetic_transfer_plan(
+    transferor: CallEnd, target: bytes, token: bytes, command: bytes, transferee_from: bytes = b""
+) -> TransferState:
     """Build the plan for a server-initiated transfer, with a synthetic REFER.
 
-    `chance` is a unique token for its tag and branch. `moved` overrides the name and URI under
-    which the target sees the transferee.
+    `token` is a unique token for its tag and branch. `transferee_from` overrides the name and URI
+    under which the target sees the transferee.
     """
-    call_id = leaver.key.split(b"\0")[0]
+    call_id = transferor.key.split(b"\0")[0]
     lines = [
         b"REFER %b SIP/2.0" % target,
-        b"Via: SIP/2.0/UDP invalid;branch=z9hG4bK%b" % chance,
-        b"From: <sip:invalid>;tag=%b" % chance,
-        b"To: %b" % (moved or b"<sip:invalid>"),
+        b"Via: SIP/2.0/UDP invalid;branch=z9hG4bK%b" % token,
+        b"From: <sip:invalid>;tag=%b" % token,
+        b"To: %b" % (transferee_from or b"<sip:invalid>"),
         b"Call-ID: %b" % call_id,
         b"CSeq: 1 REFER",
         b"\r\n",
     ]
-    plan = Plan(CALLING, b"\r\n".join(lines), number=1, tag=leaver.tag, silent=1, command=command)
-    plan.is_caller, plan.target = int(leaver.is_caller), target
-    plan.new = key_of(call_id, chance)
+    plan = TransferState(
+        STEP_CALLING_TARGET,
+        b"\r\n".join(lines),
+        refer_cseq=1,
+        callee_tag=transferor.tag,
+        suppress_notify=1,
+        command=command,
+    )
+    plan.transferor_is_caller, plan.target = int(transferor.is_caller), target
+    plan.target_call_key = dialog_key(call_id, token)
     return plan
 
 
-def news(number: int, status: bytes, is_last: bool) -> tuple[bytes, bytes]:
+def refer_notify_content(number: int, status: bytes, is_last: bool) -> tuple[bytes, bytes]:
     """Return the headers and body of a NOTIFY for the REFER with this CSeq (RFC 3515 §2.4.4)."""
     state = b"terminated;reason=noresource" if is_last else b"active;expires=300"
     headers = b"Event: refer;id=%d\r\nSubscription-State: %b\r\n" % (number, state)
     return headers, b"SIP/2.0 %b\r\n" % status
 
 
-def side_of(record: DialogRecord, end: End) -> Leg | None:
+def party_leg(record: DialogRecord, end: CallEnd) -> Leg | None:
     """Return the leg of the party that `end` identifies, or None if it no longer exists."""
-    leg = record.callee(end.tag)
+    leg = record.find_callee(end.tag)
     return record.caller if leg is not None and end.is_caller else leg

@@ -16,66 +16,80 @@ from proxy.core.pending import Pending
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.bridge import (
-    ASKING,
-    CALLING,
-    FAILED,
-    JOINED,
-    End,
-    Plan,
-    joint_in,
-    leave_open,
-    plan_in,
+    STEP_AWAITING_OFFER,
+    STEP_BRIDGED,
+    STEP_CALLING_TARGET,
+    STEP_FAILED,
+    CallEnd,
+    TransferState,
+    read_bridge,
+    read_transfer_state,
+    vacate_end,
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import address_in
-from proxy.dialog.layout import JOINT
-from proxy.dialog.record import key_of
+from proxy.dialog.ended_call import user_at_host
+from proxy.dialog.layout import HAS_BRIDGE_STATE
+from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
-from proxy.dialog.topology_hiding import BETWEEN, USERS, Hidden, hidden_with
+from proxy.dialog.topology_hiding import (
+    FLAG_B2BUA,
+    FLAG_KEEP_USER,
+    HidingState,
+    hiding_state_of_leg,
+)
 from proxy.features.auth.address_groups import source_group
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate, needs_authentication
-from proxy.features.b2bua.attended_transfer import called_anew, consulted, on_hold
-from proxy.features.b2bua.bridged_calls import find_tag
-from proxy.features.b2bua.bridged_media import address_at, is_carried
-from proxy.features.b2bua.bridges import Joints
-from proxy.features.b2bua.hold_music import Interlude
-from proxy.features.b2bua.offer_answer import offer_of
-from proxy.features.b2bua.refer import (
-    Wish,
-    invite_for,
-    is_callable,
-    moved_name,
-    side_of,
-    wants_no_news,
-    wish_in,
+from proxy.features.b2bua.attended_transfer import (
+    cancel_early_consultation,
+    find_consultation_call,
+    inactive_sdp,
 )
-from proxy.features.b2bua.transfer import LIMIT_S, Transfer, moved_end
+from proxy.features.b2bua.bridged_calls import callee_tag_of
+from proxy.features.b2bua.bridged_media import has_media_relay, parse_stored_address
+from proxy.features.b2bua.bridges import BridgeManager
+from proxy.features.b2bua.hold_music import MusicOnHold
+from proxy.features.b2bua.offer_answer import reusable_offer
+from proxy.features.b2bua.refer import (
+    ReferTarget,
+    build_target_invite,
+    has_refer_sub_false,
+    is_sip_uri,
+    parse_refer_to,
+    party_leg,
+    transferee_name_addr,
+)
+from proxy.features.b2bua.transfer import OPEN_OFFER_TIMEOUT_S, Transfer, transferee_party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.gateways.failover import sending_gateway
 from proxy.features.toll_fraud.payers import user_with
 from proxy.features.toll_fraud.refer import UNKNOWN_SENDER, is_exempt, reject_refer
 from proxy.limits.counters import TRANSFERS
-from proxy.sip.address import Address, address_of
+from proxy.sip.address import Address, parse_address
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri, unescape_user
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-BREATH_S: Final = 0.5
-ON_LEAVE: Final = ("go on", "cancel")
-NOTIFY: Final = ("progress", "result", "never")
+CANCEL_SETTLE_S: Final = 0.5
+ON_LEAVE_OPTIONS: Final = ("go on", "cancel")
+NOTIFY_OPTIONS: Final = ("progress", "result", "never")
 HOLD: Final = b"hold"  # instead of a media server URI: put the transferee on hold
 Policy = Callable[[Any], Coroutine[Any, Any, None]]
 
 
-class Accepted:
+class AcceptedTransfer:
     """An accepted transfer: the INVITE to the transfer target and the user it is billed to."""
 
     def __init__(
-        self, transfer: Transfer, plan: Plan, invite: Message, user: User | None, to: Address
+        self,
+        transfer: Transfer,
+        plan: TransferState,
+        invite: Message,
+        user: User | None,
+        to: Address,
     ) -> None:
         self.transfer = transfer
         self.plan = plan
@@ -83,112 +97,125 @@ class Accepted:
         self.user = user
         self.receiver = to  # the transferee's address, for which responses are prepared
 
-    def bring(self, refer: ServerRequest, call: ServerRequest) -> Pending:
+    def continue_policy(self, refer: ServerRequest, call: ServerRequest) -> Pending:
         """Inject the INVITE; return an awaitable that moves the REFER's policy over to it."""
-        self.begin(call)
-        return Handover(refer, call)
+        self.inject_invite(call)
+        return PolicyHandover(refer, call)
 
-    def begin(self, call: ServerRequest) -> None:
+    def inject_invite(self, call: ServerRequest) -> None:
         """Inject the INVITE to the transfer target, track its dialog and start hold or music."""
         transfer = self.transfer
-        transfer.call, transfer.invite = call, self.invite
-        transfer.joints.home.receive(call, self.receiver, transfer.hear)
-        begin_record(call, self.plan, self.user, transfer.key)
-        if self.plan.music == HOLD:
-            self.hold()
-        elif self.plan.music:
-            self.entertain(type(call))
-        elif self.plan.held_as and not self.plan.held:  # the transferee's offer awaits an answer
-            transfer.limit(LIMIT_S if self.plan.offered else 0.0)
+        transfer.target_request, transfer.invite = call, self.invite
+        transfer.bridges.loopback.inject_request(call, self.receiver, transfer.on_response)
+        track_transfer_call(call, self.plan, self.user, transfer.key)
+        if self.plan.moh_uri == HOLD:
+            self.hold_transferee()
+        elif self.plan.moh_uri:
+            self.start_music_on_hold(type(call))
+        # the transferee's offer awaits an answer
+        elif self.plan.interim_ack_cseq and not self.plan.interim_answer_sdp:
+            transfer.start_offer_timer(
+                OPEN_OFFER_TIMEOUT_S if self.plan.sdp_offered_to_target else 0.0
+            )
 
-    def hold(self) -> None:
+    def hold_transferee(self) -> None:
         """Put the transferee on hold, if its SDP is known."""
         transfer, plan = self.transfer, self.plan
         dialog = transfer.dialog()
-        if dialog is not None and plan.offered:
-            waits = transfer.interlude = Interlude(transfer, moved_end(dialog, plan))
-            waits.send_off(
-                on_hold(plan.offered), lambda said, answer: None if answer else waits.do_without()
+        if dialog is not None and plan.sdp_offered_to_target:
+            waits = transfer.music_on_hold = MusicOnHold(transfer, transferee_party(dialog, plan))
+            waits.send_hold_offer(
+                inactive_sdp(plan.sdp_offered_to_target),
+                lambda said, answer: None if answer else waits.skip_media_server(),
             )
 
-    def entertain(self, kind: type[ServerRequest]) -> None:
+    def start_music_on_hold(self, kind: type[ServerRequest]) -> None:
         """Call the music-on-hold server for the transferee, unless that call is already over."""
-        joints, plan, worker = self.transfer.joints, self.plan, self.transfer.worker
-        key = key_of(self.invite.call_id, own_name(worker, b"music", parse(plan.refer)))
+        joints, plan, worker = self.transfer.bridges, self.plan, self.transfer.worker
+        key = dialog_key(self.invite.call_id, tag_from_refer(worker, b"music", parse(plan.refer)))
         dialog, known = joints.open(self.transfer.key), joints.open(key)
-        moved = None if dialog is None else moved_end(dialog, plan)
+        moved = None if dialog is None else transferee_party(dialog, plan)
         other = None if moved is None else joints.open(moved.key)
-        if moved is None or other is None or plan.held or plan.step != CALLING:
+        if (
+            moved is None
+            or other is None
+            or plan.interim_answer_sdp
+            or plan.step != STEP_CALLING_TARGET
+        ):
             return
-        waits = Interlude(self.transfer, moved, key)
+        waits = MusicOnHold(self.transfer, moved, key)
         if known is not None and known.state > DialogState.CONFIRMED_NA:
             # the server rejected the call, and the worker crashed before handling that
-            if not plan.brought_as:
-                waits.do_without()
+            if not plan.moh_reinvite_cseq:
+                waits.skip_media_server()
             return
-        self.transfer.note(waits=key)
+        self.transfer.set_plan_fields(moh_call_key=key)
         record = other.record()
-        self.transfer.interlude = waits
+        self.transfer.music_on_hold = waits
 
         def invite(offer: bytes) -> None:
-            made = invite_from(worker, plan, moved, record, key, Wish(plan.music), offer)
+            made = build_transfer_invite(
+                worker, plan, moved, record, key, ReferTarget(plan.moh_uri), offer
+            )
             call = waits.call = kind(worker, made, self.receiver, plan.listener)
-            joints.home.receive(call, self.receiver, waits.hear)
-            begin_record(call, plan, self.user, self.transfer.key)
-            call.relaying.hiding = hidden_likewise(record, moved)
-            call.run(send_on)
+            joints.loopback.inject_request(call, self.receiver, waits.on_response)
+            track_transfer_call(call, plan, self.user, self.transfer.key)
+            call.relaying.hiding = inherited_hiding(record, moved)
+            call.run(relay_to_request_uri)
 
-        if plan.asks or plan.held_as:
-            waits.ask(invite)
+        if plan.needs_transferee_offer or plan.interim_ack_cseq:
+            waits.request_transferee_offer(invite)
         else:
             invite(b"")
 
 
-async def accept(
+async def accept_refer(
     request: ProxyRequest, on_leave: str, notify: str, music: bytes, renegotiate: bool
-) -> Accepted | None:
+) -> AcceptedTransfer | None:
     """Validate and accept a REFER; return None if it was rejected or needs no new INVITE."""
-    if on_leave not in ON_LEAVE:
-        raise ValueError(f"on_leave must be {' or '.join(ON_LEAVE)}, not {on_leave!r}")
-    if notify not in NOTIFY:
-        raise ValueError(f"notify must be {' or '.join(NOTIFY)}, not {notify!r}")
-    if music not in (b"", HOLD) and not is_callable(music):
+    if on_leave not in ON_LEAVE_OPTIONS:
+        raise ValueError(f"on_leave must be {' or '.join(ON_LEAVE_OPTIONS)}, not {on_leave!r}")
+    if notify not in NOTIFY_OPTIONS:
+        raise ValueError(f"notify must be {' or '.join(NOTIFY_OPTIONS)}, not {notify!r}")
+    if music not in (b"", HOLD) and not is_sip_uri(music):
         raise ValueError(f"music must be a SIP URI or 'hold', not {music!r}")
     worker = request.worker
     if CallTracker not in worker.features:
         raise RuntimeError("transfer() needs [dialog] enabled = true")
-    joints: Joints = worker.features[CallTracker].joints
+    joints: BridgeManager = worker.features[CallTracker].bridges
     if request.method != "REFER" or not request.came_by_our_route:
         raise ValueError("transfer() needs an in-dialog REFER")
-    wish = wish_in(request.message, worker.registrar.rules.domains)
+    wish = parse_refer_to(request.message, worker.registrar.rules.domains)
     if wish is None:
         request.reply(400, "Bad Refer-To")
         return None
-    known = plan_of(request.dialog)
+    known = dialog_transfer_plan(request.dialog)
     # retransmission after a worker crash
     if known is not None and known.refer == request.message.data:
-        user = user_in(known.user)
+        user = decode_billed_user(known.billed_user)
     else:
-        user = await payer(request)
+        user = await billed_user(request)
         if request.answered:
             return None
-    if not request.hold():
+    if not request.ensure_transaction():
         return None
-    plan = Plan(cancels=int(on_leave == "cancel"), brief=int(notify == "result"))
-    plan.asks = int(renegotiate)
-    plan.dismisses, plan.music = int(notify == "never"), music
-    found = consulted(joints, wish.replaces, request.message)
+    plan = TransferState(
+        cancel_on_hangup=int(on_leave == "cancel"), final_notify_only=int(notify == "result")
+    )
+    plan.needs_transferee_offer = int(renegotiate)
+    plan.release_transferor, plan.moh_uri = int(notify == "never"), music
+    found = find_consultation_call(joints, wish.replaces, request.message)
     if found is None:
-        return begin(request, joints, wish, user, plan)
+        return start_transfer(request, joints, wish, user, plan)
     end, record = found
     if record.state != DialogState.EARLY:
-        return begin(request, joints, wish, user, plan, end)
-    wish = Wish(called_anew(joints, end, record))
-    await request.pause(BREATH_S)  # let the target's phone process the CANCEL first
-    return begin(request, joints, wish, user, plan)
+        return start_transfer(request, joints, wish, user, plan, end)
+    wish = ReferTarget(cancel_early_consultation(joints, end, record))
+    await request.pause(CANCEL_SETTLE_S)  # let the target's phone process the CANCEL first
+    return start_transfer(request, joints, wish, user, plan)
 
 
-async def payer(request: ProxyRequest) -> User | None:
+async def billed_user(request: ProxyRequest) -> User | None:
     """Return the local user who pays for the new call, authenticated if [auth] is enabled.
 
     None for a gateway or a trusted address, which is judged by its address as for any call. With
@@ -205,7 +232,7 @@ async def payer(request: ProxyRequest) -> User | None:
             reject_refer(request, UNKNOWN_SENDER)
         return None
     uri = parse_uri(request.message.from_uri)
-    home = request.worker.registrar.rules.domains.home_of(uri.host) or uri.host
+    home = request.worker.registrar.rules.domains.local_domain_of(uri.host) or uri.host
     return User(unescape_user(uri.user), home, home)
 
 
@@ -220,188 +247,201 @@ async def authorize_party(request: ProxyRequest) -> User | None:
     return await authenticate(request, None if auth.rules.realm else realm, own=False)
 
 
-def begin(
+def start_transfer(
     request: ProxyRequest,
-    joints: Joints,
-    wish: Wish,
+    joints: BridgeManager,
+    wish: ReferTarget,
     user: User | None,
-    wanted: Plan,
-    end: End | None = None,
-) -> Accepted | None:
+    wanted: TransferState,
+    end: CallEnd | None = None,
+) -> AcceptedTransfer | None:
     """Store the transfer plan, reply 202 and build the INVITE to the transfer target.
 
     `end` is the transferor's side of an existing consultation call; then no INVITE is needed.
     """
     refer, worker = request.message, request.worker
-    dialog = worker.dialogs.find(refer) if worker.dialogs is not None else None
+    dialog = worker.dialogs.match_dialog(refer) if worker.dialogs is not None else None
     if dialog is None or not dialog.is_live:
         request.reply(481)
         return None
-    joint = joint_in(dialog.payload)
-    if joint is not None and bool(joint.is_caller) == dialog.from_caller:
+    joint = read_bridge(dialog.payload)
+    if joint is not None and bool(joint.is_caller_vacant) == dialog.from_caller:
         request.reply(202)  # already done, but the worker crashed before replying
         return None
-    plan = plan_in(dialog.payload)
+    plan = read_transfer_state(dialog.payload)
     if plan is not None and plan.refer != refer.data:
         request.reply(491)
         return None
     if plan is None:
         plan = wanted
-        fill(plan, request, dialog, wish, user, end)
-        if not dialog.change(partial(joints.keep, plan=plan)):
+        fill_plan_from_refer(plan, request, dialog, wish, user, end)
+        if not dialog.edit_record(partial(joints.store_plan, plan=plan)):
             request.reply(503)
             return None
         worker.counters.add(TRANSFERS, 1)
-    has_to_call = joints.has_to_call(plan)
-    accepted = make_call(joints, dialog, plan, user) if has_to_call else None
+    has_to_call = joints.must_call_target(plan)
+    accepted = prepare_target_call(joints, dialog, plan, user) if has_to_call else None
     if accepted is None and has_to_call:
         request.reply(481)
         return None
-    request.reply(202, headers=b"Refer-Sub: false\r\n" if wants_no_news(refer) else b"")
-    if plan.dismisses:
-        joints.transfer(dialog.key).dismiss()
-    elif plan.step not in (JOINED, FAILED):
-        joints.transfer(dialog.key).tell(plan.told or b"100 Trying")
+    request.reply(202, headers=b"Refer-Sub: false\r\n" if has_refer_sub_false(refer) else b"")
+    if plan.release_transferor:
+        joints.transfer(dialog.key).release_transferor_early()
+    elif plan.step not in (STEP_BRIDGED, STEP_FAILED):
+        joints.transfer(dialog.key).notify_transferor(plan.notified_status or b"100 Trying")
     if not has_to_call:
-        joints.own.look(dialog.key)
+        joints.sender.run_due_actions(dialog.key)
     return accepted
 
 
-def fill(
-    plan: Plan,
+def fill_plan_from_refer(
+    plan: TransferState,
     request: ProxyRequest,
     dialog: Dialog,
-    wish: Wish,
+    wish: ReferTarget,
     user: User | None,
-    end: End | None,
+    end: CallEnd | None,
 ) -> None:
     """Add the details of a REFER to a plan that already holds the policy's options."""
     refer = request.message
-    plan.step, plan.refer, plan.number = CALLING, refer.data, refer.cseq
+    plan.step, plan.refer, plan.refer_cseq = STEP_CALLING_TARGET, refer.data, refer.cseq
     plan.source, plan.listener = request.source.sockaddr, request.listener
-    plan.tag, plan.is_caller = find_tag(dialog), int(dialog.from_caller)
-    plan.user = b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
-    plan.silent = int(wants_no_news(refer))
-    plan.left = plan.dismisses  # the transferor is about to get a BYE
-    plan.new = key_of(refer.call_id, own_name(request.worker, b"tag", refer))
+    plan.callee_tag, plan.transferor_is_caller = callee_tag_of(dialog), int(dialog.from_caller)
+    plan.billed_user = b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
+    plan.suppress_notify = int(has_refer_sub_false(refer))
+    plan.transferor_left = plan.release_transferor  # the transferor is about to get a BYE
+    plan.target_call_key = dialog_key(refer.call_id, tag_from_refer(request.worker, b"tag", refer))
     plan.target, plan.replaces = wish
     if end is not None:
-        plan.step, plan.is_known, plan.new = ASKING, 1, end.key
-        plan.callee, plan.open_callee = end.tag, int(not end.is_caller)
+        plan.step, plan.is_attended, plan.target_call_key = STEP_AWAITING_OFFER, 1, end.key
+        plan.target_call_tag, plan.target_is_caller = end.tag, int(not end.is_caller)
 
 
-def make_call(joints: Joints, dialog: Dialog, plan: Plan, user: User | None) -> Accepted | None:
+def prepare_target_call(
+    joints: BridgeManager, dialog: Dialog, plan: TransferState, user: User | None
+) -> AcceptedTransfer | None:
     """Build the INVITE to the transfer target; it is identical when rebuilt after a crash."""
-    moved = moved_end(dialog, plan)
+    moved = transferee_party(dialog, plan)
     other = joints.open(moved.key)
     record = None if other is None else other.record()
-    side = None if record is None else side_of(record, moved)
+    side = None if record is None else party_leg(record, moved)
     if other is None or record is None or side is None:
         return None
-    if plan.held:
-        joints.acknowledge(moved, plan.held_as, plan.held)
+    if plan.interim_answer_sdp:
+        joints.send_ack(moved, plan.interim_ack_cseq, plan.interim_answer_sdp)
     transfer = Transfer(joints, dialog.key)
-    transfer.take_up()
+    transfer.register()
     # otherwise the INVITE may already have been sent
-    if not plan.offered and joints.open(plan.new) is None:
-        plan.offered = offer_of(other, moved)
-        transfer.note(offered=plan.offered)
-    wish = Wish(plan.target, plan.replaces)
-    invite = invite_from(joints.worker, plan, moved, record, plan.new, wish, plan.offered)
+    if not plan.sdp_offered_to_target and joints.open(plan.target_call_key) is None:
+        plan.sdp_offered_to_target = reusable_offer(other, moved)
+        transfer.set_plan_fields(sdp_offered_to_target=plan.sdp_offered_to_target)
+    wish = ReferTarget(plan.target, plan.replaces)
+    invite = build_transfer_invite(
+        joints.worker, plan, moved, record, plan.target_call_key, wish, plan.sdp_offered_to_target
+    )
     seen = record.source if moved.is_caller else side.destination
     # with a media relay, the relay receives the SDP instead
-    receiver = None if is_carried(other) else address_at(seen)
-    return Accepted(transfer, plan, invite, user, receiver or address_of(b"127.0.0.1", 0))
+    receiver = None if has_media_relay(other) else parse_stored_address(seen)
+    return AcceptedTransfer(
+        transfer, plan, invite, user, receiver or parse_address(b"127.0.0.1", 0)
+    )
 
 
-def invite_from(
+def build_transfer_invite(
     worker: WorkerContext,
-    plan: Plan,
-    moved: End,
+    plan: TransferState,
+    transferee: CallEnd,
     record: DialogRecord,
     key: bytes,
-    wish: Wish,
+    wish: ReferTarget,
     offer: bytes = b"",
 ) -> Message:
     """Build an INVITE on behalf of the transferee; `key` is the new dialog's key."""
     refer, tag = parse(plan.refer), key.split(b"\0")[1]
-    here = worker.identity.named(plan.listener, b"").partition(b";")[0]
-    branch = own_branch(worker, refer, b"transfer " if key == plan.new else b"music ")
+    here = worker.identity.contact_address(plan.listener, b"").partition(b";")[0]
+    branch = branch_from_refer(
+        worker, refer, b"transfer " if key == plan.target_call_key else b"music "
+    )
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (here, branch)
-    side = side_of(record, moved) or Leg()
-    name = moved_name(refer, record, moved)
-    return parse(invite_for(wish, refer, name, tag, side.contact, via, offer))
+    side = party_leg(record, transferee) or Leg()
+    name = transferee_name_addr(refer, record, transferee)
+    return parse(build_target_invite(wish, refer, name, tag, side.contact, via, offer))
 
 
-def hidden_likewise(record: DialogRecord, end: End) -> Hidden | None:
+def inherited_hiding(record: DialogRecord, end: CallEnd) -> HidingState | None:
     """Return the topology hiding settings that a party's new call inherits, or None."""
-    hidden = hidden_with(record, record.callee(end.tag) or Leg())
+    hidden = hiding_state_of_leg(record, record.find_callee(end.tag) or Leg())
     if hidden is None:
         return None
-    return Hidden(bytes(each for each in hidden.flags if each in USERS + BETWEEN), hidden.prefix)
+    return HidingState(
+        bytes(each for each in hidden.flags if each in FLAG_KEEP_USER + FLAG_B2BUA),
+        hidden.call_id_prefix,
+    )
 
 
-async def send_on(call: ProxyRequest) -> None:
+async def relay_to_request_uri(call: ProxyRequest) -> None:
     """Route a call to an operator-configured URI, bypassing the routing policy."""
     call.relay(call.lookup() if call.is_for_us else None)
 
 
-def own_branch(worker: WorkerContext, refer: Message, what: bytes) -> bytes:
+def branch_from_refer(worker: WorkerContext, refer: Message, what: bytes) -> bytes:
     """Return the Via branch for an INVITE that results from a REFER."""
-    return worker.signer.own_branch(what + refer.branch + refer.call_id + refer.from_tag)
+    return worker.signer.local_branch(what + refer.branch + refer.call_id + refer.from_tag)
 
 
-def own_name(worker: WorkerContext, what: bytes, refer: Message) -> bytes:
+def tag_from_refer(worker: WorkerContext, what: bytes, refer: Message) -> bytes:
     """Return a local tag that is derived from a REFER."""
     said = b"%b %b %b %d" % (what, refer.call_id, refer.from_tag, refer.cseq)
-    return worker.signer.own_branch(said)[len(BRANCH_COOKIE) :]
+    return worker.signer.local_branch(said)[len(BRANCH_COOKIE) :]
 
 
-def begin_record(call: ServerRequest, plan: Plan, user: User | None, key: bytes) -> bool:
+def track_transfer_call(
+    call: ServerRequest, plan: TransferState, user: User | None, key: bytes
+) -> bool:
     """Create the dialog record for a transfer's new call; return False if the table is full.
 
     `key` identifies the dialog that holds the transfer plan.
     """
     calls, relay = call.worker.features.get(CallTracker), call.relaying
     relay.record_route = True
-    if calls is None or not calls.begin(relay, JOINT, 0, b""):
+    if calls is None or not calls.create_dialog(relay, HAS_BRIDGE_STATE, 0, b""):
         return False
     dialog = relay.dialog
     if dialog is None:
         return False
-    asked_by = plan.command or (user.aor if user else address_in(parse(plan.refer).from_uri))
+    asked_by = plan.command or (user.aor if user else user_at_host(parse(plan.refer).from_uri))
 
     def name(record: DialogRecord) -> bool:
-        leave_open(record, End(record.key, dialog.did, b"", True), asked_in=key)
+        vacate_end(record, CallEnd(record.key, dialog.did, b"", True), asked_in=key)
         record.transferred_by = asked_by
         record.forwarded_by = b"" if user is None else user.aor
         return True
 
-    return dialog.change(name)
+    return dialog.edit_record(name)
 
 
-def plan_of(dialog: Dialog | None) -> Plan | None:
+def dialog_transfer_plan(dialog: Dialog | None) -> TransferState | None:
     """Return the plan of the transfer in progress in a dialog, or None."""
-    return None if dialog is None else plan_in(dialog.payload)
+    return None if dialog is None else read_transfer_state(dialog.payload)
 
 
-def user_in(text: bytes) -> User | None:
+def decode_billed_user(text: bytes) -> User | None:
     """Decode the billed user stored in a transfer plan; None if there is none."""
     return User(*text.split(b"\0")) if text else None
 
 
-class Handover(Pending):
+class PolicyHandover(Pending):
     """Awaitable that moves a policy coroutine from a REFER to the resulting INVITE."""
 
     def __init__(self, refer: ServerRequest, call: ServerRequest) -> None:
         super().__init__()
         self.refer: ServerRequest | None = refer
         self.call: ServerRequest | None = call
-        self.under_way = True
+        self.in_progress = True
         worker = refer.worker
         worker.layer.timers.start(worker.now, 0.0, self, 0)
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Move the suspended coroutine to the INVITE and resume it there."""
         refer, call = self.refer, self.call
         self.refer = self.call = self.waiter = None
@@ -409,20 +449,20 @@ class Handover(Pending):
             return
         coroutine, refer.coroutine, refer.awaited = refer.coroutine, None, None
         self.done = True
-        refer.ended()
-        call.run(Onward(coroutine, refer.policy))
+        refer.on_policy_returned()
+        call.run(ResumedPolicy(coroutine, refer.policy))
 
 
-class Onward:
+class ResumedPolicy:
     """Policy for a transfer's INVITE: first the REFER's suspended coroutine, then the usual."""
 
-    def __init__(self, rest: Coroutine[Any, Any, None], policy: Policy | None) -> None:
-        self.rest: Coroutine[Any, Any, None] | None = rest
+    def __init__(self, suspended: Coroutine[Any, Any, None], policy: Policy | None) -> None:
+        self.suspended: Coroutine[Any, Any, None] | None = suspended
         self.policy = policy
 
     def __call__(self, request: ServerRequest) -> Coroutine[Any, Any, None]:
         """Return the suspended coroutine the first time, and a new policy run afterwards."""
-        rest, self.rest = self.rest, None
+        rest, self.suspended = self.suspended, None
         if rest is not None:
             return rest
         assert self.policy is not None

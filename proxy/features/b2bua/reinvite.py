@@ -6,183 +6,200 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from proxy.dialog.bridge import End
-from proxy.dialog.cseq_shift import take_number
+from proxy.dialog.bridge import CallEnd
+from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.local_requests import Content
-from proxy.dialog.nat import is_inside, reached_at
-from proxy.dialog.route_set import target_of
+from proxy.dialog.local_requests import RequestContent
+from proxy.dialog.nat import is_private_address, real_address_for_contact
+from proxy.dialog.route_set import remote_target
 from proxy.errors import BadMessage
-from proxy.features.b2bua.bridged_media import address_at, seen_by_engine
-from proxy.features.b2bua.messages import PAUSE_S, Acknowledgement, within
-from proxy.features.b2bua.refer import side_of
-from proxy.features.topology_hiding.session_timers import note_told, own_answered, own_lines
-from proxy.features.uac.dialog_requests import CROSSED
+from proxy.features.b2bua.bridged_media import parse_stored_address, rewrite_sdp_for_leg
+from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, request_for_media_relay
+from proxy.features.b2bua.refer import party_leg
+from proxy.features.topology_hiding.session_timers import (
+    on_own_refresh_2xx,
+    reinvite_timer_headers,
+    store_sent_sdp,
+)
+from proxy.features.uac.dialog_requests import GLARE_STATUSES
 from proxy.sip.message import Message
-from proxy.sip.sdp import description_of
+from proxy.sip.sdp import extract_sdp
 from proxy.sip.uri import parse_uri
-from proxy.transaction.timers import Timed
+from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
-    from proxy.features.b2bua.bridged_calls import MovedCalls
+    from proxy.features.b2bua.bridged_calls import BridgedCalls
     from proxy.features.b2bua.transfer import Transfer
 
-ROUNDS: Final = 5  # limit on retries after glare
-Then = Callable[[bytes, bytes], None]
+MAX_GLARE_RETRIES: Final = 5  # limit on retries after glare
+SdpCallback = Callable[[bytes, bytes], None]
 
 
-class Reinvite(Timed):
+class Reinvite(TimerOwner):
     """A transfer's re-INVITE to one party. Without an offer it requests one and delays its ACK.
 
-    `number` is the name of the `Plan` field that stores its CSeq. `then` receives the response's
-    SDP twice: as received, and as the other party must see it. Both are empty on failure.
+    `cseq_field` is the name of the `TransferState` field that stores its CSeq. `on_sdp` receives
+    the response's SDP twice: as received, and as the other party must see it. Both are empty on
+    failure.
     """
 
-    def __init__(self, transfer: Transfer, end: End, number: str, offer: bytes, then: Then) -> None:
+    def __init__(
+        self, transfer: Transfer, end: CallEnd, cseq_field: str, offer: bytes, on_sdp: SdpCallback
+    ) -> None:
         self.transfer = transfer
         self.end = end
-        self.number = number
+        self.cseq_field = cseq_field
         self.offer = offer
-        self.then = then
+        self.on_sdp = on_sdp
         self.cseq = 0
-        self.rounds = 0
-        self.sent = b""  # the offer after the media relay has rewritten it
+        self.glare_retries = 0
+        self.sent_sdp = b""  # the offer after the media relay has rewritten it
         self.reply: Message | None = None
-        self.acknowledgement: Acknowledgement | None = None
+        self.acknowledgement: AckRequest | None = None
 
     @property
-    def said(self) -> bytes:
+    def received_sdp(self) -> bytes:
         """The SDP of the 2xx; empty for a failure, whose SDP is no offer (RFC 3261 §21.4.26)."""
         reply = self.reply
-        return b"" if reply is None or reply.status >= 300 else description_of(reply)
+        return b"" if reply is None or reply.status >= 300 else extract_sdp(reply)
 
     def begin(self) -> None:
         """Send the re-INVITE; after a worker crash, resend it with the stored CSeq."""
-        _, plan = self.transfer.opened()
-        self.cseq = 0 if plan is None else getattr(plan, self.number) or self.take()
-        found = self.transfer.joints.found(self.end)
+        _, plan = self.transfer.load_plan()
+        self.cseq = 0 if plan is None else getattr(plan, self.cseq_field) or self.allocate_cseq()
+        found = self.transfer.bridges.find_party(self.end)
         if found is None or not self.cseq:
-            self.then(b"", b"")
+            self.on_sdp(b"", b"")
             return
         dialog, record, leg = found
 
         def send(message: Message) -> None:
-            self.sent = description_of(message)
-            content = Content(own_lines(record, self.end.is_caller), self.sent)
-            what = ("INVITE", self.cseq, self.report, content)
-            self.transfer.own.send(record, leg, self.end.is_caller, *what, None, self.hear)
+            self.sent_sdp = extract_sdp(message)
+            content = RequestContent(
+                reinvite_timer_headers(record, self.end.is_caller), self.sent_sdp
+            )
+            what = ("INVITE", self.cseq, self.on_final_status, content)
+            self.transfer.sender.send(
+                record, leg, self.end.is_caller, *what, None, self.on_response
+            )
 
-        asked = within(record, leg, self.end.is_caller, "INVITE", self.cseq, self.offer)
-        seen_by_engine(self.transfer.worker, dialog, asked, send)
+        asked = request_for_media_relay(
+            record, leg, self.end.is_caller, "INVITE", self.cseq, self.offer
+        )
+        rewrite_sdp_for_leg(self.transfer.worker, dialog, asked, send)
 
-    def take(self) -> int:
+    def allocate_cseq(self) -> int:
         """Allocate the next CSeq and store it in the plan; return 0 if the call has ended."""
         taken = [0]
 
         def take(record: DialogRecord) -> bool:
-            leg = record.callee(self.end.tag)
-            taken[0] = 0 if leg is None else take_number(leg, self.end.is_caller)
+            leg = record.find_callee(self.end.tag)
+            taken[0] = 0 if leg is None else allocate_cseq(leg, self.end.is_caller)
             return taken[0] > 0
 
-        dialog = self.transfer.joints.open(self.end.key)
-        if dialog is None or not dialog.is_live or not dialog.change(take):
+        dialog = self.transfer.bridges.open(self.end.key)
+        if dialog is None or not dialog.is_live or not dialog.edit_record(take):
             return 0
-        return taken[0] if self.transfer.note(**{self.number: taken[0]}) else 0
+        return taken[0] if self.transfer.set_plan_fields(**{self.cseq_field: taken[0]}) else 0
 
-    def hear(self, response: Message) -> bool:
+    def on_response(self, response: Message) -> bool:
         """Handle a final response; return True if this object sends the ACK itself."""
         is_new = self.reply is None or self.reply.status >= 300
         self.reply = response
         # it was resent with credentials
         if is_new and response.status < 300 and response.cseq > self.cseq:
             self.cseq = response.cseq
-            self.transfer.note(**{self.number: self.cseq})
-        waits = not self.offer and self.said != b""
-        joints = self.transfer.joints
-        has_moved = is_new and note_answer(joints, self.end, response, self.sent)
+            self.transfer.set_plan_fields(**{self.cseq_field: self.cseq})
+        waits = not self.offer and self.received_sdp != b""
+        joints = self.transfer.bridges
+        has_moved = is_new and record_reinvite_2xx(joints, self.end, response, self.sent_sdp)
         if has_moved and not waits:  # the prepared ACK has the old Contact
-            self.acknowledgement = joints.acknowledgement(self.end, response.cseq, b"")
+            self.acknowledgement = joints.build_ack(self.end, response.cseq, b"")
         if self.acknowledgement is not None:
             self.acknowledgement.send()
         return waits or self.acknowledgement is not None
 
-    def acknowledge(self, answer: bytes) -> None:
+    def send_ack(self, answer: bytes) -> None:
         """Send the delayed ACK with the SDP answer."""
-        self.acknowledgement = self.transfer.joints.acknowledge(self.end, self.cseq, answer)
+        self.acknowledgement = self.transfer.bridges.send_ack(self.end, self.cseq, answer)
 
-    def report(self, status: int) -> None:
-        """Handle the final status: retry after glare, else pass the SDP to `then`."""
-        worker, said = self.transfer.worker, self.said
-        dialog = self.transfer.joints.open(self.end.key)
-        if status in CROSSED and self.rounds < ROUNDS:
-            self.rounds += 1
-            worker.layer.timers.start(worker.now, PAUSE_S, self, 0)
+    def on_final_status(self, status: int) -> None:
+        """Handle the final status: retry after glare, else pass the SDP to `on_sdp`."""
+        worker, said = self.transfer.worker, self.received_sdp
+        dialog = self.transfer.bridges.open(self.end.key)
+        if status in GLARE_STATUSES and self.glare_retries < MAX_GLARE_RETRIES:
+            self.glare_retries += 1
+            worker.layer.timers.start(worker.now, GLARE_BACKOFF_S, self, 0)
         elif dialog is None or self.reply is None or not 200 <= status < 300:
-            self.then(b"", b"")
+            self.on_sdp(b"", b"")
         elif self.offer:
             answer = self.reply
-            seen_by_engine(
-                worker, dialog, answer, lambda seen: self.then(said, description_of(seen))
+            rewrite_sdp_for_leg(
+                worker, dialog, answer, lambda seen: self.on_sdp(said, extract_sdp(seen))
             )
         else:
-            self.then(said, said)
+            self.on_sdp(said, said)
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Retry the re-INVITE with a new CSeq after glare."""
-        if self.take():
+        if self.allocate_cseq():
             self.begin()
         else:
-            self.then(b"", b"")
+            self.on_sdp(b"", b"")
 
 
-class Refresh:
+class RefreshHandler:
     """Response handler for a re-INVITE or UPDATE sent as a ping or session refresh."""
 
-    def __init__(self, joints: MovedCalls, end: End) -> None:
+    def __init__(self, joints: BridgedCalls, end: CallEnd) -> None:
         self.joints = joints
         self.end = end
         self.is_answered = False
-        self.acknowledgement: Acknowledgement | None = None
+        self.acknowledgement: AckRequest | None = None
 
-    def hear(self, response: Message) -> bool:
+    def on_response(self, response: Message) -> bool:
         """Handle a final response; return True if the ACK is sent here, to a changed Contact."""
-        has_moved = not self.is_answered and note_answer(self.joints, self.end, response)
+        has_moved = not self.is_answered and record_reinvite_2xx(self.joints, self.end, response)
         self.is_answered |= response.status < 300
         if has_moved and response.cseq_method == "INVITE":
-            self.acknowledgement = self.joints.acknowledgement(self.end, response.cseq, b"")
+            self.acknowledgement = self.joints.build_ack(self.end, response.cseq, b"")
         if self.acknowledgement is not None:
             self.acknowledgement.send()
         return self.acknowledgement is not None
 
 
-def note_answer(joints: MovedCalls, end: End, response: Message, offer: bytes = b"") -> bool:
+def record_reinvite_2xx(
+    joints: BridgedCalls, end: CallEnd, response: Message, offer: bytes = b""
+) -> bool:
     """Store a 2xx's session timer, Contact and accepted offer; True if the Contact changed."""
     dialog = joints.open(end.key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:
         return False
-    own_answered(joints.worker, dialog, end.is_caller, response)
-    note_told(dialog, end, offer)
-    return dialog.change(partial(retarget, end=end, contact=target_of(response)))
+    on_own_refresh_2xx(joints.worker, dialog, end.is_caller, response)
+    store_sent_sdp(dialog, end, offer)
+    return dialog.edit_record(
+        partial(update_remote_target, end=end, contact=remote_target(response))
+    )
 
 
-def retarget(record: DialogRecord, end: End, contact: bytes) -> bool:
+def update_remote_target(record: DialogRecord, end: CallEnd, contact: bytes) -> bool:
     """Store a party's new Contact from a 2xx (RFC 3261 §12.2.1.2); False if the old one stays."""
-    side = side_of(record, end)
+    side = party_leg(record, end)
     if side is None or contact in (b"", side.contact):
         return False
     try:
-        is_hidden = is_inside(parse_uri(contact).host)
-        is_hidden &= not is_inside(parse_uri(side.contact).host)
+        is_hidden = is_private_address(parse_uri(contact).host)
+        is_hidden &= not is_private_address(parse_uri(side.contact).host)
     except BadMessage:
         return False
-    seen = address_at(side.reached)
+    seen = parse_stored_address(side.reached)
     if seen is not None:
-        side.reached = reached_at(contact, side.contact, seen)
+        side.reached = real_address_for_contact(contact, side.contact, seen)
     elif is_hidden and not side.routes:  # a policy may have stored the real address
         return False
     side.contact = contact
     return True
 
 
-def nothing(said: bytes, answer: bytes) -> None:
+def ignore_sdp(said: bytes, answer: bytes) -> None:
     """Ignore the result of a re-INVITE."""

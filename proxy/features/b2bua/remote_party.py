@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.core.context import WorkerContext
 from proxy.core.relay import Relay
-from proxy.dialog.bridge import is_joint
+from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.dialog import Dialog
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.parties import parties_of
@@ -33,10 +33,10 @@ class OtherSide:
         if dialog is None or dialog.leg < 0:
             return True
         record = dialog.record()
-        calls = self.worker.features.get(CallTracker) if is_joint(dialog.payload) else None
-        if calls is not None and calls.joints.ours(dialog) is not None:
+        calls = self.worker.features.get(CallTracker) if has_bridge_state(dialog.payload) else None
+        if calls is not None and calls.bridges.local_callee_dialog(dialog) is not None:
             return True  # the other party is this server, which rejects it itself
-        if record.joined or record.plan:  # the server already performs this call's transfers
+        if record.bridge or record.transfer:  # the server already performs this call's transfers
             return False
         receiver = parties_of(self.worker, dialog)[1]
         if method == "REFER" and self.relay is not None and objection_to(self.relay, None):

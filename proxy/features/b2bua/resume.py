@@ -9,78 +9,82 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proxy.core.context import WorkerContext
-from proxy.core.proxy_request import call_from
+from proxy.core.proxy_request import make_billed_request
 from proxy.core.user import User
-from proxy.dialog.bridge import STARTING, End, Plan, parked_in
+from proxy.dialog.bridge import STEP_STARTING, CallEnd, TransferState, read_parking_state
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import account_of
+from proxy.dialog.ended_call import caller_account
 from proxy.features.auth.authentication import Authentication
-from proxy.features.b2bua.bridged_media import address_at
-from proxy.features.b2bua.bridges import Joints
-from proxy.features.b2bua.click_to_dial import start
-from proxy.features.b2bua.refer import side_of
-from proxy.features.b2bua.refer_handler import make_call
-from proxy.features.b2bua.transfer import moved_end
+from proxy.features.b2bua.bridged_media import parse_stored_address
+from proxy.features.b2bua.bridges import BridgeManager
+from proxy.features.b2bua.click_to_dial import start_click_to_call
+from proxy.features.b2bua.refer import party_leg
+from proxy.features.b2bua.refer_handler import prepare_target_call
+from proxy.features.b2bua.transfer import transferee_party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.parties import local_aor, party_at
 from proxy.features.toll_fraud.payers import recall_payer, user_with
 from proxy.limits.counters import TRANSFERS
-from proxy.sip.address import address_from, address_of
+from proxy.sip.address import address_from_sockaddr, parse_address
 
 if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
 
-Talker = tuple[DialogRecord, End]
+CallParty = tuple[DialogRecord, CallEnd]
 
 
-def resume(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
+def resume_transfer(core: ProxyCore, dialog: Dialog, plan: TransferState) -> None:
     """Start or restart the transfer that is stored in a dialog's plan."""
-    if plan.step == STARTING:
-        start(core, dialog, plan)
+    if plan.step == STEP_STARTING:
+        start_click_to_call(core, dialog, plan)
     elif plan.command:
-        if not plan.tries:
+        if not plan.attempts:
             core.worker.counters.add(TRANSFERS, 1)
-        call(core, dialog, plan)
+        call_transfer_target(core, dialog, plan)
     else:
-        core.receive(plan.refer, address_from(plan.source), plan.listener)
+        core.receive(plan.refer, address_from_sockaddr(plan.source), plan.listener)
 
 
-def call(core: ProxyCore, dialog: Dialog, plan: Plan) -> None:
+def call_transfer_target(core: ProxyCore, dialog: Dialog, plan: TransferState) -> None:
     """Call the target of a command's transfer, as if the replaced party had sent a REFER."""
     worker = core.worker
-    joints: Joints = worker.features[CallTracker].joints
-    moved, leaver = moved_end(dialog, plan), plan.leaver(dialog.key)
+    joints: BridgeManager = worker.features[CallTracker].bridges
+    moved, leaver = transferee_party(dialog, plan), plan.transferor_end(dialog.key)
     other, record = joints.open(moved.key), dialog.record()
-    side = side_of(record, leaver)
+    side = party_leg(record, leaver)
     talkers = [(record, leaver)] + ([] if other is None else [(other.record(), moved)])
     plan.listener = 0 if side is None else worker.identity.sockets.get(side.socket, 0)
     recalls = is_recall(dialog, plan)
-    user = recall_payer(worker, record, plan.target) if recalls else payer(worker, talkers)
-    accepted = make_call(joints, dialog, plan, user)
+    user = (
+        recall_payer(worker, record, plan.target)
+        if recalls
+        else existing_call_payer(worker, talkers)
+    )
+    accepted = prepare_target_call(joints, dialog, plan, user)
     if accepted is None or side is None:
         joints.transfer(dialog.key).fail(b"481 Call/Transaction Does Not Exist")
         return
-    seen = address_at(record.source if leaver.is_caller or recalls else side.destination)
-    source = seen or address_of(b"127.0.0.1", 0)
-    invite = call_from(worker, accepted.invite, source, plan.listener, accepted.user)
+    seen = parse_stored_address(record.source if leaver.is_caller or recalls else side.destination)
+    source = seen or parse_address(b"127.0.0.1", 0)
+    invite = make_billed_request(worker, accepted.invite, source, plan.listener, accepted.user)
     if recalls:
         invite.relaying.referred_uri = plan.target
-    accepted.begin(invite)
+    accepted.inject_invite(invite)
     invite.run(core.policy)
 
 
-def payer(worker: WorkerContext, talkers: list[Talker]) -> User | None:
+def existing_call_payer(worker: WorkerContext, talkers: list[CallParty]) -> User | None:
     """Return the user billed for the existing call, else a local user in it, else None.
 
     With None, the transfer target must be one that unauthenticated callers may reach.
     """
     for record, _ in talkers:
-        name, _, domain = (record.forwarded_by or account_of(record)).rpartition(b"@")
+        name, _, domain = (record.forwarded_by or caller_account(record)).rpartition(b"@")
         if name:
             return User(name, domain, domain)
     for record, end in talkers:
-        leg = record.callee(end.tag)
+        leg = record.find_callee(end.tag)
         if leg is None:
             continue
         aor = party_at(worker, record, leg, end.is_caller).aor
@@ -91,7 +95,7 @@ def payer(worker: WorkerContext, talkers: list[Talker]) -> User | None:
     return None
 
 
-def is_recall(dialog: Dialog, plan: Plan) -> bool:
+def is_recall(dialog: Dialog, plan: TransferState) -> bool:
     """Return True if a plan recalls the party that parked the call, rather than `back_to`."""
-    parked = parked_in(dialog.payload)
-    return parked is not None and not parked.back_to and plan.command == parked.place
+    parked = read_parking_state(dialog.payload)
+    return parked is not None and not parked.recall_uri and plan.command == parked.slot

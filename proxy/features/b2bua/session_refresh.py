@@ -8,69 +8,78 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.dialog.bridge import CALLING, End, Plan
+from proxy.dialog.bridge import STEP_CALLING_TARGET, CallEnd, TransferState
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.local_requests import Content
-from proxy.dialog.session_timers import note_refresh, timers_of
+from proxy.dialog.local_requests import RequestContent
+from proxy.dialog.session_timers import active_session_timers, record_session_refresh
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.refer import side_of
-from proxy.features.b2bua.reinvite import Reinvite, Then
-from proxy.features.topology_hiding.session_timers import own_lines
-from proxy.features.uac.dialog_requests import AGAIN_S, CROSSED, DEAD
+from proxy.features.b2bua.refer import party_leg
+from proxy.features.b2bua.reinvite import Reinvite, SdpCallback
+from proxy.features.topology_hiding.session_timers import reinvite_timer_headers
+from proxy.features.uac.dialog_requests import DIALOG_GONE_STATUSES, GLARE_RETRY_S, GLARE_STATUSES
 
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
 
-def to_renew(record: DialogRecord, plan: Plan, now: int) -> bytes:
+def due_refresh_sdp(record: DialogRecord, plan: TransferState, now: int) -> bytes:
     """Return the SDP for a due session refresh; empty if none is due or an offer is open."""
-    timer = timers_of(record).get(not plan.is_caller)
-    if timer is None or timer.method != b"INVITE" or timer.due > now:
+    timer = active_session_timers(record).get(not plan.transferor_is_caller)
+    if timer is None or timer.refresh_method != b"INVITE" or timer.deadline > now:
         return b""
-    if plan.step != CALLING or plan.hung_up:
+    if plan.step != STEP_CALLING_TARGET or plan.bye_pending:
         return b""
-    if plan.brought_as or plan.held_as:
-        return plan.held or plan.brought
-    other = side_of(record, plan.leaver(record.key))
+    if plan.moh_reinvite_cseq or plan.interim_ack_cseq:
+        return plan.interim_answer_sdp or plan.moh_offer_sdp
+    other = party_leg(record, plan.transferor_end(record.key))
     return b"" if other is None else other.sdp
 
 
-class Renewal(Reinvite):
+class SessionRefreshReinvite(Reinvite):
     """The re-INVITE that refreshes a waiting transferee's session."""
 
-    def __init__(self, transfer: Transfer, moved: End, plan: Plan, text: bytes, then: Then) -> None:
-        super().__init__(transfer, moved, "renewed_as", text, then)
-        self.cseq = plan.renewed_as
+    def __init__(
+        self,
+        transfer: Transfer,
+        moved: CallEnd,
+        plan: TransferState,
+        text: bytes,
+        on_sdp: SdpCallback,
+    ) -> None:
+        super().__init__(transfer, moved, "session_refresh_cseq", text, on_sdp)
+        self.cseq = plan.session_refresh_cseq
         # other SDPs are stored as the media relay rewrote them
-        self.passes_engine = not plan.held and plan.brought_as > 0
+        self.uses_media_relay = not plan.interim_answer_sdp and plan.moh_reinvite_cseq > 0
 
     def begin(self) -> None:
         """Send the refresh; after a worker crash, resend it with the stored CSeq."""
-        if self.passes_engine:
+        if self.uses_media_relay:
             super().begin()
             return
-        self.cseq = self.cseq or self.take()
-        found, to_caller = self.transfer.joints.found(self.end), self.end.is_caller
+        self.cseq = self.cseq or self.allocate_cseq()
+        found, to_caller = self.transfer.bridges.find_party(self.end), self.end.is_caller
         if found is None or not self.cseq:
-            self.then(b"", b"")
+            self.on_sdp(b"", b"")
             return
-        what = "INVITE", self.cseq, self.report
-        content = Content(own_lines(found.record, to_caller), self.offer)
-        self.transfer.own.send(found.record, found.leg, to_caller, *what, content, None, self.hear)
+        what = "INVITE", self.cseq, self.on_final_status
+        content = RequestContent(reinvite_timer_headers(found.record, to_caller), self.offer)
+        self.transfer.sender.send(
+            found.record, found.leg, to_caller, *what, content, None, self.on_response
+        )
 
-    def report(self, status: int) -> None:
+    def on_final_status(self, status: int) -> None:
         """Handle the final status; after glare, schedule a retry without blocking the transfer."""
         transfer = self.transfer
 
-        def note(record: DialogRecord, plan: Plan) -> bool:
-            plan.renewed_as, soon = 0, AGAIN_S if status in CROSSED else 0
-            note_refresh(record, self.end.is_caller, transfer.worker.wall, soon)
+        def note(record: DialogRecord, plan: TransferState) -> bool:
+            plan.session_refresh_cseq, soon = 0, GLARE_RETRY_S if status in GLARE_STATUSES else 0
+            record_session_refresh(record, self.end.is_caller, transfer.worker.wall, soon)
             return True
 
-        transfer.revise(note)
-        if status in DEAD:
-            transfer.joints.end(self.end.key, EndReason.REINVITE_PING_TIMEOUT)
-        if self.passes_engine and status not in CROSSED:
-            super().report(status)
+        transfer.update_plan(note)
+        if status in DIALOG_GONE_STATUSES:
+            transfer.bridges.end_call(self.end.key, EndReason.REINVITE_PING_TIMEOUT)
+        if self.uses_media_relay and status not in GLARE_STATUSES:
+            super().on_final_status(status)
         else:
-            self.then(b"", b"")
+            self.on_sdp(b"", b"")

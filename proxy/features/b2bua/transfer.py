@@ -7,8 +7,8 @@
     JOINED    the transferor gets the final NOTIFY and a BYE
     FAILED    the transferor is notified of the failure; the call is unchanged
 
-Each step is stored in the dialog's `Plan` before anything is sent. After a crash another worker
-resends with the same branches and CSeq numbers, so receivers see retransmissions.
+Each step is stored in the dialog's `TransferState` before anything is sent. After a crash another
+worker resends with the same branches and CSeq numbers, so receivers see retransmissions.
 """
 
 from __future__ import annotations
@@ -18,688 +18,771 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from proxy.dialog.bridge import (
-    AGREEING,
-    ASKING,
-    CALLING,
-    FAILED,
-    JOINED,
-    MOVING,
-    End,
-    Joint,
-    Plan,
-    confirm,
-    count_from,
-    heard,
-    is_there,
-    joint_in,
-    keep_plan,
-    last_sent,
-    leave_open,
-    parked_in,
-    plan_in,
+    STEP_AWAITING_OFFER,
+    STEP_BRIDGED,
+    STEP_CALLING_TARGET,
+    STEP_FAILED,
+    STEP_MOVING_TRANSFEREE,
+    STEP_UPDATING_TARGET,
+    Bridge,
+    CallEnd,
+    TransferState,
+    confirm_leg,
+    is_party_present,
+    last_received_cseq,
+    last_sent_cseq,
+    read_bridge,
+    read_parking_state,
+    read_transfer_state,
+    rebase_cseq,
+    store_transfer_state,
+    vacate_end,
 )
-from proxy.dialog.cseq_shift import take_number
-from proxy.dialog.deadlines import next_due
+from proxy.dialog.cseq_shift import allocate_cseq
+from proxy.dialog.deadlines import next_check_time
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, MEDIA
-from proxy.dialog.local_requests import Content
-from proxy.dialog.record import key_of
+from proxy.dialog.local_requests import RequestContent
+from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
-from proxy.features.b2bua.attended_transfer import give_back, on_hold, want_offer
-from proxy.features.b2bua.bridged_calls import MovedCalls
-from proxy.features.b2bua.bridged_media import seen_by_engine
-from proxy.features.b2bua.hold_music import Interlude
-from proxy.features.b2bua.local_leg import vacate
-from proxy.features.b2bua.messages import PAUSE_S, Acknowledgement, within
-from proxy.features.b2bua.offer_answer import (
-    Correction,
-    Demand,
-    Move,
-    correct,
-    demanded,
-    is_as_told,
+from proxy.features.b2bua.attended_transfer import (
+    inactive_sdp,
+    request_target_offer,
+    restore_consultation,
 )
-from proxy.features.b2bua.refer import news
-from proxy.features.b2bua.reinvite import ROUNDS, Then, nothing
-from proxy.features.b2bua.session_refresh import to_renew
+from proxy.features.b2bua.bridged_calls import BridgedCalls
+from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
+from proxy.features.b2bua.hold_music import MusicOnHold
+from proxy.features.b2bua.local_leg import free_parking_slot
+from proxy.features.b2bua.messages import GLARE_BACKOFF_S, AckRequest, request_for_media_relay
+from proxy.features.b2bua.offer_answer import (
+    TargetReinvite,
+    TransfereeOfferRequest,
+    TransfereeReinvite,
+    is_sdp_compatible,
+    on_transferee_offer,
+    update_target_sdp,
+)
+from proxy.features.b2bua.refer import refer_notify_content
+from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, ignore_sdp
+from proxy.features.b2bua.session_refresh import due_refresh_sdp
 from proxy.features.b2bua.states import TransferEvent, next_step
-from proxy.features.media.anchoring import Anchoring, caller_of, is_anchored
-from proxy.features.media.music_on_hold import play, stop
-from proxy.features.topology_hiding.session_timers import note as note_timers
-from proxy.features.uac.dialog_requests import Once, settle_bye
+from proxy.features.media.anchoring import MediaAnchor, caller_tag_of, is_anchored
+from proxy.features.media.music_on_hold import start_music, stop_music
+from proxy.features.topology_hiding.session_timers import store_session_timers as note_timers
+from proxy.features.uac.dialog_requests import OneShotCallback, mark_bye_done
 from proxy.limits.counters import TRANSFERS_FAILED, TRANSFERS_JOINED
 from proxy.sip.message import Message
-from proxy.sip.sdp import description_of
-from proxy.transaction.states import State
-from proxy.transaction.timers import Timed
+from proxy.sip.sdp import extract_sdp
+from proxy.transaction.states import TransactionState
+from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
-LIMIT, AGAIN, FORGET, WATCH = range(4)  # timer IDs
-LIMIT_S: Final = 5.0  # time to answer an offer; phones hang up after 32 s (§13.3.1.4)
-PATIENCE_S: Final = 2.0  # wait for the response to the final NOTIFY, or to a BYE when parking
+OFFER_TIMER, GLARE_TIMER, CLEANUP_TIMER, WATCHDOG_TIMER = range(4)  # timer IDs
+OPEN_OFFER_TIMEOUT_S: Final = 5.0  # time to answer an offer; phones hang up after 32 s (§13.3.1.4)
+RESPONSE_WAIT_S: Final = 2.0  # wait for the response to the final NOTIFY, or to a BYE when parking
 SUCCESS: Final = b"200 OK"
 SIPFRAG: Final = b"message/sipfrag;version=2.0"
 
-Change = Callable[[DialogRecord, Plan], bool]
-Counts = tuple[tuple[int, int], tuple[int, int]]  # two results of `counted`
+PlanUpdate = Callable[[DialogRecord, TransferState], bool]
+CseqPairs = tuple[tuple[int, int], tuple[int, int]]  # two results of `last_cseqs`
 
 
-class Place(NamedTuple):
+class BridgeEndpoint(NamedTuple):
     """One leg to bridge: its free side, its call ID in CDRs, and the flags both legs share."""
 
-    end: End
+    end: CallEnd
     call: bytes
     flags: int
 
 
-class Transfer(Timed):
+class Transfer(TimerOwner):
     """A transfer in progress on this worker; `key` is the dialog in which it was requested."""
 
-    def __init__(self, joints: MovedCalls, key: bytes) -> None:
-        self.joints = joints
-        self.worker = joints.worker
-        self.own = joints.own
+    def __init__(self, bridges: BridgedCalls, key: bytes) -> None:
+        self.bridges = bridges
+        self.worker = bridges.worker
+        self.sender = bridges.sender
         self.key = key
-        self.call: ServerRequest | None = None  # the INVITE to the transfer target
+        self.target_request: ServerRequest | None = None  # the INVITE to the transfer target
         # that INVITE as injected; its responses can outlive the plan
         self.invite: Message | None = None
-        self.early: Message | None = None  # the last 18x with SDP; some UAs send SDP only there
-        self.taker = b""  # To tag of the transfer target's 2xx
-        self.dropped: dict[End, Acknowledgement] = {}  # ACKs for unwanted 2xx responses
-        self.demand: Demand | None = None  # asks the transferee for an offer
-        self.gives_way = False  # our re-INVITE met glare and will be retried
-        self.pauses = 0  # number of retries after glare
-        self.acknowledgement: Acknowledgement | None = None
-        self.interlude: Interlude | None = None  # the transferee's hold or music
-        self.is_holding = False  # the transferor's hold re-INVITE is pending
-        self.is_over = False  # if True, a plan in the dialog belongs to a later transfer
+        # the last 18x with SDP; some UAs send SDP only there
+        self.early_sdp_response: Message | None = None
+        self.target_tag = b""  # To tag of the transfer target's 2xx
+        self.late_2xx_acks: dict[CallEnd, AckRequest] = {}  # ACKs for unwanted 2xx responses
+        self.offer_request: TransfereeOfferRequest | None = None  # asks the transferee for an offer
+        self.is_backing_off = False  # our re-INVITE met glare and will be retried
+        self.glare_retries = 0  # number of retries after glare
+        self.acknowledgement: AckRequest | None = None
+        self.music_on_hold: MusicOnHold | None = None  # the transferee's hold or music
+        self.is_hold_pending = False  # the transferor's hold re-INVITE is pending
+        self.is_retired = False  # if True, a plan in the dialog belongs to a later transfer
 
     # -- responses from the transfer target -------------------------------------------------------
 
-    def hear(self, response: Message) -> None:
+    def on_response(self, response: Message) -> None:
         """Handle a response to the INVITE to the transfer target."""
         status = b"%d %b" % (response.status, response.reason)
         if response.status >= 300:
-            if self.call is not None:
-                self.joints.home.acknowledge(self.call)
+            if self.target_request is not None:
+                self.bridges.loopback.ack_failure(self.target_request)
             self.fail(status)
         elif response.status >= 200:
-            self.answered(response)
+            self.on_2xx(response)
         elif response.status > 100:
-            if description_of(response):
-                self.early = response
-            self.tell(status)
+            if extract_sdp(response):
+                self.early_sdp_response = response
+            self.notify_transferor(status)
 
-    def answered(self, response: Message) -> None:
+    def on_2xx(self, response: Message) -> None:
         """Handle the transfer target's 2xx: pass its SDP on to the transferee."""
-        dialog, plan = self.opened()
-        if dialog is None or plan is None or plan.step in (JOINED, FAILED):
-            if response.to_tag == self.taker:
-                self.acknowledge()  # the ACK was lost
+        dialog, plan = self.load_plan()
+        if dialog is None or plan is None or plan.step in (STEP_BRIDGED, STEP_FAILED):
+            if response.to_tag == self.target_tag:
+                self.ack_target()  # the ACK was lost
             else:
-                self.turn_away(response, self.invite)
+                self.reject_late_2xx(response, self.invite)
             return
-        if self.interlude is not None and self.interlude.holds_up(partial(self.answered, response)):
+        if self.music_on_hold is not None and self.music_on_hold.defer_if_pending(
+            partial(self.on_2xx, response)
+        ):
             return
-        if plan.callee not in (b"", response.to_tag):
-            self.turn_away(response, self.invite)
+        if plan.target_call_tag not in (b"", response.to_tag):
+            self.reject_late_2xx(response, self.invite)
             return
-        if self.taker:  # retransmission
-            self.acknowledge()
+        if self.target_tag:  # retransmission
+            self.ack_target()
             return
-        self.taker, plan.callee = response.to_tag, response.to_tag
-        plan.offer = description_of(response)
-        if not plan.offer and self.early is not None and self.early.to_tag == self.taker:
-            plan.offer = description_of(self.early)
-        if plan.offered:  # the ACK needs no SDP, so it can be sent now
-            plan.acked_as = self.invited_as(plan)
-        if plan.offer:
-            self.begin_move(plan)
+        self.target_tag, plan.target_call_tag = response.to_tag, response.to_tag
+        plan.target_sdp = extract_sdp(response)
+        if (
+            not plan.target_sdp
+            and self.early_sdp_response is not None
+            and self.early_sdp_response.to_tag == self.target_tag
+        ):
+            plan.target_sdp = extract_sdp(self.early_sdp_response)
+        if plan.sdp_offered_to_target:  # the ACK needs no SDP, so it can be sent now
+            plan.target_ack_cseq = self.last_target_cseq(plan)
+        if plan.target_sdp:
+            self.start_moving_transferee(plan)
         else:
-            self.give_up(b"488 Not Acceptable Here")
+            self.abort_after_answer(b"488 Not Acceptable Here")
 
-    def turn_away(self, response: Message, invite: Message | None) -> Acknowledgement | None:
+    def reject_late_2xx(self, response: Message, invite: Message | None) -> AckRequest | None:
         """Send ACK and BYE for a 2xx that is no longer wanted (RFC 3261 §13.2.2.4)."""
-        is_offer = invite is None or not description_of(invite)
-        answer = on_hold(description_of(response)) if is_offer else b""
-        return self.drop(key_of(response.call_id, response.from_tag), response.to_tag, answer)
+        is_offer = invite is None or not extract_sdp(invite)
+        answer = inactive_sdp(extract_sdp(response)) if is_offer else b""
+        return self.ack_and_bye(
+            dialog_key(response.call_id, response.from_tag), response.to_tag, answer
+        )
 
-    def drop_taker(self, plan: Plan, tag: bytes) -> None:
+    def hang_up_target(self, plan: TransferState, tag: bytes) -> None:
         """Send ACK and BYE to the transfer target."""
-        answer = b"" if plan.offered else on_hold(plan.offer)
-        self.acknowledgement = self.drop(plan.new, tag, answer)
+        answer = b"" if plan.sdp_offered_to_target else inactive_sdp(plan.target_sdp)
+        self.acknowledgement = self.ack_and_bye(plan.target_call_key, tag, answer)
 
-    def drop(self, key: bytes, tag: bytes, answer: bytes) -> Acknowledgement | None:
+    def ack_and_bye(self, key: bytes, tag: bytes, answer: bytes) -> AckRequest | None:
         """Send ACK and BYE for a 2xx; for its retransmissions, only the ACK."""
-        end = End(key, b"", tag, False)
-        if end in self.dropped:
-            self.dropped[end].send()
-        elif (ack := self.joints.drop(key, tag, answer)) is not None:
-            self.dropped[end] = ack
-        return self.dropped.get(end)
+        end = CallEnd(key, b"", tag, False)
+        if end in self.late_2xx_acks:
+            self.late_2xx_acks[end].send()
+        elif (ack := self.bridges.ack_and_bye(key, tag, answer)) is not None:
+            self.late_2xx_acks[end] = ack
+        return self.late_2xx_acks.get(end)
 
-    def invited_as(self, plan: Plan) -> int:
+    def last_target_cseq(self, plan: TransferState) -> int:
         """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
-        new = self.joints.open(plan.new)
-        leg = None if new is None else new.record().callee(plan.callee)
-        return 0 if leg is None else last_sent(leg, bool(plan.open_callee))
+        new = self.bridges.open(plan.target_call_key)
+        leg = None if new is None else new.record().find_callee(plan.target_call_tag)
+        return 0 if leg is None else last_sent_cseq(leg, bool(plan.target_is_caller))
 
-    def begin_move(self, wanted: Plan) -> None:
+    def start_moving_transferee(self, plan: TransferState) -> None:
         """Store the target's SDP, enter step MOVING and re-INVITE the transferee."""
-        number = wanted.moved_as if wanted.step == MOVING else 0
+        number = plan.transferee_reinvite_cseq if plan.step == STEP_MOVING_TRANSFEREE else 0
         if self.advance(
             TransferEvent.TARGET_SDP,
-            callee=wanted.callee,
-            offer=wanted.offer,
-            acked_as=wanted.acked_as,
-            moved_as=number,
+            target_call_tag=plan.target_call_tag,
+            target_sdp=plan.target_sdp,
+            target_ack_cseq=plan.target_ack_cseq,
+            transferee_reinvite_cseq=number,
         ):
-            self.acknowledge()
-            self.move()
+            self.ack_target()
+            self.reinvite_transferee()
 
-    def go_on(self) -> None:
+    def continue_attended(self) -> None:
         """Continue an attended transfer: request the target's SDP offer, or act on the result."""
-        dialog, plan = self.opened()
+        dialog, plan = self.load_plan()
         if dialog is None or plan is None:
             return
-        if plan.outcome:
-            self.give_up(plan.outcome)
-        elif not plan.offer:
-            if not want_offer(self.joints, self.key, plan):
+        if plan.failure_reason:
+            self.abort_after_answer(plan.failure_reason)
+        elif not plan.target_sdp:
+            if not request_target_offer(self.bridges, self.key, plan):
                 self.fail(b"481 Call/Transaction Does Not Exist")
-        elif not self.taker:
-            self.taker = plan.callee
-            if plan.step != AGREEING:
-                self.begin_move(plan)
+        elif not self.target_tag:
+            self.target_tag = plan.target_call_tag
+            if plan.step != STEP_UPDATING_TARGET:
+                self.start_moving_transferee(plan)
                 return
-            self.acknowledge()  # the ACK may not have been sent before a crash
-            Correction(self, plan).begin()
+            self.ack_target()  # the ACK may not have been sent before a crash
+            TargetReinvite(self, plan).begin()
 
     # -- the transferee ---------------------------------------------------------------------------
 
-    def move(self) -> None:
+    def reinvite_transferee(self) -> None:
         """Send the transfer target's SDP to the transferee, or ask the transferee for an offer."""
-        dialog, plan = self.opened()
+        dialog, plan = self.load_plan()
         if dialog is None or plan is None:
             return
-        moved = moved_end(dialog, plan)
-        if plan.left:
-            self.entertain(moved, stop)
-        if plan.hung_up:
-            self.give_up(b"487 Request Terminated")
-        elif plan.offered and plan.asks:
-            self.ask(partial(demanded, self))
-        elif plan.offered and self.settle(plan.offer, partial(self.join, plan.acked_as, b"")):
+        moved = transferee_party(dialog, plan)
+        if plan.transferor_left:
+            self.control_relay_music(moved, stop_music)
+        if plan.bye_pending:
+            self.abort_after_answer(b"487 Request Terminated")
+        elif plan.sdp_offered_to_target and plan.needs_transferee_offer:
+            self.request_transferee_offer(partial(on_transferee_offer, self))
+        elif plan.sdp_offered_to_target and self.answer_open_offer(
+            plan.target_sdp, partial(self.start_bridging, plan.target_ack_cseq, b"")
+        ):
             return  # the target's SDP answered the transferee's open offer
-        elif not self.settle(b"", self.move):
-            Move(self, moved, plan.offer).begin()
+        elif not self.answer_open_offer(b"", self.reinvite_transferee):
+            TransfereeReinvite(self, moved, plan.target_sdp).begin()
 
-    def ask(self, then: Then) -> None:
+    def request_transferee_offer(self, then: SdpCallback) -> None:
         """Get an SDP offer from the transferee, reusing an open one, and pass it to `then`."""
-        dialog, plan = self.opened()
+        dialog, plan = self.load_plan()
         if dialog is None or plan is None:
             return
-        if self.demand is not None and self.demand.said and not self.demand.is_settled:
-            then(self.demand.said, self.demand.said)
+        if (
+            self.offer_request is not None
+            and self.offer_request.received_sdp
+            and not self.offer_request.is_answered
+        ):
+            then(self.offer_request.received_sdp, self.offer_request.received_sdp)
             return
-        if plan.held:
-            self.note(held=b"", held_as=0)  # the previous offer has been answered
-        self.demand = Demand(self, moved_end(dialog, plan), then)
-        self.demand.begin()
+        if plan.interim_answer_sdp:
+            # the previous offer has been answered
+            self.set_plan_fields(interim_answer_sdp=b"", interim_ack_cseq=0)
+        self.offer_request = TransfereeOfferRequest(self, transferee_party(dialog, plan), then)
+        self.offer_request.begin()
 
-    def settle(self, answer: bytes, then: Callable[[], None]) -> bool:
+    def answer_open_offer(self, answer: bytes, then: Callable[[], None]) -> bool:
         """Answer the transferee's open offer, with hold if `answer` is empty; False if none."""
-        dialog, plan = self.opened()
-        if dialog is None or plan is None or plan.held or not plan.held_as:
+        dialog, plan = self.load_plan()
+        if dialog is None or plan is None or plan.interim_answer_sdp or not plan.interim_ack_cseq:
             return False
-        self.demand = self.demand or Demand(self, moved_end(dialog, plan), nothing)
-        self.demand.cseq = plan.held_as
-        return self.demand.answer(answer, then)
+        self.offer_request = self.offer_request or TransfereeOfferRequest(
+            self, transferee_party(dialog, plan), ignore_sdp
+        )
+        self.offer_request.cseq = plan.interim_ack_cseq
+        return self.offer_request.send_answer(answer, then)
 
-    def hold(self, then: Callable[[], None]) -> bool:
+    def hold_open_offer(self, then: Callable[[], None]) -> bool:
         """Answer the transferee's open offer with hold while the target rings; False if none."""
-        _, plan = self.opened()
-        return plan is not None and plan.step == CALLING and self.settle(b"", then)
+        _, plan = self.load_plan()
+        return (
+            plan is not None
+            and plan.step == STEP_CALLING_TARGET
+            and self.answer_open_offer(b"", then)
+        )
 
-    def limit(self, seconds: float = LIMIT_S) -> None:
+    def start_offer_timer(self, seconds: float = OPEN_OFFER_TIMEOUT_S) -> None:
         """Start the timer after which the transferee's open offer is answered with hold."""
-        self.worker.layer.timers.start(self.worker.now, seconds, self, LIMIT)
+        self.worker.layer.timers.start(self.worker.now, seconds, self, OFFER_TIMER)
 
-    def pause(self) -> None:
+    def back_off_after_glare(self) -> None:
         """Back off after re-INVITE glare; fail with 491 after too many retries."""
-        self.pauses += 1
-        if self.pauses > ROUNDS:
-            self.give_up(b"491 Request Pending")
+        self.glare_retries += 1
+        if self.glare_retries > MAX_GLARE_RETRIES:
+            self.abort_after_answer(b"491 Request Pending")
             return
-        self.gives_way = self.advance(TransferEvent.GLARE, moved_as=0)
-        self.worker.layer.timers.start(self.worker.now, PAUSE_S, self, AGAIN)
+        self.is_backing_off = self.advance(TransferEvent.GLARE, transferee_reinvite_cseq=0)
+        self.worker.layer.timers.start(self.worker.now, GLARE_BACKOFF_S, self, GLARE_TIMER)
 
-    def move_again(self) -> None:
+    def retry_transferee_reinvite(self) -> None:
         """Re-INVITE the transferee again with a new CSeq."""
-        self.gives_way = False
-        _, plan = self.opened()
-        if plan is not None and plan.step == MOVING:
-            self.move()
+        self.is_backing_off = False
+        _, plan = self.load_plan()
+        if plan is not None and plan.step == STEP_MOVING_TRANSFEREE:
+            self.reinvite_transferee()
 
-    def bring_answer(self, response: Message) -> None:
+    def pass_sdp_to_target(self, response: Message) -> None:
         """Pass the transferee's SDP through both calls' media relays to the transfer target."""
-        dialog, plan = self.opened()
+        dialog, plan = self.load_plan()
         if dialog is None or plan is None:
             return
-        found = self.joints.found(plan.newcomer)
-        other = self.joints.open(moved_end(dialog, plan).key)
+        found = self.bridges.find_party(plan.target_end)
+        other = self.bridges.open(transferee_party(dialog, plan).key)
         if found is None or other is None or not found.dialog.is_live:
-            self.note(brought_as=plan.moved_as)
-            self.give_up(b"487 Request Terminated")
+            self.set_plan_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
+            self.abort_after_answer(b"487 Request Terminated")
             return
         new, record, leg = found
-        is_caller = plan.newcomer.is_caller
-        number = last_sent(leg, is_caller)
+        is_caller = plan.target_end.is_caller
+        number = last_sent_cseq(leg, is_caller)
 
         def compare(message: Message) -> None:
-            said = description_of(message)
-            if not plan.asks and is_as_told(said, plan.offered, plan.offer):
-                self.join(plan.acked_as, b"")
+            said = extract_sdp(message)
+            if not plan.needs_transferee_offer and is_sdp_compatible(
+                said, plan.sdp_offered_to_target, plan.target_sdp
+            ):
+                self.start_bridging(plan.target_ack_cseq, b"")
             else:
-                correct(self, said)
+                update_target_sdp(self, said)
 
         def pass_on(message: Message) -> None:
-            ack = within(record, leg, is_caller, "ACK", number, description_of(message))
-            seen_by_engine(
-                self.worker, new, ack, lambda seen: self.join(number, description_of(seen))
+            ack = request_for_media_relay(
+                record, leg, is_caller, "ACK", number, extract_sdp(message)
+            )
+            rewrite_sdp_for_leg(
+                self.worker, new, ack, lambda seen: self.start_bridging(number, extract_sdp(seen))
             )
 
-        seen_by_engine(self.worker, other, response, compare if plan.offered else pass_on)
+        rewrite_sdp_for_leg(
+            self.worker, other, response, compare if plan.sdp_offered_to_target else pass_on
+        )
 
-    def yields_to(self, key: bytes) -> bool:
+    def yield_to_target_offer(self, key: bytes) -> bool:
         """Bridge at once and return True if the target sends its own offer after glare (§14.1)."""
-        _, plan = self.opened()
-        if not self.gives_way or plan is None or not plan.acked_as or plan.new != key:
+        _, plan = self.load_plan()
+        if (
+            not self.is_backing_off
+            or plan is None
+            or not plan.target_ack_cseq
+            or plan.target_call_key != key
+        ):
             return False
-        self.gives_way = False
-        self.join(plan.acked_as, b"")
+        self.is_backing_off = False
+        self.start_bridging(plan.target_ack_cseq, b"")
         return True
 
     # -- bridging ---------------------------------------------------------------------------------
 
-    def join(self, number: int, answer: bytes) -> None:
+    def start_bridging(self, number: int, answer: bytes) -> None:
         """Enter step JOINING with the CSeq and SDP for the target's ACK, then bridge the calls."""
-        if self.advance(TransferEvent.SDP_AGREED, answer=answer, acked_as=number):
-            self.connect_both()
+        if self.advance(TransferEvent.SDP_AGREED, transferee_sdp=answer, target_ack_cseq=number):
+            self.bridge_calls()
 
-    def connect_both(self) -> None:
+    def bridge_calls(self) -> None:
         """Bridge the transferee's and the target's dialog records; this is idempotent."""
-        dialog, plan = self.opened()
+        dialog, plan = self.load_plan()
         if dialog is None or plan is None:
             return
-        moved, new = moved_end(dialog, plan), self.joints.open(plan.new)
-        other = self.joints.open(moved.key)
+        moved, new = transferee_party(dialog, plan), self.bridges.open(plan.target_call_key)
+        other = self.bridges.open(moved.key)
         if new is None or other is None or not (new.is_live and other.is_live):
-            self.taker = plan.callee
-            self.give_up(b"487 Request Terminated")
+            self.target_tag = plan.target_call_tag
+            self.abort_after_answer(b"487 Request Terminated")
             return
-        is_caller = bool(plan.open_callee)  # whether the target is the caller in its dialog
-        ours = End(plan.new, new.did, plan.callee, not is_caller)
-        counts = counted(other, moved.tag, moved.is_caller), counted(new, plan.callee, is_caller)
+        is_caller = bool(plan.target_is_caller)  # whether the target is the caller in its dialog
+        ours = CallEnd(plan.target_call_key, new.did, plan.target_call_tag, not is_caller)
+        counts = (
+            last_cseqs(other, moved.tag, moved.is_caller),
+            last_cseqs(new, plan.target_call_tag, is_caller),
+        )
         flags = MEDIA if is_anchored(new) or is_anchored(other) else 0
-        there = Place(ours, new.record().whole_did.encode(), flags)
-        here = Place(moved.other, other.record().whole_did.encode(), flags)
-        new.change(partial(self.connect, end=ours, partner=here, counts=counts[::-1]))
-        if plan.is_known:
-            new.change(partial(leave_both, plan=plan))
+        there = BridgeEndpoint(ours, new.record().unique_did.encode(), flags)
+        here = BridgeEndpoint(moved.opposite, other.record().unique_did.encode(), flags)
+        new.edit_record(partial(self.link_record, end=ours, partner=here, counts=counts[::-1]))
+        if plan.is_attended:
+            new.edit_record(partial(store_consultation_exit, plan=plan))
         if moved.key != self.key:
-            other.change(partial(self.connect, end=moved.other, partner=there, counts=counts))
+            other.edit_record(
+                partial(self.link_record, end=moved.opposite, partner=there, counts=counts)
+            )
 
-        def note(record: DialogRecord, plan: Plan) -> bool:
+        def note(record: DialogRecord, plan: TransferState) -> bool:
             if not _take_step(plan, TransferEvent.LEGS_BRIDGED):
                 return False
-            plan.offer = b""
-            if plan.is_known:  # the consultation call's worker sends the ACK
-                plan.answer, plan.acked_as = b"", 0
-            gone = End(record.key, dialog.did, plan.tag, bool(plan.is_caller))
+            plan.target_sdp = b""
+            if plan.is_attended:  # the consultation call's worker sends the ACK
+                plan.transferee_sdp, plan.target_ack_cseq = b"", 0
+            gone = CallEnd(record.key, dialog.did, plan.callee_tag, bool(plan.transferor_is_caller))
             if moved.key == self.key:
-                self.connect(record, gone, there, counts)
+                self.link_record(record, gone, there, counts)
             else:
-                leave_open(record, gone.other, call=Joint.decode(record.joined).call)
+                vacate_end(
+                    record, gone.opposite, call=Bridge.decode(record.bridge).partner_unique_did
+                )
             return True
 
-        if self.revise(note):
+        if self.update_plan(note):
             self.worker.counters.add(TRANSFERS_JOINED, 1)
-        if plan.is_known:
-            self.joints.tell(plan.new)
-        self.finish()
+        if plan.is_attended:
+            self.bridges.notify_owner(plan.target_call_key)
+        self.complete_transfer()
 
-    def connect(self, record: DialogRecord, end: End, partner: Place, counts: Counts) -> bool:
+    def link_record(
+        self, record: DialogRecord, end: CallEnd, partner: BridgeEndpoint, counts: CseqPairs
+    ) -> bool:
         """Replace the party `end` in a dialog record with a link to the other call.
 
         `counts` has the CSeq numbers of the remaining party, then those of its new peer.
         """
-        leg = record.callee(end.tag)
+        leg = record.find_callee(end.tag)
         if leg is None:
             return False
-        count_from(leg, not end.is_caller, counts[0][0], counts[1][1])
-        leave_open(record, end, partner.end, partner.call)
+        rebase_cseq(leg, not end.is_caller, counts[0][0], counts[1][1])
+        vacate_end(record, end, partner.end, partner.call)
         record.flags |= partner.flags
         if end.is_caller:
-            confirm(leg, record)
-        record.due = next_due(record, self.worker.wall, self.own.intervals)
+            confirm_leg(leg, record)
+        record.next_check_at = next_check_time(record, self.worker.wall, self.sender.intervals)
         return True
 
-    def finish(self) -> None:
+    def complete_transfer(self) -> None:
         """Complete a bridged transfer: stop the music, ACK the target and notify the transferor."""
-        self.end_interlude()
+        self.end_music_on_hold()
         if self.acknowledgement is None:  # otherwise the target already has its ACK
-            self.acknowledge()
-        self.tell(SUCCESS, self.part)
+            self.ack_target()
+        self.notify_transferor(SUCCESS, self.release_transferor)
 
-    def acknowledge(self) -> None:
+    def ack_target(self) -> None:
         """Send the ACK for the transfer target's 2xx, or resend it for a retransmission."""
         if self.acknowledgement is None:
-            _, plan = self.opened()
-            if plan is None or not plan.acked_as:
+            _, plan = self.load_plan()
+            if plan is None or not plan.target_ack_cseq:
                 return
-            self.acknowledgement = self.joints.ack_for(plan)
+            self.acknowledgement = self.bridges.build_target_ack(plan)
         if self.acknowledgement is not None:
             self.acknowledgement.send()
 
-    def part(self) -> None:
+    def release_transferor(self) -> None:
         """Send BYE to the transferor after the final NOTIFY of a successful transfer."""
-        dialog, plan = self.opened()
+        dialog, plan = self.load_plan()
         if dialog is None or plan is None:
             return
-        joint = joint_in(dialog.payload)
+        joint = read_bridge(dialog.payload)
         if joint is None or joint.partner is None:
-            if plan.left:
-                dialog.change(partial(let_go, tag=plan.tag, now_ms=self.worker.wall_ms))
+            if plan.transferor_left:
+                dialog.edit_record(
+                    partial(mark_leg_ended, tag=plan.callee_tag, now_ms=self.worker.wall_ms)
+                )
             self.close()
-            self.own.end(dialog, hung_up_by(bool(plan.is_caller)))
+            self.sender.end_call(dialog, bye_end_reason(bool(plan.transferor_is_caller)))
             return
-        parked = parked_in(dialog.payload)
-        parted = Once(self.close)
+        parked = read_parking_state(dialog.payload)
+        parted = OneShotCallback(self.close)
         # the newly parked party must become retrievable soon
-        if parked is not None and plan.has_new_caller(self.key):
-            self.worker.layer.timers.start(self.worker.now, PATIENCE_S, parted, 0)
-        elif parked is not None and not parked.tag:  # the call was parked at a media server
-            vacate(dialog)
-        if plan.left or not self.hang_up(parted.report):
+        if parked is not None and plan.is_caller_replaced(self.key):
+            self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, parted, 0)
+        elif parked is not None and not parked.local_tag:  # the call was parked at a media server
+            free_parking_slot(dialog)
+        if plan.transferor_left or not self.send_bye_to_transferor(parted.report):
             parted.report(0)
 
-    def dismiss(self) -> None:
+    def release_transferor_early(self) -> None:
         """Send BYE to the transferor before the transfer's outcome is known."""
-        _, asked = self.opened()
+        _, asked = self.load_plan()
 
         def report(status: int) -> None:
-            _, plan = self.opened()
+            _, plan = self.load_plan()
             if asked is not None and plan is not None and plan.refer == asked.refer:
-                self.has_left()  # otherwise another transfer has started meanwhile
+                self.on_transferor_left()  # otherwise another transfer has started meanwhile
 
-        self.hang_up(report)
+        self.send_bye_to_transferor(report)
 
-    def hang_up(self, report: Callable[[int], None]) -> bool:
+    def send_bye_to_transferor(self, report: Callable[[int], None]) -> bool:
         """Send BYE to the transferor; return False if its leg is gone."""
         taken: list[int] = []
 
-        def take(record: DialogRecord, plan: Plan) -> bool:
-            leg, bit = record.callee(plan.tag), BYE_TO_CALLER if plan.is_caller else BYE_TO_CALLEE
+        def take(record: DialogRecord, plan: TransferState) -> bool:
+            leg, bit = (
+                record.find_callee(plan.callee_tag),
+                BYE_TO_CALLER if plan.transferor_is_caller else BYE_TO_CALLEE,
+            )
             if leg is None:
                 return False
             if not leg.flags & bit:
-                take_number(leg, bool(plan.is_caller))
+                allocate_cseq(leg, bool(plan.transferor_is_caller))
             leg.flags |= bit
-            taken[:] = [leg.caller_generated if plan.is_caller else leg.generated]
+            taken[:] = [
+                leg.caller_generated_cseq if plan.transferor_is_caller else leg.generated_cseq
+            ]
             return True
 
-        return self.revise(take) and self.say("BYE", taken[0], report, Content())
+        return self.update_plan(take) and self.send_to_transferor(
+            "BYE", taken[0], report, RequestContent()
+        )
 
-    def say(
-        self, method: str, number: int, report: Callable[[int], None], content: Content
+    def send_to_transferor(
+        self, method: str, number: int, report: Callable[[int], None], content: RequestContent
     ) -> bool:
         """Send an in-dialog request to the transferor; return False if its leg is gone."""
-        _, plan = self.opened()
-        found = None if plan is None else self.joints.found(plan.leaver(self.key))
+        _, plan = self.load_plan()
+        found = None if plan is None else self.bridges.find_party(plan.transferor_end(self.key))
         if plan is None or found is None:
             return False
-        to = found.record, found.leg, bool(plan.is_caller)
-        self.own.send(*to, method, number, report, content)
+        to = found.record, found.leg, bool(plan.transferor_is_caller)
+        self.sender.send(*to, method, number, report, content)
         return True
 
     # -- failure ----------------------------------------------------------------------------------
 
-    def give_up(self, status: bytes) -> None:
+    def abort_after_answer(self, status: bytes) -> None:
         """Fail a transfer whose target has already answered, and release the target."""
-        _, plan = self.opened()
-        if plan is not None and plan.step == AGREEING:
-            self.note(brought_as=plan.moved_as)
-        if plan is not None and plan.is_known:
-            give_back(self.joints, plan, status)
-        elif plan is not None and self.taker:
-            self.drop_taker(plan, self.taker)
+        _, plan = self.load_plan()
+        if plan is not None and plan.step == STEP_UPDATING_TARGET:
+            self.set_plan_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
+        if plan is not None and plan.is_attended:
+            restore_consultation(self.bridges, plan, status)
+        elif plan is not None and self.target_tag:
+            self.hang_up_target(plan, self.target_tag)
         self.fail(status)
 
     def fail(self, status: bytes) -> None:
         """Enter step FAILED and notify the transferor, which keeps the call."""
-        if self.advance(TransferEvent.FAILURE, outcome=status):
+        if self.advance(TransferEvent.FAILURE, failure_reason=status):
             self.worker.counters.add(TRANSFERS_FAILED, 1)
-            self.tell(status, self.end_failed)
+            self.notify_transferor(status, self.clean_up_failed)
 
-    def end_failed(self) -> None:
+    def clean_up_failed(self) -> None:
         """Clean up after the failure NOTIFY: restore the call, or end it if the transferor left."""
-        if self.interlude is not None and self.interlude.holds_up(self.end_failed):
+        if self.music_on_hold is not None and self.music_on_hold.defer_if_pending(
+            self.clean_up_failed
+        ):
             return
-        if self.settle(b"", self.end_failed):
+        if self.answer_open_offer(b"", self.clean_up_failed):
             return
-        dialog, plan = self.opened()
-        if dialog is not None and plan is not None and plan.brought_as and plan.has_both:
-            self.interlude = self.interlude or Interlude(self, moved_end(dialog, plan))
-            self.interlude.give_back(plan)
+        dialog, plan = self.load_plan()
+        if (
+            dialog is not None
+            and plan is not None
+            and plan.moh_reinvite_cseq
+            and plan.has_both_parties
+        ):
+            self.music_on_hold = self.music_on_hold or MusicOnHold(
+                self, transferee_party(dialog, plan)
+            )
+            self.music_on_hold.reconnect_transferor(plan)
             return
-        left: list[Plan] = []
+        left: list[TransferState] = []
 
-        def leave(record: DialogRecord, plan: Plan) -> bool:
-            if plan.left and not record.joined:
-                leave_open(record, plan.leaver(record.key))
+        def leave(record: DialogRecord, plan: TransferState) -> bool:
+            if plan.transferor_left and not record.bridge:
+                vacate_end(record, plan.transferor_end(record.key))
             # the transferee is in another dialog
-            elif plan.left and is_there(record, bool(plan.is_caller)):
-                let_go(record, plan.tag, self.worker.wall_ms)
-            left[:] = [plan] if plan.left else []
+            elif plan.transferor_left and is_party_present(record, bool(plan.transferor_is_caller)):
+                mark_leg_ended(record, plan.callee_tag, self.worker.wall_ms)
+            left[:] = [plan] if plan.transferor_left else []
             return True
 
-        self.revise(leave)
+        self.update_plan(leave)
         self.close()
         if left:
-            self.joints.end(self.key, hung_up_by(bool(left[0].is_caller)))
+            self.bridges.end_call(self.key, bye_end_reason(bool(left[0].transferor_is_caller)))
 
     # -- NOTIFY to the transferor -----------------------------------------------------------------
 
-    def tell(self, status: bytes, then: Callable[[], None] | None = None) -> None:
+    def notify_transferor(self, status: bytes, then: Callable[[], None] | None = None) -> None:
         """Send the transferor a NOTIFY with `status`; with `then`, it is the final one."""
         taken: list[int] = []
 
-        def take(record: DialogRecord, plan: Plan) -> bool:
-            leg = record.callee(plan.tag)
-            is_news = not plan.brief or then is not None or plan.told in (b"", status)
-            if leg is None or plan.silent or plan.left or not is_news:
+        def take(record: DialogRecord, plan: TransferState) -> bool:
+            leg = record.find_callee(plan.callee_tag)
+            is_news = (
+                not plan.final_notify_only
+                or then is not None
+                or plan.notified_status in (b"", status)
+            )
+            if leg is None or plan.suppress_notify or plan.transferor_left or not is_news:
                 return False
-            if plan.told != status:
-                plan.told, plan.told_as = status, take_number(leg, bool(plan.is_caller))
-            taken[:] = [plan.told_as, plan.number]
+            if plan.notified_status != status:
+                plan.notified_status, plan.notify_cseq = (
+                    status,
+                    allocate_cseq(leg, bool(plan.transferor_is_caller)),
+                )
+            taken[:] = [plan.notify_cseq, plan.refer_cseq]
             return True
 
-        once = Once(then)
-        if not self.revise(take):
+        once = OneShotCallback(then)
+        if not self.update_plan(take):
             once.report(0)
             return
-        headers, body = news(taken[1], status, then is not None)
+        headers, body = refer_notify_content(taken[1], status, then is not None)
         if then is not None:
-            self.worker.layer.timers.start(self.worker.now, PATIENCE_S, once, 0)
-        self.say("NOTIFY", taken[0], once.report, Content(headers, body, SIPFRAG))
+            self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, once, 0)
+        self.send_to_transferor(
+            "NOTIFY", taken[0], once.report, RequestContent(headers, body, SIPFRAG)
+        )
 
     # -- hang-ups ---------------------------------------------------------------------------------
 
-    def has_left(self) -> None:
+    def on_transferor_left(self) -> None:
         """Continue the transfer after the transferor's BYE, with music for the transferee."""
-        self.note(left=1)
-        dialog, plan = self.opened()
+        self.set_plan_fields(transferor_left=1)
+        dialog, plan = self.load_plan()
         if dialog is None or plan is None:
             return
         # the transferor's session timer ends
-        note_timers(self.worker, dialog, {bool(plan.is_caller): None})
-        if plan.step in (CALLING, ASKING) and not plan.music:
-            self.entertain(moved_end(dialog, plan), play)
+        note_timers(self.worker, dialog, {bool(plan.transferor_is_caller): None})
+        if plan.step in (STEP_CALLING_TARGET, STEP_AWAITING_OFFER) and not plan.moh_uri:
+            self.control_relay_music(transferee_party(dialog, plan), start_music)
 
-    def entertain(self, moved: End, how: Callable[[Anchoring, Dialog, bytes], None]) -> None:
-        """Start or stop (`how`) the media relay's music for the transferee, if it has a relay."""
-        other, media = self.joints.open(moved.key), self.worker.features.get(Anchoring)
+    def control_relay_music(
+        self, transferee: CallEnd, action: Callable[[MediaAnchor, Dialog, bytes], None]
+    ) -> None:
+        """Start or stop (`action`) the media relay's music for the transferee, if it has a
+        relay.
+        """
+        other, media = self.bridges.open(transferee.key), self.worker.features.get(MediaAnchor)
         if other is not None and media is not None:
-            how(media, other, caller_of(other) if moved.is_caller else moved.tag)
+            action(media, other, caller_tag_of(other) if transferee.is_caller else transferee.tag)
 
     def cancel(self) -> None:
         """Cancel the transfer because the original call is ending."""
-        self.end_interlude()
-        dialog, plan = self.opened()
+        self.end_music_on_hold()
+        dialog, plan = self.load_plan()
         if dialog is not None and dialog.is_live:  # no re-INVITE may follow a BYE (§15.1.1)
-            self.note(hung_up=1)
-        if plan is not None and plan.is_known:
-            if plan.step in (ASKING, MOVING):
-                self.give_up(b"487 Request Terminated")
-        elif plan is not None and plan.step in (MOVING, AGREEING):
-            self.drop_taker(plan, plan.callee)  # too late for a CANCEL
-        elif self.call is not None:
-            self.call.cancel(b"", self.worker.now)
+            self.set_plan_fields(bye_pending=1)
+        if plan is not None and plan.is_attended:
+            if plan.step in (STEP_AWAITING_OFFER, STEP_MOVING_TRANSFEREE):
+                self.abort_after_answer(b"487 Request Terminated")
+        elif plan is not None and plan.step in (STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET):
+            self.hang_up_target(plan, plan.target_call_tag)  # too late for a CANCEL
+        elif self.target_request is not None:
+            self.target_request.cancel(b"", self.worker.now)
 
-    def end_interlude(self) -> None:
+    def end_music_on_hold(self) -> None:
         """End the call to the music-on-hold server, if there is one."""
-        _, plan = self.opened()
-        dialog = self.joints.open(plan.waits) if plan is not None and plan.waits else None
+        _, plan = self.load_plan()
+        dialog = (
+            self.bridges.open(plan.moh_call_key) if plan is not None and plan.moh_call_key else None
+        )
         if dialog is None or not dialog.is_live:
             return
         taken = [leg.tag for leg in dialog.record().callees if leg.is_confirmed]
         # a worker crashed before sending the ACK
         if taken and dialog.state == DialogState.CONFIRMED_NA:
-            self.joints.drop(dialog.key, taken[0])
+            self.bridges.ack_and_bye(dialog.key, taken[0])
         else:
-            self.joints.end(dialog.key, EndReason.DOWNSTREAM_BYE)
+            self.bridges.end_call(dialog.key, EndReason.DOWNSTREAM_BYE)
 
     # -- stored state and timers ------------------------------------------------------------------
 
     def dialog(self) -> Dialog | None:
         """Return the current state of the dialog in which the transfer was requested."""
-        return self.joints.open(self.key)
+        return self.bridges.open(self.key)
 
-    def opened(self) -> tuple[Dialog | None, Plan | None]:
+    def load_plan(self) -> tuple[Dialog | None, TransferState | None]:
         """Return the transfer's dialog and its stored plan; either may be None."""
         dialog = self.dialog()
-        return dialog, None if dialog is None or self.is_over else plan_in(dialog.payload)
+        return dialog, None if dialog is None or self.is_retired else read_transfer_state(
+            dialog.payload
+        )
 
-    def revise(self, change: Change) -> bool:
+    def update_plan(self, change: PlanUpdate) -> bool:
         """Apply `change` to the plan and its dialog record atomically; False if nothing changed."""
         dialog = self.dialog()
 
         def edit(record: DialogRecord) -> bool:
-            if not record.plan:
+            if not record.transfer:
                 return False
-            plan = Plan.decode(record.plan)
-            return change(record, plan) and self.joints.keep(record, plan)
+            plan = TransferState.decode(record.transfer)
+            return change(record, plan) and self.bridges.store_plan(record, plan)
 
-        return dialog is not None and not self.is_over and dialog.change(edit)
+        return dialog is not None and not self.is_retired and dialog.edit_record(edit)
 
-    def note(self, **values: bytes | int) -> bool:
+    def set_plan_fields(self, **values: bytes | int) -> bool:
         """Set fields of the stored plan; without arguments, only mark it as being worked on."""
 
-        def put(record: DialogRecord, plan: Plan) -> bool:
+        def put(record: DialogRecord, plan: TransferState) -> bool:
             for name, value in values.items():
                 setattr(plan, name, value)
             return True
 
-        return self.revise(put)
+        return self.update_plan(put)
 
     def advance(self, event: TransferEvent, **values: bytes | int) -> bool:
         """Store the step that follows an event, with these fields; False if it is ignored."""
 
-        def put(record: DialogRecord, plan: Plan) -> bool:
+        def put(record: DialogRecord, plan: TransferState) -> bool:
             if not _take_step(plan, event):
                 return False
             for name, value in values.items():
                 setattr(plan, name, value)
             return True
 
-        return self.revise(put)
+        return self.update_plan(put)
 
-    def outlive(self) -> None:
+    def keep_alive(self) -> None:
         """Mark the transfer as alive, reset its restart count and send any due session refresh."""
-        dialog, plan = self.opened()
+        dialog, plan = self.load_plan()
         if dialog is None or plan is None:
             return
-        self.note(tries=min(plan.tries, 1))
-        if text := to_renew(dialog.record(), plan, self.worker.wall):
-            self.interlude = self.interlude or Interlude(self, moved_end(dialog, plan))
-            self.interlude.renew(plan, text)
+        self.set_plan_fields(attempts=min(plan.attempts, 1))
+        if text := due_refresh_sdp(dialog.record(), plan, self.worker.wall):
+            self.music_on_hold = self.music_on_hold or MusicOnHold(
+                self, transferee_party(dialog, plan)
+            )
+            self.music_on_hold.refresh_session(plan, text)
 
     def close(self) -> None:
         """Remove the plan from the dialog record and retire the transfer."""
 
         def edit(record: DialogRecord) -> bool:
-            plan = Plan.decode(record.plan)
-            bit = BYE_TO_CALLER if plan.is_caller else BYE_TO_CALLEE
-            settle_bye(record, plan.tag, bit, self.worker.wall, self.own.intervals)
-            return self.joints.keep(record, None)
+            plan = TransferState.decode(record.transfer)
+            bit = BYE_TO_CALLER if plan.transferor_is_caller else BYE_TO_CALLEE
+            mark_bye_done(record, plan.callee_tag, bit, self.worker.wall, self.sender.intervals)
+            return self.bridges.store_plan(record, None)
 
-        self.end_interlude()
-        dialog, plan = self.opened()
+        self.end_music_on_hold()
+        dialog, plan = self.load_plan()
         if dialog is not None and plan is not None:
-            dialog.change(edit)
+            dialog.edit_record(edit)
         self.retire()
 
-    def take_up(self) -> None:
+    def register(self) -> None:
         """Register the transfer as running on this worker."""
-        self.joints.transfers[self.key] = self
-        self.start_timer(WATCH)
+        self.bridges.transfers[self.key] = self
+        self.start_timer(WATCHDOG_TIMER)
 
-    def watch(self) -> None:
+    def retire_if_orphaned(self) -> None:
         """Retire the transfer if its plan is gone and its INVITE is no longer pending."""
-        if self.joints.transfers.get(self.key) is not self:
+        if self.bridges.transfers.get(self.key) is not self:
             return
-        _, plan = self.opened()
-        server = None if self.call is None else self.call.server
-        if plan is None and (server is None or server.state > State.PROCEEDING):
+        _, plan = self.load_plan()
+        server = None if self.target_request is None else self.target_request.server
+        if plan is None and (server is None or server.state > TransactionState.PROCEEDING):
             self.retire()
         else:
-            self.start_timer(WATCH)
+            self.start_timer(WATCHDOG_TIMER)
 
     def retire(self) -> None:
         """Unregister the transfer; it only handles retransmissions for another 64*T1."""
-        if self.is_over:
+        if self.is_retired:
             return
-        self.joints.transfers.pop(self.key, None)
-        self.call, self.is_over = None, True
-        self.start_timer(FORGET)
+        self.bridges.transfers.pop(self.key, None)
+        self.target_request, self.is_retired = None, True
+        self.start_timer(CLEANUP_TIMER)
 
     def start_timer(self, timer: int) -> None:
         """Start one of the transfer's timers with the transaction timeout (64*T1)."""
         layer = self.worker.layer
         layer.timers.start(self.worker.now, layer.transaction_timeout, self, timer)
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Handle one of the transfer's timers."""
-        if timer == AGAIN:
-            self.move_again()
-        elif timer == LIMIT and self.hold(lambda: None):
-            self.end_interlude()
-        elif timer == WATCH:
-            self.watch()
-        elif timer == FORGET:
+        if timer == GLARE_TIMER:
+            self.retry_transferee_reinvite()
+        elif timer == OFFER_TIMER and self.hold_open_offer(lambda: None):
+            self.end_music_on_hold()
+        elif timer == WATCHDOG_TIMER:
+            self.retire_if_orphaned()
+        elif timer == CLEANUP_TIMER:
             if self.invite is not None:
-                self.joints.home.hearers.pop(self.invite.branch, None)
-            self.acknowledgement = self.demand = None
-            if self.interlude is not None:
-                self.interlude.forget()
-                self.interlude = None
+                self.bridges.loopback.handlers.pop(self.invite.branch, None)
+            self.acknowledgement = self.offer_request = None
+            if self.music_on_hold is not None:
+                self.music_on_hold.detach()
+                self.music_on_hold = None
 
 
-def _take_step(plan: Plan, event: TransferEvent) -> bool:
+def _take_step(plan: TransferState, event: TransferEvent) -> bool:
     """Apply an event to the step of a transfer; return False if it is ignored."""
     step = next_step(plan.step, event)
     if step is not None:
@@ -707,37 +790,50 @@ def _take_step(plan: Plan, event: TransferEvent) -> bool:
     return step is not None
 
 
-def moved_end(dialog: Dialog, plan: Plan) -> End:
+def transferee_party(dialog: Dialog, plan: TransferState) -> CallEnd:
     """Return the transferee: the transferor's peer, which may be in a bridged dialog."""
-    joint = joint_in(dialog.payload)
-    if joint is not None and joint.partner is not None and joint.is_caller != plan.is_caller:
-        return joint.partner.other
-    return End(dialog.key, dialog.did, plan.tag, not plan.is_caller)
+    joint = read_bridge(dialog.payload)
+    if (
+        joint is not None
+        and joint.partner is not None
+        and joint.is_caller_vacant != plan.transferor_is_caller
+    ):
+        return joint.partner.opposite
+    return CallEnd(dialog.key, dialog.did, plan.callee_tag, not plan.transferor_is_caller)
 
 
-def leave_both(record: DialogRecord, plan: Plan) -> bool:
+def store_consultation_exit(record: DialogRecord, plan: TransferState) -> bool:
     """Store the plan that ACKs the target and removes the transferor in the consultation call."""
-    left = Plan(JOINED, tag=plan.callee, is_caller=int(not plan.open_callee), silent=1)
-    left.new, left.callee, left.open_callee = record.key, plan.callee, plan.open_callee
-    left.answer, left.acked_as = plan.answer, plan.acked_as
-    keep_plan(record, left)
+    left = TransferState(
+        STEP_BRIDGED,
+        callee_tag=plan.target_call_tag,
+        transferor_is_caller=int(not plan.target_is_caller),
+        suppress_notify=1,
+    )
+    left.target_call_key, left.target_call_tag, left.target_is_caller = (
+        record.key,
+        plan.target_call_tag,
+        plan.target_is_caller,
+    )
+    left.transferee_sdp, left.target_ack_cseq = plan.transferee_sdp, plan.target_ack_cseq
+    store_transfer_state(record, left)
     return True
 
 
-def let_go(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
+def mark_leg_ended(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
     """Mark a leg as ended so that it gets no BYE; return False if it does not exist."""
-    leg = record.callee(tag)
+    leg = record.find_callee(tag)
     if leg is not None:
         leg.state, leg.ended_ms = DialogState.DELETED, now_ms
     return leg is not None
 
 
-def hung_up_by(caller: bool) -> EndReason:
+def bye_end_reason(caller: bool) -> EndReason:
     """Return the end reason for a hang-up by the caller (`caller` True) or the callee."""
     return EndReason.DOWNSTREAM_BYE if caller else EndReason.UPSTREAM_BYE
 
 
-def counted(dialog: Dialog, tag: bytes, is_caller: bool) -> tuple[int, int]:
+def last_cseqs(dialog: Dialog, tag: bytes, is_caller: bool) -> tuple[int, int]:
     """Return the last CSeq sent to a party and the last CSeq received from it."""
-    leg = dialog.record().callee(tag) or Leg()
-    return last_sent(leg, is_caller), heard(leg, is_caller)
+    leg = dialog.record().find_callee(tag) or Leg()
+    return last_sent_cseq(leg, is_caller), last_received_cseq(leg, is_caller)

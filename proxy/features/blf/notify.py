@@ -4,21 +4,22 @@ from __future__ import annotations
 
 from functools import partial
 
-from proxy.core.client_request import UNANSWERED, ClientRequest
+from proxy.core.client_request import STATUS_TIMEOUT, ClientRequest
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.flows import reached_now
+from proxy.core.next_hop.flows import current_received
 from proxy.errors import BadMessage, ShmError
 from proxy.limits.counters import LOCK_TIMEOUTS, NOTIFIES
-from proxy.shm.named_values import pairs
-from proxy.subscriptions.notification import Notice
-from proxy.subscriptions.subscriptions import WATCHER, Subscriptions
+from proxy.shm.named_values import decode_pairs
+from proxy.subscriptions.notification import Notification
+from proxy.subscriptions.subscriptions import WATCHER_URI_FIELD, Subscriptions
 
-SILENT = (408, 481)  # these end the subscription; any other response keeps it
-FIRST = 30  # highest notice number within a subscription's first three seconds
-FIRST_S = 10.0  # those are retransmitted only this long: the subscriber may not exist
+TERMINATING_STATUSES = (408, 481)  # these end the subscription; any other response keeps it
+LAST_INITIAL_NOTICE = 30  # highest notice number within a subscription's first three seconds
+# those are retransmitted only this long: the subscriber may not exist
+INITIAL_NOTIFY_TIMEOUT_S = 10.0
 
 
-class Notifying:
+class NotifySender:
     """One worker's NOTIFY sender, which also removes subscriptions that fail with 408 or 481.
 
     Each subscription has at most one NOTIFY in flight; meanwhile only the newest notice is queued.
@@ -27,64 +28,66 @@ class Notifying:
     def __init__(self, worker: WorkerContext, subscriptions: Subscriptions) -> None:
         self.worker = worker
         self.subscriptions = subscriptions
-        self.under_way: dict[bytes, ClientRequest] = {}  # by subscription instance
-        self.waiting: dict[bytes, Notice] = {}
+        self.in_flight: dict[bytes, ClientRequest] = {}  # by subscription instance
+        self.queued: dict[bytes, Notification] = {}
 
-    def hear(self, data: bytes) -> None:
+    def set_watchers_at_limit(self, data: bytes) -> None:
         """Update the set of watchers that have reached their subscription limit."""
-        self.subscriptions.greedy = frozenset(name for _, name in pairs(data))
+        self.subscriptions.watchers_at_limit = frozenset(name for _, name in decode_pairs(data))
 
     def send(self, data: bytes) -> None:
         """Send a NOTIFY, or queue it until the subscription's previous NOTIFY completes."""
-        notice = Notice.decode(data)
-        if notice.watcher.instance in self.under_way:
-            self.waiting[notice.watcher.instance] = notice
+        notice = Notification.decode(data)
+        if notice.watcher.instance in self.in_flight:
+            self.queued[notice.watcher.instance] = notice
         else:
             self.send_now(notice)
 
-    def send_now(self, notice: Notice) -> None:
+    def send_now(self, notice: Notification) -> None:
         """Build and send the NOTIFY for a notice immediately."""
         watcher, name = notice.watcher, notice.watcher.instance
-        user = watcher.later.get(WATCHER, b"")
+        user = watcher.extensions.get(WATCHER_URI_FIELD, b"")
         try:
-            way = notice.way(reached_now(self.worker, user, watcher.contact, watcher.received))
+            way = notice.routing(
+                current_received(self.worker, user, watcher.contact, watcher.received)
+            )
         except BadMessage:
             return
         self.worker.counters.add(NOTIFIES, 1)
-        this = b"%b %d" % (name, notice.number)
-        answered = partial(self.answered, notice)
-        build = partial(notice.request, way)
-        request = Notification(self.worker, "NOTIFY", this, build, answered)
-        self.under_way[name] = request
+        this = b"%b %d" % (name, notice.cseq)
+        answered = partial(self.on_notify_result, notice)
+        build = partial(notice.build_request, way)
+        request = NotifyRequest(self.worker, "NOTIFY", this, build, answered)
+        self.in_flight[name] = request
         request.send_to(way.next_hop, way.socket)
-        if notice.number <= FIRST:
-            self.worker.layer.timers.start(self.worker.now, FIRST_S, request, 0)
+        if notice.cseq <= LAST_INITIAL_NOTICE:
+            self.worker.layer.timers.start(self.worker.now, INITIAL_NOTIFY_TIMEOUT_S, request, 0)
 
-    def answered(self, notice: Notice, status: int) -> None:
+    def on_notify_result(self, notice: Notification, status: int) -> None:
         """Handle a NOTIFY's result: end the subscription on 408 or 481, else send the next one."""
         name = notice.watcher.instance
-        self.under_way.pop(name, None)
-        following = self.waiting.pop(name, None)
-        if status not in SILENT:
+        self.in_flight.pop(name, None)
+        following = self.queued.pop(name, None)
+        if status not in TERMINATING_STATUSES:
             if following is not None:
                 self.send_now(following)
             return
-        if status == UNANSWERED and notice.left:
+        if status == STATUS_TIMEOUT and notice.expires_s:
             contact = notice.watcher.contact
             self.worker.log.info(
                 "NOTIFY to subscriber timed out", watched=notice.aor, contact=contact
             )
         try:
-            self.subscriptions.forget(notice.aor, name, self.worker.wall_ms)
+            self.subscriptions.terminate_silently(notice.aor, name, self.worker.wall_ms)
         except ShmError:  # the next failed NOTIFY retries the removal
             self.worker.counters.add(LOCK_TIMEOUTS, 1)
 
 
-class Notification(ClientRequest):
+class NotifyRequest(ClientRequest):
     """A NOTIFY request; the first ones of a subscription time out sooner than usual."""
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Abandon an initial NOTIFY that got no response, and report 408."""
         if not self.finished and self.client is not None:
             self.worker.layer.abandon(self.client)
-            self.finish(UNANSWERED)
+            self.finish(STATUS_TIMEOUT)

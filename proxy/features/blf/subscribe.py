@@ -4,30 +4,30 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.core.proxy_request import is_colleague
-from proxy.dialog.nat import caller_reached_at
-from proxy.dialog.route_set import routes_to_caller, target_of
+from proxy.core.proxy_request import is_same_tenant
+from proxy.dialog.nat import caller_real_address
+from proxy.dialog.route_set import remote_target, routes_to_caller
 from proxy.errors import LockTimeout, TableFull
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import FOUND
 from proxy.features.auth.sender import authenticate, needs_authentication
-from proxy.features.auth.user_lookup import UserLookup, behind_alias
-from proxy.limits.bounds import WATCHED, WATCHERS
+from proxy.features.auth.user_lookup import UserLookup, resolve_alias
+from proxy.limits.bounds import MAX_WATCHED_USERS, MAX_WATCHERS
 from proxy.limits.counters import SUBSCRIPTIONS_REFUSED
 from proxy.registrar.binding import Binding
-from proxy.registrar.lookup import registered
+from proxy.registrar.lookup import has_live_binding
 from proxy.sip.address import Address
 from proxy.sip.header_ids import EVENT, EXPIRES, RECORD_ROUTE
 from proxy.sip.message import Message
 from proxy.sip.uri import aor_key, parse_uri, unescape_user
 from proxy.subscriptions import subscriptions as fields
-from proxy.subscriptions.subscriptions import Subscriptions, event_in, name_of
+from proxy.subscriptions.subscriptions import Subscriptions, parse_event_package, subscription_id
 from proxy.subscriptions.user_calls import host_in
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-LONGEST_S: Final = 3_600  # also the default without Expires (RFC 4235 §3.4)
+MAX_EXPIRES_S: Final = 3_600  # also the default without Expires (RFC 4235 §3.4)
 
 
 async def watch(request: ProxyRequest, strangers: bool) -> bool:
@@ -36,7 +36,7 @@ async def watch(request: ProxyRequest, strangers: bool) -> bool:
     An in-dialog SUBSCRIBE is not challenged, because it has to know the dialog's tags.
     """
     message, tracker = request.message, request.worker.dialogs
-    if tracker is None or not is_about_users(request):
+    if tracker is None or not is_blf_subscribe(request):
         return False
     subscriptions: Subscriptions = tracker.subscriptions
     if not message.to_tag and needs_authentication(request) and await authenticate(request) is None:
@@ -44,15 +44,15 @@ async def watch(request: ProxyRequest, strangers: bool) -> bool:
     domains, wall = request.worker.registrar.rules.domains, request.worker.wall
     watched = parse_uri(message.to_uri)
     # A refresh is addressed to our Contact, so only To has the domain.
-    home = domains.home_of(watched.host) or domains.home_of(request.uri.host) or b""
-    aor, name = aor_key(request.uri, home), name_of(message.call_id, message.from_tag)
-    known = subscriptions.find(aor, name)
+    home = domains.local_domain_of(watched.host) or domains.local_domain_of(request.uri.host) or b""
+    aor, name = aor_key(request.uri, home), subscription_id(message.call_id, message.from_tag)
+    known = subscriptions.find_subscription(aor, name)
     if known is None:
-        aor = await user_behind(request, aor) or b""
-        known = subscriptions.find(aor, name) if aor else None
+        aor = await resolve_watched_aor(request, aor) or b""
+        known = subscriptions.find_subscription(aor, name) if aor else None
     if message.to_tag:
-        status = 0 if known is not None and is_within(message, known, wall) else 481
-    elif not strangers and not is_colleague(
+        status = 0 if known is not None and matches_subscription(message, known, wall) else 481
+    elif not strangers and not is_same_tenant(
         request.worker, parse_uri(message.from_uri), aor.rpartition(b"@")[2] or home
     ):
         status = 403
@@ -61,36 +61,38 @@ async def watch(request: ProxyRequest, strangers: bool) -> bool:
     if status:
         request.reply(status)
         return True
-    seconds = seconds_wanted(message)
+    seconds = requested_expires(message)
     if known is None or message.cseq > known.cseq:  # otherwise a retransmission
-        watcher = watcher_of(request, known, wall + seconds)
+        watcher = build_subscription(request, known, wall + seconds)
         try:
-            keep(request, subscriptions, aor, watcher, known is None)
+            store_subscription(request, subscriptions, aor, watcher, known is None)
         except (TableFull, LockTimeout) as error:
-            refuse(request, aor, error)
+            reject_subscription(request, aor, error)
             return True
-    here = request.worker.identity.named(request.listener, b"")
+    here = request.worker.identity.contact_address(request.listener, b"")
     lines = [b"Expires: %d\r\nContact: <sip:%b@%b>\r\n" % (seconds, request.uri.user, here)]
     lines += [b"Record-Route: %b\r\n" % each for each in message.values(RECORD_ROUTE)]
     request.reply(200, headers=b"".join(lines))
     return True
 
 
-def keep(
+def store_subscription(
     request: ProxyRequest, subscriptions: Subscriptions, aor: bytes, watcher: Binding, is_new: bool
 ) -> None:
     """Store a subscription; a new one replaces the same phone's previous subscription."""
     now_ms = request.worker.wall_ms
-    if is_new and watcher.later[fields.ACCOUNT] in subscriptions.greedy:
-        raise TableFull(f"the subscriber has reached the limit of {WATCHED} subscriptions")
-    for old in subscriptions.of_phone(aor, watcher.contact) if is_new else ():
+    if is_new and watcher.extensions[fields.WATCHER_AOR_FIELD] in subscriptions.watchers_at_limit:
+        raise TableFull(
+            f"the subscriber has reached the limit of {MAX_WATCHED_USERS} subscriptions"
+        )
+    for old in subscriptions.find_by_contact(aor, watcher.contact) if is_new else ():
         if is_same_phone(old, watcher):
-            subscriptions.forget(aor, old.instance, now_ms)
-    if not subscriptions.put(aor, watcher, now_ms):
-        raise TableFull(f"the user has reached the limit of {WATCHERS} watchers")
+            subscriptions.terminate_silently(aor, old.instance, now_ms)
+    if not subscriptions.save_subscription(aor, watcher, now_ms):
+        raise TableFull(f"the user has reached the limit of {MAX_WATCHERS} watchers")
 
 
-def refuse(request: ProxyRequest, aor: bytes, error: Exception) -> None:
+def reject_subscription(request: ProxyRequest, aor: bytes, error: Exception) -> None:
     """Reject a SUBSCRIBE with 503 because it cannot be stored."""
     request.worker.counters.add(SUBSCRIPTIONS_REFUSED, 1)
     watcher, source = request.message.from_uri, request.source.host
@@ -100,17 +102,17 @@ def refuse(request: ProxyRequest, aor: bytes, error: Exception) -> None:
     request.reply(503, headers=b"Retry-After: 60\r\n")
 
 
-async def user_behind(request: ProxyRequest, aor: bytes) -> bytes | None:
+async def resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | None:
     """Resolve a watched AoR, which may be an alias; return None if the user does not exist.
 
     A user is assumed to exist if registered, or if the database cannot be queried.
     """
     worker = request.worker
     users, domains = worker.features.get(UserLookup), worker.registrar.rules.domains
-    if users is None or registered(worker.registrar.table, aor, worker.wall):
+    if users is None or has_live_binding(worker.registrar.table, aor, worker.wall):
         return aor
     uri = parse_uri(b"sip:" + aor)
-    user = await behind_alias(users, uri)
+    user = await resolve_alias(users, uri)
     if user is not None:
         return domains.aor(parse_uri(user))
     auth = worker.features.get(Authentication)
@@ -118,7 +120,7 @@ async def user_behind(request: ProxyRequest, aor: bytes) -> bytes | None:
         return aor
     realm = auth.realm_of(request, uri)
     domain = auth.domain_of(request, uri, realm)
-    found = await users.find(auth.question(unescape_user(uri.user), realm, domain))
+    found = await users.lookup(auth.subscriber_query(unescape_user(uri.user), realm, domain))
     return aor if found is None or found.state == FOUND else None
 
 
@@ -127,59 +129,61 @@ def is_same_phone(old: Binding, new: Binding) -> bool:
     return (
         old.is_live(new.methods)
         and host_in(old.received) == host_in(new.received)
-        and old.later.get(fields.EVENT) == new.later[fields.EVENT]
-        and old.later.get(fields.WATCHER) == new.later[fields.WATCHER]
+        and old.extensions.get(fields.EVENT_FIELD) == new.extensions[fields.EVENT_FIELD]
+        and old.extensions.get(fields.WATCHER_URI_FIELD) == new.extensions[fields.WATCHER_URI_FIELD]
     )
 
 
-def is_about_users(request: ProxyRequest) -> bool:
+def is_blf_subscribe(request: ProxyRequest) -> bool:
     """Return True for a dialog or presence SUBSCRIBE that is addressed to a local user."""
     return (
         request.method == "SUBSCRIBE"
-        and event_of(request.message) in (fields.DIALOG, fields.PRESENCE)
+        and event_package(request.message) in (fields.DIALOG_PACKAGE, fields.PRESENCE_PACKAGE)
         and not (request.came_by_our_route or request.has_route)
         and request.is_for_us
         and len(request.uri.user) > 0
     )
 
 
-def event_of(message: Message) -> bytes:
+def event_package(message: Message) -> bytes:
     """Return the event package name from the Event header."""
-    return event_in(message.header(EVENT) or b"")
+    return parse_event_package(message.header(EVENT) or b"")
 
 
-def is_within(message: Message, known: Binding, now: int) -> bool:
+def matches_subscription(message: Message, known: Binding, now: int) -> bool:
     """Return True if a request belongs to a live subscription or is a retransmission."""
     is_last = message.cseq <= known.cseq
-    return known.later.get(fields.TAG) == message.to_tag and (is_last or known.is_live(now))
+    return known.extensions.get(fields.LOCAL_TAG_FIELD) == message.to_tag and (
+        is_last or known.is_live(now)
+    )
 
 
-def seconds_wanted(message: Message) -> int:
+def requested_expires(message: Message) -> int:
     """Return the requested subscription expiry, capped at LONGEST_S; 0 unsubscribes."""
     asked = (message.header(EXPIRES) or b"").strip()
-    return min(int(asked[:10]), LONGEST_S) if asked.isdigit() else LONGEST_S
+    return min(int(asked[:10]), MAX_EXPIRES_S) if asked.isdigit() else MAX_EXPIRES_S
 
 
-def watcher_of(request: ProxyRequest, known: Binding | None, expires: int) -> Binding:
+def build_subscription(request: ProxyRequest, known: Binding | None, expires: int) -> Binding:
     """Build the stored subscription record from a SUBSCRIBE."""
     message, worker = request.message, request.worker
     listener: Address = worker.identity.listeners[request.listener]
-    watcher = Binding(target_of(message), message.call_id, message.cseq)
-    watcher.instance = name_of(message.call_id, message.from_tag)
-    watcher.received = caller_reached_at(message, request.source)
+    watcher = Binding(remote_target(message), message.call_id, message.cseq)
+    watcher.instance = subscription_id(message.call_id, message.from_tag)
+    watcher.received = caller_real_address(message, request.source)
     watcher.path = routes_to_caller(message)
     if known is not None and message.to_tag:
         watcher.path = known.path  # the route set does not change within a dialog (RFC 3261 §12.2)
         if not watcher.contact:
             watcher.contact, watcher.received = known.contact, known.received
-    watcher.socket = listener.reach
+    watcher.socket = listener.uri_target
     watcher.expires = expires
     watcher.methods = worker.wall if known is None else known.methods
-    watcher.later = {
-        fields.EVENT: message.header(EVENT) or b"dialog",
-        fields.TAG: message.to_tag or worker.signer.own_tag(message),
-        fields.WATCHED: message.to_uri,
-        fields.WATCHER: message.from_uri,
-        fields.ACCOUNT: worker.registrar.rules.domains.aor(parse_uri(message.from_uri)),
+    watcher.extensions = {
+        fields.EVENT_FIELD: message.header(EVENT) or b"dialog",
+        fields.LOCAL_TAG_FIELD: message.to_tag or worker.signer.local_to_tag(message),
+        fields.WATCHED_URI_FIELD: message.to_uri,
+        fields.WATCHER_URI_FIELD: message.from_uri,
+        fields.WATCHER_AOR_FIELD: worker.registrar.rules.domains.aor(parse_uri(message.from_uri)),
     }
     return watcher

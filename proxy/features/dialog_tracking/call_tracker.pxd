@@ -3,25 +3,29 @@ cimport cython
 from proxy.features.toll_fraud.protected cimport ProtectedAddresses
 from proxy.core.hooks cimport DialogObserver
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.ended_call cimport address_in
-from proxy.dialog.nat cimport caller_reached_at, reached_at, sender_reached_at
-from proxy.dialog.record cimport did_text, leg_string, string
-from proxy.dialog.route_set cimport target_of
+from proxy.dialog.ended_call cimport user_at_host
+from proxy.dialog.nat cimport caller_real_address, real_address_for_contact, sender_real_address
+from proxy.dialog.record cimport did_text, leg_string, dialog_string
+from proxy.dialog.route_set cimport remote_target
 from proxy.dialog.rules cimport DialogRules
 from proxy.dialog.store cimport DialogStore
-from proxy.dialog.transitions cimport description_kept
-from proxy.dialog.tracker cimport Tracker
-from proxy.dialog.validation cimport other_side, remote_target
+from proxy.dialog.transitions cimport storable_sdp
+from proxy.dialog.tracker cimport DialogTracker
+from proxy.dialog.validation cimport recipient_target_and_routes, recipient_target
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport Target
-from proxy.features.dialog_tracking.cseq cimport name_refer, renumber, unshifted
+from proxy.features.dialog_tracking.cseq cimport (
+    restore_refer_event_id,
+    shift_request_cseq,
+    restore_response_cseq,
+)
 from proxy.core.branch cimport Branch, BranchUser
-from proxy.core.header_changes cimport HeaderChanges, contact_given
-from proxy.core.privacy cimport is_nobody
+from proxy.core.header_changes cimport HeaderChanges, policy_contact
+from proxy.core.privacy cimport is_anonymous_uri
 from proxy.core.relay cimport Relay
-from proxy.core.loop_detection cimport first_branch
+from proxy.core.loop_detection cimport first_pass_branch
 from proxy.core.context cimport WorkerContext
-from proxy.shm.named_values cimport listed
+from proxy.shm.named_values cimport encode_pairs
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
@@ -30,31 +34,31 @@ from proxy.transaction.layer cimport Transaction
 
 cdef int FAILED, UNCONFIRMED, DELETED
 cdef int AT_ANSWERED, AT_FLAGS, AT_LEGS, AT_OWNER, AT_STATE
-cdef int FROM, RECORD_ROUTE, TO, VIA, LEG_ELSEWHERE, LEG_REACHED, REACHED
-cdef int SIGNED_FROM, WITHHELD_FROM
-cdef int AS_EVER, JOINT, LEG_DESCRIBED
-cdef unsigned int CALLER_DESCRIBED, DESCRIBED
+cdef int FROM, RECORD_ROUTE, TO, VIA, LEG_NOT_REGISTERED, LEG_REAL_ADDRESS, REAL_ADDRESS
+cdef int AUTHENTICATED_FROM, ANONYMOUS_FROM
+cdef int FORWARD_NORMALLY, HAS_BRIDGE_STATE, LEG_STORE_SDP
+cdef unsigned int STORE_CALLER_SDP, NEEDS_SDP_FLAGS
 cdef bytes NOTHING
 
 
 cdef class CallTracker(DialogObserver):
     cdef readonly WorkerContext worker
-    cdef readonly Tracker tracker
+    cdef readonly DialogTracker tracker
     cdef ProtectedAddresses protected
-    cdef public object joints
+    cdef public object bridges
     cdef public bint stores_sdp
     @cython.locals(rules=DialogRules, dialog=Dialog)
     cdef int before_forward(self, Relay relay) except -1
     @cython.locals(message=Message, source=Address, outer=Dialog, dialog=Dialog, came_with=bytes,
                    reached=bytes, listener=Address, account=bytes)
-    cpdef bint begin(self, Relay relay, unsigned int flags, unsigned int lifetime,
+    cpdef bint create_dialog(self, Relay relay, unsigned int flags, unsigned int lifetime,
                      bytes tag) except *
     @cython.locals(changes=HeaderChanges, dialog=Dialog, contact=bytes, uris=list)
-    cdef tell_changes(self, Relay relay)
+    cdef store_rewritten_headers(self, Relay relay)
     @cython.locals(found=Dialog)
     cpdef Dialog find_dialog(self, Relay relay)
     @cython.locals(method=str, status=int)
-    cdef int follow(self, Relay relay, Dialog dialog) except -1
+    cdef int on_in_dialog_request(self, Relay relay, Dialog dialog) except -1
     @cython.locals(dialog=Dialog)
     cdef on_rejected(self, Relay relay, int status)
     @cython.locals(dialog=Dialog)
@@ -64,11 +68,11 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, seen=Address, contact=bytes,
                    listener=Address, socket=bytes, flags=int, aor=bytes)
     cdef on_response(self, BranchUser fork, int status, Message message, Branch branch)
-    cdef hung_up(self, Dialog dialog, unsigned int cseq, int status)
+    cdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)
     @cython.locals(dialog=Dialog, asking=bytes, asking_reached=bytes)
-    cdef refresh(self, Relay relay, bytes contact, bytes reached)
+    cdef apply_target_refresh(self, Relay relay, bytes contact, bytes reached)
     @cython.locals(found=Dialog)
-    cdef Dialog reopened(self, BranchUser fork)
+    cdef Dialog reopen_dialog(self, BranchUser fork)
     @cython.locals(dialog=Dialog)
     cdef on_fork_succeeded(self, BranchUser fork)
     @cython.locals(relay=Relay, dialog=Dialog, status=int)
@@ -84,15 +88,15 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(status=int, method=str, dialog=Dialog, ours=Address, reached=bytes)
     cpdef on_stateless_response(self, Message response, Address source, int listener)
     @cython.locals(dialog=Dialog, contact=bytes, reached=bytes)
-    cdef passed_within(self, Message response, Address source)
+    cdef track_in_dialog_response(self, Message response, Address source)
     @cython.locals(found=Dialog)
-    cdef Dialog set_up_by(self, Message response)
+    cdef Dialog find_initial_dialog(self, Message response)
     cpdef bint repair_route(self, Relay relay) except *
 
 @cython.locals(uri=bytes)
-cdef int said_in_from(Relay relay) except -1
+cdef int from_identity_flags(Relay relay) except -1
 @cython.locals(uri=bytes, domains=Domains)
 cdef bint is_named_by_to(Relay relay, bytes aor) except -1
-cdef bint has_gone_far(Relay relay, Target target) except *
+cdef bint is_external_target(Relay relay, Target target) except *
 @cython.locals(hidden=bytes)
-cdef bytes told_before(Dialog dialog)
+cdef bytes previous_nat_contact(Dialog dialog)

@@ -13,54 +13,63 @@ import cython
 
 from proxy.core.branch import Branch, BranchUser
 from proxy.core.context import WorkerContext
-from proxy.core.header_changes import contact_given
+from proxy.core.header_changes import policy_contact
 from proxy.core.hooks import DialogObserver
-from proxy.core.loop_detection import first_branch
-from proxy.core.privacy import is_nobody
-from proxy.core.reject_reasons import LONGEST, failure, way
+from proxy.core.loop_detection import first_pass_branch
+from proxy.core.privacy import is_anonymous_uri
+from proxy.core.reject_reasons import MAX_FIELD_BYTES, record_branch_failure, route_cdr_fields
 from proxy.core.relay import Relay
-from proxy.dialog.cseq_shift import count_on
-from proxy.dialog.deadlines import DESCRIBED
+from proxy.dialog.cseq_shift import set_initial_cseq_shift
+from proxy.dialog.deadlines import NEEDS_SDP_FLAGS
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import address_in
+from proxy.dialog.ended_call import user_at_host
 from proxy.dialog.layout import (
+    ANONYMOUS_FROM,
     AT_ANSWERED,
     AT_FLAGS,
     AT_LEGS,
     AT_OWNER,
     AT_STATE,
+    AUTHENTICATED_FROM,
     CALLER_CERTIFIED,
-    CALLER_DESCRIBED,
-    JOINT,
-    LEG_DESCRIBED,
-    LEG_ELSEWHERE,
+    HAS_BRIDGE_STATE,
     LEG_LOST,
-    LEG_REACHED,
-    REACHED,
-    SIGNED_FROM,
-    WITHHELD_FROM,
+    LEG_NOT_REGISTERED,
+    LEG_REAL_ADDRESS,
+    LEG_STORE_SDP,
+    REAL_ADDRESS,
+    STORE_CALLER_SDP,
 )
-from proxy.dialog.nat import caller_reached_at, reached_at, sender_reached_at
-from proxy.dialog.record import did_text, leg_string, string
-from proxy.dialog.route_set import target_of
+from proxy.dialog.nat import caller_real_address, real_address_for_contact, sender_real_address
+from proxy.dialog.record import dialog_string, did_text, leg_string
+from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.tracker import Tracker
-from proxy.dialog.transitions import description_kept
-from proxy.dialog.validation import Validity, other_side, remote_target, validate
+from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.transitions import storable_sdp
+from proxy.dialog.validation import (
+    Validity,
+    recipient_target,
+    recipient_target_and_routes,
+    validate,
+)
 from proxy.errors import BadMessage
-from proxy.features.dialog_tracking.cseq import name_refer, renumber, unshifted
-from proxy.features.dialog_tracking.unreplicated import with_unheard_callee
+from proxy.features.dialog_tracking.cseq import (
+    restore_refer_event_id,
+    restore_response_cseq,
+    shift_request_cseq,
+)
+from proxy.features.dialog_tracking.unreplicated import recover_unreplicated_dialog
 from proxy.features.toll_fraud.protected import ProtectedAddresses
-from proxy.features.topology_hiding.glare import answer_for_both
+from proxy.features.topology_hiding.glare import reply_locally_if_needed
 from proxy.registrar.lookup import Target
-from proxy.shm.named_values import listed
+from proxy.shm.named_values import encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.header_ids import FROM, RECORD_ROUTE, TO, VIA
 from proxy.sip.headers import parse_name_addr, parse_via
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
-from proxy.subscriptions.user_calls import place_of
+from proxy.subscriptions.user_calls import normalize_contact
 
 if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64
@@ -69,11 +78,12 @@ UNCONFIRMED = int(DialogState.UNCONFIRMED)
 DELETED = int(DialogState.DELETED)
 NOTHING = b""
 FAILED = int(EndReason.FAILED)
-OUTLIVING = ("NOTIFY", "SUBSCRIBE", "REFER")
-AS_EVER = 1  # result of `Joints.follow` for a request that is forwarded normally
+SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
+# result of `BridgeManager.on_in_dialog_request` for a request that is forwarded normally
+FORWARD_NORMALLY = 1
 
 
-def track(worker: WorkerContext, tracker: Tracker | None) -> None:
+def set_dialog_tracker(worker: WorkerContext, tracker: DialogTracker | None) -> None:
     """Enable dialog tracking for a worker, or disable it if `tracker` is None."""
     worker.dialogs = tracker
     worker.features[CallTracker] = None if tracker is None else CallTracker(worker, tracker)
@@ -85,12 +95,12 @@ class CallTracker(DialogObserver):
     `relay.dialog` is the dialog that a request creates or belongs to.
     """
 
-    def __init__(self, worker: WorkerContext, tracker: Tracker) -> None:
+    def __init__(self, worker: WorkerContext, tracker: DialogTracker) -> None:
         self.worker = worker
         self.tracker = tracker
         self.protected = worker.features[ProtectedAddresses]
         self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
-        self.joints: Any = None  # the manager of bridged (transferred or parked) calls
+        self.bridges: Any = None  # the manager of bridged (transferred or parked) calls
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -98,44 +108,48 @@ class CallTracker(DialogObserver):
         """Track a request before it is forwarded; return 0, or a status to reject it with."""
         if len(relay.message.to_tag) > 0:
             dialog = self.find_dialog(relay)
-            return 0 if dialog is None else self.follow(relay, dialog)
+            return 0 if dialog is None else self.on_in_dialog_request(relay, dialog)
         if not relay.invite or not relay.record_route:
             return 0
         rules = self.tracker.store.rules
         if relay.dialog is None and not rules.automatic:
             return 0
-        if self.begin(relay, 0, 0, NOTHING):
+        if self.create_dialog(relay, 0, 0, NOTHING):
             if relay.changes is not None:
-                self.tell_changes(relay)
+                self.store_rewritten_headers(relay)
             return 0
         return 503 if rules.refuse_when_full else 0
 
-    def begin(self, relay: Relay, flags: int, lifetime: int, tag: bytes) -> bool:
+    def create_dialog(self, relay: Relay, flags: int, lifetime: int, tag: bytes) -> bool:
         """Create the dialog record for an initial INVITE; return False if the table is full."""
         if relay.dialog is not None:  # created earlier for a profile, media relay or transfer
             if flags or lifetime or tag:
-                relay.dialog.change(partial(amend, flags=flags, lifetime=lifetime, tag=tag))
+                relay.dialog.edit_record(
+                    partial(merge_dialog_options, flags=flags, lifetime=lifetime, tag=tag)
+                )
             return True
         message, source = relay.message, relay.source
         if message.via_count > 1:
             # a spiral: the dialog created on the first pass covers this pass too
-            came_with = first_branch(relay)
-            outer = self.tracker.of_invite(message, came_with) if came_with else None
+            came_with = first_pass_branch(relay)
+            outer = self.tracker.match_invite(message, came_with) if came_with else None
             if outer is not None and outer.is_live:
                 relay.did = outer.did
                 return True
         listener: Address = self.worker.identity.listeners[relay.listener]
-        reached = caller_reached_at(message, source)
+        reached = caller_real_address(message, source)
         if source.name and self.protected.trusts(source):
             flags |= CALLER_CERTIFIED
         account = relay.account
         if account:
-            flags |= said_in_from(relay)
-            account = NOTHING if flags & SIGNED_FROM else listed([(b"account", account)])
+            flags |= from_identity_flags(relay)
+            account = (
+                NOTHING if flags & AUTHENTICATED_FROM else encode_pairs([(b"account", account)])
+            )
         elif self.stores_sdp:
-            flags |= CALLER_DESCRIBED
+            flags |= STORE_CALLER_SDP
         dialog = self.tracker.create(
-            message, listener.reach, flags, lifetime, source.reach, reached, tag, account
+            message, listener.uri_target, flags, lifetime, source.uri_target, reached, tag, account
         )
         if dialog is None:
             return False
@@ -143,52 +157,54 @@ class CallTracker(DialogObserver):
         relay.dialog = dialog
         return True
 
-    def tell_changes(self, relay: Relay) -> None:
+    def store_rewritten_headers(self, relay: Relay) -> None:
         """Store the Contact, From and To that the callee sees, if the policy changed them."""
         changes, dialog = relay.changes, relay.dialog
         if changes is None or dialog is None:
             return
-        contact = contact_given(changes, self.worker.identity)
+        contact = policy_contact(changes, self.worker.identity)
         uris = [
-            parse_name_addr(changes.given(header)).uri if header in relay.originals else NOTHING
+            parse_name_addr(changes.changed_value(header)).uri
+            if header in relay.originals
+            else NOTHING
             for header in (FROM, TO)
         ]
         if contact or uris[0] or uris[1]:
-            dialog.sent_as(contact, uris[0], uris[1])
+            dialog.store_rewritten_uris(contact, uris[0], uris[1])
 
     def find_dialog(self, relay: Relay) -> Dialog | None:
         """Return a request's dialog; None if it is unknown or the dialog ID does not match."""
         if relay.dialog is None:
-            found = self.tracker.find(relay.message, relay.did)
+            found = self.tracker.match_dialog(relay.message, relay.did)
             if found is None and relay.did:
-                found = with_unheard_callee(self.tracker, relay)
+                found = recover_unreplicated_dialog(self.tracker, relay)
             relay.dialog = found
         return relay.dialog
 
-    def follow(self, relay: Relay, dialog: Dialog) -> int:
+    def on_in_dialog_request(self, relay: Relay, dialog: Dialog) -> int:
         """Track an in-dialog request; return 0, or 481 if the dialog has already ended.
 
         Some requests pass even then. A BYE may not have reached its receiver yet if the forwarding
         worker crashed. Subscriptions, especially that of a REFER, outlive the call (RFC 5057 §4).
         """
-        if relay.hiding is not None and relay.hiding.stands_between:
-            answer_for_both(relay, dialog)
+        if relay.hiding is not None and relay.hiding.is_b2bua:
+            reply_locally_if_needed(relay, dialog)
         method = relay.message.method
         if method == "NOTIFY" and dialog.leg >= 0:
-            name_refer(relay, dialog)
-        if get_u32(dialog.payload, AT_FLAGS) & JOINT and dialog.leg >= 0:
-            status: int = self.joints.follow(relay, dialog)
-            if status != AS_EVER:
+            restore_refer_event_id(relay, dialog)
+        if get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE and dialog.leg >= 0:
+            status: int = self.bridges.on_in_dialog_request(relay, dialog)
+            if status != FORWARD_NORMALLY:
                 return status
         if method == "BYE":
             # the BYE's response decides whether the call ends
-            dialog.asked_ms = dialog.store.wall_ms
-        elif method in OUTLIVING or dialog.is_live or not dialog.store.rules.refuse_late:
-            dialog.requested(relay.message)
+            dialog.request_received_ms = dialog.store.wall_ms
+        elif method in SUBSCRIPTION_METHODS or dialog.is_live or not dialog.store.rules.refuse_late:
+            dialog.on_in_dialog_request(relay.message)
         else:
             return 481
         if dialog.leg >= 0:
-            renumber(relay, dialog)
+            shift_request_cseq(relay, dialog)
         return 0
 
     def on_rejected(self, relay: Relay, status: int) -> None:
@@ -196,7 +212,7 @@ class CallTracker(DialogObserver):
         dialog = relay.dialog
         if dialog is None or relay.message.to_tag:
             return
-        dialog.failed(status)
+        dialog.on_failure(status)
 
     # -- fork events ------------------------------------------------------------------------------
 
@@ -204,7 +220,7 @@ class CallTracker(DialogObserver):
         """Keep the unconfirmed dialog from expiring when a new branch of its INVITE is sent."""
         dialog = fork.relay.dialog
         if dialog is not None and dialog.leg < 0:
-            dialog.keep()
+            dialog.extend_setup_deadline()
 
     def is_handled_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
         """Return True if another anycast node is receiving the responses to an INVITE.
@@ -225,13 +241,13 @@ class CallTracker(DialogObserver):
             return False
         if found[AT_STATE] == DELETED or get_u16(found, AT_OWNER) != store.rules.node:
             return True
-        return rings_elsewhere(decode(dialog.key, found), unheard)
+        return is_ringing_on_peer(decode(dialog.key, found), unheard)
 
-    def take_over(self, invite: Message) -> None:
+    def adopt_invite(self, invite: Message) -> None:
         """Adopt an INVITE from a crashed worker or node by marking its early legs as lost."""
-        dialog = self.tracker.of_invite(invite, invite.branch)
+        dialog = self.tracker.match_invite(invite, invite.branch)
         if dialog is not None:
-            dialog.change(lose)
+            dialog.edit_record(mark_legs_lost)
 
     def on_response(
         self, fork: BranchUser, status: int, message: Message | None, branch: Branch
@@ -243,68 +259,83 @@ class CallTracker(DialogObserver):
         relay, client = fork.relay, branch.client
         if message is None:
             if relay.dialog is not None and relay.message.method == "BYE":
-                self.hung_up(relay.dialog, relay.message.cseq, status)
+                self.on_bye_response(relay.dialog, relay.message.cseq, status)
             return
-        dialog = self.reopened(fork) if relay is None else relay.dialog
+        dialog = self.reopen_dialog(fork) if relay is None else relay.dialog
         if dialog is None or client is None:
             return
         if dialog.leg >= 0 and message.cseq_method == "BYE":
-            self.hung_up(dialog, message.cseq, message.status)
+            self.on_bye_response(dialog, message.cseq, message.status)
             return
         seen = client.address
         contact = NOTHING if fork.rewriter is None else fork.rewriter.contact
         if dialog.leg < 0:
             listener: Address = self.worker.identity.listeners[client.listener]
-            socket = listener.reach
-            flags = LEG_ELSEWHERE if has_gone_far(relay, branch.target) else 0
+            socket = listener.uri_target
+            flags = LEG_NOT_REGISTERED if is_external_target(relay, branch.target) else 0
             if message.status < 200:
-                dialog.provisional(message, socket, seen.reach, contact, branch.reached, flags)
+                dialog.on_provisional(
+                    message, socket, seen.uri_target, contact, branch.responder_address, flags
+                )
             else:
                 if flags or (  # billing needs the number, also if the caller named the gateway
                     not branch.target.methods
                     and relay is not None
                     and self.protected.contains(self.worker.identity, seen)
                 ):
-                    dialog.told = way(relay, branch.target)
+                    dialog.pending_extensions = route_cdr_fields(relay, branch.target)
                 aor = branch.target.aor
                 if aor and relay is not None and not is_named_by_to(relay, aor):
-                    dialog.told = {**(dialog.told or {}), b"answered_by": aor}
+                    dialog.pending_extensions = {
+                        **(dialog.pending_extensions or {}),
+                        b"answered_by": aor,
+                    }
                 # the target is not a registered contact
                 if self.stores_sdp and not branch.target.methods:
-                    flags |= LEG_DESCRIBED
-                dialog.answered(message, socket, seen.reach, contact, branch.reached, flags)
-            if branch.number > fork.number:  # resent with credentials and a higher CSeq
-                tag, sent = message.to_tag, branch.number
-                dialog.change(partial(count_on, tag=tag, number=fork.number, sent=sent))
+                    flags |= LEG_STORE_SDP
+                dialog.on_answer(
+                    message, socket, seen.uri_target, contact, branch.responder_address, flags
+                )
+            # resent with credentials and a higher CSeq
+            if branch.outgoing_cseq > fork.original_cseq:
+                tag, sent = message.to_tag, branch.outgoing_cseq
+                dialog.edit_record(
+                    partial(set_initial_cseq_shift, tag=tag, number=fork.original_cseq, sent=sent)
+                )
         if message.status < 200 or relay is None:
             return
         if dialog.leg >= 0:
-            self.refresh(relay, contact or target_of(message), branch.reached)
-            if get_u32(dialog.payload, AT_FLAGS) & JOINT:
-                self.joints.described(dialog, relay.message, message)
-        if not get_u32(dialog.payload, AT_FLAGS) & DESCRIBED:
+            self.apply_target_refresh(
+                relay, contact or remote_target(message), branch.responder_address
+            )
+            if get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE:
+                self.bridges.store_exchanged_sdp(dialog, relay.message, message)
+        if not get_u32(dialog.payload, AT_FLAGS) & NEEDS_SDP_FLAGS:
             return
         if dialog.from_caller:
-            keep_descriptions(dialog, message.to_tag, relay.message, message)
+            store_dialog_sdp(dialog, message.to_tag, relay.message, message)
         else:
-            keep_descriptions(dialog, message.from_tag, message, relay.message)
+            store_dialog_sdp(dialog, message.from_tag, message, relay.message)
 
-    def hung_up(self, dialog: Dialog, cseq: int, status: int) -> None:
+    def on_bye_response(self, dialog: Dialog, cseq: int, status: int) -> None:
         """Handle a BYE's final response, and end the other leg if the call is bridged."""
-        if dialog.hung_up(cseq, status) and get_u32(dialog.payload, AT_FLAGS) & JOINT:
-            self.joints.end_partner(dialog)
+        if (
+            dialog.on_bye_response(cseq, status)
+            and get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE
+        ):
+            self.bridges.end_other_leg(dialog)
 
-    def refresh(self, relay: Relay, contact: bytes, reached: bytes) -> None:
+    def apply_target_refresh(self, relay: Relay, contact: bytes, reached: bytes) -> None:
         """Apply a target refresh (2xx to a re-INVITE or UPDATE) to both parties' contacts."""
         dialog = relay.dialog
         if dialog is None:
             return
-        asking = target_of(relay.message)
-        asking_reached = sender_reached_at(asking, relay.message, relay.source)
-        asking = contact_given(relay.changes, self.worker.identity) or asking
-        dialog.refreshed(asking, asking_reached, contact, reached)
-        if get_u32(dialog.payload, AT_FLAGS) & JOINT:
-            self.joints.refreshed(dialog, asking, asking_reached)
+        asking = remote_target(relay.message)
+        asking_reached = sender_real_address(asking, relay.message, relay.source)
+        asking = policy_contact(relay.changes, self.worker.identity) or asking
+        dialog.on_target_refresh(asking, asking_reached, contact, reached)
+        if get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE:
+            self.bridges.on_target_refresh(dialog, asking, asking_reached)
 
     def on_fork_succeeded(self, fork: BranchUser) -> None:
         """After the first 2xx, keep only the dialog's key and ID for further 2xx (64*T1)."""
@@ -312,9 +343,9 @@ class CallTracker(DialogObserver):
         if dialog is not None and dialog.leg < 0:
             fork.dialog_key, fork.did = dialog.key, dialog.did
 
-    def reopened(self, fork: BranchUser) -> Dialog | None:
+    def reopen_dialog(self, fork: BranchUser) -> Dialog | None:
         """Reopen the dialog for a further 2xx to an INVITE; None if its record is gone."""
-        found = self.tracker.open(fork.dialog_key) if fork.dialog_key else None
+        found = self.tracker.get_dialog(fork.dialog_key) if fork.dialog_key else None
         if found is None or found.did != fork.did:
             return None
         found.cancelled = fork.cancelled
@@ -327,12 +358,12 @@ class CallTracker(DialogObserver):
         if dialog is None:
             return
         if dialog.leg < 0:
-            if dialog.told is None and chosen is not None and not fork.cancelled:
-                dialog.told = failure(relay, chosen)
-            dialog.failed(fork.final_status)
+            if dialog.pending_extensions is None and chosen is not None and not fork.cancelled:
+                dialog.pending_extensions = record_branch_failure(relay, chosen)
+            dialog.on_failure(fork.final_status)
         elif relay.message.method == "BYE" and chosen is not None:
             status = 408 if chosen.response is None else chosen.status
-            self.hung_up(dialog, relay.message.cseq, status)
+            self.on_bye_response(dialog, relay.message.cseq, status)
 
     def on_branch_ended(self, fork: BranchUser, branch: Branch, message: Message | None) -> None:
         """End the early dialog of a rejected or cancelled branch while the fork continues.
@@ -343,13 +374,13 @@ class CallTracker(DialogObserver):
         if dialog is None or dialog.leg >= 0 or not dialog.payload[AT_LEGS]:
             return
         store = dialog.store
-        if store.rules.anycast and message is None and not branch.heard:
+        if store.rules.anycast and message is None and not branch.has_provisional:
             found = store.read(dialog.key)[0]
-            if found is not None and rings_elsewhere(decode(dialog.key, found), [branch]):
+            if found is not None and is_ringing_on_peer(decode(dialog.key, found), [branch]):
                 return
         tag = NOTHING if message is None else message.to_tag
-        phone, now_ms = phone_of(branch), store.wall_ms
-        dialog.change(partial(silence, tag=tag, phone=phone, now_ms=now_ms))
+        phone, now_ms = branch_endpoint(branch), store.wall_ms
+        dialog.edit_record(partial(end_early_legs, tag=tag, phone=phone, now_ms=now_ms))
 
     # -- stateless forwarding ---------------------------------------------------------------------
 
@@ -357,12 +388,12 @@ class CallTracker(DialogObserver):
         """Track an ACK or CANCEL before forwarding; return False if it was consumed locally."""
         dialog = self.find_dialog(relay)
         if dialog is not None and dialog.leg >= 0:
-            if get_u32(dialog.payload, AT_FLAGS) & JOINT:
-                if self.joints.takes(relay, dialog):
+            if get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE:
+                if self.bridges.consume_ack_or_cancel(relay, dialog):
                     return False
-                if self.joints.passes(relay, dialog):
+                if self.bridges.bridge_ack_or_cancel(relay, dialog):
                     return True
-            renumber(relay, dialog)
+            shift_request_cseq(relay, dialog)
         return True
 
     def on_ack_sent(self, relay: Relay) -> None:
@@ -370,23 +401,26 @@ class CallTracker(DialogObserver):
         dialog = relay.dialog
         if dialog is None:
             return
-        dialog.acknowledged(len(relay.did) > 0)
-        if get_u32(dialog.payload, AT_FLAGS) & DESCRIBED and relay.message.body:  # SDP answer
+        dialog.on_ack(len(relay.did) > 0)
+        if get_u32(dialog.payload, AT_FLAGS) & NEEDS_SDP_FLAGS and relay.message.body:  # SDP answer
             if dialog.from_caller:
-                keep_descriptions(dialog, relay.message.to_tag, relay.message, None)
+                store_dialog_sdp(dialog, relay.message.to_tag, relay.message, None)
             else:
-                keep_descriptions(dialog, relay.message.from_tag, None, relay.message)
+                store_dialog_sdp(dialog, relay.message.from_tag, None, relay.message)
 
     def restore_response(self, response: Message) -> Message:
         """Return a stateless response with its request's original CSeq and dialog identifiers."""
-        if self.joints is not None and (crossed := self.joints.as_asked(response)) is not None:
+        if (
+            self.bridges is not None
+            and (crossed := self.bridges.translate_response(response)) is not None
+        ):
             message: Message = crossed
             return message
-        return unshifted(self.tracker, response)
+        return restore_response_cseq(self.tracker, response)
 
     def on_unmatched_response(self, response: Message) -> bool:
         """Pass an unmatched response on to the other bridged leg; return True if that was done."""
-        return self.joints is not None and self.joints.brings_on(response)
+        return self.bridges is not None and self.bridges.on_unmatched_response(response)
 
     def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
         """Update the dialog after forwarding a response to INVITE, UPDATE or BYE statelessly."""
@@ -394,47 +428,47 @@ class CallTracker(DialogObserver):
         method = response.cseq_method
         if status == 100 or method not in ("INVITE", "UPDATE", "BYE"):
             return
-        dialog = self.set_up_by(response) if method == "INVITE" else None
+        dialog = self.find_initial_dialog(response) if method == "INVITE" else None
         if dialog is None:
-            self.passed_within(response, source)
+            self.track_in_dialog_response(response, source)
             return
         ours: Address = self.worker.identity.listeners[listener]
-        reached = reached_at(target_of(response), NOTHING, source)
+        reached = real_address_for_contact(remote_target(response), NOTHING, source)
         if status < 200:
-            dialog.provisional(response, ours.reach, source.reach, NOTHING, reached)
+            dialog.on_provisional(response, ours.uri_target, source.uri_target, NOTHING, reached)
         elif status < 300:
-            dialog.answered(response, ours.reach, source.reach, NOTHING, reached)
+            dialog.on_answer(response, ours.uri_target, source.uri_target, NOTHING, reached)
         else:
             dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
-            dialog.told = {b"phrase": response.reason[:LONGEST]}
-            dialog.failed(status)
+            dialog.pending_extensions = {b"phrase": response.reason[:MAX_FIELD_BYTES]}
+            dialog.on_failure(status)
 
-    def passed_within(self, response: Message, source: Address) -> None:
+    def track_in_dialog_response(self, response: Message, source: Address) -> None:
         """Update the dialog after forwarding a response to an in-dialog request statelessly."""
-        dialog = self.tracker.find(response)
+        dialog = self.tracker.match_dialog(response)
         if dialog is None or response.status < 200:
             return
         if response.cseq_method == "BYE":
-            self.hung_up(dialog, response.cseq, response.status)
+            self.on_bye_response(dialog, response.cseq, response.status)
         elif response.status < 300:
-            contact = target_of(response)
-            reached = reached_at(contact, told_before(dialog), source)
-            dialog.refreshed(NOTHING, NOTHING, contact, reached)
+            contact = remote_target(response)
+            reached = real_address_for_contact(contact, previous_nat_contact(dialog), source)
+            dialog.on_target_refresh(NOTHING, NOTHING, contact, reached)
 
-    def set_up_by(self, response: Message) -> Dialog | None:
+    def find_initial_dialog(self, response: Message) -> Dialog | None:
         """Return the dialog whose initial INVITE a response belongs to, or None."""
         below = parse_via(response.values(VIA)[1])
-        found = self.tracker.of_invite(response, below.branch)
+        found = self.tracker.match_invite(response, below.branch)
         if found is None:
             for value in response.values(RECORD_ROUTE):
                 did = parse_uri(parse_name_addr(value).uri).param(b"did")
                 if did and found is None:
-                    found = self.tracker.of_invite(response, NOTHING, did)
+                    found = self.tracker.match_invite(response, NOTHING, did)
         return found
 
     # -- policy functions -------------------------------------------------------------------------
 
-    def validity(self, relay: Relay) -> Validity:
+    def validate_in_dialog(self, relay: Relay) -> Validity:
         """Validate an in-dialog request against the stored dialog state."""
         dialog = self.find_dialog(relay)
         if dialog is None or not relay.message.to_tag:
@@ -446,17 +480,17 @@ class CallTracker(DialogObserver):
         dialog = self.find_dialog(relay)
         if dialog is None or not relay.message.to_tag:
             return False
-        target, routes = other_side(dialog)
+        target, routes = recipient_target_and_routes(dialog)
         if not target:
             return False
         relay.request_uri = target
-        relay.left = routes
+        relay.remaining_routes = routes
         relay.drop_last = True  # the existing Route headers are replaced
-        relay.loop = -1
+        relay.loop_hash = -1
         return True
 
 
-def amend(record: DialogRecord, flags: int, lifetime: int, tag: bytes) -> bool:
+def merge_dialog_options(record: DialogRecord, flags: int, lifetime: int, tag: bytes) -> bool:
     """Add flags, lifetime and sharing tag to a dialog record; return True if it changed."""
     before = record.flags, record.lifetime, record.sharing_tag
     wanted = record.flags | flags, lifetime or record.lifetime, tag or record.sharing_tag
@@ -464,12 +498,12 @@ def amend(record: DialogRecord, flags: int, lifetime: int, tag: bytes) -> bool:
     return wanted != before
 
 
-def said_in_from(relay: Relay) -> int:
+def from_identity_flags(relay: Relay) -> int:
     """Return SIGNED_FROM if From is the authenticated account, WITHHELD_FROM if anonymous."""
     uri = relay.message.from_uri
-    if address_in(uri) == relay.account:
-        return SIGNED_FROM
-    return WITHHELD_FROM if is_nobody(parse_uri(uri)) else 0
+    if user_at_host(uri) == relay.account:
+        return AUTHENTICATED_FROM
+    return ANONYMOUS_FROM if is_anonymous_uri(parse_uri(uri)) else 0
 
 
 def is_named_by_to(relay: Relay, aor: bytes) -> bool:
@@ -484,72 +518,76 @@ def is_named_by_to(relay: Relay, aor: bytes) -> bool:
         return False
 
 
-def has_gone_far(relay: Relay | None, target: Target) -> bool:
+def is_external_target(relay: Relay | None, target: Target) -> bool:
     """Return True if a call went to a gateway or was retargeted to an unregistered URI."""
-    if relay is None or relay.brought is not None:
+    if relay is None or relay.gateways_tried is not None:
         return relay is not None
     return target.methods == 0 and target.uri != relay.message.request_uri
 
 
-def told_before(dialog: Dialog) -> bytes:
+def previous_nat_contact(dialog: Dialog) -> bytes:
     """Return the other party's current Contact if it is behind NAT, else empty bytes."""
     if dialog.from_caller:
-        hidden = leg_string(dialog.payload, dialog.leg, LEG_REACHED)
+        hidden = leg_string(dialog.payload, dialog.leg, LEG_REAL_ADDRESS)
     else:
-        hidden = string(dialog.payload, REACHED)
-    return remote_target(dialog) if hidden else NOTHING
+        hidden = dialog_string(dialog.payload, REAL_ADDRESS)
+    return recipient_target(dialog) if hidden else NOTHING
 
 
-def phone_of(branch: Branch) -> tuple[bytes, bytes]:
+def branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
     """Return a branch's contact and destination address, as stored in a dialog leg."""
     client = branch.client
-    return place_of(branch.target.uri), NOTHING if client is None else client.address.reach
+    return normalize_contact(
+        branch.target.uri
+    ), NOTHING if client is None else client.address.uri_target
 
 
-def rings_elsewhere(record: DialogRecord, unheard: list[Branch]) -> bool:
+def is_ringing_on_peer(record: DialogRecord, unheard: list[Branch]) -> bool:
     """Return True if one of the branches targets a phone that is ringing via another node."""
-    phones = [phone_of(branch) for branch in unheard]
+    phones = [branch_endpoint(branch) for branch in unheard]
     return any(
         leg.state == DialogState.EARLY
         and not leg.flags & LEG_LOST
-        and (place_of(leg.contact), leg.destination) in phones
+        and (normalize_contact(leg.contact), leg.destination) in phones
         for leg in record.callees
     )
 
 
-def lose(record: DialogRecord) -> bool:
+def mark_legs_lost(record: DialogRecord) -> bool:
     """Mark all callee legs as lost, because the worker that tracked them has crashed."""
     for leg in record.callees:
         leg.flags |= LEG_LOST
     return True
 
 
-def silence(record: DialogRecord, tag: bytes, phone: tuple[bytes, bytes], now_ms: int) -> bool:
+def end_early_legs(
+    record: DialogRecord, tag: bytes, phone: tuple[bytes, bytes], now_ms: int
+) -> bool:
     """End the early legs with `tag` or at `phone` (contact, destination); True if any ended."""
     ringing = [leg for leg in record.callees if leg.state == DialogState.EARLY]
     over = [
         leg
         for leg in ringing
-        if leg.tag == tag or (place_of(leg.contact), leg.destination) == phone
+        if leg.tag == tag or (normalize_contact(leg.contact), leg.destination) == phone
     ]
     for leg in over:
         leg.state, leg.ended_ms, leg.end_reason = DialogState.DELETED, now_ms, FAILED
     return len(over) > 0
 
 
-def keep_descriptions(
+def store_dialog_sdp(
     dialog: Dialog, tag: bytes, caller: Message | None, callee: Message | None
 ) -> None:
     """Store the caller's and callee's SDP in the dialog, for server-generated re-INVITEs."""
-    of_caller = b"" if caller is None else description_kept(caller)
-    of_callee = b"" if callee is None else description_kept(callee)
+    of_caller = b"" if caller is None else storable_sdp(caller)
+    of_callee = b"" if callee is None else storable_sdp(callee)
 
     def edit(record: DialogRecord) -> bool:
-        leg = record.callee(tag)
+        leg = record.find_callee(tag)
         if leg is None or not (of_caller or of_callee):
             return False
         record.caller.sdp = of_caller or record.caller.sdp
         leg.sdp = of_callee or leg.sdp
         return True
 
-    dialog.change(edit)
+    dialog.edit_record(edit)

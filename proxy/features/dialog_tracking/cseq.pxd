@@ -1,17 +1,17 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.cseq_shift cimport came_as, sent_as
-from proxy.dialog.tracker cimport Tracker
+from proxy.dialog.cseq_shift cimport original_cseq, forwarded_cseq
+from proxy.dialog.tracker cimport DialogTracker
 from proxy.core.header_changes cimport HeaderChanges
-from proxy.core.cseq cimport answered_as
+from proxy.core.cseq cimport response_with_cseq
 from proxy.core.relay cimport Relay
 from proxy.sip.message cimport Message, parse
 
 cdef int CSEQ
 
 @cython.locals(message=Message, number="unsigned int", changes=HeaderChanges)
-cpdef renumber(Relay relay, Dialog dialog)
-cpdef name_refer(Relay relay, Dialog dialog)
+cpdef shift_request_cseq(Relay relay, Dialog dialog)
+cpdef restore_refer_event_id(Relay relay, Dialog dialog)
 @cython.locals(dialog=Dialog, number="unsigned int")
-cpdef Message unshifted(Tracker tracker, Message response)
+cpdef Message restore_response_cseq(DialogTracker tracker, Message response)

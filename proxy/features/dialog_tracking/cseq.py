@@ -8,42 +8,42 @@ from __future__ import annotations
 
 from functools import partial
 
-from proxy.core.cseq import answered_as
+from proxy.core.cseq import response_with_cseq
 from proxy.core.relay import Relay
-from proxy.dialog.cseq_shift import came_as, sent_as
+from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.tracker import Tracker
+from proxy.dialog.tracker import DialogTracker
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message
-from proxy.sip.references import NAME_THEIR_OWN, shifted
+from proxy.sip.references import SAME_DIRECTION_METHODS, shift_cseq_references
 
 
-def renumber(relay: Relay, dialog: Dialog) -> None:
+def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
     """Shift an in-dialog request's CSeq to the number that its receiver expects."""
     message = relay.message
-    number = sent_as(dialog.payload, dialog.leg, not dialog.from_caller, message.cseq)
-    if number == message.cseq or relay.number:
+    number = forwarded_cseq(dialog.payload, dialog.leg, not dialog.from_caller, message.cseq)
+    if number == message.cseq or relay.original_cseq:
         return
-    relay.number = message.cseq
-    changes = relay.amended()
+    relay.original_cseq = message.cseq
+    changes = relay.header_changes()
     changes.edit(message.first_of(CSEQ), b"%d %b" % (number, message.method.encode()))
-    if message.method in NAME_THEIR_OWN:
-        as_sent = partial(sent_as, dialog.payload, dialog.leg, not dialog.from_caller)
-        for index, value in shifted(message, as_sent).items():
+    if message.method in SAME_DIRECTION_METHODS:
+        as_sent = partial(forwarded_cseq, dialog.payload, dialog.leg, not dialog.from_caller)
+        for index, value in shift_cseq_references(message, as_sent).items():
             changes.edit(index, value)
 
 
-def name_refer(relay: Relay, dialog: Dialog) -> None:
+def restore_refer_event_id(relay: Relay, dialog: Dialog) -> None:
     """Restore the REFER's original CSeq in a NOTIFY's Event id; `dialog` is the sender's."""
-    as_came = partial(came_as, dialog.payload, dialog.leg, dialog.from_caller)
-    for index, value in shifted(relay.message, as_came).items():
-        relay.amended().edit(index, value)
+    as_came = partial(original_cseq, dialog.payload, dialog.leg, dialog.from_caller)
+    for index, value in shift_cseq_references(relay.message, as_came).items():
+        relay.header_changes().edit(index, value)
 
 
-def unshifted(tracker: Tracker, response: Message) -> Message:
+def restore_response_cseq(tracker: DialogTracker, response: Message) -> Message:
     """Return a stateless response with the original CSeq of its request restored."""
-    dialog = tracker.find(response)
+    dialog = tracker.match_dialog(response)
     if dialog is None:
         return response
-    number = came_as(dialog.payload, dialog.leg, not dialog.from_caller, response.cseq)
-    return response if number == response.cseq else answered_as(response, number)
+    number = original_cseq(dialog.payload, dialog.leg, not dialog.from_caller, response.cseq)
+    return response if number == response.cseq else response_with_cseq(response, number)

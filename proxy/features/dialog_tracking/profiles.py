@@ -29,7 +29,7 @@ def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, tag: Te
     if tag and cluster is not None and not cluster.has_tag(tag):
         raise ValueError(f"[cluster] tags has no {as_text(tag)}")
     request.record_route()
-    if not calls.begin(relay, flag_bits(flags), timeout, tag):
+    if not calls.create_dialog(relay, flag_bits(flags), timeout, tag):
         request.refuser = OVERLOAD
         return False
     if relay.dialog is not None:
@@ -37,7 +37,7 @@ def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, tag: Te
         context = request.context  # of a failed `relay()`, which may be the last
         if context is not None and context.final_status:
             calls.on_rejected(relay, context.final_status)
-        elif context is not None and not context.open:
+        elif context is not None and not context.open_branches:
             context.calls = calls
     return True
 
@@ -52,7 +52,7 @@ def add_to_profile(request: ProxyRequest, name: Text, value: Text, limit: int | 
             return False
         dialog = request._dialog()
     if dialog is not None and (limit is None or limit > 0):
-        joined: bool = dialog.join(as_bytes(name), as_bytes(value), limit or 0)
+        joined: bool = dialog.join_profile(as_bytes(name), as_bytes(value), limit or 0)
         if joined:
             return True
     request.refuser = LIMIT + as_bytes(name)
@@ -62,4 +62,4 @@ def add_to_profile(request: ProxyRequest, name: Text, value: Text, limit: int | 
 def remove_from_profile(request: ProxyRequest, name: Text, value: Text) -> bool:
     """Remove a request's call from a profile; return False if it was not in it."""
     dialog = request._dialog()
-    return dialog is not None and dialog.leave(as_bytes(name), as_bytes(value))
+    return dialog is not None and dialog.leave_profile(as_bytes(name), as_bytes(value))

@@ -11,53 +11,55 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.record import key_of
+from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
-from proxy.dialog.unreplicated import untold_call
-from proxy.limits.bounds import DIALOG_LEGS
+from proxy.dialog.unreplicated import placeholder_dialog
+from proxy.limits.bounds import MAX_DIALOG_LEGS
 
 if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.dialog.dialog import Dialog
-    from proxy.dialog.tracker import Tracker
+    from proxy.dialog.tracker import DialogTracker
 
 
-def with_unheard_callee(tracker: Tracker, relay: Relay) -> Dialog | None:
+def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog | None:
     """Return the dialog that an ACK or BYE names by its `did`, adding the unknown callee leg."""
     message, did = relay.message, relay.did
     if not did or not message.to_tag or message.method not in ("ACK", "BYE"):
         return None
     for caller, callee in ((message.from_tag, message.to_tag), (message.to_tag, message.from_tag)):
-        key = key_of(message.call_id, caller)
+        key = dialog_key(message.call_id, caller)
         for place in (key, key + b"\0" + did):
-            call = tracker.open(place)
+            call = tracker.get_dialog(place)
             if call is not None and call.did == did and call.is_live:
-                seen = callee_of(relay, callee, caller == message.from_tag)
-                call.change(partial(add, seen=seen))
-                return tracker.find(message, did)
-    return awaited(tracker, relay) if tracker.store.rules.replicated else None
+                seen = callee_leg_from_request(relay, callee, caller == message.from_tag)
+                call.edit_record(partial(add_callee_leg, seen=seen))
+                return tracker.match_dialog(message, did)
+    return placeholder_for_relay(tracker, relay) if tracker.store.rules.replicated else None
 
 
-def awaited(tracker: Tracker, relay: Relay) -> Dialog:
+def placeholder_for_relay(tracker: DialogTracker, relay: Relay) -> Dialog:
     """Return a placeholder dialog for a call that another node has not replicated yet."""
     message = relay.message
     tags = message.from_tag, message.to_tag
     caller, callee = tags if relay.from_caller else tags[::-1]
-    return untold_call(tracker.store, message.call_id, caller, callee, relay.from_caller, relay.did)
+    return placeholder_dialog(
+        tracker.store, message.call_id, caller, callee, relay.from_caller, relay.did
+    )
 
 
-def callee_of(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
+def callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
     """Build a callee leg from a request; the caller's requests supply contact and route set."""
     leg = Leg(tag, state=DialogState.EARLY)
     if by_caller:
         leg.contact, leg.routes = relay.request_uri, b",".join(relay.routes())
-        leg.reached = relay.other_side(leg.contact) if relay.tokens else b""
+        leg.reached = relay.other_party_address(leg.contact) if relay.tokens else b""
     return leg
 
 
-def add(record: DialogRecord, seen: Leg) -> bool:
+def add_callee_leg(record: DialogRecord, seen: Leg) -> bool:
     """Add an early callee leg to a dialog record; return False if present or at the limit."""
-    if len(record.callees) >= DIALOG_LEGS or record.callee(seen.tag) is not None:
+    if len(record.callees) >= MAX_DIALOG_LEGS or record.find_callee(seen.tag) is not None:
         return False
     seen.caller_cseq, seen.socket = record.invite_cseq, record.caller.socket
     record.callees.append(seen)

@@ -6,15 +6,15 @@ from collections import deque
 from functools import partial
 
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.dns_cache import UNKNOWN
-from proxy.core.next_hop.locate import Located, NextHop, known_hop, next_hop
+from proxy.core.next_hop.dns_cache import TEMPORARY_DNS_FAILURES
+from proxy.core.next_hop.locate import NextHop, NextHopResult, literal_hop_address, next_hop
 from proxy.errors import BadMessage, LocateError
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways.gateway import Gateway
 from proxy.sip.uri import parse_uri
 
-LOCATED_AGAIN_S = 30.0
-NAMES_AT_ONCE = 100  # DNS lookups per second
+DNS_REFRESH_S = 30.0
+MAX_LOOKUPS_PER_S = 100  # DNS lookups per second
 
 
 class GatewayAddresses:
@@ -22,46 +22,46 @@ class GatewayAddresses:
 
     def __init__(self, worker: WorkerContext) -> None:
         self._worker = worker
-        self._known: Gateways | None = None
+        self._gateways: Gateways | None = None
         # gateways with host names, each with the time of its next DNS lookup
-        self._names: deque[tuple[float, Gateway, NextHop]] = deque()
+        self._lookup_queue: deque[tuple[float, Gateway, NextHop]] = deque()
 
-    def look(self) -> None:
+    def refresh_addresses(self) -> None:
         """Adopt a new gateway table and resolve the host names that are due; runs every second."""
         gateways: Gateways | None = self._worker.features.get(Gateways)
         if gateways is None:
             return
-        if gateways is not self._known:
-            self._begin(gateways)
+        if gateways is not self._gateways:
+            self._load_gateways(gateways)
         now = self._worker.now
-        for _ in range(NAMES_AT_ONCE):
-            if not self._names or self._names[0][0] > now:
+        for _ in range(MAX_LOOKUPS_PER_S):
+            if not self._lookup_queue or self._lookup_queue[0][0] > now:
                 return
-            _, gateway, hop = self._names.popleft()
-            self._names.append((now + LOCATED_AGAIN_S, gateway, hop))
-            found = partial(self._located, gateways, gateway)
+            _, gateway, hop = self._lookup_queue.popleft()
+            self._lookup_queue.append((now + DNS_REFRESH_S, gateway, hop))
+            found = partial(self._on_resolved, gateways, gateway)
             self._worker.resolve(hop.host, hop.port, hop.transport, found)
 
-    def _begin(self, gateways: Gateways) -> None:
+    def _load_gateways(self, gateways: Gateways) -> None:
         """Switch to a new gateway table; host names keep their old addresses until resolved."""
-        before = {} if self._known is None else self._known.sources.by_name()
-        self._known = gateways
-        self._names.clear()
+        before = {} if self._gateways is None else self._gateways.sources.addresses_by_name()
+        self._gateways = gateways
+        self._lookup_queue.clear()
         for members in gateways.sets.values():
             for gateway in members.members:
                 try:
                     hop = next_hop(parse_uri(gateway.uri), self._worker.identity.transports)
                 except (BadMessage, LocateError):
                     continue
-                address = known_hop(hop)
+                address = literal_hop_address(hop)
                 if address is None:
-                    self._names.append((self._worker.now, gateway, hop))
+                    self._lookup_queue.append((self._worker.now, gateway, hop))
                     found = before.get(gateway.name, ())
                 else:
                     found = (address,)
-                gateways.sources.add(gateway, found)
+                gateways.sources.set_addresses(gateway, found)
 
-    def _located(self, gateways: Gateways, gateway: Gateway, located: Located) -> None:
+    def _on_resolved(self, gateways: Gateways, gateway: Gateway, located: NextHopResult) -> None:
         """Store a gateway's resolved addresses; keep the old ones if DNS did not respond."""
-        if located.failure not in UNKNOWN:
-            gateways.sources.add(gateway, located.targets)
+        if located.failure not in TEMPORARY_DNS_FAILURES:
+            gateways.sources.set_addresses(gateway, located.targets)

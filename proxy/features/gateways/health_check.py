@@ -7,32 +7,38 @@ from functools import partial
 from proxy.constants import ALLOW
 from proxy.core.client_request import ClientRequest
 from proxy.core.context import WorkerContext
-from proxy.features.gateways.failover import NO_ADDRESS, NO_ANSWER, UNAVAILABLE, Gateways, tell
+from proxy.features.gateways.failover import (
+    NO_ADDRESS,
+    NO_ANSWER,
+    UNAVAILABLE,
+    Gateways,
+    log_gateway_state,
+)
 from proxy.gateways import health
 from proxy.gateways.gateway import Gateway
 from proxy.sip.address import Address
-from proxy.transaction.timers import Timed
+from proxy.transaction.timers import TimerOwner
 
-SILENCE = 2.0  # seconds after which an OPTIONS counts as lost
+PROBE_TIMEOUT_S = 2.0  # seconds after which an OPTIONS counts as lost
 
 
-class Prober:
+class GatewayProber:
     """Sender of the OPTIONS pings that the timekeeper requests."""
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
 
-    def ask(self, data: bytes) -> None:
+    def start_probe(self, data: bytes) -> None:
         """Send an OPTIONS ping to a gateway; `data` is Call-ID, NUL, gateway name."""
         call_id, _, name = data.partition(b"\0")
         gateways: Gateways | None = self.worker.features.get(Gateways)
         gateway = None if gateways is None else gateways.gateway(name.decode())
         if gateway is None:
             return
-        Probe(self.worker, gateway.name, call_id).send(gateway)
+        GatewayProbe(self.worker, gateway.name, call_id).send(gateway)
 
 
-class Probe(Timed):
+class GatewayProbe(TimerOwner):
     """One health check of a gateway: OPTIONS to each of its addresses until one responds."""
 
     def __init__(self, worker: WorkerContext, name: str, call_id: bytes) -> None:
@@ -42,20 +48,25 @@ class Probe(Timed):
         self.done = False
         self.request: ClientRequest | None = None
 
-    def send(self, gateway: Gateway, places: tuple[Address, ...] = (), turn: int = 0) -> None:
+    def send(
+        self, gateway: Gateway, addresses: tuple[Address, ...] = (), address_index: int = 0
+    ) -> None:
         """Send an OPTIONS to one of the gateway's addresses and start the timeout."""
-        build = partial(options, gateway.uri, self.call_id)
-        name, report = b"%b %d" % (self.call_id, turn), partial(self.note, turn)
+        build = partial(build_options, gateway.uri, self.call_id)
+        name, report = (
+            b"%b %d" % (self.call_id, address_index),
+            partial(self.on_result, address_index),
+        )
         self.request = ClientRequest(self.worker, "OPTIONS", name, build, report)
-        self.request.places, self.request.turn = places, turn
-        self.worker.layer.timers.start(self.worker.now, SILENCE, self, turn)
+        self.request.addresses, self.request.address_index = addresses, address_index
+        self.worker.layer.timers.start(self.worker.now, PROBE_TIMEOUT_S, self, address_index)
         self.request.send_to(gateway.uri, gateway.socket, gateway.our_name)
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Record a timeout for the address that `timer` indexes."""
-        self.note(timer, 0)
+        self.on_result(timer, 0)
 
-    def note(self, turn: int, status: int) -> None:
+    def on_result(self, address_index: int, status: int) -> None:
         """Handle one address's result: try the next address or update the gateway's health.
 
         The statuses 408 and 503 may be locally generated.
@@ -65,24 +76,25 @@ class Probe(Timed):
         request = self.request
         if gateways is None or gateway is None or request is None:
             return
-        if self.done or turn != request.turn:
+        if self.done or address_index != request.address_index:
             return
         is_alive = status not in (0, UNAVAILABLE)
-        if not is_alive and turn + 1 < len(request.places):  # as a call would (RFC 3263 §4.3)
-            self.send(gateway, request.places, turn + 1)
+        # as a call would (RFC 3263 §4.3)
+        if not is_alive and address_index + 1 < len(request.addresses):
+            self.send(gateway, request.addresses, address_index + 1)
             return
         self.done = True
         now_ms, wall_ms = int(self.worker.now * 1_000), self.worker.wall_ms
         if is_alive:
-            turned = health.heard(gateways.table, gateway.row, now_ms, wall_ms, True)
+            turned = health.record_success(gateways.table, gateway.row, now_ms, wall_ms, True)
         else:
             reason = NO_ANSWER if request.client is not None or not status else NO_ADDRESS
-            turned = health.missed(gateways.table, gateway.row, reason, wall_ms, True)
+            turned = health.record_failure(gateways.table, gateway.row, reason, wall_ms, True)
         if turned:
-            tell(self.worker, gateway)
+            log_gateway_state(self.worker, gateway)
 
 
-def options(uri: bytes, call_id: bytes, method: str, via: bytes, here: bytes) -> bytes:
+def build_options(uri: bytes, call_id: bytes, method: str, via: bytes, here: bytes) -> bytes:
     """Build the OPTIONS request of a health check."""
     return (
         b"%b %b SIP/2.0\r\n%bMax-Forwards: 70\r\nFrom: <sip:probe@%b>;tag=%b\r\nTo: <%b>\r\n"

@@ -7,17 +7,17 @@ from typing import Final, NamedTuple
 import orjson
 
 from proxy.constants import SIP_PORT
-from proxy.core.client_request import UNANSWERED, ClientRequest, ignore
+from proxy.core.client_request import STATUS_TIMEOUT, ClientRequest, ignore_status
 from proxy.core.context import WorkerContext
-from proxy.core.policy_errors import is_told
+from proxy.core.policy_errors import should_log_occurrence
 from proxy.errors import BadMessage
 from proxy.features.gateways.failover import Gateways
 from proxy.features.gateways.trunk_auth import new_cnonce
 from proxy.gateways import health
-from proxy.gateways.gateway import ACCOUNT, GatewayEntry
-from proxy.shm.gateway_table import REGISTER_CSEQ, REGISTERED_UNTIL, REGISTRATION
+from proxy.gateways.gateway import REGISTRATION_FIELDS, GatewayEntry
+from proxy.shm.gateway_table import REGISTER_CSEQ, REGISTERED_UNTIL, REGISTRATION_STATE
 from proxy.sip.address import Address
-from proxy.sip.digest_client import CHALLENGED, Login
+from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 from proxy.sip.header_ids import CONTACT, EXPIRES
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message
@@ -40,9 +40,9 @@ STATES = (
     "UNREGISTERING_STATE",
     "AUTHENTICATING_UNREGISTER_STATE",
 )
-FAILED: Final = frozenset({TIMEOUT, INTERNAL_ERROR, WRONG_CREDENTIALS, REGISTRAR_ERROR})
-LEAVING: Final = frozenset({UNREGISTERING, AUTHENTICATING_UNREGISTER})
-REFUSING: Final = frozenset({401, 403, 407})
+FAILED_STATES: Final = frozenset({TIMEOUT, INTERNAL_ERROR, WRONG_CREDENTIALS, REGISTRAR_ERROR})
+UNREGISTERING_STATES: Final = frozenset({UNREGISTERING, AUTHENTICATING_UNREGISTER})
+AUTH_FAILURE_STATUSES: Final = frozenset({401, 403, 407})
 TOO_BRIEF: Final = 423
 CSEQ_STEP: Final = 8  # CSeq numbers reserved per registration, for retries after 401, 407 or 423
 
@@ -59,14 +59,20 @@ class GatewayRegistration(NamedTuple):
     def read(cls, data: bytes) -> GatewayRegistration:
         """Decode a registration request from the timekeeper."""
         call_id, cseq, name, attempt, *account = orjson.loads(data)
-        entry = GatewayEntry(name, **dict(zip(ACCOUNT, account, strict=True)))
+        entry = GatewayEntry(name, **dict(zip(REGISTRATION_FIELDS, account, strict=True)))
         return cls(call_id, cseq, attempt, entry)
 
     @property
     def message(self) -> bytes:
         """The encoded form in which the timekeeper sends this request to a worker."""
         return orjson.dumps(
-            (self.call_id, self.cseq, self.entry.name, self.attempt, *self.entry.account)
+            (
+                self.call_id,
+                self.cseq,
+                self.entry.name,
+                self.attempt,
+                *self.entry.registration_values,
+            )
         )
 
     @property
@@ -75,48 +81,50 @@ class GatewayRegistration(NamedTuple):
         return self.entry.registrar, self.entry.aor, self.entry.contact
 
     @property
-    def end(self) -> GatewayRegistration:
+    def unregistration(self) -> GatewayRegistration:
         """A copy of this request that unregisters the binding."""
         return self._replace(entry=self.entry._replace(register=0))
 
 
-class Registering:
+class TrunkRegistration:
     """One outbound registration: a REGISTER and its retries after 401, 407 or 423."""
 
-    def __init__(self, worker: WorkerContext, wanted: GatewayRegistration) -> None:
+    def __init__(self, worker: WorkerContext, spec: GatewayRegistration) -> None:
         self.worker = worker
-        self.wanted = wanted
-        self.entry = entry = wanted.entry
-        self.repeated = 0
+        self.spec = spec
+        self.entry = entry = spec.entry
+        self.retries = 0
         self.expires = entry.register
         self.contact = entry.contact  # the URI at which we want to be called
-        self.login = Login(entry.username.encode(), entry.password.encode())
+        self.login = DigestClient(entry.username.encode(), entry.password.encode())
 
-    def begin(self, places: tuple[Address, ...] = ()) -> None:
+    def send_register(self, addresses: tuple[Address, ...] = ()) -> None:
         """Send the REGISTER; each new attempt uses the gateway's next address.
 
         A retry keeps the addresses of the first REGISTER, because a nonce is valid only at the
         server that issued it.
         """
         if self.entry.register:
-            self.note(AUTHENTICATING if self.login.answers else REGISTERING)
+            self.store_state(AUTHENTICATING if self.login.challenge_count else REGISTERING)
         else:
-            self.note(AUTHENTICATING_UNREGISTER if self.login.answers else UNREGISTERING)
-        name = f"{self.wanted.call_id} {self.cseq}".encode()
-        request = Register(self.worker, "REGISTER", name, self.build, ignore)
-        request.registering = self
-        request.places, request.turn = places, self.wanted.attempt - 1
+            self.store_state(
+                AUTHENTICATING_UNREGISTER if self.login.challenge_count else UNREGISTERING
+            )
+        name = f"{self.spec.call_id} {self.cseq}".encode()
+        request = RegisterRequest(self.worker, "REGISTER", name, self.build, ignore_status)
+        request.registration = self
+        request.addresses, request.address_index = addresses, self.spec.attempt - 1
         request.send_to(self.entry.uri.encode(), self.entry.socket.encode())
 
     @property
     def cseq(self) -> int:
         """The CSeq number of the current REGISTER."""
-        return self.wanted.cseq + self.repeated
+        return self.spec.cseq + self.retries
 
     def build(self, method: str, via: bytes, here: bytes) -> bytes:
         """Build the REGISTER request."""
-        entry, call_id = self.entry, self.wanted.call_id
-        self.contact = entry.contact or f"sip:{user_of(entry.aor)}@{here.decode()}"
+        entry, call_id = self.entry, self.spec.call_id
+        self.contact = entry.contact or f"sip:{aor_user_part(entry.aor)}@{here.decode()}"
         registrar, tag = entry.registrar.encode(), call_id.partition("@")[0]
         cnonce = new_cnonce(self.worker.features[Gateways].uniform)
         lines = (
@@ -125,82 +133,86 @@ class Registering:
             f"Max-Forwards: 70\r\nFrom: <{entry.third_party_registrant or entry.aor}>;tag={tag}\r\n"
             f"To: <{entry.aor}>\r\nCall-ID: {call_id}\r\nCSeq: {self.cseq} REGISTER\r\n"
             f"Contact: <{self.contact}>{entry.contact_params}\r\nExpires: {self.expires}\r\n",
-            self.login.lines(b"REGISTER", registrar, cnonce).decode(),
+            self.login.authorization_headers(b"REGISTER", registrar, cnonce).decode(),
             "Content-Length: 0\r\n\r\n",
         )
         return "".join(lines).encode()
 
-    def answered(self, status: int, response: Message | None, places: tuple[Address, ...]) -> None:
+    def on_final_status(
+        self, status: int, response: Message | None, addresses: tuple[Address, ...]
+    ) -> None:
         """Handle the REGISTER's final status; `response` is None if it is locally generated."""
         if response is None:
-            self.fail(TIMEOUT if status == UNANSWERED else INTERNAL_ERROR, status)
+            self.on_failure(TIMEOUT if status == STATUS_TIMEOUT else INTERNAL_ERROR, status)
         elif 200 <= status < 300:
-            self.succeed(response)
-        elif self.repeated + 1 < CSEQ_STEP and self.heeds(response):
-            self.repeated += 1
-            self.begin(places)
+            self.on_success(response)
+        elif self.retries + 1 < CSEQ_STEP and self.prepare_retry(response):
+            self.retries += 1
+            self.send_register(addresses)
         else:
-            self.fail(WRONG_CREDENTIALS if status in REFUSING else REGISTRAR_ERROR, status)
+            self.on_failure(
+                WRONG_CREDENTIALS if status in AUTH_FAILURE_STATUSES else REGISTRAR_ERROR, status
+            )
 
-    def heeds(self, response: Message) -> bool:
+    def prepare_retry(self, response: Message) -> bool:
         """Adopt a challenge or Min-Expires from a response; return True if a retry can work."""
-        if response.status in CHALLENGED:
-            return self.entry.username != "" and self.login.learn(response)
+        if response.status in AUTH_HEADERS_BY_STATUS:
+            return self.entry.username != "" and self.login.accept_challenge(response)
         if response.status != TOO_BRIEF:
             return False
-        least = max(map(seconds_in, response.named(b"Min-Expires")), default=0)
+        least = max(map(parse_delta_seconds, response.named(b"Min-Expires")), default=0)
         is_longer = 0 < self.expires < least
         self.expires = max(self.expires, least)
         return is_longer
 
-    def succeed(self, response: Message) -> None:
+    def on_success(self, response: Message) -> None:
         """Record a successful registration or unregistration from a 2xx response."""
         if not self.entry.register:
-            self.note(NOT_REGISTERED)
+            self.store_state(NOT_REGISTERED)
             return
-        seconds = granted(response, self.contact.encode(), self.expires)
+        seconds = granted_expires(response, self.contact.encode(), self.expires)
         if not seconds:
-            self.fail(REGISTRAR_ERROR, response.status)
+            self.on_failure(REGISTRAR_ERROR, response.status)
             return
-        self.note(REGISTERED, self.worker.wall + seconds)
+        self.store_state(REGISTERED, self.worker.wall + seconds)
 
-    def fail(self, state: int, status: int) -> None:
+    def on_failure(self, state: int, status: int) -> None:
         """Record and log a failed registration; the timekeeper retries it."""
-        self.note(state)
-        if is_told(self.wanted.attempt):
+        self.store_state(state)
+        if should_log_occurrence(self.spec.attempt):
             self.worker.log.warning(
                 "registration at gateway failed",
                 gateway=self.entry.name,
                 status=status,
-                times=self.wanted.attempt,
+                times=self.spec.attempt,
             )
 
-    def note(self, state: int, until: int = 0) -> None:
+    def store_state(self, state: int, until: int = 0) -> None:
         """Store the registration state in the gateway table, for the timekeeper and `reg_list`.
 
         Nothing is stored if a newer registration of the gateway has started.
         """
         gateways = self.worker.features[Gateways]
         gateway = gateways.gateway(self.entry.name)
-        if gateway is None or gateways.table.get(gateway.row, REGISTER_CSEQ) != self.wanted.cseq:
+        if gateway is None or gateways.table.read_u32(gateway.row, REGISTER_CSEQ) != self.spec.cseq:
             return
-        gateways.table.put(gateway.row, REGISTRATION, state)
+        gateways.table.write_u32(gateway.row, REGISTRATION_STATE, state)
         if until:
-            gateways.table.put_time(gateway.row, REGISTERED_UNTIL, until)
+            gateways.table.write_u64(gateway.row, REGISTERED_UNTIL, until)
             now_ms = int(self.worker.now * 1_000)
-            health.heard(gateways.table, gateway.row, now_ms, self.worker.wall_ms)
+            health.record_success(gateways.table, gateway.row, now_ms, self.worker.wall_ms)
 
 
-class Register(ClientRequest):
-    """An outbound REGISTER that passes the whole final response to its `Registering`."""
+class RegisterRequest(ClientRequest):
+    """An outbound REGISTER that passes the whole final response to its `TrunkRegistration`."""
 
-    registering: Registering
+    registration: TrunkRegistration
     response: Message | None = None
 
-    def response_received(self, client: Transaction, response: Message, now: float) -> None:
+    def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         """Store the response for `finish`."""
         self.response = response
-        super().response_received(client, response, now)
+        super().on_response_received(client, response, now)
 
     def finish(self, status: int) -> None:
         """Pass the final status and response to the registration, at most once."""
@@ -208,10 +220,10 @@ class Register(ClientRequest):
             self.finished = True
             said = self.response
             found = said if said is not None and said.status == status else None
-            self.registering.answered(status, found, self.places)
+            self.registration.on_final_status(status, found, self.addresses)
 
 
-def granted(response: Message, ours: bytes, asked: int) -> int:
+def granted_expires(response: Message, ours: bytes, asked: int) -> int:
     """Return the expiry in seconds that the registrar granted for our contact.
 
     The response also lists other contacts. Some registrars rewrite ours, so a single contact is
@@ -221,16 +233,16 @@ def granted(response: Message, ours: bytes, asked: int) -> int:
         contacts = parse_contacts(response.headers(CONTACT))
     except BadMessage:  # the registration succeeded anyway
         contacts = []
-    found = [each for each in contacts if is_same(each.uri, ours)] or contacts * (
+    found = [each for each in contacts if is_same_contact(each.uri, ours)] or contacts * (
         len(contacts) == 1
     )
     value = found[0].param(b"expires") if found else None
     if value is None or not value.isdigit():
         value = response.header(EXPIRES) or b""
-    return seconds_in(value) if value.isdigit() else asked
+    return parse_delta_seconds(value) if value.isdigit() else asked
 
 
-def is_same(one: bytes, other: bytes) -> bool:
+def is_same_contact(one: bytes, other: bytes) -> bool:
     """Return True if two contact URIs have the same user, host and port."""
     try:
         a, b = parse_uri(one), parse_uri(other)
@@ -239,12 +251,12 @@ def is_same(one: bytes, other: bytes) -> bool:
     return (a.user, a.host, a.port or SIP_PORT) == (b.user, b.host, b.port or SIP_PORT)
 
 
-def seconds_in(value: bytes) -> int:
+def parse_delta_seconds(value: bytes) -> int:
     """Parse delta-seconds; return 0 if invalid or longer than 10 digits (RFC 3261 §20.19)."""
     value = value.strip()
     return int(value) if value.isdigit() and len(value) <= 10 else 0
 
 
-def user_of(aor: str) -> str:
+def aor_user_part(aor: str) -> str:
     """Return the user part of an address of record."""
     return aor.partition(":")[2].rpartition("@")[0]

@@ -10,30 +10,31 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from proxy.core.branch import Branch, set_aside
+from proxy.core.branch import Branch, suppress_challenge
 from proxy.core.context import WorkerContext
-from proxy.core.cseq import raise_number
+from proxy.core.cseq import increase_cseq
 from proxy.core.fork import Fork, ForkUser
-from proxy.core.policy_errors import is_told
+from proxy.core.policy_errors import should_log_occurrence
 from proxy.core.relay import Relay
-from proxy.core.targets import target_within
-from proxy.dialog.cseq_shift import take_number
+from proxy.core.targets import target_for_request_uri
+from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.record import leg_string
-from proxy.dialog.validation import Validity, remote_target, validate
+from proxy.dialog.validation import Validity, recipient_target, validate
 from proxy.gateways.gateway import Gateway
 from proxy.registrar.lookup import Target
-from proxy.shm.named_values import Pairs
+from proxy.shm.named_values import NameValuePairs
 from proxy.sip.address import Address
-from proxy.sip.digest_client import CHALLENGED, Login
+from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 
-OPENING = ("INVITE", "SUBSCRIBE", "REFER")  # these create a dialog, so later CSeq numbers follow
+# these create a dialog, so later CSeq numbers follow
+DIALOG_CREATING_METHODS = ("INVITE", "SUBSCRIBE", "REFER")
 
 
-class GatewayLogin:
+class TrunkAuthentication:
     """The digest authentication state of one request towards one gateway."""
 
     def __init__(self, gateways: Any, relay: Relay, gateway: Gateway, target: Target) -> None:
@@ -42,144 +43,156 @@ class GatewayLogin:
         self.gateway = gateway
         self.target = target
         self.headers = target.headers  # without credentials, which are for this target only
-        self.login = Login(gateway.username, gateway.password)
+        self.login = DigestClient(gateway.username, gateway.password)
 
-    def is_asked(self, branch: Branch) -> bool:
+    def is_challenged(self, branch: Branch) -> bool:
         """Return True if a branch ended with a challenge and the gateway has credentials."""
         return (
             self.gateway.username != b""
-            and branch.status in CHALLENGED
+            and branch.status in AUTH_HEADERS_BY_STATUS
             and branch.response is not None
         )
 
-    def answers(self, branch: Branch) -> bool:
+    def prepare_retry(self, branch: Branch) -> bool:
         """Add credentials and a new CSeq to the request; return False if they were rejected."""
         response = branch.response
-        if response is None or not self.login.learn(response):
+        if response is None or not self.login.accept_challenge(response):
             return False
-        set_aside(branch)
+        suppress_challenge(branch)
         relay, gateways = self.relay, self.gateways
         message = relay.message
         method, body = message.method.encode(), message.body
         cnonce = new_cnonce(gateways.uniform)
-        lines = self.login.lines(method, self.target.uri, cnonce, body)
+        lines = self.login.authorization_headers(method, self.target.uri, cnonce, body)
         self.target.headers = self.headers + lines
-        number = self._number()
-        if number != message.cseq or relay.number:
-            raise_number(relay, number - message.cseq)
+        number = self._retry_cseq()
+        if number != message.cseq or relay.original_cseq:
+            increase_cseq(relay, number - message.cseq)
         return True
 
-    def withdraw(self) -> None:
+    def restore_cseq(self) -> None:
         """Restore the request's original CSeq, so that it can be sent to another gateway."""
-        if self.relay.number:
-            raise_number(self.relay, 0)
+        if self.relay.original_cseq:
+            increase_cseq(self.relay, 0)
 
-    def _number(self) -> int:
+    def _retry_cseq(self) -> int:
         """Return the CSeq for the retry (§22.2); unchanged if no dialog could track a shift."""
         relay, message = self.relay, self.relay.message
         dialog = relay.dialog
         if dialog is not None and dialog.leg >= 0:
-            return number_within(dialog, message.cseq) or message.cseq
+            return allocate_retry_cseq(dialog, message.cseq) or message.cseq
         is_last = message.to_tag and message.method == "BYE"
-        is_alone = not message.to_tag and message.method not in OPENING
+        is_alone = not message.to_tag and message.method not in DIALOG_CREATING_METHODS
         is_followed = dialog is not None
-        return message.cseq + self.login.answers * bool(is_last or is_alone or is_followed)
+        return message.cseq + self.login.challenge_count * bool(is_last or is_alone or is_followed)
 
 
-class WithinCall(ForkUser):
+class InDialogAuthRetry(ForkUser):
     """Wrapper for a fork's owner that retries a challenged in-dialog request with credentials."""
 
-    def __init__(self, user: ForkUser, login: GatewayLogin) -> None:
+    def __init__(self, user: ForkUser, login: TrunkAuthentication) -> None:
         self.user = user
         self.login = login
 
-    def settled(self, context: Fork, now: float) -> None:
+    def on_all_branches_failed(self, context: Fork, now: float) -> None:
         """Retry with credentials after a challenge; pass any other failure on to the owner."""
         branch = context.branches[-1]
         login = self.login
-        if login.is_asked(branch):
+        if login.is_challenged(branch):
             if context.cancelled:
-                set_aside(branch)
-            elif login.answers(branch):
-                context.start_one(login.target, now)
+                suppress_challenge(branch)
+            elif login.prepare_retry(branch):
+                context.start_single_target(login.target, now)
                 return
             else:
                 worker, status = context.worker, branch.status
-                login.gateways.table.add_code(login.gateway.row, status)
-                refuse(worker, login.gateways, login.gateway, branch)
+                login.gateways.table.count_failure(login.gateway.row, status)
+                on_credentials_rejected(worker, login.gateways, login.gateway, branch)
         context.user = self.user
-        self.user.settled(context, now)
+        self.user.on_all_branches_failed(context, now)
 
-    def succeeded(self, context: Fork, now: float) -> None:
+    def on_fork_succeeded(self, context: Fork, now: float) -> None:
         """Pass the fork's success on to its owner."""
-        self.user.succeeded(context, now)
+        self.user.on_fork_succeeded(context, now)
 
 
-def logs_in(gateways: Any, user: ForkUser, context: Fork, now: float) -> bool:
+def retry_with_trunk_auth(gateways: Any, user: ForkUser, context: Fork, now: float) -> bool:
     """Handle a gateway's challenge to an in-dialog request; False if that does not apply."""
     branch: Branch = context.branches[-1]
     worker, client = context.worker, branch.client
-    if branch.status not in CHALLENGED or branch.response is None:
+    if branch.status not in AUTH_HEADERS_BY_STATUS or branch.response is None:
         return False
     if client is None:
         return False
     dialog = context.relay.dialog
     listener: Address = worker.identity.listeners[client.listener]
-    profiles: Pairs = []
-    if dialog is not None and dialog.from_caller and is_on_its_way(context.relay, branch.target):
+    profiles: NameValuePairs = []
+    if (
+        dialog is not None
+        and dialog.from_caller
+        and follows_dialog_route(context.relay, branch.target)
+    ):
         profiles = dialog.profiles()
-    gateway = gateway_on(gateways, profiles, client.address, listener.hostport)
+    gateway = find_leg_gateway(gateways, profiles, client.address, listener.hostport)
     if gateway is None or not gateway.username:
         return False
-    context.user = WithinCall(user, GatewayLogin(gateways, context.relay, gateway, branch.target))
-    context.user.settled(context, now)
+    context.user = InDialogAuthRetry(
+        user, TrunkAuthentication(gateways, context.relay, gateway, branch.target)
+    )
+    context.user.on_all_branches_failed(context, now)
     return True
 
 
-def is_on_its_way(relay: Relay, target: Target) -> bool:
+def follows_dialog_route(relay: Relay, target: Target) -> bool:
     """Return True if a request follows its dialog's route, unchanged by policy or caller."""
     dialog = relay.dialog
-    if dialog is None or not remote_target(dialog):
+    if dialog is None or not recipient_target(dialog):
         return False
     validity = validate(dialog, relay.message, target.uri, relay.routes())
-    usual = target_within(relay)
+    usual = target_for_request_uri(relay)
     ways = [(each.received, each.path, each.next_hop) for each in (target, usual)]
     return validity in (Validity.VALID, Validity.BAD_CSEQ) and ways[0] == ways[1]
 
 
-def gateway_on(gateways: Any, profiles: Pairs, address: Address, socket: bytes) -> Gateway | None:
+def find_leg_gateway(
+    gateways: Any, profiles: NameValuePairs, address: Address, socket: bytes
+) -> Gateway | None:
     """Return the gateway on one leg of a call, or None; `gateways` is the worker's `Gateways`.
 
     The gateway that the call was routed to is named in its `profiles`; any other is found by
     address.
     """
     brought_to = dict(profiles).get(GATEWAY, b"").decode()
-    found: Gateway | None = gateways.gateway(brought_to) or gateways.sources.find(address, socket)
+    found: Gateway | None = gateways.gateway(brought_to) or gateways.sources.find_gateway(
+        address, socket
+    )
     return found
 
 
-def number_within(dialog: Dialog, number: int) -> int:
+def allocate_retry_cseq(dialog: Dialog, number: int) -> int:
     """Allocate the CSeq for resending an in-dialog request received with `number`; 0: failed."""
     taken = 0
     tag, to_caller = leg_string(dialog.payload, dialog.leg, LEG_TAG), not dialog.from_caller
 
     def take(record: DialogRecord) -> bool:
         nonlocal taken
-        leg = record.callee(tag)
-        taken = 0 if leg is None else take_number(leg, to_caller, number)
+        leg = record.find_callee(tag)
+        taken = 0 if leg is None else allocate_cseq(leg, to_caller, number)
         return taken > 0
 
-    return taken if dialog.change(take) else 0
+    return taken if dialog.edit_record(take) else 0
 
 
-def refuse(worker: WorkerContext, gateways: Any, gateway: Gateway, branch: Branch) -> None:
+def on_credentials_rejected(
+    worker: WorkerContext, gateways: Any, gateway: Gateway, branch: Branch
+) -> None:
     """Log that a gateway rejected the trunk credentials, and fail its branch with 503."""
-    times = gateways.table.codes(gateway.row).get(branch.status, 1)
-    if is_told(times):
+    times = gateways.table.failures_by_code(gateway.row).get(branch.status, 1)
+    if should_log_occurrence(times):
         worker.log.warning(
             "gateway refuses our login", gateway=gateway.name, status=branch.status, times=times
         )
-    set_aside(branch)
+    suppress_challenge(branch)
 
 
 def new_cnonce(uniform: Callable[[], float]) -> bytes:

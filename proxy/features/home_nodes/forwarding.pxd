@@ -8,14 +8,14 @@ from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 
 cdef int RECORD_ROUTE, ROUTE
-cdef bytes PARAM, WOKEN
-cdef double SILENCE
+cdef bytes HOME_PARAM, WOKEN_PARAM
+cdef double HOME_NODE_TIMEOUT_S
 
 
 @cython.locals(phone=Target)
-cpdef list still_there(WorkerContext worker, list phones)
+cpdef list live_bindings(WorkerContext worker, list phones)
 
-cdef class Homes(Feature):
+cdef class HomeNodes(Feature):
     cdef readonly Signer signer
     cdef readonly bytes own
     cdef readonly dict others
@@ -24,9 +24,9 @@ cdef class Homes(Feature):
     @cython.locals(best=dict, here=list, target=Target, home=bytes, q=int)
     cpdef list select_contacts(self, object request, bytes called, list contacts)
     @cython.locals(home=bytes)
-    cpdef Target towards(self, Message message, bytes called, Target phone)
+    cpdef Target target_for_woken(self, Message message, bytes called, Target phone)
     @cython.locals(target=Target)
-    cdef Target _towards(self, bytes home, int q, object message, bytes called)
+    cdef Target _home_target(self, bytes home, int q, object message, bytes called)
     @cython.locals(wanted=bytes)
-    cpdef bint vouches_for(self, Message message) except *
+    cpdef bint is_from_peer(self, Message message) except *
     cdef bytes _mac(self, object message, bytes home)

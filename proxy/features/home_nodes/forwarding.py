@@ -21,13 +21,13 @@ from proxy.sip.message import Message
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-PARAM = b";home="
-WOKEN = b";woken="  # Request-URI parameter that selects a single push-woken phone
+HOME_PARAM = b";home="
+WOKEN_PARAM = b";woken="  # Request-URI parameter that selects a single push-woken phone
 TRACKED_ELSEWHERE = b"0"  # matches no dialog, so in-dialog requests are not tracked here
-SILENCE = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
+HOME_NODE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
 
 
-class Homes(Feature):
+class HomeNodes(Feature):
     """The cluster's home addresses: `own` for this node, `others` by node ID."""
 
     def __init__(self, signer: Signer, own: bytes, others: dict[int, bytes]) -> None:
@@ -37,11 +37,11 @@ class Homes(Feature):
 
     def on_foreign_route(self, request: Any) -> None:
         """Mark a request that another home has forwarded to this one."""
-        request.from_home = self.vouches_for(request.message)
+        request.is_from_peer_node = self.is_from_peer(request.message)
 
     def on_request(self, request: Any, policy: Handler) -> Handler | None:
         """Bypass the policy for a request that another home has already routed."""
-        return deliver if request.from_home else policy
+        return deliver_from_peer if request.is_from_peer_node else policy
 
     def select_contacts(self, request: Any, called: bytes, contacts: list[Target]) -> list[Target]:
         """Return the targets, replacing those of each other home node by one route to that node."""
@@ -53,30 +53,32 @@ class Homes(Feature):
                 best[home] = max(best.get(home, -1), target.q)
             else:
                 here.append(target)
-        if not best or request.from_home:
+        if not best or request.is_from_peer_node:
             return here
         for home, q in best.items():
-            here.append(self._towards(home, q, request.message, called))
+            here.append(self._home_target(home, q, request.message, called))
         here.sort(key=_preference)
         return here
 
-    def towards(self, message: Message, called: bytes, phone: Target) -> Target | None:
+    def target_for_woken(self, message: Message, called: bytes, phone: Target) -> Target | None:
         """Return a target for a push-woken phone at another home node; None if it is local."""
         home = self.others.get(phone.origin, b"")
         if not home or phone.sleeper is None:
             return None
-        return self._towards(home, phone.q, message, called + WOKEN + phone.sleeper.name)
+        return self._home_target(
+            home, phone.q, message, called + WOKEN_PARAM + phone.sleeper.token_hash
+        )
 
-    def _towards(self, home: bytes, q: int, message: Any, called: bytes) -> Target:
+    def _home_target(self, home: bytes, q: int, message: Any, called: bytes) -> Target:
         target = target_for(called)
-        target.path = b"<sip:" + home + b";lr" + PARAM + self._mac(message, home) + b">"
+        target.path = b"<sip:" + home + b";lr" + HOME_PARAM + self._mac(message, home) + b">"
         target.q = q
-        target.silence = SILENCE
+        target.silence = HOME_NODE_TIMEOUT_S
         return target
 
-    def vouches_for(self, message: Message) -> bool:
+    def is_from_peer(self, message: Message) -> bool:
         """Return True if a request has a valid signed Route from another node of the cluster."""
-        wanted = PARAM + self._mac(message, self.own) + b">"
+        wanted = HOME_PARAM + self._mac(message, self.own) + b">"
         return wanted in b",".join(message.values(ROUTE))
 
     def _mac(self, message: Any, home: bytes) -> bytes:
@@ -87,9 +89,9 @@ class Homes(Feature):
         return self.signer.route_cookie(message.call_id, message.from_tag, b"home:" + home)
 
 
-def still_there(worker: WorkerContext, phones: list[Target]) -> list[Target]:
+def live_bindings(worker: WorkerContext, phones: list[Target]) -> list[Target]:
     """Return the bindings that are reachable locally, via a home node or by push."""
-    homes = worker.features.get(Homes)
+    homes = worker.features.get(HomeNodes)
     others = {} if homes is None else homes.others
     return [
         phone
@@ -102,7 +104,7 @@ def _preference(target: Target) -> int:
     return -target.q
 
 
-async def deliver(request: ProxyRequest) -> None:
+async def deliver_from_peer(request: ProxyRequest) -> None:
     """Deliver a request from another cluster node to local bindings, bypassing the policy."""
     if request.message.has(RECORD_ROUTE):
         request.record_route()
@@ -110,7 +112,7 @@ async def deliver(request: ProxyRequest) -> None:
     targets = request.lookup()
     woken = request.uri.param(b"woken")
     if woken:
-        targets = [each for each in targets if each.sleeper and each.sleeper.name == woken]
+        targets = [each for each in targets if each.sleeper and each.sleeper.token_hash == woken]
     if targets:
         request.relay(targets)
     else:

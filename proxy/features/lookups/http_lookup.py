@@ -1,7 +1,7 @@
 """HTTP lookups for policies, run by the `lookups` process and limited in count, size and time.
 
 A worker opens no connection. It puts the request into that process's ring buffer, and the result
-arrives as an internal message. A failed lookup returns an `HttpAnswer` with `failure` set instead
+arrives as an internal message. A failed lookup returns an `HttpResult` with `failure` set instead
 of raising, so the policy decides how the call continues.
 """
 
@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import orjson
 
-from proxy.core.pending import LATE, Pending, Pendings
-from proxy.limits.bounds import HTTP_QUESTION_BYTES, URI_BYTES
+from proxy.core.pending import TIMED_OUT, Pending, PendingOperations
+from proxy.limits.bounds import HTTP_REQUEST_BODY_BYTES, URI_BYTES
 from proxy.limits.counters import LOOKUP_FAILURES, LOOKUPS
 from proxy.shm.process_table import Counters
 
@@ -32,14 +32,15 @@ ANSWERED, TOO_LATE, UNREACHABLE, TOO_LARGE, TOO_MANY, DISABLED = range(len(FAILU
 
 PUSH_URL: Final = "push:"  # instead of a URL: the push notification service
 
-_QUESTION: Final = Struct("<QHIHHB")  # id, worker, milliseconds, URL length, type length, has body
-_ANSWER: Final = Struct("<QHB")  # id, status, failure
+# id, worker, milliseconds, URL length, type length, has body
+_REQUEST_HEADER: Final = Struct("<QHIHHB")
+_RESULT_HEADER: Final = Struct("<QHB")  # id, status, failure
 _URL: Final = re.compile(r"https?://[!-~]+")
 _CONTENT_TYPE: Final = re.compile(r"[ -~]{1,128}")
 
 
 @dataclass(frozen=True, slots=True)
-class HttpAnswer:
+class HttpResult:
     """The result of an HTTP lookup: `status` and `body`, or status 0 and a `failure` text."""
 
     status: int = 0
@@ -60,7 +61,7 @@ class HttpAnswer:
 
 
 @dataclass(frozen=True, slots=True)
-class HttpQuestion:
+class HttpLookupRequest:
     """An HTTP request for the `lookups` process: GET without a body, else POST."""
 
     number: int
@@ -74,47 +75,47 @@ class HttpQuestion:
         """Encode the request for the ring buffer."""
         url, kind = self.url.encode(), self.content_type.encode()
         has_body = self.body is not None
-        head = _QUESTION.pack(
+        head = _REQUEST_HEADER.pack(
             self.number, self.worker, self.milliseconds, len(url), len(kind), has_body
         )
         return head + url + kind + (self.body or b"")
 
     @classmethod
-    def decode(cls, data: bytes) -> HttpQuestion:
+    def decode(cls, data: bytes) -> HttpLookupRequest:
         """Decode a request from the ring buffer."""
-        number, worker, milliseconds, url, kind, has_body = _QUESTION.unpack_from(data)
-        rest = data[_QUESTION.size :]
+        number, worker, milliseconds, url, kind, has_body = _REQUEST_HEADER.unpack_from(data)
+        rest = data[_REQUEST_HEADER.size :]
         body = rest[url + kind :] if has_body else None
         text = rest[: url + kind].decode()
         return cls(number, worker, milliseconds, text[:url], text[url:], body)
 
 
-def encode_answer(number: int, status: int, failure: int, body: bytes = b"") -> bytes:
+def encode_http_result(number: int, status: int, failure: int, body: bytes = b"") -> bytes:
     """Encode a lookup's result as an internal message."""
-    return _ANSWER.pack(number, status, failure) + body
+    return _RESULT_HEADER.pack(number, status, failure) + body
 
 
 class HttpLookup(Pending):
     """A pending HTTP lookup that a policy awaits."""
 
-    def __init__(self, lookups: Lookups | None = None, number: int = 0) -> None:
+    def __init__(self, lookups: HttpLookupClient | None = None, number: int = 0) -> None:
         super().__init__()
         self.lookups = lookups
         self.number = number
 
-    def outcome(self) -> HttpAnswer:
-        """Return the lookup's `HttpAnswer`, with a failure text if it timed out."""
+    def outcome(self) -> HttpResult:
+        """Return the lookup's `HttpResult`, with a failure text if it timed out."""
         result = self.result
-        return failed(TOO_LATE) if result is LATE else result
+        return failed_http_result(TOO_LATE) if result is TIMED_OUT else result
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Fail the lookup because its deadline has passed."""
         if self.lookups is not None and not self.done:
-            self.lookups.forget(self.number)
-        super().fire(timer, now)
+            self.lookups.on_timeout(self.number)
+        super().on_timer(timer, now)
 
 
-class Lookups:
+class HttpLookupClient:
     """One worker's pending HTTP lookups; `send` puts a request into the ring buffer."""
 
     def __init__(
@@ -122,41 +123,43 @@ class Lookups:
         worker: int,
         first: int,
         send: Callable[[bytes], bool],
-        pendings: Pendings,
+        pendings: PendingOperations,
         counters: Counters,
     ) -> None:
         """Initialise the client; `first` must exceed every ID used by earlier workers."""
         self.worker = worker
-        self.number = first
+        self.last_id = first
         self.send = send
         self.pendings = pendings
         self.counters = counters
-        self.open: dict[int, HttpLookup] = {}
+        self.pending: dict[int, HttpLookup] = {}
 
-    def ask(
+    def start_lookup(
         self, url: str, body: bytes | None, content_type: str, seconds: float, now: float
     ) -> HttpLookup:
         """Start an HTTP lookup; the returned object completes within `seconds`."""
-        self.number += 1
-        lookup = HttpLookup(self, self.number)
-        question = HttpQuestion(
-            self.number, self.worker, max(1, round(seconds * 1_000)), url, content_type, body
+        self.last_id += 1
+        lookup = HttpLookup(self, self.last_id)
+        question = HttpLookupRequest(
+            self.last_id, self.worker, max(1, round(seconds * 1_000)), url, content_type, body
         )
         self.counters.add(LOOKUPS, 1)
         if not self.pendings.begin(lookup, seconds, now) or not self.send(question.encode()):
-            self.end(lookup, failed(TOO_MANY))
+            self.complete_lookup(lookup, failed_http_result(TOO_MANY))
         else:
-            self.open[self.number] = lookup
+            self.pending[self.last_id] = lookup
         return lookup
 
-    def answered(self, data: bytes) -> None:
+    def on_result(self, data: bytes) -> None:
         """Handle a lookup's result; late results and those for a former worker are ignored."""
-        number, status, failure = _ANSWER.unpack_from(data)
-        lookup = self.open.pop(number, None)
+        number, status, failure = _RESULT_HEADER.unpack_from(data)
+        lookup = self.pending.pop(number, None)
         if lookup is not None:
-            self.end(lookup, HttpAnswer(status, data[_ANSWER.size :], FAILURES[failure]))
+            self.complete_lookup(
+                lookup, HttpResult(status, data[_RESULT_HEADER.size :], FAILURES[failure])
+            )
 
-    def end(self, lookup: HttpLookup, answer: HttpAnswer) -> None:
+    def complete_lookup(self, lookup: HttpLookup, answer: HttpResult) -> None:
         """Complete a lookup with its result, counting a failure."""
         if answer.failure:
             self.counters.add(LOOKUP_FAILURES, 1)
@@ -164,22 +167,22 @@ class Lookups:
             lookup.result = answer
         lookup.finish(answer)
 
-    def forget(self, number: int) -> None:
+    def on_timeout(self, number: int) -> None:
         """Remove a lookup that has timed out, and count the failure."""
         self.counters.add(LOOKUP_FAILURES, 1)
-        self.open.pop(number, None)
+        self.pending.pop(number, None)
 
 
-def failed(failure: int) -> HttpAnswer:
-    """Return an `HttpAnswer` for the failure code `failure`."""
-    return HttpAnswer(failure=FAILURES[failure])
+def failed_http_result(failure: int) -> HttpResult:
+    """Return an `HttpResult` for the failure code `failure`."""
+    return HttpResult(failure=FAILURES[failure])
 
 
-def check_question(url: str, body: bytes | None, content_type: str) -> None:
+def validate_http_request(url: str, body: bytes | None, content_type: str) -> None:
     """Raise ValueError if the URL, body or content type of a lookup is invalid."""
     if not _URL.fullmatch(url) or len(url) > URI_BYTES:
         raise ValueError(f"{url!r} is not an http or https URL of at most {URI_BYTES} characters")
-    if body is not None and len(body) > HTTP_QUESTION_BYTES:
-        raise ValueError(f"an HTTP request body must not exceed {HTTP_QUESTION_BYTES} bytes")
+    if body is not None and len(body) > HTTP_REQUEST_BODY_BYTES:
+        raise ValueError(f"an HTTP request body must not exceed {HTTP_REQUEST_BODY_BYTES} bytes")
     if body is not None and not _CONTENT_TYPE.fullmatch(content_type):
         raise ValueError(f"{content_type!r} is not a valid content type")

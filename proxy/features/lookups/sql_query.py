@@ -12,32 +12,39 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from proxy.core.pending import LATE, Pending
-from proxy.limits.bounds import SQL_SECONDS, SQL_STATEMENT_BYTES, SQL_VALUE_BYTES, SQL_VALUES
+from proxy.core.pending import TIMED_OUT, Pending
+from proxy.limits.bounds import (
+    MAX_SQL_PARAMS,
+    SQL_PARAM_BYTES,
+    SQL_STATEMENT_BYTES,
+    SQL_TIMEOUT_SECONDS,
+)
 from proxy.limits.counters import SQL_QUERIES, SQL_QUERY_FAILURES
 from proxy.shm.process_table import Counters
-from proxy.storage.queries import Fields, Kind, Status
+from proxy.storage.queries import Fields, QueryKind, QueryStatus
 
 Value = str | bytes | int | float | None
-Ask = Callable[[int, Fields, Pending, float], None]
+SendToStorage = Callable[[int, Fields, Pending, float], None]
 
 FAILURES: Final = {
-    Status.ANSWERED: "",
-    Status.UNAVAILABLE: "no database can be asked",
-    Status.FAILED: "the database has refused the statement",
-    Status.TOO_LARGE: "the answer is too large",
-    Status.TOO_MANY: "too many questions are open",
-    Status.TOO_LATE: "no answer in time",
+    QueryStatus.ANSWERED: "",
+    QueryStatus.UNAVAILABLE: "no database can be asked",
+    QueryStatus.FAILED: "the database has refused the statement",
+    QueryStatus.TOO_LARGE: "the answer is too large",
+    QueryStatus.TOO_MANY: "too many questions are open",
+    QueryStatus.TOO_LATE: "no answer in time",
 }
-_READS: Final = re.compile(r"\s*(SELECT|WITH)\b", re.IGNORECASE)
-_REFUSED: Final = re.compile(r"['\"\\;#]|--|/\*|\bINTO\b|\bFOR\s+UPDATE\b", re.IGNORECASE)
-_CHANGES: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE)\b", re.IGNORECASE)
-_REFUSED_CHANGE: Final = re.compile(r"['\"\\;#]|--|/\*|\b(OUT|DUMP)FILE\b", re.IGNORECASE)
-_NAME: Final = re.compile(r":([A-Za-z_]\w*)")
+_READ_VERBS: Final = re.compile(r"\s*(SELECT|WITH)\b", re.IGNORECASE)
+_FORBIDDEN_IN_QUERY: Final = re.compile(
+    r"['\"\\;#]|--|/\*|\bINTO\b|\bFOR\s+UPDATE\b", re.IGNORECASE
+)
+_WRITE_VERBS: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE)\b", re.IGNORECASE)
+_FORBIDDEN_IN_WRITE: Final = re.compile(r"['\"\\;#]|--|/\*|\b(OUT|DUMP)FILE\b", re.IGNORECASE)
+_PLACEHOLDER: Final = re.compile(r":([A-Za-z_]\w*)")
 
 
 @dataclass(frozen=True, slots=True)
-class SqlAnswer:
+class SqlResult:
     """The result of an SQL query: rows as dicts by column name, or a `failure` text.
 
     Values are bytes, with numbers in decimal; None is NULL.
@@ -70,7 +77,7 @@ class SqlChange:
         return not self.failure
 
 
-class SqlChanging(Pending):
+class PendingSqlChange(Pending):
     """A pending SQL write, which is executed whether or not it is awaited."""
 
     def __init__(self, counters: Counters) -> None:
@@ -79,89 +86,95 @@ class SqlChanging(Pending):
 
     def finish(self, result: Any) -> None:
         """Complete with the storage process's result or a timeout, counting a failure."""
-        if not self.done and answer_of(result).failure:
+        if not self.done and to_sql_result(result).failure:
             self.counters.add(SQL_QUERY_FAILURES, 1)
         super().finish(result)
 
     def outcome(self) -> SqlChange:
         """Return the write's result as an `SqlChange`."""
-        answer = answer_of(self.result)
+        answer = to_sql_result(self.result)
         return SqlChange(int(answer.first.get("count") or 0), answer.failure)
 
 
-class SqlQuery(Pending):
+class PendingSqlQuery(Pending):
     """A pending SQL query that a policy awaits."""
 
     def __init__(self, counters: Counters) -> None:
         super().__init__()
         self.counters = counters
 
-    def outcome(self) -> SqlAnswer:
-        """Return the query's result as an `SqlAnswer`, counting a failure."""
-        answer = answer_of(self.result)
+    def outcome(self) -> SqlResult:
+        """Return the query's result as an `SqlResult`, counting a failure."""
+        answer = to_sql_result(self.result)
         if answer.failure:
             self.counters.add(SQL_QUERY_FAILURES, 1)
         return answer
 
 
 class SqlQueries:
-    """One worker's SQL client for policies; `ask` sends a request to the storage process."""
+    """One worker's SQL client for policies; `send_request` sends a request to the storage
+    process.
+    """
 
-    def __init__(self, ask: Ask, counters: Counters) -> None:
-        self.ask = ask
+    def __init__(self, send_request: SendToStorage, counters: Counters) -> None:
+        self.send_request = send_request
         self.counters = counters
 
-    def query(self, statement: str, values: dict[str, Value], seconds: float) -> SqlQuery:
+    def query(self, statement: str, values: dict[str, Value], seconds: float) -> PendingSqlQuery:
         """Start a read-only query; the returned object completes within `seconds`."""
         fields = encode_query(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
-        asked = SqlQuery(self.counters)
-        self.ask(int(Kind.QUERY), fields, asked, seconds)
+        asked = PendingSqlQuery(self.counters)
+        self.send_request(int(QueryKind.QUERY), fields, asked, seconds)
         return asked
 
-    def change(self, statement: str, values: dict[str, Value], seconds: float) -> SqlChanging:
+    def change(self, statement: str, values: dict[str, Value], seconds: float) -> PendingSqlChange:
         """Start an SQL write; the returned object completes within `seconds`."""
         fields = encode_change(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
-        asked = SqlChanging(self.counters)
-        self.ask(int(Kind.CHANGE), fields, asked, seconds)
+        asked = PendingSqlChange(self.counters)
+        self.send_request(int(QueryKind.CHANGE), fields, asked, seconds)
         return asked
 
 
-def answer_of(result: Any) -> SqlAnswer:
-    """Convert a result from the storage process, or LATE, to an `SqlAnswer`."""
-    if result is LATE:
-        return SqlAnswer(failure=FAILURES[Status.TOO_LATE])
-    if result.status != Status.ANSWERED or not result.rows:
-        return SqlAnswer(failure=FAILURES[result.status])
+def to_sql_result(result: Any) -> SqlResult:
+    """Convert a result from the storage process, or LATE, to an `SqlResult`."""
+    if result is TIMED_OUT:
+        return SqlResult(failure=FAILURES[QueryStatus.TOO_LATE])
+    if result.status != QueryStatus.ANSWERED or not result.rows:
+        return SqlResult(failure=FAILURES[result.status])
     columns = [(name or b"").decode() for name in result.rows[0]]
     rows = [dict(zip(columns, row, strict=True)) for row in result.rows[1:]]
-    return SqlAnswer(rows)
+    return SqlResult(rows)
 
 
 def encode_change(statement: str, values: dict[str, Value], seconds: float) -> Fields:
     """Validate and encode an INSERT, UPDATE, DELETE or REPLACE statement and its values."""
-    return encode_query(statement, values, seconds, _CHANGES)
+    return encode_query(statement, values, seconds, _WRITE_VERBS)
 
 
 def encode_query(
-    statement: str, values: dict[str, Value], seconds: float, verbs: re.Pattern[str] = _READS
+    statement: str, values: dict[str, Value], seconds: float, verbs: re.Pattern[str] = _READ_VERBS
 ) -> Fields:
     """Validate and encode a statement for the storage process; raise ValueError if invalid."""
-    if not 0 < seconds <= SQL_SECONDS:
-        raise ValueError(f"the query timeout must be positive and at most {SQL_SECONDS} seconds")
-    if len(statement) > SQL_STATEMENT_BYTES or len(values) > SQL_VALUES:
+    if not 0 < seconds <= SQL_TIMEOUT_SECONDS:
         raise ValueError(
-            f"a query is limited to {SQL_STATEMENT_BYTES} characters and {SQL_VALUES} values"
+            f"the query timeout must be positive and at most {SQL_TIMEOUT_SECONDS} seconds"
+        )
+    if len(statement) > SQL_STATEMENT_BYTES or len(values) > MAX_SQL_PARAMS:
+        raise ValueError(
+            f"a query is limited to {SQL_STATEMENT_BYTES} characters and {MAX_SQL_PARAMS} values"
         )
     if not verbs.match(statement):
-        if verbs is _READS:
+        if verbs is _READ_VERBS:
             raise ValueError("a query must begin with SELECT or WITH")
         raise ValueError("a write statement must begin with INSERT, UPDATE, DELETE or REPLACE")
-    refused = (_REFUSED if verbs is _READS else _REFUSED_CHANGE).search(statement)
+    refused = (_FORBIDDEN_IN_QUERY if verbs is _READ_VERBS else _FORBIDDEN_IN_WRITE).search(
+        statement
+    )
     if refused:
         raise ValueError(f"a query must not contain {refused[0]}: write :name and pass name=value")
-    named = set(_NAME.findall(statement))
+    named = set(_PLACEHOLDER.findall(statement))
     if named != set(values):
         odd = ", ".join(sorted(named ^ set(values)))
         raise ValueError(f"the query's placeholders and the given values do not match: {odd}")
@@ -185,8 +198,8 @@ def encode_value(value: Value) -> bytes | None:
         text, kind = b"%d" % value, b"i"
     else:
         text, kind = b"%r" % float(value), b"f"
-    if len(text) > SQL_VALUE_BYTES:
-        raise ValueError(f"a query value must not exceed {SQL_VALUE_BYTES} bytes")
+    if len(text) > SQL_PARAM_BYTES:
+        raise ValueError(f"a query value must not exceed {SQL_PARAM_BYTES} bytes")
     return kind + text
 
 

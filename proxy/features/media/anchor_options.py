@@ -7,8 +7,8 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Final
 
 from proxy.features.dialog_tracking.profiles import track_call
-from proxy.features.media.anchoring import Anchoring
-from proxy.features.media.profiles import PROFILES
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.profiles import MEDIA_PROFILES
 from proxy.features.media.session import MediaSession
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ CODEC: Final = re.compile(r"[A-Za-z0-9.\-]{1,32}(/[0-9]{1,6}){0,2}")
 Networks = tuple[str, str] | None  # the relay's interface names for caller and callee
 
 
-def anchor(
+def anchor_request_media(
     request: ProxyRequest,
     caller: str = "",
     callee: str = "",
@@ -32,9 +32,9 @@ def anchor(
     Return False if there is no such set or the request does not create a tracked call.
     """
     for profile in (caller, callee):
-        if profile and profile not in PROFILES:
+        if profile and profile not in MEDIA_PROFILES:
             raise ValueError(
-                f"a media profile must be one of {', '.join(PROFILES)}, not {profile!r}"
+                f"a media profile must be one of {', '.join(MEDIA_PROFILES)}, not {profile!r}"
             )
     names = " ".join(networks or ())
     if networks is not None and len(names.split()) != 2:
@@ -43,7 +43,7 @@ def anchor(
         raise ValueError('codecs must be a sequence of names such as ("PCMA", "PCMU")')
     if request.context is not None:
         raise RuntimeError("anchor_media() must be called before the first relay()")
-    media = request.worker.features.get(Anchoring)
+    media = request.worker.features.get(MediaAnchor)
     if media is None or engines not in media.engines.sets or request.method != "INVITE":
         return False
     if request.in_dialog or not track_call(request):
@@ -59,4 +59,4 @@ def anchor(
         codecs=" ".join(codecs),
         records="yes" if record else "",
     )
-    return media.begin(dialog, session)
+    return media.anchor_call(dialog, session)

@@ -15,133 +15,138 @@ from proxy.core.fork import Fork
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
 from proxy.errors import BadMessage
-from proxy.features.media.anchoring import DESCRIBING, Anchoring, session_of
-from proxy.features.media.profiles import BROWSERS
+from proxy.features.media.anchoring import SDP_METHODS, MediaAnchor, load_media_session
+from proxy.features.media.profiles import WEBSOCKET_TRANSPORTS
 from proxy.features.media.session import MediaSession
-from proxy.features.media.stateless_sdp import media_of
-from proxy.features.topology_hiding.responses import revealed
-from proxy.limits.bounds import LOCATED_TARGETS
+from proxy.features.media.stateless_sdp import media_handler_for
+from proxy.features.topology_hiding.responses import unhide_response
+from proxy.limits.bounds import MAX_RESOLVED_TARGETS
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
 
-def fork_for(relay: Relay, dialog: Dialog) -> Fork:
+def create_anchored_fork(relay: Relay, dialog: Dialog) -> Fork:
     """Create the fork for a request of an anchored call; a plain one if it needs no relay."""
-    media = media_of(relay.worker, dialog)
-    if media is None or relay.message.method not in DESCRIBING:
+    media = media_handler_for(relay.worker, dialog)
+    if media is None or relay.message.method not in SDP_METHODS:
         return Fork.__new__(Fork)
     made = AnchoredFork.__new__(AnchoredFork)
-    made.anchor(media, relay.message, dialog)
+    made.init_media(media, relay.message, dialog)
     return made
 
 
 class AnchoredFork(Fork):
     """A fork that passes the SDP of its request and responses through the media relay."""
 
-    def anchor(self, media: Anchoring, message: Message, dialog: Dialog) -> None:
+    def init_media(self, media: MediaAnchor, message: Message, dialog: Dialog) -> None:
         """Initialise the media relay state of the fork."""
         self.media = media
-        self.came = message
+        self.original_request = message
         # rewritten requests by Via branch; b"": shared by all
         self.offers: dict[bytes, Message | None] = {}
-        self.asking: dict[bytes, list[Branch]] = {}  # branches waiting for each of those
-        self.anchored = dialog
-        self.alike = not message.to_tag and is_plain(session_of(dialog))
-        self.held: deque[tuple[Branch, Message]] = deque()  # queued responses, in order of arrival
+        self.waiting_branches: dict[bytes, list[Branch]] = {}  # branches waiting for each of those
+        self.anchored_dialog = dialog
+        self.can_share_offer = not message.to_tag and is_plain_rtp_session(
+            load_media_session(dialog)
+        )
+        # queued responses, in order of arrival
+        self.queued_responses: deque[tuple[Branch, Message]] = deque()
 
     # -- requests -----------------------------------------------------------------------------
 
-    def call(self, branch: Branch, now: float) -> None:
+    def send_branch(self, branch: Branch, now: float) -> None:
         """Send a branch's request once the media relay has rewritten its SDP."""
         message = self.relay.message
-        if message is not self.came and message not in self.offers.values():
-            self.came = message  # the policy has replaced the body
+        if message is not self.original_request and message not in self.offers.values():
+            self.original_request = message  # the policy has replaced the body
             self.offers.clear()
         address = branch.address or branch.addresses[branch.attempt]
-        name = self.name_of(branch, address)
+        name = self.offer_key(branch, address)
         offer = self.offers.get(name)
         if offer is not None:
             self.relay.message = offer
-            Fork.call(self, branch, now)
+            Fork.send_branch(self, branch, now)
             return
         branch.state = LOCATING
-        asking = self.asking.setdefault(name, [])
+        asking = self.waiting_branches.setdefault(name, [])
         asking.append(branch)
-        go_on = partial(self.described, name)
-        if len(asking) == 1 and not self.media.describe(
-            self.anchored, self.came, go_on, address, name
+        go_on = partial(self.on_offer_rewritten, name)
+        if len(asking) == 1 and not self.media.rewrite_sdp(
+            self.anchored_dialog, self.original_request, go_on, address, name
         ):
-            go_on(self.came)
+            go_on(self.original_request)
 
-    def name_of(self, branch: Branch, address: Address) -> bytes:
+    def offer_key(self, branch: Branch, address: Address) -> bytes:
         """Return the Via branch if this branch needs its own offer, or b"" for the shared one.
 
         A shared offer cannot give each callee its own encryption or network.
         """
         source = self.relay.source
-        is_plain = not {address.transport, source.transport} & BROWSERS
-        if self.within or (self.alike and is_plain and address.is_v6 == source.is_v6):
+        is_plain = not {address.transport, source.transport} & WEBSOCKET_TRANSPORTS
+        if self.is_in_dialog or (
+            self.can_share_offer and is_plain and address.is_v6 == source.is_v6
+        ):
             return b""
-        attempt = branch.attempt + LOCATED_TARGETS * self.tried_before(branch)
+        attempt = branch.attempt + MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
         return self.relay.branch(branch.target, attempt)
 
-    def described(self, name: bytes, offer: Message | None) -> None:
+    def on_offer_rewritten(self, name: bytes, offer: Message | None) -> None:
         """Send the branches that waited for a rewritten offer; with None, fail them with 503."""
         now = self.worker.now
         self.offers[name] = offer
-        for branch in self.asking.pop(name):
+        for branch in self.waiting_branches.pop(name):
             if branch.state != LOCATING:
                 continue  # cancelled meanwhile
             if offer is None:
                 self.relay.has_media = False
-                self.close(branch, 503, None, now)
+                self.close_branch(branch, 503, None, now)
             else:
-                self.call(branch, now)
+                self.send_branch(branch, now)
 
-    def forget_failures(self) -> None:
+    def free_failure_responses(self) -> None:
         """Free the failure responses, and roll back a rejected in-dialog offer at the relay."""
-        Fork.forget_failures(self)
-        if self.within:
-            self.media.refused(self.anchored, self.came)
+        Fork.free_failure_responses(self)
+        if self.is_in_dialog:
+            self.media.roll_back_offer(self.anchored_dialog, self.original_request)
 
     # -- responses ----------------------------------------------------------------------------
 
-    def receive(self, branch: Branch, message: Message, now: float) -> None:
+    def on_branch_response(self, branch: Branch, message: Message, now: float) -> None:
         """Queue a response for the media relay, which needs the unhidden dialog identifiers."""
         if message.via_count == 1:
-            message = revealed(self.worker, message)
-            self.hides = message.via_count > 1
-        self.held.append((branch, message))
-        if len(self.held) == 1:
-            self.go_on()
+            message = unhide_response(self.worker, message)
+            self.hides_topology = message.via_count > 1
+        self.queued_responses.append((branch, message))
+        if len(self.queued_responses) == 1:
+            self.process_queued_responses()
 
-    def go_on(self) -> None:
+    def process_queued_responses(self) -> None:
         """Process queued responses in order, until one has to wait for the media relay."""
-        while self.held:
-            branch, message = self.held[0]
-            if 100 < message.status < 300 and self.media.describe(
-                self.anchored, message, self.seen, self.server.address
+        while self.queued_responses:
+            branch, message = self.queued_responses[0]
+            if 100 < message.status < 300 and self.media.rewrite_sdp(
+                self.anchored_dialog, message, self.on_response_rewritten, self.server.address
             ):
                 return
-            self.held.popleft()
-            self.take(branch, message)
+            self.queued_responses.popleft()
+            self.process_response(branch, message)
 
-    def seen(self, response: Message | None) -> None:
+    def on_response_rewritten(self, response: Message | None) -> None:
         """Forward the first queued response as rewritten, or unchanged if the relay failed."""
-        branch, came = self.held.popleft()
-        self.take(branch, response or came)
-        self.go_on()
+        branch, came = self.queued_responses.popleft()
+        self.process_response(branch, response or came)
+        self.process_queued_responses()
 
-    def take(self, branch: Branch, message: Message) -> None:
+    def process_response(self, branch: Branch, message: Message) -> None:
         """Handle a response as a plain `Fork` does."""
         now = self.worker.now
         try:
-            Fork.receive(self, branch, message, now)
+            Fork.on_branch_response(self, branch, message, now)
         except BadMessage as error:
-            self.spoil(branch, message, error, now)
+            self.on_unusable_response(branch, message, error, now)
 
 
-def is_plain(session: MediaSession) -> bool:
+def is_plain_rtp_session(session: MediaSession) -> bool:
     """Return True if a session asks for no particular networks, codecs or encryption."""
     has_wishes = session.networks or session.codecs
     return not has_wishes and {session.caller, session.callee} <= {"", "rtp"}

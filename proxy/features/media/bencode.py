@@ -7,10 +7,10 @@ from typing import Any
 
 from proxy.sip.grammar import as_bytes
 
-Value = int | str | bytes | Sequence["Value"] | Mapping[str, "Value"]
+BencodeValue = int | str | bytes | Sequence["BencodeValue"] | Mapping[str, "BencodeValue"]
 
 
-def encoded(value: Value) -> bytes:
+def bencode_dumps(value: BencodeValue) -> bytes:
     """Encode a value as bencode."""
     if isinstance(value, int):
         return b"i%de" % value
@@ -18,15 +18,15 @@ def encoded(value: Value) -> bytes:
         text = as_bytes(value)
         return b"%d:%b" % (len(text), text)
     if isinstance(value, Mapping):
-        pairs = (encoded(name) + encoded(each) for name, each in value.items())
+        pairs = (bencode_dumps(name) + bencode_dumps(each) for name, each in value.items())
         return b"d" + b"".join(pairs) + b"e"
-    return b"l" + b"".join(map(encoded, value)) + b"e"
+    return b"l" + b"".join(map(bencode_dumps, value)) + b"e"
 
 
-def decoded(data: bytes) -> Any:
+def bencode_loads(data: bytes) -> Any:
     """Decode bencoded data, with strings as bytes; raise ValueError if it is invalid."""
     try:
-        value, end = _value(data, 0)
+        value, end = _decode_value(data, 0)
     except (IndexError, RecursionError, TypeError) as error:
         raise ValueError("invalid bencode") from error
     if end != len(data):
@@ -34,7 +34,7 @@ def decoded(data: bytes) -> Any:
     return value
 
 
-def _value(data: bytes, at: int) -> tuple[Any, int]:
+def _decode_value(data: bytes, at: int) -> tuple[Any, int]:
     kind = data[at : at + 1]
     if kind == b"i":
         end = data.index(b"e", at)
@@ -43,7 +43,7 @@ def _value(data: bytes, at: int) -> tuple[Any, int]:
         found = []
         at += 1
         while data[at] != ord("e"):
-            one, at = _value(data, at)
+            one, at = _decode_value(data, at)
             found.append(one)
         if kind == b"l":
             return found, at + 1

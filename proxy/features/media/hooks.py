@@ -11,9 +11,9 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.core.relay import Relay
 from proxy.dialog.layout import AT_FLAGS, MEDIA
-from proxy.features.media.anchored_fork import fork_for
-from proxy.features.media.anchoring import Anchoring
-from proxy.features.media.stateless_sdp import awaits_engine
+from proxy.features.media.anchored_fork import create_anchored_fork
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.stateless_sdp import rewrite_stateless_sdp
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
@@ -32,16 +32,16 @@ class MediaHooks(Feature):
         dialog = relay.dialog
         if dialog is None or not get_u32(dialog.payload, AT_FLAGS) & MEDIA:
             return None
-        return fork_for(relay, dialog)
+        return create_anchored_fork(relay, dialog)
 
     def delay_stateless(
         self, message: Message, resume: Callable[[Message], None], receiver: Address | None
     ) -> bool:
         """Hold an ACK or response back until the media relay has rewritten its SDP."""
-        return awaits_engine(self.worker, message, resume, receiver)
+        return rewrite_stateless_sdp(self.worker, message, resume, receiver)
 
 
-def install_media(worker: WorkerContext, media: Anchoring | None) -> None:
+def install_media(worker: WorkerContext, media: MediaAnchor | None) -> None:
     """Turn media anchoring on in a worker, or off with None."""
-    worker.features[Anchoring] = media
+    worker.features[MediaAnchor] = media
     worker.features[MediaHooks] = None if media is None else MediaHooks(worker)

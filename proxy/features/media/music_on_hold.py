@@ -6,41 +6,47 @@ from functools import partial
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
-from proxy.features.media.anchoring import Anchoring, name_at_engine, session_of
-from proxy.features.media.bencode import Value
-from proxy.features.media.relays import Answer, ignore
+from proxy.features.media.anchoring import MediaAnchor, load_media_session, relay_call_id
+from proxy.features.media.bencode import BencodeValue
+from proxy.features.media.relays import NgResponse, ignore_response
 
-REPEATED: Final = 100_000  # repeat count, so that a short file lasts too
+REPEAT_COUNT: Final = 100_000  # repeat count, so that a short file lasts too
 
 
-def play(media: Anchoring, dialog: Dialog, tag: bytes) -> None:
+def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     """Start music on hold for the party with `tag`, if music is configured."""
-    session = session_of(dialog)
+    session = load_media_session(dialog)
     if media.music and session.engine:
-        command = about(dialog, tag, "play media")
-        command |= {"file": media.music, "repeat-times": REPEATED}
-        media.engines.ask(session.engine, command, partial(played, media, session.engine), True)
+        command = playback_command(dialog, tag, "play media")
+        command |= {"file": media.music, "repeat-times": REPEAT_COUNT}
+        media.engines.send_command(
+            session.engine, command, partial(on_play_response, media, session.engine), True
+        )
 
 
-def stop(media: Anchoring, dialog: Dialog, tag: bytes) -> None:
+def stop_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     """Stop music on hold for the party with `tag`."""
-    session = session_of(dialog)
+    session = load_media_session(dialog)
     if media.music and session.engine:
-        command = about(dialog, tag, "stop media")
+        command = playback_command(dialog, tag, "stop media")
         # a new offer may have stopped it already
-        media.engines.ask(session.engine, command, ignore, True)
+        media.engines.send_command(session.engine, command, ignore_response, True)
 
 
-def about(dialog: Dialog, tag: bytes, command: str) -> dict[str, Value]:
+def playback_command(dialog: Dialog, tag: bytes, command: str) -> dict[str, BencodeValue]:
     """Build a media playback command for one party of a call."""
-    name = name_at_engine(dialog, session_of(dialog).number)
+    name = relay_call_id(dialog, load_media_session(dialog).number)
     return {"command": command, "call-id": name, "from-tag": tag}
 
 
-def played(media: Anchoring, engine: str, answer: Answer | None) -> None:
+def on_play_response(media: MediaAnchor, engine: str, answer: NgResponse | None) -> None:
     """Log a playback failure with its reason, once per media relay."""
-    if answer is not None and answer.get(b"result") == b"error" and engine not in media.silent:
-        media.silent.add(engine)
+    if (
+        answer is not None
+        and answer.get(b"result") == b"error"
+        and engine not in media.playback_failed
+    ):
+        media.playback_failed.add(engine)
         reason = answer.get(b"error-reason")
         media.worker.log.warning(
             "no music: the engine cannot play it", engine=engine, reason=reason

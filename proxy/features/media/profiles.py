@@ -5,22 +5,22 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.constants import WS, WSS
-from proxy.features.media.bencode import Value
-from proxy.sip.sdp import parse_description
+from proxy.features.media.bencode import BencodeValue
+from proxy.sip.sdp import parse_sdp
 
-BROWSERS: Final = frozenset({WS, WSS})
+WEBSOCKET_TRANSPORTS: Final = frozenset({WS, WSS})
 WEBRTC: Final = "webrtc"
-KEYS_PRESSED: Final = "telephone-event"
+DTMF_CODEC: Final = "telephone-event"
 # Pad SDES keys with base64 "=": some phones need it, and all must accept it (RFC 4568 §6.1).
-KEYS: Final[Value] = ["pad"]
-PROFILES: Final[dict[str, dict[str, Value]]] = {
+SDES_FLAGS: Final[BencodeValue] = ["pad"]
+MEDIA_PROFILES: Final[dict[str, dict[str, BencodeValue]]] = {
     "rtp": {"transport-protocol": "RTP/AVP", "ICE": "remove", "rtcp-mux": ["demux"]},
     "srtp": {
         "transport-protocol": "RTP/SAVP",
         "ICE": "remove",
         "rtcp-mux": ["demux"],
         "DTLS": "off",
-        "SDES": KEYS,
+        "SDES": SDES_FLAGS,
     },
     # rtpengine 10.5 lacks the WebRTC shorthand flag for these options
     WEBRTC: {
@@ -31,36 +31,36 @@ PROFILES: Final[dict[str, dict[str, Value]]] = {
     },
 }
 # A replaced party may keep sending RTP briefly. rtpengine 10.5 accepts the value only as a list.
-EXACT: Final[dict[str, Value]] = {"endpoint-learning": ["off"]}
-AS_IT_COMES: Final[dict[str, Value]] = {  # keeps the sender's RTP or SRTP
+NO_ENDPOINT_LEARNING: Final[dict[str, BencodeValue]] = {"endpoint-learning": ["off"]}
+PASSTHROUGH_PROFILE: Final[dict[str, BencodeValue]] = {  # keeps the sender's RTP or SRTP
     "ICE": "remove",
-    "SDES": KEYS,
+    "SDES": SDES_FLAGS,
 }
 
 
-def for_callee(codecs: str) -> dict[str, Value]:
+def callee_codec_options(codecs: str) -> dict[str, BencodeValue]:
     """Return relay options that offer the callee only `codecs`, plus unchanged DTMF events."""
-    wanted: Value = {"mask": ["all"], "except": [KEYS_PRESSED], "transcode": codecs.split()}
+    wanted: BencodeValue = {"mask": ["all"], "except": [DTMF_CODEC], "transcode": codecs.split()}
     return {"codec": wanted}
 
 
-def for_caller(codecs: str, said: bytes) -> dict[str, Value]:
+def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeValue]:
     """Return relay options for an offer from the callee, whose codecs the caller may lack.
 
-    If it lacks them all, the first codec of the caller's SDP `said` is added by transcoding.
+    If it lacks them all, the first codec of the caller's SDP `caller_sdp` is added by transcoding.
     """
-    known = [name for name in parse_description(said).codecs if name != KEYS_PRESSED.upper()]
+    known = [name for name in parse_sdp(caller_sdp).codecs if name != DTMF_CODEC.upper()]
     is_understood = not known or any(name.upper() in known for name in codecs.split())
     return {} if is_understood else {"codec": {"transcode": known[:1]}}
 
 
-def wishes(profile: str, transport: int, text: bytes) -> dict[str, Value]:
+def profile_options(profile: str, transport: int, text: bytes) -> dict[str, BencodeValue]:
     """Return the relay options for an SDP's receiver, by its profile or else its transport.
 
     Only browsers use SIP over WebSocket, and only they need the WebRTC options.
     """
-    if not profile and transport in BROWSERS:
+    if not profile and transport in WEBSOCKET_TRANSPORTS:
         profile = WEBRTC
     elif not profile and b"RTP/SAVPF" in text:
         profile = "rtp"
-    return PROFILES.get(profile, AS_IT_COMES)
+    return MEDIA_PROFILES.get(profile, PASSTHROUGH_PROFILE)

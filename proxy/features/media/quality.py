@@ -8,40 +8,40 @@ from typing import Any
 
 import orjson
 
-from proxy.features.media.relays import Answer
+from proxy.features.media.relays import NgResponse
 
-Found = dict[str, Any]
+QualityStats = dict[str, Any]
 
 
-def quality_of(answer: Answer, caller: bytes) -> Found:
+def parse_relay_quality(answer: NgResponse, caller: bytes) -> QualityStats:
     """Extract packets, loss (%) and jitter (ms) of caller and callee from a relay response.
 
     Of several callees, the one with the most packets counts. Loss and jitter come from the other
     party's RTCP reports, if any. The result is empty if the response is malformed.
     """
     try:
-        return heard_of(answer.get(b"tags") or {}, answer.get(b"SSRC") or {}, caller)
+        return stats_by_party(answer.get(b"tags") or {}, answer.get(b"SSRC") or {}, caller)
     except (AttributeError, KeyError, TypeError, ValueError):
         return {}
 
 
-def heard_of(tags: Any, reports: Any, caller: bytes) -> Found:
+def stats_by_party(tags: Any, reports: Any, caller: bytes) -> QualityStats:
     """Build the per-party statistics from the `tags` and `SSRC` parts of a relay response."""
-    found: Found = {}
+    found: QualityStats = {}
     for tag, party in tags.items():
         side = "caller" if tag == caller else "callee"
-        heard: Found = {"packets": 0}
-        for stream in streams_of(party):
+        heard: QualityStats = {"packets": 0}
+        for stream in rtp_streams(party):
             heard["packets"] += int(stream[b"stats"][b"packets"])
             report = reports.get(b"%d" % stream.get(b"SSRC", 0))
             if report:
-                heard |= reported(report)
+                heard |= rtcp_averages(report)
         if side not in found or found[side]["packets"] < heard["packets"]:
             found[side] = heard
     return found
 
 
-def streams_of(party: Any) -> Iterator[Any]:
+def rtp_streams(party: Any) -> Iterator[Any]:
     """Yield the RTP streams of one party in a relay response."""
     for media in party.get(b"medias", ()):
         for stream in media.get(b"streams", ()):
@@ -49,36 +49,36 @@ def streams_of(party: Any) -> Iterator[Any]:
                 yield stream
 
 
-def reported(report: Any) -> Found:
+def rtcp_averages(report: Any) -> QualityStats:
     """Return a stream's average loss and jitter from its RTCP reports."""
     average = report.get(b"average MOS", {})
-    found: Found = {}
+    found: QualityStats = {}
     for name, said in (("lost_percent", b"packet loss"), ("jitter_ms", b"jitter")):
         with suppress(KeyError, TypeError, ValueError):
             found[name] = int(average[said])
     return found
 
 
-def in_all(heard: bytes, found: Found) -> Found:
+def add_stored_packets(stored: bytes, found: QualityStats) -> QualityStats:
     """Return a relay's statistics with the packet counts stored from earlier relays added."""
-    known = found_in(heard)
+    known = decode_quality(stored)
     return {
         side: {**said, "packets": said["packets"] + known.get(side, {}).get("packets", 0)}
         for side, said in found.items()
     }
 
 
-def found_in(heard: bytes) -> Found:
+def decode_quality(stored: bytes) -> QualityStats:
     """Decode the call quality statistics stored in a dialog record."""
     with suppress(orjson.JSONDecodeError):  # a cluster peer may have sent invalid data
-        found: Found = orjson.loads(heard or b"{}")
+        found: QualityStats = orjson.loads(stored or b"{}")
         return found
     return {}
 
 
-def with_found(heard: bytes, found: Found) -> bytes:
+def merge_quality(stored: bytes, found: QualityStats) -> bytes:
     """Merge new statistics into the stored JSON and return the result."""
-    known = found_in(heard)
+    known = decode_quality(stored)
     for name, said in found.items():
         known[name] = known.get(name, {}) | said if isinstance(said, dict) else said
     return orjson.dumps(known) if known else b""

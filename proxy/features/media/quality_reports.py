@@ -12,69 +12,75 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.core.signing.signer import Signer
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import SEALED
-from proxy.dialog.record import find_leg, key_of
-from proxy.dialog.tracker import Tracker
-from proxy.features.blf.subscribe import event_of, seconds_wanted
-from proxy.features.media.quality import Found, with_found
-from proxy.features.topology_hiding.b2bua_tags import tag_meant
-from proxy.features.topology_hiding.call_ids import call_id_meant
+from proxy.dialog.layout import CDR_STARTED
+from proxy.dialog.record import dialog_key, find_leg
+from proxy.dialog.tracker import DialogTracker
+from proxy.features.blf.subscribe import event_package, requested_expires
+from proxy.features.media.quality import QualityStats, merge_quality
+from proxy.features.topology_hiding.b2bua_tags import internal_tag
+from proxy.features.topology_hiding.call_ids import internal_call_id
 from proxy.sip.message import Message
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-CALL: Final = re.compile(rb"^DialogID *[:=] *([^;\s]+);to-tag=([^;\s]+);from-tag=([^;\s]+)", re.M)
-FIGURE: Final = re.compile(rb"\b(NLR|IAJ|MOSLQ)=(\d{1,5}(?:\.\d{1,3})?)\b")
-NAMES: Final = {b"NLR": "lost_percent", b"IAJ": "jitter_ms", b"MOSLQ": "mos"}
+DIALOG_ID_PATTERN: Final = re.compile(
+    rb"^DialogID *[:=] *([^;\s]+);to-tag=([^;\s]+);from-tag=([^;\s]+)", re.M
+)
+METRIC_PATTERN: Final = re.compile(rb"\b(NLR|IAJ|MOSLQ)=(\d{1,5}(?:\.\d{1,3})?)\b")
+METRIC_NAMES: Final = {b"NLR": "lost_percent", b"IAJ": "jitter_ms", b"MOSLQ": "mos"}
 
 
 def take_report(request: ProxyRequest) -> bool:
     """Store a `vq-rtcpxr` PUBLISH in the call's record and reply 200; False for other requests."""
     message = request.message
-    if request.method != "PUBLISH" or event_of(message) != b"vq-rtcpxr":
+    if request.method != "PUBLISH" or event_package(message) != b"vq-rtcpxr":
         return False
     tracker = request.worker.dialogs
     if tracker is not None:
-        note(tracker, request.worker.signer, message)
-    tag = request.worker.signer.own_tag(message)
-    lines = b"SIP-ETag: %b\r\nExpires: %d\r\n" % (tag, seconds_wanted(message))
+        store_quality_report(tracker, request.worker.signer, message)
+    tag = request.worker.signer.local_to_tag(message)
+    lines = b"SIP-ETag: %b\r\nExpires: %d\r\n" % (tag, requested_expires(message))
     request.reply(200, headers=lines)
     return True
 
 
-def note(tracker: Tracker, signer: Signer, message: Message) -> None:
+def store_quality_report(tracker: DialogTracker, signer: Signer, message: Message) -> None:
     """Add a quality report to its call's dialog record, unless the CDR is already written."""
-    named, found = CALL.search(message.body), figures_of(message.body)
+    named, found = DIALOG_ID_PATTERN.search(message.body), parse_local_metrics(message.body)
     if named is None or not found:
         return
-    call_id = call_id_meant(signer, named[1])
-    one, other = (tag_meant(signer, tag) for tag in named.groups()[1:])
+    call_id = internal_call_id(signer, named[1])
+    one, other = (internal_tag(signer, tag) for tag in named.groups()[1:])
     for caller, callee in ((other, one), (one, other)):  # some phones swap the tags
-        dialog = tracker.open(key_of(call_id, caller))
+        dialog = tracker.get_dialog(dialog_key(call_id, caller))
         if dialog is not None and find_leg(dialog.payload, callee) >= 0:
-            dialog.change(partial(hear, reporter=user_in(message.from_uri), found=found))
+            dialog.edit_record(
+                partial(add_reported_quality, reporter=uri_user_part(message.from_uri), found=found)
+            )
             return
 
 
-def figures_of(report: bytes) -> Found:
+def parse_local_metrics(report: bytes) -> QualityStats:
     """Extract loss, jitter and MOS from the LocalMetrics section of a report."""
     received = report.partition(b"LocalMetrics")[2].partition(b"RemoteMetrics")[0]
-    found: Found = {NAMES[name]: float(value) for name, value in FIGURE.findall(received)}
+    found: QualityStats = {
+        METRIC_NAMES[name]: float(value) for name, value in METRIC_PATTERN.findall(received)
+    }
     if not 1 <= found.get("mos", 1) <= 5:  # MOS is unavailable
         del found["mos"]
     return found
 
 
-def hear(record: DialogRecord, reporter: bytes, found: Found) -> bool:
+def add_reported_quality(record: DialogRecord, reporter: bytes, found: QualityStats) -> bool:
     """Store a report's metrics under the other party, whose audio they describe."""
-    if record.flags & SEALED:
+    if record.flags & CDR_STARTED:
         return False
-    heard = "callee" if user_in(record.from_uri) == reporter else "caller"
-    record.heard = with_found(record.heard, {heard: found})
+    heard = "callee" if uri_user_part(record.from_uri) == reporter else "caller"
+    record.media_stats = merge_quality(record.media_stats, {heard: found})
     return True
 
 
-def user_in(uri: bytes) -> bytes:
+def uri_user_part(uri: bytes) -> bytes:
     """Return the user part of a URI, which may be truncated after it."""
     return uri.partition(b":")[2].partition(b"@")[0]

@@ -11,73 +11,80 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from proxy.features.media.bencode import Value, decoded, encoded
+from proxy.features.media.bencode import BencodeValue, bencode_dumps, bencode_loads
 from proxy.gateways import health
-from proxy.gateways.choice import WEIGHT, Selection
+from proxy.gateways.choice import WEIGHT, GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewaySet
-from proxy.limits.bounds import MEDIA_QUESTIONS
+from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from proxy.limits.counters import MEDIA_ERRORS, MEDIA_QUESTIONS_REFUSED, MEDIA_SILENCES
 from proxy.shm.gateway_table import DOWN, GatewayTable
-from proxy.transaction.timers import Timed
+from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
 
 # seconds before each retransmission; the last one is the final timeout
-PATIENCE: Final = (0.1, 0.2, 0.4)
-PAID_AT_ONCE: Final = 200
-FAILED: Final = {b"result": b"error", b"error-reason": b"unreadable"}
+RETRANSMIT_INTERVALS_S: Final = (0.1, 0.2, 0.4)
+MAX_DELETES_PER_TICK: Final = 200
+UNREADABLE_RESPONSE: Final = {b"result": b"error", b"error-reason": b"unreadable"}
 
-Answer = dict[bytes, Any]
-Done = Callable[[Answer | None], None]  # called with None on timeout
-Send = Callable[[str, bytes], None]  # sends a datagram to a relay, by name
+NgResponse = dict[bytes, Any]
+NgCallback = Callable[[NgResponse | None], None]  # called with None on timeout
+SendToRelay = Callable[[str, bytes], None]  # sends a datagram to a relay, by name
 
 
-class EngineQuestion(Timed):
+class NgCommand(TimerOwner):
     """A pending ng command to a media relay."""
 
     def __init__(
-        self, engines: MediaEngines, engine: str, cookie: bytes, datagram: bytes, done: Done
+        self,
+        client: MediaRelayClient,
+        engine: str,
+        cookie: bytes,
+        datagram: bytes,
+        callback: NgCallback,
     ) -> None:
-        self.engines = engines
+        self.client = client
         self.engine = engine
         self.cookie = cookie
         self.datagram = datagram
-        self.done = done
-        self.sent = 0
+        self.callback = callback
+        self.send_count = 0
         self.may_fail = False
 
     def send(self, now: float) -> None:
         """Send or retransmit the command and start its timer."""
-        self.engines.send(self.engine, self.datagram)
-        self.engines.worker.layer.timers.start(now, PATIENCE[self.sent], self, 0)
-        self.sent += 1
+        self.client.send(self.engine, self.datagram)
+        self.client.worker.layer.timers.start(now, RETRANSMIT_INTERVALS_S[self.send_count], self, 0)
+        self.send_count += 1
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the command or time it out, unless it has been completed."""
-        if self.cookie not in self.engines.open:
+        if self.cookie not in self.client.pending:
             return
-        if self.sent < len(PATIENCE):
+        if self.send_count < len(RETRANSMIT_INTERVALS_S):
             self.send(now)
         else:
-            self.engines.give_up(self)
+            self.client.on_timeout(self)
 
 
-class MediaEngines:
+class MediaRelayClient:
     """One worker's client for all media relays; `name` must be unique among their clients."""
 
-    def __init__(self, worker: WorkerContext, table: GatewayTable, send: Send, name: str) -> None:
+    def __init__(
+        self, worker: WorkerContext, table: GatewayTable, send: SendToRelay, name: str
+    ) -> None:
         self.worker = worker
         self.table = table
         self.send = send
         self.name = name
-        self.number = 0
-        self.open: dict[bytes, EngineQuestion] = {}
-        self.owed: deque[tuple[str, bytes]] = deque(maxlen=MEDIA_QUESTIONS)
+        self.cookie_counter = 0
+        self.pending: dict[bytes, NgCommand] = {}
+        self.deferred_deletes: deque[tuple[str, bytes]] = deque(maxlen=MAX_PENDING_MEDIA_REQUESTS)
         self.members: dict[str, Gateway] = {}
         self.sets: dict[int, GatewaySet] = {}
 
-    def use(
+    def set_relays(
         self, sets: Mapping[int, list[Gateway]], unused: Collection[tuple[int, str]] = ()
     ) -> None:
         """Set the relays for new calls; `unused` lists the (set, name) pairs that get none."""
@@ -87,74 +94,78 @@ class MediaEngines:
             used = [each for each in members if (number, each.name) not in unused]
             self.sets[number] = GatewaySet(used, WEIGHT)
 
-    def choice(self, key: bytes, number: int = 0) -> Selection:
+    def select_relays(self, key: bytes, number: int = 0) -> GatewaySelector:
         """Return the order in which a call tries a set's relays; it is the same on all nodes."""
         wall_ms = self.worker.wall_ms
         engines = self.sets.get(number) or GatewaySet([], WEIGHT)
-        return Selection(engines, self.table, lambda: 0.0, lambda _: 0, wall_ms, key)
+        return GatewaySelector(engines, self.table, lambda: 0.0, lambda _: 0, wall_ms, key)
 
-    def ask(
-        self, engine: str, command: Mapping[str, Value], done: Done, may_fail: bool = False
+    def send_command(
+        self,
+        engine: str,
+        command: Mapping[str, BencodeValue],
+        done: NgCallback,
+        may_fail: bool = False,
     ) -> None:
         """Send an ng command to a relay; `done` is called once with the response.
 
         It gets None on timeout, or at once if too many commands are pending. Error responses are
         logged unless `may_fail` is set.
         """
-        if len(self.open) >= MEDIA_QUESTIONS:
+        if len(self.pending) >= MAX_PENDING_MEDIA_REQUESTS:
             self.worker.counters.add(MEDIA_QUESTIONS_REFUSED, 1)
             done(None)
             return
-        self.number += 1
-        cookie = f"{self.name}.{self.number:x}".encode()
-        question = EngineQuestion(self, engine, cookie, cookie + b" " + encoded(command), done)
+        self.cookie_counter += 1
+        cookie = f"{self.name}.{self.cookie_counter:x}".encode()
+        question = NgCommand(self, engine, cookie, cookie + b" " + bencode_dumps(command), done)
         question.may_fail = may_fail
-        self.open[cookie] = question
+        self.pending[cookie] = question
         question.send(self.worker.now)
 
-    def received(self, datagram: bytes) -> None:
+    def on_datagram(self, datagram: bytes) -> None:
         """Handle a relay's response; duplicate and late responses are ignored."""
         cookie, _, body = datagram.partition(b" ")
-        question = self.open.pop(cookie, None)
+        question = self.pending.pop(cookie, None)
         if question is None:
             return
-        self.note(question.engine, False)
-        answer = read_answer(body)
+        self.set_health(question.engine, False)
+        answer = parse_ng_response(body)
         if answer.get(b"result") == b"error" and not question.may_fail:
             self.worker.counters.add(MEDIA_ERRORS, 1)
             reason = answer.get(b"error-reason")
             self.worker.log.warning(
                 "media relay returned an error", engine=question.engine, reason=reason
             )
-        question.done(answer)
+        question.callback(answer)
 
-    def give_up(self, question: EngineQuestion) -> None:
+    def on_timeout(self, question: NgCommand) -> None:
         """Fail a command that has timed out, and mark its relay as down."""
-        del self.open[question.cookie]
+        del self.pending[question.cookie]
         self.worker.counters.add(MEDIA_SILENCES, 1)
-        self.note(question.engine, True)
-        question.done(None)
+        self.set_health(question.engine, True)
+        question.callback(None)
 
-    def note(self, engine: str, down: bool) -> None:
+    def set_health(self, engine: str, down: bool) -> None:
         """Publish a relay's up or down state to all workers, and log a change."""
         member = self.members.get(engine)
-        if member is None or self.table.get(member.row, DOWN) == down:
+        if member is None or self.table.read_u32(member.row, DOWN) == down:
             return
-        if health.switch(self.table, member.row, down, b"silent", self.worker.wall_ms):
+        if health.set_health(self.table, member.row, down, b"silent", self.worker.wall_ms):
             event = "media relay is down" if down else "media relay is up again"
             self.worker.log.warning(event, engine=engine)
 
     def is_down(self, engine: str) -> bool:
         """Return True if a media relay is marked as down."""
         member = self.members.get(engine)
-        return member is not None and self.table.get(member.row, DOWN) != 0
+        return member is not None and self.table.read_u32(member.row, DOWN) != 0
 
-    def release(self, engine: str, call: bytes, done: Done, tag: bytes = b"") -> None:
+    def release(self, engine: str, call: bytes, done: NgCallback, tag: bytes = b"") -> None:
         """Delete a call's session on a relay; with a party's `tag`, statistics are returned."""
-        command: dict[str, Value] = {"command": "delete", "call-id": call}
+        command: dict[str, BencodeValue] = {"command": "delete", "call-id": call}
         if tag:
             command["from-tag"] = tag
-        self.ask(engine, command, done)
+        self.send_command(engine, command, done)
 
     def tick(self) -> None:
         """Ping the relays that are down and send deferred deletes; runs every second.
@@ -164,27 +175,27 @@ class MediaEngines:
         """
         for name in self.members:
             if self.is_down(name):
-                self.ask(name, {"command": "ping"}, ignore)
-        for _ in range(min(len(self.owed), PAID_AT_ONCE)):
-            engine, call = self.owed.popleft()
+                self.send_command(name, {"command": "ping"}, ignore_response)
+        for _ in range(min(len(self.deferred_deletes), MAX_DELETES_PER_TICK)):
+            engine, call = self.deferred_deletes.popleft()
             if self.is_down(engine):
-                self.owed.append((engine, call))
+                self.deferred_deletes.append((engine, call))
             else:
-                self.release(engine, call, ignore)
+                self.release(engine, call, ignore_response)
 
 
-def read_answer(body: bytes) -> Answer:
+def parse_ng_response(body: bytes) -> NgResponse:
     """Decode a relay's response; a malformed one is returned as an error response."""
     try:
-        answer = decoded(body)
+        answer = bencode_loads(body)
     except ValueError:
-        return FAILED
+        return UNREADABLE_RESPONSE
     if not isinstance(answer, dict) or not isinstance(answer.get(b"sdp", b""), bytes):
-        return FAILED
+        return UNREADABLE_RESPONSE
     files = answer.get(b"recordings", [])
     is_sound = isinstance(files, list) and all(isinstance(each, bytes) for each in files)
-    return answer if is_sound else FAILED
+    return answer if is_sound else UNREADABLE_RESPONSE
 
 
-def ignore(answer: Answer | None) -> None:
+def ignore_response(answer: NgResponse | None) -> None:
     """Discard a relay's response."""

@@ -12,22 +12,22 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from proxy.errors import CorruptRecord
-from proxy.limits.bounds import MEDIA_BYTES, MEDIA_RECORD_BYTES, MEDIA_SIDES
-from proxy.shm.named_values import Pairs, listed, pairs
+from proxy.limits.bounds import CALL_SDP_BYTES, MAX_MEDIA_PARTIES, MEDIA_RECORD_BYTES
+from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
 
-TEXTS: Final = (
+STR_FIELDS: Final = (
     *("engine", "number", "former", "group", "caller", "callee", "networks"),
     *("codecs", "records", "recording"),
 )
-TAGS: Final = ("offerer", "answerer", "before", "branches")
-FAX: Final = b"m=image "
-WHERE: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
+BYTES_FIELDS: Final = ("offerer", "answerer", "before", "branches")
+FAX_MEDIA_LINE: Final = b"m=image "
+CONNECTION_FAMILY: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
 
 
 @dataclass(slots=True)
-class Side:
+class PartySdp:
     """One party's SDP, as received and as rewritten by the media relay."""
 
     received: bytes = b""
@@ -52,46 +52,50 @@ class MediaSession:
     answerer: bytes = b""  # tag of the party that answered it; b"": no answer yet
     before: bytes = b""  # the offerer's previous SDP, for rollback
     branches: bytes = b""  # Via branches of the INVITE that have their own offer
-    sides: dict[bytes, Side] = field(default_factory=dict)
+    sides: dict[bytes, PartySdp] = field(default_factory=dict)
 
     def encode(self) -> bytes:
         """Encode the session for the dialog record, compressed because the SDPs are similar."""
-        found: Pairs = [(name.encode(), getattr(self, name).encode()) for name in TEXTS]
-        found += [(name.encode(), getattr(self, name)) for name in TAGS]
+        found: NameValuePairs = [
+            (name.encode(), getattr(self, name).encode()) for name in STR_FIELDS
+        ]
+        found += [(name.encode(), getattr(self, name)) for name in BYTES_FIELDS]
         for tag, side in self.sides.items():
             found += [(b"side", tag), (b"received", side.received), (b"sent", side.sent)]
-        text = listed([each for each in found if each[1]])
+        text = encode_pairs([each for each in found if each[1]])
         packed = zlib.compress(text, 1)
-        if self.sides and (len(text) > MEDIA_BYTES or len(packed) > MEDIA_RECORD_BYTES):
+        if self.sides and (len(text) > CALL_SDP_BYTES or len(packed) > MEDIA_RECORD_BYTES):
             return replace(self, sides={}, before=b"").encode()
         return packed
 
     @classmethod
     def decode(cls, data: bytes) -> MediaSession:
         """Decode a stored session; unreadable data gives an empty session."""
-        made, side = cls(), Side()
+        made, side = cls(), PartySdp()
         try:
-            found = pairs(zlib.decompressobj().decompress(data, MEDIA_BYTES)) if data else []
+            found = (
+                decode_pairs(zlib.decompressobj().decompress(data, CALL_SDP_BYTES)) if data else []
+            )
         except (zlib.error, CorruptRecord):
             found = []
         for key, value in found:
             name = key.decode("ascii", "replace")
             if name == "side":
-                side = made.sides[value] = Side()
+                side = made.sides[value] = PartySdp()
             elif name in ("received", "sent"):
                 setattr(side, name, value)
-            elif name in TEXTS:
+            elif name in STR_FIELDS:
                 setattr(made, name, value.decode("utf-8", "replace"))
-            elif name in TAGS:
+            elif name in BYTES_FIELDS:
                 setattr(made, name, value)
         return made
 
     @property
-    def engines(self) -> int:
+    def relay_set(self) -> int:
         """The number of the relay set that this call may use."""
         return int(self.group) if self.group.isdecimal() else 0
 
-    def has(self, *tags: bytes) -> bool:
+    def has_sdp_of(self, *tags: bytes) -> bool:
         """Return True if an SDP is stored for each of the tags."""
         return all(tag in self.sides for tag in tags)
 
@@ -99,7 +103,7 @@ class MediaSession:
         """Return "IP4" or "IP6" for a party's media, from its SDP or else its signalling
         address.
         """
-        found = WHERE.search(self.sides[tag].received) if tag in self.sides else None
+        found = CONNECTION_FAMILY.search(self.sides[tag].received) if tag in self.sides else None
         if found:
             return found[1].decode()
         return "" if receiver is None else "IP6" if receiver.is_v6 else "IP4"
@@ -109,57 +113,57 @@ class MediaSession:
 
         The phone keeps using those keys if the offer is rejected.
         """
-        by, to = parties(message)
+        by, to = sender_receiver_tags(message)
         encrypts = b"RTP/SAVP" in self.sides[to].received
-        return encrypts and FAX in text and FAX not in self.sides[by].received
+        return encrypts and FAX_MEDIA_LINE in text and FAX_MEDIA_LINE not in self.sides[by].received
 
-    def move(self, engine: str, number: int) -> None:
+    def move_to_relay(self, engine: str, number: int) -> None:
         """Switch to a new relay session for an offer; the old one runs until it is answered."""
         self.former = self.former or f"{self.engine} {self.number}"
         self.engine, self.number = engine, str(number)
 
-    def return_home(self) -> None:
+    def revert_move(self) -> None:
         """Switch back to the previous relay session after an offer has failed."""
         self.engine, _, self.number = self.former.partition(" ")
         self.former = ""
 
-    def answers(self, message: Message) -> bool:
+    def is_answer(self, message: Message) -> bool:
         """Return True if a message's SDP is the answer to the other party's offer."""
-        by, to = parties(message)
+        by, to = sender_receiver_tags(message)
         if self.offerer != to or not to:
             return False
         if message.method == "PRACK" and message.is_request:
             return self.answerer in (b"", by)
         return not message.is_request or message.method == "ACK"
 
-    def known(self, message: Message, text: bytes) -> bytes:
+    def cached_answer(self, message: Message, text: bytes) -> bytes:
         """Return the rewritten form of an answer that the relay has already seen, else empty."""
-        by, _ = parties(message)
+        by, _ = sender_receiver_tags(message)
         side = self.sides.get(by)
         if side is None or self.answerer != by or side.received != text:
             return b""
-        return side.sent if self.answers(message) else b""
+        return side.sent if self.is_answer(message) else b""
 
-    def note(self, message: Message, received: bytes, sent: bytes) -> None:
+    def record_sdp(self, message: Message, received: bytes, sent: bytes) -> None:
         """Update the offer/answer state with an SDP as `received` and as rewritten (`sent`)."""
-        by, to = parties(message)
-        if self.answers(message):
+        by, to = sender_receiver_tags(message)
+        if self.is_answer(message):
             self.answerer = by
             self.before = b""
             if message.status >= 200:  # drop the other early dialogs
                 self.sides = {tag: self.sides[tag] for tag in (by, to) if tag in self.sides}
         else:
-            crosses = self.offerer == to and self.before != b"" and self.has(by, to)
+            crosses = self.offerer == to and self.before != b"" and self.has_sdp_of(by, to)
             if crosses:  # glare: both offers will be rejected (RFC 3261 §14.2)
                 self.sides[to].received = self.before
             if crosses or (self.answerer and by in self.sides):
                 self.before = self.sides[by].received
             self.offerer, self.answerer = by, b""
-        if by in self.sides or len(self.sides) < MEDIA_SIDES:
-            self.sides[by] = Side(received, sent)
+        if by in self.sides or len(self.sides) < MAX_MEDIA_PARTIES:
+            self.sides[by] = PartySdp(received, sent)
 
 
-def parties(message: Message) -> tuple[bytes, bytes]:
+def sender_receiver_tags(message: Message) -> tuple[bytes, bytes]:
     """Return the tags of a message's sender and receiver."""
     if message.is_request:
         return message.from_tag, message.to_tag

@@ -7,9 +7,9 @@ from functools import partial
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AT_FLAGS, JOINT
+from proxy.dialog.layout import AT_FLAGS, HAS_BRIDGE_STATE
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.media.anchoring import DESCRIBING, Anchoring
+from proxy.features.media.anchoring import SDP_METHODS, MediaAnchor
 from proxy.shm.words import get_u32
 from proxy.sip.address import Address
 from proxy.sip.header_ids import VIA
@@ -17,49 +17,53 @@ from proxy.sip.headers import parse_via
 from proxy.sip.message import Message
 
 
-def awaits_engine(
+def rewrite_stateless_sdp(
     worker: WorkerContext,
     message: Message,
-    go_on: Callable[[Message], None],
+    callback: Callable[[Message], None],
     receiver: Address | None = None,
 ) -> bool:
-    """Pass a stateless message through the media relay, then call `go_on` with it.
+    """Pass a stateless message through the media relay, then call `callback` with it.
 
     Return False if no relay is involved and the message can be forwarded at once.
     """
-    media = worker.features.get(Anchoring)
-    if media is None or message.method not in DESCRIBING:
+    media = worker.features.get(MediaAnchor)
+    if media is None or message.method not in SDP_METHODS:
         return False
-    dialog = dialog_of(worker, message)
-    media = None if dialog is None else media_of(worker, dialog)
+    dialog = find_message_dialog(worker, message)
+    media = None if dialog is None else media_handler_for(worker, dialog)
     if dialog is None or media is None:
         return False
     if message.status >= 300:
-        media.refused(dialog, message)
+        media.roll_back_offer(dialog, message)
         return False
-    return media.describe(dialog, message, partial(passed, message, go_on), receiver)
+    return media.rewrite_sdp(
+        dialog, message, partial(deliver_rewritten, message, callback), receiver
+    )
 
 
-def media_of(worker: WorkerContext, dialog: Dialog) -> Anchoring | None:
+def media_handler_for(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | None:
     """Return the object that rewrites a call's SDP; for bridged calls it covers both relays."""
     calls = worker.features.get(CallTracker)
-    if calls is None or dialog.leg < 0 or not get_u32(dialog.payload, AT_FLAGS) & JOINT:
-        return worker.features.get(Anchoring)
-    streams: Anchoring | None = calls.joints.streams(dialog)
-    return streams or worker.features.get(Anchoring)
+    if calls is None or dialog.leg < 0 or not get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE:
+        return worker.features.get(MediaAnchor)
+    streams: MediaAnchor | None = calls.bridges.bridged_streams(dialog)
+    return streams or worker.features.get(MediaAnchor)
 
 
-def passed(came: Message, go_on: Callable[[Message], None], seen: Message | None) -> None:
-    """Call `go_on` with the rewritten message, or with the original if the relay failed."""
-    go_on(seen or came)
+def deliver_rewritten(
+    original: Message, callback: Callable[[Message], None], rewritten_message: Message | None
+) -> None:
+    """Call `callback` with the rewritten message, or with the original if the relay failed."""
+    callback(rewritten_message or original)
 
 
-def dialog_of(worker: WorkerContext, message: Message) -> Dialog | None:
+def find_message_dialog(worker: WorkerContext, message: Message) -> Dialog | None:
     """Return the dialog that a message belongs to or creates, or None."""
     tracker = worker.dialogs
     if tracker is None:
         return None
     found = None
     if not message.is_request and message.method == "INVITE":
-        found = tracker.of_invite(message, parse_via(message.values(VIA)[1]).branch)
-    return found or tracker.find(message)
+        found = tracker.match_invite(message, parse_via(message.values(VIA)[1]).branch)
+    return found or tracker.match_dialog(message)

@@ -16,18 +16,18 @@ from proxy.core.branch import FLOW_FAILED
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.relay import Relay
-from proxy.core.signing.flow_token import flow_token, reach_in
-from proxy.core.targets import follow_phone
-from proxy.errors import Refused
+from proxy.core.signing.flow_token import flow_token, flow_token_address
+from proxy.core.targets import update_closed_flow
+from proxy.errors import RequestRejected
 from proxy.registrar.lookup import Target, target_for
 from proxy.registrar.methods import ALL_METHODS
 from proxy.sip.address import Address
 from proxy.sip.header_ids import CONTACT, SUPPORTED
 from proxy.sip.headers import parse_contacts
 
-PHONE: Final = b";phone="
+PHONE_PARAM: Final = b";phone="
 # signed instead of a Call-ID, because the token outlives the REGISTER's
-SIGNED_FOR: Final = b"path"
+PATH_TOKEN_CONTEXT: Final = b"path"
 
 
 def add_path(relay: Relay) -> None:
@@ -37,15 +37,15 @@ def add_path(relay: Relay) -> None:
     reject Path in the response (`hides_path`).
     """
     message = relay.message
-    signer, reach = relay.worker.signer, relay.source.reach
+    signer, reach = relay.worker.signer, relay.source.uri_target
     for contact in parse_contacts(message.headers(CONTACT)):
         if contact.uri:
-            token = flow_token(signer, PHONE, SIGNED_FOR, contact.uri, reach)
+            token = flow_token(signer, PHONE_PARAM, PATH_TOKEN_CONTEXT, contact.uri, reach)
             relay.path += b"" if token in relay.path else token
     relay.path = relay.path or b";ob"  # an unregistration needs no token
     if b"path" not in [option.lower() for option in message.values(SUPPORTED)]:
         relay.hides_path = True
-        relay.amended().add(b"Supported", b"path")
+        relay.header_changes().add(b"Supported", b"path")
 
 
 class EdgeProxy(Feature):
@@ -58,13 +58,15 @@ class EdgeProxy(Feature):
             Refused: With 430 Flow Failed, if the phone has no open connection (RFC 5626 §5.3).
         """
         target = target_for(relay.request_uri)
-        target.received = reach_in(relay.worker.signer, relay.tokens, PHONE, SIGNED_FOR, target.uri)
+        target.received = flow_token_address(
+            relay.worker.signer, relay.tokens, PHONE_PARAM, PATH_TOKEN_CONTEXT, target.uri
+        )
         if not target.received:
             return None
         target.methods = ALL_METHODS  # like a local contact, so a large request does not try TCP
-        follow_phone(relay, target)
+        update_closed_flow(relay, target)
         if not is_reachable(relay.worker, target):
-            raise Refused("Flow Failed", FLOW_FAILED)
+            raise RequestRejected("Flow Failed", FLOW_FAILED)
         return target
 
     def on_fork_succeeded(self, relay: Relay) -> None:
@@ -73,6 +75,6 @@ class EdgeProxy(Feature):
             return
         worker = relay.worker
         local: Address = worker.identity.listeners[relay.listener]
-        worker.registrar.save(relay.message, relay.source, local.reach, worker.wall_ms)
+        worker.registrar.save(relay.message, relay.source, local.uri_target, worker.wall_ms)
         if relay.source.flow and worker.flows is not None:
-            worker.flows.bind(relay.source.flow)
+            worker.flows.mark_registered(relay.source.flow)

@@ -13,37 +13,37 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from proxy.constants import INTERNAL_LISTENER, RING_TOO_MESSAGE
+from proxy.constants import INTERNAL_LISTENER, PICKUP_MESSAGE
 from proxy.core.context import WorkerContext
-from proxy.core.proxy_request import is_colleague
-from proxy.core.targets import target_reached
+from proxy.core.proxy_request import is_same_tenant
+from proxy.core.targets import target_from_source
 from proxy.core.user import User
-from proxy.dialog.bridge import is_there
+from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.layout import AT_STATE
-from proxy.dialog.nat import caller_reached_at
-from proxy.dialog.route_set import target_of
+from proxy.dialog.nat import caller_real_address
+from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState
-from proxy.dialog.topology_hiding import hidden_with
+from proxy.dialog.topology_hiding import hiding_state_of_leg
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.toll_fraud.destinations import is_trusted
 from proxy.features.toll_fraud.protected import host_in
-from proxy.features.topology_hiding.b2bua_tags import call_shown
-from proxy.features.uac.dialog_requests import invites_of
+from proxy.features.topology_hiding.b2bua_tags import external_dialog_ref
+from proxy.features.uac.dialog_requests import find_initial_invites
 from proxy.registrar.layout import REFERRED
 from proxy.registrar.lookup import Target
-from proxy.shm.table import Table
+from proxy.shm.table import SharedHashTable
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.uri import parse_uri, uri_with
-from proxy.subscriptions.user_calls import UserCalls, place_of
+from proxy.subscriptions.user_calls import UserCalls, normalize_contact
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-RECORDS: Final = 5_000  # dialog records scanned before yielding to the event loop
-BREATH_S: Final = 0.1
-TAKEN_S: Final = 5.0  # a phone that supports Replaces has cancelled its own call by then
-REPLACING: Final = b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
+SCAN_BATCH_RECORDS: Final = 5_000  # dialog records scanned before yielding to the event loop
+PAUSE_S: Final = 0.1
+PICKUP_TIMEOUT_S: Final = 5.0  # a phone that supports Replaces has cancelled its own call by then
+REPLACES_HEADERS: Final = b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
 
 
 async def pick_up(request: ProxyRequest, user: bytes, strangers: bool) -> bool:
@@ -52,104 +52,115 @@ async def pick_up(request: ProxyRequest, user: bytes, strangers: bool) -> bool:
     if worker.dialogs is None:
         return False
     taker = await authenticate(request) if needs_authentication(request) else None
-    if is_refused(request, taker, strangers):
+    if reject_unauthorized_pickup(request, taker, strangers):
         return True
     domains = worker.registrar.rules.domains
     calls = UserCalls(worker.dialogs.store.table, worker.registrar.table, domains)
-    await read_ringing(request, calls, worker.dialogs.store.table)
+    await scan_early_dialogs(request, calls, worker.dialogs.store.table)
     aor = domains.aor(parse_uri(uri_with(request.uri, user, None, None)))
-    found = next(iter(calls.of(aor, calls.places(aor, worker.wall))), None)
-    if found is None or found.leg is None or not found.rings:
+    found = next(iter(calls.calls_of(aor, calls.registered_phones(aor, worker.wall))), None)
+    if found is None or found.leg is None or not found.is_ringing:
         return False
     call, caller = found.call, found.call.caller
-    phone = phone_at(worker, call.from_uri, caller.contact) if is_there(call, True) else None
+    phone = (
+        find_registered_contact(worker, call.from_uri, caller.contact)
+        if is_party_present(call, True)
+        else None
+    )
     if phone is None:
-        await take_from_outside(request, call, b"sip:" + taker.aor if taker else b"")
+        await pick_up_external_call(request, call, b"sip:" + taker.aor if taker else b"")
         return True
     name = b"%b;to-tag=%b;from-tag=%b;early-only" % (call.call_id, caller.tag, found.leg.tag)
-    hidden = hidden_with(call, found.leg)
+    hidden = hiding_state_of_leg(call, found.leg)
     if hidden is not None:
-        name = call_shown(worker.signer, hidden, False, name)
+        name = external_dialog_ref(worker.signer, hidden, False, name)
     request.add_header(b"Replaces", name)
     request.add_header(b"Require", b"replaces")  # a phone without Replaces support would just ring
     request.relay([phone])
     return True
 
 
-def is_refused(request: ProxyRequest, taker: User | None, strangers: bool) -> bool:
+def reject_unauthorized_pickup(
+    request: ProxyRequest, pickup_user: User | None, strangers: bool
+) -> bool:
     """Return True, after rejecting the request, if its sender may not pick up calls."""
-    if needs_authentication(request) and taker is None:
+    if needs_authentication(request) and pickup_user is None:
         return True
-    if strangers or may_take(request, taker):
+    if strangers or may_pick_up(request, pickup_user):
         return False
     request.reply(403)
     return True
 
 
-def may_take(request: ProxyRequest, taker: User | None) -> bool:
+def may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
     """Return True if the user picking up belongs to the called domain, even if anonymous."""
-    if taker is None or request.is_from_colleague:
+    if pickup_user is None or request.is_from_colleague:
         return request.is_from_colleague
     domains = request.worker.registrar.rules.domains
-    home = domains.home_of(request.uri.host) or b""
-    return is_colleague(request.worker, parse_uri(b"sip:" + taker.aor), home)
+    home = domains.local_domain_of(request.uri.host) or b""
+    return is_same_tenant(request.worker, parse_uri(b"sip:" + pickup_user.aor), home)
 
 
-async def read_ringing(request: ProxyRequest, calls: UserCalls, table: Table) -> None:
+async def scan_early_dialogs(
+    request: ProxyRequest, calls: UserCalls, table: SharedHashTable
+) -> None:
     """Load all early dialogs into `calls`, scanning the table in chunks."""
     cursor = 0
     while True:
-        records, cursor = table.scan(cursor, RECORDS)
+        records, cursor = table.scan(cursor, SCAN_BATCH_RECORDS)
         for key, payload in records:
             if payload[AT_STATE] == DialogState.EARLY:
-                calls.read(key, payload)
+                calls.update_call(key, payload)
         if cursor == 0:
             return
-        await request.pause(BREATH_S)
+        await request.pause(PAUSE_S)
 
 
-def phone_at(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
+def find_registered_contact(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
     """Return the user's registered binding that has this Contact, or None."""
-    phones = worker.registrar.phones_of(parse_uri(user), "", worker.wall)
-    return next((phone for phone in phones if place_of(phone.uri) == place_of(contact)), None)
+    phones = worker.registrar.lookup_targets(parse_uri(user), "", worker.wall)
+    return next(
+        (phone for phone in phones if normalize_contact(phone.uri) == normalize_contact(contact)),
+        None,
+    )
 
 
-async def take_from_outside(request: ProxyRequest, call: DialogRecord, user: bytes) -> None:
+async def pick_up_external_call(request: ProxyRequest, call: DialogRecord, user: bytes) -> None:
     """Pick up an external call: fork its INVITE to the pickup phone, with Replaces."""
     message, worker = request.message, request.worker
-    if not request.hold():
+    if not request.ensure_transaction():
         return
-    here = worker.identity.named(request.listener, b"")
+    here = worker.identity.contact_address(request.listener, b"")
     lines = [b"Contact: <sip:%b@%b>\r\n" % (request.uri.user, here)]
     lines += [b"Record-Route: %b\r\n" % each for each in message.values(RECORD_ROUTE)]
     request.reply(180, headers=b"".join(lines))
-    tag = worker.signer.own_tag(message)
-    replacing = REPLACING % (message.call_id, message.from_tag, tag)
-    contact = target_of(message)
-    reached = caller_reached_at(message, request.source)
+    tag = worker.signer.local_to_tag(message)
+    replacing = REPLACES_HEADERS % (message.call_id, message.from_tag, tag)
+    contact = remote_target(message)
+    reached = caller_real_address(message, request.source)
     if not reached and is_trusted(worker, request.source):  # a PBX may be called at its address
-        reached = request.source.reach if host_in(contact) == request.source.host else b""
-    await request.pause(BREATH_S)  # the phone must have its early dialog before it is replaced
+        reached = request.source.uri_target if host_in(contact) == request.source.host else b""
+    await request.pause(PAUSE_S)  # the phone must have its early dialog before it is replaced
     # The message is routed to the call's worker by Call-ID, like a datagram (R3).
-    socket = worker.identity.listeners[request.listener].reach
+    socket = worker.identity.listeners[request.listener].uri_target
     told = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
     told += [contact, reached, replacing]
-    data = RING_TOO_MESSAGE.to_bytes(1, "little") + b"\r\n".join(told)
+    data = PICKUP_MESSAGE.to_bytes(1, "little") + b"\r\n".join(told)
     if worker.hand_over is None or not worker.hand_over(INTERNAL_LISTENER, b"", data):
-        ring_too(worker, data[1:])
-    await request.pause(TAKEN_S)
+        add_pickup_branch(worker, data[1:])
+    await request.pause(PICKUP_TIMEOUT_S)
     request.reply(480)  # no effect if the phone has cancelled its call
 
 
-def ring_too(worker: WorkerContext, data: bytes) -> None:
+def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
     """Add a branch for the pickup phone to a ringing INVITE of this worker."""
     socket, _, _, key, user, contact, reached, replacing = data.split(b"\r\n", 7)
-    target = phone_at(worker, user, contact)
+    target = find_registered_contact(worker, user, contact)
     if target is None:
-        target = target_reached(contact, reached, socket)
+        target = target_from_source(contact, reached, socket)
         target.provenance = 0 if reached else REFERRED
     target.headers = replacing
-    for invite in invites_of(worker, key):
+    for invite in find_initial_invites(worker, key):
         context = invite.context
-        if context is not None and context.open and not context.cancelled:
-            context.start_one(target, worker.now)
+        if context is not None and context.open_branches and not context.cancelled:
+            context.start_single_target(target, worker.now)

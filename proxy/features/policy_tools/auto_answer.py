@@ -11,19 +11,19 @@ import re
 from proxy.core.header_changes import HeaderChanges
 from proxy.sip.headers import split_commas
 
-MODES = (b"Answer-Mode", b"Priv-Answer-Mode", b"P-Auto-Answer")
-HINTS = (b"Alert-Info", b"Call-Info")
-ANSWERS = re.compile(rb"answer|intercom", re.IGNORECASE)
+AUTO_ANSWER_HEADERS = (b"Answer-Mode", b"Priv-Answer-Mode", b"P-Auto-Answer")
+HINT_HEADERS = (b"Alert-Info", b"Call-Info")
+AUTO_ANSWER_PATTERN = re.compile(rb"answer|intercom", re.IGNORECASE)
 
 
 def remove_auto_answer(changes: HeaderChanges) -> int:
     """Remove auto-answer hints, keeping icons and ring tones; return the lines changed."""
-    removed = sum(changes.remove(name) for name in MODES)
+    removed = sum(changes.remove(name) for name in AUTO_ANSWER_HEADERS)
     edits = dict(changes.edits)
-    for name in HINTS:
+    for name in HINT_HEADERS:
         for index in changes.message.lines_named(name):
             values = split_commas(edits.get(index, changes.message.value(index)) or b"")
-            kept = [value for value in values if not ANSWERS.search(value)]
+            kept = [value for value in values if not AUTO_ANSWER_PATTERN.search(value)]
             if len(kept) < len(values):
                 changes.edit(index, b", ".join(kept) or None)
                 removed += 1

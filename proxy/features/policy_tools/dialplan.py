@@ -10,20 +10,20 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from proxy.limits.bounds import TRANSLATED_BYTES
+from proxy.limits.bounds import DIALPLAN_NUMBER_BYTES
 from proxy.sip.grammar import as_bytes, as_text
 
-EQUAL: Final = 0  # match_op
-EXPRESSION: Final = 1
+MATCH_EQUAL: Final = 0  # match_op
+MATCH_REGEX: Final = 1
 COLUMNS: Final = (
     *("dpid", "pr", "match_op", "match_exp", "match_flags", "subst_exp", "repl_exp", "timerec"),
     *("disabled", "attrs"),
 )
-ROWS_AT_ONCE: Final = 200  # some milliseconds
-TOLD: Final = 20  # at most this many invalid rows are reported individually
+ROWS_PER_STEP: Final = 200  # some milliseconds
+MAX_REPORTED_ROWS: Final = 20  # at most this many invalid rows are reported individually
 _GROUP: Final = re.compile(r"\\([0-9])")
 _CLASS: Final = re.compile(r"\[:(\^?[a-z]+):\]")
-CLASSES: Final = {  # POSIX classes inside [ ], which Python would read as literal characters
+POSIX_CLASSES: Final = {  # POSIX classes inside [ ], which Python would read as literal characters
     "digit": "0-9",
     "alpha": "a-zA-Z",
     "alnum": "a-zA-Z0-9",
@@ -49,18 +49,18 @@ class Translation(NamedTuple):
     attrs: bytes
 
 
-class Rule(NamedTuple):
+class DialplanRule(NamedTuple):
     """One `dialplan` row; of two matching rules, the one with the lower `rank` wins."""
 
     rank: tuple[int, int]
     match: str
     pattern: re.Pattern[str] | None  # None: the number must equal `match`
-    has_case: bool
+    is_case_sensitive: bool
     subst: re.Pattern[str] | None
     replacement: str
     attrs: str
 
-    def applied(self, number: str) -> Translation | None:
+    def apply(self, number: str) -> Translation | None:
         """Return the translated number, or None if `subst` does not match it."""
         made = self.replacement or number
         if self.subst is not None and self.replacement:
@@ -71,27 +71,28 @@ class Rule(NamedTuple):
         return Translation(as_bytes(made), as_bytes(self.attrs))
 
 
-class Plan:
+class DialplanRuleSet:
     """The dialplan rules of one `dpid`."""
 
     def __init__(self) -> None:
-        self.equal: dict[str, Rule] = {}  # exact-match rules, by number
-        self.alike: dict[str, Rule] = {}  # case-insensitive exact-match rules, by lower-case number
-        self.patterns: list[Rule] = []
+        self.exact_rules: dict[str, DialplanRule] = {}  # exact-match rules, by number
+        # case-insensitive exact-match rules, by lower-case number
+        self.caseless_rules: dict[str, DialplanRule] = {}
+        self.patterns: list[DialplanRule] = []
 
-    def add(self, rule: Rule) -> None:
+    def add(self, rule: DialplanRule) -> None:
         """Add a rule; of equal exact-match rules, only the best ranked is kept."""
         if rule.pattern is not None:
             self.patterns.append(rule)
             return
-        rules, text = self.equal, rule.match
-        if not rule.has_case:
-            rules, text = self.alike, rule.match.lower()
+        rules, text = self.exact_rules, rule.match
+        if not rule.is_case_sensitive:
+            rules, text = self.caseless_rules, rule.match.lower()
         rules[text] = min(rule, rules.get(text, rule))
 
-    def find(self, number: str) -> Rule | None:
+    def find_rule(self, number: str) -> DialplanRule | None:
         """Return the best-ranked rule that matches a number, or None."""
-        named = (self.equal.get(number), self.alike.get(number.lower()))
+        named = (self.exact_rules.get(number), self.caseless_rules.get(number.lower()))
         found = [rule for rule in named if rule is not None]
         matching = (each for each in self.patterns if each.pattern and each.pattern.search(number))
         found += [rule for rule in (next(matching, None),) if rule is not None]
@@ -103,82 +104,87 @@ class Dialplan:
 
     def __init__(self) -> None:
         self.bad_rows = 0
-        self.mistakes: list[str] = []  # error messages for the first invalid rows
-        self._plans: dict[int, Plan] = {}
+        self.errors: list[str] = []  # error messages for the first invalid rows
+        self._plans: dict[int, DialplanRuleSet] = {}
 
     def replace(self, rows: Iterable[Row]) -> None:
         """Replace all rules with `rows` (in COLUMNS order), counting and skipping invalid rows."""
-        for _ in self.replacing(rows):
+        for _ in self.replace_in_steps(rows):
             pass
 
-    def replacing(self, rows: Iterable[Row]) -> Iterator[None]:
+    def replace_in_steps(self, rows: Iterable[Row]) -> Iterator[None]:
         """Replace all rules incrementally; the old rules apply until the last step."""
-        plans: dict[int, Plan] = {}
+        plans: dict[int, DialplanRuleSet] = {}
         bad = 0
         mistakes: list[str] = []
         for place, row in enumerate(rows):
-            if place % ROWS_AT_ONCE == ROWS_AT_ONCE - 1:
+            if place % ROWS_PER_STEP == ROWS_PER_STEP - 1:
                 yield
             try:
-                plan, rule = rule_of(row, place)
+                plan, rule = parse_rule_row(row, place)
             except ValueError as error:
                 bad += 1
-                if len(mistakes) < TOLD:
+                if len(mistakes) < MAX_REPORTED_ROWS:
                     mistakes.append(str(error))
             else:
                 if rule is not None:
-                    plans.setdefault(plan, Plan()).add(rule)
+                    plans.setdefault(plan, DialplanRuleSet()).add(rule)
         for each in plans.values():
             each.patterns.sort()
-        self._plans, self.bad_rows, self.mistakes = plans, bad, mistakes
+        self._plans, self.bad_rows, self.errors = plans, bad, mistakes
 
     def translate(self, number: str | bytes, plan: int) -> Translation | None:
         """Translate a number by one plan; return None if no rule matches or it is too long."""
         rules, text = self._plans.get(plan), as_text(number)
-        if rules is None or len(text) > TRANSLATED_BYTES:
+        if rules is None or len(text) > DIALPLAN_NUMBER_BYTES:
             return None
-        rule = rules.find(text)
-        return None if rule is None else rule.applied(text)
+        rule = rules.find_rule(text)
+        return None if rule is None else rule.apply(text)
 
 
-def rule_of(row: Row, place: int) -> tuple[int, Rule | None]:
+def parse_rule_row(row: Row, place: int) -> tuple[int, DialplanRule | None]:
     """Parse a row into (dpid, rule); the rule is None if disabled. Raises ValueError."""
     fields = [(value or b"").decode("utf-8", "replace") for value in row]
     texts = dict(zip(COLUMNS, fields, strict=True))
-    numbers = {name: _number(texts[name], name) for name in ("dpid", "pr", "match_op", "disabled")}
+    numbers = {
+        name: _parse_int_column(texts[name], name)
+        for name in ("dpid", "pr", "match_op", "disabled")
+    }
     if numbers["disabled"]:
         return numbers["dpid"], None
     match, subst, replacement = texts["match_exp"], texts["subst_exp"], texts["repl_exp"]
     if texts["timerec"]:
         raise ValueError(f"{match!r} has a timerec, which is supported only for gateway routes")
-    if numbers["match_op"] not in (EQUAL, EXPRESSION):
+    if numbers["match_op"] not in (MATCH_EQUAL, MATCH_REGEX):
         raise ValueError(f"{match!r} has an invalid match_op {numbers['match_op']}: use 0 or 1")
     if "$" in replacement:
         raise ValueError(
             f"{match!r} has a variable in its repl_exp: substitute it in the policy instead"
         )
-    has_case = _number(texts["match_flags"], "match_flags") & 1 == 0
-    pattern = _compiled(match, has_case) if numbers["match_op"] == EXPRESSION else None
-    taken = _compiled(subst, has_case) if subst else None
+    has_case = _parse_int_column(texts["match_flags"], "match_flags") & 1 == 0
+    pattern = _compile_regex(match, has_case) if numbers["match_op"] == MATCH_REGEX else None
+    taken = _compile_regex(subst, has_case) if subst else None
     wanted = max(map(int, _GROUP.findall(replacement)), default=0) if taken else 0
     if taken and wanted > taken.groups:
         raise ValueError(f"{match!r} has a repl_exp with \\{wanted}, which its subst_exp lacks")
     rank = numbers["pr"], place
-    return numbers["dpid"], Rule(rank, match, pattern, has_case, taken, replacement, texts["attrs"])
+    return numbers["dpid"], DialplanRule(
+        rank, match, pattern, has_case, taken, replacement, texts["attrs"]
+    )
 
 
-def _number(text: str, column: str) -> int:
+def _parse_int_column(text: str, column: str) -> int:
     try:
         return int(text or "0")
     except ValueError:
         raise ValueError(f"{column} {text!r} is not a number") from None
 
 
-def _compiled(expression: str, has_case: bool) -> re.Pattern[str]:
-    unknown = [name for name in _CLASS.findall(expression) if name not in CLASSES]
+def _compile_regex(expression: str, has_case: bool) -> re.Pattern[str]:
+    unknown = [name for name in _CLASS.findall(expression) if name not in POSIX_CLASSES]
     if unknown:
         raise ValueError(f"{expression!r} uses the unsupported character class [:{unknown[0]}:]")
-    plain = _CLASS.sub(lambda found: CLASSES[found[1]], expression)
+    plain = _CLASS.sub(lambda found: POSIX_CLASSES[found[1]], expression)
     try:
         return re.compile(plain, re.ASCII if has_case else re.ASCII | re.IGNORECASE)
     except (re.error, OverflowError) as error:

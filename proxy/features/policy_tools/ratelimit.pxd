@@ -1,14 +1,14 @@
 cimport cython
 
-from proxy.shm.pipes cimport Pipes
+from proxy.shm.pipes cimport PipeTable
 from proxy.shm.process_table cimport Counters
 
-cdef int PIPE_REFUSALS, PIPES_FULL, _ADMITTED, _NO_ROOM
+cdef int PIPE_REFUSALS, PIPES_FULL, _ADMITTED, _TABLE_FULL
 
 
 @cython.final
 cdef class Ratelimit:
-    cdef readonly Pipes pipes
+    cdef readonly PipeTable pipes
     cdef readonly Counters counters
     cdef dict _declared
     cdef readonly int _default

@@ -6,14 +6,14 @@ from typing import NamedTuple
 
 from proxy.limits import algorithms, bounds
 from proxy.limits.counters import PIPE_REFUSALS, PIPES_FULL
-from proxy.shm.pipes import Pipes
+from proxy.shm.pipes import PipeTable
 from proxy.shm.process_table import Counters
 
 _ADMITTED = 1
-_NO_ROOM = 2
+_TABLE_FULL = 2
 
 
-class Declared(NamedTuple):
+class PipeConfig(NamedTuple):
     """The configured limit and algorithm of a rate limit pipe."""
 
     limit: int
@@ -25,15 +25,15 @@ class Ratelimit:
 
     def __init__(
         self,
-        pipes: Pipes,
-        declared: dict[str, Declared],
+        pipes: PipeTable,
+        declared: dict[str, PipeConfig],
         default_algorithm: str,
         counters: Counters,
     ) -> None:
         self.pipes = pipes
         self.counters = counters
         self._declared = declared
-        self._default = algorithms.number_of(default_algorithm)
+        self._default = algorithms.algorithm_id(default_algorithm)
 
     def check(self, name: str, limit: int | None, algorithm: str | None, now: float) -> bool:
         """Return True if a pipe admits one more request; raise ValueError if it has no limit."""
@@ -45,13 +45,13 @@ class Ratelimit:
                 limit = declared.limit
         if limit is None:
             raise ValueError(f"pipe {name} is not declared in [ratelimit] pipes and has no limit")
-        if not 0 <= limit <= bounds.PIPE_LIMIT:
-            raise ValueError(f"limit must be 0 to {bounds.PIPE_LIMIT}, not {limit}")
+        if not 0 <= limit <= bounds.MAX_PIPE_LIMIT:
+            raise ValueError(f"limit must be 0 to {bounds.MAX_PIPE_LIMIT}, not {limit}")
         if algorithm is not None:
-            chosen = algorithms.number_of(algorithm)
+            chosen = algorithms.algorithm_id(algorithm)
         key = name.encode("utf-8", "surrogateescape")  # the name may come from non-UTF-8 bytes
         verdict = self.pipes.check(key, limit, chosen, int(now * 1000))
         if verdict == _ADMITTED:
             return True
-        self.counters.add(PIPES_FULL if verdict == _NO_ROOM else PIPE_REFUSALS, 1)
+        self.counters.add(PIPES_FULL if verdict == _TABLE_FULL else PIPE_REFUSALS, 1)
         return False

@@ -9,7 +9,7 @@ from proxy.features.policy_tools.dialplan import Dialplan
 from proxy.script_tables.table import ScriptTable
 
 
-class Bans(Protocol):
+class BanList(Protocol):
     """The interface of the flood guard's list of banned addresses."""
 
     def ban(self, address: str, seconds: float) -> bool:
@@ -19,21 +19,21 @@ class Bans(Protocol):
         """Count a wrong password from an address, and ban it after too many."""
 
 
-class Counting(Protocol):
+class CustomCounters(Protocol):
     """The interface of the policy's custom counters."""
 
     def count(self, name: str, by: int) -> None:
         """Increase a custom counter; raise KeyError if its name is not declared."""
 
 
-class Toolbox:
+class PolicyServices:
     """The optional services that a policy can use; a reload may replace any of them."""
 
     def __init__(self) -> None:
         self.tables: Mapping[str, ScriptTable] = {}  # the policy's shared tables, by name
-        self.bans: Bans | None = None  # set if [flood] is enabled
-        self.figures: Counting | None = None
+        self.bans: BanList | None = None  # set if [flood] is enabled
+        self.custom_counters: CustomCounters | None = None
         self.find_password: Callable[..., Any] | None = None  # the policy's function, if defined
         # whether this worker owns a Call-ID
-        self.owns: Callable[[bytes], bool] = lambda call_id: True
+        self.owns_call_id: Callable[[bytes], bool] = lambda call_id: True
         self.dialplan = Dialplan()  # loaded from the database

@@ -7,7 +7,7 @@ second, so the REGISTER may arrive via another worker, another node or a databas
 A phone that appears reachable is called at once. It gets the push if it does not respond within a
 second or the request cannot be delivered.
 
-Meanwhile the request is stored (`KeptRequests`), so that it survives a worker crash.
+Meanwhile the request is stored (`RequestStore`), so that it survives a worker crash.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ import orjson
 from proxy.core.branch_states import CALLING, LOCATING
 from proxy.core.hooks import Feature
 from proxy.core.next_hop.flows import is_reachable
-from proxy.core.privacy import is_nobody, withholds_identity
+from proxy.core.privacy import is_anonymous_uri, withholds_identity
 from proxy.errors import ShmError
-from proxy.features.home_nodes.forwarding import Homes
-from proxy.features.lookups.http_lookup import PUSH_URL, HttpAnswer, Lookups
-from proxy.features.stored_requests.request_store import KeptRequests, key_of
+from proxy.features.home_nodes.forwarding import HomeNodes
+from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupClient, HttpResult
+from proxy.features.stored_requests.request_store import RequestStore, stored_request_key
 from proxy.limits import counters as ids
-from proxy.registrar.edit import Editor
+from proxy.registrar.edit import LocationEditor
 from proxy.registrar.lookup import Target, lookup
-from proxy.registrar.push import Sleeper
+from proxy.registrar.push import PushClient
 from proxy.sip.header_ids import FROM
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.uri import parse_uri
-from proxy.transaction.timers import Timed
+from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
     from proxy.core.branch import Branch
@@ -42,27 +42,32 @@ if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.sip.message import Message
 
-WAKING: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
-LOOK_S: Final = 0.2  # interval for polling the location record
-LOOK_LATER_S: Final = 1.0  # interval after SOON_S, when most phones have registered
-SOON_S: Final = 6.0
-SILENCE_S: Final = 1.0  # response timeout before a reachable phone gets a push
-PUSH_S: Final = 10.0  # timeout for the push service
-TIMED_OUT: Final = 408  # after a transaction timeout the caller is gone
-ASLEEP: Final = 430  # status of a branch whose phone did not wake; ranks below other 4xx
+PUSH_EVENTS: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
+POLL_S: Final = 0.2  # interval for polling the location record
+SLOW_POLL_S: Final = 1.0  # interval after SOON_S, when most phones have registered
+FAST_POLL_PERIOD_S: Final = 6.0
+PUSH_AFTER_S: Final = 1.0  # response timeout before a reachable phone gets a push
+PUSH_TIMEOUT_S: Final = 10.0  # timeout for the push service
+STATUS_TIMEOUT: Final = 408  # after a transaction timeout the caller is gone
+STATUS_NOT_WOKEN: Final = 430  # status of a branch whose phone did not wake; ranks below other 4xx
 UNKNOWN_TOKEN: Final = 410
-CALLER_LETTERS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
+MAX_CALLER_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
 
 
-class Waiting(Timed):
+class PushWait(TimerOwner):
     """A branch whose phone may need a push; `key` is its stored request, b"" before the push."""
 
     def __init__(
-        self, waker: Waker, branch: Branch, sleeper: Sleeper, request: Message, now: float
+        self,
+        notifier: PushNotifier,
+        branch: Branch,
+        push_contact: PushClient,
+        request: Message,
+        now: float,
     ) -> None:
-        self.waker = waker
+        self.notifier = notifier
         self.branch = branch
-        self.sleeper = sleeper
+        self.push_contact = push_contact
         self.request = request
         self.is_over = False
         self.since = now
@@ -71,30 +76,30 @@ class Waiting(Timed):
         self.stamp = 0  # stamp of the user's location record at the last poll
         self.caller: dict[str, str] = {}
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         """Poll for the phone's registration and schedule the next poll."""
         if not self.is_over:
-            pause = LOOK_S if now < self.since + SOON_S else LOOK_LATER_S
+            pause = POLL_S if now < self.since + FAST_POLL_PERIOD_S else SLOW_POLL_S
             # first, because the poll may raise
-            self.waker.worker.layer.timers.start(now, pause, self, 0)
-            if not self.waker.look(self, now):
+            self.notifier.worker.layer.timers.start(now, pause, self, 0)
+            if not self.notifier.poll_registration(self, now):
                 self.is_over = True
 
     def resume(self, pending: Pending) -> None:
         """Handle the push service's response or timeout."""
-        self.waker.answered(self, pending.outcome())
+        self.notifier.on_push_response(self, pending.outcome())
 
 
-class Waker(Feature):
+class PushNotifier(Feature):
     """One worker's sender of push notifications, which holds branches until phones register."""
 
-    def __init__(self, worker: WorkerContext, kept: KeptRequests) -> None:
+    def __init__(self, worker: WorkerContext, request_store: RequestStore) -> None:
         self.worker = worker
-        self.kept = kept
+        self.request_store = request_store
 
     def can_wake(self, method: str) -> bool:
         """Return True if push is enabled and requests of this method trigger it."""
-        return method in WAKING and self.worker.registrar.rules.push is not None
+        return method in PUSH_EVENTS and self.worker.registrar.rules.push is not None
 
     # -- sending pushes ----------------------------------------------------------------------
 
@@ -104,12 +109,12 @@ class Waker(Feature):
         request, sleeper = context.relay.message, branch.target.sleeper
         if sleeper is None or not self.can_wake(request.method):
             return False
-        one = Waiting(self, branch, sleeper, request, now)
-        is_awake = not sleeper.is_lost and is_reachable(self.worker, branch.target)
-        if not is_awake and not self.wake(one, now):
-            self.give_up(one, now)
+        one = PushWait(self, branch, sleeper, request, now)
+        is_awake = not sleeper.is_unreachable and is_reachable(self.worker, branch.target)
+        if not is_awake and not self.store_and_push(one, now):
+            self.close_waiting_branch(one, now)
             return True
-        self.worker.layer.timers.start(now, LOOK_S, one, 0)
+        self.worker.layer.timers.start(now, POLL_S, one, 0)
         return not is_awake
 
     def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
@@ -117,48 +122,58 @@ class Waker(Feature):
         context = cast("Fork", branch.context)
         target = branch.target
         sleeper = target.sleeper
-        if context is None or context.final_status or branch.given_up or status == TIMED_OUT:
+        if (
+            context is None
+            or context.final_status
+            or branch.is_abandoned
+            or status == STATUS_TIMEOUT
+        ):
             return
-        if sleeper is None or sleeper.is_lost or not self.can_wake(context.relay.message.method):
+        if (
+            sleeper is None
+            or sleeper.is_unreachable
+            or not self.can_wake(context.relay.message.method)
+        ):
             return
-        target.sleeper = sleeper._replace(is_lost=True)
-        context.open += 1
+        target.sleeper = sleeper._replace(is_unreachable=True)
+        context.open_branches += 1
         context.start_branch(target, branch.breadth, now)
 
-    def wake(self, one: Waiting, now: float) -> bool:
+    def store_and_push(self, one: PushWait, now: float) -> bool:
         """Store the request and send the push; return False if it cannot be stored."""
         relay, now_s = cast("Fork", one.branch.context).relay, self.worker.wall
         push = self.worker.registrar.rules.push
-        key = key_of(one.request, one.sleeper.token)
-        known = self.kept.until(key)  # stored by a crashed worker, which already sent the push
-        until = known or now_s + int(push.patience if push else 0)
-        if not self.kept.keep(key, relay, until):
+        key = stored_request_key(one.request, one.push_contact.token)
+        # stored by a crashed worker, which already sent the push
+        known = self.request_store.stored_until(key)
+        until = known or now_s + int(push.timeout_s if push else 0)
+        if not self.request_store.store(key, relay, until):
             self.worker.counters.add(ids.PUSHES_REFUSED, 1)
             return False
         one.key, one.until = key, now + until - now_s
-        one.caller = caller_shown(relay)
+        one.caller = push_caller_fields(relay)
         if not known:
-            self.push(one, WAKING[one.request.method])
+            self.send_push(one, PUSH_EVENTS[one.request.method])
         return True
 
-    def push(self, one: Waiting, event: str) -> None:
+    def send_push(self, one: PushWait, event: str) -> None:
         """Send a push notification for `event` without waiting for the result."""
         worker = self.worker
-        if Lookups not in worker.features:
+        if HttpLookupClient not in worker.features:
             return
         call_id = one.request.call_id.decode("utf-8", "replace")
-        push = {"event": event, **one.sleeper.destination(event), "call_id": call_id}
+        push = {"event": event, **one.push_contact.destination(event), "call_id": call_id}
         body = orjson.dumps(push | one.caller)
         worker.counters.add(ids.PUSHES_SENT, 1)
-        answer = worker.features[Lookups].ask(
-            PUSH_URL, body, "application/json", PUSH_S, worker.now
+        answer = worker.features[HttpLookupClient].start_lookup(
+            PUSH_URL, body, "application/json", PUSH_TIMEOUT_S, worker.now
         )
         if answer.done:
-            self.answered(one, answer.outcome())
+            self.on_push_response(one, answer.outcome())
         else:
             answer.waiter = one
 
-    def answered(self, one: Waiting, answer: HttpAnswer) -> None:
+    def on_push_response(self, one: PushWait, answer: HttpResult) -> None:
         """Handle the push service's response; on 410, remove the token and end the branch."""
         if answer.ok:
             return
@@ -166,110 +181,118 @@ class Waker(Feature):
         worker.counters.add(ids.PUSHES_REFUSED, 1)
         if answer.status == UNKNOWN_TOKEN and not one.is_over:
             one.is_over = True
-            self.forget(one)
+            self.remove_stored_request(one)
             if one.branch.state == LOCATING:
-                self.give_up(one, worker.now)
-            editor = Editor(worker.registrar.table, worker.registrar.rules, worker.clock)
+                self.close_waiting_branch(one, worker.now)
+            editor = LocationEditor(worker.registrar.table, worker.registrar.rules, worker.clock)
             with suppress(ShmError):
-                editor.forget_token(one.sleeper.aor, one.sleeper.token, worker.wall_ms)
+                editor.remove_push_token(
+                    one.push_contact.aor, one.push_contact.token, worker.wall_ms
+                )
 
     # -- waiting for phones ------------------------------------------------------------------
 
-    def look(self, one: Waiting, now: float) -> bool:
+    def poll_registration(self, one: PushWait, now: float) -> bool:
         """Poll one waiting branch; return True if it has to keep waiting."""
         branch, context = one.branch, one.branch.context
-        if context is None or context.final_status or branch.state > CALLING or branch.given_up:
-            if one.key and branch.given_up and not branch.heard:
-                self.cancel(one)
+        if context is None or context.final_status or branch.state > CALLING or branch.is_abandoned:
+            if one.key and branch.is_abandoned and not branch.has_provisional:
+                self.send_cancel_push(one)
             # a MESSAGE branch is never cancelled
             if context is not None and branch.state == LOCATING:
-                self.give_up(one, now)
-            return self.forget(one)
-        phone = self.phone_now(one)
+                self.close_waiting_branch(one, now)
+            return self.remove_stored_request(one)
+        phone = self.reregistered_target(one)
         if phone is not None:
-            self.bring(one, phone, now)
-            return self.forget(one)
+            self.call_woken_phone(one, phone, now)
+            return self.remove_stored_request(one)
         if one.key and now >= one.until:
             self.worker.counters.add(ids.PHONES_TOO_LATE, 1)
-            self.cancel(one)
+            self.send_cancel_push(one)
             if branch.state == LOCATING:
-                self.give_up(one, now)
-            return self.forget(one)
-        if not one.key and now >= one.since + SILENCE_S:
-            return self.wake(one, now)
+                self.close_waiting_branch(one, now)
+            return self.remove_stored_request(one)
+        if not one.key and now >= one.since + PUSH_AFTER_S:
+            return self.store_and_push(one, now)
         return True
 
-    def phone_now(self, one: Waiting) -> Target | None:
+    def reregistered_target(self, one: PushWait) -> Target | None:
         """Return the phone's target if it has re-registered and is reachable, else None."""
-        worker, sleeper = self.worker, one.sleeper
+        worker, sleeper = self.worker, one.push_contact
         table = worker.registrar.table
-        stamp = table.snapshot(sleeper.aor)[1]
+        stamp = table.read_with_stamp(sleeper.aor)[1]
         if stamp == one.stamp:
             return None
         one.stamp = stamp
         for target in lookup(table, sleeper.aor, "", worker.wall):
             found = target.sleeper
-            if found and found.token == sleeper.token and found.last != sleeper.last:
-                return self.way_to(one, target)
+            if (
+                found
+                and found.token == sleeper.token
+                and found.last_register_id != sleeper.last_register_id
+            ):
+                return self.route_to_phone(one, target)
         return None
 
-    def way_to(self, one: Waiting, phone: Target) -> Target | None:
+    def route_to_phone(self, one: PushWait, phone: Target) -> Target | None:
         """Return the target for a re-registered phone, directly or via its home node, or None."""
         worker, context = self.worker, cast("Fork", one.branch.context)
-        if Homes in worker.features:
+        if HomeNodes in worker.features:
             called = context.relay.request_uri
-            elsewhere = worker.features[Homes].towards(one.request, called, phone)
+            elsewhere = worker.features[HomeNodes].target_for_woken(one.request, called, phone)
             if elsewhere is not None:
                 return elsewhere
         return phone if is_reachable(worker, phone) else None
 
-    def bring(self, one: Waiting, phone: Target, now: float) -> None:
+    def call_woken_phone(self, one: PushWait, phone: Target, now: float) -> None:
         """Replace a waiting branch with one to the re-registered phone."""
         self.worker.counters.add(ids.PHONES_WOKEN, 1)
         branch, client = one.branch, one.branch.client
         before = branch.target
         if client is not None and (phone.uri, phone.received) == (before.uri, before.received):
             if not client.address.transport:  # UDP: it has missed all retransmissions so far
-                self.worker.layer.send(client.datagram, client.address, client.listener)
+                self.worker.layer.send_stateless(client.datagram, client.address, client.listener)
             return
         context = cast("Fork", branch.context)
         phone.sleeper = None  # no second push
         phone.headers = before.headers
-        context.open += 1
+        context.open_branches += 1
         context.start_branch(phone, branch.breadth, now)
         if client is None:
-            self.give_up(one, now)
+            self.close_waiting_branch(one, now)
             return
-        branch.given_up = True  # the earlier request may still arrive and must then be cancelled
-        context.fall_silent(branch, now)
-        branch.status = ASLEEP
+        # the earlier request may still arrive and must then be cancelled
+        branch.is_abandoned = True
+        context.on_response_timeout(branch, now)
+        branch.status = STATUS_NOT_WOKEN
 
-    def give_up(self, one: Waiting, now: float) -> None:
+    def close_waiting_branch(self, one: PushWait, now: float) -> None:
         """Close a waiting branch whose phone did not register or got a new branch."""
         context = cast("Fork", one.branch.context)
         one.branch.target.sleeper = None
-        context.close(one.branch, ASLEEP, None, now)
+        context.close_branch(one.branch, STATUS_NOT_WOKEN, None, now)
 
-    def cancel(self, one: Waiting) -> None:
+    def send_cancel_push(self, one: PushWait) -> None:
         """Send a "cancel" push for an INVITE that is no longer ringing."""
         if one.request.method == "INVITE":
-            self.push(one, "cancel")
+            self.send_push(one, "cancel")
 
-    def forget(self, one: Waiting) -> bool:
+    def remove_stored_request(self, one: PushWait) -> bool:
         """Remove a waiting branch's stored request; always return False."""
         if one.key:
-            self.kept.remove(one.key)
+            self.request_store.remove(one.key)
         return False
 
 
-def caller_shown(relay: Relay) -> dict[str, str]:
+def push_caller_fields(relay: Relay) -> dict[str, str]:
     """Return the caller's URI and display name for a push; empty if they are withheld."""
     message, changes = relay.message, relay.changes
-    given = changes.given(FROM) if changes is not None else b""
+    given = changes.changed_value(FROM) if changes is not None else b""
     address = parse_name_addr(given or message.value(message.first_of(FROM)))
-    if withholds_identity(message, changes) or is_nobody(parse_uri(address.uri)):
+    if withholds_identity(message, changes) or is_anonymous_uri(parse_uri(address.uri)):
         return {"caller": "", "name": ""}
     caller, name = (
-        part.decode("utf-8", "replace")[:CALLER_LETTERS] for part in (address.uri, address.display)
+        part.decode("utf-8", "replace")[:MAX_CALLER_CHARS]
+        for part in (address.uri, address.display)
     )
     return {"caller": caller, "name": name}

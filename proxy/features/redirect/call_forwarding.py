@@ -20,80 +20,86 @@ from proxy.sip.uri import Uri, parse_uri, uri_with
 
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
-    from proxy.features.gateways.failover import Tried
+    from proxy.features.gateways.failover import GatewayResult
 
-MOST = 1_000  # q of a Contact without a q parameter, in thousandths
+DEFAULT_Q = 1_000  # q of a Contact without a q parameter, in thousandths
 REASON = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IGNORECASE)
 
 
-async def follow(request: ProxyRequest, outcome: Outcome | Tried, at_most: int) -> Outcome | Tried:
+async def follow_redirect(
+    request: ProxyRequest, outcome: Outcome | GatewayResult, at_most: int
+) -> Outcome | GatewayResult:
     """Follow a registered phone's 3xx, at most `at_most` times (`request.follow()`)."""
     if not 300 <= outcome.status < 400 or outcome.response is None:
         return outcome
     domains = request.worker.registrar.rules.domains
-    phone = give_up_redirections(request.context, request.tried)
-    called, response, been = request.uri, outcome.response, request.been
+    phone = consume_redirects(request.context, request.earlier_branch_count)
+    called, response, been = request.uri, outcome.response, request.visited_aors
     if been is None:
-        been = request.been = []
+        been = request.visited_aors = []
     been.append(domains.aor(called))
     place = b""
     if phone is not None and len(been) <= at_most:
-        place = next_place(response, phone, called, domains, been)
+        place = next_redirect_uri(response, phone, called, domains, been)
     if phone is None or not place:
-        return ended(480)
-    return await go_to(request, place, phone.aor, diversion(called, response), at_most)
+        return completed_outcome(480)
+    return await route_redirected(
+        request, place, phone.aor, diversion_value(called, response), at_most
+    )
 
 
-async def go_to(
-    request: ProxyRequest, place: bytes, owner: bytes, why: bytes, at_most: int
-) -> Outcome | Tried:
+async def route_redirected(
+    request: ProxyRequest, new_uri: bytes, owner: bytes, diversion_header: bytes, at_most: int
+) -> Outcome | GatewayResult:
     """Run the policy for a 3xx target, as a call by `owner`, whose binding sent the 3xx.
 
     If that call fails, the request is restored to its earlier state.
     """
     relay, before, forwarder = request.relaying, request.outcome, request.forwarder
-    uri, changes, message = relay.request_uri, relay.changes, before_engines(request)
+    uri, changes, message = relay.request_uri, relay.changes, message_before_media_relay(request)
     # a copy of the current header changes
-    changes = None if changes is None else changes.without(())
-    referred_uri, relay.referred_uri = relay.referred_uri, place
+    changes = None if changes is None else changes.copy_without(())
+    referred_uri, relay.referred_uri = relay.referred_uri, new_uri
     request.forwarder = user_with(request.worker, owner)
-    name_forwarder(request, owner)
-    relay.amended().add(b"Diversion", why)
-    request.redirect(place)
-    request.unplaced, was_tracked = 0, request.dialog is not None
+    record_forwarder(request, owner)
+    relay.header_changes().add(b"Diversion", diversion_header)
+    request.redirect(new_uri)
+    request.fallback_status, was_tracked = 0, request.dialog is not None
     try:
         assert request.policy is not None
         await request.policy(request)
         if not was_tracked:  # the policy may have begun to track the call only now
-            name_forwarder(request, owner)
+            record_forwarder(request, owner)
         outcome = request.outcome
         if outcome is None or outcome is before:
-            outcome = ended(request.unplaced or 480)
+            outcome = completed_outcome(request.fallback_status or 480)
         elif not outcome.status:
             await outcome
         # further redirects are billed to the new callee
-        last = await follow(request, outcome, at_most)
+        last = await follow_redirect(request, outcome, at_most)
     finally:
         request.forwarder, relay.referred_uri = forwarder, referred_uri
     if last.status >= 300:
-        name_forwarder(request, b"" if forwarder is None else forwarder.aor)
+        record_forwarder(request, b"" if forwarder is None else forwarder.aor)
         request.redirect(uri)
         relay.changes, relay.message = changes, message
         # Rewritten headers stay in `originals`, because late responses still carry them.
         for header, value in [*relay.originals.items()]:
-            relay.rename(header, relay.amended().given(header) or value)
+            relay.rewrite_dialog_header(
+                header, relay.header_changes().changed_value(header) or value
+            )
     return last
 
 
-def before_engines(request: ProxyRequest) -> Message:
+def message_before_media_relay(request: ProxyRequest) -> Message:
     """Return the request with the policy's SDP, before the media relay rewrote it."""
     context, message = request.context, request.relaying.message
     if isinstance(context, AnchoredFork) and message in context.offers.values():
-        return context.came
+        return context.original_request
     return message
 
 
-def name_forwarder(request: ProxyRequest, user: bytes) -> None:
+def record_forwarder(request: ProxyRequest, user: bytes) -> None:
     """Store the forwarding user, to whom the call is billed, in the dialog record."""
 
     def name(record: DialogRecord) -> bool:
@@ -101,11 +107,11 @@ def name_forwarder(request: ProxyRequest, user: bytes) -> None:
         return True
 
     if request.dialog is not None:
-        request.dialog.change(name)
+        request.dialog.edit_record(name)
 
 
-def next_place(
-    response: Message, phone: Target, called: Uri, domains: Domains, been: list[bytes]
+def next_redirect_uri(
+    response: Message, phone: Target, called: Uri, domains: Domains, visited: list[bytes]
 ) -> bytes:
     """Return the highest-q Contact of a 3xx that was not tried yet, or empty bytes.
 
@@ -117,25 +123,27 @@ def next_place(
         own = parse_uri(phone.uri).host
     except BadMessage:
         return b""
-    for contact in sorted(contacts, key=lambda each: each.q if each.q >= 0 else MOST, reverse=True):
+    for contact in sorted(
+        contacts, key=lambda each: each.q if each.q >= 0 else DEFAULT_Q, reverse=True
+    ):
         try:
             uri = parse_uri(contact.uri.partition(b"?")[0])
             if uri.scheme == b"tel" or uri.host == own:
                 uri = parse_uri(uri_with(called, uri.user, None, None))
-            if domains.aor(uri) not in been:
+            if domains.aor(uri) not in visited:
                 return uri.raw
         except (BadMessage, ValueError):
             continue
     return b""
 
 
-def diversion(called: Uri, response: Message) -> bytes:
+def diversion_value(called: Uri, response: Message) -> bytes:
     """Build the Diversion header value (RFC 5806) with the forwarding user and the reason."""
     said = REASON.search(b",".join(response.named(b"Diversion")))
     return b"<%b>;reason=%b;counter=1" % (called.raw, said[1].lower() if said else b"unconditional")
 
 
-def give_up_redirections(context: Fork | None, first: int) -> Target | None:
+def consume_redirects(context: Fork | None, first: int) -> Target | None:
     """Turn all 3xx results into 480, and return the target that sent the best one.
 
     Only branches from `first` on are candidates. The result is None if the target is not a
@@ -143,7 +151,7 @@ def give_up_redirections(context: Fork | None, first: int) -> Target | None:
     """
     if context is None:
         return None
-    chosen = context.chosen(first)
+    chosen = context.best_branch(first)
     is_new = 300 <= chosen.status < 400
     for branch in context.branches:
         if 300 <= branch.status < 400:
@@ -151,7 +159,7 @@ def give_up_redirections(context: Fork | None, first: int) -> Target | None:
     return chosen.target if is_new and chosen.target.aor else None
 
 
-def ended(status: int) -> Outcome:
+def completed_outcome(status: int) -> Outcome:
     """Return a completed `Outcome` with `status`, for a request that was not forwarded."""
     outcome = Outcome()
     outcome.end(status)

@@ -19,20 +19,20 @@ from proxy.registrar.record import binding_count
 from proxy.registrar.save import RegisterResult
 from proxy.shm.changes import ChangeRing
 from proxy.shm.process_table import Counters
-from proxy.storage.rejected_writes import Refusals, mark_of
+from proxy.storage.rejected_writes import RejectedWrites, aor_change_hash
 from proxy.versions.hlc import HybridClock
 
 
-class Committed(Protocol):
+class CommittedTable(Protocol):
     """The interface of the location table to which a REGISTER was committed."""
 
-    changed_at: int
+    last_change_position: int
 
-    def snapshot(self, key: bytes) -> tuple[bytes | None, int]:
+    def read_with_stamp(self, key: bytes) -> tuple[bytes | None, int]:
         """Return an AoR's record and its stamp."""
 
 
-class DelayedAnswers(Feature):
+class DelayedResponses(Feature):
     """One worker's queue of delayed REGISTER responses, limited in length and time."""
 
     def __init__(
@@ -44,7 +44,7 @@ class DelayedAnswers(Feature):
         retry_after: bytes,
         counters: Counters,
         clock: HybridClock,
-        refusals: Refusals,
+        refusals: RejectedWrites,
     ) -> None:
         self.ring = ring
         self.reader = reader
@@ -60,10 +60,10 @@ class DelayedAnswers(Feature):
     def delay_register_response(self, request: Any, result: RegisterResult) -> bool:
         """Hold the 200 OK back until the database has stored the bindings."""
         worker = request.worker
-        return self.hold(request, result, worker.registrar.table, worker.now)
+        return self.delay_response(request, result, worker.registrar.table, worker.now)
 
-    def hold(
-        self, request: ServerRequest, result: RegisterResult, table: Committed, now: float
+    def delay_response(
+        self, request: ServerRequest, result: RegisterResult, table: CommittedTable, now: float
     ) -> bool:
         """Take over a REGISTER's response and return True, unless the 200 can be sent now.
 
@@ -71,60 +71,64 @@ class DelayedAnswers(Feature):
         earlier changes.
         """
         if result.changed:
-            position, version = table.changed_at, self.clock.last
+            position, version = table.last_change_position, self.clock.last_version
         else:
             position, version = self.ring.head, last_version(request, result, table)
-        if self.ring.done(self.reader) >= position:
-            return self.refusals.look() and self._is_refused(request, result, position, version)
+        if self.ring.done_position(self.reader) >= position:
+            return self.refusals.refresh() and self._reject_if_not_stored(
+                request, result, position, version
+            )
         if len(self.queue) >= self.limit:
             self.counters.add(STORAGE_PARKED_REFUSED, 1)
-            self._send_back(request)
+            self._reply_503(request)
             return True
         self.counters.add(STORAGE_PARKED, 1)
         request.waiting = True
         self.queue.append((position, now + self.wait_s, request, result, version))
         return True
 
-    def release(self, data: bytes = b"") -> None:
+    def send_durable(self, data: bytes = b"") -> None:
         """Send the responses whose changes the database has stored."""
-        done = self.ring.done(self.reader)
+        done = self.ring.done_position(self.reader)
         # read after `done`, so it has all rejections up to there
-        is_doubtful = self.refusals.look()
+        is_doubtful = self.refusals.refresh()
         queue = self.queue
         while queue and queue[0][0] <= done:
             position, _, request, result, version = queue.popleft()
-            if not is_doubtful or not self._is_refused(request, result, position, version):
-                request.answer(result.status, result.reason, result.headers, b"")
+            if not is_doubtful or not self._reject_if_not_stored(
+                request, result, position, version
+            ):
+                request.send_response(result.status, result.reason, result.headers, b"")
 
     def expire(self, now: float) -> None:
         """Reply 503 to the REGISTERs that have waited too long; the phones will retry."""
         queue = self.queue
         if not queue or queue[0][1] > now:
             return
-        self.release()
+        self.send_durable()
         while queue and queue[0][1] <= now:
             self.counters.add(STORAGE_PARKED_LATE, 1)
-            self._send_back(queue.popleft()[2])
+            self._reply_503(queue.popleft()[2])
 
-    def _is_refused(
+    def _reject_if_not_stored(
         self, request: ServerRequest, result: RegisterResult, position: int, version: int
     ) -> bool:
         """Reply 500 or 503 and return True if the database rejected this change, or may have."""
-        if position <= self.refusals.doubtful:
-            self._send_back(request)
-        elif mark_of(result.aor, version) in self.refusals.marks:
-            request.answer(500, reason_phrase(500), b"", b"")
+        if position <= self.refusals.uncertain_before:
+            self._reply_503(request)
+        elif aor_change_hash(result.aor, version) in self.refusals.change_hashes:
+            request.send_response(500, reason_phrase(500), b"", b"")
         else:
             return False
         return True
 
-    def _send_back(self, request: ServerRequest) -> None:
-        request.answer(503, reason_phrase(503), self.retry_after, b"")
+    def _reply_503(self, request: ServerRequest) -> None:
+        request.send_response(503, reason_phrase(503), self.retry_after, b"")
 
 
-def last_version(request: ServerRequest, result: RegisterResult, table: Committed) -> int:
+def last_version(request: ServerRequest, result: RegisterResult, table: CommittedTable) -> int:
     """Return the newest version among the bindings with this REGISTER's Call-ID, or 0."""
-    record = table.snapshot(result.aor)[0]
+    record = table.read_with_stamp(result.aor)[0]
     if record is None or binding_count(record) < 0:
         return 0
     same = [each.version for each in decode(record) if each.call_id == request.message.call_id]

@@ -20,20 +20,20 @@ from proxy.limits.counters import STORAGE_PARKED_LATE
 from proxy.registrar.commit import commit_record
 from proxy.registrar.record import binding_count
 from proxy.sip.uri import parse_uri
-from proxy.storage.queries import Fields, Kind
+from proxy.storage.queries import Fields, QueryKind
 
 if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
-Ask = Callable[[int, Fields, Pending], None]
-KEPT_SECONDS = 5.0  # a suspended policy may still look the record up this much later
+SendToStorage = Callable[[int, Fields, Pending], None]
+RECORD_CACHE_SECONDS = 5.0  # a suspended policy may still look the record up this much later
 
 
-class SavingByStorage:
+class PendingRegisterSave:
     """A REGISTER that is waiting for the storage process to save it."""
 
-    def __init__(self, remote: SqlOnlyClient, request: ServerRequest) -> None:
-        self.remote = remote
+    def __init__(self, client: SqlOnlyClient, request: ServerRequest) -> None:
+        self.client = client
         self.request = request
 
     def resume(self, pending: Pending) -> None:
@@ -41,18 +41,18 @@ class SavingByStorage:
         request, answer = self.request, pending.result
         if answer and answer.status == 0 and answer.rows:
             status, reason, headers = answer.rows[0]
-            request.answer(int(status), reason, headers, b"")
+            request.send_response(int(status), reason, headers, b"")
         else:
-            self.remote.refuse(request)
+            self.client.reply_unavailable(request)
 
 
-class Fetching:
+class PendingLocationFetch:
     """A request that is waiting for its Request-URI's bindings from the database."""
 
     def __init__(
-        self, remote: SqlOnlyClient, request: ServerRequest, policy: Any, key: bytes
+        self, client: SqlOnlyClient, request: ServerRequest, policy: Any, key: bytes
     ) -> None:
-        self.remote = remote
+        self.client = client
         self.request = request
         self.policy = policy
         self.key = key
@@ -61,25 +61,27 @@ class Fetching:
         """Cache the fetched record and start the policy; reply 503 if the query failed."""
         answer = pending.result
         if not answer or answer.status != 0:
-            self.remote.refuse(self.request)
+            self.client.reply_unavailable(self.request)
             return
-        self.remote.keep(self.key, answer.rows[0][0] if answer.rows else None)
+        self.client.cache_record(self.key, answer.rows[0][0] if answer.rows else None)
         self.request.start(self.policy)
 
 
 class SqlOnlyClient(Feature):
     """The worker's client for the sql-only location mode."""
 
-    def __init__(self, worker: WorkerContext, ask: Ask, retry_after: bytes) -> None:
+    def __init__(
+        self, worker: WorkerContext, send_request: SendToStorage, retry_after: bytes
+    ) -> None:
         self.worker = worker
-        self.ask = ask
+        self.send_request = send_request
         self.retry_after = retry_after
         # expiry time per cached key, earliest first
-        self.kept: OrderedDict[bytes, float] = OrderedDict()
+        self.cached_until: OrderedDict[bytes, float] = OrderedDict()
 
     def on_request(self, request: Any, policy: Handler) -> Handler | None:
         """Delay the policy until the bindings of the Request-URI have been fetched."""
-        return None if self.fetch(request, policy) else policy
+        return None if self.prefetch_location(request, policy) else policy
 
     def save_registration(self, request: Any) -> bool:
         """Pass every REGISTER to the storage process."""
@@ -88,17 +90,17 @@ class SqlOnlyClient(Feature):
 
     def register(self, request: ServerRequest) -> None:
         """Pass a REGISTER to the storage process; the response is sent without the policy."""
-        if not request.hold():
+        if not request.ensure_transaction():
             return
         request.waiting = True
         pending = Pending()
-        pending.waiter = SavingByStorage(self, request)
+        pending.waiter = PendingRegisterSave(self, request)
         message, source = request.message, request.source
-        listener = self.worker.identity.listeners[request.listener].reach
+        listener = self.worker.identity.listeners[request.listener].uri_target
         fields: Fields = [message.data, source.sockaddr, listener]
-        self.ask(int(Kind.REGISTER), fields, pending)
+        self.send_request(int(QueryKind.REGISTER), fields, pending)
 
-    def fetch(self, request: ServerRequest, policy: Any) -> bool:
+    def prefetch_location(self, request: ServerRequest, policy: Any) -> bool:
         """Start fetching the Request-URI's record; return True if the policy must not run yet."""
         if request.method == "REGISTER" or request.in_dialog:
             return False
@@ -111,35 +113,35 @@ class SqlOnlyClient(Feature):
             return False
         if not uri.user:
             return False
-        if not request.hold():
+        if not request.ensure_transaction():
             return True  # already rejected
         pending = Pending()
-        pending.waiter = Fetching(self, request, policy, key)
-        self.ask(int(Kind.LOOKUP), [key], pending)
+        pending.waiter = PendingLocationFetch(self, request, policy, key)
+        self.send_request(int(QueryKind.LOOKUP), [key], pending)
         return True
 
-    def keep(self, key: bytes, payload: bytes | None) -> None:
+    def cache_record(self, key: bytes, payload: bytes | None) -> None:
         """Put a fetched record into the local location table, or remove it if it is empty."""
         table = self.worker.registrar.table
         count = binding_count(payload) if payload is not None else 0
         if count <= 0:
             payload = None
         else:
-            self.kept[key] = self.worker.now + KEPT_SECONDS
-            self.kept.move_to_end(key)
+            self.cached_until[key] = self.worker.now + RECORD_CACHE_SECONDS
+            self.cached_until.move_to_end(key)
         try:
-            commit_record(table, key, table.snapshot(key)[1], payload)
+            commit_record(table, key, table.read_with_stamp(key)[1], payload)
         except ShmError:
-            self.worker.registrar.faults.full += 1
+            self.worker.registrar.error_counts.full += 1
 
     def expire(self, now: float) -> None:
         """Remove the fetched records that are older than KEPT_SECONDS."""
         table = self.worker.registrar.table
-        while self.kept and next(iter(self.kept.values())) <= now:
-            key, _ = self.kept.popitem(last=False)
-            table.commit(key, table.snapshot(key)[1], None, 0, 0)
+        while self.cached_until and next(iter(self.cached_until.values())) <= now:
+            key, _ = self.cached_until.popitem(last=False)
+            table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
 
-    def refuse(self, request: ServerRequest) -> None:
+    def reply_unavailable(self, request: ServerRequest) -> None:
         """Reply 503 because the database is slow or down."""
         self.worker.counters.add(STORAGE_PARKED_LATE, 1)
-        request.answer(503, reason_phrase(503), self.retry_after, b"")
+        request.send_response(503, reason_phrase(503), self.retry_after, b"")

@@ -15,9 +15,9 @@ from proxy.core.hooks import Feature
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.expire import ExpiryHorizon, expire
+from proxy.registrar.expire import ExpiryHorizon, expire_bindings
 from proxy.registrar.record import binding_count
-from proxy.shm.in_parts import in_parts
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
 
 if TYPE_CHECKING:
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.sip.message import Message
 
-CONTACT: Final = b"waiting"  # dummy contact of every row
-SCANNED: Final = 500  # rows per scan step
+PLACEHOLDER_CONTACT: Final = b"waiting"  # dummy contact of every row
+SCAN_BATCH_ROWS: Final = 500  # rows per scan step
 
 
-class Row(NamedTuple):
+class StoredRequest(NamedTuple):
     """A stored request; it is encoded as a binding, so it is replicated like one."""
 
     until: int  # wall-clock seconds
@@ -39,11 +39,11 @@ class Row(NamedTuple):
     sockaddr: bytes
     data: bytes
 
-    def binding(self) -> Binding:
+    def to_binding(self) -> Binding:
         """Encode the stored request as a binding for the table."""
-        made = Binding(CONTACT)
+        made = Binding(PLACEHOLDER_CONTACT)
         made.expires, made.origin = self.until, self.origin
-        made.later = {
+        made.extensions = {
             b"by": b"%d %d" % (self.process, self.listener),
             b"data": self.data,
             b"from": self.sockaddr,
@@ -51,19 +51,21 @@ class Row(NamedTuple):
         return made
 
 
-def row_in(payload: bytes | None) -> Row | None:
+def decode_stored_request(payload: bytes | None) -> StoredRequest | None:
     """Decode a stored request from a table record; return None if it no longer waits."""
     if payload is None or binding_count(payload) < 1:
         return None
     binding = decode(payload)[0]
-    later = binding.later
+    later = binding.extensions
     if b"data" not in later:
         return None
     process, listener = map(int, later[b"by"].split())
-    return Row(binding.expires, binding.origin, process, listener, later[b"from"], later[b"data"])
+    return StoredRequest(
+        binding.expires, binding.origin, process, listener, later[b"from"], later[b"data"]
+    )
 
 
-class KeptRequests(Feature):
+class RequestStore(Feature):
     """One worker's access to the shared table of stored requests; `process` is its PID."""
 
     def __init__(self, worker: WorkerContext, table: LocationTable, process: int) -> None:
@@ -73,29 +75,29 @@ class KeptRequests(Feature):
 
     def on_long_wait(self, relay: Relay, until: int) -> bytes:
         """Store a ringing INVITE, so that its policy resumes elsewhere after a crash (R22)."""
-        key = key_of(relay.message)
-        return key if self.keep(key, relay, until) else b""
+        key = stored_request_key(relay.message)
+        return key if self.store(key, relay, until) else b""
 
     def on_wait_ended(self, key: bytes) -> None:
         """Remove a stored INVITE whose relay has ended."""
         self.remove(key)
 
-    def until(self, key: bytes) -> int:
+    def stored_until(self, key: bytes) -> int:
         """Return the expiry time of an already stored request, or 0 if it is not stored."""
-        row = row_in(self.table.snapshot(key)[0])
+        row = decode_stored_request(self.table.read_with_stamp(key)[0])
         return row.until if row is not None else 0
 
-    def keep(self, key: bytes, relay: Relay, until: int) -> bool:
+    def store(self, key: bytes, relay: Relay, until: int) -> bool:
         """Store a request until the wall-clock second `until`; return False if that fails."""
         origin, source = self.worker.registrar.rules.node, relay.source
         data = relay.message.data
-        row = Row(until, origin, self.process, relay.listener, source.sockaddr, data)
-        return self._write(key, row.binding())
+        row = StoredRequest(until, origin, self.process, relay.listener, source.sockaddr, data)
+        return self._write(key, row.to_binding())
 
     def remove(self, key: bytes) -> None:
         """Expire a stored request now, so that its removal is replicated to other nodes."""
-        if self.table.snapshot(key)[0] is not None:
-            ended = Binding(CONTACT)
+        if self.table.read_with_stamp(key)[0] is not None:
+            ended = Binding(PLACEHOLDER_CONTACT)
             ended.expires, ended.origin = self.worker.wall, self.worker.registrar.rules.node
             self._write(key, ended)
 
@@ -103,29 +105,29 @@ class KeptRequests(Feature):
         """Write a row with a new version; return False on failure."""
         binding.version = self.worker.clock.tick(self.worker.wall_ms, 0)
         try:
-            return commit_bindings(self.table, key, self.table.snapshot(key)[1], [binding])
+            return commit_bindings(self.table, key, self.table.read_with_stamp(key)[1], [binding])
         except ShmError:
             return False
 
     def sweep(self, horizon: ExpiryHorizon) -> None:
         """Delete expired rows from the table."""
-        for keys in in_parts(partial(self.table.due, horizon.now), SCANNED):
+        for keys in iter_batches(partial(self.table.scan_expired, horizon.now), SCAN_BATCH_ROWS):
             for key in keys:
                 try:
-                    expire(self.table, key, horizon)
+                    expire_bindings(self.table, key, horizon)
                 except ShmError:
                     continue
 
-    def rows(self) -> list[Row]:
+    def rows(self) -> list[StoredRequest]:
         """Return the unexpired stored requests of all nodes."""
-        rows: list[Row] = []
-        for found in in_parts(self.table.scan, SCANNED):
-            waiting = [row_in(payload) for _, payload in found]
+        rows: list[StoredRequest] = []
+        for found in iter_batches(self.table.scan, SCAN_BATCH_ROWS):
+            waiting = [decode_stored_request(payload) for _, payload in found]
             rows += [row for row in waiting if row is not None and row.until > self.worker.wall]
         return rows
 
 
-def key_of(request: Message, phone: bytes = b"") -> bytes:
+def stored_request_key(request: Message, phone: bytes = b"") -> bytes:
     """Return the table key for a request and the phone it waits for; equal on all workers."""
     told = (request.branch, request.call_id, request.from_tag, phone)
     return blake2b(b"\0".join(told), digest_size=16).digest()

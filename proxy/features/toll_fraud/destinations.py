@@ -15,7 +15,7 @@ from typing import Final
 
 from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
-from proxy.core.next_hop.locate import literal
+from proxy.core.next_hop.locate import literal_address
 from proxy.core.relay import Relay
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.layout import CALLER_CERTIFIED, LEG_TAG
@@ -96,7 +96,7 @@ def address_in_uri(uri: bytes) -> Address | None:
         parsed = parse_uri(uri)
     except BadMessage:
         return None
-    return literal(parsed.maddr or parsed.host, parsed.port or SIP_PORT)
+    return literal_address(parsed.maddr or parsed.host, parsed.port or SIP_PORT)
 
 
 def mark_referred(relay: Relay, target: Target) -> None:
@@ -134,7 +134,7 @@ def proven_hosts(worker: WorkerContext, binding: Target) -> list[bytes]:
     hosts: list[bytes] = []
     for text in binding.registered_from.split():
         hosts.append(canonical_host(text))
-        address = literal(hosts[-1], 0)
+        address = literal_address(hosts[-1], 0)
         if address is None or not is_protected_host(worker, address):
             break
     return hosts
@@ -184,7 +184,7 @@ def dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
     dialog, method = relay.dialog, relay.message.method
     if dialog is not None and dialog.leg >= 0:
         record = dialog.record()
-        leg = record.callee(leg_string(dialog.payload, dialog.leg, LEG_TAG)) or Leg()
+        leg = record.find_callee(leg_string(dialog.payload, dialog.leg, LEG_TAG)) or Leg()
         to_caller = not dialog.from_caller
         if not record.source or to_caller or leg.destination:
             is_party = party_may_reach(relay.worker, record, leg, to_caller, address, method)

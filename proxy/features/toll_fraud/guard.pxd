@@ -1,6 +1,6 @@
 cimport cython
 from proxy.core.hooks cimport Feature
-from proxy.core.local_names cimport Identity
+from proxy.core.local_names cimport ServerIdentity
 from proxy.core.relay cimport Relay
 from proxy.core.request cimport ServerRequest
 from proxy.features.toll_fraud.protected cimport ProtectedAddresses
@@ -14,7 +14,7 @@ cdef class TollFraudGuard(Feature):
     @cython.locals(received=ServerRequest)
     cpdef before_relay(self, object request, list targets)
     cpdef on_default_target(self, Relay relay, Target target, bint own_route)
-    @cython.locals(protected=ProtectedAddresses, identity=Identity, is_suspect=bint,
+    @cython.locals(protected=ProtectedAddresses, identity=ServerIdentity, is_suspect=bint,
                    to_protected=bint, from_trusted=bint)
     cpdef int check_destination(
         self, Relay relay, Target target, Address address, bint by_dns) except -1

@@ -39,7 +39,7 @@ class TollFraudGuard(Feature):
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
         """Reject a REFER whose sender may not send it to these targets."""
         received: ServerRequest = request
-        if _is_refer(received.message) and not received.from_home:
+        if _is_refer(received.message) and not received.is_from_peer_node:
             screen_refer(request, targets)
 
     def on_default_target(self, relay: Relay, target: Target, own_route: bool) -> None:

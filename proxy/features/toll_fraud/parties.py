@@ -9,21 +9,21 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from proxy.core.context import WorkerContext
-from proxy.dialog.bridge import is_there
+from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import account_of
-from proxy.dialog.layout import LEG_ELSEWHERE, LEG_TAG
+from proxy.dialog.ended_call import caller_account
+from proxy.dialog.layout import LEG_NOT_REGISTERED, LEG_TAG
 from proxy.dialog.record import leg_string
 from proxy.errors import BadMessage
 from proxy.features.auth.authentication import Authentication
-from proxy.features.home_nodes.forwarding import Homes
+from proxy.features.home_nodes.forwarding import HomeNodes
 from proxy.features.toll_fraud.destinations import address_in_uri, is_protected, proven_hosts
 from proxy.features.toll_fraud.protected import host_in
 from proxy.registrar.lookup import Target, lookup
 from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.uri import parse_uri
-from proxy.subscriptions.user_calls import place_of
+from proxy.subscriptions.user_calls import normalize_contact
 
 
 class Party(NamedTuple):
@@ -37,7 +37,7 @@ class Party(NamedTuple):
 def parties_of(worker: WorkerContext, dialog: Dialog) -> tuple[Party, Party]:
     """Return the sender and the receiver of the request for which `dialog` was found."""
     record = dialog.record()
-    leg = record.callee(leg_string(dialog.payload, dialog.leg, LEG_TAG)) or Leg()
+    leg = record.find_callee(leg_string(dialog.payload, dialog.leg, LEG_TAG)) or Leg()
     caller, callee = party_at(worker, record, leg, True), party_at(worker, record, leg, False)
     return (caller, callee) if dialog.from_caller else (callee, caller)
 
@@ -46,13 +46,13 @@ def party_at(worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: b
     """Return the caller of a dialog, or its callee `leg`."""
     seen = record.source if is_caller else leg.destination
     host = host_in(b"sip:" + seen) if seen else b""
-    if not is_there(record, is_caller):
+    if not is_party_present(record, is_caller):
         return Party(b"", host, None)
     if not is_caller:
         aor = record.answered_by or local_aor(worker, record.to_uri)
-        binding = binding_at(worker, aor, leg.contact, host, bool(leg.flags & LEG_ELSEWHERE))
+        binding = binding_at(worker, aor, leg.contact, host, bool(leg.flags & LEG_NOT_REGISTERED))
         return Party(aor if binding is not None else b"", host, binding)
-    account, claimed = account_of(record), local_aor(worker, record.from_uri)
+    account, claimed = caller_account(record), local_aor(worker, record.from_uri)
     binding = binding_at(worker, account or claimed, record.caller.contact, host, True)
     if account and binding is None:  # the password has proven the user, wherever the phone is now
         binding = matching(bindings_of(worker, account), record.caller.contact)
@@ -75,17 +75,20 @@ def binding_at(
 def bindings_of(worker: WorkerContext, aor: bytes) -> list[Target]:
     """Return the live bindings of an AoR; none for an empty one."""
     registrar = worker.registrar
-    return lookup(registrar.table, aor, "", worker.wall, registrar.faults) if aor else []
+    return lookup(registrar.table, aor, "", worker.wall, registrar.error_counts) if aor else []
 
 
 def matching(bindings: list[Target], contact: bytes) -> Target | None:
     """Return the binding that has this Contact."""
-    return next((each for each in bindings if place_of(each.uri) == place_of(contact)), None)
+    return next(
+        (each for each in bindings if normalize_contact(each.uri) == normalize_contact(contact)),
+        None,
+    )
 
 
 def is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     """Return True if requests for a binding are sent to `host`, or come from there."""
-    homes = worker.features.get(Homes)
+    homes = worker.features.get(HomeNodes)
     home = b"" if homes is None else homes.others.get(binding.origin, b"")
     if home and host_in(b"sip:" + home) == host:
         return True
@@ -115,4 +118,4 @@ def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
 def are_colleagues(worker: WorkerContext, one: bytes, other: bytes) -> bool:
     """Return True if two AoRs are in the same domain, or domains do not separate users."""
     same = one.rpartition(b"@")[2] == other.rpartition(b"@")[2]
-    return same or not worker.registrar.rules.domains.apart
+    return same or not worker.registrar.rules.domains.has_separate_users

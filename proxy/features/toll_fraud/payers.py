@@ -5,7 +5,7 @@ from __future__ import annotations
 from proxy.core.context import WorkerContext
 from proxy.core.user import User
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.ended_call import account_of
+from proxy.dialog.ended_call import caller_account
 from proxy.features.auth.authentication import Authentication
 from proxy.features.toll_fraud.parties import bindings_of, local_aor
 
@@ -29,6 +29,7 @@ def recall_payer(worker: WorkerContext, record: DialogRecord, target: bytes) -> 
     """
     aor = local_aor(worker, target)
     is_proven = (
-        aor in (record.forwarded_by, account_of(record)) or Authentication not in worker.features
+        aor in (record.forwarded_by, caller_account(record))
+        or Authentication not in worker.features
     )
     return user_with(worker, aor) if aor and (is_proven or bindings_of(worker, aor)) else None

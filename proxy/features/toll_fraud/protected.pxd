@@ -1,5 +1,5 @@
 cimport cython
-from proxy.core.local_names cimport Identity
+from proxy.core.local_names cimport ServerIdentity
 from proxy.sip.address cimport Address
 
 
@@ -12,7 +12,7 @@ cdef class ProtectedAddresses:
     cdef long long _revision
     cdef dict _groups
     @cython.locals(host=bytes)
-    cpdef bint contains(self, Identity identity, Address address) except -1
+    cpdef bint contains(self, ServerIdentity identity, Address address) except -1
     cpdef int group_of(self, bytes host) except -2
     cpdef bint trusts(self, Address source) except -1
 

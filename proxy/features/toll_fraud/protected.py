@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from proxy.core.local_names import Identity
+from proxy.core.local_names import ServerIdentity
 from proxy.core.registry import Features
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import ANY_GROUP, AddressGroups
-from proxy.registrar.domains import plain_domain
-from proxy.sip.address import Address, address_of
+from proxy.registrar.domains import normalize_domain
+from proxy.sip.address import Address, parse_address
 from proxy.sip.uri import parse_uri
 
 CACHED_HOSTS = 65_536
@@ -42,7 +42,7 @@ class ProtectedAddresses:
         """Replace the hosts of the other cluster nodes and of the virtual IPs."""
         self.peers = frozenset([canonical_host(host) for host in hosts])
 
-    def contains(self, identity: Identity, address: Address) -> bool:
+    def contains(self, identity: ServerIdentity, address: Address) -> bool:
         """Return True if `address` is protected."""
         host, gateways = host_of(address), self.gateways
         if gateways is not None and host in gateways.sources.hosts:
@@ -89,9 +89,9 @@ def host_of(address: Address) -> bytes:
 def canonical_host(host: bytes) -> bytes:
     """Return the spelling by which an IP address or a host name is compared."""
     try:
-        return host_of(address_of(host, 0))
+        return host_of(parse_address(host, 0))
     except ValueError:
-        return plain_domain(host)
+        return normalize_domain(host)
 
 
 def host_in(uri: bytes) -> bytes:

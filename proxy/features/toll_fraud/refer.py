@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay import Relay
-from proxy.dialog.bridge import plan_in
+from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.rejection_sources import FORBIDDEN_REFER
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
@@ -41,10 +41,10 @@ async def identify_sender(
     relay: Relay = request.relaying
     if not is_exempt(relay) and not is_checked_by_peer(relay):
         dialog = request.dialog
-        plan = None if dialog is None else plan_in(dialog.payload)
+        plan = None if dialog is None else read_transfer_state(dialog.payload)
         parties = tracked_parties(relay)
         if plan is not None and plan.refer == request.message.data:  # accepted by a dead worker
-            relay.account = b"@".join(plan.user.split(b"\0")[::2])
+            relay.account = b"@".join(plan.billed_user.split(b"\0")[::2])
         elif parties is not None and is_sent_by_user(relay, parties[0]):
             relay.account = parties[0].aor
         elif request.is_from_us and await authenticate(request, own=False) is None:
@@ -109,4 +109,4 @@ def reject_refer(request: ProxyRequest, objection: bytes) -> None:
     """Respond 403 to a REFER, and log and count it."""
     request.worker.counters.add(FORBIDDEN_REFERS, 1)
     report_denial(request.relaying, FORBIDDEN_REFER, FORBIDDEN, objection)
-    request.refuse(FORBIDDEN)
+    request.reject(FORBIDDEN)

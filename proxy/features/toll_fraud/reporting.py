@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from proxy.core.relay import Relay
-from proxy.dialog.ended_call import address_in
-from proxy.shm.history import LONGEST, Event, EventKind
+from proxy.dialog.ended_call import user_at_host
+from proxy.shm.history import MAX_TEXT_BYTES, EventKind, HistoryEvent
 
 
 def report_denial(
@@ -23,16 +23,16 @@ def report_denial(
         user=owner or relay.account or message.from_uri,
         reason=detail,
     )
-    if worker.log.remembers and message.method != "ACK":
-        event = Event(
+    if worker.log.has_history and message.method != "ACK":
+        event = HistoryEvent(
             EventKind.CALL,
             worker.wall_ms,
-            relay.account or address_in(message.from_uri),
-            owner or address_in(message.to_uri),
+            relay.account or user_at_host(message.from_uri),
+            owner or user_at_host(message.to_uri),
             relay.source.hostport,
             message.call_id,
             refuser,
-            detail[:LONGEST],
+            detail[:MAX_TEXT_BYTES],
             code=status,
         )
-        worker.log.keep(event)
+        worker.log.add_to_history(event)

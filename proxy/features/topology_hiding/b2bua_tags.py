@@ -14,31 +14,36 @@ from operator import add
 
 import cython
 
-from proxy.core.signing.encryption import opened, remember, sealed
+from proxy.core.signing.encryption import cache_put, decrypt_token, encrypt_token
 from proxy.core.signing.signer import Signer
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, Hidden, hidden_with
+from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, HidingState, hiding_state_of_leg
 from proxy.errors import BadMessage
-from proxy.features.topology_hiding.call_ids import call_id_meant, call_id_shown
-from proxy.features.topology_hiding.external_headers import Changes, rewritten
+from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
+from proxy.features.topology_hiding.external_headers import Changes, rewrite_message
 from proxy.limits.bounds import TAG_BYTES
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REPLACES, TO
 from proxy.sip.message import Message, parse
-from proxy.sip.references import NAME_THEIR_OWN, NAMED, parts_of_name, shifted
+from proxy.sip.references import (
+    DIALOG_TAG_PARAM,
+    SAME_DIRECTION_METHODS,
+    shift_cseq_references,
+    split_dialog_ref,
+)
 
 if not cython.compiled:
-    from proxy.sip.grammar import cut, holds
+    from proxy.sip.grammar import contains_text, slice_bytes
 
 PREFIX = b"B2B"  # as in OpenSIPS' b2b modules
-BEGINNING = PREFIX + b"."
-BOUND = b"a tag"  # encryption context; differs from any Call-ID
-CALL_IDS = b"c"  # translation flag: the Call-ID is replaced
-TAGS = b"t"  # translation flag: the other party's tag is replaced
-TAG = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
-OWN = (b"to", b"local")  # the receiver's own tag in Replaces, Join or Target-Dialog
+TAG_PREFIX = PREFIX + b"."
+TAG_CONTEXT = b"a tag"  # encryption context; differs from any Call-ID
+TRANSLATE_CALL_ID = b"c"  # translation flag: the Call-ID is replaced
+TRANSLATE_TAGS = b"t"  # translation flag: the other party's tag is replaced
+TAG_PARAM = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
+RECEIVER_TAG_NAMES = (b"to", b"local")  # the receiver's own tag in Replaces, Join or Target-Dialog
 
 
-class Party:
+class DecodedTag:
     """The decrypted content of a B2BUA tag: the party, its dialog ID and its real tag."""
 
     def __init__(self, side: bytes, did: bytes, tag: bytes) -> None:
@@ -47,163 +52,177 @@ class Party:
         self.tag = tag
 
 
-def party_of(signer: Signer, tag: bytes) -> Party | None:
+def decode_tag(signer: Signer, tag: bytes) -> DecodedTag | None:
     """Decrypt a B2BUA tag; return None if this server did not generate it."""
-    if not tag.startswith(BEGINNING):
+    if not tag.startswith(TAG_PREFIX):
         return None
-    texts = opened(signer, BOUND, tag[len(BEGINNING) :])
-    return Party(*texts) if texts else None
+    texts = decrypt_token(signer, TAG_CONTEXT, tag[len(TAG_PREFIX) :])
+    return DecodedTag(*texts) if texts else None
 
 
-def tag_meant(signer: Signer, tag: bytes) -> bytes:
+def internal_tag(signer: Signer, tag: bytes) -> bytes:
     """Return the real tag behind a B2BUA tag; any other tag is returned unchanged."""
-    party = party_of(signer, tag)
+    party = decode_tag(signer, tag)
     return tag if party is None else party.tag
 
 
-def tag_shown(signer: Signer, hidden: Hidden, side: bytes, tag: bytes) -> bytes:
+def external_tag(signer: Signer, hidden: HidingState, side: bytes, tag: bytes) -> bytes:
     """Return the tag under which the other party sees `side`."""
-    if not hidden.stands_between or not tag:
+    if not hidden.is_b2bua or not tag:
         return tag
     did = hidden.did()
     name = side + b"\0" + did + b"\0" + tag
-    made = signer.shown.get(name)
+    made = signer.external_id_cache.get(name)
     if made is None:
-        made = BEGINNING + sealed(signer, BOUND, [side, did, tag])
+        made = TAG_PREFIX + encrypt_token(signer, TAG_CONTEXT, [side, did, tag])
         if len(made) > TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
-        remember(signer.shown, name, made)
+        cache_put(signer.external_id_cache, name, made)
     return made
 
 
 # -- messages -------------------------------------------------------------------------------------
 
 
-def names_shown(signer: Signer, hidden: Hidden, to_callee: bool, message: Message) -> Changes:
+def external_id_changes(
+    signer: Signer, hidden: HidingState, to_callee: bool, message: Message
+) -> Changes:
     """Return the Call-ID, tag and CSeq changes that hide one party from the other."""
     changes: Changes = {}
-    if to_callee and hidden.prefix:
+    if to_callee and hidden.call_id_prefix:
         caller = message.from_tag if message.is_request else message.to_tag
-        shown = call_id_shown(signer, hidden.prefix, message.call_id, caller)
+        shown = external_call_id(signer, hidden.call_id_prefix, message.call_id, caller)
         changes[message.first_of(CALL_ID)] = shown
-    if hidden.stands_between:
-        changes |= own_names(signer, hidden, to_callee, message)
+    if hidden.is_b2bua:
+        changes |= b2bua_id_changes(signer, hidden, to_callee, message)
     return changes
 
 
-def own_names(signer: Signer, hidden: Hidden, to_callee: bool, message: Message) -> Changes:
+def b2bua_id_changes(
+    signer: Signer, hidden: HidingState, to_callee: bool, message: Message
+) -> Changes:
     """Return the tag and CSeq changes for B2BUA mode; none in other modes."""
-    if not hidden.stands_between:
+    if not hidden.is_b2bua:
         return {}
     speaker = TO_CALLER if to_callee else TO_CALLEE
     header, tag = (FROM, message.from_tag) if message.is_request else (TO, message.to_tag)
-    changes = retagged(message, header, tag_shown(signer, hidden, speaker, tag))
-    shift = hidden.shift(to_callee) if message.is_request else 0
+    changes = tag_change(message, header, external_tag(signer, hidden, speaker, tag))
+    shift = hidden.cseq_offset(to_callee) if message.is_request else 0
     if shift > message.cseq:  # below the sender's first CSeq: out of order (RFC 3261 §12.2.2)
         raise BadMessage("CSeq: lower than before", 500)
-    return changes | (renumbered(message, -shift) if shift else {})
+    return changes | (cseq_shift_changes(message, -shift) if shift else {})
 
 
-def from_us(
+def externalize_request(
     signer: Signer, record: DialogRecord, callee: Leg, to_caller: bool, request: bytes
 ) -> bytes:
     """Translate the tag and CSeq of a server-generated in-dialog request in B2BUA mode."""
-    hidden = hidden_with(record, callee) if record.hidden else None
-    if hidden is None or not hidden.stands_between:
+    hidden = hiding_state_of_leg(record, callee) if record.topology_hiding else None
+    if hidden is None or not hidden.is_b2bua:
         return request
     message = parse(request)
-    return rewritten(message, own_names(signer, hidden, not to_caller, message))
+    return rewrite_message(message, b2bua_id_changes(signer, hidden, not to_caller, message))
 
 
-def ways_shown(hidden: Hidden, to_callee: bool) -> bytes:
-    """Encode what `names_shown` does to a request as flags and CSeq shift, for `names_meant`."""
-    ways: bytes = CALL_IDS if to_callee and hidden.prefix else b""
-    if hidden.stands_between:
-        ways += TAGS + b"%d" % hidden.shift(to_callee)
+def encode_translation(hidden: HidingState, to_callee: bool) -> bytes:
+    """Encode what `external_id_changes` does to a request as flags and CSeq shift, for
+    `internal_id_changes`.
+    """
+    ways: bytes = TRANSLATE_CALL_ID if to_callee and hidden.call_id_prefix else b""
+    if hidden.is_b2bua:
+        ways += TRANSLATE_TAGS + b"%d" % hidden.cseq_offset(to_callee)
     return ways
 
 
-def names_meant(signer: Signer, message: Message, ways: bytes) -> Changes:
+def internal_id_changes(signer: Signer, message: Message, translation: bytes) -> Changes:
     """Return the changes that restore the internal Call-ID, tag and CSeq of a received message."""
     changes: Changes = {}
-    if holds(ways, TAGS):
+    if contains_text(translation, TRANSLATE_TAGS):
         header, tag = (TO, message.to_tag) if message.is_request else (FROM, message.from_tag)
-        changes |= retagged(message, header, tag_meant(signer, tag))
-    if holds(ways, CALL_IDS):
-        changes[message.first_of(CALL_ID)] = call_id_meant(signer, message.call_id)
-    shift = int(ways.strip(CALL_IDS + TAGS) or 0)
-    return changes | (renumbered(message, shift) if shift else {})
+        changes |= tag_change(message, header, internal_tag(signer, tag))
+    if contains_text(translation, TRANSLATE_CALL_ID):
+        changes[message.first_of(CALL_ID)] = internal_call_id(signer, message.call_id)
+    shift = int(translation.strip(TRANSLATE_CALL_ID + TRANSLATE_TAGS) or 0)
+    return changes | (cseq_shift_changes(message, shift) if shift else {})
 
 
-def as_meant(signer: Signer, response: Message) -> Message:
+def internalize_response(signer: Signer, response: Message) -> Message:
     """Restore the internal tags in a response to a server-generated request."""
     changes: Changes = {}
     for header, tag in ((FROM, response.from_tag), (TO, response.to_tag)):
-        if tag.startswith(BEGINNING):
-            changes |= retagged(response, header, tag_meant(signer, tag))
-    return parse(rewritten(response, changes)) if changes else response
+        if tag.startswith(TAG_PREFIX):
+            changes |= tag_change(response, header, internal_tag(signer, tag))
+    return parse(rewrite_message(response, changes)) if changes else response
 
 
-def retagged(message: Message, header: int, tag: bytes) -> Changes:
+def tag_change(message: Message, header: int, tag: bytes) -> Changes:
     """Return the change that sets the tag of a message's From or To header."""
     index = message.first_of(header)
     at = message.from_at
     if header == TO:
         at = message.to_at
     if at[6] == at[4] + 5 and at[7] == message.value_end[index]:  # no parameter but ;tag=
-        return {index: cut(message.data, message.value_start[index], at[6]) + tag}
+        return {index: slice_bytes(message.data, message.value_start[index], at[6]) + tag}
     return {index: with_tag(message.value(index), tag)}
 
 
 def with_tag(value: bytes, tag: bytes) -> bytes:
     """Return a From or To value with its tag replaced, wherever the tag parameter is."""
     params = value.rfind(b">") + 1
-    return value[:params] + TAG.sub(lambda found: found[1] + tag, value[params:])
+    return value[:params] + TAG_PARAM.sub(lambda found: found[1] + tag, value[params:])
 
 
-def renumbered(message: Message, by: int) -> Changes:
+def cseq_shift_changes(message: Message, by: int) -> Changes:
     """Return the changes that add `by` to the CSeq and to references to it, such as RAck."""
     method = message.method if message.is_request else message.cseq_method
     changes: Changes = {message.first_of(CSEQ): b"%d %b" % (message.cseq + by, method.encode())}
-    if message.is_request and method in NAME_THEIR_OWN:
-        changes |= shifted(message, partial(add, by))
+    if message.is_request and method in SAME_DIRECTION_METHODS:
+        changes |= shift_cseq_references(message, partial(add, by))
     return changes
 
 
 # -- headers that identify a dialog ---------------------------------------------------------------
 
 
-def call_meant(signer: Signer, value: bytes) -> bytes:
+def internal_dialog_ref(signer: Signer, value: bytes) -> bytes:
     """Restore the internal Call-ID and tags in a Replaces, Join or Target-Dialog value."""
     call_id, semicolon, tags = value.partition(b";")
-    own = NAMED.sub(lambda found: found[1] + found[2] + tag_meant(signer, found[3]), tags)
-    return call_id_meant(signer, call_id.strip()) + semicolon + own
+    own = DIALOG_TAG_PARAM.sub(
+        lambda found: found[1] + found[2] + internal_tag(signer, found[3]), tags
+    )
+    return internal_call_id(signer, call_id.strip()) + semicolon + own
 
 
-def call_replaced(signer: Signer, replaces: bytes) -> tuple[bytes, bytes, bytes]:
+def parse_internal_replaces(signer: Signer, replaces: bytes) -> tuple[bytes, bytes, bytes]:
     """Return the internal Call-ID, to-tag (the receiver's) and from-tag of a Replaces value."""
-    return parts_of_name(call_meant(signer, replaces))
+    return split_dialog_ref(internal_dialog_ref(signer, replaces))
 
 
-def call_shown(signer: Signer, hidden: Hidden, to_callee: bool, value: bytes) -> bytes:
+def external_dialog_ref(
+    signer: Signer, hidden: HidingState, to_callee: bool, value: bytes
+) -> bytes:
     """Translate a Replaces, Join or Target-Dialog value to the identifiers one party sees."""
     speaker = TO_CALLER if to_callee else TO_CALLEE
 
     def show(found: re.Match[bytes]) -> bytes:
-        is_own = found[1].lower() in OWN
-        tag = found[3] if is_own else tag_shown(signer, hidden, speaker, found[3])
+        is_own = found[1].lower() in RECEIVER_TAG_NAMES
+        tag = found[3] if is_own else external_tag(signer, hidden, speaker, found[3])
         return found[1] + found[2] + tag
 
     call_id, semicolon, tags = value.partition(b";")
     if to_callee:
-        others = (found[3] for found in NAMED.finditer(tags) if found[1].lower() not in OWN)
-        call_id = call_id_shown(signer, hidden.prefix, call_id, next(others, b""))
-    return call_id + semicolon + NAMED.sub(show, tags)
+        others = (
+            found[3]
+            for found in DIALOG_TAG_PARAM.finditer(tags)
+            if found[1].lower() not in RECEIVER_TAG_NAMES
+        )
+        call_id = external_call_id(signer, hidden.call_id_prefix, call_id, next(others, b""))
+    return call_id + semicolon + DIALOG_TAG_PARAM.sub(show, tags)
 
 
 def replaced_tag(request: Message) -> bytes:
     """Return the receiver's tag from Replaces; in B2BUA mode only this identifies the target."""
-    for found in NAMED.finditer(request.header(REPLACES) or b""):
-        if found[1].lower() in OWN:
+    for found in DIALOG_TAG_PARAM.finditer(request.header(REPLACES) or b""):
+        if found[1].lower() in RECEIVER_TAG_NAMES:
             return found[3]
     return b""

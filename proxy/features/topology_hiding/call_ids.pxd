@@ -1,18 +1,18 @@
 cimport cython
 
-from proxy.core.signing.encryption cimport opened, remember, sealed
+from proxy.core.signing.encryption cimport decrypt_token, cache_put, encrypt_token
 from proxy.core.signing.signer cimport Signer
 from proxy.sip.grammar cimport Bytes, find_byte
 from proxy.sip.scanner cimport hash_call_id
 
-cdef bytes BOUND, LETTERS
-cdef int CALL_ID_BYTES, MOST
-cdef unsigned int BACK, FNV_PRIME, SHARDS
+cdef bytes CALL_ID_CONTEXT, LETTERS
+cdef int CALL_ID_BYTES, ASCII_LIMIT
+cdef unsigned int FNV_PRIME_INVERSE, FNV_PRIME, SHARDS
 
 @cython.locals(name=bytes, made=bytes, texts=list)
-cpdef bytes call_id_shown(Signer signer, bytes prefix, bytes call_id, bytes caller)
+cpdef bytes external_call_id(Signer signer, bytes prefix, bytes call_id, bytes caller)
 @cython.locals(letters=Bytes, count=int, i=int, k=int, one="unsigned int", third="unsigned int",
                before_last="unsigned int")
-cdef bytes ending(unsigned int begun, unsigned int wanted)
+cdef bytes shard_suffix(unsigned int prefix_hash, unsigned int target_hash)
 @cython.locals(at=Py_ssize_t, texts=list)
-cpdef bytes call_id_meant(Signer signer, bytes call_id)
+cpdef bytes internal_call_id(Signer signer, bytes call_id)

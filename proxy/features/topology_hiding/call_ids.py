@@ -12,7 +12,7 @@ from __future__ import annotations
 import cython
 
 from proxy.constants import FNV_PRIME
-from proxy.core.signing.encryption import opened, remember, sealed
+from proxy.core.signing.encryption import cache_put, decrypt_token, encrypt_token
 from proxy.core.signing.signer import Signer
 from proxy.limits.bounds import CALL_ID_BYTES
 from proxy.shm.shards import SHARDS
@@ -22,12 +22,12 @@ if not cython.compiled:
     from proxy.sip.grammar import find_byte
 
 LETTERS = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
-BACK = pow(FNV_PRIME, -1, SHARDS)
-MOST = 128  # upper bound of an ASCII character
-BOUND = b"a Call-ID"  # encryption context; differs from any real Call-ID
+FNV_PRIME_INVERSE = pow(FNV_PRIME, -1, SHARDS)
+ASCII_LIMIT = 128  # upper bound of an ASCII character
+CALL_ID_CONTEXT = b"a Call-ID"  # encryption context; differs from any real Call-ID
 
 
-def call_id_shown(signer: Signer, prefix: bytes, call_id: bytes, caller: bytes) -> bytes:
+def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller: bytes) -> bytes:
     """Return the masked Call-ID that the callee sees; `caller` is the caller's tag.
 
     The original is returned if there is no prefix or the masked Call-ID would be too long.
@@ -36,34 +36,36 @@ def call_id_shown(signer: Signer, prefix: bytes, call_id: bytes, caller: bytes) 
         return call_id
     # the NULs keep this key distinct from tag keys
     name = call_id + b"\0\0" + caller + b"\0" + prefix
-    made = signer.shown.get(name)
+    made = signer.external_id_cache.get(name)
     if made is None:
         texts = [call_id, b"%08x" % hash_call_id(caller)]
-        made = prefix + b"." + sealed(signer, BOUND, texts)
+        made = prefix + b"." + encrypt_token(signer, CALL_ID_CONTEXT, texts)
         if len(made) + 3 > CALL_ID_BYTES:
             return call_id
-        made += ending(hash_call_id(made), hash_call_id(call_id))
-        remember(signer.shown, name, made)
+        made += shard_suffix(hash_call_id(made), hash_call_id(call_id))
+        cache_put(signer.external_id_cache, name, made)
     return made
 
 
-def ending(begun: int, wanted: int) -> bytes:
-    """Return three letters that continue the hash `begun` to the shard of the hash `wanted`."""
+def shard_suffix(prefix_hash: int, target_hash: int) -> bytes:
+    """Return three letters that continue the hash `prefix_hash` to the shard of the hash
+    `target_hash`.
+    """
     letters = LETTERS
     count = len(LETTERS)
     # required hash state before the last multiplication
-    before_last = wanted % SHARDS * BACK % SHARDS
+    before_last = target_hash % SHARDS * FNV_PRIME_INVERSE % SHARDS
     for i in range(count):
-        one = (begun ^ letters[i]) % SHARDS * FNV_PRIME % SHARDS
+        one = (prefix_hash ^ letters[i]) % SHARDS * FNV_PRIME % SHARDS
         for k in range(count):
             third = ((one ^ letters[k]) % SHARDS * FNV_PRIME ^ before_last) % SHARDS
-            if third < MOST and find_byte(letters, 0, count, third) >= 0:
+            if third < ASCII_LIMIT and find_byte(letters, 0, count, third) >= 0:
                 return bytes((letters[i], letters[k], third))
     raise AssertionError("no three letters lead there")
 
 
-def call_id_meant(signer: Signer, call_id: bytes) -> bytes:
+def internal_call_id(signer: Signer, call_id: bytes) -> bytes:
     """Return the original of a masked Call-ID; any other Call-ID is returned unchanged."""
     at = call_id.rfind(b".")
-    texts = opened(signer, BOUND, call_id[at + 1 : -3]) if at >= 0 else []
+    texts = decrypt_token(signer, CALL_ID_CONTEXT, call_id[at + 1 : -3]) if at >= 0 else []
     return texts[0] if texts else call_id

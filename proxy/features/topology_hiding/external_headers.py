@@ -4,61 +4,67 @@ from __future__ import annotations
 
 import re
 
-from proxy.core.signing.encryption import sealed
+from proxy.core.signing.encryption import encrypt_token
 from proxy.core.signing.signer import Signer
-from proxy.dialog.topology_hiding import Hidden, contact_here
-from proxy.sip.draft import Draft
+from proxy.dialog.topology_hiding import HidingState, build_hiding_contact
+from proxy.sip.draft import BytesBuilder
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 
 CALL_ID_PREFIX = b"th"
 IS_WORD = re.compile(rb"[\w.!%*+`'~-]{0,32}").fullmatch  # a token (RFC 3261 §25.1) or empty
-NOBODY = b""  # not bound to a Call-ID: another call may use such a Contact
-_draft = Draft()
+NO_CALL_CONTEXT = b""  # not bound to a Call-ID: another call may use such a Contact
+_draft = BytesBuilder()
 
 Changes = dict[int, bytes | None]  # new header values by line index; None removes the line
 
 
-def contact_shown(signer: Signer, hidden: Hidden, side: bytes, contact: bytes) -> bytes:
+def external_contact(signer: Signer, hidden: HidingState, side: bytes, contact: bytes) -> bytes:
     """Return the masked Contact that leads through this server to `contact` of `side`."""
     if hidden.is_tracked:
-        return contact_here(hidden, side, contact)
-    info = b";thinfo=" + sealed(signer, NOBODY, [side, contact, *hidden.texts()], True)
-    return contact_here(hidden, side, contact, info)
+        return build_hiding_contact(hidden, side, contact)
+    info = b";thinfo=" + encrypt_token(
+        signer, NO_CALL_CONTEXT, [side, contact, *hidden.to_fields()], True
+    )
+    return build_hiding_contact(hidden, side, contact, info)
 
 
-def contacts_shown(signer: Signer, hidden: Hidden, side: bytes, message: Message) -> Changes:
+def external_contact_changes(
+    signer: Signer, hidden: HidingState, side: bytes, message: Message
+) -> Changes:
     """Return the changes that mask a message's Contacts, or remove them without our Route."""
     changes: Changes = {}
-    for index in lines_of(message, CONTACT):
+    for index in header_line_indexes(message, CONTACT):
         contact = contact_uri(message.value(index))
-        changes[index] = contact_shown(signer, hidden, side, contact) if hidden.ours else None
+        changes[index] = (
+            external_contact(signer, hidden, side, contact) if hidden.own_routes else None
+        )
     return changes
 
 
-def rewritten(message: Message, changes: Changes, lines: bytes = b"") -> bytes:
+def rewrite_message(message: Message, changes: Changes, lines: bytes = b"") -> bytes:
     """Return a message's bytes with `changes` applied and the header `lines` appended."""
     data = message.data
     draft = _draft
-    draft.begin()
+    draft.reset()
     at = message.start
     for index in sorted(changes):
         changed = changes[index]
         if changed is None:
-            draft.add_part(data, at, message.name_start[index])
+            draft.add_slice(data, at, message.name_start[index])
         else:
-            draft.add_part(data, at, message.value_start[index])
+            draft.add_slice(data, at, message.value_start[index])
             draft.add(changed)
             draft.add(b"\r\n")
         at = message.name_start[index + 1]
-    draft.add_part(data, at, message.headers_end)
+    draft.add_slice(data, at, message.headers_end)
     draft.add(lines)
-    draft.add_part(data, message.headers_end, message.body_end)
-    return draft.take()
+    draft.add_slice(data, message.headers_end, message.body_end)
+    return draft.to_bytes()
 
 
-def lines_of(message: Message, header: int) -> list[int]:
+def header_line_indexes(message: Message, header: int) -> list[int]:
     """Return the indexes of all lines of a header."""
     found = []
     index = message.first_of(header)

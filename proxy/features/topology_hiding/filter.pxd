@@ -3,9 +3,9 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport TopologyFilter
 from proxy.core.relay cimport Relay
 from proxy.dialog.dialog cimport Dialog
-from proxy.features.topology_hiding.outgoing cimport build_hidden
-from proxy.features.topology_hiding.requests cimport uncovered
-from proxy.features.topology_hiding.responses cimport concealed, revealed
+from proxy.features.topology_hiding.outgoing cimport build_hidden_request
+from proxy.features.topology_hiding.requests cimport unhide_request
+from proxy.features.topology_hiding.responses cimport hide_response, unhide_response
 from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 

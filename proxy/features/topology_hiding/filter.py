@@ -6,11 +6,16 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import TopologyFilter
 from proxy.core.relay import Relay
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.topology_hiding import Hidden
-from proxy.features.topology_hiding.b2bua_tags import call_meant
-from proxy.features.topology_hiding.outgoing import build_hidden, hidden_before
-from proxy.features.topology_hiding.requests import uncovered
-from proxy.features.topology_hiding.responses import answer_shown, concealed, refresh, revealed
+from proxy.dialog.topology_hiding import HidingState
+from proxy.features.topology_hiding.b2bua_tags import internal_dialog_ref
+from proxy.features.topology_hiding.outgoing import build_hidden_request, hiding_of_invite
+from proxy.features.topology_hiding.requests import unhide_request
+from proxy.features.topology_hiding.responses import (
+    apply_stateless_refresh,
+    hide_local_response,
+    hide_response,
+    unhide_response,
+)
 from proxy.registrar.lookup import Target
 from proxy.sip.message import Message
 
@@ -25,38 +30,38 @@ class TopologyHiding(TopologyFilter):
         self.worker = worker
         self.used_by_policy = False  # the policy calls hide() or stand_between() somewhere
 
-    def restore_request(self, request: Message) -> tuple[Message, Hidden | None] | None:
+    def restore_request(self, request: Message) -> tuple[Message, HidingState | None] | None:
         """Return the internal form of a request to a Contact that this server has issued."""
-        return uncovered(self.worker, request)
+        return unhide_request(self.worker, request)
 
     def restore_response(self, response: Message) -> Message:
         """Return a response with the Via and Record-Route headers that its request had."""
-        return revealed(self.worker, response)
+        return unhide_response(self.worker, response)
 
     def restore_replaces(self, value: bytes) -> bytes:
         """Return a Replaces value with the internal Call-ID and tags."""
-        return call_meant(self.worker.signer, value)
+        return internal_dialog_ref(self.worker.signer, value)
 
-    def state_of_invite(self, request: Message) -> Hidden | None:
+    def state_of_invite(self, request: Message) -> HidingState | None:
         """Return the state in the dialog record, else the default if the policy hides calls."""
-        known = hidden_before(self.worker, request)
-        return Hidden() if known is None and self.used_by_policy else known
+        known = hiding_of_invite(self.worker, request)
+        return HidingState() if known is None and self.used_by_policy else known
 
     def build_request(
         self, relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
     ) -> bytes:
         """Return the datagram of a branch that shows only this server's Via and Contact."""
-        return build_hidden(relay, target, branch, listener, breadth)
+        return build_hidden_request(relay, target, branch, listener, breadth)
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
         """Return a forwarded response without the other leg's Contact and Record-Route."""
-        return concealed(self.worker, response, datagram, dialog)
+        return hide_response(self.worker, response, datagram, dialog)
 
     def rewrite_local_response(self, relay: Relay, datagram: bytes) -> bytes:
         """Return a local response with the Call-ID and tags that its receiver knows."""
-        return answer_shown(relay, datagram)
+        return hide_local_response(relay, datagram)
 
     def on_stateless_response(self, response: Message) -> None:
         """Store the target refresh that the Via of a 2xx response carries in the dialog record."""
         if response.via.param(b"th"):
-            refresh(self.worker, response)
+            apply_stateless_refresh(self.worker, response)

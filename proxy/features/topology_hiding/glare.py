@@ -5,28 +5,31 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.constants import reason_phrase
-from proxy.dialog.bridge import later_field
-from proxy.errors import Refused
-from proxy.features.topology_hiding.session_timers import check_interval, refresh_answered
-from proxy.transaction.states import State
+from proxy.dialog.bridge import read_extension_field
+from proxy.errors import RequestRejected
+from proxy.features.topology_hiding.session_timers import (
+    check_session_interval,
+    reply_to_session_refresh,
+)
+from proxy.transaction.states import TransactionState
 
 if TYPE_CHECKING:
     from proxy.dialog.dialog import Dialog
 
 Relay = Any  # avoids a circular import
-LATER: Final = b"Retry-After: 5\r\n"  # §14.2 asks for up to ten seconds
+RETRY_AFTER: Final = b"Retry-After: 5\r\n"  # §14.2 asks for up to ten seconds
 
 
-def answer_for_both(relay: Relay, dialog: Dialog) -> None:
+def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
     """Raise Refused with the response if the B2BUA replies to an in-dialog request itself."""
     if relay.invite:
-        check_interval(relay.message)
-        take_turn(relay, dialog)
+        check_session_interval(relay.message)
+        check_reinvite_glare(relay, dialog)
     elif relay.message.method == "UPDATE" and relay.hiding.has_timers and dialog.is_live:
-        refresh_answered(relay, dialog)
+        reply_to_session_refresh(relay, dialog)
 
 
-def take_turn(relay: Relay, dialog: Dialog) -> None:
+def check_reinvite_glare(relay: Relay, dialog: Dialog) -> None:
     """Admit a re-INVITE unless another one is pending; else raise Refused with 491 or 500.
 
     The sender gets 100 Trying at once, as from a UA. The dialog record stores the transaction key
@@ -35,11 +38,13 @@ def take_turn(relay: Relay, dialog: Dialog) -> None:
     """
     worker = relay.worker
     layer = worker.layer
-    own = layer.invite_of(relay.message)
-    other = layer.servers.find("INVITE", later_field(dialog.payload, b"asked"))
-    if other is not None and other is not own and other.state < State.COMPLETED:
+    own = layer.find_cancelled_invite(relay.message)
+    other = layer.servers.find("INVITE", read_extension_field(dialog.payload, b"asked"))
+    if other is not None and other is not own and other.state < TransactionState.COMPLETED:
         status = 500 if other.user.relaying.from_caller == relay.from_caller else 491
-        raise Refused(reason_phrase(status).decode(), status, LATER if status == 500 else b"")
+        raise RequestRejected(
+            reason_phrase(status).decode(), status, RETRY_AFTER if status == 500 else b""
+        )
     if own is not None:
         layer.timers.start(worker.now, 0.0, own.user, 0)
-        dialog.tell(lambda payload: {b"asked": own.key})
+        dialog.update_extensions(lambda payload: {b"asked": own.key})

@@ -2,24 +2,30 @@ cimport cython
 
 from proxy.core.relay cimport Relay
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.topology_hiding cimport Hidden, hidden_in
-from proxy.dialog.record cimport key_of
-from proxy.dialog.route_set cimport target_of
-from proxy.features.topology_hiding.b2bua_tags cimport names_shown, ways_shown
-from proxy.features.topology_hiding.external_headers cimport contacts_shown, lines_of, rewritten
-from proxy.core.signing.encryption cimport sealed
+from proxy.dialog.topology_hiding cimport HidingState, read_hiding_state
+from proxy.dialog.record cimport dialog_key
+from proxy.dialog.route_set cimport remote_target
+from proxy.features.topology_hiding.b2bua_tags cimport external_id_changes, encode_translation
+from proxy.features.topology_hiding.external_headers cimport (
+    external_contact_changes,
+    header_line_indexes,
+    rewrite_message,
+)
+from proxy.core.signing.encryption cimport encrypt_token
 from proxy.core.signing.signer cimport Signer
 from proxy.shm.packed cimport get_u32
-from proxy.sip.grammar cimport holds
+from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message, parse
 
-cdef int AT_FLAGS, AT_LEGS, HEAD, JOINT, RECORD_ROUTE, VIA
+cdef int AT_FLAGS, AT_LEGS, HEADER_BYTES, HAS_BRIDGE_STATE, RECORD_ROUTE, VIA
 
-@cython.locals(hidden=Hidden, there=Hidden, message=Message, came=Message, dialog=Dialog,
+@cython.locals(hidden=HidingState, there=HidingState, message=Message, came=Message, dialog=Dialog,
                signer=Signer, from_caller=bint, to_callee=bint, side=bytes, kind=bytes, vias=list,
                changes=dict, below=bytes, asker=bytes, asked=bytes, secret=bytes, lines=bytes,
                texts=list, back=bytes)
-cpdef bytes build_hidden(Relay relay, object target, bytes branch, int listener, int breadth)
-cdef Hidden hidden_there(Dialog dialog, Hidden hidden)
+cpdef bytes build_hidden_request(
+    Relay relay, object target, bytes branch, int listener, int breadth
+)
+cdef HidingState outgoing_leg_hiding(Dialog dialog, HidingState hidden)
 @cython.locals(routes=list, flags=bytes, own=int, ours=bytes, to_caller=bytes, cseq="long long")
-cdef Hidden hidden_by(Message request, Hidden hidden, Relay relay)
+cdef HidingState hiding_from_request(Message request, HidingState hidden, Relay relay)

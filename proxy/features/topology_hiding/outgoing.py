@@ -11,34 +11,38 @@ from typing import TYPE_CHECKING
 import cython
 
 from proxy.core.relay import Relay
-from proxy.core.signing.encryption import sealed
+from proxy.core.signing.encryption import encrypt_token
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AT_FLAGS, AT_LEGS, HEAD, JOINT
-from proxy.dialog.nat import sender_reached_at
-from proxy.dialog.record import key_of
-from proxy.dialog.route_set import target_of
+from proxy.dialog.layout import AT_FLAGS, AT_LEGS, HAS_BRIDGE_STATE, HEADER_BYTES
+from proxy.dialog.nat import sender_real_address
+from proxy.dialog.record import dialog_key
+from proxy.dialog.route_set import remote_target
 from proxy.dialog.topology_hiding import (
+    FLAG_TRACKED,
     TO_CALLEE,
     TO_CALLER,
-    TRACKED,
-    Hidden,
-    hidden_in,
-    nameless,
+    HidingState,
+    hiding_state_for_bridge,
+    read_hiding_state,
 )
-from proxy.features.topology_hiding.b2bua_tags import names_shown, ways_shown
+from proxy.features.topology_hiding.b2bua_tags import encode_translation, external_id_changes
 from proxy.features.topology_hiding.external_headers import (
     Changes,
-    contacts_shown,
-    lines_of,
-    rewritten,
+    external_contact_changes,
+    header_line_indexes,
+    rewrite_message,
 )
-from proxy.features.topology_hiding.session_timers import REFRESHING, request_timed, wanted
+from proxy.features.topology_hiding.session_timers import (
+    REFRESH_METHODS,
+    parse_session_timer,
+    request_timer_changes,
+)
 from proxy.sip.header_ids import RECORD_ROUTE, VIA
 from proxy.sip.message import Message, parse
 
 if not cython.compiled:
     from proxy.shm.words import get_u32
-    from proxy.sip.grammar import holds
+    from proxy.sip.grammar import contains_text
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
@@ -46,10 +50,12 @@ if TYPE_CHECKING:
     from proxy.sip.address import Address
 
 
-NEW = b"n"  # an initial or out-of-dialog request
+INITIAL_REQUEST = b"n"  # an initial or out-of-dialog request
 
 
-def build_hidden(relay: Relay, target: Target, branch: bytes, listener: int, breadth: int) -> bytes:
+def build_hidden_request(
+    relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
+) -> bytes:
     """Build a branch's request like `Relay.build`, then remove the topology information.
 
     The removed data is encrypted into our Via and comes back in the response.
@@ -66,79 +72,89 @@ def build_hidden(relay: Relay, target: Target, branch: bytes, listener: int, bre
     side = TO_CALLER if from_caller else TO_CALLEE  # the direction of its responses
     kind = side
     if not message.to_tag and message.method != "CANCEL":
-        kind = NEW
-        hidden = hidden_by(message, hidden, relay)
-    elif not from_caller and not hidden.to_callee and not hidden.is_tracked:
-        back = way_back(came, relay.source)
-        hidden = Hidden(hidden.flags, hidden.prefix, hidden.ours, hidden.to_caller, back)
-    vias = lines_of(message, VIA)
-    changes: Changes = dict.fromkeys(vias[1:] + lines_of(message, RECORD_ROUTE))
+        kind = INITIAL_REQUEST
+        hidden = hiding_from_request(message, hidden, relay)
+    elif not from_caller and not hidden.routes_to_callee and not hidden.is_tracked:
+        back = route_back_to_callee(came, relay.source)
+        hidden = HidingState(
+            hidden.flags, hidden.call_id_prefix, hidden.own_routes, hidden.routes_to_caller, back
+        )
+    vias = header_line_indexes(message, VIA)
+    changes: Changes = dict.fromkeys(vias[1:] + header_line_indexes(message, RECORD_ROUTE))
     to_callee, there = from_caller, hidden
     if message.to_tag and dialog is not None:
-        to_callee, there = dialog.from_caller, hidden_there(dialog, hidden)
+        to_callee, there = dialog.from_caller, outgoing_leg_hiding(dialog, hidden)
     if message.method != "ACK":  # an ACK gets no response
         below = b", ".join([message.value(index) for index in vias[1:]])
-        asker = whereabouts(relay) if hidden.is_tracked and kind != NEW else b""
-        timer = wanted(came, b"uas") if hidden.has_timers else None
+        asker = sender_target(relay) if hidden.is_tracked and kind != INITIAL_REQUEST else b""
+        timer = parse_session_timer(came, b"uas") if hidden.has_timers else None
         asked = b"" if timer is None else timer.encode()
-        texts = [kind + ways_shown(there, to_callee), below, asker, asked, *hidden.texts()]
-        secret = sealed(signer, message.branch, texts, True)
+        texts = [
+            kind + encode_translation(there, to_callee),
+            below,
+            asker,
+            asked,
+            *hidden.to_fields(),
+        ]
+        secret = encrypt_token(signer, message.branch, texts, True)
         changes[vias[0]] = message.value(vias[0]) + b";th=" + secret
-    changes |= names_shown(signer, there, to_callee, message)
-    changes |= contacts_shown(signer, there, TO_CALLER if to_callee else TO_CALLEE, message)
+    changes |= external_id_changes(signer, there, to_callee, message)
+    changes |= external_contact_changes(
+        signer, there, TO_CALLER if to_callee else TO_CALLEE, message
+    )
     lines = b""
-    if (hidden.has_timers or there.has_timers) and message.method in REFRESHING:
-        timed, lines = request_timed(message, dialog, there, to_callee)
+    if (hidden.has_timers or there.has_timers) and message.method in REFRESH_METHODS:
+        timed, lines = request_timer_changes(message, dialog, there, to_callee)
         changes |= timed
-    return rewritten(message, changes, lines)
+    return rewrite_message(message, changes, lines)
 
 
-def hidden_there(dialog: Dialog, hidden: Hidden) -> Hidden:
+def outgoing_leg_hiding(dialog: Dialog, hidden: HidingState) -> HidingState:
     """Return the hiding state of the outgoing leg, which after a transfer is another dialog."""
-    if not get_u32(dialog.payload, AT_FLAGS) & JOINT or dialog.leg < 0:
+    if not get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE or dialog.leg < 0:
         return hidden
-    return hidden_in(dialog.payload, dialog.leg) or nameless(hidden)
+    return read_hiding_state(dialog.payload, dialog.leg) or hiding_state_for_bridge(hidden)
 
 
-def hidden_by(request: Message, hidden: Hidden, relay: Relay) -> Hidden:
+def hiding_from_request(request: Message, hidden: HidingState, relay: Relay) -> HidingState:
     """Build the hiding state from an initial request that has our Record-Route on top."""
     routes, flags = request.values(RECORD_ROUTE), hidden.flags
-    own = 2 if routes and holds(routes[0], b";r2=on") else 1
+    own = 2 if routes and contains_text(routes[0], b";r2=on") else 1
     if relay.dialog is not None:
-        flags += TRACKED
-        if hidden.stands_between:
+        flags += FLAG_TRACKED
+        if hidden.is_b2bua:
             cseq = relay.message.cseq  # signed when compiled, because it may be 0
             flags += b"%d" % (cseq - 1)
     ours, to_caller = b", ".join(routes[:own]), b", ".join(routes[own:])
-    return Hidden(flags, hidden.prefix, ours, to_caller, hidden.to_callee)
+    return HidingState(flags, hidden.call_id_prefix, ours, to_caller, hidden.routes_to_callee)
 
 
-def whereabouts(relay: Relay) -> bytes:
+def sender_target(relay: Relay) -> bytes:
     """Return the Contact and real address that an INVITE or UPDATE sets if it is accepted."""
     if relay.message.method not in ("INVITE", "UPDATE"):
         return b""
-    contact = target_of(relay.message)
-    return contact + b" " + sender_reached_at(contact, relay.message, relay.source)
+    contact = remote_target(relay.message)
+    return contact + b" " + sender_real_address(contact, relay.message, relay.source)
 
 
-def hidden_before(worker: WorkerContext, request: Message) -> Hidden | None:
+def hiding_of_invite(worker: WorkerContext, request: Message) -> HidingState | None:
     """Return the hiding state of the INVITE behind an ACK or CANCEL; None if not hidden."""
-    key = key_of(request.call_id, request.from_tag)
-    dialog = None if worker.dialogs is None else worker.dialogs.open(key)
+    key = dialog_key(request.call_id, request.from_tag)
+    dialog = None if worker.dialogs is None else worker.dialogs.get_dialog(key)
     known = None
     if dialog is not None and dialog.payload[AT_LEGS]:
-        known = hidden_in(dialog.payload, HEAD)
+        known = read_hiding_state(dialog.payload, HEADER_BYTES)
     if known is None:
         return None
-    return Hidden(known.flags, known.prefix, known.ours)
+    return HidingState(known.flags, known.call_id_prefix, known.own_routes)
 
 
-def way_back(request: Message, source: Address) -> bytes:
+def route_back_to_callee(request: Message, source: Address) -> bytes:
     """Derive the route set to the callee from its request, when none was stored.
 
     Record-Route is used if the proxies repeat it; otherwise the previous hop is the route.
     """
     routes = request.values(RECORD_ROUTE)
     if not routes and request.via_count > 1:
-        routes = [b"<sip:" + source.reach + b";lr>"]
+        routes = [b"<sip:" + source.uri_target + b";lr>"]
     return b", ".join(routes)

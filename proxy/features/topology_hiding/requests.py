@@ -11,146 +11,167 @@ from typing import TYPE_CHECKING, Any
 
 import cython
 
-from proxy.core.signing.encryption import opened
+from proxy.core.signing.encryption import decrypt_token
 from proxy.core.signing.signer import Signer
 from proxy.dialog.layout import CONTACT, LEG_CONTACT
-from proxy.dialog.record import leg_string, string
+from proxy.dialog.record import dialog_string, leg_string
 from proxy.dialog.topology_hiding import (
-    HIDDEN_TEXTS,
+    FLAG_KEEP_USER,
+    HIDING_FIELD_COUNT,
     TO_CALLEE,
     TO_CALLER,
-    USERS,
-    Hidden,
-    counted,
-    hidden_in,
-    with_parameters,
+    HidingState,
+    cseq_offset_update,
+    read_hiding_state,
+    restore_hiding_parameters,
 )
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
-    CALL_IDS,
-    TAGS,
-    names_meant,
-    party_of,
+    TRANSLATE_CALL_ID,
+    TRANSLATE_TAGS,
+    decode_tag,
+    encode_translation,
+    internal_id_changes,
     replaced_tag,
-    ways_shown,
 )
-from proxy.features.topology_hiding.external_headers import NOBODY, Changes, lines_of, rewritten
-from proxy.features.topology_hiding.replaces import named_by, renamed_calls, replacing_there
+from proxy.features.topology_hiding.external_headers import (
+    NO_CALL_CONTEXT,
+    Changes,
+    header_line_indexes,
+    rewrite_message,
+)
+from proxy.features.topology_hiding.replaces import (
+    dialog_ref_changes,
+    find_referenced_dialog,
+    translate_replaces,
+)
 from proxy.sip.header_ids import REPLACES, ROUTE
 from proxy.sip.headers import split_commas
 from proxy.sip.message import Message, parse
-from proxy.sip.references import shifted
+from proxy.sip.references import shift_cseq_references
 from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
-    from proxy.sip.grammar import holds
+    from proxy.sip.grammar import contains_text
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
 
 
-def uncovered(worker: WorkerContext, request: Message) -> tuple[Message, Hidden | None] | None:
+def unhide_request(
+    worker: WorkerContext, request: Message
+) -> tuple[Message, HidingState | None] | None:
     """Undo topology hiding on a request to a masked Contact; return None for other requests.
 
     The result is the restored request and, for an in-dialog request, its hiding state.
     """
     signer = worker.signer
-    party = party_of(signer, request.to_tag or replaced_tag(request))
+    party = decode_tag(signer, request.to_tag or replaced_tag(request))
     shown = request.request_uri
-    if party is None and not holds(shown, b";th=") and not holds(shown, b".th."):
+    if party is None and not contains_text(shown, b";th=") and not contains_text(shown, b".th."):
         is_new = not request.to_tag and request.has(REPLACES)
-        return replacing(worker, request) if is_new else None
-    uri, ways = parse_uri(with_parameters(shown)), b""
+        return unhide_replaces(worker, request) if is_new else None
+    uri, ways = parse_uri(restore_hiding_parameters(shown)), b""
     side, did = uri.param(b"th"), uri.param(b"did")
     if side is None and party is not None:
-        side, did, ways = party.side, party.did, TAGS
+        side, did, ways = party.side, party.did, TRANSLATE_TAGS
     if side not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_ours(uri):
         return None
     from_callee = side == TO_CALLER
-    found = in_contact(worker, uri)
+    found = state_from_contact(worker, uri)
     if found is not None:
-        meant = as_sent(signer, request, ways_shown(found[1], from_callee))
-        return restored(signer, meant, side, found[0], found[1])
+        meant = with_internal_ids(signer, request, encode_translation(found[1], from_callee))
+        return restore_target_and_route(signer, meant, side, found[0], found[1])
     # In a spiral, the internal Call-ID may itself be a masked one.
-    for names in (ways + CALL_IDS, ways) if from_callee else (ways,):
-        meant = as_sent(signer, request, names)
-        found = in_record(worker, meant, did, side)
-        if found is not None and (not ways or is_bare(uri, found[1])):
-            return restored(signer, meant, side, found[0], found[1])
-    return replacing(worker, request) if ways and not request.to_tag else None
+    for names in (ways + TRANSLATE_CALL_ID, ways) if from_callee else (ways,):
+        meant = with_internal_ids(signer, request, names)
+        found = state_from_dialog(worker, meant, did, side)
+        if found is not None and (not ways or is_b2bua_contact(uri, found[1])):
+            return restore_target_and_route(signer, meant, side, found[0], found[1])
+    return unhide_replaces(worker, request) if ways and not request.to_tag else None
 
 
-def replacing(worker: WorkerContext, request: Message) -> tuple[Message, None] | None:
+def unhide_replaces(worker: WorkerContext, request: Message) -> tuple[Message, None] | None:
     """Return (INVITE with Replaces translated for its receiver, None), or None if unchanged."""
-    message = replacing_there(worker, request)
+    message = translate_replaces(worker, request)
     return None if message is None else (message, None)
 
 
-def is_bare(uri: Uri, hidden: Hidden) -> bool:
+def is_b2bua_contact(uri: Uri, hidden: HidingState) -> bool:
     """Return True if a URI can be our B2BUA Contact; a non-2xx ACK names the callee instead."""
-    return not uri.user or holds(hidden.flags, USERS)
+    return not uri.user or contains_text(hidden.flags, FLAG_KEEP_USER)
 
 
-def as_sent(signer: Signer, request: Message, ways: bytes) -> Message:
-    """Restore an in-dialog request's internal identifiers; `ways` is as in `names_meant`."""
+def with_internal_ids(signer: Signer, request: Message, ways: bytes) -> Message:
+    """Restore an in-dialog request's internal identifiers; `ways` is as in
+    `internal_id_changes`.
+    """
     if not request.to_tag or not ways:
         return request
-    return parse(rewritten(request, names_meant(signer, request, ways)))
+    return parse(rewrite_message(request, internal_id_changes(signer, request, ways)))
 
 
-def restored(
-    signer: Signer, request: Message, side: bytes, contact: bytes, hidden: Hidden
-) -> tuple[Message, Hidden | None]:
+def restore_target_and_route(
+    signer: Signer, request: Message, side: bytes, contact: bytes, hidden: HidingState
+) -> tuple[Message, HidingState | None]:
     """Rebuild a request with the party's real Contact as Request-URI and the full Route."""
     lines, within = b"", None
     if request.to_tag:
         within = hidden
-        changes: Changes = dict.fromkeys(lines_of(request, ROUTE))
+        changes: Changes = dict.fromkeys(header_line_indexes(request, ROUTE))
         if request.method == "NOTIFY":  # its Event id is the REFER's external CSeq
-            changes |= shifted(request, partial(add, hidden.shift(side == TO_CALLER)))
-        lines = b"Route: " + route_to(hidden, side) + b"\r\n"
+            changes |= shift_cseq_references(
+                request, partial(add, hidden.cseq_offset(side == TO_CALLER))
+            )
+        lines = b"Route: " + unhidden_route(hidden, side) + b"\r\n"
     else:
-        changes = renamed_calls(signer, request, hidden, side == TO_CALLEE)
+        changes = dialog_ref_changes(signer, request, hidden, side == TO_CALLEE)
     first = b"%b %b SIP/2.0\r\n" % (request.method.encode(), contact)
-    data = rewritten(request, changes, lines)
+    data = rewrite_message(request, changes, lines)
     return parse(first + data[request.first_line_end - request.start :]), within
 
 
-def in_contact(worker: Any, uri: Uri) -> tuple[bytes, Hidden] | None:
+def state_from_contact(worker: Any, uri: Uri) -> tuple[bytes, HidingState] | None:
     """Decrypt the real Contact and hiding state from a URI's `thinfo` parameter, or None."""
     text = uri.param(b"thinfo")
-    texts = opened(worker.signer, NOBODY, text, True) if text else []
-    if len(texts) != 2 + HIDDEN_TEXTS or texts[0] != uri.param(b"th"):
+    texts = decrypt_token(worker.signer, NO_CALL_CONTEXT, text, True) if text else []
+    if len(texts) != 2 + HIDING_FIELD_COUNT or texts[0] != uri.param(b"th"):
         return None
-    return texts[1], Hidden(*texts[2:])
+    return texts[1], HidingState(*texts[2:])
 
 
-def in_record(
+def state_from_dialog(
     worker: WorkerContext, request: Message, did: bytes | None, side: bytes
-) -> tuple[bytes, Hidden] | None:
+) -> tuple[bytes, HidingState] | None:
     """Return a party's real Contact and the hiding state from the dialog record, or None."""
     if worker.dialogs is None or not did:
         return None
-    dialog = worker.dialogs.find(request, did) if request.to_tag else named_by(worker, request, did)
+    dialog = (
+        worker.dialogs.match_dialog(request, did)
+        if request.to_tag
+        else find_referenced_dialog(worker, request, did)
+    )
     if dialog is None or dialog.did != did:
         return None
-    hidden, is_caller = hidden_in(dialog.payload, dialog.leg), side == TO_CALLER
-    if is_caller and request.to_tag and hidden is not None and hidden.is_uncounted():
-        dialog.requested(request)  # server-generated requests continue from this CSeq
-        dialog.tell(partial(counted, leg=dialog.leg, number=request.cseq))
-        hidden = hidden_in(dialog.payload, dialog.leg)
+    hidden, is_caller = read_hiding_state(dialog.payload, dialog.leg), side == TO_CALLER
+    if is_caller and request.to_tag and hidden is not None and hidden.needs_callee_cseq_offset():
+        dialog.on_in_dialog_request(request)  # server-generated requests continue from this CSeq
+        dialog.update_extensions(partial(cseq_offset_update, leg=dialog.leg, number=request.cseq))
+        hidden = read_hiding_state(dialog.payload, dialog.leg)
     payload, leg = dialog.payload, dialog.leg
-    contact = string(payload, CONTACT) if is_caller else leg_string(payload, leg, LEG_CONTACT)
+    contact = (
+        dialog_string(payload, CONTACT) if is_caller else leg_string(payload, leg, LEG_CONTACT)
+    )
     return (contact, hidden) if contact and hidden is not None else None
 
 
-def route_to(hidden: Hidden, side: bytes) -> bytes:
+def unhidden_route(hidden: HidingState, side: bytes) -> bytes:
     """Return the Route value that a request to `side` would have without topology hiding."""
-    if not hidden.ours:
+    if not hidden.own_routes:
         raise BadMessage("Topology-hidden Contact without our Route")
-    ours, behind = hidden.ours, hidden.to_caller
+    ours, behind = hidden.own_routes, hidden.routes_to_caller
     if side == TO_CALLEE:
-        behind = hidden.to_callee
-        if holds(ours, b","):
+        behind = hidden.routes_to_callee
+        if contains_text(ours, b","):
             ours = b", ".join(reversed(split_commas(ours)))
     return ours + b", " + behind if behind else ours

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.cluster.trio import Trio
+from tests.unit.cluster.trio import ManualCluster
 
 
 @pytest.fixture
-def pair() -> Trio:
-    pair = Trio()
+def pair() -> ManualCluster:
+    pair = ManualCluster()
     pair.run(7000)
-    assert all(cluster.comparison.is_synced() for cluster in pair.clusters.values())
+    assert all(cluster.anti_entropy.is_synced() for cluster in pair.clusters.values())
     pair.frames.clear()
     return pair

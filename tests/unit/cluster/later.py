@@ -13,7 +13,7 @@ MORE = b"and what they mean, of any length"
 LATER_KIND = 99
 
 
-def longer(data: bytes) -> bytes:
+def with_extra_fields(data: bytes) -> bytes:
     """Return the frame with extra fields in its header, body and records."""
     fields = list(HEADER.unpack_from(data))
     body = data[HEADER_BYTES:]
@@ -40,7 +40,7 @@ def longer_records(body: bytes, at: int) -> bytes:
     return b"".join(pieces)
 
 
-def unheard_of(data: bytes) -> bytes:
+def with_unknown_kind(data: bytes) -> bytes:
     """Return a frame of a kind that this version does not know."""
     fields = list(HEADER.unpack_from(data))
     fields[2] = LATER_KIND
@@ -50,4 +50,4 @@ def unheard_of(data: bytes) -> bytes:
 
 def later(data: bytes) -> list[bytes]:
     """Return the frames that a future version might send instead of `data`."""
-    return [unheard_of(data), longer(data)]
+    return [with_unknown_kind(data), with_extra_fields(data)]

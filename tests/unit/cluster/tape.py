@@ -14,29 +14,29 @@ from pathlib import Path
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import PROFILE
 from proxy.cluster.frames import HEADER_BYTES, decode
-from proxy.cluster.merge import make, tombstone
+from proxy.cluster.merge import encode_live_record, tombstone
 from proxy.cluster.messages import DATA_HEAD, FrameKind
-from proxy.cluster.settings import Settings, secret_mark
+from proxy.cluster.settings import ClusterProtocolSettings, make_secret_fingerprint
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import ALL_CONTACTS, REMOVED
 from proxy.versions.hlc import HybridClock
 from tests.simulation.calls import next_record
 from tests.simulation.store import DESTINATIONS, DIALOGS, FORMS, LOCATION, MemoryStore
 from tests.unit.cluster.later import later
-from tests.unit.cluster.trio import WALL, Trio
+from tests.unit.cluster.trio import WALL, ManualCluster
 
 FOLDER = Path(__file__).parent / "streams"
-MARK = secret_mark(b"a secret of the nodes", 1)
+MARK = make_secret_fingerprint(b"a secret of the nodes", 1)
 BEATS = 3  # how many identical heartbeats are recorded
 ANSWERS = (FrameKind.WELCOME, FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END)
 
 
-class Recorder(Trio):
+class Recorder(ManualCluster):
     """A simulated cluster that records the frames node 1 sends to node 2."""
 
     def __init__(self) -> None:
         self.kept: list[bytes] = []
-        super().__init__(mark=MARK, tables=tuple(FORMS))
+        super().__init__(secret_fingerprint=MARK, tables=tuple(FORMS))
 
     def carry(self, source: int, target: int, data: bytes) -> None:
         if source == 1:
@@ -77,7 +77,7 @@ class Recorder(Trio):
         self.call(name + b"-is-sealed", (0.0, 0.9, 0.3))
         self.call(name + b"-is-forgotten", (0.0, 0.9, 0.3, 0.9))
         version = (WALL + self.now) << 16
-        self.commit(DESTINATIONS, b"1 " + name, make(version, 1, b"up"))
+        self.commit(DESTINATIONS, b"1 " + name, encode_live_record(version, 1, b"up"))
         self.commit(DESTINATIONS, b"2 " + name, tombstone(version, 1))
 
 
@@ -89,8 +89,8 @@ def record() -> tuple[list[bytes], str]:
     pair.work(b"late...")
     pair.run(1_000)
     cluster = pair.clusters[1]
-    cluster.activate("vip", pair.now, WALL + pair.now)
-    cluster.counts.put(PROFILE, b"trunk\0alice", 4)
+    cluster.activate_tag("vip", pair.now, WALL + pair.now)
+    cluster.counts.set_local(PROFILE, b"trunk\0alice", 4)
     pair.run(400)
     cluster.leave()
     pair.run(20)
@@ -123,7 +123,9 @@ class Player:
     """A node whose peer is a recording; recorded responses are played when requested."""
 
     def __init__(self) -> None:
-        settings = Settings(node=2, peers=(1,), tables=tuple(FORMS), tags=("vip",), mark=MARK)
+        settings = ClusterProtocolSettings(
+            node=2, peers=(1,), tables=tuple(FORMS), tags=("vip",), secret_fingerprint=MARK
+        )
         self.store = MemoryStore(1_000)
         self.cluster = Cluster(settings, self.store, HybridClock(), 1)
         self.now = 0
@@ -143,7 +145,7 @@ class Player:
                 self.beat = data
             elif data[3] == FrameKind.BYE:
                 self.beat = b""
-            self.cluster.step(self.answering(data), self.now, WALL + self.now)
+            self.cluster.on_frame(self.answering(data), self.now, WALL + self.now)
             self.counted = max(
                 self.counted, self.cluster.counts.total(PROFILE, b"trunk\0alice", self.now)
             )
@@ -154,9 +156,9 @@ class Player:
         """Advance the simulation by 10 ms."""
         self.now += 10
         if self.beat and self.now % 250 == 0:
-            self.cluster.step(self.beat, self.now, WALL + self.now)
+            self.cluster.on_frame(self.beat, self.now, WALL + self.now)
         self.cluster.tick(self.now, WALL + self.now)
-        for _, _, data in self.cluster.ready():
+        for _, _, data in self.cluster.drain_outbox():
             frame = decode(data)
             if frame.kind in (FrameKind.HELLO, FrameKind.SYNC_ASK):
                 self.asked[frame.kind] = frame.body[:8]
@@ -167,7 +169,7 @@ class Player:
             return FrameKind.HELLO in self.asked
         if data[3] in (FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END):
             return FrameKind.SYNC_ASK in self.asked
-        return data[3] != FrameKind.DATA or self.cluster.links[1].following.takes_changes
+        return data[3] != FrameKind.DATA or self.cluster.links[1].receiver.accepts_changes
 
     def answering(self, data: bytes) -> bytes:
         """Return the frame with its request ID replaced by that of the current request."""
@@ -188,9 +190,9 @@ def load(name: str) -> tuple[list[bytes], str]:
     return frames, first
 
 
-def save(name: str, frames: list[bytes], came_of_it: str) -> None:
+def save(name: str, frames: list[bytes], final_state: str) -> None:
     """Write a recording to its file."""
-    lines = [came_of_it]
+    lines = [final_state]
     for data in frames:
         known = data[3] in FrameKind.__members__.values()
         kind = FrameKind(data[3]).name if known else str(data[3])

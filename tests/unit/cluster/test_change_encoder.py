@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from zlib import crc32
 
-from proxy.cluster.backlog import notes_in
+from proxy.cluster.backlog import decode_backlog_entries
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.digests import Digests
 from proxy.cluster.frames import Frame, Record, decode_records
-from proxy.cluster.merge import make
+from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import DATA_HEAD, FrameKind
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.registrar.layout import BRIEF
+from proxy.registrar.layout import DELTA_FORMAT
 from tests.simulation.store import DESTINATIONS, FORMS, LOCATION
-from tests.unit.cluster.trio import Trio
+from tests.unit.cluster.trio import ManualCluster
 
 
 def key_of(number: int) -> bytes:
@@ -31,8 +31,8 @@ def telling_of(states: list[tuple[int, bytes, bytes | None]], start: int = 2**40
 def take(telling: ChangeEncoder, states: list[tuple[int, bytes, bytes | None]], start: int) -> None:
     telling.begin(start)
     for table, key, body in states:
-        telling.name(table, key)
-        telling.state(body)
+        telling.select_record(table, key)
+        telling.add_record_state(body)
 
 
 def told(telling: ChangeEncoder) -> list[Record]:
@@ -59,18 +59,20 @@ def phone(version: int, call_id: bytes = b"c") -> bytes:
 
 
 def test_new_changes_are_encoded_in_order_and_logged():
-    bodies = [make(number, 1, b"state") for number in range(1, 5)]
+    bodies = [encode_live_record(number, 1, b"state") for number in range(1, 5)]
     states = [(DESTINATIONS, key_of(n), body) for n, body in enumerate(bodies)]
     telling = telling_of([*states, states[0], states[3]])
     notes = telling.end()
     assert told(telling) == states
     assert telling.count == 4
-    assert notes_in(notes, 0, 9) == [(DESTINATIONS, key_of(number)) for number in range(4)]
-    assert notes_in(notes, 2, 1) == [(DESTINATIONS, key_of(2))]
+    assert decode_backlog_entries(notes, 0, 9) == [
+        (DESTINATIONS, key_of(number)) for number in range(4)
+    ]
+    assert decode_backlog_entries(notes, 2, 1) == [(DESTINATIONS, key_of(2))]
 
 
 def test_purged_record_is_not_replicated():
-    telling = telling_of([(DESTINATIONS, key_of(1), make(5, 1, b"state"))])
+    telling = telling_of([(DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state"))])
     take(telling, [(DESTINATIONS, key_of(1), None)], 8)
     assert (telling.end(), telling.count, telling.batches) == (b"", 0, {})
     assert telling.digests.root == 0
@@ -78,19 +80,20 @@ def test_purged_record_is_not_replicated():
 
 def test_batch_is_limited_to_batch_records():
     states = [
-        (DESTINATIONS, key_of(n), make(n, 1, b"")) for n in range(1, bounds.BATCH_RECORDS + 2)
+        (DESTINATIONS, key_of(n), encode_live_record(n, 1, b""))
+        for n in range(1, bounds.MAX_BATCH_RECORDS + 2)
     ]
     telling = telling_of(list(states))
     telling.end()
     ends = [batch[0] - telling.start for batch in telling.batches.values()]
-    assert ends == [bounds.BATCH_RECORDS, bounds.BATCH_RECORDS + 1]
+    assert ends == [bounds.MAX_BATCH_RECORDS, bounds.MAX_BATCH_RECORDS + 1]
     assert told(telling) == states
 
 
 def test_a_batch_ends_with_the_record_that_fills_it():
-    heads = 12 + len(key_of(1)) + len(make(1, 1, b""))
+    heads = 12 + len(key_of(1)) + len(encode_live_record(1, 1, b""))
     large = bytes((bounds.BATCH_BYTES - 12) // 2 - heads)  # two records fill a batch exactly
-    states = [(DESTINATIONS, key_of(n), make(n, 1, large)) for n in range(1, 6)]
+    states = [(DESTINATIONS, key_of(n), encode_live_record(n, 1, large)) for n in range(1, 6)]
     telling = telling_of(list(states))
     telling.end()
     assert [batch[3] for batch in telling.batches.values()] == [2, 2, 1]
@@ -100,7 +103,7 @@ def test_a_batch_ends_with_the_record_that_fills_it():
 def test_disabled_table_advances_the_position_but_sends_no_records():
     telling = ChangeEncoder(Digests(), FORMS, {DESTINATIONS})
     states = [
-        (DESTINATIONS, key_of(1), make(5, 1, b"state")),
+        (DESTINATIONS, key_of(1), encode_live_record(5, 1, b"state")),
         (LOCATION, b"alice@example.com", phone(5)),
     ]
     take(telling, list(states), 0)
@@ -113,16 +116,16 @@ def test_refresh_is_brief_once_its_strings_were_sent():
     alice = b"alice@example.com"
     telling = telling_of([(LOCATION, alice, phone(5))])
     telling.end()
-    assert [body[0] == BRIEF for _, _, body in told(telling)] == [False]
+    assert [body[0] == DELTA_FORMAT for _, _, body in told(telling)] == [False]
     for version, call_id, brief in ((6, b"c", True), (7, b"d", False), (8, b"d", True)):
         take(telling, [(LOCATION, alice, phone(version, call_id))], version)
         telling.end()
-        assert [body[0] == BRIEF for _, _, body in told(telling)] == [brief]
+        assert [body[0] == DELTA_FORMAT for _, _, body in told(telling)] == [brief]
         assert [batch[4] for batch in telling.batches.values()] == [brief]
 
 
 def test_a_brief_record_is_counted_with_the_batch_that_it_fills():
-    users = [b"%d@example.com" % number for number in range(bounds.BATCH_RECORDS + 1)]
+    users = [b"%d@example.com" % number for number in range(bounds.MAX_BATCH_RECORDS + 1)]
     disabled: set[int] = set()
     telling, counted = ChangeEncoder(Digests(), FORMS, disabled), []
     for version in (5, 6, 7):
@@ -130,7 +133,7 @@ def test_a_brief_record_is_counted_with_the_batch_that_it_fills():
         take(telling, [(LOCATION, user, phone(version)) for user in users], 0)
         telling.end()
         counted.append([batch[4] for batch in telling.batches.values()])
-    assert counted == [[0, 0], [bounds.BATCH_RECORDS, 1], [0, 0]]
+    assert counted == [[0, 0], [bounds.MAX_BATCH_RECORDS, 1], [0, 0]]
 
 
 # -- Refreshes omit the strings that the peer already has -----------------------------------------
@@ -139,7 +142,9 @@ def test_a_brief_record_is_counted_with_the_batch_that_it_fills():
 ALICE, BOB = b"alice@example.com", b"bob@example.com"
 
 
-def refresh(pair: Trio, node: int = 1, user: bytes = ALICE, call_id: bytes = b"c") -> bytes:
+def refresh(
+    pair: ManualCluster, node: int = 1, user: bytes = ALICE, call_id: bytes = b"c"
+) -> bytes:
     """Simulate a REGISTER at `node` and return the resulting record."""
     made = Binding(b"sip:%b@192.0.2.1" % user, call_id, pair.now + 1)
     made.version, made.origin = pair.wall(node) << 16, node
@@ -152,13 +157,13 @@ def refresh(pair: Trio, node: int = 1, user: bytes = ALICE, call_id: bytes = b"c
 def reached(frames: list[Frame]) -> list[bool]:
     """Return, for each record in the frames, whether it was in brief form."""
     return [
-        body[0] == BRIEF
+        body[0] == DELTA_FORMAT
         for frame in frames
         for _, _, body in decode_records(frame.body, DATA_HEAD.size)
     ]
 
 
-def here(pair: Trio, node: int) -> bytes:
+def here(pair: ManualCluster, node: int) -> bytes:
     return pair.stores[node].records[LOCATION, ALICE]
 
 
@@ -167,8 +172,8 @@ def test_a_refresh_is_brief(pair):
         record = refresh(pair)
         assert here(pair, 2) == record
     assert reached(pair.sent(FrameKind.DATA)) == [False, True, True]
-    assert pair.clusters[1].wire.tallies["briefs"] == 2
-    assert pair.clusters[2].wire.tallies["incomplete"] == 0
+    assert pair.clusters[1].wire.counters["briefs"] == 2
+    assert pair.clusters[2].wire.counters["incomplete"] == 0
 
 
 def test_binding_with_changed_strings_is_sent_in_full(pair):
@@ -180,7 +185,7 @@ def test_binding_with_changed_strings_is_sent_in_full(pair):
 
 def test_concurrent_registrations_of_one_aor_reach_all_nodes():
     """Node 1 receives a peer's change to the record before it has read its own local change."""
-    trio, made = Trio(3), Binding(b"sip:desk@192.0.2.9", b"d", 1)
+    trio, made = ManualCluster(3), Binding(b"sip:desk@192.0.2.9", b"d", 1)
     trio.run(7_000)
     made.version, made.origin = trio.wall(1) << 16, 1
 
@@ -207,7 +212,7 @@ def test_peer_without_the_strings_gets_full_records(pair):
     pair.run(30)
     assert here(pair, 2) == record
     assert reached(pair.sent(FrameKind.DATA)) == [False, False, True, False, False]
-    assert pair.clusters[2].wire.tallies["incomplete"] == 1
+    assert pair.clusters[2].wire.counters["incomplete"] == 1
     refresh(pair)
     assert reached(pair.sent(FrameKind.DATA))[5:] == [True]
 
@@ -252,10 +257,13 @@ def test_record_last_changed_by_a_peer_is_sent_in_full(pair):
 def test_brief_record_in_a_snapshot_is_rejected(pair):
     refresh(pair)
     link, cluster = pair.clusters[2].links[1], pair.clusters[2]
-    form = pair.stores[1].forms[LOCATION]
+    form = pair.stores[1].codecs[LOCATION]
     whole = here(pair, 1)
-    brief = form.brief(whole, form.rest(whole))
+    brief = form.to_delta(whole, form.static_hash(whole))
     assert (
-        cluster.replication.apply(link, [(LOCATION, b"bob@example.com", brief)], pair.wall(2)) < 0
+        cluster.replication.apply_records(
+            link, [(LOCATION, b"bob@example.com", brief)], pair.wall(2)
+        )
+        < 0
     )
     assert (LOCATION, b"bob@example.com") not in pair.stores[2].records

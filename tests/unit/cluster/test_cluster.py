@@ -10,24 +10,24 @@ import pytest
 
 from proxy.cluster.anti_entropy import AntiEntropy
 from proxy.cluster.cluster import Cluster
-from proxy.cluster.digests import SUMS_BYTES
+from proxy.cluster.digests import CHECKSUMS_BYTES
 from proxy.cluster.frames import Frame, decode, decode_records, encode, encode_records
 from proxy.cluster.link import LinkState
-from proxy.cluster.merge import make
+from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import (
     DATA_HEAD,
     SNAPSHOT_HEAD,
     Ack,
-    CountsTold,
+    CountsReport,
     FrameKind,
     Hello,
     SnapshotEnd,
     SyncAck,
-    SyncAsk,
+    SyncRequest,
     Welcome,
 )
-from proxy.cluster.peer_status import standing
-from proxy.cluster.settings import Pace
+from proxy.cluster.peer_status import describe_peer_status
+from proxy.cluster.settings import ClusterTimers
 from proxy.cluster.status import clusterer_list_cap
 from proxy.errors import TableFull
 from proxy.limits import bounds
@@ -35,30 +35,31 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.registrar.record import binding_count
 from tests.simulation.store import DESTINATIONS, LATER, LOCATION, MemoryStore
-from tests.unit.cluster.trio import WALL, Trio, everything
+from tests.unit.cluster.trio import WALL, ManualCluster, deliver_all
 
 
 def test_tombstone_retention_horizon():
     """Tombstones go after ten minutes if all nodes have them, else once the record has expired."""
-    pair = Trio(3)
+    pair = ManualCluster(3)
     pair.skew_ms[2] = 1_200
     pair.run(7_000, 50)
-    replication, wall, pace = pair.clusters[1].replication, pair.wall(1), Pace()
-    before = (wall - 1_000 * pace.tombstone_least_s) << 16
-    assert tuple(replication.horizon(wall)) == (1, wall // 1_000, pace.grace_s + 3, before)
-    settled = replication.settled_before()
+    replication, wall, pace = pair.clusters[1].replication, pair.wall(1), ClusterTimers()
+    before = (wall - 1_000 * pace.min_tombstone_age_s) << 16
+    assert tuple(replication.expiry_horizon(wall)) == (1, wall // 1_000, pace.grace_s + 3, before)
+    settled = replication.stable_version()
     assert before < settled
     lead = replication.settings.max_lead_ms
-    assert lead <= wall - (settled >> 16) <= lead + pace.beat + 50
-    replication.crowded = True
-    assert replication.tombstones_before(wall) == settled
-    replication.crowded = False
-    assert replication.tombstones_before(wall + 2_000_000) == settled, "there is no later news"
+    assert lead <= wall - (settled >> 16) <= lead + pace.heartbeat_ms + 50
+    replication.is_low_on_space = True
+    assert replication.tombstone_cutoff(wall) == settled
+    replication.is_low_on_space = False
+    assert replication.tombstone_cutoff(wall + 2_000_000) == settled, "there is no later news"
     wall += 100_000_000
-    left = wall - 1_000 * (pace.longest_life_s + pace.grace_s) - 2 * lead
-    assert replication.tombstones_before(wall) == left << 16
-    for_ever = Trio(pace=Pace(longest_life_s=0)).clusters[1]  # with 0, records may live forever
-    assert for_ever.replication.tombstones_before(wall) == 0
+    left = wall - 1_000 * (pace.max_record_lifetime_s + pace.grace_s) - 2 * lead
+    assert replication.tombstone_cutoff(wall) == left << 16
+    # with 0, records may live forever
+    for_ever = ManualCluster(timers=ClusterTimers(max_record_lifetime_s=0)).clusters[1]
+    assert for_ever.replication.tombstone_cutoff(wall) == 0
 
 
 def test_change_is_acknowledged_after_the_commit(pair):
@@ -72,7 +73,7 @@ def test_change_is_acknowledged_after_the_commit(pair):
 
 
 def test_short_peer_timeout_keeps_the_heartbeat_rate_when_idle():
-    pair = Trio(pace=Pace(beat=250, silence=750))
+    pair = ManualCluster(timers=ClusterTimers(heartbeat_ms=250, failure_timeout_ms=750))
     pair.run(7000)
     pair.frames.clear()
     pair.run(5000)
@@ -81,7 +82,7 @@ def test_short_peer_timeout_keeps_the_heartbeat_rate_when_idle():
 
 @pytest.mark.parametrize("lie", ["records", "digest"])
 def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
-    pair = Trio()
+    pair = ManualCluster()
     del pair.clusters[2]
     pair.put(1, b"call")
     pair.run(6000)
@@ -96,19 +97,19 @@ def test_snapshot_with_wrong_count_or_digest_is_incomplete(lie):
     joiner._handlers[FrameKind.SNAPSHOT_END] = altered
     pair.run(1000)
     assert pair.holds(2, b"call")
-    assert not joiner.comparison.is_synced()
-    assert joiner.wire.tallies["snapshots_failed"] in (1, 2), "it waits before it asks again"
+    assert not joiner.anti_entropy.is_synced()
+    assert joiner.wire.counters["snapshots_failed"] in (1, 2), "it waits before it asks again"
     why = (
         "the snapshot of node 1 was aborted: "
         "its record count or digest does not match the received data"
     )
-    assert joiner.comparison.why() == f"not synced: {why}"
+    assert joiner.anti_entropy.describe_sync_state() == f"not synced: {why}"
     joiner._handlers[FrameKind.SNAPSHOT_END] = genuine
     pair.run(1500)
-    assert joiner.comparison.is_synced()
+    assert joiner.anti_entropy.is_synced()
 
 
-def lose_some(trio: Trio) -> None:
+def lose_some(trio: ManualCluster) -> None:
     """Drop every third snapshot frame."""
     turns = itertools.cycle((True, True, False))
     kinds = FrameKind.SNAPSHOT, FrameKind.SNAPSHOT_END
@@ -130,67 +131,73 @@ def lose_some(trio: Trio) -> None:
     ids=["donor anew", "donor dead", "donor removed", "both removed", "joiner anew", "losses"],
 )
 def test_interrupted_snapshot_still_completes(happens):
-    trio = Trio(3)
+    trio = ManualCluster(3)
     del trio.clusters[2]
     for number in range(300):
         trio.put(1, b"call%d" % number, bytes(1000))
     trio.run(6000, 50)
     joiner = trio.boot(2)
-    while joiner.comparison.pull is None or not joiner.comparison.pull.count:
+    while joiner.anti_entropy.incoming is None or not joiner.anti_entropy.incoming.count:
         trio.run(2, 2)
-    donor = joiner.comparison.pull.donor
-    count = joiner.comparison.pull.count
-    assert joiner.comparison.why() == f"a snapshot of node {donor} is coming: {count} records"
+    donor = joiner.anti_entropy.incoming.donor
+    count = joiner.anti_entropy.incoming.count
+    assert (
+        joiner.anti_entropy.describe_sync_state()
+        == f"a snapshot of node {donor} is coming: {count} records"
+    )
     happens(trio, donor)
     trio.run(15_000, 50)
-    assert trio.clusters[2].comparison.is_synced()
+    assert trio.clusters[2].anti_entropy.is_synced()
     assert len(trio.stores[2].records) == 300
     for cluster in trio.clusters.values():
-        assert (cluster.comparison.pull, cluster.comparison.load(trio.now)) == (None, 0)
+        assert (cluster.anti_entropy.incoming, cluster.anti_entropy.snapshot_load(trio.now)) == (
+            None,
+            0,
+        )
 
 
 @pytest.mark.parametrize("is_asked", [False, True])
 def test_node_removed_by_one_peer_syncs_with_the_others(is_asked):
-    trio = Trio(3)
+    trio = ManualCluster(3)
     trio.run(7_000, 50)
     trio.put(1, b"before")
     trio.run(100)
     joiner = trio.boot(2)
-    while is_asked and joiner.comparison.pull is None:
+    while is_asked and joiner.anti_entropy.incoming is None:
         trio.run(2, 2)
     trio.clusters[1].set_peers((3,), {})
     trio.run(20_000, 50)
     link = joiner.links[1]
     assert link.next_hop == 3, "node 3 reaches it"
     assert trio.holds(2, b"before")
-    assert joiner.comparison.why() == "synced: by a snapshot of node 3, 1 records"
-    assert joiner.comparison.is_synced()
-    assert standing(joiner, link, trio.now).startswith("silent")
+    assert joiner.anti_entropy.describe_sync_state() == "synced: by a snapshot of node 3, 1 records"
+    assert joiner.anti_entropy.is_synced()
+    assert describe_peer_status(joiner, link, trio.now).startswith("silent")
     trio.put(1, b"meanwhile")
     trio.clusters[1].set_peers((2, 3), {})
     trio.run(3_000, 50)
     assert trio.holds(2, b"meanwhile")
-    assert joiner.comparison.is_synced()
-    assert standing(joiner, link, trio.now) == "has everything"
+    assert joiner.anti_entropy.is_synced()
+    assert describe_peer_status(joiner, link, trio.now) == "has everything"
 
 
-def with_much_to_tell() -> tuple[Trio, AntiEntropy, AntiEntropy]:
+def with_much_to_tell() -> tuple[ManualCluster, AntiEntropy, AntiEntropy]:
     """Start a second node that has 300 kB to fetch; return the pair and both `AntiEntropy`s."""
-    pair = Trio()
+    pair = ManualCluster()
     del pair.clusters[2]
     for number in range(300):
         pair.put(1, b"call%d" % number, bytes(1000))
     pair.run(6000, 50)
-    donor, joiner = pair.clusters[1].comparison, pair.boot(2).comparison
+    donor, joiner = pair.clusters[1].anti_entropy, pair.boot(2).anti_entropy
     return pair, donor, joiner
 
 
 def test_counts_over_the_per_node_limit_increment_a_counter(pair, monkeypatch):
     monkeypatch.setattr(bounds, "COUNTS_PER_NODE", 1)
-    told = CountsTold(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
+    told = CountsReport(tuple((1, name, 1) for name in (b"a", b"b", b"c")))
     for sequence in (7, 8):
         pair.say(FrameKind.COUNTS, 1, 2, told.encode(), sequence)
-    assert pair.clusters[2].wire.tallies["counts_refused"] == 4
+    assert pair.clusters[2].wire.counters["counts_refused"] == 4
 
 
 def test_replication_resumes_after_one_way_loss_unnoticed_by_the_peer(pair):
@@ -198,43 +205,43 @@ def test_replication_resumes_after_one_way_loss_unnoticed_by_the_peer(pair):
     pair.keep = lambda source, target, frame: source != 1
     while pair.clusters[2].links[1].next_hop:
         pair.run(10)
-    pair.keep = everything
+    pair.keep = deliver_all
     pair.say(FrameKind.BEAT, 1, 2, pair.sent(FrameKind.BEAT, 1)[-1].body)
     pair.run(1_000)
-    assert pair.clusters[2].links[1].following.state == LinkState.FOLLOWING
+    assert pair.clusters[2].links[1].receiver.state == LinkState.FOLLOWING
 
 
 def test_frames_for_an_earlier_sync_request_are_ignored():
     pair, donor, joiner = with_much_to_tell()
-    while donor.serving is None or joiner.pull is None or not joiner.pull.count:
+    while donor.outgoing is None or joiner.incoming is None or not joiner.incoming.count:
         pair.run(2, 2)
-    pull, serving = joiner.pull, donor.serving
-    before = replace(pull), serving.number, len(serving.under_way)
-    old = pull.question - 1
+    pull, serving = joiner.incoming, donor.outgoing
+    before = replace(pull), serving.next_frame, len(serving.frames_in_flight)
+    old = pull.request_id - 1
     head = SNAPSHOT_HEAD.pack(old)
     pair.say(FrameKind.SYNC_LATER, 1, 2, head)
-    pair.say(FrameKind.SNAPSHOT, 1, 2, encode_records(head, []), pull.expected)
+    pair.say(FrameKind.SNAPSHOT, 1, 2, encode_records(head, []), pull.next_frame)
     end = SnapshotEnd(old, pull.count, pull.digest)
-    pair.say(FrameKind.SNAPSHOT_END, 1, 2, end.encode(), pull.expected)
-    pair.say(FrameKind.SYNC_ASK, 2, 1, SyncAsk(old, bytes(SUMS_BYTES)).encode())
-    pair.say(FrameKind.SYNC_ACK, 2, 1, SyncAck(old, False).encode(), serving.number)
-    assert joiner.pull is pull
-    assert donor.serving is serving
-    assert (pull, serving.number, len(serving.under_way)) == before
-    assert joiner.is_waited_for
-    assert donor.is_waited_for
+    pair.say(FrameKind.SNAPSHOT_END, 1, 2, end.encode(), pull.next_frame)
+    pair.say(FrameKind.SYNC_ASK, 2, 1, SyncRequest(old, bytes(CHECKSUMS_BYTES)).encode())
+    pair.say(FrameKind.SYNC_ACK, 2, 1, SyncAck(old, False).encode(), serving.next_frame)
+    assert joiner.incoming is pull
+    assert donor.outgoing is serving
+    assert (pull, serving.next_frame, len(serving.frames_in_flight)) == before
+    assert joiner.is_transferring
+    assert donor.is_transferring
     pair.run(1_500)
     assert joiner.is_synced()
     assert len(pair.stores[2].records) == 300
-    assert not joiner.is_waited_for
-    assert not donor.is_waited_for
+    assert not joiner.is_transferring
+    assert not donor.is_transferring
 
 
 @pytest.mark.parametrize("how", ["ring overrun", "table out"])
 def test_change_missed_during_a_snapshot_is_fetched_by_the_next(how):
     """The current snapshot has already passed the record."""
     pair, _, joiner = with_much_to_tell()
-    while joiner.pull is None or not joiner.pull.count:
+    while joiner.incoming is None or not joiner.incoming.count:
         pair.run(2, 2)
     pair.stores[1].overrun = how == "ring overrun"
     pair.clusters[2].set_capability(DESTINATIONS, how != "table out", pair.now)
@@ -250,34 +257,34 @@ def test_change_missed_during_a_snapshot_is_fetched_by_the_next(how):
 def test_lost_snapshot_frames_are_resent_but_not_for_every_nack():
     pair, donor, _ = with_much_to_tell()
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.SNAPSHOT
-    while donor.serving is None or len(donor.serving.under_way) < 16:
+    while donor.outgoing is None or len(donor.outgoing.frames_in_flight) < 16:
         pair.run(2, 2)
-    complaint, again = SyncAck(donor.serving.question, True).encode(), []
+    complaint, again = SyncAck(donor.outgoing.request_id, True).encode(), []
     for wait_ms, has in ((99, 3), (1, 3), (99, 5), (1, 5)):
         pair.now += wait_ms
         pair.say(FrameKind.SYNC_ACK, 2, 1, complaint, has)
-        again.append([decode(data).sequence for _, _, data in pair.clusters[1].ready()])
+        again.append([decode(data).sequence for _, _, data in pair.clusters[1].drain_outbox()])
     assert again == [[], [*range(3, 16)], [], [*range(5, 16)]]
 
 
 def test_removed_peer_gets_no_snapshot(pair):
-    pair.say(FrameKind.SYNC_ASK, 2, 1, SyncAsk(1 << 60, bytes(SUMS_BYTES)).encode())
+    pair.say(FrameKind.SYNC_ASK, 2, 1, SyncRequest(1 << 60, bytes(CHECKSUMS_BYTES)).encode())
     pair.clusters[1].set_peers((), {})
     pair.run(100)
-    assert not pair.clusters[1].comparison.is_waited_for
+    assert not pair.clusters[1].anti_entropy.is_transferring
 
 
 @pytest.mark.parametrize(("has", "answer"), [(0, FrameKind.WELCOME), (1, FrameKind.DATA)])
 def test_peer_behind_the_backlog_must_resync(has, answer):
-    pair = Trio(backlog=2)
+    pair = ManualCluster(backlog=2)
     pair.run(1_000, 50)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.DATA
     for key in (b"a", b"b", b"c"):
         pair.put(1, key)
         pair.run(10)
     pair.say(FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, True, False).encode(), has)
-    pair.clusters[1].replication.pump(pair.now, pair.wall(1))
-    assert [decode(data).kind for _, _, data in pair.clusters[1].ready()] == [answer]
+    pair.clusters[1].replication.process_local_changes(pair.now, pair.wall(1))
+    assert [decode(data).kind for _, _, data in pair.clusters[1].drain_outbox()] == [answer]
 
 
 @pytest.mark.parametrize("lost", [FrameKind.WELCOME, FrameKind.ACK])
@@ -294,11 +301,11 @@ def test_resync_notice_is_repeated_until_the_peer_is_in_sync(pair, why, lost):
     pair.keep = lambda source, target, frame: frame.kind != lost
     pair.run(2_500, 50)
     pair.say(FrameKind.ACK, 2, 1, Ack(pair.epochs[1], 32, False, True).encode(), 0)  # a stale ACK
-    assert standing(one, one.links[2], pair.now) == "compares, catching up"
-    pair.keep = everything
+    assert describe_peer_status(one, one.links[2], pair.now) == "compares, catching up"
+    pair.keep = deliver_all
     pair.run(1_500, 50)
     assert pair.holds(2, b"call")
-    assert standing(one, one.links[2], pair.now) == "has everything"
+    assert describe_peer_status(one, one.links[2], pair.now) == "has everything"
     pair.frames.clear()
     pair.run(1_500, 50)
     assert not pair.sent(FrameKind.WELCOME)
@@ -308,14 +315,14 @@ def test_disabled_table_stays_disabled_and_other_tables_replicate(pair):
     cluster = pair.clusters[2]
     for enabled in (True, False, False):
         cluster.set_capability(DESTINATIONS, enabled, pair.now)
-        assert cluster.comparison.is_synced()
+        assert cluster.anti_entropy.is_synced()
     phone = Binding(b"sip:alice@192.0.2.1", b"c", 1)
     phone.version, phone.origin = pair.put(1, b"call"), 1
     pair.stores[1].commit(LOCATION, b"alice", encode_bindings([phone]), "edge")
     pair.run(50)
     assert [*pair.stores[2].records] == [(LOCATION, b"alice")]
     cluster.set_capability(DESTINATIONS, True, pair.now)
-    assert cluster.comparison.why() == "comparing with node 1"
+    assert cluster.anti_entropy.describe_sync_state() == "comparing with node 1"
     cluster.set_capability(LOCATION, True, pair.now)
     assert cluster.replication.disabled == set()
 
@@ -323,12 +330,14 @@ def test_disabled_table_stays_disabled_and_other_tables_replicate(pair):
 @pytest.mark.parametrize("remover", [1, 2])
 def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     """Otherwise that node would resurrect the record."""
-    pair = Trio(max_lead_ms=100, pace=Pace(seed_wait=0, tombstone_least_s=0))
+    pair = ManualCluster(
+        max_lead_ms=100, timers=ClusterTimers(seed_wait_ms=0, min_tombstone_age_s=0)
+    )
 
     def may_forget() -> list[bool]:
         pair.run(2_000, 50)
         both = pair.clusters.values()
-        return [each.replication.tombstones_before(pair.wall(1)) > removed for each in both]
+        return [each.replication.tombstone_cutoff(pair.wall(1)) > removed for each in both]
 
     pair.put(1, b"call")
     pair.run(2_000, 50)
@@ -338,19 +347,19 @@ def test_tombstone_is_kept_until_a_node_with_the_table_disabled_has_it(remover):
     pair.keep = lambda source, target, frame: (frame.kind, target) != (FrameKind.SYNC_ASK, remover)
     pair.clusters[2].set_capability(DESTINATIONS, True, pair.now)
     assert may_forget() == [False, False], "the other one has yet to compare"
-    pair.keep = everything
+    pair.keep = deliver_all
     assert may_forget() == [True, True]
     assert pair.stores[1].records == pair.stores[2].records
 
 
 def test_only_the_welcome_for_the_latest_hello_is_accepted():
-    pair = Trio()
+    pair = ManualCluster()
     pair.keep = lambda s, t, frame: frame.kind != FrameKind.WELCOME
     pair.run(1_500)
     pair.boot(1)  # the restart triggers a new HELLO
     pair.run(1_500)
-    following = pair.clusters[2].links[1].following
-    last = following.greeting
+    following = pair.clusters[2].links[1].receiver
+    last = following.hello_id
     assert last > 1
     for greeting, state in ((last - 1, LinkState.GREETING), (last, LinkState.CATCHING_UP)):
         pair.say(FrameKind.WELCOME, 1, 2, Welcome(greeting, 0, False).encode())
@@ -361,7 +370,7 @@ def test_only_the_welcome_for_the_latest_hello_is_accepted():
 
 def test_concurrent_changes_on_two_nodes_both_reach_the_third():
     """Node 2 receives node 1's change before it has read its own from the change ring."""
-    trio = Trio(3)
+    trio = ManualCluster(3)
     trio.run(7_000, 50)
     for number in (1, 2):
         phone = Binding(b"sip:alice@192.0.2.%d" % number, b"c", 1)
@@ -386,24 +395,24 @@ def test_concurrent_changes_on_two_nodes_both_reach_the_third():
 def test_frames_are_accepted_relayed_or_rejected_by_their_header(
     kind, cluster, target, hops, is_taken
 ):
-    trio = Trio(3)
+    trio = ManualCluster(3)
     trio.run(1_000, 50)
     node = trio.clusters[1]
-    bad, relayed = (node.wire.tallies[each] for each in ("bad_frames", "relayed"))
-    frame = Frame(kind, cluster, 2, target, trio.epochs[2], 10**6, CountsTold(()).encode(), hops)
-    node.step(encode(frame), trio.now, trio.wall(1))
-    passed = [decode(data).hops for _, _, data in node.ready() if decode(data).sender == 2]
+    bad, relayed = (node.wire.counters[each] for each in ("bad_frames", "relayed"))
+    frame = Frame(kind, cluster, 2, target, trio.epochs[2], 10**6, CountsReport(()).encode(), hops)
+    node.on_frame(encode(frame), trio.now, trio.wall(1))
+    passed = [decode(data).hops for _, _, data in node.drain_outbox() if decode(data).sender == 2]
     assert passed == [1] * (is_taken and target == 3)
-    assert node.wire.tallies["bad_frames"] - bad == (not is_taken)
-    assert node.wire.tallies["relayed"] - relayed == (is_taken and target == 3)
+    assert node.wire.counters["bad_frames"] - bad == (not is_taken)
+    assert node.wire.counters["relayed"] - relayed == (is_taken and target == 3)
     if target == 3:
         node.settings = replace(node.settings, rerouting=False)
-        node.step(encode(frame), trio.now, trio.wall(1))
-        assert node.wire.tallies["bad_frames"] - bad == 1 + (not is_taken)
+        node.on_frame(encode(frame), trio.now, trio.wall(1))
+        assert node.wire.counters["bad_frames"] - bad == 1 + (not is_taken)
 
 
 def test_starting_node_scans_its_tables_before_reporting_drained():
-    pair = Trio()
+    pair = ManualCluster()
     for number in range(3_000):
         pair.put(1, b"call%d" % number)
     replication = pair.boot(1, keep_tables=True).replication
@@ -417,23 +426,25 @@ def test_starting_node_scans_its_tables_before_reporting_drained():
 
 def test_peer_without_a_hello_hides_no_table():
     """Otherwise all tables would be rescanned whenever a node joins."""
-    pair = Trio(later=(LATER,))
+    pair = ManualCluster(optional_tables=(LATER,))
     pair.keep = lambda s, t, frame: frame.kind != FrameKind.HELLO
     pair.run(1_000)
     assert pair.clusters[1].links[2].next_hop == 2
-    assert pair.clusters[1].replication.hidden == set()
+    assert pair.clusters[1].replication.unsupported_tables == set()
 
 
 def test_slow_snapshot_does_not_time_out_while_frames_arrive():
-    pair = Trio()
+    pair = ManualCluster()
     del pair.clusters[2]
     for number in range(200):
         pair.put(1, b"call%d" % number, bytes(9_000))
     pair.run(6_000, 50)
-    joiner = pair.boot(2).comparison
+    joiner = pair.boot(2).anti_entropy
     pair.run(7_000, 100)
-    assert joiner.pull is not None
-    assert joiner.pull.question == joiner.pull.asked_at << 16 | 1, "the first is under way"
+    assert joiner.incoming is not None
+    assert joiner.incoming.request_id == joiner.incoming.requested_at << 16 | 1, (
+        "the first is under way"
+    )
     pair.run(9_000, 100)
     assert joiner.is_synced()
     assert len(pair.stores[2].records) == 200
@@ -443,20 +454,20 @@ def test_long_search_for_differences_does_not_time_out(pair):
     """With few loop iterations, as on a busy node, the search outlasts the timeout."""
     for number in range(7_000):
         for node in (1, 2):
-            pair.stores[node].records[DESTINATIONS, b"%d" % number] = make(1, 1, b"")
+            pair.stores[node].records[DESTINATIONS, b"%d" % number] = encode_live_record(1, 1, b"")
     pair.put(1, b"call")
     pair.run(20)
     pair.stores[2].commit(DESTINATIONS, b"call", None, "lost")
-    pair.clusters[2].compare_now(pair.now)
+    pair.clusters[2].resync_now(pair.now)
     pair.run(10_000, 500)
     assert pair.holds(2, b"call")
-    assert pair.clusters[2].comparison.is_synced()
-    assert not pair.clusters[2].wire.tallies["snapshots_failed"]
+    assert pair.clusters[2].anti_entropy.is_synced()
+    assert not pair.clusters[2].wire.counters["snapshots_failed"]
     assert len(pair.sent(FrameKind.SNAPSHOT, 1)) >= 5, "a word after each second of search"
 
 
 def test_snapshot_completes_under_continuous_writes():
-    pair = Trio()
+    pair = ManualCluster()
     del pair.clusters[2]
     for number in range(1000):
         pair.put(1, b"call%d" % number, bytes(100))
@@ -465,7 +476,7 @@ def test_snapshot_completes_under_continuous_writes():
     for number in range(150):
         pair.put(1, b"call%d" % (number % 1000), b"fresh")
         pair.run(10)
-    assert joiner.comparison.is_synced()
+    assert joiner.anti_entropy.is_synced()
     stable_ms = pair.clusters[1].replication.stable_ms
     assert pair.wall(1) - stable_ms < 100, "nothing is kept for longer where it never rests"
     pair.run(30)
@@ -477,7 +488,7 @@ def test_cluster_events_are_reported_for_logging(pair):
 
     def told(ms: int = 0) -> list[str]:
         pair.run(ms, 50)
-        return [f"{event}: {what}" for event, what in one.events()]
+        return [f"{event}: {what}" for event, what in one.drain_events()]
 
     up = ["next hop: node 2 is reached via 2", "node up: node 2"]
     assert told() == [*up, "synced: a seed, and no node was synced"]
@@ -486,10 +497,10 @@ def test_cluster_events_are_reported_for_logging(pair):
     two = pair.boot(2)
     assert told(2_000) == up
     for node, act, words in (
-        (two, Cluster.activate, "held by 2"),
-        (two, Cluster.step_down, "held by no node"),
-        (one, Cluster.activate, "active here"),
-        (one, Cluster.step_down, "backup here"),
+        (two, Cluster.activate_tag, "held by 2"),
+        (two, Cluster.deactivate_tag, "held by no node"),
+        (one, Cluster.activate_tag, "active here"),
+        (one, Cluster.deactivate_tag, "backup here"),
     ):
         epoch = act(node, "vip", pair.now, pair.wall(1))
         assert told(500) == [f"sharing tag changed: vip is {words} since {epoch}"]
@@ -500,18 +511,18 @@ def test_cluster_events_are_reported_for_logging(pair):
     assert told(2_000) == ["clock leads: node 2 sends versions 4000000 ms ahead of our clock"]
     one.set_peers((), {})
     for _ in range(999):
-        one.step(b"?", pair.now, WALL)
+        one.on_frame(b"?", pair.now, WALL)
     assert told() == ["node removed: node 2", *["bad frame: a frame of 1 bytes"] * 255]
 
 
 def test_a_single_node_is_synced():
-    single = Trio(1)
+    single = ManualCluster(1)
     single.run(20)
-    assert single.clusters[1].comparison.is_synced()
+    assert single.clusters[1].anti_entropy.is_synced()
 
 
 def test_frames_are_not_relayed_through_a_disabled_node():
-    trio = Trio(4)
+    trio = ManualCluster(4)
     trio.run(7_000, 50)
     trio.clusters[3].set_enabled(False)
     trio.keep = lambda s, t, frame: {s, t} != {1, 2}
@@ -521,44 +532,47 @@ def test_frames_are_not_relayed_through_a_disabled_node():
     assert trio.clusters[1].links[2].next_hop == 4
     assert trio.holds(2, b"call")
     assert not trio.holds(3, b"call")
-    assert trio.clusters[3].membership.hears(1, trio.now), "it knows who is there"
+    assert trio.clusters[3].membership.is_alive(1, trio.now), "it knows who is there"
 
 
 def test_quarantine_ends_when_its_records_arrive_by_another_path():
     """A third node delivers them; the origin sends nothing more, yet nothing is missing."""
-    trio = Trio(3)
+    trio = ManualCluster(3)
     trio.run(7_000)
     trio.keep = lambda s, t, frame: (s, t) != (3, 2) or frame.kind != FrameKind.DATA
     trio.put(3, b"call")
     trio.run(100)
     cluster = trio.clusters[2]
-    following = cluster.links[3].following
+    following = cluster.links[3].receiver
     sent = [(DESTINATIONS, b"call", trio.stores[3].records[DESTINATIONS, b"call"])]
-    assert cluster.replication.apply(cluster.links[3], sent, WALL - 2 * 3_600_000) == 0
-    assert following.quarantine
-    assert not cluster.comparison.is_synced()
-    assert cluster.replication.apply(cluster.links[1], sent, WALL) == 2
+    assert cluster.replication.apply_records(cluster.links[3], sent, WALL - 2 * 3_600_000) == 0
+    assert following.quarantined_version
+    assert not cluster.anti_entropy.is_synced()
+    assert cluster.replication.apply_records(cluster.links[1], sent, WALL) == 2
     trio.run(1_000)
     assert trio.holds(2, b"call")
-    assert not following.quarantine
-    assert cluster.comparison.is_synced()
-    assert standing(cluster, cluster.links[3], trio.now) == "has everything"
+    assert not following.quarantined_version
+    assert cluster.anti_entropy.is_synced()
+    assert describe_peer_status(cluster, cluster.links[3], trio.now) == "has everything"
 
 
 def test_version_hours_ahead_is_quarantined_until_the_clock_catches_up(pair):
     pair.put(1, b"call", later=3_700_000)
     pair.run(1000)
     assert not pair.holds(2, b"call")
-    assert "lead" in pair.clusters[2].links[1].trouble
+    assert "lead" in pair.clusters[2].links[1].stall_reason
     pair.run(99_000, 500)
     while not pair.holds(2, b"call") and pair.now < 120_000:
         pair.run(50, 50)
     assert pair.holds(2, b"call")
     link = pair.clusters[2].links[1]
-    assert (link.following.quarantine, link.trouble) == (0, "")
+    assert (link.receiver.quarantined_version, link.stall_reason) == (0, "")
     pair.run(6_000, 100)
-    assert pair.clusters[2].comparison.is_synced()
-    assert standing(pair.clusters[2], pair.clusters[2].links[1], pair.now) == "has everything"
+    assert pair.clusters[2].anti_entropy.is_synced()
+    assert (
+        describe_peer_status(pair.clusters[2], pair.clusters[2].links[1], pair.now)
+        == "has everything"
+    )
 
 
 @pytest.mark.parametrize(
@@ -566,42 +580,42 @@ def test_version_hours_ahead_is_quarantined_until_the_clock_catches_up(pair):
     [(3_600_000, 1, "applied"), (3_600_001, 1, "clock_leads"), (0, 0, "bad_frames")],
 )
 def test_batch_is_applied_only_if_its_last_record_is_valid_too(lead_ms, origin, counted):
-    pair = Trio()
+    pair = ManualCluster()
     pair.run(1_000, 50)
     records = [
-        (DESTINATIONS, b"first", make(pair.wall(2) << 16, 1, b"")),
-        (DESTINATIONS, b"last", make(pair.wall(2) + lead_ms << 16, origin, b"")),
+        (DESTINATIONS, b"first", encode_live_record(pair.wall(2) << 16, 1, b"")),
+        (DESTINATIONS, b"last", encode_live_record(pair.wall(2) + lead_ms << 16, origin, b"")),
     ]
     pair.say(FrameKind.DATA, 1, 2, encode_records(DATA_HEAD.pack(0), records), 2)
-    assert pair.clusters[2].wire.tallies[counted]
+    assert pair.clusters[2].wire.counters[counted]
     assert len(pair.stores[2].records) == 2 * (counted == "applied")
 
 
 def test_operations_apply_to_every_tag_and_peer():
-    trio = Trio(3, tags=("vip", "other"), pace=Pace(seed_wait=0))
+    trio = ManualCluster(3, tags=("vip", "other"), timers=ClusterTimers(seed_wait_ms=0))
     one = trio.clusters[1]
     for tag, node in (("vip", 2), ("other", 3)):
-        trio.clusters[node].activate(tag, trio.now, trio.wall(node))
+        trio.clusters[node].activate_tag(tag, trio.now, trio.wall(node))
     trio.run(2_000, 50)
     assert [one.tags.get(tag).holder for tag in one.tags.names] == [2, 3]
     for enabled in (False, True):
         one.set_capability(DESTINATIONS, enabled, trio.now)
-    assert one.comparison.why() == "comparing with node 2, 3"
+    assert one.anti_entropy.describe_sync_state() == "comparing with node 2, 3"
     one.set_peers((), {})
-    assert (one.links, one.comparison.is_synced()) == ({}, True)
+    assert (one.links, one.anti_entropy.is_synced()) == ({}, True)
 
 
 def test_rejected_peer_is_logged_once_a_minute():
-    one, logged = Trio().clusters[1], []
+    one, logged = ManualCluster().clusters[1], []
     hello = encode(Frame(FrameKind.HELLO, 1, 2, 1, 1, 0, Hello(1, 0, 0, 0, (1,)).encode()))
     for now in (0, 59_999, 60_000):
-        one.step(hello, now, WALL + now)
-        logged.append([event for event, _ in one.events()])
+        one.on_frame(hello, now, WALL + now)
+        logged.append([event for event, _ in one.drain_events()])
     assert logged == [["node rejected"], [], ["node rejected"]]
 
 
 def test_relayed_version_from_the_future_is_rejected(pair):
-    trio = Trio(3)
+    trio = ManualCluster(3)
     trio.run(7000)
     trio.keep = lambda source, target, frame: {source, target} != {1, 2}
     trio.run(3000)
@@ -623,37 +637,39 @@ def test_full_table_is_reported(pair):
         pair.put(1, key)
         pair.run(50)
     cluster = pair.clusters[2]
-    assert cluster.wire.tallies["refused"] == 2
-    assert not cluster.comparison.is_synced()
-    assert "holds its 1 records" in cluster.comparison.why()
+    assert cluster.wire.counters["refused"] == 2
+    assert not cluster.anti_entropy.is_synced()
+    assert "holds its 1 records" in cluster.anti_entropy.describe_sync_state()
     assert not pair.sent(FrameKind.SYNC_ASK, 2), "there is no room for a snapshot either"
     store.apply = apply.__get__(store)  # type: ignore[method-assign]
     pair.run(6_000, 50)
     assert pair.holds(2, b"call")
-    assert cluster.comparison.is_synced()
-    assert standing(cluster, cluster.links[1], pair.now) == "has everything"
+    assert cluster.anti_entropy.is_synced()
+    assert describe_peer_status(cluster, cluster.links[1], pair.now) == "has everything"
 
 
 def test_nodes_with_different_tables_do_not_replicate(pair):
     link = pair.clusters[1].links[2]
     hello = Hello(1, 0, 0, 0, (1,)).encode()
     frame = Frame(FrameKind.HELLO, 1, 2, 1, pair.epochs[2], 0, hello)
-    before = link.sending.sent
-    pair.clusters[1].step(encode(frame), pair.now, WALL)
-    assert link.trouble == "it keeps the tables (1,) and we (1, 3)"
-    assert link.sending.sent == before
+    before = link.sender.sent
+    pair.clusters[1].on_frame(encode(frame), pair.now, WALL)
+    assert link.stall_reason == "it keeps the tables (1,) and we (1, 3)"
+    assert link.sender.sent == before
     pair.put(1, b"call")
     pair.run(100)
     assert not pair.holds(2, b"call")
 
 
 def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
-    trio = Trio(3, later=(LATER,), mark=b"the same on all.")
-    trio.settings["later"] = ()
+    trio = ManualCluster(3, optional_tables=(LATER,), secret_fingerprint=b"the same on all.")
+    trio.settings["optional_tables"] = ()
     trio.boot(3)
 
     def hold(number: int, key: bytes) -> None:
-        trio.stores[number].commit(LATER, key, make(WALL + trio.now << 16, number, b"x"), "edge")
+        trio.stores[number].commit(
+            LATER, key, encode_live_record(WALL + trio.now << 16, number, b"x"), "edge"
+        )
 
     def holders(key: bytes) -> list[int]:
         return [number for number, store in trio.stores.items() if (LATER, key) in store.records]
@@ -676,12 +692,12 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
     assert told
     assert all(table != LATER for table, _, _ in told)
     assert all(trio.holds(number, b"call") for number in (2, 3))
-    assert all(cluster.comparison.is_synced() for cluster in trio.clusters.values())
+    assert all(cluster.anti_entropy.is_synced() for cluster in trio.clusters.values())
     assert len({cluster.replication.digests.root for cluster in trio.clusters.values()}) == 1
 
     assert not is_shown()
     trio.clusters[3].leave()
-    trio.settings["later"] = (LATER,)
+    trio.settings["optional_tables"] = (LATER,)
     trio.boot(3, keep_tables=True)
     trio.run(8_000)
     hold(2, b"after")
@@ -694,12 +710,12 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
 
 def test_changes_missed_while_a_table_was_hidden_are_fetched_later():
     """Only node 1 peers with the older node."""
-    trio = Trio(3, later=(LATER,), mark=b"the same on all.")
-    trio.settings["later"] = ()
+    trio = ManualCluster(3, optional_tables=(LATER,), secret_fingerprint=b"the same on all.")
+    trio.settings["optional_tables"] = ()
     for cluster in (trio.clusters[2], trio.boot(3)):
         cluster.set_peers((1,), {})
     trio.run(7_000, 50)
-    trio.stores[2].commit(LATER, b"key", make(trio.wall(2) << 16, 2, b"x"), "edge")
+    trio.stores[2].commit(LATER, b"key", encode_live_record(trio.wall(2) << 16, 2, b"x"), "edge")
     trio.put(2, b"call")
     trio.run(100)
     assert [*trio.stores[1].records] == [(DESTINATIONS, b"call")]
@@ -709,7 +725,7 @@ def test_changes_missed_while_a_table_was_hidden_are_fetched_later():
 
 
 def test_relay_with_the_lower_priority_value_is_chosen():
-    trio = Trio(4)
+    trio = ManualCluster(4)
     trio.keep = lambda source, target, frame: {source, target} != {1, 4}
     trio.run(3_000)
     assert trio.clusters[1].links[4].next_hop == 2
@@ -719,15 +735,15 @@ def test_relay_with_the_lower_priority_value_is_chosen():
 
 
 def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
-    trio = Trio(3, cluster=7)
+    trio = ManualCluster(3, cluster=7)
     trio.keep = lambda source, target, frame: {source, target} != {2, 3}
     trio.run(2_000, 50)
     one = trio.clusters[1]
-    one.step(encode(Frame(FrameKind.COUNTS, 7, 2, 3, 1, 0)), trio.now, WALL)
+    one.on_frame(encode(Frame(FrameKind.COUNTS, 7, 2, 3, 1, 0)), trio.now, WALL)
     trio.put(1, b"call")
     one.tick(trio.now + 500, WALL)
     one.leave()
-    left = {(FrameKind(decode(data).kind).name, channel) for _, channel, data in one.ready()}
+    left = {(FrameKind(decode(data).kind).name, channel) for _, channel, data in one.drain_outbox()}
     assert left == {("COUNTS", 0), ("DATA", 0), ("BEAT", 1), ("BYE", 1)}
     assert {frame.cluster for _, _, frame in trio.frames} == {7}
     beats = [frame.sequence for frame in trio.sent(FrameKind.BEAT, 2)]
@@ -735,23 +751,23 @@ def test_heartbeats_use_their_own_channel_and_frames_carry_the_cluster_id():
 
 
 def test_disabled_node_neither_accepts_nor_relays_frames():
-    trio = Trio(3)
+    trio = ManualCluster(3)
     trio.run(1_000, 50)
-    one, told = trio.clusters[1], CountsTold(((1, b"trunk", 4),)).encode()
+    one, told = trio.clusters[1], CountsReport(((1, b"trunk", 4),)).encode()
     one.set_enabled(False)
     for target in (1, 3):
-        one.step(encode(Frame(FrameKind.COUNTS, 1, 2, target, 1, 99, told)), trio.now, WALL)
-    assert (one.ready(), one.counts.total(1, b"trunk", trio.now)) == ([], 0)
+        one.on_frame(encode(Frame(FrameKind.COUNTS, 1, 2, target, 1, 99, told)), trio.now, WALL)
+    assert (one.drain_outbox(), one.counts.total(1, b"trunk", trio.now)) == ([], 0)
 
 
 def test_cluster_honours_its_settings():
-    trio = Trio(3, rerouting=False, max_lead_ms=5_000, tables=(3, 1))
+    trio = ManualCluster(3, rerouting=False, max_lead_ms=5_000, tables=(3, 1))
     trio.keep = lambda source, target, frame: {source, target} != {1, 3}
     trio.skew_ms[2] = 9_000
-    trio.clusters[2].activate("vip", trio.now, trio.wall(2))
+    trio.clusters[2].activate_tag("vip", trio.now, trio.wall(2))
     trio.run(900, 50)
     one = trio.clusters[1]
-    assert [(link.next_hop, link.trouble) for link in one.links.values()] == [(2, ""), (0, "")]
+    assert [(link.next_hop, link.stall_reason) for link in one.links.values()] == [(2, ""), (0, "")]
     assert Hello.decode(trio.sent(FrameKind.HELLO)[0].body).tables == (1, 3)
     assert one.tags.get("vip").holder == 0
     trio.skew_ms[2] = 300
@@ -764,15 +780,15 @@ def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, positi
     pair.put(1, b"call")
     pair.run(20)
     pair.say(FrameKind.HELLO, 2, 1, Hello(9, epoch, position, 0, (1, 3)).encode())
-    assert [decode(data).body for _, _, data in pair.clusters[1].ready()] == [
+    assert [decode(data).body for _, _, data in pair.clusters[1].drain_outbox()] == [
         Welcome(9, 1, False).encode()
     ]
-    assert not pair.clusters[1].links[2].knows_dids
+    assert not pair.clusters[1].links[2].supports_opensips_dids
 
 
 @pytest.mark.parametrize(("credit", "frames"), [(2, 2), (9, 3)])
 def test_smaller_of_send_window_and_credit_applies(credit, frames):
-    pair = Trio(window=3)
+    pair = ManualCluster(window=3)
     pair.run(1_500, 50)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
     pair.say(FrameKind.ACK, 2, 1, Ack(1, credit, False, True).encode())
@@ -783,7 +799,7 @@ def test_smaller_of_send_window_and_credit_applies(credit, frames):
 
 
 def test_settled_version_follows_the_slowest_node():
-    trio = Trio(3, max_lead_ms=0)
+    trio = ManualCluster(3, max_lead_ms=0)
     trio.run(2_000, 50)
     one, two = trio.clusters[1].replication, trio.clusters[2].replication
     trio.put(1, b"first")
@@ -794,14 +810,14 @@ def test_settled_version_follows_the_slowest_node():
     for key in (b"third", b"fourth"):
         trio.run(400, 50)
         trio.put(1, key)
-    assert one.settled_before() <= version
-    assert two.settled_before() == version
+    assert one.stable_version() <= version
+    assert two.stable_version() == version
     trio.clusters[2].set_peers((1, 3, 4), {})
-    assert two.settled_before() == 0, "nobody knows what a new node has"
+    assert two.stable_version() == 0, "nobody knows what a new node has"
 
 
 def test_a_change_is_stable_once_it_is_confirmed_though_later_ones_are_not():
-    pair, versions = Trio(), []
+    pair, versions = ManualCluster(), []
     pair.run(1_500, 50)
     pair.keep = lambda source, target, frame: frame.kind != FrameKind.ACK
     for key in (b"first", b"second"):
@@ -834,7 +850,7 @@ def test_change_from_a_peer_is_not_sent_back(pair):
 
 
 def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
-    cluster, following = pair.clusters[2], pair.clusters[2].links[1].following
+    cluster, following = pair.clusters[2], pair.clusters[2].links[1].receiver
     cluster.set_capability(DESTINATIONS, False, pair.now)
     pair.keep = lambda source, target, frame: False
     pair.run(2_000, 100)
@@ -843,15 +859,15 @@ def test_change_missed_between_hello_and_welcome_prevents_resuming(pair):
     pair.say(FrameKind.WELCOME, 1, 2, Welcome(0, 9, False).encode())
     assert following.position == 0, "it has not been answered"
     cluster.set_capability(DESTINATIONS, True, pair.now)
-    pair.say(FrameKind.WELCOME, 1, 2, Welcome(following.greeting, 0, True).encode())
+    pair.say(FrameKind.WELCOME, 1, 2, Welcome(following.hello_id, 0, True).encode())
     assert following.state == LinkState.CATCHING_UP
 
 
 def test_sync_does_not_wait_for_an_unresponsive_peer():
-    trio = Trio(3, pace=Pace(seed_wait=0))
+    trio = ManualCluster(3, timers=ClusterTimers(seed_wait_ms=0))
     trio.run(2_000, 50)
     trio.clusters[1].set_peers((3,), {})
-    trio.clusters[2].compare_now(trio.now)
+    trio.clusters[2].resync_now(trio.now)
     trio.run(12_000, 100)
     assert trio.clusters[2].links[1].next_hop == 3
-    assert trio.clusters[2].comparison.is_synced()
+    assert trio.clusters[2].anti_entropy.is_synced()

@@ -9,32 +9,32 @@ import pytest
 
 from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.destinations import (
-    FOUND,
+    ADMIN_STATE_RECORD,
+    HEALTH_RECORD,
     TOMBSTONE_S,
-    WANTED,
-    Destinations,
-    key_of,
-    read,
-    sweep,
+    GatewayStateStore,
+    decode_state_record,
+    state_record_key,
+    sweep_tombstones,
 )
 from proxy.cluster.digests import Digests
 from proxy.cluster.frames import decode_records
 from proxy.cluster.merge import tombstone
 from proxy.cluster.messages import DATA_HEAD
-from proxy.cluster.store import Horizon
+from proxy.cluster.store import ReplicationHorizon
 from proxy.errors import TableFull
 from proxy.limits import bounds
 from proxy.shm.changes import ChangeRing
 from proxy.shm.destination_table import DestinationTable
 from proxy.shm.table_ids import DESTINATIONS
 from proxy.versions.hlc import HybridClock
-from workers.clusterer.replicated import DestinationAdapter
-from workers.clusterer.store import TableStore
+from workers.clusterer.replicated import GatewayStateAdapter
+from workers.clusterer.store import ReplicatedTableStore
 
 NORTH = b"berlin\0north"
 UP, DOWN = b"\0", b"\1no answer"
 NOW = 1_700_000_000_000
-AT_ONCE = Horizon(1, 0, 0, 0)
+AT_ONCE = ReplicationHorizon(1, 0, 0, 0)
 
 
 class Side:
@@ -43,15 +43,15 @@ class Side:
     def __init__(self, number: int, folder: Path) -> None:
         self.table = DestinationTable.create(str(folder / f"{number}.table"), 64)
         self.ring = ChangeRing.create(None, 256)
-        self.table.note_changes(self.ring, DESTINATIONS)
-        self.known = Destinations(self.table, number, HybridClock())
-        self.store = TableStore(self.ring, [DestinationAdapter(self.table)])
+        self.table.enable_change_log(self.ring, DESTINATIONS)
+        self.known = GatewayStateStore(self.table, number, HybridClock())
+        self.store = ReplicatedTableStore(self.ring, [GatewayStateAdapter(self.table)])
 
     def tell(self, other: Side) -> int:
         """Replicate the local changes to `other`; return how many were new there."""
-        telling = ChangeEncoder(Digests(), self.store.forms, set())
+        telling = ChangeEncoder(Digests(), self.store.codecs, set())
         telling.begin(0)
-        assert self.store.take(100, 0, telling) >= 0
+        assert self.store.read_changes(100, 0, telling) >= 0
         telling.end()
         return sum(
             other.store.apply(*record, AT_ONCE) is not None
@@ -70,29 +70,33 @@ def pair(tmp_path: Path) -> Iterator[tuple[Side, Side]]:
 
 def test_state_is_stored_and_unchanged_state_is_not_rewritten(pair):
     one, _ = pair
-    assert one.known.look(FOUND, NORTH) is None
-    assert one.known.tell(FOUND, NORTH, DOWN, NOW)
-    assert not one.known.tell(FOUND, NORTH, DOWN, NOW + 1)
-    found = one.known.look(FOUND, NORTH)
+    assert one.known.get(HEALTH_RECORD, NORTH) is None
+    assert one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW)
+    assert not one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW + 1)
+    found = one.known.get(HEALTH_RECORD, NORTH)
     assert found is not None
-    assert (found.about, found.payload, found.node) == ((b"berlin", b"north"), DOWN, 1)
-    assert found.at_ms == NOW
-    assert list(one.known.all(FOUND)) == [found]
-    assert list(one.known.all(WANTED)) == list(one.known.all(FOUND[:-1])) == []
-    assert not one.table.due(2**32 - 1, 0, 99)[0]
+    assert (found.subject, found.payload, found.node) == ((b"berlin", b"north"), DOWN, 1)
+    assert found.written_at_ms == NOW
+    assert list(one.known.records_of_kind(HEALTH_RECORD)) == [found]
+    assert (
+        list(one.known.records_of_kind(ADMIN_STATE_RECORD))
+        == list(one.known.records_of_kind(HEALTH_RECORD[:-1]))
+        == []
+    )
+    assert not one.table.scan_expired(2**32 - 1, 0, 99)[0]
     assert (one.table.count, one.table.units) == (1, 1)
 
 
 def test_last_writer_wins_on_both_nodes(pair):
     one, two = pair
-    one.known.tell(FOUND, NORTH, DOWN, NOW)
-    two.known.tell(FOUND, NORTH, UP, NOW + 5)
+    one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW)
+    two.known.put(HEALTH_RECORD, NORTH, UP, NOW + 5)
     assert one.tell(two) == 0
     assert two.tell(one) == 1
-    assert one.known.look(FOUND, NORTH) == two.known.look(FOUND, NORTH)
-    assert one.known.tell(FOUND, NORTH, DOWN, NOW - 60_000)  # the clock is behind
+    assert one.known.get(HEALTH_RECORD, NORTH) == two.known.get(HEALTH_RECORD, NORTH)
+    assert one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW - 60_000)  # the clock is behind
     assert one.tell(two) == 1
-    assert [each.payload for each in two.known.all(FOUND)] == [DOWN]
+    assert [each.payload for each in two.known.records_of_kind(HEALTH_RECORD)] == [DOWN]
 
 
 def test_write_is_retried_after_a_concurrent_write(pair):
@@ -100,73 +104,83 @@ def test_write_is_retried_after_a_concurrent_write(pair):
 
     class Slow:
         def tick(self, now_ms: int, floor: int) -> int:
-            one.known.tell(FOUND, NORTH, UP, NOW)
+            one.known.put(HEALTH_RECORD, NORTH, UP, NOW)
             return floor + 1
 
-    assert Destinations(one.table, 1, Slow()).tell(FOUND, NORTH, DOWN, NOW)  # type: ignore[arg-type]
-    assert [each.payload for each in one.known.all(FOUND)] == [DOWN]
+    assert GatewayStateStore(one.table, 1, Slow()).put(HEALTH_RECORD, NORTH, DOWN, NOW)  # type: ignore[arg-type]
+    assert [each.payload for each in one.known.records_of_kind(HEALTH_RECORD)] == [DOWN]
 
 
 def test_each_site_has_its_own_gateway_state(pair):
     one, two = pair
-    one.known.tell(FOUND, NORTH, DOWN, NOW)
-    two.known.tell(FOUND, b"munich\0north", UP, NOW + 5)
+    one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW)
+    two.known.put(HEALTH_RECORD, b"munich\0north", UP, NOW + 5)
     one.tell(two)
     two.tell(one)
-    found = {each.about[0]: each.payload for each in one.known.all(FOUND)}
+    found = {each.subject[0]: each.payload for each in one.known.records_of_kind(HEALTH_RECORD)}
     assert found == {b"berlin": DOWN, b"munich": UP}
 
 
 def test_removed_state_is_not_resurrected(pair):
     one, two = pair
-    one.known.tell(FOUND, NORTH, DOWN, NOW)
-    late = one.table.snapshot(key_of(FOUND, NORTH))[0]
+    one.known.put(HEALTH_RECORD, NORTH, DOWN, NOW)
+    late = one.table.read_with_stamp(state_record_key(HEALTH_RECORD, NORTH))[0]
     one.tell(two)
-    assert two.known.forget(FOUND, NORTH, NOW + 1)
-    assert not two.known.forget(FOUND, NORTH, NOW + 2)
+    assert two.known.remove(HEALTH_RECORD, NORTH, NOW + 1)
+    assert not two.known.remove(HEALTH_RECORD, NORTH, NOW + 2)
     two.tell(one)
-    assert list(one.known.all(FOUND)) == list(two.known.all(FOUND)) == []
+    assert (
+        list(one.known.records_of_kind(HEALTH_RECORD))
+        == list(two.known.records_of_kind(HEALTH_RECORD))
+        == []
+    )
     assert late is not None
-    assert one.store.apply(DESTINATIONS, key_of(FOUND, NORTH), late, AT_ONCE) is None
-    assert two.table.snapshot(key_of(FOUND, NORTH))[0] == tombstone(NOW + 1 << 16, 2)
+    assert (
+        one.store.apply(DESTINATIONS, state_record_key(HEALTH_RECORD, NORTH), late, AT_ONCE) is None
+    )
+    assert two.table.read_with_stamp(state_record_key(HEALTH_RECORD, NORTH))[0] == tombstone(
+        NOW + 1 << 16, 2
+    )
     assert (two.table.count, two.table.units) == (1, 0)
     later = (NOW + 1) // 1_000 + TOMBSTONE_S
-    assert sweep(one.table, later - 1, 2**64 - 1) == 0
-    assert sweep(one.table, later, 0) == 0
-    assert sweep(one.table, later, 2**64 - 1) == 1
+    assert sweep_tombstones(one.table, later - 1, 2**64 - 1) == 0
+    assert sweep_tombstones(one.table, later, 0) == 0
+    assert sweep_tombstones(one.table, later, 2**64 - 1) == 1
     assert one.table.count == 0
 
 
 def test_listing_and_sweep_span_several_scan_steps(pair, monkeypatch):
-    monkeypatch.setattr("proxy.cluster.destinations.SCANNED_AT_ONCE", 2)
+    monkeypatch.setattr("proxy.cluster.destinations.SCAN_BATCH_SIZE", 2)
     (one, _), names = pair, [b"%02d" % number for number in range(40)]
     for name in names:
-        one.known.tell(WANTED, name, UP, NOW)
-    assert sorted(each.about[0] for each in one.known.all(WANTED)) == names
+        one.known.put(ADMIN_STATE_RECORD, name, UP, NOW)
+    assert (
+        sorted(each.subject[0] for each in one.known.records_of_kind(ADMIN_STATE_RECORD)) == names
+    )
     for name in names:
-        one.known.forget(WANTED, name, NOW)
-    assert (sweep(one.table, 2**32 - 1, 2**64 - 1), one.table.count) == (40, 0)
+        one.known.remove(ADMIN_STATE_RECORD, name, NOW)
+    assert (sweep_tombstones(one.table, 2**32 - 1, 2**64 - 1), one.table.count) == (40, 0)
 
 
 def test_corrupt_record_is_treated_as_absent(pair):
     one, _ = pair
-    key = key_of(FOUND, NORTH)
-    assert read(key, b"garbage") is None
+    key = state_record_key(HEALTH_RECORD, NORTH)
+    assert decode_state_record(key, b"garbage") is None
     one.table.commit(key, 0, b"garbage", 0, 1)
-    assert one.known.tell(FOUND, NORTH, UP, NOW)
+    assert one.known.put(HEALTH_RECORD, NORTH, UP, NOW)
 
 
 def test_long_names_are_truncated_and_a_full_table_accepts_updates(pair):
     one, _ = pair
-    assert one.known.tell(FOUND, b"x" * 1_000, b"r" * 1_000, NOW)
-    (found,) = one.known.all(FOUND)
-    assert len(found.about[0]) == bounds.DESTINATION_URI_BYTES
+    assert one.known.put(HEALTH_RECORD, b"x" * 1_000, b"r" * 1_000, NOW)
+    (found,) = one.known.records_of_kind(HEALTH_RECORD)
+    assert len(found.subject[0]) == bounds.DESTINATION_URI_BYTES
     assert len(found.payload) == bounds.DESTINATION_REASON_BYTES
 
     def fill() -> None:
         for number in range(1_000):
-            one.known.tell(FOUND, b"%d" % number, UP, NOW)
+            one.known.put(HEALTH_RECORD, b"%d" % number, UP, NOW)
 
     with pytest.raises(TableFull):
         fill()
-    assert one.known.tell(FOUND, b"x" * 1_000, DOWN, NOW)
+    assert one.known.put(HEALTH_RECORD, b"x" * 1_000, DOWN, NOW)

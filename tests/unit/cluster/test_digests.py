@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from proxy.cluster import digests
 from proxy.cluster.digests import BUCKETS, Digests
-from proxy.cluster.fingerprints import Stamps
-from proxy.shm.mixing import fnv1a, fnv1a_part, mix
+from proxy.cluster.fingerprints import FingerprintTable
+from proxy.shm.mixing import fnv1a, fnv1a_slice, mix64
 
 STAMPS = st.integers(0, 2**64 - 1)
 CHANGES = st.lists(
@@ -22,13 +22,13 @@ CHANGES = st.lists(
 def test_key_hash_matches_the_fnv1a_test_vectors():
     """Nodes of all versions must compute the same hash."""
     assert fnv1a(b"a", 0) == 0xAF63DC4C8601EC8C
-    assert fnv1a(b"foobar", 0) == fnv1a_part(b"<foobar>", 1, 7, 0) == 0x85944171F73967E8
+    assert fnv1a(b"foobar", 0) == fnv1a_slice(b"<foobar>", 1, 7, 0) == 0x85944171F73967E8
 
 
 def summed(changes: list[tuple[int, bytes, int, int]]) -> Digests:
     made = Digests()
     for change in changes:
-        made.note(*change)
+        made.update(*change)
     return made
 
 
@@ -37,60 +37,60 @@ def test_digests_depend_only_on_the_current_records(changes):
     last = {(table, key): (table, key, live, dead) for table, key, live, dead in changes}
     walked = summed(changes)
     direct = summed(list(last.values())[::-1])
-    assert walked.sums == direct.sums
-    assert walked.root == direct.root == sum(array("Q", walked.sums)) % 2**64
+    assert walked.checksums == direct.checksums
+    assert walked.root == direct.root == sum(array("Q", walked.checksums)) % 2**64
     assert walked.count == sum(live != 0 for _, _, live, _ in last.values())
     assert walked.tombstones == sum(dead != 0 for _, _, _, dead in last.values())
 
 
 def test_known_stamps_are_not_reported_as_a_change():
     made = Digests()
-    assert made.note(1, b"a", 5, 0)
-    assert not made.note(1, b"a", 5, 0)
-    assert made.note(1, b"a", 5, 6)
-    known = [made.knows(1, b"a", *stamps) for stamps in ((5, 6), (5, 0), (4, 6))]
+    assert made.update(1, b"a", 5, 0)
+    assert not made.update(1, b"a", 5, 0)
+    assert made.update(1, b"a", 5, 6)
+    known = [made.is_unchanged(1, b"a", *stamps) for stamps in ((5, 6), (5, 0), (4, 6))]
     assert known == [True, False, False]
-    assert made.note(1, b"a", 0, 6)
-    assert made.note(1, b"a", 0, 0)
-    assert not made.note(1, b"a", 0, 0)
+    assert made.update(1, b"a", 0, 6)
+    assert made.update(1, b"a", 0, 0)
+    assert not made.update(1, b"a", 0, 0)
     assert made.root == 0
 
 
 def test_unchanged_strings_are_recognized_until_a_peer_writes():
     made = Digests()
-    assert made.note(1, b"a", 5, 0, 77) == digests.NEWS
-    assert made.note(1, b"a", 6, 0, 77) == digests.SAME_REST
-    assert made.note(1, b"a", 6, 0, 77) == 0
-    assert made.note(1, b"a", 7, 0, 78) == digests.NEWS
+    assert made.update(1, b"a", 5, 0, 77) == digests.CHANGED
+    assert made.update(1, b"a", 6, 0, 77) == digests.SAME_STATIC_PART
+    assert made.update(1, b"a", 6, 0, 77) == 0
+    assert made.update(1, b"a", 7, 0, 78) == digests.CHANGED
     # written by a peer, so not every node may have it
-    assert made.note(1, b"a", 8, 0) == digests.NEWS
-    assert made.note(1, b"a", 9, 0, 78) == digests.NEWS
-    assert made.note(1, b"a", 0, 0) == digests.NEWS
-    assert made.note(1, b"a", 9, 0, 78) == digests.NEWS
+    assert made.update(1, b"a", 8, 0) == digests.CHANGED
+    assert made.update(1, b"a", 9, 0, 78) == digests.CHANGED
+    assert made.update(1, b"a", 0, 0) == digests.CHANGED
+    assert made.update(1, b"a", 9, 0, 78) == digests.CHANGED
 
 
 def test_one_differing_record_marks_one_bucket():
     ours, theirs = Digests(), Digests()
     for number in range(500):
-        ours.note(1, b"%d" % number, number + 1, 0)
-        theirs.note(1, b"%d" % number, number + 1, 0)
-    assert ours.differing(theirs.sums) == bytes(BUCKETS)
-    theirs.note(1, b"77", 1, 0)
-    wanted = ours.differing(theirs.sums)
+        ours.update(1, b"%d" % number, number + 1, 0)
+        theirs.update(1, b"%d" % number, number + 1, 0)
+    assert ours.differing_buckets(theirs.checksums) == bytes(BUCKETS)
+    theirs.update(1, b"77", 1, 0)
+    wanted = ours.differing_buckets(theirs.checksums)
     assert [bucket for bucket in range(BUCKETS) if wanted[bucket]] == [digests.bucket_of(1, b"77")]
-    assert Digests().differing((bytes(7) + b"\1") * BUCKETS) == b"\1" * BUCKETS
+    assert Digests().differing_buckets((bytes(7) + b"\1") * BUCKETS) == b"\1" * BUCKETS
 
 
 def test_tombstone_changes_the_digest():
     ours, theirs = Digests(), Digests()
-    ours.note(1, b"a", 0, 9)
-    assert any(ours.differing(theirs.sums))
+    ours.update(1, b"a", 0, 9)
+    assert any(ours.differing_buckets(theirs.checksums))
 
 
 def test_digests_of_the_wrong_size_are_rejected():
     for size in (0, 8 * BUCKETS - 1, 8 * BUCKETS + 8):
         with pytest.raises(ValueError, match=f"{size} bytes"):
-            Digests().differing(bytes(size))
+            Digests().differing_buckets(bytes(size))
 
 
 def test_keys_spread_over_the_buckets():
@@ -102,12 +102,12 @@ def test_keys_spread_over_the_buckets():
 
 def test_hash_values_match_the_protocol():
     """Other implementations must compute the same values."""
-    assert mix(0) == 0
-    assert mix(1) == 0xB456BCFC34C2CB2C
-    assert digests.hash_bytes(b"", 0) == mix(0xCBF29CE484222325)
-    assert digests.hash_bytes(b"a", 0) == mix(0xAF63DC4C8601EC8C)
-    assert digests.hash_bytes(b"", 1) == mix(0xCBF29CE484222325 ^ mix(1))
-    assert digests.part_stamp(1, 2, 3) == mix(mix(3) ^ 2)
+    assert mix64(0) == 0
+    assert mix64(1) == 0xB456BCFC34C2CB2C
+    assert digests.hash_bytes(b"", 0) == mix64(0xCBF29CE484222325)
+    assert digests.hash_bytes(b"a", 0) == mix64(0xAF63DC4C8601EC8C)
+    assert digests.hash_bytes(b"", 1) == mix64(0xCBF29CE484222325 ^ mix64(1))
+    assert digests.part_fingerprint(1, 2, 3) == mix64(mix64(3) ^ 2)
 
 
 def test_table_id_does_not_collide_with_the_first_key_byte():
@@ -118,7 +118,7 @@ def test_table_id_does_not_collide_with_the_first_key_byte():
 def test_clear_resets_all_digests():
     made = summed([(1, b"a", 5, 6)])
     made.clear()
-    assert (made.root, made.count, made.tombstones, set(made.sums)) == (0, 0, 0, {0})
+    assert (made.root, made.count, made.tombstones, set(made.checksums)) == (0, 0, 0, {0})
 
 
 # -- The Stamps hash table behaves like a dict ----------------------------------------------------
@@ -136,7 +136,7 @@ NAMES = st.builds(
 @settings(max_examples=200)
 @given(st.lists(st.tuples(NAMES, st.sampled_from([0, 1, LAST])), max_size=120))
 def test_stamps_behave_like_a_dict(changes):
-    made, model = Stamps(), {}
+    made, model = FingerprintTable(), {}
     for name, value in changes:
         name = name or 1
         made.put(name, value)
@@ -150,7 +150,7 @@ def test_stamps_behave_like_a_dict(changes):
 
 
 def test_stamps_hold_many_entries():
-    made = Stamps()
+    made = FingerprintTable()
     names = [(number * 0x9E3779B97F4A7C15 + 1) & LAST for number in range(20_000)]
     for name in names:
         made.put(name, name)
@@ -163,18 +163,18 @@ def test_stamps_hold_many_entries():
 
 
 def test_stamps_keep_the_extra_value_with_its_entry():
-    made = Stamps()
+    made = FingerprintTable()
     for name in range(1, 1_000):
         made.put(name << 3, name, name + 7)
     made.put(16, 5, 9)
     made.put(8, 0)
-    places = {name: made.find(name << 3) for name in (1, 2, 3, 999)}
-    assert [made.rest_at(at) for at in places.values()] == [0, 9, 10, 1_006]
+    places = {name: made.find_cell(name << 3) for name in (1, 2, 3, 999)}
+    assert [made.static_hash_at(at) for at in places.values()] == [0, 9, 10, 1_006]
     assert [made.value_at(at) for at in places.values()] == [0, 5, 3, 999]
 
 
 def test_stamps_accept_zero_as_a_key():
-    made = Stamps()
+    made = FingerprintTable()
     assert made.get(0) == 0
     made.put(0, 5)
     assert (made.get(0), made.count) == (5, 1)

@@ -21,17 +21,22 @@ from proxy.cluster.frames import (
 )
 from proxy.cluster.messages import (
     Ack,
-    Beat,
-    CountsTold,
+    ClusterHeartbeat,
+    CountsReport,
     Hello,
     SnapshotEnd,
     SyncAck,
-    SyncAsk,
+    SyncRequest,
     Welcome,
-    question_of,
+    decode_request_id,
 )
-from proxy.cluster.quota_division import Need
-from proxy.cluster.quota_messages import Allotted, Allotting, PlacesTold, ToldPlaces
+from proxy.cluster.quota_division import ChannelDemand
+from proxy.cluster.quota_messages import (
+    GatewayQuotaReport,
+    QuotaAssignment,
+    QuotaAssignmentMessage,
+    QuotaReportMessage,
+)
 from proxy.errors import BadFrame
 from proxy.limits import bounds
 
@@ -129,7 +134,7 @@ def test_extra_fields_after_a_record_are_skipped():
 @pytest.mark.parametrize(
     ("count", "key", "body"),
     [
-        (bounds.FRAME_RECORDS + 1, 0, 0),
+        (bounds.MAX_FRAME_RECORDS + 1, 0, 0),
         (1, bounds.REPLICA_KEY_BYTES + 1, 0),
         (1, 0, bounds.REPLICA_BODY_BYTES + 1),
         (0xFFFFFFFF, 0, 0),
@@ -143,7 +148,7 @@ def test_records_over_the_limits_are_rejected(count, key, body):
 
 
 def test_records_at_the_limits_are_accepted():
-    many = [(1, b"", b"")] * bounds.FRAME_RECORDS
+    many = [(1, b"", b"")] * bounds.MAX_FRAME_RECORDS
     large = [(1, bytes(bounds.REPLICA_KEY_BYTES), bytes(bounds.REPLICA_BODY_BYTES))]
     for records in (many, large):
         assert decode_records(encode_records(b"", records), 0) == records
@@ -160,20 +165,22 @@ def test_record_with_a_wrong_length_field_is_rejected(length):
 # -- Control messages round-trip, may have extra fields, and are rejected when truncated ----------
 
 
-BEAT = Beat(
+BEAT = ClusterHeartbeat(
     17, 11, 2**64 - 1, 5, True, False, 2, True, ((2, True), (3, False)), (("vip", 1 << 60, 3),)
 )
 MESSAGES: list[Any] = [
     Hello(1, 2, 3, 4, (1, 2), b"mark of a secret"),
     Welcome(9, 10, True),
     Ack(7, 32, True, False),
-    SyncAsk(4, bytes(range(256)) * (8 * BUCKETS // 256)),
+    SyncRequest(4, bytes(range(256)) * (8 * BUCKETS // 256)),
     SnapshotEnd(1, 2, 2**64 - 1),
     SyncAck(1, True),
     BEAT,
-    CountsTold(((1, b"trunk", 3), (2, b"", 2**40))),
-    PlacesTold(1, 2**60, 3, 2, (ToldPlaces(b"north", 4, 30, Need(15, 14, 2), 1),)),
-    Allotting(3, (Allotted(b"north", 5, 16), Allotted(b"south", 1, 0))),
+    CountsReport(((1, b"trunk", 3), (2, b"", 2**40))),
+    QuotaReportMessage(
+        1, 2**60, 3, 2, (GatewayQuotaReport(b"north", 4, 30, ChannelDemand(15, 14, 2), 1),)
+    ),
+    QuotaAssignmentMessage(3, (QuotaAssignment(b"north", 5, 16), QuotaAssignment(b"south", 1, 0))),
 ]
 
 
@@ -188,40 +195,45 @@ def test_message_round_trips_and_ignores_extra_fields(message):
 def test_truncated_message_is_rejected(message):
     body = message.encode()
     for end in range(0, len(body), 1 + len(body) // 200):
-        if isinstance(message, Hello) and len(body) - end in (len(message.mark) + 3, 3, 2, 1):
+        if isinstance(message, Hello) and len(body) - end in (
+            len(message.secret_fingerprint) + 3,
+            3,
+            2,
+            1,
+        ):
             continue  # a valid HELLO of an earlier version
         with pytest.raises(BadFrame):
             type(message).decode(body[:end])
 
 
 def test_hello_of_an_earlier_version_has_no_secret_fingerprint():
-    told = Hello(1, 2, 3, 4, (1, 2), knows_dids=False)
+    told = Hello(1, 2, 3, 4, (1, 2), supports_opensips_dids=False)
     assert Hello.decode(told.encode()) == told
 
 
 def test_hello_capabilities_default_to_off_for_earlier_versions():
     told = Hello(1, 2, 3, 4, (1, 2), b"mark of a secret")
-    assert Hello.decode(told.encode()).knows_dids
-    assert not Hello.decode(told.encode()[:-3]).knows_dids
-    assert Hello.decode(told._replace(has_places=True).encode()).has_places
-    assert not Hello.decode(told._replace(has_places=True).encode()[:-2]).has_places
-    assert Hello.decode(told._replace(later=(4, 5)).encode()).later == (4, 5)
-    assert Hello.decode(told._replace(later=(4, 5)).encode()[:-3]).later == ()
+    assert Hello.decode(told.encode()).supports_opensips_dids
+    assert not Hello.decode(told.encode()[:-3]).supports_opensips_dids
+    assert Hello.decode(told._replace(supports_quotas=True).encode()).supports_quotas
+    assert not Hello.decode(told._replace(supports_quotas=True).encode()[:-2]).supports_quotas
+    assert Hello.decode(told._replace(optional_tables=(4, 5)).encode()).optional_tables == (4, 5)
+    assert Hello.decode(told._replace(optional_tables=(4, 5)).encode()[:-3]).optional_tables == ()
 
 
 def test_sync_request_with_another_bucket_count_is_rejected():
     body = bytearray(MESSAGES[3].encode())
     body[8] ^= 1
     with pytest.raises(BadFrame, match="buckets"):
-        SyncAsk.decode(bytes(body))
+        SyncRequest.decode(bytes(body))
 
 
 def test_heartbeat_size_limits():
-    neighbours = tuple((number, True) for number in range(1, bounds.CLUSTER_NODES + 1))
-    tags = tuple((f"tag{number}", number, 0) for number in range(bounds.CLUSTER_TAGS))
+    neighbours = tuple((number, True) for number in range(1, bounds.MAX_CLUSTER_NODES + 1))
+    tags = tuple((f"tag{number}", number, 0) for number in range(bounds.MAX_SHARING_TAGS))
     tags = (*tags[1:], ("é" * (bounds.TAG_NAME_BYTES // 2), 1, 0))
     full = BEAT._replace(neighbours=neighbours, tags=tags)
-    assert Beat.decode(full.encode()) == full
+    assert ClusterHeartbeat.decode(full.encode()) == full
     for wrong in (
         full._replace(neighbours=(*neighbours, (99, True))),
         full._replace(tags=(*tags, ("one more", 1, 0))),
@@ -229,35 +241,37 @@ def test_heartbeat_size_limits():
         BEAT._replace(tags=(("x" * (bounds.TAG_NAME_BYTES + 1), 1, 0),)),
     ):
         with pytest.raises(BadFrame):
-            Beat.decode(wrong.encode())
+            ClusterHeartbeat.decode(wrong.encode())
 
 
 def test_tag_name_with_invalid_utf8_is_rejected():
     body = BEAT.encode().replace(b"vip", b"v\xffp")
     with pytest.raises(BadFrame, match="not UTF-8"):
-        Beat.decode(body)
+        ClusterHeartbeat.decode(body)
 
 
 def test_counts_frame_size_limit():
     most = tuple((1, b"%d" % number, 1) for number in range(bounds.COUNTS_PER_FRAME))
-    assert CountsTold.decode(CountsTold(most).encode()).counts == most
+    assert CountsReport.decode(CountsReport(most).encode()).counts == most
     with pytest.raises(BadFrame):
-        CountsTold.decode(CountsTold((*most, (1, b"one more", 1))).encode())
+        CountsReport.decode(CountsReport((*most, (1, b"one more", 1))).encode())
 
 
 def test_channel_quota_frame_size_limits():
-    one = ToldPlaces(b"north", 4, 30, Need(15, 14, 2), 1)
-    most = PlacesTold(1, 2, 3, 2, (one,) * bounds.COUNTS_PER_FRAME)
-    orders = Allotting(3, (Allotted(b"north", 5, 16),) * bounds.COUNTS_PER_FRAME)
-    assert PlacesTold.decode(most.encode()) == most
-    assert Allotting.decode(orders.encode()) == orders
+    one = GatewayQuotaReport(b"north", 4, 30, ChannelDemand(15, 14, 2), 1)
+    most = QuotaReportMessage(1, 2, 3, 2, (one,) * bounds.COUNTS_PER_FRAME)
+    orders = QuotaAssignmentMessage(
+        3, (QuotaAssignment(b"north", 5, 16),) * bounds.COUNTS_PER_FRAME
+    )
+    assert QuotaReportMessage.decode(most.encode()) == most
+    assert QuotaAssignmentMessage.decode(orders.encode()) == orders
     with pytest.raises(BadFrame):
-        PlacesTold.decode(most._replace(places=(*most.places, one)).encode())
+        QuotaReportMessage.decode(most._replace(gateways=(*most.gateways, one)).encode())
     with pytest.raises(BadFrame):
-        Allotting.decode(orders._replace(orders=orders.orders * 2).encode())
+        QuotaAssignmentMessage.decode(orders._replace(assignments=orders.assignments * 2).encode())
 
 
 def test_request_id_is_read_from_a_snapshot_frame():
-    assert question_of(b"\x07" + bytes(7) + b"records") == 7
+    assert decode_request_id(b"\x07" + bytes(7) + b"records") == 7
     with pytest.raises(BadFrame):
-        question_of(b"short")
+        decode_request_id(b"short")

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import ClockExhausted
-from proxy.versions.hlc import HybridClock, counter, milliseconds
+from proxy.versions.hlc import HybridClock, version_counter, version_milliseconds
 
 LAST = 2**64 - 1
 WALLS = st.integers(0, 2**48 - 2)
@@ -14,9 +14,9 @@ WALLS = st.integers(0, 2**48 - 2)
 def test_a_version_is_milliseconds_and_counter():
     clock = HybridClock()
     first, second, third = clock.tick(1000), clock.tick(1000), clock.tick(1001)
-    assert (milliseconds(first), counter(first)) == (1000, 0)
-    assert (milliseconds(second), counter(second)) == (1000, 1)
-    assert (milliseconds(third), counter(third)) == (1001, 0)
+    assert (version_milliseconds(first), version_counter(first)) == (1000, 0)
+    assert (version_milliseconds(second), version_counter(second)) == (1000, 1)
+    assert (version_milliseconds(third), version_counter(third)) == (1001, 0)
 
 
 def test_wall_clock_going_back_only_increments_the_counter():
@@ -28,9 +28,9 @@ def test_wall_clock_going_back_only_increments_the_counter():
 def test_a_full_counter_carries_into_the_milliseconds():
     clock = HybridClock()
     clock.observe(7 << 16 | 0xFFFF, 7)
-    assert counter(clock.last) == 0xFFFF
+    assert version_counter(clock.last_version) == 0xFFFF
     version = clock.tick(7)
-    assert (milliseconds(version), counter(version)) == (8, 0)
+    assert (version_milliseconds(version), version_counter(version)) == (8, 0)
 
 
 def test_tick_exceeds_the_floor_even_with_a_slow_clock():
@@ -48,14 +48,14 @@ def test_peer_version_is_adopted_only_within_max_lead(lead, adopted):
     mine = clock.tick(1_000)
     theirs = (1_000 + lead) << 16 | 3
     assert clock.observe(theirs, 1_000) is adopted
-    assert clock.last == (max(mine, theirs) if adopted else mine)
+    assert clock.last_version == (max(mine, theirs) if adopted else mine)
 
 
 def test_an_older_version_changes_nothing():
     clock = HybridClock()
     mine = clock.tick(1_000)
     assert clock.observe(5, 1_000)
-    assert clock.last == mine
+    assert clock.last_version == mine
 
 
 def test_tick_after_the_last_version_raises():

@@ -8,23 +8,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.backlog import Backlog, note_of
-from proxy.cluster.link import TABLE, Following, LinkEvent, LinkState, Sending
-from proxy.cluster.settings import Pace
+from proxy.cluster.backlog import Backlog, encode_backlog_entry
+from proxy.cluster.link import LINK_TRANSITIONS, LinkEvent, LinkReceiver, LinkSender, LinkState
+from proxy.cluster.settings import ClusterTimers
 
-PACE = Pace()
+PACE = ClusterTimers()
 
 
 def test_state_table_covers_every_state_and_event():
-    assert set(TABLE) == set(LinkState)
-    for row in TABLE.values():
+    assert set(LINK_TRANSITIONS) == set(LinkState)
+    for row in LINK_TRANSITIONS.values():
         assert len(row) == len(LinkEvent)
 
 
 @pytest.mark.parametrize("state", LinkState)
 def test_lost_peer_is_down_and_restarted_peer_needs_a_handshake(state):
-    assert TABLE[state][LinkEvent.LOST] == LinkState.DOWN
-    assert TABLE[state][LinkEvent.REBORN] in (LinkState.DOWN, LinkState.GREETING)
+    assert LINK_TRANSITIONS[state][LinkEvent.LOST] == LinkState.DOWN
+    assert LINK_TRANSITIONS[state][LinkEvent.REBORN] in (LinkState.DOWN, LinkState.GREETING)
 
 
 def test_only_resume_or_comparison_leads_to_following():
@@ -32,7 +32,7 @@ def test_only_resume_or_comparison_leads_to_following():
         (state, event)
         for state in LinkState
         for event in LinkEvent
-        if TABLE[state][event] == LinkState.FOLLOWING and state != LinkState.FOLLOWING
+        if LINK_TRANSITIONS[state][event] == LinkState.FOLLOWING and state != LinkState.FOLLOWING
     }
     assert ways == {
         (LinkState.GREETING, LinkEvent.RESUMED),
@@ -41,20 +41,20 @@ def test_only_resume_or_comparison_leads_to_following():
 
 
 def test_complete_stream_is_resumable_until_a_change_is_missed():
-    following = Following()
+    following = LinkReceiver()
     for event in (LinkEvent.UP, LinkEvent.FRESH):
-        following.handle(event)
-    assert not following.complete
-    following.handle(LinkEvent.COMPARED)
-    following.handle(LinkEvent.LOST)
-    assert following.complete
+        following.handle_event(event)
+    assert not following.can_resume
+    following.handle_event(LinkEvent.COMPARED)
+    following.handle_event(LinkEvent.LOST)
+    assert following.can_resume
     for event in (LinkEvent.UP, LinkEvent.RESUMED, LinkEvent.MISSED, LinkEvent.LOST):
-        following.handle(event)
-    assert not following.complete
+        following.handle_event(event)
+    assert not following.can_resume
     for event in (LinkEvent.REBORN, LinkEvent.FRESH):
-        following.state, following.complete = LinkState.GREETING, True
-        following.handle(event)
-        assert not following.complete
+        following.state, following.can_resume = LinkState.GREETING, True
+        following.handle_event(event)
+        assert not following.can_resume
 
 
 @pytest.mark.parametrize(
@@ -62,112 +62,112 @@ def test_complete_stream_is_resumable_until_a_change_is_missed():
     [(10, 12, 1), (8, 12, 1), (8, 10, 0), (3, 5, 0), (11, 12, -1), (10, 10, 0), (10, 9, -1)],
 )
 def test_batch_is_classified_as_next_duplicate_or_early(after, upto, verdict):
-    following = Following()
+    following = LinkReceiver()
     following.position = 10
-    assert following.judge(after, upto) == verdict
+    assert following.classify_batch(after, upto) == verdict
 
 
-def started(window: int = 2) -> Sending:
-    sending = Sending(PACE, window)
+def started(window: int = 2) -> LinkSender:
+    sending = LinkSender(PACE, window)
     sending.begin(0, 0)
     return sending
 
 
 def test_window_limits_frames_in_flight():
     sending = started()
-    sending.note_sent(1, 0)
-    sending.note_sent(3, 0)
+    sending.on_frame_sent(1, 0)
+    sending.on_frame_sent(3, 0)
     assert not sending.may_send(9)
-    sending.acknowledge(1, 2, False, 5)
+    sending.on_ack(1, 2, False, 5)
     assert sending.may_send(9)
-    sending.acknowledge(1, 1, False, 6)
+    sending.on_ack(1, 1, False, 6)
     assert not sending.may_send(9)
-    sending.acknowledge(3, 0, True, 7)
+    sending.on_ack(3, 0, True, 7)
     assert not sending.may_send(9), "no credit"
 
 
 def test_unacknowledged_frames_are_resent_with_backoff():
     sending = started()
-    sending.note_sent(1, 100)
-    assert not sending.overdue(100 + PACE.resend - 1)
-    now = 100 + PACE.resend
+    sending.on_frame_sent(1, 100)
+    assert not sending.check_retransmit_timeout(100 + PACE.retransmit_ms - 1)
+    now = 100 + PACE.retransmit_ms
     waits = []
     for _ in range(6):
-        assert sending.overdue(now)
+        assert sending.check_retransmit_timeout(now)
         sending.rewind(sending.acked, now)
-        sending.note_sent(1, now)
-        waits.append(sending.wait)
-        now += sending.wait
+        sending.on_frame_sent(1, now)
+        waits.append(sending.retransmit_timeout_ms)
+        now += sending.retransmit_timeout_ms
     assert waits == [800, 1600, 2000, 2000, 2000, 2000]
-    sending.acknowledge(1, 2, False, now)
-    assert sending.wait == PACE.resend
-    assert not sending.overdue(now + 10**6)
+    sending.on_ack(1, 2, False, now)
+    assert sending.retransmit_timeout_ms == PACE.retransmit_ms
+    assert not sending.check_retransmit_timeout(now + 10**6)
 
 
 def test_ack_wait_is_measured_from_the_first_unacknowledged_frame():
     sending = started(4)
-    assert sending.waits_ms(50) == 0
-    sending.note_sent(1, 100)
-    sending.note_sent(2, 90 + PACE.resend)
-    assert sending.overdue(100 + PACE.resend)
-    assert sending.waits_ms(1_000) == 900
-    sending.acknowledge(1, 4, False, 1_100)
-    assert sending.waits_ms(1_110) == 10
+    assert sending.ack_wait_ms(50) == 0
+    sending.on_frame_sent(1, 100)
+    sending.on_frame_sent(2, 90 + PACE.retransmit_ms)
+    assert sending.check_retransmit_timeout(100 + PACE.retransmit_ms)
+    assert sending.ack_wait_ms(1_000) == 900
+    sending.on_ack(1, 4, False, 1_100)
+    assert sending.ack_wait_ms(1_110) == 10
     assert sending.rewind(1, 1_400)
-    sending.note_sent(2, 1_500)
-    assert sending.waits_ms(1_600) == 500, "however often it is sent"
-    sending.acknowledge(2, 4, True, 1_700)
-    assert sending.waits_ms(9_000) == 0
-    sending.note_sent(3, 2_000)
+    sending.on_frame_sent(2, 1_500)
+    assert sending.ack_wait_ms(1_600) == 500, "however often it is sent"
+    sending.on_ack(2, 4, True, 1_700)
+    assert sending.ack_wait_ms(9_000) == 0
+    sending.on_frame_sent(3, 2_000)
     assert sending.rewind(5, 2_100)  # the peer received more by another path
-    assert sending.waits_ms(9_000) == 0
+    assert sending.ack_wait_ms(9_000) == 0
 
 
 def test_begin_resets_all_sending_state():
     known, new = started(), started()
-    known.note_sent(1, 0)
-    known.acknowledge(1, 2, True, 5)
-    known.note_sent(3, 6)
-    assert known.overdue(6 + PACE.resend)
+    known.on_frame_sent(1, 0)
+    known.on_ack(1, 2, True, 5)
+    known.on_frame_sent(3, 6)
+    assert known.check_retransmit_timeout(6 + PACE.retransmit_ms)
     for each in (known, new):
         each.begin(7, 900)
     assert vars(known) == vars(new)
-    known.note_sent(8, 901)
-    known.acknowledge(8, 2, True, 902)
-    known.note_sent(9, 903)
+    known.on_frame_sent(8, 901)
+    known.on_ack(8, 2, True, 902)
+    known.on_frame_sent(9, 903)
     known.stop()
     assert not known.may_send(10)
-    assert (known.waits_ms(9_000), known.under_way, known.whole) == (0, 0, False)
+    assert (known.ack_wait_ms(9_000), known.frames_in_flight, known.is_peer_synced) == (0, 0, False)
 
 
 def test_late_ack_cancels_a_pending_retransmission():
     sending = started(4)
     for upto in (1, 2, 3):
-        sending.note_sent(upto, 0)
-    sending.acknowledge(1, 4, False, PACE.resend - 1)
-    assert not sending.overdue(PACE.resend), "something comes"
+        sending.on_frame_sent(upto, 0)
+    sending.on_ack(1, 4, False, PACE.retransmit_ms - 1)
+    assert not sending.check_retransmit_timeout(PACE.retransmit_ms), "something comes"
     assert sending.rewind(1, 2_000)
-    sending.acknowledge(3, 4, True, 2_001)
+    sending.on_ack(3, 4, True, 2_001)
     assert not sending.may_send(3)
 
 
 def test_repeated_nacks_rewind_only_once():
     sending = started()
-    sending.note_sent(4, 1000)
+    sending.on_frame_sent(4, 1000)
     assert sending.rewind(0, 1000)
-    sending.note_sent(4, 1000)
+    sending.on_frame_sent(4, 1000)
     assert not sending.rewind(0, 1001)
     assert sending.rewind(0, 1100)
-    sending.note_sent(4, 1100)
+    sending.on_frame_sent(4, 1100)
     assert sending.rewind(2, 1101), "this is another one"
 
 
 def test_an_old_acknowledgement_changes_nothing():
     sending = started()
-    sending.note_sent(4, 0)
-    sending.acknowledge(4, 2, True, 1)
-    sending.acknowledge(2, 2, True, 2)
-    assert (sending.acked, sending.sent, sending.under_way) == (4, 4, 0)
+    sending.on_frame_sent(4, 0)
+    sending.on_ack(4, 2, True, 1)
+    sending.on_ack(2, 2, True, 2)
+    assert (sending.acked, sending.sent, sending.frames_in_flight) == (4, 4, 0)
 
 
 # -- The change backlog ---------------------------------------------------------------------------
@@ -182,20 +182,20 @@ def test_backlog_behaves_like_the_tail_of_a_list(most, length, data):
     assert (backlog.tail, backlog.head) == (max(0, length - most), length)
     position = data.draw(st.integers(backlog.tail, length))
     limit = data.draw(st.integers(0, 12))
-    assert backlog.since(position, limit) == notes[position : position + limit]
+    assert backlog.changes_since(position, limit) == notes[position : position + limit]
 
 
 def test_backlog_frees_evicted_entries():
     backlog, notes = Backlog(1_500), [(1, b"%0200d" % number) for number in range(700)]
-    many = b"".join(note_of(*note) for note in notes)
+    many = b"".join(encode_backlog_entry(*note) for note in notes)
     tracemalloc.start()
     for _ in range(50):
         backlog.extend(many, len(notes))
     held, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert held < 9 * len(many)
-    assert backlog.since(backlog.tail, 9_000) == (notes * 3)[-1_500:]
-    assert backlog.since(backlog.tail, 900) == (notes * 3)[-1_500:-600]
+    assert backlog.changes_since(backlog.tail, 9_000) == (notes * 3)[-1_500:]
+    assert backlog.changes_since(backlog.tail, 900) == (notes * 3)[-1_500:-600]
 
 
 def test_reading_an_evicted_position_raises():
@@ -203,13 +203,13 @@ def test_reading_an_evicted_position_raises():
     for _ in range(3):
         backlog.add(1, b"a")
     with pytest.raises(IndexError, match="position 0 has left"):
-        backlog.since(0, 1)
+        backlog.changes_since(0, 1)
 
 
 def test_skip_empties_the_backlog():
     backlog = Backlog(4)
     backlog.add(1, b"a")
-    backlog.skip()
+    backlog.mark_gap()
     assert backlog.tail == backlog.head == 2
     backlog.add(1, b"long" * 256)
-    assert (backlog.tail, backlog.since(2, 9)) == (2, [(1, b"long" * 256)])
+    assert (backlog.tail, backlog.changes_since(2, 9)) == (2, [(1, b"long" * 256)])

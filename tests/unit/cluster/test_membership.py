@@ -8,14 +8,14 @@ import pytest
 
 from proxy.cluster import status
 from proxy.cluster.membership import UNREACHABLE, Membership
-from proxy.cluster.messages import Beat, FrameKind
-from proxy.cluster.settings import Settings
-from proxy.limits.bounds import CLUSTER_NODES, CLUSTER_TAGS, NODE_ID, TAG_NAME_BYTES
-from tests.unit.cluster.trio import WALL, Trio
+from proxy.cluster.messages import ClusterHeartbeat, FrameKind
+from proxy.cluster.settings import ClusterProtocolSettings
+from proxy.limits.bounds import MAX_CLUSTER_NODES, MAX_NODE_ID, MAX_SHARING_TAGS, TAG_NAME_BYTES
+from tests.unit.cluster.trio import WALL, ManualCluster
 
 
-def beat(*neighbours: tuple[int, bool], wall: int = 0, enabled: bool = True) -> Beat:
-    return Beat(wall, 0, 0, 0, True, False, 0, enabled, neighbours, ())
+def beat(*neighbours: tuple[int, bool], wall: int = 0, enabled: bool = True) -> ClusterHeartbeat:
+    return ClusterHeartbeat(wall, 0, 0, 0, True, False, 0, enabled, neighbours, ())
 
 
 def members(rerouting: bool = True) -> Membership:
@@ -25,45 +25,48 @@ def members(rerouting: bool = True) -> Membership:
 @pytest.mark.parametrize(
     ("settings", "said"),
     [
-        ({"peers": (2, NODE_ID)}, ""),
-        ({"peers": (2, NODE_ID + 1)}, f"a node id is from 1 to {NODE_ID}"),
-        ({"node": 0}, f"a node id is from 1 to {NODE_ID}"),
-        ({"peers": (0, 2)}, f"a node id is from 1 to {NODE_ID}"),
+        ({"peers": (2, MAX_NODE_ID)}, ""),
+        ({"peers": (2, MAX_NODE_ID + 1)}, f"a node id is from 1 to {MAX_NODE_ID}"),
+        ({"node": 0}, f"a node id is from 1 to {MAX_NODE_ID}"),
+        ({"peers": (0, 2)}, f"a node id is from 1 to {MAX_NODE_ID}"),
         ({"peers": (1, 2)}, "node 1 is its own peer"),
-        ({"peers": (2, 2)}, f"at most {CLUSTER_NODES - 1} peers, each once"),
-        ({"peers": tuple(range(2, CLUSTER_NODES + 1))}, ""),
-        ({"peers": tuple(range(2, CLUSTER_NODES + 2))}, f"at most {CLUSTER_NODES - 1} peers"),
-        ({"tags": ("vip",) * CLUSTER_TAGS}, ""),
-        ({"tags": ("vip",) * (CLUSTER_TAGS + 1)}, f"more than {CLUSTER_TAGS} sharing tags"),
+        ({"peers": (2, 2)}, f"at most {MAX_CLUSTER_NODES - 1} peers, each once"),
+        ({"peers": tuple(range(2, MAX_CLUSTER_NODES + 1))}, ""),
+        (
+            {"peers": tuple(range(2, MAX_CLUSTER_NODES + 2))},
+            f"at most {MAX_CLUSTER_NODES - 1} peers",
+        ),
+        ({"tags": ("vip",) * MAX_SHARING_TAGS}, ""),
+        ({"tags": ("vip",) * (MAX_SHARING_TAGS + 1)}, f"more than {MAX_SHARING_TAGS} sharing tags"),
         ({"tags": ("é" * (TAG_NAME_BYTES // 2),)}, ""),
         ({"tags": ("é" * (TAG_NAME_BYTES // 2) + "e",)}, "name is too long or empty"),
         ({"tags": ("",)}, "name is too long or empty"),
     ],
 )
 def test_invalid_cluster_settings_are_reported(settings, said):
-    wrong = Settings(**{"node": 1, **settings}).mistakes()
+    wrong = ClusterProtocolSettings(**{"node": 1, **settings}).validate()
     assert len(wrong) == (said != "")
     assert said in "".join(wrong)
 
 
 def test_peer_times_out_without_heartbeats():
     known = members()
-    known.hear(2, 1, beat((1, True)), 1000, 0)
+    known.on_heartbeat(2, 1, beat((1, True)), 1000, 0)
     known.set_peers((2, 3), {3: 9})
-    assert known.hears(2, 2499)
-    assert not known.hears(2, 2500)
-    assert not known.hears(3, 0)
+    assert known.is_alive(2, 2499)
+    assert not known.is_alive(2, 2500)
+    assert not known.is_alive(3, 0)
 
 
 def test_next_hop_is_chosen_by_priority_then_lowest_node_id():
     known = members()
-    known.hear(4, 1, beat((1, True), (2, True)), 0, 0)
-    known.hear(3, 1, beat((1, True), (2, True)), 0, 0)
+    known.on_heartbeat(4, 1, beat((1, True), (2, True)), 0, 0)
+    known.on_heartbeat(3, 1, beat((1, True), (2, True)), 0, 0)
     assert known.next_hop(2, 0) == 3
     for priority, hop in ((49, 4), (51, 3)):  # the others have 50
         known.set_peers((2, 3, 4), {4: priority})
         assert known.next_hop(2, 0) == hop
-    known.hear(3, 1, beat((1, True), (2, False)), 0, 0)
+    known.on_heartbeat(3, 1, beat((1, True), (2, False)), 0, 0)
     assert known.next_hop(2, 0) == 4
     assert known.next_hop(2, 1500) == UNREACHABLE
     assert known.next_hop(9, 0) == UNREACHABLE
@@ -71,26 +74,26 @@ def test_next_hop_is_chosen_by_priority_then_lowest_node_id():
 
 def test_without_rerouting_only_direct_links_are_used():
     known = members(rerouting=False)
-    known.hear(3, 1, beat((1, True), (2, True)), 0, 0)
+    known.on_heartbeat(3, 1, beat((1, True), (2, True)), 0, 0)
     assert known.next_hop(2, 0) == UNREACHABLE
     assert known.next_hop(3, 0) == 3
 
 
 def test_clock_offsets_of_peers_are_tracked():
     known = members()
-    known.hear(2, 1, beat(wall=5_000), 0, 8_000)
-    known.hear(3, 1, beat(wall=8_100), 0, 8_000)
+    known.on_heartbeat(2, 1, beat(wall=5_000), 0, 8_000)
+    known.on_heartbeat(3, 1, beat(wall=8_100), 0, 8_000)
     assert known.peers[2].offset_ms == -3_000
     assert (known.worst_offset_ms(3), known.worst_offset_ms(77)) == (100, 3_000)
-    assert [known.lead_ms(node, 99) for node in (2, 3, 4)] == [3_600_000, 99, 99]
-    assert known.lead_ms(2, 9_000_000) == 9_000_000
+    assert [known.allowed_clock_lead_ms(node, 99) for node in (2, 3, 4)] == [3_600_000, 99, 99]
+    assert known.allowed_clock_lead_ms(2, 9_000_000) == 9_000_000
 
 
 # -- Status output --------------------------------------------------------------------------------
 
 
 def test_clusterer_commands_use_the_opensips_format():
-    trio = Trio(3, names={1: "usrloc-contact-repl", 3: "dialog-dlg-repl"})
+    trio = ManualCluster(3, table_names={1: "usrloc-contact-repl", 3: "dialog-dlg-repl"})
     cluster = trio.clusters[1]
     assert status.clusterer_list_cap(cluster)["Capabilities"] == [
         {"name": "usrloc-contact-repl", "state": "not synced", "enabled": "yes"},
@@ -98,7 +101,7 @@ def test_clusterer_commands_use_the_opensips_format():
     ]
     trio.run(7000)
     cluster.set_capability(3, False, trio.now)
-    cluster.activate("vip", trio.now, WALL + trio.now)
+    cluster.activate_tag("vip", trio.now, WALL + trio.now)
     assert status.clusterer_list(cluster, trio.now) == {
         "cluster_id": 1,
         "Nodes": [
@@ -128,7 +131,7 @@ def test_clusterer_commands_use_the_opensips_format():
 
 
 def test_link_states_are_reported():
-    trio = Trio(2)
+    trio = ManualCluster(2)
     trio.run(7000)
     trio.keep = lambda s, t, frame: (s, t) != (1, 2)
     trio.run(2500)
@@ -148,7 +151,7 @@ def test_link_states_are_reported():
 
 
 def test_cluster_status_reports_peer_state_and_lag():
-    trio = Trio(2)
+    trio = ManualCluster(2)
     trio.skew_ms[1] = 300
     trio.run(7000)
     trio.keep = lambda s, t, frame: frame.kind == FrameKind.BEAT
@@ -184,10 +187,12 @@ def test_cluster_status_reports_peer_state_and_lag():
 
 
 def test_cluster_status_reports_problems():
-    trio = Trio(3, cluster=7, tables=(3,), later=(1,), mark=b"the same on all.")
+    trio = ManualCluster(
+        3, cluster=7, tables=(3,), optional_tables=(1,), secret_fingerprint=b"the same on all."
+    )
     trio.keep = lambda source, target, frame: {source, target} != {1, 2}
-    trio.clusters[2].comparison.declare("")
-    assert trio.clusters[2].comparison.why() == "synced"
+    trio.clusters[2].anti_entropy.declare_baseline("")
+    assert trio.clusters[2].anti_entropy.describe_sync_state() == "synced"
     trio.run(2_500, 50)
     trio.put(1, b"gone", None)
     trio.run(20)

@@ -5,14 +5,16 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.merge import WholeForm, make, payload_of, tombstone
-from proxy.cluster.store import Horizon
-from proxy.versions.record_codec import joined
+from proxy.cluster.merge import WholeRecordCodec, encode_live_record, payload_of, tombstone
+from proxy.cluster.store import ReplicationHorizon
+from proxy.versions.record_codec import merge_peer_record
 
-FORM = WholeForm()
+FORM = WholeRecordCodec()
 VERSIONS = st.integers(1, 5)  # few values, so that they collide
 BODIES = st.one_of(
-    st.builds(make, VERSIONS, st.integers(1, 3), st.binary(max_size=2), st.integers(0, 3)),
+    st.builds(
+        encode_live_record, VERSIONS, st.integers(1, 3), st.binary(max_size=2), st.integers(0, 3)
+    ),
     st.builds(tombstone, VERSIONS, st.integers(1, 3)),
 )
 
@@ -37,40 +39,51 @@ def test_merge_is_idempotent(a, b):
 
 @given(BODIES, BODIES)
 def test_newer_version_changes_the_stamps(a, b):
-    assert FORM.sound(a)
+    assert FORM.is_valid_body(a)
     merged = FORM.merge(a, b)
-    assert FORM.newest(merged) == max(FORM.newest(a), FORM.newest(b))
-    if FORM.newest(a) != FORM.newest(b):
-        assert FORM.stamps(a) != FORM.stamps(b)
+    assert FORM.highest_version(merged) == max(FORM.highest_version(a), FORM.highest_version(b))
+    if FORM.highest_version(a) != FORM.highest_version(b):
+        assert FORM.fingerprints(a) != FORM.fingerprints(b)
 
 
 def test_merge_orders_by_version_origin_tombstone_then_bytes():
-    rising = [make(1, 2, b"z"), make(1, 256, b"a"), make(1, 256, b"b"), tombstone(1, 256)]
-    for loser, winner in pairwise([*rising, make(256, 1, b"")]):
+    rising = [
+        encode_live_record(1, 2, b"z"),
+        encode_live_record(1, 256, b"a"),
+        encode_live_record(1, 256, b"b"),
+        tombstone(1, 256),
+    ]
+    for loser, winner in pairwise([*rising, encode_live_record(256, 1, b"")]):
         assert FORM.merge(loser, winner) == winner
 
 
 def test_tombstone_has_a_dead_stamp_and_no_payload():
-    live, dead = FORM.stamps(make(7, 1, b"x"))
+    live, dead = FORM.fingerprints(encode_live_record(7, 1, b"x"))
     assert (live != 0, dead) == (True, 0)
-    live, dead = FORM.stamps(tombstone(7, 1))
+    live, dead = FORM.fingerprints(tombstone(7, 1))
     assert (live, dead != 0) == (0, True)
-    assert payload_of(make(7, 1, b"x")) == b"x"
+    assert payload_of(encode_live_record(7, 1, b"x")) == b"x"
     assert payload_of(tombstone(7, 1)) is None
 
 
 def test_malformed_bodies_are_rejected():
-    for body in (b"", bytes(15), make(0, 1, b""), make(1, 0, b""), tombstone(1, 1) + b"x"):
-        assert not FORM.sound(body)
+    for body in (
+        b"",
+        bytes(15),
+        encode_live_record(0, 1, b""),
+        encode_live_record(1, 0, b""),
+        tombstone(1, 1) + b"x",
+    ):
+        assert not FORM.is_valid_body(body)
 
 
 def test_replica_expires_after_its_grace_period():
-    body = make(7, 1, b"x", expires=100)
+    body = encode_live_record(7, 1, b"x", expires=100)
     assert FORM.prune(body, 1, 99, 5, 0) is body
     assert FORM.prune(body, 1, 100, 5, 0) is None
     assert FORM.prune(body, 2, 104, 5, 0) is body
     assert FORM.prune(body, 2, 105, 5, 0) is None
-    assert FORM.prune(make(7, 1, b"x"), 1, 10**9, 0, 10**9) is not None
+    assert FORM.prune(encode_live_record(7, 1, b"x"), 1, 10**9, 0, 10**9) is not None
 
 
 def test_old_tombstone_is_pruned():
@@ -80,8 +93,14 @@ def test_old_tombstone_is_pruned():
 
 
 def test_expired_record_is_not_inserted_but_replaces_an_older_one():
-    horizon = Horizon(2, 200, 5, 0)
-    over = make(7, 1, b"short", expires=100)
-    assert joined(FORM, None, over, horizon) is None
-    assert joined(FORM, make(6, 1, b"long", expires=900), over, horizon) == over
-    assert joined(FORM, over, make(6, 1, b"long", expires=900), horizon) is None
+    horizon = ReplicationHorizon(2, 200, 5, 0)
+    over = encode_live_record(7, 1, b"short", expires=100)
+    assert merge_peer_record(FORM, None, over, horizon) is None
+    assert (
+        merge_peer_record(FORM, encode_live_record(6, 1, b"long", expires=900), over, horizon)
+        == over
+    )
+    assert (
+        merge_peer_record(FORM, over, encode_live_record(6, 1, b"long", expires=900), horizon)
+        is None
+    )

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from proxy.cluster.replication import Replication
-from proxy.cluster.settings import Pace
-from tests.unit.cluster.trio import WALL, Trio
+from proxy.cluster.settings import ClusterTimers
+from tests.unit.cluster.trio import WALL, ManualCluster
 
 
 def test_tombstones_are_kept_until_all_nodes_have_them(pair):
-    pace = Pace(longest_life_s=0, tombstone_least_s=1)
-    trio = Trio(3, pace=pace, max_lead_ms=100)
+    pace = ClusterTimers(max_record_lifetime_s=0, min_tombstone_age_s=1)
+    trio = ManualCluster(3, timers=pace, max_lead_ms=100)
     trio.run(7000)
     del trio.clusters[3]
     trio.run(2000)
@@ -18,10 +18,10 @@ def test_tombstones_are_kept_until_all_nodes_have_them(pair):
     trio.run(10_000, 50)
     replication: Replication = trio.clusters[1].replication
     version = (WALL + made) << 16
-    assert replication.tombstones_before(WALL + trio.now) < version
+    assert replication.tombstone_cutoff(WALL + trio.now) < version
     trio.boot(3)
     trio.run(4000, 50)
-    assert replication.tombstones_before(WALL + trio.now) > version
+    assert replication.tombstone_cutoff(WALL + trio.now) > version
 
 
 def test_grace_period_grows_with_clock_offset(pair):

@@ -9,35 +9,46 @@ import pytest
 
 from proxy.cluster.frames import Frame, decode, encode, encode_records
 from proxy.cluster.link import LinkState
-from proxy.cluster.messages import DATA_HEAD, SNAPSHOT_HEAD, Ack, FrameKind, SnapshotEnd, SyncAsk
-from proxy.cluster.settings import secret_mark
+from proxy.cluster.messages import (
+    DATA_HEAD,
+    SNAPSHOT_HEAD,
+    Ack,
+    FrameKind,
+    SnapshotEnd,
+    SyncRequest,
+)
+from proxy.cluster.settings import make_secret_fingerprint
 from proxy.errors import BadFrame
 from tests.simulation.store import DESTINATIONS
-from tests.unit.cluster.later import LATER_KIND, MORE, later, longer
+from tests.unit.cluster.later import LATER_KIND, MORE, later, with_extra_fields
 from tests.unit.cluster.tape import Player, load, result
-from tests.unit.cluster.trio import WALL, Trio
+from tests.unit.cluster.trio import WALL, ManualCluster
 
 
-def state_of(pair: Trio) -> list[object]:
+def state_of(pair: ManualCluster) -> list[object]:
     cluster = pair.clusters[2]
-    following, sending = cluster.links[1].following, cluster.links[1].sending
+    following, sending = cluster.links[1].receiver, cluster.links[1].sender
     return [
         dict(pair.stores[2].records),
-        (following.state, following.epoch, following.position, following.quarantine),
-        (sending.sent, sending.acked, sending.whole),
-        (cluster.replication.digests.root, cluster.replication.clock.last),
-        (cluster.comparison.pull, cluster.comparison.serving, cluster.comparison.baseline),
-        cluster.tags.told(),
+        (following.state, following.epoch, following.position, following.quarantined_version),
+        (sending.sent, sending.acked, sending.is_peer_synced),
+        (cluster.replication.digests.root, cluster.replication.clock.last_version),
+        (
+            cluster.anti_entropy.incoming,
+            cluster.anti_entropy.outgoing,
+            cluster.anti_entropy.has_baseline,
+        ),
+        cluster.tags.heartbeat_entries(),
     ]
 
 
-def hostile(pair: Trio) -> list[Frame]:
+def hostile(pair: ManualCluster) -> list[Frame]:
     epoch = pair.epochs[1]
     good = (DESTINATIONS, b"key", b"\x01" + bytes(7) + b"\x01" + bytes(7))
 
     def data(*records: tuple[int, bytes, bytes]) -> bytes:
         return encode_records(
-            DATA_HEAD.pack(pair.clusters[2].links[1].following.position), [*records]
+            DATA_HEAD.pack(pair.clusters[2].links[1].receiver.position), [*records]
         )
 
     def frame(kind: int, body: bytes, sequence: int = 99, **other: int) -> Frame:
@@ -55,7 +66,8 @@ def hostile(pair: Trio) -> list[Frame]:
         frame(FrameKind.ACK, Ack(pair.epochs[2], 1, False, True).encode(), 2**40),
         frame(FrameKind.ACK, Ack(77, 1, True, True).encode(), 0),
         frame(
-            FrameKind.SYNC_ASK, SyncAsk(1, pair.clusters[1].replication.digests.sums).encode()[:-1]
+            FrameKind.SYNC_ASK,
+            SyncRequest(1, pair.clusters[1].replication.digests.checksums).encode()[:-1],
         ),
         frame(FrameKind.HELLO, b"?"),
         frame(FrameKind.WELCOME, bytes(17)),
@@ -77,68 +89,70 @@ def test_hostile_frames_change_nothing(pair, index):
     pair.run(50)
     before = state_of(pair)
     cluster = pair.clusters[2]
-    counted = sum(cluster.wire.tallies.values())
-    cluster.step(encode(hostile(pair)[index]), pair.now, WALL + pair.now)
+    counted = sum(cluster.wire.counters.values())
+    cluster.on_frame(encode(hostile(pair)[index]), pair.now, WALL + pair.now)
     assert state_of(pair) == before
-    refused = sum(cluster.wire.tallies.values()) - counted
+    refused = sum(cluster.wire.counters.values()) - counted
     assert refused == (0 if index in (5, 6, 7, 8, 11) else 1)
 
 
 # -- Nodes with different [node] secrets could not continue each other's calls --------------------
 
 
-def with_marks(first: bytes, second: bytes) -> Trio:
+def with_marks(first: bytes, second: bytes) -> ManualCluster:
     """Return two nodes started with the given secret fingerprints."""
-    pair = Trio(mark=first)
-    pair.settings = {"mark": second}
+    pair = ManualCluster(secret_fingerprint=first)
+    pair.settings = {"secret_fingerprint": second}
     pair.boot(2)
     return pair
 
 
 def test_nodes_with_different_secrets_do_not_sync_and_report_it():
-    pair = with_marks(secret_mark(b"one", 1), secret_mark(b"another", 1))
+    pair = with_marks(make_secret_fingerprint(b"one", 1), make_secret_fingerprint(b"another", 1))
     pair.put(1, b"call")
     pair.run(125_000, 50)
     for number, peer in ((1, 2), (2, 1)):
         cluster = pair.clusters[number]
         link = cluster.links[peer]
         assert link.next_hop == peer, "they hear each other"
-        assert link.following.state == LinkState.GREETING
-        assert not cluster.comparison.is_synced()
-        assert "its [node] secret differs from ours" in cluster.comparison.why()
+        assert link.receiver.state == LinkState.GREETING
+        assert not cluster.anti_entropy.is_synced()
+        assert "its [node] secret differs from ours" in cluster.anti_entropy.describe_sync_state()
         text = f"node {peer}: its [node] secret differs from ours"
-        assert [what for event, what in cluster.events() if event == "node rejected"] == [text] * 3
-        assert cluster.wire.tallies["hellos_refused"] > 100
+        assert [what for event, what in cluster.drain_events() if event == "node rejected"] == [
+            text
+        ] * 3
+        assert cluster.wire.counters["hellos_refused"] > 100
     assert not pair.holds(2, b"call")
     assert (
         not pair.sent(FrameKind.WELCOME) + pair.sent(FrameKind.DATA) + pair.sent(FrameKind.SNAPSHOT)
     )
-    pair.clusters[1].activate("vip", pair.now, WALL + pair.now)
+    pair.clusters[1].activate_tag("vip", pair.now, WALL + pair.now)
     pair.run(100)
     assert pair.clusters[2].tags.get("vip").holder == 1, "tags are agreed upon all the same"
 
 
-@pytest.mark.parametrize("first", [b"", secret_mark(b"one", 1)])
-@pytest.mark.parametrize("second", [b"", secret_mark(b"one", 1)])
+@pytest.mark.parametrize("first", [b"", make_secret_fingerprint(b"one", 1)])
+@pytest.mark.parametrize("second", [b"", make_secret_fingerprint(b"one", 1)])
 def test_earlier_version_needs_no_secret_fingerprint(first, second):
     pair = with_marks(first, second)
     pair.put(1, b"call")
     pair.run(8_000)
     assert pair.holds(2, b"call")
-    assert all(cluster.comparison.is_synced() for cluster in pair.clusters.values())
+    assert all(cluster.anti_entropy.is_synced() for cluster in pair.clusters.values())
 
 
 def test_secret_fingerprint_matches_the_protocol():
     """Other implementations must compute the same value."""
     told = b"sipherd: which secret a node has\x02\x01"
-    assert secret_mark(b"key", 0x102) == hmac.digest(b"key", told, "sha256")[:16]
-    assert secret_mark(b"key", 1) != secret_mark(b"key", 2)
+    assert make_secret_fingerprint(b"key", 0x102) == hmac.digest(b"key", told, "sha256")[:16]
+    assert make_secret_fingerprint(b"key", 1) != make_secret_fingerprint(b"key", 2)
 
 
 # Rolling upgrade: this version peers with a newer one that sends unknown fields and frames.
 
 
-class Upgrade(Trio):
+class Upgrade(ManualCluster):
     """A cluster whose node 1 runs a newer version and sends longer and unknown frames."""
 
     def carry(self, source: int, target: int, data: bytes) -> None:
@@ -153,17 +167,17 @@ def test_recorded_stream_is_replayed_correctly(stream):
     player = Player()
     assert player.play(frames[:-1]) == len(frames) - 1
     cluster = player.cluster
-    following = cluster.links[1].following
-    assert (following.state, cluster.comparison.is_synced()) == (LinkState.FOLLOWING, True)
+    following = cluster.links[1].receiver
+    assert (following.state, cluster.anti_entropy.is_synced()) == (LinkState.FOLLOWING, True)
     assert player.play(frames[-1:]) == 1
-    assert not cluster.membership.hears(1, player.now), "it has said good-bye"
+    assert not cluster.membership.is_alive(1, player.now), "it has said good-bye"
     assert result(cluster) == came_of_it
     assert player.counted == 4
-    assert not cluster.wire.tallies["bad_frames"]
+    assert not cluster.wire.counters["bad_frames"]
     kinds = {frame[3] for frame in frames}
     since = {kind for kind in FrameKind if kind > FrameKind.BYE}
     assert kinds >= set(FrameKind) - {FrameKind.SYNC_LATER} - since, "each kind is in the recording"
-    assert cluster.wire.tallies["unknown_frames"] == sum(f[3] == LATER_KIND for f in frames)
+    assert cluster.wire.counters["unknown_frames"] == sum(f[3] == LATER_KIND for f in frames)
 
 
 def test_two_versions_share_a_cluster():
@@ -179,21 +193,21 @@ def test_two_versions_share_a_cluster():
     one, two = pair.clusters[1], pair.clusters[2]
     assert one.replication.digests.root == two.replication.digests.root
     assert two.replication.digests.count == 899
-    assert two.links[1].following.state == LinkState.FOLLOWING
-    assert two.comparison.is_synced()
-    assert not two.wire.tallies["bad_frames"]
-    assert two.wire.tallies["unknown_frames"] > 10
+    assert two.links[1].receiver.state == LinkState.FOLLOWING
+    assert two.anti_entropy.is_synced()
+    assert not two.wire.counters["bad_frames"]
+    assert two.wire.counters["unknown_frames"] > 10
 
 
 def test_frame_of_a_later_version_is_decoded():
     frame = Frame(FrameKind.BEAT, 1, 1, 2, 3, 4, b"body")
-    read = decode(longer(encode(frame)))
+    read = decode(with_extra_fields(encode(frame)))
     assert (read.kind, read.sender, read.epoch, read.sequence) == (FrameKind.BEAT, 1, 3, 4)
     assert read.body == b"body" + MORE
 
 
 def test_frame_version_zero_is_rejected():
-    data = bytearray(longer(encode(Frame(FrameKind.BEAT, 1, 1, 2, 3, 4))))
+    data = bytearray(with_extra_fields(encode(Frame(FrameKind.BEAT, 1, 1, 2, 3, 4))))
     data[2] = 0
     data[40:44] = crc32(bytes(data[:40])).to_bytes(4, "little")
     with pytest.raises(BadFrame, match="version 0"):

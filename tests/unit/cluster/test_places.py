@@ -12,27 +12,32 @@ import pytest
 
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.quota_division import Need, allot, divide
-from proxy.cluster.quota_leader import PeerState
-from proxy.cluster.quota_messages import Allotted, Allotting, PlacesTold, ToldPlaces
-from proxy.cluster.settings import Pace
-from proxy.limits.bounds import COUNTS_PER_FRAME, GATEWAYS
-from tests.simulation.trunk import LIMITS, SimulatedPlaces
-from tests.unit.cluster.trio import Trio, everything
+from proxy.cluster.quota_division import ChannelDemand, grantable_quotas, target_quotas
+from proxy.cluster.quota_leader import PeerQuotaState
+from proxy.cluster.quota_messages import (
+    GatewayQuotaReport,
+    QuotaAssignment,
+    QuotaAssignmentMessage,
+    QuotaReportMessage,
+)
+from proxy.cluster.settings import ClusterTimers
+from proxy.limits.bounds import COUNTS_PER_FRAME, MAX_GATEWAYS
+from tests.simulation.trunk import LIMITS, SimulatedQuotas
+from tests.unit.cluster.trio import ManualCluster, deliver_all
 
 MARK = b"of one secret..."
 NORTH = b"north"
 PLACES = LIMITS[NORTH]
 SOON = 1_000
-LEASE = Pace().lease
+LEASE = ClusterTimers().quota_lease_ms
 
 
-class Nodes(Trio):
+class Nodes(ManualCluster):
     """A simulated cluster in which every node has gateways with channel limits."""
 
     def __init__(self, nodes: int = 2) -> None:
-        super().__init__(nodes, mark=MARK)
-        self.places = {number: SimulatedPlaces() for number in self.numbers}
+        super().__init__(nodes, secret_fingerprint=MARK)
+        self.places = {number: SimulatedQuotas() for number in self.numbers}
         for number in self.numbers:
             self.boot(number)
 
@@ -58,7 +63,7 @@ def test_lost_quota_assignments_are_retransmitted():
     cluster.run(SOON)
     assert cluster.shares()[1] == 0
     assert cluster.shares()[0] <= PLACES - PLACES // 2
-    cluster.keep = everything
+    cluster.keep = deliver_all
     cluster.run(2 * SOON)
     assert sum(cluster.shares()) == PLACES
 
@@ -71,20 +76,27 @@ def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, m
         places.limits = {NORTH: 3, b"south": 6}
     cluster.keep = lose(FrameKind.ALLOT)
     cluster.run(SOON, 50)
-    cluster.keep = everything
-    cluster.run(Pace().places_refresh, 50)
+    cluster.keep = deliver_all
+    cluster.run(ClusterTimers().quota_refresh_ms, 50)
     assert [each.shares for each in cluster.places.values()] == [{NORTH: 1, b"south": 2}] * 3
 
 
 def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
     cluster = Nodes()
     cluster.run(SOON, 50)
-    entries = tuple(ToldPlaces(name, 0, 4, Need(0, 0), 0) for name in (b"new", b"newer"))
-    session = cluster.clusters[2].sharing._session
-    told = PlacesTold(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
+    entries = tuple(
+        GatewayQuotaReport(name, 0, 4, ChannelDemand(0, 0), 0) for name in (b"new", b"newer")
+    )
+    session = cluster.clusters[2].quotas._session
+    told = QuotaReportMessage(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
     cluster.say(FrameKind.PLACES, 2, 1, told.encode())
-    (said,) = (Allotting.decode(decode(data).body) for _, _, data in cluster.clusters[1].ready())
-    assert said == Allotting(session, (Allotted(b"new", 1, 4), Allotted(b"newer", 1, 4)))
+    (said,) = (
+        QuotaAssignmentMessage.decode(decode(data).body)
+        for _, _, data in cluster.clusters[1].drain_outbox()
+    )
+    assert said == QuotaAssignmentMessage(
+        session, (QuotaAssignment(b"new", 1, 4), QuotaAssignment(b"newer", 1, 4))
+    )
 
 
 def test_bye_frame_of_a_later_version_also_frees_the_quota():
@@ -107,10 +119,14 @@ def test_stale_quota_assignments_are_ignored():
         cluster.places[number].calls.clear()
     shares = cluster.shares()
     orders = cluster.sent(FrameKind.ALLOT, 1)
-    said = [order.share for each in orders for order in Allotting.decode(each.body).orders]
+    said = [
+        order.quota
+        for each in orders
+        for order in QuotaAssignmentMessage.decode(each.body).assignments
+    ]
     assert len({*said}) > 1
     for frame in orders:
-        cluster.clusters[2].step(encode(frame), cluster.now, cluster.wall(2))
+        cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
         assert cluster.shares() == shares
 
 
@@ -123,15 +139,15 @@ def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
     cluster.run(3 * SOON, 100)
     assert cluster.shares() == [PLACES, PLACES]
     former = cluster.sent(FrameKind.ALLOT, 1)
-    cluster.keep = everything
+    cluster.keep = deliver_all
     cluster.run(3 * SOON)
     shares = cluster.shares()
     assert sum(shares) == PLACES
     for frame in former:
-        allotting = Allotting.decode(frame.body)
-        orders = tuple(each._replace(serial=99, share=PLACES) for each in allotting.orders)
-        frame.body = allotting._replace(orders=orders).encode()
-        cluster.clusters[2].step(encode(frame), cluster.now, cluster.wall(2))
+        allotting = QuotaAssignmentMessage.decode(frame.body)
+        orders = tuple(each._replace(serial=99, quota=PLACES) for each in allotting.assignments)
+        frame.body = allotting._replace(assignments=orders).encode()
+        cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
         assert cluster.shares() == shares, "they are of before"
 
 
@@ -141,7 +157,7 @@ def test_nodes_follow_one_leader_after_a_partition_heals():
     cluster.keep = lambda source, target, frame: 1 not in (source, target)
     cluster.run(LEASE + 3 * SOON, 100)
     assert cluster.shares()[0] == sum(cluster.shares()[1:]) == PLACES
-    cluster.keep = everything
+    cluster.keep = deliver_all
     cluster.run(3 * SOON)
     assert sum(cluster.shares()) == PLACES
 
@@ -154,10 +170,12 @@ def test_lowest_of_three_leaders_is_followed_at_once():
     cluster.run(SOON, 50)
     third = cluster.clusters[3]
     for number in (2, 1):
-        told = PlacesTold(number, cluster.epochs[number], 1, 0, ())
+        told = QuotaReportMessage(number, cluster.epochs[number], 1, 0, ())
         cluster.say(FrameKind.PLACES, number, 3, told.encode())
     cluster.run(100, 50)
-    followed = [what for event, what in third.events() if event == "gateway quota leader changed"]
+    followed = [
+        what for event, what in third.drain_events() if event == "gateway quota leader changed"
+    ]
     assert followed == ["node 3 assigns the quotas", "node 1 assigns the quotas"]
 
 
@@ -182,7 +200,7 @@ def test_quotas_of_several_unreachable_nodes_add_up():
     assert sum(cluster.shares()) == PLACES
     assert ("gateway quota leader changed", "node 1 assigns the quotas") in cluster.clusters[
         3
-    ].events()
+    ].drain_events()
 
 
 def test_calls_of_a_removed_leader_keep_their_channels():
@@ -205,34 +223,42 @@ def test_calls_of_a_node_never_seen_keep_their_channels():
 def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
     cluster = Nodes()
     cluster.run(SOON, 50)
-    session, places = cluster.clusters[2].sharing._session, cluster.places[2]
+    session, places = cluster.clusters[2].quotas._session, cluster.places[2]
     assert places.call(NORTH)
-    cluster.say(FrameKind.ALLOT, 1, 2, Allotting(session, (Allotted(NORTH, 99, 0),)).encode())
-    (told,) = (PlacesTold.decode(decode(data).body) for _, _, data in cluster.clusters[2].ready())
-    assert [each.need for each in told.places] == [Need(0, 1)]
+    cluster.say(
+        FrameKind.ALLOT,
+        1,
+        2,
+        QuotaAssignmentMessage(session, (QuotaAssignment(NORTH, 99, 0),)).encode(),
+    )
+    (told,) = (
+        QuotaReportMessage.decode(decode(data).body)
+        for _, _, data in cluster.clusters[2].drain_outbox()
+    )
+    assert [each.demand for each in told.gateways] == [ChannelDemand(0, 1)]
 
 
 def test_report_of_the_latest_session_wins():
     cluster = Nodes()
     cluster.run(SOON, 50)
     for session, calls in ((9, 5), (8, 0)):
-        entry = ToldPlaces(NORTH, 90 - 10 * session, PLACES, Need(calls, calls), 0)
-        told = PlacesTold(1, cluster.epochs[1], session, 1, (entry,))
+        entry = GatewayQuotaReport(NORTH, 90 - 10 * session, PLACES, ChannelDemand(calls, calls), 0)
+        told = QuotaReportMessage(1, cluster.epochs[1], session, 1, (entry,))
         cluster.say(FrameKind.PLACES, 2, 1, told.encode())
         assert cluster.shares()[0] <= PLACES - 5
-    assert cluster.clusters[1].sharing.allotment.peers[2].held(NORTH) >= 5
+    assert cluster.clusters[1].quotas.allocator.peers[2].reserved_channels(NORTH) >= 5
 
 
 def test_only_the_leader_assigns_quotas_and_only_for_this_session():
     cluster = Nodes(3)
     cluster.run(SOON)
     shares = cluster.shares()
-    session = cluster.clusters[2].sharing._session
-    orders = Allotted(b"unknown", 99, 1), Allotted(NORTH, 99, PLACES)
+    session = cluster.clusters[2].quotas._session
+    orders = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, PLACES)
     for sender, ago, is_taken in ((3, 0, False), (1, 1, False), (1, 0, True)):
-        body = Allotting(session - ago, orders).encode()
+        body = QuotaAssignmentMessage(session - ago, orders).encode()
         frame = Frame(FrameKind.ALLOT, 1, sender, 2, cluster.epochs[sender], 0, body)
-        cluster.clusters[2].step(encode(frame), cluster.now, cluster.wall(2))
+        cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
         assert (cluster.shares() != shares) == is_taken
 
 
@@ -299,11 +325,11 @@ def test_clusterer_restart_never_oversubscribes_the_gateway():
 
 def test_node_gets_no_quota_until_its_calls_are_known():
     cluster = Nodes()
-    known = cluster.places[2].trunks
-    cluster.places[2].trunks = lambda gone: None  # type: ignore[method-assign,assignment,return-value]
+    known = cluster.places[2].gateway_usage
+    cluster.places[2].gateway_usage = lambda gone: None  # type: ignore[method-assign,assignment,return-value]
     cluster.run(SOON)
     assert cluster.shares()[1] == 0
-    cluster.places[2].trunks = known  # type: ignore[method-assign]
+    cluster.places[2].gateway_usage = known  # type: ignore[method-assign]
     cluster.run(2 * SOON)
     assert sum(cluster.shares()) == PLACES
 
@@ -315,7 +341,7 @@ def test_quota_of_a_removed_node_is_redistributed():
     del cluster.clusters[3]
     for number in (1, 2):
         cluster.clusters[number].set_peers((3 - number,), {})
-    cluster.keep = everything
+    cluster.keep = deliver_all
     cluster.run(2 * SOON)
     assert sum(cluster.shares()) == PLACES
 
@@ -326,12 +352,12 @@ def test_leader_removed_and_readded_at_once_is_followed_again():
     follower = cluster.clusters[2]
     follower.set_peers((), {})
     follower.set_peers((1,), {})
-    follower.step(encode(cluster.sent(FrameKind.BEAT, 1)[-1]), cluster.now, cluster.wall(2))
+    follower.on_frame(encode(cluster.sent(FrameKind.BEAT, 1)[-1]), cluster.now, cluster.wall(2))
     cluster.keep = lose(FrameKind.PLACES)
     cluster.run(100)
-    cluster.keep = everything
+    cluster.keep = deliver_all
     cluster.run(3 * SOON)
-    assert (follower.sharing.leader, sum(cluster.shares())) == (1, PLACES)
+    assert (follower.quotas.leader, sum(cluster.shares())) == (1, PLACES)
 
 
 @pytest.mark.parametrize("number", [1, 2])
@@ -347,35 +373,45 @@ def test_isolated_node_starts_with_an_equal_share(alone, part):
     cluster = Nodes(3)
     cluster.clusters = {alone: cluster.clusters[alone]}
     cluster.now = 10 * LEASE
-    silence = Pace().silence
+    silence = ClusterTimers().failure_timeout_ms
     for ms, share in ((silence, 0), (100, part), (LEASE - silence - 100, part), (100, PLACES)):
         cluster.run(ms, 100)  # its first tick comes after 100 ms
         assert cluster.shares() == [share]
 
 
 def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
-    peer, one = PeerState(1), ToldPlaces(NORTH, 3, 30, Need(5, 4, 0), 0)
-    assert peer.held(NORTH) == 0
-    peer.hear(PlacesTold(1, 7, 1, 2, (one,)))
-    peer.hear(PlacesTold(1, 7, 1, 1, (one,)))  # stale report
-    assert not peer.follows(1, 7)
-    peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(name=b"south"),)))
-    assert [peer.follows(*who) for who in ((1, 7), (1, 8), (2, 7))] == [True, False, False]
-    peer.orders[NORTH] = Allotted(NORTH, 4, 9)
-    assert (peer.is_open(NORTH), peer.held(NORTH)) == (True, 9)
-    peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(serial=2),)))  # stale report
-    assert peer.told[NORTH].serial == 3
-    peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(serial=4, need=Need(9, 4, 0)),)))
-    assert (peer.is_open(NORTH), peer.held(NORTH)) == (False, 9)
-    peer.hear(PlacesTold(1, 7, 1, 1, (one._replace(serial=5, need=Need(2, 4, 0)),)))
-    assert peer.held(NORTH) == 4, "its calls, and no order that is done"
+    peer, one = PeerQuotaState(1), GatewayQuotaReport(NORTH, 3, 30, ChannelDemand(5, 4, 0), 0)
+    assert peer.reserved_channels(NORTH) == 0
+    peer.on_report(QuotaReportMessage(1, 7, 1, 2, (one,)))
+    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one,)))  # stale report
+    assert not peer.follows_leader(1, 7)
+    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(name=b"south"),)))
+    assert [peer.follows_leader(*who) for who in ((1, 7), (1, 8), (2, 7))] == [True, False, False]
+    peer.assignments[NORTH] = QuotaAssignment(NORTH, 4, 9)
+    assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (True, 9)
+    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(serial=2),)))  # stale report
+    assert peer.reports[NORTH].serial == 3
+    peer.on_report(
+        QuotaReportMessage(1, 7, 1, 1, (one._replace(serial=4, demand=ChannelDemand(9, 4, 0)),))
+    )
+    assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (False, 9)
+    peer.on_report(
+        QuotaReportMessage(1, 7, 1, 1, (one._replace(serial=5, demand=ChannelDemand(2, 4, 0)),))
+    )
+    assert peer.reserved_channels(NORTH) == 4, "its calls, and no order that is done"
 
 
 def test_gateways_per_peer_are_limited():
-    peer, one = PeerState(1), ToldPlaces(b"0", 3, 30, Need(5, 4, 0), 0)
-    many = [one._replace(name=b"%d" % number) for number in range(GATEWAYS + 1)]
-    peer.hear(PlacesTold(1, 7, 1, len(many), (*many, one._replace(need=Need(6, 4, 0)))))
-    assert (len(peer.told), peer.held(b"0"), peer.follows(1, 7)) == (GATEWAYS, 6, True)
+    peer, one = PeerQuotaState(1), GatewayQuotaReport(b"0", 3, 30, ChannelDemand(5, 4, 0), 0)
+    many = [one._replace(name=b"%d" % number) for number in range(MAX_GATEWAYS + 1)]
+    peer.on_report(
+        QuotaReportMessage(1, 7, 1, len(many), (*many, one._replace(demand=ChannelDemand(6, 4, 0))))
+    )
+    assert (len(peer.reports), peer.reserved_channels(b"0"), peer.follows_leader(1, 7)) == (
+        MAX_GATEWAYS,
+        6,
+        True,
+    )
 
 
 def test_quotas_are_assigned_for_more_gateways_than_fit_in_a_frame():
@@ -384,7 +420,7 @@ def test_quotas_are_assigned_for_more_gateways_than_fit_in_a_frame():
         places.limits = limits
     cluster.run(900, 100)
     assert [each.shares for each in cluster.places.values()] == [dict.fromkeys(limits, 1)] * 2
-    assert not any(each.wire.tallies["bad_frames"] for each in cluster.clusters.values())
+    assert not any(each.wire.counters["bad_frames"] for each in cluster.clusters.values())
 
 
 def test_lowest_configured_limit_applies():
@@ -403,7 +439,7 @@ def test_node_without_gateways_takes_no_part(number):
     cluster.run(SOON)
     assert cluster.places[3 - number].shares[NORTH] == PLACES
     assert not unused.shares
-    assert not cluster.clusters[number].wire.tallies["unknown_frames"]
+    assert not cluster.clusters[number].wire.counters["unknown_frames"]
 
 
 # -- Quota calculation: calls in progress keep their channels, and few channels move --------------
@@ -412,50 +448,58 @@ def test_node_without_gateways_takes_no_part(number):
 @pytest.mark.parametrize(
     ("places", "needs", "shares"),
     [
-        (30, [Need(0, 0), Need(0, 0)], [15, 15]),
-        (31, [Need(0, 0), Need(16, 0), Need(0, 0)], [10, 11, 10]),
-        (30, [Need(15, 12), Need(15, 9)], [15, 15]),  # good enough: 16 and 14 would be even
-        (30, [Need(15, 15), Need(15, 1)], [22, 8]),
-        (30, [Need(15, 13), Need(15, 9)], [15, 15]),  # twice as many free channels is tolerated
-        (30, [Need(15, 11, 1), Need(15, 9)], [15, 15]),  # it has channels for the calls it rejected
-        (30, [Need(15, 14, 5), Need(15, 13, 5)], [15, 15]),  # moving channels would gain nothing
-        (30, [Need(10, 15), Need(15, 15)], [10, 15]),  # no additional call would get a channel
-        (9, [Need(5, 5), Need(5, 5)], [4, 4]),
-        (30, [Need(15, 15, 9), Need(15, 11)], [19, 11]),  # a node that rejected calls has priority
+        (30, [ChannelDemand(0, 0), ChannelDemand(0, 0)], [15, 15]),
+        (31, [ChannelDemand(0, 0), ChannelDemand(16, 0), ChannelDemand(0, 0)], [10, 11, 10]),
+        # good enough: 16 and 14 would be even
+        (30, [ChannelDemand(15, 12), ChannelDemand(15, 9)], [15, 15]),
+        (30, [ChannelDemand(15, 15), ChannelDemand(15, 1)], [22, 8]),
+        # twice as many free channels is tolerated
+        (30, [ChannelDemand(15, 13), ChannelDemand(15, 9)], [15, 15]),
+        # it has channels for the calls it rejected
+        (30, [ChannelDemand(15, 11, 1), ChannelDemand(15, 9)], [15, 15]),
+        # moving channels would gain nothing
+        (30, [ChannelDemand(15, 14, 5), ChannelDemand(15, 13, 5)], [15, 15]),
+        # no additional call would get a channel
+        (30, [ChannelDemand(10, 15), ChannelDemand(15, 15)], [10, 15]),
+        (9, [ChannelDemand(5, 5), ChannelDemand(5, 5)], [4, 4]),
+        # a node that rejected calls has priority
+        (30, [ChannelDemand(15, 15, 9), ChannelDemand(15, 11)], [19, 11]),
         # it rejected more calls than it has free channels
-        (30, [Need(15, 10, 9), Need(15, 9)], [20, 10]),
-        (30, [Need(29, 29), Need(1, 0)], [29, 1]),
-        (30, [Need(29, 29, 3), Need(1, 0)], [30, 0]),
-        (30, [Need(15, 15, 50), Need(15, 15, 50)], [15, 15]),
-        (10, [Need(15, 15), Need(15, 5)], [7, 2]),  # the limit was lowered
-        (0, [Need(0, 0), Need(3, 0)], [0, 0]),
-        (1, [Need(1, 0), Need(0, 0, 1)], [0, 1]),
+        (30, [ChannelDemand(15, 10, 9), ChannelDemand(15, 9)], [20, 10]),
+        (30, [ChannelDemand(29, 29), ChannelDemand(1, 0)], [29, 1]),
+        (30, [ChannelDemand(29, 29, 3), ChannelDemand(1, 0)], [30, 0]),
+        (30, [ChannelDemand(15, 15, 50), ChannelDemand(15, 15, 50)], [15, 15]),
+        (10, [ChannelDemand(15, 15), ChannelDemand(15, 5)], [7, 2]),  # the limit was lowered
+        (0, [ChannelDemand(0, 0), ChannelDemand(3, 0)], [0, 0]),
+        (1, [ChannelDemand(1, 0), ChannelDemand(0, 0, 1)], [0, 1]),
         (5, [], []),
     ],
 )
 def test_channels_are_divided_by_demand(places, needs, shares):
-    assert divide(places, needs) == shares
+    assert target_quotas(places, needs) == shares
 
 
 def test_channels_still_held_by_others_are_not_assigned():
-    assert allot(30, [Need(15, 15), Need(15, 1)]) == [15, 8]
-    assert allot(30, [Need(15, 15), Need(8, 1)]) == [22, 8]
-    assert allot(10, [Need(15, 15), Need(15, 5)]) == [7, 2]
+    assert grantable_quotas(30, [ChannelDemand(15, 15), ChannelDemand(15, 1)]) == [15, 8]
+    assert grantable_quotas(30, [ChannelDemand(15, 15), ChannelDemand(8, 1)]) == [22, 8]
+    assert grantable_quotas(10, [ChannelDemand(15, 15), ChannelDemand(15, 5)]) == [7, 2]
 
 
 def test_quotas_never_exceed_the_limit_for_random_demand():
     chance = random.Random(5)
     for _ in range(3_000):
         needs = [
-            Need(chance.randrange(12), chance.randrange(12), chance.randrange(3))
+            ChannelDemand(chance.randrange(12), chance.randrange(12), chance.randrange(3))
             for _ in range(chance.randint(1, 5))
         ]
         places = chance.randrange(50)
-        shares, given = divide(places, needs), allot(places, needs)
+        shares, given = target_quotas(places, needs), grantable_quotas(places, needs)
         calls = [need.calls for need in needs]
         if sum(calls) <= places:
             assert sum(map(max, shares, calls)) == places
         assert sum(shares) <= places
-        held = sum(need.held for need in needs)
-        more = sum(max(0, share - need.held) for share, need in zip(given, needs, strict=True))
+        held = sum(need.reserved_channels for need in needs)
+        more = sum(
+            max(0, share - need.reserved_channels) for share, need in zip(given, needs, strict=True)
+        )
         assert held + more <= max(held, places)

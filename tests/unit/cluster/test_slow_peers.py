@@ -6,18 +6,18 @@ from collections import deque
 
 import pytest
 
-from proxy.cluster.peer_status import COMPLETE, standing
-from proxy.cluster.settings import Pace
-from tests.unit.cluster.trio import Trio
+from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
+from proxy.cluster.settings import ClusterTimers
+from tests.unit.cluster.trio import ManualCluster
 
 STEP_MS = 50
 
 
-class Slow(Trio):
+class Slow(ManualCluster):
     """Seed nodes with a fixed delay on every frame, as on an overloaded machine."""
 
     def __init__(self, nodes: int, way_ms: int) -> None:
-        super().__init__(nodes, pace=Pace(seed_wait=0))
+        super().__init__(nodes, timers=ClusterTimers(seed_wait_ms=0))
         for number in self.numbers:
             self.boot(number, seed=True)
         self.way_ms = way_ms
@@ -33,7 +33,11 @@ class Slow(Trio):
 
     def standings(self) -> set[str]:
         clusters = self.clusters.values()
-        return {standing(each, link, self.now) for each in clusters for link in each.links.values()}
+        return {
+            describe_peer_status(each, link, self.now)
+            for each in clusters
+            for link in each.links.values()
+        }
 
 
 @pytest.mark.parametrize("way_ms", [300, 700])
@@ -44,11 +48,11 @@ def test_nodes_sync_although_each_welcome_arrives_after_the_next_hello(count, wa
     while nodes.now < writes_ms:
         nodes.put(1 + nodes.now // STEP_MS % count, b"call%d" % nodes.now)
         nodes.step()
-    while nodes.standings() != {COMPLETE} and nodes.now < Pace().repair:
+    while nodes.standings() != {UP_TO_DATE_TEXT} and nodes.now < ClusterTimers().resync_interval_ms:
         nodes.step()
-    assert nodes.standings() == {COMPLETE}
+    assert nodes.standings() == {UP_TO_DATE_TEXT}
     for _ in range(2 * way_ms // STEP_MS):
         nodes.step()
     for number in nodes.numbers:
-        assert nodes.clusters[number].comparison.is_synced()
+        assert nodes.clusters[number].anti_entropy.is_synced()
         assert len(nodes.stores[number].records) == writes_ms // STEP_MS

@@ -7,21 +7,21 @@ from typing import Any
 from proxy.cluster import status
 from proxy.cluster.backlog import Backlog
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.peer_status import missing
+from proxy.cluster.peer_status import describe_missing_changes
 from proxy.shm import table_ids
-from tests.unit.cluster.trio import Trio
+from tests.unit.cluster.trio import ManualCluster
 
 
-def said(trio: Trio) -> object:
+def said(trio: ManualCluster) -> object:
     """Return the status of the other nodes as reported by node 1."""
     return status.cluster_status(trio.clusters[1], trio.now)["nodes"]
 
 
 def test_unsynced_peer_with_all_our_changes_is_catching_up():
-    trio = Trio(2)
+    trio = ManualCluster(2)
     trio.boot(1, seed=False)
     trio.run(8_000)
-    assert trio.clusters[1].links[2].sending.whole
+    assert trio.clusters[1].links[2].sender.is_peer_synced
     assert said(trio) == {"node 2": "compares, catching up"}
 
 
@@ -41,7 +41,7 @@ def test_peer_without_acks_is_behind_after_1_s_and_stuck_after_5_s(pair):
 
 
 def test_link_counts_only_if_it_works_in_both_directions():
-    trio = Trio(3)
+    trio = ManualCluster(3)
     trio.keep = lambda source, target, frame: (source, target) != (2, 1)
     trio.run(3_000)
     two = trio.clusters[2]
@@ -70,12 +70,15 @@ def test_missing_changes_are_summarized_by_table():
         backlog.add(table_ids.LOCATION, key)
     backlog.add(table_ids.DIALOGS, b"a")
     backlog.add(99, b"a")
-    assert missing(backlog, 0) == "2 contacts, 1 call, 1 record"
+    assert describe_missing_changes(backlog, 0) == "2 contacts, 1 call, 1 record"
     for number in range(2_000):
         backlog.add(table_ids.LOCATION, b"%d" % number)
-    assert missing(backlog, 5) == "2000 changes"
-    assert missing(backlog, 1_005) == "1000 contacts"
+    assert describe_missing_changes(backlog, 5) == "2000 changes"
+    assert describe_missing_changes(backlog, 1_005) == "1000 contacts"
     few = Backlog(2)
     for key in (b"a", b"b", b"c"):
         few.add(table_ids.LOCATION, key)
-    assert [missing(few, position) for position in (0, 1)] == ["3 changes", "2 contacts"]
+    assert [describe_missing_changes(few, position) for position in (0, 1)] == [
+        "3 changes",
+        "2 contacts",
+    ]

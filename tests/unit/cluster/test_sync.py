@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.cluster.digests import SUMS_BYTES
+from proxy.cluster.digests import CHECKSUMS_BYTES
 from proxy.cluster.frames import Frame, Record, encode_records
-from proxy.cluster.merge import make
-from proxy.cluster.messages import SNAPSHOT_HEAD, FrameKind, Hello, SnapshotEnd, SyncAck, SyncAsk
-from proxy.cluster.settings import Pace
-from proxy.cluster.sync import choose_donor, content_sum, fitting
+from proxy.cluster.merge import encode_live_record
+from proxy.cluster.messages import (
+    SNAPSHOT_HEAD,
+    FrameKind,
+    Hello,
+    SnapshotEnd,
+    SyncAck,
+    SyncRequest,
+)
+from proxy.cluster.settings import ClusterTimers
+from proxy.cluster.sync import choose_donor, records_per_frame, snapshot_checksum
 from proxy.errors import LockTimeout, TableFull
 from proxy.limits import bounds
 from tests.simulation.store import DESTINATIONS
-from tests.unit.cluster.test_talks import saying
-from tests.unit.cluster.trio import Trio
+from tests.unit.cluster.test_talks import describe_frame
+from tests.unit.cluster.trio import ManualCluster
 
-ONE, OTHER = ((DESTINATIONS, key, make(1, 2, b"")) for key in (b"one", b"other"))
+ONE, OTHER = ((DESTINATIONS, key, encode_live_record(1, 2, b"")) for key in (b"one", b"other"))
 
 
 def test_joiner_chooses_the_least_loaded_synced_donor():
@@ -36,15 +43,15 @@ def test_node_with_a_baseline_asks_only_peers_it_lacks_changes_from():
 
 def test_keys_count_towards_the_snapshot_frame_size():
     quarter = bytes(bounds.SNAPSHOT_BYTES // 4)
-    assert fitting([(DESTINATIONS, quarter, quarter)] * 3) == 2
-    assert fitting([(DESTINATIONS, b"", b"")] * 9_000) == bounds.BATCH_RECORDS
+    assert records_per_frame([(DESTINATIONS, quarter, quarter)] * 3) == 2
+    assert records_per_frame([(DESTINATIONS, b"", b"")] * 9_000) == bounds.MAX_BATCH_RECORDS
 
 
-class Scripted(Trio):
+class Scripted(ManualCluster):
     """Synced nodes; node 1 receives only the snapshot frames that the test injects."""
 
     def __init__(self, nodes: int = 3) -> None:
-        super().__init__(nodes, pace=Pace(seed_wait=0))
+        super().__init__(nodes, timers=ClusterTimers(seed_wait_ms=0))
         self.run(3_000, 50)
         self.said: list[str] = []
         self.keep = self.intercept
@@ -52,7 +59,7 @@ class Scripted(Trio):
     def intercept(self, source: int, target: int, frame: Frame) -> bool:
         is_kept = not FrameKind.SYNC_ASK <= frame.kind <= FrameKind.SYNC_ACK
         if source == 1 and not is_kept:
-            self.said.append(f"{target} {saying(frame)}")
+            self.said.append(f"{target} {describe_frame(frame)}")
         return is_kept
 
     def answers(self, ms: int = 50) -> list[str]:
@@ -63,16 +70,16 @@ class Scripted(Trio):
 
     def ask(self, *nodes: int) -> None:
         for node in nodes:
-            self.say(FrameKind.SYNC_ASK, node, 1, SyncAsk(5, bytes(SUMS_BYTES)).encode())
+            self.say(FrameKind.SYNC_ASK, node, 1, SyncRequest(5, bytes(CHECKSUMS_BYTES)).encode())
 
     def confirm(self, node: int, frames: int, gap: bool = False) -> None:
         self.say(FrameKind.SYNC_ACK, node, 1, SyncAck(5, gap).encode(), frames)
 
     def asked(self) -> tuple[int, bytes]:
         """Return node 1's current donor and the header that its snapshot frames must have."""
-        pull = self.clusters[1].comparison.pull
+        pull = self.clusters[1].anti_entropy.incoming
         assert pull is not None
-        return pull.donor, SNAPSHOT_HEAD.pack(pull.question)
+        return pull.donor, SNAPSHOT_HEAD.pack(pull.request_id)
 
     def give(self, number: int, *records: Record) -> None:
         donor, head = self.asked()
@@ -80,26 +87,26 @@ class Scripted(Trio):
 
     def end(self, frames: int, *records: Record) -> None:
         donor, head = self.asked()
-        end = SnapshotEnd(*SNAPSHOT_HEAD.unpack(head), len(records), content_sum([*records]))
+        end = SnapshotEnd(*SNAPSHOT_HEAD.unpack(head), len(records), snapshot_checksum([*records]))
         self.say(FrameKind.SNAPSHOT_END, donor, 1, end.encode(), frames)
 
 
 def test_donor_serves_one_joiner_until_it_acknowledges_the_end():
     nodes = Scripted(4)
-    donor = nodes.clusters[1].comparison
+    donor = nodes.clusters[1].anti_entropy
     nodes.put(1, b"call")
     nodes.ask(2, 2, 3, 4)
     assert nodes.answers() == ["3 SYNC_LATER", "4 SYNC_LATER", "2 SNAPSHOT 1"]
-    assert donor.load(nodes.now) == 3
+    assert donor.snapshot_load(nodes.now) == 3
     nodes.confirm(3, 1)
     assert nodes.answers() == []
     nodes.confirm(2, 1)
     assert nodes.answers() == ["2 SNAPSHOT_END"]
     nodes.confirm(2, 0)
     nodes.confirm(2, 1, gap=True)
-    assert (nodes.answers(), donor.is_waited_for) == ([], True)
+    assert (nodes.answers(), donor.is_transferring) == ([], True)
     nodes.confirm(2, 1)
-    assert (nodes.answers(), donor.is_waited_for) == ([], False)
+    assert (nodes.answers(), donor.is_transferring) == ([], False)
 
 
 def test_donor_reads_its_own_changes_before_comparing_digests():
@@ -113,38 +120,44 @@ def test_donor_reads_its_own_changes_before_comparing_digests():
 
 def test_joiner_tries_another_donor_and_reports_why_it_waits():
     nodes = Scripted()
-    joiner = nodes.boot(1, seed=False).comparison
-    assert joiner.why() == "not synced: just started"
+    joiner = nodes.boot(1, seed=False).anti_entropy
+    assert joiner.describe_sync_state() == "not synced: just started"
     nodes.answers(1_500)
     first, head = nodes.asked()
     nodes.say(FrameKind.SYNC_LATER, 5 - first, 1, head)
     assert nodes.asked() == (first, head), "nobody has asked that one"
     nodes.say(FrameKind.SYNC_LATER, first, 1, head)
-    assert joiner.why() == f"not synced: node {first} is busy with another snapshot"
+    assert joiner.describe_sync_state() == f"not synced: node {first} is busy with another snapshot"
     assert nodes.answers() == [f"{5 - first} SYNC_ASK"]
     nodes.clusters[1].set_peers((first,), {})
-    assert joiner.why() == f"not synced: node {5 - first} went down while sending its snapshot"
+    assert (
+        joiner.describe_sync_state()
+        == f"not synced: node {5 - first} went down while sending its snapshot"
+    )
 
 
 @pytest.mark.parametrize("busy", [2, 3])
 def test_donor_that_is_serving_a_snapshot_is_asked_last(busy):
     nodes = Scripted()
-    nodes.say(FrameKind.SYNC_ASK, 5 - busy, busy, SyncAsk(5, bytes(SUMS_BYTES)).encode())
+    nodes.say(FrameKind.SYNC_ASK, 5 - busy, busy, SyncRequest(5, bytes(CHECKSUMS_BYTES)).encode())
     nodes.answers(500)
-    nodes.clusters[1].compare_now(nodes.now)
+    nodes.clusters[1].resync_now(nodes.now)
     assert nodes.answers() == [f"{5 - busy} SYNC_ASK"]
-    assert nodes.clusters[1].comparison.why() == "comparing with node 2, 3"
+    assert nodes.clusters[1].anti_entropy.describe_sync_state() == "comparing with node 2, 3"
     nodes.say(FrameKind.HELLO, busy, 1, Hello(9, 0, 0, 0, (1,)).encode())
     trouble = "it keeps the tables (1,) and we (1, 3)"
-    assert nodes.clusters[1].comparison.why() == f"comparing with node 2, 3; {trouble}"
+    assert (
+        nodes.clusters[1].anti_entropy.describe_sync_state()
+        == f"comparing with node 2, 3; {trouble}"
+    )
 
 
 @pytest.mark.parametrize("frames", [2, 3])
 def test_snapshot_is_accepted_only_in_order_and_complete(frames):
     nodes = Scripted(2)
-    taker = nodes.clusters[1].comparison
+    taker = nodes.clusters[1].anti_entropy
     nodes.stores[1].commit(*ONE, "edge")
-    nodes.clusters[1].compare_now(nodes.now)
+    nodes.clusters[1].resync_now(nodes.now)
     nodes.answers()
     (question,) = SNAPSHOT_HEAD.unpack(nodes.asked()[1])
     nodes.give(1, OTHER)
@@ -153,46 +166,46 @@ def test_snapshot_is_accepted_only_in_order_and_complete(frames):
     nodes.give(1, OTHER)
     assert nodes.answers() == ["2 SYNC_ACK"]
     for each in (question, question, question - 1):
-        end = SnapshotEnd(each, 2, content_sum([ONE, OTHER]))
+        end = SnapshotEnd(each, 2, snapshot_checksum([ONE, OTHER]))
         nodes.say(FrameKind.SNAPSHOT_END, 2, 1, end.encode(), frames)
     assert taker.is_synced() == (frames == 2)
     if frames == 2:
-        assert taker.last == {"node": 2, "records": 2, "new": 1, "at": nodes.now}
+        assert taker.last_snapshot == {"node": 2, "records": 2, "new": 1, "at": nodes.now}
     assert nodes.answers() == ["2 SYNC_ACK"] * 2 * (frames == 2)
 
 
 def test_joiner_reports_received_and_new_record_counts():
     nodes, third = Scripted(2), (DESTINATIONS, b"third", ONE[2])
     nodes.stores[1].commit(*ONE, "edge")
-    joiner = nodes.boot(1, keep_tables=True, seed=False).comparison
+    joiner = nodes.boot(1, keep_tables=True, seed=False).anti_entropy
     nodes.answers(1_500)
     nodes.give(0, ONE, OTHER)
     nodes.give(1, third)
-    assert joiner.why() == "a snapshot of node 2 is coming: 3 records"
+    assert joiner.describe_sync_state() == "a snapshot of node 2 is coming: 3 records"
     nodes.end(2, ONE, OTHER, third)
-    assert joiner.why() == "synced: by a snapshot of node 2, 3 records"
-    assert [joiner.wire.tallies[each] for each in ("applied", "repaired")] == [3, 2]
+    assert joiner.describe_sync_state() == "synced: by a snapshot of node 2, 3 records"
+    assert [joiner.wire.counters[each] for each in ("applied", "repaired")] == [3, 2]
 
 
 def test_started_snapshot_is_not_requested_again_and_times_out_after_5_s():
     nodes = Scripted(2)
-    taker = nodes.clusters[1].comparison
-    nodes.clusters[1].compare_now(nodes.now)
+    taker = nodes.clusters[1].anti_entropy
+    nodes.clusters[1].resync_now(nodes.now)
     nodes.answers()
     nodes.give(0, ONE)
-    assert (nodes.answers(4_950), taker.is_waited_for) == (["2 SYNC_ACK"], True)
-    assert (nodes.answers(50), taker.is_waited_for) == ([], False)
+    assert (nodes.answers(4_950), taker.is_transferring) == (["2 SYNC_ACK"], True)
+    assert (nodes.answers(50), taker.is_transferring) == ([], False)
 
 
 def test_complete_snapshot_ends_a_quarantine_even_if_empty():
     nodes = Scripted(2)
     cluster = nodes.clusters[1]
-    cluster.compare_now(nodes.now)
+    cluster.resync_now(nodes.now)
     nodes.put(2, b"call", later=4_000_000)
     nodes.answers()
-    assert "its versions lead our clock" in cluster.comparison.why()
+    assert "its versions lead our clock" in cluster.anti_entropy.describe_sync_state()
     nodes.end(0)
-    assert (cluster.comparison.is_synced(), cluster.links[2].trouble) == (True, "")
+    assert (cluster.anti_entropy.is_synced(), cluster.links[2].stall_reason) == (True, "")
 
 
 def test_node_that_cannot_resume_compares_at_once():
@@ -207,18 +220,18 @@ def test_node_that_cannot_resume_compares_at_once():
 def test_failed_repair_is_reported_and_retried_soon(error):
     nodes = Scripted(2)
     cluster = nodes.clusters[1]
-    cluster.links[2].following.compare_at = 0
+    cluster.links[2].receiver.resync_at = 0
     cluster.set_enabled(True)
-    assert (nodes.answers(), cluster.comparison.is_synced()) == (["2 SYNC_ASK"], True)
+    assert (nodes.answers(), cluster.anti_entropy.is_synced()) == (["2 SYNC_ASK"], True)
 
     def refuse(*record: object) -> None:
         raise error("no room")
 
     nodes.stores[1].apply = refuse  # type: ignore[method-assign,assignment]
     nodes.give(0, ONE, OTHER)
-    assert cluster.comparison.why() == "comparing with node 2; no room"
-    assert [cluster.wire.tallies[each] for each in ("refused", "snapshots_failed")] == [1, 1]
-    assert nodes.answers(Pace().repair_soon - 50) == []
+    assert cluster.anti_entropy.describe_sync_state() == "comparing with node 2; no room"
+    assert [cluster.wire.counters[each] for each in ("refused", "snapshots_failed")] == [1, 1]
+    assert nodes.answers(ClusterTimers().first_resync_ms - 50) == []
     assert nodes.answers(100) == ["2 SYNC_ASK"]
 
 
@@ -229,29 +242,29 @@ def test_donor_pauses_while_its_window_is_full():
     nodes.ask(2)
     nodes.run(30, 1)
     assert nodes.answers(0) == ["2 SNAPSHOT 1"] * 16
-    assert nodes.clusters[1].due() > nodes.now
+    assert nodes.clusters[1].next_deadline() > nodes.now
     assert nodes.answers(100) == []
 
 
 def test_no_sync_request_until_local_digests_are_current():
     nodes = Scripted(2)
     nodes.stores[1].overrun = True
-    nodes.clusters[1].compare_now(nodes.now)
+    nodes.clusters[1].resync_now(nodes.now)
     assert [nodes.answers(), nodes.answers()] == [[], ["2 SYNC_ASK"]]
 
 
 def test_peer_restart_aborts_snapshots_and_quarantine():
     nodes = Scripted(2)
     cluster, link = nodes.clusters[1], nodes.clusters[1].links[2]
-    cluster.compare_now(nodes.now)
+    cluster.resync_now(nodes.now)
     nodes.ask(2)
     nodes.put(2, b"call", later=4_000_000)
     nodes.answers()
-    assert link.following.quarantine
+    assert link.receiver.quarantined_version
     nodes.say(FrameKind.DATA, 2, 1, encode_records(bytes([9]) + bytes(7), []), 10)
     nodes.boot(2)
     nodes.confirm(2, 0)
     nodes.put(1, b"call")
-    cluster.replication.pump(nodes.now, nodes.wall(1))
-    assert cluster.ready() == []
-    assert (cluster.comparison.is_waited_for, link.following.quarantine) == (False, 0)
+    cluster.replication.process_local_changes(nodes.now, nodes.wall(1))
+    assert cluster.drain_outbox() == []
+    assert (cluster.anti_entropy.is_transferring, link.receiver.quarantined_version) == (False, 0)

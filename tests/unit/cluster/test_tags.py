@@ -6,19 +6,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.tags import NODE_MASK, Tags
+from proxy.cluster.tags import NODE_MASK, SharingTags
 
 WALL = 1_700_000_000_000
 
 
-def tags(node: int = 1) -> Tags:
-    return Tags(node, ("vip",), 60_000)
+def tags(node: int = 1) -> SharingTags:
+    return SharingTags(node, ("vip",), 60_000)
 
 
 def test_a_tag_boots_as_backup():
     assert tags().state("vip") == "backup"
-    assert tags().told() == []
-    assert not tags().acts("nobody configured it")
+    assert tags().heartbeat_entries() == []
+    assert not tags().is_active("nobody configured it")
     with pytest.raises(KeyError):
         tags().activate("nobody configured it", WALL)
 
@@ -26,7 +26,7 @@ def test_a_tag_boots_as_backup():
 def test_an_activation_has_an_epoch_above_all_seen():
     one = tags()
     ahead = (WALL + 60_000) << 16 | 2
-    assert one.hear("vip", ahead, 2, WALL)
+    assert one.on_peer_tag("vip", ahead, 2, WALL)
     assert one.step_down("vip", WALL) == one.get("vip").epoch == ahead, "it was not active"
     epoch = one.activate("vip", WALL)
     assert epoch > ahead
@@ -40,12 +40,12 @@ def test_an_activation_has_an_epoch_above_all_seen():
 )
 def test_invalid_epoch_is_rejected(epoch, holder):
     one = tags()
-    assert not one.hear("vip", epoch, holder, WALL)
+    assert not one.on_peer_tag("vip", epoch, holder, WALL)
     assert one.get("vip").epoch == 0
 
 
 def test_unconfigured_tags_are_ignored():
-    assert not tags().hear("other", WALL << 16 | 2, 2, WALL)
+    assert not tags().on_peer_tag("other", WALL << 16 | 2, 2, WALL)
 
 
 @given(st.lists(st.tuples(st.integers(1, 3), st.sampled_from(["activate", "step"])), max_size=12))
@@ -57,23 +57,23 @@ def test_nodes_agree_after_exchanging_all_tag_states(moves):
         else:
             nodes[number].step_down("vip", WALL)
     for _ in range(3):
-        told = [each for node in nodes.values() for each in node.told()]
+        told = [each for node in nodes.values() for each in node.heartbeat_entries()]
         for node in nodes.values():
             for name, epoch, holder in reversed(told):
-                node.hear(name, epoch, holder, WALL)
+                node.on_peer_tag(name, epoch, holder, WALL)
     assert len({node.get("vip") for node in nodes.values()}) == 1
-    assert sum(node.acts("vip") for node in nodes.values()) <= 1
+    assert sum(node.is_active("vip") for node in nodes.values()) <= 1
 
 
 def test_restarted_clusterer_resumes_its_old_epoch():
-    before = Tags(1, ("vip",), 60_000)
+    before = SharingTags(1, ("vip",), 60_000)
     epoch = before.activate("vip", 1_000)
-    after = Tags(1, ("vip",), 60_000)
+    after = SharingTags(1, ("vip",), 60_000)
     after.restore("vip", epoch, 1)
     after.restore("nobody's", epoch, 1)
-    assert after.acts("vip")
+    assert after.is_active("vip")
     assert after.get("vip").epoch == epoch
-    other = Tags(2, ("vip",), 60_000)
-    assert after.hear("vip", other.activate("vip", 1_001), 2, 1_001)
+    other = SharingTags(2, ("vip",), 60_000)
+    assert after.on_peer_tag("vip", other.activate("vip", 1_001), 2, 1_001)
     after.restore("vip", epoch, 1)
-    assert not after.acts("vip"), "somebody was activated meanwhile"
+    assert not after.is_active("vip"), "somebody was activated meanwhile"

@@ -24,18 +24,18 @@ from proxy.cluster.frames import Frame, decode, decode_records
 from proxy.cluster.messages import (
     DATA_HEAD,
     Ack,
-    CountsTold,
+    CountsReport,
     FrameKind,
     Hello,
     SyncAck,
     Welcome,
 )
-from proxy.cluster.peer_status import standing
-from proxy.cluster.quota_messages import Allotting, PlacesTold
+from proxy.cluster.peer_status import describe_peer_status
+from proxy.cluster.quota_messages import QuotaAssignmentMessage, QuotaReportMessage
 from tests.recorded import recorded, sections
 from tests.simulation.store import DESTINATIONS
-from tests.simulation.trunk import SimulatedPlaces
-from tests.unit.cluster.trio import WALL, Trio
+from tests.simulation.trunk import SimulatedQuotas
+from tests.unit.cluster.trio import WALL, ManualCluster
 
 TALKS = Path(__file__).parent / "talks.txt"
 SECTIONS = sections(TALKS)
@@ -43,7 +43,7 @@ WIDTH = 120
 SYNCED_MS = 7_000
 
 
-class Talk(Trio):
+class TranscriptCluster(ManualCluster):
     """A cluster that runs the commands of a transcript and records the frames sent.
 
     As in the clusterer, a node runs when a frame arrives or a timer is due.
@@ -58,16 +58,16 @@ class Talk(Trio):
         self.states: dict[str, str] = {}
         self.turns: dict[int, int] = {}  # time of each node's next iteration
         self.due: dict[int, int] = {}  # time of each node's next timer
-        super().__init__(nodes, mark=b"of one secret...", **settings)
+        super().__init__(nodes, secret_fingerprint=b"of one secret...", **settings)
         if places:
-            self.places = {number: SimulatedPlaces() for number in self.numbers}
+            self.places = {number: SimulatedQuotas() for number in self.numbers}
             for number in self.numbers:
                 self.boot(number)
         self.turns, self.due = (dict.fromkeys(self.numbers, 0) for _ in range(2))
         if synced:
             self.do(f"run {SYNCED_MS}")
             for cluster in self.clusters.values():
-                cluster.wire.tallies.clear()
+                cluster.wire.counters.clear()
 
     def run(self, ms: int, step_ms: int = 0) -> None:
         end = self.now + ms
@@ -79,10 +79,10 @@ class Talk(Trio):
 
     def turn(self, number: int, cluster: Cluster) -> None:
         if self.now >= self.due[number]:
-            cluster.wire.tallies["turns"] += 1
+            cluster.wire.counters["turns"] += 1
             self.due[number] = max(cluster.tick(self.now, self.wall(number)), self.now + 1)
         self.turns[number] = self.due[number]
-        for hop, _, data in cluster.ready():
+        for hop, _, data in cluster.drain_outbox():
             self.carry(number, hop, data)
 
     def carry(self, source: int, target: int, data: bytes) -> None:
@@ -92,14 +92,14 @@ class Talk(Trio):
         if frame.kind == FrameKind.BEAT:
             self.beats[source] += 1
         else:
-            text = saying(frame) + " (lost)" * bool(lost)
+            text = describe_frame(frame) + " (lost)" * bool(lost)
             self.said.setdefault((source, text), []).append((self.now - self.began, target))
         if lost:
             self.losses[lost] -= 1
         elif target in self.clusters:
-            self.clusters[target].step(data, self.now, self.wall(target))
+            self.clusters[target].on_frame(data, self.now, self.wall(target))
             self.turns[target] = self.now + 1
-            wanted = max(self.clusters[target].due(), self.now + 1)
+            wanted = max(self.clusters[target].next_deadline(), self.now + 1)
             self.due[target] = min(self.due.get(target, 0), wanted)
 
     def do(self, line: str) -> str:
@@ -125,15 +125,17 @@ class Talk(Trio):
         """Return the status entries that changed since the last step."""
         now, news = {}, dict[str, list[str]]()
         for number, cluster in self.clusters.items():
-            now[f"{number}"] = cluster.comparison.why()
+            now[f"{number}"] = cluster.anti_entropy.describe_sync_state()
             now[f"{number} of vip"] = f"held by {cluster.tags.get('vip').holder or 'nobody'}"
             now[f"{number} of calls"] = str(cluster.counts.total(PROFILE, b"trunk", self.now))
             if number in self.places:
                 now[f"{number} of places"] = listed(self.places[number].shares)
             for link in cluster.links.values():
-                beat = cluster.membership.peers[link.peer].beat
-                serves = f", serves {beat.serving}" if beat and beat.serving else ""
-                now[f"{number} of {link.peer}"] = standing(cluster, link, self.now) + serves
+                beat = cluster.membership.peers[link.peer].heartbeat
+                serves = f", serves {beat.snapshot_load}" if beat and beat.snapshot_load else ""
+                now[f"{number} of {link.peer}"] = (
+                    describe_peer_status(cluster, link, self.now) + serves
+                )
         for who, said in now.items():
             if self.states.get(who, USUAL.get(who[2:])) != said:
                 news.setdefault(said, []).append(who)
@@ -148,13 +150,13 @@ def listed(numbers: dict[bytes, int]) -> str:
     return " ".join(f"{name.decode()} {number}" for name, number in numbers.items())
 
 
-def saying(frame: Frame) -> str:
+def describe_frame(frame: Frame) -> str:
     """Return a short text description of a frame."""
     name = FrameKind(frame.kind).name
     match frame.kind:
         case FrameKind.HELLO:
             hello = Hello.decode(frame.body)
-            return f"{name} {hello.epoch}.{hello.position}" + " with places" * hello.has_places
+            return f"{name} {hello.epoch}.{hello.position}" + " with places" * hello.supports_quotas
         case FrameKind.WELCOME:
             welcome = Welcome.decode(frame.body)
             return f"{name} {welcome.position}" + " resumed" * welcome.resumed
@@ -162,47 +164,55 @@ def saying(frame: Frame) -> str:
             return f"{name} {len(decode_records(frame.body, DATA_HEAD.size))}"
         case FrameKind.ACK:
             ack = Ack.decode(frame.body)
-            return f"{name} {frame.sequence}" + " gap" * ack.gap + " whole" * ack.whole
+            return f"{name} {frame.sequence}" + " gap" * ack.gap + " whole" * ack.synced
         case FrameKind.SYNC_ACK:
             return name + " gap" * SyncAck.decode(frame.body).gap
         case FrameKind.COUNTS:
-            counts = CountsTold.decode(frame.body).counts
+            counts = CountsReport.decode(frame.body).counts
             return f"{name} {' '.join(str(count) for _, _, count in counts)}"
         case FrameKind.PLACES:
-            told = PlacesTold.decode(frame.body)
-            shares = {each.name: each.need.share for each in told.places}
-            of_all = f" among {told.total}" if told.total else ""
+            told = QuotaReportMessage.decode(frame.body)
+            shares = {each.name: each.demand.quota for each in told.gateways}
+            of_all = f" among {told.gateway_count}" if told.gateway_count else ""
             return f"{name} of {told.leader} {listed(shares)}".strip() + of_all
         case FrameKind.BYE:
             return name + " idle" * (frame.body == b"\1")
         case FrameKind.ALLOT:
-            orders = Allotting.decode(frame.body).orders
-            return f"{name} {listed({each.name: each.share for each in orders})}"
+            orders = QuotaAssignmentMessage.decode(frame.body).assignments
+            return f"{name} {listed({each.name: each.quota for each in orders})}"
     return name
 
 
-def put(talk: Talk, node: int, key: str, many: int = 1, size: int = 1, later: int = 0) -> None:
+def put(
+    talk: TranscriptCluster, node: int, key: str, many: int = 1, size: int = 1, later: int = 0
+) -> None:
     for number in range(many):
         talk.put(node, b"%b%d" % (key.encode(), number), bytes(size), later)
 
 
 COMMANDS: dict[str, Callable[..., object]] = {
-    "run": Talk.run,
+    "run": TranscriptCluster.run,
     "put": put,
     "lose": lambda talk, what, times=10**9: talk.losses.update({what: times}),
     "mend": lambda talk: talk.losses.clear(),
     "start": lambda talk, node, how="": talk.boot(node, how == "kept"),
     "kill": lambda talk, node: talk.clusters.pop(node),
     "leave": lambda talk, node, how="": talk.leave(node, how == "idle"),
-    "activate": lambda talk, node: talk.clusters[node].activate("vip", talk.now, talk.wall(node)),
-    "retire": lambda talk, node: talk.clusters[node].step_down("vip", talk.now, talk.wall(node)),
-    "count": lambda talk, node, count: talk.clusters[node].counts.put(PROFILE, b"trunk", count),
+    "activate": lambda talk, node: talk.clusters[node].activate_tag(
+        "vip", talk.now, talk.wall(node)
+    ),
+    "retire": lambda talk, node: talk.clusters[node].deactivate_tag(
+        "vip", talk.now, talk.wall(node)
+    ),
+    "count": lambda talk, node, count: talk.clusters[node].counts.set_local(
+        PROFILE, b"trunk", count
+    ),
     "enable": lambda talk, node, on: talk.clusters[node].set_enabled(on > 0),
     "table": lambda talk, node, on: talk.clusters[node].set_capability(
         DESTINATIONS, on > 0, talk.now
     ),
     "peers": lambda talk, node, *peers: talk.clusters[node].set_peers(peers, {}),
-    "compare": lambda talk, node: talk.clusters[node].compare_now(talk.now),
+    "compare": lambda talk, node: talk.clusters[node].resync_now(talk.now),
     "forget": lambda talk, node, key: talk.stores[node].commit(
         DESTINATIONS, key.encode(), None, ""
     ),
@@ -217,13 +227,15 @@ COMMANDS: dict[str, Callable[..., object]] = {
 def played(nodes: str, *lines: str) -> str:
     """Run a transcript's commands and return the transcript that results."""
     settings = (each.partition("=") for each in nodes.split()[1:])
-    talk = Talk(int(nodes.split()[0]), **{name: int(value or 1) for name, _, value in settings})
+    talk = TranscriptCluster(
+        int(nodes.split()[0]), **{name: int(value or 1) for name, _, value in settings}
+    )
     out = [nodes]
     for line in lines:
         if not line.startswith("  "):
             out += [line, fill(talk.do(line), WIDTH, initial_indent="  ", subsequent_indent="  ")]
     for number, cluster in sorted(talk.clusters.items()):
-        counted = sorted((+cluster.wire.tallies).items())
+        counted = sorted((+cluster.wire.counters).items())
         ago = talk.wall(number) - cluster.replication.stable_ms
         settled = f"settled {ago} ms ago" if ago < WALL else "nothing settled"
         words = [f"{name} {count}" for name, count in counted] + [settled]

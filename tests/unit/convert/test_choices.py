@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.convert.test_conversion import ROUTE, made_of
-from tests.unit.convert.test_same_effect import GATEWAY, call, kit_of
-from workers.convert.gateway_selection import GOES_ON, NOT_ASKED, TOO_EARLY
+from tests.unit.convert.test_conversion import ROUTE, convert_text
+from tests.unit.convert.test_same_effect import GATEWAY, call, converted_kit
+from workers.convert.gateway_selection import NOTE_CONTINUES, NOTE_NOT_CHECKED, NOTE_RUNS_TOO_EARLY
 
 
 def test_reply_with_a_variable_status_may_be_followed_by_another(tmp_path):
-    kit = kit_of(tmp_path, ROUTE.format('send_reply($rU, "First");\nsend_reply(404, "Second");'))
+    kit = converted_kit(
+        tmp_path, ROUTE.format('send_reply($rU, "First");\nsend_reply(404, "Second");')
+    )
     assert [call(kit, f"sip:{n}@127.0.0.1")[-10:] for n in (183, 486)] == [
         "404 Second",
         " 486 First",
@@ -23,7 +25,7 @@ def test_a_route_that_returns_zero_ends_the_script(tmp_path, zero):
         request_route {{ route(A); sl_send_reply(404, "On"); }}
         route[A] {{ $var(n) = $(rU{{s.int}}) - 1; if ($rU != "3") return({zero}); }}
     """
-    kit = kit_of(tmp_path, text)
+    kit = converted_kit(tmp_path, text)
     goes_on = ["404" in str(kit.request("MESSAGE", f"sip:{n}@127.0.0.1")) for n in (1, 2, 3)]
     assert goes_on == [False, "$" in zero, True]
 
@@ -75,13 +77,13 @@ FULL = {"dispatcher:1": {"members": {}}}
 def test_call_gets_a_gateway_or_the_fallback_of_the_script(tmp_path, text, with_gateway, without):
     sets = {"dispatcher:1": GATEWAY, "dispatcher:2": {"members": {}}}
     for given, wanted in ({}, (SENT, with_gateway)), (FULL, (REFUSED, without)):
-        kit = kit_of(tmp_path, ROUTE.format(text), gateways=sets | given)
+        kit = converted_kit(tmp_path, ROUTE.format(text), gateways=sets | given)
         for user, each in zip("12", wanted, strict=True):
             assert each in call(kit, f"sip:{user}@127.0.0.1")
 
 
 ELSEWHERE, RELAY = 'forward("192.0.2.9"); exit;', "t_relay(); exit;"
-EARLY = [(TOO_EARLY, "calls")]
+EARLY = [(NOTE_RUNS_TOO_EARLY, "calls")]
 
 
 @pytest.mark.parametrize(
@@ -99,21 +101,24 @@ EARLY = [(TOO_EARLY, "calls")]
         (f'{CHOSEN} {{ strip(1); {RELAY} }} xlog("none"); {NONE}', []),
         (f'{CHOSEN} {{ xlog("one"); t_relay(); strip(1); exit; }} {ELSEWHERE}', []),
         (f"if (!ds_select_dst(1, 4)) ds_select_dst(2, 4); strip(1); {RELAY}", []),
-        (f"{CHOSEN} strip(1); {RELAY}", [(GOES_ON, "calls")]),
-        (f'if (!ds_select_dst(1, 4)) xlog("none"); {RELAY}', [(GOES_ON, "calls")]),
-        (f"{CHOSEN} {{ if ($sp == 1) exit; {RELAY} }} {NONE}", [(NOT_ASKED, "comfort")]),
-        (f"{CHOSEN} {{ if ($sp == 1) t_relay(); exit; }} {ELSEWHERE}", [(NOT_ASKED, "calls")]),
+        (f"{CHOSEN} strip(1); {RELAY}", [(NOTE_CONTINUES, "calls")]),
+        (f'if (!ds_select_dst(1, 4)) xlog("none"); {RELAY}', [(NOTE_CONTINUES, "calls")]),
+        (f"{CHOSEN} {{ if ($sp == 1) exit; {RELAY} }} {NONE}", [(NOTE_NOT_CHECKED, "comfort")]),
+        (
+            f"{CHOSEN} {{ if ($sp == 1) t_relay(); exit; }} {ELSEWHERE}",
+            [(NOTE_NOT_CHECKED, "calls")],
+        ),
         (f"{CHOSEN} {{ if ($sp == 1) {{ {RELAY} }} {RELAY} }} {NONE}", []),
     ],
 )
 def test_report_flags_actions_before_gateway_availability_is_known(tmp_path, text, told):
-    entries = (each.entry for each in made_of(tmp_path, ROUTE.format(text)).told)
+    entries = (each.entry for each in convert_text(tmp_path, ROUTE.format(text)).line_reports)
     assert [(each.text, each.cost) for each in entries if each.verdict == "to decide"] == told
 
 
 def test_report_flags_an_unchecked_gateway_selection(tmp_path):
-    made = made_of(tmp_path, ROUTE.format(f"ds_select_dst(1, 4);\n{RELAY}"))
-    assert made.files["convert.txt"].count(GOES_ON) == 1
+    made = convert_text(tmp_path, ROUTE.format(f"ds_select_dst(1, 4);\n{RELAY}"))
+    assert made.files["convert.txt"].count(NOTE_CONTINUES) == 1
 
 
 def test_route_called_from_a_failure_route_may_reply(tmp_path):
@@ -121,7 +126,7 @@ def test_route_called_from_a_failure_route_may_reply(tmp_path):
         failure_route[F] { route(A); }
         route[A] { if ($rU == "1") t_reply(480, "None"); }
     """
-    kit = kit_of(tmp_path, text)
+    kit = converted_kit(tmp_path, text)
     sent = [kit.request("INVITE", f"sip:{user}@192.0.2.9")[-1] for user in "12"]
     assert [kit.answer(each, 486)[-1].message.status for each in sent] == [480, 486]
 
@@ -131,5 +136,5 @@ def test_comments_survive_deferred_and_combined_gateway_checks(tmp_path):
         f"# Choose\nds_select_dst(1, 4);\n# Ask\nif ($rc > 0) {{ {RELAY} }}\n"
         f"# Both\nif ($sp == 1 && ds_select_dst(2, 4)) {{ {RELAY} }}"
     )
-    policy = made_of(tmp_path, ROUTE.format(lines)).files["routing.py"]
+    policy = convert_text(tmp_path, ROUTE.format(lines)).files["routing.py"]
     assert [policy.count(f"# {each}") for each in ("Choose", "Ask", "Both")] == [1, 1, 1]

@@ -9,14 +9,24 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import SipherdError
-from tests.unit.convert.test_conversion import ROUTE, body, made_of
+from tests.unit.convert.test_conversion import ROUTE, body, convert_text
 from workers.convert import command, generated_tests, preprocessor, reading
-from workers.convert.code import BOOL, COMPARED, Code, both, either, opposite, quoted, raw, split
-from workers.convert.layout import Fork, Line, Writer, wrapped
+from workers.convert.code import (
+    BOOL,
+    COMPARED,
+    Code,
+    logical_and,
+    logical_or,
+    negate,
+    quoted,
+    regex_literal,
+    split_top_level,
+)
+from workers.convert.layout import FunctionWriter, IfNode, LineNode, wrap_statement
 from workers.convert.policy import HELPERS, IMPORTS
-from workers.convert.reading import MOST_BYTES
-from workers.convert.scope import TAKEN
-from workers.convert.settings import toml_of
+from workers.convert.reading import MAX_SCRIPT_BYTES
+from workers.convert.scope import RESERVED_NAMES
+from workers.convert.settings import format_toml
 
 
 def test_summary_is_printed_and_file_modes_follow_the_script(tmp_path, capsys):
@@ -69,7 +79,7 @@ def test_command_line_defines_may_have_values(tmp_path):
 
 
 def test_a_value_from_the_command_line_keeps_its_bytes(tmp_path):
-    made = made_of(tmp_path, ROUTE.format("$rU = NAME + $fU;\nt_relay();"), NAME='"\udcf6"')
+    made = convert_text(tmp_path, ROUTE.format("$rU = NAME + $fU;\nt_relay();"), NAME='"\udcf6"')
     assert 'user=b"\\xf6%b" %' in body(made)
 
 
@@ -106,13 +116,13 @@ def test_directory_is_rejected_as_a_script(tmp_path):
 def test_endless_m4_run_times_out(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "M4_SECONDS", 0.01)
     with pytest.raises(SipherdError, match="m4 timed out"):
-        made_of(tmp_path, "define(`A', `A')A\n")
+        convert_text(tmp_path, "define(`A', `A')A\n")
 
 
 @pytest.mark.parametrize("head", [b"#", b"dnl"])
 def test_any_byte_is_read_and_only_line_ends_end_lines(tmp_path, head):
     (tmp_path / "x.cfg").write_bytes(head + b"\na\x81\x85\fb\nc")
-    lines = reading.lines_of(tmp_path / "x.cfg", tmp_path)
+    lines = reading.read_source_lines(tmp_path / "x.cfg", tmp_path)
     assert [line[1:] for line in lines[-2:]] == [(2, "a\x81\x85\fb"), (3, "c")]
     assert reading.decode("ab".encode("utf-16")[:-1]) == "a\ufffd"
     assert reading.decode("#!define".encode("utf-8-sig")) == "#!define"
@@ -120,34 +130,36 @@ def test_any_byte_is_read_and_only_line_ends_end_lines(tmp_path, head):
 
 def test_oversized_script_is_rejected(tmp_path):
     with (tmp_path / "x.cfg").open("wb") as file:
-        file.truncate(MOST_BYTES + 1)
+        file.truncate(MAX_SCRIPT_BYTES + 1)
     with pytest.raises(SipherdError, match="a script may not exceed 16 MiB"):
         command.run(tmp_path / "x.cfg", tmp_path / "new", [])
 
 
 def test_recursive_include_is_reported(tmp_path):
-    made = made_of(tmp_path, 'include_file "x.cfg"\n' + ROUTE.format("t_relay();"), "x.cfg")
-    (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
+    made = convert_text(tmp_path, 'include_file "x.cfg"\n' + ROUTE.format("t_relay();"), "x.cfg")
+    (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
     assert decision.entry.text == "x.cfg includes itself, or too many files"
     assert body(made).strip() == "request.relay()"
 
 
 def test_exponential_includes_are_limited(tmp_path, monkeypatch):
-    monkeypatch.setattr(preprocessor, "MOST_LINES", 20)
+    monkeypatch.setattr(preprocessor, "MAX_LINES", 20)
     (tmp_path / "x.cfg").write_text('include_file "x.cfg"\n' * 2)
-    assert len(preprocessor.Preprocessor(tmp_path / "x.cfg", {}).total) < 50
+    assert len(preprocessor.Preprocessor(tmp_path / "x.cfg", {}).all_lines) < 50
 
 
 def test_quoted_text_and_side_effects_are_not_simplified():
     def compared(text):
         return Code(text, BOOL, COMPARED)
 
-    assert split("""a == b'"' or b""", (" or ",)) == ["""a == b'"'""", " or b"]
-    assert opposite(compared('f("a == b") is x')).text == 'not f("a == b") is x'
-    assert either(compared("f(request) == 1"), compared("f(request) == 2")).text.count("f(") == 2
+    assert split_top_level("""a == b'"' or b""", (" or ",)) == ["""a == b'"'""", " or b"]
+    assert negate(compared('f("a == b") is x')).text == 'not f("a == b") is x'
+    assert (
+        logical_or(compared("f(request) == 1"), compared("f(request) == 2")).text.count("f(") == 2
+    )
     other, same = compared('request.method != "BYE"'), compared('request.method in ("BYE", "INFO")')
-    assert both(other, same).text == f"{other.text} and {same.text}"
-    assert eval(raw("a\\")) == b"a\\"
+    assert logical_and(other, same).text == f"{other.text} and {same.text}"
+    assert eval(regex_literal("a\\")) == b"a\\"
 
 
 def test_the_report_names_the_file_and_the_lines_of_each_verdict(tmp_path):
@@ -167,7 +179,7 @@ route {
     t_relay();
 }
 """
-    report = made_of(tmp_path, text, "x.cfg").files["convert.txt"]
+    report = convert_text(tmp_path, text, "x.cfg").files["convert.txt"]
     assert (
         report[report.index("Carried over") :]
         == """\
@@ -195,7 +207,7 @@ Nothing to do:
 
 def test_long_string_is_wrapped_at_spaces_or_at_the_line_limit(tmp_path):
     for said in ("several words " * 20 + "end", "x" * 174, "x" * 200):
-        lines = body(made_of(tmp_path, ROUTE.format(f'xlog("{said}");\nexit;'))).split("\n")
+        lines = body(convert_text(tmp_path, ROUTE.format(f'xlog("{said}");\nexit;'))).split("\n")
         pieces = [line.strip().strip('"') for line in lines[1 : lines.index("    )")]]
         assert "".join(pieces) == said
         assert all(pieces)
@@ -206,10 +218,10 @@ def test_long_string_is_wrapped_at_spaces_or_at_the_line_limit(tmp_path):
 @pytest.mark.parametrize("length", range(78, 99))
 def test_code_that_fits_on_one_line_is_not_wrapped(length):
     word = "a" * length
-    writer = Writer({})
-    writer.body([Fork(Code(f"{word} or b"), [Line(f"{word}()", "note")], [])], 1)
-    others = Writer({})
-    others.body([Line(f"f({word})", comments=["# c", f"# {word[1:]} b"])], 1)
+    writer = FunctionWriter({})
+    writer.write_body([IfNode(Code(f"{word} or b"), [LineNode(f"{word}()", "note")], [])], 1)
+    others = FunctionWriter({})
+    others.write_body([LineNode(f"f({word})", comments=["# c", f"# {word[1:]} b"])], 1)
     assert (
         (f"    # {word[1:]} b" in others.out) == (f"    f({word})" in others.out) == (length <= 93)
     )
@@ -221,15 +233,17 @@ def test_code_that_fits_on_one_line_is_not_wrapped(length):
 
 @pytest.mark.parametrize("text", ["ö".encode() * 40, b"a" + "ö".encode() * 40, b"'\")" * 30])
 def test_long_call_is_wrapped_without_changing_its_value(text):
-    lines = wrapped(f"max({quoted(text)}, b'')" if b")" in text else f"bytes({quoted(text)})", 0)
+    lines = wrap_statement(
+        f"max({quoted(text)}, b'')" if b")" in text else f"bytes({quoted(text)})", 0
+    )
     assert len(lines) > 2
     assert eval("\n".join(lines)) == text
 
 
 def test_long_condition_is_wrapped_with_correct_indentation():
-    word, writer = "a" * 92, Writer({})
+    word, writer = "a" * 92, FunctionWriter({})
     for test in (f"{word} or {word}", f"bool({word})", f"any({word} or {word})"):
-        writer.body([Fork(Code(test), [], [])], 1)
+        writer.write_body([IfNode(Code(test), [], [])], 1)
     assert "\n".join(writer.out).replace(word, "A").split("\n        pass") == [
         "    if (\n        A\n        or A\n    ):",
         "\n    if bool(\n        A\n    ):",
@@ -240,14 +254,14 @@ def test_long_condition_is_wrapped_with_correct_indentation():
 
 def test_settings_round_trip_through_toml():
     settings = {"gateways": {"a.b": {}, "c": {"keep_uri": True}}, "node": {"domains": ['"ö"']}}
-    assert tomllib.loads(toml_of(settings)) == settings
+    assert tomllib.loads(format_toml(settings)) == settings
 
 
 def test_policy_layout_satisfies_linters(tmp_path):
     long = "LONG" * 18
     main = f'if ($Ts > 1 && $rU =~ "^a+$") $ru = $fu; xlog("json"); route({long});'
     more = f"route[{long}] {{ if ($sp == 1) exit; $rU = $(fU{{s.md5}}); t_relay(); }}"
-    text = made_of(tmp_path, ROUTE.format(main) + more).files["routing.py"]
+    text = convert_text(tmp_path, ROUTE.format(main) + more).files["routing.py"]
     assert f"def {long.lower()}(\n    request: Request,\n" in text
     assert "\nimport hashlib\nimport re\nimport time\n\nfrom proxy" in text
     assert "import parse_uri, uri_with\n" in text
@@ -256,7 +270,7 @@ def test_policy_layout_satisfies_linters(tmp_path):
 def test_wrapped_call_is_still_awaited(tmp_path):
     long = "a" * 90
     text = f"route[{long}] {{ if ($sp == 1) sleep(1); }}" + ROUTE.format(f"route({long}); exit;")
-    assert f"    await {long}(\n" in body(made_of(tmp_path, text))
+    assert f"    await {long}(\n" in body(convert_text(tmp_path, text))
 
 
 @pytest.mark.parametrize(
@@ -268,7 +282,7 @@ def test_wrapped_call_is_still_awaited(tmp_path):
     ],
 )
 def test_generated_tests_use_the_first_domain_or_address(tmp_path, head, domain):
-    made = made_of(tmp_path, f"{head}\n{ROUTE.format('exit;')}")
+    made = convert_text(tmp_path, f"{head}\n{ROUTE.format('exit;')}")
     assert made.domain == domain
     assert not made.files["convert.txt"].startswith("\n")
     # the script follows no Route header
@@ -277,8 +291,8 @@ def test_generated_tests_use_the_first_domain_or_address(tmp_path, head, domain)
 
 def test_generated_tests_have_a_dummy_gateway_for_each_set(tmp_path):
     lines = 'if ($rU == "100") ds_select_domain(2, 4); else ds_select_domain(1, 4);\nt_relay();'
-    made = made_of(tmp_path, ROUTE.format(lines))
-    text = generated_tests.tests_of(tmp_path, made.domain, made.files["routing.py"])
+    made = convert_text(tmp_path, ROUTE.format(lines))
+    text = generated_tests.generate_policy_tests(tmp_path, made.domain, made.files["routing.py"])
     assert "keep_uri" not in text
     assert '"192.0.2.50:5060 INVITE sip:bob@192.0.2.50"' in text
     assert '"192.0.2.51:5060 INVITE sip:100@192.0.2.51"' in text
@@ -292,7 +306,7 @@ listen=tls:10.0.0.1:5061
 modparam("tls_mgm", "certificate", "[default]a.pem")
 modparam("tls_mgm", "private_key", "[default]{tmp_path}/b.pem")
 """
-    made = made_of(Path(), head + ROUTE.format("t_relay();"))
+    made = convert_text(Path(), head + ROUTE.format("t_relay();"))
     assert 'tls = ["10.0.0.1:5061"]' in made.files["sipherd.toml"]
     assert f'[tls]\ncertificate = "{tmp_path}/a.pem"' in made.files["sipherd.toml"]
     assert "b.pem was not found: set it in [tls]" in made.files["convert.txt"]
@@ -302,4 +316,4 @@ def test_names_used_by_policy_helpers_are_reserved():
     """No variable or route of a script may shadow them."""
     table = symtable.symtable("\n\n".join(HELPERS.values()), "helpers", "exec")
     found = {name for each in table.get_children() for name in each.get_globals()}
-    assert {name for name in {*HELPERS, *IMPORTS, *found} if name.islower()} <= TAKEN
+    assert {name for name in {*HELPERS, *IMPORTS, *found} if name.islower()} <= RESERVED_NAMES

@@ -25,7 +25,14 @@ from proxy.sip.message import parse
 from tests.scenarios import policies
 from tests.scenarios.world import World, address
 from workers.convert import command, comparison, stage
-from workers.convert.comparison import _example, _old, _plan, _run, _tell, compare
+from workers.convert.comparison import (
+    _build_test_plan,
+    _example_number,
+    _prepare_original_server,
+    _print_results,
+    _run,
+    compare_servers,
+)
 from workers.convert.conversion import convert
 from workers.convert.preprocessor import Preprocessor
 from workers.convert.scenarios import (
@@ -33,12 +40,12 @@ from workers.convert.scenarios import (
     NAMES,
     PORT,
     Datagram,
-    Phones,
+    ScenarioPlayer,
     first_line,
     invites,
-    scenes,
+    play_scenarios,
 )
-from workers.convert.stage import _last_words, is_message
+from workers.convert.stage import _error_summary, is_sip_message
 
 SCENES = Path(__file__).parent / "scenes.txt"
 SIGNED = re.compile(r"(?<=;k=)\w+|(?<=z9hG4bK)[0-9a-f]{32}|(?<=tag=)[0-9a-f]{16}")
@@ -80,7 +87,7 @@ async def with_password(request: Request) -> None:
 
 def test_scenarios_match_the_golden_file(tmp_path, request):
     server = Server(World(tmp_path, policy=policies.with_registrar(with_password)))
-    told = scenes(Phones(server, "example.com"), ["100"], ["PUBLISH", "INFO"])
+    told = play_scenarios(ScenarioPlayer(server, "example.com"), ["100"], ["PUBLISH", "INFO"])
     lines = [f"{step}: {'; '.join(said) or 'nothing'}" for step, said in told]
     made = "\n".join([*lines, *server.written, ""]).replace("\r", "")
     if request.config.getoption("--rewrite"):
@@ -106,13 +113,13 @@ def test_scenarios_match_the_golden_file(tmp_path, request):
     ],
 )
 def test_example_number_is_derived_from_a_pattern(pattern, number):
-    assert _example(pattern) == number
+    assert _example_number(pattern) == number
 
 
 def plan_of(folder: Path, script: str) -> dict[str, Any]:
     file = folder / "kamailio.cfg"
     file.write_text(script)
-    return _plan(convert(file, {}), Preprocessor(file, {}))
+    return _build_test_plan(convert(file, {}), Preprocessor(file, {}))
 
 
 def test_plan_covers_the_numbers_methods_and_addresses_of_the_script(tmp_path):
@@ -181,7 +188,7 @@ loadmodule "sl.so" # honeymoon
 """
     script.write_text(head + "request_route { exit; }\n")
     plan = {"host": "127.0.0.1", "port": 5070, "domain": "example.com"}
-    words = _old(tmp_path, Preprocessor(script, {}), plan, "kamailio")
+    words = _prepare_original_server(tmp_path, Preprocessor(script, {}), plan, "kamailio")
     assert words[1:3] == ["-f", f"{tmp_path}/kamailio.cfg"]
     assert [*filter(None, Path(words[2]).read_text().split("\n"))] == [
         f'#!define DB "text://{tmp_path}/tables"',
@@ -200,7 +207,7 @@ loadmodule "sl.so" # honeymoon
     script.write_text(head + "request_route { moon_is_full(); }\n")
     (tmp_path / "again").mkdir()
     with pytest.raises(SipherdError, match=r"script\.cfg:16: .*; missing modules: moon, sun$"):
-        _old(tmp_path / "again", Preprocessor(script, {}), plan, "kamailio")
+        _prepare_original_server(tmp_path / "again", Preprocessor(script, {}), plan, "kamailio")
 
 
 def test_differences_are_reported(capsys):
@@ -216,7 +223,7 @@ def test_differences_are_reported(capsys):
             ("ACK", ["y"]),
         ],
     }
-    assert not _tell(told, "kamailio")
+    assert not _print_results(told, "kamailio")
     assert (
         capsys.readouterr().out
         == """\
@@ -233,18 +240,18 @@ DIFFERS  ACK
 4 steps, 3 differ.
 """
     )
-    assert _tell({"kamailio": [], "sipherd": []}, "kamailio")
+    assert _print_results({"kamailio": [], "sipherd": []}, "kamailio")
     with pytest.raises(SipherdError, match=r"^kamailio does not start with this script: no tm$"):
-        _tell({"sipherd": [], "kamailio": "no tm"}, "kamailio")
+        _print_results({"sipherd": [], "kamailio": "no tm"}, "kamailio")
 
 
 def test_compare_requires_a_known_server_and_unshare(tmp_path, monkeypatch):
     (tmp_path / "opensips").touch(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SipherdError, match=r"^opensips and unshare have to be installed"):
-        compare(tmp_path / "x.cfg", {}, "opensips")
+        compare_servers(tmp_path / "x.cfg", {}, "opensips")
     with pytest.raises(SipherdError, match=r"^asterisk is not one of kamailio, opensips$"):
-        compare(tmp_path / "x.cfg", {}, "asterisk")
+        compare_servers(tmp_path / "x.cfg", {}, "asterisk")
 
 
 @pytest.mark.parametrize(
@@ -258,7 +265,7 @@ def test_compare_requires_a_known_server_and_unshare(tmp_path, monkeypatch):
 )
 def test_startup_failure_is_summarized_from_the_log(tmp_path, log, said):
     (tmp_path / "log").write_text(log, "latin-1")
-    assert _last_words(tmp_path / "log") == said
+    assert _error_summary(tmp_path / "log") == said
 
 
 def test_phone_responds_to_a_401_and_acks_every_failure_response(tmp_path):
@@ -269,9 +276,9 @@ def test_phone_responds_to_a_401_and_acks_every_failure_response(tmp_path):
             request.reply(401, headers=b'WWW-Authenticate: Digest realm="a", nonce="b"\r\n')
 
     server = Server(World(tmp_path, policy=policy))
-    phones = Phones(server, "example.com")
-    phones.play("first call", phones.request("INVITE", "sip:alice@example.com", BOB), BOB)
-    assert phones.told == [("first call", ["bob < 300 Multiple Choices"])]
+    phones = ScenarioPlayer(server, "example.com")
+    phones.play("first call", phones.build_request("INVITE", "sip:alice@example.com", BOB), BOB)
+    assert phones.results == [("first call", ["bob < 300 Multiple Choices"])]
     assert [each.split()[:2] for each in server.written] == [[BOB, "INVITE"], [BOB, "ACK"]] * 2
     assert 'username="bob"' in server.written[2]
 
@@ -284,7 +291,9 @@ def test_one_forked_phone_answers_and_a_rejected_bye_gets_no_200(tmp_path):
             request.relay([target_for(f"sip:{name}@{BOB}".encode()) for name in "ab"])
 
     server = Server(World(tmp_path, policy=policy))
-    steps = [step for step, _ in scenes(Phones(server, "example.com"), ["1", "2"], [])]
+    steps = [
+        step for step, _ in play_scenarios(ScenarioPlayer(server, "example.com"), ["1", "2"], [])
+    ]
     assert steps.count("180 to the third call") == 1
     assert steps[-3:] == ["INVITE to 1", "INVITE to 2", "REGISTER with Expires 0"]
     call = steps[steps.index("first call") : steps.index("third call")]
@@ -301,25 +310,27 @@ def test_one_forked_phone_answers_and_a_rejected_bye_gets_no_200(tmp_path):
 
 def test_in_dialog_request_uses_the_reversed_route_set_and_the_contact(tmp_path):
     server = Server(World(tmp_path))
-    phones = Phones(server, "example.com")
-    bye = phones.request("BYE", "sip:a", BOB, "Record-Route: <sip:127.0.0.8>, <sip:127.0.0.7>").data
+    phones = ScenarioPlayer(server, "example.com")
+    bye = phones.build_request(
+        "BYE", "sip:a", BOB, "Record-Route: <sip:127.0.0.8>, <sip:127.0.0.7>"
+    ).data
     up = bye.replace(b"BYE sip:a SIP/2.0", b"SIP/2.0 200 \xe4").replace(b":5060>", b":5060>;a=b")
-    phones.within("BYE", "BYE", parse(up))
+    phones.send_in_dialog("BYE", "BYE", parse(up))
     assert re.findall(r"(?m)^(?:BYE|Route:) (\S+)", server.written[0]) == [
         *(f"sip:bob@{BOB}:5060", "<sip:127.0.0.7>", "<sip:127.0.0.8>")
     ]
-    phones.note("to 100", [Datagram("127.0.0.7", 5070, bye.replace(b"sip:a ", b"sip:100 "))])
-    assert phones.told[-1].lines == ["127.0.0.7:5070 < BYE sip:100"]
-    phones.answer("", parse(bye.replace(b"8>, ", b"8>\r\nRecord-Route: ")), "200 OK")
+    phones.record_step("to 100", [Datagram("127.0.0.7", 5070, bye.replace(b"sip:a ", b"sip:100 "))])
+    assert phones.results[-1].lines == ["127.0.0.7:5070 < BYE sip:100"]
+    phones.respond("", parse(bye.replace(b"8>, ", b"8>\r\nRecord-Route: ")), "200 OK")
     assert re.findall(r"Record-Route: <sip:(.*)>", server.written[-1]) == ["127.0.0.8", "127.0.0.7"]
     assert first_line(up) == "200 \ufffd"
     assert not any(invites([Datagram(BOB, PORT, bye)]))
 
 
 def test_keepalives_are_not_messages(tmp_path):
-    phones = Phones(Server(World(tmp_path)), "example.com")
-    assert is_message(phones.request("OPTIONS", "sip:example.com").data)
-    assert not is_message(b"\r\n\r\n")
+    phones = ScenarioPlayer(Server(World(tmp_path)), "example.com")
+    assert is_sip_message(phones.build_request("OPTIONS", "sip:example.com").data)
+    assert not is_sip_message(b"\r\n\r\n")
 
 
 def install(folder: Path, monkeypatch: pytest.MonkeyPatch, setpriv: str) -> None:
@@ -339,11 +350,11 @@ def install(folder: Path, monkeypatch: pytest.MonkeyPatch, setpriv: str) -> None
 )
 def test_failed_or_hanging_comparison_is_reported(tmp_path, monkeypatch, stage, seconds, said):
     install(tmp_path, monkeypatch, stage)
-    monkeypatch.setattr(comparison, "SECONDS", seconds)
-    monkeypatch.setattr(comparison, "_new", lambda *_: [])
+    monkeypatch.setattr(comparison, "TIMEOUT_S", seconds)
+    monkeypatch.setattr(comparison, "_prepare_sipherd", lambda *_: [])
     (tmp_path / "x.cfg").write_text("route { exit; }\n")
     with pytest.raises(SipherdError, match=f"^the comparison {said}$"):
-        compare(tmp_path / "x.cfg", {}, "opensips")
+        compare_servers(tmp_path / "x.cfg", {}, "opensips")
 
 
 def test_sipherd_setup_failure_is_reported():
@@ -400,15 +411,15 @@ def server(monkeypatch):
         made.bind(("127.77.0.1", 0))
         monkeypatch.setitem(NAMES, "127.77.0.9", "eve")
         given = {"EVE": "127.77.0.9", "NAMES": ["127.77.0.9"], "PORT": made.getsockname()[1]}
-        for name, value in {**given, "QUIET_S": 0.02, "LONGEST_S": 60}.items():
+        for name, value in {**given, "QUIET_S": 0.02, "MAX_RECEIVE_S": 60}.items():
             monkeypatch.setattr(stage, name, value)
         yield made
 
 
 def test_stage_reports_each_message_once_with_its_receiver(server, monkeypatch):
     here, eve, gateway = ((f"127.77.0.{n}", stage.PORT) for n in (1, 9, 50))
-    with closing(stage.World(here, [here, gateway])) as world:
-        one = Phones(world, "a").request("OPTIONS", "sip:1@a").data
+    with closing(stage.SimulatedNetwork(here, [here, gateway])) as world:
+        one = ScenarioPlayer(world, "a").build_request("OPTIONS", "sip:1@a").data
         two = one.replace(b"Length: 0", b"Length: 60000") + b"x" * 60_000
         world.send(stage.EVE, one)
         assert server.recvfrom(999) == (one, eve)
@@ -417,7 +428,8 @@ def test_stage_reports_each_message_once_with_its_receiver(server, monkeypatch):
         assert sorted(world.received()) == [(*gateway, two), (*eve, one)]
         server.sendto(two, gateway)
         assert world.received() == []
-        monkeypatch.setattr(stage, "LONGEST_S", -1)  # a step ends even if messages keep arriving
+        # a step ends even if messages keep arriving
+        monkeypatch.setattr(stage, "MAX_RECEIVE_S", -1)
         server.sendto(one.replace(b"sip:1@", b"sip:3@"), eve)
         assert world.received() == []
 
@@ -429,16 +441,18 @@ def test_server_is_stopped_after_the_scenarios_or_its_failure_is_reported(
     """A server is up once it sends anything; the real scenarios need a network namespace."""
     plan = {"host": "127.77.0.1", "port": stage.PORT, "places": [["127.77.0.50", stage.PORT]]}
     plan |= {"domain": "a", "numbers": ["1"], "methods": ["INFO"]}
-    monkeypatch.setattr(stage, "scenes", lambda p, *asked: [p.domain, *asked, len(p.network.seen)])
-    said = Phones(Server(World(tmp_path)), "a").request("OPTIONS", "sip:a").data
+    monkeypatch.setattr(
+        stage, "play_scenarios", lambda p, *asked: [p.domain, *asked, len(p.network.seen)]
+    )
+    said = ScenarioPlayer(Server(World(tmp_path)), "a").build_request("OPTIONS", "sip:a").data
     (tmp_path / "said").write_bytes(said)
     up = "echo $$ > pid; sleep 600 & echo $! > child"
     up += f"; cat said > /dev/udp/127.77.0.50/{stage.PORT}; exec sleep 600"
     words = ["bash", "-c", up if answers else "echo a; echo b >&2"]
-    told = stage.play(plan, words, tmp_path / "log")
+    told = stage.run_against_server(plan, words, tmp_path / "log")
     assert told == (["a", ["1"], ["INFO"], 1] if answers else "a / b")
     assert not (answers and Path("/proc", (tmp_path / "pid").read_text().strip()).exists())
-    stage.World(server.getsockname(), []).close()  # the ports are free again
+    stage.SimulatedNetwork(server.getsockname(), []).close()  # the ports are free again
     if answers:
         assert server.recv(999).startswith(b"OPTIONS sip:a ")
         with suppress(ProcessLookupError):  # its child processes exit too
@@ -449,7 +463,7 @@ def test_server_is_stopped_after_the_scenarios_or_its_failure_is_reported(
 
 def test_scenarios_run_even_if_the_server_ignores_the_probe(server, tmp_path, monkeypatch):
     plan = {"host": "127.77.0.1", "port": stage.PORT, "places": [], "domain": "a"}
-    monkeypatch.setattr(stage, "scenes", lambda *_: [])
-    monkeypatch.setattr(stage, "START_S", 0)
+    monkeypatch.setattr(stage, "play_scenarios", lambda *_: [])
+    monkeypatch.setattr(stage, "START_TIMEOUT_S", 0)
     plan |= {"numbers": [], "methods": []}
-    assert stage.play(plan, ["sleep", "600"], tmp_path / "log") == []
+    assert stage.run_against_server(plan, ["sleep", "600"], tmp_path / "log") == []

@@ -9,18 +9,20 @@ import pytest
 
 from proxy.errors import SipherdError
 from workers.convert import command
-from workers.convert.conversion import Made, convert
-from workers.convert.reading import decode, lines_of
+from workers.convert.conversion import ConversionResult, convert
+from workers.convert.reading import decode, read_source_lines
 from workers.policy_kit import PolicyKit
 from workers.settings.file import load
 from workers.settings.policy_script import compile_script, run_script
-from workers.settings.script_lint import slips_of
+from workers.settings.script_lint import lint_script
 
 OFFICE = Path(__file__).parent / "office.cfg"
 ROUTE = "route{{\n{}\n}}\n"
 
 
-def made_of(folder: Path, text: str | bytes, name: str = "opensips.cfg", **defined: str) -> Made:
+def convert_text(
+    folder: Path, text: str | bytes, name: str = "opensips.cfg", **defined: str
+) -> ConversionResult:
     """Convert a script text, write the output files next to it and return the result."""
     script = folder / name
     script.write_bytes(text if isinstance(text, bytes) else text.encode())
@@ -30,12 +32,12 @@ def made_of(folder: Path, text: str | bytes, name: str = "opensips.cfg", **defin
     return made
 
 
-def mistakes(folder: Path) -> list[str]:
+def lint_errors(folder: Path) -> list[str]:
     """Return the lint errors that `sipherd check` would report."""
     settings = load(folder / "sipherd.toml")
     script = settings.routing.script
     code = compile_script(script)
-    return slips_of(code, run_script(code, script), script, settings)
+    return lint_script(code, run_script(code, script), script, settings)
 
 
 REFUSAL = """\
@@ -45,7 +47,7 @@ REFUSAL = """\
 """
 
 
-def body(made: Made) -> str:
+def body(made: ConversionResult) -> str:
     """Return the body of `on_request`, without the check for a preloaded Route."""
     text = made.files["routing.py"].partition("async def on_request")[2]
     return text.partition("\n\n\n")[0].partition('."""\n')[2].replace(REFUSAL, "", 1)
@@ -53,8 +55,8 @@ def body(made: Made) -> str:
 
 def one(folder: Path, text: str) -> str:
     """Return the Python code generated for a few lines of the main route."""
-    made = made_of(folder, ROUTE.format(text))
-    assert mistakes(folder) == []
+    made = convert_text(folder, ROUTE.format(text))
+    assert lint_errors(folder) == []
     return "\n".join(line.strip() for line in body(made).strip().split("\n"))
 
 
@@ -63,8 +65,8 @@ def one(folder: Path, text: str) -> str:
 
 @pytest.fixture
 def office(tmp_path):
-    made_of(tmp_path, OFFICE.read_bytes(), "office.cfg")
-    assert mistakes(tmp_path) == []
+    convert_text(tmp_path, OFFICE.read_bytes(), "office.cfg")
+    assert lint_errors(tmp_path) == []
     users = {"alice": "secret"}
     kit = PolicyKit(settings=tmp_path / "sipherd.toml", users=users)
     kit.register("sip:bob@office.example.com", "sip:bob@192.0.2.2:5060")
@@ -88,7 +90,7 @@ def test_the_policy_does_what_the_script_did(office):
 def test_failure_route_logic_runs_after_the_relay(tmp_path):
     # no media relay is running
     text = OFFICE.read_text().replace("rtpengine_manage", "force_rport")
-    made_of(tmp_path, text, "office.cfg")
+    convert_text(tmp_path, text, "office.cfg")
     kit = PolicyKit(settings=tmp_path / "sipherd.toml", users={"alice": "secret"})
     kit.register("sip:bob@office.example.com", "sip:bob@192.0.2.2:5060")
     caller = {"caller": "sip:alice@office.example.com", "password": "secret"}
@@ -100,14 +102,14 @@ def test_failure_route_logic_runs_after_the_relay(tmp_path):
 
 @pytest.mark.parametrize("names", [{}, {"WITH_NOTHING": ""}])
 def test_report_covers_every_script_line(tmp_path, names):
-    made = made_of(tmp_path, OFFICE.read_bytes(), "office.cfg", **names)
+    made = convert_text(tmp_path, OFFICE.read_bytes(), "office.cfg", **names)
     lines = OFFICE.read_text().splitlines()
     says = {
         number
         for number, line in enumerate(lines, 1)
         if line.strip() and not re.match(r"\s*#(?!!)", line)
     }
-    assert sorted(each.line.number for each in made.told) == sorted(says)
+    assert sorted(each.line.number for each in made.line_reports) == sorted(says)
     report = made.files["convert.txt"]
     covered = set()
     for first, last in re.findall(r"^  office\.cfg:(\d+)(?:-(\d+))?  ", report, re.MULTILINE):
@@ -139,8 +141,8 @@ REPORTED = [
 
 
 def test_report_gives_the_outcome_of_each_line(tmp_path):
-    made = made_of(tmp_path, "".join(f"{line}\n" for line, _ in REPORTED))
-    assert [each.entry.text for each in made.told] == [said for _, said in REPORTED]
+    made = convert_text(tmp_path, "".join(f"{line}\n" for line, _ in REPORTED))
+    assert [each.entry.text for each in made.line_reports] == [said for _, said in REPORTED]
 
 
 @pytest.mark.parametrize(
@@ -153,7 +155,7 @@ def test_report_gives_the_outcome_of_each_line(tmp_path):
     ],
 )
 def test_preloaded_route_is_rejected_unless_the_script_handles_it(tmp_path, text, is_refused):
-    assert (REFUSAL in made_of(tmp_path, text).files["routing.py"]) == is_refused
+    assert (REFUSAL in convert_text(tmp_path, text).files["routing.py"]) == is_refused
 
 
 def test_passwords_do_not_appear_in_the_report(tmp_path, capsys):
@@ -165,8 +167,8 @@ def test_passwords_do_not_appear_in_the_report(tmp_path, capsys):
 
 def test_startup_route_actions_need_a_manual_decision(tmp_path):
     text = 'startup_route {\n\txlog("up");\n\traise_event("up", "mq:guest:s3cret@192.0.2.9");\n}\n'
-    made = made_of(tmp_path, text + ROUTE.format("t_relay();"))
-    (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
+    made = convert_text(tmp_path, text + ROUTE.format("t_relay();"))
+    (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
     assert decision.line.number == 3
     assert "mq:guest:***@192.0.2.9" in made.files["convert.txt"]
 
@@ -192,19 +194,19 @@ def test_generated_tests_pass(tmp_path):
 
 
 def test_unknown_function_causes_a_500(tmp_path):
-    made = made_of(tmp_path, ROUTE.format('if (moon_is_full("x")) exit;\nt_relay();'))
-    assert mistakes(tmp_path) == []
+    made = convert_text(tmp_path, ROUTE.format('if (moon_is_full("x")) exit;\nt_relay();'))
+    assert lint_errors(tmp_path) == []
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     assert kit.request("MESSAGE", "sip:bob@127.0.0.1")[-1].line == "500 Server Internal Error"
     assert 'opensips.cfg:2 moon_is_full("x")' in " ".join(kit.log)
-    (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
+    (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
     assert (decision.line.number, decision.entry.cost) == (2, "safety")
 
 
 def test_unparsable_block_raises_at_run_time(tmp_path):
-    made = made_of(tmp_path, "route{\n\tif (a b) { exit; }\n}\nroute[X] {\n\texit;\n}\n")
+    made = convert_text(tmp_path, "route{\n\tif (a b) { exit; }\n}\nroute[X] {\n\texit;\n}\n")
     assert "raise NotImplementedError" in body(made)
-    assert mistakes(tmp_path) == []
+    assert lint_errors(tmp_path) == []
 
 
 def test_truncate_becomes_delete_and_colons_in_a_key_are_not_a_cast(tmp_path):
@@ -215,7 +217,7 @@ def test_truncate_becomes_delete_and_colons_in_a_key_are_not_a_cast(tmp_path):
 
 
 def test_sql_with_a_variable_table_name_needs_manual_conversion(tmp_path):
-    made = made_of(tmp_path, ROUTE.format('avp_db_query("SELECT a FROM $avp(t)", "$avp(a)");'))
+    made = convert_text(tmp_path, ROUTE.format('avp_db_query("SELECT a FROM $avp(t)", "$avp(a)");'))
     assert "raise NotImplementedError" in body(made)
     assert "SQL injection risk" in made.files["convert.txt"]
 
@@ -224,12 +226,14 @@ def test_sql_with_a_variable_table_name_needs_manual_conversion(tmp_path):
 
 
 def test_rejection_before_another_route_relays_needs_a_manual_decision(tmp_path):
-    made = made_of(
+    made = convert_text(
         tmp_path,
         'route {\n\tif (!ds_select_dst("1", "4")) {\n\t\tsend_reply(480, "Nobody");\n\t\texit;\n'
         '\t}\n\troute(OUT);\n}\nroute[OUT] {\n\tif ($rU == "5") exit;\n\tt_relay();\n}\n',
     )
-    assert [each.line.number for each in made.told if each.entry.verdict == "to decide"] == [3]
+    assert [
+        each.line.number for each in made.line_reports if each.entry.verdict == "to decide"
+    ] == [3]
 
 
 @pytest.mark.parametrize(
@@ -246,7 +250,7 @@ def test_rejection_before_another_route_relays_needs_a_manual_decision(tmp_path)
     ],
 )
 def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions):
-    made = made_of(
+    made = convert_text(
         tmp_path,
         f'modparam("mid_registrar", "mode", {mode})\n'
         f'modparam("mid_registrar", "insertion_mode", {insertion})\n'
@@ -254,7 +258,9 @@ def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions
         '\tmid_registrar_save("location");\n\tt_relay();\n}\n',
     )
     assert ours in body(made)
-    assert [each.entry.text for each in made.told if each.entry.verdict == "to decide"] == decisions
+    assert [
+        each.entry.text for each in made.line_reports if each.entry.verdict == "to decide"
+    ] == decisions
 
 
 @pytest.mark.parametrize(
@@ -268,11 +274,13 @@ def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions
 )
 def test_rtpengine_codec_flags_are_converted(tmp_path, flags, ours, decisions):
     offer = f'$var(flags) = "codec-strip=opus";\nrtpengine_offer("{flags}");\nt_relay();'
-    made = made_of(
+    made = convert_text(
         tmp_path, ROUTE.format(f'if (!is_method("INVITE") || has_totag()) exit;\n{offer}')
     )
     assert f"request.anchor_media({ours})" in body(made)
-    assert len([each for each in made.told if each.entry.verdict == "to decide"]) == decisions
+    assert (
+        len([each for each in made.line_reports if each.entry.verdict == "to decide"]) == decisions
+    )
 
 
 CLOCK = """
@@ -288,8 +296,8 @@ modparam("rtimer", "exec", "timer=ta;route=CLEAN")
 def test_timer_route_becomes_a_periodic_task(tmp_path, settings, head, seconds):
     work = 'sql_query("cb", "DELETE FROM desk WHERE free > 5");\n\tif ($sht(a=>x)) exit;'
     script = f"{settings}{ROUTE.format('t_relay();')}{head} {{\n\t{work}\n\t$sht(a=>x) = 1;\n}}\n"
-    made = made_of(tmp_path, script, "kamailio.cfg")
-    assert mistakes(tmp_path) == []
+    made = convert_text(tmp_path, script, "kamailio.cfg")
+    assert lint_errors(tmp_path) == []
     assert made.files["routing.py"].partition("@every")[2].replace("route[CLEAN]", "") == (
         f"({seconds})\nasync def clean(server: Server) -> None:\n"
         f'    """{"timer_route[clean]" if not settings else ""}."""\n'
@@ -297,17 +305,17 @@ def test_timer_route_becomes_a_periodic_task(tmp_path, settings, head, seconds):
         '    if server.table("a").get("x"):\n        return\n'
         '    server.table("a").set("x", 1)\n'
     )
-    assert "to decide" not in {each.entry.verdict for each in made.told}
+    assert "to decide" not in {each.entry.verdict for each in made.line_reports}
 
 
 @pytest.mark.parametrize("needs", ['exec("rm x");', 'if ($si == "192.0.2.1") exit;'])
 def test_unsupported_timer_route_needs_a_manual_decision(tmp_path, needs):
     work = f'{needs}\n\tavp_db_query("DELETE FROM desk WHERE free > 5");'
-    made = made_of(
+    made = convert_text(
         tmp_path, f"{ROUTE.format('t_relay();')}timer_route[clean, 300] {{\n\t{work}\n}}\n"
     )
     assert "@every" not in made.files["routing.py"]
-    assert "to decide" in {each.entry.verdict for each in made.told}
+    assert "to decide" in {each.entry.verdict for each in made.line_reports}
 
 
 SPEC = """
@@ -337,14 +345,14 @@ ASKED = 'if (!{}) {{ www_challenge("", "0"); exit; }}\n\tsave("location");'
     ],
 )
 def test_password_query_becomes_find_password(tmp_path, query, check, given, secret):
-    made = made_of(tmp_path, SPEC.format(f"{query}\n\t{ASKED.format(check)}"))
-    assert mistakes(tmp_path) == []
+    made = convert_text(tmp_path, SPEC.format(f"{query}\n\t{ASKED.format(check)}"))
+    assert lint_errors(tmp_path) == []
     assert "sql_query" not in body(made)
     assert "await request.authorize()" in body(made)
     found = made.files["routing.py"].partition("async def find_password(")[2]
     assert given in found
     assert f"return {secret} if answer.rows else None" in found
-    assert "to decide" not in {each.entry.verdict for each in made.told}
+    assert "to decide" not in {each.entry.verdict for each in made.line_reports}
 
 
 @pytest.mark.parametrize(
@@ -358,7 +366,7 @@ def test_password_query_becomes_find_password(tmp_path, query, check, given, sec
     ],
 )
 def test_password_from_another_source_fails_closed(tmp_path, lines):
-    made = made_of(tmp_path, SPEC.format(lines))
+    made = convert_text(tmp_path, SPEC.format(lines))
     assert "missing(" in body(made)
     assert "find_password(server: Server" not in made.files["routing.py"]
 
@@ -393,7 +401,7 @@ route[CLEAN] {
 
 
 def test_edge_proxy_with_its_own_password_table(tmp_path):
-    made_of(tmp_path, EDGE, "kamailio.cfg")
+    convert_text(tmp_path, EDGE, "kamailio.cfg")
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     kit.database.script(
         "CREATE TABLE sip (name, pw, works); CREATE TABLE calls (id); INSERT INTO calls VALUES (1);"
@@ -418,12 +426,12 @@ def test_edge_proxy_with_its_own_password_table(tmp_path):
 
 
 def test_fallback_after_gateway_selection_is_reported(tmp_path):
-    made = made_of(
+    made = convert_text(
         tmp_path,
         "route {\n\troute(CHOOSE);\n\tt_relay();\n}\nroute[CHOOSE] {\n"
         '\tif (ds_select_dst("1", "4")) return;\n\t$ru = "sip:desk@192.0.2.9";\n}\n',
     )
-    (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
+    (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
     assert "if no gateway is available" in decision.entry.text
 
 
@@ -445,24 +453,24 @@ PLAIN = ROUTE.format('\tsend_reply(404, "Größe");')
 )
 def test_every_encoding_gives_the_same_result(tmp_path, data):
     assert decode(data) == PLAIN
-    assert body(made_of(tmp_path, data)).strip() == 'request.reply(404, "Größe")'
+    assert body(convert_text(tmp_path, data)).strip() == 'request.reply(404, "Größe")'
 
 
 def test_includes_are_followed_and_missing_ones_named(tmp_path):
     (tmp_path / "a").mkdir()
     (tmp_path / "more.cfg").write_text('send_reply(404, "No");\n')
     text = f'include_file "gone.cfg"\nroute{{\ninclude_file "{tmp_path}/more.cfg"\n}}\n'
-    made = made_of(tmp_path / "a", text)
+    made = convert_text(tmp_path / "a", text)
     assert body(made).strip() == 'request.reply(404, "No")'
     assert f"  {tmp_path}/more.cfg:1  routing.py" in made.files["convert.txt"]
-    (decision,) = [each for each in made.told if each.entry.verdict == "to decide"]
+    (decision,) = [each for each in made.line_reports if each.entry.verdict == "to decide"]
     assert decision.entry.text == "gone.cfg was not found: add it and convert again"
 
 
 def test_command_line_defines_select_an_ifdef_branch(tmp_path):
     text = "#!ifdef NIGHT\nroute{ t_relay(); }\n#!else\nroute{ exit; }\n#!endif\n"
-    assert body(made_of(tmp_path, text)).strip() == "request.drop()"
-    assert body(made_of(tmp_path, text, NIGHT="")).strip() == "request.relay()"
+    assert body(convert_text(tmp_path, text)).strip() == "request.drop()"
+    assert body(convert_text(tmp_path, text, NIGHT="")).strip() == "request.relay()"
 
 
 @pytest.mark.parametrize(
@@ -475,19 +483,19 @@ def test_command_line_defines_select_an_ifdef_branch(tmp_path):
 def test_m4_template_runs_no_commands_and_creates_no_files(tmp_path, call):
     script = tmp_path / "-x.cfg"
     script.write_text(f"define(`A', `1')dnl\n{call}\nroute {{ exit; }}\n")
-    assert lines_of(script, tmp_path)
+    assert read_source_lines(script, tmp_path)
     assert list(tmp_path.iterdir()) == [script]
 
 
 def test_missing_m4_is_reported(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SipherdError, match="is written for m4, which is not installed here"):
-        made_of(tmp_path, "dnl\n")
+        convert_text(tmp_path, "dnl\n")
 
 
 def test_m4_runs_first(tmp_path):
     text = "define(`HOST', `10.0.0.9')dnl\n" + ROUTE.format('$rd = "HOST";\nt_relay();')
-    made = made_of(tmp_path, text)
+    made = convert_text(tmp_path, text)
     assert 'host="10.0.0.9"' in body(made)
     assert " was preprocessed with m4." in made.files["convert.txt"]
 
@@ -496,13 +504,13 @@ def test_m4_runs_first(tmp_path):
 
 
 def test_exit_in_a_branch_route_does_not_stop_the_relay(tmp_path):
-    made = made_of(
+    made = convert_text(
         tmp_path,
         'route {\n\tt_on_branch("floor");\n\tt_relay();\n}\n'
         "branch_route[floor] {\n\tif ($si == '10.0.0.1') exit;\n"
         '\tappend_hf("X-Floor: 2\\r\\n");\n\texit;\n}\n',
     )
-    assert mistakes(tmp_path) == []
+    assert lint_errors(tmp_path) == []
     assert "request.drop()" not in made.files["routing.py"]
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     (*_, sent) = kit.request("INVITE", "sip:bob@192.0.2.9", caller="sip:alice@127.0.0.1")
@@ -516,8 +524,8 @@ def test_processing_stops_after_a_digest_challenge(tmp_path, end):
         'route[ASK] {\n\tif (!www_authorize("", "subscriber")) {\n'
         f'\t\txlog("$au?");\n\t\twww_challenge("", 0);\n\t\t{end}\n\t}}\n}}\n'
     )
-    made_of(tmp_path, text)
-    assert mistakes(tmp_path) == []
+    convert_text(tmp_path, text)
+    assert lint_errors(tmp_path) == []
     kit = PolicyKit(settings=tmp_path / "sipherd.toml", users={"alice": "right"})
     (sent,) = kit.request(
         "REGISTER", "sip:127.0.0.1", caller="sip:alice@127.0.0.1", to="sip:alice@127.0.0.1"
@@ -561,12 +569,12 @@ def test_script_calls_convert_to_their_equivalents(tmp_path, theirs, ours):
 
 def test_database_accounting_and_placeholder_dispatcher_list_pass_check(tmp_path):
     (tmp_path / "dispatcher.list").write_text("1 sip:<change_it>:5060 0 0\n1 sip:10.0.0.7 0 0\n")
-    made = made_of(
+    made = convert_text(
         tmp_path,
         'modparam("acc", "db_flag", 1)\nmodparam("dispatcher", "list_file", "dispatcher.list")\n'
         + ROUTE.format('ds_select_dst("1", "4");\nt_relay();'),
     )
-    assert mistakes(tmp_path) == []
+    assert lint_errors(tmp_path) == []
     assert "<change_it> is not a valid address" in made.files["convert.txt"].replace(
         ":5060", ""
     ).replace("sip:", "")
@@ -578,7 +586,7 @@ def test_request_is_not_dropped_after_a_relay(tmp_path):
         '\tif (!lookup("location")) {\n\t\tsend_reply(404, "No");\n\t\texit;\n\t}\n'
         "\tt_relay();\n\texit;\n}\n"
     )
-    made_of(tmp_path, text)
+    convert_text(tmp_path, text)
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2:5060")
     assert "INVITE" in str(kit.request("INVITE", "sip:bob@127.0.0.1")[-1])
@@ -589,7 +597,9 @@ def test_descr_text_is_not_part_of_a_parameter_value(tmp_path):
     text = 'box.ip = "10.0.0.7" descr "where calls go"\n' + ROUTE.format(
         "$du = 'sip:' + $sel(cfg_get.box.ip);\nt_relay();"
     )
-    assert 'BOX_IP = b"10.0.0.7"\n' in made_of(tmp_path, text, "kamailio.cfg").files["routing.py"]
+    assert (
+        'BOX_IP = b"10.0.0.7"\n' in convert_text(tmp_path, text, "kamailio.cfg").files["routing.py"]
+    )
 
 
 @pytest.mark.parametrize(
@@ -597,8 +607,8 @@ def test_descr_text_is_not_part_of_a_parameter_value(tmp_path):
 )
 def test_any_database_url_passes_the_check(tmp_path, url):
     text = f'modparam("dialog", "db_url", "{url}")\nmodparam("dialog", "db_mode", 1)\n'
-    made = made_of(tmp_path, text + ROUTE.format('create_dialog("B");\nt_relay();'))
-    assert mistakes(tmp_path) == []
+    made = convert_text(tmp_path, text + ROUTE.format('create_dialog("B");\nt_relay();'))
+    assert lint_errors(tmp_path) == []
     assert "which host?" not in made.files["convert.txt"] or "%" in url
 
 
@@ -610,7 +620,7 @@ def test_script_using_another_language_engine_is_rejected(tmp_path):
 
 
 def test_every_name_is_imported(tmp_path):
-    made = made_of(
+    made = convert_text(
         tmp_path,
         "route {\n\tif ($rU == '1') ds_select_dst(1, 4);\n\troute(OUT);\n}\n"
         "route[OUT] {\n\tif ($si == '10.0.0.1') record_route();\n\tt_relay();\n\texit;\n}\n",
@@ -624,7 +634,7 @@ def test_non_numeric_user_fails_numeric_comparisons(tmp_path):
     text = (
         "if ($rU > 100 && $rU < 200) {\n\tsend_reply(404, 'No');\n\texit;\n}\nsend_reply(486, 'B');"
     )
-    made_of(tmp_path, ROUTE.format(text))
+    convert_text(tmp_path, ROUTE.format(text))
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     answers = {name: kit.request("INVITE", f"sip:{name}@127.0.0.1") for name in ("bob", "150")}
     assert {name: sent[-1].message.status for name, sent in answers.items()} == {
@@ -655,8 +665,8 @@ def test_non_numeric_user_fails_numeric_comparisons(tmp_path):
     ],
 )
 def test_topology_hiding_is_preserved(tmp_path, modules, line, ours):
-    made = made_of(tmp_path, modules + ROUTE.format(f"{line}\nt_relay();"))
-    assert mistakes(tmp_path) == []
+    made = convert_text(tmp_path, modules + ROUTE.format(f"{line}\nt_relay();"))
+    assert lint_errors(tmp_path) == []
     assert ours in [each.strip() for each in body(made).split("\n")]
 
 
@@ -671,6 +681,6 @@ def test_topology_hiding_in_a_condition_becomes_a_statement(tmp_path):
 
 def test_variable_may_have_a_long_chain_of_transformations(tmp_path):
     row = "{s.trim}" * 30 + "{s.tolower}"
-    made = made_of(tmp_path, f"route {{ $rU = $(fU{row}); t_relay(); }}")
+    made = convert_text(tmp_path, f"route {{ $rU = $(fU{row}); t_relay(); }}")
     assert ".lower()" in made.files["routing.py"].partition("def on_request")[2]
-    assert not [each for each in made.told if each.entry.verdict == "to decide"]
+    assert not [each for each in made.line_reports if each.entry.verdict == "to decide"]

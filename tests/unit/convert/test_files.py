@@ -16,9 +16,9 @@ from textwrap import wrap
 import pytest
 
 from tests.recorded import recorded, sections
-from tests.unit.convert.test_conversion import REFUSAL, made_of, mistakes
+from tests.unit.convert.test_conversion import REFUSAL, convert_text, lint_errors
 from tests.unit.convert.test_pieces import USUAL, WIDTH, folded, section_of, statements
-from workers.convert.conversion import NO_ADDRESS, REFUSES, ROUTE_REFUSED
+from workers.convert.conversion import NO_ADDRESS, NOTE_UNSUPPORTED, ROUTE_REFUSED
 from workers.convert.policy import HELPERS
 
 FILES = Path(__file__).parent / "files.txt"
@@ -34,14 +34,16 @@ def shown(folder: Path, title: str, files: str) -> str:
     for name, text in zip(more[::2], more[1::2], strict=True):
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(text[1:] + "\n")
-    made = made_of(folder, script + "\nroute { t_relay(); }" * (not MAIN.search(files)), "x.cfg")
+    made = convert_text(
+        folder, script + "\nroute { t_relay(); }" * (not MAIN.search(files)), "x.cfg"
+    )
     report, settings = made.files["convert.txt"], made.files["sipherd.toml"] + "\n"
-    assert "\n[tls]" in settings or mistakes(folder) == []  # these certificates are empty files
+    assert "\n[tls]" in settings or lint_errors(folder) == []  # these certificates are empty files
     if "report" not in title:
         report = re.split("Carried over:|Nothing to do:", report)[0]
         report = re.sub("For you to decide.*", "", report)
     policy = re.sub(r"(?m)^(?:from|import) .*", "", made.files["routing.py"].split('"""', 2)[2])
-    for usual in (*USUAL, REFUSAL, NO_ADDRESS, REFUSES, ROUTE_REFUSED, *HELPERS.values()):
+    for usual in (*USUAL, REFUSAL, NO_ADDRESS, NOTE_UNSUPPORTED, ROUTE_REFUSED, *HELPERS.values()):
         report, settings, policy = (each.replace(usual, "") for each in (report, settings, policy))
     tables = [
         section_of(each, WIDTH) if " = " in each else each for each in settings.split("\n\n")[1:]

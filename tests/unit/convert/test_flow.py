@@ -13,7 +13,7 @@ from types import CodeType, SimpleNamespace
 
 import pytest
 
-from tests.unit.convert.test_conversion import made_of
+from tests.unit.convert.test_conversion import convert_text
 from workers.policy_kit import PolicyKit
 from workers.testing.fake_worker import Sent
 
@@ -184,7 +184,7 @@ def done(kit: PolicyKit, method: str, in_dialog: bool, user: int, names: str) ->
 @pytest.mark.parametrize("seed", range(40))
 def test_policy_behaves_like_its_script(tmp_path, seed):
     text, meaning = Author(seed).script()
-    made = made_of(tmp_path, 'loadmodule "kex.so"\n' * (seed % 2) + text)
+    made = convert_text(tmp_path, 'loadmodule "kex.so"\n' * (seed % 2) + text)
     is_open = "move it into a separate condition" in made.files["convert.txt"]
     code = compile(meaning, "script", "exec")
     kit = PolicyKit(settings=tmp_path / "sipherd.toml", domains=HOSTS)

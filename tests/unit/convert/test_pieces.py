@@ -15,7 +15,7 @@ from textwrap import wrap
 import pytest
 
 from tests.recorded import recorded, sections
-from tests.unit.convert.test_conversion import REFUSAL, made_of
+from tests.unit.convert.test_conversion import REFUSAL, convert_text
 from workers.convert.policy import HELPERS
 
 PIECES = Path(__file__).parent / "pieces.txt"
@@ -50,11 +50,11 @@ def script_of(title: str, lines: str) -> str:
 def said(folder: Path, title: str, lines: str, width: int = WIDTH) -> str:
     """Return the manual decisions, settings and functions, without boilerplate."""
     script = script_of(title, lines)
-    made = made_of(folder, script, "x.cfg")
+    made = convert_text(folder, script, "x.cfg")
     rows = script.split("\n")
     out = [
         f"! {each.entry.cost}: {each.entry.text}   <- {rows[each.line.number - 1].strip()}"
-        for each in made.told
+        for each in made.line_reports
         if each.entry.verdict == "to decide"
     ]
     settings = made.files["sipherd.toml"].partition("\n\n")[2] + "\n"

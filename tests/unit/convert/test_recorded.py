@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.convert.test_conversion import mistakes
+from tests.unit.convert.test_conversion import lint_errors
 from workers.convert import command
 
 RECORDED = Path(__file__).parent / "recorded"
@@ -20,7 +20,7 @@ RECORDED = Path(__file__).parent / "recorded"
 def test_converted_script_matches_the_golden_file(tmp_path, name, request):
     folder = tmp_path / "new"
     command.run(RECORDED / f"{name}.cfg", folder, [])
-    assert mistakes(folder) == []
+    assert lint_errors(folder) == []
     files = {path.name: path.read_text() for path in sorted(folder.iterdir()) if path.is_file()}
     made = "\n".join(f"==== {file}\n{text}" for file, text in files.items())
     if request.config.getoption("--rewrite"):

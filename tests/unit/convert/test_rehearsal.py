@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from tests.unit.convert.test_conversion import ROUTE, made_of
+from tests.unit.convert.test_conversion import ROUTE, convert_text
 from workers.convert import generated_tests
 
 
 def test_each_gateway_set_in_the_policy_gets_a_gateway():
     policy = 'relay_to("load_balancer:a-1.b"); relay_to(b"dispatcher:2", "dispatcher:2")'
-    assert generated_tests.gateways_in(
+    assert generated_tests.placeholder_gateways(
         policy, {"gateways": {"dispatcher": {"keep_uri": True}}}
     ) == {
         "dispatcher:2": {"members": {"gateway-0": {"uri": "sip:192.0.2.50"}}, "keep_uri": True},
@@ -18,8 +18,8 @@ def test_each_gateway_set_in_the_policy_gets_a_gateway():
 
 def test_generated_tests_register_a_phone_and_mark_open_decisions(tmp_path, capsys):
     lines = 'if (!lookup("location")) moon(); t_relay();'
-    policy = made_of(tmp_path, ROUTE.format(lines), "old-one.cfg").files["routing.py"]
-    text = generated_tests.tests_of(tmp_path, "127.0.0.1", policy)
+    policy = convert_text(tmp_path, ROUTE.format(lines), "old-one.cfg").files["routing.py"]
+    text = generated_tests.generate_policy_tests(tmp_path, "127.0.0.1", policy)
     tests = dict(each.split("() -> None:", 1) for each in text.split("def test_")[1:])
     assert "192.0.2.2:5060 INVITE" in tests["a_call_to_a_phone"]
     assert "# old-one.cfg:2 is not converted" in tests["a_call_to_nobody"]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.routing.auth.authentication import User
-from tests.unit.convert.test_conversion import ROUTE, made_of, mistakes, one
+from tests.unit.convert.test_conversion import ROUTE, convert_text, lint_errors, one
 from workers.convert.policy import HELPERS
 from workers.policy_kit import PolicyKit
 
@@ -18,10 +18,10 @@ USERS = {"alice": "secret"}
 GATEWAY = {"members": {"a": {"uri": "sip:192.0.2.7"}}}
 
 
-def kit_of(folder: Path, text: str, **given: object) -> PolicyKit:
+def converted_kit(folder: Path, text: str, **given: object) -> PolicyKit:
     """Return a `PolicyKit` that runs the converted script."""
-    made_of(folder, text, "kamailio.cfg")
-    assert mistakes(folder) == []
+    convert_text(folder, text, "kamailio.cfg")
+    assert lint_errors(folder) == []
     return PolicyKit(settings=folder / "sipherd.toml", users=USERS, **given)  # type: ignore[arg-type]
 
 
@@ -42,7 +42,7 @@ def call(kit: PolicyKit, uri: str, **given: object) -> str:
     ],
 )
 def test_initial_request_with_a_preloaded_route_is_rejected(tmp_path, lines):
-    kit = kit_of(tmp_path, ROUTE.format(lines))
+    kit = converted_kit(tmp_path, ROUTE.format(lines))
     kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2:5060")
     route = {"Route": "<sip:192.0.2.66;lr>"}
     assert "403" in call(kit, "sip:bob@127.0.0.1", headers=route)
@@ -88,15 +88,15 @@ def test_initial_request_with_a_preloaded_route_is_rejected(tmp_path, lines):
     ],
 )
 def test_incremental_uri_changes_are_all_applied(tmp_path, lines, sent):
-    kit = kit_of(tmp_path, ROUTE.format(f"{lines}\nt_relay();"))
+    kit = converted_kit(tmp_path, ROUTE.format(f"{lines}\nt_relay();"))
     kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2:5060")
     assert call(kit, "sip:9@192.0.2.50") == sent
 
 
 def test_gateway_gets_the_number_rewritten_by_the_script(tmp_path):
     lines = '$ru = "sip:49" + $rU + "@example.com";\nds_select_dst("1", "4");\nt_relay();'
-    assert "keep_uri = true" in made_of(tmp_path, ROUTE.format(lines)).files["sipherd.toml"]
-    kit = kit_of(tmp_path, ROUTE.format(lines), gateways={"dispatcher:1": GATEWAY})
+    assert "keep_uri = true" in convert_text(tmp_path, ROUTE.format(lines)).files["sipherd.toml"]
+    kit = converted_kit(tmp_path, ROUTE.format(lines), gateways={"dispatcher:1": GATEWAY})
     assert call(kit, "sip:30@127.0.0.1").startswith("192.0.2.7:5060 INVITE sip:4930@")
 
 
@@ -112,7 +112,7 @@ def test_next_hop_may_be_a_host_name_without_a_dot(tmp_path, lines, hop):
 
 
 def test_response_timeout_needs_a_manual_decision(tmp_path):
-    made = made_of(tmp_path, ROUTE.format("t_set_fr(0, 2000);\nt_relay();"))
+    made = convert_text(tmp_path, ROUTE.format("t_set_fr(0, 2000);\nt_relay();"))
     assert "request.relay(silence=2)" in made.files["convert.txt"]
 
 
@@ -129,7 +129,7 @@ def test_response_timeout_needs_a_manual_decision(tmp_path):
     ],
 )
 def test_register_requires_a_password(tmp_path, lines):
-    kit = kit_of(tmp_path, ROUTE.format(f'{lines}\nsave("location");'))
+    kit = converted_kit(tmp_path, ROUTE.format(f'{lines}\nsave("location");'))
     alice = {"caller": "sip:alice@127.0.0.1", "to": "sip:alice@127.0.0.1"}
     contact = {"Contact": "<sip:alice@192.0.2.1>"}
     (answer,) = kit.request("REGISTER", "sip:127.0.0.1", headers=contact, **alice)
@@ -140,7 +140,9 @@ def test_register_requires_a_password(tmp_path, lines):
 
 
 def test_credentials_in_another_table_need_a_manual_decision(tmp_path):
-    made = made_of(tmp_path, ROUTE.format('if (!www_authorize("", "phones")) exit;\nt_relay();'))
+    made = convert_text(
+        tmp_path, ROUTE.format('if (!www_authorize("", "phones")) exit;\nt_relay();')
+    )
     assert "authorize() reads the table subscriber, not phones" in made.files["convert.txt"]
 
 
@@ -174,7 +176,7 @@ def test_flag_with_nat_inside_a_word_is_not_a_nat_flag(tmp_path, flag):
     ],
 )
 def test_a_condition_holds_for_the_same_requests(tmp_path, test, holds):
-    kit = kit_of(tmp_path, KAMAILIO.format(f'if ({test}) send_reply(486, "Yes");\nexit;'))
+    kit = converted_kit(tmp_path, KAMAILIO.format(f'if ({test}) send_reply(486, "Yes");\nexit;'))
     sent = kit.request("MESSAGE", "sip:bob@127.0.0.1", headers={"X-A": "7"})
     assert [each.line for each in sent] == (["486 Yes"] if holds else [])
 
@@ -184,13 +186,13 @@ def test_variable_may_hold_a_number_or_a_string(tmp_path):
         '$avp(a) = 0;\nif ($rU == "bob") $avp(a) = "text";\nif ($avp(a) == $null) exit;\n'
         'send_reply(486, "a$avp(a)");'
     )
-    kit = kit_of(tmp_path, KAMAILIO.format(lines))
+    kit = converted_kit(tmp_path, KAMAILIO.format(lines))
     assert kit.request("MESSAGE", "sip:bob@127.0.0.1")[-1].line == "486 atext"
     assert kit.request("MESSAGE", "sip:eve@127.0.0.1")[-1].line == "486 a0"
 
 
 def test_digit_class_unsupported_by_the_old_server_is_reported(tmp_path):
-    made = made_of(tmp_path, ROUTE.format(r"if ($rU =~ '^\d+$') exit;" + "\nt_relay();"))
+    made = convert_text(tmp_path, ROUTE.format(r"if ($rU =~ '^\d+$') exit;" + "\nt_relay();"))
     assert r"\d never matched in the original" in made.files["convert.txt"]
 
 
@@ -204,7 +206,7 @@ def test_route_result_is_its_return_value_or_its_last_call(tmp_path, route, stat
         f'\telse send_reply(480, "No");\n}}\nroute[ASK] {{\n\t{route}\n}}\n'
         "route[NO] {\n\treturn -1;\n}\n"
     )
-    answer = kit_of(tmp_path, text).request("MESSAGE", "sip:bob@127.0.0.1")[-1]
+    answer = converted_kit(tmp_path, text).request("MESSAGE", "sip:bob@127.0.0.1")[-1]
     assert answer.message.status == status
 
 
@@ -213,7 +215,7 @@ def test_myself_check_uses_the_rewritten_uri(tmp_path, test):
     lines = f"""$ru = "sip:1@192.0.2.9";
         if ({test}) {{ send_reply("486", "Ours"); exit; }}
         t_relay();"""
-    kit = kit_of(tmp_path, ROUTE.format(lines))
+    kit = converted_kit(tmp_path, ROUTE.format(lines))
     assert "192.0.2.9" in call(kit, "sip:1@127.0.0.1", caller="sip:carol@192.0.2.44")
 
 
@@ -221,7 +223,7 @@ def test_myself_check_uses_the_rewritten_uri(tmp_path, test):
 
 
 def test_onreply_route_conditions_examine_the_response(tmp_path):
-    made = made_of(
+    made = convert_text(
         tmp_path,
         "route {\n\tt_relay();\n}\nonreply_route {\n\tif (!t_check_trans()) drop;\n"
         "\tif (has_totag()) remove_hf('Server');\n\tif ($si == '10.0.0.1') append_hf('X: y');\n}\n",
@@ -251,7 +253,7 @@ def test_only_one_failure_route_runs_per_relay(tmp_path):
         }
         failure_route[SECOND] { t_reply("480", "Gone"); }
     """
-    kit = kit_of(tmp_path, text)
+    kit = converted_kit(tmp_path, text)
     busy = kit.answer(kit.request("INVITE", "sip:1@192.0.2.9")[-1], 486)
     assert busy[-1].message.status == 486
     spare = kit.answer(kit.request("INVITE", "sip:1@192.0.2.9")[-1], 503)[-1]
@@ -274,7 +276,7 @@ def test_failure_route_armed_in_another_route_runs(tmp_path):
         failure_route[FIRST] { $ru = "sip:1@192.0.2.8"; t_relay(); }
         failure_route[OTHER] { t_reply("480", "Gone"); }
     """
-    kit = kit_of(tmp_path, text)
+    kit = converted_kit(tmp_path, text)
     spare = kit.answer(kit.request("INVITE", "sip:1@192.0.2.9")[-1], 503)[-1]
     assert "192.0.2.8" in str(spare)
     gone = kit.answer(kit.request("INVITE", "sip:2@192.0.2.9")[-1], 503)[-1]
@@ -301,7 +303,7 @@ def test_gateway_selection_applies_to_one_relay_only(tmp_path):
         }
         failure_route[VOICEMAIL] { $ru = "sip:vm@192.0.2.8"; route(SEND); }
     """
-    kit = kit_of(tmp_path, text, gateways={"dispatcher:1": GATEWAY})
+    kit = converted_kit(tmp_path, text, gateways={"dispatcher:1": GATEWAY})
     sent = {user: kit.request("INVITE", f"sip:{user}@127.0.0.1")[-1] for user in "123"}
     assert [str(each)[:9] for each in sent.values()] == ["192.0.2.7", "192.0.2.2", "192.0.2.3"]
     for first in sent.values():
@@ -318,13 +320,13 @@ def test_in_dialog_requests_have_their_own_failure_route(tmp_path):
         failure_route[FIRST] { if (t_check_status("486")) exit; t_reply("480", "First"); }
         failure_route[LATER] { t_reply("488", "Later"); }
     """
-    kit = kit_of(tmp_path, text)
+    kit = converted_kit(tmp_path, text)
     assert kit.answer(kit.request("INVITE", "sip:1@192.0.2.9")[-1], 486)[-1].message.status == 486
 
 
 def test_from_user_and_domain_are_rewritten(tmp_path):
     lines = '$fU = "100";\n$fd = "example.net";\nt_relay();'
-    (*_, invite) = kit_of(tmp_path, ROUTE.format(lines)).request("INVITE", "sip:1@192.0.2.9")
+    (*_, invite) = converted_kit(tmp_path, ROUTE.format(lines)).request("INVITE", "sip:1@192.0.2.9")
     assert invite.message.from_addr.uri == b"sip:100@example.net"
 
 
@@ -340,7 +342,7 @@ def test_message_to_invite_only_contacts_gets_405(tmp_path, kept, asked):
             }}
         }}
         t_relay();"""
-    kit = kit_of(tmp_path, ROUTE.format(lines))
+    kit = converted_kit(tmp_path, ROUTE.format(lines))
     phone = {"Contact": "<sip:bob@192.0.2.2:5060>", "Allow": "INVITE, ACK"}
     kit.request("REGISTER", "sip:127.0.0.1", to="sip:bob@127.0.0.1", headers=phone)
     found = [kit.request("MESSAGE", f"sip:{name}@127.0.0.1")[-1] for name in ("bob", "carol")]
@@ -358,7 +360,7 @@ def test_gateway_attempt_limit_is_preserved(tmp_path):
         'loadmodule "kex.so"\nroute {\n\tds_select_dst("1", "4", "2");\n\tt_on_failure("NEXT");\n'
         "\tt_relay();\n}\nfailure_route[NEXT] {\n\tif (ds_next_dst()) t_relay();\n}\n"
     )
-    assert "at_most=2" in made_of(tmp_path, text).files["routing.py"]
+    assert "at_most=2" in convert_text(tmp_path, text).files["routing.py"]
 
 
 @pytest.mark.parametrize(
@@ -369,7 +371,7 @@ def test_gateways_from_a_dispatcher_list_file_are_used(tmp_path, how, file, said
     (tmp_path / "dispatcher.list").write_text("1 sip:192.0.2.50 0 10\n")
     settings = 'modparam("dispatcher", "list_file", "dispatcher.list")\n'
     lines = f'ds_select_dst("1", "{how}");\nt_relay();'
-    kit = kit_of(tmp_path, settings + KAMAILIO.format(lines))
+    kit = converted_kit(tmp_path, settings + KAMAILIO.format(lines))
     assert call(kit, "sip:bob@127.0.0.1").startswith("192.0.2.50:5060 INVITE")
     assert said in (tmp_path / file).read_text()
 
@@ -378,12 +380,12 @@ def test_report_keeps_open_decisions_of_a_route_that_is_removed(tmp_path):
     text = """route { t_on_failure("LOGIN"); t_relay(); }
         failure_route[LOGIN] { if (t_check_status("407") && uac_auth()) t_relay(); }
     """
-    made = made_of(tmp_path, text)
+    made = convert_text(tmp_path, text)
     assert "opensips.cfg:2  set the gateway's username" in made.files["convert.txt"]
 
 
 def test_report_flags_a_string_compared_with_a_number(tmp_path):
-    made = made_of(tmp_path, ROUTE.format("if ($hdr(X-A) != 7) exit;\nt_relay();"))
+    made = convert_text(tmp_path, ROUTE.format("if ($hdr(X-A) != 7) exit;\nt_relay();"))
     assert "opensips.cfg:2  $hdr(X-A) is a string in the original" in made.files["convert.txt"]
 
 
@@ -405,7 +407,7 @@ def test_division_uses_floor_division_for_non_negative_values(tmp_path, value, m
 def test_report_flags_counters_that_start_at_zero(tmp_path, first, is_told):
     table = f'modparam("htable", "htable", "t=>size=4;{first}")\n'
     lines = 'if ($shtinc(t=>$si) > 9) send_reply(503, "Too many");'
-    made = made_of(tmp_path, table + KAMAILIO.format(lines), "kamailio.cfg")
+    made = convert_text(tmp_path, table + KAMAILIO.format(lines), "kamailio.cfg")
     told = "kamailio.cfg:4  $shtinc(t=>...): a missing key starts at 0"
     assert (told in made.files["convert.txt"]) == is_told
 
@@ -425,7 +427,7 @@ def test_report_flags_counters_that_start_at_zero(tmp_path, first, is_told):
 def test_arithmetic_matches_the_original_script(tmp_path, condition, is_true):
     table = 'modparam("htable", "htable", "t=>size=4;initval=5;")\n'
     lines = f'if ({condition}) {{ send_reply(486, "Yes"); exit; }}\nsend_reply(404, "No");'
-    kit = kit_of(tmp_path, table + KAMAILIO.format(f'$sht(t=>bob) = "desk";\n{lines}'))
+    kit = converted_kit(tmp_path, table + KAMAILIO.format(f'$sht(t=>bob) = "desk";\n{lines}'))
     said = call(kit, "sip:bob@127.0.0.1", caller="sip:al@Example.org", headers={"X-A": "7"})
     assert ("486" in said) == is_true
 
@@ -441,7 +443,7 @@ def test_arithmetic_matches_the_original_script(tmp_path, condition, is_true):
     ],
 )
 def test_log_shows_the_current_request_uri(tmp_path, lines, told):
-    kit = kit_of(tmp_path, KAMAILIO.format(f"{lines}\nt_relay();"))
+    kit = converted_kit(tmp_path, KAMAILIO.format(f"{lines}\nt_relay();"))
     kit.register("sip:bob@127.0.0.1", "sip:bob@192.0.2.2:5060")
     call(kit, "sip:bob@127.0.0.1")
     assert told in " ".join(kit.log)

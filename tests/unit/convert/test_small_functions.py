@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.convert.test_conversion import made_of
+from tests.unit.convert.test_conversion import convert_text
 from workers.convert.policy import HELPERS, IMPORTS
 from workers.policy_kit import PolicyKit
 
@@ -99,7 +99,7 @@ route {
     ],
 )
 def test_pseudo_variables_reflect_the_request(tmp_path, number, place, uri):
-    made_of(tmp_path, SCRIPT)
+    convert_text(tmp_path, SCRIPT)
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     kit.register(f"sip:{max(number, '3')}@127.0.0.1", "sip:x@192.0.2.2:5060")
     shown = "Authorization" if number == "1" else "Proxy-Authorization"

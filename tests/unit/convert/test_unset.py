@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.convert.test_conversion import made_of, mistakes
+from tests.unit.convert.test_conversion import convert_text, lint_errors
 from workers.policy_kit import PolicyKit
 
 TABLE = Path(__file__).parent / "unset.txt"
@@ -58,9 +58,9 @@ def script_of(server: str, source: str, uses: list[str]) -> str:
 
 def done_by(folder: Path, server: str, source: str, uses: list[str]) -> list[tuple[str, bool]]:
     """Return the policy's result for each use, and whether the report flags that use."""
-    made = made_of(folder, script_of(server, source, uses), "old.cfg")
-    assert mistakes(folder) == []
-    told = {each.line.number for each in made.told if each.entry.verdict == "to decide"}
+    made = convert_text(folder, script_of(server, source, uses), "old.cfg")
+    assert lint_errors(folder) == []
+    told = {each.line.number for each in made.line_reports if each.entry.verdict == "to decide"}
     kit = PolicyKit(settings=folder / "sipherd.toml")
     found = []
     for number in range(len(uses)):

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.recorded import recorded, sections
-from tests.unit.convert.test_conversion import made_of
+from tests.unit.convert.test_conversion import convert_text
 from tests.unit.convert.test_pieces import folded, statements
 
 VALUES = Path(__file__).parent / "values.txt"
@@ -37,7 +37,7 @@ def asked(folder: Path, value: str, head: str) -> list[str]:
         for number, question in enumerate(QUESTIONS)
     )
     text = f"{head}route {{{GIVEN}{chr(10).join(lines)}\nt_relay();\n}}\n"
-    policy = made_of(folder, text, "x.cfg").files["routing.py"]
+    policy = convert_text(folder, text, "x.cfg").files["routing.py"]
     found = ["never"] * len(QUESTIONS)
     for row in folded(statements(policy.partition("async def on_request")[2])):
         condition, is_asked, _ = row.strip().partition(": request.add_header(")

@@ -30,7 +30,7 @@ def response(
     )
 
 
-def within(
+def in_dialog_request(
     method: bytes, cseq: int, of: bytes = b"a", to: bytes = b"b", number: int = 1
 ) -> Message:
     return parse(

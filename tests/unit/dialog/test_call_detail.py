@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.call_detail import call_detail
+from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.states import EndReason
 
@@ -13,10 +13,10 @@ BEGAN = 1_700_000_000_000
 
 def call(**more: object) -> DialogRecord:
     """Return the record of a call that forked to two phones and ended after 61.5 s."""
-    record = DialogRecord(b"call\0from", node=17, epoch=26, counter=0x99, created_ms=BEGAN)
+    record = DialogRecord(b"call\0from", node=17, epoch=26, did_number=0x99, created_ms=BEGAN)
     record.ended_ms, record.end_reason = BEGAN + 61_500, EndReason.DOWNSTREAM_BYE
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
-    record.gateways, record.sent_number, record.refuser = b"one two", b"+49", b"policy"
+    record.gateways, record.sent_number, record.rejected_by = b"one two", b"+49", b"policy"
     record.phrase, record.end_code, record.profiles = b"No", 480, [(b"all", b"v"), (b"n", b"")]
     record.hidden_account, record.forwarded_by, record.transferred_by = b"c@x", b"f@x", b"t@x"
     record.variables = {b"price": b"3", b"secret": b"4"}
@@ -57,22 +57,23 @@ def test_cdr_of_call_answered_by_two_forks():
     late, first = record.callees
     late.answered_ms, late.ended_ms, first.answered_ms = BEGAN + 2_000, BEGAN + 2_500, BEGAN + 1_500
     fork = {"callee_tag": "late", "destination": "192.0.2.2:5060"}
-    assert call_detail(record, [b"price", b"none"]) == ALWAYS | {
+    assert build_cdr(record, [b"price", b"none"]) == ALWAYS | {
         "answer": 1_700_000_001.5,
         "setup_time": 1.5,
         "duration": 60.0,
         "code": 200,
-        "reason": record.end_words,
+        "reason": record.end_reason_text,
         "hung_up": "caller",
         "refused_by": "",
         "phrase": "",
         "forks": [fork | {"answer": 1_700_000_002.0, "end": 1_700_000_002.5}],
     }
-    late.ended_ms, record.heard, record.hidden_account = 0, b"{", b""  # as other nodes may write
-    detail = call_detail(record, [])
+    # as other nodes may write
+    late.ended_ms, record.media_stats, record.hidden_account = 0, b"{", b""
+    detail = build_cdr(record, [])
     assert (detail["forks"][0]["end"], detail["account"]) == (None, ""), "he only says who he is"
     record.callees.append(Leg(b"third", answered_ms=BEGAN + 3_000))
-    assert [fork["callee_tag"] for fork in call_detail(record)["forks"]] == ["late", "third"]
+    assert [fork["callee_tag"] for fork in build_cdr(record)["forks"]] == ["late", "third"]
 
 
 @pytest.mark.parametrize(
@@ -88,13 +89,13 @@ def test_cdr_of_call_answered_by_two_forks():
 )
 def test_cdr_of_unanswered_call(reason, refuser, hung_up):
     """The fork that responded last is recorded as the callee."""
-    record = call(end_reason=reason, refuser=refuser)
-    assert call_detail(record, [b"price"]) == ALWAYS | {
+    record = call(end_reason=reason, rejected_by=refuser)
+    assert build_cdr(record, [b"price"]) == ALWAYS | {
         "answer": None,
         "setup_time": 61.5,
         "duration": 0.0,
         "code": 480,
-        "reason": record.end_words,
+        "reason": record.end_reason_text,
         "hung_up": hung_up,
         "refused_by": refuser.decode(),
         "phrase": "No",
@@ -102,5 +103,5 @@ def test_cdr_of_unanswered_call(reason, refuser, hung_up):
 
 
 def test_cdr_durations_are_not_negative_under_clock_skew():
-    detail = call_detail(call(answered_ms=BEGAN - 1, ended_ms=BEGAN - 2))
+    detail = build_cdr(call(answered_ms=BEGAN - 1, ended_ms=BEGAN - 2))
     assert (detail["setup_time"], detail["duration"]) == (0, 0)

@@ -13,14 +13,14 @@ import pytest
 
 from proxy.dialog import layout
 from proxy.dialog import layout as at
-from proxy.dialog.bridge import Joint, Parked, Plan
+from proxy.dialog.bridge import Bridge, ParkingState, TransferState
 from proxy.dialog.deadlines import (
-    Intervals,
-    Ping,
-    end_due,
-    has_waited,
+    DialogIntervals,
+    DialogPing,
+    due_end_reason,
+    is_parking_due,
     may_be_removed,
-    next_due,
+    next_check_time,
     pings_due,
     presume_ack,
 )
@@ -29,58 +29,58 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import Profiles
 from proxy.dialog.record import did_of
 from proxy.dialog.record_checks import is_plausible_record
-from proxy.dialog.replica import is_buried
-from proxy.dialog.route_set import names_target
+from proxy.dialog.replica import is_dialog_tombstone
+from proxy.dialog.route_set import has_contact_uri
 from proxy.dialog.rules import DialogRules, flag_bits
-from proxy.dialog.session_timers import SessionTimer, timers_text
+from proxy.dialog.session_timers import SessionTimer, encode_session_timers
 from proxy.dialog.states import (
-    END_WORDS,
-    EVENTS,
+    END_REASON_TEXTS,
+    EVENT_COUNT,
     TABLE,
     DialogEvent,
     DialogState,
     EndReason,
-    flatten,
+    flatten_transitions,
 )
-from proxy.dialog.store import OWED, TRIED_AT_ONCE, DialogStore
-from proxy.dialog.sweep import Sweep
-from proxy.dialog.tracker import Tracker
-from proxy.dialog.transitions import description_kept
-from proxy.dialog.unreplicated import untold_call
+from proxy.dialog.store import MAX_QUEUED_RETRIES, RETRY_BATCH_SIZE, DialogStore
+from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.tracker import DialogTracker
+from proxy.dialog.transitions import storable_sdp
+from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.dialog.validation import Validity, validate
-from proxy.errors import Dispatched, ProfileUnknown, TableFull
-from proxy.features.dialog_tracking.call_tracker import silence
+from proxy.errors import PolicyAborted, ProfileUnknown, TableFull
+from proxy.features.dialog_tracking.call_tracker import end_early_legs
 from proxy.limits import counters as ids
 from proxy.shm.dialog_table import ID_BLOCK, DialogTable
-from proxy.shm.layout import HEADER_BYTES, LINE
-from proxy.shm.named_values import listed
+from proxy.shm.layout import CACHE_LINE_BYTES, HEADER_BYTES
+from proxy.shm.named_values import encode_pairs
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
-from tests.unit.dialog.calling import invite, response, within
-from workers.control.commands.dialog_base import want_end
+from tests.unit.dialog.calling import in_dialog_request, invite, response
+from workers.control.commands.dialog_base import mark_for_termination
 
 WALL_MS = 1_700_000_000_000
 
 
-class Hands:
+class TrackerPair:
     """Two dialog trackers over the same shared tables, simulating two processes."""
 
     def __init__(self, folder: Path, **rules: Any) -> None:
         self.table = DialogTable.create(str(folder / "dialogs.table"), 100)
-        self.table.begin_epoch(WALL_MS // 1000)
+        self.table.begin_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 100, 1_000)
         self.slots = ProcessTable.create(None, 2, ids.COUNT)
         self.one = self.tracker(0, **rules)
         self.other = self.tracker(1, **rules)
 
-    def tracker(self, row: int, **rules: Any) -> Tracker:
+    def tracker(self, row: int, **rules: Any) -> DialogTracker:
         profiles = Profiles(self.members, ("caller",), ("all",))
         counters = self.slots.counters(row)
         store = DialogStore(self.table, profiles, DialogRules(**rules), HybridClock(), counters)
         store.set_time(WALL_MS)
-        return Tracker(store)
+        return DialogTracker(store)
 
     def create(self, number: int = 1) -> Dialog:
         made = self.one.create(invite(number), b"s:1")
@@ -89,7 +89,7 @@ class Hands:
 
     def confirmed(self, number: int = 1) -> Dialog:
         dialog = self.create(number)
-        dialog.answered(response(200, number=number), b"s:2", b"192.0.2.2:5060")
+        dialog.on_answer(response(200, number=number), b"s:2", b"192.0.2.2:5060")
         return dialog
 
     def count(self, name: str) -> int:
@@ -97,24 +97,25 @@ class Hands:
 
 
 @pytest.fixture
-def hands(tmp_path: Path) -> Hands:
-    return Hands(tmp_path)
+def hands(tmp_path: Path) -> TrackerPair:
+    return TrackerPair(tmp_path)
 
 
 def test_dialog_ids_are_never_reused(hands, tmp_path):
     seen = set()
     for round_ in range(3):
-        hands.table.begin_epoch(5)  # the clock was set back
-        hands.table.touch(WALL_MS)  # other header fields must not overlap the ID fields
+        hands.table.begin_id_epoch(5)  # the clock was set back
+        # other header fields must not overlap the ID fields
+        hands.table.set_legacy_timestamp(WALL_MS)
         for tracker in (hands.tracker(0), hands.tracker(1)):
             seen |= {tracker.store.new_did() for _ in range(5_000)}
         assert len(seen) == 10_000 * (round_ + 1)
     hands.table.close(clean=True)
     again = DialogTable.attach(str(tmp_path / "dialogs.table"))
     epoch = again.id_epoch()
-    assert again.begin_epoch(5) == epoch + 1
-    assert again.begin_epoch(2**31) == 2**31, "where a file is new, the time tells them apart"
-    assert again.take_ids() >= 30_000
+    assert again.begin_id_epoch(5) == epoch + 1
+    assert again.begin_id_epoch(2**31) == 2**31, "where a file is new, the time tells them apart"
+    assert again.reserve_id_block() >= 30_000
 
 
 def test_dialog_id_consists_of_counter_epoch_and_node(hands):
@@ -132,7 +133,7 @@ def test_dialog_and_record_format_the_dialog_id_identically(hands):
 
 def test_new_record_contains_all_initial_call_data(hands):
     hands.one.store.rules = DialogRules(tag=b"usual")
-    flags, later = at.PING_CALLER | at.CALLER_DESCRIBED, listed([(b"account", b"a@x")])
+    flags, later = at.PING_CALLER | at.STORE_CALLER_SDP, encode_pairs([(b"account", b"a@x")])
     message = parse(invite(cseq=7).data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
     places = b"s:1", flags, 20, b"192.0.2.1:5060", b"192.0.2.9:1"
     dialog = hands.one.create(message, *places, b"vip", later)
@@ -144,11 +145,11 @@ def test_new_record_contains_all_initial_call_data(hands):
         node=1,
         owner=1,
         epoch=record.epoch,
-        counter=record.counter,
+        did_number=record.did_number,
         version=record.version,
         branch=record.branch,
         created_ms=WALL_MS,
-        due=WALL_MS // 1_000 + hands.one.store.rules.setup_seconds,
+        next_check_at=WALL_MS // 1_000 + hands.one.store.rules.setup_seconds,
         lifetime=20,
         flags=flags,
         invite_cseq=7,
@@ -159,28 +160,32 @@ def test_new_record_contains_all_initial_call_data(hands):
         hidden_account=b"a@x",
         caller=caller,
     )
-    dialog.told = {b"phrase": b"Gone"}
-    dialog.answered(response(200, cseq=7), b"s:2", b"192.0.2.2:5060")
+    dialog.pending_extensions = {b"phrase": b"Gone"}
+    dialog.on_answer(response(200, cseq=7), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
-    assert (record.hidden_account, record.phrase, dialog.told) == (b"a@x", b"Gone", None)
+    assert (record.hidden_account, record.phrase, dialog.pending_extensions) == (
+        b"a@x",
+        b"Gone",
+        None,
+    )
     assert hands.create(2).record().sharing_tag == b"usual"
-    assert record.timeout_at == record.due == WALL_MS // 1_000 + 20
-    dialog.tell(lambda payload: {b"phrase": b"Back"})
-    assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, at.BYES_OPEN)
-    assert (dialog.record().phrase, dialog.record().flags) == (b"Back", flags | at.BYES_OPEN)
+    assert record.timeout_at == record.next_check_at == WALL_MS // 1_000 + 20
+    dialog.update_extensions(lambda payload: {b"phrase": b"Back"})
+    assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, at.BYES_PENDING)
+    assert (dialog.record().phrase, dialog.record().flags) == (b"Back", flags | at.BYES_PENDING)
 
 
 def test_large_cseq_and_lifetime_are_stored(hands):
     first = 0x7FFE_FFFF
     dialog = hands.one.create(invite(cseq=first), b"s:1", 0, 86_400)
-    dialog.provisional(response(180, b"c", cseq=first), b"s:2", b"d")
-    dialog.answered(response(200, cseq=first), b"s:2", b"d")
+    dialog.on_provisional(response(180, b"c", cseq=first), b"s:2", b"d")
+    dialog.on_answer(response(200, cseq=first), b"s:2", b"d")
     record = dialog.record()
     assert [leg.caller_cseq for leg in record.callees] == [first, first]
     assert record.timeout_at == WALL_MS // 1_000 + 86_400
-    found = hands.one.find(within(b"BYE", 2))
+    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
     for number in (first + 2, first + 1):
-        assert not found.hung_up(number, 503)
+        assert not found.on_bye_response(number, 503)
     assert found.record().callees[1].caller_cseq == first + 2
 
 
@@ -201,12 +206,14 @@ def test_flag_letters_match_opensips():
 
 def test_watcher_is_notified_once_per_state_change(hands):
     heard = []
-    hands.one.store.watcher = lambda key, before, now: heard.append((before, now[at.AT_STATE]))
+    hands.one.store.on_state_change = lambda key, before, now: heard.append(
+        (before, now[at.AT_STATE])
+    )
     assert hands.confirmed().set_variable(b"account", b"17")
-    found = hands.one.find(within(b"ACK", 1))
-    found.acknowledged()
+    found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
+    found.on_ack()
     assert heard == [(1, 3), (3, 4)]
-    assert found.record().due == found.record().timeout_at, "nothing else is due any more"
+    assert found.record().next_check_at == found.record().timeout_at, "nothing else is due any more"
 
 
 def test_second_call_with_same_key_has_later_creation_time(hands):
@@ -220,12 +227,14 @@ def test_second_call_with_same_key_has_later_creation_time(hands):
 
 def test_new_call_replaces_one_already_set_aside_by_crashed_worker(hands):
     first = hands.create()
-    assert first.failed(407)
+    assert first.on_failure(407)
     assert hands.one.store.write(first.key + b"\0" + first.did, 0, first.payload)
     assert hands.one.create(invite(cseq=2), b"s:1").key == first.key
 
 
-@pytest.mark.parametrize(("flags", "count"), [(at.SEALED, 2), (at.SEALED | at.WRITTEN, 1)])
+@pytest.mark.parametrize(
+    ("flags", "count"), [(at.CDR_STARTED, 2), (at.CDR_STARTED | at.CDR_WRITTEN, 1)]
+)
 def test_ended_call_is_kept_beside_its_successor_until_cdr_is_written(hands, flags, count):
     assert hands.create().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, flags)
     assert hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1") is not None
@@ -236,50 +245,50 @@ def test_ended_call_is_kept_beside_its_successor_until_cdr_is_written(hands, fla
     ("seconds", "by", "due"), [(90, b"", 60), (600, b"", 568), (600, b"INVITE", 300)]
 )
 def test_session_timer_refreshes_at_half_interval_and_ends_before_expiry(seconds, by, due):
-    assert SessionTimer(seconds, 1_000, by).due == 1_000 + due
+    assert SessionTimer(seconds, 1_000, by).deadline == 1_000 + due
 
 
 CHANGES: list[Callable[[Dialog], object]] = [
-    lambda call: call.provisional(response(180, b"c"), b"s:2", b"d"),
-    lambda call: call.answered(response(200), b"s:2", b"d"),
-    lambda call: call.acknowledged(to_success=True),
-    lambda call: call.hung_up(2, 200),
-    lambda call: call.requested(within(b"INFO", 2)),
-    lambda call: call.refreshed(b"sip:new", b"", b"", b""),
-    lambda call: call.sent_as(b"sip:new", b"", b""),
-    lambda call: call.failed(486),
-    lambda call: call.keep(),
-    lambda call: call.change(lambda record: True),
-    lambda call: call.tell(lambda payload: {b"phrase": b"No"}),
+    lambda call: call.on_provisional(response(180, b"c"), b"s:2", b"d"),
+    lambda call: call.on_answer(response(200), b"s:2", b"d"),
+    lambda call: call.on_ack(to_success=True),
+    lambda call: call.on_bye_response(2, 200),
+    lambda call: call.on_in_dialog_request(in_dialog_request(b"INFO", 2)),
+    lambda call: call.on_target_refresh(b"sip:new", b"", b"", b""),
+    lambda call: call.store_rewritten_uris(b"sip:new", b"", b""),
+    lambda call: call.on_failure(486),
+    lambda call: call.extend_setup_deadline(),
+    lambda call: call.edit_record(lambda record: True),
+    lambda call: call.update_extensions(lambda payload: {b"phrase": b"No"}),
     lambda call: call.set_variable(b"other", b""),
-    lambda call: call.join(b"caller", b"alice", 0),
-    lambda call: call.leave(b"all", b""),
+    lambda call: call.join_profile(b"caller", b"alice", 0),
+    lambda call: call.leave_profile(b"all", b""),
 ]
 
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_change_is_applied_to_latest_record(hands, change):
-    hands.create().provisional(response(180), b"s:2", b"192.0.2.2:5060")
-    call = hands.one.find(within(b"INFO", 2))
-    assert call.join(b"all", b"", 0)
-    elsewhere = hands.other.open(call.key)
+    hands.create().on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
+    call = hands.one.match_dialog(in_dialog_request(b"INFO", 2))
+    assert call.join_profile(b"all", b"", 0)
+    elsewhere = hands.other.get_dialog(call.key)
     assert elsewhere.set_variable(b"account", b"17")
     hands.one.store.set_time(WALL_MS + 200_000)
     change(call)
-    newest = hands.other.open(call.key)
+    newest = hands.other.get_dialog(call.key)
     assert (newest.payload, newest.variable(b"account")) == (call.payload, b"17")
     assert newest.record().version > elsewhere.record().version
 
 
 def test_only_one_process_ends_a_dialog(hands):
     dialog = hands.confirmed()
-    elsewhere = hands.other.open(dialog.key)
+    elsewhere = hands.other.get_dialog(dialog.key)
     assert elsewhere.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     assert not dialog.end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0)
-    dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")  # retransmission
-    found = hands.one.find(within(b"BYE", 2))
-    assert not found.hung_up(2, 200)
-    assert (found.record().end_words, found.record().end_code) == ("MI Termination", 200)
+    dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")  # retransmission
+    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
+    assert not found.on_bye_response(2, 200)
+    assert (found.record().end_reason_text, found.record().end_code) == ("MI Termination", 200)
     assert hands.count("dialog:failed_dialogs") == 0
 
 
@@ -288,7 +297,9 @@ def test_which_bye_responses_end_the_dialog(hands):
     ends, call = set(), 1
     hands.confirmed(call)
     for number, status in enumerate((200, *range(299, 700)), 2):
-        if hands.one.find(within(b"BYE", number, number=call)).hung_up(number, status):
+        if hands.one.match_dialog(in_dialog_request(b"BYE", number, number=call)).on_bye_response(
+            number, status
+        ):
             ends.add(status)
             call = number
             hands.confirmed(call)
@@ -300,33 +311,35 @@ def test_which_bye_responses_end_the_dialog(hands):
 @pytest.mark.parametrize(("came", "ended"), [(1_000, 1_000), (-500, 0)])
 def test_call_ends_on_bye_response_with_bye_arrival_as_end_time(hands, came, ended):
     hands.confirmed()
-    found = hands.one.find(within(b"BYE", 2))
-    found.asked_ms = WALL_MS + came
+    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
+    found.request_received_ms = WALL_MS + came
     hands.one.store.set_time(WALL_MS + 9_000)
-    assert found.hung_up(2, 200)
+    assert found.on_bye_response(2, 200)
     record = found.record()
     (leg,) = record.callees
     assert (record.ended_ms, leg.ended_ms) == (WALL_MS + ended, WALL_MS + ended)
     assert record.end_reason == leg.end_reason == EndReason.DOWNSTREAM_BYE
     delay = hands.one.store.rules.delete_delay
-    assert record.due == WALL_MS // 1_000 + 9 + delay, "late messages come after the answer"
+    assert record.next_check_at == WALL_MS // 1_000 + 9 + delay, (
+        "late messages come after the answer"
+    )
 
 
 @pytest.mark.parametrize("replicated", [True, False])
 def test_2xx_after_bye_ends_call_only_if_replicated(tmp_path, replicated):
-    hands = Hands(tmp_path, replicated=replicated)
+    hands = TrackerPair(tmp_path, replicated=replicated)
     dialog = hands.create()
-    dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
-    assert dialog.join(b"all", b"", 0)
-    found = hands.other.find(within(b"BYE", 2))
-    found.asked_ms = WALL_MS - 5
-    assert not found.hung_up(2, 200)
+    dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
+    assert dialog.join_profile(b"all", b"", 0)
+    found = hands.other.match_dialog(in_dialog_request(b"BYE", 2))
+    found.request_received_ms = WALL_MS - 5
+    assert not found.on_bye_response(2, 200)
     (leg,) = found.record().callees
     assert (leg.ended_ms, leg.end_reason) == (WALL_MS - 5, EndReason.DOWNSTREAM_BYE)
-    dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
-    found.acknowledged(True)
+    dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
+    found.on_ack(True)
     assert found.state == (DialogState.DELETED if replicated else DialogState.CONFIRMED)
-    assert hands.members.size(b"all\0", 0) == (not replicated)
+    assert hands.members.member_count(b"all\0", 0) == (not replicated)
 
 
 @pytest.mark.parametrize("hangs_up", [True, False])
@@ -336,52 +349,57 @@ def test_ack_for_2xx_implies_call_was_answered(hands, hangs_up):
     An ACK for a failure response implies nothing.
     """
     dialog = hands.create()
-    dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
-    assert dialog.join(b"all", b"", 0)
-    assert not hangs_up or not hands.one.find(within(b"BYE", 2)).hung_up(2, 200)
-    ack = hands.one.find(within(b"ACK", 1))
-    ack.acknowledged()
+    dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
+    assert dialog.join_profile(b"all", b"", 0)
+    assert not hangs_up or not hands.one.match_dialog(in_dialog_request(b"BYE", 2)).on_bye_response(
+        2, 200
+    )
+    ack = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
+    ack.on_ack()
     assert ack.state == DialogState.EARLY
-    ack.acknowledged(True)
+    ack.on_ack(True)
     record, reason = ack.record(), EndReason.DOWNSTREAM_BYE if hangs_up else EndReason.NONE
     state = DialogState.DELETED if hangs_up else DialogState.CONFIRMED
     assert (record.state, record.end_reason) == (state, reason)
-    assert hands.members.size(b"all\0", 0) == (not hangs_up)
+    assert hands.members.member_count(b"all\0", 0) == (not hangs_up)
 
 
 @pytest.mark.parametrize(("lifetime", "due"), [(3_600, 60), (30, 30)])
 def test_remaining_fork_keeps_its_ack_timeout(hands, lifetime, due):
     dialog = hands.one.create(invite(), b"s:1", 0, lifetime)
     for tag in (b"b", b"c"):
-        dialog.answered(response(200, tag), b"s:2", b"192.0.2.2:5060")
-    assert dialog.record().due == WALL_MS // 1_000 + due
-    hands.one.find(within(b"ACK", 1)).acknowledged()
-    found = hands.one.find(within(b"BYE", 2))
-    assert not found.hung_up(2, 200)
-    assert (found.state, found.record().due) == (DialogState.CONFIRMED, WALL_MS // 1_000 + due)
+        dialog.on_answer(response(200, tag), b"s:2", b"192.0.2.2:5060")
+    assert dialog.record().next_check_at == WALL_MS // 1_000 + due
+    hands.one.match_dialog(in_dialog_request(b"ACK", 1)).on_ack()
+    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
+    assert not found.on_bye_response(2, 200)
+    assert (found.state, found.record().next_check_at) == (
+        DialogState.CONFIRMED,
+        WALL_MS // 1_000 + due,
+    )
     hands.one.store.set_time(WALL_MS + 9_000)
-    last = hands.one.find(within(b"BYE", 2, b"a", b"c"))
-    assert last.hung_up(2, 200)
+    last = hands.one.match_dialog(in_dialog_request(b"BYE", 2, b"a", b"c"))
+    assert last.on_bye_response(2, 200)
     assert [leg.ended_ms - WALL_MS for leg in last.record().callees] == [0, 9_000]
 
 
 def test_rejected_bye_does_not_end_dialog(hands):
     hands.confirmed()
-    found = hands.one.find(within(b"BYE", 2))
-    assert not found.hung_up(2, 503)
+    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2))
+    assert not found.on_bye_response(2, 503)
     assert found.state == DialogState.CONFIRMED_NA
     assert found.record().callees[0].caller_cseq == 2, "its number has been used all the same"
-    assert found.hung_up(3, 200)
+    assert found.on_bye_response(3, 200)
 
 
 @pytest.mark.parametrize(("status", "at_ms"), [(200, WALL_MS + 5_000), (503, 0)])
 def test_bye_from_callee_implies_call_was_answered(hands, status, at_ms):
     """The 2xx went through another node."""
-    hands.create().provisional(response(180), b"s:2", b"192.0.2.2:5060")
+    hands.create().on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     hands.one.store.set_time(WALL_MS + 9_000)
-    found = hands.one.find(within(b"BYE", 2, b"b", b"a"))
-    found.asked_ms = WALL_MS + 5_000
-    assert found.hung_up(2, status) == (at_ms > 0)
+    found = hands.one.match_dialog(in_dialog_request(b"BYE", 2, b"b", b"a"))
+    found.request_received_ms = WALL_MS + 5_000
+    assert found.on_bye_response(2, status) == (at_ms > 0)
     record = found.record()
     assert (record.answered_ms, record.ended_ms) == (at_ms, at_ms)
 
@@ -392,95 +410,97 @@ def test_write_blocked_by_busy_lock_is_retried(hands):
     stripe = table.hash_of(dialog.key) & table.stripe_mask
 
     def blocked(change: Callable[[], object]) -> None:
-        table.acquire(stripe)
+        table.lock_stripe(stripe)
         change()
-        store.pay(0.0)
+        store.run_retries(0.0)
         table.arena.unlock(table.stripe_at(table.hash_of(dialog.key)))
-        store.pay(0.1)
-        assert len(store.owed) == 1, "not so soon again"
-        store.pay(0.3)
-        assert len(store.owed) == 0
+        store.run_retries(0.1)
+        assert len(store.retry_queue) == 1, "not so soon again"
+        store.run_retries(0.3)
+        assert len(store.retry_queue) == 0
 
-    where = b"s:2", b"192.0.2.2:5060", b"sip:there", b"192.0.2.7:1", at.LEG_ELSEWHERE
-    blocked(lambda: dialog.answered(response(202), *where))
+    where = b"s:2", b"192.0.2.2:5060", b"sip:there", b"192.0.2.7:1", at.LEG_NOT_REGISTERED
+    blocked(lambda: dialog.on_answer(response(202), *where))
     (leg,) = dialog.record().callees
     assert (leg.socket, leg.destination, leg.contact, leg.reached, leg.flags) == where
     assert (dialog.state, dialog.record().end_code) == (DialogState.CONFIRMED_NA, 202)
-    found = hands.one.find(within(b"ACK", 1))
-    store.pay_at = 0.0
-    blocked(found.acknowledged)
+    found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
+    store.next_retry_at = 0.0
+    blocked(found.on_ack)
     assert DialogState(found.state) == DialogState.CONFIRMED
     dialog = found
-    assert dialog.join(b"all", b"", 0)
-    store.pay_at = 0.0
-    blocked(lambda: dialog.hung_up(2, 401))
+    assert dialog.join_profile(b"all", b"", 0)
+    store.next_retry_at = 0.0
+    blocked(lambda: dialog.on_bye_response(2, 401))
     assert dialog.is_live
-    found = hands.one.find(within(b"BYE", 3))
-    found.asked_ms = WALL_MS + 5
-    store.pay_at = 0.0
-    blocked(lambda: found.hung_up(3, 200))
+    found = hands.one.match_dialog(in_dialog_request(b"BYE", 3))
+    found.request_received_ms = WALL_MS + 5
+    store.next_retry_at = 0.0
+    blocked(lambda: found.on_bye_response(3, 200))
     assert found.record().callees[0].caller_cseq == 3
-    assert (found.record().ended_ms, hands.members.size(b"all\0", 0)) == (WALL_MS + 5, 0)
+    assert (found.record().ended_ms, hands.members.member_count(b"all\0", 0)) == (WALL_MS + 5, 0)
     other = hands.create(2)
     stripe = table.hash_of(other.key) & table.stripe_mask
     dialog = other
-    store.pay_at = 0.0
-    blocked(lambda: other.failed(486))
+    store.next_retry_at = 0.0
+    blocked(lambda: other.on_failure(486))
     assert (other.state, hands.count("dialog:failed_dialogs")) == (DialogState.DELETED, 1)
-    dialog, store.pay_at = hands.create(3), 0.0
+    dialog, store.next_retry_at = hands.create(3), 0.0
     stripe = table.hash_of(dialog.key) & table.stripe_mask
-    blocked(lambda: dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 487, at.BYES_OPEN))
+    blocked(
+        lambda: dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 487, at.BYES_PENDING)
+    )
     record = dialog.record()
-    assert (record.end_words, record.end_code, record.flags) == (
+    assert (record.end_reason_text, record.end_code, record.flags) == (
         "MI Termination",
         487,
-        at.BYES_OPEN,
+        at.BYES_PENDING,
     )
     assert hands.count("sipherd:lock_timeouts") == 12
 
 
 @pytest.mark.parametrize("replicated", [True, False])
 def test_ended_call_is_not_removed_while_lock_is_busy(tmp_path, replicated):
-    hands = Hands(tmp_path, replicated=replicated)
+    hands = TrackerPair(tmp_path, replicated=replicated)
     call = hands.create()
-    assert call.failed(486)
+    assert call.on_failure(486)
     table, hash32 = hands.table, hands.table.hash_of(call.key)
-    table.acquire(hash32 & table.stripe_mask)
-    is_gone = hands.one.store.let_go(call.key, call.stamp, call.payload)
+    table.lock_stripe(hash32 & table.stripe_mask)
+    is_gone = hands.one.store.release_ended(call.key, call.stamp, call.payload)
     table.arena.unlock(table.stripe_at(hash32))
     assert (is_gone, hands.count("sipherd:lock_timeouts")) == (False, 1)
 
 
 def test_bye_waiting_for_replicated_record_changes_only_that_call(tmp_path):
-    hands = Hands(tmp_path, replicated=True)
+    hands = TrackerPair(tmp_path, replicated=True)
     store, call = hands.other.store, hands.one.create(invite(cseq=7), b"s:1")
-    waiting = partial(untold_call, store, b"call-1", b"a", b"b", False)
-    assert not waiting(b"other").hung_up(2, 200)
-    assert waiting(call.did).hung_up(2, 200)
-    (leg,) = hands.one.open(call.key).record().callees
+    waiting = partial(placeholder_dialog, store, b"call-1", b"a", b"b", False)
+    assert not waiting(b"other").on_bye_response(2, 200)
+    assert waiting(call.did).on_bye_response(2, 200)
+    (leg,) = hands.one.get_dialog(call.key).record().callees
     assert (leg.tag, leg.cseq, leg.caller_cseq) == (b"b", 2, 7)
-    assert store.clear(call.key)
-    waiting(call.did).hung_up(3, 200)
-    assert len(hands.one.open(call.key).payload) == at.HEAD, "what is buried stays so"
+    assert store.release_if_finished(call.key)
+    waiting(call.did).on_bye_response(3, 200)
+    assert len(hands.one.get_dialog(call.key).payload) == at.HEADER_BYTES, "what is buried stays so"
     answers = [response(status, number=2).data.replace(b"INVITE", b"BYE") for status in (100, 200)]
-    assert [hands.other.find(parse(each)) is None for each in answers] == [True, False]
+    assert [hands.other.match_dialog(parse(each)) is None for each in answers] == [True, False]
 
 
 def test_bye_waits_30_seconds_for_replicated_record(hands):
     store = hands.one.store
-    assert not untold_call(store, b"call-1", b"a", b"b").hung_up(2, 200)
+    assert not placeholder_dialog(store, b"call-1", b"a", b"b").on_bye_response(2, 200)
     for after_ms, waiting in ((29_999, 1), (30_000, 0)):
         store.set_time(WALL_MS + after_ms)
-        store.pay(after_ms)
-        assert len(store.awaiting) == waiting
+        store.run_retries(after_ms)
+        assert len(store.replication_waiters) == waiting
 
 
 def test_evicted_callee_leg_is_not_recreated(hands):
     call = hands.confirmed()
-    found = hands.other.find(within(b"INFO", 2))
-    assert call.change(lambda record: not setattr(record.callees[0], "tag", b"c"))
-    found.requested(within(b"INFO", 2))
-    assert hands.one.open(call.key).payload == call.payload
+    found = hands.other.match_dialog(in_dialog_request(b"INFO", 2))
+    assert call.edit_record(lambda record: not setattr(record.callees[0], "tag", b"c"))
+    found.on_in_dialog_request(in_dialog_request(b"INFO", 2))
+    assert hands.one.get_dialog(call.key).payload == call.payload
 
 
 def test_deferred_changes_stop_at_first_one_deferred_again(hands):
@@ -489,51 +509,62 @@ def test_deferred_changes_stop_at_first_one_deferred_again(hands):
     def change(name: str) -> None:
         tried.append(name)
         if tried == ["a", "b"]:
-            store.owe(partial(change, name))
+            store.queue_retry(partial(change, name))
 
     for name in "abc":
-        store.owe(partial(change, name))
+        store.queue_retry(partial(change, name))
     for now, names in ((0.0, "ab"), (0.25, "abcb")):
-        store.pay(now)
+        store.run_retries(now)
         assert "".join(tried) == names
 
 
 def test_oldest_deferred_changes_are_dropped_when_queue_is_full(hands):
     store = hands.one.store
-    for number in range(OWED + 1):
-        store.owe(partial(int, number)), store.await_record(partial(int, number))
-    assert [(len(each), each[0]()) for each in (store.owed, store.awaiting)] == [(OWED, 1)] * 2
-    store.pay(0.0)
-    assert (len(store.owed), len(store.awaiting)) == (0, OWED - TRIED_AT_ONCE)
+    for number in range(MAX_QUEUED_RETRIES + 1):
+        store.queue_retry(partial(int, number)), store.retry_until_replicated(partial(int, number))
+    assert [(len(each), each[0]()) for each in (store.retry_queue, store.replication_waiters)] == [
+        (MAX_QUEUED_RETRIES, 1)
+    ] * 2
+    store.run_retries(0.0)
+    assert (len(store.retry_queue), len(store.replication_waiters)) == (
+        0,
+        MAX_QUEUED_RETRIES - RETRY_BATCH_SIZE,
+    )
 
 
 def test_sweep_resumes_where_previous_sweep_stopped(tmp_path, monkeypatch):
     """Otherwise long-lived entries would keep the sweep from reaching later ones."""
-    for name in ("MEMBERS", "GROUPS", "GRAVES"):
-        monkeypatch.setattr(f"proxy.dialog.sweep.{name}_AT_A_TIME", 4)
-    hands = Hands(tmp_path, replicated=True)
-    sweep, store = Sweep(hands.one), hands.one.store
+    for name in ("MEMBER_BATCH_SIZE", "GROUP_BATCH_SIZE", "TOMBSTONE_BATCH_SIZE"):
+        monkeypatch.setattr(f"proxy.dialog.sweep.{name}", 4)
+    hands = TrackerPair(tmp_path, replicated=True)
+    sweep, store = DialogSweep(hands.one), hands.one.store
     for number in range(40):
         call = hands.create(number)
-        assert call.join(b"caller", b"%d" % number, 0)
+        assert call.join_profile(b"caller", b"%d" % number, 0)
         if number % 2:  # its worker crashes before the call leaves the profile
-            assert call.change(lambda record: not setattr(record, "state", DialogState.DELETED))
-            assert store.clear(call.key)
-    hands.members.accept(b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000)
+            assert call.edit_record(
+                lambda record: not setattr(record, "state", DialogState.DELETED)
+            )
+            assert store.release_if_finished(call.key)
+    hands.members.store_peer_count(
+        b"caller\0elsewhere", 2, 1, 4, WALL_MS // 1_000 + 1, WALL_MS // 1_000
+    )
     store.set_time(WALL_MS + 6_000)
-    removed = [(sweep.sweep_profiles(), sweep.sweep_graves(1 << 62)) for _ in range(200)]
+    removed = [(sweep.sweep_profiles(), sweep.sweep_tombstones(1 << 62)) for _ in range(200)]
     assert [*map(sum, zip(*removed, strict=True))] == [20, 20]
-    assert not hands.members.has(b"caller\0elsewhere"), "what another node has said has run out"
+    assert not hands.members.has_group(b"caller\0elsewhere"), (
+        "what another node has said has run out"
+    )
 
 
 def test_sweep_yields_between_batches_of_calls(hands):
-    class Breathing(Sweep):
-        def take_breath(self) -> None:
+    class Breathing(DialogSweep):
+        def on_batch_done(self) -> None:
             left.append(hands.table.count)
 
     left: list[int] = []
     for number in range(100):
-        assert hands.create(number).failed(486)
+        assert hands.create(number).on_failure(486)
     hands.other.store.set_time(WALL_MS + 60_000)
     assert Breathing(hands.other).sweep() == 100
     assert (0 < left[0] < 100, left[-1]) == (True, 0)
@@ -546,9 +577,9 @@ def test_full_table_is_not_counted_as_lock_timeout(hands):
     assert hands.count("sipherd:dialog_commits_refused") == calls.count(None)
     assert hands.count("sipherd:lock_timeouts") == 0
     ended = calls[0]
-    assert ended.failed(486)
+    assert ended.on_failure(486)
     assert hands.one.create(invite(0, cseq=2, branch=b"z9hG4bKnew"), b"s:1") is None
-    assert hands.one.open(ended.key).did == ended.did, "it has yet to be written"
+    assert hands.one.get_dialog(ended.key).did == ended.did, "it has yet to be written"
 
 
 def test_removed_record_rejects_changes(hands):
@@ -556,8 +587,8 @@ def test_removed_record_rejects_changes(hands):
     hands.one.store.remove(dialog.key, dialog.stamp)
     assert not dialog.set_variable(b"a", b"b")
     assert not dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    assert not dialog.join(b"all", b"", 0)
-    assert hands.members.size(b"all\0", 0) == 0
+    assert not dialog.join_profile(b"all", b"", 0)
+    assert hands.members.member_count(b"all\0", 0) == 0
     assert hands.table.count == 0
 
 
@@ -566,40 +597,40 @@ def test_stale_dialog_handle_does_not_change_replacement_call(hands):
     hands.one.store.remove(dialog.key, dialog.stamp)
     other = hands.create()
     assert not dialog.set_variable(b"a", b"b")
-    assert hands.one.open(other.key).payload == other.payload
+    assert hands.one.get_dialog(other.key).payload == other.payload
 
 
 @pytest.mark.parametrize(("of", "to"), [(b"a", b"b"), (b"b", b"a")])
 def test_target_refresh_updates_both_parties(hands, of, to):
     hands.confirmed()
-    found = hands.one.find(within(b"INFO", 2, of, to))
+    found = hands.one.match_dialog(in_dialog_request(b"INFO", 2, of, to))
 
     def places() -> dict[bytes, tuple[bytes, bytes]]:
         record = found.record()
         return {side.tag: (side.contact, side.reached) for side in (record.caller, *record.callees)}
 
-    found.refreshed(b"sip:own", b"own:1", b"sip:other", b"other:1")
+    found.on_target_refresh(b"sip:own", b"own:1", b"sip:other", b"other:1")
     assert places() == {of: (b"sip:own", b"own:1"), to: (b"sip:other", b"other:1")}
-    found.refreshed(b"sip:own", b"", b"", b"other:2")
+    found.on_target_refresh(b"sip:own", b"", b"", b"other:2")
     assert places() == {of: (b"sip:own", b""), to: (b"sip:other", b"other:1")}
 
 
 def test_dialog_is_found_from_either_direction(hands):
     hands.confirmed()
-    caller = hands.other.find(within(b"INFO", 2))
-    callee = hands.other.find(within(b"INFO", 7, b"b", b"a"))
+    caller = hands.other.match_dialog(in_dialog_request(b"INFO", 2))
+    callee = hands.other.match_dialog(in_dialog_request(b"INFO", 7, b"b", b"a"))
     assert (caller.from_caller, callee.from_caller) == (True, False)
     for number in (70_002, 70_001, 9_000):
-        caller.requested(within(b"INFO", number))
-        callee.requested(within(b"INFO", number + 5, b"b", b"a"))
+        caller.on_in_dialog_request(in_dialog_request(b"INFO", number))
+        callee.on_in_dialog_request(in_dialog_request(b"INFO", number + 5, b"b", b"a"))
     leg = callee.record().callees[0]
     assert (leg.caller_cseq, leg.cseq) == (70_002, 70_007), "the highest of each side"
-    assert hands.other.find(within(b"INFO", 2, b"a", b"c")) is None
-    assert hands.other.find(within(b"INFO", 2, b"c", b"a")) is None
-    assert caller.change(lambda record: not setattr(record.callees[0], "tag", b""))
-    assert hands.other.find(invite()) is None, "no tag is not that of a callee without one"
+    assert hands.other.match_dialog(in_dialog_request(b"INFO", 2, b"a", b"c")) is None
+    assert hands.other.match_dialog(in_dialog_request(b"INFO", 2, b"c", b"a")) is None
+    assert caller.edit_record(lambda record: not setattr(record.callees[0], "tag", b""))
+    assert hands.other.match_dialog(invite()) is None, "no tag is not that of a callee without one"
     answer = parse(response(200, b"c").data.replace(b"INVITE", b"BYE"))
-    assert hands.other.find(answer) is None, "there is no other node that could tell of it"
+    assert hands.other.match_dialog(answer) is None, "there is no other node that could tell of it"
 
 
 def test_new_invite_cannot_replace_established_call(hands):
@@ -607,8 +638,8 @@ def test_new_invite_cannot_replace_established_call(hands):
     for cseq in (5, 4):
         other = hands.other.create(invite(cseq=cseq), b"s:1")
         assert other.did != dialog.did
-        assert hands.other.find(within(b"INFO", 2), other.did) is None
-    found = hands.other.find(within(b"INFO", 2), dialog.did)
+        assert hands.other.match_dialog(in_dialog_request(b"INFO", 2), other.did) is None
+    found = hands.other.match_dialog(in_dialog_request(b"INFO", 2), dialog.did)
     assert found.state == DialogState.CONFIRMED_NA
     assert hands.count("sipherd:dialogs_untracked") == 0
 
@@ -628,7 +659,7 @@ def test_retransmitted_invite_maps_to_same_dialog(hands, first, second, is_same)
     assert hands.count("dialog:processed_dialogs") == 2 - is_same
 
 
-@pytest.mark.parametrize(("flags", "is_same"), [(0, True), (at.SEALED, False)])
+@pytest.mark.parametrize(("flags", "is_same"), [(0, True), (at.CDR_STARTED, False)])
 def test_retransmission_of_failed_invite_restarts_under_same_dialog_id(hands, flags, is_same):
     """A new ID is used if the CDR is already being written."""
     dialog = hands.create()
@@ -644,60 +675,60 @@ def test_invite_arriving_after_its_cancel_is_not_forwarded(hands):
     for tracker in (hands.one, hands.other):
         tracker.store.set_time(WALL_MS + 60_000)  # regardless of how long it rang
     dialog.cancelled = True
-    assert dialog.failed(487)
-    with pytest.raises(Dispatched):
+    assert dialog.on_failure(487)
+    with pytest.raises(PolicyAborted):
         hands.other.create(invite(), b"s:1")
 
 
-@pytest.mark.parametrize(("cseq", "flags"), [(2, 0), (1, at.JOINT)])
+@pytest.mark.parametrize(("cseq", "flags"), [(2, 0), (1, at.HAS_BRIDGE_STATE)])
 def test_next_cseq_or_locally_generated_invite_is_not_treated_as_late(hands, cseq, flags):
     dialog = hands.create()
     dialog.cancelled = True
-    assert dialog.failed(487)
+    assert dialog.on_failure(487)
     assert hands.other.create(invite(cseq=cseq), b"s:1", flags).is_live
 
 
 @pytest.mark.parametrize("has_hung_up", [False, True])
 def test_late_invite_creates_no_dialog_until_32_seconds_have_passed(hands, has_hung_up):
     dialog = hands.confirmed()
-    found = hands.one.find(within(b"ACK", 1))
-    found.acknowledged()
+    found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
+    found.on_ack()
     if has_hung_up:
-        found.hung_up(2, 200)
+        found.on_bye_response(2, 200)
     hands.other.store.set_time(WALL_MS + 31_999)
-    with pytest.raises(Dispatched):
+    with pytest.raises(PolicyAborted):
         hands.other.create(invite(), b"s:1")
     hands.other.store.set_time(WALL_MS + 32_000)
     beside = hands.other.create(invite(), b"s:1")
     assert beside.did != dialog.did
     for did in (dialog.did, beside.did):
-        answering = hands.one.of_invite(response(180), b"z9hG4bKx", did)
+        answering = hands.one.match_invite(response(180), b"z9hG4bKx", did)
         assert answering.did == did
-    assert hands.one.of_invite(response(180, cseq=2), b"z9hG4bKx", beside.did) is None
-    assert hands.one.of_invite(response(180), b"z9hG4bKother") is None
-    first = hands.one.open(dialog.key)
+    assert hands.one.match_invite(response(180, cseq=2), b"z9hG4bKx", beside.did) is None
+    assert hands.one.match_invite(response(180), b"z9hG4bKother") is None
+    first = hands.one.get_dialog(dialog.key)
     assert hands.one.store.remove(first.key, first.stamp), "the one beside it outlives it"
     (did,) = {dialog.did, beside.did} - {first.did}
-    hands.one.of_invite(response(180), b"", did).provisional(response(180), b"s:2", b"d")
-    assert hands.one.find(within(b"INFO", 2), did).did == did
+    hands.one.match_invite(response(180), b"", did).on_provisional(response(180), b"s:2", b"d")
+    assert hands.one.match_dialog(in_dialog_request(b"INFO", 2), did).did == did
 
 
 def test_setup_timeout_is_extended_while_invite_is_being_processed(hands):
     dialog, store = hands.create(), hands.one.store
     first = dialog.record()
-    assert first.due == WALL_MS // 1_000 + store.rules.setup_seconds
+    assert first.next_check_at == WALL_MS // 1_000 + store.rules.setup_seconds
     # not extended on every call
     for seconds, later in ((30, 0), (59, 0), (60, 60), (99_000, 99_000)):
         store.set_time(WALL_MS + seconds * 1_000)
-        dialog.keep()
-        assert dialog.record().due == first.due + later
+        dialog.extend_setup_deadline()
+        assert dialog.record().next_check_at == first.next_check_at + later
     for seconds in (99_200, 99_400):
         store.set_time(WALL_MS + seconds * 1_000)
-        dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
-        assert dialog.record().due == first.due + seconds
-    dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
-    dialog.keep()
-    assert dialog.record().due == store.wall + 60
+        dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
+        assert dialog.record().next_check_at == first.next_check_at + seconds
+    dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
+    dialog.extend_setup_deadline()
+    assert dialog.record().next_check_at == store.wall + 60
 
 
 @pytest.mark.parametrize(("reached", "kept"), [(b"d:8", b"d:8"), (b"", b"192.0.2.7:1")])
@@ -705,16 +736,18 @@ def test_each_response_updates_callee_address(hands, reached, kept):
     """Fields that the response does not provide keep their values."""
     dialog = hands.create()
     where = b"s:2", b"192.0.2.2:5060"
-    dialog.provisional(response(180), *where, b"sip:here", b"192.0.2.7:1", at.LEG_ELSEWHERE)
-    leg = Leg(b"b", b"sip:here", b"", b"s:2", DialogState.EARLY, at.LEG_ELSEWHERE, caller_cseq=1)
+    dialog.on_provisional(response(180), *where, b"sip:here", b"192.0.2.7:1", at.LEG_NOT_REGISTERED)
+    leg = Leg(
+        b"b", b"sip:here", b"", b"s:2", DialogState.EARLY, at.LEG_NOT_REGISTERED, caller_cseq=1
+    )
     leg.destination, leg.reached = b"192.0.2.2:5060", b"192.0.2.7:1"
     assert dialog.record().callees == [leg]
     ours = b"Record-Route: <sip:p1;lr>\r\nRecord-Route: <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
     answer = response(200, routes=ours % dialog.did)
     answer = parse(answer.data.replace(b"\r\n\r\n", b"\r\nContent-Length: 3\r\n\r\nv=0"))
-    dialog.answered(answer, *where, b"sip:there", reached, at.LEG_DESCRIBED)
+    dialog.on_answer(answer, *where, b"sip:there", reached, at.LEG_STORE_SDP)
     leg.contact, leg.routes, leg.reached = b"sip:there", b"<sip:p1;lr>", kept
-    leg.flags, leg.sdp = leg.flags | at.LEG_DESCRIBED, b"v=0"
+    leg.flags, leg.sdp = leg.flags | at.LEG_STORE_SDP, b"v=0"
     leg.state, leg.answered_ms = DialogState.CONFIRMED_NA, WALL_MS
     assert dialog.record().callees == [leg]
 
@@ -733,15 +766,17 @@ MIXED = b"--x\r\nContent-Type: application/sdp\r\n\r\nv=0\r\n--x--\r\n"
 def test_stored_sdp_is_size_limited_and_extracted_from_multipart(kind, body, kept):
     lines = b"\r\nContent-Type: %b\r\nContent-Length: %d\r\n\r\n" % (kind, len(body))
     message = parse(response(200).data.replace(b"\r\n\r\n", lines) + body)
-    assert len(description_kept(message)) == kept
+    assert len(storable_sdp(message)) == kept
 
 
 def test_callee_that_declined_can_ring_again(hands):
     dialog = hands.create()
-    dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
-    assert dialog.change(partial(silence, tag=b"b", phone=(b"", b""), now_ms=WALL_MS))
-    assert not dialog.change(partial(silence, tag=b"b", phone=(b"", b""), now_ms=WALL_MS + 1))
-    dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
+    dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
+    assert dialog.edit_record(partial(end_early_legs, tag=b"b", phone=(b"", b""), now_ms=WALL_MS))
+    assert not dialog.edit_record(
+        partial(end_early_legs, tag=b"b", phone=(b"", b""), now_ms=WALL_MS + 1)
+    )
+    dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
     assert [leg.state for leg in dialog.record().callees] == [DialogState.EARLY]
 
 
@@ -749,21 +784,21 @@ def test_provisional_response_without_to_tag_creates_no_leg(hands):
     """RFC 2543 allows a provisional response without a To tag."""
     dialog = hands.create()
     ringing = parse(response(180).data.replace(b";tag=b\r\n", b"\r\n"))
-    dialog.provisional(ringing, b"s:2", b"192.0.2.2:5060")
+    dialog.on_provisional(ringing, b"s:2", b"192.0.2.2:5060")
     assert (dialog.state, dialog.record().callees) == (DialogState.EARLY, [])
 
 
 def test_race_between_2xx_and_cancel_is_flagged(hands):
     dialog = hands.create()
     dialog.cancelled = True
-    dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
+    dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     assert dialog.record().flags == at.RACE | at.CANCELLED
-    hands.one.find(within(b"ACK", 1)).acknowledged()
-    with pytest.raises(Dispatched):
+    hands.one.match_dialog(in_dialog_request(b"ACK", 1)).on_ack()
+    with pytest.raises(PolicyAborted):
         hands.other.create(invite(), b"s:1")
     other = hands.create(2)
     other.cancelled = True
-    assert other.failed(487)
+    assert other.on_failure(487)
     record = other.record()
     assert (record.flags, record.end_reason) == (at.CANCELLED, EndReason.CANCELLED)
 
@@ -771,24 +806,26 @@ def test_race_between_2xx_and_cancel_is_flagged(hands):
 def test_2xx_is_tracked_when_early_legs_exceed_limit(hands):
     dialog = hands.create()
     for number in range(19):
-        dialog.provisional(response(180, b"b%d" % number), b"s:2", b"192.0.2.2:5060", b"sip:rings")
+        dialog.on_provisional(
+            response(180, b"b%d" % number), b"s:2", b"192.0.2.2:5060", b"sip:rings"
+        )
     assert len(dialog.record().callees) == 16
     routes = b"Record-Route: <sip:p;lr>, <sip:192.0.2.100;lr;did=%b;k=0>\r\n" % dialog.did
     answer = response(200, b"b99", routes=routes)
-    dialog.answered(answer, b"s:3", b"192.0.2.9:5060", b"", b"192.0.2.9:1")
+    dialog.on_answer(answer, b"s:3", b"192.0.2.9:5060", b"", b"192.0.2.9:1")
     leg = Leg(b"b99", TARGET, b"<sip:p;lr>", b"s:3", DialogState.CONFIRMED_NA, caller_cseq=1)
     leg.destination, leg.reached, leg.answered_ms = b"192.0.2.9:5060", b"192.0.2.9:1", WALL_MS
     assert dialog.record().callees[-1] == leg
     assert dialog.state == DialogState.CONFIRMED_NA
-    found = hands.other.find(within(b"BYE", 2, b"a", b"b99"))
-    assert found.hung_up(2, 200)
+    found = hands.other.match_dialog(in_dialog_request(b"BYE", 2, b"a", b"b99"))
+    assert found.on_bye_response(2, 200)
 
 
 def test_2xx_responses_beyond_leg_limit_are_not_tracked(hands):
     dialog = hands.create()
-    dialog.provisional(response(180, b"rings"), b"s:2", b"192.0.2.2:5060")
+    dialog.on_provisional(response(180, b"rings"), b"s:2", b"192.0.2.2:5060")
     for number in (*range(1, 16), 0, 17, 18):  # a leg that is only ringing is evicted
-        dialog.answered(response(200, b"b%d" % number), b"s:2", b"192.0.2.2:5060")
+        dialog.on_answer(response(200, b"b%d" % number), b"s:2", b"192.0.2.2:5060")
     assert [leg.tag for leg in dialog.record().callees] == [b"b%d" % n for n in range(16)]
 
 
@@ -801,7 +838,7 @@ def test_callee_route_set_contains_only_downstream_hops(hands):
     others = two % (b"<sip:p1;lr>", b"<sip:before;lr>")
     cases = routes, others, two % (longest, ours), two % (longest + b";", ours)
     for tag, each in zip((b"b", b"c", b"d", b"e"), cases, strict=True):
-        dialog.answered(response(200, tag, routes=each), b"s:2", b"192.0.2.2:5060")
+        dialog.on_answer(response(200, tag, routes=each), b"s:2", b"192.0.2.2:5060")
     found = [leg.routes for leg in dialog.record().callees]
     assert found == [b"<sip:p1;lr>, <sip:p2;lr>", b"", longest, b""], "nor what is too long"
 
@@ -811,7 +848,7 @@ def test_record_route_of_another_sipherd_is_not_mistaken_for_own(hands, text):
     dialog = hands.create()
     text %= {b"did": dialog.did, b"other": b"x" * len(dialog.did)}
     theirs, ours = (b"<sip:p;lr%b;k=0123456789abcdef>" % t for t in (text, b";did=" + dialog.did))
-    dialog.answered(response(200, routes=b"Record-Route: %b, %b\r\n" % (theirs, ours)), b"s", b"d")
+    dialog.on_answer(response(200, routes=b"Record-Route: %b, %b\r\n" % (theirs, ours)), b"s", b"d")
     assert dialog.record().callees[0].routes == theirs
 
 
@@ -843,11 +880,11 @@ ROUTES = [b"<sip:p1;lr>", b"<sip:p2;lr>"]
 )
 def test_validate_checks_remote_target_and_route_set(hands, target, routes, found):
     dialog = hands.create()
-    assert validate(dialog, within(b"INFO", 2), TARGET, []) == Validity.NO_DIALOG
+    assert validate(dialog, in_dialog_request(b"INFO", 2), TARGET, []) == Validity.NO_DIALOG
     ours = b"Record-Route: <sip:p2;lr>, <sip:p1;lr>, <sip:192.0.2.100;lr;did=%b;k=0>\r\n"
-    dialog.answered(response(200, routes=ours % dialog.did), b"s:2", b"192.0.2.2:5060")
-    request = within(b"INFO", 2)
-    inside = hands.one.find(request)
+    dialog.on_answer(response(200, routes=ours % dialog.did), b"s:2", b"192.0.2.2:5060")
+    request = in_dialog_request(b"INFO", 2)
+    inside = hands.one.match_dialog(request)
     assert inside is not None
     assert validate(inside, request, target, routes) == found
 
@@ -864,18 +901,18 @@ def test_validate_checks_remote_target_and_route_set(hands, target, routes, foun
 )
 def test_validate_requires_increasing_cseq_except_for_ack(hands, method, number, tags, found):
     hands.confirmed()
-    earlier = within(b"INFO", 5)
-    hands.one.find(earlier).requested(earlier)
-    request = within(method, number, *tags)
+    earlier = in_dialog_request(b"INFO", 5)
+    hands.one.match_dialog(earlier).on_in_dialog_request(earlier)
+    request = in_dialog_request(method, number, *tags)
     target = TARGET if tags[0] == b"a" else b"sip:a@192.0.2.1"
-    assert validate(hands.one.find(request), request, target, []) == found
+    assert validate(hands.one.match_dialog(request), request, target, []) == found
 
 
 def test_validate_accepts_any_target_if_party_sent_no_contact(hands):
     dialog = hands.one.create(invite(contact=b"*"), b"s:1")
-    dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
-    request = within(b"INFO", 1, b"b", b"a")
-    assert validate(hands.one.find(request), request, TARGET, []) == Validity.VALID
+    dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
+    request = in_dialog_request(b"INFO", 1, b"b", b"a")
+    assert validate(hands.one.match_dialog(request), request, TARGET, []) == Validity.VALID
 
 
 def test_dialog_variables_are_size_limited(hands):
@@ -901,7 +938,7 @@ def test_many_small_variables_keep_record_acceptable_to_peers(hands):
 
 def test_oversized_rewritten_uri_is_not_stored(hands):
     dialog, longest = hands.create(), b"x" * 512
-    dialog.sent_as(b"sip:c@h", longest, longest + b"x")
+    dialog.store_rewritten_uris(b"sip:c@h", longest, longest + b"x")
     record = dialog.record()
     names = record.caller.contact, record.mangled_from_uri, record.mangled_to_uri
     assert names == (b"sip:c@h", longest, b"")
@@ -910,23 +947,23 @@ def test_oversized_rewritten_uri_is_not_stored(hands):
 def test_dialogs_join_and_leave_profiles(hands):
     dialogs = [hands.confirmed(number) for number in range(5)]
     profiles = hands.one.store.profiles
-    assert [one.join(b"caller", b"alice", 3) for one in dialogs] == [True] * 3 + [False] * 2
-    assert dialogs[0].join(b"caller", b"alice", 1), "it is in it already"
-    assert all(one.join(b"all", b"", 0) for one in dialogs)
+    assert [one.join_profile(b"caller", b"alice", 3) for one in dialogs] == [True] * 3 + [False] * 2
+    assert dialogs[0].join_profile(b"caller", b"alice", 1), "it is in it already"
+    assert all(one.join_profile(b"all", b"", 0) for one in dialogs)
     assert profiles.size(b"all", None, 0) == 5
     assert profiles.size(b"caller", None, 0) == profiles.size(b"caller", b"alice", 0) == 3
     assert profiles.values(b"caller", 0) == [(b"alice", 3)]
     assert len(profiles.members(b"all", b"")) == 5
-    hands.members.accept(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
-    hands.members.accept(b"callers\0bob", 2, 1, 1, 9, 0)
+    hands.members.store_peer_count(b"caller\0bob", 2, 1, 4, 9, 0)  # on another node
+    hands.members.store_peer_count(b"callers\0bob", 2, 1, 1, 9, 0)
     assert profiles.size(b"caller", None, 0) == 7
     assert profiles.values(b"caller", 0) == [(b"alice", 3), (b"bob", 4)]
-    hands.members.accept(b"caller\0bob", 2, 1, 0, 9, 0)
-    assert dialogs[0].leave(b"caller", b"alice")
-    assert not dialogs[0].leave(b"caller", b"alice")
+    hands.members.store_peer_count(b"caller\0bob", 2, 1, 0, 9, 0)
+    assert dialogs[0].leave_profile(b"caller", b"alice")
+    assert not dialogs[0].leave_profile(b"caller", b"alice")
     assert is_plausible_record(dialogs[0].payload), "other nodes take it"
     assert dialogs[1].end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0)
-    assert not dialogs[1].join(b"caller", b"bob", 0), "it has ended"
+    assert not dialogs[1].join_profile(b"caller", b"bob", 0), "it has ended"
     assert profiles.values(b"caller", 0) == [(b"alice", 1)]
     assert profiles.size(b"all", None, 0) == 4
     assert dialogs[2].profiles() == [(b"caller", b"alice"), (b"all", b"")]
@@ -936,9 +973,9 @@ def test_dialogs_join_and_leave_profiles(hands):
 def test_concurrent_profile_joins_cause_no_duplicates_and_stop_at_eight(hands, value, is_in):
     """A policy and a control command race. Peers reject a record with more profiles."""
     dialog, mine = hands.create(), [(b"caller", b"%d" % number) for number in range(8)]
-    elsewhere = hands.other.open(dialog.key)
-    assert all(elsewhere.join(*each, 0) for each in mine)
-    assert dialog.join(b"caller", value, 0) == is_in
+    elsewhere = hands.other.get_dialog(dialog.key)
+    assert all(elsewhere.join_profile(*each, 0) for each in mine)
+    assert dialog.join_profile(b"caller", value, 0) == is_in
     assert (dialog.profiles(), hands.one.store.profiles.size(b"caller", None, 0)) == (mine, 8)
 
 
@@ -951,106 +988,106 @@ def test_invalid_profile_name_or_value_is_rejected(hands):
         (b"caller", b"x" * 97, "not exceed 96 bytes"),
     ):
         with pytest.raises(ProfileUnknown, match=why):
-            dialog.join(name, value, 0)
+            dialog.join_profile(name, value, 0)
     with pytest.raises(ProfileUnknown):
         hands.one.store.profiles.values(b"unknown", 0)
     for value in (b"x" * 96, *(b"%d" % number for number in range(7))):
-        assert dialog.join(b"caller", value, 0)
-    assert not dialog.join(b"caller", b"one more", 0)
+        assert dialog.join_profile(b"caller", value, 0)
+    assert not dialog.join_profile(b"caller", b"one more", 0)
 
 
 def test_full_profile_table_is_counted_separately_from_profile_limit(hands):
     dialog = hands.create()
-    assert dialog.join(b"caller", b"alice", 1)
+    assert dialog.join_profile(b"caller", b"alice", 1)
     other = hands.create(2)
-    assert not other.join(b"caller", b"alice", 1)
+    assert not other.join_profile(b"caller", b"alice", 1)
     with suppress(TableFull):
         for number in range(10_000):
             hands.members.join(b"all\0%d" % number, number.to_bytes(16, "little"), 1, 0, 0)
-    assert not dialog.join(b"all", b"", 0)
+    assert not dialog.join_profile(b"all", b"", 0)
     counted = ("sipherd:profile_refusals", "sipherd:profiles_full")
     assert [hands.count(name) for name in counted] == [1, 1]
 
 
 def test_locked_profile_rejects_joins_and_is_cleaned_up_by_sweep(hands):
     first, second, members = hands.confirmed(), hands.confirmed(2), hands.members
-    sweep, store = Sweep(hands.other), hands.other.store
-    assert first.join(b"all", b"", 0)
-    assert first.join(b"caller", b"alice", 0)
-    stripe_at = HEADER_BYTES + (members.hash_of(b"all\0") & 255) * LINE
+    sweep, store = DialogSweep(hands.other), hands.other.store
+    assert first.join_profile(b"all", b"", 0)
+    assert first.join_profile(b"caller", b"alice", 0)
+    stripe_at = HEADER_BYTES + (members.hash_of(b"all\0") & 255) * CACHE_LINE_BYTES
     members.arena.lock(stripe_at)
-    assert (second.join(b"all", b"", 5), second.profiles()) == (False, [])
+    assert (second.join_profile(b"all", b"", 5), second.profiles()) == (False, [])
     assert first.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    assert [members.size(key, 0) for key in (b"all\0", b"caller\0alice")] == [1, 0]
+    assert [members.member_count(key, 0) for key in (b"all\0", b"caller\0alice")] == [1, 0]
     store.set_time(WALL_MS + 5_000)
     assert sweep.sweep_profiles() == 0
     counted = ("lock_timeouts", "profile_refusals", "profiles_full", "dialog_commits_refused")
     assert [hands.count("sipherd:" + name) for name in counted] == [3, 0, 0, 0]
     members.arena.unlock(stripe_at)
     assert sum(sweep.sweep_profiles() for _ in range(20)) == 1
-    assert members.size(b"all\0", 0) == 0
+    assert members.member_count(b"all\0", 0) == 0
 
 
 def test_dialog_revived_by_late_2xx_rejoins_its_profiles(hands):
     dialog = hands.create()
-    dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
-    assert dialog.join(b"caller", b"alice", 0)
-    assert dialog.join(b"all", b"", 1)
-    assert dialog.failed(408)
-    assert hands.members.size(b"all\0", 0) == 0
+    dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
+    assert dialog.join_profile(b"caller", b"alice", 0)
+    assert dialog.join_profile(b"all", b"", 1)
+    assert dialog.on_failure(408)
+    assert hands.members.member_count(b"all\0", 0) == 0
     other = hands.create(2)
-    assert other.join(b"all", b"", 1)
-    dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
+    assert other.join_profile(b"all", b"", 1)
+    dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
     assert record.state == DialogState.CONFIRMED_NA
     assert (record.ended_ms, record.end_reason, record.end_code) == (0, EndReason.NONE, 200)
-    assert hands.members.size(b"all\0", 0) == 2, "there are two calls, whatever the limit"
-    assert hands.members.size(b"caller\0alice", 0) == 1
+    assert hands.members.member_count(b"all\0", 0) == 2, "there are two calls, whatever the limit"
+    assert hands.members.member_count(b"caller\0alice", 0) == 1
 
 
 def test_late_2xx_does_not_revive_call_whose_cdr_is_being_written(hands):
     dialog = hands.create()
-    assert dialog.end(DialogEvent.FAILURE, EndReason.FAILED, 408, at.SEALED)
-    dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
+    assert dialog.end(DialogEvent.FAILURE, EndReason.FAILED, 408, at.CDR_STARTED)
+    dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     assert dialog.state == DialogState.DELETED
 
 
 def test_expired_dialog_lifetime_is_counted(hands):
     dialog, store = hands.confirmed(), hands.other.store
-    assert dialog.record().due == WALL_MS // 1_000 + 60
+    assert dialog.record().next_check_at == WALL_MS // 1_000 + 60
     store.set_time(WALL_MS + store.rules.default_timeout * 1_000)
-    assert Sweep(hands.other).sweep() == 1
+    assert DialogSweep(hands.other).sweep() == 1
     assert dialog.end(DialogEvent.TIMEOUT, EndReason.LIFETIME_TIMEOUT, 0) is False
-    found = hands.one.open(dialog.key)
+    found = hands.one.get_dialog(dialog.key)
     assert found.record().end_reason == EndReason.LIFETIME_TIMEOUT
     assert hands.count("dialog:expired_dialogs") == 1
     assert hands.count("dialog:failed_dialogs") == 0
 
 
-@pytest.mark.parametrize("plan", [b"", Plan(b"calling").encode()])
+@pytest.mark.parametrize("plan", [b"", TransferState(b"calling").encode()])
 def test_sweep_leaves_timed_out_local_call_to_its_transfer_plan_if_any(hands, plan):
-    call = hands.one.create(invite(), b"s:1", at.JOINT)
-    assert call.change(lambda record: not setattr(record, "plan", plan))
+    call = hands.one.create(invite(), b"s:1", at.HAS_BRIDGE_STATE)
+    assert call.edit_record(lambda record: not setattr(record, "transfer", plan))
     hands.other.store.set_time(WALL_MS + 400_000)
-    assert Sweep(hands.other).sweep() == 1
-    assert hands.one.open(call.key).is_live == bool(plan)
+    assert DialogSweep(hands.other).sweep() == 1
+    assert hands.one.get_dialog(call.key).is_live == bool(plan)
 
 
 def test_sweep_removes_profile_members_without_dialog(hands):
     kept, lost = hands.create(1), hands.create(2)
     for dialog in (kept, lost):
-        assert dialog.join(b"all", b"", 0)
+        assert dialog.join_profile(b"all", b"", 0)
     hands.one.store.remove(lost.key, lost.stamp)  # its worker crashed before leaving the profile
     ended = hands.create(3)
-    assert ended.failed(486)
+    assert ended.on_failure(486)
     hash32 = hands.table.hash_of(ended.key)
     assert hands.members.join(b"all\0", did_of(ended.payload), hash32, 0, WALL_MS // 1_000)
     assert hands.one.create(invite(3, cseq=2, branch=b"z9hG4bKnew"), b"s:1")  # the caller retries
     over = hands.create(4)
-    assert over.failed(486)
+    assert over.on_failure(486)
     place = did_of(over.payload), hands.table.hash_of(over.key)
     assert hands.members.join(b"all\0", *place, 0, WALL_MS // 1_000)
-    sweep = Sweep(hands.other)
+    sweep = DialogSweep(hands.other)
     assert sweep.sweep_profiles() == 0, "who has just joined is let be"
     hands.other.store.set_time(WALL_MS + 6_000)
     assert sweep.sweep_profiles() == 3
@@ -1059,52 +1096,56 @@ def test_sweep_removes_profile_members_without_dialog(hands):
 
 
 def test_sweep_keeps_member_whose_dialog_shares_a_hash_bucket(hands):
-    assert all(hands.create(number).join(b"all", b"", 0) for number in range(90))
+    assert all(hands.create(number).join_profile(b"all", b"", 0) for number in range(90))
     hands.other.store.set_time(WALL_MS + 6_000)
-    assert Sweep(hands.other).sweep_profiles() == 0
+    assert DialogSweep(hands.other).sweep_profiles() == 0
 
 
 def test_sweep_frees_member_slot_of_worker_that_crashed_during_join(hands):
     arena, first = hands.members.arena, hands.members.members_at
     arena.put_u32(first, 1 << 31 | 1)  # claimed for the first group
-    assert Sweep(hands.other).sweep_profiles() == 0
+    assert DialogSweep(hands.other).sweep_profiles() == 0
     assert arena.u32(first) == 0
 
 
 def test_corrupt_record_is_removed(hands):
     hands.table.commit(b"x\0y", 0, b"nonsense", 1, 0)
-    assert hands.one.open(b"x\0y") is None
+    assert hands.one.get_dialog(b"x\0y") is None
     hands.table.commit(b"x\0z", 0, bytes([DialogState.DELETED]) * 9, 1, 0)
-    assert Sweep(hands.one).sweep_graves(1 << 62) == 0
-    Sweep(hands.one).sweep()
+    assert DialogSweep(hands.one).sweep_tombstones(1 << 62) == 0
+    DialogSweep(hands.one).sweep()
     assert hands.table.count == 0
     assert hands.count("sipherd:corrupt_records") > 0
-    assert not hands.one.discard(hands.create().key)
+    assert not hands.one.discard_corrupt(hands.create().key)
     assert hands.table.count == 1
 
 
 def test_ended_dialog_is_removed_once_no_work_is_pending(hands):
     store = hands.other.store
     live, ended, asked = hands.create(1), hands.create(2), hands.confirmed(3)
-    ended.failed(486)
-    asked.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, layout.BYES_OPEN)
-    assert asked.record().due == WALL_MS // 1_000 + 3
-    assert [store.clear(each.key) for each in (live, ended, asked)] == [False, True, False]
-    assert not store.clear(b"nobody")
-    gone = [hands.one.open(each.key) is None for each in (live, ended, asked)]
+    ended.on_failure(486)
+    asked.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, layout.BYES_PENDING)
+    assert asked.record().next_check_at == WALL_MS // 1_000 + 3
+    assert [store.release_if_finished(each.key) for each in (live, ended, asked)] == [
+        False,
+        True,
+        False,
+    ]
+    assert not store.release_if_finished(b"nobody")
+    gone = [hands.one.get_dialog(each.key) is None for each in (live, ended, asked)]
     assert gone == [False, True, False]
 
 
 def test_tombstone_version_exceeds_version_written_by_fast_clock(tmp_path):
-    hands = Hands(tmp_path, replicated=True)
+    hands = TrackerPair(tmp_path, replicated=True)
     dialog, table = hands.create(), hands.table
-    assert dialog.failed(486)
+    assert dialog.on_failure(486)
     ahead = dialog.record()
     ahead.version += 1 << 40
-    assert table.commit(dialog.key, dialog.stamp, encode(ahead), ahead.due, 0)
-    assert hands.other.store.clear(dialog.key)
-    left = hands.one.open(dialog.key)
-    assert is_buried(left.payload)
+    assert table.commit(dialog.key, dialog.stamp, encode(ahead), ahead.next_check_at, 0)
+    assert hands.other.store.release_if_finished(dialog.key)
+    left = hands.one.get_dialog(dialog.key)
+    assert is_dialog_tombstone(left.payload)
     assert left.record().version > ahead.version
     anew = hands.one.create(invite(cseq=2, branch=b"z9hG4bKnew"), b"s:1")
     assert anew.record().version > left.record().version
@@ -1115,9 +1156,9 @@ def test_contact_of_2xx_replaces_early_contact(hands):
     found = []
     for number, contact in enumerate((b"<sip:b@192.0.2.2>", b"<sip:b@192.0.2.22>", b"<sip:odd")):
         dialog = hands.create(number)
-        dialog.provisional(response(180), b"s:2", b"192.0.2.2:5060")
+        dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
         answer = parse(response(200).data.replace(b"<sip:b@192.0.2.2>", contact))
-        dialog.answered(answer, b"s:2", b"192.0.2.2:5060")
+        dialog.on_answer(answer, b"s:2", b"192.0.2.2:5060")
         found.append(dialog.record().callees[0].contact)
     assert found == [b"sip:b@192.0.2.2", b"sip:b@192.0.2.22", b"sip:b@192.0.2.2"]
 
@@ -1139,17 +1180,17 @@ def test_contact_of_2xx_replaces_early_contact(hands):
 )
 def test_unchanged_remote_target_is_recognised(line, is_it):
     data = response(200).data.replace(b"Contact: <sip:b@192.0.2.2>\r\n", line)
-    assert names_target(parse(data), b"sip:b@192.0.2.2") == is_it
+    assert has_contact_uri(parse(data), b"sip:b@192.0.2.2") == is_it
 
 
 def test_gauges_track_dialog_states(hands):
     dialogs = [hands.create(number) for number in range(20)]
     assert hands.table.gauges() == (0, 0)
     for number, dialog in enumerate(dialogs):
-        dialog.provisional(response(180, number=number), b"s", b"d")
+        dialog.on_provisional(response(180, number=number), b"s", b"d")
     assert hands.table.gauges() == (20, 0)
     for number, dialog in enumerate(dialogs[:15]):
-        dialog.answered(response(200, number=number), b"s", b"d")
+        dialog.on_answer(response(200, number=number), b"s", b"d")
     assert hands.table.gauges() == (5, 15)
     for dialog in dialogs:
         dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
@@ -1164,7 +1205,7 @@ def test_gauges_track_dialog_states(hands):
 def test_state_table_lists_every_state_and_event(state):
     assert set(TABLE[state]) == set(DialogEvent)
     for event, to in TABLE[state].items():
-        assert flatten()[state * EVENTS + event] == (to or 0)
+        assert flatten_transitions()[state * EVENT_COUNT + event] == (to or 0)
 
 
 @pytest.mark.parametrize(
@@ -1188,44 +1229,44 @@ def test_state_transitions_per_event(event, states):
 
 
 def test_every_end_reason_has_a_text():
-    assert set(END_WORDS) == set(EndReason)
-    assert END_WORDS[EndReason.DOWNSTREAM_BYE] == "Downstream BYE"
+    assert set(END_REASON_TEXTS) == set(EndReason)
+    assert END_REASON_TEXTS[EndReason.DOWNSTREAM_BYE] == "Downstream BYE"
 
 
 # -- Dialog timers: which action is due, and when -------------------------------------------------
 
 
 T0 = 1_700_000_000
-EVERY = Intervals(options_ping=30, reinvite_ping=300, race_condition=5, delete_delay=7)
+EVERY = DialogIntervals(options_ping=30, reinvite_ping=300, race_condition=5, delete_delay=7)
 
 
-def talking(flags: int = 0, lifetime: int = 3_600) -> DialogRecord:
+def confirmed_record(flags: int = 0, lifetime: int = 3_600) -> DialogRecord:
     record = DialogRecord(b"call\0tag", state=DialogState.CONFIRMED, answered_ms=T0 * 1000 + 999)
     record.flags, record.timeout_at = flags, T0 + lifetime
-    record.due = next_due(record, T0, EVERY)
+    record.next_check_at = next_check_time(record, T0, EVERY)
     return record
 
 
 def test_each_callee_has_its_own_ack_timeout():
     """This also applies if the call was confirmed with a callee that has since hung up."""
-    record, waits = talking(), DialogState.CONFIRMED_NA
+    record, waits = confirmed_record(), DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=waits, answered_ms=(T0 + s) * 1_000) for s in (0, 20)]
-    assert end_due(record, T0 + 79, EVERY) == EndReason.NONE
-    assert end_due(record, T0 + 80, EVERY) == EndReason.SETUP_TIMEOUT
+    assert due_end_reason(record, T0 + 79, EVERY) == EndReason.NONE
+    assert due_end_reason(record, T0 + 80, EVERY) == EndReason.SETUP_TIMEOUT
 
 
 def test_one_confirmed_callee_prevents_ack_timeout():
-    record = talking()
+    record = confirmed_record()
     states = DialogState.CONFIRMED, DialogState.CONFIRMED_NA
     record.callees = [Leg(b"%d" % s, state=s, answered_ms=T0 * 1_000) for s in states]
-    assert end_due(record, T0 + 60, EVERY) == EndReason.NONE
+    assert due_end_reason(record, T0 + 60, EVERY) == EndReason.NONE
 
 
 def test_bridged_end_of_dialog_is_not_pinged():
     """The transferor has left the call."""
-    record = talking(at.PING_CALLER | at.PING_CALLEE)
-    record.joined = Joint(is_caller=1).encode()
-    assert pings_due(record, T0 + 30, EVERY) == [Ping(False, "OPTIONS")]
+    record = confirmed_record(at.PING_CALLER | at.PING_CALLEE)
+    record.bridge = Bridge(is_caller_vacant=1).encode()
+    assert pings_due(record, T0 + 30, EVERY) == [DialogPing(False, "OPTIONS")]
 
 
 def test_missing_session_refresh_ends_call():
@@ -1233,25 +1274,31 @@ def test_missing_session_refresh_ends_call():
 
     A party that has left the call need not refresh.
     """
-    record, sides = talking(), (SessionTimer(600, T0, b"UPDATE"), SessionTimer(90, T0))
-    record.timers = timers_text(dict(zip((True, False), sides, strict=True)))
-    record.due = next_due(record, T0, EVERY)
-    assert (record.due, pings_due(record, record.due, EVERY)) == (T0 + 60, [])
-    ends = [end_due(record, T0 + seconds, EVERY) for seconds in (59, 60)]
+    record, sides = confirmed_record(), (SessionTimer(600, T0, b"UPDATE"), SessionTimer(90, T0))
+    record.timers = encode_session_timers(dict(zip((True, False), sides, strict=True)))
+    record.next_check_at = next_check_time(record, T0, EVERY)
+    assert (record.next_check_at, pings_due(record, record.next_check_at, EVERY)) == (T0 + 60, [])
+    ends = [due_end_reason(record, T0 + seconds, EVERY) for seconds in (59, 60)]
     assert ends == [EndReason.NONE, EndReason.PING_TIMEOUT]
-    record.joined = Joint(b"to").encode()
-    record.due = next_due(record, T0, EVERY)
-    assert (record.due, end_due(record, record.due, EVERY)) == (T0 + 300, EndReason.NONE)
-    assert pings_due(record, record.due, EVERY) == [Ping(True, "UPDATE")]
+    record.bridge = Bridge(b"to").encode()
+    record.next_check_at = next_check_time(record, T0, EVERY)
+    assert (record.next_check_at, due_end_reason(record, record.next_check_at, EVERY)) == (
+        T0 + 300,
+        EndReason.NONE,
+    )
+    assert pings_due(record, record.next_check_at, EVERY) == [DialogPing(True, "UPDATE")]
 
 
 @pytest.mark.parametrize("method", ["UPDATE", "INVITE"])
 def test_options_ping_does_not_replace_session_refresh(method):
     """OPTIONS does not refresh a session (RFC 4028 §2), and both are often due together."""
-    record = talking(at.PING_CALLER | at.PING_CALLEE)
-    record.timers = timers_text({True: SessionTimer(600, T0, method.encode())})
-    record.due = next_due(record, T0 + 270, EVERY)
-    assert pings_due(record, T0 + 300, EVERY) == [Ping(True, method), Ping(False, "OPTIONS")]
+    record = confirmed_record(at.PING_CALLER | at.PING_CALLEE)
+    record.timers = encode_session_timers({True: SessionTimer(600, T0, method.encode())})
+    record.next_check_at = next_check_time(record, T0 + 270, EVERY)
+    assert pings_due(record, T0 + 300, EVERY) == [
+        DialogPing(True, method),
+        DialogPing(False, "OPTIONS"),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -1260,160 +1307,166 @@ def test_options_ping_does_not_replace_session_refresh(method):
         (DialogState.CONFIRMED_NA, b"t", 20, {}, 2),  # the ACK may have been lost in a worker crash
         (DialogState.CONFIRMED_NA, b"t", 1, {}, 1),
         (DialogState.CONFIRMED_NA, b"", 20, {}, 20),  # another server plays the music on hold
-        (DialogState.CONFIRMED_NA, b"t", 20, {"joined": Joint(is_caller=1).encode()}, 20),
+        (DialogState.CONFIRMED_NA, b"t", 20, {"bridge": Bridge(is_caller_vacant=1).encode()}, 20),
         (DialogState.CONFIRMED, b"t", 20, {}, 20),
-        (DialogState.CONFIRMED, b"t", 1, {"plan": b"x"}, 2),
+        (DialogState.CONFIRMED, b"t", 1, {"transfer": b"x"}, 2),
     ],
 )
 def test_next_due_time_of_parked_call(state, tag, until, more, due):
-    record = replace(talking(), state=state, **more)
-    record.parked = Parked(tag, until=T0 + until).encode() + listed([(b"later", b"x")])
-    assert next_due(record, T0, EVERY) == T0 + due
-    if "plan" not in more:
-        assert [has_waited(record, T0 + now) for now in (due - 1, due)] == [False, True]
+    record = replace(confirmed_record(), state=state, **more)
+    record.parked = ParkingState(tag, expires_at=T0 + until).encode() + encode_pairs(
+        [(b"later", b"x")]
+    )
+    assert next_check_time(record, T0, EVERY) == T0 + due
+    if "transfer" not in more:
+        assert [is_parking_due(record, T0 + now) for now in (due - 1, due)] == [False, True]
 
 
 @pytest.mark.parametrize("state", [s for s in DialogState if s != DialogState.CONFIRMED_NA])
 def test_answered_call_ends_when_lifetime_expires(state):
-    record = talking()
+    record = confirmed_record()
     record.state = state
-    assert record.due == T0 + 3_600
-    assert end_due(record, T0 + 3_599, EVERY) == EndReason.NONE
+    assert record.next_check_at == T0 + 3_600
+    assert due_end_reason(record, T0 + 3_599, EVERY) == EndReason.NONE
     end = EndReason.LIFETIME_TIMEOUT if state == DialogState.CONFIRMED else EndReason.NONE
-    assert end_due(record, T0 + 3_600, EVERY) == end
+    assert due_end_reason(record, T0 + 3_600, EVERY) == end
 
 
 def test_due_time_of_zero_means_never():
-    record = replace(talking(at.PING_CALLER), timeout_at=0, due=0)
-    assert end_due(record, T0 + 30, EVERY) == EndReason.NONE
+    record = replace(confirmed_record(at.PING_CALLER), timeout_at=0, next_check_at=0)
+    assert due_end_reason(record, T0 + 30, EVERY) == EndReason.NONE
     assert pings_due(record, T0 + 30, EVERY) == []
-    assert next_due(replace(record, flags=0), T0, EVERY) == 0
+    assert next_check_time(replace(record, flags=0), T0, EVERY) == 0
 
 
 def test_pings_are_due_at_multiples_of_their_interval():
-    record = talking(at.PING_CALLER | at.PING_CALLEE | at.REINVITE_PING_CALLEE)
+    record = confirmed_record(at.PING_CALLER | at.PING_CALLEE | at.REINVITE_PING_CALLEE)
     pinged = []
     for now in range(T0, T0 + 400):
         for ping in pings_due(record, now, EVERY):
             pinged.append((now - T0, ping))
-        if record.due <= now:
-            record.due = next_due(record, now, EVERY)
+        if record.next_check_at <= now:
+            record.next_check_at = next_check_time(record, now, EVERY)
     to_callee = {when: ping.method for when, ping in pinged if not ping.to_caller}
     assert to_callee == dict.fromkeys(range(30, 400, 30), "OPTIONS") | {300: "INVITE"}
     assert [when for when, ping in pinged if ping.to_caller] == list(range(30, 400, 30))
 
 
 def test_missed_pings_cause_one_ping_and_schedule_is_kept():
-    record = talking(at.PING_CALLER)
-    assert pings_due(record, T0 + 101, EVERY) == [Ping(True, "OPTIONS")]
-    assert next_due(record, T0 + 101, EVERY) == T0 + 120
+    record = confirmed_record(at.PING_CALLER)
+    assert pings_due(record, T0 + 101, EVERY) == [DialogPing(True, "OPTIONS")]
+    assert next_check_time(record, T0 + 101, EVERY) == T0 + 120
 
 
 @pytest.mark.parametrize("state", [DialogState.CONFIRMED_NA, DialogState.DELETED])
 def test_only_confirmed_dialog_is_pinged(state):
-    record = talking(at.PING_CALLER)
-    assert pings_due(record, record.due, EVERY)
+    record = confirmed_record(at.PING_CALLER)
+    assert pings_due(record, record.next_check_at, EVERY)
     record.state = state
-    assert pings_due(record, record.due, EVERY) == []
+    assert pings_due(record, record.next_check_at, EVERY) == []
 
 
 def test_unacknowledged_call_is_due_at_ack_timeout():
-    record = talking()
+    record = confirmed_record()
     record.state = DialogState.CONFIRMED_NA
-    assert next_due(record, T0, EVERY) == T0 + 60
+    assert next_check_time(record, T0, EVERY) == T0 + 60
     record.callees = [Leg(b"a", state=DialogState.EARLY), Leg(b"b", state=DialogState.CONFIRMED_NA)]
     presume_ack(record)
     assert [leg.state for leg in record.callees] == [DialogState.EARLY, DialogState.CONFIRMED]
-    assert next_due(record, T0, EVERY) == record.timeout_at
+    assert next_check_time(record, T0, EVERY) == record.timeout_at
 
 
 def test_dialog_timers_use_configured_intervals(tmp_path):
-    hands = Hands(tmp_path, intervals=Intervals(options_ping=17, delete_delay=9))
+    hands = TrackerPair(tmp_path, intervals=DialogIntervals(options_ping=17, delete_delay=9))
     made = hands.one.create(invite(), b"s:1", at.PING_CALLER)
-    made.answered(response(200), b"s:2", b"192.0.2.2:5060")
-    found = hands.one.find(within(b"ACK", 1))
-    found.acknowledged()
-    assert found.record().due == WALL_MS // 1_000 + 17
+    made.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
+    found = hands.one.match_dialog(in_dialog_request(b"ACK", 1))
+    found.on_ack()
+    assert found.record().next_check_at == WALL_MS // 1_000 + 17
     assert found.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    assert found.record().due == WALL_MS // 1_000 + 9
+    assert found.record().next_check_at == WALL_MS // 1_000 + 9
 
 
 @pytest.mark.parametrize("after", [0, 29, 31])
 def test_dialog_due_for_another_reason_is_not_pinged(after):
-    record = talking(at.PING_CALLER)
-    record.due = T0 + after if after > 30 else T0
+    record = confirmed_record(at.PING_CALLER)
+    record.next_check_at = T0 + after if after > 30 else T0
     assert pings_due(record, T0 + after, EVERY) == []
 
 
 def test_cancel_race_ends_call_only_with_end_on_race_flag():
-    record = talking(at.RACE | at.END_ON_RACE)
-    assert record.due == T0 + 5
-    assert end_due(record, T0 + 4, EVERY) == EndReason.NONE
-    assert end_due(record, T0 + 5, EVERY) == EndReason.SIP_RACE_CONDITION
-    assert end_due(talking(at.RACE), T0 + 5, EVERY) == EndReason.NONE
+    record = confirmed_record(at.RACE | at.END_ON_RACE)
+    assert record.next_check_at == T0 + 5
+    assert due_end_reason(record, T0 + 4, EVERY) == EndReason.NONE
+    assert due_end_reason(record, T0 + 5, EVERY) == EndReason.SIP_RACE_CONDITION
+    assert due_end_reason(confirmed_record(at.RACE), T0 + 5, EVERY) == EndReason.NONE
 
 
 def test_requested_termination_is_due_immediately_in_any_state():
-    record = talking(at.END_WANTED)
+    record = confirmed_record(at.END_REQUESTED)
     record.end_reason = EndReason.FAILED
-    assert record.due == T0
+    assert record.next_check_at == T0
     for state in (DialogState.EARLY, DialogState.CONFIRMED):
         record.state = state
-        assert end_due(record, T0, EVERY) == EndReason.FAILED
+        assert due_end_reason(record, T0, EVERY) == EndReason.FAILED
 
 
 def test_2xx_does_not_change_reason_of_requested_termination(hands):
     dialog = hands.create()
-    assert dialog.change(partial(want_end, now=T0))
-    dialog.answered(response(200), b"s:2", b"192.0.2.2:5060")
+    assert dialog.edit_record(partial(mark_for_termination, now=T0))
+    dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     record = dialog.record()
-    assert (record.end_reason, record.due) == (EndReason.MI_TERMINATION, WALL_MS // 1_000)
-    assert end_due(dialog.record(), T0, EVERY) == EndReason.MI_TERMINATION
+    assert (record.end_reason, record.next_check_at) == (EndReason.MI_TERMINATION, WALL_MS // 1_000)
+    assert due_end_reason(dialog.record(), T0, EVERY) == EndReason.MI_TERMINATION
 
 
 def test_ended_dialog_is_kept_for_late_messages_and_pending_work():
     """For a bridged leg of a transfer, the pending work is the next check by a worker."""
     record = DialogRecord(b"call\0tag", state=DialogState.DELETED, ended_ms=T0 * 1000)
-    assert next_due(record, T0, EVERY) == T0 + 7
+    assert next_check_time(record, T0, EVERY) == T0 + 7
     assert [may_be_removed(record, T0 + now, EVERY) for now in (6, 7)] == [False, True]
-    at_once = Intervals(delete_delay=0)
-    for flag, due, patience in ((at.BYES_OPEN, 12, 40), (at.MEDIA, 12, 300), (at.JOINT, 0, 5)):
+    at_once = DialogIntervals(delete_delay=0)
+    for flag, due, patience in (
+        (at.BYES_PENDING, 12, 40),
+        (at.MEDIA, 12, 300),
+        (at.HAS_BRIDGE_STATE, 0, 5),
+    ):
         record.flags = flag
-        assert next_due(record, T0 + 9, at_once) == T0 + due
+        assert next_check_time(record, T0 + 9, at_once) == T0 + due
         seconds = (patience - 1, patience)
         assert [may_be_removed(record, T0 + now, at_once) for now in seconds] == [False, True]
 
 
 def test_nearly_full_table_keeps_live_calls_and_newest_tombstones(tmp_path):
-    hands = Hands(tmp_path, replicated=True)
-    sweep, store = Sweep(hands.one), hands.one.store
+    hands = TrackerPair(tmp_path, replicated=True)
+    sweep, store = DialogSweep(hands.one), hands.one.store
     calls, crowded = [], []
     for number in range(90):
         calls.append(hands.create(number))
-        crowded.append(sweep.is_crowded)
+        crowded.append(sweep.is_table_nearly_full)
     assert crowded.count(False) == 75
     for each in calls[:10]:
-        assert each.failed(486)
-    assert all(store.clear(each.key) for each in calls[:4])
+        assert each.on_failure(486)
+    assert all(store.release_if_finished(each.key) for each in calls[:4])
     store.set_time(WALL_MS + 1_000)
-    assert sweep.sweep_graves(0) == 0
-    assert sweep.sweep_graves(1 << 62) == 4, "which every node knows"
-    assert store.clear(calls[4].key)
+    assert sweep.sweep_tombstones(0) == 0
+    assert sweep.sweep_tombstones(1 << 62) == 4, "which every node knows"
+    assert store.release_if_finished(calls[4].key)
     store.set_time(WALL_MS + 3_000)
-    assert (sweep.sweep_graves(0), hands.table.count) == (1, 85)
+    assert (sweep.sweep_tombstones(0), hands.table.count) == (1, 85)
     assert hands.count("sipherd:dialogs_forgotten") == 1
 
 
 def test_only_gateway_channels_are_divided_between_nodes(hands):
     """An operator's profile with the same name as a built-in one keeps its declared behaviour."""
-    profiles = Profiles(hands.members, ("user",), ("parked",), divided=True)
+    profiles = Profiles(hands.members, ("user",), ("parked",), uses_quotas=True)
     keys = [profiles.key(*each) for each in ((b"user", b"a"), (b"parked", b""), (b"gateway", b"a"))]
-    assert [profiles.enter(key, bytes(16), 1, 5, 0) for key in keys] == [True, True, False]
+    assert [profiles.add_member(key, bytes(16), 1, 5, 0) for key in keys] == [True, True, False]
 
 
 def test_profile_values_exclude_profile_with_longer_name(hands):
     profiles = Profiles(hands.members, ("user", "users"), ())
     for name in (b"user", b"users"):
-        assert profiles.enter(profiles.key(name, b"of " + name), bytes(16), 1, 0, 0)
+        assert profiles.add_member(profiles.key(name, b"of " + name), bytes(16), 1, 0, 0)
     assert profiles.values(b"user", 0) == [(b"of user", 1)]
     assert profiles.size(b"user", None, 0) == 1

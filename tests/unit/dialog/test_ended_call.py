@@ -7,10 +7,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, encode
-from proxy.dialog.ended_call import address_in, event_of, keep_answered
-from proxy.dialog.layout import WITHHELD_FROM
-from proxy.shm.event_file import SMALLEST
-from proxy.shm.history import LONGEST, Event, EventKind, History
+from proxy.dialog.ended_call import call_history_event, log_answered_call, user_at_host
+from proxy.dialog.layout import ANONYMOUS_FROM
+from proxy.shm.event_file import MIN_FILE_BYTES
+from proxy.shm.history import MAX_TEXT_BYTES, EventKind, History, HistoryEvent
 
 URIS = st.builds(
     b"".join,
@@ -32,32 +32,34 @@ def test_fast_path_and_general_path_store_same_event(caller, callee, source, cal
     record.answered_ms = record.created_ms + 5_000
     record.ended_ms = record.answered_ms + talked_ms
     record.from_uri, record.to_uri, record.source, record.state = caller, callee, source, 5
-    short, general = (History.create(None, SMALLEST) for _ in range(2))
-    body = keep_answered(short.ring, record.key, encode(record), 7)
-    event = event_of(record)._replace(node=7)
-    assert Event.decode(body) == Event.decode(event.encode())
+    short, general = (History.create(None, MIN_FILE_BYTES) for _ in range(2))
+    body = log_answered_call(short.ring, record.key, encode(record), 7)
+    event = call_history_event(record)._replace(node=7)
+    assert HistoryEvent.decode(body) == HistoryEvent.decode(event.encode())
     assert general.add(event)
-    assert keep_answered(short.ring, record.key, encode(record), 7) == body, "after a death: once"
+    assert log_answered_call(short.ring, record.key, encode(record), 7) == body, (
+        "after a death: once"
+    )
     record.created_ms += 1  # another call with the same key
-    assert keep_answered(short.ring, record.key, encode(record), 7) != body
-    assert general.add(event_of(record)._replace(node=7))
-    for name in event.names:
-        assert short.find(name, 9) == general.find(name, 9)
+    assert log_answered_call(short.ring, record.key, encode(record), 7) != body
+    assert general.add(call_history_event(record)._replace(node=7))
+    for name in event.search_keys:
+        assert short.search(name, 9) == general.search(name, 9)
 
 
 def test_event_names_rejecting_party_unless_call_was_answered():
     record = DialogRecord(b"c\0t", created_ms=1_000, ended_ms=9_000, end_code=480)
     record.from_uri, record.to_uri, record.source = b"sip:a@x", b"sip:b@x", b"192.0.2.1:5060"
-    record.refuser, record.phrase, record.hidden_account = b"policy", b"No", b"c@x"
+    record.rejected_by, record.phrase, record.hidden_account = b"policy", b"No", b"c@x"
     record.gateways, record.sent_number, record.transferred_by = b"one two", b"+49", b"t@x"
     texts = b"a@x", b"b@x", b"192.0.2.1:5060", b"c", b"policy", b"No", b"one two", b"+49"
-    event = Event(EventKind.CALL, 1_000, *texts, 480, account=b"c@x", transferred_by=b"t@x")
-    assert event_of(record) == event
+    event = HistoryEvent(EventKind.CALL, 1_000, *texts, 480, account=b"c@x", transferred_by=b"t@x")
+    assert call_history_event(record) == event
     record.answered_ms = 4_000
     event = event._replace(refuser=b"", phrase=b"", code=200, duration_ms=5_000)
-    assert event_of(record) == event
-    record.flags = WITHHELD_FROM
-    assert event_of(record) == event._replace(who=b"c@x", account=b"")
+    assert call_history_event(record) == event
+    record.flags = ANONYMOUS_FROM
+    assert call_history_event(record) == event._replace(who=b"c@x", account=b"")
 
 
 @pytest.mark.parametrize(
@@ -70,8 +72,8 @@ def test_event_names_rejecting_party_unless_call_was_answered():
         (b"sip:example.com", b"example.com"),
         (b"alice@example.com", b"alice@example.com"),
         (b"sip:a@192.0.2.9:9090", b"a@192.0.2.9"),
-        (b"sip:" + b"x" * 300, b"x" * LONGEST),
+        (b"sip:" + b"x" * 300, b"x" * MAX_TEXT_BYTES),
     ],
 )
 def test_address_is_extracted_from_uri(uri, address):
-    assert address_in(uri) == address
+    assert user_at_host(uri) == address

@@ -5,21 +5,21 @@ from __future__ import annotations
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.layout import HEAD, LATER
+from proxy.dialog.layout import EXTENSIONS, HEADER_BYTES
 from proxy.dialog.record import with_string
 from proxy.dialog.topology_hiding import (
     TO_CALLEE,
     TO_CALLER,
-    Hidden,
-    contact_here,
-    counted,
-    hidden_in,
-    is_between,
-    nameless,
-    noted,
-    with_parameters,
+    HidingState,
+    build_hiding_contact,
+    cseq_offset_update,
+    hiding_state_for_bridge,
+    hiding_state_update,
+    is_b2bua_record,
+    read_hiding_state,
+    restore_hiding_parameters,
 )
-from proxy.shm.named_values import listed, pairs
+from proxy.shm.named_values import decode_pairs, encode_pairs
 
 OURS = b"<sip:192.0.2.100:5060;lr;did=1.2.3>"
 CONTACT = b"sip:bob@10.0.0.7:5062"
@@ -39,75 +39,95 @@ CONTACT = b"sip:bob@10.0.0.7:5062"
     ],
 )
 def test_contact_points_to_proxy_and_identifies_dialog(flags, info, uri):
-    assert contact_here(Hidden(flags, ours=OURS), TO_CALLEE, CONTACT, info) == b"<%b>" % uri
+    assert (
+        build_hiding_contact(HidingState(flags, own_routes=OURS), TO_CALLEE, CONTACT, info)
+        == b"<%b>" % uri
+    )
     if b"n" in flags:  # restores the real URI parameters; the user part only carried them
-        plain = contact_here(Hidden(b"t", ours=OURS), TO_CALLEE, CONTACT, info)
-        assert b"<%b>" % with_parameters(uri) == plain
+        plain = build_hiding_contact(HidingState(b"t", own_routes=OURS), TO_CALLEE, CONTACT, info)
+        assert b"<%b>" % restore_hiding_parameters(uri) == plain
 
 
 def test_missing_contact_yields_no_user_part():
     """The other party still receives its BYE."""
-    assert contact_here(Hidden(b"tub", ours=OURS), TO_CALLEE, b"") == b"<sip:192.0.2.100>"
+    assert (
+        build_hiding_contact(HidingState(b"tub", own_routes=OURS), TO_CALLEE, b"")
+        == b"<sip:192.0.2.100>"
+    )
 
 
 def test_each_party_sees_proxy_address_on_its_own_network():
-    hidden = Hidden(b"t", ours=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:50601;lr;did=1.2.3>")
-    to_caller, to_callee = (contact_here(hidden, to, CONTACT) for to in (TO_CALLER, TO_CALLEE))
+    hidden = HidingState(
+        b"t", own_routes=b"<sip:10.0.0.1;lr;did=1.2.3>, <sip:203.0.113.1:50601;lr;did=1.2.3>"
+    )
+    to_caller, to_callee = (
+        build_hiding_contact(hidden, to, CONTACT) for to in (TO_CALLER, TO_CALLEE)
+    )
     assert to_caller == b"<sip:10.0.0.1;did=1.2.3;th=1>", "the callee reads it"
     assert to_callee == b"<sip:203.0.113.1:50601;did=1.2.3;th=2>"
 
 
 @pytest.mark.parametrize("uri", [b"sip:bob@h", b"sip:bob.th.2@h", b"sip:h;x=.th.1"])
 def test_foreign_contacts_are_unchanged(uri):
-    assert with_parameters(uri) == uri
+    assert restore_hiding_parameters(uri) == uri
 
 
 def test_cseq_offset_is_tracked_per_direction():
-    hidden = Hidden(b"tb7/3")
-    assert (hidden.shift(to_callee=True), hidden.shift(to_callee=False)) == (7, 3)
-    assert Hidden(b"tb7").shift(to_callee=False) == 0
-    assert Hidden(b"t7/3").shift(to_callee=True) == 0
-    assert [Hidden(flags).is_uncounted() for flags in (b"tb7", b"tb7/3", b"t7")] == [1, 0, 0]
+    hidden = HidingState(b"tb7/3")
+    assert (hidden.cseq_offset(to_callee=True), hidden.cseq_offset(to_callee=False)) == (7, 3)
+    assert HidingState(b"tb7").cseq_offset(to_callee=False) == 0
+    assert HidingState(b"t7/3").cseq_offset(to_callee=True) == 0
+    assert [
+        HidingState(flags).needs_callee_cseq_offset() for flags in (b"tb7", b"tb7/3", b"t7")
+    ] == [1, 0, 0]
 
 
 @pytest.mark.parametrize(("generated", "used"), [(0, 69), (5, 0)])
 def test_cseq_continues_after_locally_generated_request(generated, used):
     """Otherwise the callee's first request is forwarded with CSeq 1."""
-    record = DialogRecord(b"x\0a", callees=[Leg(b"b", caller_generated=generated)])
-    record.hidden = listed([(b"", b"tb7 "), (b"b", OURS)])
+    record = DialogRecord(b"x\0a", callees=[Leg(b"b", caller_generated_cseq=generated)])
+    record.topology_hiding = encode_pairs([(b"", b"tb7 "), (b"b", OURS)])
     payload = with_string(
-        encode(record), LATER, listed(list(counted(encode(record), HEAD, 70).items()))
+        encode(record),
+        EXTENSIONS,
+        encode_pairs(list(cseq_offset_update(encode(record), HEADER_BYTES, 70).items())),
     )
-    hidden = hidden_in(payload, HEAD)
-    assert (hidden.shift(to_callee=False), hidden.is_uncounted()) == (used, False)
+    hidden = read_hiding_state(payload, HEADER_BYTES)
+    assert (hidden.cseq_offset(to_callee=False), hidden.needs_callee_cseq_offset()) == (used, False)
 
 
 def test_latest_response_of_callee_determines_its_route():
     record = DialogRecord(b"x\0a", callees=[Leg(b"b")])
     for ours in (b"<sip:early;lr>", OURS):
-        hidden = Hidden(b"t", b"pbx", ours)
-        record.hidden = noted(encode(record), b"b", hidden, b"")[b"hidden"]
-    assert hidden_in(encode(record), HEAD).texts() == hidden.texts()
-    assert noted(encode(record), b"b", hidden, b"") == {}
-    assert not is_between(encode(record)), "the letters of a prefix are no flags"
+        hidden = HidingState(b"t", b"pbx", ours)
+        record.topology_hiding = hiding_state_update(encode(record), b"b", hidden, b"")[b"hidden"]
+    assert read_hiding_state(encode(record), HEADER_BYTES).to_fields() == hidden.to_fields()
+    assert hiding_state_update(encode(record), b"b", hidden, b"") == {}
+    assert not is_b2bua_record(encode(record)), "the letters of a prefix are no flags"
 
 
 def test_party_moved_to_another_call_keeps_routes_but_no_identifiers():
     ways = [OURS, b"<sip:caller;lr>", b"<sip:callee;lr>"]
-    assert nameless(Hidden(b"tub7", b"th", *ways)).texts() == [b"t", b"", *ways]
+    assert hiding_state_for_bridge(HidingState(b"tub7", b"th", *ways)).to_fields() == [
+        b"t",
+        b"",
+        *ways,
+    ]
 
 
 def test_many_early_dialogs_leave_space_in_record_for_2xx():
     record = DialogRecord(b"x\0a", callees=[Leg(b"0")])
-    record.hidden = listed([(b"0\0", b"/6")])
+    record.topology_hiding = encode_pairs([(b"0\0", b"/6")])
     for number in range(100):
-        fields = noted(encode(record), b"%d" % number, Hidden(b"tb", ours=OURS), b"")
-        record.hidden = fields[b"hidden"]
-    known = dict(pairs(record.hidden))
+        fields = hiding_state_update(
+            encode(record), b"%d" % number, HidingState(b"tb", own_routes=OURS), b""
+        )
+        record.topology_hiding = fields[b"hidden"]
+    known = dict(decode_pairs(record.topology_hiding))
     assert {b"", b"0", b"0\0", b"99"} <= set(known)
     assert len(known) < 40
 
 
 def test_user_part_may_resemble_encoded_parameters():
     uri = b"sip:dr.th.did.x.did.1.2.3.th.2@192.0.2.100"
-    assert with_parameters(uri) == b"sip:192.0.2.100;did=1.2.3;th=2"
+    assert restore_hiding_parameters(uri) == b"sip:192.0.2.100;did=1.2.3;th=2"

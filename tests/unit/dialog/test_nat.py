@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.nat import caller_reached_at, is_inside, reached_at, sender_reached_at
+from proxy.dialog.nat import (
+    caller_real_address,
+    is_private_address,
+    real_address_for_contact,
+    sender_real_address,
+)
 from tests.scenarios.world import address
 from tests.unit.routing.bench import request
 
@@ -41,7 +46,7 @@ CONNECTED = f"{SEEN};transport=tcp;flow=7"
     ],
 )
 def test_reachable_address_of_contact(contact, told, seen, reached):
-    assert reached_at(contact, told, address(seen)) == reached.encode()
+    assert real_address_for_contact(contact, told, address(seen)) == reached.encode()
 
 
 @pytest.mark.parametrize(
@@ -65,22 +70,22 @@ def test_reachable_address_of_contact(contact, told, seen, reached):
 )
 def test_nat_of_sender_is_detected_from_via(seen, vias, contact, reached):
     message = request(vias=tuple(vias.split()), headers=f"Contact: <sip:a@{contact}>")
-    found = sender_reached_at(f"sip:a@{contact}".encode(), message, address(seen))
-    assert found == caller_reached_at(message, address(seen)) == reached.encode()
+    found = sender_real_address(f"sip:a@{contact}".encode(), message, address(seen))
+    assert found == caller_real_address(message, address(seen)) == reached.encode()
 
 
 @pytest.mark.parametrize("headers", ["", "Record-Route: <sip:p;lr>|Contact: <sip:a@192.168.1.7>"])
 def test_caller_nat_detection_needs_contact_and_no_record_route(headers):
     message = request(vias=("192.168.1.7",), headers=headers)
-    assert caller_reached_at(message, address(SEEN)) == b""
+    assert caller_real_address(message, address(SEEN)) == b""
 
 
 def test_private_address_ranges():
     inside = b"10.0.0.1 127.0.0.1 169.254.1.1 172.16.0.1 172.31.255.255 192.168.0.1 100.64.0.1"
     inside += b" 100.127.0.1 ::1 [fe80::1] febf::1 fd00::1"
-    assert [host for host in inside.split() if not is_inside(host)] == []
+    assert [host for host in inside.split() if not is_private_address(host)] == []
     outside = b"11.0.0.1 169.255.1.1 172.15.0.1 172.32.0.1 192.169.0.1 100.63.0.1 100.128.0.1"
     outside += (
         b" 101.64.0.1 203.0.113.1 h \xff 10.1 10.pbx.example.com 172.x.0.1 100.x.0.1 2001:db8::1"
     )
-    assert [host for host in (b"", *outside.split()) if is_inside(host)] == []
+    assert [host for host in (b"", *outside.split()) if is_private_address(host)] == []

@@ -11,27 +11,27 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from proxy.dialog import layout
-from proxy.dialog.decoded import DialogRecord, Form, Leg, decode, encode, later
+from proxy.dialog.decoded import DialogRecord, Leg, RecordLayout, decode, encode, extension_field
 from proxy.dialog.record import (
-    begin,
+    dialog_key,
+    dialog_string,
     did_text,
     find_leg,
-    is_sound,
-    key_of,
+    gauge_units,
+    is_well_formed,
     leg_string,
-    string,
-    units_of,
+    new_dialog_record,
     with_leg,
     with_leg_string,
     with_string,
 )
 from proxy.dialog.record_checks import is_plausible_record
-from proxy.dialog.replica import DialogCodec, buried
+from proxy.dialog.replica import DialogCodec, make_dialog_tombstone
 from proxy.errors import CorruptRecord
 from proxy.limits import bounds
-from proxy.shm.named_values import listed, pairs, value_of
+from proxy.shm.named_values import decode_pairs, encode_pairs, find_pair_value
 
-KEY = key_of(b"a84b4c76e66710@pc33.example.com", b"1928301774")
+KEY = dialog_key(b"a84b4c76e66710@pc33.example.com", b"1928301774")
 
 
 def full() -> DialogRecord:
@@ -39,7 +39,7 @@ def full() -> DialogRecord:
         key=KEY,
         node=7,
         epoch=0x68E4F2A1,
-        counter=2**40 + 5,
+        did_number=2**40 + 5,
         state=4,
         version=2**63 + 1,
         owner=8,
@@ -48,7 +48,7 @@ def full() -> DialogRecord:
         ended_ms=3,
         timeout_at=4,
         lifetime=5,
-        due=6,
+        next_check_at=6,
         flags=7,
         user_flags=8,
         invite_cseq=9,
@@ -70,12 +70,12 @@ def full() -> DialogRecord:
 def test_record_round_trip():
     record = full()
     payload = encode(record)
-    assert is_sound(payload)
+    assert is_well_formed(payload)
     assert decode(KEY, payload) == record
     assert record.did == "7.68e4f2a1.10000000005"
     assert did_text(payload) == record.did.encode()
     assert record.call_id == b"a84b4c76e66710@pc33.example.com"
-    assert record.end_words == "Upstream BYE"
+    assert record.end_reason_text == "Upstream BYE"
 
 
 @given(st.integers(0, 2**64 - 1), st.integers(0, 2**32 - 1), st.integers(1, 0xFFFF))
@@ -84,7 +84,7 @@ def test_dialog_id_text_is_same_from_payload_and_record(counter, epoch, node):
     """A counter with the highest bit set is an OpenSIPS `dlg_id`."""
     edges = 0x8000_0010_0000_0010, 0x8000_000F_0000_000F
     for number in (counter & ~(1 << 63), counter | 1 << 63, *edges):
-        record = DialogRecord(KEY, node=node, epoch=epoch, counter=number, state=1)
+        record = DialogRecord(KEY, node=node, epoch=epoch, did_number=number, state=1)
         assert did_text(encode(record)) == record.did.encode()
 
 
@@ -93,16 +93,22 @@ def test_new_payload_equals_encoded_record():
         b"",
     ) * 3
     wide, narrow = (2**63 + 11, 2**15 + 3, 2**40 + 12), [2**31 - n for n in range(13, 18)]
-    payload = begin(bytes(range(14)) + b"\0\0", *wide, *narrow, strings)
+    payload = new_dialog_record(bytes(range(14)) + b"\0\0", *wide, *narrow, strings)
     record = decode(KEY, payload)
     assert encode(record) == payload
     assert (record.state, record.version, record.owner, record.created_ms) == (1, *wide)
-    assert [record.due, record.lifetime, record.flags, record.invite_cseq, record.branch] == narrow
+    assert [
+        record.next_check_at,
+        record.lifetime,
+        record.flags,
+        record.invite_cseq,
+        record.branch,
+    ] == narrow
     assert record.caller.contact == b"sip:a@h"
 
 
 def test_legs_are_added_and_found():
-    payload = begin(
+    payload = new_dialog_record(
         bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"from", b"to", b"", b"", b"", b"", b"", b"")
     )
     assert find_leg(payload, b"") == -1
@@ -110,13 +116,13 @@ def test_legs_are_added_and_found():
         payload = with_leg(
             payload, 2, number, number, b"tag%d" % number, b"c", b"", b"s", b"d", b""
         )
-        assert is_sound(payload)
+        assert is_well_formed(payload)
     for number in range(5):
         at = find_leg(payload, b"tag%d" % number)
-        assert at == layout.HEAD + number * layout.LEG
+        assert at == layout.HEADER_BYTES + number * layout.LEG_BYTES
         assert leg_string(payload, at, layout.LEG_TAG) == b"tag%d" % number
     assert find_leg(payload, b"tag") == find_leg(payload, b"tag55") == -1
-    assert string(payload, layout.TO_URI) == b"to"
+    assert dialog_string(payload, layout.TO_URI) == b"to"
 
 
 def test_record_may_exceed_64_kib():
@@ -129,7 +135,7 @@ def test_record_may_exceed_64_kib():
     record.callees.append(last)
     assert payload == encode(record)
     leg = find_leg(payload, b"last")
-    assert leg == layout.HEAD + 15 * layout.LEG
+    assert leg == layout.HEADER_BYTES + 15 * layout.LEG_BYTES
     record.to_uri, last.contact = b"sip:x", b"sip:y"
     payload = with_string(payload, layout.TO_URI, b"sip:x")
     payload = with_leg_string(payload, leg, layout.LEG_CONTACT, b"sip:y")
@@ -139,9 +145,13 @@ def test_record_may_exceed_64_kib():
     assert not is_plausible_record(encode(record))
     beyond = bytearray(payload)
     beyond[leg + layout.LEG_AT_STRINGS + 2] += 1
-    assert not is_sound(bytes(beyond))
-    assert DialogCodec().sound(bytes(buried(encode(replace(record, state=5)))))
-    assert is_sound(begin(bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"x" * 40_000,) * 2))
+    assert not is_well_formed(bytes(beyond))
+    assert DialogCodec().is_valid_body(
+        bytes(make_dialog_tombstone(encode(replace(record, state=5))))
+    )
+    assert is_well_formed(
+        new_dialog_record(bytes(16), 1, 1, 1, 1, 1, 0, 1, 0, (b"x" * 40_000,) * 2)
+    )
 
 
 def test_any_string_field_can_be_replaced_in_payload():
@@ -161,7 +171,9 @@ def test_any_string_field_can_be_replaced_in_payload():
         if record.callees and draw.random() < 0.6:
             which = draw.randrange(len(record.callees))
             field, name = draw.choice(((1, "contact"), (2, "routes"), (3, "socket")))
-            payload = with_leg_string(payload, layout.HEAD + which * layout.LEG, field, value)
+            payload = with_leg_string(
+                payload, layout.HEADER_BYTES + which * layout.LEG_BYTES, field, value
+            )
             setattr(record.callees[which], name, value)
         else:
             field, name = draw.choice(((0, "from_uri"), (1, "to_uri"), (5, "sharing_tag")))
@@ -174,14 +186,14 @@ def test_any_string_field_can_be_replaced_in_payload():
 class NextLeg(Leg):
     """A `Leg` with an extra field, as a future version might define it."""
 
-    colour: bytes = later(b"colour")
+    colour: bytes = extension_field(b"colour")
 
 
 def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
-    form = Form(NextLeg, layout.LEG_STRINGS)
-    texts = form.write(bytearray(layout.LEG), NextLeg(b"bob", colour=b"red"))
+    form = RecordLayout(NextLeg, layout.LEG_STRING_COUNT)
+    texts = form.write(bytearray(layout.LEG_BYTES), NextLeg(b"bob", colour=b"red"))
     record = full()
-    record.callees = [Leg(b"bob", unknown=pairs(texts[-1]))]
+    record.callees = [Leg(b"bob", unknown=decode_pairs(texts[-1]))]
     record.unknown = [(b"weather", b"\r\n" * 3_000), (b"wind", b"")]
     payload = with_leg(encode(record), 2, 1, 1, b"carol", b"c", b"", b"s", b"d", b"")
     payload = with_string(with_string(payload, layout.TO_URI, b"x" * 99), layout.SDP, b"")
@@ -190,29 +202,31 @@ def test_extension_field_is_preserved_by_versions_that_do_not_know_it():
     assert found.unknown == record.unknown
     assert [leg.unknown for leg in found.callees] == [[(b"colour", b"red")], []]
     assert decode(KEY, encode(found)) == found
-    read = form.read(bytes(layout.LEG), lambda at: leg_string(payload, layout.HEAD, at))
+    read = form.read(
+        bytes(layout.LEG_BYTES), lambda at: leg_string(payload, layout.HEADER_BYTES, at)
+    )
     assert NextLeg(**read).colour == b"red"
     for each in (payload, encode(DialogRecord(KEY))):
-        assert not is_plausible_record(with_string(each, layout.LATER, b"no list"))
+        assert not is_plausible_record(with_string(each, layout.EXTENSIONS, b"no list"))
 
 
 def test_tombstone_written_by_0_1_0_is_read_as_ended():
     record = full()
     record.state, record.unknown = 5, [(b"media", b"v=0")]
-    left = buried(encode(record))
-    left[layout.AT_LENGTHS + 2 * layout.LATER] = 11  # that version does not know this length
-    assert DialogCodec().sound(bytes(left))
+    left = make_dialog_tombstone(encode(record))
+    left[layout.AT_LENGTHS + 2 * layout.EXTENSIONS] = 11  # that version does not know this length
+    assert DialogCodec().is_valid_body(bytes(left))
     assert decode(KEY, bytes(left)).unknown == []
-    assert string(bytes(left), layout.LATER) == b""
+    assert dialog_string(bytes(left), layout.EXTENSIONS) == b""
 
 
 def test_corruption_is_detected():
     payload = encode(full())
     for size in range(len(payload)):
-        assert not is_sound(payload[:size])
-    for where in (layout.AT_STATE, layout.HEAD + layout.LEG + layout.LEG_STATE):
+        assert not is_well_formed(payload[:size])
+    for where in (layout.AT_STATE, layout.HEADER_BYTES + layout.LEG_BYTES + layout.LEG_STATE):
         states = [payload[:where] + bytes([state]) + payload[where + 1 :] for state in range(7)]
-        assert [*map(is_sound, states)] == [False, *[True] * 5, False]
+        assert [*map(is_well_formed, states)] == [False, *[True] * 5, False]
     draw = random.Random(4)
     for _ in range(3000):
         bad = bytearray(payload)
@@ -229,7 +243,7 @@ def test_legs_with_overlapping_strings_are_rejected():
     """Changing one leg's strings would corrupt those of the other leg."""
     payload = bytearray(encode(DialogRecord(KEY, callees=[Leg(b"a", state=2)] * 2)))
     assert is_plausible_record(bytes(payload))
-    payload[layout.HEAD + layout.LEG_AT_STRINGS] += 1
+    payload[layout.HEADER_BYTES + layout.LEG_AT_STRINGS] += 1
     assert not is_plausible_record(bytes(payload))
 
 
@@ -237,11 +251,14 @@ def test_oversized_fields_are_rejected():
     payload, long = encode(full()), b"x" * 0x10000
     for field in (layout.FROM_URI, layout.TO_URI):
         grown = with_string(payload, field, long[1:])
-        assert (string(grown, field), decode(KEY, grown).callees) == (long[1:], full().callees)
+        assert (dialog_string(grown, field), decode(KEY, grown).callees) == (
+            long[1:],
+            full().callees,
+        )
         with pytest.raises(CorruptRecord, match="longer than 65535"):
             with_string(payload, field, long)
     assert decode(KEY, encode(DialogRecord(KEY, to_uri=long[1:]))).to_uri == long[1:]
-    assert is_sound(with_leg(payload, 2, 1, 1, b"tag", b"", long[1:], b"", b"", b""))
+    assert is_well_formed(with_leg(payload, 2, 1, 1, b"tag", b"", long[1:], b"", b"", b""))
     with pytest.raises(CorruptRecord, match="longer than 65535"):
         with_leg(payload, 2, 1, 1, b"tag", b"", long, b"", b"", b"")
     for name, value in (("from_uri", long), ("profiles", [(b"p", b"%d" % n) for n in range(256)])):
@@ -253,15 +270,17 @@ def test_oversized_fields_are_rejected():
 
 def test_name_value_list_encoding():
     some = [(b"a", b"1"), (b"", b""), (b"b" * 255, b"\0" * 0xFFFF)]
-    assert pairs(listed(some)) == some
-    assert [value_of(listed(some), name) for name, _ in some] == [value for _, value in some]
-    assert value_of(listed(some), b"c") is None
+    assert decode_pairs(encode_pairs(some)) == some
+    assert [find_pair_value(encode_pairs(some), name) for name, _ in some] == [
+        value for _, value in some
+    ]
+    assert find_pair_value(encode_pairs(some), b"c") is None
     for size in range(1, 7):
-        for read in (pairs, partial(value_of, name=b"ab")):
+        for read in (decode_pairs, partial(find_pair_value, name=b"ab")):
             with pytest.raises(CorruptRecord):
-                read(listed([(b"ab", b"cd")])[:size])
+                read(encode_pairs([(b"ab", b"cd")])[:size])
     with pytest.raises(CorruptRecord):
-        listed([(b"x" * 256, b"")])
+        encode_pairs([(b"x" * 256, b"")])
 
 
 def test_peers_accept_record_with_maximum_length_names():
@@ -278,4 +297,4 @@ def test_peers_accept_record_with_maximum_length_names():
 
 
 def test_gauge_units_per_dialog_state():
-    assert [units_of(state) for state in range(1, 6)] == [0, 1, 1 << 16, 1 << 16, 0]
+    assert [gauge_units(state) for state in range(1, 6)] == [0, 1, 1 << 16, 1 << 16, 0]

@@ -11,19 +11,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.cluster.store import Horizon
+from proxy.cluster.store import ReplicationHorizon
 from proxy.dialog import layout as at
-from proxy.dialog.deadlines import Intervals
+from proxy.dialog.deadlines import DialogIntervals
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import Profiles
 from proxy.dialog.record_checks import is_plausible, is_plausible_key
-from proxy.dialog.replica import DialogCodec, buried, is_buried
+from proxy.dialog.replica import DialogCodec, is_dialog_tombstone, make_dialog_tombstone
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import DialogStore, is_abandoned
-from proxy.dialog.sweep import Sweep
-from proxy.dialog.tracker import Tracker
+from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.tracker import DialogTracker
 from proxy.limits import bounds
 from proxy.limits import counters as ids
 from proxy.shm.cluster_page import ClusterPage
@@ -32,9 +32,9 @@ from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.words import put_u32
 from proxy.versions.hlc import HybridClock
-from proxy.versions.record_codec import joined
+from proxy.versions.record_codec import merge_peer_record
 from tests.unit.dialog.test_dialog import WALL_MS, invite, response
-from workers.control.commands.dialog_base import want_end
+from workers.control.commands.dialog_base import mark_for_termination
 
 FORM = DialogCodec()
 KEY = b"call\0from"
@@ -47,7 +47,7 @@ def record(**more: Any) -> DialogRecord:
         KEY,
         node=1,
         epoch=7,
-        counter=3,
+        did_number=3,
         state=DialogState.CONFIRMED,
         version=9 << 16,
         owner=1,
@@ -82,13 +82,13 @@ def record_of(
         version=version,
         owner=owner,
         created_ms=CREATED + created,
-        counter=counter,
+        did_number=counter,
         answered_ms=CREATED + 9 if answered else 0,
         state=DialogState.DELETED if end else DialogState.CONFIRMED,
-        flags=at.SEALED if end > 1 else 0,
+        flags=at.CDR_STARTED if end > 1 else 0,
         user_flags=flags,
     )
-    return bytes(buried(made)) if end == 3 else made
+    return bytes(make_dialog_tombstone(made)) if end == 3 else made
 
 
 BODIES = st.builds(
@@ -105,7 +105,7 @@ BODIES = st.builds(
 
 @given(BODIES, BODIES)
 def test_merge_is_commutative(a, b):
-    assert FORM.sound(a)
+    assert FORM.is_valid_body(a)
     assert FORM.merge(a, b) == FORM.merge(b, a)
 
 
@@ -124,8 +124,8 @@ def test_merge_is_idempotent(a, b):
 
 @given(BODIES, BODIES)
 def test_different_records_have_different_stamps(a, b):
-    assert (FORM.stamps(a) == FORM.stamps(b)) == (a == b)
-    live, dead = FORM.stamps(a)
+    assert (FORM.fingerprints(a) == FORM.fingerprints(b)) == (a == b)
+    live, dead = FORM.fingerprints(a)
     is_over = decode(KEY, a).state == DialogState.DELETED
     assert (live == 0, dead == 0) == (is_over, not is_over)
 
@@ -139,14 +139,14 @@ def test_different_records_have_different_stamps(a, b):
         # a node partitioned during ringing gave up the call after another node saw it answered
         (body(version=1), ended(version=2, answered_ms=0)),
         # the CDR is being written, so updates from a node unaware of that are ignored
-        (ended(version=1, flags=at.SEALED), body(version=2)),
-        (bytes(buried(ended(version=1))), ended(version=2, flags=at.SEALED)),
+        (ended(version=1, flags=at.CDR_STARTED), body(version=2)),
+        (bytes(make_dialog_tombstone(ended(version=1))), ended(version=2, flags=at.CDR_STARTED)),
         # a new call with the same key
-        (body(version=1, created_ms=CREATED + 1), bytes(buried(ended(version=2)))),
+        (body(version=1, created_ms=CREATED + 1), bytes(make_dialog_tombstone(ended(version=2)))),
         # in the same millisecond, on two nodes
         (body(version=1, node=2, answered_ms=0), body(version=2)),
-        (body(version=1, counter=4, answered_ms=0), body(version=2)),
-        (body(counter=4), ended(callees=[Leg(b"to", state=5, flags=at.LEG_HAS_BYE)])),
+        (body(version=1, did_number=4, answered_ms=0), body(version=2)),
+        (body(did_number=4), ended(callees=[Leg(b"to", state=5, flags=at.LEG_HAS_BYE)])),
     ],
 )
 def test_merge_prefers_more_advanced_record(winner, loser):
@@ -173,12 +173,12 @@ def test_call_end_survives_merge_with_higher_version(flags):
     over = ended(version=2, owner=2, callees=[gone(flags)])
     both = FORM.merge(live, over)
     assert both == FORM.merge(over, live)
-    assert FORM.sound(both)
+    assert FORM.is_valid_body(both)
     found = decode(KEY, both)
     assert (found.version, found.user_flags) == (9, 7)
     assert (found.state, found.ended_ms) == (DialogState.DELETED, HUNG_UP)
     assert found.end_reason == EndReason.UPSTREAM_BYE
-    assert found.due == HUNG_UP // 1_000 + 5
+    assert found.next_check_at == HUNG_UP // 1_000 + 5
     assert [leg.state for leg in found.callees] == [DialogState.DELETED] * 2
     for one in (live, over):
         assert FORM.merge(both, one) is both
@@ -216,7 +216,12 @@ def call_of(version: int, owner: int, callees: list[Leg]) -> bytes:
     answered = min((leg.answered_ms for leg in callees if leg.answered_ms), default=0)
     state = max(states, default=DialogState.DELETED if answered else DialogState.EARLY)
     return body(
-        version=version, owner=owner, state=state, answered_ms=answered, callees=callees, due=9
+        version=version,
+        owner=owner,
+        state=state,
+        answered_ms=answered,
+        callees=callees,
+        next_check_at=9,
     )
 
 
@@ -252,7 +257,7 @@ def test_nodes_converge_after_exchanging_records(calls):
     for _ in range(3):
         for here, there in ((0, 1), (1, 2), (2, 0), (1, 0), (2, 1), (0, 2)):
             nodes[here] = FORM.merge(nodes[here], nodes[there])
-            assert FORM.sound(nodes[here])
+            assert FORM.is_valid_body(nodes[here])
     assert nodes[0] == nodes[1] == nodes[2]
     assert FORM.merge(nodes[0], bytes(bytearray(nodes[0]))) is nodes[0]
 
@@ -311,32 +316,34 @@ def test_2xx_after_end_of_call_survives_merge():
 
 
 def test_codec_reports_record_version():
-    assert FORM.newest(body(version=2**64 - 1)) == 2**64 - 1
+    assert FORM.highest_version(body(version=2**64 - 1)) == 2**64 - 1
 
 
 def test_tombstone_keeps_only_identity_and_end_of_call():
     full = ended(flags=at.RACE, branch=77)
-    grave = bytes(buried(full))
-    assert len(grave) == at.HEAD
-    assert FORM.sound(grave)
-    assert is_buried(grave)
-    assert not is_buried(full)
+    grave = bytes(make_dialog_tombstone(full))
+    assert len(grave) == at.HEADER_BYTES
+    assert FORM.is_valid_body(grave)
+    assert is_dialog_tombstone(grave)
+    assert not is_dialog_tombstone(full)
     left, was = decode(KEY, grave), decode(KEY, full)
     assert (left.did, left.version, left.created_ms) == (was.did, was.version, was.created_ms)
     assert (left.answered_ms, left.end_reason, left.branch) == (was.answered_ms, 1, 77)
-    assert left.flags == at.RACE | at.SEALED | at.WRITTEN
+    assert left.flags == at.RACE | at.CDR_STARTED | at.CDR_WRITTEN
     assert (left.profiles, left.callees, left.from_uri) == ([], [], b"")
-    assert left.due == at.NEVER
+    assert left.next_check_at == at.NEVER
     hung_up = Leg(b"to", state=DialogState.DELETED, flags=at.LEG_HAS_BYE)
     assert FORM.merge(grave, ended(callees=[hung_up])) is grave
 
 
 def test_tombstone_is_pruned_once_all_nodes_have_it():
-    grave = bytes(buried(ended(version=7)))
+    grave = bytes(make_dialog_tombstone(ended(version=7)))
     for before, stays in ((7, True), (8, False)):
         assert (FORM.prune(grave, 1, 10**9, 0, before) is grave) == stays
-        assert (joined(FORM, None, grave, Horizon(1, 0, 0, before)) is grave) == stays
-    for other in (body(version=7), ended(version=7), ended(version=7, flags=at.SEALED)):
+        assert (
+            merge_peer_record(FORM, None, grave, ReplicationHorizon(1, 0, 0, before)) is grave
+        ) == stays
+    for other in (body(version=7), ended(version=7), ended(version=7, flags=at.CDR_STARTED)):
         assert FORM.prune(other, 1, 10**9, 0, 8) is other, "somebody has to write its record"
 
 
@@ -354,7 +361,7 @@ def leg_with(**more: Any) -> bytes:
     "hostile",
     [
         b"",
-        bytes(at.HEAD),
+        bytes(at.HEADER_BYTES),
         body()[:-1],
         body(version=0),
         body(owner=0),
@@ -363,36 +370,37 @@ def leg_with(**more: Any) -> bytes:
         body(answered_ms=2**63),
         body(ended_ms=2**62),
         body(end_reason=max(EndReason) + 1),
-        body(invite_cseq=bounds.CSEQ + 1),
+        body(invite_cseq=bounds.MAX_CSEQ + 1),
         body(from_uri=b"sip:a@b\r\nEvil: 1"),
         body(to_uri=b"x" * (bounds.DIALOG_URI_BYTES + 1)),
         body(sharing_tag=b"\0"),
         body(profiles=[(b"n" * 32, b"")]),
         body(profiles=[(b"n", b"%d" % number) for number in range(9)]),
         body(variables={b"%d" % number: b"x" * 1_000 for number in range(9)}),
-        body(callees=[Leg(state=DialogState.EARLY)] * (bounds.DIALOG_LEGS + 1)),
+        body(callees=[Leg(state=DialogState.EARLY)] * (bounds.MAX_DIALOG_LEGS + 1)),
         body(caller=Leg(b"from", b"sip:a@b>\r\n")),
         body(caller=Leg(sdp=b"x" * (bounds.DIALOG_SDP_BYTES + 1))),
         spoilt(at.AT_PROFILES, 1),
         spoilt(at.AT_STATE, 6),
-        spoilt(at.HEAD + at.LEG_LENGTHS + 2 * at.LEG_LATER, 9_999),
-        spoilt(at.HEAD + at.LEG + at.LEG_AT_STRINGS, 0),  # overlaps the strings of other fields
+        spoilt(at.HEADER_BYTES + at.LEG_LENGTHS + 2 * at.LEG_EXTENSIONS, 9_999),
+        # overlaps the strings of other fields
+        spoilt(at.HEADER_BYTES + at.LEG_BYTES + at.LEG_AT_STRINGS, 0),
         leg_with(routes=b"<sip:p;lr>\nRoute: <sip:q>"),
         leg_with(tag=b"t" * (bounds.TAG_BYTES + 1)),
         leg_with(destination=b"\x7f"),
-        leg_with(generated=2**32 - 1),
+        leg_with(generated_cseq=2**32 - 1),
         leg_with(cseq=2**32 - 1),
-        leg_with(caller_since=2**32 - 1),
+        leg_with(caller_shift_base_cseq=2**32 - 1),
         leg_with(ended_ms=2**62),
         leg_with(end_reason=99),
-        body(flags=at.WRITTEN | at.SEALED),
-        body(flags=at.SEALED),
-        ended(flags=at.WRITTEN | at.SEALED),
+        body(flags=at.CDR_WRITTEN | at.CDR_STARTED),
+        body(flags=at.CDR_STARTED),
+        ended(flags=at.CDR_WRITTEN | at.CDR_STARTED),
     ],
 )
 def test_impossible_record_is_rejected(hostile):
-    assert FORM.sound(body())
-    assert not FORM.sound(hostile)
+    assert FORM.is_valid_body(body())
+    assert not FORM.is_valid_body(hostile)
 
 
 def test_record_with_maximum_values_is_accepted():
@@ -403,7 +411,9 @@ def test_record_with_maximum_values_is_accepted():
         "socket": b"s" * 64,
         "sdp": b"\r\n" + b"v" * 4_094,
     }
-    numbers = dict.fromkeys(("cseq", "caller_cseq", "generated", "caller_before"), 2**31 - 1)
+    numbers = dict.fromkeys(
+        ("cseq", "caller_cseq", "generated_cseq", "caller_previous_shift"), 2**31 - 1
+    )
     times = {"answered_ms": last, "ended_ms": last, "end_reason": max(EndReason)}
     leg = Leg(b"t" * 255, state=DialogState.DELETED, destination=b"d" * 64, **sides, **numbers)
     most = ended(
@@ -417,29 +427,29 @@ def test_record_with_maximum_values_is_accepted():
         caller=Leg(b"from", **sides),
         callees=[replace(leg, **times)] * 16,
     )
-    assert FORM.sound(most)
+    assert FORM.is_valid_body(most)
     assert not is_abandoned(body(timeout_at=0), 2**31), "what has no end is never late for it"
 
 
 def test_unterminated_lists_are_rejected():
     for field, blob in ((at.PROFILES, b"\x05n"), (at.VARIABLES, b"\x01n\xff\xff"), (6, b"\x09")):
         whole = body(variables={b"0123456789": b""}, profiles=[(b"0123456789", b"")])
-        start = at.HEAD + 2 * at.LEG
+        start = at.HEADER_BYTES + 2 * at.LEG_BYTES
         for before in range(field):
             start += int.from_bytes(whole[at.AT_LENGTHS + 2 * before :][:2], "little")
         hostile = bytearray(whole)
         hostile[start : start + len(blob)] = blob
-        assert FORM.sound(whole)
-        assert not FORM.sound(bytes(hostile))
+        assert FORM.is_valid_body(whole)
+        assert not FORM.is_valid_body(bytes(hostile))
 
 
 def test_leg_overlapping_extension_fields_of_another_is_rejected():
     first = Leg(b"x", unknown=[(b"colour", b"red")])
     whole = bytearray(body(callees=[first, Leg(b"to")]))
-    assert FORM.sound(bytes(whole))
-    whole[at.HEAD + at.LEG + at.LEG_AT_STRINGS] -= 1
-    assert not FORM.sound(bytes(whole))
-    assert not FORM.sound(body(callees=[first]).replace(b"\x06colour", b"\x60colour"))
+    assert FORM.is_valid_body(bytes(whole))
+    whole[at.HEADER_BYTES + at.LEG_BYTES + at.LEG_AT_STRINGS] -= 1
+    assert not FORM.is_valid_body(bytes(whole))
+    assert not FORM.is_valid_body(body(callees=[first]).replace(b"\x06colour", b"\x60colour"))
 
 
 def test_key_requires_call_id_and_tag():
@@ -458,10 +468,10 @@ def test_every_accepted_record_can_be_decoded(where, value):
     made = bytearray(body())
     put_u32(made, where, value)
     taken = bytes(made)
-    if FORM.sound(taken):
+    if FORM.is_valid_body(taken):
         found = decode(KEY, taken)
-        assert len(found.callees) <= bounds.DIALOG_LEGS
-        assert found.end_words is not None
+        assert len(found.callees) <= bounds.MAX_DIALOG_LEGS
+        assert found.end_reason_text is not None
         assert FORM.merge(taken, bytes(made)) is taken
 
 
@@ -477,24 +487,26 @@ class TwoNodes:
 
     def __init__(self, folder: Path, tag: str = "") -> None:
         self.table = DialogTable.create(str(folder / "dialogs.table"), 100)
-        self.table.begin_epoch(WALL_MS // 1000)
+        self.table.begin_id_epoch(WALL_MS // 1000)
         self.members = ProfileTable.create(None, 100, 1_000)
         self.slots = ProcessTable.create(None, 2, ids.COUNT)
         self.pages = [ClusterPage.create(None, node, ("vip",)) for node in (1, 2)]
         self.one, self.two = (self.tracker(page, tag) for page in self.pages)
 
-    def tracker(self, page: ClusterPage, tag: str) -> Tracker:
-        rules = DialogRules(node=page.node, tag=tag.encode(), intervals=Intervals(delete_delay=5))
+    def tracker(self, page: ClusterPage, tag: str) -> DialogTracker:
+        rules = DialogRules(
+            node=page.node, tag=tag.encode(), intervals=DialogIntervals(delete_delay=5)
+        )
         profiles = Profiles(self.members, (), ())
         counters = self.slots.counters(page.node - 1)
         store = DialogStore(self.table, profiles, rules, HybridClock(), counters, page)
         store.set_time(WALL_MS)
-        return Tracker(store)
+        return DialogTracker(store)
 
     def call(self, tag: bytes = b"") -> Dialog:
         """Create an answered call on node 1."""
         made = self.one.create(invite(), b"s:1", tag=tag)
-        made.answered(response(200), b"s:2", b"192.0.2.2:5060")
+        made.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
         return made
 
     def sweep(self, node: int, after_s: int) -> int:
@@ -503,7 +515,7 @@ class TwoNodes:
         """
         tracker = self.one if node == 1 else self.two
         tracker.store.set_time(WALL_MS + after_s * 1000)
-        Sweep(tracker).sweep()
+        DialogSweep(tracker).sweep()
         rows, _ = self.table.scan(0, 10)
         return rows[0][1][2] if rows else 0
 
@@ -524,53 +536,53 @@ def test_standalone_node_is_responsible_for_all_calls(tmp_path):
     alone = DialogStore(
         store.table, store.profiles, DialogRules(node=9), HybridClock(), store.counters
     )
-    assert alone.acts(nodes.call().payload)
-    assert alone.acts(nodes.call(b"vip").payload)
+    assert alone.is_responsible_for(nodes.call().payload)
+    assert alone.is_responsible_for(nodes.call(b"vip").payload)
 
 
 def test_last_writer_is_responsible_for_untagged_call(untagged):
     call, stores = untagged.call(), (untagged.one.store, untagged.two.store)
-    assert [store.acts(call.payload) for store in stores] == [True, False]
+    assert [store.is_responsible_for(call.payload) for store in stores] == [True, False]
     assert untagged.sweep(2, LIFETIME + 1) == DialogState.CONFIRMED_NA
-    other = untagged.two.open(call.key)
+    other = untagged.two.get_dialog(call.key)
     assert other.set_variable(b"account", b"17")
-    assert [store.acts(other.payload) for store in stores] == [False, True]
+    assert [store.is_responsible_for(other.payload) for store in stores] == [False, True]
     assert untagged.sweep(1, LIFETIME + 1) == DialogState.CONFIRMED_NA
     assert untagged.sweep(2, LIFETIME + 1) == DialogState.DELETED
 
 
 def test_profile_with_only_remote_counts_expires(untagged):
-    untagged.members.accept(b"all\0", 2, 1, 4, WALL_MS // 1_000 + 9, WALL_MS // 1_000)
+    untagged.members.store_peer_count(b"all\0", 2, 1, 4, WALL_MS // 1_000 + 9, WALL_MS // 1_000)
     for seconds in (8, 9):
         untagged.one.store.set_time(WALL_MS + seconds * 1_000)
-        Sweep(untagged.one).sweep_profiles()
-        assert untagged.members.has(b"all\0") == (seconds == 8)
+        DialogSweep(untagged.one).sweep_profiles()
+        assert untagged.members.has_group(b"all\0") == (seconds == 8)
 
 
 def test_anycast_call_is_handled_by_its_creator_unless_overdue(untagged):
     stores = untagged.one.store, untagged.two.store
     for store in stores:
         store.rules = DialogRules(node=store.rules.node, anycast=True)
-    call = untagged.two.open(untagged.call().key)
-    call.leg = at.HEAD
-    assert call.hung_up(2, 200)  # on node 2; node 1 may have seen the same BYE
-    assert [store.acts(call.payload) for store in stores] == [True, False]
+    call = untagged.two.get_dialog(untagged.call().key)
+    call.leg = at.HEADER_BYTES
+    assert call.on_bye_response(2, 200)  # on node 2; node 1 may have seen the same BYE
+    assert [store.is_responsible_for(call.payload) for store in stores] == [True, False]
     for late, acts in ((9, [True, False]), (10, [False, True])):
         for store in stores:
             store.set_time(WALL_MS + (store.rules.delete_delay + late) * 1000)
-        assert [store.acts(call.payload) for store in stores] == acts
+        assert [store.is_responsible_for(call.payload) for store in stores] == acts
     sealed = bytearray(call.payload)
-    put_u32(sealed, at.AT_FLAGS, at.SEALED)
+    put_u32(sealed, at.AT_FLAGS, at.CDR_STARTED)
     stores[0].set_time(WALL_MS)
-    assert not stores[0].acts(bytes(sealed))
+    assert not stores[0].is_responsible_for(bytes(sealed))
 
 
 def test_node_active_for_sharing_tag_is_responsible(tagged):
     payload = tagged.call().payload
-    assert not tagged.one.store.acts(payload)
+    assert not tagged.one.store.is_responsible_for(payload)
     tagged.pages[1].set_tag(b"vip", 1, active=True)
-    assert tagged.two.store.acts(payload)
-    assert not tagged.one.store.acts(payload)
+    assert tagged.two.store.is_responsible_for(payload)
+    assert not tagged.one.store.is_responsible_for(payload)
     assert tagged.sweep(1, LIFETIME + 1) == DialogState.CONFIRMED_NA
     assert tagged.sweep(2, LIFETIME + 1) == DialogState.DELETED
     tagged.pages[1].set_tag(b"vip", 2, active=False)
@@ -584,7 +596,7 @@ def test_call_may_have_its_own_sharing_tag(untagged, tag, acts):
     """A tag that is no longer configured is treated as no tag."""
     payload = untagged.call(tag).payload
     untagged.pages[1].set_tag(b"vip", 1, active=True)
-    assert [each.store.acts(payload) for each in (untagged.one, untagged.two)] == acts
+    assert [each.store.is_responsible_for(payload) for each in (untagged.one, untagged.two)] == acts
 
 
 def test_call_of_failed_node_is_adopted_after_ten_minutes(untagged):
@@ -607,14 +619,14 @@ def test_call_is_adopted_when_overdue_for_ten_minutes(untagged, what, due_s):
     """Overdue pings do not count. A call is adopted only to end it and write its CDR."""
     made, wall = untagged.one.create(invite(), b"s:1", at.PING_CALLER), WALL_MS // 1000
     if what != "invited":
-        made.answered(response(200), b"s:2", b"192.0.2.2:5060")
+        made.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     if what == "up":
-        made.leg = at.HEAD
-        made.acknowledged()
+        made.leg = at.HEADER_BYTES
+        made.on_ack()
     elif what == "ended":
         made.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-        assert not untagged.two.store.clear(made.key)
-    assert what != "wanted" or made.change(partial(want_end, now=wall))
+        assert not untagged.two.store.release_if_finished(made.key)
+    assert what != "wanted" or made.edit_record(partial(mark_for_termination, now=wall))
     assert [is_abandoned(made.payload, wall + due_s + late) for late in (599, 600)] == [False, True]
 
 
@@ -622,8 +634,8 @@ def test_active_node_detects_intermediate_failover(tagged):
     payload = tagged.call().payload
     store = tagged.one.store
     tagged.pages[0].set_tag(b"vip", 5, active=True)
-    since = store.acting_since(payload)
+    since = store.sharing_tag_epoch(payload)
     tagged.pages[0].set_tag(b"vip", 6, active=False)
     tagged.pages[0].set_tag(b"vip", 7, active=True)
-    assert store.acts(payload)
-    assert store.acting_since(payload) != since
+    assert store.is_responsible_for(payload)
+    assert store.sharing_tag_epoch(payload) != since

@@ -15,15 +15,20 @@ from hypothesis import strategies as st
 
 from proxy.dialog import layout as at
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
-from proxy.dialog.opensips_fields import KEPT, joined, split, typed
+from proxy.dialog.opensips_fields import (
+    OPENSIPS_DATA_VARIABLE,
+    encode_opensips_list,
+    parse_opensips_list,
+    parse_typed_list,
+)
 from proxy.dialog.rows import (
-    ENGAGED,
-    RECORD,
+    COLUMN_WIDTHS,
+    OPENSIPS_REQUIRED_FLAGS,
+    RECORD_VARIABLE,
     VARS_BYTES,
-    WIDTHS,
-    basis_of,
+    ascii_only_row,
+    base_version_of,
     dialog_row,
-    plain_row,
     read_row,
     version_of,
 )
@@ -45,7 +50,7 @@ def up(**more: Any) -> DialogRecord:
         key=b"call@host\0from",
         node=7,
         epoch=5,
-        counter=2**40,
+        did_number=2**40,
         state=DialogState.CONFIRMED,
         version=(1_700_000_000_000 << 16) + 3,
         owner=7,
@@ -53,7 +58,7 @@ def up(**more: Any) -> DialogRecord:
         answered_ms=1_699_999_995_002,
         timeout_at=1_700_040_000,
         lifetime=40_000,
-        due=1_700_000_030,
+        next_check_at=1_700_000_030,
         flags=at.BYE_ON_TIMEOUT | at.REINVITE_PING_CALLEE,
         user_flags=8,
         invite_cseq=9,
@@ -86,14 +91,14 @@ def test_columns_match_opensips_schema():
     assert (row["caller_cseq"], row["callee_cseq"]) == ("3", "9")
     assert (row["callee_ping_cseq"], row["caller_ping_cseq"]) == (11, 4)
     assert row["caller_sock"] == "udp:192.0.2.9:5060"
-    assert row["flags"] == ENGAGED | 1 << 3 | 1 << 12
+    assert row["flags"] == OPENSIPS_REQUIRED_FLAGS | 1 << 3 | 1 << 12
     assert (row["timeout"], row["start_time"]) == (1_700_040_000, 1_699_999_995)
     assert row["profiles"] == "caller#1#alice|all#1#|"
     variables = b"|Cct#1#|cct#1#|account#1#1\\#7\\|\\\\|#1#\0|uCSDP#1#v=0\r\n|"
     assert row["vars"].endswith(variables), "what it needs for its pings included"
     assert 0 < row["dlg_id"] < 2**63
-    assert row["dlg_id"] == up(version=1).db_id != up(counter=1).db_id
-    assert {up(counter=n).db_id >> 32 for n in range(9)} == {opensips_hash(b"call@host") & 4_095}
+    assert row["dlg_id"] == up(version=1).db_id != up(did_number=1).db_id
+    assert {up(did_number=n).db_id >> 32 for n in range(9)} == {opensips_hash(b"call@host") & 4_095}
     silent = up(profiles=[], caller=Leg(b"from", socket=OURS), callees=[Leg(b"to", socket=OURS)])
     assert "" not in dialog_row(silent).values(), "what nobody has said is NULL"
     ringing = up(callees=[Leg(b"first", socket=b"192.0.2.8:5070"), Leg(b"second", socket=OURS)])
@@ -105,7 +110,7 @@ def test_long_text_is_truncated_to_column_width():
     record.callees[1].sdp = b"v=1"
     row = dialog_row(record)
     assert row["from_uri"] == "\ufffd" + "x" * 254
-    assert dict(split(row["vars"]))[b"ucSDP"] == b"v=1", "of the callee that is up"
+    assert dict(parse_opensips_list(row["vars"]))[b"ucSDP"] == b"v=1", "of the callee that is up"
     long = b"x" * 400
     sides = {"caller": Leg(long, long, long), "callees": [Leg(long, long, long)]}
     names = dict.fromkeys(("from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"), long)
@@ -120,7 +125,7 @@ def test_long_text_is_truncated_to_column_width():
 
 def test_policy_variable_cannot_spoof_version():
     row = dialog_row(up(variables={b"_v": b"0" * 16}))
-    assert basis_of(row) == up().version
+    assert base_version_of(row) == up().version
 
 
 def test_nul_is_replaced_and_trailing_blanks_may_be_stripped():
@@ -142,8 +147,8 @@ def test_row_round_trip_with_arbitrary_content(contact, uri, name, value, v):
     record = up(from_uri=uri, version=v, variables={b"x" + name: value})
     record.caller.contact = contact
     row = dialog_row(record)
-    assert all(len(row[column] or "") <= width for column, width in WIDTHS.items())
-    for each in (row, plain_row(row), row | {"vars": memory(row["vars"])}):
+    assert all(len(row[column] or "") <= width for column, width in COLUMN_WIDTHS.items())
+    for each in (row, ascii_only_row(row), row | {"vars": memory(row["vars"])}):
         assert read_row(each) == record
         assert version_of(each) == v
 
@@ -168,13 +173,13 @@ def test_column_changed_by_opensips_overrides_stored_record():
         "flags": (1 << 5) | (1 << 17),
     }
     found = read_row(dialog_row(up(variables={})) | changed)
-    assert found.variables.pop(KEPT), "whose profile it is"
+    assert found.variables.pop(OPENSIPS_DATA_VARIABLE), "whose profile it is"
     record = up(variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime=100_000_005)
     record.profiles, record.flags = [(b"caller", b"bob")], at.PING_CALLER | at.RACE
     caller, leg = record.caller, record.callees[1]
     caller.contact, caller.routes = b"sip:a@192.0.2.77", b"<sip:p8;lr>"
     leg.contact, leg.routes, leg.state = b"sip:b@192.0.2.77", b"<sip:p9;lr>", 5
-    leg.cseq, leg.caller_cseq, leg.caller_generated, leg.generated = 30, 90, 31, 91
+    leg.cseq, leg.caller_cseq, leg.caller_generated_cseq, leg.generated_cseq = 30, 90, 31, 91
     assert found == record
 
 
@@ -207,7 +212,7 @@ def test_all_fields_of_opensips_row_are_read():
     caller.state = found.caller.state
     assert found == DialogRecord(
         up().key,
-        counter=at.AS_OPENSIPS | row["dlg_id"],
+        did_number=at.OPENSIPS_DID_BIT | row["dlg_id"],
         state=DialogState.CONFIRMED,
         created_ms=began,
         answered_ms=began,
@@ -218,12 +223,15 @@ def test_all_fields_of_opensips_row_are_read():
         from_uri=up().from_uri,
         to_uri=up().to_uri,
         **names,
-        variables={b"count": b"many", KEPT: found.variables[KEPT]},
+        variables={
+            b"count": b"many",
+            OPENSIPS_DATA_VARIABLE: found.variables[OPENSIPS_DATA_VARIABLE],
+        },
         profiles=up().profiles,
         caller=caller,
         callees=[callee],
     )
-    again = {name: kind for name, kind, _ in typed(dialog_row(found)["vars"])}
+    again = {name: kind for name, kind, _ in parse_typed_list(dialog_row(found)["vars"])}
     assert again[b"count"] == again[b"uCSDP"] == b"1", "it is no number, whatever it says"
 
 
@@ -234,40 +242,48 @@ def test_row_values_are_read_up_to_their_limits():
     found = read_row(row)
     (leg,) = found.callees
     assert (found.caller.sdp, leg.sdp) == (longest, b"")
-    assert (found.counter, leg.cseq, leg.caller_cseq) == (2 * at.AS_OPENSIPS - 1, 0, bounds.CSEQ)
+    assert (found.did_number, leg.cseq, leg.caller_cseq) == (
+        2 * at.OPENSIPS_DID_BIT - 1,
+        0,
+        bounds.MAX_CSEQ,
+    )
     assert read_row(row | {"flags": 0}).caller.sdp == b"", "nobody has kept it up to date"
     names = [b"n" * size for size in (255, 256)]
-    row["vars"] = joined([(name, b"v") for name in names])
+    row["vars"] = encode_opensips_list([(name, b"v") for name in names])
     assert [*read_row(row).variables] == names[:1]
-    row["vars"] = joined([(b"all", b"v" * (bounds.DIALOG_VARIABLES_BYTES - 3)), (b"n", b"")])
+    row["vars"] = encode_opensips_list(
+        [(b"all", b"v" * (bounds.DIALOG_VARIABLES_BYTES - 3)), (b"n", b"")]
+    )
     assert [*read_row(row).variables] == [b"all"]
     names = [b"%016d" % number for number in range(256)]
-    row["vars"] = joined([(name, b"") for name in names])
+    row["vars"] = encode_opensips_list([(name, b"") for name in names])
     assert [*read_row(row).variables] == names[:255], "each takes some bytes of its own"
     uris = "from_uri", "to_uri", "mangled_from_uri", "mangled_to_uri"
     numbers = dict.fromkeys(("caller_cseq", "caller_ping_cseq", "callee_ping_cseq"), 2**32 - 1)
     found = read_row(row | dict.fromkeys(uris, "u" * 999) | numbers | {"timeout": float("inf")})
     (leg,) = found.callees
     assert {len(getattr(found, name)) for name in uris} == {bounds.DIALOG_URI_BYTES}
-    assert {leg.cseq, leg.caller_generated, leg.generated} == {bounds.CSEQ}
+    assert {leg.cseq, leg.caller_generated_cseq, leg.generated_cseq} == {bounds.MAX_CSEQ}
 
 
 def test_oversized_variable_does_not_displace_later_ones():
     variables = [(b"big", b"x" * 5_000), (b"n" * 256, b"x" * 3_835), (b"account", b"17")]
-    found = read_row(dialog_row(up()) | {"vars": joined(variables), "rt_on_hangup": "over"})
-    assert [*found.variables] == [b"account", KEPT]
+    found = read_row(
+        dialog_row(up()) | {"vars": encode_opensips_list(variables), "rt_on_hangup": "over"}
+    )
+    assert [*found.variables] == [b"account", OPENSIPS_DATA_VARIABLE]
 
 
 def test_plain_row_contains_only_ascii():
-    row = plain_row(dialog_row(up(from_uri="sip:jörg@example.com".encode())))
+    row = ascii_only_row(dialog_row(up(from_uri="sip:jörg@example.com".encode())))
     assert row["from_uri"] == "sip:j?rg@example.com"
 
 
 def test_profiles_are_read_up_to_their_limits():
     pairs = [(b"n" * size, b"v") for size in (31, 32)] + [(b"n", b"v" * size) for size in (96, 97)]
-    row = dialog_row(up()) | {"vars": None, "profiles": joined(pairs).decode()}
+    row = dialog_row(up()) | {"vars": None, "profiles": encode_opensips_list(pairs).decode()}
     assert read_row(row).profiles == pairs[::2]
-    row["profiles"] = joined([(b"n", b"%d" % number) for number in range(9)]).decode()
+    row["profiles"] = encode_opensips_list([(b"n", b"%d" % number) for number in range(9)]).decode()
     assert len(read_row(row).profiles) == 8
     assert read_row(row | {"profiles": "n#1#v|n/s/x#1#v|"}).profiles == [(b"n", b"v")]
 
@@ -317,8 +333,8 @@ def test_arbitrary_bytes_in_vars_are_tolerated(blob):
     for vars_ in (
         blob,
         b"_v#" + blob,
-        joined([(RECORD, b64encode(b"\0\0" + blob))]),
-        b"_v#0000000000000001|" + RECORD + b"#" + blob,
+        encode_opensips_list([(RECORD_VARIABLE, b64encode(b"\0\0" + blob))]),
+        b"_v#0000000000000001|" + RECORD_VARIABLE + b"#" + blob,
         None,
         "text",
     ):
@@ -329,21 +345,27 @@ def test_arbitrary_bytes_in_vars_are_tolerated(blob):
 
 @given(st.dictionaries(TEXT.filter(len), TEXT))
 def test_opensips_list_format_round_trip(pairs):
-    assert dict(split(joined(pairs.items()))) == pairs
+    assert dict(parse_opensips_list(encode_opensips_list(pairs.items()))) == pairs
 
 
 def test_entries_without_name_or_opensips_type_are_skipped():
-    assert [*typed(b"#x|#1#x|a#3#x|b#1#x#y|c|d#2#7|")] == [(b"d", b"2", b"7")]
+    assert [*parse_typed_list(b"#x|#1#x|a#3#x|b#1#x#y|c|d#2#7|")] == [(b"d", b"2", b"7")]
     numbers = [(b"a", b"-7"), (b"b", b"7x"), (b"c", b"7")]
-    assert joined(numbers, (b"a", b"b")) == b"a#2#-7|b#1#7x|c#1#7|"
+    assert encode_opensips_list(numbers, (b"a", b"b")) == b"a#2#-7|b#1#7x|c#1#7|"
 
 
 @pytest.mark.parametrize("number", [b"-1", b"many"])
 def test_preserved_opensips_values_may_be_malformed(number):
     kept = [(b"flags", number), (b"module_flags", number), (b"rt_on_answer", b"\xff")]
-    row = dialog_row(up(flags=0, variables={KEPT: joined(kept)}))
-    assert (row["flags"], row["module_flags"], row["rt_on_answer"]) == (ENGAGED, 0, "\ufffd")
-    assert KEPT not in read_row(dialog_row(up()) | {"module_flags": "0"}).variables
+    row = dialog_row(up(flags=0, variables={OPENSIPS_DATA_VARIABLE: encode_opensips_list(kept)}))
+    assert (row["flags"], row["module_flags"], row["rt_on_answer"]) == (
+        OPENSIPS_REQUIRED_FLAGS,
+        0,
+        "\ufffd",
+    )
+    assert (
+        OPENSIPS_DATA_VARIABLE not in read_row(dialog_row(up()) | {"module_flags": "0"}).variables
+    )
 
 
 def test_vars_never_exceeds_column_size():
@@ -356,7 +378,7 @@ def test_vars_never_exceeds_column_size():
     assert stored(record).callees == [Leg(b"t0")], "of those who only ring the first stays"
     sizes = set()
     for size in range(40_500, 42_500, 20):  # size of a field that cannot be omitted
-        record.plan = b"p" * size
+        record.transfer = b"p" * size
         with suppress(CorruptRecord):
             sizes.add(len(dialog_row(record)["vars"]))
     assert VARS_BYTES - 50 < max(sizes) <= VARS_BYTES
@@ -366,7 +388,7 @@ def test_large_call_is_stored_without_sdp():
     record = up()
     record.callees = [
         Leg(b"t%d" % n, b"sip:x", b"", b"", state=DialogState.CONFIRMED, sdp=b"s" * 4_096)
-        for n in range(bounds.DIALOG_LEGS)
+        for n in range(bounds.MAX_DIALOG_LEGS)
     ]
     record.callees[0].state = DialogState.EARLY
     row = dialog_row(record)
@@ -387,12 +409,12 @@ def test_row_rewritten_by_opensips_counts_as_externally_changed():
     """OpenSIPS puts the newest variable first, so SQL no longer finds the version at the start."""
     record = up(variables={b"account": b"17"})
     row = dialog_row(record)
-    anew = joined(list(split(row["vars"]))[::-1])
+    anew = encode_opensips_list(list(parse_opensips_list(row["vars"]))[::-1])
     assert (version_of(row), version_of(row | {"vars": anew})) == (record.version, 0)
-    assert basis_of(row | {"vars": anew}) == record.version
+    assert base_version_of(row | {"vars": anew}) == record.version
     for dropped in (None, b"_v#1#17|", b"_v#1#17", b"_v#1#%b|" % (b"x" * 16)):
-        assert basis_of(row | {"vars": dropped}) == version_of(row | {"vars": dropped}) == 0
-    assert basis_of(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
+        assert base_version_of(row | {"vars": dropped}) == version_of(row | {"vars": dropped}) == 0
+    assert base_version_of(row | {"vars": b"_v#1#%b|" % (b"1" * 17)}) == 0
     assert read_row(row | {"vars": anew}) == record, "nothing is new in it"
     changed = anew.replace(b"account#1#17", b"account#1#18")
     assert read_row(row | {"vars": changed}) == up(variables={b"account": b"18"}, version=0)
@@ -430,7 +452,9 @@ def test_opensips_only_values_are_written_back():
     found = read_row(row)
     assert found.did == "ca7.b156abf5"
     assert found.profiles == [(b"all", b""), (b"caller", "jörg".encode()), (b"trunk", b"")]
-    shown = {name: value for name, value in found.variables.items() if name != KEPT}
+    shown = {
+        name: value for name, value in found.variables.items() if name != OPENSIPS_DATA_VARIABLE
+    }
     assert shown == {b"units": b"42", b"plan": b"gold|x", b"n": b"7"}
     found.node, found.version = 7, 9
     again = dialog_row(decode(found.key, encode(found)))
@@ -439,7 +463,7 @@ def test_opensips_only_values_are_written_back():
         "vars": again["vars"],
     }
     assert dialog_row(replace(found, profiles=[]))["profiles"] is None
-    kinds = {name: (kind, value) for name, kind, value in typed(again["vars"])}
+    kinds = {name: (kind, value) for name, kind, value in parse_typed_list(again["vars"])}
     assert (kinds[b"units"], kinds[b"n"]) == ((b"2", b"42"), (b"2", b"7"))
     assert kinds[b"Cct"] == (b"1", b"Contact: <sip:x>")
     assert b"uCSDP" not in kinds
@@ -448,8 +472,8 @@ def test_opensips_only_values_are_written_back():
 def test_row_written_by_0_1_0_is_read_completely():
     record = up(variables={b"account": b"1#7|\\"})
     row = dialog_row(record)
-    text = dict(split(row["vars"]))
-    former = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (record.version, text[RECORD])
+    text = dict(parse_opensips_list(row["vars"]))
+    former = b"_v#%016x|_sipherd#%b|account#1\\#7\\|\\\\|" % (record.version, text[RECORD_VARIABLE])
     row |= {"vars": former, "profiles": "caller#alice|all#|", "dlg_id": 5}
     assert version_of(row) == record.version
     assert read_row(row) == record

@@ -7,14 +7,31 @@ import random
 import pytest
 
 from proxy.dialog import layout
-from proxy.dialog.bridge import Parked, count_from, heard, is_own_leg, last_sent, names_shown
-from proxy.dialog.cseq_shift import came_as, count_on, sent_as, take_number
+from proxy.dialog.bridge import (
+    ParkingState,
+    from_and_to_values,
+    is_own_leg,
+    last_received_cseq,
+    last_sent_cseq,
+    rebase_cseq,
+)
+from proxy.dialog.cseq_shift import (
+    allocate_cseq,
+    forwarded_cseq,
+    original_cseq,
+    set_initial_cseq_shift,
+)
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
-from proxy.dialog.local_requests import HEADER_LINES, Content, request_within, way_to
-from proxy.dialog.record import key_of
+from proxy.dialog.local_requests import (
+    HEADER_LINES,
+    RequestContent,
+    build_in_dialog_request,
+    routing_to_party,
+)
+from proxy.dialog.record import dialog_key
 from proxy.dialog.record_checks import is_plausible_record
 from proxy.errors import BadMessage
-from proxy.shm.named_values import listed
+from proxy.shm.named_values import encode_pairs
 from proxy.sip.header_ids import CONTACT, ROUTE
 from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message, parse
@@ -24,7 +41,7 @@ VIA = b"Via: SIP/2.0/UDP 192.0.2.100:5060;branch=z9hG4bKours\r\n"
 
 def call(**callee: bytes) -> DialogRecord:
     return DialogRecord(
-        key=key_of(b"call-1", b"a-tag"),
+        key=dialog_key(b"call-1", b"a-tag"),
         state=4,
         from_uri=b"sip:alice@example.com",
         to_uri=b"sip:bob@example.com",
@@ -35,9 +52,11 @@ def call(**callee: bytes) -> DialogRecord:
 
 def made(record: DialogRecord, to_caller: bool, method: str, **content: bytes) -> Message:
     callee = record.callees[0]
-    way = way_to(record.caller if to_caller else callee)
+    way = routing_to_party(record.caller if to_caller else callee)
     return parse(
-        request_within(record, callee, to_caller, method, 17, way, VIA, Content(**content))
+        build_in_dialog_request(
+            record, callee, to_caller, method, 17, way, VIA, RequestContent(**content)
+        )
     )
 
 
@@ -82,7 +101,9 @@ def test_body_uses_given_content_type():
 @pytest.mark.parametrize(("to_caller", "user", "side"), [(True, b"bob", 2), (False, b"alice", 1)])
 def test_contact_in_topology_hidden_call_identifies_other_party(to_caller, user, side):
     record = call()
-    record.hidden = listed([(b"", b"tu "), (b"b-tag", b"<sip:192.0.2.100;lr;did=1.2>")])
+    record.topology_hiding = encode_pairs(
+        [(b"", b"tu "), (b"b-tag", b"<sip:192.0.2.100;lr;did=1.2>")]
+    )
     contact = made(record, to_caller, "UPDATE").header(CONTACT)
     assert contact == b"<sip:%b@192.0.2.100;did=1.2;th=%d>" % (user, side)
 
@@ -90,7 +111,7 @@ def test_contact_in_topology_hidden_call_identifies_other_party(to_caller, user,
 def test_loose_routing_keeps_remote_target_as_request_uri():
     routes = [b"<sip:p%d.example.net;lr>" % number for number in (1, 2, 3)]
     record = call(routes=b", ".join(routes))
-    assert way_to(record.callees[0]).next_hop == b"sip:p1.example.net;lr"
+    assert routing_to_party(record.callees[0]).next_hop == b"sip:p1.example.net;lr"
     bye = made(record, False, "BYE")
     assert bye.request_uri == b"sip:bob@192.0.2.2"
     assert bye.values(ROUTE) == routes
@@ -98,7 +119,7 @@ def test_loose_routing_keeps_remote_target_as_request_uri():
 
 def test_strict_router_becomes_request_uri():
     record = call(routes=b"<sip:p1.example.net>,<sip:p2.example.net;lr>", socket=b"s:2")
-    way = way_to(record.callees[0])
+    way = routing_to_party(record.callees[0])
     assert (way.next_hop, way.socket) == (b"sip:p1.example.net", b"s:2")
     bye = made(record, False, "BYE")
     assert bye.request_uri == b"sip:p1.example.net"
@@ -107,14 +128,14 @@ def test_strict_router_becomes_request_uri():
 
 def test_party_without_contact_is_unreachable():
     with pytest.raises(BadMessage):
-        way_to(call(contact=b"").callees[0])
+        routing_to_party(call(contact=b"").callees[0])
     assert not made(call(contact=b""), True, "OPTIONS").has(CONTACT), "nor is it named"
 
 
 def test_external_music_server_of_parked_call_is_an_ordinary_callee():
     record = call()
     for tag, is_ours in ((b"b-tag", True), (b"", False)):
-        record.parked = Parked(tag, b"71@x").encode()
+        record.parked = ParkingState(tag, b"71@x").encode()
         assert is_own_leg(record, record.callees[0]) == is_ours
 
 
@@ -140,8 +161,8 @@ def test_only_complete_header_lines_are_accepted():
 # -- CSeq shifting: with locally generated requests inserted, CSeq still increases (§12.2.2) ------
 
 
-KEY = key_of(b"call", b"caller")
-LEG_AT = layout.HEAD
+KEY = dialog_key(b"call", b"caller")
+LEG_AT = layout.HEADER_BYTES
 
 
 class Direction:
@@ -167,8 +188,8 @@ class Direction:
 
     def passed(self, number: int) -> int:
         """Return the CSeq after forwarding, and check that responses map back to the original."""
-        out = sent_as(self.payload, LEG_AT, self.to_caller, number)
-        assert came_as(self.payload, LEG_AT, self.to_caller, out) == number
+        out = forwarded_cseq(self.payload, LEG_AT, self.to_caller, number)
+        assert original_cseq(self.payload, LEG_AT, self.to_caller, out) == number
         return out
 
     def send(self, ahead: int = 1) -> int:
@@ -178,7 +199,7 @@ class Direction:
         return out
 
     def generate(self) -> int:
-        number = take_number(self.leg, self.to_caller)
+        number = allocate_cseq(self.leg, self.to_caller)
         self.receive(number)
         return number
 
@@ -230,7 +251,7 @@ def test_cseq_increases_for_any_mix_of_forwarded_and_generated(seed):
 @pytest.mark.parametrize("to_caller", [True, False])
 def test_cseq_generation_stops_at_maximum(to_caller):
     leg = Leg(cseq=0x7FFFFFFE, caller_cseq=0x7FFFFFFE)
-    assert [take_number(leg, to_caller) for _ in range(2)] == [0x7FFFFFFF, 0]
+    assert [allocate_cseq(leg, to_caller) for _ in range(2)] == [0x7FFFFFFF, 0]
     assert is_plausible_record(encode(DialogRecord(KEY, callees=[leg]))), "other nodes take it"
 
 
@@ -239,34 +260,34 @@ def test_response_to_resent_request_gets_original_cseq(to_caller):
     """The request is resent after a challenge, when its sender has already used higher numbers."""
     direction = Direction(to_caller, 6)
     direction.send(3)
-    sent = take_number(direction.leg, to_caller, 7)
+    sent = allocate_cseq(direction.leg, to_caller, 7)
     assert (sent, direction.passed(7)) == (direction.seen + 1, sent)
 
 
 def test_cseq_offset_continues_from_renumbered_invite():
     record = call()
-    assert count_on(record, b"b-tag", 5, 9)
-    assert not count_on(record, b"b-tag", 6, 20), "that is known"
-    assert not count_on(record, b"nobody", 5, 9)
-    assert last_sent(record.callees[0], False) == 9
+    assert set_initial_cseq_shift(record, b"b-tag", 5, 9)
+    assert not set_initial_cseq_shift(record, b"b-tag", 6, 20), "that is known"
+    assert not set_initial_cseq_shift(record, b"nobody", 5, 9)
+    assert last_sent_cseq(record.callees[0], False) == 9
     payload = encode(record)
     for number, sent in ((5, 9), (6, 10), (8, 12)):
-        assert sent_as(payload, LEG_AT, False, number) == sent
-        assert came_as(payload, LEG_AT, False, sent) == number
+        assert forwarded_cseq(payload, LEG_AT, False, number) == sent
+        assert original_cseq(payload, LEG_AT, False, sent) == number
 
 
 @pytest.mark.parametrize("to_caller", [False, True])
 @pytest.mark.parametrize(("last", "since"), [(9, 4), (4, 9)])
 def test_new_peer_continues_above_last_cseq_the_party_received(to_caller, last, since):
-    leg = Leg(caller_cseq=2, cseq=3, before=5, caller_before=5)
-    assert (heard(leg, True), heard(leg, False)) == (2, 3)
-    assert last_sent(leg, to_caller) == heard(leg, not to_caller)
-    count_from(leg, to_caller, last, since)
+    leg = Leg(caller_cseq=2, cseq=3, previous_shift=5, caller_previous_shift=5)
+    assert (last_received_cseq(leg, True), last_received_cseq(leg, False)) == (2, 3)
+    assert last_sent_cseq(leg, to_caller) == last_received_cseq(leg, not to_caller)
+    rebase_cseq(leg, to_caller, last, since)
     payload = encode(DialogRecord(KEY, callees=[leg]))
-    assert [sent_as(payload, LEG_AT, to_caller, since + n) for n in (0, 1)] == [since, 10]
-    assert last_sent(leg, to_caller) == 9
-    assert take_number(leg, to_caller) == 10
-    assert last_sent(leg, to_caller) == 10
+    assert [forwarded_cseq(payload, LEG_AT, to_caller, since + n) for n in (0, 1)] == [since, 10]
+    assert last_sent_cseq(leg, to_caller) == 9
+    assert allocate_cseq(leg, to_caller) == 10
+    assert last_sent_cseq(leg, to_caller) == 10
 
 
 def test_cseq_offset_is_stored_in_record():
@@ -279,8 +300,11 @@ def test_each_party_sees_from_and_to_of_its_own_invite():
     record = call()
     record.mangled_from_uri, record.mangled_to_uri = b"sip:x@y", b"sip:z@y"
     callee = record.callees[0]
-    assert names_shown(record, callee, False) == (b"<sip:x@y>;tag=a-tag", b"<sip:z@y>;tag=b-tag")
-    assert names_shown(record, callee, True) == (
+    assert from_and_to_values(record, callee, False) == (
+        b"<sip:x@y>;tag=a-tag",
+        b"<sip:z@y>;tag=b-tag",
+    )
+    assert from_and_to_values(record, callee, True) == (
         b"<sip:bob@example.com>;tag=b-tag",
         b"<sip:alice@example.com>;tag=a-tag",
     )

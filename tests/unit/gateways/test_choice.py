@@ -10,9 +10,16 @@ import pytest
 
 from proxy.errors import ShmError, TableFull
 from proxy.gateways import health
-from proxy.gateways.choice import FREE, LISTED, WEIGHT, Selection
+from proxy.gateways.choice import FREE, LISTED, WEIGHT, GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
-from proxy.shm.gateway_table import CHANGED_AT, DISABLED, DOWN, OTHER_CODES, TRIED, GatewayTable
+from proxy.shm.gateway_table import (
+    CALLS_ATTEMPTED,
+    CHANGED_AT,
+    DISABLED,
+    DOWN,
+    OTHER_CODES,
+    GatewayTable,
+)
 
 NOW = 1_700_000_000_000
 
@@ -23,7 +30,7 @@ def table() -> GatewayTable:
 
 
 def gateway(table: GatewayTable, name: str, **more: int) -> Gateway:
-    return Gateway(GatewayEntry(name, "sip:192.0.2.1", **more), table.claim(name.encode(), 1))
+    return Gateway(GatewayEntry(name, "sip:192.0.2.1", **more), table.claim_row(name.encode(), 1))
 
 
 def gateways(table: GatewayTable, **weights: int) -> list[Gateway]:
@@ -38,7 +45,7 @@ def first(
     key: bytes | None = None,
 ) -> str:
     calls = load or {}
-    selection = Selection(
+    selection = GatewaySelector(
         GatewaySet(members, order),
         table,
         random.random,
@@ -46,7 +53,7 @@ def first(
         NOW,
         key,
     )
-    found = selection.next(NOW)
+    found = selection.next_gateway(NOW)
     assert found is not None
     return found.name
 
@@ -56,7 +63,7 @@ def test_traffic_follows_weights_also_when_a_gateway_is_down(table: GatewayTable
     drawn = Counter(first(table, members, WEIGHT) for _ in range(4_000))
     assert 1_800 < drawn["b"] < 2_200
     assert 850 < drawn["c"] < 1_150
-    health.switch(table, members[2].row, True, b"", NOW)
+    health.set_health(table, members[2].row, True, b"", NOW)
     drawn = Counter(first(table, members, WEIGHT) for _ in range(3_000))
     assert 1_850 < drawn["b"] < 2_150
     assert "c" not in drawn
@@ -75,8 +82,10 @@ def test_least_loaded_gateway_is_first_and_ties_are_spread(table: GatewayTable) 
 
 def test_failover_picks_least_loaded_remaining_gateway(table: GatewayTable) -> None:
     members, load = GatewaySet(gateways(table, a=1, b=1, c=1), FREE), {"a": 70, "b": 10, "c": 50}
-    selection = Selection(members, table, lambda: 0.0, lambda gateway: load[gateway.name], NOW)
-    assert [each.name for _ in load if (each := selection.next(NOW))] == ["b", "c", "a"]
+    selection = GatewaySelector(
+        members, table, lambda: 0.0, lambda gateway: load[gateway.name], NOW
+    )
+    assert [each.name for _ in load if (each := selection.next_gateway(NOW))] == ["b", "c", "a"]
 
 
 def test_weight_scales_load_of_gateway_without_capacity(table: GatewayTable) -> None:
@@ -99,8 +108,10 @@ def test_removing_a_gateway_remaps_only_its_own_keys(table: GatewayTable) -> Non
 
 def test_each_gateway_is_tried_once_lowest_priority_value_first(table: GatewayTable) -> None:
     members = [gateway(table, "spare", priority=2), *gateways(table, a=1, b=1, c=1)]
-    selection = Selection(GatewaySet(members, LISTED), table, random.random, lambda gateway: 0, NOW)
-    found = [selection.next(NOW) for _ in range(5)]
+    selection = GatewaySelector(
+        GatewaySet(members, LISTED), table, random.random, lambda gateway: 0, NOW
+    )
+    found = [selection.next_gateway(NOW) for _ in range(5)]
     assert [each and each.name for each in found] == ["a", "b", "c", "spare", None]
 
 
@@ -111,9 +122,9 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
     ]
     found = Counter[str]()
     for _ in range(100):
-        turns = GatewaySet(members, WEIGHT, by_turns=True)
-        selection = Selection(turns, table, random.random, lambda gateway: 0, NOW)
-        chosen = [selection.next(NOW) for _ in members]
+        turns = GatewaySet(members, WEIGHT, first_ignores_priority=True)
+        selection = GatewaySelector(turns, table, random.random, lambda gateway: 0, NOW)
+        chosen = [selection.next_gateway(NOW) for _ in members]
         found["".join(each.name for each in chosen if each)] += 1
     assert set(found) == {"bac", "cba"}
     assert min(found.values()) > 20
@@ -121,10 +132,12 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
 
 def test_all_priorities_share_traffic_also_when_a_gateway_is_down(table: GatewayTable) -> None:
     members = [gateway(table, name, priority=rank) for rank, name in enumerate("abc")]
-    health.switch(table, members[0].row, True, b"", NOW)
-    turns = GatewaySet(members, WEIGHT, by_turns=True)
+    health.set_health(table, members[0].row, True, b"", NOW)
+    turns = GatewaySet(members, WEIGHT, first_ignores_priority=True)
     draws = iter([0.0, 0.99])
-    chosen = Selection(turns, table, lambda: next(draws), lambda gateway: 0, NOW).next(NOW)
+    chosen = GatewaySelector(
+        turns, table, lambda: next(draws), lambda gateway: 0, NOW
+    ).next_gateway(NOW)
     assert chosen is not None
     assert chosen.name == "c"  # although by priority it comes after b
 
@@ -135,27 +148,29 @@ def test_gateway_with_zero_weight_gets_no_calls(
 ) -> None:
     members = gateways(table, none=0, a=1, b=1)
     if is_down:
-        health.switch(table, members[1].row, True, b"", NOW)
-    drawn = Selection(GatewaySet(members, WEIGHT), table, lambda: 0.0, lambda gateway: 0, NOW)
-    found = drawn.next(NOW)
+        health.set_health(table, members[1].row, True, b"", NOW)
+    drawn = GatewaySelector(GatewaySet(members, WEIGHT), table, lambda: 0.0, lambda gateway: 0, NOW)
+    found = drawn.next_gateway(NOW)
     assert found is not None
     assert found.name == chosen
 
 
 def test_failover_skips_gateway_disabled_in_the_meantime(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1)
-    selection = Selection(GatewaySet(members, LISTED), table, random.random, lambda gateway: 0, NOW)
-    selection.next(NOW)
-    table.put(members[1].row, DISABLED, 1)
-    found = selection.next(NOW)
+    selection = GatewaySelector(
+        GatewaySet(members, LISTED), table, random.random, lambda gateway: 0, NOW
+    )
+    selection.next_gateway(NOW)
+    table.write_u32(members[1].row, DISABLED, 1)
+    found = selection.next_gateway(NOW)
     assert found is not None
     assert found.name == "c"
 
 
 def test_down_gateway_is_tried_when_all_others_are_disabled(table: GatewayTable) -> None:
     members = gateways(table, off=1, down=1)
-    table.put(members[0].row, DISABLED, 1)
-    health.switch(table, members[1].row, True, b"", NOW)
+    table.write_u32(members[0].row, DISABLED, 1)
+    health.set_health(table, members[1].row, True, b"", NOW)
     assert first(table, members, LISTED) == "down"
 
 
@@ -175,8 +190,10 @@ def test_two_random_choices_cover_all_pairs_of_distinct_gateways(table: GatewayT
     for one, other in product(range(6), range(5)):
         draws = iter([(one + 0.5) / 6, (other + 0.5) / 5])
         free = GatewaySet(members, FREE)
-        drawn = Selection(free, table, lambda draws=draws: next(draws), lambda gateway: 0, NOW)
-        pairs.append(tuple(each.name for each in drawn.two_of(members)))
+        drawn = GatewaySelector(
+            free, table, lambda draws=draws: next(draws), lambda gateway: 0, NOW
+        )
+        pairs.append(tuple(each.name for each in drawn.sample_two(members)))
     assert sorted(pairs) == sorted(permutations("abcdef", 2))
 
 
@@ -188,15 +205,15 @@ def test_keys_are_distributed_by_weight(table: GatewayTable) -> None:
 
 
 def test_failures_are_counted_per_status_code_until_slots_run_out(healths: GatewayTable) -> None:
-    row = healths.claim(b"many", 1)
+    row = healths.claim_row(b"many", 1)
     for code in range(400, 440):
-        healths.add_code(row, code)
-        healths.add_code(row, 400)
-    codes = healths.codes(row)
+        healths.count_failure(row, code)
+        healths.count_failure(row, 400)
+    codes = healths.failures_by_code(row)
     assert (codes[400], codes[401]) == (41, 1)
-    assert sum(codes.values()) + healths.count(row, OTHER_CODES) == 80
+    assert sum(codes.values()) + healths.read_counter(row, OTHER_CODES) == 80
     with pytest.raises(ShmError, match="no row"):
-        healths.add_code(10_000, 400)
+        healths.count_failure(10_000, 400)
 
 
 @pytest.mark.parametrize(
@@ -211,7 +228,7 @@ def test_resource_string_is_parsed_into_call_limits(
     resource: str, takes: dict[str, int], apart: dict[bytes, int]
 ) -> None:
     entry = GatewayEntry("north", "sip:192.0.2.1", calls=9, resource=resource)
-    assert (entry.resources, entry.counted_apart) == (takes, apart)
+    assert (entry.resources, entry.resource_limits) == (takes, apart)
 
 
 @pytest.mark.parametrize("place", ["192.0.2.50", "trunk.example.net:5071;Transport=tcp;x=1"])
@@ -234,10 +251,10 @@ def test_fast_path_selection_skips_disabled_gateway(table: GatewayTable) -> None
     members = gateways(table, a=1, b=1, c=1)
     for order, key in ((WEIGHT, None), (FREE, None), (LISTED, None), (WEIGHT, b"room-1")):
         usual = first(table, members, order, key=key)
-        row = table.find(usual.encode())
-        table.put(row, DISABLED, 1)
+        row = table.find_row(usual.encode())
+        table.write_u32(row, DISABLED, 1)
         assert usual not in {first(table, members, order, key=key) for _ in range(20)}
-        table.put(row, DISABLED, 0)
+        table.write_u32(row, DISABLED, 0)
 
 
 # -- Health checks: when a gateway is marked down, and up again -----------------------------------
@@ -249,28 +266,28 @@ WALL = 1_700_000_000_000
 @pytest.fixture
 def healths() -> GatewayTable:
     healths = GatewayTable.create(None, 4)
-    healths.claim(b"north", 1)
+    healths.claim_row(b"north", 1)
     return healths
 
 
 @pytest.fixture
 def row(healths: GatewayTable) -> int:
-    return healths.find(b"north")
+    return healths.find_row(b"north")
 
 
 def test_gateway_goes_down_after_3_misses_and_up_after_2_responses(
     healths: GatewayTable, row: int
 ) -> None:
     def missed() -> bool:
-        return health.missed(healths, row, b"no answer", WALL)
+        return health.record_failure(healths, row, b"no answer", WALL)
 
     def heard() -> bool:
-        return health.heard(healths, row, 5, WALL)
+        return health.record_success(healths, row, 5, WALL)
 
     assert [missed(), missed(), heard(), missed(), missed(), missed()] == [False] * 5 + [True]
-    assert healths.reason(row) == b"no answer"
+    assert healths.down_reason(row) == b"no answer"
     assert not healths.is_ready(row, WALL)
-    assert healths.time(row, CHANGED_AT) == WALL // 1_000
+    assert healths.read_u64(row, CHANGED_AT) == WALL // 1_000
     assert [heard(), missed(), heard(), heard()] == [False, False, False, True]
     assert healths.is_ready(row, WALL)
     assert [missed(), missed(), missed(), heard(), heard()] == [False, False, True, False, True]
@@ -284,28 +301,28 @@ def test_ping_timeouts_are_ignored_for_gateway_that_responds_only_to_calls(
     healths: GatewayTable, row: int, heard: str, missed: str, turned_by: int
 ) -> None:
     for kind in heard:
-        health.heard(healths, row, 5, WALL, kind == "P")
-    turned = [health.missed(healths, row, b"", WALL, kind == "P") for kind in missed]
+        health.record_success(healths, row, 5, WALL, kind == "P")
+    turned = [health.record_failure(healths, row, b"", WALL, kind == "P") for kind in missed]
     assert turned == [at == turned_by for at in range(1, 6)]
 
 
 def test_one_response_allows_trial_call_to_down_gateway(healths: GatewayTable, row: int) -> None:
-    health.switch(healths, row, True, b"", WALL)
-    assert not health.heard(healths, row, 5, WALL + 1)
+    health.set_health(healths, row, True, b"", WALL)
+    assert not health.record_success(healths, row, 5, WALL + 1)
     assert healths.is_ready(row, WALL + 1)
 
 
 def test_down_gateway_gets_periodic_trial_call(healths: GatewayTable, row: int) -> None:
-    health.switch(healths, row, True, b"", WALL)
+    health.set_health(healths, row, True, b"", WALL)
     later = WALL + 30_000
     assert not healths.is_ready(row, later - 1)
     assert healths.is_ready(row, later)
-    health.try_down(healths, row, later)
+    health.record_trial_call(healths, row, later)
     assert not healths.is_ready(row, later)
 
 
 def test_retry_after_pause_is_capped(healths: GatewayTable, row: int) -> None:
-    health.rest(healths, row, 1_000_000, WALL)
+    health.suspend_gateway(healths, row, 1_000_000, WALL)
     assert not healths.is_ready(row, WALL + 299_000)
     assert healths.is_ready(row, WALL + 300_000)
 
@@ -321,32 +338,32 @@ def test_retry_after_pause_is_capped(healths: GatewayTable, row: int) -> None:
     ],
 )
 def test_retry_after_is_parsed(value: bytes, seconds: int) -> None:
-    assert health.retry_after(value) == seconds
+    assert health.parse_retry_after(value) == seconds
 
 
 def test_health_row_is_stable_and_reused_only_when_unclaimed(
     healths: GatewayTable, row: int
 ) -> None:
-    healths.put(row, DOWN, 1)
-    healths.add(row, TRIED, 3)
+    healths.write_u32(row, DOWN, 1)
+    healths.increment_counter(row, CALLS_ATTEMPTED, 3)
     for code in (486, 486, 500):
-        healths.add_code(row, code)
-    assert healths.claim(b"north", 100) == row
-    assert (healths.get(row, DOWN), healths.count(row, TRIED)) == (1, 3)
-    assert healths.codes(row) == {486: 2, 500: 1}
-    others = [healths.claim(*each) for each in ((b"a", 50), (b"b", 40), (b"c", 60))]
+        healths.count_failure(row, code)
+    assert healths.claim_row(b"north", 100) == row
+    assert (healths.read_u32(row, DOWN), healths.read_counter(row, CALLS_ATTEMPTED)) == (1, 3)
+    assert healths.failures_by_code(row) == {486: 2, 500: 1}
+    others = [healths.claim_row(*each) for each in ((b"a", 50), (b"b", 40), (b"c", 60))]
     assert sorted([row, *others]) == [0, 1, 2, 3]
     for other in others:
-        healths.add(other, TRIED, 5)
+        healths.increment_counter(other, CALLS_ATTEMPTED, 5)
         for reason in (b"no answer for a minute", b"500"):
-            healths.give_reason(other, reason)
-            assert healths.reason(other) == reason
-    taken = healths.claim(b"new", 100)
+            healths.set_down_reason(other, reason)
+            assert healths.down_reason(other) == reason
+    taken = healths.claim_row(b"new", 100)
     assert taken == others[1]
-    assert (healths.name_of(taken), healths.count(taken, TRIED)) == (b"new", 0)
-    assert healths.reason(taken) == b""
-    assert healths.find(b"north") == row
+    assert (healths.name_of(taken), healths.read_counter(taken, CALLS_ATTEMPTED)) == (b"new", 0)
+    assert healths.down_reason(taken) == b""
+    assert healths.find_row(b"north") == row
     with pytest.raises(TableFull):
-        healths.claim(b"more", 50)
+        healths.claim_row(b"more", 50)
     with pytest.raises(ShmError):
-        healths.claim(b"x" * 65, 50)
+        healths.claim_row(b"x" * 65, 50)

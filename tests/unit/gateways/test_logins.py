@@ -6,21 +6,21 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import End, keep_plan
+from proxy.dialog.bridge import CallEnd, store_transfer_state
 from proxy.dialog.decoded import decode
-from proxy.dialog.layout import BYES_OPEN
-from proxy.dialog.local_requests import Content
+from proxy.dialog.layout import BYES_PENDING
+from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.refer import plan_of
+from proxy.features.b2bua.refer import synthetic_transfer_plan
 from proxy.features.gateways.failover import Gateways
-from proxy.features.uac.dialog_requests import END_HEADERS, OwnRequests
+from proxy.features.uac.dialog_requests import END_HEADERS, InDialogSender
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.sources import GatewaySources
-from proxy.sip.digest_client import parse
+from proxy.sip.digest_client import parse_challenge
 from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO
 from proxy.sip.headers import parse_contacts
-from proxy.sip.patching import response
+from proxy.sip.patching import build_response
 from workers.testing import policy_kit
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
@@ -96,7 +96,7 @@ def answered(kit: PolicyKit) -> Sent:
 
 
 def said(sent: Sent) -> dict[bytes, bytes]:
-    return parse((sent.header("Proxy-Authorization") or "").encode())
+    return parse_challenge((sent.header("Proxy-Authorization") or "").encode())
 
 
 def calls_on(kit: PolicyKit, name: str) -> int:
@@ -105,7 +105,9 @@ def calls_on(kit: PolicyKit, name: str) -> int:
     return tracker.store.profiles.size(GATEWAY, name.encode(), kit.world.worker.wall)
 
 
-def by_callee(kit: PolicyKit, invite: Sent, method: str, number: int, more: str = "") -> list[Sent]:
+def callee_sends(
+    kit: PolicyKit, invite: Sent, method: str, number: int, more: str = ""
+) -> list[Sent]:
     """Send an in-dialog request from the callee and return what the proxy sends."""
     message = invite.message
     target = parse_contacts(message.headers(CONTACT))[0].uri.decode()
@@ -237,7 +239,7 @@ def test_plain_relay_does_not_use_gateway_credentials(tmp_path: Path) -> None:
 def test_untracked_call_keeps_its_cseq_when_resent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(policy_kit, "CALLS", 4)
+    monkeypatch.setattr(policy_kit, "DIALOG_CAPACITY", 4)
     kit = made(tmp_path)
     first = call(kit)
     while not kit.count("sipherd:dialogs_untracked"):
@@ -291,7 +293,7 @@ def test_rejected_bye_credentials_yield_500_and_end_call(kit: PolicyKit) -> None
     assert calls_on(kit, "north") == 0
     assert any(line.startswith("gateway refuses our login") for line in kit.log)
     gateways = kit.world.worker.features.get(Gateways)
-    assert gateways.table.codes(gateways.gateway("north").row) == {407: 1}
+    assert gateways.table.failures_by_code(gateways.gateway("north").row) == {407: 1}
 
 
 def test_bye_of_callee_is_authenticated_to_calling_gateway(kit: PolicyKit) -> None:
@@ -300,7 +302,7 @@ def test_bye_of_callee_is_authenticated_to_calling_gateway(kit: PolicyKit) -> No
     (invite,) = requests(sent)
     (answer,) = responses(kit.answer(invite, 200))
     kit.follow_up(answer, "ACK")
-    (bye,) = by_callee(kit, invite, "BYE", 1)
+    (bye,) = callee_sends(kit, invite, "BYE", 1)
     assert bye.to.host == b"192.0.2.50"
     (again,) = kit.answer(bye, 407, headers=challenge())
     assert said(again)[b"username"] == b"Us"
@@ -322,7 +324,7 @@ def test_challenge_from_callee_phone_gets_no_gateway_credentials(kit: PolicyKit)
 def test_challenge_from_caller_gets_no_gateway_credentials(kit: PolicyKit) -> None:
     invite = call(kit)
     kit.follow_up(responses(kit.answer(invite, 200))[0], "ACK")
-    (bye,) = by_callee(kit, invite, "BYE", 1)
+    (bye,) = callee_sends(kit, invite, "BYE", 1)
     (refusal,) = kit.answer(bye, 407, headers=challenge())
     assert (refusal.to, refusal.message.status) == (invite.to, 407)
 
@@ -358,11 +360,11 @@ def test_listener_selects_between_two_accounts_at_one_address(kit: PolicyKit) ->
     sources = kit.world.worker.features[Gateways].sources = GatewaySources()
     for name, socket in (("them", ""), ("we", "192.0.2.100:5060")):
         entry = GatewayEntry(name, "sip:192.0.2.50", username=name, socket=socket)
-        sources.add(Gateway(entry, 0), (address("192.0.2.50:5060"),))
+        sources.set_addresses(Gateway(entry, 0), (address("192.0.2.50:5060"),))
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     (invite,) = requests(kit.request("INVITE", "sip:bob@example.com", source="192.0.2.50:5060"))
     kit.answer(invite, 200)
-    (again,) = kit.answer(by_callee(kit, invite, "BYE", 1)[0], 407, headers=challenge())
+    (again,) = kit.answer(callee_sends(kit, invite, "BYE", 1)[0], 407, headers=challenge())
     assert said(again)[b"username"] == b"we"
 
 
@@ -370,7 +372,7 @@ def test_dialog_identifies_gateway_despite_others_at_same_address(kit: PolicyKit
     answer = answered(kit)
     other = Gateway(GatewayEntry("other", "sip:192.0.2.50", username="them"), 0)
     sources = kit.world.worker.features[Gateways].sources = GatewaySources()
-    sources.add(other, (address("192.0.2.50:5060"),))
+    sources.set_addresses(other, (address("192.0.2.50:5060"),))
     (bye,) = kit.follow_up(answer, "BYE")
     (again,) = kit.answer(bye, 407, headers=challenge())
     assert said(again)[b"username"] == b"Us"
@@ -420,23 +422,25 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
     tracker = worker.dialogs
     assert tracker is not None
     ((key, _),) = tracker.store.table.scan(0, 1000)[0]
-    dialog = tracker.open(key)
+    dialog = tracker.get_dialog(key)
     assert dialog is not None
-    dialog.change(lambda record: not record.variables.update({END_HEADERS: b"X: 1\r\n"}))
+    dialog.edit_record(lambda record: not record.variables.update({END_HEADERS: b"X: 1\r\n"}))
     # the dialog identifies the gateway
     sources = worker.features[Gateways].sources = GatewaySources()
-    sources.add(Gateway(GatewayEntry("other", "sip:192.0.2.50"), 0), (address("192.0.2.50:5060"),))
-    own = OwnRequests(worker, tracker)
-    own.ask(key)
+    sources.set_addresses(
+        Gateway(GatewayEntry("other", "sip:192.0.2.50"), 0), (address("192.0.2.50:5060"),)
+    )
+    own = InDialogSender(worker, tracker)
+    own.probe_dialog(key)
     assert not kit.answer(kit.world.collect()[0], 407, headers=challenge()), "who asks is alive"
-    own.end(dialog, EndReason.MI_TERMINATION)
+    own.end_call(dialog, EndReason.MI_TERMINATION)
     to_north, to_caller = kit.world.collect()
     assert not kit.answer(to_caller, 407, headers=challenge()), "who is no gateway"
     assert to_north.to.host == b"192.0.2.50"
     (again,) = kit.answer(to_north, 407, headers=challenge())
     assert (again.message.cseq, again.header("X")) == (to_north.message.cseq + 1, "1")
     assert said(again)[b"username"] == b"Us"
-    assert decode(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYES_OPEN, (
+    assert decode(*tracker.store.table.scan(0, 1000)[0][0]).flags & BYES_PENDING, (
         "until it is answered"
     )
     assert not kit.answer(again, 407, headers=challenge("n2"))
@@ -447,11 +451,11 @@ def test_local_reinvite_gets_its_response_after_auth_int_challenge(kit: PolicyKi
     answered(kit)
     kit.world.worker.features[Gateways].uniform = lambda: 0.5  # the same client nonce each time
     covers = {"Proxy-Authenticate": 'Digest realm="r", nonce="n", qop="auth-int"'}
-    own, found, told, heard = kit.world.joints.own, set(), [], []
+    own, found, told, heard = kit.world.joints.sender, set(), [], []
     for number, body in enumerate((b"v=0", b"v=0", b"v=1"), 20):
         record = decode(*kit.world.dialog_table.scan(0, 1000)[0][0])
-        what = "INVITE", number, told.append, Content(body=body)
-        own.send(record, record.callees[0], False, *what, hear=heard.append)
+        what = "INVITE", number, told.append, RequestContent(body=body)
+        own.send(record, record.callees[0], False, *what, on_response=heard.append)
         (again,) = requests(kit.answer(kit.world.collect()[0], 407, headers=covers))
         found.add(said(again)[b"response"])
         assert requests(kit.answer(again, 200), "ACK")
@@ -462,7 +466,7 @@ def test_local_bye_is_not_resent_if_gateway_has_no_credentials(kit: PolicyKit) -
     kit.gateway("north", up=False)
     answered(kit)
     joints, ((key, _),) = kit.world.joints, kit.world.dialog_table.scan(0, 1000)[0]
-    joints.end(key, EndReason.MI_TERMINATION)
+    joints.end_call(key, EndReason.MI_TERMINATION)
     assert not kit.answer(kit.world.collect()[0], 407, headers=challenge())
 
 
@@ -473,7 +477,9 @@ def test_challenge_to_cancelled_reinvite_yields_487(kit: PolicyKit, logins: int)
     sent = kit.request("INVITE", "sip:bob@example.com", source="192.0.2.50:5060")
     (called,) = requests(sent)
     kit.follow_up(responses(kit.answer(called, 200))[0], "ACK")
-    (invite,) = requests(by_callee(kit, called, "INVITE", 1, "Contact: <sip:bob@192.0.2.2:5060>\n"))
+    (invite,) = requests(
+        callee_sends(kit, called, "INVITE", 1, "Contact: <sip:bob@192.0.2.2:5060>\n")
+    )
     for _ in range(logins):
         (invite,) = requests(kit.answer(invite, 407, headers=challenge()))
     kit.answer(invite, 180)
@@ -489,16 +495,16 @@ def test_deferred_ack_has_cseq_of_authenticated_invite(kit: PolicyKit) -> None:
     answered(kit)
     joints = kit.world.joints
     ((key, _),) = kit.world.dialog_table.scan(0, 1000)[0]
-    leaver = End(key, b"", b"callee-5060", True)
-    plan = plan_of(leaver, b"sip:carol@example.com", b"chance", b"b2b_bridge")
-    assert joints.open(key).change(lambda record: not keep_plan(record, plan))
+    leaver = CallEnd(key, b"", b"callee-5060", True)
+    plan = synthetic_transfer_plan(leaver, b"sip:carol@example.com", b"chance", b"b2b_bridge")
+    assert joints.open(key).edit_record(lambda record: not store_transfer_state(record, plan))
     transfer = joints.transfer(key)
-    transfer.ask(lambda said, offer: None)
+    transfer.request_transferee_offer(lambda said, offer: None)
     (first,) = requests(kit.world.collect())
     (second,) = requests(kit.answer(first, 407, headers=challenge()))
     lines = b"Content-Type: application/sdp\r\n"
-    offer = response(second.message, 200, b"OK", b"", lines, b"v=0\r\n")
+    offer = build_response(second.message, 200, b"OK", b"", lines, b"v=0\r\n")
     assert kit.world.deliver(offer, second.to) == []
-    assert transfer.settle(b"v=0", lambda: None)
+    assert transfer.answer_open_offer(b"v=0", lambda: None)
     (ack,) = requests(kit.world.collect(), "ACK")
     assert ack.message.cseq == second.message.cseq == first.message.cseq + 1

@@ -8,14 +8,14 @@ import pytest
 from pydantic import ValidationError
 
 from proxy.constants import TCP
-from proxy.core.local_names import Identity
+from proxy.core.local_names import ServerIdentity
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.gateways.gateway import GatewayEntry
-from proxy.sip.address import address_by
+from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
-from tests.unit.gateways.test_logins import by_callee
+from tests.unit.gateways.test_logins import callee_sends
 from tests.unit.routing.bench import with_policy
-from workers.runtime.gateways import Group, entry_of, groups_of
+from workers.runtime.gateways import GatewayGroup, build_gateway_entry, build_gateway_groups
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
 from workers.testing.policy_kit import PolicyKit
 
@@ -52,7 +52,7 @@ def test_gateway_sees_our_name_in_contact_and_phone_its_own_uri(
     assert (invite.header("Record-Route") or "").startswith(f"<sip:{NAME};lr;")
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:192.0.2.50>"})[-1]
     kit.follow_up(answer, "ACK")
-    (bye,) = by_callee(kit, invite, "BYE", 1)
+    (bye,) = callee_sends(kit, invite, "BYE", 1)
     assert (bye.to.hostport.decode(), bye.line) == (phone, f"BYE {contact}")
 
 
@@ -88,7 +88,7 @@ def test_contact_is_rewritten_to_our_name_until_phone_changes_it(
     assert again.header("Contact") == f"<sip:alice@{shown}>"
     kit.answer(again, 200)
     invite.data = invite.data.replace(f"@{NAME}".encode(), f"@{shown}".encode())
-    assert by_callee(kit, invite, "BYE", 1)[0].line == f"BYE sip:alice@192.0.2.1:{port}"
+    assert callee_sends(kit, invite, "BYE", 1)[0].line == f"BYE sip:alice@192.0.2.1:{port}"
 
 
 def test_our_name_is_also_used_in_via_over_tcp(tmp_path: Path) -> None:
@@ -140,7 +140,7 @@ def test_inbound_call_to_our_name_is_local_and_record_routed_with_it(kit: Policy
     assert f"<sip:{NAME};lr;r2=on" in (invite.header("Record-Route") or "")
     answer = kit.answer(invite, 200, headers={"Contact": "<sip:bob@192.0.2.2:5060>"})[-1]
     kit.follow_up(answer, "ACK")
-    (bye,) = by_callee(kit, invite, "BYE", 1)
+    (bye,) = callee_sends(kit, invite, "BYE", 1)
     assert bye.to.hostport == b"192.0.2.50:5060"
     (bye,) = kit.follow_up(answer, "BYE")
     assert bye.line == "BYE sip:bob@192.0.2.2:5060"
@@ -191,19 +191,25 @@ def test_table_gateway_keeps_its_credentials_when_given_our_name() -> None:
     sets = {"a": GatewaySetSettings(table="dr_gateways"), "b": GatewaySetSettings(**named)}
     own = GatewayEntry("gw", "sip:192.0.2.51", username="own")
     second = GatewayEntry("second", "sip:192.0.2.52", priority=0)
-    found = groups_of(sets, {"groups": {"a": {"0": [own.row, second.row]}}})["a"].members
+    found = build_gateway_groups(
+        sets, {"groups": {"a": {"0": [own.legacy_fields, second.legacy_fields]}}}
+    )["a"].members
     assert found == [own._replace(our_name=NAME), second]
     sets["c"] = GatewaySetSettings(table="dispatcher")
-    assert [*groups_of(sets, {"groups": {}})] == ["a", "b"], "no rows, no numbers"
+    assert [*build_gateway_groups(sets, {"groups": {}})] == ["a", "b"], "no rows, no numbers"
 
 
 def test_registrar_uri_keeps_port_of_aor():
     said = {"uri": "sip:192.0.2.51", "aor": "sips:us@carrier.example:5071;x", "our_name": NAME}
-    entry = entry_of("gw", GatewaySettings.model_validate(said))
+    entry = build_gateway_entry("gw", GatewaySettings.model_validate(said))
     assert (entry.registrar, entry.contact) == ("sips:carrier.example:5071", f"sip:us@{NAME}")
-    whole = entry_of("gw", GatewaySettings.model_validate({**said, "aor": "sip:carrier.example"}))
+    whole = build_gateway_entry(
+        "gw", GatewaySettings.model_validate({**said, "aor": "sip:carrier.example"})
+    )
     assert whole.contact == f"sip:{NAME}", "an account without a user"
-    own = entry_of("gw", GatewaySettings.model_validate({**said, "contact": "sip:me@192.0.2.1"}))
+    own = build_gateway_entry(
+        "gw", GatewaySettings.model_validate({**said, "contact": "sip:me@192.0.2.1"})
+    )
     assert own.contact == "sip:me@192.0.2.1"
 
 
@@ -233,9 +239,9 @@ def test_account_settings_apply_to_table_row_of_same_name(uri, way):
     plain = GatewayEntry("plain", "sip:192.0.2.3", username="us", aor="sip:us@192.0.2.3")
     row = north._replace(uri="sip:192.0.2.1", enabled=False, calls=0, socket="udp:1")
     south = GatewayEntry("south", "sip:192.0.2.2", our_name="them.example")
-    assert groups_of(sets, {"groups": {"rows": {"3": rows}}, "later": later}) == {
-        "own": Group("free", 7, True, members=[north, plain]),
-        "rows:3": Group("free", 7, True, "dispatcher", 3, [south, row]),
+    assert build_gateway_groups(sets, {"groups": {"rows": {"3": rows}}, "later": later}) == {
+        "own": GatewayGroup("free", 7, True, members=[north, plain]),
+        "rows:3": GatewayGroup("free", 7, True, "dispatcher", 3, [south, row]),
     }
 
 
@@ -252,7 +258,9 @@ def test_contact_with_our_name_includes_gateway_transport(tmp_path: Path) -> Non
     policy = "request.record_route(); await request.relay_to('carriers')"
     kit = with_policy(tmp_path, policy, gateways={"carriers": {"members": members}})
     (here,) = kit.world.listeners
-    kit.world.worker.identity = Identity([here], (b"example.com",), (address_by(here, TCP),))
+    kit.world.worker.identity = ServerIdentity(
+        [here], (b"example.com",), (address_with_transport(here, TCP),)
+    )
     invite = kit.request("INVITE", "sip:+49@example.com")[-1]
     assert invite.header("Contact") == f"<sip:alice@{NAME};transport=tcp>"
     assert invite.message.values(RECORD_ROUTE)[1].startswith(b"<sip:192.0.2.100:5060;lr;r2=on;did=")

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from dateutil import rrule
 
-from workers.runtime.recurrence import Recurrences, parse
+from workers.runtime.recurrence import RecurrenceUpdater, parse_timerec
 
 BERLIN = "Europe/Berlin|"
 OFFICE = "20260105T080000|20260105T180000||WEEKLY|||MO"
@@ -25,7 +25,7 @@ def changes(text: str) -> str:
 
     Covers two weeks from Monday, 1 June 2026.
     """
-    holds = parse(text)
+    holds = parse_timerec(text)
     found: list[str] = []
     for hour in range(14 * 24):
         now = datetime(2026, 6, 1 + hour // 24, hour % 24, tzinfo=ZoneInfo("Europe/Berlin"))
@@ -132,7 +132,7 @@ def test_recurrence_matches_expected_periods(text, expected):
 )
 def test_recurrence_is_accurate_to_the_second(text, begins, ends):
     zone = "America/Kentucky/Louisville"
-    holds, second = parse(f"{zone}|{text}"), timedelta(seconds=1)
+    holds, second = parse_timerec(f"{zone}|{text}"), timedelta(seconds=1)
     first, last = (datetime.fromisoformat(t).replace(tzinfo=ZoneInfo(zone)) for t in (begins, ends))
     moments = (first - second, first, last - second, last)
     assert [holds(each.astimezone(UTC)) for each in moments] == [False, True, True, False]
@@ -143,14 +143,14 @@ def test_local_time_zone_is_used_with_and_without_dst(month, monkeypatch):
     monkeypatch.setenv("TZ", "Europe/Berlin")
     time.tzset()
     try:
-        holds = parse("20260105T080000|20260105T180000||DAILY")
+        holds = parse_timerec("20260105T080000|20260105T180000||DAILY")
         day = [
             datetime(2026, month, 5, hour, tzinfo=ZoneInfo("Europe/Berlin")) for hour in range(24)
         ]
         assert [now.hour for now in day if holds(now)] == list(range(8, 18))
-        assert all(map(parse("||||MONTHLY||||5"), day))
-        once = parse(f"20251005T080000|2026{month:02}05T180000")
-        nights = parse("20250330T000000|20250330T060000||DAILY")  # that night was shorter
+        assert all(map(parse_timerec("||||MONTHLY||||5"), day))
+        once = parse_timerec(f"20251005T080000|2026{month:02}05T180000")
+        nights = parse_timerec("20250330T000000|20250330T060000||DAILY")  # that night was shorter
         assert [sum(map(each, day)) for each in (once, nights)] == [18, 6]
     finally:
         monkeypatch.undo()
@@ -187,7 +187,7 @@ def test_local_time_zone_is_used_with_and_without_dst(month, monkeypatch):
 )
 def test_invalid_recurrence_error_names_the_problem(text, mistake):
     with pytest.raises(ValueError, match=mistake):
-        parse(text)
+        parse_timerec(text)
 
 
 @pytest.mark.parametrize(
@@ -203,7 +203,7 @@ def test_invalid_recurrence_error_names_the_problem(text, mistake):
 )
 def test_impossible_date_is_not_searched_indefinitely(text, monkeypatch):
     """A full search would cost the timekeeper several seconds every minute."""
-    never, years = parse(f"UTC|20260101T000000||1H|{text}"), [2026]
+    never, years = parse_timerec(f"UTC|20260101T000000||1H|{text}"), [2026]
     turn = rrule._iterinfo.rebuild
     monkeypatch.setattr(
         rrule._iterinfo, "rebuild", lambda *given: (years.append(given[1]), turn(*given))
@@ -214,17 +214,19 @@ def test_impossible_date_is_not_searched_indefinitely(text, monkeypatch):
 
 @pytest.mark.parametrize("frequency", ["DAILY", "WEEKLY", "MONTHLY", "YEARLY"])
 def test_date_that_occurs_once_in_28_years_matches(frequency):
-    assert parse(f"UTC|20260101T000000||1H|{frequency}|||MO|29|||2")(LEAP_MONDAY)
+    assert parse_timerec(f"UTC|20260101T000000||1H|{frequency}|||MO|29|||2")(LEAP_MONDAY)
 
 
 def test_new_route_snapshot_reloads_its_recurrences():
     source: Any = SimpleNamespace()
-    keeper = Recurrences()
+    keeper = RecurrenceUpdater()
     for text, wanted in (("UTC|20440229", True), ("UTC|20440301", False)):
         holds = dict.fromkeys(range(3), not wanted)
-        source.book = SimpleNamespace(holds=holds.get, set_holds=holds.__setitem__)
-        source.read = {"times": [text, f"!{text}", text]}
-        keeper.look(source, int(LEAP_MONDAY.timestamp()))
-        source.read = None  # they are read once, not each second
-        keeper.look(source, int(LEAP_MONDAY.timestamp()))
+        source.snapshot = SimpleNamespace(
+            is_recurrence_active=holds.get, set_recurrence_active=holds.__setitem__
+        )
+        source.table_data = {"times": [text, f"!{text}", text]}
+        keeper.update_active_flags(source, int(LEAP_MONDAY.timestamp()))
+        source.table_data = None  # they are read once, not each second
+        keeper.update_active_flags(source, int(LEAP_MONDAY.timestamp()))
         assert holds == {0: wanted, 1: not wanted, 2: wanted}

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from proxy.features.gateways.failover import Gateways
-from proxy.features.gateways.registration import STATES, GatewayRegistration, Registering
+from proxy.features.gateways.registration import STATES, GatewayRegistration, TrunkRegistration
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import (
-    HEARD_AT,
-    MISSES,
+    CONSECUTIVE_TIMEOUTS,
+    LAST_RESPONSE_AT,
     REGISTER_CSEQ,
     REGISTERED_UNTIL,
-    REGISTRATION,
+    REGISTRATION_STATE,
 )
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
@@ -50,13 +50,13 @@ class Carrier:
         script.write_text("async def on_request(request):\n    request.reply(200)\n")
         self.kit = PolicyKit(script, gateways=NORTH, listeners=LISTENERS)
         self.table = self.kit.world.worker.features[Gateways].table
-        self.row = self.table.find(b"north")
+        self.row = self.table.find_row(b"north")
 
     def register(self, cseq: int = WANTED.cseq, attempt: int = 1, **more: object) -> Sent:
         wanted = WANTED._replace(cseq=cseq, attempt=attempt, entry=WANTED.entry._replace(**more))
         assert GatewayRegistration.read(wanted.message) == wanted
-        self.table.put(self.row, REGISTER_CSEQ, wanted.cseq)
-        Registering(self.kit.world.worker, wanted).begin()
+        self.table.write_u32(self.row, REGISTER_CSEQ, wanted.cseq)
+        TrunkRegistration(self.kit.world.worker, wanted).send_register()
         (sent,) = self.kit.world.collect()
         return sent
 
@@ -66,12 +66,12 @@ class Carrier:
 
     @property
     def state(self) -> str:
-        return STATES[self.table.get(self.row, REGISTRATION)].removesuffix("_STATE")
+        return STATES[self.table.read_u32(self.row, REGISTRATION_STATE)].removesuffix("_STATE")
 
     @property
     def seconds(self) -> int:
         """The remaining lifetime of the registration in seconds."""
-        return self.table.time(self.row, REGISTERED_UNTIL) - self.kit.world.worker.wall
+        return self.table.read_u64(self.row, REGISTERED_UNTIL) - self.kit.world.worker.wall
 
 
 @pytest.fixture
@@ -140,12 +140,12 @@ def test_failures_are_logged_with_backoff_and_keep_current_expiry(
     carrier: Carrier,
 ) -> None:
     carrier.answer(carrier.register(), 200, Contact=ours(60))
-    heard_ms = carrier.table.time(carrier.row, HEARD_AT)
+    heard_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT)
     carrier.kit.advance(10)
     for attempt in (3, 10):
         carrier.answer(carrier.register(8 * attempt, attempt), 300, Min_Expires="660")
         assert (carrier.state, carrier.seconds) == ("REGISTRAR_ERROR", 50)
-    assert carrier.table.time(carrier.row, HEARD_AT) == heard_ms
+    assert carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT) == heard_ms
     said = {"gateway": "north", "status": 300, "times": 10}
     assert carrier.kit.log == [f"registration at gateway failed {said}"]
 
@@ -191,12 +191,12 @@ def test_endless_423_responses_stop_after_eight_requests(carrier: Carrier) -> No
 
 
 def test_register_counts_as_health_check_and_uses_gateway_listener(carrier: Carrier) -> None:
-    carrier.table.put(carrier.row, MISSES, 2)
+    carrier.table.write_u32(carrier.row, CONSECUTIVE_TIMEOUTS, 2)
     sent = carrier.register(socket=LISTENERS[1])
     assert sent.listener == 1
     carrier.answer(sent, 200, Contact="<sip:us@192.0.2.77>;expires=3500, " + ours(60, 5070))
-    assert (carrier.table.get(carrier.row, MISSES), carrier.seconds) == (0, 60)
-    heard_ms = carrier.table.time(carrier.row, HEARD_AT)
+    assert (carrier.table.read_u32(carrier.row, CONSECUTIVE_TIMEOUTS), carrier.seconds) == (0, 60)
+    heard_ms = carrier.table.read_u64(carrier.row, LAST_RESPONSE_AT)
     assert heard_ms == int(carrier.kit.world.now * 1_000)
 
 
@@ -212,9 +212,9 @@ def test_200_with_zero_expires_is_an_error(carrier: Carrier) -> None:
     [("sip:192.0.2.50", "REGISTER_TIMEOUT"), ("sip:gone.example.net", "INTERNAL_ERROR")],
 )
 def test_timeout_is_distinguished_from_dns_failure(carrier: Carrier, uri: str, state: str) -> None:
-    carrier.table.put(carrier.row, REGISTER_CSEQ, WANTED.cseq)
+    carrier.table.write_u32(carrier.row, REGISTER_CSEQ, WANTED.cseq)
     wanted = WANTED._replace(entry=WANTED.entry._replace(uri=uri))
-    Registering(carrier.kit.world.worker, wanted).begin()
+    TrunkRegistration(carrier.kit.world.worker, wanted).send_register()
     for sent in carrier.kit.world.collect():
         carrier.answer(sent, 100)
     carrier.kit.advance(40)

@@ -10,17 +10,17 @@ import pytest
 
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways.choice import LISTED
-from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet, counted_as
+from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet, gateway_profile_value
 from proxy.shm.gateway_table import (
-    ANSWERED,
-    FULL,
-    HEARD_AT,
-    RANG,
-    RESIZED,
-    RING_MS,
-    TOO_FAST,
-    TRIED,
-    UNHEARD,
+    CALL_LIMIT_OVERRIDE,
+    CALLS_ANSWERED,
+    CALLS_ATTEMPTED,
+    CALLS_RINGING,
+    LAST_RESPONSE_AT,
+    OVER_CALL_LIMIT,
+    OVER_CPS_LIMIT,
+    POST_DIAL_DELAY_MS,
+    RESPONSE_TIMEOUTS,
 )
 from tests.unit.gateways.test_logins import calls_on
 from tests.unit.routing.bench import with_policy
@@ -145,7 +145,7 @@ def test_no_gateway_is_tried_after_final_response(make: Make) -> None:
 @pytest.mark.parametrize(("capacity", "host"), [(0, b"192.0.2.51"), (3, b"192.0.2.50")])
 def test_operator_can_override_gateway_capacity(kit: PolicyKit, capacity, host) -> None:
     table = kit.world.worker.features[Gateways].table
-    table.put(table.find(b"north"), RESIZED, capacity + 1)
+    table.write_u32(table.find_row(b"north"), CALL_LIMIT_OVERRIDE, capacity + 1)
     assert [call(kit).to.host for _ in range(3)] == [host] * 3
     assert call(kit).to.host == b"192.0.2.51"
 
@@ -190,17 +190,25 @@ def test_resource_is_selected_and_counted_separately(make: Make) -> None:
     last: Sent | None = None
     assert [taken("conf") for _ in range(3)] == [["192.0.2.51"], ["192.0.2.52"], []]
     assert taken("pstn") == ["192.0.2.51"]
-    assert [calls_on(kit, name) for name in ("south", counted_as("south", "pstn"))] == [2, 1]
+    assert [calls_on(kit, name) for name in ("south", gateway_profile_value("south", "pstn"))] == [
+        2,
+        1,
+    ]
     assert last is not None
     kit.answer(last, 486)
-    assert [calls_on(kit, name) for name in ("south", counted_as("south", "pstn"))] == [1, 0]
+    assert [calls_on(kit, name) for name in ("south", gateway_profile_value("south", "pstn"))] == [
+        1,
+        0,
+    ]
     assert taken("fax") == []
-    assert [figure(kit, name, FULL) for name in ("north", "south", "spare")] == [0, 2, 1]
+    assert [
+        gateway_counter(kit, name, OVER_CALL_LIMIT) for name in ("north", "south", "spare")
+    ] == [0, 2, 1]
     table = kit.world.worker.features[Gateways].table
-    row = table.claim(counted_as("spare", "conf").encode(), 1)
-    table.put(row, RESIZED, 2 + 1)  # operator override
+    row = table.claim_row(gateway_profile_value("spare", "conf").encode(), 1)
+    table.write_u32(row, CALL_LIMIT_OVERRIDE, 2 + 1)  # operator override
     assert [taken("conf") for _ in range(2)] == [["192.0.2.52"], []]
-    assert table.count(row, FULL) == 1
+    assert table.read_counter(row, OVER_CALL_LIMIT) == 1
 
 
 @pytest.mark.parametrize(
@@ -217,7 +225,9 @@ def test_gateway_that_did_not_get_the_call_releases_its_channels(make: Make, wha
     kit.answer(first, {"fails": 503, "is late": 200, "rests": 486}[what])
     if what == "rests":  # CPS limit reached for this second
         call(kit)
-    places = [counted_as(name, each) for name in ("north", "south") for each in ("", "conf")]
+    places = [
+        gateway_profile_value(name, each) for name in ("north", "south") for each in ("", "conf")
+    ]
     assert [calls_on(kit, name) for name in places] == taken
 
 
@@ -243,8 +253,10 @@ def test_resource_subset_inherits_order_of_its_gateway_set(kit: PolicyKit) -> No
         kit.world.worker.features.get(Gateways),
         GatewayEntry("a", "sip:a", resource="conf=7"),
     )
-    found = gateways.able(GatewaySet([Gateway(entry, 3, True)], LISTED, by_turns=True), "conf")
-    assert (found.order, found.by_turns) == (LISTED, True)
+    found = gateways.filter_by_resource(
+        GatewaySet([Gateway(entry, 3, True)], LISTED, first_ignores_priority=True), "conf"
+    )
+    assert (found.order, found.first_ignores_priority) == (LISTED, True)
     assert [(each.calls, each.row, each.keeps_uri) for each in found.members] == [(7, 3, True)]
 
 
@@ -295,11 +307,11 @@ def test_policy_can_fall_back_to_another_set_when_first_is_full(make: Make) -> N
     assert call(kit).to.host == b"192.0.2.51"
 
 
-def figure(kit: PolicyKit, name: str, number: int) -> int:
+def gateway_counter(kit: PolicyKit, name: str, number: int) -> int:
     """Return a counter of the named gateway from the shared gateway table."""
     gateways = kit.world.worker.features.get(Gateways)
     (row,) = [each.row for each in gateways.sets["carriers"].members if each.name == name]
-    return gateways.table.count(row, number)
+    return gateways.table.read_counter(row, number)
 
 
 def test_gateway_over_cps_limit_is_skipped_and_holds_no_channel(make: Make) -> None:
@@ -317,7 +329,7 @@ def test_gateway_over_cps_limit_is_skipped_and_holds_no_channel(make: Make) -> N
     kit.answer(call(kit), 486)
     second = call(kit)
     assert second.to.host == b"192.0.2.51"
-    assert figure(kit, "north", TOO_FAST) == 1
+    assert gateway_counter(kit, "north", OVER_CPS_LIMIT) == 1
     help_wanted = kit.request("INVITE", "sip:112@example.com")[-1]
     assert help_wanted.to.host == b"192.0.2.50"
     kit.answer(help_wanted, 486)
@@ -366,11 +378,30 @@ def test_gateway_call_statistics(kit: PolicyKit) -> None:
     kit.advance(1)
     kit.answer(invite, 200)  # without a 180, the 200 ends the post-dial delay
     kit.answer(kit.request("MESSAGE", "sip:+4930@example.com")[0], 200)  # not a call
-    counted = (TRIED, ANSWERED, RANG, RING_MS, UNHEARD, FULL, TOO_FAST)
-    assert [figure(kit, "north", number) for number in counted] == [3, 2, 3, 3_000, 0, 0, 0]
+    counted = (
+        CALLS_ATTEMPTED,
+        CALLS_ANSWERED,
+        CALLS_RINGING,
+        POST_DIAL_DELAY_MS,
+        RESPONSE_TIMEOUTS,
+        OVER_CALL_LIMIT,
+        OVER_CPS_LIMIT,
+    )
+    assert [gateway_counter(kit, "north", number) for number in counted] == [
+        3,
+        2,
+        3,
+        3_000,
+        0,
+        0,
+        0,
+    ]
     worker, table = kit.world.worker, kit.world.worker.features[Gateways].table
-    row = table.find(b"north")
-    assert (table.codes(row), table.time(row, HEARD_AT)) == ({486: 1}, int(worker.now * 1_000))
+    row = table.find_row(b"north")
+    assert (table.failures_by_code(row), table.read_u64(row, LAST_RESPONSE_AT)) == (
+        {486: 1},
+        int(worker.now * 1_000),
+    )
 
 
 def test_three_call_timeouts_mark_gateway_down(kit: PolicyKit) -> None:
@@ -379,9 +410,12 @@ def test_three_call_timeouts_mark_gateway_down(kit: PolicyKit) -> None:
         kit.advance(4.1)
     assert call(kit).to.host == b"192.0.2.51"
     assert "gateway is down {'gateway': 'north', 'reason': b'no answer'}" in kit.log
-    assert [figure(kit, "north", number) for number in (TRIED, UNHEARD, RANG)] == [3, 3, 0]
+    assert [
+        gateway_counter(kit, "north", number)
+        for number in (CALLS_ATTEMPTED, RESPONSE_TIMEOUTS, CALLS_RINGING)
+    ] == [3, 3, 0]
     table = kit.world.worker.features[Gateways].table
-    assert table.codes(table.find(b"north")) == {}, "it has said none"
+    assert table.failures_by_code(table.find_row(b"north")) == {}, "it has said none"
 
 
 def test_down_reason_is_status_line_of_gateway(kit: PolicyKit) -> None:

@@ -7,53 +7,68 @@ import random
 import pytest
 
 from proxy.gateways.gateway import Gateway, GatewayEntry
-from proxy.gateways.route_table import LONGEST, RouteBook
-from proxy.gateways.routes import ALWAYS, BY_WEIGHT, Carrier, Router, Rule, ordered
+from proxy.gateways.route_table import MAX_PREFIX_DIGITS, RouteTable
+from proxy.gateways.routes import (
+    ALWAYS,
+    BY_WEIGHT,
+    Carrier,
+    DynamicRouter,
+    Rule,
+    order_destinations,
+)
 
 
 @pytest.mark.parametrize("is_enabled", [False, True])
 def test_command_overrides_carrier_state(is_enabled: bool) -> None:
-    book = RouteBook.write(None, {(0, b"49"): b""}, 0, b"")
+    book = RouteTable.write(None, {(0, b"49"): b""}, 0, b"")
     rules = [Rule(1, 0, ALWAYS, "", [("gone", 1), ("#gone", 1), ("#c1", 1)])]
     gateways = {"gw1": Gateway(GatewayEntry("gw1", "sip:192.0.2.1"), 0)}
     carriers = {"c1": Carrier(not is_enabled, False, "", [("gone", 1), ("gw1", 1)])}
-    router = Router(book, gateways, carriers, {}, lambda value: rules, lambda name: is_enabled)
+    router = DynamicRouter(
+        book, gateways, carriers, {}, lambda value: rules, lambda name: is_enabled
+    )
     assert bool(router.routes("4930", 0, random.random)) is is_enabled
 
 
 def test_domain_specific_group_0_overrides_group_for_all_domains() -> None:
     groups = {"bob@a.example": 0, "bob": 3}
-    router = Router(RouteBook.write(None, {}, 0, b""), {}, {}, groups, lambda value: [])
+    router = DynamicRouter(RouteTable.write(None, {}, 0, b""), {}, {}, groups, lambda value: [])
     assert [router.group_of("bob", domain) for domain in ("a.example", "b.example")] == [0, 3]
 
 
 @pytest.mark.parametrize(("order", "names"), [("", ["a", "b"]), (BY_WEIGHT, ["b", "a"])])
 def test_carrier_has_its_own_gateway_order(order: str, names: list[str]) -> None:
-    book, rule = RouteBook.write(None, {(0, b""): b""}, 0, b""), Rule(1, 0, ALWAYS, "", [("#c", 1)])
+    book, rule = (
+        RouteTable.write(None, {(0, b""): b""}, 0, b""),
+        Rule(1, 0, ALWAYS, "", [("#c", 1)]),
+    )
     gateways = {name: Gateway(GatewayEntry(name, "sip:192.0.2.1"), 0) for name in "ab"}
     carriers = {"c": Carrier(True, False, order, [("a", 1), ("b", 9)])}
-    router = Router(book, gateways, carriers, {}, lambda value: [rule])
+    router = DynamicRouter(book, gateways, carriers, {}, lambda value: [rule])
     assert [each.name for each in router.routes("1", 0, lambda: 0.5).members] == names
 
 
 def test_maximum_length_prefix_is_found_at_end_of_large_route_table() -> None:
-    longest = b"4" * LONGEST
-    book = RouteBook.write(None, {(0, b"1"): bytes(1 << 20), (0, longest): b"last"}, 0, b"")
-    assert [*book.matches(0, longest + b"4")] == [(longest, b"last")]
+    longest = b"4" * MAX_PREFIX_DIGITS
+    book = RouteTable.write(None, {(0, b"1"): bytes(1 << 20), (0, longest): b"last"}, 0, b"")
+    assert [*book.matching_prefixes(0, longest + b"4")] == [(longest, b"last")]
 
 
 def test_zero_weight_is_ordered_last() -> None:
-    assert ordered([("none", 0), ("some", 1)], BY_WEIGHT, lambda: 0.0) == ["some", "none"]
+    assert order_destinations([("none", 0), ("some", 1)], BY_WEIGHT, lambda: 0.0) == [
+        "some",
+        "none",
+    ]
 
 
 def test_second_choice_is_drawn_by_remaining_weights() -> None:
     for first, names in ((0.79, ["a", "b", "c"]), (0.81, ["b", "a", "c"])):
         draws = iter([first, 0.4, 0.0])
         listed = [("a", 8), ("b", 1), ("c", 1)]
-        assert ordered(listed, BY_WEIGHT, lambda draws=draws: next(draws)) == names
+        assert order_destinations(listed, BY_WEIGHT, lambda draws=draws: next(draws)) == names
 
 
 def test_leading_plus_signs_are_ignored_in_lookup() -> None:
-    book, rule = RouteBook.write(None, {(7, b"49"): b""}, 0, b""), Rule(1, 0, ALWAYS, "", [])
-    router = Router(book, {}, {}, {}, lambda value: [rule])
+    book, rule = RouteTable.write(None, {(7, b"49"): b""}, 0, b""), Rule(1, 0, ALWAYS, "", [])
+    router = DynamicRouter(book, {}, {}, {}, lambda value: [rule])
     assert [router.rule_for("+" * many + "4930", 7) for many in (0, 1, 2_000)] == [("49", rule)] * 3

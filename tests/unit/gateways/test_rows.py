@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 from sqlalchemy import create_engine
 
-from proxy.gateways.gateway import ASKED_ALWAYS, ASKED_NEVER, Gateway, GatewayEntry
-from proxy.gateways.route_table import LONGEST, RouteBook
-from proxy.gateways.routes import Router
-from proxy.limits.bounds import GATEWAY_NAME_BYTES, GATEWAYS
+from proxy.gateways.gateway import PROBE_ALWAYS, PROBE_NEVER, Gateway, GatewayEntry
+from proxy.gateways.route_table import MAX_PREFIX_DIGITS, RouteTable
+from proxy.gateways.routes import DynamicRouter
+from proxy.limits.bounds import GATEWAY_NAME_BYTES, MAX_GATEWAYS
 from proxy.storage.schema import METADATA
-from workers.runtime.gateways import groups_of, rules_from
+from workers.runtime.gateways import build_gateway_groups, decode_rules
 from workers.settings.gateways import GatewaySetSettings, GatewaySettings
-from workers.settings.media import ENGINES
+from workers.settings.media import MAX_MEDIA_RELAYS
 from workers.settings.value_types import Endpoint
-from workers.storage.gateway_rows import Reader, prefix_in, socket_in
+from workers.storage.gateway_rows import GatewayRowParser, prefix_column, resolve_socket
 
 OPENSIPS = {
     "id": 7,
@@ -55,9 +55,9 @@ LISTENERS = {
 
 
 def one(table: str, row: dict[str, Any]) -> GatewayEntry:
-    reader = Reader()
-    (members,) = reader.groups(table, [row]).values()
-    assert not reader.mistakes
+    reader = GatewayRowParser()
+    (members,) = reader.parse_gateway_sets(table, [row]).values()
+    assert not reader.errors
     return members[0]
 
 
@@ -123,9 +123,9 @@ COLUMNS: dict[str, dict[str, tuple[Any, Any]]] = {
 def test_every_column_affects_the_result(table: str, column: str) -> None:
     row = {name: values[0] for name, values in COLUMNS[table].items()}
     other = row | {column: COLUMNS[table][column][1]}
-    reader = Reader()
-    said = [reader.groups(table, [each]) for each in (row, other)]
-    assert not reader.mistakes
+    reader = GatewayRowParser()
+    said = [reader.parse_gateway_sets(table, [each]) for each in (row, other)]
+    assert not reader.errors
     assert said[0] != said[1]
 
 
@@ -136,9 +136,9 @@ def test_every_column_affects_the_result(table: str, column: str) -> None:
         (
             "load_balancer",
             {"dst_uri": "sip:a", "resources": "a=3"},
-            {"name": "lb1", "calls": 3, "resource": "a=3", "probing": ASKED_NEVER},
+            {"name": "lb1", "calls": 3, "resource": "a=3", "probing": PROBE_NEVER},
         ),
-        ("dr_gateways", {"gwid": "a", "address": "sip:a"}, {"name": "a", "probing": ASKED_NEVER}),
+        ("dr_gateways", {"gwid": "a", "address": "sip:a"}, {"name": "a", "probing": PROBE_NEVER}),
     ],
 )
 def test_omitted_columns_get_opensips_defaults(
@@ -159,14 +159,16 @@ def test_sloppy_but_unambiguous_values_are_accepted() -> None:
     assert (entry.name, entry.prefix, entry.strip) == (row["gwid"], "0", 2)
     carrier = {"id": 1, "carrierid": " c1 ", "gwlist": "gw1 = 3; gw2; gw1=0", "sort_alg": "weight"}
     rows = [carrier | {"attrs": "x", "state": 2, "flags": 4}, carrier | {"carrierid": "c\x07"}]
-    found = Reader().carriers(rows, {"gw1", "gw2"})
+    found = GatewayRowParser().parse_carriers(rows, {"gw1", "gw2"})
     assert found == {"c1": (True, False, "W", [("gw1", 3), ("gw2", 1), ("gw1", 0)], "x")}
-    reader = Reader()
-    assert reader.carriers([carrier | {"gwlist": None}], set())["c1"].listed == []
+    reader = GatewayRowParser()
+    assert reader.parse_carriers([carrier | {"gwlist": None}], set())["c1"].listed == []
     users = [{"id": 4, "username": "Bob", "groupid": 0}, {"id": 5, "groupid": None}]
-    assert reader.users(users) == {"Bob": 0}
-    assert reader.mistakes == [("dr_groups", 5, "groupid is empty")]
-    sets = reader.groups("dispatcher", [OPENSIPS | {"id": at, "setid": at % 2} for at in (1, 2, 3)])
+    assert reader.parse_user_groups(users) == {"Bob": 0}
+    assert reader.errors == [("dr_groups", 5, "groupid is empty")]
+    sets = reader.parse_gateway_sets(
+        "dispatcher", [OPENSIPS | {"id": at, "setid": at % 2} for at in (1, 2, 3)]
+    )
     assert {at: [each.number for each in sets[at]] for at in sets} == {0: [2], 1: [1, 3]}
 
 
@@ -177,7 +179,7 @@ def test_gateway_in_opensips_probing_state_stays_enabled() -> None:
 
 
 def test_load_balancer_capacity_is_that_of_scarcest_resource() -> None:
-    said = {"resource": "transc= 100; ;conf=32;pstn=30;", "number": 13, "probing": ASKED_ALWAYS}
+    said = {"resource": "transc= 100; ;conf=32;pstn=30;", "number": 13, "probing": PROBE_ALWAYS}
     row = {"id": 13, "group_id": 2, "dst_uri": "sip:192.0.2.5", "resources": said["resource"]}
     assert one("load_balancer", row) == GatewayEntry("lb13", "sip:192.0.2.5", calls=30, **said)
 
@@ -221,21 +223,23 @@ def test_load_balancer_capacity_is_that_of_scarcest_resource() -> None:
 def test_invalid_row_is_reported_and_other_rows_are_loaded(
     table: str, row: Any, reason: str
 ) -> None:
-    reader = Reader(LISTENERS)
+    reader = GatewayRowParser(LISTENERS)
     good = {"dispatcher": KAMAILIO, "load_balancer": {"id": 1, "dst_uri": "a", "resources": "a=1"}}
-    found = reader.groups(table, [good.get(table, GATEWAY), row])
+    found = reader.parse_gateway_sets(table, [good.get(table, GATEWAY), row])
     assert sum(map(len, found.values())) == 1
-    (mistake,) = reader.mistakes
+    (mistake,) = reader.errors
     assert mistake[:2] == (table, 7)
     assert reason in mistake.reason
 
 
 def test_socket_of_another_node_falls_back_to_default_listener():
-    reader = Reader(LISTENERS)
-    ((entry,),) = reader.groups("dr_gateways", [{**GATEWAY, "socket": "udp:192.0.2.7"}]).values()
+    reader = GatewayRowParser(LISTENERS)
+    ((entry,),) = reader.parse_gateway_sets(
+        "dr_gateways", [{**GATEWAY, "socket": "udp:192.0.2.7"}]
+    ).values()
     assert entry.socket == ""
-    assert reader.mistakes == []
-    (loss,) = reader.losses
+    assert reader.errors == []
+    (loss,) = reader.warnings
     assert loss == ("dr_gateways", 1, "socket 'udp:192.0.2.7' is not in [listen] udp")
 
 
@@ -253,12 +257,12 @@ def test_socket_of_another_node_falls_back_to_default_listener():
     ],
 )
 def test_socket_column_resolves_to_a_listener(socket: str, listener: str) -> None:
-    assert socket_in(socket, LISTENERS) == listener
+    assert resolve_socket(socket, LISTENERS) == listener
 
 
 def test_socket_with_unknown_port_is_rejected() -> None:
     with pytest.raises(ValueError, match="is not in"):
-        socket_in("udp:192.0.2.2:5060", LISTENERS)
+        resolve_socket("udp:192.0.2.2:5060", LISTENERS)
 
 
 @pytest.mark.parametrize(
@@ -276,42 +280,46 @@ def test_socket_with_unknown_port_is_rejected() -> None:
     ],
 )
 def test_formatted_prefix_is_normalised_to_digits(written: str | None, digits: str) -> None:
-    assert prefix_in({"prefix": written}, "prefix") == digits
+    assert prefix_column({"prefix": written}, "prefix") == digits
 
 
 def test_each_of_many_rules_is_found() -> None:
     rules = {(group, b"%d" % (7 * n)): b"%d" % n for group in (0, 3) for n in range(900)}
-    book = RouteBook.write(None, rules, 1, b"text")
-    assert {key: book.find(*key) for key in rules} == rules
-    assert [book.find(0, b"%d" % (7 * n + 1)) for n in range(900)] == [None] * 900
+    book = RouteTable.write(None, rules, 1, b"text")
+    assert {key: book.lookup_prefix(*key) for key in rules} == rules
+    assert [book.lookup_prefix(0, b"%d" % (7 * n + 1)) for n in range(900)] == [None] * 900
     assert book.text == b"text"
-    few = RouteBook.write(None, {(0, b"%d" % n): b"" for n in range(8)}, 0, b"")
-    assert few.find(0, b"8") is None
+    few = RouteTable.write(None, {(0, b"%d" % n): b"" for n in range(8)}, 0, b"")
+    assert few.lookup_prefix(0, b"8") is None
 
 
 @pytest.mark.parametrize("written", ["+44 (0)20", "33.0", "4.93E+10", "33;34", "ü", "a,b"])
 def test_ambiguous_prefix_is_rejected(written: str) -> None:
     with pytest.raises(ValueError, match="use digits only"):
-        prefix_in({"prefix": written}, "prefix")
+        prefix_column({"prefix": written}, "prefix")
 
 
-def router(rules: list[dict[str, Any]], carriers: list[dict[str, Any]] | None = None) -> Router:
-    reader = Reader()
+def router(
+    rules: list[dict[str, Any]], carriers: list[dict[str, Any]] | None = None
+) -> DynamicRouter:
+    reader = GatewayRowParser()
     names = {"gw1", "gw2", "gw3"}
-    found = reader.carriers(carriers or [], names)
+    found = reader.parse_carriers(carriers or [], names)
     rows = [{"ruleid": n, "groupid": "0", "priority": 0, **rule} for n, rule in enumerate(rules)]
-    book = RouteBook.write(None, reader.rules(rows, names, found), len(reader.times), b"{}")
-    assert not reader.mistakes, reader.mistakes
+    book = RouteTable.write(
+        None, reader.parse_rules(rows, names, found), len(reader.time_recurrences), b"{}"
+    )
+    assert not reader.errors, reader.errors
     gateways = {name: Gateway(GatewayEntry(name, f"sip:{name}"), 0) for name in sorted(names)}
     domains = {"bob": "A.Example.", "carol": ""}
-    users = reader.users(
+    users = reader.parse_user_groups(
         [{"username": name, "domain": domain, "groupid": 3} for name, domain in domains.items()]
         + [{"username": "bob", "groupid": "4,5"}]  # ambiguous group
     )
-    return Router(book, gateways, found, users, rules_from)
+    return DynamicRouter(book, gateways, found, users, decode_rules)
 
 
-def way(found: Router, number: str, group: int = 0) -> list[str]:
+def way(found: DynamicRouter, number: str, group: int = 0) -> list[str]:
     return [each.name for each in found.routes(number, group, random.random).members]
 
 
@@ -327,7 +335,7 @@ def test_longest_currently_active_prefix_wins() -> None:
     assert way(found, "493012") == ["gw1"]
     routes = found.routes("493012", 0, random.random)
     assert (routes.prefix, routes.attrs) == ("4930", "x")
-    found.book.set_holds(0, False)
+    found.route_table.set_recurrence_active(0, False)
     assert way(found, "+493012") == ["gw1", "gw2"]
     assert way(found, "4989") == ["gw2"]
     assert way(found, "1") == ["gw3"]
@@ -347,7 +355,7 @@ def test_each_time_recurrence_is_evaluated_separately() -> None:
     times = [{"prefix": f"{n}", "gwlist": "gw1", "timerec": f"203{n}0101T000000"} for n in range(3)]
     times.insert(2, {**times[1], "prefix": "3"})
     found = router(times)
-    found.book.set_holds(1, False)
+    found.route_table.set_recurrence_active(1, False)
     assert [way(found, f"{n}") for n in range(4)] == [["gw1"], [], ["gw1"], []]
 
 
@@ -362,9 +370,9 @@ def test_carrier_expands_to_its_gateway_list() -> None:
 
 
 def test_gwlist_drops_only_unknown_gateways() -> None:
-    reader = Reader(names=["gw9"])  # defined in another table
+    reader = GatewayRowParser(names=["gw9"])  # defined in another table
     carriers = [{"id": 4, "carrierid": "c1", "gwlist": "gw9, gw2"}]
-    found = reader.carriers(carriers, {"gw1", "gw2"})
+    found = reader.parse_carriers(carriers, {"gw1", "gw2"})
     assert (found["c1"].listed, found["c1"].order) == ([("gw2", 1)], "N")
     rows = [
         {"ruleid": 5, "groupid": "0,", "prefix": "1", "gwlist": "gw9=5,gw1=3,#c2,#c1"},
@@ -373,45 +381,45 @@ def test_gwlist_drops_only_unknown_gateways() -> None:
         {"ruleid": 7, "groupid": ",", "prefix": "1", "gwlist": "gw2"},
         {"ruleid": 3, "groupid": "0", "prefix": "2", "gwlist": "gw9"},
         {"ruleid": 4, "groupid": "0", "prefix": "1", "gwlist": "gw1"},
-        {"ruleid": 8, "groupid": "0", "prefix": "1" * LONGEST, "gwlist": "gw1"},
-        {"ruleid": 9, "groupid": "0", "prefix": "1" * (LONGEST + 1), "gwlist": "gw1"},
+        {"ruleid": 8, "groupid": "0", "prefix": "1" * MAX_PREFIX_DIGITS, "gwlist": "gw1"},
+        {"ruleid": 9, "groupid": "0", "prefix": "1" * (MAX_PREFIX_DIGITS + 1), "gwlist": "gw1"},
         {"ruleid": 10, "groupid": "0", "prefix": "3", "gwlist": "gw1", "timerec": "never"},
     ]
-    rules = reader.rules(rows, {"gw1", "gw2"}, found)
-    assert [rule.listed for rule in rules_from(rules[0, b"1"])] == [
+    rules = reader.parse_rules(rows, {"gw1", "gw2"}, found)
+    assert [rule.listed for rule in decode_rules(rules[0, b"1"])] == [
         [["gw2", 1]],
         [["gw1", 1]],
         [["gw1", 3], ["#c1", 1]],
     ], "by priority, then by their numbers"
-    assert rules_from(rules.pop((0, b"4")))[0].order == "W"
-    assert set(rules) == {(0, b"1"), (0, b"1" * LONGEST), (3_000_000_000, b"1")}
-    assert reader.losses == [
+    assert decode_rules(rules.pop((0, b"4")))[0].order == "W"
+    assert set(rules) == {(0, b"1"), (0, b"1" * MAX_PREFIX_DIGITS), (3_000_000_000, b"1")}
+    assert reader.warnings == [
         ("dr_carriers", 4, "gwlist refers to unknown gw9"),
         ("dr_rules", 5, "gwlist refers to unknown gw9, #c2"),
     ]
-    assert reader.mistakes == [
+    assert reader.errors == [
         ("dr_rules", 7, "groupid is empty"),
         ("dr_rules", 3, "gwlist refers to unknown gw9"),
-        ("dr_rules", 9, f"a prefix has at most {LONGEST} digits"),
+        ("dr_rules", 9, f"a prefix has at most {MAX_PREFIX_DIGITS} digits"),
         ("dr_rules", 10, "unknown time zone 'never'"),
     ]
 
 
 def test_rule_with_several_groups_is_sorted_by_priority_in_each() -> None:
     rows = [{"ruleid": n, "priority": n, "groupid": "1,2,3", "gwlist": "gw1"} for n in range(4)]
-    rules = Reader().rules(rows, {"gw1"}, ())
-    found = {key: [rule.priority for rule in rules_from(text)] for key, text in rules.items()}
+    rules = GatewayRowParser().parse_rules(rows, {"gw1"}, ())
+    found = {key: [rule.priority for rule in decode_rules(text)] for key, text in rules.items()}
     assert found == {(group, b""): [3, 2, 1, 0] for group in (1, 2, 3)}
 
 
 def test_gateways_beyond_capacity_are_reported() -> None:
-    reader = Reader(names=["north", "#saver"])
-    rows = [{**GATEWAY, "id": number, "gwid": f"gw{number}"} for number in range(GATEWAYS)]
-    rows.append({**GATEWAY, "id": GATEWAYS, "gwid": "north"})  # this name already has a slot
-    (members,) = reader.groups("dr_gateways", rows).values()
-    assert len(members) == GATEWAYS - 1
-    assert reader.mistakes == [
-        ("dr_gateways", GATEWAYS - left, "the limit of 4,096 gateways and carriers is reached")
+    reader = GatewayRowParser(names=["north", "#saver"])
+    rows = [{**GATEWAY, "id": number, "gwid": f"gw{number}"} for number in range(MAX_GATEWAYS)]
+    rows.append({**GATEWAY, "id": MAX_GATEWAYS, "gwid": "north"})  # this name already has a slot
+    (members,) = reader.parse_gateway_sets("dr_gateways", rows).values()
+    assert len(members) == MAX_GATEWAYS - 1
+    assert reader.errors == [
+        ("dr_gateways", MAX_GATEWAYS - left, "the limit of 4,096 gateways and carriers is reached")
         for left in (2, 1)
     ]
 
@@ -432,25 +440,30 @@ def test_registrant_row_is_read_completely() -> None:
         "cluster_shtag": "vip/1",
         "state": 0,
     }
-    reader = Reader()
+    reader = GatewayRowParser()
     uris = ("registrar", "proxy", "aor", "third_party_registrant", "binding_URI")
     wrong = {"binding_params": "x", "username": "4.93E+11", "expiry": -1}
     wrong |= dict.fromkeys(uris, "sip:a b")
     rows = [row | {"id": at, name: wrong[name]} for at, name in enumerate(wrong, 5)]
-    ((entry,),) = reader.groups("registrant", [row, *rows]).values()
-    assert [mistake.row for mistake in reader.mistakes] == [each["id"] for each in rows]
+    ((entry,),) = reader.parse_gateway_sets("registrant", [row, *rows]).values()
+    assert [mistake.row for mistake in reader.errors] == [each["id"] for each in rows]
     assert (entry.enabled, one("registrant", row | {"state": 2}).enabled) == (True, False)
     usual = one("registrant", row | {"expiry": None, "proxy": None})
     assert (usual.register, usual.uri, usual.number) == (3_600, row["registrar"], 4)
     assert one("registrant", row | {"cluster_shtag": "vip"}).tag == "vip"
     assert (entry.uri, entry.registrar, entry.tag) == (row["proxy"], row["registrar"], "vip")
     assert (entry.name, entry.username, entry.password) == ("reg4", "4E+1us", "4.9E+3")
-    assert entry.later == {
+    assert entry.extension_fields == {
         "contact_params": ";reg-id=1",
         "third_party_registrant": "sip:admin@provider.example",
     }
-    published = {"groups": {"trunk": {"0": [entry.row]}}, "later": {entry.name: entry.later}}
-    group = groups_of({"trunk": GatewaySetSettings(table="registrant")}, published)["trunk"]
+    published = {
+        "groups": {"trunk": {"0": [entry.legacy_fields]}},
+        "later": {entry.name: entry.extension_fields},
+    }
+    group = build_gateway_groups({"trunk": GatewaySetSettings(table="registrant")}, published)[
+        "trunk"
+    ]
     assert group.members == [entry]
 
 
@@ -463,8 +476,8 @@ def test_credentials_from_any_section_apply_to_table_gateway(order: tuple[str, s
         "logins": GatewaySetSettings.model_validate({"members": {entry.name: account}}),
     }
     later = {entry.name: {"username": "them"}}
-    published = {"groups": {"trunk": {"0": [entry.row]}}, "later": later}
-    groups = groups_of({name: sets[name] for name in order}, published)
+    published = {"groups": {"trunk": {"0": [entry.legacy_fields]}}, "later": later}
+    groups = build_gateway_groups({name: sets[name] for name in order}, published)
     (found,) = groups["trunk"].members
     assert (found.username, found.register, found.aor) == ("us", 60, "sip:us@192.0.2.9")
     assert (found.uri, found.prefix, found.strip) == (entry.uri, entry.prefix, entry.strip)
@@ -487,14 +500,16 @@ def test_gateway_object_copies_settings_from_its_entry() -> None:
 
 
 def test_dispatcher_gateways_are_ordered_by_priority() -> None:
-    rows = [one("dispatcher", {**OPENSIPS, "id": at, "priority": at}).row for at in (2, 9, 5)]
+    rows = [
+        one("dispatcher", {**OPENSIPS, "id": at, "priority": at}).legacy_fields for at in (2, 9, 5)
+    ]
     sets = {"trunk": GatewaySetSettings(table="dispatcher")}
-    group = groups_of(sets, {"groups": {"trunk": {"1": rows}}})["trunk:1"]
+    group = build_gateway_groups(sets, {"groups": {"trunk": {"1": rows}}})["trunk:1"]
     assert [member.name for member in group.members] == ["ds9", "ds5", "ds2"]
 
 
 def test_media_relay_rows() -> None:
-    reader = Reader()
+    reader = GatewayRowParser()
     rows = [
         {"id": 1, "socket": "udp:192.0.2.7:2223 udp:192.0.2.8=2", "set_id": 0},
         {"id": 2, "socket": "udp:192.0.2.9:2224", "set_id": 3},
@@ -504,18 +519,28 @@ def test_media_relay_rows() -> None:
         {"id": 6, "socket": "udp:192.0.2.9:2224", "set_id": -1},
         {"id": 7, "socket": "udp:192.0.2.7 udp:192.0.2.8 unix:/run/engine"},
     ]
-    assert reader.engines(rows) == ["192.0.2.7:2223", "192.0.2.8:22222=2", "3 == 192.0.2.9:2224"]
-    unix, nothing, kamailio, negative, third = reader.mistakes
+    assert reader.parse_media_relays(rows) == [
+        "192.0.2.7:2223",
+        "192.0.2.8:22222=2",
+        "3 == 192.0.2.9:2224",
+    ]
+    unix, nothing, kamailio, negative, third = reader.errors
     assert (unix.row, third.row) == (3, 7)
     assert negative == ("rtpengine", 6, "set_id -1 is negative")
     assert unix.reason.startswith("socket 'unix:/run/engine' is not an IP address")
     assert nothing.reason == "socket lists no media relay"
     assert kamailio.reason == "no column 'socket'"
-    assert len(reader.engines([{**rows[1], "id": n} for n in range(ENGINES + 1)])) == ENGINES
-    assert len(reader.engines([rows[1], *[rows[0]] * ENGINES])) == ENGINES - 1, "not half a row"
+    assert (
+        len(reader.parse_media_relays([{**rows[1], "id": n} for n in range(MAX_MEDIA_RELAYS + 1)]))
+        == MAX_MEDIA_RELAYS
+    )
+    assert (
+        len(reader.parse_media_relays([rows[1], *[rows[0]] * MAX_MEDIA_RELAYS]))
+        == MAX_MEDIA_RELAYS - 1
+    ), "not half a row"
 
 
 def test_empty_table_yields_empty_gateway_set():
     sets = {"a": GatewaySetSettings(table="dr_gateways")}
-    assert groups_of(sets, {"groups": {}})["a"].members == []
-    assert groups_of(sets, {}) == {}, "it has not been read yet"
+    assert build_gateway_groups(sets, {"groups": {}})["a"].members == []
+    assert build_gateway_groups(sets, {}) == {}, "it has not been read yet"

@@ -6,24 +6,24 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.limits.algorithms import FEEDBACK, SBT, number_of
+from proxy.limits.algorithms import FEEDBACK, SBT, algorithm_id
 from proxy.limits.feedback import DROP_ALL, ControllerState, Gains, resume, step
 from proxy.limits.overload import (
     ADMIT,
     DROP,
     ESTABLISHED,
     INVITE,
-    KINDS,
     OPTIONS,
     OTHER,
     REFRESH,
     REFUSE,
     REGISTER,
+    REQUEST_KIND_COUNT,
+    LoadShedder,
     OverloadRules,
-    Shedder,
-    draw,
+    shedding_hash,
 )
-from proxy.limits.rates import estimate, is_among
+from proxy.limits.rates import is_sampled, sliding_window_count
 
 ORDER = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
 TURN = 0.005
@@ -35,25 +35,25 @@ REQUEST = (
 )
 
 
-def shedder(**rules: float) -> Shedder:
-    return Shedder(OverloadRules(**rules))  # type: ignore[arg-type]
+def shedder(**rules: float) -> LoadShedder:
+    return LoadShedder(OverloadRules(**rules))  # type: ignore[arg-type]
 
 
-def pressed(delays: list[float], offered: dict[int, int]) -> Shedder:
+def pressed(delays: list[float], offered: dict[int, int]) -> LoadShedder:
     """Return a shedder that has observed `delays`, with `offered` requests per iteration."""
     found = shedder()
     for number, delay in enumerate(delays):
         for kind, count in offered.items():
             for _ in range(count):
-                found.verdict(kind, 0xFFFFFFFF)
-        found.observe(delay, delay, number * TURN)
+                found.decide_admission(kind, 0xFFFFFFFF)
+        found.observe_delay(delay, delay, number * TURN)
     return found
 
 
 class Queue:
     """A simulated worker queue, in seconds of work: `load` is offered and 1 is served."""
 
-    def __init__(self, found: Shedder) -> None:
+    def __init__(self, found: LoadShedder) -> None:
         self.shedder = found
         self.now = 0.0
         self.waiting = 0.0
@@ -66,10 +66,13 @@ class Queue:
             self.now += TURN
             for _ in range(10):
                 self.number += 1
-                if self.shedder.verdict(kind, draw(b"%064d" % self.number, 1)) == ADMIT:
+                if (
+                    self.shedder.decide_admission(kind, shedding_hash(b"%064d" % self.number, 1))
+                    == ADMIT
+                ):
                     self.waiting += TURN * load / 10
             standing = self.waiting = max(self.waiting - TURN, 0.0)
-            self.shedder.observe(self.waiting, standing, self.now)
+            self.shedder.observe_delay(self.waiting, standing, self.now)
             delays.append(self.waiting)
         return delays
 
@@ -77,9 +80,9 @@ class Queue:
 @given(DELAYS, DRAWS, st.booleans())
 def test_established_traffic_is_never_shed(delays, drawn, late):
     found = pressed(delays, {INVITE: 3, OPTIONS: 1})
-    found.late = late
-    assert found.verdict(ESTABLISHED, drawn) == ADMIT
-    assert found.verdict(KINDS, drawn) == ADMIT  # nor is an unknown kind
+    found.is_late = late
+    assert found.decide_admission(ESTABLISHED, drawn) == ADMIT
+    assert found.decide_admission(REQUEST_KIND_COUNT, drawn) == ADMIT  # nor is an unknown kind
 
 
 @given(DELAYS, st.dictionaries(st.sampled_from(ORDER), st.integers(0, 5)))
@@ -104,7 +107,7 @@ def test_maximum_pressure_sheds_all_new_requests():
     found = pressed([10.0] * 200, dict.fromkeys(ORDER, 1))
     assert found.pressure == 1
     assert {found.threshold(kind) for kind in ORDER} == {65_536}
-    found.observe(0.0, 0.0, 200 * TURN)
+    found.observe_delay(0.0, 0.0, 200 * TURN)
     assert found.active, "also in a turn that has nothing to do"
 
 
@@ -112,15 +115,15 @@ def test_nothing_is_shed_without_a_standing_queue():
     found = shedder()
     for number in range(1_000):
         standing = 1.0 if number % 10 else 0.0  # bursts that are over within a tenth of a second
-        found.observe(1.0, standing, number * TURN)
+        found.observe_delay(1.0, standing, number * TURN)
     assert found.pressure == 0
     for waited, is_active in ((0.5, False), (0.6, True), (0.0, False)):
-        found.observe(waited, 0.0, 1_001 * TURN)
+        found.observe_delay(waited, 0.0, 1_001 * TURN)
         assert found.active == is_active, "but what nobody waits for any more"
 
 
 def test_pressure_follows_the_delay_and_its_change_and_then_decays():
-    found = shedder(target=0.01)
+    found = shedder(target_delay=0.01)
     rise = 1.25 * 0.02  # per 0.1 s at 20 ms above the target
     first = rise + 5 * (0.03 - 0.008)
     left = first + 2 * rise - 1.25 * 0.01 - 5 * 0.03
@@ -130,7 +133,7 @@ def test_pressure_follows_the_delay_and_its_change_and_then_decays():
         *((0.03, first + 2 * rise, True), (0.0, left, True), (0.0, 0.93 * left - 0.0125, True)),
     ]
     for number, (standing, pressure, is_active) in enumerate(course, 1):
-        found.observe(standing, standing, number / 10)
+        found.observe_delay(standing, standing, number / 10)
         assert (found.pressure, found.active) == (pytest.approx(pressure), is_active)
 
 
@@ -157,71 +160,78 @@ def test_shedding_stops_within_seconds_after_overload():
 
 def test_retransmission_gets_the_same_verdict_as_the_original():
     first, second = REQUEST % (1, 1), REQUEST % (2, 2)
-    assert draw(first, 7) == draw(bytes(bytearray(first)), 7)
-    assert draw(first, 7) != draw(second, 7)
-    others = {draw(bytes(at) + b"\1" + bytes(255 - at), 7) for at in range(256)}
-    assert len(others | {draw(bytes(256), 7)}) == 257, "each byte counts"
-    assert draw(first, 7) != draw(first, 8)
-    assert draw(first + b"x" * 400, 7) == draw(first + b"x" * 300, 7)
-    assert draw(b"", 7) == draw(b"abc", 7) == Shedder(OverloadRules(), 2**32 + 7).salt == 7
+    assert shedding_hash(first, 7) == shedding_hash(bytes(bytearray(first)), 7)
+    assert shedding_hash(first, 7) != shedding_hash(second, 7)
+    others = {shedding_hash(bytes(at) + b"\1" + bytes(255 - at), 7) for at in range(256)}
+    assert len(others | {shedding_hash(bytes(256), 7)}) == 257, "each byte counts"
+    assert shedding_hash(first, 7) != shedding_hash(first, 8)
+    assert shedding_hash(first + b"x" * 400, 7) == shedding_hash(first + b"x" * 300, 7)
+    assert (
+        shedding_hash(b"", 7)
+        == shedding_hash(b"abc", 7)
+        == LoadShedder(OverloadRules(), 2**32 + 7).salt
+        == 7
+    )
 
 
 def test_draws_are_spread_evenly():
-    below = sum(draw(REQUEST % (number, number), 3) >> 16 < 16_384 for number in range(4_000))
+    below = sum(
+        shedding_hash(REQUEST % (number, number), 3) >> 16 < 16_384 for number in range(4_000)
+    )
     assert 850 < below < 1_150
 
 
 def test_rejection_responses_are_rate_limited():
-    found = shedder(answers=100.0)
+    found = shedder(max_reject_rate=100.0)
     queue = Queue(found)
     queue.run(2, 3.0)
-    said = [found.verdict(INVITE, draw(b"%064d" % n, 1)) for n in range(10_000)]
+    said = [found.decide_admission(INVITE, shedding_hash(b"%064d" % n, 1)) for n in range(10_000)]
     # Of 2,000 requests per second two thirds are shed, and 100 of those get a response.
     assert 0.04 < said.count(REFUSE) / (10_000 - said.count(ADMIT)) < 0.16
     assert said.count(DROP) > 4_000
 
 
 def test_kernel_drops_count_as_shed_requests():
-    found = shedder(answers=100.0)
+    found = shedder(max_reject_rate=100.0)
     for number, silent in enumerate((0.45, 0.675, 0.7875), 1):  # converges to 90 of 100
-        found.unread(30)
-        found.unread(70)
-        found.observe(0.1, 0.1, number * 0.1)
-        assert found.silent == pytest.approx(silent, abs=1e-4)
+        found.count_kernel_drops(30)
+        found.count_kernel_drops(70)
+        found.observe_delay(0.1, 0.1, number * 0.1)
+        assert found.silent_drop_fraction == pytest.approx(silent, abs=1e-4)
     for now in (2.0, 3.0):
-        found.observe(0.0, 0.0, now)
-    assert found.silent == 0, "those who are few again are all told"
-    found.unread(16)
-    found.observe(0.0, 0.0, 3.1)
-    assert found.silent == pytest.approx(6 / 16 / 2)
+        found.observe_delay(0.0, 0.0, now)
+    assert found.silent_drop_fraction == 0, "those who are few again are all told"
+    found.count_kernel_drops(16)
+    found.observe_delay(0.0, 0.0, 3.1)
+    assert found.silent_drop_fraction == pytest.approx(6 / 16 / 2)
 
 
 def test_under_pressure_the_oldest_requests_are_shed_first():
-    found = shedder(target=0.01, stale=0.5)
-    found.date(0.2, 0.2, 10**12)
+    found = shedder(target_delay=0.01, stale_after=0.5)
+    found.set_age_cutoffs(0.2, 0.2, 10**12)
     assert found.aged_before_ns == 0  # no pressure yet; the worker may have just started
     found.pressure = 0.1
-    found.date(0.2, 0.0, 10**12)
+    found.set_age_cutoffs(0.2, 0.0, 10**12)
     assert found.aged_before_ns == 0  # a burst that one iteration has drained
-    found.date(0.2, 0.2, 10**12)
+    found.set_age_cutoffs(0.2, 0.2, 10**12)
     assert found.aged_before_ns == 10**12 - 50_000_000
     assert found.late_before_ns == 0
     fates = []
     for age_ms in (0, 49, 51, 400):
-        found.note_age(10**12 - age_ms * 10**6)
-        fates.append(found.verdict(INVITE, 0xFFFFFFFF))
-        assert found.verdict(ESTABLISHED, 0xFFFFFFFF) == ADMIT
+        found.classify_age(10**12 - age_ms * 10**6)
+        fates.append(found.decide_admission(INVITE, 0xFFFFFFFF))
+        assert found.decide_admission(ESTABLISHED, 0xFFFFFFFF) == ADMIT
     assert fates == [ADMIT, ADMIT, REFUSE, REFUSE]
-    found.note_age(0)  # unknown arrival time
-    assert found.verdict(INVITE, 0xFFFFFFFF) == ADMIT
-    found.date(0.6, 0.6, 10**12)
+    found.classify_age(0)  # unknown arrival time
+    assert found.decide_admission(INVITE, 0xFFFFFFFF) == ADMIT
+    found.set_age_cutoffs(0.6, 0.6, 10**12)
     for age_ms, fate in ((450, REFUSE), (550, DROP)):
-        found.note_age(10**12 - age_ms * 10**6)
-        assert found.verdict(INVITE, 0xFFFFFFFF) == fate
-    found.date(0.0, 0.0, 10**12)
-    assert not found.aged
-    assert not found.late
-    assert found.verdict(INVITE, 0) == ADMIT, "nor does the lowest draw go without a share"
+        found.classify_age(10**12 - age_ms * 10**6)
+        assert found.decide_admission(INVITE, 0xFFFFFFFF) == fate
+    found.set_age_cutoffs(0.0, 0.0, 10**12)
+    assert not found.is_aged
+    assert not found.is_late
+    assert found.decide_admission(INVITE, 0) == ADMIT, "nor does the lowest draw go without a share"
 
 
 def test_a_long_pause_counts_as_a_short_one():
@@ -230,7 +240,7 @@ def test_a_long_pause_counts_as_a_short_one():
     for pause in (0.2, 60.0):
         found = shedder()
         for now in (1.0, 1.1, 1.1 + pause):
-            found.observe(0.05, 0.05, now)
+            found.observe_delay(0.05, 0.05, now)
         pressures.append(found.pressure)
     assert 0 < pressures[0] < 1
     assert pressures[1] == pytest.approx(pressures[0])
@@ -239,7 +249,7 @@ def test_a_long_pause_counts_as_a_short_one():
 def test_one_long_interval_is_not_a_standing_queue():
     found = shedder()
     for number, standing in enumerate((0.0, 0.1, 0.0)):
-        found.observe(standing, standing, 1.0 + number * 0.06)
+        found.observe_delay(standing, standing, 1.0 + number * 0.06)
         assert found.pressure == 0
 
 
@@ -248,10 +258,10 @@ def test_registration_refreshes_are_shed_last():
     found = shedder()
     for number in range(200):
         for kind in (*ORDER, REFRESH):
-            found.verdict(kind, 0xFFFFFFFF)
-        found.observe(0.0, 0.0, number * 0.06)
+            found.decide_admission(kind, 0xFFFFFFFF)
+        found.observe_delay(0.0, 0.0, number * 0.06)
         found.pressure = 0.5
-    found.observe(0.0, 0.0, 13.0)
+    found.observe_delay(0.0, 0.0, 13.0)
     others = (found.pressure * (1 + 1 + 7 + 3 + 2) - 1) / (1 + 7 + 3)
     assert found.threshold(OPTIONS) == 65_536
     assert found.threshold(INVITE) == pytest.approx(65_536 * others, abs=2)
@@ -261,21 +271,26 @@ def test_registration_refreshes_are_shed_last():
 def test_old_traffic_does_not_affect_the_thresholds():
     found = shedder()
     for _ in range(1_000):
-        found.verdict(OPTIONS, 0xFFFFFFFF)
+        found.decide_admission(OPTIONS, 0xFFFFFFFF)
     for number in range(200):
-        found.verdict(INVITE, 0xFFFFFFFF)
-        found.observe(0.0, 0.0, number * 0.06)
+        found.decide_admission(INVITE, 0xFFFFFFFF)
+        found.observe_delay(0.0, 0.0, number * 0.06)
         found.pressure = 0.5
     assert abs(found.threshold(INVITE) - 65_536 * 0.46) < 655
 
 
 def test_new_rules_take_effect_at_once():
-    found = shedder(target=0.02)
+    found = shedder(target_delay=0.02)
     other = OverloadRules(1.0, 2.0, 3.0, 4)
-    found.use_rules(other)
-    assert (found.target, found.stale, found.answers, found.retry_after) == other
+    found.apply_settings(other)
+    assert (
+        found.target_delay,
+        found.stale_after,
+        found.max_reject_rate,
+        found.retry_after,
+    ) == other
     for number in range(100):
-        found.observe(0.1, 0.1, number * TURN)
+        found.observe_delay(0.1, 0.1, number * TURN)
     assert found.pressure == 0
 
 
@@ -348,7 +363,7 @@ COUNTS = st.integers(0, 2**32 - 1)
 def test_previous_interval_is_weighted_by_its_remaining_overlap(previous, current, period, data):
     passed = data.draw(st.integers(0, period - 1))
     exact = previous * (period - passed) / period
-    counted = estimate(previous, current, passed, period) - current
+    counted = sliding_window_count(previous, current, passed, period) - current
     assert exact - 1 <= counted <= exact
     assert counted < max(previous, 1)
 
@@ -357,17 +372,17 @@ def test_previous_interval_is_weighted_by_its_remaining_overlap(previous, curren
 def test_a_share_is_spread_evenly(first, part, whole):
     """Any run of consecutive numbers admits the given fraction, give or take a few."""
     run = 500
-    admitted = sum(is_among(number, part, whole) for number in range(first, first + run))
+    admitted = sum(is_sampled(number, part, whole) for number in range(first, first + run))
     assert abs(admitted - run * min(part / whole, 1)) <= 4
 
 
 def test_full_share_admits_all_and_zero_share_none():
-    assert all(is_among(number, 7, 7) for number in range(1000))
-    assert not any(is_among(number, 0, 7) for number in range(1000))
-    assert is_among(2**32 - 1, 2**32 - 1, 2**32 - 1)
+    assert all(is_sampled(number, 7, 7) for number in range(1000))
+    assert not any(is_sampled(number, 0, 7) for number in range(1000))
+    assert is_sampled(2**32 - 1, 2**32 - 1, 2**32 - 1)
 
 
 def test_algorithm_names_are_case_insensitive_and_accept_the_old_alias():
-    assert [number_of(name) for name in ("Feedback", "history")] == [FEEDBACK, SBT]
+    assert [algorithm_id(name) for name in ("Feedback", "history")] == [FEEDBACK, SBT]
     with pytest.raises(ValueError, match=r"unknown algorithm x: use one of TAILDROP, .*, HISTORY"):
-        number_of("x")
+        algorithm_id("x")

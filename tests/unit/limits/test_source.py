@@ -3,8 +3,13 @@ import ipaddress
 import pytest
 
 from proxy.constants import TLS
-from proxy.limits.source import Trusted, source_at, source_of, source_text
-from proxy.sip.address import address_by, address_of
+from proxy.limits.source import (
+    TrustedNetworks,
+    format_source_key,
+    parse_source_key,
+    source_key_from_sockaddr,
+)
+from proxy.sip.address import address_with_transport, parse_address
 
 
 @pytest.mark.parametrize(
@@ -21,8 +26,8 @@ from proxy.sip.address import address_by, address_of
     ],
 )
 def test_a_source_is_an_address_or_a_network(address, text):
-    assert source_text(source_of(address)) == text
-    assert source_of(text) == source_of(address) != 0
+    assert format_source_key(parse_source_key(address)) == text
+    assert parse_source_key(text) == parse_source_key(address) != 0
 
 
 @pytest.mark.parametrize(
@@ -33,31 +38,33 @@ def test_a_source_is_an_address_or_a_network(address, text):
     ],
 )
 def test_source_from_a_sockaddr_matches_source_from_text(host):
-    address = address_of(host.encode(), 5060)
-    assert source_at(address.sockaddr) == source_of(host)
-    named = address_by(address, TLS, 7, b"sip.example.com")
-    assert source_at(named.sockaddr) == source_of(host)
+    address = parse_address(host.encode(), 5060)
+    assert source_key_from_sockaddr(address.sockaddr) == parse_source_key(host)
+    named = address_with_transport(address, TLS, 7, b"sip.example.com")
+    assert source_key_from_sockaddr(named.sockaddr) == parse_source_key(host)
 
 
 @pytest.mark.parametrize("text", ["", "example.com", "192.0.2.1/24", "192.0.2.1:5060", "1"])
 def test_invalid_source_text_is_rejected(text):
     with pytest.raises(ValueError, match="does not appear"):
-        source_of(text)
+        parse_source_key(text)
 
 
 def test_trusted_networks():
-    trusted = Trusted(
+    trusted = TrustedNetworks(
         map(
             ipaddress.ip_network,
             ["10.0.0.0/8", "192.0.2.7/32", "2001:db8::/32", "2001:db9:0:1:2::/80"],
         )
     )
     for member in ("10.0.0.0", "10.255.255.255", "192.0.2.7", "2001:db8:ffff::1", "2001:db9:0:1::"):
-        assert source_of(member) in trusted, member
+        assert parse_source_key(member) in trusted, member
     for other in ("9.255.255.255", "11.0.0.0", "192.0.2.8", "2001:db9::", "2001:db7:ffff::", "::1"):
-        assert source_of(other) not in trusted, other
-    assert source_of("10.0.0.1") not in Trusted([])
-    mapped = Trusted([ipaddress.ip_network("::ffff:10.0.0.0/104")])
-    found = [source_of(each) in mapped for each in ("10.0.0.0", "10.255.0.1", "11.0.0.0", "::1")]
+        assert parse_source_key(other) not in trusted, other
+    assert parse_source_key("10.0.0.1") not in TrustedNetworks([])
+    mapped = TrustedNetworks([ipaddress.ip_network("::ffff:10.0.0.0/104")])
+    found = [
+        parse_source_key(each) in mapped for each in ("10.0.0.0", "10.255.0.1", "11.0.0.0", "::1")
+    ]
     assert found == [True, True, False, False]
-    assert source_of("::1") in Trusted([ipaddress.ip_network("::1/128")])
+    assert parse_source_key("::1") in TrustedNetworks([ipaddress.ip_network("::1/128")])

@@ -12,7 +12,7 @@ from types import FrameType
 import pytest
 
 import proxy.sip.message
-from loadtests.speed.instructions import OPERATIONS, WAVES, per_operation, profiled
+from loadtests.speed.instructions import OPERATIONS, WAVES, per_operation, run_profiler
 from proxy.constants import TCP
 
 # Instructions per operation: 2 % above the measured count, slightly more for calls. If a change
@@ -39,7 +39,7 @@ BOUNDS = {
 @pytest.fixture(scope="module")
 def costs(tmp_path_factory):
     """Return the instruction count of one operation of each kind."""
-    profiles = profiled(tuple(BOUNDS), 1, tmp_path_factory.mktemp("profiles"))
+    profiles = run_profiler(tuple(BOUNDS), 1, tmp_path_factory.mktemp("profiles"))
     return {operation: per_operation(profile, 1) for operation, profile in profiles.items()}
 
 
@@ -57,7 +57,7 @@ def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
     cost = costs[operation]
     for run in (1, 2, 3):  # retry, because memory layout alone changes the count by about 1 %
         if cost > BOUNDS[operation]:
-            again = profiled([operation], WAVES, tmp_path, 1_000 * run)
+            again = run_profiler([operation], WAVES, tmp_path, 1_000 * run)
             cost = min(cost, per_operation(again[operation]))
     assert cost <= BOUNDS[operation]
 
@@ -72,7 +72,7 @@ ROOT = Path(__file__).parents[3]
 @pytest.mark.compiled
 @pytest.mark.parametrize("operation", [*OPERATIONS, "hidden"])
 def test_no_project_code_is_interpreted_on_the_message_path(operation, tmp_path, monkeypatch):
-    from loadtests.nodes.counted_worker import Counter, World, play
+    from loadtests.nodes.counted_worker import ValgrindCounter, WorkerBenchmark, run_waves
     from workers.udp import event_loop
 
     calls: collections.Counter[str] = collections.Counter()
@@ -88,19 +88,19 @@ def test_no_project_code_is_interpreted_on_the_message_path(operation, tmp_path,
     def ask(counter: object, request: int) -> None:
         """Count Python calls in the same sections that valgrind measures."""
         asked.append(request)
-        counts = Counter.START in asked and asked.count(Counter.TOGGLE) % 2 == 1
-        sys.setprofile(note if counts and request == Counter.TOGGLE else None)
+        counts = ValgrindCounter.START in asked and asked.count(ValgrindCounter.TOGGLE) % 2 == 1
+        sys.setprofile(note if counts and request == ValgrindCounter.TOGGLE else None)
 
-    monkeypatch.setattr(Counter, "ask", ask)
+    monkeypatch.setattr(ValgrindCounter, "ask", ask)
     monkeypatch.setattr(event_loop, "time", event_loop.time)  # the simulation replaces the clock
-    world = World(tmp_path, operation, 4)
+    world = WorkerBenchmark(tmp_path, operation, 4)
     try:
-        play(world, operation, 2)
+        run_waves(world, operation, 2)
     finally:
         sys.setprofile(None)
         for one in (world.server, world.phone, world.callee):
             one.close()
-    assert asked[-1] == Counter.STOP
+    assert asked[-1] == ValgrindCounter.STOP
     assert calls == {}
 
 
@@ -111,16 +111,16 @@ def test_no_project_code_is_interpreted_on_the_message_path(operation, tmp_path,
 @pytest.mark.parametrize("mode", ["refresh", "call"])
 def test_phones_on_tcp_are_served(mode, tmp_path, monkeypatch):
     from loadtests.nodes import counted_streams
-    from loadtests.nodes.counted_worker import Counter
+    from loadtests.nodes.counted_worker import ValgrindCounter
 
     asked: list[int] = []
-    monkeypatch.setattr(Counter, "ask", lambda _, request: asked.append(request))
+    monkeypatch.setattr(ValgrindCounter, "ask", lambda _, request: asked.append(request))
     for loop in (counted_streams.worker_loop, counted_streams.event_loop):
         monkeypatch.setattr(loop, "time", loop.time)  # the simulation replaces the clock
-    world = counted_streams.StreamWorld(tmp_path, TCP, 2)
+    world = counted_streams.StreamBenchmark(tmp_path, TCP, 2)
     try:
-        counted_streams.play(world, mode, 1)
+        counted_streams.run_waves(world, mode, 1)
     finally:
         world.close()
-    assert asked[-1] == Counter.STOP
-    assert asked.count(Counter.TOGGLE) % 2 == 0
+    assert asked[-1] == ValgrindCounter.STOP
+    assert asked.count(ValgrindCounter.TOGGLE) % 2 == 0

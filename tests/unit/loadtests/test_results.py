@@ -6,24 +6,24 @@ from importlib.util import find_spec
 
 import pytest
 
-from loadtests.results.picture import ControllerState, Second, draw, percentile
+from loadtests.results.picture import ControllerState, SecondStats, draw, percentile
 from loadtests.results.samples import Sample, growth, growths
 
 
 def run() -> ControllerState:
     course = ControllerState()
     for number in range(100):
-        course.note(0.2, float(number), failed=number == 7)
-    course.note(3.9, 5.0, failed=True)
-    course.note(3.2, 7.0, failed=False)  # an earlier timestamp from another greenlet
+        course.record(0.2, float(number), failed=number == 7)
+    course.record(3.9, 5.0, failed=True)
+    course.record(3.2, 7.0, failed=False)  # an earlier timestamp from another greenlet
     course.close()
     return course
 
 
 def test_results_are_grouped_by_second():
     busy, quiet = run().seconds
-    assert busy == Second(0, 100, 1, (50.0, 95.0, 99.0))
-    assert quiet == Second(3, 2, 1, (7.0, 7.0, 7.0))
+    assert busy == SecondStats(0, 100, 1, (50.0, 95.0, 99.0))
+    assert quiet == SecondStats(3, 2, 1, (7.0, 7.0, 7.0))
     assert percentile([], 0.5) == 0.0
 
 
@@ -33,7 +33,7 @@ def test_chart_is_a_png(tmp_path):
     draw(course, tmp_path / "run.png", "a run")
     plain = (tmp_path / "run.png").read_bytes()
     assert plain.startswith(b"\x89PNG")
-    course.seconds.append(Second(4, 1, 0, (1.0, 1.0, 1.0), {"resent": 7}))
+    course.seconds.append(SecondStats(4, 1, 0, (1.0, 1.0, 1.0), {"resent": 7}))
     draw(course, tmp_path / "run.png", "a run")
     assert len((tmp_path / "run.png").read_bytes()) > len(plain), "one diagram more, of events"
 

@@ -9,8 +9,8 @@ import pytest
 from loadtests.phones.agents import Call, Tally
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import (
-    GIVE_UP,
     RINGING_S,
+    TRANSACTION_TIMEOUT_S,
     Dialog,
     Line,
     Packet,
@@ -48,7 +48,7 @@ def target(packet: Packet) -> str:
 def sent_at(timers: Timers) -> list[float]:
     """Return the retransmission times of a request that gets no response."""
     times = []
-    while not timers.is_over(timers.next()):
+    while not timers.has_timed_out(timers.next()):
         times.append(timers.next())
         assert timers.fire(times[-1])
     return times
@@ -56,7 +56,7 @@ def sent_at(timers: Timers) -> list[float]:
 
 def test_invite_is_retransmitted_by_timer_a_until_timer_b():
     assert sent_at(Timers(10.0, invite=True)) == [10.5, 11.5, 13.5, 17.5, 25.5, 41.5]
-    assert Timers(10.0, invite=True).deadline == 10.0 + GIVE_UP
+    assert Timers(10.0, invite=True).deadline == 10.0 + TRANSACTION_TIMEOUT_S
 
 
 def test_non_invite_is_retransmitted_by_timer_e_until_timer_f():
@@ -76,14 +76,14 @@ def test_provisional_response_stops_invite_retransmissions():
     timers.provisional(1.0)
     assert timers.next() == 1.0 + RINGING_S
     assert not timers.fire(40.0)
-    assert not timers.is_over(40.0)
+    assert not timers.has_timed_out(40.0)
 
 
 def test_non_invite_is_retransmitted_every_t2_after_a_provisional():
     timers = Timers(0.0)
     timers.provisional(0.1)
     assert sent_at(timers)[:3] == [0.5, 4.5, 8.5]
-    assert timers.deadline == GIVE_UP
+    assert timers.deadline == TRANSACTION_TIMEOUT_S
 
 
 RESPONSES = {
@@ -102,21 +102,21 @@ def test_digest_as_in_rfc_7616(algorithm):
         f"WWW-Authenticate: Digest algorithm=SHA-512-256, {challenge}\r\n"
         f'WWW-Authenticate: Digest algorithm={algorithm}, {challenge}, opaque="op"\r\n\r\n'.encode()
     )
-    assert credentials.line("GET", "/dir/index.html", "x") == ""
-    assert credentials.learn(answer)
+    assert credentials.authorization_header("GET", "/dir/index.html", "x") == ""
+    assert credentials.store_challenge(answer)
     cnonce = "f2/wE4q74E6zIJEtWaHKaf5wv/H5QzzpXusqGemxURZJ"
-    line = credentials.line("GET", "/dir/index.html", cnonce)
+    line = credentials.authorization_header("GET", "/dir/index.html", cnonce)
     assert line.startswith('Authorization: Digest username="Mufasa", ')
     assert f'response="{RESPONSES[algorithm]}"' in line
     assert 'opaque="op"' in line
-    assert "nc=00000002" in credentials.line("GET", "/dir/index.html", cnonce)
+    assert "nc=00000002" in credentials.authorization_header("GET", "/dir/index.html", cnonce)
 
 
 def test_challenge_with_an_unknown_algorithm_is_not_accepted():
     answer = (
         b'SIP/2.0 407 No\r\nProxy-Authenticate: Digest realm="x", nonce="y", algorithm=X\r\n\r\n'
     )
-    assert not Credentials("a", "b").learn(Packet(answer))
+    assert not Credentials("a", "b").store_challenge(Packet(answer))
 
 
 def answered(text: str, address: str = "192.0.2.2:5080") -> Packet:
@@ -128,7 +128,7 @@ def answered(text: str, address: str = "192.0.2.2:5080") -> Packet:
 
 
 def test_ack_and_bye_follow_the_route_set(call):
-    invite = call.inquiry.text
+    invite = call.transaction.text
     assert target(parsed(invite)) == "sip:b@example.com"
     assert parsed(invite).get("content-type") == "application/sdp"
     call.acknowledge(answered(invite))
@@ -142,7 +142,7 @@ def test_ack_and_bye_follow_the_route_set(call):
 
 
 def test_a_re_invite_does_not_change_the_route(call):
-    call.acknowledge(answered(call.inquiry.text))
+    call.acknowledge(answered(call.transaction.text))
     routes = call.dialog.routes
     call.acknowledge(answered(call.invite().text, "192.0.2.3:5090"))
     assert call.dialog.routes == routes
@@ -151,7 +151,7 @@ def test_a_re_invite_does_not_change_the_route(call):
 
 def test_callee_builds_its_bye_from_the_invite(call):
     routes = "Record-Route: <sip:p2;lr>\r\nRecord-Route: <sip:p1;lr>\r\n"
-    text = call.inquiry.text.replace("Max-Forwards", f"{routes}Max-Forwards", 1)
+    text = call.transaction.text.replace("Max-Forwards", f"{routes}Max-Forwards", 1)
     invite = Packet(text.encode())
     bye = parsed(Dialog.of_callee(invite, "totag").request(call.line, "BYE"))
     assert target(bye) == "sip:a@192.0.2.1:5070"
@@ -162,7 +162,7 @@ def test_callee_builds_its_bye_from_the_invite(call):
 
 @pytest.mark.parametrize("method", ["ACK", "CANCEL"])
 def test_hop_by_hop_ack_and_cancel_match_the_invite(call, method):
-    invite = call.inquiry.text
+    invite = call.transaction.text
     sent, made = parsed(invite), parsed(hop_by_hop(call.line, method, invite))
     for name in ("via", "from", "call-id", "to"):
         assert made.get(name) == sent.get(name)

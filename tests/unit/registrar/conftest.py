@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from proxy.registrar import save
-from proxy.registrar.binding import Binding, Faults, decode
-from proxy.registrar.edit import Editor
+from proxy.registrar.binding import Binding, LocationErrorCounts, decode
+from proxy.registrar.edit import LocationEditor
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import RegisterResult
 from proxy.shm.attach import FileTable
@@ -39,7 +39,7 @@ def register(
     return parse(head + b"".join(line + b"\r\n" for line in lines) + b"Content-Length: 0\r\n\r\n")
 
 
-class OvertakenTable(FileTable):
+class RacingTable(FileTable):
     """A table that simulates another worker committing between a read and a commit."""
 
     KIND = b"location"
@@ -59,10 +59,10 @@ class OvertakenTable(FileTable):
 class Registrar:
     """A test registrar with its table, clock and rules."""
 
-    def __init__(self, table: OvertakenTable) -> None:
+    def __init__(self, table: RacingTable) -> None:
         self.table = table
         self.clock = HybridClock()
-        self.faults = Faults()
+        self.faults = LocationErrorCounts()
         self.rules = RegistrarRules([b"example.com", b"192.0.2.1"])
         self.source = Address.parse(b"198.51.100.7", 5060)
 
@@ -70,8 +70,8 @@ class Registrar:
         self.rules = RegistrarRules([b"example.com"], **settings)
 
     @property
-    def editor(self) -> Editor:
-        return Editor(self.table, self.rules, self.clock)
+    def editor(self) -> LocationEditor:
+        return LocationEditor(self.table, self.rules, self.clock)
 
     def made(self) -> save.Registrar:
         return save.Registrar(self.table, self.rules, self.clock, self.faults)
@@ -83,7 +83,7 @@ class Registrar:
         return self.send(register(*lines, **fields), now)
 
     def bindings(self, aor: bytes = AOR) -> list[Binding]:
-        payload = self.table.snapshot(aor)[0]
+        payload = self.table.read_with_stamp(aor)[0]
         return [] if payload is None else decode(payload)
 
     def contacts(self, aor: bytes = AOR) -> list[bytes]:
@@ -91,15 +91,15 @@ class Registrar:
 
 
 @pytest.fixture
-def table(tmp_path: Path) -> Iterator[OvertakenTable]:
+def table(tmp_path: Path) -> Iterator[RacingTable]:
     path = str(tmp_path / "location.table")
-    table = OvertakenTable.create(path, 100)
+    table = RacingTable.create(path, 100)
     yield table
     table.close()
 
 
 @pytest.fixture
-def registrar(table: OvertakenTable) -> Registrar:
+def registrar(table: RacingTable) -> Registrar:
     return Registrar(table)
 
 

@@ -9,21 +9,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import CorruptRecord
-from proxy.registrar.binding import Binding, Faults, decode, encode
-from proxy.registrar.layout import NEVER, REMOVED, REMOVED_S
+from proxy.registrar.binding import Binding, LocationErrorCounts, decode, encode
+from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, NEVER, REMOVED
 from proxy.registrar.lookup import lookup
 from proxy.registrar.record import (
     binding_count,
     contact_lines,
-    due_at,
     find_contact,
+    format_q,
+    gauge_units,
     highest_version,
     live_count,
-    patched,
-    q_text,
-    units_of,
+    next_expiry,
+    with_refreshed_binding,
 )
-from proxy.shm.layout import NOBODY
+from proxy.shm.layout import TOMBSTONE_UNITS
 from proxy.shm.location_table import LocationTable
 
 HOSTILE = [
@@ -62,7 +62,7 @@ def bindings(draw: st.DrawFn) -> Binding:
         setattr(binding, name, draw(U32))
     binding.version = draw(st.integers(0, 2**64 - 2))
     binding.flags, binding.origin = draw(U16), draw(U16)
-    binding.q, binding.silent = draw(st.integers(-1, 1000)), draw(st.booleans())
+    binding.q, binding.is_unresponsive = draw(st.integers(-1, 1000)), draw(st.booleans())
     return binding
 
 
@@ -93,15 +93,15 @@ def test_round_trip(stored):
     payload = encode(stored)
     read = decode(payload)
     for old, new in zip(stored, read, strict=True):
-        for name in (*STRINGS, *NUMBERS, "version", "flags", "origin", "q", "silent"):
+        for name in (*STRINGS, *NUMBERS, "version", "flags", "origin", "q", "is_unresponsive"):
             assert getattr(old, name) == getattr(new, name), name
     assert read == stored
     assert encode(read) == payload
     assert binding_count(payload) == len(stored)
     assert highest_version(payload, len(stored)) == max(b.version for b in stored)
-    assert due_at(payload, len(stored)) == min(map(due, stored))
+    assert next_expiry(payload, len(stored)) == min(map(due, stored))
     units = sum(not b.flags & REMOVED for b in stored)
-    assert units_of(payload, len(stored)) == (units or NOBODY)
+    assert gauge_units(payload, len(stored)) == (units or TOMBSTONE_UNITS)
     assert live_count(payload, len(stored), 77) == sum(b.is_live(77) for b in stored)
 
 
@@ -111,29 +111,33 @@ def test_typical_binding_fits_in_330_bytes():
 
 def test_fields_of_a_later_version_are_preserved():
     one, two = phone(), phone()
-    two.contact, two.later = b"sip:other@198.51.100.2", {b"colour": b"\0\xff", b"": b""}
+    two.contact, two.extensions = b"sip:other@198.51.100.2", {b"colour": b"\0\xff", b"": b""}
     for order in ([one, two], [two, one]):
         payload = encode(order)
         assert decode(payload) == order
         at = find_contact(payload, 2, two.contact)
-        assert decode(patched(payload, at, 99, 3_000, 6, 1, 2, 3, 4))[order.index(two)].later
-    one.contact, one.later = two.contact, dict(reversed(two.later.items()))
+        assert decode(with_refreshed_binding(payload, at, 99, 3_000, 6, 1, 2, 3, 4))[
+            order.index(two)
+        ].extensions
+    one.contact, one.extensions = two.contact, dict(reversed(two.extensions.items()))
     assert encode([one]) == encode([two]), "nodes compare the bytes"
     cut = encode([two])[:-1]
     (read,) = decode(cut[:4] + len(cut).to_bytes(4, "little") + cut[8:])
-    assert (read.contact, read.later) == (two.contact, {}), "what cannot be read costs no contact"
+    assert (read.contact, read.extensions) == (two.contact, {}), (
+        "what cannot be read costs no contact"
+    )
 
 
 def test_patching_is_encoding_with_those_fields_changed():
     one, two = phone(), phone()
-    two.contact, two.silent = b"sip:other@198.51.100.2", True
+    two.contact, two.is_unresponsive = b"sip:other@198.51.100.2", True
     payload = encode([one, two])
     at = find_contact(payload, 2, two.contact)
-    two.silent = False  # a refresh clears the flag
+    two.is_unresponsive = False  # a refresh clears the flag
     two.version, two.expires, two.cseq, two.modified = 99 << 16, 3_000, 6, 1_500
     two.methods, two.origin = 5951, 7
     for two.q in (500, 0, -1):
-        made = patched(payload, at, 99 << 16, 3_000, 6, 1_500, 5951, two.q, 7)
+        made = with_refreshed_binding(payload, at, 99 << 16, 3_000, 6, 1_500, 5951, two.q, 7)
         assert made == encode([one, two])
 
 
@@ -148,7 +152,7 @@ def test_a_contact_is_found_by_its_bytes():
 
 def due(binding: Binding) -> int:
     if binding.flags & REMOVED:
-        return min((binding.version >> 16) // 1_000 + REMOVED_S, NEVER)
+        return min((binding.version >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S, NEVER)
     return binding.expires or NEVER
 
 
@@ -159,8 +163,8 @@ def test_corruption_never_raises_out_of_a_reader(shared, data):
         payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
     cut = data.draw(st.one_of(st.just(len(payload)), st.integers(0, len(payload))))
     broken = bytes(payload[:cut])
-    assert shared.commit(b"a@b", shared.snapshot(b"a@b")[1], broken, 1, 1)
-    faults = Faults()
+    assert shared.commit(b"a@b", shared.read_with_stamp(b"a@b")[1], broken, 1, 1)
+    faults = LocationErrorCounts()
     found = lookup(shared, b"a@b", "INVITE", 1, faults)
     assert (faults.corrupt == 1) is (binding_count(broken) < 0)
     assert len(found) <= max(binding_count(broken), 0)
@@ -224,7 +228,7 @@ def test_record_size_limits(count, name, value, fits):
     [(0, b"0"), (1, b"0.001"), (100, b"0.1"), (500, b"0.5"), (750, b"0.75"), (1000, b"1")],
 )
 def test_q_value_is_formatted_per_the_grammar(q, text):
-    assert q_text(q) == text
+    assert format_q(q) == text
 
 
 def test_contact_lines():
@@ -243,4 +247,4 @@ def test_permanent_binding_is_counted_and_never_expires():
     one, two = phone(), phone()
     two.expires = 0
     payload = encode([one, two])
-    assert (live_count(payload, 2, 1_999), due_at(payload, 2)) == (2, 2_000)
+    assert (live_count(payload, 2, 1_999), next_expiry(payload, 2)) == (2, 2_000)

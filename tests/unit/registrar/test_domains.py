@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.limits.bounds import DOMAINS_SEARCHED
+from proxy.limits.bounds import MAX_DOMAINS_SEARCHED
 from proxy.registrar.binding import Binding
 from proxy.registrar.domains import Domains
 from proxy.registrar.methods import ALL_METHODS, OTHER_METHOD, methods_mask
@@ -23,7 +23,7 @@ def domains():
         hosts=[b"sip1.example.net", b"example.org", b"sip.sub.net"],
     )
     listed = (b" Listed.NET. ", None, b"0"), (b"192.0.2.9", None, b""), (None, b"", b"1")
-    made.replace(
+    made.load_rows(
         [*listed, (b"sub.net", b"x", b"2"), (b"null.net", None, None), (b"no.net", b"", b"")]
     )
     assert b"" not in made.served
@@ -59,7 +59,7 @@ def domains():
 )
 def test_host_maps_to_its_home_domain(domains, host, home):
     uri = parse_uri(b"sip:%2Bbob@" + host)
-    assert domains.home_of(uri.host) == home
+    assert domains.local_domain_of(uri.host) == home
     assert domains.serves(uri.host) == (home is not None)
     assert domains.aor(uri) == b"+bob@" + (home or host)
 
@@ -68,14 +68,17 @@ def test_domain_rows_and_host_names_can_be_added_and_replaced(domains):
     domains.add_hosts([b"sip2.example.net"])
     for host in (b"sip1.example.net", b"sip2.example.net", b"a.sub.net"):
         assert domains.serves(host)
-    domains.replace([])
+    domains.load_rows([])
     for host, is_ours in (
         (b"sip2.example.net", True),
         (b"example.com", True),
         (b"a.sub.net", False),
     ):
         assert domains.serves(host) == is_ours
-    assert Domains([b"192.0.2.1", b"192.0.2.2"], hosts=[b"sip1"]).home_of(b"sip1") == b"192.0.2.1"
+    assert (
+        Domains([b"192.0.2.1", b"192.0.2.2"], hosts=[b"sip1"]).local_domain_of(b"sip1")
+        == b"192.0.2.1"
+    )
 
 
 @pytest.mark.parametrize(
@@ -96,24 +99,26 @@ def test_domain_rows_and_host_names_can_be_added_and_replaced(domains):
     ],
 )
 def test_alternative_aors_in_other_domains(names, apart, called, keys):
-    assert Domains(names, apart).elsewhere(parse_uri(called)) == keys
+    assert Domains(names, apart).fallback_aors(parse_uri(called)) == keys
 
 
 def test_number_of_domains_searched_is_limited():
-    domains = Domains([b"d%d.example" % number for number in range(1_000)], apart=False)
-    assert len(domains.elsewhere(parse_uri(b"sip:bob@d999.example"))) == DOMAINS_SEARCHED
+    domains = Domains(
+        [b"d%d.example" % number for number in range(1_000)], has_separate_users=False
+    )
+    assert len(domains.fallback_aors(parse_uri(b"sip:bob@d999.example"))) == MAX_DOMAINS_SEARCHED
 
 
 def test_lookup_in_other_domains_also_filters_by_method(registrar):
     registrar.use(use_domain=False)
-    registrar.rules.domains.replace([[name, None, b"0"] for name in (b"example.org", b"a", b"b")])
+    registrar.rules.domains.load_rows([[name, None, b"0"] for name in (b"example.org", b"a", b"b")])
     registrar.register(C1, b"Allow: INVITE", to=b"<sip:alice@a>")  # neither first nor last
     called = parse_uri(b"sip:alice@example.org")
     for method, found in (("INVITE", 1), ("MESSAGE", 0)):
-        assert len(registrar.made().phones_of(called, method, NOW)) == found
+        assert len(registrar.made().lookup_targets(called, method, NOW)) == found
     for aor in (b"alice@example.org", b"alice@example.com"):
         registrar.table.commit(aor, 0, b"garbage", NOW, 1)
-    assert len(registrar.made().phones_of(called, "INVITE", NOW)) == 1
+    assert len(registrar.made().lookup_targets(called, "INVITE", NOW)) == 1
     assert registrar.faults.corrupt == 2
 
 
@@ -122,8 +127,8 @@ def test_node_serves_the_domains_in_the_domain_table(tmp_path):
     rows = [[b"example.net", None, b"1"]]
     there = parse_uri(b"sip:bob@x.example.net")
     assert not here.worker.identity.is_ours(there)
-    here.worker.identity.domains.replace(rows)
-    here.worker.registrar.rules.domains.replace(rows)
+    here.worker.identity.domains.load_rows(rows)
+    here.worker.registrar.rules.domains.load_rows(rows)
     assert here.worker.identity.is_ours(there)
     assert here.worker.identity.serves(b"x.example.net")
     assert here.worker.registrar.rules.domains.serves(there.host)
@@ -187,9 +192,9 @@ def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
     for number in (1, 2):
         kept = Binding(b"sip:alice@198.51.100.%d" % number, b"c%d" % number, 5)
         kept.expires = NOW + 600
-        registrar.editor.add(former, kept, NOW, NOW * 1000)
+        registrar.editor.add_binding(former, kept, NOW, NOW * 1000)
     uri = parse_uri(b"sip:" + to)
-    assert len(registrar.made().phones_of(uri, "INVITE", NOW)) == 2
+    assert len(registrar.made().lookup_targets(uri, "INVITE", NOW)) == 2
     phone = {"to": b"<sip:" + to + b">", "call_id": b"c1"}
     registrar.clock = HybridClock()  # as in another worker
     assert registrar.register(contact(1), **phone, cseq=4).status == 500
@@ -201,7 +206,7 @@ def test_bindings_stored_by_the_previous_version_are_migrated(registrar, to):
         b"sip:alice@198.51.100.2",
     ]
     assert former == result.aor or registrar.contacts(former) == []
-    assert len(registrar.made().phones_of(uri, "INVITE", NOW)) == 2
+    assert len(registrar.made().lookup_targets(uri, "INVITE", NOW)) == 2
 
 
 # -- Settings validation and granted expiry -------------------------------------------------------
@@ -238,7 +243,7 @@ def test_invalid_setting_is_rejected_by_name(settings, word):
 def test_zero_disables_the_configurable_limits():
     least = {"cseq_delay": 0, "retry_after": 0, "node": 65_535, "tag": b"t" * 64}
     rules = RegistrarRules([b"Example.COM"], max_expires=0, max_contacts=0, **least)
-    assert rules.granted(2**32 - 1) == 2**32 - 1
+    assert rules.granted_expires(2**32 - 1) == 2**32 - 1
     assert rules.max_contacts == 32
     assert rules.domains.configured == [b"example.com"]
 
@@ -256,18 +261,18 @@ def test_zero_disables_the_configurable_limits():
 )
 def test_interval_too_brief_follows_the_rfc(minimum, asked, brief):
     rules = RegistrarRules([], min_expires=minimum, default_expires=7200)
-    assert rules.is_brief(asked) is brief
+    assert rules.is_too_brief(asked) is brief
     raising = RegistrarRules([], min_expires=minimum, default_expires=7200, short_expires="raise")
-    assert raising.is_brief(asked) is False
+    assert raising.is_too_brief(asked) is False
 
 
 @given(st.integers(60, 10_000), st.floats(0, 0.99), st.floats(0, 1, exclude_max=True))
 def test_jitter_only_shortens_and_never_below_the_minimum(asked, jitter, draw):
     rules = RegistrarRules([], expires_jitter=jitter, uniform=lambda: draw)
-    granted = rules.granted(asked)
+    granted = rules.granted_expires(asked)
     assert 60 <= granted <= min(asked, 7200)
     assert granted >= min(asked, 7200) * (1 - jitter) - 1 or granted == 60
-    assert rules.granted(60) == 60
+    assert rules.granted_expires(60) == 60
 
 
 def test_allow_header_maps_to_the_opensips_method_mask():

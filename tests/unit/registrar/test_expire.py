@@ -6,8 +6,8 @@ import pytest
 
 from proxy.errors import LockTimeout
 from proxy.registrar.binding import Binding
-from proxy.registrar.expire import ExpiryHorizon, alone, expire
-from proxy.registrar.layout import PUSH
+from proxy.registrar.expire import ExpiryHorizon, expire_bindings, standalone_horizon
+from proxy.registrar.layout import PUSH_TOKEN
 from proxy.registrar.lookup import lookup
 from tests.unit.registrar.conftest import AOR, NOW, Registrar
 
@@ -17,15 +17,15 @@ BOTH = b"Contact: <sip:a@h1>;expires=100, <sip:b@h2>;expires=200"
 def test_bindings_expire_individually(registrar):
     registrar.register(BOTH)
     table = registrar.table
-    assert table.due(NOW + 99, 0, 10)[0] == []
-    assert expire(table, AOR, alone(1, NOW + 99)) == 0
-    assert table.due(NOW + 100, 0, 10)[0] == [AOR]
-    assert expire(table, AOR, alone(1, NOW + 100)) == 1
+    assert table.scan_expired(NOW + 99, 0, 10)[0] == []
+    assert expire_bindings(table, AOR, standalone_horizon(1, NOW + 99)) == 0
+    assert table.scan_expired(NOW + 100, 0, 10)[0] == [AOR]
+    assert expire_bindings(table, AOR, standalone_horizon(1, NOW + 100)) == 1
     assert registrar.contacts() == [b"sip:b@h2"]
     assert (table.units, table.expires_at(AOR)) == (1, NOW + 200)
-    assert expire(table, AOR, alone(1, NOW + 200)) == 1
+    assert expire_bindings(table, AOR, standalone_horizon(1, NOW + 200)) == 1
     assert (table.count, table.units) == (0, 0)
-    assert expire(table, AOR, alone(1, NOW + 200)) == 0
+    assert expire_bindings(table, AOR, standalone_horizon(1, NOW + 200)) == 0
 
 
 def test_only_bindings_of_other_nodes_get_a_grace_period(registrar):
@@ -34,18 +34,21 @@ def test_only_bindings_of_other_nodes_get_a_grace_period(registrar):
     registrar.register(b"Contact: <sip:a@h1>;expires=100")
     for node, gone in ((2, 0), (1, 1)):
         horizon = ExpiryHorizon(node, NOW + 110, 30, 0)
-        assert horizon.is_over(NOW + 100, origin=1) == gone  # the event history uses this check
-        assert expire(registrar.table, AOR, horizon) == gone
-        assert not horizon.is_over(0, origin=1)  # a permanent binding
-    assert alone(1, NOW).is_over(NOW, origin=1)
-    assert not alone(1, NOW).is_over(NOW + 1, origin=1)
+        assert horizon.is_expired(NOW + 100, origin=1) == gone  # the event history uses this check
+        assert expire_bindings(registrar.table, AOR, horizon) == gone
+        assert not horizon.is_expired(0, origin=1)  # a permanent binding
+    assert standalone_horizon(1, NOW).is_expired(NOW, origin=1)
+    assert not standalone_horizon(1, NOW).is_expired(NOW + 1, origin=1)
 
 
 def test_concurrent_refresh_wins_over_expiry(registrar):
     registrar.register(BOTH)
     registrar.table.overtake = lambda: registrar.register(BOTH, cseq=2, now=NOW + 99)
     registrar.table.times = 1
-    assert expire(registrar.table, AOR, alone(1, NOW + 150), registrar.faults) == 0
+    assert (
+        expire_bindings(registrar.table, AOR, standalone_horizon(1, NOW + 150), registrar.faults)
+        == 0
+    )
     assert len(registrar.contacts()) == 2
     assert registrar.faults.conflicts == 1
 
@@ -55,7 +58,7 @@ def test_expiry_gives_up_after_repeated_conflicts(registrar):
     turns = iter(range(2, 100))
     registrar.table.overtake = lambda: registrar.register(BOTH, cseq=next(turns))
     registrar.table.times = 50
-    assert expire(registrar.table, AOR, alone(1, NOW + 150)) == 0
+    assert expire_bindings(registrar.table, AOR, standalone_horizon(1, NOW + 150)) == 0
     assert len(registrar.contacts()) == 2
 
 
@@ -63,10 +66,10 @@ def test_an_unreadable_record_is_removed(registrar):
     registrar.table.commit(AOR, 0, b"garbage", NOW, 1)
     table = registrar.table
     table.overtake, table.times = (
-        lambda: table.commit(AOR, table.snapshot(AOR)[1], b"more", NOW, 1),
+        lambda: table.commit(AOR, table.read_with_stamp(AOR)[1], b"more", NOW, 1),
         1,
     )
-    assert expire(registrar.table, AOR, alone(1, NOW), registrar.faults) == 0
+    assert expire_bindings(registrar.table, AOR, standalone_horizon(1, NOW), registrar.faults) == 0
     assert registrar.faults.corrupt == 2
     assert registrar.table.count == 0
 
@@ -80,13 +83,13 @@ STATIC = b"sip:gateway@192.0.2.50"
 def put(registrar: Registrar, contact: bytes = STATIC, expires: int = 0) -> None:
     binding = Binding(contact)
     binding.expires = expires
-    registrar.editor.add(AOR, binding, NOW, NOW * 1000)
+    registrar.editor.add_binding(AOR, binding, NOW, NOW * 1000)
 
 
 def test_permanent_contact_never_expires(registrar):
     put(registrar)
     assert [t.uri for t in lookup(registrar.table, AOR, "INVITE", NOW * 2)] == [STATIC]
-    assert registrar.table.due(NOW * 4, 0, 10)[0] == []
+    assert registrar.table.scan_expired(NOW * 4, 0, 10)[0] == []
     assert registrar.register().headers == b"Contact: <" + STATIC + b">;expires=3600\r\n"
 
 
@@ -109,8 +112,8 @@ def test_move_transfers_only_live_bindings_not_already_present(registrar):
     for number, expires in ((1, NOW + 9), (2, NOW + 9), (3, NOW)):
         old = Binding(b"sip:a@h%d" % number, b"old", 1)
         old.expires = expires
-        registrar.editor.add(b"former", old, NOW - 5, NOW * 1000)
-    registrar.editor.move(b"former", AOR, NOW, NOW * 1000)
+        registrar.editor.add_binding(b"former", old, NOW - 5, NOW * 1000)
+    registrar.editor.move_bindings(b"former", AOR, NOW, NOW * 1000)
     assert [(each.contact, each.cseq) for each in registrar.bindings()] == [
         (b"sip:a@h1", 9),
         (b"sip:a@h2", 1),
@@ -121,7 +124,7 @@ def test_move_transfers_only_live_bindings_not_already_present(registrar):
 def test_unreadable_record_is_overwritten(registrar):
     registrar.table.commit(AOR, 0, b"garbage", NOW, 1)
     assert not registrar.editor.remove_contact(AOR, STATIC, NOW, NOW * 1000)
-    assert registrar.editor.remove(AOR, NOW * 1000)
+    assert registrar.editor.remove_aor(AOR, NOW * 1000)
     registrar.table.commit(AOR, 0, b"garbage", NOW, 1)
     put(registrar)
     assert registrar.contacts() == [STATIC]
@@ -130,23 +133,23 @@ def test_unreadable_record_is_overwritten(registrar):
 
 
 def test_edits_give_up_after_repeated_conflicts(registrar):
-    assert not registrar.editor.remove(AOR, NOW * 1000)
+    assert not registrar.editor.remove_aor(AOR, NOW * 1000)
     registrar.register(b"Contact: <sip:a@h1>")
     woken = Binding(b"sip:b@h2")
-    woken.later = {PUSH: b"fcm  1"}
-    registrar.editor.add(AOR, woken, NOW, NOW * 1000)
+    woken.extensions = {PUSH_TOKEN: b"fcm  1"}
+    registrar.editor.add_binding(AOR, woken, NOW, NOW * 1000)
     turns = iter(range(2, 1000))
     registrar.table.overtake = lambda: registrar.register(b"Contact: <sip:a@h1>", cseq=next(turns))
     registrar.table.times = 1000
     for change in (
         lambda: put(registrar),
         lambda: registrar.editor.remove_contact(AOR, b"sip:a@h1", NOW, NOW * 1000),
-        lambda: registrar.editor.mark_silent(AOR, b"sip:a@h1", True, NOW * 1000),
-        lambda: registrar.editor.forget_token(AOR, b"fcm  1", NOW * 1000),
-        lambda: registrar.editor.remove(AOR, NOW * 1000),
+        lambda: registrar.editor.set_unresponsive(AOR, b"sip:a@h1", True, NOW * 1000),
+        lambda: registrar.editor.remove_push_token(AOR, b"fcm  1", NOW * 1000),
+        lambda: registrar.editor.remove_aor(AOR, NOW * 1000),
     ):
         with pytest.raises(LockTimeout):
             change()
     registrar.table.times = 3
-    assert registrar.editor.remove(AOR, NOW * 1000)
+    assert registrar.editor.remove_aor(AOR, NOW * 1000)
     assert registrar.table.count == 0

@@ -7,9 +7,9 @@ import gc
 import pytest
 
 from proxy.constants import TCP, TLS, WS, WSS
-from proxy.limits.bounds import REMEMBERED_BYTES
-from proxy.registrar.lookup import lookup, registered, target_for
-from proxy.sip.address import address_by
+from proxy.limits.bounds import MAX_CACHED_TEXT_BYTES
+from proxy.registrar.lookup import has_live_binding, lookup, target_for
+from proxy.sip.address import address_with_transport
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, Registrar
 
 
@@ -43,10 +43,10 @@ def test_next_hop_must_be_a_sip_uri():
 
 @pytest.mark.parametrize("transport", [TCP, TLS, WS, WSS])
 def test_a_sips_contact_is_reached_by_its_own_connection(registrar, transport):
-    registrar.source = address_by(registrar.source, transport, 0x1A)
+    registrar.source = address_with_transport(registrar.source, transport, 0x1A)
     registrar.register(b"Contact: <sips:a@x7.invalid;transport=ws>")
     (target,) = lookup(registrar.table, AOR, "INVITE", NOW)
-    assert target.received == registrar.source.reach
+    assert target.received == registrar.source.uri_target
 
 
 def test_targets_are_ordered_by_q_then_registration_order(registrar):
@@ -77,14 +77,14 @@ def test_only_one_flow_per_instance_is_tried_at_a_time(registrar):
 
 def test_unresponsive_contact_is_tried_last(registrar):
     registrar.register(b"Contact: <sip:a@h1>, <sip:b@h2>;q=0")
-    assert registrar.editor.mark_silent(AOR, b"sip:a@h1", True, NOW * 1000)
-    assert not registrar.editor.mark_silent(AOR, b"sip:c@h3", True, NOW * 1000)
+    assert registrar.editor.set_unresponsive(AOR, b"sip:a@h1", True, NOW * 1000)
+    assert not registrar.editor.set_unresponsive(AOR, b"sip:c@h3", True, NOW * 1000)
     assert uris(registrar, "INVITE") == [b"sip:b@h2", b"sip:a@h1"]
     for expires in (b"60", b"0"):  # another phone registers and unregisters
         registrar.register(b"Contact: <sip:d@h4>;q=0.5;expires=" + expires, call_id=b"c" + expires)
     assert uris(registrar, "INVITE") == [b"sip:b@h2", b"sip:a@h1"]
     for call_id in (b"c1@phone", b"rebooted"):
-        registrar.editor.mark_silent(AOR, b"sip:a@h1", True, NOW * 1000)
+        registrar.editor.set_unresponsive(AOR, b"sip:a@h1", True, NOW * 1000)
         registrar.register(b"Contact: <sip:a@h1>", cseq=2, call_id=call_id)
         assert uris(registrar, "INVITE") == [b"sip:a@h1", b"sip:b@h2"]
 
@@ -93,7 +93,7 @@ def test_unresponsive_flow_is_not_tried_first(registrar):
     for number in (1, 2):
         flow = b"Contact: <sip:a@h%d>;reg-id=%d" % (number, number) + INSTANCE
         registrar.register(flow, cseq=number)
-    registrar.editor.mark_silent(AOR, b"sip:a@h2", True, NOW * 1000)
+    registrar.editor.set_unresponsive(AOR, b"sip:a@h2", True, NOW * 1000)
     (target,) = lookup(registrar.table, AOR, "INVITE", NOW)
     assert (target.uri, target.other_flow.uri) == (b"sip:a@h1", b"sip:a@h2")
 
@@ -103,8 +103,8 @@ def test_expired_bindings_are_not_returned(registrar):
     registrar.register(b"Contact: <sip:c@h3>, <sip:d@h4>", b"Allow: MESSAGE", call_id=b"c2")
     assert uris(registrar, "INVITE", NOW + 99) == [b"sip:a@h1", b"sip:b@h2"]
     assert uris(registrar, "INVITE", NOW + 100) == [b"sip:b@h2"]
-    assert registered(registrar.table, AOR, NOW + 3_599)
-    assert not registered(registrar.table, AOR, NOW + 3_600)
+    assert has_live_binding(registrar.table, AOR, NOW + 3_599)
+    assert not has_live_binding(registrar.table, AOR, NOW + 3_600)
 
 
 @pytest.mark.parametrize(
@@ -125,12 +125,12 @@ def test_targets_are_filtered_by_allowed_methods(registrar, method, found):
 
 def test_allow_header_cache_is_limited(registrar):
     rules, most = registrar.rules, 0
-    invite = rules.methods_of(b"INVITE")
+    invite = rules.allowed_methods(b"INVITE")
     fields = vars(rules).values() if hasattr(rules, "__dict__") else gc.get_referents(rules)
     (known,) = (each for each in fields if isinstance(each, dict))
-    assert rules.methods_of(b"INVITE".ljust(REMEMBERED_BYTES + 1)) == invite
+    assert rules.allowed_methods(b"INVITE".ljust(MAX_CACHED_TEXT_BYTES + 1)) == invite
     assert known == {b"INVITE": invite}
     for number in range(1_100):
-        assert rules.methods_of(b"INVITE,X%d" % number) & invite
+        assert rules.allowed_methods(b"INVITE,X%d" % number) & invite
         most = max(most, len(known))
     assert most == 1_024

@@ -6,7 +6,7 @@ from proxy.constants import TCP, UDP
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import BEHIND_NAT
 from proxy.registrar.lookup import lookup
-from proxy.sip.address import Address, address_by
+from proxy.sip.address import Address, address_with_transport
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, contact, register
 
 C1 = b"Contact: <sip:alice@198.51.100.7>"
@@ -94,7 +94,7 @@ def test_removing_the_old_contact_of_a_flow_keeps_the_new_one(
 ):
     flow = b";reg-id=1;" + INSTANCE
     registrar.register(C1 + flow)
-    registrar.source = address_by(Address.parse(b"198.51.100.8", 5060), transport, 8)
+    registrar.source = address_with_transport(Address.parse(b"198.51.100.8", 5060), transport, 8)
     bind, remove = C2 + flow, C1 + flow + b";expires=0"
     lines = (remove, bind) if first else (bind, remove)
     for _ in range(2):  # the second is a retransmission
@@ -138,7 +138,7 @@ def test_call_id_may_be_part_of_the_identity(registrar):
 def test_nat_flag_is_cleared_when_the_phone_leaves_the_nat(registrar):
     by_hand = Binding(b"sip:alice@192.168.1.5")
     by_hand.flags = 6  # flags set by the operator
-    registrar.editor.add(AOR, by_hand, NOW, NOW * 1000)
+    registrar.editor.add_binding(AOR, by_hand, NOW, NOW * 1000)
     flow = b';+sip.instance="<urn:uuid:A>";reg-id=1'
     for cseq, host, flags in ((1, b"192.168.1.5", 6 | BEHIND_NAT), (2, b"198.51.100.7", 6)):
         registrar.register(b"Contact: <sip:alice@%b>%b" % (host, flow), cseq=cseq)
@@ -175,7 +175,7 @@ def test_eviction_order_at_max_contacts(registrar, when_full, phones, left, paus
         line = contact(int(number)) + b";expires=%d" % (600 * int(number))
         call = {"call_id": call_id.encode(), "cseq": later + 1}
         if pause:  # marking a contact unresponsive does not refresh it
-            registrar.editor.mark_silent(AOR, URI1[:-1] + b"2", True, (NOW + later) * 1_000)
+            registrar.editor.set_unresponsive(AOR, URI1[:-1] + b"2", True, (NOW + later) * 1_000)
         result = registrar.register(line, **call, now=NOW + pause * later)
     assert "".join(chr(each[-1]) for each in registrar.contacts()) == left
     full = (503, b"Retry-After: 7\r\n", AOR)

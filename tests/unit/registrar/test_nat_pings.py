@@ -10,10 +10,10 @@ from proxy.constants import TCP
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import BEHIND_NAT
 from proxy.registrar.lookup import lookup
-from proxy.registrar.nat_pings import NatPings, Ping, pong_of
+from proxy.registrar.nat_pings import NatPing, NatPingScheduler, parse_ping_response
 from proxy.registrar.push import PushRules
 from proxy.shm.cluster_page import ClusterPage
-from proxy.sip.address import Address, address_by
+from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, Registrar
 
@@ -27,21 +27,21 @@ class Round:
 
     def __init__(self, registrar: Registrar, cluster: ClusterPage | None = None) -> None:
         self.now_ms = NOW * 1_000
-        self.pings = NatPings(registrar.table, registrar.editor, LISTENERS, cluster)
+        self.pings = NatPingScheduler(registrar.table, registrar.editor, LISTENERS, cluster)
 
     def play(
         self, seconds: float, answering: bool | bytes = True, share: int = 0, shares: int = 1
-    ) -> list[Ping]:
+    ) -> list[NatPing]:
         """Advance the clock in 0.1 s steps and return the pings sent."""
         sent = []
         for _ in range(round(seconds * 10)):
             self.now_ms += 100
-            now = self.pings.due(self.now_ms, INTERVAL, share, shares, b"c@us")
+            now = self.pings.due_pings(self.now_ms, INTERVAL, share, shares, b"c@us")
             sent += now
             for datagram, address, _ in now:
                 if answering is not True and answering != address.host:
                     continue
-                assert self.pings.answered(parse(datagram).branch, self.now_ms)
+                assert self.pings.on_response(parse(datagram).branch, self.now_ms)
         return sent
 
 
@@ -51,9 +51,9 @@ def add(registrar: Registrar, aor: bytes, **more: object) -> None:
 
 def test_ping_is_an_options_request_to_the_received_address(registrar):
     registrar.register(CONTACT)
-    before = registrar.table.snapshot(AOR)
+    before = registrar.table.read_with_stamp(AOR)
     clock = Round(registrar)
-    clock.pings.node = b";node=2"
+    clock.pings.node_parameter = b";node=2"
     assert clock.play(INTERVAL - 1) == []  # it has just registered
     ((datagram, address, listener),) = clock.play(INTERVAL)
     message = parse(datagram)
@@ -65,7 +65,7 @@ def test_ping_is_an_options_request_to_the_received_address(registrar):
     assert message.via.param(b"node") == b"2"
     more = [parse(ping[0]).cseq for ping in clock.play(10 * INTERVAL)]
     assert len({message.cseq, *more}) == 11  # no ping looks like a retransmission
-    assert registrar.table.snapshot(AOR) == before, "who answers costs no write"
+    assert registrar.table.read_with_stamp(AOR) == before, "who answers costs no write"
 
 
 def test_only_the_unresponsive_phone_of_a_user_is_marked(registrar):
@@ -87,7 +87,7 @@ def test_dead_nat_binding_does_not_remove_the_live_one_of_the_same_contact(regis
     clock, living = Round(registrar), registrar.bindings()[1]
     sent = clock.play(6 * INTERVAL, answering=registrar.source.host)
     assert {address.hostport for _, address, _ in sent} == {b"203.0.113.1:40000", living.received}
-    assert [each.silent for each in registrar.bindings()] == [True, False]
+    assert [each.is_unresponsive for each in registrar.bindings()] == [True, False]
     clock.now_ms = (NOW + 6_800) * 1_000
     clock.play(6 * INTERVAL, answering=registrar.source.host)
     assert registrar.bindings() == [living]
@@ -99,14 +99,14 @@ def test_unresponsive_push_contact_is_kept_until_it_expires(registrar):
     clock = Round(registrar)
     clock.now_ms += 600_000 * 1_000
     clock.play(5 * INTERVAL, answering=False)
-    assert [each.silent for each in registrar.bindings()] == [True]
+    assert [each.is_unresponsive for each in registrar.bindings()] == [True]
 
 
 @pytest.mark.parametrize("received", [b"nat.example:5060", b"203.0.113.1:" + b"9" * 11])
 def test_invalid_received_address_does_not_block_other_pings(registrar, received):
     binding = Binding(b"sip:door@192.168.1.9")
     binding.received, binding.socket, binding.flags = received, LISTENER, BEHIND_NAT
-    registrar.editor.add(AOR, binding, NOW, NOW * 1_000)
+    registrar.editor.add_binding(AOR, binding, NOW, NOW * 1_000)
     registrar.register(CONTACT)
     assert len(Round(registrar).play(2 * INTERVAL)) == 1
 
@@ -114,7 +114,7 @@ def test_invalid_received_address_does_not_block_other_pings(registrar, received
 def test_unresponsive_permanent_contact_is_tried_last_but_kept(registrar):
     binding = Binding(b"sip:door@192.168.1.9")
     binding.received, binding.socket, binding.flags = b"203.0.113.1:5060", LISTENER, BEHIND_NAT
-    registrar.editor.add(AOR, binding, NOW, NOW * 1_000)
+    registrar.editor.add_binding(AOR, binding, NOW, NOW * 1_000)
     Round(registrar).play(6 * INTERVAL, answering=False)
     assert [phone.q for phone in lookup(registrar.table, AOR, "", NOW)] == [-1]
 
@@ -133,7 +133,7 @@ def test_public_removed_expired_and_foreign_socket_contacts_get_no_ping(registra
 
 
 def test_tcp_contact_is_not_pinged(registrar):
-    registrar.source = address_by(registrar.source, TCP, 7)
+    registrar.source = address_with_transport(registrar.source, TCP, 7)
     registrar.register(CONTACT)
     assert registrar.bindings()[0].received == b"198.51.100.7:5060;transport=tcp;flow=7"
     assert Round(registrar).play(3 * INTERVAL) == []
@@ -181,14 +181,14 @@ def test_contact_missing_three_pings_is_tried_last_until_it_responds(registrar):
     (ping,) = clock.play(INTERVAL, answering=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
     assert 0 <= clock.now_ms - (registrar.bindings()[0].version >> 16) <= (INTERVAL + 1) * 1_000
-    clock.pings.answered(parse(ping[0]).branch, clock.now_ms + 2_000)
+    clock.pings.on_response(parse(ping[0]).branch, clock.now_ms + 2_000)
     assert registrar.bindings()[0].version >> 16 == clock.now_ms + 2_000
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == 1000
     clock.play(4 * INTERVAL, answering=False)
     assert lookup(registrar.table, AOR, "INVITE", NOW)[0].q == -1
-    before = registrar.table.snapshot(AOR)
+    before = registrar.table.read_with_stamp(AOR)
     clock.play(2 * INTERVAL, answering=False)
-    assert registrar.table.snapshot(AOR) == before, "it costs one write"
+    assert registrar.table.read_with_stamp(AOR) == before, "it costs one write"
     other = Round(registrar)  # a worker that replaced this one
     other.now_ms = clock.now_ms
     other.play(INTERVAL + 1)
@@ -205,9 +205,11 @@ def test_unresponsive_contact_is_removed_when_its_refresh_is_overdue(registrar):
     assert len(registrar.bindings()) == 1
     assert clock.play(2 * INTERVAL, answering=False) == []
     assert registrar.bindings() == []
-    assert registrar.clock.last >> 16 > (NOW + 7120) * 1_000, "as other nodes are told of it"
+    assert registrar.clock.last_version >> 16 > (NOW + 7120) * 1_000, (
+        "as other nodes are told of it"
+    )
     clock.play(2 * INTERVAL)
-    assert clock.pings.silent == clock.pings.silent_before == {}
+    assert clock.pings.unresponsive == clock.pings.previous_unresponsive == {}
 
 
 @pytest.mark.parametrize("active", [True, False])
@@ -227,12 +229,13 @@ def test_without_a_tag_each_node_pings_its_own(registrar, node, pings):
 
 
 def test_responses_with_other_branches_are_not_ping_responses(registrar):
-    pings = NatPings(registrar.table, registrar.editor, LISTENERS)
+    pings = NatPingScheduler(registrar.table, registrar.editor, LISTENERS)
     others = (b"z9hG4bKnat0000000x", b"z9hG4bKcat01234567", b"z9hG4bK" + b"0" * 32)
     for branch in (b"", b"z9hG4bKnat", b"z9hG4bKnat0123456789", *others):
-        assert not pings.answered(branch, 0)
-    assert pings.answered(b"z9hG4bKnat01234567", 0)  # from a ping round that is no longer tracked
-    assert pings.hear([200 << 32 | 7], 0) == [7], "another worker may know it"
+        assert not pings.on_response(branch, 0)
+    # from a ping round that is no longer tracked
+    assert pings.on_response(b"z9hG4bKnat01234567", 0)
+    assert pings.record_responses([200 << 32 | 7], 0) == [7], "another worker may know it"
 
 
 def answer(status: bytes = b"299", number: bytes = b"0fffff2a", end: bytes = b";") -> bytes:
@@ -242,12 +245,12 @@ def answer(status: bytes = b"299", number: bytes = b"0fffff2a", end: bytes = b";
 
 def test_ping_response_is_recognized_by_its_branch():
     ours = 299 << 32 | 0x0FFFFF2A
-    assert pong_of(answer()) == ours
-    assert pong_of(answer(number=b"f" * 8)) == 299 << 32 | 0xFFFFFFFF
-    assert pong_of(answer(b"100")) == 100 << 32 | 0x0FFFFF2A
-    assert pong_of(answer().replace(b"Knat", b"Kcat")) == -1
-    assert pong_of(answer().replace(b"SIP/2.0 ", b"BYE sip:")) == -1
-    assert {pong_of(answer()[:end]) for end in range(len(answer()))} == {-1, ours}
+    assert parse_ping_response(answer()) == ours
+    assert parse_ping_response(answer(number=b"f" * 8)) == 299 << 32 | 0xFFFFFFFF
+    assert parse_ping_response(answer(b"100")) == 100 << 32 | 0x0FFFFF2A
+    assert parse_ping_response(answer().replace(b"Knat", b"Kcat")) == -1
+    assert parse_ping_response(answer().replace(b"SIP/2.0 ", b"BYE sip:")) == -1
+    assert {parse_ping_response(answer()[:end]) for end in range(len(answer()))} == {-1, ours}
 
 
 @pytest.mark.parametrize(
@@ -263,7 +266,7 @@ def test_ping_response_is_recognized_by_its_branch():
     ],
 )
 def test_bytes_accepted_in_a_ping_response(part, form, taken):
-    each = [pong_of(answer(**{part: form % bytes([byte])})) for byte in range(256)]
+    each = [parse_ping_response(answer(**{part: form % bytes([byte])})) for byte in range(256)]
     assert bytes(byte for byte in range(256) if each[byte] >= 0) == taken
 
 
@@ -273,7 +276,7 @@ def test_locked_record_does_not_block_other_pings(registrar):
     clock = Round(registrar)
     clock.play(2 * INTERVAL, answering=False)
     table = registrar.table
-    table.acquire(table.hash_of(AOR) & table.stripe_mask)
+    table.lock_stripe(table.hash_of(AOR) & table.stripe_mask)
     before = len(clock.play(5 * INTERVAL, answering=False))
     table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
     assert before == 10
@@ -283,8 +286,8 @@ def test_locked_record_does_not_block_ping_responses(registrar):
     registrar.register(CONTACT)
     clock, table = Round(registrar), registrar.table
     *_, (ping, _, _) = clock.play(6 * INTERVAL, answering=False)
-    table.acquire(table.hash_of(AOR) & table.stripe_mask)
-    assert clock.pings.answered(parse(ping).branch, clock.now_ms)
+    table.lock_stripe(table.hash_of(AOR) & table.stripe_mask)
+    assert clock.pings.on_response(parse(ping).branch, clock.now_ms)
     table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
     clock.play(INTERVAL)
-    assert not registrar.bindings()[0].silent
+    assert not registrar.bindings()[0].is_unresponsive

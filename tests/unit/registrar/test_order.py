@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.registrar.lookup import lookup
-from tests.unit.registrar.conftest import AOR, NOW, OvertakenTable, Registrar
+from tests.unit.registrar.conftest import AOR, NOW, RacingTable, Registrar
 
 CSEQ_DELAY = 20
 
@@ -86,18 +86,18 @@ def lines(step: Step) -> list[bytes]:
 def test_registrar_matches_the_model(steps):
     with TemporaryDirectory() as folder:
         path = str(Path(folder) / "location.table")
-        table = OvertakenTable.create(path, 10)
+        table = RacingTable.create(path, 10)
         registrar, model, now, version = Registrar(table), Model(), NOW, 0
         for step in steps:
             now += step.later
-            before = table.snapshot(AOR)
+            before = table.read_with_stamp(AOR)
             accepted = model.register(step, now)
             result = registrar.register(
                 *lines(step), cseq=step.cseq, call_id=b"call-%d" % step.call_id, now=now
             )
             assert result.status == (200 if accepted else 500)
             if not accepted:
-                assert table.snapshot(AOR) == before
+                assert table.read_with_stamp(AOR) == before
             found = {
                 binding.contact: (binding.call_id, binding.cseq, binding.expires)
                 for binding in registrar.bindings()

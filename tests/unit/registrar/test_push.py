@@ -5,9 +5,9 @@ import struct
 
 import pytest
 
-from proxy.registrar.layout import PUSH
+from proxy.registrar.layout import PUSH_TOKEN
 from proxy.registrar.lookup import lookup
-from proxy.registrar.push import PushRules, Sleeper
+from proxy.registrar.push import PushClient, PushRules
 from proxy.sip.address import Address
 from tests.unit.registrar.conftest import AOR, NOW, register
 
@@ -34,13 +34,13 @@ def test_token_is_stored_but_not_exposed(phones):
     assert b"00fc13ad" not in result.headers
     (binding,) = phones.bindings()
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp;wakes"
-    assert binding.later[PUSH] == TOKEN
+    assert binding.extensions[PUSH_TOKEN] == TOKEN
     assert binding.expires == NOW + WEEK  # nat_expires does not apply
     assert b"00fc13ad" not in repr(binding).encode()
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
     last = struct.pack("<II", 1, NOW) + b"198.51.100.7:40000" + b"c1@phone"
-    assert target.sleeper == Sleeper(AOR, TOKEN, last)
-    assert target.sleeper.name == b"02e051b38397938a", "as other nodes know it"
+    assert target.sleeper == PushClient(AOR, TOKEN, last)
+    assert target.sleeper.token_hash == b"02e051b38397938a", "as other nodes know it"
 
 
 def test_push_binding_expiry_is_capped(phones):
@@ -63,12 +63,15 @@ def test_new_token_adds_a_binding_unless_the_contact_is_the_same(phones):
     phones.register(contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES, call_id=b"another")
     assert len(phones.bindings()) == 2
     phones.register(contact(params=PARAMS + b"ee"), EXPIRES, cseq=2)
-    assert sorted(each.later[PUSH] for each in phones.bindings()) == [TOKEN + b"ee", TOKEN + b"ff"]
+    assert sorted(each.extensions[PUSH_TOKEN] for each in phones.bindings()) == [
+        TOKEN + b"ee",
+        TOKEN + b"ff",
+    ]
 
 
 def test_each_contact_of_a_request_has_its_own_token(phones):
     phones.register(contact(), contact(b"10.1.1.1:5080", PARAMS + b"ff"), EXPIRES)
-    assert [each.later[PUSH] for each in phones.bindings()] == [TOKEN, TOKEN + b"ff"]
+    assert [each.extensions[PUSH_TOKEN] for each in phones.bindings()] == [TOKEN, TOKEN + b"ff"]
 
 
 def test_short_expires_raise_applies_to_push_bindings_too(phones):
@@ -146,7 +149,7 @@ def test_token_is_built_from_the_pn_parameters(phones, params, token):
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp" + b";wakes" * (
         token is not None
     )
-    assert binding.later.get(PUSH) == token
+    assert binding.extensions.get(PUSH_TOKEN) == token
 
 
 def test_capability_query_returns_the_supported_push_services(phones):
@@ -160,7 +163,9 @@ def test_capability_query_returns_the_supported_push_services(phones):
         lines = [line for line in headers.split(b"\r\n") if line.startswith(b"Feature-Caps: ")]
         assert b"|".join(line.removeprefix(b"Feature-Caps: ") for line in lines) == told
     (binding,) = phones.bindings()
-    assert (binding.later.get(PUSH), binding.expires) == (None, NOW + 60), "it is a usual phone"
+    assert (binding.extensions.get(PUSH_TOKEN), binding.expires) == (None, NOW + 60), (
+        "it is a usual phone"
+    )
 
 
 def test_capability_query_response_also_has_contact_and_path(phones):
@@ -207,7 +212,7 @@ def test_refresh_without_a_token_keeps_the_contact_and_drops_the_token(phones):
     phones.register(contact(), EXPIRES)
     assert b"Feature-Caps" not in phones.register(contact(params=b""), EXPIRES, cseq=2).headers
     (binding,) = phones.bindings()
-    assert PUSH not in binding.later
+    assert PUSH_TOKEN not in binding.extensions
     assert binding.contact == b"sip:103@10.0.0.7:5060;transport=tcp"
 
 
@@ -215,7 +220,7 @@ def test_existing_binding_gets_its_token_once_push_is_enabled(registrar):
     for cseq, push in enumerate((None, PushRules((b"apns",), WEEK)), 1):
         registrar.use(push=push)
         registrar.register(contact(b"198.51.100.7"), EXPIRES, cseq=cseq)
-    assert [each.later.get(PUSH) for each in registrar.bindings()] == [TOKEN]
+    assert [each.extensions.get(PUSH_TOKEN) for each in registrar.bindings()] == [TOKEN]
 
 
 def test_contacts_are_unchanged_when_push_is_disabled(registrar):
@@ -230,7 +235,7 @@ def test_wakes_parameter_does_not_copy_another_users_token(phones):
     phones.register(contact(), EXPIRES)
     eve = {"to": b"<sip:eve@example.com>", "call_id": b"eve"}
     assert phones.register(contact(params=b";wakes"), **eve).status == 200
-    assert PUSH not in phones.bindings(b"eve@example.com")[0].later
+    assert PUSH_TOKEN not in phones.bindings(b"eve@example.com")[0].extensions
 
 
 def test_retransmitted_register_changes_nothing(phones):
@@ -245,9 +250,9 @@ def test_unresponsive_push_contact_keeps_its_q_and_is_marked_lost(phones, wanted
     phones.register(contact(more=wanted), EXPIRES)
     (awake,) = lookup(phones.table, AOR, "INVITE", NOW)
     uri = b"sip:103@10.0.0.7:5060;transport=tcp;wakes"
-    assert phones.editor.mark_silent(AOR, uri, True, NOW * 1_000 + 5)
+    assert phones.editor.set_unresponsive(AOR, uri, True, NOW * 1_000 + 5)
     (target,) = lookup(phones.table, AOR, "INVITE", NOW)
-    assert (target.q, target.sleeper) == (awake.q, awake.sleeper._replace(is_lost=True))
+    assert (target.q, target.sleeper) == (awake.q, awake.sleeper._replace(is_unreachable=True))
 
 
 APP, REMOTE, VOIP = b"TEAM123456.org.example", ("org.example", "AA"), ("org.example.voip", "BB")
@@ -268,7 +273,7 @@ APP, REMOTE, VOIP = b"TEAM123456.org.example", ("org.example", "AA"), ("org.exam
     ],
 )
 def test_linphone_token_formats(param, prid, call, message):
-    sleeper = Sleeper(AOR, b" ".join((b"apns", param, prid)), b"")
+    sleeper = PushClient(AOR, b" ".join((b"apns", param, prid)), b"")
     for event, (app, token) in (("call", call), ("cancel", call), ("message", message)):
         wanted = {"provider": "apns", "param": f"TEAM123456.{app}", "prid": token}
         assert sleeper.destination(event) == wanted
@@ -292,21 +297,21 @@ def test_linphone_token_formats(param, prid, call, message):
     ],
 )
 def test_legacy_and_other_token_formats(token, wanted):
-    assert tuple(Sleeper(AOR, token, b"").destination("call").values()) == wanted
+    assert tuple(PushClient(AOR, token, b"").destination("call").values()) == wanted
 
 
 @pytest.mark.parametrize(("asked", "left"), [(WEEK, 7200), (300, 300)])
 def test_invalidated_token_shortens_the_binding_to_the_normal_expiry(phones, asked, left):
     phones.register(contact(), b"Expires: %d" % asked)
     (before,) = phones.bindings()
-    untouched = phones.table.snapshot(AOR)
-    phones.editor.forget_token(AOR, TOKEN + b"ff", NOW * 1_000)
-    assert phones.table.snapshot(AOR) == untouched, "it is another phone's"
-    phones.editor.forget_token(AOR, TOKEN, NOW * 1_000)
+    untouched = phones.table.read_with_stamp(AOR)
+    phones.editor.remove_push_token(AOR, TOKEN + b"ff", NOW * 1_000)
+    assert phones.table.read_with_stamp(AOR) == untouched, "it is another phone's"
+    phones.editor.remove_push_token(AOR, TOKEN, NOW * 1_000)
     (after,) = phones.bindings()
     assert after.version > before.version
     before.expires, before.version = NOW + left, after.version
-    del before.later[PUSH]
+    del before.extensions[PUSH_TOKEN]
     assert after == before
 
 

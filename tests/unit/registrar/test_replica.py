@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import ALL_CONTACTS, REMOVED
-from proxy.registrar.replica import BindingsCodec, identity
-from proxy.registrar.tombstones import name_of
-from proxy.versions.record_codec import joined
+from proxy.registrar.replica import BindingsCodec, binding_identity
+from proxy.registrar.tombstones import binding_key
+from proxy.versions.record_codec import merge_peer_record
 
 FORM = BindingsCodec()
 MOST_BINDINGS = 255
@@ -46,7 +46,7 @@ BINDINGS = st.builds(
 
 def as_record(bindings: list[Binding]) -> bytes:
     """Return a record in which each flow or contact appears once."""
-    names = {name_of(one): one for one in bindings}
+    names = {binding_key(one): one for one in bindings}
     everything = names.get(ALL_CONTACTS)
     if everything is not None:
         everything.flags, everything.instance, everything.reg_id = REMOVED, b"", 0
@@ -66,7 +66,7 @@ def same(a: bytes, b: bytes) -> bool:
 def test_wildcard_tombstone_removes_older_bindings_its_node_never_saw():
     everything = encode([binding(ALL_CONTACTS, version=5, flags=REMOVED, expires=1)])
     old, new = binding(b"sip:a", version=4), binding(b"sip:b", version=6)
-    assert FORM.stamps(everything)[0] == FORM.stamps(encode([old]))[1] == 0
+    assert FORM.fingerprints(everything)[0] == FORM.fingerprints(encode([old]))[1] == 0
     assert FORM.merge(encode([old]), everything) is everything
     assert FORM.merge(everything, encode([old])) is everything
     both = FORM.merge(encode([old, new]), everything)
@@ -116,88 +116,96 @@ def test_merge_is_idempotent(a, b):
 @given(RECORDS, RECORDS)
 def test_merged_record_is_valid_and_loses_nothing(a, b):
     merged = FORM.merge(a, b)
-    assert FORM.sound(merged)
-    assert FORM.newest(a) == max(one.version for one in decode(a))
-    assert FORM.newest(merged) == max(FORM.newest(a), FORM.newest(b))
+    assert FORM.is_valid_body(merged)
+    assert FORM.highest_version(a) == max(one.version for one in decode(a))
+    assert FORM.highest_version(merged) == max(FORM.highest_version(a), FORM.highest_version(b))
     both: dict[bytes, tuple[int, int]] = {}
     for record in (a, b):
         for i, one in enumerate(decode(record)):
-            name = identity(record, 8 + 56 * i)
-            assert name == name_of(one)
+            name = binding_identity(record, 8 + 56 * i)
+            assert name == binding_key(one)
             both[name] = max(both.get(name, (0, 0)), (one.version, one.origin))
     floor = both.get(ALL_CONTACTS, (0, 0))
     left = {name: version for name, version in both.items() if version >= floor}
     found = [(one.version, one.origin) for one in decode(merged)]
-    assert {identity(merged, 8 + 56 * i): each for i, each in enumerate(found)} == left
+    assert {binding_identity(merged, 8 + 56 * i): each for i, each in enumerate(found)} == left
 
 
 @given(RECORDS, RECORDS)
 def test_stamps_depend_on_versions_but_not_on_order(a, b):
-    assert FORM.stamps(encode(decode(a)[::-1])) == FORM.stamps(a)
+    assert FORM.fingerprints(encode(decode(a)[::-1])) == FORM.fingerprints(a)
 
     def essence(record: bytes) -> set[tuple[object, ...]]:
         return {
-            (identity(record, 8 + 56 * i), o.version, o.origin, o.expires, o.flags & REMOVED)
+            (
+                binding_identity(record, 8 + 56 * i),
+                o.version,
+                o.origin,
+                o.expires,
+                o.flags & REMOVED,
+            )
             for i, o in enumerate(decode(record))
         }
 
-    assert (FORM.stamps(a) == FORM.stamps(b)) == (essence(a) == essence(b))
+    assert (FORM.fingerprints(a) == FORM.fingerprints(b)) == (essence(a) == essence(b))
 
 
 @given(RECORDS, RECORDS, st.binary(max_size=200))
 def test_brief_record_is_restored_only_from_matching_strings(a, b, noise):
-    brief = FORM.brief(a, FORM.rest(a))
-    assert FORM.sound(brief)
-    assert FORM.newest(brief) == FORM.newest(a)
-    assert FORM.restored(brief, a) == a
-    assert FORM.restored(a, b) is a
-    assert FORM.restored(brief, b) in (None, a)
-    assert FORM.restored(brief, noise) is None
-    assert FORM.restored(brief, None) is None
-    assert not FORM.sound(brief[:-1])
-    assert not FORM.sound(brief + b"x")
+    brief = FORM.to_delta(a, FORM.static_hash(a))
+    assert FORM.is_valid_body(brief)
+    assert FORM.highest_version(brief) == FORM.highest_version(a)
+    assert FORM.expand_delta(brief, a) == a
+    assert FORM.expand_delta(a, b) is a
+    assert FORM.expand_delta(brief, b) in (None, a)
+    assert FORM.expand_delta(brief, noise) is None
+    assert FORM.expand_delta(brief, None) is None
+    assert not FORM.is_valid_body(brief[:-1])
+    assert not FORM.is_valid_body(brief + b"x")
 
 
 @given(st.binary(min_size=64, max_size=160))
 def test_random_brief_record_never_restores_to_an_invalid_record(noise):
     ours = encode([binding()])
     for body in (b"\2" + noise, b"\2\1" + bytes(2) + (72).to_bytes(4, "little") + noise[:64]):
-        if FORM.sound(body):
-            assert FORM.restored(body, ours) is None or FORM.sound(FORM.restored(body, ours))
+        if FORM.is_valid_body(body):
+            assert FORM.expand_delta(body, ours) is None or FORM.is_valid_body(
+                FORM.expand_delta(body, ours)
+            )
 
 
 def test_refresh_is_encoded_as_a_brief_record():
     """The receiver needs only the same strings to restore it."""
     ours = encode([binding(b"sip:a", 5, expires=100), binding(b"sip:b", 5)])
     theirs = encode([binding(b"sip:a", 9, expires=900), binding(b"sip:b", 5)])
-    assert FORM.rest(ours) == FORM.rest(theirs)
-    brief = FORM.brief(theirs, FORM.rest(theirs))
+    assert FORM.static_hash(ours) == FORM.static_hash(theirs)
+    brief = FORM.to_delta(theirs, FORM.static_hash(theirs))
     assert len(brief) == 8 + 2 * 56 + 8
-    assert FORM.restored(brief, ours) == theirs
+    assert FORM.expand_delta(brief, ours) == theirs
     moved = encode([binding(b"sip:a", 9, call_id=b"d"), binding(b"sip:b", 5)])
-    assert FORM.rest(moved) != FORM.rest(ours)
-    assert FORM.restored(FORM.brief(moved, FORM.rest(moved)), ours) is None
+    assert FORM.static_hash(moved) != FORM.static_hash(ours)
+    assert FORM.expand_delta(FORM.to_delta(moved, FORM.static_hash(moved)), ours) is None
 
 
 def test_malformed_brief_records_are_rejected():
     def brief(*versions: int) -> bytes:
         record = encode([binding(b"sip:%d" % n, version) for n, version in enumerate(versions)])
-        return FORM.brief(record, FORM.rest(record))
+        return FORM.to_delta(record, FORM.static_hash(record))
 
     good = brief(1, 2)
     empty = b"\2\0\0\0" + (16).to_bytes(4, "little") + bytes(8)
     fewer, longer = good[:1] + b"\1" + good[2:], good[:4] + bytes([good[4] + 1]) + good[5:]
     more = good[:1] + b"\3" + good[2:]
     wrong = (brief(1, 0), good[:64] + b"\xff" * 8 + good[72:], empty, b"\2", fewer, more, longer)
-    assert [FORM.sound(each) for each in (good, *wrong)] == [True] + [False] * len(wrong)
+    assert [FORM.is_valid_body(each) for each in (good, *wrong)] == [True] + [False] * len(wrong)
 
 
 def test_wrong_string_lengths_are_detected_on_restore():
     ours = encode([binding(b"sip:a", 5)])
-    brief = bytearray(FORM.brief(ours, FORM.rest(ours)))
+    brief = bytearray(FORM.to_delta(ours, FORM.static_hash(ours)))
     brief[8 + 38] = 200  # the length of the contact
-    assert FORM.sound(bytes(brief))
-    assert FORM.restored(bytes(brief), ours) is None
+    assert FORM.is_valid_body(bytes(brief))
+    assert FORM.expand_delta(bytes(brief), ours) is None
 
 
 def test_unreadable_record_loses_the_merge():
@@ -208,7 +216,7 @@ def test_unreadable_record_loses_the_merge():
 
 def test_malformed_records_are_rejected():
     good = encode([binding()])
-    assert FORM.sound(good)
+    assert FORM.is_valid_body(good)
     for wrong in (
         b"",
         good[:-1],
@@ -218,7 +226,7 @@ def test_malformed_records_are_rejected():
         encode([binding(b"")]),
         encode([binding(), binding(b"sip:second", origin=0)]),
     ):
-        assert not FORM.sound(wrong)
+        assert not FORM.is_valid_body(wrong)
 
 
 def test_prune_gives_bindings_of_other_nodes_a_grace_period():
@@ -252,12 +260,12 @@ def test_joining_a_peer_record_with_the_local_one():
         (other, new, both, True),
         (new, old, None, False),
         (old, new, new, False),
-        (old, form.brief(new, form.rest(new)), new, False),
+        (old, form.to_delta(new, form.static_hash(new)), new, False),
         (None, mine, None, False),  # expired
         (None, theirs, theirs, False),  # another node's binding has a grace period
     ):
-        assert (joined(form, ours, told, horizon), form.mixed) == (becomes, mixed)
-    assert [form.names(key) for key in (b"", b"a")] == [False, True]
+        assert (merge_peer_record(form, ours, told, horizon), form.was_combined) == (becomes, mixed)
+    assert [form.is_valid_key(key) for key in (b"", b"a")] == [False, True]
 
 
 def test_tombstones_are_dropped_first_when_there_are_too_many_bindings():
@@ -292,12 +300,12 @@ def test_oversized_merge_keeps_live_bindings_and_the_newest_tombstones():
 
 def test_extension_fields_stay_with_their_contact():
     one, two, three = binding(b"sip:1", 5), binding(b"sip:2", 6), binding(b"sip:3", 7)
-    one.later, three.later = {b"colour": b"red"}, {b"colour": b"blue" * 100}
+    one.extensions, three.extensions = {b"colour": b"red"}, {b"colour": b"blue" * 100}
     merged = FORM.merge(encode([one, two]), encode([three, binding(b"sip:2", 8)]))
-    assert [each.later for each in decode(merged)] == [one.later, {}, three.later]
-    assert FORM.sound(merged)
+    assert [each.extensions for each in decode(merged)] == [one.extensions, {}, three.extensions]
+    assert FORM.is_valid_body(merged)
     without = binding(b"sip:1", 5)  # as forwarded by a 0.1.0 node
-    assert decode(FORM.merge(encode([without]), encode([one])))[0].later == one.later
-    assert decode(FORM.merge(encode([one]), encode([without])))[0].later == one.later
+    assert decode(FORM.merge(encode([without]), encode([one])))[0].extensions == one.extensions
+    assert decode(FORM.merge(encode([one]), encode([without])))[0].extensions == one.extensions
     broken = encode([one])[:-1] + b"red and more"
-    assert not FORM.sound(broken[:4] + len(broken).to_bytes(4, "little") + broken[8:])
+    assert not FORM.is_valid_body(broken[:4] + len(broken).to_bytes(4, "little") + broken[8:])

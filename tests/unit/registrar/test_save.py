@@ -5,15 +5,15 @@ import pytest
 from proxy.constants import TCP
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding
-from proxy.registrar.history_events import Witness, expired
-from proxy.registrar.layout import SINCE
+from proxy.registrar.history_events import RegistrationEventLogger, expiry_event
+from proxy.registrar.layout import REGISTERED_SINCE
 from proxy.registrar.lookup import lookup
-from proxy.shm.history import Event, EventKind
-from proxy.sip.address import Address, address_by
+from proxy.shm.history import EventKind, HistoryEvent
+from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, Registrar, contact, register
-from workers.testing.fake_worker import KeptLog
+from workers.testing.fake_worker import RecordingLog
 
 C1 = b"Contact: <sip:alice@198.51.100.7>"
 C2 = b"Contact: <sip:alice@198.51.100.8>"
@@ -36,7 +36,7 @@ def test_first_registration(registrar):
     binding.q, binding.methods, binding.user_agent = 700, 1 | 4 | 8, b"U" * 128
     binding.expires, binding.modified, binding.version = NOW + 1800, NOW, NOW * 1000 << 16
     binding.socket, binding.origin, binding.instance = LISTENER, 1, INSTANCE[15:-1]
-    binding.later = {SINCE: b"%d" % NOW}
+    binding.extensions = {REGISTERED_SINCE: b"%d" % NOW}
     assert registrar.bindings() == [binding]  # no `received`, because it is not behind NAT
     assert registrar.table.units == 1
     assert registrar.table.expires_at(AOR) == NOW + 1800
@@ -146,7 +146,7 @@ def test_nat_detection_with_ipv6(registrar, sent_by, port, is_known):
     data = register(b"Contact: <sip:a@[2001:db8:0:1::7]%b>" % port).data
     registrar.send(parse(data.replace(b"198.51.100.7:5060", sent_by)))
     (binding,) = registrar.bindings()
-    assert binding.received == (b"" if is_known else registrar.source.reach)
+    assert binding.received == (b"" if is_known else registrar.source.uri_target)
 
 
 def test_register_without_contact_fetches_the_bindings(registrar):
@@ -277,23 +277,23 @@ def test_wildcard_contact_must_be_alone_with_expires_0(registrar, lines):
 @pytest.mark.parametrize("line", [C1, C1 + b";expires=0", C1 + b";q=0.3"])
 def test_lower_cseq_rejects_the_whole_request(registrar, line):
     registrar.register(C1, cseq=5)
-    before = registrar.table.snapshot(AOR)
+    before = registrar.table.read_with_stamp(AOR)
     result = registrar.register(C2, line, cseq=4)
     assert (result.status, result.reason, result.changed) == (500, b"CSeq Out of Order", False)
     assert result.aor == AOR
-    assert registrar.table.snapshot(AOR) == before
+    assert registrar.table.read_with_stamp(AOR) == before
 
 
 @pytest.mark.parametrize(("later", "status"), [(0, 200), (15, 200), (16, 500)])
 def test_retransmission_gets_the_same_response_and_writes_nothing(registrar, later, status):
     registrar.use(cseq_delay=15)
     first = registrar.register(C1, C2 + b";q=0.5")
-    before = registrar.table.snapshot(AOR)
+    before = registrar.table.read_with_stamp(AOR)
     again = registrar.register(C1, C2 + b";q=0.5", now=NOW + later)
     assert (again.status, again.changed) == (status, False)
     if later == 0:
         assert again.headers == first.headers
-    assert registrar.table.snapshot(AOR) == before
+    assert registrar.table.read_with_stamp(AOR) == before
 
 
 @pytest.mark.parametrize(
@@ -309,9 +309,9 @@ def test_retransmission_gets_the_same_response_and_writes_nothing(registrar, lat
 def test_same_cseq_with_different_contacts_is_out_of_order(registrar, lines):
     registrar.register(C1)
     registrar.register(C2, call_id=b"other")
-    before = registrar.table.snapshot(AOR)
+    before = registrar.table.read_with_stamp(AOR)
     assert registrar.register(*lines).status == 500
-    assert registrar.table.snapshot(AOR) == before
+    assert registrar.table.read_with_stamp(AOR) == before
 
 
 def test_retransmitted_remove_and_add_is_recognized(registrar):
@@ -406,7 +406,7 @@ def test_stored_fields_are_accepted_up_to_their_size_limit(registrar, most, arou
 
 def test_binding_with_path_is_reached_via_the_path(registrar):
     """The edge proxy's connection is not stored as a flow."""
-    registrar.source = address_by(registrar.source, TCP, 7)
+    registrar.source = address_with_transport(registrar.source, TCP, 7)
     registrar.register(C1, PATH)
     (binding,) = registrar.bindings()
     assert (binding.received, binding.path) == (b"", b"<sip:edge1.example.com;lr>")
@@ -432,13 +432,13 @@ def test_a_corrupt_record_is_overwritten_and_counted(registrar):
 
 def test_history_is_notified_before_the_commit(registrar):
     """Otherwise the event would be lost if the worker crashed in between."""
-    told, log, made = [], KeptLog(), registrar.made()
+    told, log, made = [], RecordingLog(), registrar.made()
 
     def witness(news, wanted):
         told.append((news, registrar.contacts(wanted.aor)))
-        Witness(log).tell(news, wanted)
+        RegistrationEventLogger(log).log_change(news, wanted)
 
-    made.witness = witness
+    made.on_binding_event = witness
     flow = b";reg-id=1;" + INSTANCE
     requests = [(C1,), (C1, b"User-Agent: new"), (C1 + b";expires=0", C2), (C2 + b";expires=0",)]
     moved = C1.replace(b">", b":5070>") + flow
@@ -452,8 +452,8 @@ def test_history_is_notified_before_the_commit(registrar):
     news = [(1, []), (2, [URI1]), (3, [URI2]), (1, []), (2, [URI1]), (2, [URI1 + b":5070"])]
     assert told == news
     kinds = ((EventKind.REGISTERED, 1), (EventKind.MOVED, 3), (EventKind.UNREGISTERED, 4))
-    assert log.kept[:3] == [
-        Event(kind, (NOW + cseq) * 1000, AOR, source=b"198.51.100.7:5060", phrase=b"desk")
+    assert log.history_events[:3] == [
+        HistoryEvent(kind, (NOW + cseq) * 1000, AOR, source=b"198.51.100.7:5060", phrase=b"desk")
         for kind, cseq in kinds
     ]
 
@@ -468,24 +468,24 @@ def test_expiry_event_has_the_address_of_the_phone(uri):
         (b"", b"192.0.2.7:5062"),
         (b"203.0.113.9:1", b"203.0.113.9:1"),
     ):
-        event = Event(EventKind.EXPIRED, NOW * 1000, AOR, source=source, phrase=b"desk")
-        assert expired(AOR, binding) == event
+        event = HistoryEvent(EventKind.EXPIRED, NOW * 1000, AOR, source=source, phrase=b"desk")
+        assert expiry_event(AOR, binding) == event
 
 
 def test_registration_after_expiry_counts_as_new(registrar):
     told = []
     made = registrar.made()
-    made.witness = lambda news, _: told.append(news)
+    made.on_binding_event = lambda news, _: told.append(news)
     for cseq, now in enumerate((NOW, NOW + 100, NOW + 3700), 1):
         made.save(register(C1, cseq=cseq), registrar.source, LISTENER, now * 1000)
     assert told == [1, 1]
-    assert registrar.bindings()[0].later[SINCE] == b"%d" % (NOW + 3700)
+    assert registrar.bindings()[0].extensions[REGISTERED_SINCE] == b"%d" % (NOW + 3700)
 
 
 def test_versions_exceed_those_of_other_workers(registrar):
     theirs = Binding(b"sip:theirs@198.51.100.20")
     registrar.clock.observe(NOW * 1000 + 50_000 << 16, NOW * 1000)
-    registrar.editor.add(AOR, theirs, NOW, NOW * 1000)
+    registrar.editor.add_binding(AOR, theirs, NOW, NOW * 1000)
     fresh = Registrar(registrar.table)
     fresh.register(C1)
     fresh.register(C1, cseq=2)
@@ -525,7 +525,7 @@ def test_lock_timeout_gives_no_response(registrar):
     table = registrar.table
     for cseq in (1, 2):  # the second REGISTER takes the refresh fast path, if it is compiled
         before = registrar.bindings()
-        table.acquire(table.hash_of(AOR) & table.stripe_mask)
+        table.lock_stripe(table.hash_of(AOR) & table.stripe_mask)
         assert registrar.register(C1, cseq=cseq).status == 0
         assert (registrar.faults.lock_timeouts, registrar.bindings()) == (cseq, before)
         table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
@@ -534,7 +534,7 @@ def test_lock_timeout_gives_no_response(registrar):
 
 def test_full_table_gives_503_and_keeps_its_records(registrar):
     made, come = registrar.made(), []
-    made.witness = lambda _, wanted: come.append(wanted.aor)
+    made.on_binding_event = lambda _, wanted: come.append(wanted.aor)
     requests = [register(C1, to=b"<sip:user%d@example.com>" % number) for number in range(500)]
     statuses = [made.save(each, registrar.source, LISTENER, NOW * 1000).status for each in requests]
     held = statuses.index(503)
@@ -544,7 +544,7 @@ def test_full_table_gives_503_and_keeps_its_records(registrar):
     assert registrar.table.count == held
     assert come == [b"user%d@example.com" % number for number in range(held)]
     seen = []
-    made.witness = lambda _, wanted: seen.append(registrar.contacts(wanted.aor))
+    made.on_binding_event = lambda _, wanted: seen.append(registrar.contacts(wanted.aor))
     another = register(C1, C2, cseq=2, to=b"<sip:user0@example.com>")
     assert made.save(another, registrar.source, LISTENER, NOW * 1000).status == 200
     assert seen == [[URI1]], "who has a record has room"

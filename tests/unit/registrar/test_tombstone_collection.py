@@ -10,7 +10,7 @@ import pytest
 from proxy.errors import LockTimeout
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.tombstone_collection import TombstoneCollector, is_crowded
+from proxy.registrar.tombstone_collection import TombstoneCollector, has_excess_tombstones
 from proxy.registrar.tombstones import tombstone_of
 from proxy.shm.location_table import LocationTable
 
@@ -58,10 +58,10 @@ def walk(graves: TombstoneCollector, settled: int, limit: int = 10 * CAPACITY) -
 def test_tombstones_may_use_a_quarter_of_the_table(table):
     for number in range(1, SHARE + 1):
         bury(table, number)
-    assert not is_crowded(table)
+    assert not has_excess_tombstones(table)
     assert walk(TombstoneCollector(table), settled=1000) == 0
     bury(table, SHARE + 1)
-    assert is_crowded(table)
+    assert has_excess_tombstones(table)
 
 
 @pytest.mark.parametrize("limit", [1, 7, 10 * CAPACITY])
@@ -71,9 +71,9 @@ def test_tombstones_known_to_all_nodes_are_removed_first(table, limit):
     graves = TombstoneCollector(table)
     settled = SHARE + 6
     walk(graves, settled, limit)
-    assert not is_crowded(table)
+    assert not has_excess_tombstones(table)
     assert set(versions(table)) >= set(range(settled, SHARE + 11))
-    assert graves.forgotten == 0
+    assert graves.dropped_early == 0
 
 
 def test_oldest_tombstones_are_removed_next(table):
@@ -82,7 +82,7 @@ def test_oldest_tombstones_are_removed_next(table):
     graves = TombstoneCollector(table)
     # The first scan collects ages and the second removes.
     assert [graves.tick(1, 10 * CAPACITY) for _ in range(2)] == [0, 10]
-    assert graves.forgotten == 10
+    assert graves.dropped_early == 10
     assert versions(table) == list(range(11, SHARE + 11))
     for number in range(SHARE + 11, SHARE + 21):  # add more, then scan in small steps
         bury(table, number)
@@ -96,11 +96,11 @@ def test_scan_state_is_reset_when_the_table_is_no_longer_crowded(table):
         bury(table, number)
     graves = TombstoneCollector(table)
     graves.tick(0, 10 * CAPACITY), graves.tick(0, SHARE // 2)
-    assert graves.under_way
+    assert graves.is_scanning
     for number in versions(table):
         key = b"gone%d@x" % number
-        table.commit(key, table.snapshot(key)[1], None, 0, 0)
-    assert (graves.tick(0, 1), graves.under_way) == (0, False)
+        table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
+    assert (graves.tick(0, 1), graves.is_scanning) == (0, False)
     for first in (1, 101):
         for number in range(first, first + SHARE + 2):
             bury(table, number)
@@ -115,11 +115,11 @@ def test_last_free_slots_are_reserved_for_registrations(table):
         bury(table, number)
     graves = TombstoneCollector(table)
     walk(graves, settled=0)
-    assert (graves.forgotten, versions(table)) == (4, [5, 6, 7, 8, 9])
+    assert (graves.dropped_early, versions(table)) == (4, [5, 6, 7, 8, 9])
     for number in range(ALL - 5, CAPACITY - 5):
         register(table, number)
     walk(graves, settled=0)
-    assert (versions(table), graves.tick(0, 1), graves.under_way) == ([], 0, False)
+    assert (versions(table), graves.tick(0, 1), graves.is_scanning) == ([], 0, False)
     assert table.gauges() == (CAPACITY - 5, CAPACITY - 5)
 
 
@@ -139,7 +139,7 @@ def test_record_changed_during_the_scan_is_kept(table):
         bury(table, number)
     graves = TombstoneCollector(table)
     scan = table.scan(0, 10 * CAPACITY)
-    _, stamp = table.snapshot(b"gone1@x")
+    _, stamp = table.read_with_stamp(b"gone1@x")
     live = Binding(C1)
     live.version, live.origin = 1, 7
     assert commit_bindings(table, b"gone1@x", stamp, [live])
@@ -156,7 +156,7 @@ def test_lock_timeout_postpones_removal_to_a_later_scan(table):
         raise LockTimeout("held")
 
     graves = TombstoneCollector(Other(table, commit=held))
-    assert walk(graves, settled=1000) == graves.forgotten == 0
+    assert walk(graves, settled=1000) == graves.dropped_early == 0
     assert walk(TombstoneCollector(table), settled=1000) == SHARE + 2
 
 

@@ -6,12 +6,12 @@ import pytest
 
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.registrar.expire import ExpiryHorizon, alone, expire
-from proxy.registrar.layout import PUSH, REMOVED, REMOVED_S
+from proxy.registrar.expire import ExpiryHorizon, expire_bindings, standalone_horizon
+from proxy.registrar.layout import MIN_TOMBSTONE_AGE_S, PUSH_TOKEN, REMOVED
 from proxy.registrar.lookup import lookup
-from proxy.registrar.replica import BindingsCodec, identity
-from proxy.registrar.tombstones import name_of, tombstone_of
-from proxy.shm.layout import NOBODY
+from proxy.registrar.replica import BindingsCodec, binding_identity
+from proxy.registrar.tombstones import binding_key, tombstone_of
+from proxy.shm.layout import TOMBSTONE_UNITS
 from proxy.versions.hlc import HybridClock
 from tests.unit.registrar.conftest import AOR, NOW, Registrar
 
@@ -35,11 +35,11 @@ def live(registrar: Registrar) -> list[bytes]:
 
 
 def dead(registrar: Registrar) -> list[bytes]:
-    return [name_of(each) for each in registrar.bindings() if each.flags & REMOVED]
+    return [binding_key(each) for each in registrar.bindings() if each.flags & REMOVED]
 
 
 def record(registrar: Registrar) -> bytes:
-    payload = registrar.table.snapshot(AOR)[0]
+    payload = registrar.table.read_with_stamp(AOR)[0]
     assert payload is not None
     return payload
 
@@ -55,8 +55,8 @@ def test_tombstone_has_the_contact_uri_and_a_later_version(node):
     assert left.version > before.version
     assert left.call_id == left.user_agent == left.received == left.socket == b""
     assert lookup(node.table, AOR, "INVITE", NOW) == []
-    assert node.table.units == NOBODY
-    assert FORM.sound(record(node))
+    assert node.table.units == TOMBSTONE_UNITS
+    assert FORM.is_valid_body(record(node))
 
 
 @pytest.mark.parametrize(
@@ -65,20 +65,20 @@ def test_tombstone_has_the_contact_uri_and_a_later_version(node):
         lambda node: node.register(contact(C1), cseq=2),
         lambda node: node.register(contact(C1), b"User-Agent: new", cseq=2),
         lambda node: node.register(contact(C1), b"Expires: 0", cseq=2),
-        lambda node: node.editor.add(AOR, Binding(C1), NOW, NOW * 1_000),
-        lambda node: node.editor.mark_silent(AOR, C1, True, NOW * 1_000),
+        lambda node: node.editor.add_binding(AOR, Binding(C1), NOW, NOW * 1_000),
+        lambda node: node.editor.set_unresponsive(AOR, C1, True, NOW * 1_000),
         lambda node: node.editor.remove_contact(AOR, C1, NOW, NOW * 1_000),
         lambda node: node.editor.remove_contact(AOR, C2, NOW, NOW * 1_000),
-        lambda node: node.editor.remove(AOR, NOW * 1_000),
-        lambda node: node.editor.forget_token(AOR, b"fcm  1", NOW * 1_000),
+        lambda node: node.editor.remove_aor(AOR, NOW * 1_000),
+        lambda node: node.editor.remove_push_token(AOR, b"fcm  1", NOW * 1_000),
     ],
 )
 def test_every_change_gets_the_highest_version_in_the_record(node, change):
     """This holds even if the local clock is behind that of the previous writer."""
     node.register(contact(C1))
     woken = Binding(C2)
-    woken.later = {PUSH: b"fcm  1"}
-    node.editor.add(AOR, woken, NOW, NOW * 1_000)
+    woken.extensions = {PUSH_TOKEN: b"fcm  1"}
+    node.editor.add_binding(AOR, woken, NOW, NOW * 1_000)
     node.register(contact(b"sip:gone@h", b";expires=0"), call_id=b"other", now=NOW + 500)
     before = max(each.version for each in node.bindings())
     node.clock = HybridClock()
@@ -92,8 +92,8 @@ def test_flow_tombstone_has_instance_and_reg_id(node):
     node.register(contact(C1, FLOW + b";expires=0"), cseq=2)
     (left,) = node.bindings()
     assert (left.contact, left.instance, left.reg_id) == (b"", b"<urn:uuid:A>", 1)
-    assert name_of(left) == identity(record(node), 8) == b"<urn:uuid:a>\x001"
-    assert FORM.sound(record(node))
+    assert binding_key(left) == binding_identity(record(node), 8) == b"<urn:uuid:a>\x001"
+    assert FORM.is_valid_body(record(node))
 
 
 def test_removing_one_of_two_contacts_keeps_the_other(node):
@@ -104,7 +104,8 @@ def test_removing_one_of_two_contacts_keeps_the_other(node):
     refresh = node.register(contact(C2), cseq=3, now=NOW + 10)
     assert refresh.headers == b"Contact: <" + C2 + b">;expires=3600\r\n"
     assert (live(node), dead(node), node.table.units) == ([C2], [C1], 1)
-    assert node.table.expires_at(AOR) == NOW + REMOVED_S  # earlier than the live binding's expiry
+    # earlier than the live binding's expiry
+    assert node.table.expires_at(AOR) == NOW + MIN_TOMBSTONE_AGE_S
     assert [each.origin for each in node.bindings()] == [7, 7]
 
 
@@ -112,7 +113,7 @@ def test_wildcard_removal_leaves_one_tombstone(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     node.editor.remove_contact(AOR, C1, NOW, NOW * 1_000)
     # a tombstone cannot be marked unresponsive
-    assert not node.editor.mark_silent(AOR, C1, True, NOW * 1_000)
+    assert not node.editor.set_unresponsive(AOR, C1, True, NOW * 1_000)
     assert node.register(b"Contact: *", b"Expires: 0").status == 500  # RFC 3261 §10.3-6
     node.register(b"Contact: *", b"Expires: 0", call_id=b"rebooted")
     assert [(each.contact, each.origin) for each in node.bindings()] == [(b"*", 7)]
@@ -156,12 +157,12 @@ def test_retransmitted_register_writes_nothing(node):
 
 
 def test_tombstones_are_limited_and_the_newest_are_kept(node):
-    many = bounds.REMOVED_CONTACTS + 10
+    many = bounds.MAX_CONTACT_TOMBSTONES + 10
     for number in range(many):
         uri = b"sip:a@192.0.2.1:%d" % (10_000 + number)
         node.register(contact(uri), cseq=2 * number + 1, now=NOW + number)
         node.register(contact(uri, b";expires=0"), cseq=2 * number + 2, now=NOW + number)
-        assert len(dead(node)) == min(number + 1, bounds.REMOVED_CONTACTS)
+        assert len(dead(node)) == min(number + 1, bounds.MAX_CONTACT_TOMBSTONES)
     left = dead(node)
     assert b"sip:a@192.0.2.1:%d" % (10_000 + many - 1) in left
     assert b"sip:a@192.0.2.1:10000" not in left
@@ -174,29 +175,29 @@ def test_operator_removal_leaves_tombstones(node):
     assert (live(node), dead(node), node.bindings()[1].origin) == ([C2], [C1], 7)
     added = Binding(C1)
     added.origin = 7
-    node.editor.add(AOR, added, NOW, NOW * 1000)
+    node.editor.add_binding(AOR, added, NOW, NOW * 1000)
     assert (sorted(live(node)), dead(node)) == ([C1, C2], [])
-    assert node.editor.remove(AOR, NOW * 1000)
+    assert node.editor.remove_aor(AOR, NOW * 1000)
     assert (live(node), dead(node)) == ([], [b"*"])
     assert [each.modified for each in node.bindings()] == [NOW]
-    assert not node.editor.remove(AOR, NOW * 1000)
+    assert not node.editor.remove_aor(AOR, NOW * 1000)
     highest = max(each.version for each in node.bindings())
     assert highest > added.version
 
 
 def test_flow_replaced_by_an_operator_leaves_a_tombstone(node):
     node.register(contact(C1, FLOW))
-    node.editor.add(AOR, Binding(C1), NOW, NOW * 1000)
+    node.editor.add_binding(AOR, Binding(C1), NOW, NOW * 1000)
     assert (live(node), dead(node)) == ([C1], [b"<urn:uuid:a>\x001"])
 
 
 def test_move_to_another_aor_uses_a_new_version_and_respects_tombstones(node):
     node.register(contact(C1), contact(C2), to=b"<sip:former@example.com>")
     node.register(contact(C1), b"Expires: 0")
-    node.editor.move(b"former@example.com", AOR, NOW + 5, (NOW + 5) * 1000)
+    node.editor.move_bindings(b"former@example.com", AOR, NOW + 5, (NOW + 5) * 1000)
     assert (live(node), dead(node), node.bindings()[0].modified) == ([C2], [C1], NOW + 5)
     # all have expired
-    node.editor.move(AOR, b"former@example.com", NOW + 9_000, (NOW + 9_000) * 1000)
+    node.editor.move_bindings(AOR, b"former@example.com", NOW + 9_000, (NOW + 9_000) * 1000)
     assert [each.version >> 16 for each in node.bindings()] == [(NOW + 9_000) * 1000]
 
 
@@ -205,11 +206,19 @@ def test_sweep_removes_tombstones_once_resurrection_is_impossible(node):
     node.register(contact(C1))
     node.register(contact(C1), b"Expires: 0", cseq=2)
     (left,) = node.bindings()
-    assert table.due(NOW + REMOVED_S - 1, 0, 10)[0] == []
-    assert table.due(NOW + REMOVED_S, 0, 10)[0] == [AOR]
-    assert expire(table, AOR, ExpiryHorizon(7, NOW + REMOVED_S, 5, left.version)) == 0
+    assert table.scan_expired(NOW + MIN_TOMBSTONE_AGE_S - 1, 0, 10)[0] == []
+    assert table.scan_expired(NOW + MIN_TOMBSTONE_AGE_S, 0, 10)[0] == [AOR]
+    assert (
+        expire_bindings(table, AOR, ExpiryHorizon(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.version))
+        == 0
+    )
     assert len(node.bindings()) == 1
-    assert expire(table, AOR, ExpiryHorizon(7, NOW + REMOVED_S, 5, left.version + 1)) == 0
+    assert (
+        expire_bindings(
+            table, AOR, ExpiryHorizon(7, NOW + MIN_TOMBSTONE_AGE_S, 5, left.version + 1)
+        )
+        == 0
+    )
     assert table.count == 0
 
 
@@ -219,17 +228,17 @@ def test_bindings_of_other_nodes_expire_after_a_grace_period(node):
     node.register(contact(C2, b";expires=60"))
     (ours,) = node.bindings()
     ours.expires = NOW
-    node.table.commit(AOR, node.table.snapshot(AOR)[1], encode([ours, theirs]), NOW, 2)
-    assert expire(node.table, AOR, ExpiryHorizon(7, NOW, 5, 0)) == 1
+    node.table.commit(AOR, node.table.read_with_stamp(AOR)[1], encode([ours, theirs]), NOW, 2)
+    assert expire_bindings(node.table, AOR, ExpiryHorizon(7, NOW, 5, 0)) == 1
     assert live(node) == [C1]
-    assert expire(node.table, AOR, ExpiryHorizon(7, NOW + 5, 5, 0)) == 1
+    assert expire_bindings(node.table, AOR, ExpiryHorizon(7, NOW + 5, 5, 0)) == 1
     assert node.table.count == 0
 
 
 def test_standalone_server_drops_its_tombstones(node):
     node.register(contact(C1) + b", <" + C2 + b">")
     node.register(contact(C1), b"Expires: 0", cseq=2)
-    assert expire(node.table, AOR, alone(7, NOW)) == 0
+    assert expire_bindings(node.table, AOR, standalone_horizon(7, NOW)) == 0
     assert [each.contact for each in node.bindings()] == [C2]
 
 

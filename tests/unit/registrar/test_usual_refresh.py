@@ -7,7 +7,7 @@ import pytest
 from proxy.constants import WS
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.methods import methods_mask
-from proxy.sip.address import Address, address_by
+from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse
 from tests.unit.registrar.conftest import AOR, LISTENER, NOW, Registrar, register
 
@@ -27,7 +27,7 @@ def after(registrar: Registrar, *registers: tuple[bytes, ...], **fields: bytes) 
     bindings = registrar.bindings()
     for binding in bindings:
         binding.version = 0  # differs on every run
-    registrar.table.commit(AOR, registrar.table.snapshot(AOR)[1], None, 0, 0)
+    registrar.table.commit(AOR, registrar.table.read_with_stamp(AOR)[1], None, 0, 0)
     return answers, bindings
 
 
@@ -93,7 +93,7 @@ def test_refresh_from_a_new_nat_port_updates_received(registrar):
     for cseq, port in enumerate((4711, 4711, 4712), 1):
         registrar.source = Address.parse(b"203.0.113.9", port)
         registrar.register(PLAIN, cseq=cseq)
-        assert [each.received for each in registrar.bindings()] == [registrar.source.reach]
+        assert [each.received for each in registrar.bindings()] == [registrar.source.uri_target]
 
 
 @pytest.mark.parametrize("place", PLACES)
@@ -103,8 +103,8 @@ def test_refresh_restores_a_missing_received_address(registrar, place):
     registrar.register(line)
     (binding,) = registrar.bindings()
     received, binding.received = binding.received, b""
-    assert received == (b"" if line == PLAIN else registrar.source.reach)
-    commit_bindings(registrar.table, AOR, registrar.table.snapshot(AOR)[1], [binding])
+    assert received == (b"" if line == PLAIN else registrar.source.uri_target)
+    commit_bindings(registrar.table, AOR, registrar.table.read_with_stamp(AOR)[1], [binding])
     registrar.register(line, cseq=2)
     assert [each.received for each in registrar.bindings()] == [received]
 
@@ -113,14 +113,14 @@ def test_refresh_restores_a_missing_received_address(registrar, place):
 def test_refresh_binds_the_contact_to_its_current_connection(registrar, longest):
     registrar.use(nat_expires=longest)
     hidden = b"Contact: <sip:alice@x.invalid;transport=ws>"
-    first, other = (address_by(registrar.source, WS, flow) for flow in (7, 8))
+    first, other = (address_with_transport(registrar.source, WS, flow) for flow in (7, 8))
     registrar.source = first
     general = after(registrar, (hidden, GENERAL), (hidden, GENERAL))
     assert after(registrar, (hidden,), (hidden,)) == general
     registrar.register(hidden)
     registrar.source = other
     registrar.register(hidden, cseq=2)
-    assert [each.received for each in registrar.bindings()] == [other.reach]
+    assert [each.received for each in registrar.bindings()] == [other.uri_target]
 
 
 @pytest.mark.parametrize("to", [b"<sip:alice@192.0.2.1>", b"<sip:%61lice@example.com>"])
@@ -139,7 +139,7 @@ def test_rebooted_phone_refreshes_its_binding(registrar, call_id, cseq):
         again = registrar.register(*lines, cseq=cseq, call_id=call_id, now=NOW + 100)
         (binding,) = registrar.bindings()
         found.append((again.status, again.headers, binding.call_id, binding.cseq, binding.expires))
-        registrar.table.commit(AOR, registrar.table.snapshot(AOR)[1], None, 0, 0)
+        registrar.table.commit(AOR, registrar.table.read_with_stamp(AOR)[1], None, 0, 0)
     assert found[0] == found[1]
     assert found[0][0] == (500 if call_id == b"c1@phone" and cseq < 8 else 200)
 
@@ -147,7 +147,7 @@ def test_rebooted_phone_refreshes_its_binding(registrar, call_id, cseq):
 def test_no_cached_state_leaks_from_one_phone_to_the_next(registrar):
     """A domain that has since been removed is not served from a cache either."""
     made, found = registrar.made(), []
-    made.rules.domains.replace([[b"example.net", None, b"0"]])
+    made.rules.domains.load_rows([[b"example.net", None, b"0"]])
     for cseq in (1, 2, 3):
         for aor, allow in ((b"bob@example.net", b"NOTIFY"), (b"eve@example.net", b"INVITE")):
             to = {"to": b"<sip:" + aor + b">", "call_id": aor, "cseq": cseq}
@@ -156,5 +156,5 @@ def test_no_cached_state_leaks_from_one_phone_to_the_next(registrar):
             found.append(made.save(request, registrar.source, LISTENER, NOW * 1_000).status)
             assert registrar.bindings(aor)[0].methods == methods_mask(allow)
         if cseq == 2:
-            made.rules.domains.replace([])
+            made.rules.domains.load_rows([])
     assert found == [200] * 4 + [404] * 2

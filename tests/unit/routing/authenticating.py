@@ -7,13 +7,13 @@ import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from proxy.core.pending import LATE, Pending
+from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
 from proxy.features.auth.nonce import Nonces
-from proxy.features.auth.result_cache import AnswerCache
+from proxy.features.auth.result_cache import UserCache
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS
-from proxy.shm.answer_table import AnswerTable
+from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.digest_algorithms import MD5, SHA_256
 from proxy.sip.message import Message
@@ -30,7 +30,7 @@ HASHES = {
 }
 
 
-class Fetched(NamedTuple):
+class FakeQueryResult(NamedTuple):
     """The result of a storage query."""
 
     status: int
@@ -70,11 +70,11 @@ class Database:
         waiting, self.open = self.open, []
         for kind, fields, pending in waiting:
             if self.away:
-                pending.finish(LATE if self.silent else Fetched(1, []))
+                pending.finish(TIMED_OUT if self.silent else FakeQueryResult(1, []))
             elif fields[0] in self.refuses:
-                pending.finish(Fetched(2, []))
+                pending.finish(FakeQueryResult(2, []))
             else:
-                pending.finish(Fetched(0, self.rows(kind, fields)))
+                pending.finish(FakeQueryResult(0, self.rows(kind, fields)))
 
     def rows(self, kind: bytes, fields: list[bytes | None]) -> list[list[bytes | None]]:
         name, domain = fields[0] or b"", fields[1]
@@ -93,7 +93,7 @@ class Database:
         return []
 
 
-class GuardedWorld(World):
+class AuthWorld(World):
     """A test node with an [auth] section."""
 
     def __init__(self, folder: Path, **options: Any) -> None:
@@ -112,14 +112,14 @@ class GuardedWorld(World):
         }
         self.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS)
         self.used = NonceTable.create(None, 1000, LIFETIME_MS, WALL_MS - 1_000_000)
-        self.table = AnswerTable.create(str(folder / "answers.table"), 1000)
+        self.table = QueryCacheTable.create(str(folder / "answers.table"), 1000)
         self.database = Database()
         self.told: list[bytes] = []
         super().__init__(folder, **options)
 
     def start_worker(self) -> None:
         super().start_worker()
-        answers = AnswerCache(self.table, ttl=600, negative_ttl=30, stale_seconds=86_400)
+        answers = UserCache(self.table, ttl=600, negative_ttl=30, stale_seconds=86_400)
         user_lookup = UserLookup(self.worker, answers, self.database.ask, self.told.append)
         self.auth = Authentication(
             AuthenticationRules(**self.auth_rules),  # type: ignore[arg-type]

@@ -6,9 +6,9 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
-from proxy.core.pending import Pending, Pendings
+from proxy.core.pending import Pending, PendingOperations
 from proxy.core.relay import Relay
-from proxy.limits.bounds import PENDINGS
+from proxy.limits.bounds import MAX_PENDING_LOOKUPS
 from proxy.registrar.lookup import Target, lookup
 from proxy.sip.message import Message, parse
 from tests.scenarios.telephone import Telephone
@@ -68,9 +68,9 @@ def world(folder: Path, *listeners: str) -> World:
     raise AssertionError("too many nodes")
 
 
-def occupy(pendings: Pendings) -> None:
+def fill_pending_slots(pendings: PendingOperations) -> None:
     """Fill all slots for suspended policies."""
-    while pendings.open < PENDINGS:
+    while pendings.count < MAX_PENDING_LOOKUPS:
         assert pendings.begin(Pending(), 300, 0)
 
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.call_detail import call_detail
+from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.ended_call import event_of
-from proxy.shm.event_file import SMALLEST
+from proxy.dialog.ended_call import call_history_event
+from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import History
-from tests.unit.gateways.test_logins import by_callee
+from tests.unit.gateways.test_logins import callee_sends
 from tests.unit.routing.bench import with_policy
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit, credentials
@@ -37,7 +37,7 @@ def with_bob(kit: PolicyKit) -> PolicyKit:
     return kit
 
 
-def call_without_a_name(kit: PolicyKit) -> Sent:
+def call_anonymously(kit: PolicyKit) -> Sent:
     """Place an anonymous call that authenticates as alice; return the last message sent."""
     (asked,) = kit.request("INVITE", BOB, caller=WITHHELD, headers=PREFERRED)
     line = credentials(asked.message, "INVITE", BOB, "alice", "pw")
@@ -50,26 +50,26 @@ def test_account_of_caller_with_own_from(script):
     kit = kit_of(script, users={"alice": "pw"})
     kit.request("INVITE", BOB, password="pw")
     record = record_of(kit)
-    assert call_detail(record)["account"] == "alice@example.com"
+    assert build_cdr(record)["account"] == "alice@example.com"
     assert record.hidden_account == b"", "From says it, so nothing more is kept"
 
 
 @pytest.mark.parametrize("script", ["routing.py", "examples/residential.py"])
 def test_account_of_anonymous_caller(script):
     kit = kit_of(script, users={"alice": "pw"})
-    kit.answer(call_without_a_name(kit), 200)
+    kit.answer(call_anonymously(kit), 200)
     record = record_of(kit)
     assert b"alice" not in record.from_uri
-    assert call_detail(record)["account"] == "alice@example.com"
-    history = History.create(None, SMALLEST)
-    history.add(event_of(record))
-    assert [event.who for event in history.find(b"alice", 9)] == [b"alice@example.com"]
+    assert build_cdr(record)["account"] == "alice@example.com"
+    history = History.create(None, MIN_FILE_BYTES)
+    history.add(call_history_event(record))
+    assert [event.who for event in history.search(b"alice", 9)] == [b"alice@example.com"]
 
 
 def test_account_of_rejected_anonymous_caller(tmp_path):
     kit = with_policy(tmp_path, "if await request.authorize(): request.reply(403)", users=ALICE)
-    assert call_without_a_name(kit).message.status == 403
-    assert [each.who for each in kit.world.worker.log.kept] == [b"alice@example.com"]
+    assert call_anonymously(kit).message.status == 403
+    assert [each.who for each in kit.world.worker.log.history_events] == [b"alice@example.com"]
 
 
 def test_p_preferred_identity_takes_precedence_over_other_headers(tmp_path):
@@ -84,9 +84,9 @@ def test_account_is_set_if_dialog_is_created_before_authentication(tmp_path):
         "request.create_dialog()\nif await request.authorize(): request.relay(request.lookup())"
     )
     kit = with_bob(with_policy(tmp_path, policy, profiles=[], users={"alice": "pw"}))
-    kit.answer(call_without_a_name(kit), 200)
+    kit.answer(call_anonymously(kit), 200)
     found = [decode(*row) for row in kit.world.worker.dialogs.store.table.scan(0, 100)[0]]
-    (account,) = [call_detail(each)["account"] for each in found if each.answered_ms]
+    (account,) = [build_cdr(each)["account"] for each in found if each.answered_ms]
     assert account == "alice@example.com"
 
 
@@ -97,11 +97,11 @@ def test_in_dialog_authentication_does_not_change_account(tmp_path):
     kit = with_bob(with_policy(tmp_path, policy, profiles=[], users=users))
     invite = kit.request("INVITE", BOB, password="pw")[-1]
     kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
-    (asked,) = by_callee(kit, invite, "INVITE", 1)
+    (asked,) = callee_sends(kit, invite, "INVITE", 1)
     line = credentials(asked.message, "INVITE", "sip:alice@192.0.2.1:5060", "bob", "pw")
-    again = by_callee(kit, invite, "INVITE", 2, f"{line}\n")[-1]
+    again = callee_sends(kit, invite, "INVITE", 2, f"{line}\n")[-1]
     assert again.message.method == "INVITE"
-    assert call_detail(record_of(kit))["account"] == "alice@example.com"
+    assert build_cdr(record_of(kit))["account"] == "alice@example.com"
 
 
 @pytest.mark.parametrize(
@@ -145,10 +145,10 @@ def test_account_of_caller_using_an_alias():
     (asked,) = kit.request("INVITE", BOB, caller=number)
     line = credentials(asked.message, "INVITE", BOB, "alice", "pw")
     kit.request("INVITE", BOB, caller=number, headers=dict([line.split(": ", 1)]))
-    event = event_of(record_of(kit))
+    event = call_history_event(record_of(kit))
     assert (event.who, event.account) == (b"4930111@example.com", b"alice@example.com")
     assert type(event).decode(event.encode()) == event
-    assert all(event.is_about(text) for text in (b"alice", b"4930111", b"alice@example.com"))
+    assert all(event.matches_search(text) for text in (b"alice", b"4930111", b"alice@example.com"))
 
 
 def test_alias_is_resolved_after_earlier_check_of_request_uri(tmp_path):
@@ -161,4 +161,4 @@ def test_alias_is_resolved_after_earlier_check_of_request_uri(tmp_path):
 def test_account_is_empty_without_authentication():
     kit = kit_of("routing.py")
     kit.request("INVITE", BOB)
-    assert call_detail(record_of(kit))["account"] == ""
+    assert build_cdr(record_of(kit))["account"] == ""

@@ -69,11 +69,11 @@ def test_row_may_name_any_transport():
 
 def test_only_first_20_bad_rows_are_reported():
     made = AddressGroups()
-    assert (made.bad_rows, made.mistakes) == (0, [])
+    assert (made.bad_rows, made.errors) == (0, [])
     made.replace(BAD * 20)
-    assert (made.bad_rows, len(made.mistakes)) == (len(BAD) * 20, 20)
+    assert (made.bad_rows, len(made.errors)) == (len(BAD) * 20, 20)
     made.replace(ROWS)
-    assert (made.bad_rows, made.mistakes) == (0, [])
+    assert (made.bad_rows, made.errors) == (0, [])
 
 
 def test_empty_columns_get_defaults_and_first_duplicate_wins():
@@ -139,12 +139,12 @@ def test_invalid_row_is_reported(row, reason):
     made = AddressGroups()
     made.replace([[*row, b"0", b"any", None, None]])
     assert made.bad_rows == 1
-    assert made.mistakes[0].startswith(reason)
+    assert made.errors[0].startswith(reason)
 
 
 def test_old_list_stays_in_effect_until_new_one_is_loaded(groups):
     rows = [[b"9", b"198.51.100.%d" % (n % 250), None, None, None, None, None] for n in range(900)]
-    steps = groups.replacing(rows)
+    steps = groups.replace_in_steps(rows)
     seen = [groups.group_of("198.51.100.77", 1) for _ in steps]
     assert (len(seen), set(seen)) == (4, {-1})
     assert groups.group_of("198.51.100.77", 1) == 9

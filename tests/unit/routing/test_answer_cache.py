@@ -10,22 +10,22 @@ from proxy.features.auth.result_cache import (
     ABSENT,
     FOUND,
     UNKNOWN,
-    AnswerCache,
+    UserCache,
 )
-from proxy.shm.answer_table import AnswerTable
+from proxy.shm.answer_table import QueryCacheTable
 
 CAPACITY = 400
 NOW = 1_700_000_000
 
 
-class OvertakenTable(AnswerTable):
+class OvertakenTable(QueryCacheTable):
     """A table in which another process commits between snapshot and commit, `times` times."""
 
     KIND = b"answers"
     times = 0
 
-    def snapshot(self, key: bytes) -> tuple[bytes | None, int]:
-        found = super().snapshot(key)
+    def read_with_stamp(self, key: bytes) -> tuple[bytes | None, int]:
+        found = super().read_with_stamp(key)
         if self.times:
             self.times -= 1
             assert self.commit(key, found[1], b"\1" + bytes(8), NOW, 0)
@@ -33,94 +33,99 @@ class OvertakenTable(AnswerTable):
 
 
 @pytest.fixture
-def cache(tmp_path: Path) -> AnswerCache:
+def cache(tmp_path: Path) -> UserCache:
     table = OvertakenTable.create(str(tmp_path / "answers.table"), CAPACITY)
-    return AnswerCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
+    return UserCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
 
 
-def fill_with_strangers(cache: AnswerCache, now: int = NOW) -> int:
+def fill_with_unknown_users(cache: UserCache, now: int = NOW) -> int:
     """Cache negative results for many unknown user names; return how many were stored."""
-    return sum(cache.keep(b"nobody %d" % n, ABSENT, b"", now) for n in range(CAPACITY))
+    return sum(cache.store_result(b"nobody %d" % n, ABSENT, b"", now) for n in range(CAPACITY))
 
 
 def test_negative_entries_leave_capacity_for_real_users(cache):
-    cache.keep(b"bob", FOUND, b"his hashes", NOW)
-    assert fill_with_strangers(cache) == cache.table.capacity // 4
+    cache.store_result(b"bob", FOUND, b"his hashes", NOW)
+    assert fill_with_unknown_users(cache) == cache.table.capacity // 4
     hashes = b"\n" + bytes(range(256)) + b" "  # may be any bytes
-    assert cache.keep(b"alice", FOUND, hashes, NOW)
-    assert cache.look(b"alice").body == hashes
-    assert cache.look(b"bob").state == FOUND
+    assert cache.store_result(b"alice", FOUND, hashes, NOW)
+    assert cache.get_result(b"alice").body == hashes
+    assert cache.get_result(b"bob").state == FOUND
     for n in range(CAPACITY):
-        cache.forget(b"nobody %d" % n)
-    assert cache.keep(b"nobody", ABSENT, b"", NOW + 1), "there is room again"
+        cache.invalidate(b"nobody %d" % n)
+    assert cache.store_result(b"nobody", ABSENT, b"", NOW + 1), "there is room again"
 
 
 def test_real_users_do_not_reduce_negative_entry_quota(cache):
     """The count is stored in the table, so it applies to all processes at all times."""
     for n in range(50):
-        cache.keep(b"user %d" % n, FOUND, b"", NOW)
-    assert fill_with_strangers(cache, NOW + 1) == cache.table.capacity // 4
-    assert not cache.keep(b"one more", ABSENT, b"", NOW + 2)
+        cache.store_result(b"user %d" % n, FOUND, b"", NOW)
+    assert fill_with_unknown_users(cache, NOW + 1) == cache.table.capacity // 4
+    assert not cache.store_result(b"one more", ABSENT, b"", NOW + 2)
 
 
 def test_deleted_user_loses_cached_password_even_if_quota_is_full(cache):
-    cache.keep(b"bob", FOUND, b"his hashes", NOW)
-    fill_with_strangers(cache)
-    assert not cache.keep(b"bob", ABSENT, b"", NOW)
-    assert cache.look(b"bob").state == UNKNOWN
+    cache.store_result(b"bob", FOUND, b"his hashes", NOW)
+    fill_with_unknown_users(cache)
+    assert not cache.store_result(b"bob", ABSENT, b"", NOW)
+    assert cache.get_result(b"bob").state == UNKNOWN
 
 
 def test_concurrently_written_entry_is_still_replaced(cache):
     """Otherwise a password that an operator has flushed would stay valid."""
-    assert not cache.forget(b"bob"), "there is nothing to forget"
+    assert not cache.invalidate(b"bob"), "there is nothing to forget"
     for times, is_done in ((4, True), (5, False)):
         cache.table.times = times
-        assert cache.keep(b"bob", FOUND, b"his hashes", NOW) == is_done
+        assert cache.store_result(b"bob", FOUND, b"his hashes", NOW) == is_done
         cache.table.times = times
-        assert cache.forget(b"bob") == is_done
-        assert cache.look(b"bob").state == (UNKNOWN if is_done else FOUND)
+        assert cache.invalidate(b"bob") == is_done
+        assert cache.get_result(b"bob").state == (UNKNOWN if is_done else FOUND)
 
 
 def test_only_one_process_queries_at_a_time(cache):
-    seen = cache.look(b"bob")  # seen by several processes at once
-    assert [cache.may_ask(b"bob", seen, NOW) for _ in "abc"] == [True, False, False]
+    seen = cache.get_result(b"bob")  # seen by several processes at once
+    assert [cache.claim_query(b"bob", seen, NOW) for _ in "abc"] == [True, False, False]
     for since, may in ((2, False), (3, True)):
-        assert cache.may_ask(b"bob", cache.look(b"bob"), NOW + since) == may
-    fill_with_strangers(cache)
+        assert cache.claim_query(b"bob", cache.get_result(b"bob"), NOW + since) == may
+    fill_with_unknown_users(cache)
     for _ in range(2):  # the pending query cannot be recorded, so each process queries
-        assert cache.may_ask(b"eve", cache.look(b"eve"), NOW)
-    cache.keep(b"alice", FOUND, b"her hashes", NOW)
-    assert [cache.may_ask(b"alice", cache.look(b"alice"), NOW + 450) for _ in "ab"] == [True, False]
-    alice = cache.look(b"alice")
-    assert (alice.state, alice.body, alice.fetched) == (FOUND, b"her hashes", NOW)
-    assert [cache.is_ageing(alice, NOW + 450 + later) for later in (2, 3)] == [False, True]
+        assert cache.claim_query(b"eve", cache.get_result(b"eve"), NOW)
+    cache.store_result(b"alice", FOUND, b"her hashes", NOW)
+    assert [cache.claim_query(b"alice", cache.get_result(b"alice"), NOW + 450) for _ in "ab"] == [
+        True,
+        False,
+    ]
+    alice = cache.get_result(b"alice")
+    assert (alice.state, alice.body, alice.fetched_at) == (FOUND, b"her hashes", NOW)
+    assert [cache.needs_refresh(alice, NOW + 450 + later) for later in (2, 3)] == [False, True]
 
 
 @pytest.mark.parametrize("state", [FOUND, ABSENT])
 def test_entry_with_one_second_ttl_is_queried_again_after_expiry(cache, state):
     """No other process has a query pending, so waiting for one would never succeed."""
-    brief = AnswerCache(cache.table, ttl=1, negative_ttl=1, stale_seconds=60)
-    brief.keep(b"bob", state, b"", NOW)
-    asks = [brief.may_ask(b"bob", brief.look(b"bob"), NOW + since) for since in (0, 1, 1, 2)]
+    brief = UserCache(cache.table, ttl=1, negative_ttl=1, stale_seconds=60)
+    brief.store_result(b"bob", state, b"", NOW)
+    asks = [
+        brief.claim_query(b"bob", brief.get_result(b"bob"), NOW + since) for since in (0, 1, 1, 2)
+    ]
     assert asks == [False, True, False, False]
 
 
 def test_usable_entry_does_not_expire_from_table(cache):
-    cache.keep(b"bob", FOUND, b"", NOW)
-    cache.keep(b"eve", ABSENT, b"", NOW)
+    cache.store_result(b"bob", FOUND, b"", NOW)
+    cache.store_result(b"eve", ABSENT, b"", NOW)
     for since, seconds in ((3, 30), (27, 30), (30, 33)):  # while a query is pending
-        assert cache.may_ask(b"eve", cache.look(b"eve"), NOW + since)
+        assert cache.claim_query(b"eve", cache.get_result(b"eve"), NOW + since)
         assert cache.table.expires_at(b"eve") == NOW + seconds
-    assert cache.may_ask(b"carol", cache.look(b"carol"), NOW)
+    assert cache.claim_query(b"carol", cache.get_result(b"carol"), NOW)
     assert [cache.table.expires_at(name) - NOW for name in (b"bob", b"carol")] == [86_400, 3]
     assert cache.table.units == 2, "a name that is being asked for may be invented too"
 
 
 def test_corrupt_entry_is_treated_as_missing(cache):
     for payload in (b"", b"\1short", bytes(20), b"\4" * 20):
-        stamp = cache.table.snapshot(b"bob")[1]
+        stamp = cache.table.read_with_stamp(b"bob")[1]
         cache.table.commit(b"bob", stamp, payload, NOW, 0)
-        assert cache.look(b"bob").state == UNKNOWN
+        assert cache.get_result(b"bob").state == UNKNOWN
 
 
 @pytest.mark.parametrize(
@@ -136,10 +141,11 @@ def test_corrupt_entry_is_treated_as_missing(cache):
     ],
 )
 def test_entry_freshness_by_age(cache, state, seconds, is_fresh, is_ageing, is_tolerable):
-    cache.keep(b"bob", state, b"x", NOW)
-    answer = cache.look(b"bob")
+    cache.store_result(b"bob", state, b"x", NOW)
+    answer = cache.get_result(b"bob")
     found = [
-        ask(answer, NOW + seconds) for ask in (cache.is_fresh, cache.is_ageing, cache.is_tolerable)
+        ask(answer, NOW + seconds)
+        for ask in (cache.is_fresh, cache.needs_refresh, cache.is_usable_stale)
     ]
     assert found == [is_fresh, is_ageing, is_tolerable]
 
@@ -147,17 +153,20 @@ def test_entry_freshness_by_age(cache, state, seconds, is_fresh, is_ageing, is_t
 def test_user_is_still_queried_when_cache_is_full(cache):
     """Every process queries, because the pending query cannot be recorded."""
     for n in range(2 * CAPACITY):
-        cache.keep(b"user %d" % n, FOUND, b"", NOW)
+        cache.store_result(b"user %d" % n, FOUND, b"", NOW)
     for _ in range(2):
-        assert cache.may_ask(b"bob", cache.look(b"bob"), NOW)
+        assert cache.claim_query(b"bob", cache.get_result(b"bob"), NOW)
 
 
 def test_busy_lock_causes_extra_query_but_no_error(cache):
     table = cache.table
-    cache.keep(b"bob", FOUND, b"old", NOW)
+    cache.store_result(b"bob", FOUND, b"old", NOW)
     hashed = table.hash_of(b"bob")
-    table.acquire(hashed & table.stripe_mask)
-    assert cache.may_ask(b"bob", cache.look(b"bob"), NOW + 450)
-    assert (cache.keep(b"bob", FOUND, b"new", NOW + 450), cache.forget(b"bob")) == (False, False)
+    table.lock_stripe(hashed & table.stripe_mask)
+    assert cache.claim_query(b"bob", cache.get_result(b"bob"), NOW + 450)
+    assert (cache.store_result(b"bob", FOUND, b"new", NOW + 450), cache.invalidate(b"bob")) == (
+        False,
+        False,
+    )
     table.arena.unlock(table.stripe_at(hashed))
-    assert cache.look(b"bob").body == b"old"
+    assert cache.get_result(b"bob").body == b"old"

@@ -9,18 +9,25 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.features.auth.nonce import Nonces
-from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.registrar.lookup import target_for
 from proxy.shm.nonce_table import NonceTable
-from proxy.sip.digest import NOBODY, ha1s_of
-from proxy.sip.digest_algorithms import MD5, NAMES, SHA_256, SHA_256_SESS, SHA_512_256, SIZES
+from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
+from proxy.sip.digest_algorithms import (
+    DIGEST_NAMES,
+    MD5,
+    RESPONSE_HEX_LENGTHS,
+    SHA_256,
+    SHA_256_SESS,
+    SHA_512_256,
+)
 from tests.scenarios.world import WALL_MS, address
 from tests.unit.routing.authenticating import (
     LIFETIME_MS,
     PHONE,
     SECRET,
     THIEF,
-    GuardedWorld,
+    AuthWorld,
     Phone,
     challenges,
 )
@@ -30,16 +37,16 @@ BOB = b"sip:bob@example.com"
 
 
 @pytest.fixture
-def here(tmp_path: Path) -> GuardedWorld:
-    return GuardedWorld(tmp_path)
+def here(tmp_path: Path) -> AuthWorld:
+    return AuthWorld(tmp_path)
 
 
 @pytest.fixture
-def alice(here: GuardedWorld) -> Phone:
+def alice(here: AuthWorld) -> Phone:
     return Phone(here, b"alice", b"wonderland")
 
 
-def test_register_with_correct_password_succeeds(here: GuardedWorld, alice: Phone) -> None:
+def test_register_with_correct_password_succeeds(here: AuthWorld, alice: Phone) -> None:
     given = alice.asked()
     assert [each.algorithm for each in given] == [b"SHA-256", b"MD5"]  # RFC 8760: strongest first
     assert {each.realm for each in given} == {b"example.com"}
@@ -49,18 +56,18 @@ def test_register_with_correct_password_succeeds(here: GuardedWorld, alice: Phon
     assert here.count("sipherd:auth_accepted") == 1
 
 
-def test_options_ping_to_server_is_not_challenged(here: GuardedWorld, alice: Phone) -> None:
+def test_options_ping_to_server_is_not_challenged(here: AuthWorld, alice: Phone) -> None:
     """Monitors and trunks have no password and treat anything but 200 as a failure."""
     assert alice.send(b"OPTIONS", uri=b"sip:example.com")[0].status == 200
     assert alice.send(b"OPTIONS", uri=BOB)[0].status == 407
 
 
-@pytest.mark.parametrize("algorithm", sorted(NAMES))
+@pytest.mark.parametrize("algorithm", sorted(DIGEST_NAMES))
 @pytest.mark.parametrize("qop", [b"auth", b"auth-int"])
 def test_every_algorithm_and_qop(tmp_path: Path, algorithm: int, qop: bytes) -> None:
-    alice = Phone(GuardedWorld(tmp_path, algorithms=(algorithm,), qop=qop), b"alice", b"wonderland")
+    alice = Phone(AuthWorld(tmp_path, algorithms=(algorithm,), qop=qop), b"alice", b"wonderland")
     (given,) = alice.asked()
-    assert given.algorithm == NAMES[algorithm]
+    assert given.algorithm == DIGEST_NAMES[algorithm]
     wrong = Phone(alice.here, b"alice", b"wonderbread").answering(given, qop=qop, body=b"x")
     assert alice.send(headers=wrong, body=b"x")[0].status == 401
     right = alice.answering(given, qop=qop, body=b"x")
@@ -68,19 +75,19 @@ def test_every_algorithm_and_qop(tmp_path: Path, algorithm: int, qop: bytes) -> 
         assert alice.send(headers=right, body=b"y")[0].status == 401
     assert alice.send(headers=right, body=b"x")[0].status == 200
     assert len(given.nonce) == 44
-    assert SIZES[algorithm] in (32, 64)
+    assert RESPONSE_HEX_LENGTHS[algorithm] in (32, 64)
 
 
-def test_unknown_user_and_wrong_password_are_indistinguishable(here: GuardedWorld) -> None:
+def test_unknown_user_and_wrong_password_are_indistinguishable(here: AuthWorld) -> None:
     told, worked = [], []
     for user in (b"alice", b"nobody"):
         phone = Phone(here, user, b"guess")
         phone.call_id = b"same"
         given = phone.asked()[0]
         phone.send(headers=phone.answering(given, nc=1))  # now both are cached
-        before = here.auth.verifier.hashes
+        before = here.auth.verifier.secret_hash_count
         answer = phone.send(headers=phone.answering(given, nc=2))[0]
-        worked.append(here.auth.verifier.hashes - before)
+        worked.append(here.auth.verifier.secret_hash_count - before)
         told.append((answer.status, [c._replace(nonce=b"") for c in challenges(answer)]))
     assert told[0] == told[1]
     assert told[0][0] == 401
@@ -89,7 +96,7 @@ def test_unknown_user_and_wrong_password_are_indistinguishable(here: GuardedWorl
 
 
 def test_new_password_and_new_user_take_effect_within_seconds(
-    here: GuardedWorld, alice: Phone
+    here: AuthWorld, alice: Phone
 ) -> None:
     assert alice.register() == 200
     carol = Phone(here, b"carol", b"christmas")
@@ -105,9 +112,7 @@ def test_new_password_and_new_user_take_effect_within_seconds(
     assert carol.register() == 200
 
 
-def test_password_guessing_causes_limited_database_queries(
-    here: GuardedWorld, alice: Phone
-) -> None:
+def test_password_guessing_causes_limited_database_queries(here: AuthWorld, alice: Phone) -> None:
     guessers = [Phone(here, b"user%d" % number, b"guess") for number in range(50)]
     here.database.users |= {guesser.user: b"secret" for guesser in guessers}
     for _ in range(3):  # the third round causes as many queries as the second
@@ -117,9 +122,9 @@ def test_password_guessing_causes_limited_database_queries(
     assert len(here.database.asked) - before == 20
 
 
-def test_failed_authentication_is_logged(here: GuardedWorld) -> None:
+def test_failed_authentication_is_logged(here: AuthWorld) -> None:
     noted: list[str] = []
-    here.worker.features[Toolbox].bans = SimpleNamespace(note_wrong_password=noted.append)
+    here.worker.features[PolicyServices].bans = SimpleNamespace(note_wrong_password=noted.append)
     for user in (b"alice", b"Nobody"):
         assert Phone(here, user, b"guess").register() == 401
     guesser = Phone(here, b"alice", b"guess")
@@ -137,7 +142,7 @@ def test_failed_authentication_is_logged(here: GuardedWorld) -> None:
     assert noted == 3 * [PHONE.host.decode()], "who does it too often is banned"
 
 
-def test_forbidden_relay_attempt_is_logged(here: GuardedWorld) -> None:
+def test_forbidden_relay_attempt_is_logged(here: AuthWorld) -> None:
     mallory = Phone(here, b"mallory", b"")
     elsewhere = {"uri": b"sip:1@bank.example", "sender": b"sip:mallory@evil.example"}
     assert [each.status for each in mallory.send(b"MESSAGE", **elsewhere)] == [403]
@@ -175,7 +180,7 @@ BOTH, OLD = (MD5, SHA_256), b"baresip v1.0.0 (x86_64/linux)"
 def test_user_agents_that_fail_on_sha256_are_offered_md5_only(
     tmp_path, configured, agent, algorithms
 ):
-    alice = Phone(GuardedWorld(tmp_path, algorithms=configured), b"alice", b"wonderland")
+    alice = Phone(AuthWorld(tmp_path, algorithms=configured), b"alice", b"wonderland")
     asked = alice.asked(headers=b"User-Agent: %b\r\n" % agent)
     assert [each.algorithm for each in asked] == algorithms
 
@@ -183,14 +188,14 @@ def test_user_agents_that_fail_on_sha256_are_offered_md5_only(
 # -- nonces -------------------------------------------------------------------------------------
 
 
-def test_nonce_may_be_reused_with_unused_nc(here: GuardedWorld, alice: Phone) -> None:
+def test_nonce_may_be_reused_with_unused_nc(here: AuthWorld, alice: Phone) -> None:
     given = alice.asked()[0]
     for nc in (1, 2, 3, 10, 7, 8):
         assert alice.send(headers=alice.answering(given, nc=nc))[0].status == 200
     assert here.count("sipherd:auth_challenges") == 1
 
 
-def test_replay_is_rejected_on_any_worker(here: GuardedWorld, alice: Phone) -> None:
+def test_replay_is_rejected_on_any_worker(here: AuthWorld, alice: Phone) -> None:
     given = alice.asked()[0]
     line = alice.answering(given)
     assert alice.send(headers=line)[0].status == 200
@@ -204,7 +209,7 @@ def test_replay_is_rejected_on_any_worker(here: GuardedWorld, alice: Phone) -> N
     assert here.count("sipherd:auth_replays") == 2
 
 
-def test_retransmission_is_not_a_replay(here: GuardedWorld, alice: Phone) -> None:
+def test_retransmission_is_not_a_replay(here: AuthWorld, alice: Phone) -> None:
     line = alice.answering(alice.asked()[0])
     assert alice.send(headers=line)[0].status == 200
     alice.cseq -= 1
@@ -216,7 +221,7 @@ def test_retransmission_is_not_a_replay(here: GuardedWorld, alice: Phone) -> Non
 
 @pytest.mark.parametrize(("port", "status"), [(5060, 200), (5061, 401)])
 def test_retransmission_to_another_worker_needs_same_source_port(
-    here: GuardedWorld, alice: Phone, port: int, status: int
+    here: AuthWorld, alice: Phone, port: int, status: int
 ) -> None:
     line = alice.answering(alice.asked()[0])
     assert alice.send(headers=line)[0].status == 200
@@ -226,7 +231,7 @@ def test_retransmission_to_another_worker_needs_same_source_port(
     assert alice.send(headers=line)[0].status == status
 
 
-def test_nonce_counted_by_another_node_is_stale(here: GuardedWorld, alice: Phone) -> None:
+def test_nonce_counted_by_another_node_is_stale(here: AuthWorld, alice: Phone) -> None:
     used = []
     for node in (1, 2):
         here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, node=node)
@@ -239,7 +244,7 @@ def test_nonce_counted_by_another_node_is_stale(here: GuardedWorld, alice: Phone
         assert alice.send(headers=alice.answering(used[0]))[0].status == 200
 
 
-def test_nonce_can_be_bound_to_source_ip(here: GuardedWorld, alice: Phone) -> None:
+def test_nonce_can_be_bound_to_source_ip(here: AuthWorld, alice: Phone) -> None:
     """The source port may differ, because a NAT can change it."""
     here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
     here.start_worker()
@@ -249,7 +254,7 @@ def test_nonce_can_be_bound_to_source_ip(here: GuardedWorld, alice: Phone) -> No
         assert alice.send(headers=alice.answering(given, nc=nc))[0].status == status
 
 
-def test_expired_nonce_is_stale(here: GuardedWorld, alice: Phone) -> None:
+def test_expired_nonce_is_stale(here: AuthWorld, alice: Phone) -> None:
     given = alice.asked()[0]
     here.wait(301)
     (answer,) = alice.send(headers=alice.answering(given))
@@ -260,7 +265,7 @@ def test_expired_nonce_is_stale(here: GuardedWorld, alice: Phone) -> None:
     assert here.count("sipherd:auth_stale") == 1
 
 
-def test_forged_nonce_gets_new_challenge(here: GuardedWorld, alice: Phone) -> None:
+def test_forged_nonce_gets_new_challenge(here: AuthWorld, alice: Phone) -> None:
     given = alice.asked()[0]
     for forged in (b"f" + given.nonce[1:], given.nonce[:-1], b""):
         (answer,) = alice.send(headers=alice.answering(given._replace(nonce=forged)))
@@ -268,7 +273,7 @@ def test_forged_nonce_gets_new_challenge(here: GuardedWorld, alice: Phone) -> No
     assert here.database.asked == []  # no database query without a valid nonce
 
 
-def test_failed_invite_authentication_gets_407_again(here: GuardedWorld, alice: Phone) -> None:
+def test_failed_invite_authentication_gets_407_again(here: AuthWorld, alice: Phone) -> None:
     sha, md5 = alice.asked(INVITE, uri=BOB)
     right = alice.answering(sha, INVITE, target=BOB)
     assert alice.send(INVITE, right, uri=BOB)[-1].status == 404
@@ -280,17 +285,17 @@ def test_failed_invite_authentication_gets_407_again(here: GuardedWorld, alice: 
 
 
 def test_md5_only_phone_may_use_nonce_of_first_challenge(tmp_path: Path) -> None:
-    here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
+    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
     here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
     here.start_worker()
-    here.auth.offer((True, True, False))
-    here.database.columns[b"alice"] = [*ha1s_of(b"alice", b"example.com", b"wonderland")]
+    here.auth.set_available_hashes((True, True, False))
+    here.database.columns[b"alice"] = [*compute_all_ha1s(b"alice", b"example.com", b"wonderland")]
     alice = Phone(here, b"alice", b"wonderland")
     sha, md5 = alice.asked()
     assert alice.send(headers=alice.answering(md5._replace(nonce=sha.nonce)))[0].status == 200
 
 
-def test_nonce_is_valid_for_one_realm_only(here: GuardedWorld, alice: Phone) -> None:
+def test_nonce_is_valid_for_one_realm_only(here: AuthWorld, alice: Phone) -> None:
     sha, md5 = alice.asked()
     crossed = alice.answering(md5._replace(nonce=sha.nonce))  # a nonce is not bound to an algorithm
     assert alice.send(headers=crossed)[0].status == 200
@@ -301,7 +306,7 @@ def test_nonce_is_valid_for_one_realm_only(here: GuardedWorld, alice: Phone) -> 
 
 def test_nonce_is_accepted_by_node_with_same_secret(tmp_path: Path, alice: Phone) -> None:
     (tmp_path / "b").mkdir()
-    sibling = GuardedWorld(tmp_path / "b")
+    sibling = AuthWorld(tmp_path / "b")
     given = alice.asked()[0]
     alice.here = sibling
     assert alice.send(headers=alice.answering(given))[0].status == 200
@@ -311,15 +316,13 @@ def test_nonce_is_accepted_by_node_with_same_secret(tmp_path: Path, alice: Phone
 
 
 def test_digest_uri_mismatch_is_accepted_without_check_uri(tmp_path: Path) -> None:
-    alice = Phone(GuardedWorld(tmp_path, check_uri=False), b"alice", b"wonderland")
+    alice = Phone(AuthWorld(tmp_path, check_uri=False), b"alice", b"wonderland")
     line = alice.answering(alice.asked()[0], target=b"sip:sbc.example.org")
     assert alice.send(headers=line)[0].status == 200
 
 
 @pytest.mark.parametrize("to", [BOB, b"sip:anonymous@example.com"])
-def test_register_for_another_users_aor_gets_403(
-    here: GuardedWorld, alice: Phone, to: bytes
-) -> None:
+def test_register_for_another_users_aor_gets_403(here: AuthWorld, alice: Phone, to: bytes) -> None:
     line = alice.answering(alice.asked()[0])
     (answer,) = alice.send(headers=line, to=to)
     assert (answer.status, answer.reason) == (403, b"Forbidden auth ID")
@@ -328,14 +331,14 @@ def test_register_for_another_users_aor_gets_403(
 
 
 def test_register_for_foreign_domain_gets_404_without_challenge(
-    here: GuardedWorld, alice: Phone
+    here: AuthWorld, alice: Phone
 ) -> None:
     (answer,) = alice.send(uri=b"sip:example.org", to=b"sip:alice@example.org")
     assert (answer.status, answer.reason) == (404, b"Not Found")
     assert here.count("sipherd:auth_challenges") == 0
 
 
-def test_user_may_register_own_aliases_and_uris(here: GuardedWorld, alice: Phone) -> None:
+def test_user_may_register_own_aliases_and_uris(here: AuthWorld, alice: Phone) -> None:
     here.database.aliases[b"sales", b"example.com"] = (b"alice", b"example.com")
     here.database.uris[b"alice"] = [b"alice.smith", b"desk", b"reception"]
     given = alice.asked()[0]
@@ -351,7 +354,7 @@ def test_user_may_register_own_aliases_and_uris(here: GuardedWorld, alice: Phone
     assert len(here.database.asked) == asked, "what is known of names holds for longer"
 
 
-def test_digest_username_may_include_domain(here: GuardedWorld, alice: Phone) -> None:
+def test_digest_username_may_include_domain(here: AuthWorld, alice: Phone) -> None:
     """The domain is case-insensitive, and the phone may have hashed the user name alone."""
     here.database.domains = [b"example.com"]
     given = alice.asked()[0]
@@ -363,7 +366,7 @@ def test_digest_username_may_include_domain(here: GuardedWorld, alice: Phone) ->
     assert all(name for _, (name, _) in here.database.asked)
 
 
-def test_nonce_table_evictions_are_counted(here: GuardedWorld) -> None:
+def test_nonce_table_evictions_are_counted(here: AuthWorld) -> None:
     here.used = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
     here.start_worker()
     for number in range(here.used.capacity + 1):
@@ -375,7 +378,7 @@ def test_nonce_table_evictions_are_counted(here: GuardedWorld) -> None:
 
 
 def test_invite_is_authenticated_and_own_credentials_are_removed(
-    here: GuardedWorld, alice: Phone
+    here: AuthWorld, alice: Phone
 ) -> None:
     bob = Phone(here, b"bob", b"builder")
     bob.source = THIEF
@@ -399,14 +402,14 @@ def test_forwarded_register_keeps_credentials_for_upstream_registrar(tmp_path: P
         if await request.authorize():
             request.relay([target_for(b"sip:198.51.100.66:5060")])
 
-    alice = Phone(GuardedWorld(tmp_path, policy=policy), b"alice", b"wonderland")
+    alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     line = alice.answering(alice.asked()[0])
     sent = alice.here.deliver(alice.text(b"REGISTER", line), PHONE)
     (forwarded,) = [one.message for one in sent if one.to == THIEF]
     assert forwarded.named(b"Authorization") == [line[15:-2]]
 
 
-def test_call_from_foreign_domain_to_local_user_is_not_challenged(here: GuardedWorld) -> None:
+def test_call_from_foreign_domain_to_local_user_is_not_challenged(here: AuthWorld) -> None:
     stranger = Phone(here, b"zoe", b"")
     answers = stranger.send(INVITE, uri=BOB, to=BOB, sender=b"sip:zoe@example.org")
     assert answers[-1].status == 404
@@ -415,7 +418,7 @@ def test_call_from_foreign_domain_to_local_user_is_not_challenged(here: GuardedW
 # -- Multiple and unusual Authorization headers ---------------------------------------------------
 
 
-def test_strongest_credentials_for_own_realm_are_used(here: GuardedWorld, alice: Phone) -> None:
+def test_strongest_credentials_for_own_realm_are_used(here: AuthWorld, alice: Phone) -> None:
     sha, md5 = alice.asked()
     other = alice.answering(sha._replace(realm=b"example.org"))
     wrong = Phone(here, b"alice", b"wrong").answering(md5)
@@ -434,12 +437,12 @@ def test_unknown_algorithm_is_rejected(alice: Phone, algorithm: bytes) -> None:
     assert alice.send(headers=line)[0].status in (400, 401)
 
 
-@pytest.mark.parametrize("algorithm", sorted(NAMES))
+@pytest.mark.parametrize("algorithm", sorted(DIGEST_NAMES))
 def test_rfc2069_digest_is_accepted_only_if_allowed(tmp_path: Path, algorithm: int) -> None:
     """It is never accepted with a -sess algorithm."""
     for allowed in (False, True):
         (folder := tmp_path / str(allowed)).mkdir()
-        here = GuardedWorld(folder, allow_rfc2069=allowed, algorithms=(algorithm,))
+        here = AuthWorld(folder, allow_rfc2069=allowed, algorithms=(algorithm,))
         alice = Phone(here, b"alice", b"wonderland")
         (given,) = alice.asked()
         line = alice.answering(given, qop=b"", cnonce=b"")
@@ -452,13 +455,13 @@ def test_rfc2069_digest_is_accepted_only_if_allowed(tmp_path: Path, algorithm: i
         assert alice.send(headers=alice.answering(given, nc=2))[0].status == 200
 
 
-def test_qop_that_was_not_offered_is_rejected(here: GuardedWorld, alice: Phone) -> None:
+def test_qop_that_was_not_offered_is_rejected(here: AuthWorld, alice: Phone) -> None:
     line = alice.answering(alice.asked()[0], qop=b"auth-int")
     assert alice.send(headers=line)[0].status == 401
 
 
 def test_either_offered_qop_is_accepted(tmp_path: Path) -> None:
-    alice = Phone(GuardedWorld(tmp_path, qop=b"auth,auth-int"), b"alice", b"wonderland")
+    alice = Phone(AuthWorld(tmp_path, qop=b"auth,auth-int"), b"alice", b"wonderland")
     assert b'qop="auth,auth-int"' in alice.send()[0].data
     for qop in (b"auth", b"auth-int"):
         assert alice.send(headers=alice.answering(alice.asked()[0], qop=qop))[0].status == 200
@@ -469,7 +472,7 @@ HOSTILE = (b"'", b'"', b"\\", b"%00", b"\x00", b"--", b";", "😀".encode(), b"\
 
 @pytest.mark.parametrize("piece", HOSTILE)
 def test_sql_injection_in_username_is_bound_as_value_or_rejected(
-    here: GuardedWorld, alice: Phone, piece: bytes
+    here: AuthWorld, alice: Phone, piece: bytes
 ) -> None:
     given = alice.asked()[0]
     for name in (piece, b"alice" + piece, piece + b" OR 1=1", b"' UNION SELECT " + piece):
@@ -487,8 +490,8 @@ def test_sql_injection_in_username_is_bound_as_value_or_rejected(
 
 
 def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
-    here = GuardedWorld(tmp_path, calculate_ha1=False)
-    md5, sha, _ = ha1s_of(b"alice", b"example.com", b"wonderland")
+    here = AuthWorld(tmp_path, calculate_ha1=False)
+    md5, sha, _ = compute_all_ha1s(b"alice", b"example.com", b"wonderland")
     here.database.columns[b"alice"] = [
         md5.upper() + b" ",
         sha,
@@ -498,7 +501,7 @@ def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
     for given in alice.asked():
         assert alice.send(headers=alice.answering(given, nc=int(given.algorithm == b"MD5") + 1))
     assert here.count("sipherd:auth_accepted") == 2
-    own = ha1s_of(b"bob", b"example.com", b"builder")[0]
+    own = compute_all_ha1s(b"bob", b"example.com", b"builder")[0]
     here.database.columns[b"bob"] = [own, b"not a hash", None]
     bob = Phone(here, b"bob", b"builder")
     (answer,) = bob.send(headers=bob.answering(bob.asked()[0]))
@@ -521,15 +524,15 @@ def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
 
 def test_placeholder_for_missing_hash_never_authenticates(tmp_path: Path) -> None:
     """The placeholder is public, and the same for all missing hashes and unknown users."""
-    here = GuardedWorld(tmp_path, calculate_ha1=False)
-    md5, *_ = ha1s_of(b"bob", b"example.com", b"builder")
+    here = AuthWorld(tmp_path, calculate_ha1=False)
+    md5, *_ = compute_all_ha1s(b"bob", b"example.com", b"builder")
     here.database.columns[b"bob"] = [md5, None, None]
     here.database.users = {}
     for name in (b"bob", b"nobody"):
         phone = Phone(here, name, b"")
         given = phone.asked()[0]
         for nc in (1, 2):  # the second time the user's hashes are cached
-            line = phone.answering(given, nc=nc, ha1=NOBODY[1])
+            line = phone.answering(given, nc=nc, ha1=DUMMY_HA1S[1])
             assert phone.send(headers=line)[0].status == 401
 
 
@@ -541,16 +544,16 @@ def test_placeholder_for_missing_hash_never_authenticates(tmp_path: Path) -> Non
 def test_missing_hash_is_logged_as_failure_if_no_fallback_is_offered(
     tmp_path, offered, kind, has_md5
 ):
-    here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=offered)
-    here.auth.offer((has_md5, True, False))
-    ha1s = ha1s_of(b"bob", b"example.com", b"builder")
+    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=offered)
+    here.auth.set_available_hashes((has_md5, True, False))
+    ha1s = compute_all_ha1s(b"bob", b"example.com", b"builder")
     here.database.columns[b"bob"] = [each if each == ha1s[kind] else None for each in ha1s]
     bob = Phone(here, b"bob", b"builder")
     assert bob.send(headers=bob.answering(bob.asked()[-1]))[0].status == 401
     assert [event for _, event, _ in here.log.events] == ["login refused"]
 
 
-def test_user_with_empty_password_cannot_authenticate(here: GuardedWorld) -> None:
+def test_user_with_empty_password_cannot_authenticate(here: AuthWorld) -> None:
     here.database.users[b"carol"] = b""
     assert Phone(here, b"carol", b"").register() == 401
     assert here.log.events[-1][1] == "login refused"
@@ -563,7 +566,7 @@ def test_user_with_empty_password_cannot_authenticate(here: GuardedWorld) -> Non
 
 @pytest.mark.parametrize("seconds", [500, 10_000])  # within the cache TTL, and after it
 def test_cached_users_authenticate_while_database_is_down(
-    here: GuardedWorld, alice: Phone, seconds: int
+    here: AuthWorld, alice: Phone, seconds: int
 ) -> None:
     assert alice.register() == 200
     here.database.away = True
@@ -587,19 +590,19 @@ def test_cached_users_authenticate_while_database_is_down(
 
 
 def test_hanging_database_yields_503_for_uncached_user_after_2_seconds(
-    here: GuardedWorld, alice: Phone
+    here: AuthWorld, alice: Phone
 ) -> None:
     here.database.silent = True
     assert alice.send(headers=alice.answering(alice.asked()[0])) == []
     late = here.wait(2.5)
     assert [one.message.status for one in late] == [503]
-    assert here.auth.user_lookup.waiting == {}
+    assert here.auth.user_lookup.waiters == {}
     bob = Phone(here, b"bob", b"builder")
     bob.call_id = b"bob"
     assert bob.register() == 503, "at once: for a second nobody else tries"
 
 
-def test_password_change_is_noticed_by_cache_refresh(here: GuardedWorld, alice: Phone) -> None:
+def test_password_change_is_noticed_by_cache_refresh(here: AuthWorld, alice: Phone) -> None:
     assert alice.register() == 200
     here.database.users[b"alice"] = b"looking glass"
     here.wait(500)
@@ -609,7 +612,7 @@ def test_password_change_is_noticed_by_cache_refresh(here: GuardedWorld, alice: 
     assert alice.register() == 200
 
 
-def test_challenge_amplification_is_limited(here: GuardedWorld, alice: Phone) -> None:
+def test_challenge_amplification_is_limited(here: AuthWorld, alice: Phone) -> None:
     request = alice.text(b"REGISTER")
     (answer,) = here.deliver(request, PHONE)
     assert len(answer.data) <= 1.8 * len(request)
@@ -625,7 +628,7 @@ def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> N
         seen.append((await request.alias_lookup(), request.uri.raw))
         request.challenge(realm=b"elsewhere", www=True)
 
-    here = GuardedWorld(tmp_path, policy=policy)
+    here = AuthWorld(tmp_path, policy=policy)
     here.database.aliases[b"sales", b"example.com"] = (b"A lice", b"example.com")
     zoe = Phone(here, b"zoe", b"")
     here.database.refuses = {b"eve"}
@@ -647,17 +650,17 @@ def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> N
 
 
 def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
-    here = GuardedWorld(tmp_path, calculate_ha1=False)
+    here = AuthWorld(tmp_path, calculate_ha1=False)
     alice = Phone(here, b"alice", b"wonderland")
     for has_sha, names in ((False, [b"MD5"]), (True, [b"SHA-256", b"MD5"])):
-        here.auth.offer((True, has_sha, False))
+        here.auth.set_available_hashes((True, has_sha, False))
         assert [each.algorithm for each in alice.asked()] == names
-    here.auth.offer((False, False, False))
+    here.auth.set_available_hashes((False, False, False))
     assert len(alice.asked()) == 2, "nobody is there yet"
     here.worker.features[
-        Toolbox
-    ].find_password = here.auth.offer  # a password callback supports all algorithms
-    here.auth.offer((True, False, False))
+        PolicyServices
+    ].find_password = here.auth.set_available_hashes  # a password callback supports all algorithms
+    here.auth.set_available_hashes((True, False, False))
     assert len(alice.asked()) == 2
 
 
@@ -669,8 +672,8 @@ def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
     ],
 )
 def test_failure_is_challenged_with_weaker_algorithms_in_use(tmp_path, hashes, again):
-    here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
-    here.auth.offer(hashes)
+    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
+    here.auth.set_available_hashes(hashes)
     guesser = Phone(here, b"alice", b"guess")
     (answer,) = guesser.send(headers=guesser.answering(guesser.asked()[1]))
     assert [(each.algorithm, each.stale) for each in challenges(answer)] == again
@@ -678,15 +681,19 @@ def test_failure_is_challenged_with_weaker_algorithms_in_use(tmp_path, hashes, a
 
 def test_sess_variant_is_not_a_separate_hash(tmp_path: Path) -> None:
     """It is not offered after a failure, and it does not hide a weaker hash that a user has."""
-    here = GuardedWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_256_SESS))
-    here.database.columns[b"bob"] = [ha1s_of(b"bob", b"example.com", b"builder")[0], None, None]
+    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_256_SESS))
+    here.database.columns[b"bob"] = [
+        compute_all_ha1s(b"bob", b"example.com", b"builder")[0],
+        None,
+        None,
+    ]
     bob = Phone(here, b"bob", b"builder")
     (again,) = challenges(bob.send(headers=bob.answering(bob.asked()[1]))[0])
     assert (again.algorithm, here.log.events) == (b"MD5", [])
 
 
 def test_request_handed_to_another_worker_is_not_a_failed_attempt(
-    here: GuardedWorld, alice: Phone
+    here: AuthWorld, alice: Phone
 ) -> None:
     line = alice.answering(alice.asked()[0])
     here.worker.hand_over = lambda listener, source, data: True
@@ -695,12 +702,12 @@ def test_request_handed_to_another_worker_is_not_a_failed_attempt(
 
 
 def test_plaintext_passwords_offer_every_algorithm(alice: Phone) -> None:
-    alice.here.auth.offer((True, False, False))  # type: ignore[attr-defined]
+    alice.here.auth.set_available_hashes((True, False, False))  # type: ignore[attr-defined]
     assert len(alice.asked()) == 2
 
 
 @pytest.mark.parametrize("question", [b"sales", b"alice"])
-def test_failed_identity_lookup_gets_503(here: GuardedWorld, alice: Phone, question: bytes) -> None:
+def test_failed_identity_lookup_gets_503(here: AuthWorld, alice: Phone, question: bytes) -> None:
     """Either the alias query or the query for the user's other URIs fails."""
     assert alice.register() == 200
     here.database.refuses = {question}
@@ -713,7 +720,7 @@ def test_failed_identity_lookup_gets_503(here: GuardedWorld, alice: Phone, quest
 
 
 def test_no_capacity_to_wait_for_password_query_gets_503(tmp_path: Path) -> None:
-    here = GuardedWorld(tmp_path, capacity=2)
+    here = AuthWorld(tmp_path, capacity=2)
     here.database.silent = True
     alice, bob = Phone(here, b"alice", b"wonderland"), Phone(here, b"bob", b"builder")
     lines = [each.answering(each.asked()[0]) for each in (alice, bob)]
@@ -725,7 +732,7 @@ def test_no_capacity_to_wait_for_password_query_gets_503(tmp_path: Path) -> None
 
 
 def test_no_capacity_to_wait_for_alias_query_gets_503(tmp_path: Path) -> None:
-    here = GuardedWorld(tmp_path, capacity=2)
+    here = AuthWorld(tmp_path, capacity=2)
     alice, bob = Phone(here, b"alice", b"wonderland"), Phone(here, b"bob", b"builder")
     assert alice.register() == 200
     here.wait(40)
@@ -746,7 +753,7 @@ def test_policy_sends_challenge_itself(tmp_path: Path) -> None:
     async def policy(request: Request) -> None:
         request.challenge(*([b"sales"] if request.method == "MESSAGE" else []))
 
-    here = GuardedWorld(tmp_path, policy=policy, domains=(b"example.com", b"example.org"))
+    here = AuthWorld(tmp_path, policy=policy, domains=(b"example.com", b"example.org"))
     alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.org"
     found = [alice.asked(each, to=to)[0] for each in (b"REGISTER", b"INVITE", b"MESSAGE")]
     assert [(each.header, each.realm, each.stale) for each in found] == [
@@ -763,7 +770,7 @@ def test_password_does_not_authorize_identity_in_foreign_domain(tmp_path: Path) 
         if await request.authorize():
             request.reply(200)
 
-    alice = Phone(GuardedWorld(tmp_path, policy=policy), b"alice", b"wonderland")
+    alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     withheld = b"sip:anonymous@anonymous.invalid"  # belongs to no user
     names = {b"sip:alice@example.com": 200, b"sip:alice@bank.example": 403, withheld: 200}
     for sender, status in names.items():
@@ -772,7 +779,7 @@ def test_password_does_not_authorize_identity_in_foreign_domain(tmp_path: Path) 
 
 
 def test_p_preferred_identity_does_not_authorize_another_users_from(
-    here: GuardedWorld, alice: Phone
+    here: AuthWorld, alice: Phone
 ) -> None:
     """The callee sees From, so another header identifies the caller only if From is anonymous."""
     said = b"P-Preferred-Identity: <sip:alice@example.com>\r\n"
@@ -800,9 +807,9 @@ def test_authenticated_aor_when_any_identity_is_allowed(tmp_path, options, host,
         if user is not None:
             request.reply(200, user.aor.decode())
 
-    here = GuardedWorld(tmp_path, policy=policy, **options)
+    here = AuthWorld(tmp_path, policy=policy, **options)
     for domains in (here.worker.identity.domains, here.rules.domains):
-        domains.replace([[b"example.org", None, b"1"]])
+        domains.load_rows([[b"example.org", None, b"1"]])
     here.database.domains = [b"example.com", None]
     alice, to = Phone(here, b"alice", b"wonderland"), b"sip:bob@" + host
     line = alice.answering(alice.asked(to=to)[0])
@@ -815,12 +822,12 @@ def test_authenticated_aor_does_not_depend_on_realm(tmp_path: Path) -> None:
         if user is not None:
             request.reply(200, user.aor.decode())
 
-    alice = Phone(GuardedWorld(tmp_path, policy=policy, realm=b"office"), b"alice", b"wonderland")
+    alice = Phone(AuthWorld(tmp_path, policy=policy, realm=b"office"), b"alice", b"wonderland")
     line = alice.answering(alice.asked()[0])
     assert alice.send(headers=line)[0].reason == b"alice@example.com"
 
 
-def test_busy_nonce_table_lock_gets_503(here: GuardedWorld) -> None:
+def test_busy_nonce_table_lock_gets_503(here: AuthWorld) -> None:
     """Another worker holds the lock.
 
     No request may pass without its nonce use being counted, and a 503 does not make a phone discard
@@ -850,18 +857,18 @@ def test_busy_nonce_table_lock_gets_503(here: GuardedWorld) -> None:
 def test_each_domain_is_a_realm(
     tmp_path: Path, use_domain: bool, host: bytes, realm: bytes
 ) -> None:
-    here = GuardedWorld(tmp_path, use_domain=use_domain)
+    here = AuthWorld(tmp_path, use_domain=use_domain)
     for domains in (here.worker.identity.domains, here.worker.registrar.rules.domains):
-        domains.replace([[b"example.org", None, b"1"]])
+        domains.load_rows([[b"example.org", None, b"1"]])
     given = Phone(here, b"alice", b"").asked(to=b"sip:alice@" + host)
     assert {each.realm for each in given} == {realm}
 
 
-def test_register_fails_after_domain_is_removed(here: GuardedWorld) -> None:
+def test_register_fails_after_domain_is_removed(here: AuthWorld) -> None:
     every = (here.worker.identity.domains, here.worker.registrar.rules.domains)
     alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.net"
     for domains in every:
-        domains.replace([[b"example.net", None, None]])
+        domains.load_rows([[b"example.net", None, None]])
     given = alice.asked(to=to, uri=b"sip:example.net")[0]
     found = []
     for nc in (1, 2, 3):
@@ -869,7 +876,7 @@ def test_register_fails_after_domain_is_removed(here: GuardedWorld) -> None:
         found.append(alice.send(headers=line, to=to, uri=b"sip:example.net")[-1].status)
         if nc == 2:
             for domains in every:
-                domains.replace([])
+                domains.load_rows([])
     assert found[:2] == [200, 200]
     assert found[2] != 200
 
@@ -881,7 +888,7 @@ def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path)
         if await request.authorize(www=True):
             request.relay([target_for(b"sip:198.51.100.66:5060")])
 
-    alice = Phone(GuardedWorld(tmp_path, policy=policy), b"alice", b"wonderland")
+    alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     call = {"uri": BOB, "to": b"sip:alice@example.com"}
     given = alice.asked(INVITE, **call)[0]
     alice.cseq += 1
@@ -891,7 +898,7 @@ def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path)
 
 
 def test_anonymous_caller_is_challenged_with_realm_of_own_domain(tmp_path: Path) -> None:
-    zoe = Phone(GuardedWorld(tmp_path, domains=(b"example.com", b"example.org")), b"zoe", b"")
+    zoe = Phone(AuthWorld(tmp_path, domains=(b"example.com", b"example.org")), b"zoe", b"")
     said = b"P-Preferred-Identity: <sip:zoe@example.org>\r\n"
     given = zoe.asked(INVITE, headers=said, uri=BOB, sender=b"sip:anonymous@anonymous.invalid")
     assert {each.realm for each in given} == {b"example.org"}
@@ -902,7 +909,7 @@ def test_realm_set_by_policy_applies_to_all_domains(tmp_path: Path) -> None:
         if await request.authorize(realm="office"):
             request.reply(200)
 
-    alice = Phone(GuardedWorld(tmp_path, policy=policy), b"alice", b"wonderland")
+    alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     given = alice.asked(to=b"sip:alice@example.net")
     assert {each.realm for each in given} == {b"office"}
     assert alice.send(headers=alice.answering(given[0]), to=b"sip:alice@office")[0].status == 200

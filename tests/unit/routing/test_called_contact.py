@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from proxy.constants import STREAM_LISTENERS, TCP
-from proxy.core.next_hop.flows import reached_now
+from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.core.next_hop.flows import current_received
 from proxy.dialog.decoded import DialogRecord
-from proxy.shm.flows import Flows, FlowTable
-from proxy.sip.address import address_by
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.sip.address import address_with_transport
 from tests.unit.routing.bench import with_policy
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
@@ -51,14 +51,14 @@ def test_invite_with_replaces_reaches_party_of_that_dialog(kit, side, came_back)
     )
     if came_back:  # Carol's connection has closed and she has registered again
         worker = kit.world.worker
-        worker.flows = Flows([FlowTable.create(0, 7)])
+        worker.flows = FlowTables([FlowTable.create(0, 7)])
         ((key, _),) = kit.world.dialog_table.scan(0, 10_000)[0]
 
         def lose(record: DialogRecord) -> bool:
             (record.caller if side == "caller" else record.callees[0]).reached = CLOSED
             return True
 
-        assert worker.dialogs.open(key).change(lose)
+        assert worker.dialogs.get_dialog(key).edit_record(lose)
     tags = [answer[-1].message.from_tag.decode(), answer[-1].message.to_tag.decode()]
     theirs, hers = tags if side == "callee" else tags[::-1]
     call = invite.message.call_id.decode()
@@ -154,17 +154,21 @@ def test_reconnected_phone_is_matched_by_its_contact(kit, contact, reached):
         place = f"203.0.113.{host}:40001"
         kit.register("sip:bob@example.com", f"sip:bob@10.0.0.{host}", source=place)
     worker = kit.world.worker
-    worker.flows = Flows([FlowTable.create(0, 7)])
-    assert reached_now(worker, b"sip:bob@example.com", contact, CLOSED) == reached
+    worker.flows = FlowTables([FlowTable.create(0, 7)])
+    assert current_received(worker, b"sip:bob@example.com", contact, CLOSED) == reached
 
 
 def test_phone_is_reached_over_its_connection_until_it_closes(kit):
     kit.register("sip:bob@example.com", "sip:bob@10.0.0.7", source=OUTSIDE)
     worker, table, place = kit.world.worker, FlowTable.create(0, 7), address("198.51.100.1:1")
-    table.begin()
-    worker.flows = Flows([table])
-    flow = table.open(1, STREAM_LISTENERS, TCP, False, 0, place.sockaddr)
-    phone = b"sip:bob@example.com", b"sip:bob@10.0.0.7", address_by(place, TCP, flow).reach
-    assert reached_now(worker, *phone) == phone[-1]
+    table.reset()
+    worker.flows = FlowTables([table])
+    flow = table.open(1, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
+    phone = (
+        b"sip:bob@example.com",
+        b"sip:bob@10.0.0.7",
+        address_with_transport(place, TCP, flow).uri_target,
+    )
+    assert current_received(worker, *phone) == phone[-1]
     table.close(1)
-    assert reached_now(worker, *phone) == OUTSIDE.encode()
+    assert current_received(worker, *phone) == OUTSIDE.encode()

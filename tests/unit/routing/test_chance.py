@@ -12,8 +12,8 @@ from pathlib import Path
 from proxy.features.lookups.http_lookup import PUSH_URL
 from proxy.shm.flows import FlowTable
 from proxy.shm.location_table import LocationTable
-from proxy.sip.patching import cancel_for
-from tests.scenarios.test_scenarios import ours_in_garbage
+from proxy.sip.patching import build_cancel
+from tests.scenarios.test_scenarios import leaked_cycle_types
 from tests.unit.routing.bench import CALLER, request, with_policy
 from tests.unit.routing.test_waking import Phones
 from workers.testing.fake_worker import Sent, address
@@ -66,7 +66,7 @@ def policy_by(draw: random.Random) -> str:
     return "\n".join(lines)
 
 
-class Play(Phones):
+class RandomScenario(Phones):
     """One request to bob, who has desk phones and possibly a mobile that needs push."""
 
     def __init__(self, folder: Path, seed: int) -> None:
@@ -90,13 +90,13 @@ class Play(Phones):
         self.soon(self.call, 0)
         self.soon(self.call)
         if self.method == "INVITE" and draw.random() < 0.4:
-            self.soon(partial(world.deliver, cancel_for(self.request), CALLER))
+            self.soon(partial(world.deliver, build_cancel(self.request), CALLER))
 
     def connect_phones(self, folder: Path) -> None:
         """Register most desk phones, and sometimes a mobile that disconnects and reconnects."""
         self.table = LocationTable.create(str(folder / "waking.table"), 100)
         self.open, self.slot = FlowTable.create(0, 7), 0
-        self.open.begin()
+        self.open.reset()
         self.prepare(1)
         for host, (user, q) in DESK_PHONES.items():
             if self.draw.random() < 0.8:
@@ -122,7 +122,7 @@ class Play(Phones):
         A later response would be forwarded statelessly, as after a worker crash.
         """
         branch = asked.message.branch
-        client = self.world.layer.client_of(branch, asked.message.method)
+        client = self.world.layer.find_client(branch, asked.message.method)
         if not status or client is None or (branch in self.ended and not again):
             return []
         if status >= 200:
@@ -148,7 +148,7 @@ class Play(Phones):
                 self.asked[message.branch] = one
                 self.soon(partial(self.answer, one, choice((0, 0, 100, 180, 180, 183))), 5)
                 self.soon(partial(self.answer, one, choice(FINALS)), choice((1, 10, 50)))
-        if self.world.questions:
+        if self.world.dns_queries:
             self.soon(self.world.answer_dns, 3)
 
     def finals(self) -> list[int]:
@@ -173,8 +173,8 @@ class Play(Phones):
             assert set(finals[1:]) <= {200}
         else:  # RFC 4320 §4.2: no response instead of a 408
             assert len(finals) <= 1
-        assert (self.ringing, self.waiting, world.left()) == (set(), 0, (0, 0, 0))
-        assert ours_in_garbage() == []
+        assert (self.ringing, self.waiting, world.remaining_state()) == (set(), 0, (0, 0, 0))
+        assert leaked_cycle_types() == []
 
 
 def test_request_ends_cleanly_with_random_policy_and_phones(tmp_path: Path) -> None:
@@ -182,7 +182,7 @@ def test_request_ends_cleanly_with_random_policy_and_phones(tmp_path: Path) -> N
     try:
         for seed in SEEDS:
             (folder := tmp_path / str(seed)).mkdir()
-            play = Play(folder, seed)
+            play = RandomScenario(folder, seed)
             gc.collect()  # free the previous scenario
             try:
                 play.run()

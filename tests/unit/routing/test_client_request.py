@@ -11,12 +11,12 @@ import pytest
 
 from proxy.constants import TCP, UDP
 from proxy.core.client_request import ClientRequest
-from proxy.dialog.deadlines import Intervals
+from proxy.dialog.deadlines import DialogIntervals
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, BYES_OPEN
+from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, BYES_PENDING
 from proxy.dialog.states import DialogState, EndReason
-from proxy.features.gateways.health_check import options
-from proxy.features.uac.dialog_requests import plan_byes, settle_bye
+from proxy.features.gateways.health_check import build_options
+from proxy.features.uac.dialog_requests import mark_bye_done, plan_byes
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address
 
@@ -31,7 +31,7 @@ def build(method: str, via: bytes, here: bytes) -> bytes:
     ) % (name, via, here, name, here)
 
 
-class Asking:
+class ClientScenario:
     """A worker that sends a request to bob; `told` collects the reported statuses."""
 
     def __init__(self, folder: Path, method: str) -> None:
@@ -70,17 +70,17 @@ class Asking:
     ],
 )
 def test_result_and_follow_up_requests_per_response(tmp_path, method, statuses, told, got):
-    asking = Asking(tmp_path, method)
+    asking = ClientScenario(tmp_path, method)
     asking.send_to()
     for status in statuses:
         asking.reply(status)
     asking.see(asking.world.wait(LONG))
     assert (asking.told, asking.got) == (told, got)
-    assert asking.world.left() == (0, 0, 0)
+    assert asking.world.remaining_state() == (0, 0, 0)
 
 
 def test_abandoned_invite_reports_no_second_result(tmp_path):
-    asking = Asking(tmp_path, "INVITE")
+    asking = ClientScenario(tmp_path, "INVITE")
     asking.send_to()
     asking.reply(180)
     asking.see(asking.world.wait(33))
@@ -89,7 +89,7 @@ def test_abandoned_invite_reports_no_second_result(tmp_path):
 
 
 def test_each_late_2xx_to_abandoned_invite_gets_ack(tmp_path):
-    asking = Asking(tmp_path, "INVITE")
+    asking = ClientScenario(tmp_path, "INVITE")
     asking.send_to()
     asking.reply(180)
     for seconds in (60, 10):
@@ -99,7 +99,7 @@ def test_each_late_2xx_to_abandoned_invite_gets_ack(tmp_path):
 
 
 def test_each_2xx_gets_its_ack(tmp_path):
-    asking = Asking(tmp_path, "INVITE")
+    asking = ClientScenario(tmp_path, "INVITE")
     asking.send_to()
     for number in (1, 2, 3):
         asking.reply(200)
@@ -130,7 +130,7 @@ def test_cancel_uses_listener_of_its_invite(tmp_path):
 
 def test_options_ping_over_tcp_uses_our_name_in_all_headers(tmp_path):
     world, uri = World(tmp_path, streams=("tcp:192.0.2.100:5060",)), b"sip:192.0.2.2;transport=tcp"
-    asked = ClientRequest(world.worker, "OPTIONS", b"x", partial(options, uri, b"1@a"), print)
+    asked = ClientRequest(world.worker, "OPTIONS", b"x", partial(build_options, uri, b"1@a"), print)
     asked.send_to(uri, b"", b"sbc.example.net:5060")
     (sent,) = world.collect()
     assert sent.message.via.host == b"sbc.example.net"
@@ -142,7 +142,7 @@ def test_unsendable_request_reports_503_immediately(tmp_path):
     uris = b"tel:110", b"sip:", b"sip:nowhere.example", b"sip:192.0.2.2", b"sip:[2001:db8::2]"
     for number, uri in enumerate(uris):
         (folder := tmp_path / f"{number}").mkdir()
-        asking = Asking(folder, "OPTIONS")
+        asking = ClientScenario(folder, "OPTIONS")
         asking.world.unreachable.add(asking.bob.at)
         asking.send_to(uri)
         assert (asking.told, asking.got) == ([503], [])
@@ -155,22 +155,22 @@ def test_byes_planned_again_after_crash_keep_their_cseq():
     assert plan_byes(record, EndReason.MI_TERMINATION, 7)
     planned = replace(leg)
     assert not plan_byes(record, EndReason.LIFETIME_TIMEOUT, 9)
-    assert (leg, record.due) == (planned, 7)
+    assert (leg, record.next_check_at) == (planned, 7)
     assert leg.flags == BYE_TO_CALLEE | BYE_TO_CALLER
 
 
 @pytest.mark.parametrize("last", [BYE_TO_CALLEE, BYE_TO_CALLER])
 def test_byes_stay_pending_until_last_callee_completes(last):
     legs = [Leg(b"a", flags=BYE_TO_CALLEE), Leg(b"b", flags=last)]
-    record = DialogRecord(b"key", state=int(DialogState.DELETED), flags=BYES_OPEN, callees=legs)
-    for tag, bit, flags in ((b"a", BYE_TO_CALLEE, BYES_OPEN), (b"b", last, 0)):
-        assert settle_bye(record, tag, bit, 7, Intervals())
+    record = DialogRecord(b"key", state=int(DialogState.DELETED), flags=BYES_PENDING, callees=legs)
+    for tag, bit, flags in ((b"a", BYE_TO_CALLEE, BYES_PENDING), (b"b", last, 0)):
+        assert mark_bye_done(record, tag, bit, 7, DialogIntervals())
         assert record.flags == flags
 
 
 def test_callback_is_released_after_result(tmp_path):
     """The callback's owner references the request, and workers run without a cycle collector."""
-    asking = Asking(tmp_path, "OPTIONS")
+    asking = ClientScenario(tmp_path, "OPTIONS")
 
     def hear(status: int) -> None:
         """A callback that only the request references."""

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import INTERNAL_LISTENER, STREAM_LISTENERS, TCP
-from proxy.limits.bounds import SPIRALS
+from proxy.constants import FIRST_STREAM_LISTENER, INTERNAL_LISTENER, TCP
+from proxy.limits.bounds import MAX_SPIRALS
 from proxy.limits.counters import BY_NAME
-from proxy.sip.address import address_by
+from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import RECORD_ROUTE
-from proxy.sip.patching import response
+from proxy.sip.patching import build_response
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 from tests.unit.routing.bench import CALLER, registered, request, with_policy, world
@@ -120,7 +120,7 @@ def test_register_with_locked_aor_is_dropped_until_retransmitted(tmp_path):
     here, phone = world(tmp_path), Telephone("alice", CALLER)
     table = here.location
     text = phone.register()
-    table.acquire(table.hash_of(b"alice@example.com") & table.stripe_mask)
+    table.lock_stripe(table.hash_of(b"alice@example.com") & table.stripe_mask)
     assert here.deliver(text, CALLER) == []
     table.arena.unlock(table.stripe_at(table.hash_of(b"alice@example.com")))
     assert [one.message.status for one in here.deliver(text, CALLER)] == [200]
@@ -135,7 +135,7 @@ def test_stateless_ack_splits_max_breadth_between_contacts(tmp_path):
     here.collect()
     sent = here.deliver(request("ACK", uri="sip:bob@example.com").data, CALLER)
     assert [each.header("Max-Breadth") for each in sent] == ["30", "30"]
-    ours = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(SPIRALS + 1)]
+    ours = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(MAX_SPIRALS + 1)]
     wandering = request("ACK", uri="sip:bob@example.com", vias=("192.0.2.1;branch=z9hG4bKb", *ours))
     assert here.deliver(wandering.data, CALLER) == []
 
@@ -153,7 +153,7 @@ def test_stateless_cancel_is_forwarded_only_from_registered_address(tmp_path, ho
 def test_stateless_ack_and_cancel_are_anonymised_if_policy_changes_from(tmp_path, method):
     here = world(tmp_path)
     registered(here, "sip:bob@192.0.2.2:5060")
-    here.core.renames = True
+    here.core.rewrites_caller = True
     (sent,) = here.deliver(request(method, uri="sip:bob@example.com").data, CALLER)
     assert sent.header("From") == '"Anonymous" <sip:anonymous@anonymous.invalid>;tag=a'
 
@@ -167,18 +167,18 @@ def test_cancel_with_malformed_header_gets_400(tmp_path):
 
 def test_response_after_crash_returns_over_connection_of_request(tmp_path):
     here = World(tmp_path, streams=("tcp:192.0.2.100:5060",))
-    caller = address_by(CALLER, TCP, 7)
-    *_, invite = here.deliver(request().data, caller, STREAM_LISTENERS)
+    caller = address_with_transport(CALLER, TCP, 7)
+    *_, invite = here.deliver(request().data, caller, FIRST_STREAM_LISTENER)
     here.start_worker()
-    (answer,) = here.deliver(response(invite.message, 200, b"OK", b"b"), invite.to)
-    assert (answer.to, answer.listener, answer.line) == (caller, STREAM_LISTENERS, "200 OK")
+    (answer,) = here.deliver(build_response(invite.message, 200, b"OK", b"b"), invite.to)
+    assert (answer.to, answer.listener, answer.line) == (caller, FIRST_STREAM_LISTENER, "200 OK")
 
 
 def test_batch_handles_responses_first_and_loses_nothing(tmp_path):
     here = world(tmp_path)
     registered(here, "sip:bob@192.0.2.2:5060")
     here.deliver(request("INVITE", uri="sip:bob@example.com").data, CALLER)
-    invite = here.worker.layer.clients.of("INVITE")[0].datagram
+    invite = here.worker.layer.clients.with_method("INVITE")[0].datagram
     vias = [line for line in invite.split(b"\r\n") if line.startswith(b"Via")]
     head = [b"SIP/2.0 180 Ringing", *vias, b"From: <sip:alice@example.com>;tag=a"]
     head += [b"To: <sip:bob@example.com>;tag=b", b"Call-ID: c1", b"CSeq: 1 INVITE", b"", b""]

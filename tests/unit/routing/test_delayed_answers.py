@@ -7,11 +7,16 @@ from types import SimpleNamespace
 from typing import Any
 
 from proxy.constants import reason_phrase
-from proxy.features.sql_location.delayed_responses import DelayedAnswers
+from proxy.features.sql_location.delayed_responses import DelayedResponses
 from proxy.limits.counters import STORAGE_PARKED, STORAGE_PARKED_LATE, STORAGE_PARKED_REFUSED
 from proxy.registrar.binding import Binding, encode
-from proxy.shm.page import Page
-from proxy.storage.rejected_writes import REMEMBERED, RefusalLog, Refusals, mark_of
+from proxy.shm.page import SharedPage
+from proxy.storage.rejected_writes import (
+    MAX_REJECTED_WRITES,
+    RejectedWriteLog,
+    RejectedWrites,
+    aor_change_hash,
+)
 from proxy.versions.hlc import HybridClock
 
 READER = 0
@@ -26,7 +31,7 @@ class Ring:
     durable: int = 0
     head: int = 0
 
-    def done(self, reader: int) -> int:
+    def done_position(self, reader: int) -> int:
         assert reader == READER
         return self.durable
 
@@ -39,17 +44,17 @@ class Request:
     answers: list[tuple[int, bytes]] = field(default_factory=list)
     message: Any = field(default_factory=lambda: SimpleNamespace(call_id=b"call"))
 
-    def answer(self, status: int, reason: bytes, headers: bytes, body: bytes) -> None:
+    def send_response(self, status: int, reason: bytes, headers: bytes, body: bytes) -> None:
         assert (reason, body) == (reason_phrase(status), b"")
         self.answers.append((status, headers))
 
 
 @dataclass
 class Table:
-    changed_at: int = 0
+    last_change_position: int = 0
     record: bytes | None = None
 
-    def snapshot(self, key: bytes) -> tuple[bytes | None, int]:
+    def read_with_stamp(self, key: bytes) -> tuple[bytes | None, int]:
         assert key == AOR
         return self.record, 0
 
@@ -59,9 +64,9 @@ class Counters(dict[int, int]):
         self[column] = self.get(column, 0) + by
 
 
-def delayed_answers(ring: Ring, limit: int = 100) -> tuple[DelayedAnswers, Counters]:
-    counters, refusals = Counters(), Refusals(Page.create())
-    made = DelayedAnswers(ring, READER, 3.0, limit, RETRY, counters, HybridClock(), refusals)  # type: ignore[arg-type]
+def delayed_answers(ring: Ring, limit: int = 100) -> tuple[DelayedResponses, Counters]:
+    counters, refusals = Counters(), RejectedWrites(SharedPage.create())
+    made = DelayedResponses(ring, READER, 3.0, limit, RETRY, counters, HybridClock(), refusals)  # type: ignore[arg-type]
     return made, counters
 
 
@@ -77,10 +82,10 @@ class Saved:
 
 
 def hold(
-    place: DelayedAnswers, position: int, now: float = 0.0, changed: bool = True
+    place: DelayedResponses, position: int, now: float = 0.0, changed: bool = True
 ) -> tuple[bool, Request]:
     request = Request()
-    return place.hold(request, Saved(changed), Table(position), now), request  # type: ignore[arg-type]
+    return place.delay_response(request, Saved(changed), Table(position), now), request  # type: ignore[arg-type]
 
 
 def test_already_persisted_change_is_not_delayed():
@@ -97,14 +102,14 @@ def test_responses_are_released_in_order_as_writes_persist():
     requests = [hold(place, position)[1] for position in (1, 2, 3)]
     assert all(request.waiting for request in requests)
     ring.durable = 2
-    place.release()
+    place.send_durable()
     assert [request.answers for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(200, b"Contact: x\r\n")],
         [],
     ]
     ring.durable = 3
-    place.release()
+    place.send_durable()
     assert requests[2].answers == [(200, b"Contact: x\r\n")]
     assert counters == {STORAGE_PARKED: 3}
 
@@ -152,11 +157,11 @@ def test_only_request_with_rejected_row_gets_500():
         version = place.clock.tick(position << 16)  # a minute later each
         requests.append(hold(place, position)[1])
         if position == 2:
-            RefusalLog(place.refusals.page).add([1, mark_of(AOR, version)], 3)
+            RejectedWriteLog(place.refusals.page).add([1, aor_change_hash(AOR, version)], 3)
     # The replacement storage process rejects another user's change with the same version.
-    RefusalLog(place.refusals.page).add([mark_of(b"bob@example.com", version)], 3)
+    RejectedWriteLog(place.refusals.page).add([aor_change_hash(b"bob@example.com", version)], 3)
     ring.durable = 3
-    place.release()
+    place.send_durable()
     assert [request.answers for request in requests] == [
         [(200, b"Contact: x\r\n")],
         [(500, b"")],
@@ -169,10 +174,10 @@ def test_rejection_published_during_release_gets_500():
     """Storage publishes rejections first and its position second."""
     ring = Ring()
     place, _ = delayed_answers(ring)
-    log, version = RefusalLog(place.refusals.page), place.clock.tick(1)
+    log, version = RejectedWriteLog(place.refusals.page), place.clock.tick(1)
     request = hold(place, 1)[1]
-    ring.done = lambda _: log.add({mark_of(AOR, version)}, 1) or 1
-    place.release()
+    ring.done_position = lambda _: log.add({aor_change_hash(AOR, version)}, 1) or 1
+    place.send_durable()
     assert request.answers == [(500, b"")]
 
 
@@ -181,28 +186,28 @@ def test_row_rejected_before_response_is_queued_gets_500():
     place, _ = delayed_answers(Ring(durable=9, head=9))
     binding = Binding(b"sip:alice@192.0.2.7", b"call")
     binding.version = place.clock.tick(1)
-    RefusalLog(place.refusals.page).add({mark_of(AOR, binding.version)}, 9)
+    RejectedWriteLog(place.refusals.page).add({aor_change_hash(AOR, binding.version)}, 9)
     others = [Binding(b"sip:alice@192.0.2.%d" % number, b"call") for number in (5, 6)]
     table = Table(9, encode([*others, binding]))
     for changed in (True, False):
         request = Request()
-        assert place.hold(request, Saved(changed), table, 0.0)  # type: ignore[arg-type]
+        assert place.delay_response(request, Saved(changed), table, 0.0)  # type: ignore[arg-type]
         assert request.answers == [(500, b"")]
     other = Request(message=SimpleNamespace(call_id=b"another phone"))
     for each in (table, Table(9, b"no record"), Table(9)):
-        assert not place.hold(other, Saved(False), each, 0.0)  # type: ignore[arg-type]
+        assert not place.delay_response(other, Saved(False), each, 0.0)  # type: ignore[arg-type]
 
 
 def test_rejection_log_overflow_yields_503_for_all_affected():
     ring = Ring()
     place, _ = delayed_answers(ring)
-    log = RefusalLog(place.refusals.page)
+    log = RejectedWriteLog(place.refusals.page)
     early, late = (hold(place, position)[1] for position in (5, 6))
-    log.add(range(REMEMBERED + 1), 5)
-    again = RefusalLog(place.refusals.page)  # opened by a replacement process
-    place.release()
-    again.add(range(10_000, 10_000 + REMEMBERED), 6)  # this many are tracked individually
+    log.add(range(MAX_REJECTED_WRITES + 1), 5)
+    again = RejectedWriteLog(place.refusals.page)  # opened by a replacement process
+    place.send_durable()
+    again.add(range(10_000, 10_000 + MAX_REJECTED_WRITES), 6)  # this many are tracked individually
     ring.durable = 6
-    place.release()
+    place.send_durable()
     assert [early.answers, late.answers] == [[(503, RETRY)], [(200, b"Contact: x\r\n")]]
-    assert len(place.refusals.marks) == REMEMBERED
+    assert len(place.refusals.change_hashes) == MAX_REJECTED_WRITES

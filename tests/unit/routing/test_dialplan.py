@@ -6,8 +6,8 @@ import string
 
 import pytest
 
-from proxy.features.policy_tools.dialplan import COLUMNS, ROWS_AT_ONCE, TOLD, Dialplan
-from proxy.limits.bounds import TRANSLATED_BYTES
+from proxy.features.policy_tools.dialplan import COLUMNS, MAX_REPORTED_ROWS, ROWS_PER_STEP, Dialplan
+from proxy.limits.bounds import DIALPLAN_NUMBER_BYTES
 from workers.testing.policy_kit import PolicyKit
 
 USUAL = {"dpid": "1", "pr": "0", "match_op": "1"}
@@ -53,8 +53,8 @@ def dialplan(*rules: dict[str, str]) -> Dialplan:
         ({"match_exp": r"^\d$"}, "\N{ARABIC-INDIC DIGIT ONE}", None),
         ({"match_exp": "1", "disabled": "1"}, "1", None),
         ({"match_exp": "1", "dpid": "2"}, "1", None),
-        ({"match_exp": "1"}, "1" * TRANSLATED_BYTES, "1" * TRANSLATED_BYTES),
-        ({"match_exp": "1"}, "1" * (TRANSLATED_BYTES + 1), None),
+        ({"match_exp": "1"}, "1" * DIALPLAN_NUMBER_BYTES, "1" * DIALPLAN_NUMBER_BYTES),
+        ({"match_exp": "1"}, "1" * (DIALPLAN_NUMBER_BYTES + 1), None),
     ],
 )
 def test_rule_translates_number(rule, number, made):
@@ -95,7 +95,7 @@ def test_lowest_priority_value_wins_then_first_row():
 def test_invalid_rule_is_reported_and_skipped(rule, told):
     rules = dialplan(rule, {"match_exp": "2"})
     assert rules.bad_rows == 1
-    assert told in rules.mistakes[0]
+    assert told in rules.errors[0]
     assert rules.translate("2", 1) == (b"2", b"")
 
 
@@ -126,16 +126,16 @@ def test_rule_with_non_utf8_attrs_is_accepted():
 
 def test_old_rules_stay_in_effect_during_incremental_load():
     rules = dialplan({"match_exp": "1"})
-    steps = rules.replacing([[None] * len(COLUMNS)] * (2 * ROWS_AT_ONCE + 1))
+    steps = rules.replace_in_steps([[None] * len(COLUMNS)] * (2 * ROWS_PER_STEP + 1))
     assert [rules.translate("1", 1) for _ in steps] == [(b"1", b"")] * 2
     assert rules.translate("1", 1) is None
 
 
 def test_number_of_reported_bad_rows_is_limited():
     found = Dialplan()
-    assert (found.bad_rows, found.mistakes, found.translate("1", 1)) == (0, [], None)
-    found = dialplan(*[{"match_exp": "("}] * (TOLD + 1))
-    assert (found.bad_rows, len(found.mistakes)) == (TOLD + 1, TOLD)
+    assert (found.bad_rows, found.errors, found.translate("1", 1)) == (0, [], None)
+    found = dialplan(*[{"match_exp": "("}] * (MAX_REPORTED_ROWS + 1))
+    assert (found.bad_rows, len(found.errors)) == (MAX_REPORTED_ROWS + 1, MAX_REPORTED_ROWS)
 
 
 def test_translate_in_policy(tmp_path):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from proxy.core.emergency import EMERGENCY, LOOKED_AT, EmergencyNames
+from proxy.core.emergency import DEFAULT_EMERGENCY_NAMES, RAW_SCAN_BYTES, EmergencyMatcher
 from proxy.sip.message import parse
 from proxy.sip.uri import parse_uri
 from tests.scenarios.telephone import Telephone
@@ -38,9 +38,12 @@ MARK = "Resource-Priority: dsn.flash, esnet.1"
     ],
 )
 def test_emergency_call_detection(uri, headers, for_help):
-    names = EmergencyNames(EMERGENCY)
+    names = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
     data = Telephone("alice", ALICE).request("INVITE", uri, headers=headers)
-    assert (names.has(parse(data)), names.are_in(data)) == (for_help, for_help)
+    assert (names.matches_request(parse(data)), names.matches_datagram(data)) == (
+        for_help,
+        for_help,
+    )
 
 
 @pytest.mark.parametrize(
@@ -57,35 +60,38 @@ def test_emergency_is_detected_in_request_uri_or_to(uri, to):
     """The Request-URI may already have been rewritten to the emergency centre's address."""
     data = Telephone("alice", ALICE).request("INVITE", uri, to="<sip:a@b>")
     data = data.replace(b"To: <sip:a@b>", to.encode())
-    names = EmergencyNames(EMERGENCY)
-    assert (names.has(parse(data)), names.are_in(data)) == (True, True)
+    names = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
+    assert (names.matches_request(parse(data)), names.matches_datagram(data)) == (True, True)
 
 
 def test_raw_emergency_check_scans_only_start_of_message():
-    found = [b"x" * size + b"\nTo: tel:112;" for size in (LOOKED_AT - 13, LOOKED_AT)]
-    assert [*map(EmergencyNames(EMERGENCY).are_in, found)] == [True, False]
+    found = [b"x" * size + b"\nTo: tel:112;" for size in (RAW_SCAN_BYTES - 13, RAW_SCAN_BYTES)]
+    assert [*map(EmergencyMatcher(DEFAULT_EMERGENCY_NAMES).matches_datagram, found)] == [
+        True,
+        False,
+    ]
 
 
 def test_service_urn_maps_to_emergency_number_for_gateways():
-    names = EmergencyNames(EMERGENCY)
-    assert names.dialled(parse_uri(b"urn:service:sos")) == b"112"
-    assert names.dialled(parse_uri(b"sip:911@example.com")) == b"911"
+    names = EmergencyMatcher(DEFAULT_EMERGENCY_NAMES)
+    assert names.dialled_number(parse_uri(b"urn:service:sos")) == b"112"
+    assert names.dialled_number(parse_uri(b"sip:911@example.com")) == b"911"
     users = (b"112", b"+911", b"911;phone-context=+1", b"0112", b"1120")
-    assert [names.is_number(user) for user in users] == [True, True, True, False, False]
+    assert [names.is_emergency_number(user) for user in users] == [True, True, True, False, False]
     service = parse_uri(b"urn:service:sos")
-    assert EmergencyNames([b"urn:service:sos"]).dialled(service) == service.user
+    assert EmergencyMatcher([b"urn:service:sos"]).dialled_number(service) == service.user
 
 
 def test_emergency_names_are_case_insensitive():
     data = Telephone("alice", ALICE).request("INVITE", "urn:service:sos")
-    assert EmergencyNames([b"URN:Service:SOS"]).has(parse(data))
+    assert EmergencyMatcher([b"URN:Service:SOS"]).matches_request(parse(data))
 
 
 def test_resource_priority_is_ignored_without_configured_namespace():
     headers = "Resource-Priority: dsn.flash"
     data = Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com", headers=headers)
-    names = EmergencyNames([b"112"])
-    assert (names.has(parse(data)), names.are_in(data)) == (False, False)
+    names = EmergencyMatcher([b"112"])
+    assert (names.matches_request(parse(data)), names.matches_datagram(data)) == (False, False)
 
 
 @pytest.mark.parametrize("desk", ["112", "911"])
@@ -139,9 +145,9 @@ def test_emergency_headers_lift_limits_only_for_a_gateway(tmp_path, marking, sou
 
 
 def test_emergency_number_is_recognised_in_any_notation():
-    names = EmergencyNames([b"112", b"urn:service:sos"])
+    names = EmergencyMatcher([b"112", b"urn:service:sos"])
     written = (b"112", b"+112", b"112;phone-context=+49", b"1120", b"sos")
-    assert [names.is_number(user) for user in written] == [True, True, True, False, False]
+    assert [names.is_emergency_number(user) for user in written] == [True, True, True, False, False]
 
 
 @pytest.mark.parametrize("called", ["sip:112@example.com", "urn:service:sos"])
@@ -153,7 +159,9 @@ def test_service_urn_is_routed_like_emergency_number(tmp_path, called):
 
 
 def test_other_service_urns_are_not_dialled_as_emergency():
-    names = EmergencyNames([b"112", b"urn:service:rescue"])
+    names = EmergencyMatcher([b"112", b"urn:service:rescue"])
     services = (b"SOS.fire", b"rescue", b"counseling", b"sosial", b"sos-test")
-    dialled = [names.dialled(parse_uri(b"urn:service:" + each)) == b"112" for each in services]
+    dialled = [
+        names.dialled_number(parse_uri(b"urn:service:" + each)) == b"112" for each in services
+    ]
     assert dialled == [True, True, False, False, False]

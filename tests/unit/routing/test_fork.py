@@ -10,16 +10,22 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from proxy.api.server import Task
-from proxy.core.branch import best, grouped, merged_challenges, still_at, where_is
-from proxy.core.targets import target_reached
+from proxy.core.branch import (
+    address_after_rebinding,
+    best_response_index,
+    group_by_q,
+    merged_challenges,
+    responder_nat_address,
+)
+from proxy.core.targets import target_from_source
 from proxy.gateways.gateway import Gateway, GatewayEntry
-from proxy.limits.bounds import BRANCHES
+from proxy.limits.bounds import MAX_BRANCHES
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
-from proxy.sip.patching import response
+from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
 from tests.scenarios.flow import Flow
-from tests.unit.gateways.test_logins import by_callee
+from tests.unit.gateways.test_logins import callee_sends
 from tests.unit.routing.bench import registered, request, with_policy, world
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
@@ -70,7 +76,7 @@ def is_called(flow: Flow, who: str, method: str) -> bool:
     Later responses are forwarded statelessly (R4).
     """
     requests = [one for one in flow.phones[who].received if one.is_request]
-    return any(flow.world.layer.client_of(one.branch, method) for one in requests)
+    return any(flow.world.layer.find_client(one.branch, method) for one in requests)
 
 
 @settings(
@@ -102,12 +108,12 @@ def test_caller_gets_one_final_response_in_any_event_order(tmp_path_factory, ste
         assert 408 not in kinds
         assert not any(100 < one.status < 200 for one in flow.phones["alice"].received)
     assert 503 not in kinds
-    assert flow.world.left() == (0, 0, 0)
+    assert flow.world.remaining_state() == (0, 0, 0)
 
 
 @given(st.lists(st.sampled_from(STATUSES[3:]), min_size=1, max_size=6))
 def test_the_best_response_follows_the_order_of_classes(statuses):
-    chosen = statuses[best(statuses)]
+    chosen = statuses[best_response_index(statuses)]
     if any(status >= 600 for status in statuses) and 200 not in statuses:
         assert chosen >= 600
     elif 200 in statuses:
@@ -122,7 +128,7 @@ def test_the_best_response_follows_the_order_of_classes(statuses):
 @pytest.mark.parametrize("policy", ["", "policy=excuse"])
 def test_failure_responses_are_freed_before_timer_c(tmp_path, policy):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"), policy=policy)
-    servers = flow.world.layer.servers.of("INVITE")
+    servers = flow.world.layer.servers.with_method("INVITE")
     request = servers[0].user
     context = request.context  # type: ignore[union-attr]
     for phone in PHONES:
@@ -135,7 +141,7 @@ def test_failure_responses_are_freed_before_timer_c(tmp_path, policy):
 
 def test_messages_are_freed_once_a_branch_answers(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
-    request = flow.world.layer.servers.of("INVITE")[0].user
+    request = flow.world.layer.servers.with_method("INVITE")[0].user
     context = request.context
     flow.run(["reply bob 202", "reply bob2 487"])
     assert (request.context, context.relay, context.branches[0].datagram) == (None, None, b"")
@@ -150,7 +156,7 @@ def test_notify_forks_in_parallel_regardless_of_q(tmp_path):
 
 def test_ringing_time_starts_at_first_180(tmp_path):
     flow = ringing(tmp_path, ("1.0", "1.0", "1.0"))
-    branch = flow.world.layer.servers.of("INVITE")[0].user.context.branches[0]
+    branch = flow.world.layer.servers.with_method("INVITE")[0].user.context.branches[0]
     for pause, status in (("0", "179"), ("1", "180"), ("3", "180")):
         flow.wait(pause)
         flow.reply("bob", status)
@@ -194,7 +200,7 @@ def test_many_unusable_targets_yield_one_failure_response(tmp_path):
     ],
 )
 def test_best_response_selection(statuses, chosen):
-    assert statuses[best(statuses)] == chosen
+    assert statuses[best_response_index(statuses)] == chosen
 
 
 @pytest.mark.parametrize(
@@ -208,8 +214,10 @@ def test_best_response_selection(statuses, chosen):
 )
 def test_contact_with_other_port_is_still_reached_at_called_address(called, named, is_told):
     contact = b"Contact: <sip:bob@%b>\r\n" % named
-    answer = parse(response(request(), 200, b"OK", b"b", contact))
-    found = still_at(answer, target_for(b"sip:bob@" + called), address("192.0.2.2:5060"))
+    answer = parse(build_response(request(), 200, b"OK", b"b", contact))
+    found = address_after_rebinding(
+        answer, target_for(b"sip:bob@" + called), address("192.0.2.2:5060")
+    )
     assert found == (b"192.0.2.2:5060" if is_told else b"")
 
 
@@ -221,7 +229,12 @@ def test_contact_with_registered_host_is_reached_at_nat_address(host, reached):
     # a target reached at another address than its URI
     target = way.target(b"sip:bob@198.51.100.9", b"bob")
     contact = b"Contact: <sip:bob@198.51.100.%d:6000>\r\n" % host
-    assert where_is(parse(response(request(), 200, b"OK", b"b", contact)), target, seen) == reached
+    assert (
+        responder_nat_address(
+            parse(build_response(request(), 200, b"OK", b"b", contact)), target, seen
+        )
+        == reached
+    )
 
 
 @pytest.mark.parametrize(
@@ -237,19 +250,26 @@ def test_directly_connected_phone_behind_nat_is_reached_at_source(
     tmp_path, contact, source, path, is_elsewhere
 ):
     seen, target = address("203.0.113.8:40001"), registered(world(tmp_path), contact, source, path)
-    answer = parse(response(request(), 200, b"OK", b"b", f"Contact: <{contact}>\r\n".encode()))
-    assert where_is(answer, target, seen) == seen.reach * is_elsewhere
+    answer = parse(
+        build_response(request(), 200, b"OK", b"b", f"Contact: <{contact}>\r\n".encode())
+    )
+    assert responder_nat_address(answer, target, seen) == seen.uri_target * is_elsewhere
 
 
 def test_contact_with_public_ip_but_wrong_port_is_reached_at_source():
     seen, contact = address("203.0.113.8:40001"), b"sip:bob@203.0.113.8:5060"
-    answer = parse(response(request(), 200, b"OK", b"b", b"Contact: <%b>\r\n" % contact))
-    assert where_is(answer, target_reached(contact, seen.reach, b""), seen) == seen.reach
+    answer = parse(build_response(request(), 200, b"OK", b"b", b"Contact: <%b>\r\n" % contact))
+    assert (
+        responder_nat_address(answer, target_from_source(contact, seen.uri_target, b""), seen)
+        == seen.uri_target
+    )
 
 
 def test_challenges_are_merged_only_into_401_or_407():
     lines = b"WWW-Authenticate: a\r\nWWW-Authenticate: b\r\nProxy-Authenticate: c\r\n"
-    moved, one, other = (parse(response(request(), n, b"No", b"b", lines)) for n in (302, 401, 407))
+    moved, one, other = (
+        parse(build_response(request(), n, b"No", b"b", lines)) for n in (302, 401, 407)
+    )
     assert merged_challenges(one, [moved, one, other]) == lines
     assert merged_challenges(moved, [moved, one, other]) == b""
 
@@ -324,10 +344,10 @@ def test_each_attempt_at_each_address_is_a_new_transaction(tmp_path):
 def test_hidden_call_is_listed_by_both_call_ids_and_freed_before_timer_c(tmp_path):
     kit = kit_of(tmp_path, "request.hide(True); request.relay(request.lookup()[:1])")
     sent = kit.request("INVITE", "sip:bob@example.com")
-    assert kit.world.layer.calls() == {hash_call_id(each.message.call_id) for each in sent}
+    assert kit.world.layer.call_id_hashes() == {hash_call_id(each.message.call_id) for each in sent}
     kit.answer(sent[-1], 200)
     kit.advance(33)
-    assert kit.world.left() == (0, 0, 0)
+    assert kit.world.remaining_state() == (0, 0, 0)
 
 
 @pytest.mark.parametrize(("ending", "sent"), [([], 1), (["reply desk 200 MESSAGE"], 0)])
@@ -353,9 +373,9 @@ def test_in_dialog_redirect_keeps_its_contact(tmp_path):
 def test_request_dropped_after_sleep_leaves_no_state(tmp_path, method):
     kit = kit_of(tmp_path, "await request.sleep(1); request.drop()")
     kit.request(method, "sip:bob@example.com")
-    assert kit.world.left()[0] == 1
+    assert kit.world.remaining_state()[0] == 1
     assert kit.advance(1) == []
-    assert kit.world.left()[0] == 0
+    assert kit.world.remaining_state()[0] == 0
 
 
 def test_only_invite_branches_are_cancelled(tmp_path):
@@ -383,15 +403,18 @@ def test_malformed_target_does_not_affect_other_branches(tmp_path):
 
 
 def test_maximum_number_of_targets_is_accepted(tmp_path):
-    targets = f"[target_for(f'sip:{{n}}@192.0.2.2') for n in range({BRANCHES})]"
+    targets = f"[target_for(f'sip:{{n}}@192.0.2.2') for n in range({MAX_BRANCHES})]"
     kit = with_policy(tmp_path, f"request.relay({targets})")
-    assert (len(called(kit.request("INVITE", "sip:all@example.com"))), kit.log) == (BRANCHES, [])
+    assert (len(called(kit.request("INVITE", "sip:all@example.com"))), kit.log) == (
+        MAX_BRANCHES,
+        [],
+    )
 
 
 def test_restoring_to_header_adds_no_tag_to_untagged_response(tmp_path):
     kit = with_policy(tmp_path, "request.change_to(uri='sip:desk@example.com'); request.relay()")
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
-    (ringing,) = kit.world.deliver(response(invite.message, 180, b"Ringing", b""), invite.to)
+    (ringing,) = kit.world.deliver(build_response(invite.message, 180, b"Ringing", b""), invite.to)
     assert ringing.header("To") == "<sip:bob@192.0.2.2>"
 
 
@@ -481,7 +504,7 @@ def test_outcome_is_best_response_of_concurrent_relays(tmp_path):
 
 
 def test_highest_q_targets_are_kept_when_over_branch_limit(tmp_path):
-    desks = [f"192.0.2.{number + 50}:5060" for number in range(BRANCHES + 3)]
+    desks = [f"192.0.2.{number + 50}:5060" for number in range(MAX_BRANCHES + 3)]
     users = f"[f'sip:{{n}}@example.com' for n in range({len(desks)})]"
     kit = with_policy(
         tmp_path, f"request.relay([one for user in {users} for one in request.lookup(user)])"
@@ -494,9 +517,11 @@ def test_highest_q_targets_are_kept_when_over_branch_limit(tmp_path):
     _, *others = kit.answer(first, 480)
     assert {*desks} - {*called(others)} == {desks[number] for number in (0, 4, 8, 14)}
     assert [kit.answer(each, 480) for each in others][-1][-1].line == "480 Answer"
-    said = {"to": b"sip:all@example.com", "tried": BRANCHES, "left_out": 3}
+    said = {"to": b"sip:all@example.com", "tried": MAX_BRANCHES, "left_out": 3}
     assert kit.log == [f"too many targets {said}"]
-    assert [len(group) for group in grouped([target_for(b"sip:a")] * (BRANCHES + 1))] == [BRANCHES]
+    assert [len(group) for group in group_by_q([target_for(b"sip:a")] * (MAX_BRANCHES + 1))] == [
+        MAX_BRANCHES
+    ]
 
 
 @pytest.mark.parametrize("rings_after", [1e-9, 0.0005, 0.001, 0.0015, 0.5, 0.9995])
@@ -532,7 +557,7 @@ def test_configured_timer_c_restarts_on_provisional_response(tmp_path):
 def test_dns_failover_uses_configured_timeout(tmp_path):
     kit = with_policy(tmp_path, "request.relay([target_for('sip:1@gw.example.net')])")
     first, second = address("192.0.2.50:5060"), address("192.0.2.51:5060")
-    kit.world.names, kit.world.worker.failover = {b"gw.example.net": (first, second)}, 1.7
+    kit.world.names, kit.world.worker.dns_failover_s = {b"gw.example.net": (first, second)}, 1.7
     kit.request("INVITE", "sip:1@example.com")
     assert [{one.to for one in kit.advance(time)} for time in (1.6, 0.2)] == [{first}, {second}]
 
@@ -601,7 +626,7 @@ def test_branch_started_after_6xx_does_not_inherit_its_reason(tmp_path, timeout)
 
 def test_6xx_crossing_2xx_is_ignored(tmp_path):
     flow, told = ringing(tmp_path, ("1.0", "1.0", "1.0")), []
-    flow.world.worker.tell_nodes = told.append
+    flow.world.worker.send_to_anycast_peers = told.append
     flow.run(["reply bob 200", "reply bob2 603", "show Reason"])
     (cancel,) = flow.reply("bob3", "180")
     assert cancel.endswith('Reason: SIP;cause=200;text="Call completed elsewhere"')
@@ -625,7 +650,7 @@ def test_local_in_dialog_response_does_not_leak_hidden_call_id(tmp_path):
     kit = with_policy(tmp_path, "request.hide(True)\nrequest.relay(timeout=1)")
     invite = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
-    by_callee(kit, invite, "INVITE", 1)
+    callee_sends(kit, invite, "INVITE", 1)
     told = kit.advance(1.1)[-1]
     assert (told.line, told.header("Call-ID")) == ("408 Request Timeout", invite.header("Call-ID"))
 
@@ -666,7 +691,7 @@ def test_late_2xx_to_reinvite_is_forwarded_after_408(tmp_path: Path) -> None:
 
 def test_relay_timeout_may_exceed_default_ring_time(tmp_path):
     kit = kit_of(tmp_path, "request.relay(request.lookup()[:1], timeout=9)")
-    kit.world.worker.answer_time = 3
+    kit.world.worker.invite_timeout_s = 3
     kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 180)
     assert (kit.advance(8.9), kit.advance(0.2)[-1].line) == ([], "408 Request Timeout")
 
@@ -719,7 +744,7 @@ def test_call_joining_profile_after_relay_leaves_it_again(tmp_path, then, status
     kit.answer(invite, status), kit.hang_up()
     assert Task(kit.world.worker).profile_size("caller") == 0
     ((key, _),) = kit.world.dialog_table.scan(0, 99)[0]
-    assert kit.world.worker.dialogs.open(key).record().end_code == code
+    assert kit.world.worker.dialogs.get_dialog(key).record().end_code == code
 
 
 def test_200_to_update_refreshes_remote_target(tmp_path):
@@ -727,7 +752,9 @@ def test_200_to_update_refreshes_remote_target(tmp_path):
     (answer,) = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.2")[-1], 200)
     kit.answer(kit.follow_up(answer, "UPDATE")[-1], 200, headers={"Contact": "<sip:new@192.0.2.2>"})
     ((key, _),) = kit.world.dialog_table.scan(0, 99)[0]
-    assert kit.world.worker.dialogs.open(key).record().callees[0].contact == b"sip:new@192.0.2.2"
+    assert (
+        kit.world.worker.dialogs.get_dialog(key).record().callees[0].contact == b"sip:new@192.0.2.2"
+    )
 
 
 TWO_ADDRESSES = {"gw.example.net": ["192.0.2.50:5060", "192.0.2.51:5060"]}

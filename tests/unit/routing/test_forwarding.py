@@ -51,7 +51,7 @@ def kit(tmp_path: Path) -> PolicyKit:
     return made
 
 
-def send_on(kit: PolicyKit, invite, *contacts: str, **headers: str) -> list:
+def redirect_with_302(kit: PolicyKit, invite, *contacts: str, **headers: str) -> list:
     """Respond to `invite` with a 302 to `contacts`."""
     return kit.answer(invite, 302, headers={"Contact": ", ".join(contacts), **headers})
 
@@ -67,7 +67,7 @@ def record_of(kit: PolicyKit) -> DialogRecord:
 )
 def test_call_forwarded_to_mobile_is_billed_to_forwarding_user(kit, to):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
-    out = send_on(kit, invite, f"<{to}>")[-1]
+    out = redirect_with_302(kit, invite, f"<{to}>")[-1]
     assert str(out) == f"{CARRIER} INVITE sip:4917155@{CARRIER}"
     assert out.message.named(b"Diversion") == [
         b"<sip:bob@example.com>;reason=unconditional;counter=1"
@@ -78,14 +78,16 @@ def test_call_forwarded_to_mobile_is_billed_to_forwarding_user(kit, to):
 
 @pytest.mark.parametrize("called", ["sip:b%6Fb@example.com", "sip:bob@192.0.2.100"])
 def test_forwarding_user_is_normalised_from_any_called_uri(kit, called):
-    out = send_on(kit, kit.request("INVITE", called, **OUTSIDE)[-1], "<sip:4917155@example.com>")
+    out = redirect_with_302(
+        kit, kit.request("INVITE", called, **OUTSIDE)[-1], "<sip:4917155@example.com>"
+    )
     assert str(out[-1]) == f"{CARRIER} INVITE sip:4917155@{CARRIER}"
     assert record_of(kit).forwarded_by == b"bob@example.com"
 
 
 def test_failed_forward_goes_to_voicemail_of_original_callee(kit):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
-    out = send_on(kit, invite, "<sip:4917155@example.com>")[-1]
+    out = redirect_with_302(kit, invite, "<sip:4917155@example.com>")[-1]
     last = kit.answer(out, 486)[-1]
     assert str(last) == f"{PHONES['voicemail']} INVITE sip:voicemail@{PHONES['voicemail']}"
     told = [last.message.named(name) for name in (b"X-Called", b"Diversion")]
@@ -99,7 +101,7 @@ def test_voicemail_gets_identity_of_original_caller():
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     caller = {"P-Asserted-Identity": "<sip:+4930@carrier.example>"}
     invite = kit.request("INVITE", "sip:bob@example.com", headers=caller, **OUTSIDE)[-1]
-    mobile = send_on(kit, invite, "<tel:+4917155>")[-1]
+    mobile = redirect_with_302(kit, invite, "<tel:+4917155>")[-1]
     assert str(mobile) == f"{CARRIER} INVITE sip:+4917155@{CARRIER}"
     assert mobile.message.named(b"P-Asserted-Identity") == [b"<sip:bob@example.com>"]
     voicemail = kit.answer(mobile, 486)[-1]
@@ -111,7 +113,7 @@ def test_voicemail_gets_identity_of_original_caller():
 
 def test_redirect_rejected_by_policy_is_not_followed(kit):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
-    last = send_on(kit, invite, "<sip:eve@example.net>")[-1]
+    last = redirect_with_302(kit, invite, "<sip:eve@example.net>")[-1]
     assert str(last) == f"{PHONES['voicemail']} INVITE sip:voicemail@{PHONES['voicemail']}"
     assert str(kit.answer(last, 404)[-1]) == f"{CARRIER} 404 Answer"
 
@@ -127,7 +129,7 @@ def test_forwarding_user_is_same_tenant_only_in_own_domain(tmp_path):
         kit = PolicyKit(tmp_path / "routing.py", domains=domains)
         kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
         invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
-        send_on(kit, invite, f"<sip:carol@{domain}>")
+        redirect_with_302(kit, invite, f"<sip:carol@{domain}>")
         assert f"'own': {domain == 'example.com'}" in kit.log[1]
 
 
@@ -144,7 +146,7 @@ def test_follow_reports_why_redirect_target_was_not_called(tmp_path):
     kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
     last = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     for user in ("403", "300", "unanswered"):
-        last = send_on(kit, last, f"<sip:{user}@example.net>")[-1]
+        last = redirect_with_302(kit, last, f"<sip:{user}@example.net>")[-1]
     assert last.line == "299 [403, 300, 480]"
 
 
@@ -171,7 +173,7 @@ def forwarded_twice(folder: Path, follows: bool, goes_on: bool) -> tuple[PolicyK
         kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
     sent = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)
     for user in ("carol", "900"):
-        sent = send_on(kit, sent[-1], f"<sip:{user}@example.com>")
+        sent = redirect_with_302(kit, sent[-1], f"<sip:{user}@example.com>")
     return kit, sent
 
 
@@ -190,9 +192,9 @@ def test_billing_reverts_to_first_user_when_second_forward_fails(tmp_path):
 
 def test_forwarding_loop_is_not_followed(kit):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
-    second = send_on(kit, invite, "<sip:carol@example.com>")[-1]
+    second = redirect_with_302(kit, invite, "<sip:carol@example.com>")[-1]
     assert str(second) == f"{PHONES['carol']} INVITE sip:carol@{PHONES['carol']}"
-    third = send_on(kit, second, "<sip:bob@example.com>")[-1]
+    third = redirect_with_302(kit, second, "<sip:bob@example.com>")[-1]
     assert str(third) == f"{PHONES['voicemail']} INVITE sip:voicemail@{PHONES['voicemail']}"
 
 
@@ -204,7 +206,9 @@ def test_redirect_from_unregistered_target_is_not_followed(tmp_path):
         "    await request.follow(outcome)\n"
     )
     kit = PolicyKit(tmp_path / "routing.py")
-    sent = send_on(kit, kit.request("INVITE", "sip:1@example.com")[-1], "<sip:2@example.com>")
+    sent = redirect_with_302(
+        kit, kit.request("INVITE", "sip:1@example.com")[-1], "<sip:2@example.com>"
+    )
     assert [each.line.partition(" ")[0] for each in sent] == ["ACK", "480"]
 
 
@@ -222,7 +226,7 @@ def test_failure_of_other_branch_is_kept_when_redirect_is_rejected(kit):
         kit.register("sip:dave@example.com", f"sip:dave@192.0.2.{host}:5060")
     _, refuses, forwards = kit.request("INVITE", "sip:dave@example.com", **OUTSIDE)
     kit.answer(refuses, 400, headers={"Contact": "<sip:carol@example.com>"})
-    assert send_on(kit, forwards, "<sip:eve@example.net>")[-1].line == "400 Answer"
+    assert redirect_with_302(kit, forwards, "<sip:eve@example.net>")[-1].line == "400 Answer"
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     sent = kit.answer(invite, 400, headers={"Contact": "<sip:carol@example.com>"})
     assert sent[-1].line == "400 Answer", "which sends nothing on"
@@ -233,7 +237,9 @@ def test_redirect_contact_with_highest_q_is_followed(kit, less, more):
     invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
     contacts = [f"<sip:4917155@example.com>{less}", f"<sip:carol@example.com?a=b>{more}"]
     contacts.insert(0, "<sip:no@such@place>")
-    last = send_on(kit, invite, *contacts, Diversion="<sip:bob@example.com>;reason=No-Answer")[-1]
+    last = redirect_with_302(
+        kit, invite, *contacts, Diversion="<sip:bob@example.com>;reason=No-Answer"
+    )[-1]
     assert str(last) == f"{PHONES['carol']} INVITE sip:carol@{PHONES['carol']}"
     assert last.message.named(b"Diversion") == [b"<sip:bob@example.com>;reason=no-answer;counter=1"]
 
@@ -259,7 +265,7 @@ def test_forwarded_call_does_not_inherit_privileges_of_caller(tmp_path):
         kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
     sent = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)
     for user in ("carol", "voicemail", "dave"):
-        sent = send_on(kit, sent[-1], f"<sip:{user}@example.com>")
+        sent = redirect_with_302(kit, sent[-1], f"<sip:{user}@example.com>")
     assert [line.partition("'INVITE', ")[2] for line in kit.log] == [
         "'group': 1, 'row': True, 'media': False, 'payer': None}",
         "'group': -1, 'row': False, 'media': False, 'payer': User(b'bob@example.com')}",
@@ -294,7 +300,7 @@ def test_header_and_body_changes_for_failed_redirect_are_reverted(tmp_path, plac
     for user, at in PHONES.items():
         kit.register(f"sip:{user}@example.com", f"sip:{user}@{at}")
     invite = kit.request("INVITE", "sip:bob@example.com")[-1]
-    last = send_on(kit, invite, f"<sip:{place}@{CARRIER}>")[-1]
+    last = redirect_with_302(kit, invite, f"<sip:{place}@{CARRIER}>")[-1]
     if place == "busy":
         last = kit.answer(last, 486)[-1]
     assert (last.to.hostport.decode(), last.message.body) == (PHONES["voicemail"], b"")
@@ -344,7 +350,7 @@ def test_redirect_is_followed_after_earlier_relay_was_declined(tmp_path, contact
     kit = with_policy(tmp_path, SECOND)
     kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
     invite = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.100")[-1], 603)[-1]
-    assert send_on(kit, invite, contact)[-1].message.status == 603
+    assert redirect_with_302(kit, invite, contact)[-1].message.status == 603
     told = [[*fields.values()][2:] for *_, fields in kit.world.log.events]
     assert told == [[b"sip:carol@example.com", b"bob@example.com", b"example.com"]] * asked
 
@@ -353,5 +359,5 @@ def test_forwarder_is_the_owner_of_the_binding_and_not_the_request_uri(tmp_path)
     kit = with_policy(tmp_path, SECOND.replace("lookup()", "lookup('sip:bob@example.com')"))
     kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
     invite = kit.answer(kit.request("INVITE", "sip:bob@other.example")[-1], 486)[-1]
-    send_on(kit, invite, "<sip:carol@example.com>")
+    redirect_with_302(kit, invite, "<sip:carol@example.com>")
     assert [fields["user"] for *_, fields in kit.world.log.events] == [b"bob@example.com"]

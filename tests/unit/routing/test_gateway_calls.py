@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.profiles import MOST_PLACES, Profiles, place_of
+from proxy.dialog.profiles import QUOTA_BASE, Profiles, gateway_quota_key
 from proxy.features.gateways.addresses import GatewayAddresses
-from proxy.features.gateways.failover import SHARE_WAIT_S, Gateways
+from proxy.features.gateways.failover import QUOTA_WAIT_S, Gateways
 from tests.unit.gateways.test_logins import (
     POLICY,
     TRUNK,
     answered,
-    by_callee,
     call,
+    callee_sends,
     calls_on,
     challenge,
     made,
@@ -26,7 +26,7 @@ from tests.unit.gateways.test_logins import (
     said,
 )
 from tests.unit.routing.bench import with_policy
-from workers.clusterer.gateway_quotas import FOR_EVER, OTHERS
+from workers.clusterer.gateway_quotas import NEVER_EXPIRES, OTHER_NODES_ID
 from workers.testing import fake_worker
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit
@@ -205,7 +205,7 @@ def test_call_waits_for_quota_unused_by_other_node(
     tmp_path, monkeypatch, north, others, places, sent
 ):
     """The nodes divide a gateway's call limit, and this node has used up its quota."""
-    monkeypatch.setattr(fake_worker, "Profiles", partial(Profiles, divided=True))
+    monkeypatch.setattr(fake_worker, "Profiles", partial(Profiles, uses_quotas=True))
     busy = {name: {"uri": "sip:192.0.2.49", "calls": 1} for name in ("off", "full")}
     kit = trunk(tmp_path, {**busy, "north": {"uri": "sip:192.0.2.50", "calls": 5}, **others})
     kit.gateway("off", enabled=False)
@@ -215,17 +215,19 @@ def test_call_waits_for_quota_unused_by_other_node(
     shares = worker.dialogs.store.profiles.table
 
     def give(places: int) -> None:
-        others = MOST_PLACES - places
-        shares.accept(place_of(b"north"), OTHERS, 1, others, FOR_EVER, worker.wall)
+        others = QUOTA_BASE - places
+        shares.store_peer_count(
+            gateway_quota_key(b"north"), OTHER_NODES_ID, 1, others, NEVER_EXPIRES, worker.wall
+        )
 
     give(0)
     kit.gateway("north", **north)
     found = kit.request("INVITE", "sip:+4930@example.com")
     give(places)
-    found += kit.advance(SHARE_WAIT_S)
+    found += kit.advance(QUOTA_WAIT_S)
     if others:
         found += kit.answer(found[-1], 503)[1:]
-    found = [each for each in found + kit.advance(SHARE_WAIT_S) if each.message.status != 100]
+    found = [each for each in found + kit.advance(QUOTA_WAIT_S) if each.message.status != 100]
     assert [(each.line.split()[0], round(each.at - kit.world.started, 1)) for each in found] == sent
 
 
@@ -272,7 +274,7 @@ def test_gateway_result_excludes_earlier_responses_of_phones(tmp_path: Path) -> 
 
 def test_prefix_routes_use_response_timeout_of_their_own_set(tmp_path: Path) -> None:
     sets = {"a": {"table": "dr_gateways", "silence": 2}, "b": {"table": "dispatcher", "silence": 9}}
-    patience = with_policy(tmp_path, "pass", gateways=sets).world.worker.features[Gateways].patience
+    patience = with_policy(tmp_path, "pass", gateways=sets).world.worker.features[Gateways].timeouts
     assert [patience[name].silence for name in ("", "a", "b")] == [2, 2, 9]
 
 
@@ -287,13 +289,13 @@ def test_removed_gateway_is_no_longer_matched_by_source(tmp_path: Path) -> None:
     ]
     worker = kits[0].world.worker
     addresses = GatewayAddresses(worker)
-    addresses.look()
-    assert worker.features[Gateways].sources.find(there, b"") is not None
+    addresses.refresh_addresses()
+    assert worker.features[Gateways].sources.find_gateway(there, b"") is not None
     worker.features[Gateways] = kits[1].world.worker.features.get(Gateways)
     for _ in range(2):
-        addresses.look()
+        addresses.refresh_addresses()
         kits[0].advance(31)
-    assert worker.features[Gateways].sources.find(there, b"") is None
+    assert worker.features[Gateways].sources.find_gateway(there, b"") is None
 
 
 def test_two_gateways_at_one_address_are_distinguished_by_listener(tmp_path: Path) -> None:
@@ -336,7 +338,7 @@ def test_nat_address_and_original_from_are_restored_from_route(
     caller = {"source": "203.0.113.9:4000", "headers": {"Contact": f"<sip:alice@{contact}>"}}
     *_, invite = kit.request("INVITE", "sip:1@example.com", **caller)
     kit.answer(invite, 200)
-    (bye,) = by_callee(kit, invite, "BYE", 1)
+    (bye,) = callee_sends(kit, invite, "BYE", 1)
     assert str(bye) == f"203.0.113.9:4000 BYE sip:alice@{contact}"
     assert bye.message.to_addr.uri == b"sip:alice@example.com"
 

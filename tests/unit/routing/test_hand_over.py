@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from proxy.features.lookups.http_lookup import Lookups
+from proxy.features.lookups.http_lookup import HttpLookupClient
 from proxy.features.lookups.sql_query import SqlQueries
-from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.policy_tools.toolbox import PolicyServices
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
-from workers.testing.configured import AnyTables
+from workers.testing.configured import AutoCreatedTables
 
 ALICE = address("192.0.2.1:5060")
 OURS = ("192.0.2.100:5060", "192.0.2.100:5070")
@@ -91,15 +91,21 @@ def test_handed_over_request_has_no_local_effects(tmp_path, alice, policy, uri):
     world.worker.features[SqlQueries] = SqlQueries(
         lambda *asked: changed.append(asked), world.counters
     )
-    world.worker.features[Lookups] = Lookups(
+    world.worker.features[HttpLookupClient] = HttpLookupClient(
         0, 0, changed.append, world.worker.pendings, world.counters
     )
-    tables = world.worker.features[Toolbox].tables = AnyTables(world.worker, tmp_path)
+    tables = world.worker.features[PolicyServices].tables = AutoCreatedTables(
+        world.worker, tmp_path
+    )
     elsewhere = Elsewhere(world)
     data = alice.request(*uri.split())
     assert world.deliver(data, ALICE, 1) == []
     assert elsewhere.taken == [(1, ALICE.sockaddr, data)]
-    assert (world.left()[:2], changed, tables["seen"].get("requests")) == ((0, 0), [], None)
+    assert (world.remaining_state()[:2], changed, tables["seen"].get("requests")) == (
+        (0, 0),
+        [],
+        None,
+    )
     assert world.wait(40) == []
     assert not [event for event in world.log.events if event[0] == "error"]
 

@@ -6,8 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import End
-from proxy.features.topology_hiding.session_timers import note_told, wanted, without_timer
+from proxy.dialog.bridge import CallEnd
+from proxy.features.topology_hiding.session_timers import (
+    parse_session_timer,
+    store_sent_sdp,
+    strip_timer_headers,
+)
 from proxy.limits.bounds import DIALOG_SDP_BYTES
 from proxy.sip.header_ids import (
     CONTACT,
@@ -122,17 +126,17 @@ def test_refresh_by_proxy_does_not_change_session(tmp_path, allow, method):
     ],
 )
 def test_refresher_is_chosen_from_request(headers, method):
-    timer = wanted(request(headers=headers), b"uas")
-    assert (None if timer is None else timer.method) == method
+    timer = parse_session_timer(request(headers=headers), b"uas")
+    assert (None if timer is None else timer.refresh_method) == method
 
 
 @pytest.mark.parametrize(("refresher", "method"), [(b"uas", b""), (b"uac", b"INVITE")])
 def test_response_may_set_refresher_without_supported_timer(refresher, method):
     """The UAS names the refresher, and the proxy is its UAC (RFC 4028 §9)."""
     line = b"Session-Expires: 600;refresher=%b\r\n" % refresher
-    timer = wanted(response(200, routes=line), b"uac")
+    timer = parse_session_timer(response(200, routes=line), b"uac")
     assert timer is not None
-    assert timer.method == method
+    assert timer.refresh_method == method
 
 
 def test_refresh_only_update_is_a_target_refresh(tmp_path):
@@ -172,14 +176,14 @@ def test_local_200_to_update_has_contact_of_other_party(tmp_path, asker, other):
 
 def test_timer_headers_are_removed_between_legs():
     asked = request(headers="x: 600|Session-Expires: 600|Min-SE: 90|Require: timer|Require: timer")
-    assert list(without_timer(asked).values()) == [None] * 5
+    assert list(strip_timer_headers(asked).values()) == [None] * 5
 
 
 @pytest.mark.parametrize(
     ("value", "left"), [("timer", None), ("path, Timer, 100rel", b"path, 100rel")]
 )
 def test_other_supported_options_are_kept(value, left):
-    assert list(without_timer(request(headers=f"Supported: {value}")).values()) == [left]
+    assert list(strip_timer_headers(request(headers=f"Supported: {value}")).values()) == [left]
 
 
 def test_target_refresh_behind_nat_survives_worker_crash(tmp_path):
@@ -357,6 +361,6 @@ def test_spiralled_call_may_keep_call_id_generated_by_proxy(tmp_path):
 def test_last_sdp_sent_is_stored_for_refresh_if_it_fits(tmp_path, size):
     """An oversized SDP clears the stored one, which is no longer valid."""
     flow = calling(tmp_path, "policy=stands_between dialogs=99", "", "body=v=0")
-    call = flow.world.worker.dialogs.open(b"alice-2\0alice2")
-    note_told(call, End(call.key, call.did, b"bob", False), b"x" * size)
+    call = flow.world.worker.dialogs.get_dialog(b"alice-2\0alice2")
+    store_sent_sdp(call, CallEnd(call.key, call.did, b"bob", False), b"x" * size)
     assert len(call.record().caller.sdp) == {0: 3, DIALOG_SDP_BYTES: size}.get(size, 0)

@@ -4,20 +4,20 @@ from functools import partial
 
 import pytest
 
-from proxy.core.signing.encryption import opened, sealed
+from proxy.core.signing.encryption import decrypt_token, encrypt_token
 from proxy.core.signing.signer import Signer
-from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, Hidden
+from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, HidingState
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.b2bua_tags import (
-    call_meant,
-    call_shown,
-    parts_of_name,
-    party_of,
+    decode_tag,
+    external_dialog_ref,
+    external_tag,
+    internal_dialog_ref,
     replaced_tag,
-    retagged,
-    tag_shown,
+    split_dialog_ref,
+    tag_change,
 )
-from proxy.features.topology_hiding.call_ids import call_id_meant, call_id_shown
+from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
 from proxy.shm.shards import SHARDS
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse
@@ -30,16 +30,16 @@ OTHER = Signer(b"another secret of such a length")
 
 def test_token_decrypts_only_with_same_secret_and_context():
     texts = [b"SIP/2.0/UDP 10.0.0.1:5060;branch=z9hG4bK-1;rport=5060", b"", b"<sip:10.0.0.9;lr>"]
-    text = sealed(SIGNER, b"branch", texts, packs=True)
+    text = encrypt_token(SIGNER, b"branch", texts, packs=True)
     assert b"10.0.0" not in text
     assert text.replace(b"-", b"").replace(b"_", b"").isalnum()
-    assert opened(SIGNER, b"branch", text, packs=True) == texts
-    assert opened(SIGNER, b"other", text, packs=True) == []
-    assert opened(OTHER, b"branch", text, packs=True) == []
+    assert decrypt_token(SIGNER, b"branch", text, packs=True) == texts
+    assert decrypt_token(SIGNER, b"other", text, packs=True) == []
+    assert decrypt_token(OTHER, b"branch", text, packs=True) == []
     for at in range(len(text)):
         changed = text[:at] + (b"A" if text[at : at + 1] != b"A" else b"B") + text[at + 1 :]
         # the last character has unused bits
-        assert opened(SIGNER, b"branch", changed, packs=True) in ([], texts)
+        assert decrypt_token(SIGNER, b"branch", changed, packs=True) in ([], texts)
 
 
 @pytest.mark.parametrize(
@@ -54,57 +54,59 @@ def test_token_decrypts_only_with_same_secret_and_context():
 def test_token_is_decrypted_by_another_signer_with_same_secret(text):
     for packs in (False, True):
         there = Signer(b"a secret of some length")
-        made = sealed(SIGNER, b"branch", [text, b""], packs)
-        assert opened(there, b"branch", made, packs) == [text, b""]
+        made = encrypt_token(SIGNER, b"branch", [text, b""], packs)
+        assert decrypt_token(there, b"branch", made, packs) == [text, b""]
 
 
 @pytest.mark.parametrize("text", [b"", b"A", b"====", b"\xff\xfe", b"not sealed by anybody"])
 def test_invalid_token_decrypts_to_nothing(text):
-    assert opened(SIGNER, b"", text) == []
+    assert decrypt_token(SIGNER, b"", text) == []
 
 
 def test_rewritten_call_id_maps_to_same_worker():
     for number in range(300):
         own = b"%d-1a2b3c@192.168.1.%d" % (number * 7919, number % 256)
-        shown = call_id_shown(SIGNER, b"PBX", own, b"tag")
+        shown = external_call_id(SIGNER, b"PBX", own, b"tag")
         assert shown.startswith(b"PBX.")
         assert b"192.168" not in shown
         assert hash_call_id(shown) % SHARDS == hash_call_id(own) % SHARDS
-        assert call_id_meant(SIGNER, shown) == own
-        assert call_id_meant(OTHER, shown) == shown
-        assert call_id_shown(SIGNER, b"PBX", own, b"other") != shown
+        assert internal_call_id(SIGNER, shown) == own
+        assert internal_call_id(OTHER, shown) == shown
+        assert external_call_id(SIGNER, b"PBX", own, b"other") != shown
 
 
 def test_call_id_too_long_to_rewrite_is_unchanged():
-    assert call_id_shown(SIGNER, b"th", b"x" * 100, b"tag") != b"x" * 100
+    assert external_call_id(SIGNER, b"th", b"x" * 100, b"tag") != b"x" * 100
     long = bytes(range(48, 58)) * 25
-    shown = call_id_shown(SIGNER, b"th", long, b"tag")
+    shown = external_call_id(SIGNER, b"th", long, b"tag")
     assert len(shown) <= 255
-    assert call_id_meant(SIGNER, shown) == long
-    assert call_id_meant(SIGNER, b"a.b.c@host") == b"a.b.c@host"
-    assert call_id_shown(SIGNER, b"", long, b"tag") == long
+    assert internal_call_id(SIGNER, shown) == long
+    assert internal_call_id(SIGNER, b"a.b.c@host") == b"a.b.c@host"
+    assert external_call_id(SIGNER, b"", long, b"tag") == long
 
 
 def test_rewritten_call_id_never_exceeds_255_bytes():
     own = b"x" * 150
-    shown = [call_id_shown(SIGNER, b"p." + b"x" * size, own, b"tag") for size in range(31)]
+    shown = [external_call_id(SIGNER, b"p." + b"x" * size, own, b"tag") for size in range(31)]
     assert max(map(len, shown)) == 255
-    assert {call_id_meant(SIGNER, each) for each in shown} == {own}
+    assert {internal_call_id(SIGNER, each) for each in shown} == {own}
 
 
 def test_rewritten_tag_encodes_party_and_dialog_id():
     for did, side in ((b"1", TO_CALLER), (b"1", TO_CALLEE), (b"2", TO_CALLEE)):
-        hidden = Hidden(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
-        party = party_of(SIGNER, tag_shown(SIGNER, hidden, side, b"same"))
+        hidden = HidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
+        party = decode_tag(SIGNER, external_tag(SIGNER, hidden, side, b"same"))
         assert (party.side, party.did, party.tag) == (side, did, b"same")
-        assert tag_shown(SIGNER, hidden, side, b"") == b""
+        assert external_tag(SIGNER, hidden, side, b"") == b""
 
 
 def test_tag_too_long_to_rewrite_is_rejected():
-    hidden = Hidden(b"tb", b"", b"<sip:h;lr;did=1>")
+    hidden = HidingState(b"tb", b"", b"<sip:h;lr;did=1>")
     shown = []
     with pytest.raises(BadMessage, match="too long"):
-        shown.extend(tag_shown(SIGNER, hidden, TO_CALLER, b"x" * size) for size in range(150, 255))
+        shown.extend(
+            external_tag(SIGNER, hidden, TO_CALLER, b"x" * size) for size in range(150, 255)
+        )
     assert len(shown[-1]) == 255
 
 
@@ -113,28 +115,33 @@ def test_duplicate_tag_parameters_are_both_rewritten():
     lines += ["From: <sip:a@b>;tag=1", 'To: "->" <sip:c@d;tag=x>;tag=2;tag=2']
     lines += ["Call-ID: 1", "CSeq: 1 INVITE"]
     message = parse("\r\n".join([*lines, "", ""]).encode())
-    changes = retagged(message, TO, b"ours")
+    changes = tag_change(message, TO, b"ours")
     assert list(changes.values()) == [b'"->" <sip:c@d;tag=x>;tag=ours;tag=ours']
 
 
 def test_replaces_parameters_are_case_insensitive():
     """The receiver of a Replaces owns `to-tag` and knows the other party by a rewritten tag."""
     name = b"call;To-Tag=own;FROM-tag=other"
-    assert parts_of_name(name) == (b"call", b"own", b"other")
+    assert split_dialog_ref(name) == (b"call", b"own", b"other")
     assert replaced_tag(request(headers="Replaces: call;From-Tag=other;To-Tag=own")) == b"own"
-    shown = call_shown(SIGNER, Hidden(b"tb", b"", b"<sip:h;lr;did=1>"), True, name)
+    shown = external_dialog_ref(SIGNER, HidingState(b"tb", b"", b"<sip:h;lr;did=1>"), True, name)
     assert shown.startswith(b"call;To-Tag=own;FROM-tag=B2B.")
-    assert call_meant(SIGNER, shown) == name
-    known = call_id_shown(SIGNER, b"th", b"call", b"other")
-    assert call_shown(SIGNER, Hidden(b"t", b"th"), True, name) == name.replace(b"call", known)
+    assert internal_dialog_ref(SIGNER, shown) == name
+    known = external_call_id(SIGNER, b"th", b"call", b"other")
+    assert external_dialog_ref(SIGNER, HidingState(b"t", b"th"), True, name) == name.replace(
+        b"call", known
+    )
 
 
 def test_cache_of_rewritten_values_is_limited():
-    signer, hidden = Signer(b"a secret of some length"), Hidden(b"b", ours=b"<sip:h;lr;did=1>")
+    signer, hidden = (
+        Signer(b"a secret of some length"),
+        HidingState(b"b", own_routes=b"<sip:h;lr;did=1>"),
+    )
     for show in (
-        partial(tag_shown, signer, hidden, TO_CALLER),
-        partial(call_id_shown, signer, b"th", b"x"),
+        partial(external_tag, signer, hidden, TO_CALLER),
+        partial(external_call_id, signer, b"th", b"x"),
     ):
-        signer.shown.update(dict.fromkeys(range(20_000)))
+        signer.external_id_cache.update(dict.fromkeys(range(20_000)))
         show(b"tag")
-        assert len(signer.shown) < 20_000
+        assert len(signer.external_id_cache) < 20_000

@@ -10,18 +10,18 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.core.signing.signer import Signer
-from proxy.core.targets import is_private, ways_to
-from proxy.features.home_nodes.forwarding import Homes, still_there
-from proxy.features.push.wake_up import Waker
-from proxy.features.stored_requests.request_store import KeptRequests
+from proxy.core.targets import is_secure_target, reachable_targets
+from proxy.features.home_nodes.forwarding import HomeNodes, live_bindings
+from proxy.features.push.wake_up import PushNotifier
+from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.commit import commit_record
 from proxy.registrar.lookup import Target, lookup
-from proxy.registrar.push import PushRules, Sleeper
-from proxy.shm.flows import Flows, FlowTable
+from proxy.registrar.push import PushClient, PushRules
+from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import Message, parse
-from proxy.sip.patching import response
+from proxy.sip.patching import build_response
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 from tests.unit.routing.bench import CALLER, request
@@ -32,8 +32,8 @@ CALLED = b"sip:bob@example.com"
 PLACES = {"alice": "192.0.2.9:5060", "bob": "198.51.100.2:5060"}
 
 
-def homes(own: bytes, others: dict[int, bytes]) -> Homes:
-    return Homes(Signer(b"s" * 32), own, others)
+def homes(own: bytes, others: dict[int, bytes]) -> HomeNodes:
+    return HomeNodes(Signer(b"s" * 32), own, others)
 
 
 def invite(call_id: bytes = b"call", route: bytes = b"") -> Message:
@@ -62,39 +62,41 @@ def phones(folder: Path, *registered: tuple[int, int]) -> list[Target]:
 
 
 def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
-    asked: Any = SimpleNamespace(message=invite(), from_home=False)
+    asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
     found = phones(tmp_path, (1, 700), (2, 900), (3, 500), (2, 100))
     here = homes(BERLIN, {2: MUNICH, 3: MUNICH})
     away, near = here.select_contacts(asked, CALLED, found)
     assert (away.uri, away.q, away.silence) == (CALLED, 900, 2.0)
     assert away.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
     assert near.uri == b"sip:bob@10.0.0.0"
-    near.sleeper = Sleeper._make([b""] * len(Sleeper._fields))
-    assert here.towards(invite(), CALLED, near) is None, "who wakes up here is called from here"
-    asked.from_home = True
+    near.sleeper = PushClient._make([b""] * len(PushClient._fields))
+    assert here.target_for_woken(invite(), CALLED, near) is None, (
+        "who wakes up here is called from here"
+    )
+    asked.is_from_peer_node = True
     assert here.select_contacts(asked, CALLED, found) == [near], "it never goes back"
 
 
 def test_remote_contact_keeps_its_lowered_priority(tmp_path):
-    asked: Any = SimpleNamespace(message=invite(), from_home=False)
+    asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
     binding = Binding(b"sip:bob@10.0.0.1")
-    binding.origin, binding.silent = 2, True  # it does not respond to pings
+    binding.origin, binding.is_unresponsive = 2, True  # it does not respond to pings
     here, (phone,) = homes(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
     assert here.select_contacts(asked, CALLED, [phone])[0].q < 0
-    assert here.towards(invite(), CALLED, phone) is None, "it has not slept"
-    phone.sleeper = Sleeper._make([b""] * len(Sleeper._fields))
-    assert here.towards(invite(), CALLED, phone).q == phone.q
+    assert here.target_for_woken(invite(), CALLED, phone) is None, "it has not slept"
+    phone.sleeper = PushClient._make([b""] * len(PushClient._fields))
+    assert here.target_for_woken(invite(), CALLED, phone).q == phone.q
 
 
 def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
-    asked: Any = SimpleNamespace(message=invite(), from_home=False)
+    asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
     (away,) = homes(BERLIN, {2: MUNICH}).select_contacts(asked, CALLED, phones(tmp_path, (2, 1)))
     munich = homes(MUNICH, {1: BERLIN})
-    assert munich.vouches_for(invite(route=away.path))
-    assert munich.vouches_for(invite(route=b"<sip:192.0.2.7;lr>, " + away.path))
-    assert not munich.vouches_for(invite(b"another", away.path))
-    assert not munich.vouches_for(parse(invite(route=away.path).data.replace(b"tag=a", b"tag=b")))
-    assert not homes(BERLIN, {2: MUNICH}).vouches_for(invite(route=away.path))
+    assert munich.is_from_peer(invite(route=away.path))
+    assert munich.is_from_peer(invite(route=b"<sip:192.0.2.7;lr>, " + away.path))
+    assert not munich.is_from_peer(invite(b"another", away.path))
+    assert not munich.is_from_peer(parse(invite(route=away.path).data.replace(b"tag=a", b"tag=b")))
+    assert not homes(BERLIN, {2: MUNICH}).is_from_peer(invite(route=away.path))
 
 
 @pytest.mark.parametrize(
@@ -111,7 +113,7 @@ def test_phone_reached_over_tls_is_private(tmp_path, uri, received, private):
     binding = Binding(uri)
     binding.received = received
     (found,) = looked_up(tmp_path, [binding])
-    assert is_private(found) == private
+    assert is_secure_target(found) == private
 
 
 def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
@@ -122,11 +124,11 @@ def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
         (tmp_path / str(origin)).mkdir()
         found += looked_up(tmp_path / str(origin), [binding])
     worker = World(tmp_path).worker
-    worker.features[Homes], worker.flows = (
+    worker.features[HomeNodes], worker.flows = (
         homes(BERLIN, {2: MUNICH}),
-        Flows([FlowTable.create(0, 7)]),
+        FlowTables([FlowTable.create(0, 7)]),
     )
-    assert [phone.origin for phone in still_there(worker, found)] == [2]
+    assert [phone.origin for phone in live_bindings(worker, found)] == [2]
 
 
 @pytest.mark.parametrize(("method", "count"), [("INVITE", 1), ("OPTIONS", 0)])
@@ -134,13 +136,16 @@ def test_disconnected_push_phone_is_reachable_for_methods_that_wake_it(tmp_path,
     binding = Binding(b"sip:bob@10.0.0.7")
     binding.received = b"203.0.113.7:1;transport=tcp;flow=5"
     (phone,) = looked_up(tmp_path, [binding])
-    phone.sleeper = Sleeper._make([b""] * len(Sleeper._fields))
+    phone.sleeper = PushClient._make([b""] * len(PushClient._fields))
     (folder := tmp_path / "node").mkdir()
     worker = World(folder, push=PushRules((b"apns",), 604_800)).worker
-    kept = KeptRequests(worker, LocationTable.create(str(folder / "kept"), 9), 0)
-    worker.features[Waker], worker.flows = Waker(worker, kept), Flows([FlowTable.create(0, 7)])
+    kept = RequestStore(worker, LocationTable.create(str(folder / "kept"), 9), 0)
+    worker.features[PushNotifier], worker.flows = (
+        PushNotifier(worker, kept),
+        FlowTables([FlowTable.create(0, 7)]),
+    )
     asked = Request(worker, request(method), CALLER, 0)
-    assert len(ways_to(worker, asked, CALLED, [phone])) == count
+    assert len(reachable_targets(worker, asked, CALLED, [phone])) == count
 
 
 async def refusing(request) -> None:
@@ -164,14 +169,14 @@ def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, Wor
         folder.mkdir()
         push = PushRules((b"apns",), 604_800)
         node = World(folder, script, listeners=(own.decode(),), node=number, push=push, **more)
-        node.worker.features[Homes] = Homes(
+        node.worker.features[HomeNodes] = HomeNodes(
             node.worker.signer, own, {3 - number: (MUNICH, BERLIN)[number - 1]}
         )
         nodes.append(node)
     berlin, munich = nodes
     bob = Telephone("bob", address(PLACES["bob"]))
     munich.deliver(bob.register(), bob.at)
-    payload = munich.location.snapshot(b"bob@example.com")[0]
+    payload = munich.location.read_with_stamp(b"bob@example.com")[0]
     assert decode(payload)[0].origin == 2
     commit_record(berlin.location, b"bob@example.com", 0, payload)
     return berlin, munich, bob
@@ -188,8 +193,8 @@ def test_locally_generated_message_is_routed_via_home_node(tmp_path):
 
 def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
     berlin, _, _ = two_homes(tmp_path, telling)
-    berlin.worker.features[Homes].others[3] = b"203.0.113.1:5060"
-    payload, stamp = berlin.location.snapshot(b"bob@example.com")
+    berlin.worker.features[HomeNodes].others[3] = b"203.0.113.1:5060"
+    payload, stamp = berlin.location.read_with_stamp(b"bob@example.com")
     (desk,), (mobile,) = decode(payload), decode(payload)
     mobile.contact, mobile.origin = b"sip:bob@203.0.113.2", 3
     commit_record(berlin.location, b"bob@example.com", stamp, encode([desk, mobile]))
@@ -212,7 +217,7 @@ def test_message_via_home_node_has_no_short_timeout(tmp_path):
     alice = Telephone("alice", address(PLACES["alice"]))
     (sent,) = berlin.deliver(alice.request("MESSAGE", "sip:bob@example.com"), alice.at)
     berlin.wait(3)
-    answers = berlin.deliver(response(sent.message, 200, b"Read", b"tag"), sent.to)
+    answers = berlin.deliver(build_response(sent.message, 200, b"Read", b"tag"), sent.to)
     assert [str(one) for one in answers] == ["192.0.2.9:5060 200 Read"]
 
 
@@ -253,7 +258,7 @@ def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
     berlin, munich, _ = two_homes(tmp_path)
     for number, node in enumerate((berlin, munich)):
         worker, table = node.worker, LocationTable.create(str(tmp_path / f"kept{number}"), 9)
-        worker.features[Waker] = Waker(worker, KeptRequests(worker, table, number))
+        worker.features[PushNotifier] = PushNotifier(worker, RequestStore(worker, table, number))
     mobile, alice = (Telephone(name, address(PLACES["alice"])) for name in ("bob", "alice"))
     contact = "<sip:bob@192.0.2.9:{};pn-provider=apns;pn-param=T.a.voip;pn-prid=1>"
     berlin.deliver(mobile.register(contact=contact.format(5060)), mobile.at)
@@ -262,8 +267,8 @@ def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
     for port, token in ((5062, "=1"), (5064, "=2")):
         there = contact.format(port).replace("=1", token)
         munich.deliver(mobile.register(contact=there), mobile.at)
-    stamp = berlin.location.snapshot(b"bob@example.com")[1]
-    payload = munich.location.snapshot(b"bob@example.com")[0]
+    stamp = berlin.location.read_with_stamp(b"bob@example.com")[1]
+    payload = munich.location.read_with_stamp(b"bob@example.com")[0]
     commit_record(berlin.location, b"bob@example.com", stamp, payload)
     (invite,) = (one for one in berlin.wait(0.4) if b";woken=" in one.message.request_uri)
     assert invite.to.hostport == MUNICH

@@ -6,9 +6,14 @@ import os
 
 import pytest
 
-from proxy.features.stored_requests.request_store import SCANNED, KeptRequests, Row, key_of
+from proxy.features.stored_requests.request_store import (
+    SCAN_BATCH_ROWS,
+    RequestStore,
+    StoredRequest,
+    stored_request_key,
+)
 from proxy.registrar.binding import decode
-from proxy.registrar.expire import alone
+from proxy.registrar.expire import standalone_horizon
 from proxy.shm.location_table import LocationTable
 from proxy.sip.message import parse
 from tests.unit.routing.bench import relay_of, request
@@ -38,7 +43,7 @@ def kit(tmp_path):
     kit.register("sip:desk@example.com", "sip:desk@192.0.2.3:5060")
     table = LocationTable.create(str(tmp_path / "waking.table"), 4)
     worker = kit.world.worker
-    worker.features[KeptRequests] = KeptRequests(worker, table, os.getpid())
+    worker.features[RequestStore] = RequestStore(worker, table, os.getpid())
     return kit
 
 
@@ -46,25 +51,25 @@ def kit(tmp_path):
 def test_call_is_stored_after_one_second_until_final_response(kit, status):
     _, invite = kit.request("INVITE", "sip:bob@example.com", listener=1)
     kit.answer(invite, 180)
-    assert not kit.world.worker.features[KeptRequests].rows()
+    assert not kit.world.worker.features[RequestStore].rows()
     kit.advance(1.1)
-    (row,) = kit.world.worker.features[KeptRequests].rows()
+    (row,) = kit.world.worker.features[RequestStore].rows()
     assert row.data.startswith(b"INVITE sip:bob@example.com ")
     assert (row.until, row.listener) == (kit.world.worker.wall + 20, 1)
     kit.answer(invite, status)
-    assert not kit.world.worker.features[KeptRequests].rows()
+    assert not kit.world.worker.features[RequestStore].rows()
 
 
 def test_rerouted_call_is_stored_again(kit):
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)
     (_, elsewhere) = kit.answer(invite, 486)
-    assert not kit.world.worker.features[KeptRequests].rows()
+    assert not kit.world.worker.features[RequestStore].rows()
     kit.advance(1.1)
-    assert len(kit.world.worker.features[KeptRequests].rows()) == 1
+    assert len(kit.world.worker.features[RequestStore].rows()) == 1
     kit.hang_up()
     kit.answer(elsewhere, 487)
-    assert not kit.world.worker.features[KeptRequests].rows()
+    assert not kit.world.worker.features[RequestStore].rows()
 
 
 @pytest.mark.parametrize(
@@ -82,9 +87,9 @@ def test_only_initial_invite_with_waiting_policy_is_stored(kit, method, user, ta
         CSeq: 1 {method}
         """
     )
-    assert kit.world.layer.clients.of(method)
+    assert kit.world.layer.clients.with_method(method)
     kit.advance(1.1)
-    assert not kit.world.worker.features[KeptRequests].rows()
+    assert not kit.world.worker.features[RequestStore].rows()
 
 
 def test_finished_requests_are_swept_from_table(kit):
@@ -94,13 +99,13 @@ def test_finished_requests_are_swept_from_table(kit):
         kit.advance(1.1)
         if answered:
             kit.answer(invite, 200)
-    assert len(worker.features[KeptRequests].table.scan(0, 1_000)[0]) == 2
-    worker.features[KeptRequests].sweep(alone(1, worker.wall + 1))
-    assert len(worker.features[KeptRequests].table.scan(0, 1_000)[0]) == 1
-    assert len(worker.features[KeptRequests].rows()) == 1
+    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 2
+    worker.features[RequestStore].sweep(standalone_horizon(1, worker.wall + 1))
+    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 1
+    assert len(worker.features[RequestStore].rows()) == 1
     # no timer has fired, as if the worker had crashed
     worker.set_time(worker.now, worker.wall_ms + 20_000)
-    assert worker.features[KeptRequests].rows() == []
+    assert worker.features[RequestStore].rows() == []
 
 
 def test_row_version_increases_with_each_change(kit):
@@ -108,29 +113,33 @@ def test_row_version_increases_with_each_change(kit):
     worker, seen = kit.world.worker, []
     _, invite = kit.request("INVITE", "sip:bob@example.com")
     kit.advance(1.1)
-    ((key, payload),) = worker.features[KeptRequests].table.scan(0, 1_000)[0]
+    ((key, payload),) = worker.features[RequestStore].table.scan(0, 1_000)[0]
     seen.append(decode(payload)[0])
     kit.answer(invite, 200)
-    seen.append(decode(worker.features[KeptRequests].table.snapshot(key)[0])[0])
+    seen.append(decode(worker.features[RequestStore].table.read_with_stamp(key)[0])[0])
     assert 0 < seen[0].version < seen[1].version
     assert seen[0].origin == seen[1].origin == worker.registrar.rules.node
-    worker.features[KeptRequests].remove(b"never kept")
-    assert len(worker.features[KeptRequests].table.scan(0, 1_000)[0]) == 1
+    worker.features[RequestStore].remove(b"never kept")
+    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 1
 
 
 def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
     worker, relay = kit.world.worker, relay_of(kit.world, request())
-    kept = KeptRequests(worker, LocationTable.create(str(tmp_path / "many"), 2_000), 77)
-    for number in range(SCANNED + 1):
-        assert kept.keep(b"%d" % number, relay, worker.wall + 1)
-    row = Row(worker.wall + 1, 1, 77, 0, relay.source.sockaddr, relay.message.data)
-    assert kept.rows() == [row] * (SCANNED + 1)
-    kept.sweep(alone(1, worker.wall + 2))
+    kept = RequestStore(worker, LocationTable.create(str(tmp_path / "many"), 2_000), 77)
+    for number in range(SCAN_BATCH_ROWS + 1):
+        assert kept.store(b"%d" % number, relay, worker.wall + 1)
+    row = StoredRequest(worker.wall + 1, 1, 77, 0, relay.source.sockaddr, relay.message.data)
+    assert kept.rows() == [row] * (SCAN_BATCH_ROWS + 1)
+    kept.sweep(standalone_horizon(1, worker.wall + 2))
     assert kept.rows() == []
 
 
 def test_each_request_and_phone_has_its_own_key():
     data = request().data
     others = [data.replace(*one) for one in ((b"bKa", b"bKb"), (b"c1", b"c2"), (b"=a", b"=b"))]
-    keys = [key_of(parse(each), phone) for each in (data, *others) for phone in (b"", b"token")]
+    keys = [
+        stored_request_key(parse(each), phone)
+        for each in (data, *others)
+        for phone in (b"", b"token")
+    ]
     assert len({*keys}) == 8

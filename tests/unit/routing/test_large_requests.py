@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from proxy.constants import TCP, UDP
-from proxy.core.next_hop.large_requests import HOPS, LargeRequests
+from proxy.core.next_hop.large_requests import NO_TCP_CACHE_SIZE, LargeRequests
 from proxy.registrar.lookup import target_for
-from proxy.sip.address import address_by
-from proxy.sip.patching import response
+from proxy.sip.address import address_with_transport
+from proxy.sip.patching import build_response
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address
 from tests.unit.routing.bench import request
@@ -65,8 +65,8 @@ def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, trans
 )
 def test_which_large_requests_stay_on_udp(to_tag, next_hop, by_tcp):
     target = target_for(b"sip:49301@192.0.2.50", next_hop)
-    way = LargeRequests(1_300).way(request(to_tag=to_tag), target, CARRIER, 0.0)
-    assert way == (address_by(CARRIER, TCP) if by_tcp else None)
+    way = LargeRequests(1_300).tcp_address(request(to_tag=to_tag), target, CARRIER, 0.0)
+    assert way == (address_with_transport(CARRIER, TCP) if by_tcp else None)
 
 
 def test_request_of_exactly_the_limit_uses_udp(node):
@@ -79,19 +79,21 @@ def test_request_of_exactly_the_limit_uses_udp(node):
 
 def test_udp_fallback_tries_both_addresses_of_a_name(node):
     node.names = {b"gw.example.net": (CARRIER, BOB)}
-    node.unreachable.add(address_by(CARRIER, TCP))
+    node.unreachable.add(address_with_transport(CARRIER, TCP))
     (sent,) = node.ask("sip:49301@gw.example.net")
     assert sent.to == CARRIER
-    full = response(sent.message, 503, b"Full", b"tag")
+    full = build_response(sent.message, 503, b"Full", b"tag")
     assert [each.to for each in node.deliver(full, CARRIER)] == [BOB]
     (again,) = node.ask("sip:49301@gw.example.net")  # UDP at once: the TCP failure is cached
-    node.deliver(response(again.message, 503, b"Full", b"tag"), CARRIER)
-    assert node.ask("sip:49301@192.0.2.2")[0].to == address_by(BOB, TCP), "who was not asked yet"
+    node.deliver(build_response(again.message, 503, b"Full", b"tag"), CARRIER)
+    assert node.ask("sip:49301@192.0.2.2")[0].to == address_with_transport(BOB, TCP), (
+        "who was not asked yet"
+    )
 
 
 def test_tcp_failure_falls_back_to_udp_and_is_cached(node):
-    by_stream = address_by(CARRIER, TCP)
-    node.unreachable |= {by_stream, address_by(BOB, TCP)}
+    by_stream = address_with_transport(CARRIER, TCP)
+    node.unreachable |= {by_stream, address_with_transport(BOB, TCP)}
     assert [node.ask(f"sip:1@192.0.2.{host}")[0].to for host in (50, 2)] == [CARRIER, BOB]
     node.unreachable.clear()
     for passed, where in ((0.0, CARRIER), (599.0, CARRIER), (2.0, by_stream)):
@@ -101,7 +103,10 @@ def test_tcp_failure_falls_back_to_udp_and_is_cached(node):
 
 def test_tcp_failure_cache_is_limited():
     large, target = LargeRequests(1_300), target_for(b"sip:49301@192.0.2.50")
-    hops = [address(f"192.0.2.50:{port + 1}") for port in range(HOPS + 1)]
+    hops = [address(f"192.0.2.50:{port + 1}") for port in range(NO_TCP_CACHE_SIZE + 1)]
     for hop in hops:
-        large.give_up_on(hop, 0.0)
-    assert [large.way(request(), target, hops[at], 1.0) is None for at in (0, -1)] == [False, True]
+        large.mark_no_tcp(hop, 0.0)
+    assert [large.tcp_address(request(), target, hops[at], 1.0) is None for at in (0, -1)] == [
+        False,
+        True,
+    ]

@@ -44,9 +44,12 @@ def hear_elsewhere(flow: Flow, status: int, at: bytes = b"192.0.2.2:5060") -> No
     """Simulate a replicated record in which another node has received `status` from bob."""
     tracker = flow.world.worker.dialogs
     ours, tracker.store.rules = tracker.store.rules, DialogRules(node=3, anycast=True)
-    call, answer = tracker.open(b"x\0alice1"), parse(flow.phones["bob"].reply(status, "INVITE"))
-    note = call.provisional if status < 200 else call.answered
-    call.failed(status) if status >= 300 else note(answer, b"192.0.2.100:5060", at)
+    call, answer = (
+        tracker.get_dialog(b"x\0alice1"),
+        parse(flow.phones["bob"].reply(status, "INVITE")),
+    )
+    note = call.on_provisional if status < 200 else call.on_answer
+    call.on_failure(status) if status >= 300 else note(answer, b"192.0.2.100:5060", at)
     tracker.store.rules = ours
 
 
@@ -76,7 +79,7 @@ def test_node_that_missed_the_response_withdraws_silently(
     assert all("CANCEL" in line and line.endswith(TAKEN) for line in sent)
     flow.run([f"reply {name} 487" for name in cancelled.split()])
     assert all("CANCEL" in line for line in flow.wait("200"))
-    assert (flow.run(["records"]), flow.world.left()) == (record, (0, 0, 0))
+    assert (flow.run(["records"]), flow.world.remaining_state()) == (record, (0, 0, 0))
     assert [event for _, event, _ in flow.world.log.events] == ["over"], "its policy is let go"
 
 
@@ -115,7 +118,7 @@ def test_which_node_keeps_the_call(tmp_path, case, leaves):
         at = b"192.0.2.7:5060" if "another" in case else b"192.0.2.2:5060"
         hear_elsewhere(flow, 486 if "failed" in case else 180, at)
     if "dead" in case:
-        worker.features[CallTracker].take_over(flow.phones["alice"].invite)
+        worker.features[CallTracker].adopt_invite(flow.phones["alice"].invite)
     flow.run(["reply desk 180", "reply desk 486"] if "desk" in case else [])
     # the node with the latest update
     node = 2 if "nobody" in case else 3 if "failed" in case else 1
@@ -130,10 +133,10 @@ def test_call_is_left_to_live_node_for_which_any_phone_rings(tmp_path, phone, is
     flow = calling(tmp_path, "registered third 192.0.2.4:5060 user=bob")
     flow.run(["reply third 180"])
     worker, rings = flow.world.worker, flow.phones[phone]
-    call = worker.dialogs.open(b"x\0alice1")
-    call.provisional(parse(rings.reply(180, "INVITE")), b"192.0.2.100:5060", rings.at.reach)
+    call = worker.dialogs.get_dialog(b"x\0alice1")
+    call.on_provisional(parse(rings.reply(180, "INVITE")), b"192.0.2.100:5060", rings.at.uri_target)
     if is_dead:
-        worker.features[CallTracker].take_over(flow.phones["alice"].invite)
+        worker.features[CallTracker].adopt_invite(flow.phones["alice"].invite)
     flow.run(["reply third 486"])
     assert any("<- INVITE" in line for line in flow.wait("0.6")) == is_dead
 
@@ -149,7 +152,7 @@ def test_node_that_got_cancel_or_6xx_keeps_the_call(tmp_path, ending):
 @pytest.mark.parametrize("ringing", [["bob"], ["desk"], ["bob", "desk"]])
 def test_peers_get_cancel_reason_if_a_branch_has_not_responded(tmp_path, ringing):
     flow, told = calling(tmp_path), []
-    flow.world.worker.tell_nodes = told.append
+    flow.world.worker.send_to_anycast_peers = told.append
     flow.run([f"reply {name} 180" for name in ringing])
     alice = flow.phones["alice"]
     flow.deliver(alice, alice.cancel().replace(b"CSeq", TAKEN.encode() + b"\r\nCSeq"))

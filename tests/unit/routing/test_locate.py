@@ -10,17 +10,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.constants import TCP, TLS, UDP, WS
-from proxy.core.next_hop.dns_cache import DnsAnswer, DnsCache, Naptr, Query, Srv
+from proxy.core.next_hop.dns_cache import DnsAnswer, DnsCache, DnsQuery, Naptr, Srv
 from proxy.core.next_hop.locate import (
-    Located,
     NextHop,
-    known_hop,
-    listed_at,
-    literal,
+    NextHopResult,
+    literal_address,
+    literal_hop_address,
     locate,
     next_hop,
-    spoken_as,
     srv_order,
+    static_addresses,
+    with_default_transport,
 )
 from proxy.errors import LocateError
 from proxy.sip.uri import parse_uri
@@ -43,8 +43,8 @@ def test_next_hops_are_equal_only_if_all_fields_are():
     ("way", "port"), [(b"", 5060), (b"udp", 5060), (b"tcp", 5060), (b"tls", 5061)]
 )
 def test_default_port_per_transport(way, port):
-    assert known_hop(NextHop(b"192.0.2.7", 0, way)).port == port
-    named = known_hop(NextHop(b"192.0.2.7", 7, way))
+    assert literal_hop_address(NextHop(b"192.0.2.7", 0, way)).port == port
+    named = literal_hop_address(NextHop(b"192.0.2.7", 7, way))
     assert (named.port, named.name) == (7, b"192.0.2.7" if way == b"tls" else b"")
 
 
@@ -55,15 +55,15 @@ def test_longest_name_is_normalised_for_query_and_certificate():
 
 
 def test_zero_ttl_result_does_not_evict_cache_entry():
-    cache, kept = DnsCache(capacity=1), Query(b"a", "A")
+    cache, kept = DnsCache(capacity=1), DnsQuery(b"a", "A")
     cache.put(kept, a(b"192.0.2.7"), 0)
-    cache.put(Query(b"b", "A"), DnsAnswer((b"192.0.2.8",), 0), 0)
+    cache.put(DnsQuery(b"b", "A"), DnsAnswer((b"192.0.2.8",), 0), 0)
     assert cache.get(kept, 0) == a(b"192.0.2.7")
 
 
-def search(hop: NextHop, zone: Zone, **settings: Any) -> tuple[Located, list[Query]]:
+def search(hop: NextHop, zone: Zone, **settings: Any) -> tuple[NextHopResult, list[DnsQuery]]:
     """Resolve `hop` against a fake zone; return the result and all queries in order."""
-    asked: list[Query] = []
+    asked: list[DnsQuery] = []
     steps = locate(hop, settings.pop("uniform", first), **settings)
     try:
         queries = next(steps)
@@ -74,7 +74,7 @@ def search(hop: NextHop, zone: Zone, **settings: Any) -> tuple[Located, list[Que
         return end.value, asked
 
 
-def found(located: Located) -> list[bytes]:
+def found(located: NextHopResult) -> list[bytes]:
     return [target.hostport for target in located.targets]
 
 
@@ -105,7 +105,9 @@ def test_uri_without_transport_gets_default_transport():
         (b"sips:h;transport=ws", b"wss"),
         (b"sips:h;transport=wss", b"wss"),
     ):
-        assert next_hop(spoken_as(parse_uri(uri), b"tcp"), served).transport == transport
+        assert (
+            next_hop(with_default_transport(parse_uri(uri), b"tcp"), served).transport == transport
+        )
 
 
 @pytest.mark.parametrize(
@@ -134,7 +136,7 @@ def test_unsupported_transport_raises_locate_error(uri, served):
 def test_ip_literal_needs_no_dns_query(host, port, hostport):
     located, asked = search(NextHop(host, port, b""), {})
     assert (found(located), asked) == ([hostport], [])
-    address = literal(host, port)
+    address = literal_address(host, port)
     assert address is not None
     assert address.hostport == hostport
 
@@ -154,9 +156,9 @@ def test_ip_literal_needs_no_dns_query(host, port, hostport):
     ],
 )
 def test_non_unicast_address_is_neither_used_nor_resolved(host):
-    assert literal(host, 0) is None
+    assert literal_address(host, 0) is None
     located, asked = search(NextHop(host, 5060, b""), {})
-    assert (located, asked) == (Located((), "not a host name"), [])
+    assert (located, asked) == (NextHopResult((), "not a host name"), [])
 
 
 def test_explicit_port_skips_naptr_and_srv():
@@ -164,7 +166,7 @@ def test_explicit_port_skips_naptr_and_srv():
     zone = {(b"7.example.com", "A"): a(nobody, b"192.0.2.1", b"192.0.2.2", b"192.0.2.1")}
     located, asked = search(NextHop(b"7.Example.COM.", 5070, b""), zone, families=(4,))
     assert found(located) == [b"192.0.2.1:5070", b"192.0.2.2:5070"]
-    assert asked == [Query(b"7.example.com", "A")]
+    assert asked == [DnsQuery(b"7.example.com", "A")]
 
 
 def test_without_naptr_and_srv_address_records_are_used_with_5060():
@@ -179,7 +181,7 @@ def test_without_naptr_and_srv_address_records_are_used_with_5060():
 def test_a_transport_skips_naptr():
     zone = {(b"example.com", "A"): a(b"192.0.2.1")}
     _, asked = search(NextHop(b"example.com", 0, b"udp"), zone, families=(4,))
-    assert asked == [Query(b"_sip._udp.example.com", "SRV"), Query(b"example.com", "A")]
+    assert asked == [DnsQuery(b"_sip._udp.example.com", "SRV"), DnsQuery(b"example.com", "A")]
     by_tls, _ = search(NextHop(b"example.com", 0, b"tls"), zone, families=(4,))
     assert found(by_tls) == [b"192.0.2.1:5061"]
 
@@ -203,7 +205,7 @@ def test_naptr_selects_srv_name():
     }
     located, asked = search(NextHop(b"example.com", 0, b""), zone, families=(4,))
     assert found(located) == [b"192.0.2.7:5090"]
-    assert asked[1] == Query(b"first.example.com", "SRV")
+    assert asked[1] == DnsQuery(b"first.example.com", "SRV")
 
 
 @pytest.mark.parametrize("answer", [FAILED, DnsAnswer(NAPTRS[:1], 60)])
@@ -221,15 +223,15 @@ def test_domain_that_declines_udp_is_reached_over_tcp():
         (b"example.com", "A"): a(b"192.0.2.1"),
     }
     hop = NextHop(b"example.com", 0, b"")
-    declined = Located((), "the domain offers no SIP over UDP")
-    silent = Located((), "DNS timeout")
+    declined = NextHopResult((), "the domain offers no SIP over UDP")
+    silent = NextHopResult((), "DNS timeout")
     refusal = zone[b"_sip._udp.example.com", "SRV"]
     for by_tcp, located in ((DnsAnswer(), declined), (refusal, declined), (FAILED, silent)):
         zone[b"_sip._tcp.example.com", "SRV"] = by_tcp
         assert search(hop, zone, transports=(UDP, TCP))[0] == located
     zone[b"_sip._tcp.example.com", "SRV"] = DnsAnswer((Srv(0, 0, 5070, b"example.com"),), 60)
     (target,) = search(hop, zone, transports=(UDP, TCP))[0].targets
-    assert target.reach == b"192.0.2.1:5070;transport=tcp"
+    assert target.uri_target == b"192.0.2.1:5070;transport=tcp"
 
 
 def test_srv_failover_order_with_ports():
@@ -338,7 +340,7 @@ def test_srv_order_is_permutation_sorted_by_priority(records, draws):
 )
 def test_cache_keeps_results_for_their_ttl(answer, seconds):
     cache = DnsCache(max_ttl=300)
-    query = Query(b"example.com", "A")
+    query = DnsQuery(b"example.com", "A")
     cache.put(query, a(b"192.0.2.9"), 999.0)  # an older result, replaced below
     cache.put(query, answer, 1_000.0)
     if seconds:
@@ -350,15 +352,15 @@ def test_cache_keeps_results_for_their_ttl(answer, seconds):
 def test_cache_size_is_limited():
     cache = DnsCache(capacity=3)
     for number in range(10):
-        cache.put(Query(b"h%d" % number, "A"), a(b"192.0.2.1"), 0.0)
+        cache.put(DnsQuery(b"h%d" % number, "A"), a(b"192.0.2.1"), 0.0)
     assert len(cache) == 3
-    assert cache.get(Query(b"h6", "A"), 1.0) is None
-    assert cache.get(Query(b"h7", "A"), 1.0) is not None
-    cache.put(Query(b"h7", "A"), DnsAnswer(), 1.0)
-    assert cache.get(Query(b"h7", "A"), 2.0) == DnsAnswer()
+    assert cache.get(DnsQuery(b"h6", "A"), 1.0) is None
+    assert cache.get(DnsQuery(b"h7", "A"), 1.0) is not None
+    cache.put(DnsQuery(b"h7", "A"), DnsAnswer(), 1.0)
+    assert cache.get(DnsQuery(b"h7", "A"), 2.0) == DnsAnswer()
     assert len(cache) == 3
     none = DnsCache(capacity=0)
-    none.put(Query(b"h", "A"), a(b"192.0.2.1"), 0.0)
+    none.put(DnsQuery(b"h", "A"), a(b"192.0.2.1"), 0.0)
     assert len(none) == 0
 
 
@@ -371,10 +373,10 @@ def test_naptr_chooses_among_supported_transports():
         60,
     )
     zone = {
-        Query(b"example.com", "NAPTR"): naptr,
-        Query(b"_sips._tcp.example.com", "SRV"): DnsAnswer((Srv(1, 1, 5061, b"a.test"),), 60),
-        Query(b"_sip._tcp.example.com", "SRV"): DnsAnswer((Srv(1, 1, 5060, b"a.test"),), 60),
-        Query(b"a.test", "A"): a(b"192.0.2.1"),
+        DnsQuery(b"example.com", "NAPTR"): naptr,
+        DnsQuery(b"_sips._tcp.example.com", "SRV"): DnsAnswer((Srv(1, 1, 5061, b"a.test"),), 60),
+        DnsQuery(b"_sip._tcp.example.com", "SRV"): DnsAnswer((Srv(1, 1, 5060, b"a.test"),), 60),
+        DnsQuery(b"a.test", "A"): a(b"192.0.2.1"),
     }
     hop = NextHop(b"example.com", 0, b"")
     by_tls, _ = search(hop, zone, families=(4,), transports=(UDP, TCP, TLS))
@@ -386,7 +388,10 @@ def test_naptr_chooses_among_supported_transports():
 
 
 def test_statically_listed_host_uses_requested_transport():
-    (found,) = listed_at(NextHop(b"trunk.test", 0, b"tls"), [b"192.0.2.7", b"no address"])
-    assert found.reach == b"192.0.2.7:5061;transport=tls"
+    (found,) = static_addresses(NextHop(b"trunk.test", 0, b"tls"), [b"192.0.2.7", b"no address"])
+    assert found.uri_target == b"192.0.2.7:5061;transport=tls"
     assert found.name == b"trunk.test"
-    assert listed_at(NextHop(b"trunk.test", 7, b""), [b"192.0.2.7"])[0].reach == b"192.0.2.7:7"
+    assert (
+        static_addresses(NextHop(b"trunk.test", 7, b""), [b"192.0.2.7"])[0].uri_target
+        == b"192.0.2.7:7"
+    )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.auth.nonce import Nonces, serial_of
+from proxy.features.auth.nonce import Nonces, nonce_serial
 
 SECRET = b"sixteen bytes or more"
 NOW = 1_700_000_000_000
@@ -16,38 +16,38 @@ def nonces(origin: int = 1, secret: bytes = SECRET, **options: int) -> Nonces:
 
 
 def test_nonce_verifies_only_with_same_secret():
-    made = nonces(1).make(NOW, REALM, 3, b"192.0.2.1")
+    made = nonces(1).generate(NOW, REALM, 3, b"192.0.2.1")
     assert len(made) == 44
     assert nonces(2).issued_ms(made, REALM, 3, b"192.0.2.9") == NOW
     assert nonces(1, SECRET + b"!").issued_ms(made, REALM, 3, b"192.0.2.1") == 0
 
 
 def test_nonces_are_unique():
-    made = {nonces(origin).make(NOW, REALM, 3, b"") for origin in range(50)}
+    made = {nonces(origin).generate(NOW, REALM, 3, b"") for origin in range(50)}
     maker = nonces(1)
-    made |= {maker.make(NOW, REALM, 3, b"") for _ in range(50)}
+    made |= {maker.generate(NOW, REALM, 3, b"") for _ in range(50)}
     assert len(made) == 99
-    assert len({serial_of(each) for each in made}) == 99
+    assert len({nonce_serial(each) for each in made}) == 99
 
 
 def test_nonce_names_the_node_that_counts_its_uses():
     here, other = nonces(1, node=7), nonces(2, node=65_287)  # 0xff07
-    made = {here.make(NOW, REALM, 3, b"") for _ in range(50)}
-    assert len({serial_of(each) for each in made}) == 50
+    made = {here.generate(NOW, REALM, 3, b"") for _ in range(50)}
+    assert len({nonce_serial(each) for each in made}) == 50
     assert {each[12:16] for each in made} == {b"0007"}
-    assert all(serial_of(each) == int(each[12:28], 16) for each in made)
-    assert serial_of(b"0" * 44) == 1
+    assert all(nonce_serial(each) == int(each[12:28], 16) for each in made)
+    assert nonce_serial(b"0" * 44) == 1
     one = made.pop()
     assert other.issued_ms(one, REALM, 3, b"") == NOW
-    assert here.counts(one)
-    assert not other.counts(one)
-    assert not here.counts(other.make(NOW, REALM, 3, b""))
-    assert nonces().counts(one)
+    assert here.is_tracked_locally(one)
+    assert not other.is_tracked_locally(one)
+    assert not here.is_tracked_locally(other.generate(NOW, REALM, 3, b""))
+    assert nonces().is_tracked_locally(one)
 
 
 def test_nonce_is_bound_to_realm_algorithm_and_optionally_source():
     here = nonces(binds_source=True)
-    made = here.make(NOW, REALM, 3, b"192.0.2.1")
+    made = here.generate(NOW, REALM, 3, b"192.0.2.1")
     assert here.issued_ms(made, REALM, 3, b"192.0.2.1") == NOW
     for realm, algorithm, source in (
         (b"example.org", 3, b"192.0.2.1"),
@@ -60,7 +60,7 @@ def test_nonce_is_bound_to_realm_algorithm_and_optionally_source():
 
 def test_any_modified_character_invalidates_nonce():
     here = nonces()
-    made = here.make(NOW, REALM, 3, b"")
+    made = here.generate(NOW, REALM, 3, b"")
     for at in range(len(made)):
         for digit in b"0fAg\x00\xff":
             changed = made[:at] + bytes((digit,)) + made[at + 1 :]
@@ -86,13 +86,15 @@ def test_short_secret_is_rejected():
 def test_retransmission_hash_cannot_be_forged_without_secret():
     """A replay with the same hash as the original would count as a retransmission."""
     here, there = b"192.0.2.1:5060", b"192.0.2.2:5060"
-    twin = nonces(1).twin(b"REGISTER", here)
-    assert nonces(2).twin(b"REGISTER", here) == twin, "any worker has to know it again"
+    twin = nonces(1).retransmission_hash(b"REGISTER", here)
+    assert nonces(2).retransmission_hash(b"REGISTER", here) == twin, (
+        "any worker has to know it again"
+    )
     others = {
-        nonces(1, SECRET + b"!").twin(b"REGISTER", here),
-        nonces(1).twin(b"REGISTER", there),
-        nonces(1).twin(b"REGISTER ", here),
-        nonces(1).twin(b"REGISTER" + here, b""),
+        nonces(1, SECRET + b"!").retransmission_hash(b"REGISTER", here),
+        nonces(1).retransmission_hash(b"REGISTER", there),
+        nonces(1).retransmission_hash(b"REGISTER ", here),
+        nonces(1).retransmission_hash(b"REGISTER" + here, b""),
     }
     assert len(others) == 4
     assert twin not in others
@@ -102,8 +104,10 @@ def test_retransmission_hash_covers_every_byte():
     """Otherwise a replay with another Contact would pass as a retransmission."""
     here, data, source = nonces(), bytes(range(70)), b"192.0.2.1:5060"
     others = [data[:at] + b"\xff" + data[at + 1 :] for at in range(len(data))]
-    marks = {here.twin(each, source) for each in (data, *others)} | {
-        here.twin(data, b"192.0.2.1:5")
+    marks = {here.retransmission_hash(each, source) for each in (data, *others)} | {
+        here.retransmission_hash(data, b"192.0.2.1:5")
     }
     assert len(marks) == len(data) + 2
-    assert here.twin(bytes(data), source) == nonces().twin(data, source)
+    assert here.retransmission_hash(bytes(data), source) == nonces().retransmission_hash(
+        data, source
+    )

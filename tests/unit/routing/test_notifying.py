@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.blf.notify import FIRST, Notifying
+from proxy.features.blf.notify import LAST_INITIAL_NOTICE, NotifySender
 from proxy.registrar.binding import Binding
-from proxy.subscriptions.notification import Notice
-from proxy.subscriptions.subscriptions import EVENT, TAG, WATCHED, WATCHER
+from proxy.subscriptions.notification import Notification
+from proxy.subscriptions.subscriptions import (
+    EVENT_FIELD,
+    LOCAL_TAG_FIELD,
+    WATCHED_URI_FIELD,
+    WATCHER_URI_FIELD,
+)
 from tests.scenarios.flow import Flow
 
 
@@ -22,16 +27,16 @@ def tell(flow: Flow, number: int, left: int = 60, received: bytes = b"") -> list
     """Send Alice a NOTIFY about Bob and return the messages sent."""
     watcher, worker = Binding(b"sip:alice@192.0.2.1:5060", b"w", 1), flow.world.worker
     watcher.instance, watcher.received = b"w 1", received
-    names = {WATCHER: b"sip:alice@example.com", WATCHED: b"sip:bob@example.com"}
-    watcher.later = {EVENT: b"dialog", TAG: b"2", **names}
-    notice = Notice(b"bob@example.com", watcher, number, left, b"x")
-    Notifying(worker, worker.dialogs.subscriptions).send(notice.encode())
+    names = {WATCHER_URI_FIELD: b"sip:alice@example.com", WATCHED_URI_FIELD: b"sip:bob@example.com"}
+    watcher.extensions = {EVENT_FIELD: b"dialog", LOCAL_TAG_FIELD: b"2", **names}
+    notice = Notification(b"bob@example.com", watcher, number, left, b"x")
+    NotifySender(worker, worker.dialogs.subscriptions).send(notice.encode())
     return flow.describe(flow.world.collect())
 
 
 def test_notify_uses_current_connection_of_watcher(flow):
     flow.run(["connect alice"])
-    before = flow.phones["alice"].at.reach
+    before = flow.phones["alice"].at.uri_target
     flow.run(["connect alice", 'register alice headers="Allow: NOTIFY"'])
     assert tell(flow, 1, received=before)[0].startswith("alice <- NOTIFY")
 
@@ -41,11 +46,14 @@ def test_each_notify_is_a_new_transaction(flow):
     assert [tell(flow, number)[0][-2:] for number in (1, 2)] == ["#1", "#2"]
 
 
-@pytest.mark.parametrize(("number", "left"), [(FIRST, 60), (FIRST + 1, 60), (FIRST + 1, 0)])
+@pytest.mark.parametrize(
+    ("number", "left"),
+    [(LAST_INITIAL_NOTICE, 60), (LAST_INITIAL_NOTICE + 1, 60), (LAST_INITIAL_NOTICE + 1, 0)],
+)
 def test_first_notify_times_out_early_and_final_timeout_is_not_logged(flow, number, left):
     tell(flow, number, left)
     flow.run(["wait 10.1"])
-    assert bool(flow.run(["wait 30"])) == (number > FIRST)
+    assert bool(flow.run(["wait 30"])) == (number > LAST_INITIAL_NOTICE)
     assert [event for _, event, _ in flow.world.log.events] == [
         "NOTIFY to subscriber timed out"
     ] * bool(left)

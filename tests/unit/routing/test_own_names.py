@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from proxy.core.next_hop.locate import Located
-from proxy.core.next_hop.route_names import MOST_OPEN, Question
+from proxy.core.next_hop.locate import NextHopResult
+from proxy.core.next_hop.route_names import MAX_PENDING_LOOKUPS, RouteNameLookup
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 
@@ -56,7 +56,10 @@ def test_initial_request_with_preloaded_route(world, route, answer, waits):
 
 def test_name_is_resolved_with_port_and_transport_but_ip_is_not(world):
     asked = []
-    world.worker.resolve = lambda *question: (asked.append(question[:3]), question[3](Located(())))
+    world.worker.resolve = lambda *question: (
+        asked.append(question[:3]),
+        question[3](NextHopResult(())),
+    )
     for place in ("sip1.example.net:5070;transport=udp", "192.0.2.66"):
         route = f"Route: <sip:{place};lr>"
         world.deliver(
@@ -82,20 +85,21 @@ def test_dns_timeout_rejects_preloaded_route_after_two_seconds(world):
 
 
 def test_pending_route_lookups_are_limited(world, monkeypatch):
-    monkeypatch.setattr(Question, "open", 0)  # the count is shared by all test nodes
+    # the count is shared by all test nodes
+    monkeypatch.setattr(RouteNameLookup, "pending_count", 0)
     world.dns_waits = True
     alice = Telephone("alice", ALICE)
-    for number in range(MOST_OPEN + 1):
+    for number in range(MAX_PENDING_LOOKUPS + 1):
         message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OURS}")
         sent = [one.line for one in world.deliver(message, ALICE)]
-        assert sent == ["403 Preload Route denied"] * (number == MOST_OPEN)
+        assert sent == ["403 Preload Route denied"] * (number == MAX_PENDING_LOOKUPS)
     world.answer_dns()
-    assert len(world.collect()) == MOST_OPEN
+    assert len(world.collect()) == MAX_PENDING_LOOKUPS
 
 
 def test_completed_route_lookups_do_not_count_against_limit(world):
     alice = Telephone("alice", ALICE)
-    for _ in range(MOST_OPEN + 1):
+    for _ in range(MAX_PENDING_LOOKUPS + 1):
         message = alice.request("MESSAGE", "sip:bob@example.com", headers=f"Route: {OURS}")
         (sent,) = world.deliver(message, ALICE)
         assert (sent.to, sent.header("Route")) == (BOB, None)

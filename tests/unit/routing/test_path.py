@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from proxy.constants import STREAM_LISTENERS, TCP
-from proxy.core.local_names import Identity
+from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.core.local_names import ServerIdentity
 from proxy.registrar.binding import decode
-from proxy.shm.flows import Flows, FlowTable
-from proxy.sip.address import address_by
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.sip.address import address_with_transport
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
@@ -109,27 +109,29 @@ class Connected:
     def __init__(self, kit: PolicyKit) -> None:
         self.kit = kit
         self.flows = FlowTable.create(0, 7)
-        self.flows.begin()
+        self.flows.reset()
         self.connect(1)
         self.prepare()
 
     def connect(self, number: int) -> None:
         place = address("203.0.113.9:40001")
-        self.flow = self.flows.open(number, STREAM_LISTENERS, TCP, False, 0, place.sockaddr)
-        self.place = address_by(place, TCP, self.flow)
+        self.flow = self.flows.open(number, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
+        self.place = address_with_transport(place, TCP, self.flow)
 
     def prepare(self) -> None:
         worker = self.kit.world.worker
         here = address("192.0.2.100:5060")
-        worker.identity = Identity([here], (b"example.com",), (address_by(here, TCP),))
-        worker.flows = Flows([self.flows])
+        worker.identity = ServerIdentity(
+            [here], (b"example.com",), (address_with_transport(here, TCP),)
+        )
+        worker.flows = FlowTables([self.flows])
 
     def register(self) -> Sent:
         text = register(self.kit).message.data.partition(b"\r\nVia")[2].partition(b"\r\n")[2]
         data = b"REGISTER sip:alice@example.com SIP/2.0\r\n"
         data += b"Via: SIP/2.0/TCP 10.0.0.7;branch=z9hG4bK%x" % self.flow
         data += b"\r\n" + text.partition(b"\r\nMax")[2]
-        (sent,) = self.kit.world.deliver(data, self.place, STREAM_LISTENERS)
+        (sent,) = self.kit.world.deliver(data, self.place, FIRST_STREAM_LISTENER)
         return sent
 
 
@@ -137,20 +139,20 @@ def test_closed_connection_yields_430(kit: PolicyKit) -> None:
     """The registrar is told that the flow has failed (RFC 5626 §5.3)."""
     phone = Connected(kit)
     sent = phone.register()
-    assert not phone.flows.is_bound(phone.flow)
+    assert not phone.flows.has_registration(phone.flow)
     kit.answer(sent, 200)
-    assert phone.flows.is_bound(phone.flow)  # so it is not closed as unused
+    assert phone.flows.has_registration(phone.flow)  # so it is not closed as unused
     ((_, payload),) = kit.world.worker.registrar.table.scan(0, 9)[0]
     assert decode(payload)[0].socket == b"192.0.2.100:5060;transport=tcp"
     path = sent.header("Path")
     assert path is not None
     (invite,) = call(kit, path)
     assert invite.to.flow == phone.flow
-    assert [each.number for each in phone.flows.flows()] == [phone.flow]
+    assert [each.number for each in phone.flows.open_flows()] == [phone.flow]
     kit.world.unreachable.add(invite.to)  # the failure is detected on writing
     assert call(kit, path)[-1].line == "430 Flow Failed"
     phone.flows.close(1)
-    assert phone.flows.flows() == []
+    assert phone.flows.open_flows() == []
     kit.world.unreachable.clear()
     assert call(kit, path)[-1].line == "430 Flow Failed"
 

@@ -1,4 +1,4 @@
-"""Tests for async policy operations: each completes once, or as `LATE`, for one policy."""
+"""Tests for async policy operations: each completes once, or as `TIMED_OUT`, for one policy."""
 
 from __future__ import annotations
 
@@ -13,38 +13,38 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.constants import INTERNAL_LISTENER
-from proxy.core.pending import LATE, Pending, rounded
+from proxy.core.pending import TIMED_OUT, Pending, round_timeout
 from proxy.core.request import Outcome
 from proxy.features.lookups.http_lookup import (
     ANSWERED,
     FAILURES,
     TOO_LARGE,
-    HttpAnswer,
-    HttpQuestion,
-    Lookups,
-    check_question,
-    encode_answer,
+    HttpLookupClient,
+    HttpLookupRequest,
+    HttpResult,
+    encode_http_result,
+    validate_http_request,
 )
 from proxy.features.lookups.sql_query import (
-    SqlAnswer,
-    SqlChanging,
+    PendingSqlChange,
     SqlQueries,
-    answer_of,
+    SqlResult,
     decode_query,
     encode_change,
     encode_query,
+    to_sql_result,
 )
 from proxy.limits import bounds
 from proxy.limits.bounds import (
-    SQL_ROWS,
-    SQL_SECONDS,
+    MAX_SQL_PARAMS,
+    MAX_SQL_ROWS,
+    SQL_PARAM_BYTES,
     SQL_STATEMENT_BYTES,
-    SQL_VALUE_BYTES,
-    SQL_VALUES,
+    SQL_TIMEOUT_SECONDS,
 )
-from proxy.storage.queries import Fields, Status
+from proxy.storage.queries import Fields, QueryStatus
 from tests.scenarios.world import World, address
-from tests.unit.routing.bench import occupy
+from tests.unit.routing.bench import fill_pending_slots
 from tests.unit.routing.test_policy_faults import raises
 from workers.runtime.storage_client import StorageResult
 from workers.testing.policy_kit import PolicyKit
@@ -61,7 +61,7 @@ def invite(number: int) -> bytes:
     )
 
 
-class Asking:
+class AwaitingPolicy:
     """A policy that awaits a `Pending` and replies according to its result."""
 
     def __init__(self) -> None:
@@ -76,9 +76,9 @@ class Asking:
         request.reply(486 if self.told[-1] else 503)
 
 
-def world_of(tmp_path: Path) -> tuple[World, Asking]:
-    policy = Asking()
-    return World(tmp_path, policy=policy, capacity=2 * bounds.PENDINGS), policy
+def world_of(tmp_path: Path) -> tuple[World, AwaitingPolicy]:
+    policy = AwaitingPolicy()
+    return World(tmp_path, policy=policy, capacity=2 * bounds.MAX_PENDING_LOOKUPS), policy
 
 
 def test_result_resumes_the_policy(tmp_path):
@@ -87,13 +87,13 @@ def test_result_resumes_the_policy(tmp_path):
     assert trying.message.status == 100
     (again,) = world.deliver(invite(1), PHONE)
     assert again.data == trying.data, "a repeated request is not asked about again"
-    assert world.worker.pendings.open == 1
+    assert world.worker.pendings.count == 1
     policy.asked[0].finish("found")
     policy.asked[0].finish("too late to matter")
     (answer,) = world.collect()
     assert answer.message.status == 486
     assert policy.told == ["found"]
-    assert world.worker.pendings.open == 0
+    assert world.worker.pendings.count == 0
     assert {sent.message.status for sent in world.wait(10)} == {486}, "again, for want of an ACK"
     assert world.count("sipherd:pendings_late") == 0
 
@@ -103,8 +103,8 @@ def test_timeout_resumes_policy_with_late(tmp_path):
     world.deliver(invite(1), PHONE)
     (answer,) = world.wait(2.0)
     assert answer.message.status == 503
-    assert policy.told == [LATE]
-    assert world.worker.pendings.open == 0
+    assert policy.told == [TIMED_OUT]
+    assert world.worker.pendings.count == 0
     assert world.count("sipherd:pendings_late") == 1
 
 
@@ -122,11 +122,11 @@ def test_result_may_arrive_before_await(tmp_path):
 @pytest.mark.compiled  # reaching the limit is slow in plain Python
 def test_operations_over_limit_are_late_immediately(tmp_path):
     world, policy = world_of(tmp_path)
-    for number in range(bounds.PENDINGS):
+    for number in range(bounds.MAX_PENDING_LOOKUPS):
         world.deliver(invite(number), PHONE)
-    (answer,) = world.deliver(invite(bounds.PENDINGS), PHONE)
+    (answer,) = world.deliver(invite(bounds.MAX_PENDING_LOOKUPS), PHONE)
     assert answer.message.status == 503
-    assert policy.told == [LATE]
+    assert policy.told == [TIMED_OUT]
     assert world.count("sipherd:pendings_refused") == 1
 
 
@@ -150,7 +150,7 @@ def test_two_policies_cannot_await_same_pending(tmp_path):
     shared = Pending()
 
     async def policy(request: Request) -> None:
-        if not shared.under_way:
+        if not shared.in_progress:
             request.worker.pendings.begin(shared, 2.0, request.worker.now)
         await shared
         request.reply(486)
@@ -162,9 +162,13 @@ def test_two_policies_cannot_await_same_pending(tmp_path):
 
 
 def test_timeouts_are_rounded_to_few_distinct_values():
-    assert {rounded(n / 100) for n in range(1, 1001)} == {n / 10 for n in range(1, 101)}
-    assert (rounded(-1.0), rounded(10.4), rounded(1e9)) == (0.1, 10.0, bounds.PENDING_SECONDS)
-    assert rounded(20.9) == 21.0
+    assert {round_timeout(n / 100) for n in range(1, 1001)} == {n / 10 for n in range(1, 101)}
+    assert (round_timeout(-1.0), round_timeout(10.4), round_timeout(1e9)) == (
+        0.1,
+        10.0,
+        bounds.MAX_LOOKUP_SECONDS,
+    )
+    assert round_timeout(20.9) == 21.0
 
 
 def test_internal_messages_reach_their_handler(tmp_path):
@@ -185,20 +189,20 @@ URL = "http://192.0.2.80/route?to=bob"
 LONGEST = "https://x/".ljust(bounds.URI_BYTES, "y")
 
 
-class AskingTheWeb:
+class HttpGetScenario:
     """A test node whose policy calls `http_get`, with the queries it has put into the ring."""
 
     def __init__(self, folder: Path, has_room: bool = True) -> None:
-        self.answers: list[HttpAnswer] = []
-        self.questions: list[HttpQuestion] = []
+        self.answers: list[HttpResult] = []
+        self.questions: list[HttpLookupRequest] = []
         self.world = World(folder, policy=self.policy)
         worker = self.world.worker
-        self.lookups = Lookups(3, 7 << 32, self.take, worker.pendings, worker.counters)
-        worker.features[Lookups] = self.lookups
+        self.lookups = HttpLookupClient(3, 7 << 32, self.take, worker.pendings, worker.counters)
+        worker.features[HttpLookupClient] = self.lookups
         self.has_room = has_room
 
     def take(self, data: bytes) -> bool:
-        self.questions.append(HttpQuestion.decode(data))
+        self.questions.append(HttpLookupRequest.decode(data))
         return self.has_room
 
     async def policy(self, request: Request) -> None:
@@ -207,77 +211,77 @@ class AskingTheWeb:
 
 
 def test_http_get_returns_matching_result_once(tmp_path):
-    asking = AskingTheWeb(tmp_path)
+    asking = HttpGetScenario(tmp_path)
     asking.world.deliver(invite(1), PHONE)
     (question,) = asking.questions
-    assert question == HttpQuestion((7 << 32) + 1, 3, 500, URL)
-    asking.lookups.answered(encode_answer(question.number + 1, 200, ANSWERED, b"not ours"))
+    assert question == HttpLookupRequest((7 << 32) + 1, 3, 500, URL)
+    asking.lookups.on_result(encode_http_result(question.number + 1, 200, ANSWERED, b"not ours"))
     assert asking.answers == []
     for body in (b'{"x": 1}', b"again"):
-        asking.lookups.answered(encode_answer(question.number, 200, ANSWERED, body))
+        asking.lookups.on_result(encode_http_result(question.number, 200, ANSWERED, body))
     (answer,) = asking.answers
     assert (answer.ok, answer.json(), answer.failure) == (True, {"x": 1}, "")
     assert [sent.line for sent in asking.world.collect()] == ["486 Busy Here"]
-    assert (asking.lookups.open, asking.world.worker.pendings.open) == ({}, 0)
+    assert (asking.lookups.pending, asking.world.worker.pendings.count) == ({}, 0)
     asking.world.wait(1)  # past the query's deadline
     assert asking.world.count("sipherd:lookups") == 1
     assert asking.world.count("sipherd:lookup_failures") == 0
 
 
-class TellingTheWeb(AskingTheWeb):
+class HttpPostScenario(HttpGetScenario):
     async def policy(self, request: Request) -> None:
         await request.http_post(URL, "a,b", timeout=0.25, content_type="text/csv")
 
 
 def test_http_post_passes_body_content_type_and_timeout(tmp_path):
-    asking = TellingTheWeb(tmp_path)
+    asking = HttpPostScenario(tmp_path)
     asking.world.deliver(invite(1), PHONE)
-    assert asking.questions == [HttpQuestion((7 << 32) + 1, 3, 250, URL, "text/csv", b"a,b")]
+    assert asking.questions == [HttpLookupRequest((7 << 32) + 1, 3, 250, URL, "text/csv", b"a,b")]
 
 
 def test_timeout_is_rounded_to_milliseconds_and_never_zero(tmp_path):
-    asking = AskingTheWeb(tmp_path)
+    asking = HttpGetScenario(tmp_path)
     for seconds in (1.001, 0.0001):
-        asking.lookups.ask(URL, None, "", seconds, asking.world.now)
+        asking.lookups.start_lookup(URL, None, "", seconds, asking.world.now)
     assert [each.milliseconds for each in asking.questions] == [1_001, 1]
-    assert rounded(bounds.PENDING_SECONDS + 1) == bounds.PENDING_SECONDS
+    assert round_timeout(bounds.MAX_LOOKUP_SECONDS + 1) == bounds.MAX_LOOKUP_SECONDS
 
 
 def test_timed_out_lookup_is_discarded(tmp_path):
-    asking = AskingTheWeb(tmp_path)
+    asking = HttpGetScenario(tmp_path)
     asking.world.deliver(invite(1), PHONE)
     asking.world.wait(0.4)
     assert asking.answers == []
     asking.world.wait(0.2)
-    assert asking.answers == [HttpAnswer(failure="no answer in time")]
-    assert asking.lookups.open == {}
+    assert asking.answers == [HttpResult(failure="no answer in time")]
+    assert asking.lookups.pending == {}
     assert asking.world.count("sipherd:lookup_failures") == 1
-    asking.lookups.answered(encode_answer(asking.questions[0].number, 200, ANSWERED))
+    asking.lookups.on_result(encode_http_result(asking.questions[0].number, 200, ANSWERED))
 
 
 @pytest.mark.parametrize("what_is_full", ["the ring", "those who wait"])
 def test_lookup_fails_immediately_when_queue_is_full(tmp_path, what_is_full):
-    asking = AskingTheWeb(tmp_path, has_room=what_is_full != "the ring")
+    asking = HttpGetScenario(tmp_path, has_room=what_is_full != "the ring")
     pendings = asking.world.worker.pendings
     if asking.has_room:
-        occupy(pendings)
-    before = pendings.open
+        fill_pending_slots(pendings)
+    before = pendings.count
     asking.world.deliver(invite(1), PHONE)
-    assert asking.answers == [HttpAnswer(failure="too many questions are open")]
-    assert (asking.lookups.open, pendings.open) == ({}, before)
+    assert asking.answers == [HttpResult(failure="too many questions are open")]
+    assert (asking.lookups.pending, pendings.count) == ({}, before)
     assert asking.world.count("sipherd:pendings_refused") == asking.has_room
     assert asking.world.count("sipherd:lookup_failures") == 1
 
 
 @pytest.mark.parametrize(("status", "ok"), [(199, False), (299, True), (300, False)])
 def test_only_2xx_http_status_is_ok(status, ok):
-    assert HttpAnswer(status).ok is ok
+    assert HttpResult(status).ok is ok
 
 
 def test_lookup_failure_has_a_description(tmp_path):
-    asking = AskingTheWeb(tmp_path)
+    asking = HttpGetScenario(tmp_path)
     asking.world.deliver(invite(1), PHONE)
-    asking.lookups.answered(encode_answer(asking.questions[0].number, 0, TOO_LARGE))
+    asking.lookups.on_result(encode_http_result(asking.questions[0].number, 0, TOO_LARGE))
     (answer,) = asking.answers
     assert (answer.ok, answer.failure) == (False, FAILURES[TOO_LARGE])
     assert answer.json("nothing") == "nothing"
@@ -285,11 +289,11 @@ def test_lookup_failure_has_a_description(tmp_path):
 
 def test_http_query_encoding_round_trip():
     for question in (
-        HttpQuestion(1, 2, 3, URL),
-        HttpQuestion(2**64 - 1, 63, 2**32 - 1, URL, "text/plain", b""),
-        HttpQuestion(1, 2, 3, URL, "application/json", b"\0\xff" * 100),
+        HttpLookupRequest(1, 2, 3, URL),
+        HttpLookupRequest(2**64 - 1, 63, 2**32 - 1, URL, "text/plain", b""),
+        HttpLookupRequest(1, 2, 3, URL, "application/json", b"\0\xff" * 100),
     ):
-        assert HttpQuestion.decode(question.encode()) == question
+        assert HttpLookupRequest.decode(question.encode()) == question
 
 
 @pytest.mark.parametrize(
@@ -299,16 +303,16 @@ def test_http_query_encoding_round_trip():
         ("http://x/ y", None, ""),
         ("http://x/\r\nHost: y", None, ""),
         (LONGEST + "y", None, ""),
-        ("http://x/", b"x" * (bounds.HTTP_QUESTION_BYTES + 1), "text/plain"),
+        ("http://x/", b"x" * (bounds.HTTP_REQUEST_BODY_BYTES + 1), "text/plain"),
         ("http://x/", b"", "text/plain\r\nX: y"),
         ("http://x/", b"", "x" * 129),
         ("http://ü/", None, ""),
     ],
 )
 def test_invalid_http_query_raises_value_error(url, body, kind):
-    check_question(LONGEST, b"x" * bounds.HTTP_QUESTION_BYTES, "x" * 128)
+    validate_http_request(LONGEST, b"x" * bounds.HTTP_REQUEST_BODY_BYTES, "x" * 128)
     with pytest.raises(ValueError, match=r"not an http|must not exceed|at most|content type"):
-        check_question(url, body, kind)
+        validate_http_request(url, body, kind)
 
 
 # -- SQL queries from a policy: allowed statements, encoding and results --
@@ -451,30 +455,30 @@ def test_insert_replace_update_and_delete_are_accepted(verb):
 
 def test_write_that_fails_after_timeout_counts_as_one_failure(tmp_path):
     world = World(tmp_path)
-    change = SqlChanging(world.worker.counters)
+    change = PendingSqlChange(world.worker.counters)
     world.worker.pendings.begin(change, 1, world.now)
     world.wait(2)
-    change.finish(StorageResult(Status.FAILED, []))
+    change.finish(StorageResult(QueryStatus.FAILED, []))
     assert change.outcome().failure == "no answer in time"
     assert world.count("sipherd:sql_query_failures") == 1
 
 
 def test_number_of_query_parameters_is_limited():
-    for count in (SQL_VALUES, SQL_VALUES + 1):
+    for count in (MAX_SQL_PARAMS, MAX_SQL_PARAMS + 1):
         values = {f"a{n}": n for n in range(count)}
         statement = "SELECT " + ", ".join(f":{name}" for name in values)
-        if count == SQL_VALUES:
+        if count == MAX_SQL_PARAMS:
             encode_query(statement, values, 1.0)
-    with pytest.raises(ValueError, match=f"characters and {SQL_VALUES} values"):
+    with pytest.raises(ValueError, match=f"characters and {MAX_SQL_PARAMS} values"):
         encode_query(statement, values, 1.0)
 
 
 def test_oversized_value_or_invalid_timeout_is_rejected():
     statement = "SELECT :a".ljust(SQL_STATEMENT_BYTES)
-    encode_query(statement, {"a": b"x" * SQL_VALUE_BYTES}, SQL_SECONDS)
+    encode_query(statement, {"a": b"x" * SQL_PARAM_BYTES}, SQL_TIMEOUT_SECONDS)
     with pytest.raises(ValueError, match="must not exceed"):
-        encode_query("SELECT :a", {"a": b"x" * (SQL_VALUE_BYTES + 1)}, 1.0)
-    for seconds in (0, -1, SQL_SECONDS + 1, float("nan")):
+        encode_query("SELECT :a", {"a": b"x" * (SQL_PARAM_BYTES + 1)}, 1.0)
+    for seconds in (0, -1, SQL_TIMEOUT_SECONDS + 1, float("nan")):
         with pytest.raises(ValueError, match="timeout must be"):
             encode_query("SELECT 1", {}, seconds)
 
@@ -512,17 +516,22 @@ def test_malformed_encoded_query_is_rejected(fields):
 
 def test_storage_result_is_converted_to_sql_result():
     rows: list[Fields] = [[b"a", b"b"], [b"1", None], [b"2", b"x"]]
-    answer = answer_of(StorageResult(Status.ANSWERED, rows))
-    assert answer == SqlAnswer([{"a": b"1", "b": None}, {"a": b"2", "b": b"x"}])
+    answer = to_sql_result(StorageResult(QueryStatus.ANSWERED, rows))
+    assert answer == SqlResult([{"a": b"1", "b": None}, {"a": b"2", "b": b"x"}])
     assert answer.ok
     assert answer.first == {"a": b"1", "b": None}
-    empty = answer_of(StorageResult(Status.ANSWERED, []))
+    empty = to_sql_result(StorageResult(QueryStatus.ANSWERED, []))
     assert (empty.ok, empty.first) == (True, {})
-    for status in (Status.UNAVAILABLE, Status.FAILED, Status.TOO_LARGE, Status.TOO_MANY):
-        failed = answer_of(StorageResult(status, []))
+    for status in (
+        QueryStatus.UNAVAILABLE,
+        QueryStatus.FAILED,
+        QueryStatus.TOO_LARGE,
+        QueryStatus.TOO_MANY,
+    ):
+        failed = to_sql_result(StorageResult(status, []))
         assert not failed.ok
         assert failed.first == {}
-    assert answer_of(LATE).failure == "no answer in time"
+    assert to_sql_result(TIMED_OUT).failure == "no answer in time"
 
 
 def test_too_many_rows_fail_the_query(kit):
@@ -535,7 +544,7 @@ def test_too_many_rows_fail_the_query(kit):
     )
     (sent,) = office.request("OPTIONS", "sip:1@example.com")
     assert sent.line == "200 3 "
-    rows = ",".join(f"('{n}', NULL, 0)" for n in range(SQL_ROWS))
+    rows = ",".join(f"('{n}', NULL, 0)" for n in range(MAX_SQL_ROWS))
     office.database.script(f"INSERT INTO routes VALUES {rows}")
     (sent,) = office.request("OPTIONS", "sip:1@example.com")
     assert sent.line == "200 0 the answer is too large"

@@ -100,7 +100,7 @@ def test_caller_with_expired_registration_is_treated_as_external(kit):
     assert pick_up(kit, "sip:carol@example.com", password="secret")[-1] == f"{CAROL} 180 Ringing"
 
 
-def take_from_outside(kit: PolicyKit) -> tuple[Sent, Sent]:
+def pick_up_external_call(kit: PolicyKit) -> tuple[Sent, Sent]:
     """Pick up an external call as Carol; return the 180 and the INVITE that Carol receives."""
     own = {"caller": "sip:carol@example.com", "source": CAROL, "password": "secret"}
     own["headers"] = {"Record-Route": "<sip:192.0.2.3;lr>, <sip:10.0.0.3;lr>"}
@@ -111,7 +111,7 @@ def take_from_outside(kit: PolicyKit) -> tuple[Sent, Sent]:
 
 def test_external_call_is_forked_to_picking_phone_with_replaces(kit):
     first = ring(kit, CARRIER, "sip:+4930@carrier.example")
-    ringing, invite = take_from_outside(kit)
+    ringing, invite = pick_up_external_call(kit)
     assert (ringing.to.hostport, ringing.message.status) == (CAROL.encode(), 180)
     assert ringing.header("Contact") == "<sip:*8bob@192.0.2.100:5060>"
     assert ringing.message.values(RECORD_ROUTE) == [b"<sip:192.0.2.3;lr>", b"<sip:10.0.0.3;lr>"]
@@ -173,7 +173,7 @@ def test_anonymous_pickup_is_authorized_by_credentials(kit, user, taken):
 
 def test_phone_without_replaces_support_gets_480(kit):
     ring(kit, CARRIER, "sip:+4930@carrier.example")
-    _, invite = take_from_outside(kit)
+    _, invite = pick_up_external_call(kit)
     kit.answer(invite, 420)
     assert [str(each) for each in kit.advance(5.1)] == [f"{CAROL} 480 Temporarily Unavailable"]
 
@@ -230,7 +230,9 @@ def test_rerouted_call_is_picked_up_from_its_new_callee(kit):
 
 def test_large_dialog_table_is_scanned_in_batches(kit, monkeypatch):
     """Other calls are processed between the batches."""
-    monkeypatch.setattr(call_pickup, "RECORDS", max(1, kit.world.dialog_table.bucket_mask // 400))
+    monkeypatch.setattr(
+        call_pickup, "SCAN_BATCH_RECORDS", max(1, kit.world.dialog_table.bucket_mask // 400)
+    )
     ring(kit)
     sent = pick_up(kit, "sip:carol@example.com", password="secret")
     assert f"{ALICE} INVITE sip:alice@{ALICE}" not in sent

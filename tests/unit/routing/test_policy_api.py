@@ -12,9 +12,9 @@ from proxy.constants import TLS, UDP
 from proxy.errors import ConfigError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.limits import bounds
-from proxy.sip.address import address_by
-from tests.unit.gateways.test_logins import by_callee
-from tests.unit.routing.bench import occupy, with_policy
+from proxy.sip.address import address_with_transport
+from tests.unit.gateways.test_logins import callee_sends
+from tests.unit.routing.bench import fill_pending_slots, with_policy
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit, as_datagram
 
@@ -123,8 +123,8 @@ def test_core_headers_cannot_be_added_or_removed(kit: Make, name: str) -> None:
 
 @pytest.mark.parametrize(("more", "sent"), [(0, "INVITE"), (1, "500")])
 def test_added_headers_are_limited_in_number_and_size(kit: Make, more: int, sent: str) -> None:
-    half = bounds.CHANGED_BYTES // 2 - len("X: \r\n")
-    for sizes in ([1] * (bounds.CHANGED_LINES + more), [half, half + more]):
+    half = bounds.ADDED_HEADERS_BYTES // 2 - len("X: \r\n")
+    for sizes in ([1] * (bounds.MAX_ADDED_HEADERS + more), [half, half + more]):
         office = kit(f"for size in {sizes}:\n    request.add_header('X', '\\t' * size)\n{TO_BOB}")
         assert one(office.receive(INVITE), sent)
 
@@ -188,7 +188,7 @@ def test_in_dialog_requests_use_from_and_to_known_to_each_party(kit: Make) -> No
     office = kit(f"if request.in_dialog:\n    request.relay()\nelse:\n{renamed}")
     invite = one(office.answer(one(office.receive(INVITE), "INVITE"), 404), "INVITE")
     ack = one(office.follow_up(one(office.answer(invite, 200), "200"), "ACK"), "ACK").message
-    bye = one(by_callee(office, invite, "BYE", 1), "BYE")
+    bye = one(callee_sends(office, invite, "BYE", 1), "BYE")
     names = [(each.from_addr.uri, each.to_addr.uri) for each in (ack, bye.message)]
     assert names == [
         (b"sip:+4930@example.com", b"sip:bob@intern.example.com"),
@@ -295,7 +295,7 @@ def test_ringing_branch_is_cancelled_on_timeout(kit: Make) -> None:
     ]
     assert lines(office.answer(invite, 487)) == ["192.0.2.2:5060 ACK sip:bob@192.0.2.2"]
     office.advance(400)
-    assert office.world.left() == (0, 0, 0)
+    assert office.world.remaining_state() == (0, 0, 0)
 
 
 def test_unresponsive_phone_does_not_delay_next_relay(kit: Make) -> None:
@@ -304,7 +304,7 @@ def test_unresponsive_phone_does_not_delay_next_relay(kit: Make) -> None:
     (voicemail,) = [each for each in office.advance(20.1) if "voicemail" in each.line]
     assert one(office.answer(voicemail, 480), "480")
     office.advance(400)
-    assert office.world.left() == (0, 0, 0)
+    assert office.world.remaining_state() == (0, 0, 0)
 
 
 def test_2xx_from_cancelled_branch_wins_the_call(kit: Make) -> None:
@@ -321,7 +321,7 @@ def test_2xx_from_cancelled_branch_wins_the_call(kit: Make) -> None:
 
 def test_relay_timeout_yields_408(kit: Make) -> None:
     office = kit("await request.relay([target_for(b'sip:bob@192.0.2.2')], timeout=5)\n")
-    office.world.worker.answer_time = 60  # the default when a relay has no timeout
+    office.world.worker.invite_timeout_s = 60  # the default when a relay has no timeout
     one(office.receive(INVITE), "INVITE")
     assert one(office.advance(5.1), "408")
 
@@ -397,7 +397,7 @@ def test_cancel_during_sleep_gets_487_immediately(kit: Make, has_relayed: bool) 
 def test_policy_may_continue_after_reply_or_drop(kit: Make, end: str, heard: list[int]) -> None:
     office = kit(f"request.{end}\nawait request.sleep(1)\nrequest.log('over')\n")
     assert [each.message.status for each in office.receive(INVITE)] == heard
-    assert office.world.left()[0] == 0
+    assert office.world.remaining_state()[0] == 0
     office.advance(1)
     assert office.log[-1].startswith("over")
 
@@ -405,7 +405,7 @@ def test_policy_may_continue_after_reply_or_drop(kit: Make, end: str, heard: lis
 def test_policy_may_drop_request_after_await(kit: Make) -> None:
     office = kit("await request.sleep(1)\nrequest.drop()\n")
     office.receive(INVITE)
-    assert (office.advance(1.1), office.world.left()[0]) == ([], 0)
+    assert (office.advance(1.1), office.world.remaining_state()[0]) == ([], 0)
 
 
 def test_request_values_persist_across_await(kit: Make) -> None:
@@ -434,8 +434,8 @@ def test_policy_with_too_many_awaits_is_stopped(kit: Make, work: str) -> None:
     sent = office.receive(INVITE) + office.advance(60)
     assert "192.0.2.1:5060 500 Server Internal Error" in lines(sent)
     assert office.count("sipherd:policy_errors") == 1
-    assert sum(each.line.startswith("INVITE") for each in sent) < 10 * bounds.POLICY_TURNS
-    assert len(office.web.asked + office.database.asked) in (0, bounds.POLICY_TURNS)
+    assert sum(each.line.startswith("INVITE") for each in sent) < 10 * bounds.MAX_POLICY_STEPS
+    assert len(office.web.asked + office.database.asked) in (0, bounds.MAX_POLICY_STEPS)
 
 
 # -- bodies ---------------------------------------------------------------------------------------
@@ -642,7 +642,7 @@ def test_response_timeout_fails_over_to_next_gateway(kit: Make) -> None:
     assert lines(office.answer(first, 180)) == ["192.0.2.50:5060 CANCEL sip:1@192.0.2.50"]
     assert lines(office.answer(second, 200)) == ["192.0.2.1:5060 200 Answer"]
     office.advance(400)
-    assert office.world.left() == (0, 0, 0)
+    assert office.world.remaining_state() == (0, 0, 0)
 
 
 def test_slow_dns_lookup_counts_against_response_timeout(kit: Make) -> None:
@@ -760,7 +760,7 @@ def test_delivered_message_is_not_sent_to_name_resolved_later(kit: Make) -> None
 
 def test_default_ring_timeout_applies_only_to_invite(kit: Make) -> None:
     office = kit(TO_BOB)
-    office.world.worker.answer_time = 3
+    office.world.worker.invite_timeout_s = 3
     message = one(office.request("MESSAGE", "sip:bob@example.com"), "MESSAGE")
     office.answer(one(office.receive(INVITE), "INVITE"), 180)
     assert one(office.advance(3.1), "CANCEL")
@@ -932,7 +932,7 @@ def test_address_entry_matches_transport_and_pattern(
     office.world.worker.features[AddressGroups].replace([row])
     source = address("192.0.2.1:5061")
     if transport == TLS:
-        source = address_by(source, TLS, 7, b"")
+        source = address_with_transport(source, TLS, 7, b"")
     (answer,) = office.world.deliver(as_datagram(INVITE), source)
     assert answer.line == f"299 {found}"
 
@@ -967,7 +967,7 @@ def test_peer_names_come_from_tls_certificate(
     kit: Make, names: bytes, shown: tuple[str, ...]
 ) -> None:
     office = kit("request.reply(299, f'{request.transport}: {request.peer_names}')\n")
-    source = address_by(address("192.0.2.1:5061"), TLS, 7, names)
+    source = address_with_transport(address("192.0.2.1:5061"), TLS, 7, names)
     (answer,) = office.world.deliver(as_datagram(INVITE), source)
     assert answer.line == f"299 tls: {shown}"
 
@@ -1019,7 +1019,7 @@ def test_call_joining_profile_after_last_relay_leaves_it(
 
 def test_await_gets_503_when_too_many_policies_are_suspended(kit: Make) -> None:
     office = kit("await request.sleep(1)\nrequest.reply(200)\n")
-    occupy(office.world.worker.pendings)
+    fill_pending_slots(office.world.worker.pendings)
     refused = one(office.receive(INVITE), "503")
     assert refused.header("Retry-After") == "5"
 

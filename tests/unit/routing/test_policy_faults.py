@@ -11,12 +11,17 @@ from typing import Any
 import pytest
 
 from proxy.api.request import Request
-from proxy.core.policy_errors import TRACE_CHARACTERS, PolicyFaults, is_told, place_of
+from proxy.core.policy_errors import (
+    TRACE_CHARACTERS,
+    PolicyErrors,
+    policy_error_location,
+    should_log_occurrence,
+)
 from proxy.features.gateways.failover import Gateways
 from proxy.features.lookups.sql_query import SqlQueries
 from proxy.features.policy_tools.ratelimit import Ratelimit
-from proxy.features.policy_tools.toolbox import Toolbox
-from proxy.limits.bounds import POLICY_FAULTS
+from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.limits.bounds import MAX_POLICY_ERROR_KINDS
 from proxy.registrar.lookup import target_for
 from proxy.shm.cluster_page import ClusterPage
 from tests.scenarios.world import World, address
@@ -210,21 +215,30 @@ def test_use_of_disabled_feature_is_explained_in_log(tmp_path: Path, call: str) 
     kit = told_of(tmp_path, call)
     worker = kit.world.worker
     worker.features[SqlQueries] = worker.features[Ratelimit] = worker.features[Gateways] = None
-    worker.features[Toolbox].bans = worker.features[Toolbox].figures = None
+    worker.features[PolicyServices].bans = worker.features[PolicyServices].custom_counters = None
     assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.status == 500
     assert LACKING[call] in kit.log[-1]
 
 
 def test_distinct_errors_beyond_limit_share_one_counter() -> None:
-    faults = PolicyFaults()
-    kinds = [type(f"Error{number}", (Exception,), {}) for number in range(POLICY_FAULTS + 9)]
-    assert [faults.note(kind())[0] for kind in kinds] == [1] * POLICY_FAULTS + [*range(1, 10)]
-    assert len(faults.times) == POLICY_FAULTS + 1
-    assert faults.note(kinds[0]())[0] == 2, "which has a place of its own"
+    faults = PolicyErrors()
+    kinds = [
+        type(f"Error{number}", (Exception,), {}) for number in range(MAX_POLICY_ERROR_KINDS + 9)
+    ]
+    assert [faults.record_error(kind())[0] for kind in kinds] == [1] * MAX_POLICY_ERROR_KINDS + [
+        *range(1, 10)
+    ]
+    assert len(faults.counts) == MAX_POLICY_ERROR_KINDS + 1
+    assert faults.record_error(kinds[0]())[0] == 2, "which has a place of its own"
 
 
 def test_repeated_error_is_logged_at_powers_of_ten() -> None:
-    assert [times for times in range(1, 2_001) if is_told(times)] == [1, 10, 100, 1_000]
+    assert [times for times in range(1, 2_001) if should_log_occurrence(times)] == [
+        1,
+        10,
+        100,
+        1_000,
+    ]
 
 
 DEEP = """
@@ -241,11 +255,11 @@ def test_error_is_identified_and_logged_by_its_last_frames() -> None:
     """The call depth does not matter, and the locals of the frames are released."""
     script, names = "x" * 900, {"__name__": "proxy_rules"}
     exec(compile(DEEP, script, "exec"), names)
-    faults, noted = PolicyFaults(), []
+    faults, noted = PolicyErrors(), []
     for depth, which in ((20, 0), (30, 0), (20, 1)):
         with pytest.raises(KeyError) as raised:
             names["down"](depth, which, "much")
-        noted.append((*faults.note(raised.value), place_of(raised.value)))
+        noted.append((*faults.record_error(raised.value), policy_error_location(raised.value)))
         assert raised.traceback[-1].locals == {}
     told = [(times, len(trace), trace[-16:], place) for times, trace, place in noted]
     assert told == [

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.api.password_source import rows_of
+from proxy.api.password_source import subscriber_rows
 from proxy.errors import ConfigError
-from proxy.features.auth.subscriber import pack
-from proxy.features.auth.user_queries import SubscriberQuestion
-from proxy.sip.digest import ha1s_of
+from proxy.features.auth.subscriber import pack_ha1s
+from proxy.features.auth.user_queries import SubscriberQuery
+from proxy.sip.digest import compute_all_ha1s
 from workers.settings.policy_script import load_policy
 from workers.testing.fake_worker import Sent
 from workers.testing.policy_kit import PolicyKit, credentials, md5
@@ -118,9 +118,9 @@ def test_replaced_script_is_kept_while_find_password_runs(tmp_path):
     log_in(kit, "alice")
     kit.advance(2.1)  # the request has already timed out
     kit.world.core.policy = load_policy(script).on_request
-    assert not kit.world.script.let_go()
+    assert not kit.world.script.release_if_idle()
     kit.advance(9)
-    assert kit.world.script.let_go()
+    assert kit.world.script.release_if_idle()
 
 
 def test_error_in_find_password_fails_only_that_lookup(kit):
@@ -137,8 +137,10 @@ def test_error_in_find_password_fails_only_that_lookup(kit):
 def test_username_with_domain_gets_all_hashes():
     names = b"alice", b"office", b"example.com"
     full = b"alice@example.com"
-    question = SubscriberQuestion(*names, use_domain=True, calculate_ha1=False, full_name=full)
-    assert question.encode(rows_of(question, "pw")) == pack(ha1s_of(full, b"office", b"pw"))
+    question = SubscriberQuery(*names, use_domain=True, calculate_ha1=False, full_name=full)
+    assert question.encode(subscriber_rows(question, "pw")) == pack_ha1s(
+        compute_all_ha1s(full, b"office", b"pw")
+    )
 
 
 @pytest.mark.parametrize(
@@ -146,17 +148,17 @@ def test_username_with_domain_gets_all_hashes():
     [
         (b"0x" + b"aB" * 16, [b"aB" * 16, None, None]),
         (b"0x" + b"a" * 64, [None, b"a" * 64, None]),
-        (b"0x" + b"a" * 33, [*ha1s_of(b"alice", b"example.com", b"0x" + b"a" * 33)]),
-        (b"p " * 128, [*ha1s_of(b"alice", b"example.com", b"p " * 128)]),
+        (b"0x" + b"a" * 33, [*compute_all_ha1s(b"alice", b"example.com", b"0x" + b"a" * 33)]),
+        (b"p " * 128, [*compute_all_ha1s(b"alice", b"example.com", b"p " * 128)]),
     ],
 )
 def test_ha1_is_stored_in_column_of_its_algorithm(password, hashes):
-    question = SubscriberQuestion(b"alice", b"example.com", use_domain=True, calculate_ha1=False)
-    assert rows_of(question, password)[0][3:6] == hashes
+    question = SubscriberQuery(b"alice", b"example.com", use_domain=True, calculate_ha1=False)
+    assert subscriber_rows(question, password)[0][3:6] == hashes
     with pytest.raises(ValueError, match="1 to 256 bytes"):
-        rows_of(question, b"p" * 257)
+        subscriber_rows(question, b"p" * 257)
     with pytest.raises(TypeError, match="a password must be str or bytes, not bytearray"):
-        rows_of(question, bytearray(password))
+        subscriber_rows(question, bytearray(password))
 
 
 def test_find_password_must_be_async(tmp_path):

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from proxy.features.gateways.failover import Gateways
-from proxy.features.gateways.health_check import Prober
+from proxy.features.gateways.health_check import GatewayProber
 from proxy.gateways import health
-from proxy.shm.gateway_table import DOWN, HEARD_AT, MISSES
+from proxy.shm.gateway_table import CONSECUTIVE_TIMEOUTS, DOWN, LAST_RESPONSE_AT
 from workers.testing.fake_worker import Sent, address
 from workers.testing.policy_kit import PolicyKit
 
@@ -29,20 +29,20 @@ class Probed:
         script = folder / "routing.py"
         script.write_text("async def on_request(request):\n    request.reply(404)\n")
         self.kit = PolicyKit(script, gateways={"c": {"members": MEMBERS}}, listeners=LISTENERS)
-        self.prober = Prober(self.kit.world.worker)
+        self.prober = GatewayProber(self.kit.world.worker)
         self.name = name
         self.number = 0
 
     def ask(self) -> list[Sent]:
         """Send the next OPTIONS ping and return the messages sent."""
         self.number += 1
-        self.prober.ask(b"probe%d@here\0%b" % (self.number, self.name.encode()))
+        self.prober.start_probe(b"probe%d@here\0%b" % (self.number, self.name.encode()))
         return self.kit.world.collect()
 
     def state(self, what: int) -> int:
         """Return field `what` of the gateway's row in the shared table."""
         table = self.kit.world.worker.features[Gateways].table
-        return table.get(table.find(self.name.encode()), what)
+        return table.read_u32(table.find_row(self.name.encode()), what)
 
 
 def test_ping_is_sent_from_listener_of_gateway(tmp_path):
@@ -65,14 +65,14 @@ def test_any_response_but_503_counts_as_up(tmp_path, status, misses):
     probed = Probed(tmp_path)
     (asked,) = probed.ask()
     probed.kit.answer(asked, status)
-    assert probed.state(MISSES) == misses
+    assert probed.state(CONSECUTIVE_TIMEOUTS) == misses
     table, now_ms = (
         probed.kit.world.worker.features[Gateways].table,
         int(probed.kit.world.now * 1_000),
     )
-    assert table.time(table.find(b"north"), HEARD_AT) == (0 if misses else now_ms)
+    assert table.read_u64(table.find_row(b"north"), LAST_RESPONSE_AT) == (0 if misses else now_ms)
     probed.kit.advance(40)
-    assert probed.state(MISSES) == misses, "it counts once"
+    assert probed.state(CONSECUTIVE_TIMEOUTS) == misses, "it counts once"
 
 
 def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
@@ -81,9 +81,9 @@ def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
         assert not probed.state(DOWN)
         probed.ask()
         probed.kit.advance(1.9)
-        assert probed.state(MISSES) == misses - 1
+        assert probed.state(CONSECUTIVE_TIMEOUTS) == misses - 1
         probed.kit.advance(0.2)
-        assert probed.state(MISSES) == misses
+        assert probed.state(CONSECUTIVE_TIMEOUTS) == misses
     assert probed.kit.log == ["gateway is down {'gateway': 'north', 'reason': b'no answer'}"]
     for is_down in (1, 0):
         (asked,) = [each for each in probed.ask() if each.message.call_id.startswith(b"probe")]
@@ -95,7 +95,7 @@ def test_gateway_is_down_after_3_timeouts_until_2_responses(tmp_path):
 def test_gateway_that_ignores_options_but_takes_calls_stays_up(tmp_path):
     probed = Probed(tmp_path)
     table = probed.kit.world.worker.features[Gateways].table
-    health.heard(table, table.find(b"north"), 1, 1)  # a response to a call
+    health.record_success(table, table.find_row(b"north"), 1, 1)  # a response to a call
     for answers, is_down in ((False, 0), (True, 1)):
         if answers:
             probed.kit.answer(probed.ask()[-1], 200)
@@ -133,12 +133,16 @@ def test_gateway_is_up_while_any_of_its_addresses_is(tmp_path, first, second, mi
     kit.world.names[b"pair.example.net"] = places
     (asked,) = probed.ask()
     again = (kit.answer(asked, first) if first else kit.advance(2.1))[-1]
-    assert ((asked.to, again.to), again.listener, probed.state(MISSES)) == (places, 1, 0)
+    assert ((asked.to, again.to), again.listener, probed.state(CONSECUTIVE_TIMEOUTS)) == (
+        places,
+        1,
+        0,
+    )
     assert again.message.branch != asked.message.branch
     if second:
         kit.answer(again, second)
     kit.advance(40)
-    assert probed.state(MISSES) == misses
+    assert probed.state(CONSECUTIVE_TIMEOUTS) == misses
 
 
 def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
@@ -153,7 +157,7 @@ def test_each_address_is_pinged_once_with_its_own_timeout(tmp_path):
     kit.world.names[b"pair.example.net"] = places[::-1]  # SRV records are reordered on each lookup
     (again,) = kit.answer(asked, 503)
     assert [each.to for each in (again, *kit.advance(1))] == [places[1]] * 2, "repeated after T1"
-    assert (kit.answer(again, 200), probed.state(MISSES)) == ([], 0)
+    assert (kit.answer(again, 200), probed.state(CONSECUTIVE_TIMEOUTS)) == ([], 0)
 
 
 def test_removed_gateway_is_not_pinged_and_its_response_is_ignored(tmp_path):

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from proxy.api.request import Request
-from proxy.features.policy_tools.ratelimit import Declared
+from proxy.features.policy_tools.ratelimit import PipeConfig
 from proxy.limits import counters as ids
-from proxy.limits.algorithms import SBT, number_of
-from proxy.limits.bounds import PIPE_LIMIT
+from proxy.limits.algorithms import SBT, algorithm_id
+from proxy.limits.bounds import MAX_PIPE_LIMIT
 from proxy.shm import pipe_view
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
@@ -40,7 +40,7 @@ def test_pipe_passes_requests_up_to_its_limit(tmp_path):
     assert statuses(world, 4) == [200, 200, 503, 503]
     assert world.counters.get(ids.PIPE_REFUSALS) == 2
     world.now += 10.0
-    world.tell_time()
+    world.sync_clock()
     assert statuses(world, 3) == [200, 200, 503]
 
 
@@ -48,27 +48,27 @@ def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
     world, passed = world_of(tmp_path, lambda request: request.pipe("trunk", 1, "SECOND")), []
     for moment in (1_000.1, 1_000.9, 1_001.9):
         world.now = moment
-        world.tell_time()
+        world.sync_clock()
         passed += statuses(world, 1)
     assert passed == [200, 503, 200]
 
 
 @pytest.mark.parametrize(
     ("own", "declared", "passed"),
-    [((), 1, 1), ((), 3, 3), ((2,), 1, 2), ((0,), 1, 0), ((PIPE_LIMIT,), 1, 4)],
+    [((), 1, 1), ((), 3, 3), ((2,), 1, 2), ((0,), 1, 0), ((MAX_PIPE_LIMIT,), 1, 4)],
 )
 def test_policy_limit_overrides_declared_limit(tmp_path, own, declared, passed):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", *own))
-    world.declared["trunk"] = Declared(declared, SBT)
+    world.declared["trunk"] = PipeConfig(declared, SBT)
     assert statuses(world, 4) == [200] * passed + [503] * (4 - passed)
 
 
 def test_policy_algorithm_overrides_declared_algorithm(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("trunk", algorithm="FEEDBACK"))
-    world.declared["trunk"] = Declared(1, SBT)
+    world.declared["trunk"] = PipeConfig(1, SBT)
     assert statuses(world, 1) == [200]
-    (pipe,) = pipe_view.listing(world.pipes, 0)
-    assert (pipe.limit, pipe.algorithm) == (1, number_of("FEEDBACK"))
+    (pipe,) = pipe_view.list_pipes(world.pipes, 0)
+    assert (pipe.limit, pipe.algorithm) == (1, algorithm_id("FEEDBACK"))
 
 
 def test_pipe_counts_survive_worker_restart(tmp_path):
@@ -113,7 +113,7 @@ def test_pipe_name_may_have_any_bytes_and_length(tmp_path):
 def test_full_pipe_table_rejects_and_is_counted(tmp_path):
     world = world_of(tmp_path, lambda request: request.pipe("new", 5, "SBT"))
     for number in range(world.pipes.capacity):
-        assert pipe_view.declare(world.pipes, b"%d" % number, 1, SBT, 0)
+        assert pipe_view.declare_pipe(world.pipes, b"%d" % number, 1, SBT, 0)
     assert statuses(world, 2) == [503, 503]
     assert world.counters.get(ids.PIPES_FULL) == 2
     assert world.counters.get(ids.PIPE_REFUSALS) == 0

@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 
 from proxy.api.request import Request
-from proxy.dialog.call_detail import Detail, call_detail
+from proxy.dialog.call_detail import CdrDict, build_cdr
 from proxy.dialog.decoded import decode
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.counters import BY_NAME
 from proxy.registrar.lookup import target_for
-from proxy.shm.history import Event, EventKind
+from proxy.shm.history import EventKind, HistoryEvent
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
-from tests.unit.routing.bench import occupy, with_policy
+from tests.unit.routing.bench import fill_pending_slots, with_policy
 from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
 
@@ -35,10 +35,10 @@ CARRIERS = {
 }
 
 
-def records(kit: PolicyKit) -> list[Detail]:
+def records(kit: PolicyKit) -> list[CdrDict]:
     """Return the CDRs of all calls, ordered by start time."""
     table = kit.world.worker.dialogs.store.table
-    found = [call_detail(decode(key, payload)) for key, payload in table.scan(0, 100)[0]]
+    found = [build_cdr(decode(key, payload)) for key, payload in table.scan(0, 100)[0]]
     return sorted(found, key=lambda one: float(str(one["start"])))
 
 
@@ -176,7 +176,7 @@ def test_policy_error_and_invalid_request_have_distinct_causes(tmp_path):
         kit.hang_up()
         kit.advance(1)
         assert (told(kit)[3], counted(kit)) == ("caller", {}), "nobody has refused it"
-    occupy(kit.world.worker.pendings)
+    fill_pending_slots(kit.world.worker.pendings)
     kit.request("INVITE", BOB)
     assert (told(kit)[:2], counted(kit)) == ((503, "overload"), {"overload": 1})
 
@@ -242,7 +242,7 @@ def test_rejected_reinvite_is_not_a_failed_call():
     kit.register(BOB, "sip:bob@192.0.2.2:5060")
     answer = kit.answer(kit.request("INVITE", BOB)[-1], 200)[-1]
     assert kit.answer(kit.follow_up(answer, "INVITE")[-1], 488)[-1].message.status == 488
-    assert [each for each in kit.world.worker.log.kept if each.code] == []
+    assert [each for each in kit.world.worker.log.history_events if each.code] == []
 
 
 def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
@@ -253,11 +253,13 @@ def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
     alice, bob, place = b"alice@example.com", b"bob@example.com", b"192.0.2.1:5060"
     who = {EventKind.CALL: (alice, bob, place, b"kit-1"), EventKind.REFUSED: (bob, b"", place, b"")}
     said, wall_ms = (b"policy", b"Not you"), kit.world.worker.wall_ms
-    expected = [Event(kind, wall_ms, *names, *said, code=403) for kind, names in who.items()]
-    assert kit.world.worker.log.kept == expected
+    expected = [HistoryEvent(kind, wall_ms, *names, *said, code=403) for kind, names in who.items()]
+    assert kit.world.worker.log.history_events == expected
     kit = with_policy(tmp_path, "request.save()")  # also a REGISTER that cannot be saved
     kit.request("REGISTER", BOB, headers={"Require": "telepathy"})
-    assert [(each.refuser, each.code) for each in kit.world.worker.log.kept] == [(b"request", 420)]
+    assert [(each.refuser, each.code) for each in kit.world.worker.log.history_events] == [
+        (b"request", 420)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -274,7 +276,9 @@ def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
 def test_history_has_rejection_cause_number_and_status(tmp_path, policy, said):
     kit = with_policy(tmp_path, policy)
     kit.request("INVITE", "sip:bob@192.0.2.2")
-    assert [(each.refuser, each.number, each.code) for each in kit.world.worker.log.kept] == [said]
+    assert [
+        (each.refuser, each.number, each.code) for each in kit.world.worker.log.history_events
+    ] == [said]
 
 
 @pytest.mark.parametrize(
@@ -289,7 +293,9 @@ def test_history_has_gateways_and_account_of_anonymous_caller(tmp_path, shown, w
     kit.world.worker.features[CallTracker] = kit.world.worker.dialogs = None
     sent = kit.request("INVITE", BOB, password="pw", headers={"From": f"<sip:{shown}>;tag=a"})
     kit.answer(kit.answer(sent[-1], 503)[-1], 404)
-    assert [(one.who, one.gateways) for one in kit.world.worker.log.kept] == [(who, b"north south")]
+    assert [(one.who, one.gateways) for one in kit.world.worker.log.history_events] == [
+        (who, b"north south")
+    ]
 
 
 def test_cancel_while_policy_waits_is_not_a_rejection(tmp_path):
@@ -306,8 +312,8 @@ def test_failures_of_tracked_calls_are_left_to_timekeeper(profiles, times):
     wall_ms = kit.world.worker.wall_ms
     kit.answer(kit.request("INVITE", BOB)[-1], 486)
     names = b"alice@example.com", b"bob@example.com", b"192.0.2.1:5060", b"kit-2"
-    failed = Event(EventKind.CALL, wall_ms, *names, b"phone", b"Answer", code=486)
-    assert [each for each in kit.world.worker.log.kept if each.code] == [failed] * times
+    failed = HistoryEvent(EventKind.CALL, wall_ms, *names, b"phone", b"Answer", code=486)
+    assert [each for each in kit.world.worker.log.history_events if each.code] == [failed] * times
 
 
 def test_full_dialog_table_is_counted_as_overload(tmp_path):
@@ -358,4 +364,6 @@ def test_unroutable_request_with_privacy_is_not_a_policy_error(tmp_path):
 def test_483_is_attributed_to_the_request(tmp_path):
     kit = with_policy(tmp_path, "request.relay()")
     kit.request("INVITE", "sip:bob@192.0.2.2", headers={"Max-Forwards": "0"})
-    assert [(each.refuser, each.code) for each in kit.world.worker.log.kept] == [(b"request", 483)]
+    assert [(each.refuser, each.code) for each in kit.world.worker.log.history_events] == [
+        (b"request", 483)
+    ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.gateways.registration import granted
+from proxy.features.gateways.registration import granted_expires
 from proxy.sip.message import parse
 
 OURS, OTHER = "<sip:us@192.0.2.100:5060>", "<sip:us@192.0.2.9>"
@@ -37,4 +37,4 @@ def test_granted_expiry_is_parsed(lines, seconds):
     head += ["From: <sip:us@a>;tag=1", "To: <sip:us@a>;tag=2", "Call-ID: 1", *lines]
     response = parse("\r\n".join([*head, "", ""]).encode())
     for ours in (b"sip:us@192.0.2.100:5060", b"sip:us@192.0.2.100"):
-        assert granted(response, ours, 600) == seconds
+        assert granted_expires(response, ours, 600) == seconds

@@ -6,13 +6,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from proxy.constants import STREAM_LISTENERS, TCP, TLS, WS
-from proxy.core.local_names import Identity
-from proxy.core.signing.flow_token import CALLEE, CALLER, flow_token
+from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS, WS
+from proxy.core.local_names import ServerIdentity
+from proxy.core.signing.flow_token import CALLEE_PARAM, CALLER_PARAM, flow_token
 from proxy.errors import BadMessage
-from proxy.limits.bounds import REMEMBERED_BYTES
+from proxy.limits.bounds import MAX_CACHED_TEXT_BYTES
 from proxy.registrar.lookup import target_for
-from proxy.sip.address import address_by
+from proxy.sip.address import address_with_transport
 from proxy.sip.header_ids import MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
 from proxy.sip.message import parse
 from tests.scenarios.world import address
@@ -46,47 +46,54 @@ def test_nated_contact_is_fixed_unless_policy_sets_another(tmp_path, methods, th
     for method in methods.split():
         message = request(method, headers="Contact: <sip:a@10.0.0.1>", to_tag="b")
         relay = relay_of(world(tmp_path), message)
-        relay.amended().replace(b"Contact" if given else b"X-New", given)
-        relay.tell_new_address()
-        assert relay.amended().final(b"Contact") == [given or there]
+        relay.header_changes().replace(b"Contact" if given else b"X-New", given)
+        relay.fix_moved_contact()
+        assert relay.header_changes().final_values(b"Contact") == [given or there]
 
 
 @pytest.mark.parametrize(
-    ("from_caller", "own", "other"), [(True, CALLER, CALLEE), (False, CALLEE, CALLER)]
+    ("from_caller", "own", "other"),
+    [(True, CALLER_PARAM, CALLEE_PARAM), (False, CALLEE_PARAM, CALLER_PARAM)],
 )
 def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_caller, own, other):
     relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@10.0.0.1>", to_tag="b"))
-    relay.from_caller, reach = from_caller, relay.source.reach
+    relay.from_caller, reach = from_caller, relay.source.uri_target
     for side, is_told in ((own, False), (other, True)):
         relay.tokens = flow_token(relay.worker.signer, side, b"c1", b"sip:a@10.0.0.1", reach)
-        relay.tell_new_address()
+        relay.fix_moved_contact()
         assert (relay.changes is not None) == is_told
 
 
 def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
     relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b"))
-    relay.tokens = flow_token(relay.worker.signer, CALLER, b"c1", b"sip:a@192.0.2.1", b"1.2.3.4:5")
+    relay.tokens = flow_token(
+        relay.worker.signer, CALLER_PARAM, b"c1", b"sip:a@192.0.2.1", b"1.2.3.4:5"
+    )
     relay.tokens += b";names=forged"
-    relay.tell_new_address()
-    relay.show_names()
+    relay.fix_moved_contact()
+    relay.translate_from_to()
     assert relay.changes is None
 
 
 def test_phone_is_called_from_its_listener_if_that_still_exists(tmp_path):
     relay = relay_of(world(tmp_path, "192.0.2.100:5060", "192.0.2.100:5070"), request(), 1)
     known = [b"192.0.2.100:5060", b"192.0.2.100:5080", b""]
-    ways = [relay.way_out(target_for(TARGET.uri, b"", each), relay.source) for each in known]
+    ways = [
+        relay.select_listener(target_for(TARGET.uri, b"", each), relay.source) for each in known
+    ]
     assert ways == [0, 1, 1]
-    relay.leave_by = 0
-    assert relay.way_out(target_for(TARGET.uri, b"", known[1]), relay.source) == 0, "as the call"
+    relay.outgoing_listener = 0
+    assert relay.select_listener(target_for(TARGET.uri, b"", known[1]), relay.source) == 0, (
+        "as the call"
+    )
 
 
 def test_address_literal_cache_is_limited(tmp_path):
     relay = relay_of(world(tmp_path), request())
-    known = relay.worker.literals
+    known = relay.worker.address_cache
     known.update(dict.fromkeys(range(65_535)))
-    for user, size in ((b"a", 65_536), (b"b", 1), (b"c" * REMEMBERED_BYTES, 1)):
-        assert relay.find(target_for(b"sip:%b@192.0.2.2" % user), None).port == 5060
+    for user, size in ((b"a", 65_536), (b"b", 1), (b"c" * MAX_CACHED_TEXT_BYTES, 1)):
+        assert relay.resolve_target(target_for(b"sip:%b@192.0.2.2" % user), None).port == 5060
         assert len(known) == size
 
 
@@ -137,33 +144,33 @@ def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
         (routed, behind_nat, "192.0.2.60:5060"),
     ]
     for relay, target, place in ways * 2:  # twice, to check that cached hops are not mixed up
-        assert relay.find(target, None).hostport == place.encode()
+        assert relay.resolve_target(target, None).hostport == place.encode()
 
 
 @pytest.mark.parametrize(
     ("listener", "uri", "transport"),
     [
         (0, b"sip:gw@192.0.2.50:5060", b""),
-        (STREAM_LISTENERS, b"sip:gw@192.0.2.50:5060", b"tcp"),
-        (STREAM_LISTENERS + 1, b"sip:gw@192.0.2.50", b"tls"),
-        (STREAM_LISTENERS + 1, b"sip:gw@192.0.2.50;transport=udp", b"udp"),
+        (FIRST_STREAM_LISTENER, b"sip:gw@192.0.2.50:5060", b"tcp"),
+        (FIRST_STREAM_LISTENER + 1, b"sip:gw@192.0.2.50", b"tls"),
+        (FIRST_STREAM_LISTENER + 1, b"sip:gw@192.0.2.50;transport=udp", b"udp"),
         # no connection can be opened to a browser
-        (STREAM_LISTENERS + 2, b"sip:gw@192.0.2.50", b""),
+        (FIRST_STREAM_LISTENER + 2, b"sip:gw@192.0.2.50", b""),
     ],
 )
 def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, transport):
     here = world(tmp_path)
-    ours = [address_by(here.listeners[0], each) for each in (TCP, TLS, WS)]
-    here.worker.identity = Identity(here.listeners, here.domains, tuple(ours))
+    ours = [address_with_transport(here.listeners[0], each) for each in (TCP, TLS, WS)]
+    here.worker.identity = ServerIdentity(here.listeners, here.domains, tuple(ours))
     relay = relay_of(here, request("BYE", to_tag="b"))
     target = target_for(uri)
-    relay.remember(target, here.listeners[0])
-    relay.leave_by = listener
+    relay.cache_address(target, here.listeners[0])
+    relay.outgoing_listener = listener
     assert relay.next_hop(target).transport == transport
-    assert (relay.known_address(target) is None) == (listener > 0)
-    relay.remember(target, here.listeners[0])
-    relay.leave_by = STREAM_LISTENERS
-    assert (relay.known_address(target) is None) == (listener != STREAM_LISTENERS)
+    assert (relay.cached_address(target) is None) == (listener > 0)
+    relay.cache_address(target, here.listeners[0])
+    relay.outgoing_listener = FIRST_STREAM_LISTENER
+    assert (relay.cached_address(target) is None) == (listener != FIRST_STREAM_LISTENER)
 
 
 @pytest.mark.parametrize(
@@ -181,7 +188,7 @@ def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, trans
 )
 def test_max_breadth(tmp_path, method, headers, given_breadth, stands):
     relay = relay_of(world(tmp_path), request(method, headers=f"X: 1|{headers}"))
-    relay.amended().remove(b"X")
+    relay.header_changes().remove(b"X")
     sent = parse(relay.build(TARGET, b"z9hG4bKx", 0, given_breadth))
     assert (sent.values(MAX_BREADTH), sent.named(b"X")) == (stands, [])
 
@@ -198,7 +205,7 @@ def test_breadth(tmp_path, value, breadth):
     relay = relay_of(world(tmp_path), request(headers=headers))
     refused = pytest.raises(BadMessage, match="Max-Breadth")
     with refused if breadth is None else nullcontext():
-        assert relay.breadth() == breadth
+        assert relay.max_breadth() == breadth
 
 
 def test_each_address_and_path_has_its_own_branch(tmp_path):
@@ -222,7 +229,7 @@ def test_branch_depends_on_request_as_received(tmp_path):
 
 def test_anonymised_from_gets_no_tag_if_original_had_none(tmp_path):
     relay = relay_of(world(tmp_path), parse(request().data.replace(b";tag=a", b"")))
-    relay.hide_caller()
+    relay.anonymize_from()
     shown = parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).named(b"From")
     assert shown == [b'"Anonymous" <sip:anonymous@anonymous.invalid>']
 

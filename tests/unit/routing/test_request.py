@@ -8,7 +8,7 @@ from proxy.api.request import Request
 from proxy.constants import TCP, TLS
 from proxy.errors import BadMessage
 from proxy.registrar.lookup import target_for
-from proxy.sip.address import Address, address_by
+from proxy.sip.address import Address, address_with_transport
 from tests.scenarios.world import Sent, World, address
 from tests.unit.routing.bench import CALLER, request, with_policy, world
 
@@ -35,7 +35,7 @@ def test_response_is_sent_only_to_source_host(tmp_path):
     assert goes_to("10.0.0.1:5062;rport;branch=z9hG4bKa") == "203.0.113.5:40001"
     assert goes_to("203.0.113.5:5062;rport;branch=z9hG4bKa") == "203.0.113.5:40001"
     assert goes_to("10.0.0.1;maddr=192.0.2.9;branch=z9hG4bKa") == "203.0.113.5:40001"
-    connected = address_by(source, TCP, 7)
+    connected = address_with_transport(source, TCP, 7)
     assert goes_to("203.0.113.5:5062;branch=z9hG4bKa", connected) == "203.0.113.5:40001"
 
 
@@ -85,7 +85,7 @@ def test_full_worker_sends_503_before_creating_transaction(tmp_path):
     told, sent = relayed(here)
     assert told == 503
     assert sent[0].message.named(b"Retry-After") == [b"5"]
-    assert here.left() == (0, 0, 0)
+    assert here.remaining_state() == (0, 0, 0)
 
 
 def test_relay_to_no_targets_yields_480(tmp_path):
@@ -102,7 +102,7 @@ def test_relay_to_no_targets_after_failed_relay_yields_480(tmp_path, options):
     sent = kit.answer(kit.request("INVITE", "sip:bob@example.com")[-1], 486)
     assert [one.line.split()[0] for one in sent] == ["ACK", "480"]
     kit.advance(40)
-    assert kit.world.left() == (0, 0, 0)
+    assert kit.world.remaining_state() == (0, 0, 0)
 
 
 def test_relay_after_reply_or_drop_sends_nothing(tmp_path):
@@ -123,7 +123,7 @@ def test_concurrent_relays_share_one_fork_and_outcome(tmp_path):
     second = asked.relay([target_for(b"sip:bob@192.0.2.3")])
     assert first is second
     assert asked.context is not None
-    assert asked.context.open == 2
+    assert asked.context.open_branches == 2
 
 
 def test_bad_message_raised_in_policy_yields_400_not_policy_error(tmp_path):
@@ -189,7 +189,7 @@ def test_www_argument_selects_401_or_407(tmp_path, method, www, status):
 
 
 def test_peer_names_lists_all_certificate_names(tmp_path):
-    source = address_by(CALLER, TLS, 7, b"a,b,c")
+    source = address_with_transport(CALLER, TLS, 7, b"a,b,c")
     assert Request(world(tmp_path).worker, request(), source, 0).peer_names == ("a", "b", "c")
 
 

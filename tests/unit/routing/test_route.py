@@ -6,19 +6,19 @@ import re
 
 import pytest
 
-from proxy.core.loop_detection import first_branch, has_looped, visits
+from proxy.core.loop_detection import first_pass_branch, has_looped, spiral_count
 from proxy.core.route import prepare_routes
 from proxy.core.signing.flow_token import (
-    CALLEE,
-    CALLER,
-    contact_at,
+    CALLEE_PARAM,
+    CALLER_PARAM,
+    callee_token_edits,
+    contact_with_address,
     flow_token,
-    reach_in,
-    tell_caller,
+    flow_token_address,
 )
 from proxy.core.signing.signer import Signer
 from proxy.dialog.decoded import DialogRecord
-from proxy.limits.bounds import SPIRALS
+from proxy.limits.bounds import MAX_SPIRALS
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri
@@ -124,17 +124,17 @@ def test_last_own_route_entry_selects_outgoing_listener(tmp_path):
     k = cookie_of(here, request())
     usual = relay_of(here, request(headers=f"Route: <sip:198.51.100.1:5060;lr;k={k}>"), listener=1)
     prepare_routes(usual)
-    assert usual.leave_by == 1
+    assert usual.outgoing_listener == 1
     pair = f"Route: <sip:192.0.2.100;lr;r2=on;k={k}>, <sip:198.51.100.1:5060;lr;r2=on;k={k}>"
     relay = relay_of(here, request(headers=pair))
     prepare_routes(relay)
-    assert relay.leave_by == 1
+    assert relay.outgoing_listener == 1
     relay = relay_of(here, request(headers=f"Route: <sip:example.com;lr;k={k}>"), listener=1)
     prepare_routes(relay)
-    assert relay.leave_by == 1  # a domain names no listener, so the incoming one is used
+    assert relay.outgoing_listener == 1  # a domain names no listener, so the incoming one is used
     relay = relay_of(here, request(headers="Route: <sip:192.0.2.100;lr>"))
     prepare_routes(relay)
-    assert relay.leave_by == -1  # a preloaded outbound proxy Route selects no listener
+    assert relay.outgoing_listener == -1  # a preloaded outbound proxy Route selects no listener
 
 
 @pytest.mark.parametrize(("epoch", "heard"), [(0, "alice <- INFO"), (7, "bob <- 404")])
@@ -149,7 +149,7 @@ def test_call_set_up_by_opensips_needs_no_dialog_id(tmp_path, epoch, heard):
         record.epoch = epoch
         return True
 
-    assert flow.world.worker.dialogs.open(key).change(take_over)
+    assert flow.world.worker.dialogs.get_dialog(key).edit_record(take_over)
     (line,) = flow.run(['dialog bob INFO swap=";did=[^;>]+;k=[0-9a-f]+ -> "'])
     assert line.startswith(heard)
     (line,) = flow.run(['dialog bob INFO swap="Route: \\S+ -> Route: <sip:192.0.2.9;lr>"'])
@@ -199,7 +199,7 @@ def test_only_identical_request_from_same_sender_is_a_loop(tmp_path):
     assert not loops(bob, ours, "10.0.0.9;branch=z9hG4bKa;received=192.0.2.2")
 
 
-@pytest.mark.parametrize(("times", "looped"), [(SPIRALS, False), (SPIRALS + 1, True)])
+@pytest.mark.parametrize(("times", "looped"), [(MAX_SPIRALS, False), (MAX_SPIRALS + 1, True)])
 def test_too_many_spirals_count_as_loop(tmp_path, times, looped):
     """The limit applies however the request has changed, because contacts may point at each
     other.
@@ -217,19 +217,19 @@ def test_spirals_are_counted_and_first_branch_is_found(tmp_path):
         here, request(vias=("192.0.2.2;branch=z9hG4bKb", ours, "192.0.2.1;branch=z9hG4bKa"))
     )
     beside = "192.0.2.100:5070;branch=z9hG4bKc"  # another server on the same host
-    assert visits(relay_of(here, request(vias=(beside, "192.0.2.1;branch=z9hG4bKa")))) == 0
-    assert visits(first) == 0
-    assert visits(spiral) == 1
-    assert first_branch(spiral) == b"z9hG4bKa"
-    assert first_branch(first) == b""
+    assert spiral_count(relay_of(here, request(vias=(beside, "192.0.2.1;branch=z9hG4bKa")))) == 0
+    assert spiral_count(first) == 0
+    assert spiral_count(spiral) == 1
+    assert first_pass_branch(spiral) == b"z9hG4bKa"
+    assert first_pass_branch(first) == b""
     spiral.begin(here.worker, spiral.message, BOB, 0)
     again = f"192.0.2.100:5060;branch={spiral.branch(TARGET, 0).decode()}"
     before = ("192.0.2.2;branch=z9hG4bKb", ours, "192.0.2.1;branch=z9hG4bKa")
     third = relay_of(here, request(vias=("192.0.2.3;branch=z9hG4bKc", again, *before)))
-    assert (visits(third), first_branch(third)) == (2, b"z9hG4bKa")
+    assert (spiral_count(third), first_pass_branch(third)) == (2, b"z9hG4bKa")
     forged = f"192.0.2.100:5060;branch=z9hG4bK{'0' * 32}"
     made_up = ("192.0.2.2;branch=z9hG4bKb", forged, "192.0.2.1;branch=z9hG4bKa")
-    assert first_branch(relay_of(here, request(vias=made_up))) == b""
+    assert first_pass_branch(relay_of(here, request(vias=made_up))) == b""
 
 
 # -- Flow tokens: signed by the proxy, and valid for one Contact in one call ----------------------
@@ -244,53 +244,62 @@ CONTACT = b"sip:bob@10.0.0.5:5060;ob"
     [b"203.0.113.8:40001", b"[2001:db8::9]:5062", b"203.0.113.8:4000;transport=tls;flow=1a2b"],
 )
 def test_flow_token_gives_reachable_address_of_contact(reach):
-    token = flow_token(SIGNER, CALLEE, b"call", CONTACT, reach)
+    token = flow_token(SIGNER, CALLEE_PARAM, b"call", CONTACT, reach)
     assert parse_uri(b"sip:192.0.2.100:5060;lr" + token).param(b"callee")
-    assert reach_in(SIGNER, token, CALLEE, b"call", CONTACT) == reach
+    assert flow_token_address(SIGNER, token, CALLEE_PARAM, b"call", CONTACT) == reach
     for same in (b"sip:10.0.0.5", b"sip:bob@10.0.0.5:5060?Subject=x"):
-        assert reach_in(SIGNER, token, CALLEE, b"call", same) == reach
-    assert reach_in(SIGNER, b";caller=x" + token + b";x=y", CALLEE, b"call", CONTACT) == reach
-    other = flow_token(SIGNER, CALLEE, b"call", b"sip:another@10.0.0.9", b"203.0.113.9:1")
-    assert reach_in(SIGNER, other + token, CALLEE, b"call", CONTACT) == reach, "of two phones"
+        assert flow_token_address(SIGNER, token, CALLEE_PARAM, b"call", same) == reach
+    assert (
+        flow_token_address(SIGNER, b";caller=x" + token + b";x=y", CALLEE_PARAM, b"call", CONTACT)
+        == reach
+    )
+    other = flow_token(SIGNER, CALLEE_PARAM, b"call", b"sip:another@10.0.0.9", b"203.0.113.9:1")
+    assert flow_token_address(SIGNER, other + token, CALLEE_PARAM, b"call", CONTACT) == reach, (
+        "of two phones"
+    )
 
 
 def test_flow_token_is_same_on_every_node():
-    token = flow_token(SIGNER, CALLEE, b"call", CONTACT, b"203.0.113.8:4000;transport=tls;flow=1a")
+    token = flow_token(
+        SIGNER, CALLEE_PARAM, b"call", CONTACT, b"203.0.113.8:4000;transport=tls;flow=1a"
+    )
     assert token == b";callee=203.0.113.8:4000~transport+tls~flow+1a~f3354d7679183fca"
 
 
 def test_callee_flow_token_is_added_to_response_once():
     route, reach = b"<sip:192.0.2.100:5060;lr", b"203.0.113.8:40001"
     answer = response(200, routes=b"Record-Route: %b;k=0123456789abcdef>\r\n" % route)
-    ((_, told),) = tell_caller(SIGNER, route, answer, CONTACT, reach)
+    ((_, told),) = callee_token_edits(SIGNER, route, answer, CONTACT, reach)
     assert told is not None
-    assert reach_in(SIGNER, told, CALLEE, answer.call_id, CONTACT) == reach
-    assert tell_caller(SIGNER, b"<sip:192.0.2.101:5060;lr", answer, CONTACT, reach) == ()
-    assert tell_caller(SIGNER, route, answer, b"", reach) == ()
+    assert flow_token_address(SIGNER, told, CALLEE_PARAM, answer.call_id, CONTACT) == reach
+    assert callee_token_edits(SIGNER, b"<sip:192.0.2.101:5060;lr", answer, CONTACT, reach) == ()
+    assert callee_token_edits(SIGNER, route, answer, b"", reach) == ()
     for routes in (b"Record-Route: %b\r\n" % told, b"Record-Route: %b>\r\n" % route, b""):
-        assert tell_caller(SIGNER, route, response(200, routes=routes), CONTACT, reach) == ()
+        assert callee_token_edits(SIGNER, route, response(200, routes=routes), CONTACT, reach) == ()
 
 
 def test_flow_token_is_invalid_for_other_party_call_or_contact():
-    token = flow_token(SIGNER, CALLEE, b"call", CONTACT, b"203.0.113.8:40001")
-    assert not reach_in(SIGNER, token, CALLER, b"call", CONTACT)
-    assert not reach_in(SIGNER, token, CALLEE, b"other", CONTACT)
+    token = flow_token(SIGNER, CALLEE_PARAM, b"call", CONTACT, b"203.0.113.8:40001")
+    assert not flow_token_address(SIGNER, token, CALLER_PARAM, b"call", CONTACT)
+    assert not flow_token_address(SIGNER, token, CALLEE_PARAM, b"other", CONTACT)
     for elsewhere in (b"sip:bob@10.0.0.5:5062", b"sip:10.0.0.5:5062", b"sip:bob@10.0.0.6:5060"):
-        assert not reach_in(SIGNER, token, CALLEE, b"call", elsewhere)
+        assert not flow_token_address(SIGNER, token, CALLEE_PARAM, b"call", elsewhere)
     forged = token.replace(b"203.0.113.8", b"203.0.113.9")
-    assert not reach_in(SIGNER, forged, CALLEE, b"call", CONTACT)
-    assert not reach_in(SIGNER, b";callee=", CALLEE, b"call", CONTACT)
+    assert not flow_token_address(SIGNER, forged, CALLEE_PARAM, b"call", CONTACT)
+    assert not flow_token_address(SIGNER, b";callee=", CALLEE_PARAM, b"call", CONTACT)
 
 
 def test_contact_is_rewritten_to_reachable_address():
-    assert contact_at(CONTACT, b"203.0.113.8:40001") == b"<sip:bob@203.0.113.8:40001;ob>"
+    assert contact_with_address(CONTACT, b"203.0.113.8:40001") == b"<sip:bob@203.0.113.8:40001;ob>"
     assert (
-        contact_at(CONTACT, b"192.0.2.8:1;transport=tcp")
+        contact_with_address(CONTACT, b"192.0.2.8:1;transport=tcp")
         == b"<sip:bob@192.0.2.8:1;ob;transport=tcp>"
     )
     # transport appears only once (RFC 3261 §19.1.1)
     for said in (b";ob", b";transport=ws;ob", b";ob;Transport=WS"):
-        flow = contact_at(b"sip:x@df7jal.invalid" + said, b"[2001:db8::9]:80;transport=wss;flow=1")
+        flow = contact_with_address(
+            b"sip:x@df7jal.invalid" + said, b"[2001:db8::9]:80;transport=wss;flow=1"
+        )
         assert flow == b"<sip:x@[2001:db8::9]:80;ob;transport=wss;flow=1>"
 
 

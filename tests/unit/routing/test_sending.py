@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from proxy.api.server import Task
-from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.constants import FIRST_STREAM_LISTENER, TCP
 from proxy.core.client_request import ClientRequest
-from proxy.core.local_names import Identity
-from proxy.features.policy_tools.toolbox import Toolbox
-from proxy.features.uac.policy_requests import Wanted, checked
-from proxy.limits.bounds import OWN_REQUEST_BYTES
+from proxy.core.local_names import ServerIdentity
+from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.uac.policy_requests import RequestSpec, validate_request_spec
+from proxy.limits.bounds import LOCAL_REQUEST_BYTES
 from proxy.registrar.lookup import lookup
-from proxy.shm.flows import Flows, FlowTable
-from proxy.sip.address import address_by
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.sip.address import address_with_transport
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 from workers.testing.policy_kit import PolicyKit
@@ -68,19 +68,21 @@ def test_content_type_is_not_duplicated(tmp_path, name):
 
 def test_request_uses_connection_of_phone_while_open(tmp_path):
     kit, table, place = office(tmp_path), FlowTable.create(0, 7), address("203.0.113.9:40001")
-    table.begin()
-    flow = table.open(1, STREAM_LISTENERS, TCP, False, 0, place.sockaddr)
-    place, worker = address_by(place, TCP, flow), kit.world.worker
-    kit.register("sip:bob@example.com", "sip:bob@10.0.0.3", source=place.reach.decode())
+    table.reset()
+    flow = table.open(1, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
+    place, worker = address_with_transport(place, TCP, flow), kit.world.worker
+    kit.register("sip:bob@example.com", "sip:bob@10.0.0.3", source=place.uri_target.decode())
     ours = worker.identity.listeners[0]
-    worker.identity = Identity([ours], (b"example.com",), (address_by(ours, TCP),))
-    worker.flows = Flows([table])
+    worker.identity = ServerIdentity(
+        [ours], (b"example.com",), (address_with_transport(ours, TCP),)
+    )
+    worker.flows = FlowTables([table])
     for header, is_kept_open in (("Require", False), ("Supported", True)):
         register = Telephone("eve", place).register(headers=f"{header}: telepathy")
-        kit.world.deliver(register, place, STREAM_LISTENERS)
-        assert table.is_bound(flow) is is_kept_open
+        kit.world.deliver(register, place, FIRST_STREAM_LISTENER)
+        assert table.has_registration(flow) is is_kept_open
     (sent,) = kit.request("OPTIONS", "sip:bob@example.com")
-    assert (sent.to, sent.listener) == (place, STREAM_LISTENERS)
+    assert (sent.to, sent.listener) == (place, FIRST_STREAM_LISTENER)
     (phone,) = lookup(kit.world.location, b"eve@example.com", "", worker.wall)
     assert phone.socket == b"192.0.2.100:5060;transport=tcp"
     table.close(1)
@@ -89,7 +91,7 @@ def test_request_uses_connection_of_phone_while_open(tmp_path):
 
 def test_generated_call_id_maps_to_sending_worker(tmp_path):
     kit = office(tmp_path)
-    kit.world.worker.features[Toolbox].owns = lambda call_id: call_id[0] % 4 == 0
+    kit.world.worker.features[PolicyServices].owns_call_id = lambda call_id: call_id[0] % 4 == 0
     found = set()
     for number in range(8):
         kit.register(f"sip:bob{number}@example.com", "sip:bob@192.0.2.2:5060")
@@ -163,7 +165,7 @@ def test_request_ids_differ_between_workers_and_nodes(tmp_path):
         world = World(folder, node=node)
         world.counters = world.slots.counters(process)
         world.start_worker()
-        causes.add(Task(world.worker).cause())
+        causes.add(Task(world.worker).run_id())
     assert len(causes) == 3
 
 
@@ -255,8 +257,8 @@ async def on_request(request):
         ("'MESSAGE', 'sip:a@example.com', headers='Subject: x'", 500),
         ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\nSubject: x'", 500),
         ("'MESSAGE', 'sip:a@example.com', headers='X: 1\\r\\n v : x\\r\\nto:x\\r\\n'", 500),
-        (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {OWN_REQUEST_BYTES - 5}", 500),
-        (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {OWN_REQUEST_BYTES - 6}", 299),
+        (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {LOCAL_REQUEST_BYTES - 5}", 500),
+        (f"'MESSAGE', 'sip:a@a', headers='X: 1\\r\\n', body='x' * {LOCAL_REQUEST_BYTES - 6}", 299),
         ("'MESSAGE', 'sip:a@example.com', caller='tel:1'", 400),
         ("'MESSAGE', 'sip:a@b>\\r\\nX: y'", 400),
         ("'MESSAGE', 'sip:a@b;x=y z'", 400),
@@ -276,14 +278,14 @@ def test_invalid_send_request_arguments_are_rejected(tmp_path, arguments, status
 def test_dialog_methods_and_core_headers_are_rejected():
     for method in ("INVITE", "ACK", "CANCEL", "BYE", "PRACK", "UPDATE", "message", "INFO x"):
         with pytest.raises(ValueError, match=f"a policy cannot originate {method} requests"):
-            checked(Wanted(method, b"sip:a@b", b"sip:c@d", b"", b""))
+            validate_request_spec(RequestSpec(method, b"sip:a@b", b"sip:c@d", b"", b""))
     names = "Via v From f To t Call-ID i CSeq Max-Forwards Contact m Route Record-Route l"
     for name in (*names.split(), "content-length"):
         lines = f"X: 1\r\n{name}: x\r\n".encode()
         with pytest.raises(
             ValueError, match=f"{name}: is generated by the server and cannot be set"
         ):
-            checked(Wanted("MESSAGE", b"sip:a@b", b"sip:c@d", lines, b""))
+            validate_request_spec(RequestSpec("MESSAGE", b"sip:a@b", b"sip:c@d", lines, b""))
 
 
 def test_request_follows_path_of_binding(tmp_path):
@@ -299,7 +301,7 @@ def test_full_worker_fails_generated_request_with_503(tmp_path):
     world, came = World(tmp_path, capacity=2), []
     phone = Telephone("alice", address("192.0.2.1:5060"))
     world.deliver(phone.request("MESSAGE", "sip:bob@192.0.2.2"), phone.at)
-    assert world.layer.full()
+    assert world.layer.is_full()
     asked = ClientRequest(world.worker, "OPTIONS", b"x", lambda *parts: b"", came.append)
     before = world.count("sipherd:transactions_refused")
     asked.send_to(b"sip:192.0.2.9", b"")

@@ -9,10 +9,10 @@ import pytest
 from proxy.api.request import Request
 from proxy.core.reply import Reply
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.layout import LEG_ELSEWHERE
+from proxy.dialog.layout import LEG_NOT_REGISTERED
 from proxy.dialog.states import EndReason
 from proxy.dialog.validation import Validity
-from proxy.features.uac.dialog_requests import OwnRequests
+from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.registrar.lookup import target_for
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address, script_of
@@ -73,7 +73,7 @@ class Call:
         tracker = self.world.worker.dialogs
         assert tracker is not None
         ((key, _),) = self.world.dialog_table.scan(0, 1000)[0]
-        dialog = tracker.open(key)
+        dialog = tracker.get_dialog(key)
         assert dialog is not None
         return dialog.record()
 
@@ -93,7 +93,7 @@ def test_early_dialog_stores_rewritten_contact(tmp_path):
     call.deliver(call.alice.request("INVITE", "sip:bob@example.com"), call.alice)
     call.deliver(call.bob.reply(180, "INVITE"), call.bob)
     (leg,) = call.record().callees
-    assert (leg.contact, leg.flags) == (SHOWN_BOB, LEG_ELSEWHERE)
+    assert (leg.contact, leg.flags) == (SHOWN_BOB, LEG_NOT_REGISTERED)
 
 
 def test_target_refresh_stores_contact_rewritten_by_policy(tmp_path):
@@ -120,9 +120,9 @@ def test_local_bye_uses_from_and_to_known_to_each_party(tmp_path):
     call = Call(tmp_path).set_up()
     tracker = call.world.worker.dialogs
     assert tracker is not None
-    dialog = tracker.open(call.record().key)
+    dialog = tracker.get_dialog(call.record().key)
     assert dialog is not None
-    OwnRequests(call.world.worker, tracker).end(dialog, EndReason.MI_TERMINATION)
+    InDialogSender(call.world.worker, tracker).end_call(dialog, EndReason.MI_TERMINATION)
     to_bob, to_alice = (one.message for one in call.world.collect())
     assert to_bob.from_addr.uri == b"sip:+4930123456@example.com"
     assert to_bob.to_addr.uri == b"sip:555@gateway.example.com"

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from proxy.api.periodic_tasks import TimedWork
+from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.api.server import Server, Task, every
 from proxy.core.pending import Pending
-from proxy.features.lookups.http_lookup import HttpAnswer, Lookups
-from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.lookups.http_lookup import HttpLookupClient, HttpResult
+from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.shm.named_words import NamedWords
-from proxy.shm.timed_runs import TimedRuns
+from proxy.shm.timed_runs import PeriodicTaskRuns
 from tests.scenarios import policies
 from tests.scenarios.telephone import Telephone
 from workers.testing.fake_worker import address
@@ -54,12 +54,12 @@ def test_task_can_sleep_and_run_sql_and_http_queries(kit):
 
 
 def test_http_get_fails_when_lookups_are_disabled(kit):
-    kit.world.worker.features[Lookups] = None
+    kit.world.worker.features[HttpLookupClient] = None
 
     async def work(server: Server) -> object:
         return await server.http_get("http://192.0.2.80/bans")
 
-    assert run(kit, work) == [HttpAnswer(failure="[lookups] enabled is false")]
+    assert run(kit, work) == [HttpResult(failure="[lookups] enabled is false")]
 
 
 def test_server_exposes_lookup_profiles_and_pipes(kit):
@@ -119,12 +119,12 @@ def test_task_for_another_node_does_not_block_other_tasks(kit):
     async def ours(server: Server) -> None:
         server.count("ours", 2)
 
-    runs = TimedRuns(NamedWords.create(None, 4), 1)
-    works = TimedWork(kit.world.worker, runs, lambda row: True, lambda tag: False)
-    works.use([every(1, "vip")(theirs), ours])
+    runs = PeriodicTaskRuns(NamedWords.create(None, 4), 1)
+    works = PeriodicJobs(kit.world.worker, runs, lambda row: True, lambda tag: False)
+    works.set_jobs([every(1, "vip")(theirs), ours])
     for passed, counted in ((2.4, 2), (0.2, 2), (0, 4)):
-        works.look()
-        assert kit.world.worker.features[Toolbox].figures == {"ours": counted}
+        works.run_due_jobs()
+        assert kit.world.worker.features[PolicyServices].custom_counters == {"ours": counted}
         kit.advance(passed)
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.core.overload import come_back, kind_of
+from proxy.core.overload import retry_after_header, shedding_class
 from proxy.limits.overload import (
     ESTABLISHED,
     INVITE,
@@ -19,7 +19,7 @@ from proxy.limits.overload import (
 from proxy.sip.message import parse
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
-from tests.unit.routing.authenticating import PHONE, GuardedWorld, Phone
+from tests.unit.routing.authenticating import PHONE, AuthWorld, Phone
 
 ALICE = address("192.0.2.1:5060")
 BOB = address("192.0.2.2:5060")
@@ -44,16 +44,16 @@ def bob() -> Telephone:
 def press(world: World, refreshes: bool = True) -> None:
     """Overload a node so that it sheds all new requests, and refreshes too if `refreshes`."""
     shedder = world.worker.shedder
-    shedder.use_rules(OverloadRules(target=0.0))
+    shedder.apply_settings(OverloadRules(target_delay=0.0))
     # allows for the decay with an empty queue
     shedder.pressure = (1.0 if refreshes else 0.5) / 0.93
     for _ in range(100):
         for kind in KINDS:
-            shedder.verdict(kind, 0xFFFFFFFF)
+            shedder.decide_admission(kind, 0xFFFFFFFF)
         for _ in range(11):  # as much load as all other kinds together
-            shedder.verdict(REFRESH, 0xFFFFFFFF)
-    shedder.turned_away = 0
-    shedder.observe(0.0, 0.0, world.now)
+            shedder.decide_admission(REFRESH, 0xFFFFFFFF)
+    shedder.shed_count = 0
+    shedder.observe_delay(0.0, 0.0, world.now)
     assert shedder.threshold(INVITE) == 65_536
     assert shedder.threshold(REFRESH) == (65_536 if refreshes else 0)
 
@@ -75,18 +75,18 @@ def test_new_request_gets_503_with_random_retry_after(world, alice):
         assert (answer.to, answer.listener) == (ALICE, 1)
         seen.add(int(answer.header("Retry-After") or ""))
     assert 10 <= min(seen) < max(seen) <= 20
-    times = {come_back(world.worker.shedder, drawn) for drawn in range(99)}
+    times = {retry_after_header(world.worker.shedder, drawn) for drawn in range(99)}
     assert times == {b"Retry-After: %d\r\n" % seconds for seconds in range(10, 21)}
     assert world.count("sipherd:shed_options") == world.count("sipherd:shed_answered") == 20
-    assert world.left() == (0, 0, 0)
+    assert world.remaining_state() == (0, 0, 0)
 
 
 def test_light_overload_sheds_only_some_requests(world, alice):
     shedder = world.worker.shedder
-    shedder.use_rules(OverloadRules(target=0.0))
+    shedder.apply_settings(OverloadRules(target_delay=0.0))
     shedder.pressure = 0.5
-    shedder.verdict(OPTIONS, 0xFFFFFFFF)
-    shedder.observe(0.0, 0.0, world.now)
+    shedder.decide_admission(OPTIONS, 0xFFFFFFFF)
+    shedder.observe_delay(0.0, 0.0, world.now)
     asked = (alice.request("OPTIONS", "sip:example.com") for _ in range(40))
     told = {line for data in asked for line in lines(world, alice, data)}
     assert told == {"200 OK", "503 Service Unavailable"}
@@ -180,20 +180,20 @@ def test_requests_are_accepted_again_after_overload(world, alice):
 )
 def test_request_classification(world, alice, method, kind):
     new = parse(alice.request(method, "sip:example.com"))
-    assert kind_of(world.worker, new, ALICE) == kind
+    assert shedding_class(world.worker, new, ALICE) == kind
     within = parse(alice.request(method, "sip:example.com", to="<sip:b@example.com>;tag=x"))
     expected = REGISTER if method == "REGISTER" else ESTABLISHED  # a REGISTER is never in a dialog
-    assert kind_of(world.worker, within, ALICE) == expected
+    assert shedding_class(world.worker, within, ALICE) == expected
 
 
 def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
-    here = GuardedWorld(tmp_path)
+    here = AuthWorld(tmp_path)
     phone = Phone(here, b"alice", b"wonderland")
     given = phone.asked()[0]
     answering = phone.answering(given)
 
     def kind(headers: bytes) -> int:
-        return kind_of(here.worker, parse(phone.text(b"REGISTER", headers)), PHONE)
+        return shedding_class(here.worker, parse(phone.text(b"REGISTER", headers)), PHONE)
 
     assert kind(b"") == REGISTER
     assert kind(answering) == REFRESH

@@ -2,8 +2,8 @@
 
 import pytest
 
-from proxy.core.signing.encryption import opened, sealed
-from proxy.core.signing.name_token import contact_by, names_in, names_token
+from proxy.core.signing.encryption import decrypt_token, encrypt_token
+from proxy.core.signing.name_token import contact_with_host, decode_names_token, names_token
 from proxy.core.signing.signer import Signer
 from proxy.sip.uri import parse_uri
 
@@ -15,29 +15,29 @@ def test_names_token_is_readable_only_with_secret():
     token = names_token(SIGNER, b"call", NAMES)
     assert parse_uri(b"sip:192.0.2.100;lr" + token).param(b"names")
     assert b"49301111" not in token
-    assert names_in(SIGNER, b"call", b";callee=x" + token + b";x=y") == NAMES
-    assert names_in(Signer(b"another one of sixteen"), b"call", token) == []
+    assert decode_names_token(SIGNER, b"call", b";callee=x" + token + b";x=y") == NAMES
+    assert decode_names_token(Signer(b"another one of sixteen"), b"call", token) == []
 
 
 def test_another_node_decrypts_any_bytes_for_same_call_only():
     texts, node = [b"\xff\x80 <sip:a@b>"], Signer(b"sixteen bytes or more")
-    token = sealed(SIGNER, b"call", texts, True)
-    assert [opened(node, bound, token, True) for bound in (b"call", b"")] == [texts, []]
+    token = encrypt_token(SIGNER, b"call", texts, True)
+    assert [decrypt_token(node, bound, token, True) for bound in (b"call", b"")] == [texts, []]
 
 
 def test_token_cache_is_limited():
     signer = Signer(b"sixteen bytes or more")
-    signer.opened.update(dict.fromkeys(range(16_383)))
+    signer.token_cache.update(dict.fromkeys(range(16_383)))
     for call_id, size in ((b"one", 16_384), (b"another", 1)):
         names_token(signer, call_id, NAMES)
-        assert len(signer.opened) == size
+        assert len(signer.token_cache) == size
 
 
 def test_foreign_or_corrupt_token_yields_nothing():
     token = names_token(SIGNER, b"call", NAMES)
-    assert names_in(SIGNER, b"another", token) == []
+    assert decode_names_token(SIGNER, b"another", token) == []
     for other in (token[:-4] + b"AAAA", b"", b";names=", b";names=A", b";names=%%%%", token[:20]):
-        assert names_in(SIGNER, b"call", other) == []
+        assert decode_names_token(SIGNER, b"call", other) == []
 
 
 @pytest.mark.parametrize(
@@ -53,4 +53,4 @@ def test_foreign_or_corrupt_token_yields_nothing():
     ],
 )
 def test_contact_host_is_replaced(contact, there):
-    assert contact_by(contact, b"pbx.example") == there
+    assert contact_with_host(contact, b"pbx.example") == there

@@ -8,18 +8,18 @@ import pytest
 
 from proxy.api.request import Policy, Request
 from proxy.constants import reason_phrase
-from proxy.core.pending import LATE, Pending
+from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.sql_location.sql_only import SqlOnlyClient
 from proxy.registrar.binding import Binding, encode
-from proxy.storage.queries import Fields, Kind, Status
+from proxy.storage.queries import Fields, QueryKind, QueryStatus
 from tests.scenarios.policies import mute
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address
 from workers.runtime.storage_client import StorageResult
 
 ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
-AWAY = StorageResult(Status.UNAVAILABLE, [])
-CUT_SHORT = StorageResult(Status.FAILED, [[b"200", b"OK", b""]])
+AWAY = StorageResult(QueryStatus.UNAVAILABLE, [])
+CUT_SHORT = StorageResult(QueryStatus.FAILED, [[b"200", b"OK", b""]])
 
 
 class Node(World):
@@ -57,14 +57,16 @@ def test_register_is_handled_by_storage_process(node, source):
     register = node.alice.register().replace(b"REGISTER sip:", b"REGISTER sip:alice@")
     assert node.deliver(register, source, 1) == node.deliver(register, source, 1) == []
     ((kind, fields, _),) = node.asked
-    assert (kind, fields) == (Kind.REGISTER, [register, source.sockaddr, b"192.0.2.100:5070"])
+    assert (kind, fields) == (QueryKind.REGISTER, [register, source.sockaddr, b"192.0.2.100:5070"])
     contact = b"Contact: <sip:alice@192.0.2.1:5060>;expires=60\r\n"
-    (answer,) = node.answer(StorageResult(Status.ANSWERED, [[b"202", b"Fine", contact]]))
+    (answer,) = node.answer(StorageResult(QueryStatus.ANSWERED, [[b"202", b"Fine", contact]]))
     assert (answer.line, answer.to) == ("202 Fine", source)
     assert answer.header("Contact") == "<sip:alice@192.0.2.1:5060>;expires=60"
 
 
-@pytest.mark.parametrize("result", [AWAY, LATE, StorageResult(Status.ANSWERED, []), CUT_SHORT])
+@pytest.mark.parametrize(
+    "result", [AWAY, TIMED_OUT, StorageResult(QueryStatus.ANSWERED, []), CUT_SHORT]
+)
 def test_register_gets_503_without_database(node, result):
     node.deliver(node.alice.register(), ALICE)
     (answer,) = node.answer(result)
@@ -89,17 +91,17 @@ def test_full_worker_sends_no_storage_query(tmp_path):
 def test_callee_is_looked_up_for_every_call(node):
     assert node.call("sip:%62ob@192.0.2.100") == ["192.0.2.1:5060 100 Trying"]
     kind, fields, _ = node.asked[-1]
-    assert (kind, fields) == (Kind.LOOKUP, [b"bob@example.com"])
+    assert (kind, fields) == (QueryKind.LOOKUP, [b"bob@example.com"])
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires = node.worker.wall + 3_600
-    (invite,) = node.answer(StorageResult(Status.ANSWERED, [[encode([binding])]]))
+    (invite,) = node.answer(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
     assert str(invite) == "192.0.2.2:5060 INVITE sip:bob@192.0.2.2:5060"
     node.call("sip:bob@example.com")
     assert len(node.asked) == 2
-    (answer,) = node.answer(StorageResult(Status.ANSWERED, []))
+    (answer,) = node.answer(StorageResult(QueryStatus.ANSWERED, []))
     assert answer.message.status == 404, "he has left meanwhile"
     node.call("sip:bob@example.com")
-    (answer,) = node.answer(StorageResult(Status.ANSWERED, [[b"no record"]]))
+    (answer,) = node.answer(StorageResult(QueryStatus.ANSWERED, [[b"no record"]]))
     assert (answer.message.status, node.location.count) == (404, 0)
 
 
@@ -109,7 +111,7 @@ def test_call_cancelled_during_lookup_is_not_forwarded(node):
     sent = node.deliver(invite.replace(b"INVITE", b"CANCEL"), ALICE)
     binding = Binding(b"sip:bob@192.0.2.2:5060")
     binding.expires = node.worker.wall + 3_600
-    sent += node.answer(StorageResult(Status.ANSWERED, [[encode([binding])]]))
+    sent += node.answer(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
     assert [(one.to, one.line[:3]) for one in sent] == [(ALICE, "200"), (ALICE, "487")]
     assert node.log.events == []
 
@@ -117,7 +119,7 @@ def test_call_cancelled_during_lookup_is_not_forwarded(node):
 def test_policy_without_response_yields_500_after_lookup(tmp_path):
     node = Node(tmp_path, mute)
     node.call("sip:bob@example.com")
-    (answer,) = node.answer(StorageResult(Status.ANSWERED, []))
+    (answer,) = node.answer(StorageResult(QueryStatus.ANSWERED, []))
     assert answer.message.status == 500
 
 
@@ -132,7 +134,7 @@ def test_lookup_result_expires_five_seconds_after_last_use(node):
     binding.expires = node.worker.wall + 3_600
     for user in ("bob", "carol", "dave", "bob"):
         node.call(f"sip:{user}@example.com")
-        node.answer(StorageResult(Status.ANSWERED, [[encode([binding])]]))
+        node.answer(StorageResult(QueryStatus.ANSWERED, [[encode([binding])]]))
         node.wait(1)
     for since, users in ((5.9, "bob carol dave"), (7.1, "bob"), (7.9, "bob"), (8.0, "")):
         node.worker.features[SqlOnlyClient].expire(node.started + since)
@@ -143,8 +145,8 @@ def test_lookup_result_expires_five_seconds_after_last_use(node):
 def test_full_location_table_is_counted_but_not_an_error(node):
     record = encode([Binding(b"sip:bob@192.0.2.2:5060")])
     for number in range(node.location.capacity + 1):
-        node.worker.features[SqlOnlyClient].keep(b"%d" % number, record)
-    assert node.worker.registrar.faults.full == 1
+        node.worker.features[SqlOnlyClient].cache_record(b"%d" % number, record)
+    assert node.worker.registrar.error_counts.full == 1
 
 
 def test_malformed_request_uri_still_reaches_policy(tmp_path):
@@ -155,7 +157,7 @@ def test_malformed_request_uri_still_reaches_policy(tmp_path):
     assert node.call("sip:bob@eve@example.com", "MESSAGE") == ["192.0.2.1:5060 404 Not Found"]
 
 
-@pytest.mark.parametrize("result", [AWAY, LATE])
+@pytest.mark.parametrize("result", [AWAY, TIMED_OUT])
 def test_call_gets_503_without_database(node, result):
     node.call("sip:bob@example.com")
     (answer,) = node.answer(result)

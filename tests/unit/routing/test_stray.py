@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from proxy.features.topology_hiding.filter import TopologyHiding
-from proxy.limits.bounds import SPIRALS
+from proxy.limits.bounds import MAX_SPIRALS
 from proxy.sip.address import Address
 from tests.scenarios.flow import Flow
 from tests.scenarios.telephone import Telephone
-from tests.unit.gateways.test_logins import by_callee
+from tests.unit.gateways.test_logins import callee_sends
 from tests.unit.routing.bench import CALLER, registered, request, with_policy, world
 from tests.unit.routing.test_tracked_calls import records
 from workers.testing.fake_worker import WALL_MS, address
@@ -20,7 +20,7 @@ from workers.testing.policy_kit import PolicyKit
 OURS = ("192.0.2.100:5060", "198.51.100.1:5060")
 BOB = "sip:bob@198.51.100.2:5060"
 BEHIND_NAT = {"Contact": "<sip:bob@10.0.0.7>"}
-WANDERED = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(SPIRALS + 1)]
+WANDERED = [f"192.0.2.100;branch=z9hG4bK{number}" for number in range(MAX_SPIRALS + 1)]
 
 
 def kit_of(folder: Path, profiles: list[str] | None = None) -> PolicyKit:
@@ -67,7 +67,7 @@ def test_stateful_contact_fix_applies_only_to_untracked_calls(tmp_path, profiles
     invite = kit.request("INVITE", BOB)[-1]
     (answer,) = kit.answer(invite, 200)
     (answer,) = kit.answer(kit.follow_up(answer, "UPDATE")[-1], 200, headers=BEHIND_NAT)
-    (update,) = by_callee(kit, invite, "UPDATE", 1, "Contact: <sip:bob@10.0.0.7>\n")
+    (update,) = callee_sends(kit, invite, "UPDATE", 1, "Contact: <sip:bob@10.0.0.7>\n")
     changed = [each.header("Contact") != BEHIND_NAT["Contact"] for each in (answer, update)]
     assert changed == [profiles is None] * 2
 
@@ -113,7 +113,7 @@ def test_ack_for_local_response_is_absorbed(tmp_path):
     here = world(tmp_path)
     cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
-    tags = "b", here.worker.signer.own_tag(request()).decode()
+    tags = "b", here.worker.signer.local_to_tag(request()).decode()
     sent = [here.deliver(request("ACK", headers=route, to_tag=tag).data, CALLER) for tag in tags]
     assert [len(each) for each in sent] == [1, 0]
 
@@ -208,7 +208,7 @@ def test_reinvite_in_topology_hidden_call_is_cancelled_after_crash(tmp_path):
     kit = with_policy(tmp_path, HIDING)
     invite = kit.request("INVITE", BOB)[-1]
     kit.follow_up(kit.answer(invite, 200)[-1], "ACK")
-    again = by_callee(kit, invite, "INVITE", 1)[-1]
+    again = callee_sends(kit, invite, "INVITE", 1)[-1]
     kit.world.start_worker()
     (cancel,) = kit.hang_up()
     assert (cancel.to, cancel.message.branch) == (again.to, again.message.branch)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.api.periodic_tasks import TimedWork
+from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.errors import ConfigError
-from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.shm.named_words import NamedWords
-from proxy.shm.timed_runs import TimedRuns
+from proxy.shm.timed_runs import PeriodicTaskRuns
 from tests.shm.shm_family import killed_at
 from workers.settings.policy_script import load_policy
 from workers.testing.policy_kit import PolicyKit
@@ -44,7 +44,7 @@ def test_task_runs_at_its_interval(kit):
     assert kit.banned == {}
     kit.advance(1)
     assert kit.banned == {"192.0.2.9": 900}
-    begun = kit.world.worker.features[Toolbox].tables["begun"]
+    begun = kit.world.worker.features[PolicyServices].tables["begun"]
     kit.advance(299)
     assert begun.get("runs") == 1
     kit.advance(1)
@@ -53,37 +53,40 @@ def test_task_runs_at_its_interval(kit):
 
 def test_only_node_active_for_tag_runs_task(kit, tmp_path):
     tags = set()
-    worker, runs = kit.world.worker, TimedRuns(NamedWords.create(None, 4), 1)
-    works = TimedWork(worker, runs, lambda row: True, tags.__contains__)
-    works.use(load_policy(tmp_path / "policy.py").works)
-    begun = worker.features[Toolbox].tables["begun"]
-    works.look()
+    worker, runs = kit.world.worker, PeriodicTaskRuns(NamedWords.create(None, 4), 1)
+    works = PeriodicJobs(worker, runs, lambda row: True, tags.__contains__)
+    works.set_jobs(load_policy(tmp_path / "policy.py").periodic_tasks)
+    begun = worker.features[PolicyServices].tables["begun"]
+    works.run_due_jobs()
     assert (begun.get("runs"), begun.get("slow")) == (1, None)
     tags.add("vip")
-    works.look()
+    works.run_due_jobs()
     assert (begun.get("runs"), begun.get("slow")) == (1, 1)
 
 
 def test_task_of_crashed_worker_is_rerun_until_removed_from_policy(kit, tmp_path):
     worker, words, there = kit.world.worker, NamedWords.create(None, 4), {1, 2}
-    both = [TimedWork(worker, TimedRuns(words, row), there.__contains__, bool) for row in (1, 2)]
+    both = [
+        PeriodicJobs(worker, PeriodicTaskRuns(words, row), there.__contains__, bool)
+        for row in (1, 2)
+    ]
     for works in both:
-        works.use(load_policy(tmp_path / "policy.py").works)
-    both[0].look()
+        works.set_jobs(load_policy(tmp_path / "policy.py").periodic_tasks)
+    both[0].run_due_jobs()
     there.remove(1)
     worker.set_time(worker.now + 10, worker.wall_ms)
-    both[1].look()
+    both[1].run_due_jobs()
     assert kit.count("sipherd:timed_runs") == 3, "both, and the slow one again"
-    both[1].use(())
+    both[1].set_jobs(())
     worker.set_time(worker.now + 300, worker.wall_ms)
-    both[1].look()
+    both[1].run_due_jobs()
     assert kit.count("sipherd:timed_runs") == 3
 
 
 def test_task_never_runs_concurrently(kit):
     kit.advance(80)
     assert (
-        kit.world.worker.features[Toolbox].tables["begun"].get("slow") == 4
+        kit.world.worker.features[PolicyServices].tables["begun"].get("slow") == 4
     )  # at 1, 26, 51 and 76
     assert kit.log[0].startswith("policy failed")
     assert "'work': 'slow'" in kit.log[0]
@@ -110,20 +113,20 @@ def test_invalid_task_definition_is_rejected(tmp_path, text, told):
 
 def test_running_task_is_released_when_its_process_exits():
     words, there = NamedWords.create(None, 4), {1, 2}
-    runs = {row: TimedRuns(words, row) for row in there}
+    runs = {row: PeriodicTaskRuns(words, row) for row in there}
 
     def begins(row, now_ms, name=b"x"):
-        return runs[row].begin(name, 1_000, now_ms, there.__contains__)
+        return runs[row].try_begin_run(name, 1_000, now_ms, there.__contains__)
 
     assert [begins(1, 5_000), begins(2, 5_000), begins(2, 7_000)] == [True, False, False]
     assert begins(2, 5_000, b"y")
     there.remove(1)
     assert [begins(2, 5_999), begins(2, 7_000), begins(2, 9_000)] == [False, True, False]
-    runs[2] = TimedRuns(words, 2)  # the replacement process
+    runs[2] = PeriodicTaskRuns(words, 2)  # the replacement process
     assert begins(2, 9_000)
-    runs[1].end(b"x")
+    runs[1].end_run(b"x")
     assert not begins(1, 11_000)
-    runs[2].end(b"x")
+    runs[2].end_run(b"x")
     assert begins(1, 11_000)
     assert all(begins(1, 20_000 + 2_000 * number, b"%d" % number) for number in range(9))
     assert begins(1, 36_999, b"7"), "the oldest has made room, not the last"
@@ -134,9 +137,9 @@ def test_crash_at_any_memory_write_starts_run_atomically():
     while not survived:
         store += 1
         words = NamedWords.create(None, 4)
-        dying, living = TimedRuns(words, 1), TimedRuns(words, 2)
-        survived = not killed_at(store, dying.begin, b"x", 1_000, 5_000, lambda row: True)
-        begun = not living.begin(b"x", 1_000, 5_001, lambda row: False)
+        dying, living = PeriodicTaskRuns(words, 1), PeriodicTaskRuns(words, 2)
+        survived = not killed_at(store, dying.try_begin_run, b"x", 1_000, 5_000, lambda row: True)
+        begun = not living.try_begin_run(b"x", 1_000, 5_001, lambda row: False)
         assert begun >= survived
-        assert living.begin(b"x", 1_000, 7_000, lambda row: False)
+        assert living.try_begin_run(b"x", 1_000, 7_000, lambda row: False)
     assert store > 1

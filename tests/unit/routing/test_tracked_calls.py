@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from proxy.api.request import Request
-from proxy.core.reject_reasons import LONGEST
+from proxy.core.reject_reasons import MAX_FIELD_BYTES
 from proxy.dialog.deadlines import OPTIONS_PING
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.layout import BYE_TO_CALLEE, LEG_ELSEWHERE
-from proxy.dialog.local_requests import Content
+from proxy.dialog.layout import BYE_TO_CALLEE, LEG_NOT_REGISTERED
+from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -88,7 +88,7 @@ def test_policy_sets_dialog_lifetime(tmp_path: Path, steps: list[str]) -> None:
     (record,) = records(kit.world.dialog_table)
     assert (record.timeout_at, record.sharing_tag) == (kit.world.worker.wall + 60, b"east")
     assert record.flags & OPTIONS_PING == OPTIONS_PING
-    assert not record.callees[0].flags & LEG_ELSEWHERE, "it went where it came for"
+    assert not record.callees[0].flags & LEG_NOT_REGISTERED, "it went where it came for"
 
 
 def test_dialog_may_be_created_on_second_relay(tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ def test_second_relay_extends_setup_timeout(tmp_path: Path) -> None:
     kit.answer(first, 100), kit.world.wait(100), kit.answer(first, 486)
     (record,) = records(kit.world.dialog_table)
     worker = kit.world.worker
-    assert record.due == worker.wall + worker.dialogs.store.rules.setup_seconds
+    assert record.next_check_at == worker.wall + worker.dialogs.store.rules.setup_seconds
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
@@ -116,7 +116,7 @@ def test_spiralled_call_has_one_dialog(tmp_path: Path, has_ended: bool) -> None:
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()", profiles=[])
     sent = kit.request("INVITE", "sip:bob@192.0.2.2")[-1]
     (first,) = records(kit.world.dialog_table)
-    assert not has_ended or kit.world.worker.dialogs.open(first.key).failed(408)
+    assert not has_ended or kit.world.worker.dialogs.get_dialog(first.key).on_failure(408)
     back = sent.data.replace(b"sip:bob@192.0.2.2 SIP", b"sip:carol@192.0.2.3 SIP")
     via = b"\r\nVia: SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKback\r\nVia:"
     again = kit.world.deliver(back.replace(b"\r\nVia:", via, 1), address("192.0.2.2:5060"))[-1]
@@ -151,7 +151,7 @@ def test_dialog_rejected_or_dropped_by_policy_ends_as_failed(
     kit = with_policy(tmp_path, f"request.create_dialog()\nrequest.{end}", profiles=[])
     kit.request("INVITE", "sip:bob@example.com")
     (record,) = records(kit.world.dialog_table)
-    assert (record.end_words, record.end_code) == ("Failed", code)
+    assert (record.end_reason_text, record.end_code) == ("Failed", code)
     assert kit.world.dialog_table.gauges() == (0, 0)
 
 
@@ -204,7 +204,10 @@ def test_party_responding_from_behind_nat_is_reached_at_source(tmp_path, side, o
     (record,) = records(flow.world.dialog_table)
     moved = record.caller if side == "alice" else record.callees[0]
     assert (ringing.source, ringing.callees[0].reached) == (b"192.0.2.1:5060", b"192.0.2.2:5060")
-    assert (moved.contact, moved.reached) == (b"sip:new@198.51.100.9", flow.phones[side].at.reach)
+    assert (moved.contact, moved.reached) == (
+        b"sip:new@198.51.100.9",
+        flow.phones[side].at.uri_target,
+    )
 
 
 def test_response_from_other_port_after_crash_keeps_contact_as_target(flow: Flow) -> None:
@@ -219,7 +222,7 @@ def test_redirect_after_crash_neither_answers_nor_refreshes_target(flow: Flow) -
     assert records(flow.world.dialog_table)[0].callees[0].contact == b"sip:bob@192.0.2.2:5060"
     flow.run(["invite alice bob call_id=x", "forget", f"reply bob 300 {away}"])
     (failed,) = [each for each in records(flow.world.dialog_table) if each.call_id == b"x"]
-    assert (failed.end_words, failed.end_code, failed.answered_ms) == ("Failed", 300, 0)
+    assert (failed.end_reason_text, failed.end_code, failed.answered_ms) == ("Failed", 300, 0)
 
 
 def test_unanswered_call_has_no_route_to_validate(tmp_path: Path) -> None:
@@ -289,8 +292,8 @@ def test_reason_phrase_is_truncated_also_after_crash(tmp_path: Path) -> None:
     flow.run(["world dialogs=99", "phone alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["invite alice bob", "forget", "reply bob 100"])
     assert flow.run(["calls"])[0] == "alice-1 UNCONFIRMED"
-    flow.run([f'reply bob 486 swap="Answer -> {"x" * 2 * LONGEST}"'])
-    assert records(flow.world.dialog_table)[0].phrase == b"x" * LONGEST
+    flow.run([f'reply bob 486 swap="Answer -> {"x" * 2 * MAX_FIELD_BYTES}"'])
+    assert records(flow.world.dialog_table)[0].phrase == b"x" * MAX_FIELD_BYTES
 
 
 def test_undeliverable_bye_is_retried(flow: Flow) -> None:
@@ -321,13 +324,13 @@ def test_bye_includes_operator_headers_only_if_well_formed(
 ) -> None:
     """The value may come from another node, so it is validated."""
     ((key, _),) = flow.world.dialog_table.scan(0, 9)[0]
-    dialog = flow.world.worker.dialogs.open(key)
+    dialog = flow.world.worker.dialogs.get_dialog(key)
 
     def add(record: DialogRecord) -> bool:
         record.variables[END_HEADERS] = lines
         return True
 
-    assert dialog.change(add)
+    assert dialog.edit_record(add)
     flow.run(["end alice-2", "sweep"])
     assert flow.phones["bob"].last("BYE").named(b"X") == told
 
@@ -368,14 +371,16 @@ def test_requests_with_same_cseq_may_go_to_each_party_of_each_dialog(flow: Flow)
     (record,) = records(flow.world.dialog_table)
     for leg in (record.callees[0], replace(record.callees[0], tag=b"other")):
         for to_caller in (False, True):
-            flow.world.joints.own.send(record, leg, to_caller, "INFO", 9, print, Content())
+            flow.world.joints.sender.send(
+                record, leg, to_caller, "INFO", 9, print, RequestContent()
+            )
     sides = [flow.phones[name].at for name in ("bob", "alice")]
     assert [one.to for one in flow.world.collect()] == sides * 2
 
 
 def test_ack_for_local_invite_does_not_repeat_offer(flow: Flow) -> None:
-    (record,), offer = records(flow.world.dialog_table), Content(b"X: 1\r\n", b"v=0\r\n")
-    flow.world.joints.own.send(record, record.callees[0], False, "INVITE", 9, print, offer)
+    (record,), offer = records(flow.world.dialog_table), RequestContent(b"X: 1\r\n", b"v=0\r\n")
+    flow.world.joints.sender.send(record, record.callees[0], False, "INVITE", 9, print, offer)
     flow.describe(flow.world.collect())
     flow.run(["reply bob 200"])
     got = [(each.method, each.named(b"X"), each.body) for each in flow.phones["bob"].received[-2:]]
@@ -397,7 +402,9 @@ def test_failed_ping_ends_call_unless_sharing_tag_moved_meanwhile(tmp_path, is_a
     flow.run(["phone alice 192.0.2.1:5060", "phone bob 192.0.2.2:5060"])
     flow.run(["request alice INVITE sip:bob@192.0.2.2", "reply bob 200", "ack alice"])
     if is_asked:
-        flow.world.joints.own.ask(records(flow.world.dialog_table)[0].key, to_caller=True)
+        flow.world.joints.sender.probe_dialog(
+            records(flow.world.dialog_table)[0].key, to_caller=True
+        )
         flow.describe(flow.world.collect())
     else:
         flow.run(["wait 30", "sweep"])
@@ -423,8 +430,10 @@ def test_local_invite_reports_every_2xx_but_failure_only_once(flow: Flow) -> Non
     """The receiver of the callback may have to ACK each 2xx."""
     (record,), heard = records(flow.world.dialog_table), []
     for number, status in ((8, 200), (9, 488)):
-        what = "INVITE", number, print, Content()
-        flow.world.joints.own.send(record, record.callees[0], False, *what, hear=heard.append)
+        what = "INVITE", number, print, RequestContent()
+        flow.world.joints.sender.send(
+            record, record.callees[0], False, *what, on_response=heard.append
+        )
         flow.describe(flow.world.collect())
         flow.run([f"reply bob {status}"] * 2)
     assert [each.status for each in heard] == [200, 200, 488]
@@ -444,7 +453,7 @@ def test_local_bye_to_calling_gateway_is_authenticated_with_next_cseq(tmp_path):
     kit = with_policy(tmp_path, "request.record_route()\nrequest.relay()", gateways=trunk)
     invite = kit.request("INVITE", "sip:bob@192.0.2.2", source="192.0.2.50:5060")[-1]
     kit.follow_up(kit.answer(invite, 200)[0], "ACK")
-    kit.world.joints.end(records(kit.world.dialog_table)[0].key, EndReason.MI_TERMINATION)
+    kit.world.joints.end_call(records(kit.world.dialog_table)[0].key, EndReason.MI_TERMINATION)
     _, bye = kit.world.collect()
     (again,) = kit.answer(bye, 407, headers={"Proxy-Authenticate": 'Digest realm="r", nonce="n"'})
     assert (again.to, again.message.cseq) == (address("192.0.2.50:5060"), bye.message.cseq + 1)
@@ -472,7 +481,7 @@ def test_liveness_check_pings_the_callee_that_answered(tmp_path: Path) -> None:
     ((key, _),) = flow.world.dialog_table.scan(0, 99)[0]
     for steps, asked in (([], []), (["reply desk 200", "reply bob 487"], ["desk <- OPTIONS"])):
         flow.run(steps)
-        flow.world.joints.own.ask(key)
+        flow.world.joints.sender.probe_dialog(key)
         assert [line.partition(" sip")[0] for line in flow.describe(flow.world.collect())] == asked
     assert flow.run(["reply desk 408 OPTIONS"]) == []
     flow.run(["wait 30", "sweep", "wait 30", "sweep"])
@@ -504,9 +513,9 @@ def test_branch_without_local_response_may_ring_for_another_node(
     tracker.store.rules = DialogRules(node=tracker.store.rules.node, anycast=anycast)
     flow.run(["invite alice bob call_id=x", *["reply bob 100"] * is_heard])
     rung = parse(flow.phones["bob"].reply(180, "INVITE"))
-    tracker.open(b"x\0alice1").provisional(rung, b"192.0.2.100:5060", b"192.0.2.2:5060")
+    tracker.get_dialog(b"x\0alice1").on_provisional(rung, b"192.0.2.100:5060", b"192.0.2.2:5060")
     flow.run(["reply other 180", *["wait 60", "reply other 180"] * 4])
-    legs = tracker.open(b"x\0alice1").record().callees
+    legs = tracker.get_dialog(b"x\0alice1").record().callees
     assert [leg.state == DialogState.EARLY for leg in legs] == [rings_on, True]
 
 

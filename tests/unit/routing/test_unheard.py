@@ -8,11 +8,11 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.layout import AT_DUE, AT_STATE
-from proxy.dialog.record import units_of
+from proxy.dialog.record import gauge_units
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState
-from proxy.limits.bounds import DIALOG_LEGS
+from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.words import get_u32
 from proxy.sip.headers import split_commas
 from tests.scenarios.flow import Flow
@@ -52,16 +52,18 @@ class Nodes:
         """Replicate the first node's record of the call to the current node."""
         table = self.flow.world.dialog_table
         for key, theirs in self.up:
-            ours, stamp = table.snapshot(key)
+            ours, stamp = table.read_with_stamp(key)
             body = theirs if ours is None else DialogCodec().merge(ours, theirs)
-            assert table.commit(key, stamp, body, get_u32(body, AT_DUE), units_of(body[AT_STATE]))
+            assert table.commit(
+                key, stamp, body, get_u32(body, AT_DUE), gauge_units(body[AT_STATE])
+            )
 
     def let_pass(self, seconds: float) -> None:
         """Advance time and retry deferred dialog changes, as the worker's loop does."""
         world = self.flow.world
         world.wait(seconds)
         assert world.worker.dialogs is not None
-        world.worker.dialogs.store.pay(world.now)
+        world.worker.dialogs.store.run_retries(world.now)
 
     def calls(self) -> list[DialogRecord]:
         return [decode(key, payload) for key, payload in self.rows()]
@@ -87,7 +89,7 @@ def test_bye_waits_for_replicated_record(nodes, side, elsewhere):
     assert [call.state for call in nodes.calls()] == [DialogState.CONFIRMED]
     nodes.let_pass(0.3)
     (call,) = nodes.calls()
-    assert (call.state, call.end_words) == (
+    assert (call.state, call.end_reason_text) == (
         DialogState.DELETED,
         "Downstream BYE" if side == "alice" else "Upstream BYE",
     )
@@ -97,11 +99,11 @@ def test_changes_for_call_that_is_never_replicated_are_dropped(nodes):
     nodes.move([])
     nodes.flow.run(["ack alice", "bye alice", "reply bob 200 BYE"])
     store = nodes.flow.world.worker.dialogs.store
-    assert len(store.awaiting) == 2
+    assert len(store.replication_waiters) == 2
     nodes.let_pass(29)
-    assert len(store.awaiting) == 2
+    assert len(store.replication_waiters) == 2
     nodes.let_pass(1)
-    assert len(store.awaiting) == 0
+    assert len(store.replication_waiters) == 0
     assert nodes.calls() == []
 
 
@@ -113,7 +115,7 @@ def test_2xx_replicated_after_bye_does_not_revive_call(nodes):
     assert [call.state for call in nodes.calls()] == [DialogState.EARLY]
     nodes.hear()
     (call,) = nodes.calls()
-    assert (call.state, call.end_words) == (DialogState.DELETED, "Downstream BYE")
+    assert (call.state, call.end_reason_text) == (DialogState.DELETED, "Downstream BYE")
     assert call.answered_ms
 
 
@@ -138,7 +140,7 @@ def test_bye_ends_call_whose_callee_no_node_has_recorded(nodes):
     nodes.let_pass(0.3)
     assert DialogState.UNCONFIRMED not in [call.state for call in nodes.calls()]
     ended = [call for call in nodes.calls() if call.state == DialogState.DELETED]
-    assert [call.end_words for call in ended] == ["Downstream BYE"]
+    assert [call.end_reason_text for call in ended] == ["Downstream BYE"]
 
 
 def test_2xx_retransmitted_after_bye_does_not_revive_call(nodes):
@@ -147,7 +149,7 @@ def test_2xx_retransmitted_after_bye_does_not_revive_call(nodes):
     assert nodes.flow.deliver(nodes.flow.phones["bob"], nodes.answer)
     nodes.flow.run(["again alice ACK"])
     (call,) = nodes.calls()
-    assert (call.state, call.end_words) == (DialogState.DELETED, "Downstream BYE")
+    assert (call.state, call.end_reason_text) == (DialogState.DELETED, "Downstream BYE")
     assert call.answered_ms
 
 
@@ -195,13 +197,13 @@ def test_second_call_with_same_key_is_matched_among_routes_after_crash(tmp_path)
     assert "x CONFIRMED_NA | bob CONFIRMED_NA" in flow.run(["calls"])
 
 
-@pytest.mark.parametrize("ringing", [DIALOG_LEGS - 1, DIALOG_LEGS])
+@pytest.mark.parametrize("ringing", [MAX_DIALOG_LEGS - 1, MAX_DIALOG_LEGS])
 def test_ack_adds_callee_leg_only_below_leg_limit(tmp_path, ringing):
     rings = [f"reply bob 180 tag=t{number}" for number in range(ringing)]
     flow = unheard(tmp_path, NAMED, *rings, answer="tag=last")
     assert flow.run(["elsewhere", "ack alice"])
     tags = [*(b"t%d" % number for number in range(ringing)), b"last"]
-    assert [leg[0] for leg in callees(flow)] == tags[:DIALOG_LEGS]
+    assert [leg[0] for leg in callees(flow)] == tags[:MAX_DIALOG_LEGS]
 
 
 def test_bye_from_callee_creates_leg_without_contact_or_route(tmp_path):

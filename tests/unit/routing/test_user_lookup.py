@@ -6,29 +6,29 @@ from pathlib import Path
 
 import pytest
 
-from proxy.core.pending import LATE, Pending
+from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.nonce import Nonces
 from proxy.features.auth.result_cache import ABSENT, FOUND
-from proxy.features.auth.user_lookup import Inquiry
-from proxy.limits.bounds import PENDINGS
-from tests.unit.routing.authenticating import LIFETIME_MS, Fetched, GuardedWorld, Phone
+from proxy.features.auth.user_lookup import PendingUserQuery
+from proxy.limits.bounds import MAX_PENDING_LOOKUPS
+from tests.unit.routing.authenticating import LIFETIME_MS, AuthWorld, FakeQueryResult, Phone
 from workers.testing.fake_worker import SECRET
 
 
 @pytest.fixture
-def workers(tmp_path: Path) -> tuple[GuardedWorld, GuardedWorld]:
+def workers(tmp_path: Path) -> tuple[AuthWorld, AuthWorld]:
     """Return two workers that share the cache, the nonce table and the database."""
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
-    first, second = GuardedWorld(tmp_path / "a"), GuardedWorld(tmp_path / "b")
+    first, second = AuthWorld(tmp_path / "a"), AuthWorld(tmp_path / "b")
     second.table, second.used, second.database = first.table, first.used, first.database
     second.nonces = Nonces(SECRET, 2, lifetime_ms=LIFETIME_MS)
     second.start_worker()
     return first, second
 
 
-def waiting(world: GuardedWorld, call: bytes, password: bytes = b"wonderland") -> Phone:
+def waiting(world: AuthWorld, call: bytes, password: bytes = b"wonderland") -> Phone:
     """Return a phone of alice whose REGISTER is waiting in `world` for the database."""
     alice = Phone(world, b"alice", password)
     alice.call_id = call
@@ -37,12 +37,12 @@ def waiting(world: GuardedWorld, call: bytes, password: bytes = b"wonderland") -
     return alice
 
 
-def pass_on(source: GuardedWorld, target: GuardedWorld) -> None:
+def pass_on(source: AuthWorld, target: AuthWorld) -> None:
     for news in source.told:
-        target.auth.user_lookup.told(news)
+        target.auth.user_lookup.on_worker_notification(news)
 
 
-def statuses(world: GuardedWorld) -> list[int]:
+def statuses(world: AuthWorld) -> list[int]:
     return [one.message.status for one in world.collect()]
 
 
@@ -56,7 +56,7 @@ def test_one_query_serves_both_workers(workers):
     assert first.told == [b"\1s" + b"example.com\0alice"]
     pass_on(first, second)
     assert (statuses(first), statuses(second)) == ([200, 200], [200])
-    assert [world.auth.user_lookup.waiting for world in workers] == [{}, {}]
+    assert [world.auth.user_lookup.waiters for world in workers] == [{}, {}]
     names = ("auth_fetches", "auth_waits", "auth_fetch_failures")
     assert [first.count(f"sipherd:{name}") for name in names] == [1, 2, 0]
 
@@ -83,9 +83,11 @@ def test_expiring_entry_is_refreshed_by_one_worker(workers):
     for seconds in (500, 200):  # second round: expired while the database is down
         for world in workers:
             users = world.auth.user_lookup
-            users.is_away() if seconds == 200 else users.is_back()
+            users.mark_db_down() if seconds == 200 else users.mark_db_up()
             world.wait(seconds)
-            assert users.known(world.auth.question(b"alice", b"example.com", b"example.com"))
+            assert users.get_cached(
+                world.auth.subscriber_query(b"alice", b"example.com", b"example.com")
+            )
     assert len(workers[0].database.asked) == 3
 
 
@@ -95,7 +97,7 @@ def test_result_that_could_not_be_cached(workers, state, status):
     _, second = workers
     second.database.silent = True
     waiting(second, b"one")
-    second.auth.user_lookup.told(bytes((state,)) + b"sexample.com\0alice")
+    second.auth.user_lookup.on_worker_notification(bytes((state,)) + b"sexample.com\0alice")
     assert statuses(second) == [status]
 
 
@@ -115,17 +117,17 @@ def test_worker_that_times_out_reports_outage_to_others(workers):
     first.database.silent = True
     waiting(first, b"one")
     assert [one.message.status for one in first.wait(2)] == [503]
-    assert first.auth.user_lookup.away
-    assert not second.auth.user_lookup.away
+    assert first.auth.user_lookup.is_db_down
+    assert not second.auth.user_lookup.is_db_down
     assert first.told == [b"\3sexample.com\0alice"]
     pass_on(first, second)
-    assert second.auth.user_lookup.away
+    assert second.auth.user_lookup.is_db_down
     first.told.clear()
     first.database.silent = False
     first.wait(1)
     assert Phone(first, b"bob", b"builder").register() == 200
     pass_on(first, second)
-    assert not second.auth.user_lookup.away, "and that it answers again"
+    assert not second.auth.user_lookup.is_db_down, "and that it answers again"
 
 
 def test_negative_result_and_failure_are_shared_between_workers(workers):
@@ -175,11 +177,11 @@ def test_waiting_requests_per_user_are_limited(workers):
 
 
 def test_worker_with_too_many_pending_operations_sends_no_query(tmp_path: Path) -> None:
-    world = GuardedWorld(tmp_path)
-    for _ in range(PENDINGS):
+    world = AuthWorld(tmp_path)
+    for _ in range(MAX_PENDING_LOOKUPS):
         world.worker.pendings.begin(Pending(), 9.0, world.worker.now)
     assert Phone(world, b"alice", b"wonderland").register() == 503
-    assert (world.database.asked, world.auth.user_lookup.away) == ([], False)
+    assert (world.database.asked, world.auth.user_lookup.is_db_down) == ([], False)
 
 
 def test_failed_statement_affects_only_its_user(workers):
@@ -190,11 +192,11 @@ def test_failed_statement_affects_only_its_user(workers):
     pass_on(first, second)
     for world in workers:
         assert Phone(world, b"alice", b"wonderland").register() == 200
-    assert not first.auth.user_lookup.away
-    assert not second.auth.user_lookup.away
-    second.auth.user_lookup.is_away()
-    second.auth.user_lookup.told(first.told[0])
-    assert not second.auth.user_lookup.away, "who refuses is there"
+    assert not first.auth.user_lookup.is_db_down
+    assert not second.auth.user_lookup.is_db_down
+    second.auth.user_lookup.mark_db_down()
+    second.auth.user_lookup.on_worker_notification(first.told[0])
+    assert not second.auth.user_lookup.is_db_down, "who refuses is there"
     second.database.users[b"carol"] = b"christmas"
     assert Phone(second, b"carol", b"christmas").register() == 200, "and can be asked at once"
 
@@ -218,7 +220,7 @@ def test_only_first_cached_user_waits_for_hanging_database(workers):
             assert phone.send(headers=phone.answering(given[phone], nc=nc))[0].status == 200
     assert {fields[0] for _, fields in first.database.asked[asked:]} == {b"alice"}, "one asks"
     first.database.answer()
-    assert not first.auth.user_lookup.away
+    assert not first.auth.user_lookup.is_db_down
 
 
 def test_one_lost_result_is_not_an_outage(workers):
@@ -231,7 +233,7 @@ def test_one_lost_result_is_not_an_outage(workers):
     bob = Phone(first, b"bob", b"builder")
     assert bob.register() == 200
     assert [one.message.status for one in first.wait(1.1)] == [503]
-    assert not first.auth.user_lookup.away
+    assert not first.auth.user_lookup.is_db_down
     first.wait(3)
     alice = Phone(first, b"alice", b"wonderland")
     alice.call_id = b"again"
@@ -248,14 +250,14 @@ def test_slow_database_is_not_down_and_late_results_are_used(workers):
     waiting(first, b"one")
     waiting(second, b"two")
     asked = first.database.open[0][2]
-    asked.finish(LATE)
+    asked.finish(TIMED_OUT)
     pass_on(first, second)
     assert (statuses(first), statuses(second)) == ([503], [503])
-    assert not first.auth.user_lookup.away
-    assert not second.auth.user_lookup.away
-    second.auth.user_lookup.is_away(), pass_on(first, second)
-    assert second.auth.user_lookup.away, "nor is silence a sign that it is back"
-    second.auth.user_lookup.is_back()
+    assert not first.auth.user_lookup.is_db_down
+    assert not second.auth.user_lookup.is_db_down
+    second.auth.user_lookup.mark_db_down(), pass_on(first, second)
+    assert second.auth.user_lookup.is_db_down, "nor is silence a sign that it is back"
+    second.auth.user_lookup.mark_db_up()
     first.database.answer()
     for world in workers:
         alice = Phone(world, b"alice", b"wonderland")
@@ -266,14 +268,14 @@ def test_slow_database_is_not_down_and_late_results_are_used(workers):
 
 def test_database_counts_as_slow_not_down_while_it_responds(workers):
     users = workers[0].auth.user_lookup
-    question = users.worker.features[Authentication].question(
+    question = users.worker.features[Authentication].subscriber_query(
         b"alice", b"example.com", b"example.com"
     )
-    users.is_back()
+    users.mark_db_up()
     for seconds, is_away in ((1.9, False), (0.1, True)):
         workers[0].wait(seconds)
-        Inquiry(users, question).finish(LATE)
-        assert users.away == is_away
+        PendingUserQuery(users, question).finish(TIMED_OUT)
+        assert users.is_db_down == is_away
 
 
 def test_late_failure_is_not_an_outage(workers):
@@ -283,11 +285,11 @@ def test_late_failure_is_not_an_outage(workers):
     first.database.silent = True
     waiting(first, b"one")
     asked = first.database.open[0][2]
-    asked.finish(LATE)
+    asked.finish(TIMED_OUT)
     assert statuses(first) == [503]
     first.told.clear()
-    asked.finish(Fetched(1, []))
-    assert (first.told, first.auth.user_lookup.away) == ([], False)
+    asked.finish(FakeQueryResult(1, []))
+    assert (first.told, first.auth.user_lookup.is_db_down) == ([], False)
 
 
 @pytest.mark.parametrize("exists", [True, False])
@@ -303,24 +305,26 @@ def test_lost_result_notification_causes_delay_but_no_503(workers, exists):
 
 
 def test_timed_out_query_uses_result_cached_by_another_worker(tmp_path: Path) -> None:
-    world = GuardedWorld(tmp_path)
+    world = AuthWorld(tmp_path)
     world.database.silent = True
     waiting(world, b"one")
-    world.auth.user_lookup.answers.keep(b"sexample.com\0alice", ABSENT, b"", world.worker.wall)
+    world.auth.user_lookup.cache.store_result(
+        b"sexample.com\0alice", ABSENT, b"", world.worker.wall
+    )
     assert [one.message.status for one in world.wait(2.1)] == [401]
 
 
 def test_result_cached_just_before_waiting_is_returned_immediately(tmp_path: Path) -> None:
     """At startup the storage process preloads all users without notifying the workers."""
-    world = GuardedWorld(tmp_path)
+    world = AuthWorld(tmp_path)
     users = world.auth.user_lookup
-    question = world.auth.question(b"alice", b"example.com", b"example.com")
-    assert users.known(question) is None
-    users.answers.keep(question.key, FOUND, b"password", world.worker.wall)
+    question = world.auth.subscriber_query(b"alice", b"example.com", b"example.com")
+    assert users.get_cached(question) is None
+    users.cache.store_result(question.key, FOUND, b"password", world.worker.wall)
     with pytest.raises(StopIteration) as found:
-        next(users.wait_for(question).__await__())
+        next(users.wait_for_result(question).__await__())
     assert found.value.value.body == b"password"
-    assert not users.waiting
+    assert not users.waiters
     assert not world.database.asked
 
 
@@ -330,7 +334,7 @@ def test_wrong_password_gets_401_immediately_while_database_is_down(workers):
     alice = Phone(first, b"alice", b"wonderland")
     assert alice.register() == 200
     first.database.silent = True
-    first.auth.user_lookup.is_away()
+    first.auth.user_lookup.mark_db_down()
     first.wait(4)
     guesser = Phone(first, b"alice", b"guess")
     guesser.call_id = b"guess"

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from proxy.api.request import Request
-from proxy.features.auth.user_queries import URIS, AliasQuestion, SubscriberQuestion, UrisQuestion
-from proxy.sip.digest import ha1s_of
-from proxy.sip.digest_algorithms import MD5, NAMES
-from tests.unit.routing.authenticating import GuardedWorld, Phone, challenges
+from proxy.features.auth.user_queries import URIS, AliasQuery, SubscriberQuery, UrisQuery
+from proxy.sip.digest import compute_all_ha1s
+from proxy.sip.digest_algorithms import DIGEST_NAMES, MD5
+from tests.unit.routing.authenticating import AuthWorld, Phone, challenges
 
 INVITE = b"INVITE"
 
@@ -19,12 +19,12 @@ BOB = b"sip:bob@example.com"
 
 
 @pytest.fixture
-def here(tmp_path: Path) -> GuardedWorld:
-    return GuardedWorld(tmp_path)
+def here(tmp_path: Path) -> AuthWorld:
+    return AuthWorld(tmp_path)
 
 
 @pytest.fixture
-def alice(here: GuardedWorld) -> Phone:
+def alice(here: AuthWorld) -> Phone:
     return Phone(here, b"alice", b"wonderland")
 
 
@@ -61,14 +61,17 @@ def test_accepted_digest_uri_variants(here, alice, method, uri, signed, right):
 @pytest.mark.parametrize("hashed", [b"alice", b"alice@example.com"])
 @pytest.mark.parametrize("calculate", [True, False])
 def test_digest_username_may_include_domain(tmp_path, hashed, calculate):
-    here = GuardedWorld(tmp_path, calculate_ha1=calculate, algorithms=(MD5,))
-    hashes = [ha1s_of(name, b"example.com", b"pw")[0] for name in (b"alice", b"alice@example.com")]
+    here = AuthWorld(tmp_path, calculate_ha1=calculate, algorithms=(MD5,))
+    hashes = [
+        compute_all_ha1s(name, b"example.com", b"pw")[0]
+        for name in (b"alice", b"alice@example.com")
+    ]
     row = [b"pw", hashes[0], None, None, hashes[1]]
     here.database.rows_of[b"alice", b"example.com"] = row
     here.database.users = {}
     phone = Phone(here, b"alice", b"pw")
     (given,) = phone.asked()
-    ha1 = ha1s_of(hashed, b"example.com", b"pw")[0]
+    ha1 = compute_all_ha1s(hashed, b"example.com", b"pw")[0]
     line = phone.answering(given, ha1=ha1, username=b'"alice@example.com"')
     assert phone.send(headers=line)[0].status == 200
     line = phone.answering(given, nc=2, ha1=ha1, username=b'"alice@example.com"')
@@ -80,9 +83,9 @@ def test_digest_username_may_include_domain(tmp_path, hashed, calculate):
 def test_cache_keys_of_different_users_never_collide():
     """Covers equal names in two domains or realms, and ambiguous name/domain boundaries."""
     users = list(product((b"alice", b"Alice", b"malice"), (b"a.co", b"a.com")))
-    asked = [kind(*each) for kind in (AliasQuestion, UrisQuestion) for each in users]
+    asked = [kind(*each) for kind in (AliasQuery, UrisQuery) for each in users]
     asked += [
-        SubscriberQuestion(user, realm, domain, use_domain=True, calculate_ha1=True, full_name=full)
+        SubscriberQuery(user, realm, domain, use_domain=True, calculate_ha1=True, full_name=full)
         for (user, domain), realm in product(users, (b"a.co", b"a.com", b"office", b"ma.com"))
         for full in (b"", user + b"@" + domain)
     ]
@@ -91,7 +94,7 @@ def test_cache_keys_of_different_users_never_collide():
 
 def test_email_style_username_may_have_realm_appended(tmp_path):
     domains = (b"example.com", b"example.org")
-    here = GuardedWorld(tmp_path, realm=b"example.com", domains=domains, algorithms=(MD5,))
+    here = AuthWorld(tmp_path, realm=b"example.com", domains=domains, algorithms=(MD5,))
     here.database.users = {}
     here.database.rows_of[b"a@mail.example", b"example.com"] = [b"pw", None, None, None]
     phone, to = (
@@ -104,9 +107,9 @@ def test_email_style_username_may_have_realm_appended(tmp_path):
 
 def test_one_realm_for_two_domains(tmp_path):
     """The second domain comes from the domain table and accepts subdomains."""
-    here = GuardedWorld(tmp_path, realm=b"example.com", algorithms=(MD5,))
+    here = AuthWorld(tmp_path, realm=b"example.com", algorithms=(MD5,))
     for domains in (here.worker.identity.domains, here.rules.domains):
-        domains.replace([[b"example.org", None, b"1"]])
+        domains.load_rows([[b"example.org", None, b"1"]])
     database = here.database
     database.users = {}
     for domain, password in ((b"example.com", b"one"), (b"a.example.org", b"two")):
@@ -156,8 +159,8 @@ def test_missing_hash_is_not_logged_as_wrong_password_in_any_domain(
 ):
     """The user is found in the realm's domain, or by a user name that includes a domain."""
     domains = (b"example.com", b"example.org")
-    here = GuardedWorld(tmp_path, realm=b"example.com", domains=domains, calculate_ha1=False)
-    md5 = ha1s_of(name, b"example.com", b"pw")[0]
+    here = AuthWorld(tmp_path, realm=b"example.com", domains=domains, calculate_ha1=False)
+    md5 = compute_all_ha1s(name, b"example.com", b"pw")[0]
     here.database.rows_of[name, domain] = [None, md5, None, None]
     phone, to = Phone(here, written, b"guess"), b"sip:dave@example.org"
     for given, reasons in zip(phone.asked(to=to, sender=to), ([], ["wrong password"]), strict=True):
@@ -168,7 +171,7 @@ def test_missing_hash_is_not_logged_as_wrong_password_in_any_domain(
 
 @pytest.mark.parametrize("domains", [(b"example.com",), (b"192.0.2.100", b"example.com")])
 def test_user_is_recognised_at_server_ip_address(tmp_path, domains):
-    here = GuardedWorld(tmp_path, domains=domains, algorithms=(MD5,))
+    here = AuthWorld(tmp_path, domains=domains, algorithms=(MD5,))
     here.database.domains = [b"example.com"]
     phone = Phone(here, b"alice", b"wonderland")
     to = b"sip:alice@192.0.2.100"
@@ -181,9 +184,9 @@ def test_user_is_recognised_at_server_ip_address(tmp_path, domains):
 def test_hashes_made_for_ip_address_realm_still_work(tmp_path):
     """Version 0.1.0 used the IP address as realm, so existing hashes were computed for it."""
     old, new = b"192.0.2.100", b"example.com"
-    here = GuardedWorld(tmp_path, domains=(old, new), calculate_ha1=False)
+    here = AuthWorld(tmp_path, domains=(old, new), calculate_ha1=False)
     for realm, password in ((old, b"old"), (new, b"of a namesake")):
-        ha1 = ha1s_of(b"alice", realm, password)[0]
+        ha1 = compute_all_ha1s(b"alice", realm, password)[0]
         here.database.rows_of[b"alice", realm] = [None, ha1, None, None]
     phone, to = Phone(here, b"alice", b"guess"), b"sip:alice@192.0.2.100"
     asked = phone.asked(to=to)[:1]
@@ -213,7 +216,7 @@ def test_hashes_made_for_ip_address_realm_still_work(tmp_path):
 
 
 def test_ip_address_is_no_fallback_realm_if_realm_is_configured(tmp_path):
-    here = GuardedWorld(
+    here = AuthWorld(
         tmp_path, realm=b"office", domains=(b"192.0.2.100", b"example.com"), algorithms=(MD5,)
     )
     phone, to = Phone(here, b"alice", b"guess"), b"sip:alice@192.0.2.100"
@@ -225,7 +228,7 @@ def test_ip_address_is_no_fallback_realm_if_realm_is_configured(tmp_path):
 
 def test_alias_resolves_to_user_of_right_domain(tmp_path):
     """Both domains share one realm; only one of them has a user dave."""
-    here = GuardedWorld(
+    here = AuthWorld(
         tmp_path, realm=b"example.com", domains=(b"example.com", b"example.org"), algorithms=(MD5,)
     )
     database = here.database
@@ -256,7 +259,7 @@ def test_alias_resolves_to_user_of_right_domain(tmp_path):
 
 def test_alias_ownership_without_use_domain(tmp_path):
     domains = (b"example.com", b"example.org")
-    here = GuardedWorld(tmp_path, realm=b"example.com", domains=domains, use_domain=False)
+    here = AuthWorld(tmp_path, realm=b"example.com", domains=domains, use_domain=False)
     phone = Phone(here, b"alice", b"wonderland")
     for alias, user, status in (
         (b"sales", (b"alice", b"example.com"), 200),
@@ -339,7 +342,7 @@ def test_port_in_aor_does_not_create_another_record(here, alice):
 
 def test_uri_table_names_apply_only_to_own_domain(tmp_path):
     """Alice of example.com may use "reception" there, but not in another tenant's domain."""
-    here = GuardedWorld(tmp_path, domains=(b"example.com", b"example.net"))
+    here = AuthWorld(tmp_path, domains=(b"example.com", b"example.net"))
     here.database.uris[b"alice"] = [b"reception"]
     seen: list[object] = []
 
@@ -368,7 +371,7 @@ def test_phone_cannot_choose_its_realm(tmp_path, named, host):
             request.reply(200)
 
     domains = (b"example.com", b"example.net")
-    here = GuardedWorld(tmp_path, policy=policy, domains=domains, use_domain=bool(named))
+    here = AuthWorld(tmp_path, policy=policy, domains=domains, use_domain=bool(named))
     alice, sender = Phone(here, b"alice", b"wonderland"), b"sip:alice@" + host
     given = alice.asked(b"MESSAGE", sender=sender)[0]
     line = alice.answering(given._replace(realm=host), b"MESSAGE")
@@ -380,9 +383,9 @@ def test_phone_cannot_choose_its_realm(tmp_path, named, host):
 
 
 def test_invented_subdomains_do_not_fill_the_cache(tmp_path):
-    here = GuardedWorld(tmp_path, use_domain=False, algorithms=(MD5,))
+    here = AuthWorld(tmp_path, use_domain=False, algorithms=(MD5,))
     for domains in (here.worker.identity.domains, here.rules.domains):
-        domains.replace([[b"example.com", None, b"1"]])
+        domains.load_rows([[b"example.com", None, b"1"]])
     guesser = Phone(here, b"alice", b"guess")
     for number in range(10):
         to = b"sip:alice@s%d.example.com" % number
@@ -414,7 +417,7 @@ def test_first_of_two_credentials_for_own_realm_decides(here, alice):
 
 def test_algorithm_downgrade_is_rejected(tmp_path):
     """Credentials for an algorithm that was not offered fail even with the right password."""
-    here = GuardedWorld(tmp_path, algorithms=(max(NAMES),))
+    here = AuthWorld(tmp_path, algorithms=(max(DIGEST_NAMES),))
     alice = Phone(here, b"alice", b"wonderland")
     (given,) = alice.asked()
     for algorithm in (b"MD5", b"SHA-256", b"MD5-sess"):
@@ -431,7 +434,7 @@ def test_digest_uri_of_server_is_rejected_for_initial_hidden_invite(tmp_path):
         if await request.authorize():
             request.reply(200)
 
-    alice = Phone(GuardedWorld(tmp_path, policy=policy), b"alice", b"wonderland")
+    alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
     call = {"uri": b"sip:0900@example.com"}
     given = alice.asked(INVITE, **call)[0]
     for nc, (signed, status) in enumerate(((b"sip:example.com", 407), (call["uri"], 200)), 1):

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from proxy.features.auth import subscriber
-from proxy.features.auth.user_queries import AliasQuestion, SubscriberQuestion, UrisQuestion
-from proxy.sip.digest import NOBODY, ha1s_of
+from proxy.features.auth.user_queries import AliasQuery, SubscriberQuery, UrisQuery
+from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
 
 
 @pytest.mark.parametrize(("use_domain", "asked"), [(True, b"example.com"), (False, None)])
 def test_domain_is_queried_only_with_use_domain(use_domain, asked):
     names = b"alice", b"realm", b"example.com"
-    question = SubscriberQuestion(*names, use_domain=use_domain, calculate_ha1=True)
+    question = SubscriberQuery(*names, use_domain=use_domain, calculate_ha1=True)
     assert question.fields() == [b"alice", asked]
 
 
@@ -28,11 +28,11 @@ def test_domain_is_queried_only_with_use_domain(use_domain, asked):
 def test_alias_row_needs_exact_name_and_complete_target(row, found):
     """A database may compare case-insensitively, and rows may have empty columns."""
     other = [b"Sales", b"example.com", b"bob", b"example.com"]
-    assert AliasQuestion(b"sales", b"example.com.").encode([other, other, row]) == found
+    assert AliasQuery(b"sales", b"example.com.").encode([other, other, row]) == found
 
 
 def test_domain_is_normalised():
-    assert AliasQuestion(b"sales", b"example.com.").fields() == [b"sales", b"example.com"]
+    assert AliasQuery(b"sales", b"example.com.").fields() == [b"sales", b"example.com"]
     hashes: list[bytes | None] = [b"0" * 32, b"1" * 32, b"2" * 32]
     rows = [
         [b"alice", domain, None, own, None, None]
@@ -41,46 +41,44 @@ def test_domain_is_normalised():
     # without a match, the first row is used
     for domain, row in ((b"example.com", rows[2]), (b"example.net", rows[0])):
         names = b"alice", b"example.org", domain
-        question = SubscriberQuestion(*names, use_domain=False, calculate_ha1=False)
+        question = SubscriberQuery(*names, use_domain=False, calculate_ha1=False)
         assert question.encode(rows) == question.encode([row])
 
 
 @pytest.mark.parametrize(("more", "ha1b"), [([b" %b " % (b"3" * 32)], b"3" * 32), ([], None)])
 def test_username_with_domain_uses_only_ha1b_column(more, ha1b):
-    question = SubscriberQuestion(
-        b"a", b"b", use_domain=True, calculate_ha1=False, full_name=b"a@b"
-    )
+    question = SubscriberQuery(b"a", b"b", use_domain=True, calculate_ha1=False, full_name=b"a@b")
     record = question.encode([[b"a", b"b", None, b"0" * 32, b"1" * 64, b"2" * 64, *more]])
-    assert [subscriber.ha1_in(record, kind) for kind in range(3)] == [
-        ha1b or NOBODY[0],
-        *NOBODY[1:],
+    assert [subscriber.get_ha1(record, kind) for kind in range(3)] == [
+        ha1b or DUMMY_HA1S[0],
+        *DUMMY_HA1S[1:],
     ]
 
 
 def test_hash_in_wrong_column_does_not_affect_other_hashes():
-    record = subscriber.pack((b"1" * 64, b"2" * 64, None))
-    assert [subscriber.ha1_in(record, kind) for kind in range(2)] == [NOBODY[0], b"2" * 64]
+    record = subscriber.pack_ha1s((b"1" * 64, b"2" * 64, None))
+    assert [subscriber.get_ha1(record, kind) for kind in range(2)] == [DUMMY_HA1S[0], b"2" * 64]
 
 
 def test_subscriber_record_stores_hashes_not_password():
-    ha1s = ha1s_of(b"alice", b"example.com", b" secret ")
-    question = SubscriberQuestion(b"alice", b"example.com", use_domain=True, calculate_ha1=True)
+    ha1s = compute_all_ha1s(b"alice", b"example.com", b" secret ")
+    question = SubscriberQuery(b"alice", b"example.com", use_domain=True, calculate_ha1=True)
     assert question.encode([[b"Alice", b"example.com", b"secret", None, None, None]]) is None
     record = question.encode([[b"alice", b"example.com", b" secret ", None, None, None]])
     assert record is not None
     assert b"secret" not in record
-    assert [subscriber.ha1_in(record, kind) for kind in range(3)] == list(ha1s)
-    columns = SubscriberQuestion(b"alice", b"example.com", use_domain=False, calculate_ha1=False)
+    assert [subscriber.get_ha1(record, kind) for kind in range(3)] == list(ha1s)
+    columns = SubscriberQuery(b"alice", b"example.com", use_domain=False, calculate_ha1=False)
     record = columns.encode([[b"alice", b"", b"secret", ha1s[0].upper(), b"", b"zz" * 32]])
     empty = question.encode([[b"alice", b"", b"", *ha1s]])
-    for kept, found in ((record, ha1s[0]), (empty, NOBODY[0]), (b"nonsense", NOBODY[0])):
+    for kept, found in ((record, ha1s[0]), (empty, DUMMY_HA1S[0]), (b"nonsense", DUMMY_HA1S[0])):
         assert kept is not None
         assert [subscriber.has_ha1(kept, kind) for kind in range(3)] == [
             kept is record,
             False,
             False,
         ]
-        assert [subscriber.ha1_in(kept, kind) for kind in range(3)] == [found, *NOBODY[1:]]
+        assert [subscriber.get_ha1(kept, kind) for kind in range(3)] == [found, *DUMMY_HA1S[1:]]
 
 
 ALIKE = ((b"a", b"bc"), (b"ca", b"b"), (b"a", b"c"))
@@ -88,14 +86,14 @@ ALIKE = ((b"a", b"bc"), (b"ca", b"b"), (b"a", b"c"))
 
 def test_query_kinds_have_distinct_cache_keys():
     keys = {
-        AliasQuestion(b"a", b"b").key,
-        AliasQuestion(b"b", b"a").key,
-        *(kind(*two).key for kind in (UrisQuestion, AliasQuestion) for two in ALIKE),
-        UrisQuestion(b"a", b"b").key,
-        SubscriberQuestion(b"a", b"b", b"b", use_domain=True, calculate_ha1=True).key,
-        SubscriberQuestion(b"a", b"b", b"c", use_domain=True, calculate_ha1=True).key,
-        SubscriberQuestion(b"a", b"d", b"c", use_domain=True, calculate_ha1=True).key,
-        SubscriberQuestion(b"a", b"b", use_domain=True, calculate_ha1=True, full_name=b"a@b").key,
+        AliasQuery(b"a", b"b").key,
+        AliasQuery(b"b", b"a").key,
+        *(kind(*two).key for kind in (UrisQuery, AliasQuery) for two in ALIKE),
+        UrisQuery(b"a", b"b").key,
+        SubscriberQuery(b"a", b"b", b"b", use_domain=True, calculate_ha1=True).key,
+        SubscriberQuery(b"a", b"b", b"c", use_domain=True, calculate_ha1=True).key,
+        SubscriberQuery(b"a", b"d", b"c", use_domain=True, calculate_ha1=True).key,
+        SubscriberQuery(b"a", b"b", use_domain=True, calculate_ha1=True, full_name=b"a@b").key,
     }
     assert len(keys) == 13
 
@@ -105,4 +103,4 @@ def test_query_kinds_have_distinct_cache_keys():
 )
 def test_empty_uri_names_are_skipped(names, found):
     rows = [[b"alice", name] for name in names]
-    assert UrisQuestion(b"alice", b"example.com").encode(rows) == found
+    assert UrisQuery(b"alice", b"example.com").encode(rows) == found

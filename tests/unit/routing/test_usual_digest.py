@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from proxy.limits import counters
 from proxy.routing.request import Request
-from tests.unit.routing.authenticating import GuardedWorld, Phone, challenges
+from tests.unit.routing.authenticating import AuthWorld, Phone, challenges
 
 pytestmark = pytest.mark.compiled
 
@@ -33,7 +33,7 @@ class Twins:
         self.worlds = []
         for name, policy in (("usual", usual), ("general", general)):
             (folder / name).mkdir()
-            self.worlds.append(GuardedWorld(folder / name, policy=policy, **rules))
+            self.worlds.append(AuthWorld(folder / name, policy=policy, **rules))
         self.phone = Phone(self.worlds[0], b"alice", b"wonderland")
         text = self.phone.text(b"REGISTER")
         answers = [world.deliver(text, self.phone.source)[0].message for world in self.worlds]
@@ -94,9 +94,9 @@ def test_fast_path_computes_correct_digest(twins, offer):
     """If it did not, the general path would recompute the digest and hide the bug."""
     verifier = twins.worlds[0].auth.verifier
     for nc in range(1, 9):
-        before = verifier.hashes
+        before = verifier.secret_hash_count
         assert twins.same(twins.phone.answering(twins.offers[offer], nc=nc)) == 200
-        assert nc == 1 or verifier.hashes == before, "the password is cached by then"
+        assert nc == 1 or verifier.secret_hash_count == before, "the password is cached by then"
 
 
 @settings(max_examples=200)

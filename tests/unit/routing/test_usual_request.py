@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from proxy.core.proxy_request import request_from
-from proxy.core.stateless import ack_passed_on, send_ack
+from proxy.core.proxy_request import make_request
+from proxy.core.stateless import forward_ack_fast, handle_unmatched_ack
 from proxy.limits import counters
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
-from proxy.sip.patching import forwarded_request
+from proxy.sip.patching import build_forwarded_request
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 from tests.unit.routing.bench import relay_of, request
@@ -44,7 +44,7 @@ def test_forwarded_request_is_identical_on_both_paths(here, headers, hops, via, 
     relay = relay_of(here, message)
     relay.drop_routes = dropped
     left = int(hops) - 1 if hops else 70
-    expected = forwarded_request(
+    expected = build_forwarded_request(
         message, URI, here.worker.identity.vias[0], relay.top_via, left, dropped, b"", (), BRANCH
     )
     assert relay.build(target_for(URI), BRANCH, 0, 0) == expected
@@ -84,11 +84,11 @@ class Twins:
         usual, general = self.worlds
         ack = parse(text.encode())
         before = seen(usual)
-        taken = ack_passed_on(usual.worker, ack, ALICE, 0)
+        taken = forward_ack_fast(usual.worker, ack, ALICE, 0)
         if not taken:
             assert seen(usual) == before
-            send_ack(request_from(usual.worker, ack, ALICE, 0), False)
-        send_ack(request_from(general.worker, parse(text.encode()), ALICE, 0), False)
+            handle_unmatched_ack(make_request(usual.worker, ack, ALICE, 0), False)
+        handle_unmatched_ack(make_request(general.worker, parse(text.encode()), ALICE, 0), False)
         assert seen(usual) == seen(general)
         sent = [[(one.data, one.to) for one in world.collect()] for world in self.worlds]
         assert sent[0] == sent[1]

@@ -9,10 +9,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from proxy.api.request import Policy, Request
-from proxy.constants import STREAM_LISTENERS, TCP
-from proxy.core.local_names import Identity
+from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.core.local_names import ServerIdentity
 from proxy.limits import counters
-from proxy.sip.address import address_by
+from proxy.sip.address import address_with_transport
 from proxy.sip.message import Message, parse
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
@@ -124,11 +124,14 @@ class Twins:
         self.alice, self.bob = Telephone("alice", ALICE), Telephone("bob", BOB)
         self.listener = 0
         if by_stream:
-            self.listener = STREAM_LISTENERS
-            self.alice.at, self.bob.at = address_by(ALICE, TCP, 5), address_by(BOB, TCP, 6)
+            self.listener = FIRST_STREAM_LISTENER
+            self.alice.at, self.bob.at = (
+                address_with_transport(ALICE, TCP, 5),
+                address_with_transport(BOB, TCP, 6),
+            )
             for world in self.worlds:
-                here = (address_by(world.listeners[0], TCP),)
-                world.worker.identity = Identity(world.listeners, world.domains, here)
+                here = (address_with_transport(world.listeners[0], TCP),)
+                world.worker.identity = ServerIdentity(world.listeners, world.domains, here)
         self.to_both(self.bob.register(contact=f"<{contact}>"), self.bob)
         self.contact, self.vias = contact, vias
 
@@ -156,11 +159,11 @@ class Twins:
 
     def same(self, data: bytes) -> bool:
         """Deliver a response to both nodes; return True if the fast path handled it."""
-        from proxy.core.fast_response import passed_on
+        from proxy.core.fast_response import forward_response_fast
 
         usual, general = self.worlds
         before = seen(usual)
-        taken = passed_on(usual.worker, data, self.listener)
+        taken = forward_response_fast(usual.worker, data, self.listener)
         if not taken:
             assert seen(usual) == before, data
             usual.core.receive(b"\r\n" + data, self.bob.at, self.listener)
@@ -174,7 +177,7 @@ class Twins:
 def seen(world: World) -> tuple[object, ...]:
     """Return a snapshot of all state that a response may change."""
     layer = world.layer
-    states = [(one.state, one.datagram, one.user is None) for one in layer.everything()]
+    states = [(one.state, one.datagram, one.user is None) for one in layer.all_transactions()]
     counts = [world.counters.get(counters.column_of(at)) for at in range(len(counters.NAMES))]
     records = world.dialog_table.scan(0, 100)[0] if world.dialogs else []
     return (
@@ -182,8 +185,8 @@ def seen(world: World) -> tuple[object, ...]:
         counts,
         len(layer.outbox),
         len(layer.timers),
-        layer.tallies(),
-        layer.taken,
+        layer.get_stats(),
+        layer.slots_used,
         records,
     )
 

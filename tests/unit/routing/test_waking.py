@@ -10,22 +10,22 @@ from typing import Any
 import pytest
 
 from proxy.api.server import Task
-from proxy.constants import STREAM_LISTENERS, TCP
-from proxy.core.local_names import Identity
-from proxy.features.lookups.http_lookup import PUSH_URL, HttpAnswer, HttpLookup, Lookups
-from proxy.features.push.wake_up import Waker, caller_shown
-from proxy.features.stored_requests.request_store import KeptRequests
+from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.core.local_names import ServerIdentity
+from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookup, HttpLookupClient, HttpResult
+from proxy.features.push.wake_up import PushNotifier, push_caller_fields
+from proxy.features.stored_requests.request_store import RequestStore
 from proxy.registrar.push import PushRules
 from proxy.registrar.rules import RegistrarRules
-from proxy.shm.flows import Flows, FlowTable
+from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.location_table import LocationTable
-from proxy.sip.address import Address, address_by
+from proxy.sip.address import Address, address_with_transport
 from proxy.sip.header_ids import FROM
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World
 from tests.unit.routing.bench import relay_of, request
 from workers.testing.fake_worker import Sent, address
-from workers.testing.policy_kit import PolicyKit, Web
+from workers.testing.policy_kit import FakeWebServers, PolicyKit
 
 POLICY = Path(__file__).resolve().parents[3] / "conf" / "routing.py"
 TOKEN = ";pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid=00fc13ad"
@@ -40,7 +40,7 @@ class Phones:
         self.kit.web.answers[PUSH_URL] = (200, b"")
         self.table = LocationTable.create(str(folder / "waking.table"), rows)
         self.open = FlowTable.create(0, 7)
-        self.open.begin()
+        self.open.reset()
         self.slot = 0
         self.way: Address | None = None
         self.prepare(os.getpid())
@@ -49,14 +49,16 @@ class Phones:
         """Set up the worker's listeners, flows, stored requests and push support."""
         worker = self.kit.world.worker
         here = address("192.0.2.100:5060")
-        worker.identity = Identity([here], (b"example.com",), (address_by(here, TCP),))
+        worker.identity = ServerIdentity(
+            [here], (b"example.com",), (address_with_transport(here, TCP),)
+        )
         worker.registrar.rules = RegistrarRules(
             [b"example.com"], push=PushRules((b"apns",), 604_800), expires_jitter=0.0
         )
-        worker.flows = Flows([self.open])
-        worker.features[Lookups] = self.kit.web
-        worker.features[KeptRequests] = KeptRequests(worker, self.table, process)
-        worker.features[Waker] = Waker(worker, worker.features.get(KeptRequests))
+        worker.flows = FlowTables([self.open])
+        worker.features[HttpLookupClient] = self.kit.web
+        worker.features[RequestStore] = RequestStore(worker, self.table, process)
+        worker.features[PushNotifier] = PushNotifier(worker, worker.features.get(RequestStore))
 
     def register(
         self, token: str = TOKEN, port: int = 0, connects: bool = True, outbound: str = ""
@@ -65,8 +67,8 @@ class Phones:
         self.slot += 1
         if connects:
             place = address(f"203.0.113.9:{40_000 + self.slot}")
-            flow = self.open.open(self.slot, STREAM_LISTENERS, TCP, False, 0, place.sockaddr)
-            self.way = address_by(place, TCP, flow)
+            flow = self.open.open(self.slot, FIRST_STREAM_LISTENER, TCP, False, 0, place.sockaddr)
+            self.way = address_with_transport(place, TCP, flow)
         text = f"""
             REGISTER sip:example.com SIP/2.0
             Via: SIP/2.0/TCP 10.0.0.7:5060;branch=z9hG4bK-r{self.slot}
@@ -81,7 +83,7 @@ class Phones:
             Content-Length: 0
             """
         data = "\r\n".join(line.strip() for line in text.strip().splitlines()) + "\r\n\r\n"
-        (answer,) = self.kit.world.deliver(data.encode(), self.way, STREAM_LISTENERS)
+        (answer,) = self.kit.world.deliver(data.encode(), self.way, FIRST_STREAM_LISTENER)
         assert answer.message.status == 200
 
     def sleep(self) -> None:
@@ -91,7 +93,7 @@ class Phones:
     @property
     def waiting(self) -> int:
         """The number of stored requests that are waiting for a phone."""
-        return len(self.kit.world.worker.features[KeptRequests].rows())
+        return len(self.kit.world.worker.features[RequestStore].rows())
 
     @property
     def pushes(self) -> list[dict[str, str]]:
@@ -116,7 +118,7 @@ def statuses(sent: list[Sent]) -> list[int]:
 
 
 def test_connection_of_registered_phone_is_marked_bound(phones):
-    assert phones.open.is_bound(phones.way.flow)
+    assert phones.open.has_registration(phones.way.flow)
 
 
 def test_connected_phone_is_called_without_push(phones):
@@ -233,14 +235,16 @@ def test_push_includes_caller_id_unless_withheld(phones, caller, shown):
 
 def test_push_has_caller_id_as_rewritten_by_policy(tmp_path):
     relay = relay_of(World(tmp_path), request())
-    relay.rename(FROM, b'"Sales" <sip:100@example.com>;tag=a')
-    assert caller_shown(relay) == {"caller": "sip:100@example.com", "name": "Sales"}
-    relay.rename(FROM, b'"%b" <sip:%b@example.com>;tag=a' % ("ä".encode() * 300, b"1" * 300))
-    assert caller_shown(relay) == {"caller": "sip:" + "1" * 252, "name": "ä" * 256}
-    relay.rename(FROM, b'"J\xf6rg" <sip:100@example.com>;tag=a')
-    assert caller_shown(relay)["name"] == "J\ufffdrg"
+    relay.rewrite_dialog_header(FROM, b'"Sales" <sip:100@example.com>;tag=a')
+    assert push_caller_fields(relay) == {"caller": "sip:100@example.com", "name": "Sales"}
+    relay.rewrite_dialog_header(
+        FROM, b'"%b" <sip:%b@example.com>;tag=a' % ("ä".encode() * 300, b"1" * 300)
+    )
+    assert push_caller_fields(relay) == {"caller": "sip:" + "1" * 252, "name": "ä" * 256}
+    relay.rewrite_dialog_header(FROM, b'"J\xf6rg" <sip:100@example.com>;tag=a')
+    assert push_caller_fields(relay)["name"] == "J\ufffdrg"
     relay.changes.add(b"Privacy", b"id")
-    assert caller_shown(relay) == {"caller": "", "name": ""}
+    assert push_caller_fields(relay) == {"caller": "", "name": ""}
 
 
 @pytest.mark.parametrize(("after", "within"), [(0.5, 0.2), (5.5, 0.2), (8.5, 1.0)])
@@ -291,7 +295,7 @@ def test_message_delivered_to_desk_phone_leaves_no_reference_cycle(phones):
     phones.kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     phones.sleep()
     desk = phones.kit.request("MESSAGE", "sip:bob@example.com")[-1]
-    branches = phones.kit.world.layer.servers.of("MESSAGE")[0].user.context.branches
+    branches = phones.kit.world.layer.servers.with_method("MESSAGE")[0].user.context.branches
     phones.kit.answer(desk, 200)
     phones.kit.advance(40)
     assert [branch.context for branch in branches] == [None, None]
@@ -325,7 +329,7 @@ def test_cancel_ends_wait_and_sends_cancel_push(phones):
 
 @pytest.mark.parametrize("patience", [5.0, 20.0])
 def test_push_wait_uses_configured_timeout(phones, patience):
-    push = PushRules((b"apns",), 604_800, patience=patience)
+    push = PushRules((b"apns",), 604_800, timeout_s=patience)
     phones.kit.world.worker.registrar.rules = RegistrarRules([b"example.com"], push=push)
     phones.sleep()
     phones.kit.request("INVITE", "sip:bob@example.com")
@@ -484,19 +488,19 @@ def test_slow_push_service_does_not_block_call(phones, comes):
     phones.sleep()
     asked: list[tuple[HttpLookup, Any]] = []
 
-    class Slow(Web):
-        def ask(self, *question: Any) -> HttpLookup:
+    class Slow(FakeWebServers):
+        def start_lookup(self, *question: Any) -> HttpLookup:
             asked.append((HttpLookup(), question))
             return asked[-1][0]
 
-    phones.kit.world.worker.features[Lookups] = Slow()
+    phones.kit.world.worker.features[HttpLookupClient] = Slow()
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100]
     answer, question = asked[0]
     assert question[2:4] == ("application/json", 10.0)
     if comes:
         phones.register()
         phones.kit.advance(0.3)
-    answer.finish(HttpAnswer(410))
+    answer.finish(HttpResult(410))
     assert statuses(phones.kit.world.collect()) == [480][comes:]
     phones.sleep()
     phones.kit.request("INVITE", "sip:bob@example.com")
@@ -507,7 +511,7 @@ def test_invite_is_resent_immediately_when_udp_phone_reregisters(phones):
     """Over UDP, the next retransmission would be seconds away."""
     kit, carol = phones.kit, Telephone("carol", address("192.0.2.5:5060"))
     ours = [address("192.0.2.100:5060"), address("192.0.2.100:5070")]
-    kit.world.worker.identity = Identity(ours, (b"example.com",))
+    kit.world.worker.identity = ServerIdentity(ours, (b"example.com",))
     kit.world.deliver(carol.register(contact=f"<{carol.contact}{TOKEN}>"), carol.at, 1)
     kit.request("INVITE", "sip:carol@example.com")
     assert len(kit.advance(3.6)) == 3
@@ -537,7 +541,7 @@ def test_server_lookup_includes_disconnected_phone_with_push_token(phones, token
 def test_full_stored_request_table_yields_480(phones, monkeypatch):
     phones.sleep()
     monkeypatch.setattr(
-        phones.kit.world.worker.features.get(KeptRequests), "keep", lambda *_: False
+        phones.kit.world.worker.features.get(RequestStore), "store", lambda *_: False
     )
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100, 480]
     assert phones.pushes == []
@@ -548,7 +552,7 @@ def test_replacement_worker_resumes_waiting_call(phones):
     phones.sleep()
     kit = phones.kit
     kit.request("INVITE", "sip:bob@example.com")
-    (row,) = phones.kit.world.worker.features[KeptRequests].rows()
+    (row,) = phones.kit.world.worker.features[RequestStore].rows()
     kit.world.start_worker()
     phones.prepare(os.getpid() + 1)
     kit.world.core.receive_batch([(row.listener, row.sockaddr, 0, row.data)])
@@ -565,7 +569,7 @@ def test_replacement_worker_keeps_original_push_deadline(phones):
     phones.sleep()
     kit = phones.kit
     kit.request("INVITE", "sip:bob@example.com")
-    (row,) = kit.world.worker.features[KeptRequests].rows()
+    (row,) = kit.world.worker.features[RequestStore].rows()
     kit.advance(15)
     kit.world.start_worker()
     phones.prepare(os.getpid() + 1)
@@ -578,15 +582,15 @@ def test_failed_flow_yields_480(tmp_path):
     phones = Phones(tmp_path)
     phones.register(token="")
     phones.kit.world.unreachable |= {phones.way}
-    phones.kit.world.worker.features[Waker] = None
+    phones.kit.world.worker.features[PushNotifier] = None
     sent = phones.kit.request("INVITE", "sip:bob@example.com")
     assert statuses(sent)[-1] == 480
 
 
 def test_request_is_not_stored_while_row_is_locked(phones):
     table, world = phones.table, phones.kit.world
-    table.acquire(table.hash_of(b"key") & table.stripe_mask)
-    assert not world.worker.features[KeptRequests].keep(
+    table.lock_stripe(table.hash_of(b"key") & table.stripe_mask)
+    assert not world.worker.features[RequestStore].store(
         b"key", relay_of(world, request()), world.worker.wall + 9
     )
     table.arena.unlock(table.stripe_at(table.hash_of(b"key")))

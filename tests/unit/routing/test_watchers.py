@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.blf.subscribe import is_colleague
-from proxy.shm.named_values import listed
+from proxy.features.blf.subscribe import is_same_tenant
+from proxy.shm.named_values import encode_pairs
 from proxy.sip.uri import parse_uri
 from proxy.subscriptions import notifier
 from tests.scenarios.flow import Flow
@@ -13,7 +13,7 @@ from tests.scenarios.world import World, address
 from tests.unit.subscriptions.office import DeskPhone, Office
 from tests.unit.subscriptions.test_lamps import answer, ring, subscribe_with_password
 from workers.settings.sections import Config
-from workers.testing.policy_kit import Users, credentials, guard
+from workers.testing.policy_kit import FakeUsers, credentials, enable_authentication
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def test_retransmitted_or_late_subscribe_changes_nothing(office):
     office.world.start_worker()
     for sent in phone.history[-2:]:
         assert office.send(phone, sent)[-1].status == 200
-    (watcher,) = subscriptions.of(b"102@example.com")
+    (watcher,) = subscriptions.watchers_of(b"102@example.com")
     assert (watcher.methods, watcher.expires) == (began, began + 10)
 
 
@@ -105,8 +105,8 @@ def test_restarted_phone_with_new_nat_port_replaces_its_subscription(office):
     for port in (4_000, 4_001):
         office.phones["home"] = DeskPhone("101", f"198.51.100.9:{port}")
         office.subscribe("home", "102", contact="sip:101@192.168.1.2", call_id=f"w{port}")
-    watchers = office.world.worker.dialogs.subscriptions.of(b"102@example.com")
-    assert [each.call_id for each in watchers if not each.silent] == [b"w4001"]
+    watchers = office.world.worker.dialogs.subscriptions.watchers_of(b"102@example.com")
+    assert [each.call_id for each in watchers if not each.is_unresponsive] == [b"w4001"]
 
 
 def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
@@ -115,16 +115,16 @@ def test_watched_domain_comes_from_to_or_else_request_uri(tmp_path):
     assert [office.subscribe("101", "102").status for _ in range(2)] == [200, 200]
     asked = {"to": "<sip:103@elsewhere.example>", "headers": "Event: dialog"}
     office.send(phone, phone.request("SUBSCRIBE", "sip:103@example.com", **asked))
-    assert len(office.world.worker.dialogs.subscriptions.of(b"103@example.com")) == 1
+    assert len(office.world.worker.dialogs.subscriptions.watchers_of(b"103@example.com")) == 1
     # the server's address stands for the first domain
     asked["from"] = "<sip:101@one.example>;tag=1"
     office.send(phone, phone.request("SUBSCRIBE", "sip:103@192.0.2.100", **asked))
-    assert len(office.world.worker.dialogs.subscriptions.of(b"103@one.example")) == 1
+    assert len(office.world.worker.dialogs.subscriptions.watchers_of(b"103@one.example")) == 1
 
 
 def test_watcher_over_subscription_limit_gets_503(office):
     assert office.subscribe("101", "102").status == 200
-    office.notifying.hear(listed([(b"", b"101@example.com")]))
+    office.notifying.set_watchers_at_limit(encode_pairs([(b"", b"101@example.com")]))
     answer = office.subscribe("101", "103")
     assert (answer.status, answer.named(b"Retry-After")) == (503, [b"60"])
     assert office.subscribe("101", "102").status == 200, "what he has goes on"
@@ -132,7 +132,7 @@ def test_watcher_over_subscription_limit_gets_503(office):
     assert office.world.count("sipherd:subscriptions_refused") == 1
     (said,) = [each for _, event, each in office.world.log.events if "rejected" in event]
     assert str(said.pop("reason")) == "the subscriber has reached the limit of 1000 subscriptions"
-    office.notifying.hear(listed([]))
+    office.notifying.set_watchers_at_limit(encode_pairs([]))
     assert office.subscribe("101", "103").status == 200, "he has given some up"
     who = {"watcher": b"sip:101@example.com", "source": b"192.0.2.1"}
     assert said == {"watched": b"103@example.com", **who}
@@ -143,7 +143,7 @@ def test_which_domains_a_user_may_watch(tmp_path, apart):
     """A user may watch the own domain, or all local domains if `use_domain` is off."""
     world = World(tmp_path, domains=(b"one.example", b"two.example"), use_domain=apart)
     found = [
-        is_colleague(world.worker, parse_uri(b"sip:101@" + host), b"one.example")
+        is_same_tenant(world.worker, parse_uri(b"sip:101@" + host), b"one.example")
         for host in (b"one.example", b"two.example", b"elsewhere.example")
     ]
     assert found == [True, not apart, False]
@@ -157,14 +157,14 @@ def test_notify_uses_current_connection_of_phone(tmp_path):
     flow.run(["connect 101", "register 101"])
     office.turn(1)
     assert phone.lamps == {"102": "terminated"}
-    (watcher,) = office.world.worker.dialogs.subscriptions.of(b"102@example.com")
+    (watcher,) = office.world.worker.dialogs.subscriptions.watchers_of(b"102@example.com")
     assert watcher.socket == b"192.0.2.100:5060;transport=tcp"
 
 
 def test_subscribe_gets_503_while_lock_is_busy(office):
     table = office.world.watchers
     hash32 = table.hash_of(b"102@example.com")
-    table.acquire(hash32 & table.stripe_mask)
+    table.lock_stripe(hash32 & table.stripe_mask)
     refusal = office.subscribe("101", "102")
     table.arena.unlock(table.stripe_at(hash32))
     assert (refusal.status, refusal.named(b"Retry-After")) == (503, [b"60"])
@@ -172,14 +172,14 @@ def test_subscribe_gets_503_while_lock_is_busy(office):
 
 def test_notifier_iteration_does_limited_work(office, monkeypatch):
     """The notifier must keep its heartbeat and read changes, however many NOTIFYs are due."""
-    monkeypatch.setattr(notifier, "AT_ONCE", 1)
-    monkeypatch.setattr(notifier, "ASKED", 1)
+    monkeypatch.setattr(notifier, "USERS_PER_TICK", 1)
+    monkeypatch.setattr(notifier, "PROBES_PER_TICK", 1)
     watcher = office.phones["101"]
     for user in ("102", "103"):
         office.subscribe("101", user), ring(office, "101", user, 0), answer(office, "101", user)
     for user in ("102", "103"):
         office.subscribe("101", user)
-    office.world.wait(2), office.notifier.question()
+    office.world.wait(2), office.notifier.probe_watched_calls()
     told = len(watcher.notified)
     for number in (1, 2):
         office.turn()
@@ -201,8 +201,8 @@ def test_refresh_keeps_to_tag_and_route_set(office):
         first = office.subscribe("101", "102", headers=f"Record-Route: {route}", **names)
         again = [office.subscribe("101", "102") for _ in range(2)]
         assert [(each.status, each.to_tag) for each in again] == [(200, first.to_tag)] * 2
-        (watcher,) = subscriptions.of(b"102@example.com")
-        assert (watcher.path, watcher.silent) == (route.encode(), False)
+        (watcher,) = subscriptions.watchers_of(b"102@example.com")
+        assert (watcher.path, watcher.is_unresponsive) == (route.encode(), False)
 
 
 def test_notify_uses_event_id_and_to_uri_of_subscribe(office):
@@ -217,12 +217,12 @@ def test_notify_uses_event_id_and_to_uri_of_subscribe(office):
 def test_registered_user_unknown_to_database_can_be_watched(office, tmp_path):
     """While the database does not respond, every user is assumed to exist."""
 
-    class Failing(Users):
+    class Failing(FakeUsers):
         def ask(self, kind, fields, pending) -> None:
             if fields[0] != b"104":
                 super().ask(kind, fields, pending)
 
-    guard(office.world, Failing({"101": "secret"}), Config(), tmp_path)
+    enable_authentication(office.world, Failing({"101": "secret"}), Config(), tmp_path)
     assert subscribe_with_password(office, "102") == 200
     assert office.subscribe("101", "102").status == 200, "a refresh needs no password"
     office.world.wait(3_601)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from proxy.core.privacy import is_nobody, realm_shown
+from proxy.core.privacy import credentials_realm, is_anonymous_uri
 from proxy.features.gateways.failover import Gateways
 from proxy.sip.uri import parse_uri
 from tests.examples.transcript import EXAMPLES
@@ -157,15 +157,15 @@ def test_identity_is_kept_for_initial_request_to_non_phone_target(tmp_path: Path
 
 @pytest.mark.parametrize("user", ["Anonymous@", "restricted@", "unavailable@", "unknown@", ""])
 def test_anonymous_uris_are_recognised(user: str) -> None:
-    assert is_nobody(parse_uri(f"sip:{user}example.com".encode()))
-    assert not is_nobody(parse_uri(b"sip:alice@example.com"))
-    assert is_nobody(parse_uri(b"sip:alice@anonymous.invalid"))
+    assert is_anonymous_uri(parse_uri(f"sip:{user}example.com".encode()))
+    assert not is_anonymous_uri(parse_uri(b"sip:alice@example.com"))
+    assert is_anonymous_uri(parse_uri(b"sip:alice@anonymous.invalid"))
 
 
 def test_anonymous_caller_realm_comes_from_first_parsable_credentials() -> None:
     digest = 'Digest username="a", realm="r", nonce="n", uri="sip:x", response="' + "0" * 32 + '"'
     lines = "|".join(f"Proxy-Authorization: {each}" for each in ("Bearer x", digest))
-    assert realm_shown(request(headers=lines)) == b"r"
+    assert credentials_realm(request(headers=lines)) == b"r"
 
 
 def test_policy_may_remove_privacy_from_in_dialog_request(tmp_path: Path) -> None:

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import CorruptRecord
-from proxy.limits.bounds import SCRIPT_PARTS, SCRIPT_VALUE_BYTES
-from proxy.script_tables.codec import ScriptCodec
-from proxy.script_tables.record import FOR_EVER, Part, Record, decode, encode
+from proxy.limits.bounds import MAX_SCRIPT_RECORD_PARTS, SCRIPT_VALUE_BYTES
+from proxy.script_tables.codec import ScriptRecordCodec
+from proxy.script_tables.record import NEVER_EXPIRES, RecordPart, ScriptRecord, decode, encode
 
-CODEC = ScriptCodec()
+CODEC = ScriptRecordCodec()
 NOW = 1_000_000
 
 
@@ -21,121 +21,140 @@ def mark(at_ms: int, node: int) -> tuple[int, int]:
     return at_ms << 16, node
 
 
-def counted(record: Record, node: int, by: int = 1, at_ms: int = NOW) -> Record:
-    return record.increased(by, at_ms + 1_000, mark(at_ms, node), at_ms)
+def counted(record: ScriptRecord, node: int, by: int = 1, at_ms: int = NOW) -> ScriptRecord:
+    return record.incremented(by, at_ms + 1_000, mark(at_ms, node), at_ms)
 
 
 def test_concurrent_increments_on_two_nodes_add_up():
-    one = counted(counted(Record(), 1), 1, at_ms=NOW + 1)
-    two = counted(Record(), 2, by=40)
-    assert one.merged(two) == two.merged(one)
-    assert one.merged(two).value(NOW) == 42
-    assert CODEC.merge(encode(one), encode(two)) == encode(one.merged(two))
-    theirs = encode(one.merged(two))
+    one = counted(counted(ScriptRecord(), 1), 1, at_ms=NOW + 1)
+    two = counted(ScriptRecord(), 2, by=40)
+    assert one.merged_with(two) == two.merged_with(one)
+    assert one.merged_with(two).value(NOW) == 42
+    assert CODEC.merge(encode(one), encode(two)) == encode(one.merged_with(two))
+    theirs = encode(one.merged_with(two))
     assert CODEC.merge(encode(one), theirs) is theirs, "there is nothing in it to tell them"
-    both = counted(one.merged(two), 2, at_ms=NOW + 500)
-    assert both.merged(one).value(NOW + 500) == 43
+    both = counted(one.merged_with(two), 2, at_ms=NOW + 500)
+    assert both.merged_with(one).value(NOW + 500) == 43
     assert both.value(NOW + 999) == 43
     assert both.value(NOW + 1_001) is None  # the increment did not extend its lifetime
     third = counted(one, 3, at_ms=NOW + 500)
     assert (third.value(NOW + 999), third.value(NOW + 1_001)) == (3, None)
-    late = counted(Record(), 2, by=40, at_ms=NOW + 500)
-    assert one.merged(late).value(NOW + 1_200) == 40, "what ran out counts no more"
-    assert third.merged(counted(one, 1, at_ms=NOW + 600)).value(NOW + 600) == 4
+    late = counted(ScriptRecord(), 2, by=40, at_ms=NOW + 500)
+    assert one.merged_with(late).value(NOW + 1_200) == 40, "what ran out counts no more"
+    assert third.merged_with(counted(one, 1, at_ms=NOW + 600)).value(NOW + 600) == 4
 
 
 def test_decrement_wins_over_the_earlier_higher_count():
-    more = counted(Record(), 1, by=5)
+    more = counted(ScriptRecord(), 1, by=5)
     less = counted(more, 1, by=-2)
-    assert less.merged(more) == more.merged(less) == less
+    assert less.merged_with(more) == more.merged_with(less) == less
     assert less.value(NOW) == 3
 
 
 def test_node_that_lost_its_tables_continues_counting():
-    before = counted(counted(Record(), 1), 1, at_ms=NOW + 1)
-    anew = counted(Record(), 1, at_ms=NOW + 5)
-    assert anew.merged(before).value(NOW + 5) == 3
-    assert counted(anew.merged(before), 1, at_ms=NOW + 6).value(NOW + 6) == 4
+    before = counted(counted(ScriptRecord(), 1), 1, at_ms=NOW + 1)
+    anew = counted(ScriptRecord(), 1, at_ms=NOW + 5)
+    assert anew.merged_with(before).value(NOW + 5) == 3
+    assert counted(anew.merged_with(before), 1, at_ms=NOW + 6).value(NOW + 6) == 4
 
 
 def test_set_or_remove_overrides_earlier_but_not_later_increments():
-    old = counted(Record(), 2, by=7)
+    old = counted(ScriptRecord(), 2, by=7)
     for new, value in (
-        (old.set(b"text", NOW + 900, mark(NOW + 1, 1), NOW + 1), b"text"),
-        (old.set(5, NOW + 900, mark(NOW + 1, 1), NOW + 1), 5),
-        (old.removed(mark(NOW + 1, 1), NOW + 1), None),
+        (old.with_value(b"text", NOW + 900, mark(NOW + 1, 1), NOW + 1), b"text"),
+        (old.with_value(5, NOW + 900, mark(NOW + 1, 1), NOW + 1), 5),
+        (old.as_tombstone(mark(NOW + 1, 1), NOW + 1), None),
     ):
-        assert new.merged(old) == old.merged(new) == new
+        assert new.merged_with(old) == old.merged_with(new) == new
         assert new.value(NOW + 2) == value
-        assert new.ends_ms == NOW + 1_000  # kept for as long as the replaced value could return
-    later = counted(old.removed(mark(NOW + 1, 1), NOW + 1), 2, at_ms=NOW + 2)
-    assert later.merged(old).value(NOW + 2) == 1
+        assert new.expires_ms == NOW + 1_000  # kept for as long as the replaced value could return
+    later = counted(old.as_tombstone(mark(NOW + 1, 1), NOW + 1), 2, at_ms=NOW + 2)
+    assert later.merged_with(old).value(NOW + 2) == 1
 
 
 def test_one_of_two_concurrent_sets_wins():
-    for before in (Record(), counted(Record(), 3, at_ms=NOW - 1)):
-        one, two = (before.set(5, NOW + 900, mark(NOW, node), NOW) for node in (1, 2))
-        assert one.merged(two) == two.merged(one) == two
+    for before in (ScriptRecord(), counted(ScriptRecord(), 3, at_ms=NOW - 1)):
+        one, two = (before.with_value(5, NOW + 900, mark(NOW, node), NOW) for node in (1, 2))
+        assert one.merged_with(two) == two.merged_with(one) == two
 
 
 def test_numeric_string_can_be_incremented():
-    record = Record().set(b"-5", FOR_EVER, mark(NOW, 1), NOW)
+    record = ScriptRecord().with_value(b"-5", NEVER_EXPIRES, mark(NOW, 1), NOW)
     assert counted(record, 2, at_ms=NOW + 1).value(NOW + 1) == -4
     with pytest.raises(ValueError, match="stored value is a string"):
-        counted(Record().set(b"5 calls", FOR_EVER, mark(NOW, 1), NOW), 2, at_ms=NOW + 1)
+        counted(
+            ScriptRecord().with_value(b"5 calls", NEVER_EXPIRES, mark(NOW, 1), NOW),
+            2,
+            at_ms=NOW + 1,
+        )
 
 
 def test_change_discards_expired_and_replaced_parts():
     """No other node can bring back an expired or replaced part."""
-    over, live = Part(mark(NOW - 9, 2), 1, NOW, 7), Part(mark(NOW - 8, 3), 1, NOW + 9, 8)
-    record, now = Record((5, 1), 50, (over, live)), mark(NOW, 1)
-    own = Part(now, 1, NOW + 9, 2)
-    assert record.increased(2, NOW + 1_000, now, NOW) == Record(over.begun, 50, (live, own))
-    assert record.removed(now, NOW) == Record(now, NOW + 9)
-    assert record.set(2, NOW + 9, now, NOW) == Record(mark(NOW, 0), NOW + 9, (own,))
-    assert [each.newest for each in (record, Record(now))] == [live.begun[0], now[0]]
-    changed = record._replace(parts=(over, live._replace(changes=2, ends_ms=NOW + 1)))
-    assert changed.merged(record) == record.merged(changed) == changed
+    over, live = (
+        RecordPart(mark(NOW - 9, 2), 1, NOW, 7),
+        RecordPart(mark(NOW - 8, 3), 1, NOW + 9, 8),
+    )
+    record, now = ScriptRecord((5, 1), 50, (over, live)), mark(NOW, 1)
+    own = RecordPart(now, 1, NOW + 9, 2)
+    assert record.incremented(2, NOW + 1_000, now, NOW) == ScriptRecord(
+        over.created, 50, (live, own)
+    )
+    assert record.as_tombstone(now, NOW) == ScriptRecord(now, NOW + 9)
+    assert record.with_value(2, NOW + 9, now, NOW) == ScriptRecord(mark(NOW, 0), NOW + 9, (own,))
+    assert [each.newest_version for each in (record, ScriptRecord(now))] == [
+        live.created[0],
+        now[0],
+    ]
+    changed = record._replace(parts=(over, live._replace(change_count=2, expires_ms=NOW + 1)))
+    assert changed.merged_with(record) == record.merged_with(changed) == changed
 
 
 def test_record_lifetime_covers_all_of_its_parts():
     ends = NOW - 1, NOW, NOW + 5, NOW + 9, NOW + 7
-    parts = tuple(Part(mark(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1))
-    record = Record(parts=parts)
-    assert record.ends_ms == record.removed(mark(NOW, 1), NOW).until_ms == NOW + 9
-    assert counted(record, 9).cut == parts[1].begun, "the last of those that ran out"
+    parts = tuple(RecordPart(mark(NOW - 9, node), 1, end, 1) for node, end in enumerate(ends, 1))
+    record = ScriptRecord(parts=parts)
+    assert record.expires_ms == record.as_tombstone(mark(NOW, 1), NOW).cutoff_expires_ms == NOW + 9
+    assert counted(record, 9).cutoff == parts[1].created, "the last of those that ran out"
 
 
 def test_latest_of_a_string_and_numbers_wins():
     """One node wrote a number without having seen the string, or the reverse."""
     text, early, late, own = (
-        Part(mark(NOW - 9, 1), 1, NOW + 9, b"x"),
-        Part(mark(NOW - 8, 1), 1, NOW + 5, 2),
-        Part(mark(NOW - 7, 1), 1, NOW + 7, 4),
-        Part(mark(NOW, 2), 1, NOW + 7, 1),
+        RecordPart(mark(NOW - 9, 1), 1, NOW + 9, b"x"),
+        RecordPart(mark(NOW - 8, 1), 1, NOW + 5, 2),
+        RecordPart(mark(NOW - 7, 1), 1, NOW + 7, 4),
+        RecordPart(mark(NOW, 2), 1, NOW + 7, 1),
     )
-    record = Record(parts=(text, early, late))
+    record = ScriptRecord(parts=(text, early, late))
     assert record.value(NOW) == 6
     assert counted(record, 2).parts == (text, early, late, own)
-    assert counted(record, 1).parts == (text, early, late._replace(changes=2, value=5))
-    assert Record(parts=(early, text._replace(begun=own.begun))).value(NOW) == b"x"
-    assert Record(until_ms=FOR_EVER).removed(own.begun, NOW).until_ms == FOR_EVER
+    assert counted(record, 1).parts == (text, early, late._replace(change_count=2, value=5))
+    assert ScriptRecord(parts=(early, text._replace(created=own.created))).value(NOW) == b"x"
+    assert (
+        ScriptRecord(cutoff_expires_ms=NEVER_EXPIRES)
+        .as_tombstone(own.created, NOW)
+        .cutoff_expires_ms
+        == NEVER_EXPIRES
+    )
 
 
 def test_nodes_agree_on_any_two_states_of_a_part():
     states = [(1, NOW, b"x"), (1, NOW, 7), (1, NOW + 1, 6), (70_000, NOW, 5)]  # later entries win
-    bodies = [encode(Record(parts=(Part(mark(NOW, 1), *state),))) for state in states]
+    bodies = [encode(ScriptRecord(parts=(RecordPart(mark(NOW, 1), *state),))) for state in states]
     for before, after in pairwise(bodies):
         assert CODEC.merge(before, after) == CODEC.merge(after, before) == after
-    assert decode(bodies[-1]).parts[0].changes == 70_000
-    assert not any(CODEC.sound(body[:-1]) for body in bodies)
+    assert decode(bodies[-1]).parts[0].change_count == 70_000
+    assert not any(CODEC.is_valid_body(body[:-1]) for body in bodies)
 
 
 def test_only_the_newest_parts_are_kept_when_too_many_nodes_count():
-    parts = tuple(Part(mark(NOW, node), 1, NOW, 1) for node in range(1, SCRIPT_PARTS + 2))
-    many, last = Record(parts=parts[:-1]), Record(parts=parts[-1:])
-    assert many.merged(last).parts == last.merged(many).parts == parts[1:]
-    assert decode(encode(many)).value(NOW - 1) == SCRIPT_PARTS
+    parts = tuple(
+        RecordPart(mark(NOW, node), 1, NOW, 1) for node in range(1, MAX_SCRIPT_RECORD_PARTS + 2)
+    )
+    many, last = ScriptRecord(parts=parts[:-1]), ScriptRecord(parts=parts[-1:])
+    assert many.merged_with(last).parts == last.merged_with(many).parts == parts[1:]
+    assert decode(encode(many)).value(NOW - 1) == MAX_SCRIPT_RECORD_PARTS
 
 
 changes = st.lists(
@@ -151,70 +170,76 @@ changes = st.lists(
 
 @given(changes)
 def test_nodes_converge(steps):
-    nodes, now = [Record(), Record(), Record()], NOW
+    nodes, now = [ScriptRecord(), ScriptRecord(), ScriptRecord()], NOW
     for what, node, other, passes_ms in steps:
         now += passes_ms
         record, here = nodes[node], mark(now, node + 1)
         if what == "hear":
-            nodes[node] = record.merged(nodes[other])
+            nodes[node] = record.merged_with(nodes[other])
         elif what == "remove":
-            nodes[node] = record.removed(here, now)
+            nodes[node] = record.as_tombstone(here, now)
         elif what == "count" and not isinstance(record.value(now), bytes):
-            nodes[node] = record.increased(1, now + 1_000, here, now)
+            nodes[node] = record.incremented(1, now + 1_000, here, now)
         elif what != "count":
             value = b"text" if what == "text" else 3
-            nodes[node] = record.set(value, now + 1_000, here, now)
+            nodes[node] = record.with_value(value, now + 1_000, here, now)
     one, two, three = nodes
-    merged = one.merged(two).merged(three)
-    assert merged == three.merged(one).merged(two) == merged.merged(two)
+    merged = one.merged_with(two).merged_with(three)
+    assert merged == three.merged_with(one).merged_with(two) == merged.merged_with(two)
     assert decode(encode(merged)) == merged
     body = encode(merged)
     assert CODEC.merge(body, encode(two)) is body, "else nodes would tell each other for ever"
-    assert CODEC.sound(body)
+    assert CODEC.is_valid_body(body)
 
 
 def test_a_record_is_kept_until_the_clocks_of_all_nodes_have_passed_its_end():
-    body = encode(Record((0, 0), 0, (Part(mark(NOW, 1), 1, NOW, b"x"),)))
+    body = encode(ScriptRecord((0, 0), 0, (RecordPart(mark(NOW, 1), 1, NOW, b"x"),)))
     kept = [CODEC.prune(body, 1, NOW // 1_000 + later, 30, 0) for later in (-1, 0, 29, 30)]
     assert kept == [body, body, body, None]
-    ever = encode(Record().set(b"x", FOR_EVER, mark(NOW, 1), NOW))
+    ever = encode(ScriptRecord().with_value(b"x", NEVER_EXPIRES, mark(NOW, 1), NOW))
     assert CODEC.prune(ever, 1, NOW, 30, mark(NOW + 1, 1)[0]) is ever
-    for until_ms, stays in ((FOR_EVER, [True, False]), (NOW + 1, [True, True])):
-        gone = encode(Record((7, 1), until_ms))
+    for until_ms, stays in ((NEVER_EXPIRES, [True, False]), (NOW + 1, [True, True])):
+        gone = encode(ScriptRecord((7, 1), until_ms))
         assert [CODEC.prune(gone, 1, NOW // 1_000, 0, known) is gone for known in (7, 8)] == stays
 
 
 def test_live_and_removed_records_have_separate_stamps():
-    CODEC.look(encode(there := counted(Record(), 1)))
-    assert CODEC.live
-    assert not CODEC.dead
-    CODEC.look(encode(there.removed(mark(NOW + 1, 1), NOW + 1)))
-    assert CODEC.dead
-    assert not CODEC.live
-    stamps = {CODEC.stamps(encode(each)) for each in (there, counted(there, 1), counted(there, 2))}
+    CODEC.compute_fingerprints(encode(there := counted(ScriptRecord(), 1)))
+    assert CODEC.live_fingerprint
+    assert not CODEC.dead_fingerprint
+    CODEC.compute_fingerprints(encode(there.as_tombstone(mark(NOW + 1, 1), NOW + 1)))
+    assert CODEC.dead_fingerprint
+    assert not CODEC.live_fingerprint
+    stamps = {
+        CODEC.fingerprints(encode(each)) for each in (there, counted(there, 1), counted(there, 2))
+    }
     assert len(stamps) == 3, "and each count apart from the others"
-    assert CODEC.newest(encode(there)) == mark(NOW, 1)[0]
+    assert CODEC.highest_version(encode(there)) == mark(NOW, 1)[0]
 
 
 def test_impossible_records_are_rejected():
-    one, two = Part(mark(NOW, 1), 1, 5, b"x"), Part(mark(NOW, 2), 1, 5, b"x" * SCRIPT_VALUE_BYTES)
-    assert decode(encode(Record((0, 0), 9, (one, two)))).parts == (one, two)
+    one, two = (
+        RecordPart(mark(NOW, 1), 1, 5, b"x"),
+        RecordPart(mark(NOW, 2), 1, 5, b"x" * SCRIPT_VALUE_BYTES),
+    )
+    assert decode(encode(ScriptRecord((0, 0), 9, (one, two)))).parts == (one, two)
     for parts in (
         (two, one),
         (one, one),
-        (one._replace(begun=mark(NOW, 0)),),
+        (one._replace(created=mark(NOW, 0)),),
         (two._replace(value=b"x" * (SCRIPT_VALUE_BYTES + 1)),),
     ):
         with pytest.raises(CorruptRecord):
-            decode(encode(Record((0, 0), 9, parts)))
+            decode(encode(ScriptRecord((0, 0), 9, parts)))
     with pytest.raises(CorruptRecord):
-        decode(encode(Record(mark(NOW, 1), 9, (one,))))  # a part older than the record's cut-off
+        # a part older than the record's cut-off
+        decode(encode(ScriptRecord(mark(NOW, 1), 9, (one,))))
 
 
 @given(st.binary(max_size=80))
 def test_random_bytes_are_either_valid_or_rejected(body):
-    if CODEC.sound(body):
-        CODEC.look(body)
+    if CODEC.is_valid_body(body):
+        CODEC.compute_fingerprints(body)
         assert CODEC.merge(body, body) is body
         assert encode(decode(body)) == body[: len(encode(decode(body)))]
     else:

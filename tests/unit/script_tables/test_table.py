@@ -9,10 +9,15 @@ import pytest
 
 from proxy.limits import counters as ids
 from proxy.limits.bounds import SCRIPT_KEY_BYTES, SCRIPT_VALUE_BYTES
-from proxy.script_tables.record import FOR_EVER, Part, Record, decode, encode
-from proxy.script_tables.table import ScriptTable, Writer, commit, sweep
+from proxy.script_tables.record import NEVER_EXPIRES, RecordPart, ScriptRecord, decode, encode
+from proxy.script_tables.table import (
+    ScriptTable,
+    ScriptTableContext,
+    commit_with_eviction,
+    sweep_expired,
+)
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.script_records import ScriptRecords
+from proxy.shm.script_records import ScriptRecordStore
 from proxy.versions.hlc import HybridClock
 
 
@@ -22,12 +27,12 @@ class Bench:
     def __init__(self, folder: Path, capacity: int = 100, seconds: int = 60) -> None:
         self.now_ms = 1_700_000_000_000
         self.counters = ProcessTable.create(None, 1, ids.COUNT).counters(0)
-        self.records = ScriptRecords.create(str(folder / "x.table"), capacity, seed=7)
-        writer = Writer(1, HybridClock(), lambda: self.now_ms, self.counters)
+        self.records = ScriptRecordStore.create(str(folder / "x.table"), capacity, seed=7)
+        writer = ScriptTableContext(1, HybridClock(), lambda: self.now_ms, self.counters)
         self.table = ScriptTable("x", self.records, seconds, writer)
 
     def sweep(self) -> int:
-        sweep(self.records, (1, 0, 0), self.now_ms, lambda: None)
+        sweep_expired(self.records, (1, 0, 0), self.now_ms, lambda: None)
         return self.records.count
 
 
@@ -77,7 +82,7 @@ def test_entry_lifetimes(bench):
     bench.now_ms += 1
     assert table.get("usual") is None
     assert bench.sweep() == 1
-    assert (bench.records.units, bench.records.expires_at(b"x\0ever")) == (1, FOR_EVER)
+    assert (bench.records.units, bench.records.expires_at(b"x\0ever")) == (1, NEVER_EXPIRES)
     table.remove("ever")
     assert bench.records.units == 0  # although a record still exists
     assert bench.records.expires_at(b"x\0ever") == bench.now_ms + 600_000, "and is asked about then"
@@ -86,30 +91,38 @@ def test_entry_lifetimes(bench):
     table.set("replaced", 1, seconds=5)
     bench.now_ms += 700_000
     assert bench.sweep() == 2  # other nodes may not have the removal yet
-    sweep(bench.records, (1, 0, 2**64 - 1), bench.now_ms, lambda: None)
+    sweep_expired(bench.records, (1, 0, 2**64 - 1), bench.now_ms, lambda: None)
     assert bench.records.count == 0
 
 
 def test_incrementing_a_numeric_string_keeps_its_expiry(bench):
     bench.table.set("a", "5", seconds=10)
     assert bench.table.increment("a") == 6
-    assert bench.table.look("a") == (6, bench.now_ms + 10_000)
+    assert bench.table.get_with_expiry("a") == (6, bench.now_ms + 10_000)
     bench.table.set("a", 0, seconds=5)
-    assert (bench.table.look("a"), bench.table.look("b")) == ((0, bench.now_ms + 5_000), None)
-    parts = Part((1, 2), 1, bench.now_ms + 9, b"before"), Part((2, 3), 1, bench.now_ms + 7, b"last")
-    bench.records.commit(b"x\0b", 0, encode(Record(parts=parts)), FOR_EVER, 1)
-    assert bench.table.look("b") == (b"last", bench.now_ms + 7)
+    assert (bench.table.get_with_expiry("a"), bench.table.get_with_expiry("b")) == (
+        (0, bench.now_ms + 5_000),
+        None,
+    )
+    parts = (
+        RecordPart((1, 2), 1, bench.now_ms + 9, b"before"),
+        RecordPart((2, 3), 1, bench.now_ms + 7, b"last"),
+    )
+    bench.records.commit(b"x\0b", 0, encode(ScriptRecord(parts=parts)), NEVER_EXPIRES, 1)
+    assert bench.table.get_with_expiry("b") == (b"last", bench.now_ms + 7)
 
 
 def test_number_lives_as_long_as_its_longest_lived_part(bench):
-    parts = Part((1, 2), 1, FOR_EVER, 4), Part((2, 3), 1, bench.now_ms, 5)
-    assert commit(bench.records, b"x\0a", 0, encode(Record(parts=parts)), bench.counters)
-    assert (bench.table.setdefault("a", 0), bench.records.expires_at(b"x\0a")) == (4, FOR_EVER)
+    parts = RecordPart((1, 2), 1, NEVER_EXPIRES, 4), RecordPart((2, 3), 1, bench.now_ms, 5)
+    assert commit_with_eviction(
+        bench.records, b"x\0a", 0, encode(ScriptRecord(parts=parts)), bench.counters
+    )
+    assert (bench.table.setdefault("a", 0), bench.records.expires_at(b"x\0a")) == (4, NEVER_EXPIRES)
 
 
 def test_hook_runs_before_each_write(bench):
     asked = []
-    table = bench.table.used_by(lambda: asked.append(bench.table.get("a")))
+    table = bench.table.with_write_hook(lambda: asked.append(bench.table.get("a")))
     table.set("a", 1)
     table.increment("a")
     table.get("a")
@@ -129,11 +142,13 @@ def test_numbers_are_limited_to_62_bits(bench):
 
 
 def test_latest_write_wins_even_if_the_local_clock_is_behind(bench):
-    theirs = Record().set(b"theirs", FOR_EVER, (bench.now_ms + 5_000 << 16, 2), bench.now_ms)
-    assert bench.records.commit(b"x\0a", 0, encode(theirs), FOR_EVER, 1)
+    theirs = ScriptRecord().with_value(
+        b"theirs", NEVER_EXPIRES, (bench.now_ms + 5_000 << 16, 2), bench.now_ms
+    )
+    assert bench.records.commit(b"x\0a", 0, encode(theirs), NEVER_EXPIRES, 1)
     bench.table.set("a", "ours")
     ours = decode(bench.records.read(b"x\0a"))
-    assert ours.merged(theirs).value(bench.now_ms) == b"ours"
+    assert ours.merged_with(theirs).value(bench.now_ms) == b"ours"
 
 
 def test_write_is_retried_after_a_concurrent_change(bench):
@@ -142,16 +157,18 @@ def test_write_is_retried_after_a_concurrent_change(bench):
     def now_ms() -> int:  # another writer increments during each clock read
         return others.pop().increment("a") and bench.now_ms if others else bench.now_ms
 
-    ours = ScriptTable("x", bench.records, 60, Writer(2, HybridClock(), now_ms, bench.counters))
+    ours = ScriptTable(
+        "x", bench.records, 60, ScriptTableContext(2, HybridClock(), now_ms, bench.counters)
+    )
     assert (ours.increment("a"), bench.table.get("a"), bench.records.units) == (10, 10, 1)
     parts = decode(bench.records.read(b"x\0a")).parts
-    assert {part.begun[1]: part.value for part in parts} == {1: 9, 2: 1}, "each node in its own"
+    assert {part.created[1]: part.value for part in parts} == {1: 9, 2: 1}, "each node in its own"
 
 
 def test_write_lost_to_a_lock_timeout_is_counted(bench):
     records = bench.records
     hashed = records.hash_of(b"x\0a")
-    records.acquire(hashed & records.stripe_mask)
+    records.lock_stripe(hashed & records.stripe_mask)
     bench.table.set("a", 1)
     records.arena.unlock(records.stripe_at(hashed))
     assert (bench.table.get("a"), bench.counters.get(ids.LOCK_TIMEOUTS)) == (None, 1)
@@ -162,31 +179,33 @@ def test_corrupt_record_is_swept(bench):
     bench.records.commit(b"x\0torn", 0, b"\xff" * 40, bench.now_ms - 1, 1)
     assert bench.table.get("torn") is None
     assert bench.sweep() == 1
-    _, stamp = bench.records.snapshot(b"x\0whole")
-    assert commit(bench.records, b"x\0whole", stamp, None, bench.counters), "as other nodes may ask"
+    _, stamp = bench.records.read_with_stamp(b"x\0whole")
+    assert commit_with_eviction(bench.records, b"x\0whole", stamp, None, bench.counters), (
+        "as other nodes may ask"
+    )
     assert bench.records.count == 0
 
 
 def test_expired_entry_is_kept_for_the_peer_grace_period(bench):
     bench.table.set("a", 1, seconds=10)
     bench.now_ms += 39_000
-    sweep(bench.records, (1, 30, 2**64 - 1), bench.now_ms, lambda: None)
+    sweep_expired(bench.records, (1, 30, 2**64 - 1), bench.now_ms, lambda: None)
     assert bench.records.count == 1
     bench.now_ms += 2_000
-    sweep(bench.records, (1, 30, 2**64 - 1), bench.now_ms, lambda: None)
+    sweep_expired(bench.records, (1, 30, 2**64 - 1), bench.now_ms, lambda: None)
     assert bench.records.count == 0
 
 
 def test_entry_set_during_the_sweep_is_kept(bench):
-    class Overtaken(ScriptRecords):
-        def snapshot(self, key: bytes) -> tuple[bytes | None, int]:
-            found = super().snapshot(key)
+    class Overtaken(ScriptRecordStore):
+        def read_with_stamp(self, key: bytes) -> tuple[bytes | None, int]:
+            found = super().read_with_stamp(key)
             bench.table.setdefault("a", 2)  # by another process
             return found
 
     bench.table.set("a", 1)
     bench.now_ms += 60_000
-    sweep(Overtaken.over(bench.records.arena), (1, 0, 0), bench.now_ms, lambda: None)
+    sweep_expired(Overtaken.from_arena(bench.records.arena), (1, 0, 0), bench.now_ms, lambda: None)
     assert bench.table.get("a") == 2
 
 
@@ -194,7 +213,9 @@ def test_long_sweep_yields_to_other_work(tmp_path):
     bench, left = Bench(tmp_path, capacity=200), []
     for number in range(200):
         bench.table.set(str(number), 1)
-    sweep(bench.records, (1, 0, 0), bench.now_ms + 60_000, lambda: left.append(bench.records.count))
+    sweep_expired(
+        bench.records, (1, 0, 0), bench.now_ms + 60_000, lambda: left.append(bench.records.count)
+    )
     assert (len(left) > 2, left[-1]) == (True, 0)
 
 
@@ -216,10 +237,10 @@ def test_eviction_searches_after_the_key_and_then_from_the_start(bench):
     for bucket, end in ends.items():
         assert records.commit(keys[bucket], 0, b"record", end, 1)
     for gone in (60, 50, 40, 20, 10):
-        assert records.make_room(keys[30])
+        assert records.evict_one(keys[30])
         del ends[gone]
         assert {key for key, _ in records.scan(0, 99)[0]} == {keys[bucket] for bucket in ends}
-    assert not records.make_room(keys[30])
+    assert not records.evict_one(keys[30])
 
 
 def test_key_value_and_lifetime_limits(bench):

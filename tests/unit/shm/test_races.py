@@ -21,28 +21,28 @@ from proxy.errors import LockTimeout, TableFull
 from proxy.limits.algorithms import SBT, SECOND, TAILDROP
 from proxy.shm import slabs
 from proxy.shm.arena import BUSY, Arena
-from proxy.shm.change_reader import PATIENCE_MS, ChangeReader, change_of
+from proxy.shm.change_reader import PUBLISH_TIMEOUT_MS, ChangeReader, make_change
 from proxy.shm.changes import ChangeRing
-from proxy.shm.event_file import SMALLEST
+from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import EventRing
 from proxy.shm.flows import FlowTable
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.group_counts import GroupCounts
-from proxy.shm.history import Event, EventKind, History, Thread
+from proxy.shm.group_counts import ProfileCountTracker
+from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
 from proxy.shm.inbox import FULL, QUEUED, WAKE, Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_words import NamedWords
 from proxy.shm.nonce_table import ACCEPTED, REPLAYED, NonceTable
-from proxy.shm.outbox import Outbox, Waiting
-from proxy.shm.page import Page
-from proxy.shm.pipe_layout import Timing
-from proxy.shm.pipes import ADMITTED, REFUSED, Pipes
+from proxy.shm.outbox import Outbox, PendingEvent
+from proxy.shm.page import SharedPage
+from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipes import ADMITTED, REJECTED, PipeTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.repair import examine, scavenge
-from proxy.shm.row_page import RowPage
-from proxy.shm.sources import Sources
-from proxy.shm.timed_runs import TimedRuns
+from proxy.shm.repair import check_table, scavenge
+from proxy.shm.row_page import SharedRowLists
+from proxy.shm.sources import FloodSourceTable
+from proxy.shm.timed_runs import PeriodicTaskRuns
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
 from tests.shm.shm_family import run, spawn, wait
 from tests.shm.test_table import fill
@@ -51,7 +51,7 @@ pytestmark = pytest.mark.skipif(slabs.__file__.endswith(".so"), reason="needs --
 
 STORES = ("put", "add", "swap", "claim", "unlock")
 LOADS = ("equals", "copy", "unchanged")
-TIMING = Timing(limit_per_interval=True)
+TIMING = PipeTiming(limit_per_interval=True)
 NOW = 1_000
 TRUNK, ALIKE = b"trunk", b"p373"  # these hash to the same slot
 OLD, NEW, FOREIGN = b"old" * 20, b"new" * 20, b"foe" * 20
@@ -108,7 +108,7 @@ class Other:
         assert self.pid or status == 0
         return self.pid != 0
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume the stopped process and wait for it to finish."""
         if self.pid:
             os.kill(self.pid, signal.SIGCONT)
@@ -117,7 +117,7 @@ class Other:
 
 
 def put(found: LocationTable, key: bytes, payload: bytes | None) -> None:
-    assert found.commit(key, found.snapshot(key)[1], payload, 1_000, 1)
+    assert found.commit(key, found.read_with_stamp(key)[1], payload, 1_000, 1)
 
 
 @pytest.fixture
@@ -136,7 +136,7 @@ def other(found: LocationTable) -> Iterator[Other]:
         wait(made.pid)
 
 
-def strangers(found: LocationTable) -> list[bytes]:
+def unrelated_keys(found: LocationTable) -> list[bytes]:
     """Return one key per free list, none of which shares a stripe lock with alice."""
     names, hers = (b"m%d" % number for number in range(1_000)), found.hash_of(b"alice")
     by_list = {
@@ -148,18 +148,18 @@ def strangers(found: LocationTable) -> list[bytes]:
 
 
 def read(found: LocationTable) -> bytes | None:
-    return found.snapshot(b"alice")[0]
+    return found.read_with_stamp(b"alice")[0]
 
 
 def scan(found: LocationTable) -> bytes | None:
-    return dict(found.in_bucket(found.hash_of(b"alice") & found.bucket_mask)).get(b"alice")
+    return dict(found.scan_bucket(found.hash_of(b"alice") & found.bucket_mask)).get(b"alice")
 
 
 @pytest.mark.parametrize("look", [read, scan])
 @pytest.mark.parametrize("after", [NEW, None])
 def test_reader_never_returns_another_record_from_a_reused_slot(found, other, look, after):
     """The slot is freed and reused by another writer before the reader has copied it."""
-    arena, names, came = found.arena, strangers(found), [True]
+    arena, names, came = found.arena, unrelated_keys(found), [True]
 
     def meanwhile(store: int) -> None:
         use(found, arena)
@@ -178,7 +178,7 @@ def test_reader_never_returns_another_record_from_a_reused_slot(found, other, lo
             interrupted(found, LOADS, load).interrupt = partial(meanwhile, store)
             assert look(found) in (OLD, after)
             use(found, arena)
-            other.go_on()
+            other.resume()
             if came != [True]:
                 break
     assert load > 2
@@ -187,16 +187,16 @@ def test_reader_never_returns_another_record_from_a_reused_slot(found, other, lo
 class Overtaken(Interrupted):
     """An arena proxy whose user loses every race."""
 
-    def unchanged(self, at: int, value: int) -> bool:
+    def is_unchanged(self, at: int, value: int) -> bool:
         return False
 
 
 def test_reader_that_always_loses_the_race_falls_back_to_the_lock(found):
     put(found, b"alice", OLD)
-    expected = found.snapshot(b"alice"), scan(found)
+    expected = found.read_with_stamp(b"alice"), scan(found)
     use(found, Overtaken(found.arena, (), 0))
-    assert (found.snapshot(b"alice"), scan(found)) == expected
-    assert found.snapshot(b"bob") == (None, 0)
+    assert (found.read_with_stamp(b"alice"), scan(found)) == expected
+    assert found.read_with_stamp(b"bob") == (None, 0)
 
 
 class Crowded(Interrupted):
@@ -213,7 +213,7 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
     for number in range(stored):
         put(table, b"%d" % number, None)
     size_class = table.slabs.page_class(0)
-    assert run(lambda: [table.slabs.acquire(size_class, each) for each in range(4)]) == 0
+    assert run(lambda: [table.slabs.lock_free_list(size_class, each) for each in range(4)]) == 0
     use(table, Crowded(arena, (), 0))
     assert fill(table, payload) == stored
     for _ in range(4):  # uses the last slot of each list; none can be freed
@@ -221,14 +221,14 @@ def test_allocator_waits_for_each_busy_list_before_reporting_full(tmp_path):
     with pytest.raises(TableFull):
         put(table, b"0", payload)
     use(table, arena)
-    assert (scavenge(table, 1_000_000), table.repairs) == (4, 4)
+    assert (scavenge(table, 1_000_000), table.repair_count) == (4, 4)
 
 
 def test_record_written_during_a_check_is_not_reported_as_leaked(found):
     """One record is added after the chains were scanned; another is also removed after the
     lists.
     """
-    acquire = found.slabs.acquire
+    acquire = found.slabs.lock_free_list
 
     def acquire_late(size_class: int, free_list: int) -> int:
         if free_list == 0 and size_class < 2:
@@ -236,15 +236,15 @@ def test_record_written_during_a_check_is_not_reported_as_leaked(found):
             put(found, b"%d" % size_class, OLD * (1 + 9 * size_class))
         return int(acquire(size_class, free_list))
 
-    found.slabs.acquire = acquire_late
-    report = examine(found)
+    found.slabs.lock_free_list = acquire_late
+    report = check_table(found)
     assert (report.faults, report.leaked) == ([], 0)
 
 
 @pytest.mark.parametrize("story", ["it is linked", "it is free", "another record has it"])
 def test_scavenger_never_reclaims_a_slot_in_use(found, other, story):
     """A slot seen without the lock may have changed by the time the lock is held."""
-    names, acquire = strangers(found), found.acquire
+    names, acquire = unrelated_keys(found), found.lock_stripe
 
     def write() -> None:
         put(found, b"bob", OLD)
@@ -254,7 +254,7 @@ def test_scavenger_never_reclaims_a_slot_in_use(found, other, story):
             put(found, key, FOREIGN)
 
     def acquire_late(stripe: int) -> int:
-        other.go_on()
+        other.resume()
         return int(acquire(stripe))
 
     wanted = {"it is linked": [b"bob"], "it is free": []}.get(story, names)
@@ -264,20 +264,24 @@ def test_scavenger_never_reclaims_a_slot_in_use(found, other, story):
         for key in (b"bob", *names):
             put(found, key, None)
         stands = other.begin(store, write)
-        found.acquire = acquire_late
+        found.lock_stripe = acquire_late
         scavenge(found, 1_000_000)
-        found.acquire = acquire
-        other.go_on()
-        report = examine(found)
+        found.lock_stripe = acquire
+        other.resume()
+        report = check_table(found)
         assert (report.faults, report.leaked) == ([], 0)
-        assert sorted(key for key in (b"bob", *names) if found.snapshot(key)[0]) == sorted(wanted)
+        assert sorted(key for key in (b"bob", *names) if found.read_with_stamp(key)[0]) == sorted(
+            wanted
+        )
     assert store > 10
 
 
 Act = Callable[[Any], Any]
 
 
-def meetings(make: Callable[[], Any], first: Act, second: Act, least: int = 2) -> Iterator[Any]:
+def interleavings(
+    make: Callable[[], Any], first: Act, second: Act, least: int = 2
+) -> Iterator[Any]:
     """Yield a fresh table and both results for every interleaving of two actions.
 
     `second` runs after `first` has accessed the memory once, then twice, and so on, until `first`
@@ -290,7 +294,7 @@ def meetings(make: Callable[[], Any], first: Act, second: Act, least: int = 2) -
             with suppress(LockTimeout):
                 answers.append(second(table))
 
-        other = type(table).over(table.arena)
+        other = type(table).from_arena(table.arena)
         table.arena.lock_wait_ns = 0
         arena = interrupted(other, ("",), moment)
         arena.interrupt = come
@@ -311,27 +315,29 @@ def test_message_pushed_at_any_moment_is_found_or_wakes_the_consumer():
         inbox = Inbox.create(size=1 << 18)
         for number in range(150):
             inbox.push(1, b"a", number, bytes(1_000))
-        assert len(inbox.pop(150)) == 150
+        assert len(inbox.pop_batch(150)) == 150
         return inbox
 
     def rest(inbox: Inbox) -> tuple[list[Any], bool]:
-        return inbox.pop(9), inbox.announce_sleep()
+        return inbox.pop_batch(9), inbox.announce_sleep()
 
-    for inbox, (found, sleeps), sent in meetings(make, rest, lambda box: box.push(1, b"", 7, b"")):
+    for inbox, (found, sleeps), sent in interleavings(
+        make, rest, lambda box: box.push(1, b"", 7, b"")
+    ):
         assert not sleeps or found or sent in (FULL, WAKE)
-        assert len([*found, *inbox.pop(9)]) == (sent in (QUEUED, WAKE))
+        assert len([*found, *inbox.pop_batch(9)]) == (sent in (QUEUED, WAKE))
 
 
 def test_change_at_any_moment_is_seen_or_wakes_the_reader():
     def change(ring: ChangeRing) -> bool:
-        return ring.note(5, b"alice") > 0 and ring.sleeps(2)
+        return ring.append_change(5, b"alice") > 0 and ring.is_sleeping(2)
 
     def rest(ring: ChangeRing) -> bool:
         return ring.announce_sleep(2, 65_536)
 
-    for ring, sleeps, wakes in meetings(ChangeRing.create, rest, change, 3):
+    for ring, sleeps, wakes in interleavings(ChangeRing.create, rest, change, 3):
         assert wakes or not sleeps
-        assert ring.sleeps(2) == sleeps
+        assert ring.is_sleeping(2) == sleeps
 
 
 def members(*keys: bytes) -> ProfileTable:
@@ -348,7 +354,7 @@ def give_away(table: ProfileTable, to: int = 3) -> None:
 
 
 def size(table: ProfileTable) -> int:
-    return table.size(TRUNK, NOW)
+    return table.member_count(TRUNK, NOW)
 
 
 def join(who: bytes) -> Act:
@@ -356,11 +362,13 @@ def join(who: bytes) -> Act:
 
 
 def sign(twin: int) -> Act:
-    return lambda table: table.use(7, 5_000, 1, twin, 5)
+    return lambda table: table.record_use(7, 5_000, 1, twin, 5)
 
 
 def begin(row: int) -> Act:
-    return lambda words: TimedRuns(words, row).begin(b"sweep", 1_000, 5_000, lambda row: True)
+    return lambda words: PeriodicTaskRuns(words, row).try_begin_run(
+        b"sweep", 1_000, 5_000, lambda row: True
+    )
 
 
 @pytest.mark.parametrize(
@@ -373,31 +381,31 @@ def begin(row: int) -> Act:
     ids=["the last place of a group", "a password that was overheard", "work by the clock"],
 )
 def test_exactly_one_of_two_concurrent_claims_succeeds(make, first, second, expected):
-    for _, *got in meetings(make, first, second):
+    for _, *got in interleavings(make, first, second):
         assert sorted(got) == expected
 
 
 @pytest.mark.parametrize("algorithm", [SBT, SECOND, TAILDROP])
 @pytest.mark.parametrize("now_ms", [1_000_000, 1_010_000])  # an even and an odd interval
 def test_exactly_one_of_two_concurrent_checks_gets_the_last_admission(algorithm, now_ms):
-    def ask(pipes: Pipes) -> int:
+    def ask(pipes: PipeTable) -> int:
         return pipes.check(b"trunk", 1, algorithm, now_ms)
 
-    for pipes, *asked in meetings(lambda: Pipes.create(None, 4, TIMING), ask, ask, 10):
-        counted = pipes.recent(pipes.find(b"trunk"), algorithm, now_ms)
-        assert (asked.count(ADMITTED), counted, ask(pipes)) == (1, 1, REFUSED)
+    for pipes, *asked in interleavings(lambda: PipeTable.create(None, 4, TIMING), ask, ask, 10):
+        counted = pipes.recent_count(pipes.find_entry(b"trunk"), algorithm, now_ms)
+        assert (asked.count(ADMITTED), counted, ask(pipes)) == (1, 1, REJECTED)
 
 
 def test_concurrent_claims_give_a_gateway_one_row_and_add_up_failures():
     def fail(table: GatewayTable) -> int:
-        row = table.claim(b"n" * 64, 1)
+        row = table.claim_row(b"n" * 64, 1)
         for code in (503, 486):
-            table.add_code(row, code)
+            table.count_failure(row, code)
         return row
 
-    for table, *rows in meetings(lambda: GatewayTable.create(None, 4), fail, fail, 10):
+    for table, *rows in interleavings(lambda: GatewayTable.create(None, 4), fail, fail, 10):
         assert len({*rows}) == 1
-        assert table.codes(rows[0]) == {503: 2, 486: 2}
+        assert table.failures_by_code(rows[0]) == {503: 2, 486: 2}
 
 
 def test_freshly_claimed_gateway_row_is_not_reassigned():
@@ -405,19 +413,19 @@ def test_freshly_claimed_gateway_row_is_not_reassigned():
         return done(GatewayTable.create(None, 2), claim(b"old", 1), claim(b"older", 1))
 
     def claim(name: bytes, now_s: int = 9) -> Act:
-        return lambda table: table.claim(name, now_s)
+        return lambda table: table.claim_row(name, now_s)
 
-    for table, *rows in meetings(make, claim(b"north"), claim(b"south"), 10):
+    for table, *rows in interleavings(make, claim(b"north"), claim(b"south"), 10):
         assert [*map(table.name_of, rows)] == [b"north", b"south"]
 
 
 def test_names_entered_concurrently_get_one_word_each():
     def enter(*names: bytes) -> Act:
-        return lambda words: {name: words.enter(name) for name in names}
+        return lambda words: {name: words.find_or_allocate(name) for name in names}
 
     for acts in ((enter(b"a"), enter(b"b")), (enter(b"a", b"b"), enter(b"a", b"b"))):
-        for words, *got in meetings(lambda: NamedWords.create(None, 4), *acts):
-            assert got == [{name: words.find(name) for name in each} for each in got]
+        for words, *got in interleavings(lambda: NamedWords.create(None, 4), *acts):
+            assert got == [{name: words.find_offset(name) for name in each} for each in got]
 
 
 def done(table: Any, *acts: Act) -> Any:
@@ -437,33 +445,33 @@ def texts(make: Callable[[], Any], write: Callable[[Any, bytes], object], read: 
 
 
 CHANGES: dict[str, tuple[Callable[[], Any], Act, Act]] = {
-    "a page": texts(Page.create, Page.write, Page.read),
+    "a page": texts(SharedPage.create, SharedPage.write, SharedPage.read),
     "rows": texts(
-        lambda: RowPage.create(None, 1, 1_000),
+        lambda: SharedRowLists.create(None, 1, 1_000),
         lambda page, text: page.publish_packed(0, text),
         lambda page: (page.read_packed(0) or (0, OLD))[1],  # None while it is being changed
     ),
     "a connection begins in the place of another": (
         lambda: done(
-            *(FlowTable.create(0, 7), FlowTable.begin),
+            *(FlowTable.create(0, 7), FlowTable.reset),
             *(lambda it: it.open(0, 0, 0, False, 0, b"before"), lambda it: it.close(0)),
         ),
         lambda table: table.open(0, 2, 3, True, 1_000, b"sender"),
-        FlowTable.flows,
+        FlowTable.open_flows,
     ),
     "a connection is for answers from now on": (
         lambda: done(
             FlowTable.create(0, 7),
-            FlowTable.begin,
+            FlowTable.reset,
             CHANGES["a connection begins in the place of another"][1],
         ),
-        lambda table: table.end(0),
-        lambda table: table.takes_answers(8),
+        lambda table: table.mark_half_closed(0),
+        lambda table: table.accepts_responses(8),
     ),
     "a process begins": (
         lambda: ProcessTable.create(None, 2, 3),
-        lambda table: table.claim(1, 77, "udp worker", 9, "1.0"),
-        ProcessTable.live,
+        lambda table: table.claim_row(1, 77, "udp worker", 9, "1.0"),
+        ProcessTable.occupied_rows,
     ),
     "a group takes the place of another": (lambda: members(TRUNK), give_away, size),
 }
@@ -474,30 +482,32 @@ CHANGES: dict[str, tuple[Callable[[], Any], Act, Act]] = {
 def test_concurrent_reader_sees_the_old_or_the_new_state(what, reads_first):
     make, change, look = CHANGES[what]
     was = look(make())
-    for table, *answers in meetings(make, *((look, change) if reads_first else (change, look))):
+    for table, *answers in interleavings(
+        make, *((look, change) if reads_first else (change, look))
+    ):
         assert answers[not reads_first] in (was, look(table))
 
 
 def known_groups(table: ProfileTable) -> Callable[[], Any]:
-    counts, known = GroupCounts(table), {}
+    counts, known = ProfileCountTracker(table), {}
 
     def look() -> dict[bytes, int]:
-        known.update(counts.changed())
+        known.update(counts.changed_counts())
         return {key: count for key, count in known.items() if count}
 
     return look
 
 
 def drain(workers: WorkerTable) -> None:
-    workers.order(0, WorkerCommand.DRAIN)
-    workers.announce()
+    workers.set_command(0, WorkerCommand.DRAIN)
+    workers.announce_change()
 
 
 @pytest.mark.parametrize(
     ("make", "change", "follow"),
     [
         (lambda: members(TRUNK), partial(give_away, to=1), known_groups),
-        (WorkerTable.create, drain, lambda workers: workers.draining),
+        (WorkerTable.create, drain, lambda workers: workers.draining_slots),
     ],
     ids=["groups", "workers"],
 )
@@ -507,54 +517,58 @@ def test_change_during_a_poll_is_seen_by_the_next_poll(make, change, follow):
         look()
         return look
 
-    for table, look, _ in meetings(make, begin, change):
+    for table, look, _ in interleavings(make, begin, change):
         assert look() == follow(table)()
 
 
 def test_ban_survives_a_concurrent_first_packet_from_its_source():
     """One of four other sources is evicted; a source that reuses the slot is not banned."""
-    empty = Sources.create(None, 1, unit=1_000, density=9)
+    empty = FloodSourceTable.create(None, 1, unit=1_000, density=9)
     banned, *others = [n for n in range(1, 999) if empty._set_of(n) == empty._set_of(1)][:6]
     stranger = others.pop()
 
-    def make() -> Sources:
-        sources = Sources.create(None, 1, unit=1_000, density=9)
+    def make() -> FloodSourceTable:
+        sources = FloodSourceTable.create(None, 1, unit=1_000, density=9)
         return done(sources, *(partial(hear, source=each) for each in others))
 
-    def hear(sources: Sources, source: int = banned) -> int:
-        return sources.note(source, NOW)
+    def hear(sources: FloodSourceTable, source: int = banned) -> int:
+        return sources.count_datagram(source, NOW)
 
-    def ban(sources: Sources) -> bool:
-        return sources.keep_out(banned, 9_000, NOW)
+    def ban(sources: FloodSourceTable) -> bool:
+        return sources.insert_and_ban(banned, 9_000, NOW)
 
     for acts in ((hear, ban), (ban, hear)):
-        for sources, *_ in meetings(make, *acts):
-            assert sources.banned(NOW) == [(banned, 9_000 - NOW)]
-    for sources, *_ in meetings(make, ban, partial(hear, source=stranger)):
-        assert {source for source, _ in sources.banned(NOW)} <= {banned}
+        for sources, *_ in interleavings(make, *acts):
+            assert sources.list_bans(NOW) == [(banned, 9_000 - NOW)]
+    for sources, *_ in interleavings(make, ban, partial(hear, source=stranger)):
+        assert {source for source, _ in sources.list_bans(NOW)} <= {banned}
 
 
-def deliver(past: History) -> list[Waiting]:
+def deliver(past: History) -> list[PendingEvent]:
     """Return the waiting events; those that evicted them must appear all or not at all."""
-    found = Outbox(past.ring).waiting(9)
+    found = Outbox(past.ring).pending_events(9)
     return [] if found and found[0].text.startswith(b"\xff") else found
 
 
 @pytest.mark.parametrize(
     "look",
     [
-        lambda past: past.find(b"alice", 9),
-        lambda past: [*past.latest(Thread.FAILURES)],
+        lambda past: past.search(b"alice", 9),
+        lambda past: [*past.latest_in_category(EventCategory.FAILURES)],
         deliver,
     ],
 )
 def test_event_evicted_while_being_read_is_complete_or_absent(look):
-    events = [Event(EventKind.CALL, number, b"alice@x", code=403 + number) for number in (0, 1)]
+    events = [
+        HistoryEvent(EventKind.CALL, number, b"alice@x", code=403 + number) for number in (0, 1)
+    ]
 
     def make() -> EventRing:
-        return done(History.create(None, SMALLEST), *(partial(add, event) for event in events)).ring
+        return done(
+            History.create(None, MIN_FILE_BYTES), *(partial(add, event) for event in events)
+        ).ring
 
-    def add(event: Event, past: History) -> None:
+    def add(event: HistoryEvent, past: History) -> None:
         past.add(event)
 
     def displace(ring: EventRing) -> None:
@@ -563,13 +577,13 @@ def test_event_evicted_while_being_read_is_complete_or_absent(look):
 
     known = look(History(make()))
     assert len(known) == 2
-    for _, found, _ in meetings(make, lambda ring: look(History(ring)), displace, 9):
+    for _, found, _ in interleavings(make, lambda ring: look(History(ring)), displace, 9):
         assert found in (known, known[:1], [])
 
 
 def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path, monkeypatch):
     """This holds while other records need new pages at the same time."""
-    monkeypatch.setattr("proxy.shm.attach._SMALLEST", 1)
+    monkeypatch.setattr("proxy.shm.attach._MIN_TABLE_BYTES", 1)
 
     def make() -> LocationTable:
         path = tmp_path / "table"
@@ -584,13 +598,13 @@ def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path
 
         return act
 
-    stamp, names = make().committed, strangers(make())
-    for table, *got in meetings(make, replace(NEW * 400), replace(FOREIGN * 400, *names), 30):
+    stamp, names = make().last_commit_stamp, unrelated_keys(make())
+    for table, *got in interleavings(make, replace(NEW * 400), replace(FOREIGN * 400, *names), 30):
         assert sorted(got) == [False, True]
         assert read(table) == (NEW, FOREIGN)[got[1]] * 400
         assert [table.read(name) for name in names] == [FOREIGN * 400] * 4
         scavenge(table, 1_000_000)
-        report = examine(table)
+        report = check_table(table)
         assert (report.faults, report.leaked) == ([], 0)
         table.close()
 
@@ -603,10 +617,10 @@ def test_skipped_change_entry_is_written_again(key):
         moment += 1
         ring = ChangeRing.create()
         reader, other = ChangeReader(ring), Other(ring)
-        stands = other.begin(moment, lambda ring=ring: ring.note(5, key), (*STORES, "u64"))
-        found = [*reader.take(9, 0), *reader.take(9, PATIENCE_MS)]
-        other.go_on()
-        assert [*found, *reader.take(9, PATIENCE_MS)] == [change_of(5, key)]
+        stands = other.begin(moment, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64"))
+        found = [*reader.read_changes(9, 0), *reader.read_changes(9, PUBLISH_TIMEOUT_MS)]
+        other.resume()
+        assert [*found, *reader.read_changes(9, PUBLISH_TIMEOUT_MS)] == [make_change(5, key)]
         assert not reader.overrun
     assert moment > 4
 
@@ -620,18 +634,18 @@ def test_writer_stalled_for_a_full_ring_wrap_loses_no_change_silently(key):
 
         def go_round(ring: Any = ring, reader: Any = reader, found: Any = found) -> None:
             for number in range(64):
-                ring.note(1, b"%d" % number)
+                ring.append_change(1, b"%d" % number)
                 if number < 60:
-                    found += reader.take(9, number * PATIENCE_MS)
+                    found += reader.read_changes(9, number * PUBLISH_TIMEOUT_MS)
 
-        writer = ChangeRing.over(ring.arena)
+        writer = ChangeRing.from_arena(ring.arena)
         arena = interrupted(writer, ("",), moment)
         arena.interrupt = go_round
-        writer.note(5, key)
+        writer.append_change(5, key)
         if arena.left > 0:
             break
         for number in range(64, 70):
-            found += reader.take(9, number * PATIENCE_MS)
+            found += reader.read_changes(9, number * PUBLISH_TIMEOUT_MS)
         assert reader.overrun or len({change.key for change in found}) == 65
     assert moment > 4
 
@@ -653,14 +667,14 @@ def test_profile_sweep_spares_a_member_that_is_joining(story):
         stands = other.begin(store, partial(change, *given))
 
         def acquire_late(hash32: int, other: Other = other, acquire: Any = acquire) -> int:
-            other.go_on()
+            other.resume()
             return int(acquire(hash32))
 
         members._acquire = acquire_late
         for member in range(members.members):
-            members.mend_member(member)
-        members.mend_groups(0, members.groups, now)
+            members.free_abandoned_slot(member)
+        members.free_empty_groups(0, members.groups, now)
         members._acquire = acquire
-        other.go_on()
-        assert (members.size(key, now), len(members.list_members(key))) == (after, after)
+        other.resume()
+        assert (members.member_count(key, now), len(members.list_members(key))) == (after, after)
     assert store > 4

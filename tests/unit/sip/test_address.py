@@ -4,8 +4,13 @@ import struct
 import pytest
 
 from proxy.constants import TCP, TLS, WS
-from proxy.sip.address import Address, address_by, address_once, address_reached
-from proxy.sip.socket_names import socket_name, socket_reach
+from proxy.sip.address import (
+    Address,
+    address_from_uri_target,
+    address_with_transport,
+    uncached_address,
+)
+from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 
 
 def test_ipv4():
@@ -66,7 +71,7 @@ def test_kernel_sockaddr_is_normalized():
     assert Address.from_sockaddr(flow) == Address.parse(b"::1", 7)
     in_a_zone = flow[:24] + struct.pack("=I", 3)
     assert Address.from_sockaddr(in_a_zone).sockaddr[24:] == in_a_zone[24:]
-    assert address_once(in_a_zone) == Address.parse(b"::1", 7)
+    assert uncached_address(in_a_zone) == Address.parse(b"::1", 7)
     for transport in (0, 99):
         with pytest.raises(ValueError, match="no transport"):
             Address.from_sockaddr(noisy + struct.pack("<BQ", transport, 1))
@@ -124,8 +129,8 @@ def test_unicast():
 @pytest.mark.parametrize(("transport", "flow"), [(TCP, 0), (TLS, 0), (WS, 0x1F)])
 @pytest.mark.parametrize("host", [b"192.0.2.1", b"2001:db8::1"])
 def test_reach_string_round_trips_transport_and_flow(host, transport, flow):
-    way = address_by(Address.parse(host, 5061), transport, flow)
-    found = address_reached(way.reach)
+    way = address_with_transport(Address.parse(host, 5061), transport, flow)
+    found = address_from_uri_target(way.uri_target)
     assert found == way
     assert (found.host, found.port, found.transport, found.flow) == (host, 5061, transport, flow)
 
@@ -145,7 +150,7 @@ def test_reach_string_round_trips_transport_and_flow(host, transport, flow):
     ],
 )
 def test_invalid_reach_string_gives_none(reach):
-    assert address_reached(reach) is None
+    assert address_from_uri_target(reach) is None
 
 
 @pytest.mark.parametrize(
@@ -157,6 +162,6 @@ def test_invalid_reach_string_gives_none(reach):
     ],
 )
 def test_listener_names_convert_to_and_from_opensips_socket_names(reach, name):
-    assert socket_reach(name) == reach
-    assert socket_name(reach) == name or not reach
-    assert socket_name(b"192.0.2.1:5061;transport=tls;flow=1f") == b"tls:192.0.2.1:5061"
+    assert from_opensips_socket(name) == reach
+    assert to_opensips_socket(reach) == name or not reach
+    assert to_opensips_socket(b"192.0.2.1:5061;transport=tls;flow=1f") == b"tls:192.0.2.1:5061"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proxy.sip.message import parse
-from proxy.sip.sdp import description_of, read_description, with_description
+from proxy.sip.sdp import extract_sdp, parse_message_sdp, with_sdp
 
 SDP = (
     b"v=0\r\no=- 1 1 IN IP4 10.0.0.1\r\ns=-\r\nc=IN IP4 10.0.0.1\r\nt=0 0\r\na=sendonly\r\n"
@@ -47,12 +47,12 @@ def message(kind: bytes, body: bytes, length: bytes = b"Content-Length"):
 @pytest.mark.parametrize("length", [b"Content-Length", b"l"])
 def test_sdp_is_replaced_in_place(kind, frame, length):
     found = message(kind, frame % SDP, length)
-    assert description_of(found) == SDP
-    other = with_description(parse(found.data + b"beyond its length"), b"v=0\r\n")
-    assert description_of(other) == b"v=0\r\n"
+    assert extract_sdp(found) == SDP
+    other = with_sdp(parse(found.data + b"beyond its length"), b"v=0\r\n")
+    assert extract_sdp(other) == b"v=0\r\n"
     assert other.data[other.body_start : other.body_end] == frame % b"v=0\r\n"
     assert other.content_length == len(frame % b"v=0\r\n")
-    assert with_description(other, SDP).data == found.data
+    assert with_sdp(other, SDP).data == found.data
 
 
 @pytest.mark.parametrize(
@@ -69,11 +69,11 @@ def test_sdp_is_replaced_in_place(kind, frame, length):
     ],
 )
 def test_body_without_sdp_gives_nothing(kind, body):
-    assert description_of(message(kind, body)) == b""
+    assert extract_sdp(message(kind, body)) == b""
 
 
 def test_sdp_codecs_addresses_and_directions_are_parsed():
-    found = read_description(message(b"application/sdp", SDP))
+    found = parse_message_sdp(message(b"application/sdp", SDP))
     assert found.codecs == ["PCMA", "OPUS", "TELEPHONE-EVENT", "H264"]
     assert found.addresses == ["10.0.0.1", "10.0.0.2"]
     assert found.has_video
@@ -85,7 +85,7 @@ def test_each_stream_has_codecs_of_its_own():
     """Payload types are per stream, and an m= line may include a port count."""
     text = b"m=audio 4/2 RTP/AVP 96 0 3 4 8 9 18\r\na=rtpmap:96 opus/48000/2\r\n"
     text += b"m=video 100000 RTP/AVP 96 97 9\r\na=rtpmap:9 vp8/90000\r\n"
-    audio, video = read_description(message(b"application/sdp", text)).streams
+    audio, video = parse_message_sdp(message(b"application/sdp", text)).streams
     assert audio.codecs == ["OPUS", "PCMU", "GSM", "G723", "PCMA", "G722", "G729"]
     assert audio.port == 4
     assert (video.port, video.codecs) == (0, ["96", "97", "VP8"])
@@ -107,11 +107,11 @@ def test_each_stream_has_codecs_of_its_own():
     ],
 )
 def test_hold_is_detected(text, held):
-    assert read_description(message(b"application/sdp", text)).is_hold == held
+    assert parse_message_sdp(message(b"application/sdp", text)).is_hold == held
 
 
 @pytest.mark.parametrize(("port", "has"), [(0, False), (4, True)])
 def test_rejected_video_stream_does_not_count_as_video(port, has):
     text = b"m=video %d RTP/AVP 96\r\nm=audio 4 RTP/AVP 0\r\nc=IN IP6 ::\r\n" % port
-    found = read_description(message(b"application/sdp", text))
+    found = parse_message_sdp(message(b"application/sdp", text))
     assert (found.has_video, len(found.addresses), found.is_hold) == (has, 1 + has, True)

@@ -10,8 +10,21 @@ import pytest
 from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.sip.credentials import Credentials, parse_credentials
-from proxy.sip.digest import NOBODY, Verifier, challenge, ha1_of, ha1s_of
-from proxy.sip.digest_algorithms import HASH_OF, MD5, NAMES, SHA_256, SIZES, STRENGTH
+from proxy.sip.digest import (
+    DUMMY_HA1S,
+    DigestVerifier,
+    build_challenge,
+    compute_all_ha1s,
+    compute_ha1,
+)
+from proxy.sip.digest_algorithms import (
+    DIGEST_NAMES,
+    HASH_BY_ALGORITHM,
+    MD5,
+    RESPONSE_HEX_LENGTHS,
+    SHA_256,
+    STRONGEST_FIRST,
+)
 
 MUFASA = b'Digest username="Mufasa", realm="http-auth@example.org", uri="/dir/index.html", ' + (
     b'nonce="7ypf/xlj9XXwfDPEoM4URrv/xwf94BcCAzFZH4GiTo0v", nc=00000001, qop=auth, '
@@ -49,79 +62,83 @@ def read(value: bytes) -> Credentials:
 
 
 def ha1(given: Credentials, password: bytes) -> bytes:
-    return ha1_of(HASH_OF[given.algorithm], given.username, given.realm, password)
+    return compute_ha1(HASH_BY_ALGORITHM[given.algorithm], given.username, given.realm, password)
 
 
 def test_the_examples_of_the_rfcs():
-    verifier = Verifier()
+    verifier = DigestVerifier()
     for value, password in [*VECTORS.values()] * 2:  # the second round uses the cache
         given = read(value)
-        assert verifier.expected(given, b"GET", b"", ha1(given, password)) == given.response
+        assert (
+            verifier.expected_response(given, b"GET", b"", ha1(given, password)) == given.response
+        )
         assert verifier.matches(given, b"GET", b"", ha1(given, password))
         assert not verifier.matches(given, b"GET", b"", ha1(given, password + b" "))
         assert not verifier.matches(given, b"PUT", b"", ha1(given, password))
 
 
-@pytest.mark.parametrize("algorithm", sorted(NAMES))
+@pytest.mark.parametrize("algorithm", sorted(DIGEST_NAMES))
 @pytest.mark.parametrize("qop", [b"auth", b"Auth", b"auth-int"])
 def test_response_matches_a_reference_implementation(algorithm, qop):
     """The expected value is computed independently from RFC 7616 §3.4.1 to §3.4.3."""
-    name = ("md5", "sha256", "sha512_256")[HASH_OF[algorithm]]
+    name = ("md5", "sha256", "sha512_256")[HASH_BY_ALGORITHM[algorithm]]
 
     def h(text: bytes) -> bytes:
         return hashlib.new(name, text).hexdigest().encode()
 
-    size = SIZES[algorithm]
+    size = RESPONSE_HEX_LENGTHS[algorithm]
     given = read(
         b'Digest username="u", realm="r", nonce="n", uri="sip:x", nc=0000000A, cnonce="c", '
-        b"response=%b, algorithm=%b, qop=%b" % (b"0" * size, NAMES[algorithm], qop)
+        b"response=%b, algorithm=%b, qop=%b" % (b"0" * size, DIGEST_NAMES[algorithm], qop)
     )
     a1 = h(b"u:r:p")
-    if NAMES[algorithm].endswith(b"-sess"):
+    if DIGEST_NAMES[algorithm].endswith(b"-sess"):
         a1 = h(a1 + b":n:c")
     a2 = h(b"REGISTER:sip:x" + (b":" + h(b"body") if qop == b"auth-int" else b""))
     wanted = h(b":".join((a1, b"n", b"0000000A", b"c", qop, a2)))
-    verifier = Verifier()
-    found = verifier.expected(given, b"REGISTER", b"body", ha1(given, b"p"))
+    verifier = DigestVerifier()
+    found = verifier.expected_response(given, b"REGISTER", b"body", ha1(given, b"p"))
     assert (found, len(found)) == (wanted, size)
-    assert verifier.hashes == 1 + NAMES[algorithm].endswith(b"-sess")
+    assert verifier.secret_hash_count == 1 + DIGEST_NAMES[algorithm].endswith(b"-sess")
 
 
 def test_empty_and_upper_case_responses():
     value, password = VECTORS["RFC 2617 §3.5"]
     empty = read(value.replace(b"6629fae49393a05397450978507c4ef1", b""))
-    assert not Verifier().matches(empty, b"GET", b"", ha1(empty, password))
+    assert not DigestVerifier().matches(empty, b"GET", b"", ha1(empty, password))
     upper = read(
         value.replace(b"6629fae49393a05397450978507c4ef1", b"6629FAE49393A05397450978507C4EF1")
     )
-    assert Verifier().matches(upper, b"GET", b"", ha1(upper, password))
+    assert DigestVerifier().matches(upper, b"GET", b"", ha1(upper, password))
 
 
 def test_dummy_ha1s_for_unknown_users_have_the_real_lengths():
-    assert [len(each) for each in NOBODY] == [len(each) for each in ha1s_of(b"u", b"r", b"p")]
+    assert [len(each) for each in DUMMY_HA1S] == [
+        len(each) for each in compute_all_ha1s(b"u", b"r", b"p")
+    ]
 
 
 @pytest.mark.parametrize(("count", "size"), [(1_100, 400), (200, 2_000)])
 def test_verifier_cache_is_limited(count, size):
     value = b'Digest username=u,realm=r,nonce=n,response="",uri=sip:%0*d'
     given = [read(value % (size, number)) for number in range(count)]
-    verifier = Verifier()
+    verifier = DigestVerifier()
     tracemalloc.start()
     for each in given:
-        verifier.matches(each, b"REGISTER", b"", NOBODY[0])
+        verifier.matches(each, b"REGISTER", b"", DUMMY_HA1S[0])
     kept, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert verifier.hashes == count
+    assert verifier.secret_hash_count == count
     assert kept < count * size / 2
 
 
 def test_challenges():
-    assert challenge(b"example.com", b"abc", SHA_256, b"auth", False) == (
+    assert build_challenge(b"example.com", b"abc", SHA_256, b"auth", False) == (
         b'Digest realm="example.com", nonce="abc", qop="auth", algorithm=SHA-256'
     )
-    stale = challenge(b"example.com", b"abc", MD5, b"", True)
+    stale = build_challenge(b"example.com", b"abc", MD5, b"", True)
     assert stale == b'Digest realm="example.com", nonce="abc", algorithm=MD5, stale=true'
-    assert sorted(STRENGTH) == sorted(NAMES)
+    assert sorted(STRONGEST_FIRST) == sorted(DIGEST_NAMES)
 
 
 # -- Parsing of untrusted credentials -------------------------------------------------------------
@@ -183,10 +200,10 @@ def test_another_scheme_is_ignored(value):
     assert parse_credentials(value) is None
 
 
-@pytest.mark.parametrize("number", sorted(NAMES))
+@pytest.mark.parametrize("number", sorted(DIGEST_NAMES))
 def test_every_algorithm_has_its_length(number):
-    size = SIZES[number]
-    value = without(b"response") + b", algorithm=" + NAMES[number].lower()
+    size = RESPONSE_HEX_LENGTHS[number]
+    value = without(b"response") + b", algorithm=" + DIGEST_NAMES[number].lower()
     assert read(value + b', response="' + b"a" * size + b'"').algorithm == number
     for wrong in (size - 1, size + 1, 16):
         with pytest.raises(BadMessage, match=r"wrong length|too long"):
@@ -240,7 +257,7 @@ REFUSED = {
     "opaque twice": GOOD + b", opaque=1",
     "username* empty": GOOD + b', username*=""',
     "long response": GOOD.replace(b"6629", b"6" * 37) + b", algorithm=other",
-    "many parameters": GOOD + b", x=1" * (bounds.PARAMS - 8),
+    "many parameters": GOOD + b", x=1" * (bounds.MAX_PARAMS - 8),
 }
 
 
@@ -267,6 +284,6 @@ def test_size_limits_are_exact():
         assert getattr(read(value), name) == b"x" * size
         with pytest.raises(BadMessage, match=f"a {name} that is too long"):
             parse_credentials(value + b"x")
-    assert read(GOOD + b", x=1" * (bounds.PARAMS - 9)).nc == 1
+    assert read(GOOD + b", x=1" * (bounds.MAX_PARAMS - 9)).nc == 1
     assert read(GOOD.replace(b'"bob"', '"Jäsøn"'.encode())).username == "Jäsøn".encode()
     assert read(GOOD.replace(b"00000001", b"ffffFFFF")).nc == 0xFFFFFFFF

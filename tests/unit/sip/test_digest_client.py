@@ -6,7 +6,7 @@ import hashlib
 
 import pytest
 
-from proxy.sip.digest_client import MOST_ANSWERS, Login, parse
+from proxy.sip.digest_client import MAX_CHALLENGES, DigestClient, parse_challenge
 from proxy.sip.message import Message
 from proxy.sip.message import parse as parse_message
 from workers.testing.policy_kit import md5
@@ -37,18 +37,18 @@ def asking(*challenges: str, status: int = 401) -> Message:
     return parse_message("\r\n".join([*lines, "", ""]).encode())
 
 
-def mufasa(password: bytes = b"Circle of Life") -> Login:
-    return Login(b"Mufasa", password)
+def mufasa(password: bytes = b"Circle of Life") -> DigestClient:
+    return DigestClient(b"Mufasa", password)
 
 
-def said(login: Login, body: bytes = b"") -> list[dict[bytes, bytes]]:
-    lines = login.lines(*GET, body).splitlines()
-    return [parse(line.partition(b": ")[2]) for line in lines]
+def said(login: DigestClient, body: bytes = b"") -> list[dict[bytes, bytes]]:
+    lines = login.authorization_headers(*GET, body).splitlines()
+    return [parse_challenge(line.partition(b": ")[2]) for line in lines]
 
 
 def answer(*challenges: str, password: bytes = b"Circle of Life") -> dict[bytes, bytes]:
     login = mufasa(password)
-    assert login.learn(asking(*challenges))
+    assert login.accept_challenge(asking(*challenges))
     (found,) = said(login)
     return found
 
@@ -87,14 +87,14 @@ def test_stored_ha1_replaces_the_password_only_for_its_algorithm():
     for written in (stored, b"0x" + stored[2:].upper()):
         found = answer(HEAD + "SHA-256", HEAD + "MD5", password=written)
         assert (found[b"algorithm"], found[b"response"]) == (b"MD5", IN_MD5)
-    assert not mufasa(stored).learn(asking(HEAD + "SHA-256"))
-    assert not mufasa(b"0x" + stored[2:] * 2).learn(asking(HEAD + "MD5"))
+    assert not mufasa(stored).accept_challenge(asking(HEAD + "SHA-256"))
+    assert not mufasa(b"0x" + stored[2:] * 2).accept_challenge(asking(HEAD + "MD5"))
 
 
 def test_auth_int_covers_the_body():
     challenge = 'Digest realm="r", nonce="n", qop="auth-int"'
     login = mufasa()
-    assert login.learn(asking(challenge))
+    assert login.accept_challenge(asking(challenge))
     (with_body,), (without,) = said(login, b"v=0"), said(login)
     assert with_body[b"qop"] == without[b"qop"] == b"auth-int"
     # md5(md5(Mufasa:r:Circle of Life):n:00000001:cnonce:auth-int:md5(GET:uri:md5(v=0)))
@@ -112,8 +112,8 @@ def test_challenge_without_qop_uses_the_rfc_2069_form():
 
 
 def test_quotes_and_backslashes_round_trip():
-    login = Login(b'dom\\"a"', b"secret")
-    assert login.learn(asking(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"'))
+    login = DigestClient(b'dom\\"a"', b"secret")
+    assert login.accept_challenge(asking(r'Digest realm="r\\", nonce="n\"", opaque="\\\"o"'))
     (found,) = said(login)
     texts = [found[name] for name in (b"username", b"realm", b"nonce", b"opaque")]
     assert texts == [b'dom\\"a"', b"r\\", b'n"', b'\\"o']
@@ -126,37 +126,39 @@ def test_keywords_are_case_insensitive_and_tab_is_whitespace():
 def test_unsupported_challenges_are_ignored():
     unknown = 'Digest realm="x", nonce="1", qop="auth-conf"'
     for value in ("Basic realm=x, nonce=1", 'Digest realm="x"', HEAD + "TOKEN", "Digest", unknown):
-        assert not mufasa().learn(asking(value))
+        assert not mufasa().accept_challenge(asking(value))
 
 
 def test_second_challenge_is_a_rejection_unless_stale():
     login = mufasa()
-    assert login.learn(asking('Digest realm="r", nonce="1"'))
-    assert not login.learn(asking('Digest realm="r", nonce="2", stale=false'))
-    assert login.learn(asking('Digest realm="r", nonce="3", stale=TRUE'))
+    assert login.accept_challenge(asking('Digest realm="r", nonce="1"'))
+    assert not login.accept_challenge(asking('Digest realm="r", nonce="2", stale=false'))
+    assert login.accept_challenge(asking('Digest realm="r", nonce="3", stale=TRUE'))
     assert [each[b"nonce"] for each in said(login)] == [b"3"]
 
 
 def test_each_challenging_realm_gets_its_credentials():
     login = mufasa()
-    assert login.learn(asking('Digest realm="proxy", nonce="1"', status=407))
-    assert login.learn(asking('Digest realm="server", nonce="2"'))
-    assert login.learn(asking('Digest realm="another proxy", nonce="3"', status=407))
-    names = [line.partition(b":")[0] for line in login.lines(*GET).splitlines()]
+    assert login.accept_challenge(asking('Digest realm="proxy", nonce="1"', status=407))
+    assert login.accept_challenge(asking('Digest realm="server", nonce="2"'))
+    assert login.accept_challenge(asking('Digest realm="another proxy", nonce="3"', status=407))
+    names = [line.partition(b":")[0] for line in login.authorization_headers(*GET).splitlines()]
     assert names == [b"Proxy-Authorization", b"Authorization", b"Proxy-Authorization"]
 
 
 def test_repeated_stale_challenges_are_limited():
     login = mufasa()
     old = asking('Digest realm="r", nonce="1", stale=true')
-    assert [login.learn(old) for _ in range(MOST_ANSWERS + 1)] == [True] * MOST_ANSWERS + [False]
+    assert [login.accept_challenge(old) for _ in range(MAX_CHALLENGES + 1)] == [
+        True
+    ] * MAX_CHALLENGES + [False]
 
 
 def test_nonce_count_increments_per_use():
     login = mufasa()
-    assert login.learn(asking(HEAD + "MD5"))
+    assert login.accept_challenge(asking(HEAD + "MD5"))
     assert [said(login)[0][b"nc"] for _ in range(10)][::9] == [b"00000001", b"0000000a"]
-    assert login.learn(
+    assert login.accept_challenge(
         asking('Digest realm="http-auth@example.org", nonce=2, qop=auth', status=407)
     )
     assert [each[b"nc"] for each in said(login)] == [b"0000000b", b"00000001"]

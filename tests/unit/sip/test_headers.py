@@ -8,7 +8,7 @@ from proxy.sip.headers import (
     parse_name_addr,
     parse_routes,
     parse_via,
-    renamed,
+    rewrite_name_addr,
 )
 from proxy.sip.message import parse
 from tests.unit.sip.samples import REGISTER
@@ -101,7 +101,7 @@ def test_name_addr_rejects_two_addresses(value):
     ],
 )
 def test_replacing_display_name_or_uri_keeps_the_parameters(value, display, uri, made):
-    assert renamed(parse_name_addr(value), display, uri) == made
+    assert rewrite_name_addr(parse_name_addr(value), display, uri) == made
 
 
 def test_contact_uri_returns_the_first_contact():

@@ -4,7 +4,7 @@ from proxy.errors import BadMessage
 from proxy.limits import bounds
 from proxy.sip import header_ids as h
 from proxy.sip.message import parse
-from proxy.sip.patching import cancel_for
+from proxy.sip.patching import build_cancel
 from tests.unit.sip.samples import INVITE, REGISTER, RESPONSE, SDP
 from tests.wire import wire
 
@@ -76,7 +76,7 @@ def test_header_order_does_not_matter():
         m = parse(b"\r\n".join([first, *lines[at:], *lines[:at], b"", b""]))
         said = [getattr(m, name) for name in FIELDS.split()]
         said += [(m.header(number), m.headers(number)) for number in range(len(h.NAMES))]
-        found.append([*said, m.from_addr.raw, m.to_addr.raw, m.via.raw, cancel_for(m)])
+        found.append([*said, m.from_addr.raw, m.to_addr.raw, m.via.raw, build_cancel(m)])
     assert all(each == found[0] for each in found)
 
 
@@ -341,14 +341,14 @@ def ask(
 
 BOUNDS = {
     "URI": (bounds.URI_BYTES, lambda n: ask(b"sip:" + b"h" * (n - 4)), 414),
-    "parameters": (bounds.PARAMS, lambda n: ask(b"sip:h" + b";a" * n), 400),
+    "parameters": (bounds.MAX_PARAMS, lambda n: ask(b"sip:h" + b";a" * n), 400),
     "method": (64, lambda n: ask(method=b"M" * n), 400),
     "tag": (bounds.TAG_BYTES, lambda n: ask(tag=b"1" * n), 400),
     "Call-ID": (bounds.CALL_ID_BYTES, lambda n: ask(call_id=b"1" * n), 400),
     "name": (bounds.HEADER_NAME_BYTES, lambda n: ask(lines=b"X" * n + b": 1\r\n"), 400),
     "line": (bounds.HEADER_LINE_BYTES, lambda n: ask(lines=b"X:" + b"1" * (n - 4) + b"\r\n"), 400),
-    "lines": (bounds.HEADER_LINES, lambda n: ask(lines=b"X: 1\r\n" * (n - 5)), 400),
-    "hops": (bounds.VIA_HOPS, lambda n: ask(lines=b"Via: SIP/2.0/UDP h\r\n" * (n - 1)), 483),
+    "lines": (bounds.MAX_HEADER_LINES, lambda n: ask(lines=b"X: 1\r\n" * (n - 5)), 400),
+    "hops": (bounds.MAX_VIA_HOPS, lambda n: ask(lines=b"Via: SIP/2.0/UDP h\r\n" * (n - 1)), 483),
     "Max-Forwards": (bounds.MAX_FORWARDS, lambda n: ask(lines=b"Max-Forwards: %d\r\n" % n), 400),
     "datagram": (bounds.DATAGRAM_BYTES, lambda n: ask() + b"x" * (n - len(ask())), 513),
 }

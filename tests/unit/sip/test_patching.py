@@ -7,19 +7,19 @@ from hypothesis import strategies as st
 from proxy.constants import TCP, TLS, UDP, WSS
 from proxy.errors import BadMessage
 from proxy.sip import header_ids as h
-from proxy.sip.address import Address, address_by
-from proxy.sip.draft import Draft
+from proxy.sip.address import Address, address_with_transport
+from proxy.sip.draft import BytesBuilder
 from proxy.sip.headers import parse_via
 from proxy.sip.message import parse
 from proxy.sip.patching import (
-    ack_for,
-    cancel_for,
-    forwarded_request,
-    forwarded_response,
-    new_way_back,
-    response,
+    build_ack,
+    build_cancel,
+    build_forwarded_request,
+    build_forwarded_response,
+    build_response,
+    reconnect_address,
     response_address,
-    top_via_fixed,
+    top_via_with_received,
 )
 from tests.unit.sip.samples import INVITE, REGISTER, RESPONSE, SDP
 
@@ -29,11 +29,11 @@ OURS = b"Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bKours\r\n"
 
 def test_response_with_record_route_timestamp_and_body():
     request = parse(INVITE)
-    assert parse(response(request, 183, b"x", record_route=True)).values(h.RECORD_ROUTE) == [
+    assert parse(build_response(request, 183, b"x", record_route=True)).values(h.RECORD_ROUTE) == [
         b"<sip:p0.example.com;lr>"
     ]
-    assert parse(response(request, 100, b"Trying")).header(h.TIMESTAMP) == b"54"
-    made = parse(response(request, 200, b"OK", headers=b"Content-Type: a/b\r\n", body=SDP))
+    assert parse(build_response(request, 100, b"Trying")).header(h.TIMESTAMP) == b"54"
+    made = parse(build_response(request, 200, b"OK", headers=b"Content-Type: a/b\r\n", body=SDP))
     assert made.body == SDP
     assert made.content_length == len(SDP)
 
@@ -41,8 +41,8 @@ def test_response_with_record_route_timestamp_and_body():
 def test_response_uses_the_fixed_via_and_keeps_an_existing_to_tag():
     to = b"To: <sip:bob@example.com>"
     request = parse(INVITE.replace(to, to + b";tag=t"))
-    fixed = top_via_fixed(request, SOURCE)
-    made = parse(response(request, 200, b"OK", b"mine", via_params=fixed))
+    fixed = top_via_with_received(request, SOURCE)
+    made = parse(build_response(request, 200, b"OK", b"mine", via_params=fixed))
     assert made.to_tag == b"t"
     assert made.values(h.VIA)[0] == fixed
     assert made.values(h.VIA)[1:] == request.values(h.VIA)[1:]
@@ -51,7 +51,7 @@ def test_response_uses_the_fixed_via_and_keeps_an_existing_to_tag():
 @pytest.mark.parametrize("to", [b"<sip:b@c>", b"sip:b@c ;x = 1", b'"B" <sip:b@c>;x'])
 def test_to_tag_is_appended_last(to):
     request = parse(INVITE.replace(b"<sip:bob@example.com>", to))
-    assert parse(response(request, 486, b"Busy", b"mine")).header(h.TO) == to + b";tag=mine"
+    assert parse(build_response(request, 486, b"Busy", b"mine")).header(h.TO) == to + b";tag=mine"
 
 
 @pytest.mark.parametrize(
@@ -76,23 +76,27 @@ def test_top_via_fixed(params, source, fixed):
     value = b"SIP/2.0/UDP 192.0.2.10:5060;branch=z9hG4bK-first"
     request = parse(INVITE.replace(value, value + params))
     datagram = Address.parse(source, 40000)
-    for sender in (datagram, address_by(datagram, TCP, 7)):
-        found = top_via_fixed(request, sender)
+    for sender in (datagram, address_with_transport(datagram, TCP, 7)):
+        found = top_via_with_received(request, sender)
         assert found == value + fixed
-        assert parse(response(request, 200, b"OK", source=sender)).values(h.VIA)[0] == found
+        assert parse(build_response(request, 200, b"OK", source=sender)).values(h.VIA)[0] == found
     assert parse_via(found).branch == b"z9hG4bK-first"
 
 
 def test_rport_is_filled_in_place():
     request = parse(INVITE.replace(b"5060;branch", b"5060;rport;branch", 1))
-    assert b":5060;rport=40000;received=198.51.100.7;branch=" in top_via_fixed(request, SOURCE)
+    assert b":5060;rport=40000;received=198.51.100.7;branch=" in top_via_with_received(
+        request, SOURCE
+    )
 
 
 def test_top_via_of_an_ipv6_phone():
     value = b"SIP/2.0/UDP 192.0.2.10:5060"
     request = parse(INVITE.replace(value, b"SIP/2.0/UDP [2001:DB8:0::1]:5060"))
-    assert b"received" not in top_via_fixed(request, Address.parse(b"2001:db8::1", 5060))
-    assert b";received=2001:db8::2" in top_via_fixed(request, Address.parse(b"2001:db8::2", 5060))
+    assert b"received" not in top_via_with_received(request, Address.parse(b"2001:db8::1", 5060))
+    assert b";received=2001:db8::2" in top_via_with_received(
+        request, Address.parse(b"2001:db8::2", 5060)
+    )
 
 
 @pytest.mark.parametrize(
@@ -120,8 +124,8 @@ def test_response_address(via, where):
 
 def test_forwarded_request_changes_only_what_it_must():
     request = parse(b"\r\n" + REGISTER)
-    top = top_via_fixed(request, SOURCE)
-    sent = forwarded_request(request, b"sip:next", OURS, top, 69)
+    top = top_via_with_received(request, SOURCE)
+    sent = build_forwarded_request(request, b"sip:next", OURS, top, 69)
     wanted = (
         REGISTER.replace(
             b"REGISTER sip:example.com SIP/2.0\r\n", b"REGISTER sip:next SIP/2.0\r\n" + OURS
@@ -138,7 +142,9 @@ def test_forwarded_request_changes_only_what_it_must():
 )
 def test_forwarded_request_sets_max_forwards(line, given, left):
     request = parse(REGISTER.replace(b"Max-Forwards: 70\r\n", line))
-    sent = forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", given, insert=b"A: b\r\n")
+    sent = build_forwarded_request(
+        request, b"sip:x", OURS, b"SIP/2.0/UDP h", given, insert=b"A: b\r\n"
+    )
     assert parse(sent).max_forwards == left
     assert sent.startswith(b"REGISTER sip:x SIP/2.0\r\n" + OURS + b"A: b\r\n")
 
@@ -149,7 +155,7 @@ def test_forwarded_request_sets_max_forwards(line, given, left):
 )
 def test_forwarded_request_drops_routes(count, left):
     request = parse(INVITE)
-    sent = parse(forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69, count))
+    sent = parse(build_forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69, count))
     assert sent.values(h.ROUTE) == [b"<sip:" + name + b".example.com;lr>" for name in left]
     assert sent.body == SDP
 
@@ -158,7 +164,9 @@ def test_forwarded_request_edits():
     request = parse(INVITE)
     contact, subject = request.first_of(h.CONTACT), request.first_of(h.SUBJECT)
     edits: tuple[tuple[int, bytes | None], ...] = ((subject, None), (contact, b"<sip:b2b>"))
-    sent = parse(forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69, 0, b"", edits))
+    sent = parse(
+        build_forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69, 0, b"", edits)
+    )
     assert sent.header(h.CONTACT) == b"<sip:b2b>"
     assert not sent.has(h.SUBJECT)
     assert sent.named(b"X-Unknown") == [b"Kept, as it is"]
@@ -167,54 +175,58 @@ def test_forwarded_request_edits():
 def test_a_line_before_the_first_via_may_be_edited():
     request = parse(INVITE.replace(b"Via:", b"X-A: old\r\nVia:", 1))
     edits = ((0, b"new"),)
-    sent = parse(forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69, 0, b"", edits))
+    sent = parse(
+        build_forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69, 0, b"", edits)
+    )
     assert (sent.named(b"X-A"), sent.values(h.VIA)[1]) == ([b"new"], b"SIP/2.0/UDP h")
 
 
 def test_removed_header_takes_its_trailing_whitespace_along():
     message = parse(RESPONSE.replace(b"Via:", b"X-A: old \t \r\nVia:", 1))
-    assert forwarded_response(message, ((0, None),)) == forwarded_response(parse(RESPONSE))
+    assert build_forwarded_response(message, ((0, None),)) == build_forwarded_response(
+        parse(RESPONSE)
+    )
 
 
 def test_conflicting_or_out_of_range_edits_raise():
     request = parse(INVITE)
     with pytest.raises(ValueError, match="two edits"):
-        forwarded_request(request, b"sip:x", OURS, b"v", 69, 0, b"", ((0, None),))
+        build_forwarded_request(request, b"sip:x", OURS, b"v", 69, 0, b"", ((0, None),))
     for index in (-1, request.header_count):
         with pytest.raises(IndexError):
-            forwarded_request(request, b"sip:x", OURS, b"v", 69, 0, b"", ((index, None),))
+            build_forwarded_request(request, b"sip:x", OURS, b"v", 69, 0, b"", ((index, None),))
 
 
 def test_bytes_after_the_body_are_not_passed_on():
     request = parse(INVITE + b"INVITE sip:evil SIP/2.0\r\n")
-    assert forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69).endswith(SDP)
+    assert build_forwarded_request(request, b"sip:x", OURS, b"SIP/2.0/UDP h", 69).endswith(SDP)
 
 
 @pytest.mark.parametrize("too_many", [b"", b";", b" ; ;"])
 @pytest.mark.parametrize("between", [b"\r\nVia: ", b",", b" , "])
 def test_forwarded_response_loses_its_first_via(too_many, between):
     came = b"\r\n" + RESPONSE.replace(b"ours\r\nVia: ", b"ours" + too_many + between)
-    assert forwarded_response(parse(came)) == RESPONSE.replace(OURS, b"")
+    assert build_forwarded_response(parse(came)) == RESPONSE.replace(OURS, b"")
 
 
 def test_forwarded_response_edits():
     message = parse(RESPONSE)
     contact = message.first_of(h.CONTACT)
-    made = parse(forwarded_response(message, ((contact, b"<sip:x>"),), b"X-A: b\r\n"))
+    made = parse(build_forwarded_response(message, ((contact, b"<sip:x>"),), b"X-A: b\r\n"))
     assert made.header(h.CONTACT) == b"<sip:x>"
     assert made.named(b"x-a") == [b"b"]
-    assert parse(forwarded_response(message, ((contact, b""),))).header(h.CONTACT) == b""
+    assert parse(build_forwarded_response(message, ((contact, b""),))).header(h.CONTACT) == b""
 
 
 def test_response_with_only_our_via_cannot_be_forwarded():
     with pytest.raises(BadMessage):
-        forwarded_response(parse(response(parse(REGISTER), 200, b"OK")))
+        build_forwarded_response(parse(build_response(parse(REGISTER), 200, b"OK")))
 
 
 def test_ack_and_cancel():
     sent = parse(INVITE)
-    refused = parse(response(sent, 486, b"Busy", b"theirs"))
-    ack, cancel = parse(ack_for(sent, refused)), parse(cancel_for(sent, 69))
+    refused = parse(build_response(sent, 486, b"Busy", b"theirs"))
+    ack, cancel = parse(build_ack(sent, refused)), parse(build_cancel(sent, 69))
     for made, method in ((ack, "ACK"), (cancel, "CANCEL")):
         assert (made.method, made.cseq_method, made.cseq) == (method, method, 1)
         assert made.request_uri == sent.request_uri
@@ -224,7 +236,7 @@ def test_ack_and_cancel():
         assert made.content_length == 0
     assert (ack.to_tag, cancel.to_tag) == (b"theirs", b"")
     assert (ack.max_forwards, cancel.max_forwards) == (70, 69)
-    assert parse(ack_for(sent, refused, 5)).max_forwards == 5
+    assert parse(build_ack(sent, refused, 5)).max_forwards == 5
 
 
 # -- The Draft buffer concatenates its pieces -----------------------------------------------------
@@ -233,26 +245,26 @@ def test_ack_and_cancel():
 PIECES = st.lists(st.one_of(st.binary(max_size=6000), st.integers(0, 2**63)), max_size=12)
 
 
-def written(draft: Draft, pieces: list[bytes | int]) -> bytes:
-    draft.begin()
+def written(draft: BytesBuilder, pieces: list[bytes | int]) -> bytes:
+    draft.reset()
     for piece in pieces:
         if isinstance(piece, bytes):
             draft.add(piece)
         else:
             draft.add_number(piece)
-    return draft.take()
+    return draft.to_bytes()
 
 
 @given(PIECES, PIECES)
 def test_draft_concatenates_pieces_in_order(first, then):
-    draft = Draft()
+    draft = BytesBuilder()
     for pieces in (first, then):  # the second run reuses the buffer
         expected = b"".join(one if isinstance(one, bytes) else b"%d" % one for one in pieces)
         assert written(draft, pieces) == expected
 
 
 def test_numbers_at_every_length():
-    draft = Draft()
+    draft = BytesBuilder()
     for power in range(19):
         for number in (10**power - 1, 10**power, 10**power + 1):
             assert written(draft, [number]) == b"%d" % number
@@ -260,20 +272,20 @@ def test_numbers_at_every_length():
 
 def test_number_is_appended_to_a_full_buffer():
     for size in range(4070, 4100):
-        assert written(Draft(), [bytes(size), 1234567890]) == bytes(size) + b"1234567890"
+        assert written(BytesBuilder(), [bytes(size), 1234567890]) == bytes(size) + b"1234567890"
 
 
 @given(st.binary(max_size=40), st.integers(0, 40), st.integers(0, 40))
 def test_draft_appends_a_slice(data, start, end):
     start, end = min(start, len(data)), min(end, len(data))
-    draft = Draft()
-    draft.begin()
-    draft.add_part(data, start, end)
-    assert draft.take() == data[start:end]
+    draft = BytesBuilder()
+    draft.reset()
+    draft.add_slice(data, start, end)
+    assert draft.to_bytes() == data[start:end]
 
 
 def test_taken_bytes_are_not_affected_by_buffer_reuse():
-    draft = Draft()
+    draft = BytesBuilder()
     first = written(draft, [b"first"])
     assert written(draft, [b"other"]) == b"other"
     assert first == b"first"
@@ -293,9 +305,9 @@ def test_taken_bytes_are_not_affected_by_buffer_reuse():
 def test_response_falls_back_to_the_via_after_the_connection_closed(
     transport, sent_by, place, name
 ):
-    gone = address_by(Address.parse(b"192.0.2.7", 40_000), transport, 9)
+    gone = address_with_transport(Address.parse(b"192.0.2.7", 40_000), transport, 9)
     data = INVITE.replace(b"UDP 192.0.2.10:5060", b"TCP " + sent_by, 1)
-    found = new_way_back(response(parse(data), 200, b"OK", b"t"), gone)
+    found = reconnect_address(build_response(parse(data), 200, b"OK", b"t"), gone)
     if place is None:
         assert found is None
     else:

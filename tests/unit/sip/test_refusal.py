@@ -4,9 +4,9 @@ import pytest
 
 from proxy.constants import TCP
 from proxy.errors import BadMessage
-from proxy.sip.address import Address, address_by
+from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import parse
-from proxy.sip.parse_error_response import refusal, refusal_address
+from proxy.sip.parse_error_response import build_parse_error_response, parse_error_destination
 from tests.unit.sip.samples import INVITE, REGISTER, RESPONSE
 
 SOURCE = Address.parse(b"198.51.100.7", 40000)
@@ -15,7 +15,7 @@ SOURCE = Address.parse(b"198.51.100.7", 40000)
 def refused(data: bytes) -> bytes | None:
     with pytest.raises(BadMessage) as caught:
         parse(data)
-    return refusal(data, caught.value, SOURCE)
+    return build_parse_error_response(data, caught.value, SOURCE)
 
 
 def test_400_names_the_error_and_goes_to_the_source():
@@ -73,7 +73,7 @@ def test_no_response_to_bad_acks_responses_or_unusable_vias():
     assert refused(REGISTER.replace(b"Via:", b"X:")) is None
     assert refused(REGISTER.replace(b"SIP/2.0/UDP", b"SIP/2.0/\x16UD")) is None
     assert refused(b"garbage") is None
-    assert refusal(REGISTER, BadMessage("x")) is not None
+    assert build_parse_error_response(REGISTER, BadMessage("x")) is not None
 
 
 def test_all_vias_are_copied_in_order_and_unfolded():
@@ -89,25 +89,34 @@ def test_all_vias_are_copied_in_order_and_unfolded():
 
 @pytest.mark.parametrize("via", [b"SIP/3.0/UDP 192.0.2.1", b"SIP/2.0/UDP 192.0.2.1;;=; ,b"])
 def test_rejection_with_a_malformed_via_goes_to_the_source(via):
-    answer = refusal(b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), SOURCE)
+    answer = build_parse_error_response(
+        b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), SOURCE
+    )
     assert answer is not None
-    assert refusal_address(answer, SOURCE) is SOURCE
+    assert parse_error_destination(answer, SOURCE) is SOURCE
     assert b"\r\nVia: %b\r\n" % via in answer
 
 
 def test_rejection_goes_to_the_topmost_via():
     vias = b"Via: SIP/2.0/UDP 198.51.100.7:5070, SIP/2.0/UDP 6.6.6.6\r\nVia: SIP/2.0/UDP 6.6.6.7"
-    answer = refusal(b"OPTIONS sip:a SIP/2.0\r\n%b\r\n\r\n" % vias, BadMessage("x"), SOURCE)
-    assert refusal_address(answer or b"", SOURCE).hostport == b"198.51.100.7:5070"
-    assert refusal_address(b"SIP/2.0 400 x\r\nVia: SIP/2.0/UDP a.name\r\n\r\n", SOURCE) is SOURCE
+    answer = build_parse_error_response(
+        b"OPTIONS sip:a SIP/2.0\r\n%b\r\n\r\n" % vias, BadMessage("x"), SOURCE
+    )
+    assert parse_error_destination(answer or b"", SOURCE).hostport == b"198.51.100.7:5070"
+    assert (
+        parse_error_destination(b"SIP/2.0 400 x\r\nVia: SIP/2.0/UDP a.name\r\n\r\n", SOURCE)
+        is SOURCE
+    )
 
 
 @pytest.mark.parametrize("via", [b"SIP/2.0/TCP 192.0.2.1", b"SIP/2.0/tls 192.0.2.1;;=;"])
 def test_rejection_uses_the_connection_of_the_request(via):
-    source = address_by(SOURCE, TCP, 7)
-    answer = refusal(b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), source)
+    source = address_with_transport(SOURCE, TCP, 7)
+    answer = build_parse_error_response(
+        b"OPTIONS sip:a SIP/2.0\r\nVia: %b\r\n\r\n" % via, BadMessage("x"), source
+    )
     assert answer is not None
-    assert refusal_address(answer, source) is source
+    assert parse_error_destination(answer, source) is source
 
 
 FROM_THERE = b";rport=40000;received=198.51.100.7"
@@ -145,5 +154,5 @@ FROM_THERE = b";rport=40000;received=198.51.100.7"
 )
 def test_headers_copied_from_an_unparsable_request(lines, repeated):
     data = b"\r\n".join([b"OPTIONS sip:a SIP/2.0", *lines, b"", b""])
-    answer = refusal(data, BadMessage("x"), SOURCE)
+    answer = build_parse_error_response(data, BadMessage("x"), SOURCE)
     assert (answer and answer.split(b"\r\n")[1:-3]) == repeated

@@ -12,7 +12,14 @@ from proxy.errors import BadMessage
 from proxy.sip import header_ids as h
 from proxy.sip.address import Address
 from proxy.sip.message import parse
-from proxy.sip.scanner import STUN, call_id_hash, classify, find_call_id, hash_call_id, stands_alone
+from proxy.sip.scanner import (
+    STUN,
+    classify_datagram,
+    datagram_call_id_hash,
+    find_call_id,
+    hash_call_id,
+    is_stateless_request,
+)
 from proxy.sip.stun import stun_binding_response
 from tests.pure_twin import load_pure
 from tests.unit.sip.samples import INVITE, REGISTER, RESPONSE
@@ -50,7 +57,7 @@ def test_call_id_scan_ignores_lookalikes():
 )
 def test_call_id_scan_without_a_call_id(data):
     assert found(data) is None
-    assert call_id_hash(data) == 0
+    assert datagram_call_id_hash(data) == 0
 
 
 def test_call_id_is_found_deep_in_a_large_datagram():
@@ -58,14 +65,14 @@ def test_call_id_is_found_deep_in_a_large_datagram():
     for size, call_id in ((65_000, b"far"), (66_000, None)):
         data = b"OPTIONS sip:a SIP/2.0\r\nX: " + b"y" * size + b"\r\nCall-ID: far\r\n\r\n"
         assert found(data) == call_id
-        assert call_id_hash(data) == (hash_call_id(call_id) if call_id else 0)
+        assert datagram_call_id_hash(data) == (hash_call_id(call_id) if call_id else 0)
 
 
 def test_call_id_hash_values():
-    assert call_id_hash(REGISTER) == call_id_hash(RESPONSE) == hash_call_id(VALUE)
+    assert datagram_call_id_hash(REGISTER) == datagram_call_id_hash(RESPONSE) == hash_call_id(VALUE)
     assert hash_call_id(b"") == 0x811C9DC5
     assert hash_call_id(b"foobar") == 0xBF9CF968
-    assert call_id_hash(b"\r\n\r\n" + REGISTER) == hash_call_id(VALUE)
+    assert datagram_call_id_hash(b"\r\n\r\n" + REGISTER) == hash_call_id(VALUE)
 
 
 def test_call_id_hash_spreads_over_the_shards():
@@ -78,7 +85,7 @@ def test_stun_binding(host):
     source = Address.parse(host, 40000)
     request = b"\x00\x01\x01\x04\x21\x12\xa4\x42" + bytes(range(12))
     request += b"\x80\x22\x01\x00" + b"x" * 256  # SOFTWARE
-    assert classify(request) == STUN
+    assert classify_datagram(request) == STUN
     answer = stun_binding_response(request, source)
     assert answer[:2] == b"\x01\x01"
     assert answer[4:20] == request[4:20]
@@ -92,9 +99,9 @@ def test_stun_binding(host):
 
 def test_stun_has_two_zero_bits_and_a_length_in_words():
     rest = b"\x21\x12\xa4\x42" + bytes(12)
-    assert classify(b"\x01\x01\x00\x04" + rest + bytes(4)) == STUN
-    assert classify(b"\x00\x01\x00\x02" + rest + bytes(2)) != STUN
-    assert classify(b"\x40\x01\x00\x00" + rest) != STUN
+    assert classify_datagram(b"\x01\x01\x00\x04" + rest + bytes(4)) == STUN
+    assert classify_datagram(b"\x00\x01\x00\x02" + rest + bytes(2)) != STUN
+    assert classify_datagram(b"\x40\x01\x00\x00" + rest) != STUN
 
 
 @pytest.mark.parametrize(
@@ -124,7 +131,7 @@ def test_other_stun_messages_get_no_response(data):
     ],
 )
 def test_stateless_requests_are_recognized(start, alone):
-    assert stands_alone(start) is alone
+    assert is_stateless_request(start) is alone
 
 
 # Allowed bytes at every position; long loops process sixteen bytes at a time.
@@ -239,8 +246,8 @@ SLOTS["to_at"] = SLOTS["from_at"]
 def general() -> dict[str, ModuleType]:
     """Load the parser sources with the fast paths disabled."""
     modules = load_pure("proxy.sip", ["values", "message"])
-    modules["values"]._scan_usual_via = lambda *given: -1
-    modules["values"]._scan_usual_addr = lambda *given: False
+    modules["values"]._scan_via_fast = lambda *given: -1
+    modules["values"]._scan_name_addr_fast = lambda *given: False
     return modules
 
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from proxy.sip.address import address_of
-from proxy.sip.placeholder_sdp import silence
-from proxy.sip.sdp import parse_description
+from proxy.sip.address import parse_address
+from proxy.sip.placeholder_sdp import build_placeholder_sdp
+from proxy.sip.sdp import parse_sdp
 
-HERE = address_of(b"192.0.2.1", 5060)
+HERE = parse_address(b"192.0.2.1", 5060)
 OFFER = (
     b"v=0\r\no=- 7 7 IN IP4 198.51.100.7\r\ns=-\r\nc=IN IP4 198.51.100.7\r\nt=0 0\r\n"
     b"m=audio 4000 RTP/SAVP 111 8\r\na=rtpmap:111 opus/48000/2\r\na=crypto:1 first\r\n"
@@ -25,9 +25,9 @@ OFFER = (
     ],
 )
 def test_audio_is_accepted_and_other_streams_are_rejected(direction, is_heard, answered):
-    text = silence(OFFER % direction, HERE, 3, is_heard)
+    text = build_placeholder_sdp(OFFER % direction, HERE, 3, is_heard)
     assert text.startswith(b"v=0\r\no=- 1 3 IN IP4 192.0.2.1\r\n")
-    audio, video = parse_description(text).streams
+    audio, video = parse_sdp(text).streams
     assert (audio.port, audio.protocol, audio.codecs) == (9, "RTP/SAVP", ["OPUS", "PCMA"])
     assert (audio.address, audio.direction, video.port) == ("192.0.2.1", answered, 0)
     assert text.count(b"a=crypto:1 first\r\n") == text.count(b"a=crypto:") == 1
@@ -36,20 +36,20 @@ def test_audio_is_accepted_and_other_streams_are_rejected(direction, is_heard, a
 
 
 def test_offer_has_the_common_codecs():
-    text = silence(b"", address_of(b"2001:db8::1", 5060), 1, False)
+    text = build_placeholder_sdp(b"", parse_address(b"2001:db8::1", 5060), 1, False)
     assert text.count(b" IN IP6 2001:db8::1\r\n") == 1
-    (audio,) = parse_description(text).streams
+    (audio,) = parse_sdp(text).streams
     known = ["PCMA", "PCMU", "G722", "TELEPHONE-EVENT"]
     assert (audio.address, audio.codecs) == ("2001:db8::1", known)
 
 
 @pytest.mark.parametrize("line", [b"image 4 udptl t38", b"audio 0 RTP/AVP 0", b"audio 4 RTP/AVP"])
 def test_offer_without_usable_audio_gets_no_answer(line):
-    assert silence(b"v=0\r\nm=" + line + b"\r\nm=x\r\n", HERE, 1, True) == b""
+    assert build_placeholder_sdp(b"v=0\r\nm=" + line + b"\r\nm=x\r\n", HERE, 1, True) == b""
 
 
 def test_disabled_stream_stays_disabled():
     offer = b"v=0\r\nm=audio 0 RTP/AVP 0\r\nm=audio 4 RTP/AVP 0\r\na=mid:2\r\n"
-    text = silence(offer, HERE, 1, True)
-    assert [each.port for each in parse_description(text).streams] == [0, 9]
+    text = build_placeholder_sdp(offer, HERE, 1, True)
+    assert [each.port for each in parse_sdp(text).streams] == [0, 9]
     assert b"a=mid:2" in text

@@ -6,11 +6,11 @@ from proxy.sip.grammar import as_bytes, as_text
 from proxy.sip.uri import (
     aor_key,
     escape_user,
-    former_aor_key,
-    names_host,
+    legacy_aor_key,
     parse_uri,
     unescape_user,
     uri_equal,
+    uri_has_host,
     uri_with,
 )
 
@@ -147,8 +147,8 @@ def test_aor_key(raw, key):
 
 
 def test_former_aor_key_matches_the_first_release():
-    assert former_aor_key(parse_uri(b"sip:%61%2b@[0::1]:5061")) == b"a%2B@[::1]:5061"
-    assert former_aor_key(parse_uri(b"sips:a@H:5061")) == b"a@h"
+    assert legacy_aor_key(parse_uri(b"sip:%61%2b@[0::1]:5061")) == b"a%2B@[::1]:5061"
+    assert legacy_aor_key(parse_uri(b"sips:a@H:5061")) == b"a@h"
 
 
 @pytest.mark.parametrize("user", [b"a", b"%61"])
@@ -198,12 +198,12 @@ def test_replacing_the_host_drops_the_old_port():
 
 def test_names_host_matches_a_host_or_subdomain_without_parsing():
     for value in (b"<sip:bob@203.0.113.7>", b"sip:203.0.113.7:5060", b"<sip:b@203.0.113.7;x>;q=1"):
-        assert names_host(value, b"203.0.113.7")
+        assert uri_has_host(value, b"203.0.113.7")
     for value in (b"<sip:b@203.0.113.77>", b"<sip:b@1203.0.113.7>", b"<sip:203.0.113.7@h>", b"*"):
-        assert not names_host(value, b"203.0.113.7")
-    assert names_host(b"<sip:bob@[2001:db8::1]:5060>", b"2001:db8::1")
+        assert not uri_has_host(value, b"203.0.113.7")
+    assert uri_has_host(b"<sip:bob@[2001:db8::1]:5060>", b"2001:db8::1")
     for uri in (b"sip:sip.example.com", b"sip:bob@a.b.example.com:5060", b"sip:example.com"):
         for value in (uri, uri + b";lr", b"<%b>" % uri):
-            assert names_host(value, b"example.com")
+            assert uri_has_host(value, b"example.com")
     for uri in (b"sip:notexample.com", b"sip:example.com.net", b"sip:com", b"sip:.example.com@a"):
-        assert not names_host(uri, b"example.com")
+        assert not uri_has_host(uri, b"example.com")

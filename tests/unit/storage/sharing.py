@@ -11,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from proxy.registrar.binding import Faults, decode
+from proxy.registrar.binding import LocationErrorCounts, decode
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import Registrar
 from proxy.shm.location_table import LocationTable
@@ -19,7 +19,7 @@ from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
 from workers.storage.circuit_breaker import Unavailable
-from workers.storage.mirrored_table import FollowedTable
+from workers.storage.mirrored_table import MirroredTable
 
 USERS = [f"u{number}" for number in range(4)]
 REGISTER = (
@@ -32,7 +32,7 @@ LEVELS = ("debug", "info", "notice", "warning", "error")
 LOG: Any = SimpleNamespace(**dict.fromkeys(LEVELS, lambda *_, **__: None))
 
 # Given a child process, returns a database that `is_cut` can disconnect, and its location mirror.
-Connect = Callable[[Any], tuple[Any, FollowedTable[Any]]]
+Connect = Callable[[Any], tuple[Any, MirroredTable[Any]]]
 
 
 NO_ROOM = ("row not loaded", {"reason": "location table full", "rows": 15, "capacity": 5})
@@ -58,7 +58,7 @@ class Node:
         self.counted: Counter[int | str] = Counter()  # statistics and heartbeats
         counters = SimpleNamespace(add=lambda column, n=1: self.counted.update({column: n}))
         config = SimpleNamespace(
-            longest_registration=7_200,
+            max_registration_seconds=7_200,
             registrar=SimpleNamespace(match_call_id=False, max_expires=7_200),
             node=SimpleNamespace(id=self.number, domains=["example.com"]),
             listen=SimpleNamespace(udp=[SimpleNamespace(host="127.0.0.1")]),
@@ -71,7 +71,9 @@ class Node:
                 counters=lambda _: counters, row=lambda _: SimpleNamespace(started_at=time.time())
             ),
         )
-        alive = {name: partial(self.counted.update, [name]) for name in ("beat", "breathe")}
+        alive = {
+            name: partial(self.counted.update, [name]) for name in ("heartbeat", "heartbeat_only")
+        }
         self.errors: list[tuple[str, dict[str, Any]]] = []
         told = {"error": lambda event, **fields: self.errors.append((event, fields))}
         log = SimpleNamespace(**vars(LOG) | told)
@@ -82,19 +84,19 @@ class Node:
     def write(self) -> bool:
         """Run one storage loop iteration; return False if the database is unavailable."""
         try:
-            if self.mirror.current:
-                self.mirror.hear()
-                self.look_on()
+            if self.mirror.is_in_sync:
+                self.mirror.poll_remote_changes()
+                self.finish_scan()
             else:
-                self.mirror.compare()
+                self.mirror.reconcile()
             self.mirror.flush()
         except Unavailable:
             return False
         return True
 
-    def look_on(self) -> None:
+    def finish_scan(self) -> None:
         """Finish the database scan, if one is in progress."""
-        while self.mirror.look_on():
+        while self.mirror.continue_rescan():
             pass
 
     def users(self) -> set[str]:
@@ -139,17 +141,17 @@ class Network:
         now_ms = time.time_ns() // 1_000_000
         source = Address.parse(b"192.0.2.7", 5060)
         message = parse(request.encode())
-        registrar = Registrar(node.table, rules, self.clock, Faults())
+        registrar = Registrar(node.table, rules, self.clock, LocationErrorCounts())
         result = registrar.save(message, source, b"h:1", now_ms)
         assert result.status == 200
-        if node.mirror.current:  # simulate the change ring
-            node.mirror.note([f"{user}@example.com".encode()])
+        if node.mirror.is_in_sync:  # simulate the change ring
+            node.mirror.queue_keys([f"{user}@example.com".encode()])
         if not self.through or node.write():
             self.told[user] = {comes}
         else:
             self.told.setdefault(user, {False}).add(comes)
 
-    def trouble(self) -> None:
+    def random_event(self) -> None:
         """Disconnect, reconnect, restart or run a random node."""
         node = self.chance.choice(self.nodes)
         kind = self.chance.randrange(5)

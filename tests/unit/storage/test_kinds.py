@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.storage.backends import product_of
+from proxy.storage.backends import backend_for_url
 from proxy.storage.queries import (
-    Kind,
-    Part,
-    Status,
+    QueryKind,
+    QueryStatus,
+    ResultPart,
     StorageQuery,
-    decode_part,
-    decode_question,
-    encode_part,
-    encode_question,
-    field_of,
+    column_to_field,
+    decode_result_part,
+    decode_storage_query,
+    encode_result_part,
+    encode_storage_query,
 )
-from proxy.storage.status import settled
+from proxy.storage.status import persisted_removal_version
 
 RELEASED = """
 FLUSH=1 SYNC=2 SET_DATABASE=3 SYNC_DIALOGS=4 RESTORE_DIALOGS=5 SUBSCRIBER=10 URIS=11 ALIASES=12
@@ -30,10 +30,14 @@ CHANGE=31 DIALPLAN=32 ANSWERED=0 UNAVAILABLE=1 FAILED=2 TOO_LARGE=3 TOO_MANY=4 T
     [
         (
             StorageQuery(10, 65_535, 2**32 - 1, [None, b"", bytes(70_000), b"bob"]),
-            encode_question,
-            decode_question,
+            encode_storage_query,
+            decode_storage_query,
         ),
-        (Part(2**32 - 1, 2, True, [[None, b""], [], [b"bob"]]), encode_part, decode_part),
+        (
+            ResultPart(2**32 - 1, 2, True, [[None, b""], [], [b"bob"]]),
+            encode_result_part,
+            decode_result_part,
+        ),
     ],
 )
 def test_message_round_trips_and_truncation_is_rejected(said, encode, decode):
@@ -44,19 +48,25 @@ def test_message_round_trips_and_truncation_is_rejected(said, encode, decode):
 
 
 def test_kind_and_status_numbers_match_the_released_version():
-    said = " ".join(f"{each.name}={each.value}" for kind in (Kind, Status) for each in kind)
+    said = " ".join(
+        f"{each.name}={each.value}" for kind in (QueryKind, QueryStatus) for each in kind
+    )
     assert set(said.split()) >= set(RELEASED.split())
 
 
 def test_any_column_value_converts_to_a_field():
-    fields = [field_of(each) for each in (None, b"\xff", " Zo\xeb ", "\udcff", 0)]
+    fields = [column_to_field(each) for each in (None, b"\xff", " Zo\xeb ", "\udcff", 0)]
     assert fields == [None, b"\xff", b" Zo\xc3\xab ", b"?", b"0"]
 
 
 def test_url_scheme_is_case_insensitive():
-    assert product_of("Rediss://h") == product_of("redis://h") != product_of("sqlite:///redis:")
+    assert (
+        backend_for_url("Rediss://h")
+        == backend_for_url("redis://h")
+        != backend_for_url("sqlite:///redis:")
+    )
 
 
 def test_no_removal_is_settled_until_storage_reports_it():
     pages = (b"", b"{}", b'{"removals_written": {"2": 9}}', b'{"removals_written": {"1": 7}}')
-    assert [settled(page, 1) for page in pages] == [0, 0, 0, 7]
+    assert [persisted_removal_version(page, 1) for page in pages] == [0, 0, 0, 7]

@@ -9,8 +9,8 @@ from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import REMOVED
 from tests.unit.storage.sharing import Node
 from tests.unit.storage.test_shared_records import ALICE, MemoryStore, Server, contact, put
-from workers.storage.documents import record_in
-from workers.storage.key_value_mirror import SharedRecords
+from workers.storage.documents import decode_document
+from workers.storage.key_value_mirror import KeyValueMirror
 
 BOB, CAROL = b"bob@example.com", b"carol@example.com"
 
@@ -22,7 +22,7 @@ def server() -> Server:
 
 @pytest.fixture
 def node(server, tmp_path) -> Node:
-    made = Node(1, lambda child: (it := MemoryStore(server), SharedRecords(child, it)), tmp_path)
+    made = Node(1, lambda child: (it := MemoryStore(server), KeyValueMirror(child, it)), tmp_path)
     assert made.write()
     return made
 
@@ -30,12 +30,14 @@ def node(server, tmp_path) -> Node:
 def keep(node: Node, key: bytes, *ages_s: int) -> None:
     """Store local contacts that were registered `ages_s` seconds ago."""
     bindings = [contact(b"%d" % age_s, age_s, 900) for age_s in ages_s]
-    assert commit_bindings(node.table, key, node.table.snapshot(key)[1], bindings)
-    node.mirror.note([key])
+    assert commit_bindings(node.table, key, node.table.read_with_stamp(key)[1], bindings)
+    node.mirror.queue_keys([key])
 
 
 def counts(server: Server) -> list[int]:
-    return [len(decode(record_in(text))) for _, text in sorted(server.serving.documents.items())]
+    return [
+        len(decode(decode_document(text))) for _, text in sorted(server.serving.documents.items())
+    ]
 
 
 def test_batch_is_written_although_one_record_lost_a_race(node, server):
@@ -53,8 +55,8 @@ def test_locked_records_lose_nothing_and_block_no_others(node, server):
     for age_s in (50, 40):
         keep(node, ALICE, age_s), keep(node, BOB, age_s)
         for stripe in stripes:
-            table.acquire(stripe)
-        node.mirror.hear(), node.mirror.flush()
+            table.lock_stripe(stripe)
+        node.mirror.poll_remote_changes(), node.mirror.flush()
         for key in stripes.values():
             table.arena.unlock(table.stripe_at(table.hash_of(key)))
     assert counts(server) == [3, 3]
@@ -68,16 +70,16 @@ def test_newer_expired_state_removes_a_contact(node, server):
 
 
 def test_new_store_gets_the_whole_table_and_tombstones_are_not_counted(node, server, monkeypatch):
-    monkeypatch.setattr("workers.storage.mirrored_table.BATCH", 1)
+    monkeypatch.setattr("workers.storage.mirrored_table.SCAN_BATCH", 1)
     for number in range(9):
         keep(node, b"u%d" % number, 50)
-    put(server, contact(b"a", 9, -1, REMOVED)), node.mirror.hear()
-    assert node.mirror.compare() == 0
+    put(server, contact(b"a", 9, -1, REMOVED)), node.mirror.poll_remote_changes()
+    assert node.mirror.reconcile() == 0
     node.mirror.flush()
     assert counts(server) == [1] * 10
 
 
 def test_tombstone_lasts_as_long_as_the_longest_push_registration(node, server):
-    node.mirror.child.config.longest_registration = 90_000
+    node.mirror.child.config.max_registration_seconds = 90_000
     put(server, contact(b"a", 80_000, -1, REMOVED)), node.write()
     assert node.table.count == 1

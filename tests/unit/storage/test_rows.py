@@ -14,43 +14,47 @@ from sqlalchemy.dialects import mysql
 
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.contact_id import MASK, contact_id, contact_ids, former_id
+from proxy.registrar.contact_id import MASK, contact_id, contact_ids, legacy_contact_id
 from proxy.registrar.layout import BEHIND_NAT, REMOVED
-from proxy.registrar.opensips_fields import NOTHING, KeptParts, kept_of
+from proxy.registrar.opensips_fields import (
+    NO_OPENSIPS_DATA,
+    OpensipsDataCache,
+    extract_opensips_data,
+)
 from proxy.registrar.row_differences import (
     IN_DOUBT,
-    Difference,
     KnownRows,
-    difference,
+    RowChanges,
+    compute_row_changes,
     is_removed_by,
-    known_of,
+    make_known_rows,
     merge_loaded,
-    uncertain,
+    rows_in_doubt,
 )
-from proxy.registrar.row_refreshes import rest_of, sort_out
+from proxy.registrar.row_refreshes import classify_changes, static_fields_digest
 from proxy.registrar.rows import (
+    COLUMN_WIDTHS,
     VERSIONS_PER_SECOND,
-    WIDTHS,
-    RowReader,
-    fitting,
+    LocationRowReader,
+    ascii_only_row,
+    fit_to_column,
     location_row,
-    parse_key_values,
-    plain_row,
+    parse_kv_store,
     version_of,
 )
-from proxy.registrar.tombstones import all_of_them, tombstone_of
+from proxy.registrar.tombstones import tombstone_of, wildcard_bindings
 from proxy.shm.location_table import LocationTable
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage.queries import (
-    Part,
+    ResultPart,
     StorageQuery,
-    decode_part,
-    decode_question,
-    encode_part,
-    encode_question,
+    decode_result_part,
+    decode_storage_query,
+    encode_result_part,
+    encode_storage_query,
 )
 from proxy.storage.schema import location
-from proxy.storage.statements import of_aor
+from proxy.storage.statements import select_user_contacts
 
 TEXT = st.binary(max_size=400) | st.text(max_size=80).map(lambda text: text.encode())
 AOR = b"alice@example.com"
@@ -71,8 +75,8 @@ def as_time(seconds: int) -> str:
     return str(seconds)
 
 
-def reader() -> RowReader:
-    return RowReader(b"default.example", lambda value: int(value or 0))
+def reader() -> LocationRowReader:
+    return LocationRowReader(b"default.example", lambda value: int(value or 0))
 
 
 @given(
@@ -94,18 +98,20 @@ def test_binding_round_trips_through_its_row(texts, q, number, flags, version):
     binding.q, binding.flags, binding.methods = q, flags, 0x7FFF_FFFF & number
     binding.reg_id, binding.origin, binding.expires = number, flags, number
     binding.modified = min(version // VERSIONS_PER_SECOND or 100, 2**32 - 1)
-    binding.later = {b"since": b"99", texts[5][:255]: texts[6]}
+    binding.extensions = {b"since": b"99", texts[5][:255]: texts[6]}
     row = location_row(AOR, binding, 7, as_time)
     assert "\0" not in "".join(json.loads(row["kv_store"]).values()), "OpenSIPS refuses it"
     assert row["kv_store"].isascii()
-    assert kept_of(row) == NOTHING, "none of our keys passes for somebody else's"
-    for column, width in WIDTHS.items():
+    assert extract_opensips_data(row) == NO_OPENSIPS_DATA, (
+        "none of our keys passes for somebody else's"
+    )
+    for column, width in COLUMN_WIDTHS.items():
         assert row[column] is None or len(row[column]) <= width
     row["q"] = row["q"] and round(row["q"], 2)  # the column's precision
-    assert reader().binding(row) == (AOR, binding)
-    plain = plain_row(row)
+    assert reader().read_binding(row) == (AOR, binding)
+    plain = ascii_only_row(row)
     assert all(str(value).isascii() for value in plain.values())
-    assert reader().binding(plain) == (AOR, binding)
+    assert reader().read_binding(plain) == (AOR, binding)
     assert version_of(row["kv_store"]) == version_of(plain["kv_store"]) == version
 
 
@@ -136,38 +142,38 @@ def test_row_matches_the_opensips_format():
     }
     binding.methods = 2**32 - 2
     assert location_row(AOR, binding, 7, as_time)["methods"] == 2**31 - 2, "the column has a sign"
-    columns = {name: location.c[name].type.length for name in WIDTHS}
-    assert columns == {**WIDTHS, "contact": None}
+    columns = {name: location.c[name].type.length for name in COLUMN_WIDTHS}
+    assert columns == {**COLUMN_WIDTHS, "contact": None}
 
 
 def test_row_without_a_domain():
     row = location_row(b"alice", Fresh.binding(), 7, as_time)
-    assert (row["domain"], reader().aor(row)) == (None, b"alice")
-    without_domains = RowReader(b"default.example", int, names_domains=False)
-    assert without_domains.aor(row) == b"alice@default.example"
-    assert reader().binding({**row, "callid": ""})[1].call_id == b"Default-Call-ID"
+    assert (row["domain"], reader().read_aor(row)) == (None, b"alice")
+    without_domains = LocationRowReader(b"default.example", int, stores_domains=False)
+    assert without_domains.read_aor(row) == b"alice@default.example"
+    assert reader().read_binding({**row, "callid": ""})[1].call_id == b"Default-Call-ID"
 
 
 @pytest.mark.parametrize(("flags", "kept"), [(0x3FFF, 0x7FFE), (0x4000, 0), (2**31 - 1, 0x7FFE)])
 def test_row_flags_never_mark_a_contact_as_removed(flags, kept):
     former = location_row(AOR, Fresh.binding(), 7, as_time) | {"flags": flags}
-    assert reader().binding(former)[1].flags == kept
+    assert reader().read_binding(former)[1].flags == kept
     binding = Fresh.binding()
     binding.flags = 2 * flags & 0xFFFF
-    assert reader().binding(location_row(AOR, binding, 7, as_time))[1].flags == kept
+    assert reader().read_binding(location_row(AOR, binding, 7, as_time))[1].flags == kept
 
 
 def test_row_domain_ignores_case_and_a_trailing_dot():
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     user, _, domain = AOR.decode().partition("@")
     others = {"username": user, "domain": f"{domain.upper()}.", "kv_store": None}
-    assert reader().aor({**row, **others}) == AOR
+    assert reader().read_aor({**row, **others}) == AOR
 
 
 @pytest.mark.parametrize("key", [b"a@b@c", b"tel:+49", b"example.com", b"\xff\xfe@x", b"u" * 250])
 def test_every_aor_round_trips(key):
     row = location_row(key, Fresh.binding(), 7, as_time)
-    assert reader().aor(row) == key
+    assert reader().read_aor(row) == key
     assert "@" not in (row["domain"] or "")
 
 
@@ -189,10 +195,10 @@ def test_reader_tolerates_any_kv_store_content(texts):
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     row |= {"methods": "x", "q": None, "cseq": None, "expires": -5, "last_modified": "-5"}
     for row["kv_store"] in texts:
-        _, binding = reader().binding(row)
-        assert (binding.contact, binding.later, binding.modified) == (b"sip:a@b", {}, 0)
-        assert isinstance(parse_key_values(row["kv_store"]), dict)
-        assert kept_of(row).attr is None
+        _, binding = reader().read_binding(row)
+        assert (binding.contact, binding.extensions, binding.modified) == (b"sip:a@b", {}, 0)
+        assert isinstance(parse_kv_store(row["kv_store"]), dict)
+        assert extract_opensips_data(row).attr is None
 
 
 @pytest.mark.parametrize(
@@ -211,7 +217,9 @@ def test_reader_tolerates_any_kv_store_content(texts):
 )
 def test_any_column_content_is_converted_to_a_value(column, values):
     row = location_row(AOR, Fresh.binding(), 7, as_time)
-    found = [getattr(reader().binding({**row, column: value})[1], column) for value, _ in values]
+    found = [
+        getattr(reader().read_binding({**row, column: value})[1], column) for value, _ in values
+    ]
     assert found == [meant for _, meant in values]
 
 
@@ -219,19 +227,19 @@ def test_any_column_content_is_converted_to_a_value(column, values):
 def test_opensips_row_for_a_contact_behind_nat(user):
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     row |= {"kv_store": None, "domain": None, "flags": 4}  # flags that only OpenSIPS uses
-    flagged = reader().binding({**row, "cflags": "OTHER NAT"})[1]
+    flagged = reader().read_binding({**row, "cflags": "OTHER NAT"})[1]
     assert flagged.flags == BEHIND_NAT
-    assert reader().binding({**row, "cflags": "NO_NAT"})[1].flags == 0
+    assert reader().read_binding({**row, "cflags": "NO_NAT"})[1].flags == 0
     row["received"] = f"sip:{user}203.0.113.1:99;transport=udp"
     row["sip_instance"] = '"<urn:uuid:1>"'
-    key, binding = reader().binding(row)
+    key, binding = reader().read_binding(row)
     assert binding.instance == b"<urn:uuid:1>"
     assert key == b"alice@default.example"
     assert (binding.received, binding.flags & BEHIND_NAT) == (b"203.0.113.1:99", BEHIND_NAT)
 
 
 def test_a_tombstone_removes_what_is_older():
-    (everything,) = all_of_them()
+    (everything,) = wildcard_bindings()
     for each in (tombstone_of(Fresh.binding(), 1, 1), tombstone_of(everything, 1, 1)):
         each.version = 5
         removed = [is_removed_by(each, Fresh.binding(version=version)) for version in (4, 5, 6)]
@@ -277,10 +285,13 @@ def test_opensips_hash_treats_bytes_as_signed():
 def test_extension_fields_written_by_earlier_versions_are_read():
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     row["kv_store"] = row["kv_store"][:-1] + r',"_la":"\u0005since\n\u00001790000000"}'
-    assert reader().binding(row)[1].later == {b"since": b"1790000000"}
+    assert reader().read_binding(row)[1].extensions == {b"since": b"1790000000"}
     binding = Fresh.binding()
-    binding.later = {b"since": b"1790000000", b"name": "Jürgen".encode()}
-    assert reader().binding(location_row(AOR, binding, 7, as_time))[1].later == binding.later
+    binding.extensions = {b"since": b"1790000000", b"name": "Jürgen".encode()}
+    assert (
+        reader().read_binding(location_row(AOR, binding, 7, as_time))[1].extensions
+        == binding.extensions
+    )
 
 
 def test_changes_made_by_opensips_take_precedence():
@@ -288,54 +299,54 @@ def test_changes_made_by_opensips_take_precedence():
     binding = Fresh.binding(b"sip:a@b", version=7 << 40)
     binding.q, binding.received, binding.user_agent = 333, b"192.0.2.1:5060", b"Desk\0"
     row = location_row(AOR, binding, 7, as_time)
-    assert reader().binding(row)[1].q == 333
-    assert reader().binding(row | {"q": 0.35})[1].q == 350
+    assert reader().read_binding(row)[1].q == 333
+    assert reader().read_binding(row | {"q": 0.35})[1].q == 350
     summer_time = {"last_modified": "3700"}
-    assert reader().binding(row | summer_time)[1].modified == (7 << 40) // VERSIONS_PER_SECOND
+    assert reader().read_binding(row | summer_time)[1].modified == (7 << 40) // VERSIONS_PER_SECOND
     anew = dict(sorted(json.loads(row["kv_store"]).items()))
     theirs = json.dumps(anew, separators=(",", ":"), ensure_ascii=False)
     row |= {"kv_store": theirs, "q": 0.9, "last_modified": "900"}
-    found = reader().binding(row)[1]
+    found = reader().read_binding(row)[1]
     assert (found.version, found.q, found.modified, found.received) == (0, 900, 900, b"")
     assert found.user_agent == b"Desk\0"
     long = Fresh.binding(b"sip:" + b"a" * 20_000)
     row = location_row(AOR, long, 7, as_time)
-    assert reader().binding(row)[1].contact == long.contact
-    assert reader().binding(row | {"contact": "sip:moved"})[1].contact == b"sip:moved"
+    assert reader().read_binding(row)[1].contact == long.contact
+    assert reader().read_binding(row | {"contact": "sip:moved"})[1].contact == b"sip:moved"
 
 
 def test_opensips_only_columns_are_preserved():
-    kept = KeptParts()
+    kept = OpensipsDataCache()
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     assert (row["q"], row["flags"], row["cflags"]) == (0.5, 0, None)
     theirs = {"attr": "floor=2", "cflags": "NAT PUSH", "flags": 4, "kv_store": '{"color":7}'}
-    kept.note(AOR, row | theirs)
+    kept.store_row(AOR, row | theirs)
     binding = Fresh.binding()
     binding.flags = BEHIND_NAT
     again = location_row(AOR, binding, 7, as_time)
-    kept.restore(AOR, [again])
+    kept.restore_rows(AOR, [again])
     assert {name: again[name] for name in ("attr", "cflags", "flags")} == {
         name: theirs[name] for name in ("attr", "cflags", "flags")
     }
     assert json.loads(again["kv_store"])["color"] == 7
-    assert reader().binding(again)[1].flags == BEHIND_NAT
-    assert kept_of(again) == kept_of(row | theirs)
-    assert kept_of(row | {"flags": 4}).flags == 0, "which were ours in 0.1.0"
-    for forget in (lambda: kept.forget(AOR), lambda: kept.note(AOR, row)):
-        kept.note(AOR, row | theirs)
+    assert reader().read_binding(again)[1].flags == BEHIND_NAT
+    assert extract_opensips_data(again) == extract_opensips_data(row | theirs)
+    assert extract_opensips_data(row | {"flags": 4}).flags == 0, "which were ours in 0.1.0"
+    for forget in (lambda: kept.forget(AOR), lambda: kept.store_row(AOR, row)):
+        kept.store_row(AOR, row | theirs)
         forget()
         another = location_row(AOR, binding, 7, as_time)
-        kept.restore(AOR, [another])
+        kept.restore_rows(AOR, [another])
         assert another["attr"] is None
 
 
 def test_each_contact_keeps_its_own_columns():
-    kept = KeptParts()
+    kept = OpensipsDataCache()
     rows = [location_row(AOR, Fresh.binding(b"sip:%d" % n), n, as_time) for n in range(3)]
     for row in rows:
-        kept.note(AOR, row | {"attr": row["contact"]})
-    kept.note(AOR, rows[2] | {"attr": ""})
-    kept.restore(AOR, rows)
+        kept.store_row(AOR, row | {"attr": row["contact"]})
+    kept.store_row(AOR, rows[2] | {"attr": ""})
+    kept.restore_rows(AOR, rows)
     assert [row["attr"] for row in rows] == ["sip:0", "sip:1", None]
 
 
@@ -349,24 +360,25 @@ def test_each_contact_keeps_its_own_columns():
     ],
 )
 def test_only_values_set_by_opensips_are_restored_to_a_row(theirs, flags, end):
-    kept, binding = KeptParts(), Fresh.binding()
+    kept, binding = OpensipsDataCache(), Fresh.binding()
     binding.flags = flags
     row = location_row(AOR, binding, 7, as_time)
-    kept.note(AOR, row | {"kv_store": None} | theirs)
+    kept.store_row(AOR, row | {"kv_store": None} | theirs)
     binding.flags = 0
-    kept.restore(AOR, [location_row(AOR, binding, 7, as_time)])  # an earlier write with other flags
+    # an earlier write with other flags
+    kept.restore_rows(AOR, [location_row(AOR, binding, 7, as_time)])
     again = dict(row)
-    kept.restore(AOR, [again])
+    kept.restore_rows(AOR, [again])
     assert again["kv_store"].endswith(end)
     assert again == row | theirs | {"kv_store": again["kv_store"]}
-    assert reader().binding(again)[1].flags == flags
+    assert reader().read_binding(again)[1].flags == flags
 
 
 def test_foreign_kv_store_keys_are_distinguished_from_ours():
     theirs = {"color": 7, "_mood": "calm", "xcontact": "b"}
     row = location_row(AOR, Fresh.binding(), 7, as_time)
     row["kv_store"] = json.dumps({"_on": "1", "_fl": "0", "_callid": "c", **theirs})
-    assert kept_of(row).keys == theirs
+    assert extract_opensips_data(row).kv_items == theirs
 
 
 @pytest.mark.parametrize(
@@ -388,7 +400,7 @@ def test_foreign_kv_store_keys_are_distinguished_from_ours():
 )
 def test_value_that_a_column_would_alter_is_also_stored_in_kv_store(value, is_whole):
     more: dict[str, str] = {}
-    text = fitting("user_agent", value, more)
+    text = fit_to_column("user_agent", value, more)
     assert len(text) <= 255
     assert "\0" not in text
     assert more == ({} if is_whole else {"_user_agent": value.decode("latin-1")})
@@ -397,7 +409,7 @@ def test_value_that_a_column_would_alter_is_also_stored_in_kv_store(value, is_wh
     binding.user_agent = value
     row = location_row(AOR, binding, 7, as_time)
     for column in (text, text.rstrip(" ")):
-        assert reader().binding(row | {"user_agent": column})[1].user_agent == value
+        assert reader().read_binding(row | {"user_agent": column})[1].user_agent == value
     assert "\\u0000" not in row["kv_store"]
     assert '", "' not in row["kv_store"], "OpenSIPS writes it without blanks"
 
@@ -412,7 +424,9 @@ def test_a_phone_without_q_has_none_in_its_row():
 
 
 def test_rows_that_are_about_to_change_are_locked():
-    asked = [str(of_aor(lock).compile(dialect=mysql.dialect())) for lock in (False, True)]
+    asked = [
+        str(select_user_contacts(lock).compile(dialect=mysql.dialect())) for lock in (False, True)
+    ]
     assert ["FOR UPDATE" in each for each in asked] == [False, True]
 
 
@@ -422,14 +436,14 @@ FIELDS = st.lists(st.none() | st.binary(max_size=50), max_size=5)
 @given(FIELDS, st.lists(FIELDS, max_size=5))
 def test_storage_queries_and_results_round_trip(fields, rows):
     question = StorageQuery(10, 3, 2**32 - 1, fields)
-    assert decode_question(encode_question(question)) == question
-    part = Part(7, 1, True, rows)
-    assert decode_part(encode_part(part)) == part
+    assert decode_storage_query(encode_storage_query(question)) == question
+    part = ResultPart(7, 1, True, rows)
+    assert decode_result_part(encode_result_part(part)) == part
 
 
 @given(st.binary(max_size=60))
 def test_random_bytes_raise_only_value_error(data):
-    for decode in (decode_question, decode_part):
+    for decode in (decode_storage_query, decode_result_part):
         try:
             decode(data)
         except ValueError:
@@ -458,11 +472,11 @@ def binding() -> Binding:
 
 
 def rest(made: Binding) -> int:
-    return rest_of(encode([made]))
+    return static_fields_digest(encode([made]))
 
 
 def store(table: LocationTable, *bindings: Binding, key: bytes = AOR) -> None:
-    stamp = table.snapshot(key)[1]
+    stamp = table.read_with_stamp(key)[1]
     made = list(bindings)
     assert commit_bindings(table, key, stamp, made)
 
@@ -485,20 +499,20 @@ def test_digest_covers_every_field_that_a_refresh_leaves_unchanged():
     removed.flags |= REMOVED
     seen.add(rest(removed))
     assert len(seen) == 2 + len(numbers) + len(texts)
-    assert rest_of(encode([binding(), binding()])) == 0, "two rows take the long way"
-    assert rest_of(b"nonsense") == 0
+    assert static_fields_digest(encode([binding(), binding()])) == 0, "two rows take the long way"
+    assert static_fields_digest(b"nonsense") == 0
 
 
 def test_refresh_update_has_the_old_and_new_row_version(table):
     store(table, binding())
     known = {AOR: KnownRows((99, 5), rest(binding()))}
-    assert sort_out([AOR], table, known, NODE, str) == ([], {}, []), "nothing has changed"
+    assert classify_changes([AOR], table, known, NODE, str) == ([], {}, []), "nothing has changed"
     again = binding()
     again.version, again.cseq, again.modified, again.expires = 6, 0xFFFF_FFFF, 200, 2_100
     store(table, again)
     row = (99, '{"_v":"0000000000000005', 2_100, 0x7FFF_FFFF, "200", '{"_v":"0000000000000006')
     after = {AOR: KnownRows((99, 6), rest(binding()))}
-    assert sort_out([AOR], table, known, NODE, str) == ([row], after, [])
+    assert classify_changes([AOR], table, known, NODE, str) == ([row], after, [])
 
 
 def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
@@ -508,10 +522,10 @@ def test_refreshes_keep_their_own_time_and_the_recorded_removals(table):
         made.version, made.origin, made.modified = version, origin, 200 + number
         made.cseq = 70_000
         store(table, made, key=b"%d@x" % number)
-        known[b"%d@x" % number] = KnownRows((number + 2, 5), rest(made), told=3)
-    found = sort_out(known, table, known, NODE, str)
+        known[b"%d@x" % number] = KnownRows((number + 2, 5), rest(made), removal_version=3)
+    found = classify_changes(known, table, known, NODE, str)
     assert [row[3:5] for row in found.refreshed] == [(70_000, "200"), (70_000, "201")]
-    assert {each.told for each in found.known.values()} == {3}
+    assert {each.removal_version for each in found.known.values()} == {3}
 
 
 @pytest.mark.parametrize("why", ["unknown", "digest", "changed", "removed", "elsewhere", "second"])
@@ -530,10 +544,10 @@ def test_anything_but_a_plain_refresh_takes_the_slow_path(table, why):
         known = {AOR: KnownRows((99, 5), rest(again))}
     payload = encode([again, binding()] if why == "second" else [again])
     if why == "removed":
-        assert sort_out([AOR], table, known, NODE, str) == ([], {}, [(AOR, None)])
+        assert classify_changes([AOR], table, known, NODE, str) == ([], {}, [(AOR, None)])
         return
     assert table.commit(AOR, 0, payload, 2_000, 1)
-    assert sort_out([AOR], table, known, NODE, str) == ([], {}, [(AOR, payload)])
+    assert classify_changes([AOR], table, known, NODE, str) == ([], {}, [(AOR, payload)])
 
 
 # -- Rows written, deleted and loaded when the table and the database differ ----------------------
@@ -554,8 +568,8 @@ def removed(contact: bytes = b"sip:1", version: int = 5) -> Binding:
     return made
 
 
-def differs(known: KnownRows | None, *bindings: Binding) -> Difference | None:
-    return difference(AOR, known, list(bindings), str, by_call_id=False)
+def differs(known: KnownRows | None, *bindings: Binding) -> RowChanges | None:
+    return compute_row_changes(AOR, known, list(bindings), str, by_call_id=False)
 
 
 def test_only_changed_bindings_are_written():
@@ -576,24 +590,24 @@ def test_only_changed_bindings_are_written():
     [(b"", "example.com", AOR), (b"example.com", None, b"alice"), (b"x", "example.com", b"alice")],
 )
 def test_rows_for_opensips_without_use_domain(home, domain, name):
-    found = difference(AOR, None, [bound()], str, by_call_id=False, home=home)
+    found = compute_row_changes(AOR, None, [bound()], str, by_call_id=False, home=home)
     assert found is not None
     (row,) = found.rows
     assert (row["domain"], row["contact_id"]) == (domain, contact_id(name, b"sip:1"))
-    gone = difference(AOR, None, [removed()], str, by_call_id=False, home=home)
+    gone = compute_row_changes(AOR, None, [removed()], str, by_call_id=False, home=home)
     assert gone is not None
-    assert gone.deleted == {row["contact_id"]: 5, former_id(AOR, b"sip:1"): 5}
+    assert gone.deleted == {row["contact_id"]: 5, legacy_contact_id(AOR, b"sip:1"): 5}
 
 
 def test_call_id_is_part_of_the_contact_id_when_matching_by_call_id():
-    found = difference(AOR, None, [bound()], str, by_call_id=True)
+    found = compute_row_changes(AOR, None, [bound()], str, by_call_id=True)
     assert found is not None
     assert found.known == KnownRows((contact_id(AOR, b"sip:1", b"call"), 5))
 
 
-KNOWN, TOLD = KnownRows((ONE, 5, TWO, 9)), KnownRows((), told=7)
+KNOWN, TOLD = KnownRows((ONE, 5, TWO, 9)), KnownRows((), removal_version=7)
 GONE, STAR = removed(b"sip:1", 7), removed(b"*", 20)
-FORMER = former_id(AOR, b"sip:1")
+FORMER = legacy_contact_id(AOR, b"sip:1")
 REMOVED_ROWS = {ONE: 7, FORMER: 7}
 
 
@@ -602,14 +616,18 @@ REMOVED_ROWS = {ONE: 7, FORMER: 7}
     [
         (KNOWN, [bound(b"sip:2", 9)], ([], {ONE: 5}, [], KnownRows((TWO, 9)))),  # expired
         (KNOWN, [], ([], {ONE: 5, TWO: 9}, [], None)),
-        (KNOWN, [STAR], ([], {ONE: 20, TWO: 20}, [STAR], KnownRows((), told=20))),
+        (KNOWN, [STAR], ([], {ONE: 20, TWO: 20}, [STAR], KnownRows((), removal_version=20))),
         (KnownRows((ONE, 5)), [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),
         (None, [GONE], ([], REMOVED_ROWS, [GONE], TOLD)),  # other nodes may have written the row
         (TOLD, [GONE], None),  # the removal is already recorded
         # a flow tombstone has no contact
         (None, [removed(b"", 7)], ([], {}, [removed(b"", 7)], TOLD)),
-        (KnownRows((), told=3), [removed(b"sip:2", 3), GONE], ([], REMOVED_ROWS, [GONE], TOLD)),
-        (KnownRows((TWO, 9), told=7), [GONE], ([], {TWO: 9}, [], TOLD)),
+        (
+            KnownRows((), removal_version=3),
+            [removed(b"sip:2", 3), GONE],
+            ([], REMOVED_ROWS, [GONE], TOLD),
+        ),
+        (KnownRows((TWO, 9), removal_version=7), [GONE], ([], {TWO: 9}, [], TOLD)),
         # Another flow of the phone still uses this contact.
         (
             KnownRows((ONE, 5)),
@@ -636,14 +654,17 @@ def test_row_with_a_future_version_is_replaced():
 
 
 def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
-    before, after = KnownRows((ONE, 5, TWO, 5), rest=3, told=2), KnownRows((TWO, 9, 7, 4), told=9)
-    believed = uncertain(before, after)
+    before, after = (
+        KnownRows((ONE, 5, TWO, 5), static_digest=3, removal_version=2),
+        KnownRows((TWO, 9, 7, 4), removal_version=9),
+    )
+    believed = rows_in_doubt(before, after)
     assert believed.versions == {ONE: 5, TWO: 9, 7: 4}
-    assert (believed.rest, believed.told) == (IN_DOUBT, 2)
-    again = differs(known_of([(TWO, 9)], IN_DOUBT), bound(b"sip:2", 9))
+    assert (believed.static_digest, believed.removal_version) == (IN_DOUBT, 2)
+    again = differs(make_known_rows([(TWO, 9)], IN_DOUBT), bound(b"sip:2", 9))
     assert again is not None
     assert [row["contact"] for row in again.rows] == ["sip:2"]
-    assert uncertain(None, None) == KnownRows((), IN_DOUBT)
+    assert rows_in_doubt(None, None) == KnownRows((), IN_DOUBT)
 
 
 # The table's bindings, the rows read, and the merged result (None if unchanged).

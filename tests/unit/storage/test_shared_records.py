@@ -17,7 +17,7 @@ import pytest
 
 from proxy.limits import counters as ids
 from proxy.limits.counters import CDB_SLOW_QUERIES, CDB_TOTAL_QUERIES
-from proxy.limits.measures import COLUMNS
+from proxy.limits.measures import TOTAL_COLUMNS
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import REMOVED
 from proxy.shm.process_table import ProcessTable
@@ -25,9 +25,20 @@ from tests.unit.storage.sharing import LOG, NO_ROOM, USERS, Network, Node
 from tests.unit.workers.conftest import lines, log, tokyo  # noqa: F401
 from workers.storage import key_value_mirror, record_store
 from workers.storage.circuit_breaker import Unavailable
-from workers.storage.documents import document_of, is_later, record_in, version_in, version_of
-from workers.storage.key_value_mirror import SharedGroup, SharedRecords
-from workers.storage.record_store import CONNECT_S, News, RecordStore, Replacement
+from workers.storage.documents import (
+    decode_document,
+    document_version,
+    encode_document,
+    has_newer_contact,
+    read_document_version,
+)
+from workers.storage.key_value_mirror import KeyValueGroup, KeyValueMirror
+from workers.storage.record_store import (
+    CONNECT_TIMEOUT_S,
+    ChangeFeedBatch,
+    DocumentReplacement,
+    RecordStore,
+)
 
 STEPS = 60
 ALICE = b"alice@example.com"
@@ -70,7 +81,7 @@ class MemoryStore(RecordStore):
         self.most_news = 1_000
         self.told: Contents | None = None
 
-    def is_well(self) -> bool:
+    def is_available(self) -> bool:
         return True
 
     def connect(self) -> str:
@@ -86,11 +97,11 @@ class MemoryStore(RecordStore):
             raise ConnectionError("cut off")
         return self.server.serving
 
-    def replace(self, changes: Sequence[Replacement]) -> dict[bytes, bytes]:
+    def compare_and_set(self, changes: Sequence[DocumentReplacement]) -> dict[bytes, bytes]:
         held, others = self.contents(), {}
         for aor, before, document in changes:
             found = held.documents.get(aor, b"")
-            if version_in(found) == before:
+            if read_document_version(found) == before:
                 held.documents[aor] = document.text
                 held.written.append((aor, document.version))
             else:
@@ -100,29 +111,29 @@ class MemoryStore(RecordStore):
             raise ConnectionError("no answer")
         return others
 
-    def read(self, aors: Sequence[bytes]) -> list[bytes]:
+    def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
         return [self.contents().documents.get(aor, b"") for aor in aors]
 
-    def scan(self, cursor: str) -> tuple[list[bytes], str]:
+    def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:
         keys, start = sorted(self.contents().documents), int(cursor or 0)
         return keys[start : start + 2], str(start + 2) if start + 2 < len(keys) else ""
 
-    def place(self) -> str:
+    def feed_position(self) -> str:
         return str(len(self.contents().written))
 
-    def written_at(self) -> int:
+    def last_write_time(self) -> int:
         return len(self.contents().written)
 
-    def news(self, place: str) -> News:
+    def read_feed(self, place: str) -> ChangeFeedBatch:
         written = self.contents().written[: int(place) + self.most_news]
         news = dict(written[int(place) :]) if self.has_news else {}
-        return News(news, str(len(written)), self.has_news)
+        return ChangeFeedBatch(news, str(len(written)), self.has_news)
 
     @classmethod
-    def faults(cls, url: str) -> list[str]:
+    def check_server(cls, url: str) -> list[str]:
         return []
 
-    def knock(self) -> str:
+    def probe(self) -> str:
         return ""
 
 
@@ -136,9 +147,9 @@ def server() -> Server:
 
 @pytest.fixture
 def make_network(server: Server, tmp_path: Path) -> Iterator[MakeNetwork]:
-    def connect(child: Any) -> tuple[MemoryStore, SharedRecords]:
+    def connect(child: Any) -> tuple[MemoryStore, KeyValueMirror]:
         store = MemoryStore(server)
-        return store, SharedRecords(child, store)
+        return store, KeyValueMirror(child, store)
 
     def make(seed: int = 1, through: bool = True) -> Network:
         return Network(connect, tmp_path, random.Random(seed), through)
@@ -149,9 +160,9 @@ def make_network(server: Server, tmp_path: Path) -> Iterator[MakeNetwork]:
 def users_in(server: Server) -> set[str]:
     found = set()
     for key, document in server.serving.documents.items():
-        record = record_in(document)
+        record = decode_document(document)
         assert record is not None
-        assert version_in(document) == version_of(record)
+        assert read_document_version(document) == document_version(record)
         if any(not each.flags & REMOVED for each in decode(record)):
             found.add(key.partition(b"@")[0].decode())
     return found
@@ -168,7 +179,7 @@ def contact(name: bytes, age_s: int, left_s: int, flags: int = 0) -> Binding:
 def put(server: Server, *bindings: Binding, key: bytes = ALICE) -> None:
     """Write a document to the store as another node would."""
     record = encode([*bindings])
-    document = document_of(record, version_of(record), 7_200)
+    document = encode_document(record, document_version(record), 7_200)
     server.serving.documents[key] = document.text
     server.serving.written.append((key, document.version))
 
@@ -182,7 +193,7 @@ def disturb(network: Network, server: Server) -> None:
     elif kind == 2:
         network.chance.choice(network.nodes).database.loses_answers = True
     else:
-        network.trouble()
+        network.random_event()
 
 
 @pytest.mark.parametrize("through", [True, False], ids=["through", "back"])
@@ -207,7 +218,7 @@ def test_consistent_store_is_not_rewritten(make_network, server):
     network.settle()
     written = len(server.serving.written)
     for node in network.nodes:
-        node.mirror.note_all()
+        node.mirror.queue_all()
     network.settle()
     assert len(server.serving.written) == written
 
@@ -225,9 +236,9 @@ def test_expired_contact_is_not_resurrected(make_network, server):
     put(server, short, long)
     for node in (one, other, one, other):
         assert node.write()
-        node.mirror.note_all()
+        node.mirror.queue_all()
     assert len(server.serving.written) == 1
-    assert [each.contact for each in decode(one.table.snapshot(ALICE)[0])] == [long.contact]
+    assert [each.contact for each in decode(one.table.read_with_stamp(ALICE)[0])] == [long.contact]
 
 
 @pytest.mark.parametrize(("ahead_s", "is_believed"), [(80_000, True), (90_000, False)])
@@ -248,9 +259,9 @@ def test_most_recently_written_of_two_stores_is_used(is_first, make_network):
     servers[2].serving.written = [(b"alice@example.com", b"1")] * 2
     stores[2].database.is_cut = True
     group: Any = SimpleNamespace(active=[], stores=stores)
-    assert SharedGroup.order(group)[0] is stores[is_first]
+    assert KeyValueGroup.preference_order(group)[0] is stores[is_first]
     group.active = stores[1:2]
-    assert SharedGroup.order(group)[0] is stores[1]
+    assert KeyValueGroup.preference_order(group)[0] is stores[1]
 
 
 def test_loaded_node_scans_another_store_in_the_background(make_network):
@@ -258,13 +269,13 @@ def test_loaded_node_scans_another_store_in_the_background(make_network):
     node = network.nodes[0]
     for user in USERS:
         network.register(node, user, True, "<sip:a@192.0.2.7>")
-    node.mirror.compare()
-    assert not node.mirror.look_on()
-    node.mirror.set_aside()
-    assert not node.mirror.current
-    node.mirror.compare()
-    assert node.mirror.current
-    assert node.mirror.look_on()
+    node.mirror.reconcile()
+    assert not node.mirror.continue_rescan()
+    node.mirror.enter_standby()
+    assert not node.mirror.is_in_sync
+    node.mirror.reconcile()
+    assert node.mirror.is_in_sync
+    assert node.mirror.continue_rescan()
 
 
 def test_node_behind_the_change_log_rereads_everything(make_network):
@@ -292,7 +303,7 @@ def test_binding_that_does_not_fit_the_table_stays_in_the_store(make_network, se
         network.register(network.nodes[0], f"u{number}", True, "<sip:a@192.0.2.7>")
     small = Node(3, network.nodes[0].connect, tmp_path, capacity=5)
     assert small.write()
-    small.mirror.look_again(), small.look_on()
+    small.mirror.start_rescan(), small.finish_scan()
     assert (len(small.users()), small.errors) == (5, [NO_ROOM] * 2)
     assert len(users_in(server)) == 20
 
@@ -308,7 +319,7 @@ def test_full_node_does_not_remove_a_contact_it_cannot_load(make_network, server
     network.register(large, "alice", True, "<sip:mobile@192.0.2.7>")
 
     def stored() -> dict[bytes, int]:
-        record = record_in(server.serving.documents[b"alice@example.com"])
+        record = decode_document(server.serving.documents[b"alice@example.com"])
         assert record is not None
         return {each.contact: each.cseq for each in decode(record)}
 
@@ -329,16 +340,16 @@ def test_node_does_not_remove_a_contact_it_cannot_load_right_now(make_network, s
     network.through, table = False, one.table
     for _ in range(2):
         network.register(one, "alice", True, "<sip:desk@192.0.2.7>")
-        table.acquire(table.hash_of(key) & table.stripe_mask)
+        table.lock_stripe(table.hash_of(key) & table.stripe_mask)
         assert one.write()
         table.arena.unlock(table.stripe_at(table.hash_of(key)))
-        stored = decode(record_in(server.serving.documents[key]))
+        stored = decode(decode_document(server.serving.documents[key]))
         assert sorted(each.cseq for each in stored) == [1, network.cseq]
     assert (one.errors[0][0], one.errors[0][1]["key"]) == ("row not loaded", key)
 
 
 def test_records_are_written_in_counted_batches_with_heartbeats(make_network, server, monkeypatch):
-    monkeypatch.setattr(key_value_mirror, "AT_ONCE", 2)
+    monkeypatch.setattr(key_value_mirror, "BATCH_SIZE", 2)
     network = make_network(through=False)
     network.settle()
     one, other = network.nodes
@@ -352,15 +363,20 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
     one.database.is_cut = False
     one.mirror.flush()
     written = {ids.STORAGE_FAILURES: 1, ids.STORAGE_TRANSACTIONS: 4, ids.STORAGE_ROWS_WRITTEN: 5}
-    assert (one.counted, one.database.repeated) == (written | {"beat": 3, "breathe": 5}, 1)
+    assert (one.counted, one.database.retry_count) == (
+        written | {"heartbeat": 3, "heartbeat_only": 5},
+        1,
+    )
     other.database.most_news = 3
-    other.mirror.hear()
+    other.mirror.poll_remote_changes()
     assert other.users() == {*USERS, "last"}
     other.lose_table()
-    assert other.mirror.compare() == 6, "contacts"
-    assert (other.counted["beat"] >= 3, other.counted[ids.STORAGE_COMPARISONS]) == (True, 1)
+    assert other.mirror.reconcile() == 6, "contacts"
+    assert (other.counted["heartbeat"] >= 3, other.counted[ids.STORAGE_COMPARISONS]) == (True, 1)
     other.mirror.flush()
-    other.table.commit(b"u1@example.com", other.table.snapshot(b"u1@example.com")[1], None, 0, 0)
+    other.table.commit(
+        b"u1@example.com", other.table.read_with_stamp(b"u1@example.com")[1], None, 0, 0
+    )
     network.register(other, "after", True, "<sip:a@192.0.2.7>")
     other.mirror.pending = {b"u1@example.com": None, **other.mirror.pending}  # expired
     other.mirror.flush()
@@ -369,15 +385,15 @@ def test_records_are_written_in_counted_batches_with_heartbeats(make_network, se
 
 def test_slow_queries_are_counted(server, monkeypatch):
     store = MemoryStore(server)
-    store.counters = ProcessTable.create(None, 1, COLUMNS).counters(0)
+    store.counters = ProcessTable.create(None, 1, TOTAL_COLUMNS).counters(0)
     for longest_s in (60.0, -1.0):
-        monkeypatch.setattr(record_store, "SLOW_S", longest_s)
-        assert store.ask(store.read, [b"alice@example.com"]) == [b""]
+        monkeypatch.setattr(record_store, "SLOW_QUERY_S", longest_s)
+        assert store.run_operation(store.read_documents, [b"alice@example.com"]) == [b""]
     assert store.counters.get(CDB_TOTAL_QUERIES) == 2
     assert store.counters.get(CDB_SLOW_QUERIES) == 1
 
 
-@pytest.mark.parametrize(("took_s", "asked"), [(0.0, 2), (CONNECT_S, 1)])
+@pytest.mark.parametrize(("took_s", "asked"), [(0.0, 2), (CONNECT_TIMEOUT_S, 1)])
 def test_query_is_retried_after_a_closed_connection_but_not_a_timeout(
     server, monkeypatch, took_s, asked
 ):
@@ -390,11 +406,11 @@ def test_query_is_retried_after_a_closed_connection_but_not_a_timeout(
             raise ConnectionError("closed")
         return "found"
 
-    store.ask(store.place)
+    store.run_operation(store.feed_position)
     monkeypatch.setattr(time, "monotonic", lambda: began + 1)
     store.disconnect = lambda: tried.append("closed")
     with suppress(Unavailable):
-        assert store.ask(work) == "found"
+        assert store.run_operation(work) == "found"
     assert tried == [True, "closed", True][: asked + 1]
 
 
@@ -404,9 +420,9 @@ def test_write_that_keeps_conflicting_is_deferred_to_the_next_iteration(make_net
     node.write()
     for user in ("alice", "bob"):
         network.register(node, user, True, "<sip:a@192.0.2.7>")
-    node.database.replace = lambda changes: {each.aor: b"" for each in changes}
+    node.database.compare_and_set = lambda changes: {each.aor: b"" for each in changes}
     assert (node.write(), [*node.mirror.pending]) == (False, [ALICE, b"bob@example.com"])
-    assert node.database.repeated == 2 * key_value_mirror.ROUNDS
+    assert node.database.retry_count == 2 * key_value_mirror.MAX_WRITE_ROUNDS
 
 
 def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_network, monkeypatch):
@@ -422,8 +438,8 @@ def test_a_phone_that_registers_while_a_document_is_merged_is_not_lost(make_netw
 
     network.register(one, "u0", True, "<sip:there@192.0.2.7>"), one.write()
     monkeypatch.setattr(key_value_mirror, "commit_record", come_between)
-    other.mirror.hear()
-    found = {each.contact for each in decode(other.table.snapshot(b"u0@example.com")[0])}
+    other.mirror.poll_remote_changes()
+    found = {each.contact for each in decode(other.table.read_with_stamp(b"u0@example.com")[0])}
     assert found == {b"sip:here@192.0.2.7", b"sip:there@192.0.2.7"}
 
 
@@ -432,24 +448,24 @@ def test_document_lists_contacts_and_their_expiry(tokyo):  # noqa: F811
     binding.version, binding.origin = 5 << 16, 1
     binding.expires = 1_797_741_000
     record = encode([binding])
-    version, text, ends_at = document_of(record, version_of(record), 7_200)
+    version, text, ends_at = encode_document(record, document_version(record), 7_200)
     assert text.startswith(
         b'{"version":"%s","contacts":{"sip:alice@192.0.2.7":"2026-12-20T04:30:00Z"}' % version
     )
     assert binding.expires < ends_at < binding.expires + 3_600
-    assert record_in(text) == record
+    assert decode_document(text) == record
     binding.expires = 0
-    _, text, ends_at = document_of(encode([binding]), version, 7_200)
+    _, text, ends_at = encode_document(encode([binding]), version, 7_200)
     assert (b'"never"' in text, ends_at) == (True, 0)
     binding.flags = REMOVED
-    _, text, ends_at = document_of(encode([binding]), version, 7_200)
+    _, text, ends_at = encode_document(encode([binding]), version, 7_200)
     assert 7_200 <= ends_at < 10_800, "as long as a phone could have stayed"
     assert b'"contacts":{}' in text
 
 
 def test_document_version_order_depends_only_on_the_newest_contact():
     known = b"%016x%016x" % (5, 5)
-    found = [is_later(b"%016x%016x" % each, known) for each in ((6, 0), (5, 9), (4, 9))]
+    found = [has_newer_contact(b"%016x%016x" % each, known) for each in ((6, 0), (5, 9), (4, 9))]
     assert found == [True, False, False]
 
 
@@ -460,32 +476,36 @@ def test_document_expires_a_minute_after_its_last_binding_or_tombstone(order, ex
     for each, until in zip(bindings, (expires, 100, 100), strict=True):
         each.version, each.origin, each.expires = 5_000 << 16, 1, until
     bindings[1].flags = REMOVED
-    assert document_of(encode(bindings[::order]), b"0" * 32, 7_200).ends_at == ends_at
+    assert encode_document(encode(bindings[::order]), b"0" * 32, 7_200).expires_at == ends_at
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b'{"record":7}', b'{"record":"AAAA"}'])
 def test_foreign_document_contains_no_record(text):
-    assert record_in(text) is None
+    assert decode_document(text) is None
 
 
 def test_store_that_rejects_writes_is_down_until_a_write_succeeds(server, log, lines):  # noqa: F811
     store = MemoryStore(server)
     RecordStore.__init__(store, "redis://:secret@memory", log)
-    store.ask(store.place), store.drop_connection(), store.ask(store.place)
+    (
+        store.run_operation(store.feed_position),
+        store.drop_connection(),
+        store.run_operation(store.feed_position),
+    )
     store.is_cut = True
     with pytest.raises(Unavailable, match="cut off"):
-        store.ask(store.replace, [])
-    assert (store.lives, store.told) == (1, None)
+        store.run_operation(store.compare_and_set, [])
+    assert (store.generation, store.told) == (1, None)
     store.is_cut = False
-    store.ask(store.place)
-    assert (store.lives, len(lines)) == (2, 1), "others may have been written to meanwhile"
-    store.ask(store.replace, [])
+    store.run_operation(store.feed_position)
+    assert (store.generation, len(lines)) == (2, 1), "others may have been written to meanwhile"
+    store.run_operation(store.compare_and_set, [])
     assert "database is up again database=redis://:***@memory" in lines[1]
-    store.is_well = lambda: False
+    store.is_available = lambda: False
     with pytest.raises(Unavailable, match="cut off"):
-        store.ask(store.place)
+        store.run_operation(store.feed_position)
     errors = (OSError(), OSError("a\nb."), OSError("c" * 301))
-    assert [*map(record_store.sentence, errors)] == ["OSError", "a b", "c" * 300]
+    assert [*map(record_store.store_error_text, errors)] == ["OSError", "a b", "c" * 300]
 
 
 @pytest.mark.parametrize("is_held", [False, True])
@@ -498,18 +518,20 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
     gone = [contact(b"%d" % age_s, age_s, -1, REMOVED) for age_s in (7_000, 7_400)]
     put(server, over, *gone), put(server, over, key=b"bob@example.com")
     if is_held:
-        node.table.acquire(node.table.hash_of(ALICE) & node.table.stripe_mask)
-    ends, replace = [], node.database.replace
-    node.database.replace = lambda some: ends.append(some[0].document.ends_at) or replace(some)
+        node.table.lock_stripe(node.table.hash_of(ALICE) & node.table.stripe_mask)
+    ends, replace = [], node.database.compare_and_set
+    node.database.compare_and_set = lambda some: (
+        ends.append(some[0].document.expires_at) or replace(some)
+    )
     node.mirror.flush()
     if is_held:
         node.table.arena.unlock(node.table.stripe_at(node.table.hash_of(ALICE)))
-    found = {each.contact for each in decode(record_in(server.serving.documents[ALICE]))}
+    found = {each.contact for each in decode(decode_document(server.serving.documents[ALICE]))}
     assert found == {b"sip:here@192.0.2.7", b"sip:7000@192.0.2.7"}
     assert (node.write(), node.table.count) == (True, 1)
-    stamp = node.table.snapshot(ALICE)[1]
-    put(server, over, *decode(node.table.snapshot(ALICE)[0])), node.write()
-    assert node.table.snapshot(ALICE)[1] == stamp, "nothing has changed"
+    stamp = node.table.read_with_stamp(ALICE)[1]
+    put(server, over, *decode(node.table.read_with_stamp(ALICE)[0])), node.write()
+    assert node.table.read_with_stamp(ALICE)[1] == stamp, "nothing has changed"
     began = time.time()
     network.register(node, "alice", False, "*"), node.write()
     assert ends[-1] >= began + 7_200
@@ -517,7 +539,7 @@ def test_expired_entries_are_neither_loaded_nor_rewritten(make_network, server, 
 
 def test_corrupt_record_is_not_written_and_is_replaced_by_a_document(make_network, server):
     node = make_network().nodes[0]
-    node.write(), node.table.commit(ALICE, 0, b"damaged", 0, 0), node.mirror.note([ALICE])
+    node.write(), node.table.commit(ALICE, 0, b"damaged", 0, 0), node.mirror.queue_keys([ALICE])
     assert (node.write(), server.serving.documents) == (True, {})
     put(server, contact(b"a", 9, 900)), node.write()
     assert node.users() == {"alice"}
@@ -527,13 +549,13 @@ def test_store_is_not_queried_for_known_records(make_network, server):
     network = make_network(through=False)
     node = network.nodes[0]
     node.write(), network.register(node, "alice", True, "<sip:a@192.0.2.7>"), node.counted.clear()
-    node.mirror.flush(), node.mirror.note([ALICE]), node.write()
-    assert node.counted["breathe"] == 2, "one write, and the news"
-    node.mirror.set_aside(), node.mirror.compare(), node.look_on()
+    node.mirror.flush(), node.mirror.queue_keys([ALICE]), node.write()
+    assert node.counted["heartbeat_only"] == 2, "one write, and the news"
+    node.mirror.enter_standby(), node.mirror.reconcile(), node.finish_scan()
     put(server, contact(b"b", 9, 900), key=b"bob@example.com")
-    assert node.mirror.compare() == 1, "it is the one in use again, and read at once"
+    assert node.mirror.reconcile() == 1, "it is the one in use again, and read at once"
     put(server, contact(b"b", 5, -1, REMOVED), key=b"bob@example.com")
-    assert node.mirror.compare() == 1
+    assert node.mirror.reconcile() == 1
 
 
 @pytest.mark.parametrize("mishap", ["an older state", "lost", "lost, and noted"])
@@ -548,6 +570,6 @@ def test_records_lost_by_the_store_are_rewritten(make_network, server, mishap):
         server.serving = Contents(server.serving)  # the store was restarted
     else:
         put(server, *both, contact(b"over", 5, -1)), node.write()
-        server.serving.documents.clear(), node.mirror.note([ALICE])
+        server.serving.documents.clear(), node.mirror.queue_keys([ALICE])
     node.write(), node.write()
-    assert len(decode(record_in(server.serving.documents[ALICE]))) == 2
+    assert len(decode(decode_document(server.serving.documents[ALICE]))) == 2

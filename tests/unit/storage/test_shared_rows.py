@@ -14,16 +14,16 @@ import pytest
 from sqlalchemy import text
 
 from proxy.registrar.binding import Binding
-from proxy.registrar.rows import OURS
-from proxy.storage.rejected_writes import mark_of
-from proxy.storage.statements import HIGHEST
+from proxy.registrar.rows import KV_STORE_PREFIX
+from proxy.storage.rejected_writes import aor_change_hash
+from proxy.storage.statements import MAX_VERSION_HEX
 from tests.unit.storage.sharing import LOG, NO_ROOM, USERS, Connect, Network, Node
 from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import Database
 from workers.storage.dialog_mirror import DialogMirror
 from workers.storage.location_mirror import LocationMirror
-from workers.storage.mirror import CommitGroup
-from workers.storage.setup import create
+from workers.storage.mirror import WriteBatch
+from workers.storage.setup import create_tables
 
 STEPS = 40
 
@@ -33,10 +33,10 @@ class CutDatabase(Database):
 
     is_cut = False
 
-    def transaction(self, work: Any, asks: bool = False) -> Any:
+    def transaction(self, work: Any, read_only: bool = False) -> Any:
         if self.is_cut:
             raise Unavailable("cut off")
-        return super().transaction(work, asks)
+        return super().transaction(work, read_only)
 
 
 def rows_in(url: str) -> Connect:
@@ -50,7 +50,7 @@ def rows_in(url: str) -> Connect:
 
 
 def network_on(url: str, tmp_path: Path, seed: int = 1, through: bool = True) -> Network:
-    create(url)
+    create_tables(url)
     return Network(rows_in(url), tmp_path, random.Random(seed), through)
 
 
@@ -59,7 +59,7 @@ def network_on(url: str, tmp_path: Path, seed: int = 1, through: bool = True) ->
 def test_confirmed_registrations_survive_random_failures(seed, through, tmp_path):
     network = network_on(f"sqlite:///{tmp_path}/db", tmp_path, seed, through)
     for _ in range(STEPS):
-        network.phone() if network.chance.random() < 0.5 else network.trouble()
+        network.phone() if network.chance.random() < 0.5 else network.random_event()
     network.settle()
     engine = network.nodes[0].database.engine
     with engine.connect() as connection:
@@ -89,8 +89,8 @@ def test_reconnected_node_resynchronizes_with_the_rows(tmp_path):
     with one.database.engine.begin() as connection:
         connection.execute(text("DELETE FROM location WHERE username = 'lost'"))
     one.database.is_cut = False
-    one.mirror.look_again()
-    one.look_on()
+    one.mirror.start_rescan()
+    one.finish_scan()
     assert one.users() == {*USERS, "stays", "lost"}
     assert one.write()
     with one.database.engine.connect() as connection:
@@ -105,7 +105,7 @@ def test_row_that_does_not_fit_the_table_stays_in_the_database(tmp_path):
     small = Node(3, rows_in(f"sqlite:///{tmp_path}/db"), tmp_path, capacity=5)
     for _ in range(2):
         assert small.write()
-        small.mirror.look_again(), small.look_on(), small.mirror.compare()
+        small.mirror.start_rescan(), small.finish_scan(), small.mirror.reconcile()
         assert (len(small.users()), small.errors) == (5, [NO_ROOM] * 3)
         small.start()
     with small.database.engine.connect() as connection:
@@ -130,7 +130,7 @@ def test_rejected_row_does_not_block_other_contacts(tmp_path):
             return list(connection.execute(text("SELECT contact FROM location")).scalars())
 
     def newest() -> int:
-        return mark_of(b"alice@example.com", network.clock.last)
+        return aor_change_hash(b"alice@example.com", network.clock.last_version)
 
     node.database.is_cut = True
     network.register(node, "alice", True, "<sip:bad@192.0.2.7>")
@@ -139,20 +139,22 @@ def test_rejected_row_does_not_block_other_contacts(tmp_path):
     node.database.is_cut = False
     assert node.write()
     assert contacts() == ["sip:good@192.0.2.7"]
-    assert node.mirror.refused == {refused}
+    assert node.mirror.rejected_writes == {refused}
     assert [event for event, _ in node.errors] == ["row refused"]
     network.register(node, "alice", False, "<sip:good@192.0.2.7>")
     assert contacts() == []
-    assert node.mirror.refused == {refused}
+    assert node.mirror.rejected_writes == {refused}
     with engine.begin() as connection:
         connection.execute(text("DROP TRIGGER on_INSERT"))
     network.register(node, "alice", True, "<sip:bad@192.0.2.7>")
     assert contacts() == ["sip:bad@192.0.2.7"]
     network.register(node, "alice", False, "<sip:bad@192.0.2.7>")
-    assert node.mirror.refused == {refused, newest()}, "it would be back after a power cut"
+    assert node.mirror.rejected_writes == {refused, newest()}, "it would be back after a power cut"
 
 
-@pytest.mark.parametrize("change", ["contact_id = 7", f"kv_store = '{OURS}{HIGHEST}\"}}'"])
+@pytest.mark.parametrize(
+    "change", ["contact_id = 7", f"kv_store = '{KV_STORE_PREFIX}{MAX_VERSION_HEX}\"}}'"]
+)
 def test_rejected_row_leaves_the_row_it_would_replace(change, tmp_path):
     """OpenSIPS assigns its own row IDs, and a row with a future version is deleted first."""
     network = network_on(f"sqlite:///{tmp_path}/db", tmp_path)
@@ -173,29 +175,32 @@ def test_rejected_row_leaves_the_row_it_would_replace(change, tmp_path):
     assert node.write()
     network.register(node, "alice", True, "<sip:alice@192.0.2.7>")
     assert users() == {"alice", "bob"}
-    assert mark_of(b"alice@example.com", network.clock.last) in node.mirror.refused
+    assert (
+        aor_change_hash(b"alice@example.com", network.clock.last_version)
+        in node.mirror.rejected_writes
+    )
     network.register(node, "alice", False, "<sip:alice@192.0.2.7>")
     assert users() == {"bob"}
 
 
 def test_dialog_row_is_deleted_together_with_its_replacement():
-    group = CommitGroup()
+    group = WriteBatch()
     group.deleted = [{"identity": 7, "known": "0"}]
     nobody: Any = None
-    (alone,) = group.pieces(DialogMirror.replaced(nobody, group))
+    (alone,) = group.split_by_row(DialogMirror.replacement_rows(nobody, group))
     assert alone.deleted == group.deleted
     group.rows = [{"dlg_id": 8}]
-    (both,) = group.pieces(DialogMirror.replaced(nobody, group))
+    (both,) = group.split_by_row(DialogMirror.replacement_rows(nobody, group))
     assert (both.deleted, both.rows) == (group.deleted, group.rows)
 
 
 def test_commit_group_splits_into_replacements_and_separate_removals():
-    group = CommitGroup()
+    group = WriteBatch()
     group.rows, group.deleted = [{"a": 1}, {"b": 2}], [{"identity": 7}, {"identity": 8}]
-    group.removed = [(b"alice", Binding(b"sip:a@h"))]
-    pieces = group.pieces({7: group.rows[1], 8: group.rows[0]})
-    assert [(each.removed, each.rows, each.deleted) for each in pieces] == [
-        (group.removed, [], []),
+    group.tombstones = [(b"alice", Binding(b"sip:a@h"))]
+    pieces = group.split_by_row({7: group.rows[1], 8: group.rows[0]})
+    assert [(each.tombstones, each.rows, each.deleted) for each in pieces] == [
+        (group.tombstones, [], []),
         ([], [{"a": 1}], [{"identity": 8}]),
         ([], [{"b": 2}], [{"identity": 7}]),
     ]

@@ -15,18 +15,18 @@ from sqlalchemy.dialects import mysql, sqlite
 from sqlalchemy.dialects.postgresql.base import PGDialect
 from sqlalchemy.schema import CreateTable
 
-from proxy.registrar.rows import OURS
+from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.storage import schema, statements
 from proxy.storage.statements import DIALOG, LOCATION
 
 DIALECT = "sqlite"
 NEW = 7
-WRITES = (statements.upsert, statements.delete_known)
+WRITES = (statements.upsert, statements.delete_unless_newer)
 
 
 def marked(version: int | str) -> str:
     """Return the kv_store prefix that marks a sipherd row with `version`."""
-    return OURS + (version if isinstance(version, str) else f"{version:016x}")
+    return KV_STORE_PREFIX + (version if isinstance(version, str) else f"{version:016x}")
 
 
 # The kv_store of an existing row, and whether a row of version NEW replaces it.
@@ -75,8 +75,13 @@ def test_sql_for_each_dialect_matches_the_golden_file(request):
     for kind in (sqlite.dialect, PGDialect, mysql.dialect):
         dialect = kind(paramstyle="named")  # independent of the installed driver
         made = [each(rows, dialect.name) for each in WRITES for rows in (LOCATION, DIALOG)]
-        made += [each(dialect.name) for each in (statements.refresh, statements.note_removal)]
-        made += [statements.keep_notes(dialect.name), statements.of_aor(lock=True)]
+        made += [
+            each(dialect.name) for each in (statements.refresh_contact, statements.upsert_tombstone)
+        ]
+        made += [
+            statements.upsert_provisioned_state(dialect.name),
+            statements.select_user_contacts(lock=True),
+        ]
         if dialect.name != "mysql":  # covered by tables.sql
             made += [CreateTable(table) for table in (schema.location, schema.acc)]
         texts = (" ".join(str(each.compile(dialect=dialect)).split()) for each in made)
@@ -101,7 +106,7 @@ def test_delete_spares_a_row_newer_than_the_known_version(database, there, gives
     put(database, kv_store=there)
     put(database, 2, kv_store=marked(1))
     known = {"identity": 1, "known": f"{NEW:016x}"}
-    database.execute(statements.delete_known(LOCATION, DIALECT), known)
+    database.execute(statements.delete_unless_newer(LOCATION, DIALECT), known)
     assert column(database, "contact_id") == ([2] if gives_way else [1, 2])
 
 
@@ -109,7 +114,7 @@ def test_delete_spares_a_row_newer_than_the_known_version(database, there, gives
 def test_refresh_updates_only_a_row_with_the_known_version(database, known):
     put(database, kv_store=marked(NEW) + " and more")
     given = {"known": marked(known), "now": marked(9), "expires": 99, "cseq": 5, "modified": "m"}
-    changed = database.execute(statements.refresh(DIALECT), {"identity": 1, **given})
+    changed = database.execute(statements.refresh_contact(DIALECT), {"identity": 1, **given})
     assert changed.rowcount == (known == NEW)
     kept = marked(9 if known == NEW else NEW) + " and more"
     found = [column(database, name)[0] for name in ("kv_store", "expires", "cseq", "last_modified")]
@@ -120,19 +125,22 @@ def test_rows_are_selected_by_page_user_and_id(database):
     for identity in (4, 3, 2, 1):
         put(database, identity, username=f"u{identity}")
     database.exec_driver_sql("PRAGMA reverse_unordered_selects = ON")  # SQL guarantees no order
-    assert [*database.scalars(statements.page(schema.location, 2), {"after": 1})] == [2, 3]
+    assert [*database.scalars(statements.select_page(schema.location, 2), {"after": 1})] == [2, 3]
     database.exec_driver_sql("PRAGMA reverse_unordered_selects = OFF")
-    for some in (statements.of_users(["u4", "u2", "u1"]), statements.of_numbers([4, 2, 1])):
+    for some in (
+        statements.select_contacts_of_users(["u4", "u2", "u1"]),
+        statements.select_contacts_by_id([4, 2, 1]),
+    ):
         assert sorted(database.scalars(some)) == [1, 2, 4]
 
 
 def test_permanent_rows_are_not_expired(database):
     for identity, expires in enumerate((0, 99, 100, 101)):
         put(database, identity, expires=expires)
-    (found,) = database.execute(statements.run_out(), {"now": 100})
+    (found,) = database.execute(statements.select_expired_contacts(), {"now": 100})
     assert found.contact_id == 1
     for identity in range(4):
-        database.execute(statements.delete_run_out(), {"identity": identity, "now": 100})
+        database.execute(statements.delete_expired_contact(), {"identity": identity, "now": 100})
     assert column(database, "contact_id") == [0, 2, 3]
 
 
@@ -147,16 +155,16 @@ def test_permanent_rows_are_not_expired(database):
 )
 def test_rows_of_other_programs_are_detected(database, kv_store, modified, is_theirs):
     put(database, kv_store=kv_store, last_modified=modified)
-    assert (database.scalar(statements.of_others()) is not None) == is_theirs
+    assert (database.scalar(statements.select_any_opensips_contact()) is not None) == is_theirs
 
 
 def test_latest_removal_is_recorded(database):
     for version, noted_at in ((5, 100), (4, 200), (6, 300)):
         note = {"id": 1, "aor": b"alice", "record": b"%d" % version, "version": version}
-        database.execute(statements.note_removal(DIALECT), {**note, "noted_at": noted_at})
-        found = [*database.execute(statements.noted_removals(), {"since": 100})]
+        database.execute(statements.upsert_tombstone(DIALECT), {**note, "noted_at": noted_at})
+        found = [*database.execute(statements.select_tombstones(), {"since": 100})]
         assert found == [(1, b"alice", b"%d" % max(version, 5), max(version, 5))]
-    assert [*database.execute(statements.noted_removals(), {"since": 301})] == []
+    assert [*database.execute(statements.select_tombstones(), {"since": 301})] == []
     for before, left in ((300, 1), (301, 0)):
-        database.execute(statements.drop_notes(), {"before": before})
-        assert len([*database.execute(statements.noted_removals(), {"since": 300})]) == left
+        database.execute(statements.delete_old_tombstones(), {"before": before})
+        assert len([*database.execute(statements.select_tombstones(), {"since": 300})]) == left

@@ -9,23 +9,23 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
-from proxy.constants import INTERNAL_LISTENER, STREAM_LISTENERS, TCP
+from proxy.constants import FIRST_STREAM_LISTENER, INTERNAL_LISTENER, TCP
 from proxy.limits import measures
 from proxy.shm.flows import FlowTable
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.shards import Shards
-from proxy.sip.address import Address, address_from
-from proxy.streams.admission import Admission, Bounds
+from proxy.shm.shards import ShardTable
+from proxy.sip.address import Address, address_from_sockaddr
+from proxy.streams.admission import ConnectionAdmission, StreamLimits
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
-from workers.settings.certificates import Certificates
+from workers.settings.certificates import TlsContexts
 from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.value_types import Endpoint
 from workers.streams.event_loop import StreamLoop
-from workers.streams.handshake import Greeter
-from workers.streams.socket_calls import events_of
-from workers.streams.worker_dispatch import Delivery
+from workers.streams.handshake import Handshaker
+from workers.streams.socket_calls import wait_epoll
+from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system.stream_listeners import StreamListener, open_socket
 
 UNSENT = bytes([InternalMessage.UNSENT])
@@ -72,19 +72,19 @@ class Workers:
         tables = SimpleNamespace(
             places=None,
             inboxes=self.inboxes,
-            shards=Shards.create(None, count),
-            slots=ProcessTable.create(None, 1, measures.COLUMNS),
+            shards=ShardTable.create(None, count),
+            slots=ProcessTable.create(None, 1, measures.TOTAL_COLUMNS),
         )
         eventfds = [-1] * (count - 1) + [self.eventfd]
         child = SimpleNamespace(tables=tables, slot=0, inbox_eventfds=eventfds)
-        self.delivery = Delivery(child)
+        self.delivery = WorkerDispatcher(child)
 
     def listen(self) -> None:
-        for listener, sockaddr, received_ns, data in self.inbox.pop(1_000):
+        for listener, sockaddr, received_ns, data in self.inbox.pop_batch(1_000):
             if listener == INTERNAL_LISTENER:
                 self.returned.append(data.removeprefix(UNSENT))
             else:
-                self.heard.append((address_from(sockaddr), data))
+                self.heard.append((address_from_sockaddr(sockaddr), data))
                 self.ways.append((listener, received_ns))
 
     @property
@@ -113,12 +113,12 @@ class Harness:
         self.workers = Workers(workers)
         self.counters = Counted()
         self.flows = FlowTable.create(0, 7)
-        self.flows.begin()
+        self.flows.reset()
         self.mailbox = Mailbox.open(1 << 20)
         sock = open_socket(transport, Endpoint(host, 0))
         self.port = sock.getsockname()[1]
-        listener = StreamListener(STREAM_LISTENERS, transport, Endpoint(host, self.port), sock)
-        bounds = Bounds(
+        listener = StreamListener(FIRST_STREAM_LISTENER, transport, Endpoint(host, self.port), sock)
+        bounds = StreamLimits(
             values.connections,
             values.per_source,
             values.handshakes,
@@ -134,29 +134,29 @@ class Harness:
             self.mailbox,
             self.workers.delivery,
             (listener,),
-            Admission(bounds),
-            Greeter(values, None if tls is None else Certificates(tls)),
+            ConnectionAdmission(bounds),
+            Handshaker(values, None if tls is None else TlsContexts(tls)),
             self.counters,
             self.log,
         )
         self.events: list[int] = []
 
-    def turns(self, count: int = 4) -> None:
+    def run_iterations(self, count: int = 4) -> None:
         """Run `count` iterations of the event loop."""
         for _ in range(count):
-            self.loop.tick(self.events)
-            self.events = events_of(self.loop.poll_fd, 0.01)
+            self.loop.run_iteration(self.events)
+            self.events = wait_epoll(self.loop.poll_fd, 0.01)
 
     def call(self) -> socket.socket:
         """Connect a client socket and let the loop accept it."""
         phone = socket.create_connection(("127.0.0.1", self.port))
         phone.settimeout(5)
-        self.turns()
+        self.run_iterations()
         return phone
 
     def send(self, to: Address, data: bytes) -> None:
         """Queue `data` for sending, as a worker would."""
-        self.mailbox.inbox.push(STREAM_LISTENERS, to.sockaddr, 0, data)
+        self.mailbox.inbox.push(FIRST_STREAM_LISTENER, to.sockaddr, 0, data)
 
     def close(self) -> None:
         for connection in list(self.loop.connections.values()):
@@ -176,6 +176,6 @@ def harness(**settings: Any) -> Iterator[Harness]:
         made.close()
 
 
-def again(address: Address) -> Address:
+def from_ring(address: Address) -> Address:
     """Return the address as it is rebuilt after passing through a ring."""
-    return address_from(address.sockaddr)
+    return address_from_sockaddr(address.sockaddr)

@@ -15,14 +15,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from proxy.constants import STREAM_LISTENERS, TCP
+from proxy.constants import FIRST_STREAM_LISTENER, TCP
 from proxy.limits import counters
-from proxy.sip.address import address_by, address_from, address_of
-from proxy.sip.scanner import call_id_hash
-from tests.unit.streams.loop_harness import again, harness
+from proxy.sip.address import address_from_sockaddr, address_with_transport, parse_address
+from proxy.sip.scanner import datagram_call_id_hash
+from tests.unit.streams.loop_harness import from_ring, harness
 from tests.unit.workers.conftest import is_readable
-from workers.streams.connection import CLOSED, Connection, Owner
-from workers.streams.socket_calls import events_of
+from workers.streams.connection import CLOSED, ConnectionOwner, StreamConnection
+from workers.streams.socket_calls import wait_epoll
 
 REQUEST = (
     b"OPTIONS sip:example.com SIP/2.0\r\nVia: SIP/2.0/TCP 192.0.2.9;branch=z9hG4bK%d\r\n"
@@ -38,33 +38,34 @@ BRANCHLESS = REQUEST.replace(b";branch=z9hG4bK%d", b"") % 9
 def test_request_and_response_over_tcp() -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1) + b"\r\n\r\n" + REQUEST % (2, 2))
-        server.turns()
+        server.run_iterations()
         assert [data for _, data in server.workers.messages] == [REQUEST % (1, 1), REQUEST % (2, 2)]
         source = server.workers.messages[0][0]
         assert (server.flows.is_open(source.flow), server.loop.admission.handshakes) == (True, 0)
         answers = [ANSWER % (n, n) for n in range(4)]
         for answer in answers:
-            server.send(again(source), answer)
-        server.turns()
+            server.send(from_ring(source), answer)
+        server.run_iterations()
         assert phone.recv(4096) == b"\r\n" + b"".join(answers)
-        server.send(address_by(source, TCP), REQUEST % (3, 3))  # addressed without a flow ID
-        server.send(address_by(source, TCP, source.flow + (1 << 32)), REQUEST % (4, 4))
+        # addressed without a flow ID
+        server.send(address_with_transport(source, TCP), REQUEST % (3, 3))
+        server.send(address_with_transport(source, TCP, source.flow + (1 << 32)), REQUEST % (4, 4))
         server.mailbox.put((source.flow + (1 << 32)).to_bytes(8, "little"))  # an unknown flow ID
-        server.turns()
+        server.run_iterations()
         assert (phone.recv(4096), server.workers.unsent) == (REQUEST % (3, 3), [REQUEST % (4, 4)])
 
 
 def test_unanswered_outgoing_request_is_not_retransmitted_to_workers() -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(BRANCHLESS)  # never retransmitted
-        server.turns()
+        server.run_iterations()
         ((source, _),) = server.workers.messages
-        server.send(again(source), REQUEST % (1, 1))
-        server.turns()
+        server.send(from_ring(source), REQUEST % (1, 1))
+        server.run_iterations()
         assert phone.recv(4096) == REQUEST % (1, 1)
         for seconds in range(1, 40):
             server.loop.timers.fire_due(server.loop.now + seconds)
-        server.turns()
+        server.run_iterations()
         assert [data for _, data in server.workers.messages] == [BRANCHLESS]
 
 
@@ -72,17 +73,17 @@ def test_concurrent_connections_are_served_in_one_iteration() -> None:
     """This holds after an operator command, and for a connection in a reused slot."""
     with harness() as server, ExitStack() as stack:
         server.call().close()
-        server.turns(2)
+        server.run_iterations(2)
         phones = [stack.enter_context(server.call()) for _ in range(3)]
         for number, phone in enumerate(phones):
             phone.sendall(REQUEST % (number, number))
         for connection in server.loop.connections.values():
             assert is_readable(connection.fd, 5_000)
-        server.loop.tick(events_of(server.loop.poll_fd, 5.0))
+        server.loop.run_iteration(wait_epoll(server.loop.poll_fd, 5.0))
         server.mailbox.put(bytes(8))
         for source, data in server.workers.messages:
-            server.send(again(source), data)
-        server.loop.tick([])
+            server.send(from_ring(source), data)
+        server.loop.run_iteration([])
         assert [phone.recv(4096) for phone in phones] == [REQUEST % (n, n) for n in range(3)]
 
 
@@ -91,18 +92,18 @@ def test_request_without_a_response_is_retransmitted_to_the_workers() -> None:
         ack = (REQUEST % (3, 3)).replace(b"OPTIONS", b"ACK")
         before_ns = time.time_ns()
         phone.sendall(REQUEST % (1, 1) + REQUEST % (2, 2) + ack)
-        server.turns()
-        server.send(again(server.workers.messages[0][0]), ANSWER % (1, 1))
-        server.turns()
+        server.run_iterations()
+        server.send(from_ring(server.workers.messages[0][0]), ANSWER % (1, 1))
+        server.run_iterations()
         for later in (0.6, 1.7):
             server.loop.timers.fire_due(server.loop.now + later)
         assert [data for _, data in server.workers.messages[3:]] == [REQUEST % (2, 2)] * 2
         listeners, times_ns = zip(*server.workers.ways, strict=True)
-        assert {*listeners} == {STREAM_LISTENERS}
+        assert {*listeners} == {FIRST_STREAM_LISTENER}
         assert before_ns <= times_ns[0] <= time.time_ns()
         assert times_ns[3:] == (0, 0), "it has not been received once more"
         phone.close()
-        server.turns()
+        server.run_iterations()
         server.loop.timers.fire_due(server.loop.now + 4.0)
         assert len(server.workers.messages) == 5, "nobody waits for it any more"
 
@@ -112,9 +113,9 @@ def test_cancel_is_retransmitted_although_its_invite_has_a_response() -> None:
     invite, trying = (each.replace(b"OPTIONS", b"INVITE") % (1, 1) for each in (REQUEST, RINGING))
     with harness() as server, server.call() as phone:
         phone.sendall(invite + CANCEL % (1, 1) + BRANCHLESS)
-        server.turns(2)
-        server.send(again(server.workers.messages[0][0]), trying)
-        server.turns(1)
+        server.run_iterations(2)
+        server.send(from_ring(server.workers.messages[0][0]), trying)
+        server.run_iterations(1)
         server.loop.timers.fire_due(server.loop.now + 0.6)
         assert {data for _, data in server.workers.messages[3:]} == {CANCEL % (1, 1)}
 
@@ -123,27 +124,27 @@ def test_closed_connection_ends_its_flow_and_returns_pending_requests() -> None:
     with harness() as server:
         phone = server.call()
         phone.sendall(REQUEST % (1, 1))
-        server.turns()
-        source = again(server.workers.messages[0][0])
+        server.run_iterations()
+        source = from_ring(server.workers.messages[0][0])
         for data in (REQUEST % (3, 3), REQUEST.replace(b"OPTIONS", b"ACK") % (7, 7), BRANCHLESS):
             server.send(source, data)  # the last two expect no response
-        server.turns()
+        server.run_iterations()
         phone.close()
-        server.turns()
+        server.run_iterations()
         assert not server.flows.is_open(source.flow)
         assert server.workers.unsent == [REQUEST % (3, 3)]
         server.send(source, REQUEST % (4, 4))
         server.send(source, b"SIP/2.0 200 OK\r\n\r\n")
-        server.turns()
+        server.run_iterations()
         assert server.workers.unsent[1:] == [REQUEST % (4, 4)]
         other = server.call()  # reuses the first connection's slot
         other.sendall(REQUEST % (5, 5))
-        server.turns()
+        server.run_iterations()
         assert server.workers.messages[-1][0].flow != source.flow
         assert len(server.loop.slots) == 1
         assert not server.flows.is_open(source.flow)
         server.send(source, REQUEST % (6, 6))
-        server.turns()
+        server.run_iterations()
         assert server.workers.unsent[2:] == [REQUEST % (6, 6)]
         other.close()
 
@@ -156,20 +157,20 @@ def test_connection_events_are_counted() -> None:
     with harness() as server:
         with server.call() as phone, server.call():
             phone.sendall(b"\r\n\r\n" + REQUEST % (1, 1) + b"\r\n\r\n")
-            server.turns()
-            source = again(server.workers.messages[0][0])
+            server.run_iterations()
+            source = from_ring(server.workers.messages[0][0])
             server.loop.timers.fire_due(server.loop.now + 0.6)
             server.send(source, ANSWER % (1, 1))
-            server.turns()
+            server.run_iterations()
             assert counted() == {"open": 2, "opened": 2, "pings": 2, "repeated": 1}
             server.send(source, REQUEST % (2, 2))
-            server.turns()
+            server.run_iterations()
             server.loop.timers.fire_due(server.loop.now + 0.6)  # retransmitted once
-        server.turns()
+        server.run_iterations()
         server.send(source, REQUEST % (3, 3))
         with server.call() as stranger:
             stranger.sendall(b"\x16\x03\x01\x00\x05hello")
-            server.turns()
+            server.run_iterations()
         closed = {"open": 0, "opened": 3, "closed": 3, "pings": 2, "repeated": 1}
         assert counted() == {**closed, "undelivered": 1, "unreadable": 1}
 
@@ -177,24 +178,24 @@ def test_connection_events_are_counted() -> None:
 def test_outgoing_connection_is_reused() -> None:
     began = int(time.time())
     with harness(host="127.0.0.3") as server, socket.create_server(("127.0.0.1", 0)) as trunk:
-        to = address_by(address_of(b"127.0.0.1", trunk.getsockname()[1]), TCP)
+        to = address_with_transport(parse_address(b"127.0.0.1", trunk.getsockname()[1]), TCP)
         server.send(to, REQUEST % (1, 1))
         server.send(to, REQUEST % (2, 2))
-        server.turns()
+        server.run_iterations()
         with trunk.accept()[0] as accepted:
             assert accepted.getpeername()[0] == "127.0.0.3", "it comes from where it is known"
-            server.turns()
+            server.run_iterations()
             assert accepted.recv(4096) == REQUEST % (1, 1) + REQUEST % (2, 2)
             server.send(to, REQUEST % (3, 3))
-            server.turns()
+            server.run_iterations()
             assert accepted.recv(4096) == REQUEST % (3, 3)
             assert server.events == [], "it can sleep"
-            (flow,) = server.flows.flows()
-            assert flow[2:6] == (False, STREAM_LISTENERS, TCP, True)
+            (flow,) = server.flows.open_flows()
+            assert flow[2:6] == (False, FIRST_STREAM_LISTENER, TCP, True)
             assert began <= flow.opened_at <= time.time()
             server.loop.timers.fire_due(server.loop.now + 60)
             assert server.loop.connections, "who is called need not say anything"
-        server.turns()
+        server.run_iterations()
         assert (server.loop.connections, server.log.warnings) == ({}, []), "as it may"
 
 
@@ -202,12 +203,16 @@ def test_refused_connection_is_reported_at_once(monkeypatch: pytest.MonkeyPatch)
     with socket.create_server(("127.0.0.1", 0)) as gone:
         port = gone.getsockname()[1]
     with harness() as server:
-        server.send(address_by(address_of(b"127.0.0.1", port), TCP), REQUEST % (1, 1))
-        server.turns()
+        server.send(
+            address_with_transport(parse_address(b"127.0.0.1", port), TCP), REQUEST % (1, 1)
+        )
+        server.run_iterations()
         assert server.workers.unsent == [REQUEST % (1, 1)]
         # The failure is logged once, however often the gateway is tried.
-        server.send(address_by(address_of(b"127.0.0.1", port), TCP), REQUEST % (2, 2))
-        server.turns()
+        server.send(
+            address_with_transport(parse_address(b"127.0.0.1", port), TCP), REQUEST % (2, 2)
+        )
+        server.run_iterations()
         assert len(server.workers.unsent) == 2
         (told,) = server.log.warnings
         assert told[0] == "connection failed"
@@ -215,8 +220,10 @@ def test_refused_connection_is_reported_at_once(monkeypatch: pytest.MonkeyPatch)
         assert told[1]["reason"] == "connection attempt failed"
         now = time.monotonic() + 300  # and again if it persists
         monkeypatch.setattr(time, "monotonic", lambda: now)
-        server.send(address_by(address_of(b"127.0.0.1", port), TCP), REQUEST % (3, 3))
-        server.turns()
+        server.send(
+            address_with_transport(parse_address(b"127.0.0.1", port), TCP), REQUEST % (3, 3)
+        )
+        server.run_iterations()
         assert len(server.log.warnings) == 2
 
 
@@ -229,21 +236,25 @@ def test_socket_setup_failure_is_logged_once_per_reason() -> None:
         number = reasons.pop(0)
         raise OSError(number, os.strerror(number))
 
-    first, *others = (address_by(address_of(b"127.0.0.1", n), TCP) for n in range(1, 1_002))
+    first, *others = (
+        address_with_transport(parse_address(b"127.0.0.1", n), TCP) for n in range(1, 1_002)
+    )
     with harness() as server:
-        server.loop.by_number[STREAM_LISTENERS] = SimpleNamespace(prepare=prepare)
+        server.loop.listeners_by_id[FIRST_STREAM_LISTENER] = SimpleNamespace(
+            bind_outgoing_socket=prepare
+        )
         for _ in range(3):
             server.send(first, REQUEST % (1, 1))
-        server.turns(1)
+        server.run_iterations(1)
         assert server.workers.unsent == [REQUEST % (1, 1)] * 3
         told = [(each["to"], each["reason"]) for _, each in server.log.warnings]
         said = ("Network is unreachable", "Cannot assign requested address")
         assert told == [(first.hostport, each) for each in said]
         for each in (*others[:900], first, *others[900:], first):
-            server.loop.tell_failure(each, said[1])
+            server.loop.log_connect_failure(each, said[1])
         assert len(server.log.warnings) == 2 + len(others) + 1
-        server.send(address_by(address_of(b"::1", 1), TCP), REQUEST % (1, 1))
-        server.turns(1)
+        server.send(address_with_transport(parse_address(b"::1", 1), TCP), REQUEST % (1, 1))
+        server.run_iterations(1)
         assert families[-2:] == [socket.AF_INET, socket.AF_INET6]
 
 
@@ -253,13 +264,13 @@ def test_outgoing_connect_times_out_after_four_seconds(handshakes, monkeypatch) 
     with harness(handshakes=handshakes) as server, socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         deaf.listen(0)
-        to = address_by(address_of(b"127.0.0.1", deaf.getsockname()[1]), TCP)
+        to = address_with_transport(parse_address(b"127.0.0.1", deaf.getsockname()[1]), TCP)
         with socket.create_connection(deaf.getsockname()):  # fills the listen backlog
             server.send(to, REQUEST % (1, 1))
-            server.turns(1)
+            server.run_iterations(1)
             began, left = server.loop.now, []
             monkeypatch.setattr(time, "monotonic", lambda: began + 1)
-            server.turns(1)
+            server.run_iterations(1)
             for seconds in (3.5, 4.5):
                 server.loop.timers.fire_due(began + seconds)
                 left.append((len(server.loop.connections), len(server.workers.unsent)))
@@ -272,17 +283,17 @@ def test_peer_that_does_not_read_is_closed_and_others_are_served() -> None:
     with harness(unsent_bytes=65_536) as server, server.call() as lazy, server.call() as keen:
         lazy.sendall(REQUEST % (1, 1))
         keen.sendall(REQUEST % (2, 2))
-        server.turns()
+        server.run_iterations()
         (to_lazy, _), (to_keen, _) = server.workers.messages
         for _ in range(400):
-            server.send(again(to_lazy), b"NOTIFY x SIP/2.0\r\n\r\n" + bytes(40_000))
-            server.turns(1)
+            server.send(from_ring(to_lazy), b"NOTIFY x SIP/2.0\r\n\r\n" + bytes(40_000))
+            server.run_iterations(1)
             if not server.flows.is_open(to_lazy.flow):
                 break
         assert not server.flows.is_open(to_lazy.flow)
         assert server.counters.values[counters.STREAMS_STUCK] == 1
-        server.send(again(to_keen), ANSWER % (2, 2))
-        server.turns()
+        server.send(from_ring(to_keen), ANSWER % (2, 2))
+        server.run_iterations()
         assert keen.recv(4096) == ANSWER % (2, 2)
 
 
@@ -297,7 +308,7 @@ def test_peer_that_does_not_read_is_closed_and_others_are_served() -> None:
 def test_unframeable_data_gets_an_error_response_and_a_close(data: bytes, answer: bytes) -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(data)
-        server.turns()
+        server.run_iterations()
         said = phone.recv(4096)
         assert said.startswith(answer)
         assert bool(said) == bool(answer) == (b";received=127.0.0.1" in said)
@@ -320,7 +331,7 @@ def test_stun_binding_request_gets_the_mapped_address() -> None:
     asked = b"\0\1\0\0\x21\x12\xa4\x42" + b"of this call"
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1) + asked + b"\1" + asked[1:] + REQUEST % (2, 2))
-        server.turns()
+        server.run_iterations()
         port = phone.getsockname()[1]
         wanted = b"\0\1" + (port ^ 0x2112).to_bytes(2, "big") + b"\x5e\x12\xa4\x43"
         assert phone.recv(4096).endswith(wanted)
@@ -332,26 +343,26 @@ def test_data_the_socket_cannot_take_is_sent_later_in_full() -> None:
     with harness(unsent_bytes=40_000_000) as server, server.call() as phone:
         phone.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)  # also disables autotuning
         phone.sendall(REQUEST % (1, 1))
-        server.turns()
-        source, body = again(server.workers.messages[0][0]), bytes(50_000)
+        server.run_iterations()
+        source, body = from_ring(server.workers.messages[0][0]), bytes(50_000)
         for _ in range(200):
             server.send(source, (ANSWER % (1, 1)).replace(b": 0\r\n", b": 50000\r\n") + body)
-            server.loop.tick([])
+            server.loop.run_iteration([])
         (connection,) = server.loop.connections.values()
         said, has_ended, waiting = 0, False, len(connection.unsent)
         while len(connection.unsent) == waiting:
             said += len(phone.recv(1 << 16))
-            server.loop.tick(events_of(server.loop.poll_fd, 0.0))
+            server.loop.run_iteration(wait_epoll(server.loop.poll_fd, 0.0))
         assert connection.unsent
         phone.shutdown(socket.SHUT_WR)
-        server.turns()
+        server.run_iterations()
         phone.setblocking(False)
         for _ in range(20_000):
             try:
                 data = phone.recv(1 << 20)
                 said, has_ended = said + len(data), not data
             except BlockingIOError:
-                server.turns(1)
+                server.run_iterations(1)
                 assert connection.unsent or connection.state == CLOSED
             if has_ended:
                 break
@@ -364,7 +375,7 @@ def test_proxy_protocol_header_sets_the_source_address() -> None:
         header = b"PROXY TCP4 203.0.113.9 10.0.0.1 40001 5060\r\n"
         for piece in (header[:20], header[20:] + REQUEST % (1, 1)):
             balancer.sendall(piece)
-            server.turns()
+            server.run_iterations()
         source, data = server.workers.messages[0]
         assert source.hostport == b"203.0.113.9:40001"
         assert data == REQUEST % (1, 1)
@@ -372,14 +383,14 @@ def test_proxy_protocol_header_sets_the_source_address() -> None:
         assert server.loop.admission.handshakes == 0
     with harness(proxies=("127.0.0.0/8",)) as server, server.call() as liar:
         liar.sendall(REQUEST % (1, 1))
-        server.turns()
+        server.run_iterations()
         assert liar.recv(10) == b""
 
 
 def test_data_after_the_proxy_header_is_handled_in_the_same_iteration() -> None:
     with harness(proxies=("127.0.0.0/8",)) as server, server.call() as balancer:
         balancer.sendall(b"PROXY UNKNOWN\r\n\r\n\r\n")
-        server.loop.tick(events_of(server.loop.poll_fd, 5.0))
+        server.loop.run_iteration(wait_epoll(server.loop.poll_fd, 5.0))
         assert balancer.recv(9) == b"\r\n"
 
 
@@ -388,7 +399,7 @@ def test_per_source_limit_applies_behind_a_load_balancer() -> None:
         for port in (1, 2, 3):
             balancer = stack.enter_context(server.call())
             balancer.sendall(b"PROXY TCP4 203.0.113.9 10.0.0.1 %d 5060\r\n" % port)
-            server.turns(2)
+            server.run_iterations(2)
         assert (balancer.recv(9), len(server.loop.connections)) == (b"", 2)
         assert server.counters.values[counters.STREAMS_REFUSED] == 1
 
@@ -397,32 +408,34 @@ def test_connection_behind_a_load_balancer_is_cleaned_up_on_close() -> None:
     with harness(proxies=("127.0.0.0/8",)) as server:
         with server.call() as balancer:
             balancer.sendall(b"PROXY TCP4 127.0.0.9 10.0.0.1 40001 5060\r\n" + REQUEST % (1, 1))
-            server.turns()
-            (flow,) = server.flows.flows()
-            assert address_from(flow.sockaddr).hostport == b"127.0.0.9:40001"
-            server.send(again(server.workers.messages[0][0]), ANSWER % (1, 1))
-            server.send(address_by(address_of(b"127.0.0.9", 40_001), TCP), REQUEST % (2, 2))
-            server.turns()
+            server.run_iterations()
+            (flow,) = server.flows.open_flows()
+            assert address_from_sockaddr(flow.sockaddr).hostport == b"127.0.0.9:40001"
+            server.send(from_ring(server.workers.messages[0][0]), ANSWER % (1, 1))
+            server.send(
+                address_with_transport(parse_address(b"127.0.0.9", 40_001), TCP), REQUEST % (2, 2)
+            )
+            server.run_iterations()
             assert balancer.recv(4096) == ANSWER % (1, 1) + REQUEST % (2, 2)
-        server.turns()
+        server.run_iterations()
         loop = server.loop
-        assert (loop.connections, loop.to, loop.admission.by_source) == ({}, {}, {})
+        assert (loop.connections, loop.by_address, loop.admission.by_source) == ({}, {}, {})
 
 
 def test_connection_closed_while_queued_is_read_and_then_closed() -> None:
     """One iteration handles sixteen handshakes, and the loop does not sleep while more wait."""
     with harness(proxies=("127.0.0.0/8",)) as server:
         callers = [socket.create_connection(("127.0.0.1", server.port)) for _ in range(20)]
-        server.turns()
+        server.run_iterations()
         for number, caller in enumerate(callers):
             with caller:
                 caller.sendall(b"PROXY UNKNOWN\r\n" + (ANSWER % (1, 1)) * (number % 2))
-        server.turns(1)
+        server.run_iterations(1)
         came = [event & 0xFFFF_FFFF for event in server.events]
-        server.turns(1)
-        assert (len(server.workers.messages), len(server.loop.early)) == (8, 4)
-        assert [each.fd for each in server.loop.early] == came[16:], "who came last"
-        server.turns(1)
+        server.run_iterations(1)
+        assert (len(server.workers.messages), len(server.loop.pending_handshakes)) == (8, 4)
+        assert [each.fd for each in server.loop.pending_handshakes] == came[16:], "who came last"
+        server.run_iterations(1)
         assert (len(server.workers.messages), server.loop.connections) == (10, {})
 
 
@@ -441,9 +454,9 @@ BARE = (ANSWER % (1, 1)).replace(b"Content-Length: 0\r\n", b"")
 def test_outgoing_message_gets_a_content_length(message: bytes, wanted: bytes | None) -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1))
-        server.turns()
-        server.send(again(server.workers.messages[0][0]), message)
-        server.turns()
+        server.run_iterations()
+        server.send(from_ring(server.workers.messages[0][0]), message)
+        server.run_iterations()
         assert phone.recv(4096) == (wanted or message)
 
 
@@ -451,19 +464,19 @@ def test_half_closed_connection_still_gets_its_responses() -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1) + REQUEST % (2, 2))
         phone.shutdown(socket.SHUT_WR)
-        server.turns()
-        source = again(server.workers.messages[0][0])
+        server.run_iterations()
+        source = from_ring(server.workers.messages[0][0])
         # no longer used for requests
-        assert (server.flows.is_open(source.flow), server.loop.to) == (False, {})
+        assert (server.flows.is_open(source.flow), server.loop.by_address) == (False, {})
         server.send(source, REQUEST % (3, 3))
         ringing = [(ANSWER % (n, n)).replace(b"200 OK", b"180 Ringing") for n in (1, 2)]
         answers = [*ringing, ANSWER % (1, 1), ANSWER % (2, 2)]
         for answer in answers:
-            assert server.flows.takes_answers(source.flow)
+            assert server.flows.accepts_responses(source.flow)
             server.send(source, answer)
-            server.turns()
+            server.run_iterations()
         assert server.workers.unsent == [REQUEST % (3, 3)]
-        assert not server.flows.takes_answers(source.flow)
+        assert not server.flows.accepts_responses(source.flow)
         said = b""
         while data := phone.recv(4096):
             said += data
@@ -475,19 +488,19 @@ def test_a_response_whose_connection_is_gone_goes_to_the_port_in_its_via() -> No
         port = b":%d;branch" % caller.getsockname()[1]
         with server.call() as phone:
             phone.sendall((REQUEST % (1, 1)).replace(b";branch", port))
-            server.turns()
+            server.run_iterations()
             phone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        server.turns()
+        server.run_iterations()
         answer = (ANSWER % (1, 1)).replace(b";branch", port)
         answer = answer.replace(
             b"Call-ID", b"From: <sip:a@b>;tag=1\r\nTo: <sip:a@b>;tag=2\r\nCall-ID"
         )
         for _ in range(2):
-            server.send(again(server.workers.messages[0][0]), answer)
-        server.turns()
+            server.send(from_ring(server.workers.messages[0][0]), answer)
+        server.run_iterations()
         caller.settimeout(5)
         with caller.accept()[0] as again_there:
-            server.turns()
+            server.run_iterations()
             assert again_there.recv(4096) == 2 * answer, "by one connection"
 
 
@@ -510,9 +523,9 @@ SILENT: dict[str, tuple[tuple[bytes, ...], int]] = {
 def test_idle_loop_sleeps() -> None:
     with harness() as server:
         began = time.monotonic()
-        assert server.loop.rest(0.05) == []
+        assert server.loop.wait_for_events(0.05) == []
         assert time.monotonic() - began >= 0.05
-        assert not server.mailbox.inbox.sleep(), "nobody has to wake it now"
+        assert not server.mailbox.inbox.sleep_id(), "nobody has to wake it now"
 
 
 @pytest.mark.parametrize("work", ["a message", "a greeting", "a timer", "a place to make"])
@@ -520,17 +533,17 @@ def test_loop_with_pending_work_does_not_sleep(work: str) -> None:
     """If it slept, it would return with the event of the closed connection."""
     with harness(proxies=("127.0.0.0/8",), handshakes=1 + (work != "a place to make")) as server:
         caller = socket.create_connection(("127.0.0.1", server.port))
-        server.turns(2)
+        server.run_iterations(2)
         loop, (connection,) = server.loop, server.loop.connections.values()
         if work == "a message":
             server.mailbox.put(bytes(8))
         elif work == "a greeting":
-            loop.early.append(connection)
+            loop.pending_handshakes.append(connection)
         elif work == "a timer":
             loop.timers.start(loop.now - 9, 4.0, connection, 1)
         late = threading.Timer(9.0, caller.close)
         late.start()
-        assert loop.rest(60.0) == []
+        assert loop.wait_for_events(60.0) == []
         late.cancel(), caller.close()
 
 
@@ -545,20 +558,20 @@ def test_idle_timeout_depends_on_the_connection_state(monkeypatch: pytest.Monkey
             left[name] = connection = [*server.loop.connections.values()][-1]
             for turn, message in enumerate(said):
                 if turn % 2:
-                    server.send(again(connection.source), message % (1, 1))
+                    server.send(from_ring(connection.source), message % (1, 1))
                 elif message:
                     phones[name].sendall(message % (1, 1))
-                server.turns(2)
-        server.flows.bind(left["a registration"].source.flow)
+                server.run_iterations(2)
+        server.flows.mark_registered(left["a registration"].source.flow)
         phones["a call that rings, and no more"].shutdown(socket.SHUT_WR)
         for later in range(0, 700, 20):
             monkeypatch.setattr(time, "monotonic", lambda later=later: began + later)
             if later == 100:
                 phones["more after 100 seconds"].sendall(b"\r\n\r\n")
-                server.turns(1)
+                server.run_iterations(1)
                 asked = left["what is asked after 100 seconds"].source
-                server.send(again(asked), REQUEST % (2, 2))
-            server.turns(1)
+                server.send(from_ring(asked), REQUEST % (2, 2))
+            server.run_iterations(1)
             closed |= {name: later for name in left if left[name].state == CLOSED}
             left = {name: each for name, each in left.items() if name not in closed}
     assert closed == {name: seconds for name, (_, seconds) in SILENT.items()}
@@ -569,7 +582,7 @@ def test_operator_close_does_not_affect_the_next_connection_in_the_slot() -> Non
         flows = [each.source.flow for each in server.loop.connections.values()]
         for expected in (b"", None):
             server.mailbox.put(flows[0].to_bytes(8, "little"))
-            server.turns()
+            server.run_iterations()
             if expected is not None:
                 assert first.recv(9) == expected
                 second = server.call()  # reuses the first connection's slot
@@ -592,8 +605,8 @@ def test_each_message_must_arrive_within_four_seconds(ends: bool, monkeypatch) -
         for seconds, piece in pieces.items():
             phone.sendall(piece)
             monkeypatch.setattr(time, "monotonic", lambda seconds=seconds: began + seconds)
-            server.events = server.loop.rest(0.01)  # does not sleep if a timer is due
-            server.turns()
+            server.events = server.loop.wait_for_events(0.01)  # does not sleep if a timer is due
+            server.run_iterations()
             left.append(len(server.loop.connections))
         assert left == [1, 1, 1, 1, ends]
 
@@ -602,19 +615,19 @@ def test_half_close_returns_pending_requests_at_once() -> None:
     """The peer can no longer respond, so the caller need not wait for a timeout."""
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1))  # keeps the connection open for its response
-        server.turns()
-        source = again(server.workers.messages[0][0])
+        server.run_iterations()
+        source = from_ring(server.workers.messages[0][0])
         for number in (3, 4, 5):
             server.send(source, REQUEST % (number, number))
-        server.turns()
+        server.run_iterations()
         phone.sendall(ANSWER % (4, 4))
         phone.shutdown(socket.SHUT_WR)
-        server.turns()
+        server.run_iterations()
         assert server.loop.connections
         assert sorted(server.workers.unsent) == [REQUEST % (3, 3), REQUEST % (5, 5)]
         phone.close()
         server.send(source, RINGING % (1, 1))
-        server.turns()
+        server.run_iterations()
         assert not server.loop.connections, "nor does it read"
 
 
@@ -622,17 +635,17 @@ def test_half_close_returns_pending_requests_at_once() -> None:
 def test_reset_connection_is_closed_without_waiting_for_responses(notices: str) -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1))
-        server.turns(2)
+        server.run_iterations(2)
         phone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         phone.close()
-        events = events_of(server.loop.poll_fd, 5.0)
+        events = wait_epoll(server.loop.poll_fd, 5.0)
         if notices == "writing":
             events = []
-            server.send(again(server.workers.messages[0][0]), REQUEST % (2, 2))
+            server.send(from_ring(server.workers.messages[0][0]), REQUEST % (2, 2))
         elif notices == "going on":
             (connection,) = server.loop.connections.values()
             connection.unsent, events = b"the rest", [select.EPOLLOUT << 32 | connection.fd]
-        server.loop.tick(events)
+        server.loop.run_iteration(events)
         assert not server.loop.connections
         assert server.workers.unsent == [REQUEST % (2, 2)] * (notices == "writing")
 
@@ -641,11 +654,11 @@ def test_half_closed_connection_is_closed_on_reset() -> None:
     with harness() as server, server.call() as phone:
         phone.sendall(REQUEST % (1, 1))
         phone.shutdown(socket.SHUT_WR)
-        server.turns()
+        server.run_iterations()
         assert (len(server.loop.connections), server.events) == (1, [])
         phone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         phone.close()
-        server.turns()
+        server.run_iterations()
         assert not server.loop.connections
 
 
@@ -654,12 +667,12 @@ def test_closed_connection_frees_its_buffers():
     with harness() as server:
         phone = server.call()
         phone.sendall(b"OPTIONS sip:example.com SIP/2.0\r\nX: " + b"x" * 9_000)
-        server.turns()
+        server.run_iterations()
         (connection,) = server.loop.connections.values()
-        assert connection.unfinished() > 9_000
+        assert connection.buffered_bytes() > 9_000
         connection.unsent = connection.output = b"never to be written"
         server.loop.close(connection, "peer is not reading")
-        assert (connection.unfinished(), connection.unsent, connection.output) == (0, b"", b"")
+        assert (connection.buffered_bytes(), connection.unsent, connection.output) == (0, b"", b"")
         assert phone.recv(99) == b"", "nothing overtakes what waits"
         server.loop.timers.fire_due(server.loop.now + 21)
         assert server.loop.timers.next_deadline() is None
@@ -679,21 +692,21 @@ def test_messages_go_to_the_worker_that_owns_the_call_and_wake_it() -> None:
     """This includes retransmissions, unsent requests and connections in very high slots."""
     with harness(workers=2) as server:
         owner, numbers = server.workers.delivery.shards.owner, range(99)
-        call = next(n for n in numbers if owner(call_id_hash(REQUEST % (n, n))) == 1)
+        call = next(n for n in numbers if owner(datagram_call_id_hash(REQUEST % (n, n))) == 1)
         server.loop.slots.extend([None] * 70_000)
         with server.call() as phone:
             assert server.workers.inbox.announce_sleep()
             phone.sendall(REQUEST % (1, call))
-            server.turns(2)
+            server.run_iterations(2)
             assert os.eventfd_read(server.workers.eventfd) == 1
             server.loop.timers.fire_due(server.loop.now + 0.6)
             (source, first), (_, second), *_ = server.workers.messages
             assert first == second == REQUEST % (1, call)
-            server.send(again(source), REQUEST % (2, call))
-            server.turns(1)
+            server.send(from_ring(source), REQUEST % (2, call))
+            server.run_iterations(1)
             assert phone.recv(4096) == REQUEST % (2, call)
             server.mailbox.put(source.flow.to_bytes(8, "little"))
-            server.turns(1)
+            server.run_iterations(1)
             assert (phone.recv(9), server.flows.is_open(source.flow)) == (b"", False)
             assert server.workers.unsent == [REQUEST % (2, call)]
 
@@ -701,7 +714,7 @@ def test_messages_go_to_the_worker_that_owns_the_call_and_wake_it() -> None:
 def test_tick_returns_descriptors_that_it_does_not_own() -> None:
     with harness() as server:
         events = [select.EPOLLIN << 32 | fd for fd in (server.loop.wake_fd, 70_000)]
-        assert server.loop.tick(events) == [70_000]
+        assert server.loop.run_iteration(events) == [70_000]
 
 
 def test_silent_connections_yield_to_waiting_ones_oldest_first(monkeypatch) -> None:
@@ -713,40 +726,44 @@ def test_silent_connections_yield_to_waiting_ones_oldest_first(monkeypatch) -> N
         callers = [stack.enter_context(socket.create_connection(there)) for _ in range(6)]
         ports, found = [each.getsockname()[1] for each in callers], []
         for turn in range(4):
-            server.turns(3)
+            server.run_iterations(3)
             assert server.events == [], "who waits does not wake it"
             found.append([ports.index(c.source.port) for c in server.loop.connections.values()])
             if turn == 1:
                 callers[0].sendall(b"PROXY UNKNOWN\r\n")
-                server.turns(2)
+                server.run_iterations(2)
             clock[0] += 0.06
         assert found == [[0, 1], [0, 1, 2, 3], [0, 2, 3, 4, 5], [0, 4, 5]]
 
 
 def test_connection_is_kept_while_any_tracked_call_is_ringing() -> None:
-    connection = Connection(Owner(), -1, 0, address_of(b"127.0.0.1", 1), False, 0.0)
+    connection = StreamConnection(
+        ConnectionOwner(), -1, 0, parse_address(b"127.0.0.1", 1), False, 0.0
+    )
     for branch, until in ((b"a", 5.0), (b"a", 9.0), *((b"%d" % n, 7.0) for n in range(1_023))):
-        connection.note_ringing(branch, until)
-    connection.note_ringing(b"one too many", 99.0)
-    assert [connection.rings(now) for now in (8.0, 9.0)] == [True, False]
+        connection.track_ringing(branch, until)
+    connection.track_ringing(b"one too many", 99.0)
+    assert [connection.has_ringing_call(now) for now in (8.0, 9.0)] == [True, False]
 
 
 def test_request_for_a_removed_listener_is_returned_unsent() -> None:
     """A reload has removed the listener."""
     with harness() as server, socket.create_server(("127.0.0.1", 0)) as trunk:
-        to = address_by(address_of(b"127.0.0.1", trunk.getsockname()[1]), TCP)
-        server.mailbox.inbox.push(STREAM_LISTENERS + 5, to.sockaddr, 0, REQUEST % (1, 1))
-        server.turns()
+        to = address_with_transport(parse_address(b"127.0.0.1", trunk.getsockname()[1]), TCP)
+        server.mailbox.inbox.push(FIRST_STREAM_LISTENER + 5, to.sockaddr, 0, REQUEST % (1, 1))
+        server.run_iterations()
         assert server.workers.unsent == [REQUEST % (1, 1)]
 
 
 def test_request_is_returned_unsent_when_out_of_descriptors() -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with harness() as server:
-        server.send(address_by(address_of(b"127.0.0.1", server.port), TCP), REQUEST % (1, 1))
+        server.send(
+            address_with_transport(parse_address(b"127.0.0.1", server.port), TCP), REQUEST % (1, 1)
+        )
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
         try:
-            server.loop.tick([])
+            server.loop.run_iteration([])
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
         assert server.workers.unsent == [REQUEST % (1, 1)]

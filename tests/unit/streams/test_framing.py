@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from proxy.errors import BadMessage
 from proxy.limits.bounds import DATAGRAM_BYTES
 from proxy.sip.message import parse
-from proxy.sip.scanner import call_id_hash
+from proxy.sip.scanner import datagram_call_id_hash
 from proxy.streams.framing import PING, Framer
-from proxy.streams.header_scan import head_of, pair_of, with_length
+from proxy.streams.header_scan import ensure_content_length, scan_branch_and_method, scan_headers
 from tests.torture.test_torture import CASES
 
 HEAD = (
@@ -28,7 +28,7 @@ MESSAGE = HEAD + b"Content-Length: 5\r\n\r\nhello"
 def framed(*pieces: bytes) -> list[bytes]:
     framer = Framer()
     found = [each for piece in pieces for each in framer.feed(piece)]
-    assert framer.fault is None
+    assert framer.error is None
     return found
 
 
@@ -81,9 +81,9 @@ def test_message_is_delivered_as_soon_as_it_is_complete(whole):
 def test_crlf_around_a_message_is_not_a_ping():
     framer = Framer()
     assert framer.feed(b"\r\n") == []
-    assert framer.whole(MESSAGE, 0) is MESSAGE
+    assert framer.complete_message_at(MESSAGE, 0) is MESSAGE
     assert framer.feed(b"\r\n") == []
-    assert framer.whole(b"\r\n" + MESSAGE, 0) is None, "the second is one"
+    assert framer.complete_message_at(b"\r\n" + MESSAGE, 0) is None, "the second is one"
     assert framer.feed(b"\r\n" + PING) == [PING, PING]
 
 
@@ -91,7 +91,7 @@ def test_message_inside_a_body_is_not_framed_separately():
     """This occurs in a NOTIFY about a transfer, or in a spoofing attempt."""
     framer, head = Framer(), HEAD + b"Content-Length: %d\r\n\r\n" % len(MESSAGE)
     assert framer.feed(head) == []
-    assert framer.whole(MESSAGE, 0) is None
+    assert framer.complete_message_at(MESSAGE, 0) is None
     assert framer.feed(MESSAGE) == [head + MESSAGE]
 
 
@@ -114,9 +114,9 @@ def test_message_inside_a_body_is_not_framed_separately():
 def test_nothing_is_read_after_a_length_that_cannot_be_trusted(lines, status):
     framer = Framer()
     assert framer.feed(MESSAGE + HEAD + lines + b"\r\nhello" + MESSAGE) == [MESSAGE]
-    assert framer.fault is not None
-    assert (framer.fault.status, "missing" in framer.fault.reason) == (status, not lines)
-    assert (framer.feed(MESSAGE), framer.whole(MESSAGE, 0)) == ([], None)
+    assert framer.error is not None
+    assert (framer.error.status, "missing" in framer.error.reason) == (status, not lines)
+    assert (framer.feed(MESSAGE), framer.complete_message_at(MESSAGE, 0)) == ([], None)
 
 
 @pytest.mark.parametrize(
@@ -143,10 +143,14 @@ def test_message_size_limit_equals_the_datagram_limit():
         HEAD + b"l: %d\r\n\r\n%b" % (size, bytes(size))
         for size in (DATAGRAM_BYTES - len(HEAD) - 12, DATAGRAM_BYTES - len(HEAD) - 11)
     )
-    assert Framer().whole(largest, 0) is largest
+    assert Framer().complete_message_at(largest, 0) is largest
     assert framed(largest + MESSAGE[:30], MESSAGE[30:]) == [largest, MESSAGE]
     framer = Framer()
-    assert (framer.whole(larger, 0), framer.feed(larger), framer.fault.status) == (None, [], 513)
+    assert (framer.complete_message_at(larger, 0), framer.feed(larger), framer.error.status) == (
+        None,
+        [],
+        513,
+    )
 
 
 def test_header_terminator_may_span_pieces():
@@ -160,7 +164,7 @@ def test_non_sip_data_ends_the_stream():
     for start in (b"\x16\x03\x01\x02\x00\x01", b"\x02\x01\x00\x00", b"\n\n", b"\r", b"\x1f"):
         framer = Framer()
         assert framer.feed(start + MESSAGE) == []
-        assert framer.fault.status == 400
+        assert framer.error.status == 400
 
 
 def test_time_and_memory_are_linear():
@@ -168,40 +172,40 @@ def test_time_and_memory_are_linear():
     began = time.thread_time()
     for _ in range(DATAGRAM_BYTES):
         framer.feed(b"a")
-    assert framer.unfinished == DATAGRAM_BYTES
+    assert framer.buffered_bytes == DATAGRAM_BYTES
     framer.feed(b"aa")
-    assert framer.fault is not None
-    assert framer.fault.status == 513
+    assert framer.error is not None
+    assert framer.error.status == 513
     assert time.thread_time() - began < 5  # each byte copied again would take minutes
 
 
 def pair(data: bytes) -> tuple[bytes, int]:
-    """Return branch and kind, asserting that `head_of` and `pair_of` agree."""
-    head = head_of(data)
-    found = data[head.branch : head.branch_end], head.kind
-    head = pair_of(data, True)
-    assert (data[head.branch : head.branch_end], head.kind) == found
+    """Return branch and kind, asserting that `scan_headers` and `scan_branch_and_method` agree."""
+    head = scan_headers(data)
+    found = data[head.branch_start : head.branch_end], head.method_kind
+    head = scan_branch_and_method(data, True)
+    assert (data[head.branch_start : head.branch_end], head.method_kind) == found
     return found
 
 
 @pytest.mark.parametrize("data", [data for _, data in STREAMED], ids=[name for name, _ in STREAMED])
 def test_call_id_hash_matches_that_of_the_datagram(data):
-    assert head_of(data).call == call_id_hash(data)
+    assert scan_headers(data).call_id_hash == datagram_call_id_hash(data)
     framer = Framer()
     whole = bytes(bytearray(data))
-    assert framer.whole(whole, 0) is whole
-    assert head_of(whole).call == call_id_hash(data)
+    assert framer.complete_message_at(whole, 0) is whole
+    assert scan_headers(whole).call_id_hash == datagram_call_id_hash(data)
     branch = pair(data)
-    second = framer.whole(data + data + data[:-9], len(data))
+    second = framer.complete_message_at(data + data + data[:-9], len(data))
     assert second == data
-    head = head_of(second)  # already scanned in the buffer
-    assert (second[head.branch : head.branch_end], head.kind, head.call) == (
+    head = scan_headers(second)  # already scanned in the buffer
+    assert (second[head.branch_start : head.branch_end], head.method_kind, head.call_id_hash) == (
         *branch,
-        call_id_hash(data),
+        datagram_call_id_hash(data),
     )
-    assert framer.whole(data + data[:-9], len(data)) is None
+    assert framer.complete_message_at(data + data[:-9], len(data)) is None
     framer.feed(MESSAGE[:-9])  # the scan of another message must not leak into this one
-    assert head_of(second).call == call_id_hash(data)
+    assert scan_headers(second).call_id_hash == datagram_call_id_hash(data)
     message = parse(data)
     if message.branch:
         assert pair(data)[0] == message.branch
@@ -220,11 +224,15 @@ def test_call_id_hash_matches_that_of_the_datagram(data):
 )
 def test_header_names_may_be_compact_or_have_space_before_the_colon(lines):
     data = b"OPTIONS sip:x SIP/2.0\r\n" + lines.replace(b"|", b"\r\n") + b"\r\n\r\n"
-    assert head_of(data).call == call_id_hash(MESSAGE[:22] + b"\r\nCall-ID: c1@x\r\n\r\n") != 0
+    assert (
+        scan_headers(data).call_id_hash
+        == datagram_call_id_hash(MESSAGE[:22] + b"\r\nCall-ID: c1@x\r\n\r\n")
+        != 0
+    )
     assert pair(data)[0] == b"z9hG4bKa"
-    assert with_length(data) is data
+    assert ensure_content_length(data) is data
     without = data.replace(lines[lines.rindex(b"|") + 1 :] + b"\r\n", b"") + b"hello world"
-    assert with_length(without).endswith(b"\r\nContent-Length: 11\r\n\r\nhello world")
+    assert ensure_content_length(without).endswith(b"\r\nContent-Length: 11\r\n\r\nhello world")
     assert pair(data.replace(b"z9hG4bKa", b"").replace(b"ranch", b""))[0] == b""
 
 
@@ -233,22 +241,22 @@ def test_header_names_may_be_compact_or_have_space_before_the_colon(lines):
 )
 def test_content_length_is_added_despite_a_lookalike_at_the_end(rest):
     """Otherwise the next hop closes a shared connection, or reads the body as a message."""
-    sent = with_length(parse(HEAD + rest).data)
+    sent = ensure_content_length(parse(HEAD + rest).data)
     assert framed(sent) == [sent]
     assert parse(sent).body == (HEAD + rest).partition(b"\r\n\r\n")[2]
 
 
 def test_no_scan_state_leaks_between_messages():
     framer, bare = Framer(), b"OPTIONS sip:x SIP/2.0\r\nl: 0\r\n\r\n"
-    first = framer.whole(MESSAGE, 0)
-    pair_of(bare, True)
-    assert head_of(first).call == call_id_hash(MESSAGE)
-    head = head_of(second := framer.whole(MESSAGE + bare, len(MESSAGE)))
-    assert (second, head.call, head.branch, head.branch_end) == (bare, 0, 0, 0)
+    first = framer.complete_message_at(MESSAGE, 0)
+    scan_branch_and_method(bare, True)
+    assert scan_headers(first).call_id_hash == datagram_call_id_hash(MESSAGE)
+    head = scan_headers(second := framer.complete_message_at(MESSAGE + bare, len(MESSAGE)))
+    assert (second, head.call_id_hash, head.branch_start, head.branch_end) == (bare, 0, 0, 0)
 
 
 def test_other_last_header_is_not_mistaken_for_content_length():
-    sent = with_length(HEAD + b"Content-Type: a/b\r\n\r\n")
+    sent = ensure_content_length(HEAD + b"Content-Type: a/b\r\n\r\n")
     assert sent.endswith(b"a/b\r\nContent-Length: 0\r\n\r\n")
 
 
@@ -272,7 +280,7 @@ def test_invite_cancel_and_ack_are_paired_separately():
     for name in (b"CSeq: ", b"cseq :", b"CSEQ:\r\n "):
         assert pair(cancel) == pair(answer.replace(b"CSeq: ", name))
     for before, message in ((invite, answer), (answer, ack)):
-        kind = head_of(Framer().whole(before + message, len(before))).kind
+        kind = scan_headers(Framer().complete_message_at(before + message, len(before))).method_kind
         assert kind == pair(message)[1], "whatever has come before it"
     first = answer.replace(b"CSeq: 1 CANCEL\r\n", b"").replace(b"Via", b"CSeq: 1 CANCEL\r\nVia")
     assert pair(first) == pair(cancel), "headers may stand in any order"

@@ -2,10 +2,10 @@
 
 import pytest
 
-from proxy.streams.proxy_protocol import SIGNATURE, NoProxy, read_header
+from proxy.streams.proxy_protocol import V2_SIGNATURE, ProxyHeaderError, parse_proxy_header
 
-V4 = SIGNATURE + b"\x21\x11\0\x0c" + bytes([192, 0, 2, 7, 10, 0, 0, 1]) + b"\x9c\x41\x13\xc4"
-V6 = SIGNATURE + b"\x21\x21\0\x27" + bytes.fromhex("20010db8" + "00" * 11 + "07") + bytes(16)
+V4 = V2_SIGNATURE + b"\x21\x11\0\x0c" + bytes([192, 0, 2, 7, 10, 0, 0, 1]) + b"\x9c\x41\x13\xc4"
+V6 = V2_SIGNATURE + b"\x21\x21\0\x27" + bytes.fromhex("20010db8" + "00" * 11 + "07") + bytes(16)
 V6 += b"\x9c\x41\x13\xc5\x04\0\0"  # followed by a TLV
 LONG = b"2001:0db8:0000:0000:0000:0000:0000:0007"
 
@@ -23,20 +23,20 @@ LONG = b"2001:0db8:0000:0000:0000:0000:0000:0007"
         (V4.replace(b"\0\x0c", b"\0\x0f") + b"\x04\0\0", b"192.0.2.7:40001"),
         (V6, b"[2001:db8::7]:40001"),
         (V6[:-3].replace(b"\0\x27", b"\0\x24"), b"[2001:db8::7]:40001"),
-        (SIGNATURE + b"\x20\0\0\0", None),
+        (V2_SIGNATURE + b"\x20\0\0\0", None),
         (V4.replace(b"\x21", b"\x20"), None),  # a LOCAL health check; the addresses are ignored
-        (SIGNATURE + b"\x21\x31\x0f\xf0" + bytes(4_080), None),  # a Unix socket, with TLVs
+        (V2_SIGNATURE + b"\x21\x31\x0f\xf0" + bytes(4_080), None),  # a Unix socket, with TLVs
         (V4.replace(b"\x21\x11", b"\x21\x12"), None),  # datagram transport
-        (SIGNATURE + b"\x21\x11\0\x0b" + bytes(11), None),  # too short for its address family
-        (SIGNATURE + b"\x21\x21\0\x23" + bytes(35), None),
+        (V2_SIGNATURE + b"\x21\x11\0\x0b" + bytes(11), None),  # too short for its address family
+        (V2_SIGNATURE + b"\x21\x21\0\x23" + bytes(35), None),
     ],
 )
 def test_header_is_parsed_once_complete(header, named):
     for end in range(min(len(header), 256)):
-        assert read_header(header[:end]) is None
-    found = read_header(header + b"OPTIONS sip:")
+        assert parse_proxy_header(header[:end]) is None
+    found = parse_proxy_header(header + b"OPTIONS sip:")
     assert found is not None
-    assert found == read_header(header), "whoever is behind it may say nothing at first"
+    assert found == parse_proxy_header(header), "whoever is behind it may say nothing at first"
     size, source = found
     assert size == len(header)
     assert (source.hostport if source else None) == named
@@ -55,12 +55,12 @@ def test_header_is_parsed_once_complete(header, named):
         b"PROXY TCP4 192.0.2.7 10.0.0.1 +4 5060\r\n",
         b"PROXY " + b"x" * 101,
         b"PROXY UNKNOWN " + b"x" * 92 + b"\r\n",
-        SIGNATURE + b"\x11\x11\0\x0c" + bytes(12),
-        SIGNATURE + b"\x31\x11\0\x0c" + bytes(12),
-        SIGNATURE + b"\x22\x11\0\x0c" + bytes(12),
-        SIGNATURE + b"\x21\x11\xff\xff",
+        V2_SIGNATURE + b"\x11\x11\0\x0c" + bytes(12),
+        V2_SIGNATURE + b"\x31\x11\0\x0c" + bytes(12),
+        V2_SIGNATURE + b"\x22\x11\0\x0c" + bytes(12),
+        V2_SIGNATURE + b"\x21\x11\xff\xff",
     ],
 )
 def test_invalid_header_is_rejected(data):
-    with pytest.raises(NoProxy):
-        read_header(data)
+    with pytest.raises(ProxyHeaderError):
+        parse_proxy_header(data)

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from proxy.streams.header_scan import head_of, pair_of
-from proxy.streams.retransmission import LAST_S, Repetition
+from proxy.streams.header_scan import scan_branch_and_method, scan_headers
+from proxy.streams.retransmission import GIVE_UP_AFTER_S, StreamRetransmitter
 from proxy.transaction.timers import Timers
 
 
@@ -26,15 +26,15 @@ def answer(request: bytes) -> bytes:
 INVITE, REGISTER, BYE = request("INVITE", 1), request("REGISTER", 2), request("BYE", 3)
 
 
-def hold(held: Repetition, way: Any, data: bytes, now: float) -> None:
-    held.hold(way, head_of(data), data, now)
+def hold(held: StreamRetransmitter, way: Any, data: bytes, now: float) -> None:
+    held.track_request(way, scan_headers(data), data, now)
 
 
-def answered(held: Repetition, way: Any, data: bytes) -> None:
-    held.answered(way, head_of(answer(data)), answer(data))
+def answered(held: StreamRetransmitter, way: Any, data: bytes) -> None:
+    held.on_response(way, scan_headers(answer(data)), answer(data))
 
 
-def repeating(most: int = 1_000) -> tuple[Timers, list[tuple[Any, bytes]], Repetition]:
+def repeating(most: int = 1_000) -> tuple[Timers, list[tuple[Any, bytes]], StreamRetransmitter]:
     timers = Timers()
     said: list[tuple[Any, bytes]] = []
 
@@ -42,7 +42,7 @@ def repeating(most: int = 1_000) -> tuple[Timers, list[tuple[Any, bytes]], Repet
         said.append((way, data))
         return way != "closed"
 
-    return timers, said, Repetition(timers, most, say)
+    return timers, said, StreamRetransmitter(timers, most, say)
 
 
 def test_request_is_retransmitted_until_it_gets_a_response():
@@ -56,12 +56,12 @@ def test_request_is_retransmitted_until_it_gets_a_response():
     answered(held, "other", INVITE)  # a response on another connection
     answered(held, "phone", request("CANCEL", 1))  # a response to another method
     assert held.count == 2
-    assert [held.has(way) for way in ("phone", "other", "third")] == [True, True, False]
+    assert [held.has_pending(way) for way in ("phone", "other", "third")] == [True, True, False]
     answered(held, "phone", INVITE)
-    assert not held.has("phone")
+    assert not held.has_pending("phone")
     timers.fire_due(102.0)
     assert said[2:] == [("other", REGISTER)]
-    assert held.repeated == 3
+    assert held.retransmission_count == 3
 
 
 @pytest.mark.parametrize(("way", "times"), [("phone", 10), ("closed", 1)])
@@ -71,14 +71,14 @@ def test_retransmission_stops_on_timeout_or_closed_connection(way, times):
     for tenth in range(500):
         timers.fire_due(tenth / 10)
     assert len(said) == times
-    assert (held.waiting, held.count, len(timers)) == (0, 0, 0)
+    assert (held.pending_bytes, held.count, len(timers)) == (0, 0, 0)
 
 
 def test_memory_for_pending_requests_is_limited():
     timers, said, held = repeating(len(INVITE))
     hold(held, "phone", BYE, 0.0)
     hold(held, "phone", INVITE, 0.0)
-    assert (held.waiting, held.count) == (len(BYE), 1)
+    assert (held.pending_bytes, held.count) == (len(BYE), 1)
     answered(held, "phone", BYE)
     hold(held, "phone", INVITE, 0.0)
     timers.fire_due(0.6)
@@ -89,21 +89,21 @@ def test_duplicate_request_is_stored_once():
     timers, said, held = repeating()
     hold(held, "phone", request("CANCEL", 3), 0.0)
     hold(held, "phone", BYE, 0.0)
-    assert held.cancels == 1, "so that an answer to it is not taken for another's"
+    assert held.cancel_count == 1, "so that an answer to it is not taken for another's"
     answered(held, "phone", request("CANCEL", 3))
-    assert (held.cancels, held.count) == (0, 1)
+    assert (held.cancel_count, held.count) == (0, 1)
     hold(held, "phone", BYE, 0.3)
     timers.fire_due(0.6)
     hold(held, "phone, come back", BYE, 0.7)
     timers.fire_due(1.3)
     assert said == [("phone", BYE), ("phone, come back", BYE)]
-    assert (held.count, held.has("phone")) == (1, False)
+    assert (held.count, held.has_pending("phone")) == (1, False)
 
 
 def test_response_is_matched_by_branch_alone_unless_a_cancel_is_pending():
     _, _, held = repeating()
     hold(held, "phone", BYE, 0.0)
-    held.answered("phone", pair_of(answer(BYE), False), answer(BYE))
+    held.on_response("phone", scan_branch_and_method(answer(BYE), False), answer(BYE))
     assert held.count == 0
 
 
@@ -128,17 +128,19 @@ def test_ten_thousand_requests_are_matched_to_their_responses():
         for at, each in enumerate(requests):
             if at % 3:
                 answered(held, ways[at % 3], each)
-        assert sorted(held.end("a")) == sorted(requests[::3])
+        assert sorted(held.drop_connection("a")) == sorted(requests[::3])
         timers.fire_due(1.0)
-    assert (held.waiting, said) == (0, [])
+    assert (held.pending_bytes, said) == (0, [])
 
 
 def test_request_stored_without_retransmission_expires():
     timers, said = Timers(), []
-    held = Repetition(timers, 1_000, lambda *what: bool(said.append(what)), LAST_S)
+    held = StreamRetransmitter(
+        timers, 1_000, lambda *what: bool(said.append(what)), GIVE_UP_AFTER_S
+    )
     hold(held, "phone", BYE, 0.0)
     hold(held, "other", INVITE, 1.0)
-    timers.fire_due(LAST_S - 0.1)
-    assert (held.end("other"), held.count) == ([INVITE], 1)
+    timers.fire_due(GIVE_UP_AFTER_S - 0.1)
+    assert (held.drop_connection("other"), held.count) == ([INVITE], 1)
     timers.fire_due(40.0)
     assert (held.count, said) == (0, [])

@@ -16,7 +16,7 @@ import pytest
 
 from tests.unit.streams.pki import KINDS, certificate
 from tests.unit.workers.conftest import tokyo  # noqa: F401 - a fixture
-from workers.settings.certificates import DAY_S, CertificateError, Certificates, shake_hands
+from workers.settings.certificates import DAY_S, CertificateError, TlsContexts, handshake_in_memory
 from workers.settings.streams import StreamSettings, TlsSettings
 
 
@@ -47,8 +47,8 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def load(certificate: Path, key: Path | None) -> Certificates:
-    return Certificates(TlsSettings(certificate=certificate, key=key))
+def load(certificate: Path, key: Path | None) -> TlsContexts:
+    return TlsContexts(TlsSettings(certificate=certificate, key=key))
 
 
 def der(path: Path) -> bytes:
@@ -71,7 +71,7 @@ def test_certificate_encodings_are_accepted(pki: Path, tmp_path: Path) -> None:
     ):
         (tmp_path / "some.crt").write_bytes(data)
         found = load(tmp_path / "some.crt", pki / "leaf.key")
-        assert found.facts[0].names == ("sip.test",)
+        assert found.infos[0].names == ("sip.test",)
         assert found.pairs[0].chain == (der(pki / "leaf.crt"),)
 
 
@@ -98,7 +98,7 @@ def test_concatenated_bundle_is_accepted_in_any_order(
     parts = [(pki / f"{name}.crt").read_text().strip() for name in order.split()]
     (tmp_path / "all.pem").write_text("".join(parts) + (pki / "leaf.key").read_text().strip())
     pair = {"certificate": tmp_path / "all.pem"}
-    made = Certificates(TlsSettings.model_validate({**pair, "more": [pair]}))
+    made = TlsContexts(TlsSettings.model_validate({**pair, "more": [pair]}))
     chain = tuple(der(pki / f"{name}.crt") for name in ("leaf", "middle", "root", "stray"))
     assert [each.chain for each in made.pairs] == [chain, chain]
 
@@ -116,12 +116,12 @@ def test_certificate_without_san_uses_its_common_name(
         {"certificate": each, "key": pki / "leaf.key"}
         for each in (tmp_path / "some.crt", pki / "leaf.crt")
     ]
-    found = Certificates(TlsSettings.model_validate({**pairs[0], "more": pairs[1:]}))
+    found = TlsContexts(TlsSettings.model_validate({**pairs[0], "more": pairs[1:]}))
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
-    assert found.facts[0].names == names
-    assert shake_hands(found.server, client).getpeercert(True) == der(tmp_path / "some.crt")
-    assert found.servers == [found.server, found.by_name["sip.test"]]
+    assert found.infos[0].names == names
+    assert handshake_in_memory(found.server, client).getpeercert(True) == der(tmp_path / "some.crt")
+    assert found.server_contexts == [found.server, found.by_name["sip.test"]]
 
 
 def test_sni_matches_every_san_and_prefers_exact_names_to_wildcards(
@@ -130,13 +130,13 @@ def test_sni_matches_every_san_and_prefers_exact_names_to_wildcards(
     wide = certificate(tmp_path, "a.example", more=",DNS:b.example,DNS:*.test")
     files = [(pki / "root.crt", pki / "root.key"), wide, (pki / "leaf.crt", pki / "leaf.key")]
     first, *more = ({"certificate": made, "key": key} for made, key in files)
-    found = Certificates(TlsSettings.model_validate({**first, "more": [first, *more]}))
+    found = TlsContexts(TlsSettings.model_validate({**first, "more": [first, *more]}))
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
     for name, place in (("b.example", 1), ("b.test", 1), ("sip.test", 2), ("a.b.test", 0)):
         there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
         phone = client.wrap_bio(back, there, server_hostname=name)
-        for end in (phone, found.servers[0].wrap_bio(there, back, server_side=True), phone):
+        for end in (phone, found.server_contexts[0].wrap_bio(there, back, server_side=True), phone):
             with suppress(ssl.SSLWantReadError):
                 end.do_handshake()
         assert phone.getpeercert(True) == der(files[place][0]), name
@@ -149,20 +149,21 @@ def test_client_uses_the_first_certificate_and_the_configured_ciphers(pki: Path)
         for name in ("root", "leaf")
     )
     given = {"more": [more], "client_ca": pki / "root.crt", "verify_servers": False}
-    made = Certificates(TlsSettings.model_validate({**first, **given, "ciphers": cipher}))
-    for context in (*made.servers, made.client):
+    made = TlsContexts(TlsSettings.model_validate({**first, **given, "ciphers": cipher}))
+    for context in (*made.server_contexts, made.client):
         older = [each["name"] for each in context.get_ciphers() if each["protocol"] != "TLSv1.3"]
         assert older == [cipher]
     made.client.maximum_version = ssl.TLSVersion.TLSv1_2  # with TLS 1.2 the client sees a rejection
-    shake_hands(made.servers[0], made.client)  # the other certificate is not trusted
+    # the other certificate is not trusted
+    handshake_in_memory(made.server_contexts[0], made.client)
 
 
 def test_1024_bit_key_is_accepted_if_the_ciphers_allow_it(tmp_path: Path) -> None:
     both = tmp_path / "both.pem"
     made = ("-newkey", "rsa:1024", "-nodes", "-subj", "/CN=old.test", "-keyout", "-")
     both.write_bytes(openssl("req", "-x509", *made))
-    found = Certificates(TlsSettings(certificate=both, ciphers="DEFAULT:@SECLEVEL=0"))
-    assert found.facts[0].names == ("old.test",)
+    found = TlsContexts(TlsSettings(certificate=both, ciphers="DEFAULT:@SECLEVEL=0"))
+    assert found.infos[0].names == ("old.test",)
 
 
 def test_wrong_file_contents_are_explained(pki: Path, tmp_path: Path) -> None:
@@ -219,24 +220,24 @@ def test_ca_files_are_accepted_in_any_encoding(pki: Path, tmp_path: Path) -> Non
         client_ca=tmp_path / "ca",
         server_ca=tmp_path / "ca",
     )
-    made = Certificates(settings)
+    made = TlsContexts(settings)
     assert made.server is not None
     for context in (made.server, made.client):
         assert {*context.get_ca_certs(True)} == {*map(der, trusted)}
     with pytest.raises(
         CertificateError, match='ciphers "GOOD" matches no cipher that OpenSSL supports'
     ):
-        Certificates(settings.model_copy(update={"ciphers": "GOOD"}))
+        TlsContexts(settings.model_copy(update={"ciphers": "GOOD"}))
     lines = (pki / "root.crt").read_text().splitlines()
     for kept, other in product(
         (lines[:2] + lines[3:], lines[:1] + lines[-1:]), ("server", "client")
     ):
         (tmp_path / "ca").write_text("\n".join(kept))
         with pytest.raises(CertificateError, match="ca has a corrupt CERTIFICATE"):
-            Certificates(settings.model_copy(update={f"{other}_ca": None}))
+            TlsContexts(settings.model_copy(update={f"{other}_ca": None}))
     (tmp_path / "ca").write_bytes(b"nobody")
     with pytest.raises(CertificateError, match="is not a PEM certificate"):
-        Certificates(settings)
+        TlsContexts(settings)
 
 
 @pytest.mark.usefixtures("tokyo")
@@ -245,14 +246,17 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
     again = openssl("x509", "-in", pki / "leaf.crt", "-signkey", pki / "leaf.key", "-days", "0")
     (tmp_path / "old.crt").write_bytes(again)
     old = load(tmp_path / "old.crt", pki / "leaf.key")
-    assert [" expired on " in each for each in old.remarks(time.time())] == [True]
+    assert [" expired on " in each for each in old.validity_warnings(time.time())] == [True]
     found = load(pki / "leaf.crt", pki / "leaf.key")
     more = [{"certificate": tmp_path / "old.crt", "key": pki / "leaf.key"}]
     both = {**more[0], "certificate": pki / "leaf.crt", "more": more}
-    two = Certificates(TlsSettings.model_validate(both))
-    assert (two.days_left, [*two.remarks(time.time())]) == (0, [*old.remarks(time.time())])
+    two = TlsContexts(TlsSettings.model_validate(both))
+    assert (two.days_left, [*two.validity_warnings(time.time())]) == (
+        0,
+        [*old.validity_warnings(time.time())],
+    )
     begins = 1_800_040_000  # 15 January 2027, in Tokyo the 16th
-    found.facts[0] = replace(found.facts[0], begins_at=begins, ends_at=begins + 30 * DAY_S)
+    found.infos[0] = replace(found.infos[0], not_before=begins, not_after=begins + 30 * DAY_S)
     for after, said in (
         (-1, ["is not valid before 2027-01-15: clients reject it until then"]),
         (0, []),
@@ -260,7 +264,9 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
         (16 * DAY_S + 1, ["expires on 2027-02-14"]),
         (30 * DAY_S, ["expired on 2027-02-14: clients reject it"]),
     ):
-        assert [*found.remarks(begins + after)] == [f"{pki}/leaf.crt {each}" for each in said]
+        assert [*found.validity_warnings(begins + after)] == [
+            f"{pki}/leaf.crt {each}" for each in said
+        ]
 
 
 @pytest.mark.parametrize(
@@ -290,7 +296,7 @@ def test_certificate_validity_period_is_reported(pki: Path, tmp_path: Path) -> N
 )
 def test_origins_are_normalized_as_browsers_send_them(written, sent):
     settings = StreamSettings(origins=[written])
-    assert (settings.origins, settings.mistakes) == ((sent,), [])
+    assert (settings.origins, settings.origin_errors) == ((sent,), [])
 
 
 @pytest.mark.parametrize(
@@ -306,7 +312,10 @@ def test_origins_are_normalized_as_browsers_send_them(written, sent):
 def test_origin_that_can_never_match_is_reported_by_check(origin, said):
     settings = StreamSettings(origins=[origin, "https://phone.example.com", origin])
     assert settings.origins[0] == origin
-    assert [f'origins: "{origin}" {said}' in each for each in settings.mistakes] == [True, True]
+    assert [f'origins: "{origin}" {said}' in each for each in settings.origin_errors] == [
+        True,
+        True,
+    ]
 
 
 @pytest.mark.parametrize(("files", "usual"), [(1_024, 100), (4_096, 3_096), (1 << 20, 100_000)])

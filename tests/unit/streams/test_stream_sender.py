@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import STREAM_LISTENERS, TCP, WS
+from proxy.constants import FIRST_STREAM_LISTENER, TCP, WS
 from proxy.shm import layout
-from proxy.shm.flows import NOBODY, OPEN, Flows, FlowTable
-from proxy.shm.history import Event, EventKind
-from proxy.sip.address import Address, address_by, address_of
+from proxy.shm.flows import NO_PROCESS, OPEN, FlowTable, FlowTables
+from proxy.shm.history import EventKind, HistoryEvent
+from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.transaction.layer import Outgoing
 from tests.scenarios.world import World
 from tests.shm.shm_family import spawn, wait
@@ -23,7 +23,7 @@ from tests.unit.workers.conftest import is_readable
 from tests.unit.workers.test_event_loop import Caller
 from tests.unit.workers.test_logs import log
 from workers.runtime.mailbox import Mailbox
-from workers.udp.stream_sender import StreamSender, request_unsent
+from workers.udp.stream_sender import StreamSender, on_request_unsent
 
 HEADERS = (
     b"Via: SIP/2.0/TCP phone.test:5070;branch=z9hG4bK1;rport=40001;received=192.0.2.9\r\n"
@@ -39,31 +39,31 @@ class Sending:
 
     def __init__(self, transport: int) -> None:
         self.flows = FlowTable.create(0, 7)
-        self.flows.begin()
+        self.flows.reset()
         self.mailbox = Mailbox.open(1 << 16)
-        streams: Any = SimpleNamespace(flows=Flows([self.flows]), mailboxes=[self.mailbox])
+        streams: Any = SimpleNamespace(flows=FlowTables([self.flows]), mailboxes=[self.mailbox])
         self.sender = StreamSender(streams)
-        phone = address_of(b"192.0.2.9", 40_001)
-        flow = self.flows.open(0, STREAM_LISTENERS, transport, False, 0, phone.sockaddr)
-        self.address = address_by(phone, transport, flow)
+        phone = parse_address(b"192.0.2.9", 40_001)
+        flow = self.flows.open(0, FIRST_STREAM_LISTENER, transport, False, 0, phone.sockaddr)
+        self.address = address_with_transport(phone, transport, flow)
 
     def goes_to(self, data: bytes) -> Address | None:
         failed: list[Outgoing] = []
-        self.sender.take([(data, self.address, STREAM_LISTENERS, None)], failed)
-        self.sender.finish(failed)
+        self.sender.send_requests([(data, self.address, FIRST_STREAM_LISTENER, None)], failed)
+        self.sender.send_responses(failed)
         if failed:
             return None
-        ((listener, sockaddr, _, sent),) = self.mailbox.inbox.pop(10)
-        assert (listener, sent) == (STREAM_LISTENERS, data)
+        ((listener, sockaddr, _, sent),) = self.mailbox.inbox.pop_batch(10)
+        assert (listener, sent) == (FIRST_STREAM_LISTENER, data)
         return Address.from_sockaddr(sockaddr)
 
 
 def test_routing_of_requests_and_responses_after_a_connection_closed() -> None:
     """WebSocket clients cannot be connected to; others are reached at their Via port."""
-    called = address_by(address_of(b"192.0.2.9", 5070), TCP)
+    called = address_with_transport(parse_address(b"192.0.2.9", 5070), TCP)
     for transport, elsewhere in ((TCP, called), (WS, None)):
         sending, found = Sending(transport), []
-        for end in (lambda _: None, sending.flows.end, sending.flows.close):
+        for end in (lambda _: None, sending.flows.mark_half_closed, sending.flows.close):
             end(0)
             found.append((sending.goes_to(REQUEST), sending.goes_to(RESPONSE)))
         there = sending.address
@@ -72,58 +72,69 @@ def test_routing_of_requests_and_responses_after_a_connection_closed() -> None:
 
 def test_requests_are_queued_before_responses() -> None:
     sending = Sending(TCP)
-    both = [(data, sending.address, STREAM_LISTENERS, None) for data in (RESPONSE, REQUEST)]
-    assert sending.sender.take(both * 2, []) == []
-    sending.sender.finish([])
-    assert [data for *_, data in sending.mailbox.inbox.pop(10)] == [REQUEST] * 2 + [RESPONSE] * 2
+    both = [(data, sending.address, FIRST_STREAM_LISTENER, None) for data in (RESPONSE, REQUEST)]
+    assert sending.sender.send_requests(both * 2, []) == []
+    sending.sender.send_responses([])
+    assert [data for *_, data in sending.mailbox.inbox.pop_batch(10)] == [REQUEST] * 2 + [
+        RESPONSE
+    ] * 2
 
 
 def test_datagrams_are_returned_to_the_caller() -> None:
-    sending, phone = Sending(TCP), address_of(b"192.0.2.9", 5060)
+    sending, phone = Sending(TCP), parse_address(b"192.0.2.9", 5060)
     datagram = (REQUEST, phone, 0, None)
-    assert sending.sender.take([datagram, (REQUEST, sending.address, 0, None)], []) == [datagram]
+    assert sending.sender.send_requests([datagram, (REQUEST, sending.address, 0, None)], []) == [
+        datagram
+    ]
 
 
 def test_outgoing_connection_uses_a_running_streams_process() -> None:
     """While none is running, the request cannot be sent."""
     sending = Sending(TCP)
-    sending.flows.enter(NOBODY)
-    sending.address = address_by(address_of(b"192.0.2.77", 5060), TCP)
+    sending.flows.set_state(NO_PROCESS)
+    sending.address = address_with_transport(parse_address(b"192.0.2.77", 5060), TCP)
     assert sending.goes_to(REQUEST) is None
-    sending.flows.enter(OPEN)
+    sending.flows.set_state(OPEN)
     sending.sender.flows.tables.append(FlowTable.create(1, 7))
     for port in range(5060, 5070):
-        sending.address = address_by(address_of(b"192.0.2.77", port), TCP)
+        sending.address = address_with_transport(parse_address(b"192.0.2.77", port), TCP)
         assert sending.goes_to(REQUEST) == sending.address
-    sending.sender.flows.tables[1].begin()
+    sending.sender.flows.tables[1].reset()
     mailboxes = [sending.mailbox, Mailbox.open(1 << 16)]
     streams: Any = SimpleNamespace(flows=sending.sender.flows, mailboxes=mailboxes)
-    called = [address_by(address_of(b"192.0.2.77", port), TCP) for port in range(5060, 5160)]
+    called = [
+        address_with_transport(parse_address(b"192.0.2.77", port), TCP)
+        for port in range(5060, 5160)
+    ]
     sender, asleep = StreamSender(streams), [each.inbox.announce_sleep() for each in mailboxes]
-    sender.take([(REQUEST, each, STREAM_LISTENERS, None) for each in called], [])
-    assert not any(each.inbox.empty for each in mailboxes), "two share the work"
-    sender.finish([])
+    sender.send_requests([(REQUEST, each, FIRST_STREAM_LISTENER, None) for each in called], [])
+    assert not any(each.inbox.is_empty for each in mailboxes), "two share the work"
+    sender.send_responses([])
     assert [is_readable(each.eventfd) for each in mailboxes] == asleep == [True, True]
 
 
 def test_response_uses_another_streams_process_if_its_own_is_gone() -> None:
     sending, gone = Sending(TCP), FlowTable.create(1, 7)
     sending.sender.flows.tables.append(gone)
-    flow = gone.open(0, STREAM_LISTENERS, TCP, False, 0, address_of(b"192.0.2.9", 1).sockaddr)
-    sending.address = address_by(sending.address, TCP, flow)
+    flow = gone.open(
+        0, FIRST_STREAM_LISTENER, TCP, False, 0, parse_address(b"192.0.2.9", 1).sockaddr
+    )
+    sending.address = address_with_transport(sending.address, TCP, flow)
     gone.close(0)
-    assert sending.goes_to(RESPONSE) == address_by(address_of(b"192.0.2.9", 5070), TCP)
+    assert sending.goes_to(RESPONSE) == address_with_transport(
+        parse_address(b"192.0.2.9", 5070), TCP
+    )
 
 
 def test_full_ring_fails_the_send_and_a_sleeping_process_is_woken() -> None:
     sending, failed = Sending(TCP), []
     assert sending.mailbox.inbox.announce_sleep()
     large = REQUEST.ljust(20_000, b"x")
-    entries = [(large, sending.address, STREAM_LISTENERS, None)] * 9
-    sending.sender.take(entries, failed)
-    sending.sender.finish(failed)
+    entries = [(large, sending.address, FIRST_STREAM_LISTENER, None)] * 9
+    sending.sender.send_requests(entries, failed)
+    sending.sender.send_responses(failed)
     assert os.eventfd_read(sending.mailbox.eventfd) == 1
-    assert len(failed) + len(sending.mailbox.inbox.pop(9)) == 9
+    assert len(failed) + len(sending.mailbox.inbox.pop_batch(9)) == 9
     assert failed
 
 
@@ -138,17 +149,19 @@ def test_message_that_is_never_resent_waits_for_a_busy_ring(way: str, monkeypatc
     monkeypatch.setattr("proxy.shm.inbox.LONG_WAIT_NS", 30_000_000_000)
     sending, workers, history, lost = Sending(TCP), Workers(), log([]), []
     ring = sending.mailbox.inbox if way == "to a connection" else workers.inbox
-    history.keep_by(ring, lambda: lost.append(way))
+    history.set_event_inbox(ring, lambda: lost.append(way))
     held, holds = os.pipe()
     other = spawn(hold)
     os.read(held, 1)
     if way == "to a connection":
-        sending.sender.take([(REQUEST, sending.address, STREAM_LISTENERS, None)], lost)
+        sending.sender.send_requests(
+            [(REQUEST, sending.address, FIRST_STREAM_LISTENER, None)], lost
+        )
     elif way == "from a connection":
-        workers.delivery.pass_on(1, STREAM_LISTENERS, sending.address, 0, REQUEST)
+        workers.delivery.dispatch(1, FIRST_STREAM_LISTENER, sending.address, 0, REQUEST)
     else:
-        history.keep(Event(EventKind.REGISTERED, 1, b"alice@example.com"))
-    assert (wait(other), len(ring.pop(9)), lost) == (0, 1, [])
+        history.add_to_history(HistoryEvent(EventKind.REGISTERED, 1, b"alice@example.com"))
+    assert (wait(other), len(ring.pop_batch(9)), lost) == (0, 1, [])
     for fd in (held, holds, workers.eventfd):
         os.close(fd)
 
@@ -158,8 +171,10 @@ def test_unsent_request_fails_its_client_transaction(tmp_path: Path, method: str
     world, caller = World(tmp_path), Caller()
     request = REQUEST.replace(b"Content-Length", b"Max-Forwards: 70\r\nContent-Length")
     layer, request = world.worker.layer, request.replace(b"INVITE", method.encode())
-    layer.send_request(b"z9hG4bK1", method, request, address_of(b"192.0.2.9", 5060), 0, caller, 0)
-    request_unsent(world.worker, request.replace(b"z9hG4bK1", b"z9hG4bK2"))
+    layer.send_request(
+        b"z9hG4bK1", method, request, parse_address(b"192.0.2.9", 5060), 0, caller, 0
+    )
+    on_request_unsent(world.worker, request.replace(b"z9hG4bK1", b"z9hG4bK2"))
     assert caller.failures == 0
-    request_unsent(world.worker, request)
+    on_request_unsent(world.worker, request)
     assert caller.failures == 1

@@ -16,14 +16,14 @@ import pytest
 
 from proxy.constants import TLS, WSS
 from proxy.limits import counters
-from proxy.sip.address import address_by, address_of
-from tests.unit.streams.loop_harness import Harness, again, harness
+from proxy.sip.address import address_with_transport, parse_address
+from tests.unit.streams.loop_harness import Harness, from_ring, harness
 from tests.unit.streams.pki import certificate
 from tests.unit.streams.test_event_loop import ANSWER, REQUEST
-from workers.settings.certificates import CertificateError, Certificates
+from workers.settings.certificates import CertificateError, TlsContexts
 from workers.settings.streams import CertificatePair, TlsSettings
-from workers.streams.connection import Connection, Owner
-from workers.streams.handshake import Greeter
+from workers.streams.connection import ConnectionOwner, StreamConnection
+from workers.streams.handshake import Handshaker
 from workers.streams.tls import TlsLayer
 
 HERE = ("127.0.0.1", 0)
@@ -65,7 +65,7 @@ def meanwhile(server: Harness, act: Callable[[], Any]) -> Any:
     thread = threading.Thread(target=run)
     thread.start()
     while thread.is_alive():
-        server.turns(1)
+        server.run_iterations(1)
     return found[0]
 
 
@@ -77,11 +77,11 @@ def call(server: Harness, context: ssl.SSLContext, name: str | None = None) -> A
 def test_request_and_response_over_tls(settings: TlsSettings) -> None:
     with harness(transport=TLS, tls=settings) as server, call(server, client()) as phone:
         phone.sendall(REQUEST % (1, 1))
-        server.turns()
+        server.run_iterations()
         source = server.workers.messages[0][0]
         assert source.transport == TLS
-        server.send(again(source), ANSWER % (1, 1) + bytes(40_000))
-        server.turns()
+        server.send(from_ring(source), ANSWER % (1, 1) + bytes(40_000))
+        server.run_iterations()
         size, got = len(ANSWER % (1, 1)) + 40_000, b""
         while len(got) < size:
             got += meanwhile(server, lambda: phone.recv(65_536))
@@ -89,7 +89,7 @@ def test_request_and_response_over_tls(settings: TlsSettings) -> None:
         assert server.flows.is_open(source.flow)
         with socket.socket(fileno=os.dup(phone.fileno())) as below:
             below.sendall(b"\x17\x03\x03\0\x05hello")
-        server.turns()
+        server.run_iterations()
         assert not server.loop.connections, "somebody has written over it"
 
 
@@ -105,7 +105,7 @@ def test_rsa_only_clients_get_the_rsa_certificate(settings: TlsSettings, ciphers
 def test_minimum_tls_version_is_configurable(settings: TlsSettings) -> None:
     for name, version in (("1.2", ssl.TLSVersion.TLSv1_2), ("1.3", ssl.TLSVersion.TLSv1_3)):
         asked = settings.model_copy(update={"minimum_version": name})
-        made = Certificates(asked)
+        made = TlsContexts(asked)
         assert made.server.minimum_version == made.client.minimum_version == version
 
 
@@ -141,11 +141,11 @@ def test_a_renewed_certificate_leaves_connections_alone(tmp_path: Path) -> None:
     with harness(transport=TLS, tls=settings) as server, call(server, client()) as phone:
         old = phone.getpeercert(True)
         certificate(tmp_path, "sip.test", stem="now")
-        server.loop.greeter = Greeter(server.settings, Certificates(settings))
+        server.loop.handshaker = Handshaker(server.settings, TlsContexts(settings))
         with call(server, client()) as later:
             assert later.getpeercert(True) != old
         phone.sendall(REQUEST % (1, 1))
-        server.turns()
+        server.run_iterations()
         assert server.workers.messages[0][1] == REQUEST % (1, 1)
 
 
@@ -153,7 +153,7 @@ def test_non_tls_data_is_counted_and_closed(settings: TlsSettings) -> None:
     with harness(transport=TLS, tls=settings) as server, server.call() as phone:
         for piece, left in ((b"\x16\x03", 1), (REQUEST % (1, 1), 0)):
             phone.sendall(piece)
-            server.turns()
+            server.run_iterations()
             assert len(server.loop.connections) == server.loop.admission.handshakes == left
         assert server.counters.values[counters.STREAMS_GREETINGS_FAILED] == 1
         refused = call(server, client("aNULL:@SECLEVEL=0", ssl.TLSVersion.TLSv1_2))
@@ -168,82 +168,80 @@ def greeted(
     server, phone = TlsLayer(context, True), TlsLayer(theirs or client(), False)
     heard: bytes | None = b""
     for _ in range(2):
-        phone.shake_hands(heard)
-        server.shake_hands(phone.encrypted(b""))
-        heard = server.encrypted(b"")
+        phone.do_handshake(heard)
+        server.do_handshake(phone.encrypt(b""))
+        heard = server.encrypt(b"")
     return server, phone
 
 
 def test_handshake_output_is_buffered_until_sent(settings: TlsSettings) -> None:
     """More input may arrive before the socket accepts the output."""
-    context = Certificates(settings).server
+    context = TlsContexts(settings).server
     assert context is not None
     server, phone = TlsLayer(context, True), TlsLayer(client(), False)
-    phone.shake_hands(b"")
-    phone.shake_hands(b"")
-    hello = phone.encrypted(b"")
-    assert server.shake_hands(hello[:9]) is None
-    assert server.said == b""
-    assert server.shake_hands(hello[9:]) is None
-    assert server.said
+    phone.do_handshake(b"")
+    phone.do_handshake(b"")
+    hello = phone.encrypt(b"")
+    assert server.do_handshake(hello[:9]) is None
+    assert server.pending_output == b""
+    assert server.do_handshake(hello[9:]) is None
+    assert server.pending_output
 
 
 def test_post_handshake_output_is_written(settings: TlsSettings) -> None:
     """An example is the response to a post-handshake certificate request."""
-    context, theirs = Certificates(settings).servers[0], client()
+    context, theirs = TlsContexts(settings).server_contexts[0], client()
     context.verify_mode = ssl.CERT_OPTIONAL
     context.post_handshake_auth = theirs.post_handshake_auth = True
-    ours = Connection(Owner(), -1, 0, address_of(b"127.0.0.1", 1), True, 0.0)
+    ours = StreamConnection(ConnectionOwner(), -1, 0, parse_address(b"127.0.0.1", 1), True, 0.0)
     trunk, ours.tls = greeted(context, theirs)
-    trunk.object.verify_client_post_handshake()
-    assert ours.tls.decrypted(trunk.encrypted(b"who?")) == b"who?"
+    trunk.ssl_object.verify_client_post_handshake()
+    assert ours.tls.decrypt(trunk.encrypt(b"who?")) == b"who?"
     assert ours.has_output()
-    ours.queue(b"me")
-    assert trunk.decrypted(ours.taken()) == b"me"
+    ours.queue_message(b"me")
+    assert trunk.decrypt(ours.take_output()) == b"me"
 
 
 def test_records_are_decrypted_however_they_are_split(settings: TlsSettings) -> None:
-    certificates = Certificates(settings)
+    certificates = TlsContexts(settings)
     assert certificates.server is not None
     server, phone = greeted(certificates.server)
     pieces = [bytes([n]) * length for n, length in enumerate((1, 300, 16_384, 16_385, 50_000))]
     for size in (7, 1_400, 16_384, 100_000):
-        said = b"".join(map(phone.encrypted, pieces))
-        heard = [server.decrypted(said[at : at + size]) for at in range(0, len(said), size)]
+        said = b"".join(map(phone.encrypt, pieces))
+        heard = [server.decrypt(said[at : at + size]) for at in range(0, len(said), size)]
         assert b"".join(heard) == b"".join(pieces)
-    assert (
-        server.decrypted(phone.encrypted(b"two ") + phone.encrypted(b"records")) == b"two records"
-    )
-    said = phone.encrypted(b"first") + phone.encrypted(bytes(70_000))
+    assert server.decrypt(phone.encrypt(b"two ") + phone.encrypt(b"records")) == b"two records"
+    said = phone.encrypt(b"first") + phone.encrypt(bytes(70_000))
     end = 14 + int.from_bytes(said[12:14], "big")  # makes the middle piece look like a record
-    heard = [server.decrypted(each) for each in (said[:9], said[9:end])]
-    assert phone.decrypted(server.encrypted(b"meanwhile")) == b"meanwhile"
-    assert b"".join(heard) + server.decrypted(said[end:]) == b"first" + bytes(70_000)
+    heard = [server.decrypt(each) for each in (said[:9], said[9:end])]
+    assert phone.decrypt(server.encrypt(b"meanwhile")) == b"meanwhile"
+    assert b"".join(heard) + server.decrypt(said[end:]) == b"first" + bytes(70_000)
 
 
 def test_no_state_leaks_between_connections(settings: TlsSettings) -> None:
-    context = Certificates(settings).server
+    context = TlsContexts(settings).server
     one, other = greeted(context), greeted(context)
-    half = one[1].encrypted(b"one")
-    assert one[0].decrypted(half[:9]) == b""
-    assert other[0].decrypted(other[1].encrypted(b"other")) == b"other"
-    assert one[0].decrypted(half[9:]) == b"one"
-    damaged = bytearray(one[1].encrypted(b"one"))
+    half = one[1].encrypt(b"one")
+    assert one[0].decrypt(half[:9]) == b""
+    assert other[0].decrypt(other[1].encrypt(b"other")) == b"other"
+    assert one[0].decrypt(half[9:]) == b"one"
+    damaged = bytearray(one[1].encrypt(b"one"))
     damaged[-1] ^= 1
     with pytest.raises(ssl.SSLError):
-        one[0].decrypted(bytes(damaged) + damaged)
-    assert other[1].decrypted(other[0].encrypted(b"no alert")) == b"no alert"
+        one[0].decrypt(bytes(damaged) + damaged)
+    assert other[1].decrypt(other[0].encrypt(b"no alert")) == b"no alert"
     with pytest.raises(ssl.SSLError):
-        one[0].encrypted(b"after its end")
-    assert other[1].decrypted(other[0].encrypted(b"nor this")) == b"nor this"
+        one[0].encrypt(b"after its end")
+    assert other[1].decrypt(other[0].encrypt(b"nor this")) == b"nor this"
     with pytest.raises(ssl.SSLError):
-        TlsLayer(context, True).shake_hands(REQUEST % (1, 1))
-    assert other[0].decrypted(other[1].encrypted(b"other")) == b"other"
-    assert other[1].decrypted(other[0].encrypted(b"answer")) == b"answer"
+        TlsLayer(context, True).do_handshake(REQUEST % (1, 1))
+    assert other[0].decrypt(other[1].encrypt(b"other")) == b"other"
+    assert other[1].decrypt(other[0].encrypt(b"answer")) == b"answer"
     leaving = greeted(context)
-    said = leaving[1].encrypted(b"bye") + leaving[1].last_word()
-    assert (leaving[0].decrypted(said + b"and more"), leaving[0].has_ended) == (b"bye", True)
-    assert other[0].decrypted(other[1].encrypted(b"still")) == b"still"
+    said = leaving[1].encrypt(b"bye") + leaving[1].close_notify()
+    assert (leaving[0].decrypt(said + b"and more"), leaving[0].is_peer_closed) == (b"bye", True)
+    assert other[0].decrypt(other[1].encrypt(b"still")) == b"still"
 
 
 @pytest.mark.parametrize("proxies", [(), ("127.0.0.0/8",)])
@@ -262,7 +260,7 @@ def test_frame_sent_before_the_websocket_upgrade_completes_is_handled(
         call(server, client()) as browser,
     ):
         browser.sendall(greeting + frame)
-        server.turns(10)
+        server.run_iterations(10)
         assert [data for _, data in server.workers.messages] == [request]
         server.loop.close(*server.loop.connections.values(), "closed by an operator")
         assert [browser.recv(4096)[:4] for _ in range(2)] == [b"HTTP", b"\x88\x02\x03\xe9"]
@@ -273,7 +271,7 @@ def test_session_tickets_are_issued_only_for_rsa(settings: TlsSettings, folder: 
     path, key = certificate(folder, "old.test", "rsa", more=",DNS:third.test")
     _, other, third = settings.more
     for more, tickets in (((), 1), ((other,), 1), ((third,), 0)):
-        context = Certificates(TlsSettings(certificate=path, key=key, more=more)).server
+        context = TlsContexts(TlsSettings(certificate=path, key=key, more=more)).server
         assert context is not None
         assert context.num_tickets == tickets
 
@@ -284,14 +282,15 @@ def test_silent_connections_do_not_block_handshakes(settings: TlsSettings) -> No
         for _ in range(14):
             stack.enter_context(socket.create_connection(("127.0.0.1", server.port)))
         deadline = time.monotonic() + 30  # the kernel defers silent connections for a second
-        while len(server.loop.quiet) < 10 and time.monotonic() < deadline:
-            server.turns(1)
+        while len(server.loop.stalled_handshakes) < 10 and time.monotonic() < deadline:
+            server.run_iterations(1)
             assert server.loop.admission.handshakes <= 2
-        server.turns(20)
-        assert len(server.loop.quiet) == 10  # a tenth of the limit; the others are closed
+        server.run_iterations(20)
+        # a tenth of the limit; the others are closed
+        assert len(server.loop.stalled_handshakes) == 10
         with call(server, client()) as phone:
             phone.sendall(REQUEST % (1, 1))
-            server.turns()
+            server.run_iterations()
             assert server.workers.messages
 
 
@@ -302,34 +301,34 @@ def test_outgoing_tls_verifies_the_server_name(folder: Path) -> None:
         harness(transport=TLS, tls=settings) as trunk,
         harness(transport=TLS, tls=settings) as server,
     ):
-        address = address_of(b"127.0.0.1", trunk.port)
-        server.send(address_by(address, TLS, 0, b"trunk.test"), REQUEST % (1, 1))
-        server.send(address_by(address, TLS, 0, b"bank.test"), REQUEST % (2, 2))
+        address = parse_address(b"127.0.0.1", trunk.port)
+        server.send(address_with_transport(address, TLS, 0, b"trunk.test"), REQUEST % (1, 1))
+        server.send(address_with_transport(address, TLS, 0, b"bank.test"), REQUEST % (2, 2))
         for _ in range(10):
-            server.turns(1)
-            trunk.turns(1)
+            server.run_iterations(1)
+            trunk.run_iterations(1)
         ((caller, data),) = trunk.workers.messages
         assert (caller.name, data) == (b"trunk.test", REQUEST % (1, 1)), "we prove who we are"
         assert server.workers.unsent == [REQUEST % (2, 2)]
         assert [each["reason"] for _, each in server.log.warnings] == ["CERTIFICATE_VERIFY_FAILED"]
         # The Contact has an IP address, which no certificate covers.
-        server.send(address_by(address, TLS, 0, address.host), REQUEST % (3, 3))
-        server.send(address_by(address, TLS, 0, b"trunk.test"), REQUEST % (4, 4))
+        server.send(address_with_transport(address, TLS, 0, address.host), REQUEST % (3, 3))
+        server.send(address_with_transport(address, TLS, 0, b"trunk.test"), REQUEST % (4, 4))
         for _ in range(5):
-            server.turns(1)
-            trunk.turns(1)
+            server.run_iterations(1)
+            trunk.run_iterations(1)
         assert [data for _, data in trunk.workers.messages[1:]] == [
             REQUEST % (n, n) for n in (3, 4)
         ]
         assert len(trunk.loop.connections) == 1
-        trunk.send(again(trunk.workers.messages[0][0]), REQUEST % (5, 5))
-        trunk.turns(), server.turns()
+        trunk.send(from_ring(trunk.workers.messages[0][0]), REQUEST % (5, 5))
+        trunk.run_iterations(), server.run_iterations()
         ((source, data),) = server.workers.messages
         assert (data, source.name) == (REQUEST % (5, 5), b""), "it has not signed in"
         with call(server, client()) as guest:  # an unauthenticated client could be any host there
-            there = address_of(b"127.0.0.1", guest.getsockname()[1])
-            server.send(address_by(there, TLS, 0, there.host), REQUEST % (6, 6))
-            server.turns()
+            there = parse_address(b"127.0.0.1", guest.getsockname()[1])
+            server.send(address_with_transport(there, TLS, 0, there.host), REQUEST % (6, 6))
+            server.run_iterations()
             assert server.workers.unsent[1:] == [REQUEST % (6, 6)]
 
 
@@ -342,8 +341,8 @@ def test_certificate_errors_have_clear_messages(tmp_path: Path) -> None:
         ((key, key), "is not a PEM certificate"),
     ):
         with pytest.raises(CertificateError, match=reason):
-            Certificates(TlsSettings(certificate=pair[0], key=pair[1]))
-    assert Certificates(TlsSettings(certificate=path, key=key)).days_left == 29
+            TlsContexts(TlsSettings(certificate=pair[0], key=pair[1]))
+    assert TlsContexts(TlsSettings(certificate=path, key=key)).days_left == 29
 
 
 def test_trunk_is_identified_by_its_client_certificate_names(
@@ -357,26 +356,26 @@ def test_trunk_is_identified_by_its_client_certificate_names(
         for context, name in ((trunk, b"trunk.test,sip:b.test"), (client(), b"")):
             with call(server, context) as phone:
                 phone.sendall(REQUEST % (1, 1))
-                server.turns()
+                server.run_iterations()
                 source = server.workers.messages.pop()[0]
                 assert source.name == name
-                server.send(again(source), ANSWER % (1, 1))
-                server.turns()
+                server.send(from_ring(source), ANSWER % (1, 1))
+                server.run_iterations()
                 assert meanwhile(server, lambda sock=phone: sock.recv(4096)) == ANSWER % (1, 1)
 
 
 def test_close_notify_is_reciprocated(settings: TlsSettings) -> None:
     with harness(transport=TLS, tls=settings) as server, call(server, client()) as phone:
         phone.sendall(REQUEST % (1, 1))
-        server.turns()
-        source = again(server.workers.messages[0][0])
+        server.run_iterations()
+        source = from_ring(server.workers.messages[0][0])
         phone.settimeout(0.2)
         with pytest.raises(TimeoutError):
             phone.unwrap()  # sends close_notify and waits for the server's
-        server.turns()
+        server.run_iterations()
         phone.settimeout(5)
         server.send(source, ANSWER % (1, 1))
-        server.turns()
+        server.run_iterations()
         assert phone.recv(4096) == ANSWER % (1, 1)
         with pytest.raises(ssl.SSLZeroReturnError):
             phone.recv(4096)
@@ -389,22 +388,24 @@ def test_connection_is_closed_when_tls_blocks_writing(folder: Path) -> None:
     """Half of a ticket holding the large certificate has arrived, as in a renegotiation."""
     path, key = certificate(folder, "trunk.test", stem="large", more=",DNS:many.test" * 1_600)
     settings = TlsSettings(certificate=path, key=key, server_ca=path, client_ca=path)
-    (context, *_) = Certificates(settings).servers
+    (context, *_) = TlsContexts(settings).server_contexts
     context.num_tickets = 1
     trunk = TlsLayer(context, True)
     with harness(transport=TLS, tls=settings) as server, socket.create_server(HERE) as there:
-        to = address_by(address_of(b"127.0.0.1", there.getsockname()[1]), TLS, 0, b"trunk.test")
+        to = address_with_transport(
+            parse_address(b"127.0.0.1", there.getsockname()[1]), TLS, 0, b"trunk.test"
+        )
         server.send(to, ANSWER % (1, 1))
-        server.turns(2)
+        server.run_iterations(2)
         with there.accept()[0] as accepted:
             accepted.settimeout(5)
-            while trunk.shake_hands(accepted.recv(65_536)) is None:
-                accepted.sendall(trunk.encrypted(b""))
-                server.turns(3)
-            accepted.sendall(trunk.encrypted(b"")[:-9])
-            server.turns(3)
+            while trunk.do_handshake(accepted.recv(65_536)) is None:
+                accepted.sendall(trunk.encrypt(b""))
+                server.run_iterations(3)
+            accepted.sendall(trunk.encrypt(b"")[:-9])
+            server.run_iterations(3)
             server.send(to, REQUEST % (2, 2))
-            server.turns(1)
+            server.run_iterations(1)
             assert (server.loop.connections, server.workers.unsent) == ({}, [REQUEST % (2, 2)])
 
 
@@ -416,9 +417,14 @@ def test_response_is_dropped_if_the_via_host_is_invalid_for_sni(
         port = there.getsockname()[1]
         answer = (ANSWER % (1, 1)).replace(b"TCP 192.0.2.9", b"TLS %b:%d" % (name, port))
         answer = answer.replace(b"Call-ID", b"f: <sip:a@b>;tag=1\r\nt: <sip:a@b>\r\nCall-ID")
-        server.send(address_by(address_of(b"127.0.0.1", port), TLS, 7), answer)  # a closed flow
-        server.turns(2)
-        assert (server.loop.connections, server.loop.to, server.workers.unsent) == ({}, {}, [])
+        # a closed flow
+        server.send(address_with_transport(parse_address(b"127.0.0.1", port), TLS, 7), answer)
+        server.run_iterations(2)
+        assert (server.loop.connections, server.loop.by_address, server.workers.unsent) == (
+            {},
+            {},
+            [],
+        )
         assert server.log.warnings == [], "phones come and go"
 
 
@@ -426,12 +432,12 @@ def test_close_during_our_handshake_returns_requests_at_once() -> None:
     """No server name is needed when servers are not verified."""
     settings = TlsSettings(verify_servers=False)
     with harness(transport=TLS, tls=settings) as server, socket.create_server(HERE) as there:
-        to = address_by(address_of(b"127.0.0.1", there.getsockname()[1]), TLS)
+        to = address_with_transport(parse_address(b"127.0.0.1", there.getsockname()[1]), TLS)
         server.send(to, REQUEST % (1, 1))
-        server.turns(2)
+        server.run_iterations(2)
         with there.accept()[0] as accepted:
             assert accepted.recv(65_536).startswith(b"\x16\x03")
-        server.turns(2)
+        server.run_iterations(2)
         assert (server.loop.connections, server.workers.unsent) == ({}, [REQUEST % (1, 1)])
 
 
@@ -439,9 +445,9 @@ def all_but_greeted(server: Harness, below: socket.socket) -> TlsLayer:
     """Return a client TLS layer that has yet to send its last handshake message."""
     below.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     phone, heard = TlsLayer(client(), False), b""
-    while phone.shake_hands(heard) is None:
-        below.sendall(phone.encrypted(b""))
-        server.turns(3)
+    while phone.do_handshake(heard) is None:
+        below.sendall(phone.encrypt(b""))
+        server.run_iterations(3)
         heard = below.recv(65_536)
     return phone
 
@@ -452,8 +458,8 @@ def test_close_notify_right_after_the_handshake_is_handled(settings: TlsSettings
     with harness(transport=TLS, tls=settings, proxies=proxies) as server, server.call() as below:
         below.sendall(b"PROXY TCP4 127.0.0.9 127.0.0.1 40001 5061\r\n")
         phone = all_but_greeted(server, below)
-        below.sendall(phone.encrypted(ANSWER % (1, 1)) + phone.last_word())
-        server.turns(2)
+        below.sendall(phone.encrypt(ANSWER % (1, 1)) + phone.close_notify())
+        server.run_iterations(2)
         ((source, data),) = server.workers.messages
         assert (source.hostport, source.transport) == (b"127.0.0.9:40001", TLS)
         assert (data, server.loop.connections) == (ANSWER % (1, 1), {})
@@ -462,9 +468,9 @@ def test_close_notify_right_after_the_handshake_is_handled(settings: TlsSettings
 def test_partial_record_does_not_extend_the_message_timeout(settings: TlsSettings) -> None:
     with harness(transport=TLS, tls=settings) as server, server.call() as below:
         phone = all_but_greeted(server, below)
-        for piece in (phone.encrypted(REQUEST[:20]), phone.encrypted(REQUEST[20:30])[:9]):
+        for piece in (phone.encrypt(REQUEST[:20]), phone.encrypt(REQUEST[20:30])[:9]):
             below.sendall(piece)
-            server.turns(2)
+            server.run_iterations(2)
         (connection,) = server.loop.connections.values()
         server.loop.timers.fire_due(server.loop.now + 4.5)
         assert (server.loop.connections, connection.tls) == ({}, None), "nor is it kept"

@@ -11,7 +11,7 @@ from wsproto.events import AcceptConnection, Ping, RejectConnection, Request, Te
 
 from proxy.constants import WS
 from proxy.limits.counters import STREAMS_UNREADABLE
-from tests.unit.streams.loop_harness import Harness, again, harness
+from tests.unit.streams.loop_harness import Harness, from_ring, harness
 from tests.unit.streams.test_event_loop import ANSWER, REQUEST
 from workers.streams.websocket_upgrade import WebSocketUpgrade
 
@@ -30,13 +30,13 @@ class Browser:
         self.first = self.events()[0]
 
     def events(self) -> list[object]:
-        self.server.turns()
+        self.server.run_iterations()
         self.ws.receive_data(self.socket.recv(65_536))
         return list(self.ws.events())
 
     def say(self, text: bytes) -> None:
         self.socket.sendall(self.ws.send(TextMessage(text.decode())))
-        self.server.turns()
+        self.server.run_iterations()
 
 
 def test_request_and_response_over_websocket() -> None:
@@ -48,9 +48,9 @@ def test_request_and_response_over_websocket() -> None:
         browser.say(without_length)
         source, data = server.workers.messages[0]
         assert data == without_length
-        server.send(again(source), ANSWER % (1, 1))
+        server.send(from_ring(source), ANSWER % (1, 1))
         assert [each.data for each in browser.events()] == [(ANSWER % (1, 1)).decode()]
-        server.send(again(source), (ANSWER % (1, 1)).replace(b"OK", b"B\xf6b"))
+        server.send(from_ring(source), (ANSWER % (1, 1)).replace(b"OK", b"B\xf6b"))
         assert b"B\xf6b" in browser.events()[0].data, "what is no UTF-8 goes as bytes"
         browser.say(b"\r\n\r\n")
         assert [each.data for each in browser.events()] == ["\r\n"]
@@ -78,7 +78,7 @@ def test_control_and_keepalive_frames_get_a_response(said: bytes, heard: bytes) 
     with harness(transport=WS) as server:
         browser = Browser(server)
         browser.socket.sendall(said)
-        server.turns()
+        server.run_iterations()
         assert browser.socket.recv(99) == heard
         assert bool(server.loop.connections) == (heard[0] != 0x88)
         assert server.counters.values.get(STREAMS_UNREADABLE, 0) == (said[0] == 0x81)
@@ -91,13 +91,13 @@ def test_incomplete_frame_times_out_with_going_away() -> None:
         slow, gone = Browser(server).socket, Browser(server).socket
         for each in (slow, gone):
             each.sendall(b"\x81\x85\0\0\0\0he")
-        server.turns(2)
+        server.run_iterations(2)
         connections = [*server.loop.connections.values()]
         gone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         gone.close()
         server.loop.timers.fire_due(server.loop.now + 4.5)
         assert (slow.recv(99), server.loop.connections) == (b"\x88\x02\x03\xe9", {})
-        assert [each.unfinished() for each in connections] == [0, 0], "timers remember them"
+        assert [each.buffered_bytes() for each in connections] == [0, 0], "timers remember them"
         slow.close()
 
 
@@ -132,7 +132,7 @@ def test_subprotocols_on_several_lines_and_version_negotiation() -> None:
     with harness(transport=WS) as server, server.call() as one, server.call() as old:
         one.sendall(HANDSHAKE + b"\r\n")
         old.sendall(HANDSHAKE.replace(b"Version: 13", b"Version: 8") + b"\r\n")
-        server.turns()
+        server.run_iterations()
         assert one.recv(4096).startswith(b"HTTP/1.1 101 ")
         assert old.recv(4096) == (
             b"HTTP/1.1 426 Upgrade Required\r\nContent-Length: 0\r\nConnection: close\r\n"
@@ -155,7 +155,7 @@ def test_fragmented_upgrade_request_needs_an_origin_and_a_key(
     upgrade = WebSocketUpgrade(("https://Phone.test",))
     request = (HANDSHAKE + b"Origin: https://phone.test\r\n\r\n").replace(old, new)
     assert (upgrade.feed(request[:30]), upgrade.feed(request[30:])) == (None, status == b"101")
-    assert upgrade.answer[9:12] == status
+    assert upgrade.response[9:12] == status
 
 
 @pytest.mark.parametrize(
@@ -181,7 +181,7 @@ def test_forwarded_address_is_used_only_from_trusted_proxies(lines: bytes, sourc
     for proxies, believed in ((("127.0.0.0/8",), source), ((), b"127.0.0.1")):
         with harness(transport=WS, proxies=proxies) as server, server.call() as browser:
             browser.sendall(HANDSHAKE + lines + b"\r\n" + frame)
-            server.turns()
+            server.run_iterations()
             ((named, data),) = server.workers.messages
             assert (named.host, named.transport, data) == (believed, WS, request)
             assert named.port == browser.getsockname()[1]
@@ -194,7 +194,7 @@ def test_per_source_limit_applies_behind_a_reverse_proxy() -> None:
         with server.call() as one, server.call() as two:
             for browser in (one, two):
                 browser.sendall(lines)
-                server.turns()
+                server.run_iterations()
                 answers.append(browser.recv(4096)[9:12])
         assert answers == [b"101", b"503"]
 
@@ -211,6 +211,6 @@ def test_per_source_limit_applies_behind_a_reverse_proxy() -> None:
 def test_non_websocket_request_gets_an_http_error(data: bytes, answer: bytes) -> None:
     with harness(transport=WS) as server, server.call() as phone:
         phone.sendall(data)
-        server.turns()
+        server.run_iterations()
         assert phone.recv(4096).startswith(b"HTTP/1.1 " + answer)
         assert not server.loop.connections

@@ -18,9 +18,9 @@ from proxy.streams.websocket import (
     PROTOCOL_ERROR,
     TEXT,
     TOO_BIG,
-    FrameReader,
-    frame,
-    kind_of,
+    WebSocketFrameReader,
+    build_frame,
+    opcode_for,
 )
 
 SIZES = [0, 1, 125, 126, 127, 400, 65_535]
@@ -40,7 +40,7 @@ def split(data: bytes, chance: random.Random) -> list[bytes]:
 def test_fragmented_client_messages_are_reassembled(size):
     chance = random.Random(size)
     for _ in range(20):
-        ours, theirs = FrameReader(), client()
+        ours, theirs = WebSocketFrameReader(), client()
         payload = chance.randbytes(size)
         stream = b""
         pieces = split(payload, chance)
@@ -49,7 +49,7 @@ def test_fragmented_client_messages_are_reassembled(size):
             stream += theirs.send(Pong(b"in between"))
         stream += theirs.send(BytesMessage(pieces[-1]))
         found = [each for part in split(stream, chance) for each in ours.feed(part)]
-        assert ours.fault == 0
+        assert ours.close_code == 0
         assert found == [(PONG, b"in between")] * (len(pieces) - 1) + [(BINARY, payload)]
 
 
@@ -57,18 +57,22 @@ def test_ping_size_extremes_and_non_minimal_length_encoding():
     pings = [(PING, bytes(size)) for size in (1, 125)]
     data = b"".join(client().send(Ping(payload)) for _, payload in pings)
     data += b"\x81\xff" + (258).to_bytes(8, "big") + b"\0\0\0\0" + b"x" * 258
-    assert FrameReader().feed(data) == [*pings, (TEXT, b"x" * 258)]
+    assert WebSocketFrameReader().feed(data) == [*pings, (TEXT, b"x" * 258)]
 
 
 def test_only_valid_utf8_is_sent_as_text():
-    kinds = [kind_of(each) for each in (b"", b"Bob", "Böb".encode(), b"B\xf6b")]
+    kinds = [opcode_for(each) for each in (b"", b"Bob", "Böb".encode(), b"B\xf6b")]
     assert kinds == [TEXT, TEXT, TEXT, BINARY]
 
 
 @pytest.mark.parametrize("size", [*SIZES, 65_536])
 def test_wsproto_accepts_our_frames(size):
     theirs = client()
-    theirs.receive_data(frame(TEXT, b"x" * size) + frame(PING, b"ping") + frame(CLOSE, b"\x03\xe8"))
+    theirs.receive_data(
+        build_frame(TEXT, b"x" * size)
+        + build_frame(PING, b"ping")
+        + build_frame(CLOSE, b"\x03\xe8")
+    )
     events = list(theirs.events())
     text = "".join(each.data for each in events if isinstance(each, TextMessage))
     assert text == "x" * size
@@ -96,30 +100,30 @@ def test_wsproto_accepts_our_frames(size):
 )
 def test_invalid_client_frames_are_rejected(data, fault):
     for pieces in ([data], [data[i : i + 1] for i in range(len(data))]):
-        reader = FrameReader()
+        reader = WebSocketFrameReader()
         assert [each for piece in pieces for each in reader.feed(piece)] == []
-        assert reader.fault == fault
+        assert reader.close_code == fault
 
 
 def test_fragmented_message_has_the_same_size_limit():
-    reader = FrameReader()
+    reader = WebSocketFrameReader()
     first = b"\x02\xfe\xff\xff\0\0\0\0" + bytes(DATAGRAM_BYTES)
     for _ in range(2):
         assert reader.feed(first + b"\x80\x80\0\0\0\0") == [(BINARY, bytes(DATAGRAM_BYTES))]
     reader.feed(first)
-    assert reader.unfinished == DATAGRAM_BYTES
+    assert reader.buffered_bytes == DATAGRAM_BYTES
     reader.feed(b"\x80\x81\0")
-    assert reader.unfinished == DATAGRAM_BYTES + 3
+    assert reader.buffered_bytes == DATAGRAM_BYTES + 3
     reader.feed(b"\0\0\0x")
-    assert reader.fault == TOO_BIG
+    assert reader.close_code == TOO_BIG
 
 
 def test_endless_empty_fragments_are_rejected():
     """Each fragment uses memory although its length is zero."""
-    ours, theirs = FrameReader(), client()
+    ours, theirs = WebSocketFrameReader(), client()
     first = theirs.send(BytesMessage(b"", message_finished=False))
     ours.feed(first)
     piece = theirs.send(BytesMessage(b"", message_finished=False))
     for _ in range(DATAGRAM_BYTES // 1_000 + 2):
         ours.feed(piece * 1_000)
-    assert ours.fault == TOO_BIG
+    assert ours.close_code == TOO_BIG

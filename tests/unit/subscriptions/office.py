@@ -6,18 +6,18 @@ import re
 from pathlib import Path
 from typing import Any, ClassVar
 
-from proxy.features.blf.notify import Notifying
-from proxy.features.uac.dialog_requests import OwnRequests
-from proxy.registrar.expire import alone
+from proxy.features.blf.notify import NotifySender
+from proxy.features.uac.dialog_requests import InDialogSender
+from proxy.registrar.expire import standalone_horizon
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.changes import ChangeRing
 from proxy.shm.table_ids import DIALOGS, LOCATION, SUBSCRIPTIONS
 from proxy.sip.header_ids import CONTACT, EVENT, SUBSCRIPTION_STATE
 from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message
-from proxy.subscriptions.notification import Notice
+from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.notifier import Notifier
-from proxy.subscriptions.subscriptions import watched_in
+from proxy.subscriptions.subscriptions import watched_aor
 from proxy.subscriptions.user_calls import UserCalls
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address
@@ -88,9 +88,9 @@ class Office:
         for phone in self.phones.values():
             self.send(phone, phone.register())
         ring = ChangeRing.create(None, 4_096)
-        self.world.dialog_table.note_changes(ring, DIALOGS)
-        self.world.watchers.note_changes(ring, SUBSCRIPTIONS)
-        self.world.location.note_changes(ring, LOCATION)
+        self.world.dialog_table.enable_change_log(ring, DIALOGS)
+        self.world.watchers.enable_change_log(ring, SUBSCRIPTIONS)
+        self.world.location.enable_change_log(ring, LOCATION)
         self.reader = ChangeReader(ring)
         self.start_notifier()
 
@@ -100,19 +100,19 @@ class Office:
         assert worker.dialogs is not None
         domains = worker.registrar.rules.domains
         calls = UserCalls(self.world.dialog_table, self.world.location, domains)
-        horizon = lambda wall: alone(1, wall)  # noqa: E731
+        horizon = lambda wall: standalone_horizon(1, wall)  # noqa: E731
         self.acts, self.works = True, True
-        self.notifying = Notifying(worker, worker.dialogs.subscriptions)
+        self.notifying = NotifySender(worker, worker.dialogs.subscriptions)
         ways = (lambda _: self.acts, self.tell, self.ask, horizon)
         self.notifier = Notifier(
             worker.dialogs.subscriptions, calls, *ways, shows_callers=self.shows_callers
         )
         for key, payload in self.world.dialog_table.scan(0, 1_000)[0]:
-            self.notifier.called(calls.read(key, payload), self.world.now)
+            self.notifier.on_call_change(calls.update_call(key, payload), self.world.now)
         for key, _ in self.world.watchers.scan(0, 1_000)[0]:
-            self.notifier.found(watched_in(key), self.world.now, worker.wall)
+            self.notifier.on_user_scanned(watched_aor(key), self.world.now, worker.wall)
 
-    def tell(self, notice: Notice) -> bool:
+    def tell(self, notice: Notification) -> bool:
         if self.works:
             self.notifying.send(notice.encode())
         return self.works
@@ -121,7 +121,7 @@ class Office:
         worker = self.world.worker
         assert worker.dialogs is not None
         if self.works:
-            OwnRequests(worker, worker.dialogs).ask(key)
+            InDialogSender(worker, worker.dialogs).probe_dialog(key)
         return self.works
 
     def send(self, phone: Telephone, data: bytes) -> list[Message]:
@@ -146,14 +146,16 @@ class Office:
         for _ in range(max(1, round(seconds / step))):
             self.hand_out(self.world.wait(min(step, seconds)))
             now = self.world.now
-            for change in self.reader.take(1_000, round(now * 1_000)):
+            for change in self.reader.read_changes(1_000, round(now * 1_000)):
                 if change.table == DIALOGS:
                     payload = self.world.dialog_table.read(change.key)
-                    self.notifier.called(self.notifier.calls.read(change.key, payload), now)
+                    self.notifier.on_call_change(
+                        self.notifier.calls.update_call(change.key, payload), now
+                    )
                 elif change.table == LOCATION:
-                    self.notifier.registered(change.key, now, self.world.worker.wall)
+                    self.notifier.on_registration_change(change.key, now, self.world.worker.wall)
                 else:
-                    self.notifier.subscribed(watched_in(change.key), now)
+                    self.notifier.on_subscription_change(watched_aor(change.key), now)
             self.notifier.tick(now, self.world.worker.wall_ms)
             self.hand_out(self.world.collect())
 

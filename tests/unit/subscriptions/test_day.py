@@ -20,8 +20,8 @@ class Line(Telephone):
         super().__init__(phone.name, phone.at)
         self.phone, self.call, self.received = phone, call, phone.received
 
-    def fresh(self) -> int:
-        return self.phone.fresh()
+    def next_serial(self) -> int:
+        return self.phone.next_serial()
 
     def of_call(self) -> list[Message]:
         return [each for each in reversed(self.received) if each.call_id == self.call]

@@ -10,10 +10,16 @@ from hypothesis import strategies as st
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.registrar.binding import Binding
-from proxy.subscriptions.documents import dialog_of, document, party
-from proxy.subscriptions.notification import Notice
-from proxy.subscriptions.subscriptions import EVENT, TAG, WATCHED, WATCHER, name_of
-from proxy.subscriptions.user_calls import Part
+from proxy.subscriptions.documents import dialog_element, dialog_info_document, party_elements
+from proxy.subscriptions.notification import Notification
+from proxy.subscriptions.subscriptions import (
+    EVENT_FIELD,
+    LOCAL_TAG_FIELD,
+    WATCHED_URI_FIELD,
+    WATCHER_URI_FIELD,
+    subscription_id,
+)
+from proxy.subscriptions.user_calls import CallRole
 
 INFO = "{urn:ietf:params:xml:ns:dialog-info}"
 
@@ -22,9 +28,11 @@ INFO = "{urn:ietf:params:xml:ns:dialog-info}"
 @given(name=st.binary(max_size=30))
 def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
     call = DialogRecord(b"id\0from", from_uri=b"sip:1@x", to_uri=b"sip:2@x", caller=Leg(b"from"))
-    part = Part(call, None if calls else Leg(b"to"))
+    part = CallRole(call, None if calls else Leg(b"to"))
     for shows_callers in (True, False):
-        text = document(b"sip:" + name, 7, dialog_of(part, b"sip:" + name, shows_callers))
+        text = dialog_info_document(
+            b"sip:" + name, 7, dialog_element(part, b"sip:" + name, shows_callers)
+        )
         (dialog,) = ElementTree.fromstring(text)
         assert dialog.get("direction") == ("initiator" if calls else "recipient")
         other = dialog.findtext(f"{INFO}remote/{INFO}identity")
@@ -33,7 +41,7 @@ def test_dialog_info_is_valid_xml_for_any_user_name(calls, name):
 
 @pytest.mark.parametrize(("uri", "shown"), [(b"sip:102@x", "102"), (b"sip:102@", "")])
 def test_display_name_is_user_part_unless_uri_is_truncated(uri, shown):
-    assert party(uri).startswith(f'<identity display="{shown}">{uri.decode()}</identity>')
+    assert party_elements(uri).startswith(f'<identity display="{shown}">{uri.decode()}</identity>')
 
 
 @pytest.mark.parametrize(
@@ -46,10 +54,17 @@ def test_display_name_is_user_part_unless_uri_is_truncated(uri, shown):
 )
 def test_notify_headers_match_subscription(event, left, kind, state):
     watcher = Binding(b"sip:104@192.0.2.4", b"call", 1)
-    watcher.instance, watcher.path = name_of(b"call", b"theirs"), b"<sip:192.0.2.9;lr>"
+    watcher.instance, watcher.path = subscription_id(b"call", b"theirs"), b"<sip:192.0.2.9;lr>"
     watcher.socket = b"udp:192.0.2.1:5060"
-    watcher.later = {EVENT: event, TAG: b"ours", WATCHED: b"sip:desk@x", WATCHER: b"sip:104@x"}
-    notice = Notice.decode(Notice(b"102@x", watcher, 7, left, "<xmlé/>".encode()).encode())
+    watcher.extensions = {
+        EVENT_FIELD: event,
+        LOCAL_TAG_FIELD: b"ours",
+        WATCHED_URI_FIELD: b"sip:desk@x",
+        WATCHER_URI_FIELD: b"sip:104@x",
+    }
+    notice = Notification.decode(
+        Notification(b"102@x", watcher, 7, left, "<xmlé/>".encode()).encode()
+    )
     lines = (
         b"NOTIFY sip:104@192.0.2.4 SIP/2.0",
         b"Via: v",
@@ -67,9 +82,9 @@ def test_notify_headers_match_subscription(event, left, kind, state):
         b"",
         "<xmlé/>".encode(),
     )
-    way = notice.way(b"")
-    assert notice.request(way, "NOTIFY", b"Via: v\r\n", b"192.0.2.1") == b"\r\n".join(lines)
+    way = notice.routing(b"")
+    assert notice.build_request(way, "NOTIFY", b"Via: v\r\n", b"192.0.2.1") == b"\r\n".join(lines)
     assert (way.next_hop, way.socket) == (b"sip:192.0.2.9;lr", watcher.socket)
     watcher.path = b""
-    nearer = Notice(b"102@x", watcher, 7, left, b"")
-    assert nearer.way(b"203.0.113.9:4000").next_hop == b"sip:203.0.113.9:4000", "behind a NAT"
+    nearer = Notification(b"102@x", watcher, 7, left, b"")
+    assert nearer.routing(b"203.0.113.9:4000").next_hop == b"sip:203.0.113.9:4000", "behind a NAT"

@@ -7,17 +7,17 @@ import pytest
 from proxy.dialog.decoded import DialogRecord, encode
 from proxy.features.auth.authentication import Authentication
 from proxy.limits import bounds
-from proxy.limits.bounds import WATCHERS
-from proxy.registrar.expire import ExpiryHorizon, alone
+from proxy.limits.bounds import MAX_WATCHERS
+from proxy.registrar.expire import ExpiryHorizon, standalone_horizon
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
-from proxy.subscriptions.notifier import ASKED, AT_ONCE, Notifier
-from proxy.subscriptions.subscriptions import ACCOUNT
+from proxy.subscriptions.notifier import PROBES_PER_TICK, USERS_PER_TICK, Notifier
+from proxy.subscriptions.subscriptions import WATCHER_AOR_FIELD
 from tests.scenarios.policies import record_all, with_registrar
 from tests.unit.subscriptions.office import DeskPhone, Office
 from workers.settings.sections import Config
-from workers.testing.policy_kit import Users, credentials, guard
+from workers.testing.policy_kit import FakeUsers, credentials, enable_authentication
 
 DARK = {"101": "terminated", "102": "terminated", "103": "terminated"}
 
@@ -30,11 +30,11 @@ def office(tmp_path):
             if watcher != user:
                 assert made.subscribe(watcher, user).status == 200
     made.turn(1)
-    assert lamps(made) == DARK
+    assert blf_states(made) == DARK
     return made
 
 
-def lamps(office):
+def blf_states(office):
     """Return each user's BLF state, asserting that all watchers see the same."""
     found = {}
     for name in office.phones:
@@ -44,9 +44,9 @@ def lamps(office):
     return found
 
 
-def lit(office):
+def active_blf_states(office):
     """Return the BLF states of the users that are not idle."""
-    return {name: state for name, state in lamps(office).items() if state != "terminated"}
+    return {name: state for name, state in blf_states(office).items() if state != "terminated"}
 
 
 def ring(office, caller, callee, seconds=1.0):
@@ -72,13 +72,15 @@ def hang_up(office, one, other):
 
 def test_blf_follows_call_from_ringing_to_end(office):
     ring(office, "101", "102")
-    assert lit(office) == {"101": "confirmed", "102": "early"}
+    assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
     answer(office, "101", "102")
     callee = office.phones["102"]
     office.send(callee, callee.register("0")), office.turn(1)
-    assert lit(office) == {"101": "confirmed", "102": "confirmed"}, "though it has left"
+    assert active_blf_states(office) == {"101": "confirmed", "102": "confirmed"}, (
+        "though it has left"
+    )
     hang_up(office, "101", "102")
-    assert lit(office) == {}
+    assert active_blf_states(office) == {}
     assert not office.notifier.calls._calls, "nothing is kept of what is over"
 
 
@@ -156,10 +158,10 @@ def test_reloaded_calls_are_tracked_and_only_watched_ones_are_pinged(tmp_path):
         ring(office, *both), answer(office, *both)
     calls = office.notifier.calls
     calls.clear()
-    assert calls.of(b"102@example.com", {}) == []
+    assert calls.calls_of(b"102@example.com", {}) == []
     for key, payload in office.world.dialog_table.scan(0, 9)[0]:
-        office.notifier.called(calls.read(key, payload), office.world.now)
-    office.notifier.question()
+        office.notifier.on_call_change(calls.update_call(key, payload), office.world.now)
+    office.notifier.probe_watched_calls()
     office.turn(0.2)
     assert office.phones["103"].lamps == {"102": "confirmed"}
     last = [office.phones[name].received[-1].method for name in ("102", "104")]
@@ -206,7 +208,7 @@ def test_notifies_are_limited_to_one_per_second_and_last_state_is_sent(office):
     assert len(watcher.notified) - before == 2, "one of each user"
     office.turn(1)
     assert len(watcher.notified) - before == 4
-    assert lit(office) == {}
+    assert active_blf_states(office) == {}
     assert caller.lamps["102"] == "terminated"
 
 
@@ -216,35 +218,35 @@ def test_rate_limit_interval_starts_at_last_notify(office):
     callee = office.phones["102"]
     office.send(callee, callee.reply(486, "INVITE"))
     office.turn(0.5)
-    assert lit(office) == {}
+    assert active_blf_states(office) == {}
 
 
 def test_notifier_iteration_limits_pings_and_users(office):
     """The process must also serve its heartbeat and control commands."""
     worker, asked = office.world.worker, []
-    ways = (bool, bool, lambda key: not asked.append(key), lambda wall: alone(1, wall))
+    ways = (bool, bool, lambda key: not asked.append(key), lambda wall: standalone_horizon(1, wall))
     notifier = Notifier(worker.dialogs.subscriptions, office.notifier.calls, *ways)
     call = DialogRecord(b"k", from_uri=b"sip:101@example.com", to_uri=b"sip:102@example.com")
-    for number in range(ASKED + 1):
-        notifier.calls.read(b"%d" % number, encode(call))
-    for number in range(AT_ONCE):
-        notifier.subscribed(b"%d@example.net" % number, 0)
-    notifier.subscribed(b"101@example.com", 1)
-    notifier.question()
-    for count, is_looked_at in ((ASKED, False), (ASKED + 1, True)):
+    for number in range(PROBES_PER_TICK + 1):
+        notifier.calls.update_call(b"%d" % number, encode(call))
+    for number in range(USERS_PER_TICK):
+        notifier.on_subscription_change(b"%d@example.net" % number, 0)
+    notifier.on_subscription_change(b"101@example.com", 1)
+    notifier.probe_watched_calls()
+    for count, is_looked_at in ((PROBES_PER_TICK, False), (PROBES_PER_TICK + 1, True)):
         notifier.tick(1, worker.wall_ms)
-        assert (len(asked), bool(notifier._lamps)) == (count, is_looked_at)
+        assert (len(asked), bool(notifier._subscription_counts)) == (count, is_looked_at)
 
 
 def test_corrupt_or_nameless_call_belongs_to_no_user(office):
     ring(office, "101", "102")
     table, calls = office.world.dialog_table, office.notifier.calls
     ((key, payload),) = table.scan(0, 9)[0]
-    assert table.commit(key, table.snapshot(key)[1], payload[:-9], 0, 1)
-    assert calls.of(b"101@example.com", {}) == []
-    assert b"101@example.com" in calls.read(key, payload[:-9])
-    assert not [*calls.live()]
-    assert not any(b"@" in party for party in calls.read(key, encode(DialogRecord(key))))
+    assert table.commit(key, table.read_with_stamp(key)[1], payload[:-9], 0, 1)
+    assert calls.calls_of(b"101@example.com", {}) == []
+    assert b"101@example.com" in calls.update_call(key, payload[:-9])
+    assert not [*calls.live_calls()]
+    assert not any(b"@" in party for party in calls.update_call(key, encode(DialogRecord(key))))
 
 
 def test_group_call_shows_ringing_on_blf_of_each_member(tmp_path):
@@ -387,8 +389,8 @@ def test_restarted_phone_replaces_its_old_subscription(tmp_path):
     ring(office, "102", "101")
     told = [each.call_id for each in office.phones["101"].notified]
     assert told == [b"w2", b"w2"]
-    watchers = office.world.worker.dialogs.subscriptions.of(b"102@example.com")
-    assert [each.call_id for each in watchers if not each.silent] == [b"another", b"w2"]
+    watchers = office.world.worker.dialogs.subscriptions.watchers_of(b"102@example.com")
+    assert [each.call_id for each in watchers if not each.is_unresponsive] == [b"another", b"w2"]
 
 
 def test_one_phone_may_hold_several_subscriptions_to_one_user(tmp_path):
@@ -408,12 +410,12 @@ def test_one_phone_may_hold_several_subscriptions_to_one_user(tmp_path):
 def test_watchers_per_user_are_limited(tmp_path):
     """The 1,000 allowed watchers must all fit and be notified."""
     office = Office(tmp_path, "101", "102")
-    for number in range(WATCHERS):
+    for number in range(MAX_WATCHERS):
         watcher = {"call_id": f"w{number}", "contact": f"sip:w{number}@192.0.2.1"}
         assert office.subscribe("101", "102", **watcher).status == 200
         del office.phones["101"].subscriptions["102"]
     office.turn(1)
-    assert len(office.phones["101"].notified) == WATCHERS
+    assert len(office.phones["101"].notified) == MAX_WATCHERS
     refused = office.subscribe("101", "102", call_id="one-more", contact="sip:w@192.0.2.1")
     assert (refused.status, refused.named(b"Retry-After")) == (503, [b"60"])
     assert office.world.count("sipherd:subscriptions_refused") == 1
@@ -430,10 +432,10 @@ def test_watchers_per_user_are_limited(tmp_path):
 def known(tmp_path):
     """Return an office whose database has users 101 to 103, and the alias reception for 102."""
     office = Office(tmp_path, "101", "102", domains=(b"example.com", b"example.net"))
-    users = Users(dict.fromkeys(("101", "102", "103"), "secret"))
+    users = FakeUsers(dict.fromkeys(("101", "102", "103"), "secret"))
     users.aliases["sip:reception@example.com"] = "sip:102@example.com"
     users.aliases["sip:partner@example.com"] = "sip:102@example.net"
-    guard(office.world, users, Config(), tmp_path)
+    enable_authentication(office.world, users, Config(), tmp_path)
     return office
 
 
@@ -509,7 +511,7 @@ def test_restarted_notifier_corrects_blf_within_a_minute(office):
     office.send(callee, callee.reply(486, "INVITE"))
     office.start_notifier()
     office.turn(1)
-    assert lit(office) == {}
+    assert active_blf_states(office) == {}
     told = len(office.phones["103"].notified)
     office.turn(60)
     assert len(office.phones["103"].notified) == told
@@ -522,16 +524,18 @@ def test_notifier_that_missed_changes_rechecks_known_users_immediately(office):
     office.send(office.phones["102"], office.phones["102"].reply(486, "INVITE"))
     office.reader.resume()
     for user in (b"101", b"102"):
-        office.notifier.found(user + b"@example.com", office.world.now, office.world.worker.wall)
+        office.notifier.on_user_scanned(
+            user + b"@example.com", office.world.now, office.world.worker.wall
+        )
     office.turn(1)
-    assert lit(office) == {}
+    assert active_blf_states(office) == {}
 
 
 def test_one_recently_notified_watcher_triggers_resend(office):
     office.world.wait(70)
     office.subscribe("103", "102"), office.turn(1.5)
     told = len(office.phones["103"].notified)
-    office.notifier.doubt(office.world.now, everything=False)
+    office.notifier.resend_recent(office.world.now, everything=False)
     office.turn()
     assert len(office.phones["103"].notified) == told + 1
 
@@ -539,7 +543,7 @@ def test_one_recently_notified_watcher_triggers_resend(office):
 def test_node_with_slow_clock_starts_at_cseq_1(tmp_path):
     office = Office(tmp_path, "101", "102")
     office.subscribe("101", "102")
-    office.notifier.subscribed(b"102@example.com", office.world.now)
+    office.notifier.on_subscription_change(b"102@example.com", office.world.now)
     office.notifier.tick(office.world.now, office.world.worker.wall_ms - 5_000)
     assert [one.message.cseq for one in office.world.collect()] == [1]
 
@@ -555,7 +559,7 @@ def test_removed_call_still_updates_both_users_and_both_phones(office):
     ring(office, "101", "102")
     ((key, _),) = office.world.dialog_table.scan(0, 9)[0]
     phones = {b"101@192.0.2.1 192.0.2.1", b"102@192.0.2.2 192.0.2.2"}
-    assert office.notifier.calls.read(key, None) - {b""} == {
+    assert office.notifier.calls.update_call(key, None) - {b""} == {
         b"101@example.com",
         b"102@example.com",
         *phones,
@@ -582,7 +586,7 @@ def test_subscription_made_while_notifier_is_down_is_notified_on_restart(office)
 
 
 def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(office, monkeypatch):
-    monkeypatch.setattr(subscriptions, "WATCHERS", 2)
+    monkeypatch.setattr(subscriptions, "MAX_WATCHERS", 2)
     assert office.subscribe("103", "102").status == 200
     office.notifier._horizon = lambda wall: ExpiryHorizon(2, wall, 60, 0)  # the record is kept
     assert office.subscribe("103", "102", expires=0).status == 200
@@ -599,20 +603,23 @@ def test_subscriptions_stored_by_older_release_still_work(office):
     """The older release stored no account."""
     subscriptions = office.world.worker.dialogs.subscriptions
     for user in (b"101@example.com", b"102@example.com"):
-        for watcher in subscriptions.of(user):
-            del watcher.later[ACCOUNT]
-            assert subscriptions.put(user, watcher, office.world.worker.wall_ms)
+        for watcher in subscriptions.watchers_of(user):
+            del watcher.extensions[WATCHER_AOR_FIELD]
+            assert subscriptions.save_subscription(user, watcher, office.world.worker.wall_ms)
     office.start_notifier()
     ring(office, "101", "102")
-    assert lit(office) == {"101": "confirmed", "102": "early"}
-    assert office.notifier.greedy() == []
+    assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
+    assert office.notifier.watchers_at_limit() == []
 
 
 def test_subscription_records_the_notifying_node(office):
     subscriptions = office.world.worker.dialogs.subscriptions
     subscriptions.node, subscriptions.tag = 7, b"vip"
     office.subscribe("101", "103")
-    told = {(each.contact, each.origin, each.tag) for each in subscriptions.of(b"103@example.com")}
+    told = {
+        (each.contact, each.origin, each.tag)
+        for each in subscriptions.watchers_of(b"103@example.com")
+    }
     assert (b"sip:101@192.0.2.1:5060", 7, b"vip") in told
 
 
@@ -623,11 +630,11 @@ def test_notify_lost_in_worker_crash_is_resent(office, later):
     office.notifier._send = lambda notice: True  # the NOTIFY is handed to a worker and lost
     ring(office, "101", "102")
     office.turn(later)
-    assert lit(office) == {}
+    assert active_blf_states(office) == {}
     office.works, office.notifier._send = True, office.tell
-    office.notifier.doubt(office.world.now, everything=False)
+    office.notifier.resend_recent(office.world.now, everything=False)
     office.turn(1)
-    assert lit(office) == {"101": "confirmed", "102": "early"}
+    assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
 
 
 def test_expired_subscription_gets_final_notify_as_another_starts(office):
@@ -640,17 +647,21 @@ def test_expired_subscription_gets_final_notify_as_another_starts(office):
 
 def test_accounts_at_subscription_limit_are_listed(office, monkeypatch):
     """Ended subscriptions and those without an account do not count."""
-    monkeypatch.setattr(bounds, "WATCHED", 2)
-    assert sorted(office.notifier.greedy()) == [b"%d@example.com" % n for n in (101, 102, 103)]
+    monkeypatch.setattr(bounds, "MAX_WATCHED_USERS", 2)
+    assert sorted(office.notifier.watchers_at_limit()) == [
+        b"%d@example.com" % n for n in (101, 102, 103)
+    ]
     subscriptions = office.world.worker.dialogs.subscriptions
     office.notifier._horizon = lambda wall: ExpiryHorizon(2, wall, 60, 0)
     office.subscribe("103", "102", expires=0), office.turn(1)
-    assert sorted(office.notifier.greedy()) == [b"101@example.com", b"102@example.com"]
-    for watcher in subscriptions.of(b"103@example.com"):
-        del watcher.later[ACCOUNT]
-        assert subscriptions.put(b"103@example.com", watcher, office.world.worker.wall_ms)
+    assert sorted(office.notifier.watchers_at_limit()) == [b"101@example.com", b"102@example.com"]
+    for watcher in subscriptions.watchers_of(b"103@example.com"):
+        del watcher.extensions[WATCHER_AOR_FIELD]
+        assert subscriptions.save_subscription(
+            b"103@example.com", watcher, office.world.worker.wall_ms
+        )
     office.turn(1)
-    assert office.notifier.greedy() == []
+    assert office.notifier.watchers_at_limit() == []
 
 
 def test_full_worker_inbox_loses_no_notify(office):
@@ -658,7 +669,7 @@ def test_full_worker_inbox_loses_no_notify(office):
     ring(office, "101", "102")
     office.works = True
     office.turn(0.2)
-    assert lit(office) == {"101": "confirmed", "102": "early"}
+    assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
     office.works = False
     office.subscribe("103", "102", expires=0)
     office.turn(1)
@@ -670,16 +681,16 @@ def test_full_worker_inbox_loses_no_notify(office):
 def test_node_sends_pending_notifies_after_failover(office):
     office.acts = False
     ring(office, "101", "102")
-    assert lit(office) == {}
+    assert active_blf_states(office) == {}
     office.acts = True
-    office.notifier.doubt(office.world.now, everything=True)
+    office.notifier.resend_recent(office.world.now, everything=True)
     office.turn(1)
-    assert lit(office) == {"101": "confirmed", "102": "early"}
+    assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
     office.turn(70)
     told = {name: len(phone.notified) for name, phone in office.phones.items()}
     # Old NOTIFYs count as delivered. A full resend notifies each watcher once, spread over time.
     for everything, seconds, news in ((False, 61, 0), (True, 1, 0), (True, 61, 2)):
-        office.notifier.doubt(office.world.now, everything)
+        office.notifier.resend_recent(office.world.now, everything)
         office.turn(seconds)
         again = {name: len(phone.notified) - told[name] for name, phone in office.phones.items()}
         assert again == dict.fromkeys(office.phones, news)
@@ -699,7 +710,9 @@ def test_no_state_remains_for_unwatched_user(tmp_path, acts):
     office.turn(70)
     assert (len(office.phones["101"].notified), office.world.watchers.count) == (2 * acts, 0)
     notifier = office.notifier
-    assert not any((notifier._watched, notifier._users, notifier._lamps, notifier._due_at))
+    assert not any(
+        (notifier._watched, notifier._users, notifier._subscription_counts, notifier._due_at)
+    )
 
 
 @pytest.mark.parametrize(("caller_says", "left"), [(481, {}), (200, {"101", "102"})])
@@ -708,8 +721,8 @@ def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(office, caller
     ring(office, "101", "102")
     answer(office, "101", "102")
     ring(office, "103", "101")
-    assert lit(office)["101"] == "early", "what rings could be taken"
-    office.notifier.question()
+    assert active_blf_states(office)["101"] == "early", "what rings could be taken"
+    office.notifier.probe_watched_calls()
     office.works = False
     office.turn(0.1)
     office.works = True
@@ -727,7 +740,7 @@ def test_call_whose_bye_was_lost_with_its_node_is_cleared_by_ping(office, caller
     office.send(ringing, ringing.reply(200, "CANCEL"))
     office.send(ringing, ringing.reply(487, "INVITE"))
     office.turn(1)
-    assert set(lit(office)) == set(left)
+    assert set(active_blf_states(office)) == set(left)
 
 
 async def with_a_code(request):
@@ -805,7 +818,8 @@ def test_blf_follows_new_user_of_a_hot_desk(tmp_path):
     office.turn(1)
     assert caller.lamps == {"102": "terminated", "103": "early"}
     answer(office, "101", "103")
-    office.notifier.question()  # a node has failed, and this call's BYE may have been lost
+    # a node has failed, and this call's BYE may have been lost
+    office.notifier.probe_watched_calls()
     office.turn(0.1)
     assert desk.last("OPTIONS").to_tag
 
@@ -888,7 +902,7 @@ def test_user_that_declined_can_ring_again(group):
 def register_from_inside(office, phone):
     """Register `phone` from behind NAT, with a common private address."""
     phone.contact = "sip:101@192.168.1.10:5060"
-    via = f"SIP/2.0/UDP 192.168.1.10:5060;branch=z9hG4bK{phone.fresh()};rport"
+    via = f"SIP/2.0/UDP 192.168.1.10:5060;branch=z9hG4bK{phone.next_serial()};rport"
     assert office.send(phone, phone.register(via=via))[-1].status == 200
 
 

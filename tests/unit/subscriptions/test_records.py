@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from proxy.limits.bounds import WATCHERS_TOGETHER
+from proxy.limits.bounds import WATCHERS_PER_RECORD
 from proxy.registrar.binding import Binding, encode
 from proxy.shm.location_table import LocationTable
 from proxy.subscriptions.subscriptions import (
     RECORD_BYTES,
     Subscriptions,
-    event_in,
-    keys_of,
-    name_of,
-    watchers_in,
+    decode_watchers,
+    parse_event_package,
+    subscription_id,
+    subscription_keys,
 )
 from proxy.versions.hlc import HybridClock
-from tests.unit.registrar.conftest import OvertakenTable
+from tests.unit.registrar.conftest import RacingTable
 
 NOW = 1_700_000_000
 AOR = b"103@example.com"
@@ -22,30 +22,33 @@ AOR = b"103@example.com"
 
 def watcher_named(call_id: bytes, contact: bytes = b"sip:104@192.0.2.4") -> Binding:
     watcher = Binding(contact, call_id, 1)
-    watcher.instance, watcher.expires = name_of(call_id, b"t"), NOW + 600
+    watcher.instance, watcher.expires = subscription_id(call_id, b"t"), NOW + 600
     return watcher
 
 
 def test_watchers_with_long_contacts_use_more_records(tmp_path):
     table = LocationTable.create(str(tmp_path / "watchers"), 1_000)
     subscriptions = Subscriptions(table, HybridClock())
-    for number in range(WATCHERS_TOGETHER):
+    for number in range(WATCHERS_PER_RECORD):
         watcher = watcher_named(b"%d" % number, b"sip:" + b"x" * 1_000)
-        assert subscriptions.put(AOR, watcher, NOW * 1_000)
-    assert len(subscriptions.of(AOR)) == WATCHERS_TOGETHER
-    assert max(len(table.read(key) or b"") for key in keys_of(AOR)) <= RECORD_BYTES
+        assert subscriptions.save_subscription(AOR, watcher, NOW * 1_000)
+    assert len(subscriptions.watchers_of(AOR)) == WATCHERS_PER_RECORD
+    assert max(len(table.read(key) or b"") for key in subscription_keys(AOR)) <= RECORD_BYTES
 
 
 def test_subscriptions_with_same_call_id_but_other_tag_are_distinct(tmp_path):
     subscriptions = Subscriptions(LocationTable.create(str(tmp_path / "w"), 100), HybridClock())
     one, other = watcher_named(b"1"), watcher_named(b"1")
-    other.instance = name_of(b"1", b"another tag")
-    assert all(subscriptions.put(AOR, each, NOW * 1_000) for each in (one, other))
-    assert {each.instance for each in subscriptions.of(AOR)} == {one.instance, other.instance}
+    other.instance = subscription_id(b"1", b"another tag")
+    assert all(subscriptions.save_subscription(AOR, each, NOW * 1_000) for each in (one, other))
+    assert {each.instance for each in subscriptions.watchers_of(AOR)} == {
+        one.instance,
+        other.instance,
+    }
 
 
 def test_corrupt_record_has_no_watchers():
-    assert watchers_in(encode([watcher_named(b"1")])[:-9]) == []
+    assert decode_watchers(encode([watcher_named(b"1")])[:-9]) == []
 
 
 def test_later_write_has_higher_version_despite_slow_clock(tmp_path):
@@ -53,35 +56,39 @@ def test_later_write_has_higher_version_despite_slow_clock(tmp_path):
     versions = []
     for lead_ms in (60_000, 0):  # each node has a clock of its own
         node = Subscriptions(table, HybridClock())
-        assert node.put(AOR, watcher_named(b"1"), NOW * 1_000 + lead_ms)
-        versions += [each.version for each in node.of(AOR)]
+        assert node.save_subscription(AOR, watcher_named(b"1"), NOW * 1_000 + lead_ms)
+        versions += [each.version for each in node.watchers_of(AOR)]
     assert versions[0] < versions[1]
 
 
 def test_watcher_lookup_needs_exact_name_or_contact(tmp_path):
     subscriptions = Subscriptions(LocationTable.create(str(tmp_path / "w"), 100), HybridClock())
-    assert subscriptions.put(AOR, watcher_named(b"21", b"sip:104@192.0.2.44"), NOW * 1_000)
-    assert subscriptions.find(AOR, name_of(b"1", b"t")) is None
-    assert subscriptions.of_phone(AOR, b"sip:104@192.0.2.4") == []
+    assert subscriptions.save_subscription(
+        AOR, watcher_named(b"21", b"sip:104@192.0.2.44"), NOW * 1_000
+    )
+    assert subscriptions.find_subscription(AOR, subscription_id(b"1", b"t")) is None
+    assert subscriptions.find_by_contact(AOR, b"sip:104@192.0.2.4") == []
 
 
 def test_event_package_name_is_normalised():
-    assert event_in(b"Presence ;id=1") == b"presence"
+    assert parse_event_package(b"Presence ;id=1") == b"presence"
 
 
 def test_two_workers_may_add_watchers_of_one_user_concurrently(tmp_path):
-    table = OvertakenTable.create(str(tmp_path / "watchers"), 100)
+    table = RacingTable.create(str(tmp_path / "watchers"), 100)
     subscriptions = Subscriptions(table, HybridClock())
-    table.overtake = lambda: subscriptions.put(AOR, watcher_named(b"theirs"), NOW * 1_000)
+    table.overtake = lambda: subscriptions.save_subscription(
+        AOR, watcher_named(b"theirs"), NOW * 1_000
+    )
     table.times = 1
-    assert subscriptions.put(AOR, watcher_named(b"ours"), NOW * 1_000)
-    assert {each.call_id for each in subscriptions.of(AOR)} == {b"ours", b"theirs"}
+    assert subscriptions.save_subscription(AOR, watcher_named(b"ours"), NOW * 1_000)
+    assert {each.call_id for each in subscriptions.watchers_of(AOR)} == {b"ours", b"theirs"}
 
 
 def test_name_that_is_suffix_of_another_does_not_enter_full_record(tmp_path):
     table = LocationTable.create(str(tmp_path / "watchers"), 100)
     subscriptions = Subscriptions(table, HybridClock())
-    for call_id in (*(b"%d-a" % number for number in range(WATCHERS_TOGETHER)), b"a"):
-        assert subscriptions.put(AOR, watcher_named(call_id), NOW * 1_000)
-    counts = [len(watchers_in(table.read(key))) for key in keys_of(AOR)[:2]]
-    assert counts == [WATCHERS_TOGETHER, 1]
+    for call_id in (*(b"%d-a" % number for number in range(WATCHERS_PER_RECORD)), b"a"):
+        assert subscriptions.save_subscription(AOR, watcher_named(call_id), NOW * 1_000)
+    counts = [len(decode_watchers(table.read(key))) for key in subscription_keys(AOR)[:2]]
+    assert counts == [WATCHERS_PER_RECORD, 1]

@@ -9,8 +9,13 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.lookup import lookup
 from proxy.shm.location_table import LocationTable
-from proxy.subscriptions.documents import presence_of
-from proxy.subscriptions.user_calls import Part, is_at, telephone_of, telephones
+from proxy.subscriptions.documents import presence_state
+from proxy.subscriptions.user_calls import (
+    CallRole,
+    is_leg_to_own_phone,
+    phone_id,
+    possible_phone_ids,
+)
 
 INSIDE = b"sip:101@192.168.1.10:5060"
 EDGE = b"<sip:edge.example.net;lr>"
@@ -46,13 +51,13 @@ def test_phone_is_identified_by_where_it_is_reached(
     binding.received, binding.path = received, path
     assert commit_bindings(table, b"101@example.com", 0, [binding])
     (phone,) = lookup(table, b"101@example.com", "", 0)
-    assert (telephone_of(phone) in telephones(INSIDE, reached, routes, seen)) == is_same
+    assert (phone_id(phone) in possible_phone_ids(INSIDE, reached, routes, seen)) == is_same
 
 
 def test_contact_is_normalised_for_matching():
     written = b"SIP:101@Desk.example.com;transport=tcp"
     other = b"sip:101@desk.example.com:5060"
-    assert telephones(written, b"", b"", b"") == telephones(other, b"", b"", b"")
+    assert possible_phone_ids(written, b"", b"", b"") == possible_phone_ids(other, b"", b"", b"")
 
 
 @pytest.mark.parametrize("registered", [b"", b":5060"])
@@ -64,8 +69,8 @@ def test_callee_matches_phone_with_or_without_default_port(tmp_path, registered,
     assert commit_bindings(table, b"101@example.com", 0, [binding])
     places = dict(enumerate(lookup(table, b"101@example.com", "", 0)))
     for host in (b"192.0.2.7", b"192.0.2.9"):
-        assert is_at(Leg(b"b", destination=host + called), places)
-    assert not is_at(Leg(b"b", destination=b"192.0.2.8" + called), places)
+        assert is_leg_to_own_phone(Leg(b"b", destination=host + called), places)
+    assert not is_leg_to_own_phone(Leg(b"b", destination=b"192.0.2.8" + called), places)
 
 
 @pytest.mark.parametrize(("silent", "state"), [(False, "open"), (True, "closed")])
@@ -73,13 +78,15 @@ def test_phone_that_fails_pings_has_presence_closed(tmp_path, silent, state):
     """A responsive phone with the lowest q still counts as open."""
     table = LocationTable.create(str(tmp_path / "location.table"), 10)
     binding = Binding(INSIDE, b"c", 1)
-    binding.silent, binding.q = silent, 0
+    binding.is_unresponsive, binding.q = silent, 0
     other = Binding(b"sip:101@192.0.2.7", b"d", 1)
-    other.silent = True
+    other.is_unresponsive = True
     assert commit_bindings(table, b"101@example.com", 0, [binding, other])
-    assert f"<basic>{state}</basic>" in presence_of(lookup(table, b"101@example.com", "", 0), [])
+    assert f"<basic>{state}</basic>" in presence_state(lookup(table, b"101@example.com", "", 0), [])
 
 
 def test_presence_is_on_the_phone_while_second_call_rings():
     call = DialogRecord(b"key")
-    assert "On the phone" in presence_of([], [Part(call, Leg(b"rings")), Part(call, None)])
+    assert "On the phone" in presence_state(
+        [], [CallRole(call, Leg(b"rings")), CallRole(call, None)]
+    )

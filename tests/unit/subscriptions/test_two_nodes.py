@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.cluster.store import Horizon
-from proxy.limits.bounds import WATCHERS, WATCHERS_TOGETHER
+from proxy.cluster.store import ReplicationHorizon
+from proxy.limits.bounds import MAX_WATCHERS, WATCHERS_PER_RECORD
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.expire import alone
+from proxy.registrar.expire import standalone_horizon
 from proxy.shm.changes import ChangeRing
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import SUBSCRIPTIONS
-from proxy.subscriptions.subscriptions import Subscriptions, keys_of, name_of
+from proxy.subscriptions.subscriptions import Subscriptions, subscription_id, subscription_keys
 from proxy.versions.hlc import HybridClock
 from workers.clusterer.replicated import LocationAdapter
-from workers.clusterer.store import TableStore
+from workers.clusterer.store import ReplicatedTableStore
 
 NOW = 1_700_000_000
 AOR = b"103@example.com"
@@ -26,20 +26,20 @@ class Node:
         table = LocationTable.create(str(folder / f"{number}.table"), 100)
         self.subscriptions = Subscriptions(table, HybridClock(), number)
         adapter = LocationAdapter(table, SUBSCRIPTIONS)
-        self.store = TableStore(ChangeRing.create(None, 64), [adapter])
-        table.note_changes(ChangeRing.create(None, 64), SUBSCRIPTIONS)
+        self.store = ReplicatedTableStore(ChangeRing.create(None, 64), [adapter])
+        table.enable_change_log(ChangeRing.create(None, 64), SUBSCRIPTIONS)
 
     def watch(self, call_id, seconds=600, at=NOW):
         watcher = Binding(b"sip:104@192.0.2.4", call_id, 1)
-        watcher.instance, watcher.expires = name_of(call_id, b"t"), at + seconds
-        assert self.subscriptions.put(AOR, watcher, at * 1_000)
+        watcher.instance, watcher.expires = subscription_id(call_id, b"t"), at + seconds
+        assert self.subscriptions.save_subscription(AOR, watcher, at * 1_000)
 
     def hear(self, other, now=NOW):
         for key, body in other.subscriptions.table.scan(0, 100)[0]:
-            self.store.apply(SUBSCRIPTIONS, key, body, Horizon(1, now, 5, 0))
+            self.store.apply(SUBSCRIPTIONS, key, body, ReplicationHorizon(1, now, 5, 0))
 
     def watchers(self, now=NOW):
-        return sorted(w.call_id for w in self.subscriptions.of(AOR) if w.is_live(now))
+        return sorted(w.call_id for w in self.subscriptions.watchers_of(AOR) if w.is_live(now))
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def test_ended_subscription_is_not_revived_by_replication(nodes):
     one, two = nodes
     one.watch(b"a")
     two.hear(one)
-    two.subscriptions.forget(AOR, name_of(b"a", b"t"), (NOW + 1) * 1_000)
+    two.subscriptions.terminate_silently(AOR, subscription_id(b"a", b"t"), (NOW + 1) * 1_000)
     two.hear(one)
     assert two.watchers(NOW + 1) == []
     one.hear(two)
@@ -70,9 +70,9 @@ def test_ended_subscription_is_not_revived_by_replication(nodes):
 def watchers_of(number, expires):
     """Return enough watchers to fill one record."""
     made = []
-    for place in range(WATCHERS_TOGETHER):
+    for place in range(WATCHERS_PER_RECORD):
         watcher = Binding(b"sip:1@192.0.2.4", b"%d.%d" % (number, place), 1)
-        watcher.instance, watcher.reg_id = name_of(watcher.call_id, b"t"), 1
+        watcher.instance, watcher.reg_id = subscription_id(watcher.call_id, b"t"), 1
         watcher.expires = expires
         made.append(watcher)
     return made
@@ -81,11 +81,11 @@ def watchers_of(number, expires):
 @pytest.mark.parametrize(("seconds", "found"), [(60, False), (-1, True)])
 def test_expired_watchers_do_not_count_against_limit(nodes, seconds, found):
     subscriptions = nodes[0].subscriptions
-    keys = keys_of(AOR)[: WATCHERS // WATCHERS_TOGETHER]
+    keys = subscription_keys(AOR)[: MAX_WATCHERS // WATCHERS_PER_RECORD]
     for number, key in enumerate(keys):
         assert commit_bindings(subscriptions.table, key, 0, watchers_of(number, NOW + seconds))
     one_more = Binding(b"sip:2@192.0.2.4", b"more", 1)
-    one_more.instance, one_more.expires = name_of(b"more", b"t"), NOW + 60
-    assert subscriptions.put(AOR, one_more, NOW * 1_000) is found
-    subscriptions.expire(AOR, alone(1, NOW + 61))
-    assert subscriptions.of(AOR) == []
+    one_more.instance, one_more.expires = subscription_id(b"more", b"t"), NOW + 60
+    assert subscriptions.save_subscription(AOR, one_more, NOW * 1_000) is found
+    subscriptions.expire(AOR, standalone_horizon(1, NOW + 61))
+    assert subscriptions.watchers_of(AOR) == []

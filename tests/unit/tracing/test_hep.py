@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.sip.address import address_of
-from proxy.tracing.hep import encode, without_logins
+from proxy.sip.address import parse_address
+from proxy.tracing.hep import encode_hep, redact_secrets
 from tests import hep
 from tests.wire import wire
 
@@ -19,12 +19,12 @@ Content-Length: 0
 
 
 def test_partial_and_oversized_messages_are_encoded():
-    side = address_of(b"192.0.2.1", 5060).sockaddr
-    assert hep.read(encode(side, side, False, 0, 1, b"BYE")).call_id == ""
-    packet = encode(side, side, False, 0, 1, INVITE + b"x" * 70_000)
+    side = parse_address(b"192.0.2.1", 5060).sockaddr
+    assert hep.read(encode_hep(side, side, False, 0, 1, b"BYE")).call_id == ""
+    packet = encode_hep(side, side, False, 0, 1, INVITE + b"x" * 70_000)
     assert len(packet) == 65_507, "as many as a datagram holds"
     assert hep.read(packet).message.startswith(INVITE)
-    packet = encode(side, side, False, 0, 1, INVITE.replace(b"call-1", b"c" * 65_400))
+    packet = encode_hep(side, side, False, 0, 1, INVITE.replace(b"call-1", b"c" * 65_400))
     assert (len(packet), hep.read(packet).call_id) == (65_507, "c" * 255)
 
 
@@ -40,7 +40,7 @@ def test_partial_and_oversized_messages_are_encoded():
 )
 def test_credentials_are_redacted(lines):
     message = b"REGISTER sip:a SIP/2.0\r\n" + lines.encode() + b"\r\nVia: here\r\n\r\n"
-    shown = without_logins(message)
+    shown = redact_secrets(message)
     assert b"secret" not in shown
     assert shown.startswith(b"REGISTER sip:a SIP/2.0\r\n")
     assert shown.endswith(b" left out\r\nVia: here\r\n\r\n")
@@ -48,9 +48,9 @@ def test_credentials_are_redacted(lines):
 
 def test_push_tokens_are_redacted():
     form = b"REGISTER sip:a SIP/2.0\r\nm: <sip:a@h;pn-prid=%b;ob>, <sip:b@h;PN-Tok=%b>\r\n\r\n"
-    assert without_logins(form % (b"AA:remote&BB:voip", b"c%3AA")) == form % ((b"left-out",) * 2)
+    assert redact_secrets(form % (b"AA:remote&BB:voip", b"c%3AA")) == form % ((b"left-out",) * 2)
 
 
 def test_digest_challenges_are_not_redacted():
     asked = b'SIP/2.0 401 Unauthorized\r\nWWW-Authenticate: Digest nonce="1"\r\n\r\nauthor'
-    assert without_logins(asked) == asked
+    assert redact_secrets(asked) == asked

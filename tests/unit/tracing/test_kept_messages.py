@@ -5,33 +5,35 @@ from __future__ import annotations
 import pytest
 
 from proxy.errors import ShmError
-from proxy.shm.event_file import SMALLEST
-from proxy.tracing.message_store import KeptMessage, KeptMessages
+from proxy.shm.event_file import MIN_FILE_BYTES
+from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 
 
 def test_latest_messages_of_a_call_are_stored_until_purged():
-    kept = KeptMessages.create(None, SMALLEST)
+    kept = TracedMessageStore.create(None, MIN_FILE_BYTES)
     for at_us in range(1, 9):
         call_id = b"1@a.example" if at_us % 2 else b"1@b.example"
-        kept.keep(KeptMessage(at_us, b"192.0.2.1:5060", b"192.0.2.2:5060", call_id, b"INVITE"))
-    assert [each.at_us for each in kept.of_call(b"1@a.example", 3)] == [3, 5, 7]
-    kept.forget(5, 100)
-    assert [each.at_us for each in kept.of_call(b"1@a.example", 3)] == [5, 7]
-    kept.forget(9, 1)
-    assert [each.at_us for each in kept.of_call(b"1@a.example", 3)] == [7]
+        kept.store(TracedMessage(at_us, b"192.0.2.1:5060", b"192.0.2.2:5060", call_id, b"INVITE"))
+    assert [each.at_us for each in kept.messages_for_call(b"1@a.example", 3)] == [3, 5, 7]
+    kept.delete_older_than(5, 100)
+    assert [each.at_us for each in kept.messages_for_call(b"1@a.example", 3)] == [5, 7]
+    kept.delete_older_than(9, 1)
+    assert [each.at_us for each in kept.messages_for_call(b"1@a.example", 3)] == [7]
 
 
 def test_long_message_is_truncated():
-    kept = KeptMessages.create(None, SMALLEST)
-    kept.keep(KeptMessage(1, b"192.0.2.1:5060", b"192.0.2.2:5060", b"x" * 300, b"I" * 9_000))
+    kept = TracedMessageStore.create(None, MIN_FILE_BYTES)
+    kept.store(TracedMessage(1, b"192.0.2.1:5060", b"192.0.2.2:5060", b"x" * 300, b"I" * 9_000))
     sides = b"192.0.2.1:5060", b"192.0.2.2:5060"
-    assert kept.of_call(b"x" * 300, 3) == [KeptMessage(1, *sides, b"x" * 255, b"I" * 8_192)]
+    assert kept.messages_for_call(b"x" * 300, 3) == [
+        TracedMessage(1, *sides, b"x" * 255, b"I" * 8_192)
+    ]
     with pytest.raises(ShmError):
-        KeptMessage.decode(b"cut off")
+        TracedMessage.decode(b"cut off")
 
 
 def test_call_is_found_among_many_with_a_similar_call_id():
-    kept = KeptMessages.create(None, SMALLEST)
+    kept = TracedMessageStore.create(None, MIN_FILE_BYTES)
     for at_us in range(300):
-        kept.keep(KeptMessage(at_us, b"a:1", b"b:1", b"1@%d.example" % at_us, b"BYE"))
-    assert [each.at_us for each in kept.of_call(b"1@0.example", 3)] == [0]
+        kept.store(TracedMessage(at_us, b"a:1", b"b:1", b"1@%d.example" % at_us, b"BYE"))
+    assert [each.at_us for each in kept.messages_for_call(b"1@0.example", 3)] == [0]

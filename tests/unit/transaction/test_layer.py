@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.constants import OURSELVES, TCP
-from proxy.sip.address import Address, address_by
+from proxy.constants import LOCAL_LISTENER, TCP
+from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import Message, parse
-from proxy.sip.patching import response
+from proxy.sip.patching import build_response
 from proxy.sip.scanner import hash_call_id
 from proxy.transaction.layer import Transaction, TransactionLayer, TransactionUser
-from proxy.transaction.states import Found, State, Stimulus, Tally
+from proxy.transaction.states import MatchResult, Stimulus, TransactionStat, TransactionState
 from proxy.transaction.timers import TimerConfig
 
 CALLER = Address.parse(b"192.0.2.1", 5060)
@@ -18,26 +18,26 @@ CALLEE = Address.parse(b"192.0.2.2", 5060)
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
 
-class Witness(TransactionUser):
+class RecordingUser(TransactionUser):
     """A transaction user that records each event with its time."""
 
     def __init__(self) -> None:
         self.notes: list[tuple[str, float]] = []
         self.releases = 0
 
-    def response_received(self, client: Transaction, response: Message, now: float) -> None:
+    def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
         self.notes.append((str(response.status), now))
 
-    def timed_out(self, transaction: Transaction, now: float) -> None:
+    def on_transaction_timeout(self, transaction: Transaction, now: float) -> None:
         self.notes.append(("timeout", now))
 
-    def transport_failed(self, transaction: Transaction, now: float) -> None:
+    def on_transport_error(self, transaction: Transaction, now: float) -> None:
         self.notes.append(("transport", now))
 
-    def lagging(self, client: Transaction, now: float) -> None:
+    def on_slow_response(self, client: Transaction, now: float) -> None:
         self.notes.append(("lagging", now))
 
-    def released(self, transaction: Transaction) -> None:
+    def on_transaction_released(self, transaction: Transaction) -> None:
         self.releases += 1
 
 
@@ -47,7 +47,7 @@ class Bench:
     def __init__(self, capacity: int = 100, config: TimerConfig | None = None) -> None:
         self.layer = TransactionLayer(config or TimerConfig(), capacity)
         self.now = 0.0
-        self.user = Witness()
+        self.user = RecordingUser()
         self.server: Transaction | None = None
         self.sent_at: list[float] = []
         self.sent: list[bytes] = []
@@ -58,7 +58,7 @@ class Bench:
             self.sent_at.append(self.now)
         self.layer.outbox = []
 
-    def to(self, moment: float) -> list[float]:
+    def advance_to(self, moment: float) -> list[float]:
         """Advance the clock to `moment` and return the times at which messages were sent."""
         self.note_sent()
         self.sent_at.clear()
@@ -79,14 +79,14 @@ class Bench:
         )
 
     def serve(self, method: str = "INVITE") -> Transaction:
-        self.server = self.layer.serve(request(method), CALLER, 0, self.user)
+        self.server = self.layer.create_server(request(method), CALLER, 0, self.user)
         return self.server
 
     def respond(self, status: int, method: str = "INVITE") -> bool:
         assert self.server is not None
         return self.server.respond(status, answer(status, method).data, self.now)
 
-    def hear(self, message: Message) -> int:
+    def receive(self, message: Message) -> int:
         return self.layer.receive(message, self.now)
 
     @property
@@ -106,12 +106,12 @@ def request(method: str = "INVITE", branch: str = "z9hG4bKa", host: str = "192.0
 
 
 def answer(status: int, method: str = "INVITE") -> Message:
-    return parse(response(request(method), status, b"Answer", b"b" if status > 100 else b""))
+    return parse(build_response(request(method), status, b"Answer", b"b" if status > 100 else b""))
 
 
 def tallies(bench: Bench) -> dict[int, int]:
     """Return the non-zero counters of the layer."""
-    return {column: n for column, n in enumerate(bench.layer.tallies()) if n}
+    return {column: n for column, n in enumerate(bench.layer.get_stats()) if n}
 
 
 rings = pytest.mark.parametrize("rings", [0, 2], ids=["at once", "after two provisional ones"])
@@ -122,22 +122,22 @@ E = [0.5, 1.5, 3.5, 7.5, 11.5, 15.5, 19.5, 23.5, 27.5, 31.5]  # capped at T2
 def test_timer_a_doubles_without_bound_and_timer_b_ends_it():
     bench = Bench()
     bench.call()
-    assert bench.to(100) == A
+    assert bench.advance_to(100) == A
     assert set(bench.sent) == {request().data}
     assert bench.user.notes == [*(("lagging", now) for now in A), ("timeout", 32.0)]
     assert bench.user.releases == 1
     assert bench.empty
     assert len(bench.layer.timers) == 0
-    assert tallies(bench) == {7: 1, 8: 1, 9: 1, 10: 3, Tally.UNANSWERED: 1}
+    assert tallies(bench) == {7: 1, 8: 1, 9: 1, 10: 3, TransactionStat.UNANSWERED: 1}
 
 
 def test_a_provisional_ends_timers_a_and_b():
     bench = Bench()
     client = bench.call()
-    bench.to(1)
-    bench.hear(answer(180))
-    assert bench.to(500) == []
-    assert client.state == State.PROCEEDING
+    bench.advance_to(1)
+    bench.receive(answer(180))
+    assert bench.advance_to(500) == []
+    assert client.state == TransactionState.PROCEEDING
     assert bench.user.notes == [("lagging", 0.5), ("180", 1.0)]
 
 
@@ -145,22 +145,22 @@ def test_a_provisional_ends_timers_a_and_b():
 def test_timer_d_lets_each_retransmitted_failure_be_acknowledged(rings):
     bench = Bench()
     client = bench.call()
-    assert [bench.hear(answer(180)) for _ in range(rings)] == [Found.ABSORBED] * rings
-    bench.hear(answer(486))
-    assert client.state == State.COMPLETED
+    assert [bench.receive(answer(180)) for _ in range(rings)] == [MatchResult.ABSORBED] * rings
+    bench.receive(answer(486))
+    assert client.state == TransactionState.COMPLETED
     assert bench.user.releases == 1
     for moment in (1, 20, 31.9):
-        bench.to(moment)
-        assert bench.hear(answer(486)) == Found.ABSORBED
-    assert bench.to(31.99) == []
+        bench.advance_to(moment)
+        assert bench.receive(answer(486)) == MatchResult.ABSORBED
+    assert bench.advance_to(31.99) == []
     acks = [data for data in bench.sent if data.startswith(b"ACK ")]
     assert len(acks) == 4
     assert len(set(acks)) == 1
     assert b"\r\nTo: <sip:bob@example.com>;tag=b\r\n" in acks[0]
     assert bench.user.notes == [*[("180", 0.0)] * rings, ("486", 0.0)]
-    bench.to(32)
+    bench.advance_to(32)
     assert bench.empty
-    assert bench.hear(answer(486)) == Found.STRAY_RESPONSE
+    assert bench.receive(answer(486)) == MatchResult.STRAY_RESPONSE
 
 
 @rings
@@ -168,15 +168,15 @@ def test_timer_m_lets_every_2xx_through(rings):
     bench = Bench()
     client = bench.call()
     for _ in range(rings):
-        bench.hear(answer(180))
+        bench.receive(answer(180))
     bench.user.notes.clear()
     for moment in (0, 3, 31.9):
-        bench.to(moment)
-        bench.hear(answer(200))
-    assert client.state == State.ACCEPTED
+        bench.advance_to(moment)
+        bench.receive(answer(200))
+    assert client.state == TransactionState.ACCEPTED
     assert bench.user.notes == [("200", 0.0), ("200", 3.0), ("200", 31.9)]
-    assert bench.hear(answer(486)) == Found.ABSORBED  # a failure after a 2xx is dropped
-    bench.to(32)
+    assert bench.receive(answer(486)) == MatchResult.ABSORBED  # a failure after a 2xx is dropped
+    bench.advance_to(32)
     assert bench.empty
     assert bench.user.releases == 1
     assert not any(data.startswith(b"ACK") for data in bench.sent)
@@ -185,10 +185,10 @@ def test_timer_m_lets_every_2xx_through(rings):
 def test_timer_e_is_capped_at_t2_and_timer_f_ends_it():
     bench = Bench()
     bench.call("MESSAGE")
-    assert bench.to(100) == E
+    assert bench.advance_to(100) == E
     assert bench.user.notes[-1] == ("timeout", 32.0)
     assert bench.user.notes[0] == ("lagging", 3.5)  # RFC 4320 §4.1
-    assert tallies(bench) == {7: 1, 8: 1, 9: 1, 10: len(E) - 3, Tally.UNANSWERED: 1}
+    assert tallies(bench) == {7: 1, 8: 1, 9: 1, 10: len(E) - 3, TransactionStat.UNANSWERED: 1}
     assert bench.empty
     assert len(bench.layer.timers) == 0
 
@@ -196,9 +196,9 @@ def test_timer_e_is_capped_at_t2_and_timer_f_ends_it():
 def test_timer_e_in_proceeding_is_t2():
     bench = Bench()
     bench.call("MESSAGE")
-    bench.to(1)
-    bench.hear(answer(100, "MESSAGE"))
-    assert bench.to(100) == [1.5, 5.5, 9.5, 13.5, 17.5, 21.5, 25.5, 29.5]
+    bench.advance_to(1)
+    bench.receive(answer(100, "MESSAGE"))
+    assert bench.advance_to(100) == [1.5, 5.5, 9.5, 13.5, 17.5, 21.5, 25.5, 29.5]
     assert ("timeout", 32.0) in bench.user.notes
     assert ("lagging", 5.5) in bench.user.notes
     assert min(now for note, now in bench.user.notes if note == "lagging") >= 3.5
@@ -207,16 +207,16 @@ def test_timer_e_in_proceeding_is_t2():
 def test_every_timer_follows_its_setting():
     bench = Bench(config=TimerConfig(t1=0.25, t2=1, t4=2))
     bench.call("MESSAGE")
-    assert bench.to(3.75) == [0.25, 0.75, 1.75, 2.75, 3.75]
-    bench.to(15.75)
+    assert bench.advance_to(3.75) == [0.25, 0.75, 1.75, 2.75, 3.75]
+    bench.advance_to(15.75)
     assert not bench.empty
-    bench.to(16)
+    bench.advance_to(16)
     assert bench.empty
     bench.call("MESSAGE")
-    bench.hear(answer(200, "MESSAGE"))
-    bench.to(17.75)
+    bench.receive(answer(200, "MESSAGE"))
+    bench.advance_to(17.75)
     assert not bench.empty
-    bench.to(18)
+    bench.advance_to(18)
     assert bench.empty
 
 
@@ -226,12 +226,12 @@ def test_timer_k_absorbs_late_responses(status, rings):
     bench = Bench()
     client = bench.call("MESSAGE")
     for _ in range(rings):
-        bench.hear(answer(100, "MESSAGE"))
-    bench.hear(answer(status, "MESSAGE"))
-    assert client.state == State.COMPLETED
-    bench.to(4.9)
-    assert bench.hear(answer(status, "MESSAGE")) == Found.SPARE_RESPONSE
-    bench.to(5)
+        bench.receive(answer(100, "MESSAGE"))
+    bench.receive(answer(status, "MESSAGE"))
+    assert client.state == TransactionState.COMPLETED
+    bench.advance_to(4.9)
+    assert bench.receive(answer(status, "MESSAGE")) == MatchResult.SPARE_RESPONSE
+    bench.advance_to(5)
     assert bench.empty
     assert bench.user.notes == [*[("100", 0.0)] * rings, (str(status), 0.0)]
     assert bench.sent == [request("MESSAGE").data], "and no ACK"
@@ -242,9 +242,9 @@ def test_timer_g_retransmits_a_failure_and_timer_h_ends_it():
     bench.serve()
     bench.respond(486)
     assert bench.user.releases == 1
-    assert bench.to(100) == E
+    assert bench.advance_to(100) == E
     assert bench.empty
-    assert tallies(bench) == {Tally.ENDED + 4: 1, Tally.REPEATED: len(E)}
+    assert tallies(bench) == {TransactionStat.ENDED + 4: 1, TransactionStat.REPEATED: len(E)}
     assert len(bench.layer.timers) == 0
 
 
@@ -252,68 +252,73 @@ def test_an_ack_ends_timer_g_and_timer_i_the_transaction():
     bench = Bench()
     server = bench.serve()
     bench.respond(486)
-    bench.to(1)
-    assert bench.hear(request("ACK")) == Found.ABSORBED
-    assert server.state == State.CONFIRMED
-    assert bench.to(5.9) == []
-    assert bench.hear(request("ACK")) == Found.ABSORBED
-    assert bench.hear(request()) == Found.ABSORBED
-    bench.to(6)
+    bench.advance_to(1)
+    assert bench.receive(request("ACK")) == MatchResult.ABSORBED
+    assert server.state == TransactionState.CONFIRMED
+    assert bench.advance_to(5.9) == []
+    assert bench.receive(request("ACK")) == MatchResult.ABSORBED
+    assert bench.receive(request()) == MatchResult.ABSORBED
+    bench.advance_to(6)
     assert bench.empty
-    assert tallies(bench) == {Tally.ENDED + 4: 1, Tally.REPEATED: 1}
-    assert bench.hear(request("ACK")) == Found.STRAY_ACK
-    assert bench.hear(request()) == Found.NEW_REQUEST
+    assert tallies(bench) == {TransactionStat.ENDED + 4: 1, TransactionStat.REPEATED: 1}
+    assert bench.receive(request("ACK")) == MatchResult.STRAY_ACK
+    assert bench.receive(request()) == MatchResult.NEW_REQUEST
 
 
 def test_retransmitted_invite_gets_the_last_response():
     bench = Bench()
     bench.serve()
-    bench.hear(request())
+    bench.receive(request())
     bench.note_sent()
     assert bench.sent == []  # no response has been sent yet
     for status in (100, 180, 486):
         bench.respond(status)
-        bench.hear(request())
+        bench.receive(request())
         bench.note_sent()
         assert bench.sent[-2:] == [answer(status).data] * 2
 
 
 @pytest.mark.parametrize(
     ("status", "state"),
-    [(199, State.PROCEEDING), (200, State.ACCEPTED), (299, State.ACCEPTED), (300, State.COMPLETED)],
+    [
+        (199, TransactionState.PROCEEDING),
+        (200, TransactionState.ACCEPTED),
+        (299, TransactionState.ACCEPTED),
+        (300, TransactionState.COMPLETED),
+    ],
 )
 def test_client_and_server_state_follow_the_response_class(status, state):
     bench = Bench()
     client, server = bench.call(), bench.serve()
-    bench.hear(answer(status)), bench.respond(status)
+    bench.receive(answer(status)), bench.respond(status)
     assert (client.state, server.state) == (state, state)
 
 
 def test_completed_request_still_counts_for_its_call():
     bench, data = Bench(), request("BYE").data
     bench.layer.send_request(b"z9hG4bKa", "BYE", data, CALLEE, 0, bench.user, 0, 4711)
-    bench.hear(answer(200, "BYE"))
-    assert bench.layer.calls() == {4711}
+    bench.receive(answer(200, "BYE"))
+    assert bench.layer.call_id_hashes() == {4711}
 
 
 def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
     bench = Bench()
     server = bench.serve()
     bench.respond(200)
-    assert server.state == State.ACCEPTED
+    assert server.state == TransactionState.ACCEPTED
     assert bench.user.releases == 1  # the call is not retained for 32 s
     bench.note_sent()
-    bench.hear(request())
+    bench.receive(request())
     bench.note_sent()
     assert len(bench.sent) == 1
     assert bench.respond(200)
     assert not bench.respond(486)
     assert not bench.respond(180)
     # RFC 6026: the ACK is end-to-end, whatever its branch.
-    assert bench.hear(request("ACK")) == Found.STRAY_ACK
-    assert (bench.to(31.9), bench.sent) == ([], [answer(200).data] * 2)
+    assert bench.receive(request("ACK")) == MatchResult.STRAY_ACK
+    assert (bench.advance_to(31.9), bench.sent) == ([], [answer(200).data] * 2)
     assert not bench.empty
-    bench.to(32)
+    bench.advance_to(32)
     assert bench.empty
     assert bench.user.releases == 1
 
@@ -323,21 +328,23 @@ def test_timer_l_absorbs_the_invite_and_passes_2xx_and_ack():
 def test_timer_j_resends_the_last_response(status, rings):
     bench = Bench()
     server = bench.serve("MESSAGE")
-    bench.hear(request("MESSAGE"))
-    assert server.state == State.TRYING
+    bench.receive(request("MESSAGE"))
+    assert server.state == TransactionState.TRYING
     for _ in range(rings):
         bench.respond(100, "MESSAGE")
-        bench.hear(request("MESSAGE"))
+        bench.receive(request("MESSAGE"))
     bench.respond(status, "MESSAGE")
     assert not bench.respond(200, "MESSAGE")
     for moment in (1, 31.9):
-        bench.to(moment)
-        bench.hear(request("MESSAGE"))
+        bench.advance_to(moment)
+        bench.receive(request("MESSAGE"))
     bench.note_sent()
     said = [answer(each, "MESSAGE").data for each in (100, status)]
     assert bench.sent == said[:1] * 2 * rings + said[1:] * 3
-    assert tallies(bench) == {Tally.ENDED + status // 100: 1}, "no timer of ours has repeated it"
-    bench.to(32)
+    assert tallies(bench) == {TransactionStat.ENDED + status // 100: 1}, (
+        "no timer of ours has repeated it"
+    )
+    bench.advance_to(32)
     assert bench.empty
 
 
@@ -345,23 +352,23 @@ def test_unfinished_transactions_and_their_calls_are_reported():
     bench = Bench()
     bench.call()
     bench.serve()
-    assert (bench.layer.unfinished(), bench.layer.calls()) == (2, {hash_call_id(b"c1")})
+    assert (bench.layer.count_pending(), bench.layer.call_id_hashes()) == (2, {hash_call_id(b"c1")})
     bench.respond(486)
-    bench.hear(answer(486))
-    assert (bench.layer.unfinished(), len(bench.layer.everything())) == (0, 2)
+    bench.receive(answer(486))
+    assert (bench.layer.count_pending(), len(bench.layer.all_transactions())) == (0, 2)
 
 
 @pytest.mark.parametrize("method", ["INVITE", "MESSAGE"])
 def test_nothing_is_retransmitted_over_tcp(method):
     bench = Bench()
-    caller, callee = (address_by(each, TCP, 7) for each in (CALLER, CALLEE))
+    caller, callee = (address_with_transport(each, TCP, 7) for each in (CALLER, CALLEE))
     datagram = request(method).data
     bench.layer.send_request(b"z9hG4bKa", method, datagram, callee, 0, bench.user, 0.0)
-    bench.server = bench.layer.serve(request(method), caller, 0, bench.user)
+    bench.server = bench.layer.create_server(request(method), caller, 0, bench.user)
     bench.respond(486, method)
     bench.note_sent()
     assert len(bench.sent) == 2
-    assert bench.to(100) == []
+    assert bench.advance_to(100) == []
     assert bench.empty
     lags = [now for what, now in bench.user.notes if what == "lagging"]
     assert lags == ([] if method == "INVITE" else E[2:]), "RFC 4320: who waits has to know"
@@ -369,10 +376,10 @@ def test_nothing_is_retransmitted_over_tcp(method):
 
 def test_response_to_the_worker_itself_bypasses_the_socket():
     bench, home = Bench(), []
-    bench.layer.come_home = home.append
-    bench.server = bench.layer.serve(request(), CALLER, OURSELVES, bench.user)
+    bench.layer.on_local_response = home.append
+    bench.server = bench.layer.create_server(request(), CALLER, LOCAL_LISTENER, bench.user)
     bench.respond(180)
-    bench.layer.send(b"200", CALLER, OURSELVES)
+    bench.layer.send_stateless(b"200", CALLER, LOCAL_LISTENER)
     assert home == [answer(180).data, b"200"]
     assert bench.layer.outbox == []
 
@@ -384,25 +391,25 @@ def test_a_terminated_transaction_does_nothing_more():
     assert bench.empty
     assert bench.user.releases == 1
     assert not bench.respond(200)
-    assert not bench.layer.drive(server, TRANSPORT_ERROR, None, 0.0)
+    assert not bench.layer.run_transition(server, TRANSPORT_ERROR, None, 0.0)
     client = bench.call()
     for _ in range(2):
         bench.layer.abandon(client)
     bench.note_sent()
-    assert bench.to(100) == []
+    assert bench.advance_to(100) == []
     assert bench.empty
-    assert bench.layer.taken == 0
+    assert bench.layer.slots_used == 0
 
 
 def test_transaction_abandoned_when_lagging_sends_nothing_more():
-    class Leaving(Witness):
-        def lagging(self, client: Transaction, now: float) -> None:
+    class Leaving(RecordingUser):
+        def on_slow_response(self, client: Transaction, now: float) -> None:
             bench.layer.abandon(client)
 
     bench = Bench()
     bench.user = Leaving()
     bench.call()
-    assert (bench.to(100), tallies(bench), bench.empty) == ([], {}, True)
+    assert (bench.advance_to(100), tallies(bench), bench.empty) == ([], {}, True)
 
 
 @pytest.mark.parametrize(
@@ -416,13 +423,13 @@ def test_a_transport_failure_is_reported_once(method, heard, told):
     bench = Bench()
     client = bench.call(method)
     if heard:
-        bench.hear(answer(heard, method))
-    bench.layer.drive(client, TRANSPORT_ERROR, None, 0.0)
-    bench.layer.drive(client, TRANSPORT_ERROR, None, 0.0)
+        bench.receive(answer(heard, method))
+    bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
+    bench.layer.run_transition(client, TRANSPORT_ERROR, None, 0.0)
     assert bench.user.notes == [(each, 0.0) for each in told]
     assert tallies(bench) == {}, "it has not been silent"
     assert bench.empty
-    assert bench.to(100) == []
+    assert bench.advance_to(100) == []
 
 
 @pytest.mark.parametrize(("method", "status", "left"), [("INVITE", 0, 1), ("MESSAGE", 100, 0)])
@@ -431,63 +438,63 @@ def test_server_transport_error_is_reported_before_the_final_response(method, st
     server = bench.serve(method)
     if status:
         bench.respond(status, method)
-    assert bench.layer.drive(server, TRANSPORT_ERROR, None, 0.0)
+    assert bench.layer.run_transition(server, TRANSPORT_ERROR, None, 0.0)
     assert (bench.user.notes, len(bench.layer.servers)) == ([("transport", 0.0)], left)
 
 
 def test_transaction_still_terminates_if_its_user_raises():
-    class Raising(Witness):
-        def response_received(self, client: Transaction, response: Message, now: float) -> None:
+    class Raising(RecordingUser):
+        def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
             raise ValueError("a mistake above")
 
     bench = Bench()
     bench.user = Raising()
     bench.call()
     with pytest.raises(ValueError, match="a mistake above"):
-        bench.hear(answer(200))
-    bench.to(32)
+        bench.receive(answer(200))
+    bench.advance_to(32)
     assert bench.empty
 
 
 def test_matching_is_by_branch_sent_by_and_method():
     bench = Bench()
     bench.serve()
-    assert bench.hear(request(branch="z9hG4bKb")) == Found.NEW_REQUEST
-    assert bench.hear(request(host="192.0.2.9")) == Found.NEW_REQUEST
-    assert bench.hear(request(host="192.0.2.1:5070")) == Found.NEW_REQUEST
-    assert bench.hear(request("CANCEL")) == Found.NEW_REQUEST
-    assert bench.hear(request()) == Found.ABSORBED
-    assert bench.layer.invite_of(request("CANCEL")) is bench.server
-    assert bench.layer.invite_of(request("CANCEL", branch="z9hG4bKb")) is None
+    assert bench.receive(request(branch="z9hG4bKb")) == MatchResult.NEW_REQUEST
+    assert bench.receive(request(host="192.0.2.9")) == MatchResult.NEW_REQUEST
+    assert bench.receive(request(host="192.0.2.1:5070")) == MatchResult.NEW_REQUEST
+    assert bench.receive(request("CANCEL")) == MatchResult.NEW_REQUEST
+    assert bench.receive(request()) == MatchResult.ABSORBED
+    assert bench.layer.find_cancelled_invite(request("CANCEL")) is bench.server
+    assert bench.layer.find_cancelled_invite(request("CANCEL", branch="z9hG4bKb")) is None
     bench.call()
-    assert bench.hear(answer(200, "CANCEL")) == Found.STRAY_RESPONSE
-    assert bench.hear(answer(200)) == Found.ABSORBED
+    assert bench.receive(answer(200, "CANCEL")) == MatchResult.STRAY_RESPONSE
+    assert bench.receive(answer(200)) == MatchResult.ABSORBED
 
 
 def test_request_without_the_magic_cookie_is_matched_by_its_other_fields():
     bench = Bench()
     old = parse(request().data.replace(b"z9hG4bKa", b"1"))
-    bench.layer.serve(old, CALLER, 0, bench.user)
-    assert bench.hear(old) == Found.ABSORBED
+    bench.layer.create_server(old, CALLER, 0, bench.user)
+    assert bench.receive(old) == MatchResult.ABSORBED
     for part, other in (
         *((b"tag=a", b"tag=x"), (b"c1", b"c2"), (b"CSeq: 1", b"CSeq: 2")),
         *((b"INVITE sip:bob@", b"INVITE sip:eve@"), (b"UDP 192.0.2.1", b"UDP 192.0.2.9")),
     ):
-        assert bench.hear(parse(old.data.replace(part, other))) == Found.NEW_REQUEST
+        assert bench.receive(parse(old.data.replace(part, other))) == MatchResult.NEW_REQUEST
 
 
 def test_capacity_counts_client_and_server_transactions():
     bench = Bench(capacity=3)
-    assert not bench.layer.crowded()
+    assert not bench.layer.is_nearly_full()
     bench.serve()
-    assert not bench.layer.crowded()
+    assert not bench.layer.is_nearly_full()
     bench.call()
-    assert bench.layer.crowded()  # no room for a request and a branch
-    assert not bench.layer.full()
+    assert bench.layer.is_nearly_full()  # no room for a request and a branch
+    assert not bench.layer.is_full()
     bench.call("MESSAGE")
-    assert bench.layer.full()
-    bench.to(100)
-    assert not bench.layer.full()
+    assert bench.layer.is_full()
+    bench.advance_to(100)
+    assert not bench.layer.is_full()
 
 
 def test_large_messages_take_more_of_the_capacity():
@@ -495,23 +502,23 @@ def test_large_messages_take_more_of_the_capacity():
     large = request().data + b"x" * 60_000
     for number in range(2):
         bench.layer.send_request(b"z9hG4bK%d" % number, "INVITE", large, CALLEE, 0, bench.user, 0)
-        bench.server = bench.layer.serve(parse(large), CALLER, 0, bench.user)
+        bench.server = bench.layer.create_server(parse(large), CALLER, 0, bench.user)
         bench.respond(486)
-    assert bench.layer.full()
-    bench.to(100)
-    assert bench.layer.taken == 0
+    assert bench.layer.is_full()
+    bench.advance_to(100)
+    assert bench.layer.slots_used == 0
 
 
 def test_large_responses_take_more_of_the_capacity():
     bench = Bench()
     server = bench.serve("MESSAGE")
     client = bench.call("MESSAGE")
-    assert bench.layer.taken == 2
-    bench.hear(parse(answer(200, "MESSAGE").data.replace(b"Answer", b"A" * 7_000)))
+    assert bench.layer.slots_used == 2
+    bench.receive(parse(answer(200, "MESSAGE").data.replace(b"Answer", b"A" * 7_000)))
     server.respond(200, b"x" * 50_000, bench.now)
-    assert (client.places, server.places) == (4, 25)
-    bench.to(100)
-    assert bench.layer.taken == 0
+    assert (client.slots_used, server.slots_used) == (4, 25)
+    bench.advance_to(100)
+    assert bench.layer.slots_used == 0
 
 
 def test_unparsable_sent_invite_gets_no_ack_but_terminates():
@@ -519,9 +526,9 @@ def test_unparsable_sent_invite_gets_no_ack_but_terminates():
     lines = b"".join(b"X-%d: 1\r\n" % number for number in range(200))
     datagram = request().data.replace(b"Content-Length", lines + b"Content-Length")
     bench.layer.send_request(b"z9hG4bKa", "INVITE", datagram, CALLEE, 0, bench.user, 0.0)
-    bench.hear(answer(486))
+    bench.receive(answer(486))
     assert bench.user.notes == [("486", 0.0)]
-    bench.to(32)
+    bench.advance_to(32)
     assert bench.sent == [datagram]
     assert bench.empty
 
@@ -543,7 +550,7 @@ def test_server_transaction_is_counted_once_by_its_final_response():
 def test_request_is_freed_once_it_cannot_be_retransmitted(method, status):
     bench = Bench()
     client = bench.call(method)
-    bench.hear(answer(status, method))
+    bench.receive(answer(status, method))
     if status < 200:
         bench.layer.abandon(client)
     assert client.datagram == b""

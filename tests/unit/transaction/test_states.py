@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 from proxy.constants import BRANCH_BYTES
 from proxy.core.signing.signer import Signer
 from proxy.sip.message import Message, parse
-from proxy.transaction.matching import Matched, Matching, server_key
+from proxy.transaction.matching import TransactionEntry, TransactionTable, server_key
 from proxy.transaction.states import (
     STIMULI,
-    TABLES,
-    Machine,
+    TRANSITION_TABLES,
+    TransactionMachine,
 )
-from proxy.transaction.timers import Timed, TimerConfig, Timers
+from proxy.transaction.timers import TimerConfig, TimerOwner, Timers
 
 
-@pytest.mark.parametrize("machine", Machine)
+@pytest.mark.parametrize("machine", TransactionMachine)
 def test_every_state_handles_every_stimulus(machine):
-    for state, row in TABLES[machine].items():
+    for state, row in TRANSITION_TABLES[machine].items():
         assert tuple(row) == STIMULI[machine] or set(row) == set(STIMULI[machine]), state
 
 
@@ -67,83 +67,83 @@ def test_without_an_rfc_3261_branch_the_whole_request_is_the_key(via):
 
 
 def test_latest_entry_for_a_key_is_found_and_entries_are_removed_singly():
-    known = Matching(16)
-    one, other = Matched(), Matched()
-    known.enter("BYE", b"a", one)
-    known.enter("BYE", b"a", other)
+    known = TransactionTable(16)
+    one, other = TransactionEntry(), TransactionEntry()
+    known.add("BYE", b"a", one)
+    known.add("BYE", b"a", other)
     assert known.find("BYE", b"a") is other
     assert known.find("INVITE", b"a") is None
     assert known.find("BYE", b"b") is None
-    known.leave(other)
-    assert known.of("BYE") == known.everything() == [one]
-    assert known.of("INVITE") == []
-    known.leave(other)  # already removed
-    known.leave(one)
+    known.remove(other)
+    assert known.with_method("BYE") == known.all_entries() == [one]
+    assert known.with_method("INVITE") == []
+    known.remove(other)  # already removed
+    known.remove(one)
     assert known.find("BYE", b"a") is None
     assert len(known) == 0
 
 
 @given(st.lists(st.tuples(st.sampled_from(("INVITE", "BYE")), st.integers(0, 300)), max_size=400))
 def test_crowded_table_behaves_like_a_dict(steps):
-    known = Matching(0)
-    there: dict[tuple[str, bytes], Matched] = {}
+    known = TransactionTable(0)
+    there: dict[tuple[str, bytes], TransactionEntry] = {}
     for method, number in steps:
         key = b"%d" % number
         found = there.pop((method, key), None)
         assert known.find(method, key) is found
         if found is not None:
-            known.leave(found)
+            known.remove(found)
         else:
-            there[method, key] = one = Matched()
-            known.enter(method, key, one)
+            there[method, key] = one = TransactionEntry()
+            known.add(method, key, one)
     assert len(known) == len(there)
-    assert set(map(id, known.everything())) == set(map(id, there.values()))
+    assert set(map(id, known.all_entries())) == set(map(id, there.values()))
 
 
 def test_own_branches_are_found_and_spread_evenly():
     signer = Signer(b"a secret of the cluster")
-    known = Matching(4_000, signed=True)
+    known = TransactionTable(4_000, has_own_branches=True)
     sent = {}
     for number in range(1_000):
         message = request(f"192.0.2.1:5060;branch=z9hG4bK{number}")
         branch = signer.branch(message, b"192.0.2.1", 1, 2)
-        sent[branch] = Matched()
-        known.enter("INVITE", branch, sent[branch])
+        sent[branch] = TransactionEntry()
+        known.add("INVITE", branch, sent[branch])
     for branch, one in sent.items():
         assert known.find("INVITE", branch) is one
         assert known.find("INVITE", branch[:-1] + b"x") is None
     # As many of the 2,048 or more buckets are used as a random hash would use.
-    assert len({known.mark_of(branch) & 2_047 for branch in sent}) > 700
-    short = Matched()
-    known.enter("CANCEL", b"z9hG4bK1", short)
+    assert len({known.hash_key(branch) & 2_047 for branch in sent}) > 700
+    short = TransactionEntry()
+    known.add("CANCEL", b"z9hG4bK1", short)
     assert known.find("CANCEL", b"z9hG4bK1") is short
 
 
 def test_removal_from_the_middle_of_a_chain_keeps_the_other_entries():
-    known, ones = Matching(16), [Matched() for _ in range(5)]
+    known, ones = TransactionTable(16), [TransactionEntry() for _ in range(5)]
     for one in ones:
-        known.enter("BYE", b"a", one)
-    known.leave(ones[1])
-    assert known.everything() == [ones[4], ones[3], ones[2], ones[0]]
+        known.add("BYE", b"a", one)
+    known.remove(ones[1])
+    assert known.all_entries() == [ones[4], ones[3], ones[2], ones[0]]
 
 
 def test_foreign_keys_are_hashed_over_all_their_bytes():
     """Otherwise a sender could force all entries into one chain."""
-    known = Matching(16)
+    known = TransactionTable(16)
     keys = [b"%0*d" % (BRANCH_BYTES, number) for number in range(99)]
-    assert len({known.mark_of(key) for key in keys}) > 1
+    assert len({known.hash_key(key) for key in keys}) > 1
 
 
 # -- Timers fire on time, in order, and only once -------------------------------------------------
 
 
-class Bell(Timed):
+class Bell(TimerOwner):
     """A timer target that records each firing with its timer ID and time."""
 
     def __init__(self) -> None:
         self.rings: list[tuple[int, float]] = []
 
-    def fire(self, timer: int, now: float) -> None:
+    def on_timer(self, timer: int, now: float) -> None:
         self.rings.append((timer, now))
 
 
@@ -155,8 +155,8 @@ class Snooze(Bell):
         self.timers = timers
         self.times = times
 
-    def fire(self, timer: int, now: float) -> None:
-        super().fire(timer, now)
+    def on_timer(self, timer: int, now: float) -> None:
+        super().on_timer(timer, now)
         if self.times:
             self.times -= 1
             self.timers.start(now, 0.5, self, timer)
@@ -217,8 +217,8 @@ def test_every_started_timer_fires_by_its_deadline(starts, looks):
 class Broken(Bell):
     """A timer target that raises when it fires."""
 
-    def fire(self, timer: int, now: float) -> None:
-        super().fire(timer, now)
+    def on_timer(self, timer: int, now: float) -> None:
+        super().on_timer(timer, now)
         raise RuntimeError("broken")
 
 

@@ -40,7 +40,7 @@ def is_readable(fd: int | socket.socket, within_ms: int = 0) -> bool:
 
 
 @contextmanager
-def without_rights() -> Iterator[None]:
+def without_root_privileges() -> Iterator[None]:
     """Run the block as an unprivileged user if the tests run as root."""
     before = os.geteuid()
     os.seteuid(before or 65_534)
@@ -91,8 +91,8 @@ def child(config: Config, log: Log) -> Iterator[Child]:
     page, board = LogLevels(), RevisionBoard()
     bell = os.eventfd(0, os.EFD_NONBLOCK)
     tables = open_tables(config, log)
-    tables.slots.claim(0, os.getpid(), "supervisor", 1_000)
-    tables.slots.claim(3, 4_242, "udp worker 1", 1_001)
+    tables.slots.claim_row(0, os.getpid(), "supervisor", 1_000)
+    tables.slots.claim_row(3, 4_242, "udp worker 1", 1_001)
     yield Child(
         ready=lambda: None,
         config=config,
@@ -105,15 +105,15 @@ def child(config: Config, log: Log) -> Iterator[Child]:
         neighbours=[],
         listeners=[],
         inbox_eventfds=[-1 for _ in tables.inboxes],  # no worker needs a wakeup
-        bell=bell,
+        wakeup_fd=bell,
         tables=tables,
         stop_fd=-1,
         parent_fd=-1,
         secret=b"s" * 32,
         log=log,
-        page=page,
-        board=board,
-        beaten_at=0.0,
+        log_levels=page,
+        revision_board=board,
+        previous_heartbeat_at=0.0,
         script=b"",
         streams=None,
         clusterer=None,
@@ -127,8 +127,8 @@ def child(config: Config, log: Log) -> Iterator[Child]:
 def pauses(monkeypatch: pytest.MonkeyPatch) -> list[None]:
     """Return a list that gets one entry per heartbeat that a child sends during long work."""
     made: list[None] = []
-    pause = Child.pause
-    monkeypatch.setattr(Child, "pause", lambda child: made.append(pause(child)))
+    pause = Child.heartbeat_and_yield
+    monkeypatch.setattr(Child, "heartbeat_and_yield", lambda child: made.append(pause(child)))
     return made
 
 

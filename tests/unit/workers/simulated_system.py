@@ -10,17 +10,17 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
 
-from proxy.shm.page import Page
-from proxy.shm.shards import Shards
-from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase, WorkerTable
+from proxy.shm.page import SharedPage
+from proxy.shm.shards import ShardTable
+from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase, WorkerTable
 from workers.runtime.child import ChildSpec, ExitCode
 from workers.runtime.revision import ConfigRevision, RevisionBoard
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
-from workers.supervisor.generations import first_children
-from workers.supervisor.process import Stage, Supervisor
-from workers.supervisor.slots import Exit, Slot
+from workers.supervisor.generations import create_initial_slots
+from workers.supervisor.process import Supervisor, SupervisorStage
+from workers.supervisor.slots import ChildSlot, ProcessExit
 from workers.supervisor.sockets import SocketError
 from workers.supervisor.systemd import ServiceManager
 from workers.supervisor.upgrade_state import ProgramHistory
@@ -34,7 +34,7 @@ class Machine:
     def __init__(self) -> None:
         self.clock = 100.0
         self.living: dict[int, str] = {}
-        self.ended: list[Exit] = []
+        self.ended: list[ProcessExit] = []
         self.sent: list[tuple[int, int]] = []
         self.signals: list[int] = []
         self.deaf = False
@@ -62,14 +62,14 @@ class Machine:
         if number == signal.SIGKILL or (not self.deaf and number != signals.TRACE):
             self.end(pid, None, number)
 
-    def hurry(self, pid: int) -> None:
+    def restore_scheduling(self, pid: int) -> None:
         pass
 
     def end(self, pid: int, code: int | None, number: int | None = None) -> None:
         if self.living.pop(pid, None):
-            self.ended.append(Exit(pid, code, number))
+            self.ended.append(ProcessExit(pid, code, number))
 
-    def reap(self, ended: deque[Exit]) -> None:
+    def reap(self, ended: deque[ProcessExit]) -> None:
         ended.extend(self.ended)
         self.ended = []
 
@@ -99,7 +99,7 @@ class Rows:
     def row(self, row: int) -> Any:
         return SimpleNamespace(heartbeat=self.beats[row], pid=1)
 
-    def beat(self, row: int, now_ms: int) -> None:
+    def record_heartbeat(self, row: int, now_ms: int) -> None:
         self.beats[row] = now_ms
 
     def counters(self, row: int) -> Any:
@@ -109,11 +109,11 @@ class Rows:
             set=lambda column, value: self.gauges[row].update({column: value}),
         )
 
-    def release(self, row: int) -> None:
+    def release_row(self, row: int) -> None:
         self.released.append(row)
 
 
-class Property:
+class FakeResources:
     """Fake supervisor resources; only the eventfds are real."""
 
     def __init__(self, machine: Machine, drain_s: float) -> None:
@@ -134,24 +134,24 @@ class Property:
             limits=SimpleNamespace(timer_c_seconds=181),
         )
         self.tables = SimpleNamespace(
-            reloads=Page.create(),
+            reloads=SharedPage.create(),
             slots=self.rows,
             location=SimpleNamespace(count=0, capacity=10, gauges=lambda: (0, 7)),
             close=lambda clean: self.closed.append(clean),
             places=WorkerTable.create(None),
-            shards=Shards.create(None, 2),
+            shards=ShardTable.create(None, 2),
         )
         for place in range(2):
-            self.tables.places.enter(place, 1, WorkerCommand.SERVE)
-        self.board = RevisionBoard()
+            self.tables.places.init_slot(place, 1, WorkerCommand.SERVE)
+        self.revision_board = RevisionBoard()
         self.script = marshal.dumps("policy")
         self.no_room = False
         self.nice = 0
         self.manager = ServiceManager()
         self.lineage = ProgramHistory()
-        sink = SimpleNamespace(waiting=False, flush=lambda: None)
+        sink = SimpleNamespace(has_backlog=False, flush=lambda: None)
         self.log_output = SimpleNamespace(
-            sink=sink, pass_on=lambda: self.done.update(["passed on"])
+            sink=sink, forward_child_lines=lambda: self.done.update(["passed on"])
         )
 
     def _say(self, event: str, **fields: object) -> None:
@@ -162,14 +162,14 @@ class Property:
             os.close(slot.stop_fd)
         slot.stop_fd = os.eventfd(0, os.EFD_NONBLOCK)
 
-    def keep_sockets(self) -> None:
+    def store_sockets_in_systemd(self) -> None:
         self.done["sockets kept"] += 1
 
-    def make_room(self, endpoints: Any, places: list[int]) -> None:
+    def allocate_for_workers(self, endpoints: Any, places: list[int]) -> None:
         if self.no_room:
             raise SocketError("udp 192.0.2.1:5060 cannot be bound.")
 
-    def give_back(self, used: Any) -> None:
+    def close_unused_sockets(self, used: Any) -> None:
         self.used = used
 
     def bind_sockets(self, workers: int) -> None:
@@ -178,10 +178,10 @@ class Property:
     def wake_all(self) -> None:
         self.done["all woken"] += 1
 
-    def take_over(self, revision: Any) -> None:
+    def apply_revision(self, revision: Any) -> None:
         self.config = revision.config
 
-    def newly_up(self, found: set[int]) -> None:
+    def read_ready_pids(self, found: set[int]) -> None:
         found |= self.up
         self.up = set()
 
@@ -189,12 +189,12 @@ class Property:
 class World:
     def __init__(self, drain_s: float = 0.0) -> None:
         self.machine = Machine()
-        self.property = Property(self.machine, drain_s)
+        self.property = FakeResources(self.machine, drain_s)
         specs = [
-            ChildSpec("control", lambda child: 0, grace_s=3.0, last_work_s=1.0),
+            ChildSpec("control", lambda child: 0, grace_s=3.0, upgrade_grace_s=1.0),
             ChildSpec("worker", lambda child: 0, count=2, reads_sockets=True, grace_s=5.0),
         ]
-        children = first_children(specs, self.property.config.listen.udp)
+        children = create_initial_slots(specs, self.property.config.listen.udp)
         self.supervisor = Supervisor(children, self.property, self.machine)  # type: ignore[arg-type]
 
     @property
@@ -210,7 +210,7 @@ class World:
             os.close(fd)
         self.property.tables.places.arena.close()
         self.property.tables.shards.arena.close()
-        os.close(self.property.board.fd)
+        os.close(self.property.revision_board.fd)
 
     def run(self, *steps: Any) -> int:
         """Run the supervisor through `steps`, then a SIGTERM on which all children exit."""
@@ -265,7 +265,7 @@ class System:
         self.scarce: Any = None
 
     @property
-    def stage(self) -> Stage:
+    def stage(self) -> SupervisorStage:
         return self.supervisor.life.stage
 
     def live(self) -> None:
@@ -282,57 +282,61 @@ class System:
             else:
                 self.property.up.add(pid)
                 self.property.rows.beats[slot.row] += 1
-                self.property.board.answer(slot.row, self.property.board.offered, True)
-                if self.stage is Stage.STOPPING:
+                self.property.revision_board.cast_vote(
+                    slot.row, self.property.revision_board.offered, True
+                )
+                if self.stage is SupervisorStage.STOPPING:
                     self.machine.end(pid, ExitCode.OK)
         self.look_for_a_gap()
 
-    def does(self, slot: Slot) -> bool:
+    def does(self, slot: ChildSlot) -> bool:
         """Return True if the child in `slot` should act in this step."""
         return True
 
     def try_revision(self, pid: int) -> None:
         if self.verdict:
-            self.property.board.put(self.verdict)
+            self.property.revision_board.store_revision(self.verdict)
         self.machine.end(pid, ExitCode.OK if self.verdict else ExitCode.CONFIG_ERROR)
 
-    def work(self, slot: Slot) -> None:
+    def work(self, slot: ChildSlot) -> None:
         if slot.generation in self.failing:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return
-        order, place = self.places.ordered(slot.index), slot.index
+        order, place = self.places.get_command(slot.index), slot.index
         self.property.rows.beats[slot.row] += 1
         if slot.pid not in self.mute:
             self.property.up.add(slot.pid)
         elif order not in {WorkerCommand.GONE, WorkerCommand.PREPARE}:
             self.machine.end(slot.pid, ExitCode.BOOT_FAILED)
             return
-        board = self.property.board
-        board.answer(slot.row, board.offered, True)
+        board = self.property.revision_board
+        board.cast_vote(slot.row, board.offered, True)
         if order is WorkerCommand.LEAVE and slot.generation in self.lingering:
             return
         if order is WorkerCommand.LEAVE:
             self.machine.end(slot.pid, ExitCode.OK)
         elif order is WorkerCommand.PREPARE:
             if slot.generation not in self.reluctant:
-                self.places.reach(place, WorkerPhase.READY)
+                self.places.report_phase(place, WorkerPhase.READY)
         elif order is WorkerCommand.SERVE:
-            self.places.reach(place, WorkerPhase.SERVING)
+            self.places.report_phase(place, WorkerPhase.SERVING)
         else:
             live = self.calls.get(place, 0)
-            self.places.reach(place, WorkerPhase.DRAINING if live else WorkerPhase.EMPTY, live)
-        if 0 < self.places.seen(place) < self.places.version:
+            self.places.report_phase(
+                place, WorkerPhase.DRAINING if live else WorkerPhase.EMPTY, live
+            )
+        if 0 < self.places.acknowledged_version(place) < self.places.version:
             os.eventfd_read(slot.stop_fd)  # fails unless the worker was notified
-        self.places.see(place, self.places.version)
+        self.places.acknowledge_version(place, self.places.version)
 
     def look_for_a_gap(self) -> None:
         """Assert that a worker is always reading the sockets, except briefly during a handover."""
         reading = any(
-            self.places.ordered(place) in {WorkerCommand.SERVE, WorkerCommand.REFUSE}
-            for place in range(PLACES)
+            self.places.get_command(place) in {WorkerCommand.SERVE, WorkerCommand.REFUSE}
+            for place in range(MAX_WORKER_SLOTS)
         )
         now = self.machine.clock
-        if reading or self.stage is Stage.STOPPING:
+        if reading or self.stage is SupervisorStage.STOPPING:
             self.unread_since = None
         elif self.unread_since is None:
             self.unread_since = now

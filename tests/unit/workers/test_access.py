@@ -12,27 +12,32 @@ from typing import Any
 import orjson
 import pytest
 
-from proxy.core.pending import LATE, Pending
+from proxy.core.pending import TIMED_OUT, Pending
 from proxy.core.registry import Features
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
-from proxy.features.auth.result_cache import ABSENT, FOUND, AnswerCache
+from proxy.features.auth.result_cache import ABSENT, FOUND, UserCache
 from proxy.features.auth.user_queries import subscriber_key
-from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.counters import LOCK_TIMEOUTS
-from proxy.storage.queries import Kind, Status
+from proxy.storage.queries import QueryKind, QueryStatus
 from tests.scenarios.world import World
 from tests.shm.shm_family import run
 from workers.control.commands import Commands
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.storage_client import KEPT_SECONDS, StorageClient
+from workers.runtime.storage_client import LATE_RESULT_WINDOW_S, StorageClient
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.tables.shared_files import open_tables
-from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, AccessTables
-from workers.timekeeper.process import Sweeper
-from workers.udp.authentication import LIST_KINDS, Lists, nonces_of, tell_others
+from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, AccessTables
+from workers.timekeeper.process import TableSweeper
+from workers.udp.authentication import (
+    LIST_KINDS,
+    DatabaseLists,
+    broadcast_credentials,
+    create_nonces,
+)
 
 
 def configured(folder: Path, **auth: Any) -> Config:
@@ -54,8 +59,8 @@ def tables(child: Child) -> AccessTables:
     return child.tables.access
 
 
-def answers_of(tables: AccessTables) -> AnswerCache:
-    return AnswerCache(tables.answers, ttl=100, negative_ttl=10, stale_seconds=1000)
+def answers_of(tables: AccessTables) -> UserCache:
+    return UserCache(tables.answers, ttl=100, negative_ttl=10, stale_seconds=1000)
 
 
 @pytest.mark.parametrize("realm", ["example.com", "voice"])
@@ -68,7 +73,7 @@ def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
         for full in (b"", b"carol@" + domain)
     ]
     for key in keys:
-        answers_of(tables).keep(key, FOUND, b"\1", int(time.time()))
+        answers_of(tables).store_result(key, FOUND, b"\1", int(time.time()))
     child.config = child.config.model_copy(
         update={
             "node": child.config.node.model_copy(update={"domains": ("example.org",)}),
@@ -77,14 +82,14 @@ def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
     )
     commands = Commands(child)
     for key in keys[:-1]:
-        answers_of(tables).forget(key)
+        answers_of(tables).invalidate(key)
     assert commands.call("auth_show", ["carol", "example.com"])["state"] == "known"
     for key in keys[:-1]:
-        answers_of(tables).keep(key, ABSENT, b"", int(time.time()) + 500)
+        answers_of(tables).store_result(key, ABSENT, b"", int(time.time()) + 500)
     shown = commands.call("auth_show", ["carol", "example.com"])
     assert (shown["state"], shown["algorithms"], shown["age"] >= 0) == ("known", ["MD5"], True)
     for key in keys:
-        answers_of(tables).keep(key, FOUND, b"\1", int(time.time()))
+        answers_of(tables).store_result(key, FOUND, b"\1", int(time.time()))
     assert commands.call("auth_drop", ["carol", "example.com"]) == "OK"
     assert tables.answers.count == 0
 
@@ -94,7 +99,7 @@ def test_auth_drop_accepts_domain_known_only_to_database(child, tables):
     child.config = child.config.model_copy(update={"node": node})
     for domain in (b"listed.example", b"Voice", b"a.example", b"b.example"):
         key = subscriber_key(b"carol", b"Voice", domain, b"")
-        answers_of(tables).keep(key, FOUND, b"\1", int(time.time()))
+        answers_of(tables).store_result(key, FOUND, b"\1", int(time.time()))
     auth = child.config.auth.model_copy(update={"realm": "Voice"})
     child.config = child.config.model_copy(update={"auth": auth})
     assert Commands(child).call("auth_drop", ["carol", "Listed.Example."]) == "OK"
@@ -103,7 +108,7 @@ def test_auth_drop_accepts_domain_known_only_to_database(child, tables):
 
 def test_auth_drop_without_user_clears_cache(child, tables):
     for number in range(50):
-        answers_of(tables).keep(b"s%d" % number, FOUND, b"\1", int(time.time()))
+        answers_of(tables).store_result(b"s%d" % number, FOUND, b"\1", int(time.time()))
     assert Commands(child).call("auth_drop", []) == "OK"
     assert tables.answers.count == 0
 
@@ -112,14 +117,14 @@ def test_next_query_discards_timed_out_queries(child, tmp_path_factory):
     world = World(tmp_path_factory.mktemp("world"))
     child.reader_eventfds = [-1] * 9  # no reader needs a wakeup
     questions = StorageClient(child, world.worker)
-    for seconds in (0, KEPT_SECONDS + 1, 0):
-        questions.ask(Kind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
+    for seconds in (0, LATE_RESULT_WINDOW_S + 1, 0):
+        questions.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
         world.wait(seconds)
-    assert list(questions.open) == [3]
+    assert list(questions.open_queries) == [3]
 
 
 def test_lists_complete_with_first_version_storage_status(child, tables):
-    lists = Lists(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
+    lists = DatabaseLists(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
     lists.seen = dict.fromkeys(lists.seen, 1)
     assert not lists.is_complete, "nobody has said anything"
     told = {"databases": [{"state": "up"}], "loaded": True}
@@ -141,8 +146,8 @@ def test_lists_complete_with_first_version_storage_status(child, tables):
 def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
     child, tables, states, loaded, is_complete
 ):
-    lists = Lists(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
-    lists.seen, lists.has_looked = dict.fromkeys(lists.seen, 1), True
+    lists = DatabaseLists(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
+    lists.seen, lists.has_hash_result = dict.fromkeys(lists.seen, 1), True
     databases = [{"state": each} for each in states]
     told = {"databases": databases, "loaded": loaded, "away": False, "lists": True}
     child.tables.storage.write(orjson.dumps(told))
@@ -151,23 +156,23 @@ def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
 
 def test_a_list_is_read_once(child, tables):
     worker: Any = SimpleNamespace(now=5.0, addresses=None)
-    lists = Lists(child, tables, worker, lambda kind, fields, pending: None)
-    lists.load(ADDRESSES)
-    assert 5.0 < lists.load_at[ADDRESSES] < 60  # retry time, in case no result arrives
-    lists.loaded(ADDRESSES, LATE)  # the result may still arrive
-    assert lists.load_at[ADDRESSES] == 65
-    lists.loaded(ADDRESSES, SimpleNamespace(status=Status.ANSWERED, rows=[]))
-    assert lists.load_at[ADDRESSES] == float("inf")
+    lists = DatabaseLists(child, tables, worker, lambda kind, fields, pending: None)
+    lists.load(ADDRESSES_LIST)
+    assert 5.0 < lists.load_at[ADDRESSES_LIST] < 60  # retry time, in case no result arrives
+    lists.on_list_loaded(ADDRESSES_LIST, TIMED_OUT)  # the result may still arrive
+    assert lists.load_at[ADDRESSES_LIST] == 65
+    lists.on_list_loaded(ADDRESSES_LIST, SimpleNamespace(status=QueryStatus.ANSWERED, rows=[]))
+    assert lists.load_at[ADDRESSES_LIST] == float("inf")
 
 
 @pytest.mark.parametrize(("known", "generation"), [(0, 1), (3, 3)])
 def test_missing_table_keeps_previous_list(child, tables, known, generation):
-    lists = Lists(child, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
-    page, place = tables.list_in(ADDRESSES)
+    lists = DatabaseLists(child, tables, SimpleNamespace(now=5.0), None)  # type: ignore[arg-type]
+    page, place = tables.locate_list(ADDRESSES_LIST)
     for _ in range(known):
         page.publish(place, [])
-    lists.loaded(ADDRESSES, SimpleNamespace(status=Status.FAILED))
-    assert (page.generation(place), lists.load_at[ADDRESSES]) == (generation, 305)
+    lists.on_list_loaded(ADDRESSES_LIST, SimpleNamespace(status=QueryStatus.FAILED))
+    assert (page.generation(place), lists.load_at[ADDRESSES_LIST]) == (generation, 305)
 
 
 class Loading:
@@ -178,13 +183,16 @@ class Loading:
         child.first = first
         self.world = World(folder)
         self.asked: list[int] = []
-        self.status = {Kind.DOMAINS: Status.ANSWERED, Kind.ADDRESSES: Status.UNAVAILABLE}
-        self.lists = Lists(child, child.tables.access, self.world.worker, self.ask)
+        self.status = {
+            QueryKind.DOMAINS: QueryStatus.ANSWERED,
+            QueryKind.ADDRESSES: QueryStatus.UNAVAILABLE,
+        }
+        self.lists = DatabaseLists(child, child.tables.access, self.world.worker, self.ask)
 
     def ask(self, kind: int, _fields: object, pending: Pending) -> None:
         self.asked.append(kind)
-        rows = [[b"new.example", None, b"0"]] if kind == Kind.DOMAINS else []
-        status = self.status.get(Kind(kind), Status.FAILED)
+        rows = [[b"new.example", None, b"0"]] if kind == QueryKind.DOMAINS else []
+        status = self.status.get(QueryKind(kind), QueryStatus.FAILED)
         pending.finish(SimpleNamespace(status=status, rows=rows))
 
     def play(self, seconds: int) -> list[int]:
@@ -193,7 +201,7 @@ class Loading:
         for _ in range(seconds):
             self.world.wait(1)
             self.lists.tick()
-        return sorted(each for each in self.asked if each != Kind.HASHES)
+        return sorted(each for each in self.asked if each != QueryKind.HASHES)
 
     @property
     def serves(self) -> bool:
@@ -207,29 +215,29 @@ def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_facto
     other = Loading(child, tmp_path_factory.mktemp("other"), first=False)
     first = Loading(child, tmp_path_factory.mktemp("first"), first=True)
     assert first.play(1) == sorted(LIST_KINDS.values())
-    assert first.play(9) == [Kind.ADDRESSES]
-    assert first.lists.seen[DIALPLAN], "who has no such table waits for none"
+    assert first.play(9) == [QueryKind.ADDRESSES]
+    assert first.lists.seen[DIALPLAN_LIST], "who has no such table waits for none"
     assert other.play(1) == []
     assert (first.serves, other.serves) == (True, True)
-    assert first.play(300).count(Kind.DIALPLAN) == 1
-    assert first.asked.count(Kind.HASHES) == 1
-    tables.lists.publish(DOMAINS, [])
+    assert first.play(300).count(QueryKind.DIALPLAN) == 1
+    assert first.asked.count(QueryKind.HASHES) == 1
+    tables.lists.publish(DOMAINS_LIST, [])
     first.play(1), other.play(1)
     assert (first.serves, other.serves) == (False, False)
     for each in (first, other):
-        each.lists.begin_anew()
-    assert Kind.DOMAINS in first.play(2)
-    assert Kind.HASHES in first.asked
+        each.lists.reload_all()
+    assert QueryKind.DOMAINS in first.play(2)
+    assert QueryKind.HASHES in first.asked
     assert other.play(1) == []
     assert other.serves
-    other.world.worker.identity.domains.replace([])  # as if the objects had been recreated
-    other.lists.begin_anew()
+    other.world.worker.identity.domains.load_rows([])  # as if the objects had been recreated
+    other.lists.reload_all()
     assert other.serves
 
 
 def test_a_list_that_changes_while_it_is_read_is_read_again(child, tables, tmp_path_factory):
     worker, served = Loading(child, tmp_path_factory.mktemp("own"), first=False), []
-    page, place = tables.list_in(DOMAINS)
+    page, place = tables.locate_list(DOMAINS_LIST)
     page.publish(place, [[b"new.example", None, b"0"]])
     checksum_at = page._half_at(page._list_at(place), 1) + 8
     for checksum in (0, page.arena.u64(checksum_at)):
@@ -252,20 +260,23 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, b"trunk"]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
     rule = [b"3", None, b"0", b"110", None, None, b"112", None, None, None]
-    page, place = tables.list_in(DIALPLAN)
+    page, place = tables.locate_list(DIALPLAN_LIST)
     page.publish(place, [rule, [b"x", *rule[1:]]])
     for rows in ([good, bad], [good, bad], [good]):
-        tables.lists.publish(ADDRESSES, rows)
+        tables.lists.publish(ADDRESSES_LIST, rows)
         for each in workers:
             each.lists.refresh()
             assert each.world.worker.features[AddressGroups].group_of("192.0.2.9", 5060) == 4
-            assert each.world.worker.features[Toolbox].dialplan.translate("110", 3).number == b"112"
-            assert each.lists.seen[ADDRESSES] == tables.lists.generation(ADDRESSES)
+            assert (
+                each.world.worker.features[PolicyServices].dialplan.translate("110", 3).number
+                == b"112"
+            )
+            assert each.lists.seen[ADDRESSES_LIST] == tables.lists.generation(ADDRESSES_LIST)
     assert sum("ignored" in line for line in lines) == 4, "the rows, and how many they are"
     assert sum("row ignored table=dialplan" in line for line in lines) == 1
     assert sum("row ignored table=address" in line for line in lines) == 1
-    long = SimpleNamespace(status=Status.ANSWERED, rows=[[b"x" * 5_000, None, b"0"]])
-    workers[0].lists.loaded(DOMAINS, long)
+    long = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"x" * 5_000, None, b"0"]])
+    workers[0].lists.on_list_loaded(DOMAINS_LIST, long)
     assert "list too long reason=" in lines[-1]
 
 
@@ -276,9 +287,9 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
     worker.lists.load_at = dict.fromkeys(LIST_KINDS, float("inf"))
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
-    tables.lists.publish(ADDRESSES, [good, bad, bad, bad])
-    monkeypatch.setattr("proxy.features.auth.address_groups.TOLD", 2)
-    monkeypatch.setattr("proxy.features.auth.address_groups.ROWS_AT_ONCE", 1)
+    tables.lists.publish(ADDRESSES_LIST, [good, bad, bad, bad])
+    monkeypatch.setattr("proxy.features.auth.address_groups.MAX_REPORTED_ROWS", 2)
+    monkeypatch.setattr("proxy.features.auth.address_groups.ROWS_PER_STEP", 1)
     for _ in range(2):
         worker.lists.tick()
         groups.append(worker.world.worker.features[AddressGroups].group_of("192.0.2.9", 5060))
@@ -296,18 +307,18 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
 
 @pytest.mark.parametrize("lacking", list(LIST_KINDS))
 def test_worker_waits_for_each_list_that_storage_supports(child, tables, lacking):
-    lists, found = Lists(child, tables, worker=None, ask=None), []  # type: ignore[arg-type]
-    lists.seen, lists.has_looked = dict.fromkeys(lists.seen, 1) | {lacking: 0}, True
+    lists, found = DatabaseLists(child, tables, worker=None, ask=None), []  # type: ignore[arg-type]
+    lists.seen, lists.has_hash_result = dict.fromkeys(lists.seen, 1) | {lacking: 0}, True
     for more in ({}, {"lists": True}):
         told = {"databases": [{"state": "up"}], "loaded": True, **more}
         child.tables.storage.write(orjson.dumps(told))
         found.append(lists.is_complete)
-    assert found == [lacking == DIALPLAN, False]
+    assert found == [lacking == DIALPLAN_LIST, False]
 
 
 def test_user_credentials_are_shared_with_other_workers(child):
-    tell_others(child, b"news")
-    told = [[data for *_, data in child.tables.inbox(place).pop(9)] for place in (0, 1)]
+    broadcast_credentials(child, b"news")
+    told = [[data for *_, data in child.tables.inbox(place).pop_batch(9)] for place in (0, 1)]
     assert told == [[], [bytes((InternalMessage.CREDENTIALS,)) + b"news"]]
 
 
@@ -320,34 +331,39 @@ def features_with(auth):
 def test_hashes_are_not_queried_when_policy_supplies_passwords(child, tables):
     asked: list[int] = []
     for asks_policy in (True, False):
-        auth = SimpleNamespace(asks_policy=asks_policy)
+        auth = SimpleNamespace(uses_policy_passwords=asks_policy)
         worker: Any = SimpleNamespace(now=5.0, features=features_with(auth))
-        lists = Lists(child, tables, worker, lambda kind, fields, pending: asked.append(kind))
-        lists.look()
-        assert lists.has_looked == asks_policy
-    assert asked == [Kind.HASHES]
+        lists = DatabaseLists(
+            child, tables, worker, lambda kind, fields, pending: asked.append(kind)
+        )
+        lists.query_digest_algorithms()
+        assert lists.has_hash_result == asks_policy
+    assert asked == [QueryKind.HASHES]
 
 
 def test_only_digest_algorithms_with_stored_hashes_are_offered(child, tables):
     offered: list[tuple[bool, ...]] = []
-    auth = SimpleNamespace(asks_policy=False, offer=offered.append)
+    auth = SimpleNamespace(uses_policy_passwords=False, set_available_hashes=offered.append)
     rows = [[b"1", b"0"], [b"False", b"True"]]  # booleans as SQLite and PostgreSQL return them
 
     def answer(_kind: int, _fields: object, pending: Pending) -> None:
-        pending.finish(SimpleNamespace(status=Status.ANSWERED, rows=[rows.pop(0)]))
+        pending.finish(SimpleNamespace(status=QueryStatus.ANSWERED, rows=[rows.pop(0)]))
 
-    lists = Lists(child, tables, SimpleNamespace(now=5.0, features=features_with(auth)), answer)  # type: ignore[arg-type]
-    lists.look(), lists.look()
+    lists = DatabaseLists(
+        child, tables, SimpleNamespace(now=5.0, features=features_with(auth)), answer
+    )  # type: ignore[arg-type]
+    lists.query_digest_algorithms(), lists.query_digest_algorithms()
     assert offered == [(True, True, False), (True, False, True)]
-    assert lists.has_looked
-    for status in (Status.UNAVAILABLE, None, Status.FAILED):  # FAILED: the table does not exist
-        pending, lists.look_at, lists.has_looked = Pending(), 305.0, False
-        pending.finish(LATE if status is None else SimpleNamespace(status=status, rows=[]))
-        lists.looked(pending)
-        wanted = (305.0, True) if status == Status.FAILED else (10.0, False)
-        assert (lists.look_at, lists.has_looked) == wanted
+    assert lists.has_hash_result
+    # FAILED: the table does not exist
+    for status in (QueryStatus.UNAVAILABLE, None, QueryStatus.FAILED):
+        pending, lists.next_hash_query_at, lists.has_hash_result = Pending(), 305.0, False
+        pending.finish(TIMED_OUT if status is None else SimpleNamespace(status=status, rows=[]))
+        lists.on_digest_algorithms(pending)
+        wanted = (305.0, True) if status == QueryStatus.FAILED else (10.0, False)
+        assert (lists.next_hash_query_at, lists.has_hash_result) == wanted
     lists.worker.features[Authentication] = None  # the database is not used for authentication
-    lists.offer()
+    lists.apply_digest_algorithms()
     assert len(offered) == 2
 
 
@@ -358,7 +374,7 @@ def test_nonces_are_unique_per_node_and_worker(child):
         cluster = config.cluster.model_copy(update={"anycast": anycast})
         own = config.node.model_copy(update={"id": node})
         child.config = config.model_copy(update={"cluster": cluster, "node": own})
-        nonce = nonces_of(child, config.auth).make(9, b"example.com", 0, b"")
+        nonce = create_nonces(child, config.auth).generate(9, b"example.com", 0, b"")
         assert (int(nonce[12:16], 16) == node) == anycast
         made.add(nonce)
     assert len(made) == 8
@@ -368,18 +384,18 @@ def test_table_files_persist_and_can_be_resized(tmp_path, log):
     config = configured(tmp_path)
     tables = open_tables(config, log)
     now_ms = time.time_ns() // 1_000_000 + 1
-    tables.nonces.use(7, now_ms, 1, 1, now_ms // 1000)
-    answers_of(tables).keep(b"sr\0u", FOUND, b"body", now_ms // 1000)
-    tables.lists.publish(DOMAINS, [[b"example.org", None, b"0"]])
+    tables.nonces.record_use(7, now_ms, 1, 1, now_ms // 1000)
+    answers_of(tables).store_result(b"sr\0u", FOUND, b"body", now_ms // 1000)
+    tables.lists.publish(DOMAINS_LIST, [[b"example.org", None, b"0"]])
     tables.close(clean=True)
     again = open_tables(config, log)
     assert (again.nonces.count, again.answers.count) == (1, 1)
-    assert again.lists.read(DOMAINS) == (1, [[b"example.org", None, b"0"]])
+    assert again.lists.read(DOMAINS_LIST) == (1, [[b"example.org", None, b"0"]])
     again.close(clean=True)
     larger = open_tables(configured(tmp_path, nonces=5_000, cache=1_000, list_bytes=8_192), log)
     assert larger.nonces.capacity >= 5_000
     assert larger.answers.capacity == 1_000
-    assert larger.lists.room == 8_192
+    assert larger.lists.max_list_bytes == 8_192
     larger.close(clean=True)
 
 
@@ -395,24 +411,27 @@ def test_corrupt_table_file_is_renamed(tmp_path, log, lines):
 def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeypatch):
     answers = answers_of(tables)
     now = int(time.time())
-    answers.keep(b"sr\0known", FOUND, b"", now)
-    answers.keep(b"sr\0absent", ABSENT, b"", now)
-    sweeper, left = Sweeper(child), []
+    answers.store_result(b"sr\0known", FOUND, b"", now)
+    answers.store_result(b"sr\0absent", ABSENT, b"", now)
+    sweeper, left = TableSweeper(child), []
     for seconds in (9, 10):
         sweeper.tick(float(seconds), now + seconds)
         left.append(tables.answers.count)
     assert left == [2, 1]
     hashed = tables.answers.hash_of(b"sr\0known")
-    tables.answers.acquire(hashed & tables.answers.stripe_mask)
-    sweeper.forget(now + 1000)
+    tables.answers.lock_stripe(hashed & tables.answers.stripe_mask)
+    sweeper.expire_lookup_cache(now + 1000)
     tables.answers.arena.unlock(tables.answers.stripe_at(hashed))
     assert (tables.answers.count, child.tables.slots.total(LOCK_TIMEOUTS)) == (1, 1)
     for number in range(80):
-        answers.keep(b"sr\0%d" % number, ABSENT, b"", now)
+        answers.store_result(b"sr\0%d" % number, ABSENT, b"", now)
     pauses.clear(), monkeypatch.setattr("workers.timekeeper.process.SWEEP_BATCH", 4)
-    sweeper.forget(now + 1000)
+    sweeper.expire_lookup_cache(now + 1000)
     assert (tables.answers.count, len(pauses) > 5) == (0, True)
-    assert run(lambda: [tables.answers.acquire(3), tables.answers.slabs.take(99, 3, 0)]) == 0
+    assert (
+        run(lambda: [tables.answers.lock_stripe(3), tables.answers.slabs.allocate_slot(99, 3, 0)])
+        == 0
+    )
     monkeypatch.setattr("workers.timekeeper.process.SCAVENGE_SLOTS", 10**9)  # scan every slot
-    sweeper.forget(now + 1000)
+    sweeper.expire_lookup_cache(now + 1000)
     assert tables.answers.leaks_recovered == 1, "and what a dead writer had taken"

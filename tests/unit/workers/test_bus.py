@@ -18,11 +18,17 @@ from zmq.utils import z85
 
 from proxy.cluster.frames import Frame, encode
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.wire import BEAT, DATA
+from proxy.cluster.wire import DATA_CHANNEL, HEARTBEAT_CHANNEL
 from proxy.errors import SipherdError
 from proxy.limits import bounds
-from workers.clusterer.bus import GOODBYE_MS, MEND_MS, REFUSED_KEPT, AllowedPeers, Bus
-from workers.clusterer.keys import generate, public_key
+from workers.clusterer.bus import (
+    CLOSE_LINGER_MS,
+    MAX_LOGGED_REJECTIONS,
+    REOPEN_AFTER_MS,
+    AllowedPeers,
+    ClusterBus,
+)
+from workers.clusterer.keys import generate_key_pair, public_key
 from workers.clusterer.poller import Poller, has_message
 from workers.settings.value_types import Endpoint
 
@@ -57,18 +63,20 @@ class Nodes:
         self.secure = secure
         port = free_port()
         self.urls = {node: Endpoint(f"127.0.0.{node}", port) for node in (1, 2, 3)}
-        self.opened: list[Bus] = []
+        self.opened: list[ClusterBus] = []
 
-    def open(self, node: int, secret: str | None = None) -> Bus:
-        bus = Bus(node, self.urls[node], (secret or self.secret[node]) if self.secure else None)
+    def open(self, node: int, secret: str | None = None) -> ClusterBus:
+        bus = ClusterBus(
+            node, self.urls[node], (secret or self.secret[node]) if self.secure else None
+        )
         self.opened.append(bus)
         return bus
 
-    def meet(self, bus: Bus, *others: int) -> None:
+    def meet(self, bus: ClusterBus, *others: int) -> None:
         keys = {node: self.public[node] for node in others} if self.secure else {}
         bus.set_peers({node: self.urls[node] for node in others}, keys)
 
-    def pair(self) -> tuple[Bus, Bus]:
+    def pair(self) -> tuple[ClusterBus, ClusterBus]:
         one, two = self.open(1), self.open(2)
         self.meet(one, 2)
         self.meet(two, 1)
@@ -98,22 +106,24 @@ def secured() -> Iterator[Nodes]:
     yield from opened(secure=True)
 
 
-def wait_for(check: Callable[[], object], *buses: Bus, timeout_s: float = 20.0) -> object:
+def wait_for(check: Callable[[], object], *buses: ClusterBus, timeout_s: float = 20.0) -> object:
     """Return the first true value of `check`, while the buses accept connections."""
     deadline = time.monotonic() + timeout_s
     while not (value := check()):
         assert time.monotonic() < deadline
         for bus in buses:
-            bus.admit(bus.poller.poll(2))
+            bus.authenticate_peers(bus.poller.poll(2))
     return value
 
 
-def take(bus: Bus) -> list[bytes]:
+def take(bus: ClusterBus) -> list[bytes]:
     """Return the frames received so far."""
     return bus.receive(100, bus.poller.poll(0))
 
 
-def deliver(one: Bus, two: Bus, node: int, data: bytes, channel: int = DATA) -> bytes:
+def deliver(
+    one: ClusterBus, two: ClusterBus, node: int, data: bytes, channel: int = DATA_CHANNEL
+) -> bytes:
     """Send `data` once connected, and return the first frame that the peer receives."""
     wait_for(lambda: one.send(node, channel, data), one, two)
     found: list[bytes] = []
@@ -133,30 +143,30 @@ def test_close_lingers_to_flush_last_frames(plain: Nodes, monkeypatch) -> None:
     monkeypatch.setattr(zmq.Socket, "close", closing)
     plain.opened.remove(one)
     one.close()
-    assert moments == [GOODBYE_MS] * 2
+    assert moments == [CLOSE_LINGER_MS] * 2
 
 
 def test_frames_are_delivered_and_counted(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert deliver(two, one, 1, frame(2, b"")) == frame(2, b"")
     nodes.meet(one, 2)
-    assert one.send(2, DATA, frame(1)), "the same list again costs no connection"
+    assert one.send(2, DATA_CHANNEL, frame(1)), "the same list again costs no connection"
     wait_for(lambda: take(two), two)
-    assert deliver(one, two, 2, frame(1, b"beat"), BEAT) == frame(1, b"beat")
-    assert one.tallies["sent"] == two.tallies["received"] == 3
-    assert one.tallies["sent_bytes"] == two.tallies["received_bytes"]
-    assert two.tallies["received_bytes"] == len(2 * frame(1) + frame(1, b"beat"))
+    assert deliver(one, two, 2, frame(1, b"beat"), HEARTBEAT_CHANNEL) == frame(1, b"beat")
+    assert one.counters["sent"] == two.counters["received"] == 3
+    assert one.counters["sent_bytes"] == two.counters["received_bytes"]
+    assert two.counters["received_bytes"] == len(2 * frame(1) + frame(1, b"beat"))
     assert not one.is_failing, "it was, before there was a connection"
-    assert [one.send(node, DATA, frame(1)) for node in (3, 2)] == [False, True]
+    assert [one.send(node, DATA_CHANNEL, frame(1)) for node in (3, 2)] == [False, True]
     assert one.is_failing, "each way by itself"
-    assert not two.tallies["impostors"]
+    assert not two.counters["impostors"]
 
 
 def test_poll_reports_socket_with_unread_frames_again(nodes: Nodes) -> None:
     one, two = nodes.pair()
-    assert all(one.send(2, DATA, frame(1)) for _ in range(5))
+    assert all(one.send(2, DATA_CHANNEL, frame(1)) for _ in range(5))
     for _ in range(5):
-        wait_for(lambda: two.poller.poll(2) and has_message(two._routers[DATA]))
+        wait_for(lambda: two.poller.poll(2) and has_message(two._routers[DATA_CHANNEL]))
         ready = two.poller.poll(60_000)  # no new frame arrives to wake the poller
         assert two.receive(1, ready) == [frame(1)]
 
@@ -164,47 +174,49 @@ def test_poll_reports_socket_with_unread_frames_again(nodes: Nodes) -> None:
 def test_frame_with_foreign_sender_is_accepted_only_if_relayed(nodes: Nodes) -> None:
     one, two = nodes.pair()
     assert deliver(one, two, 2, frame(3, hops=1)) == frame(3, hops=1)
-    one.send(2, DATA, frame(3))
-    wait_for(lambda: take(two) or two.tallies["impostors"], two)
-    assert two.tallies["impostors"] == 1
+    one.send(2, DATA_CHANNEL, frame(3))
+    wait_for(lambda: take(two) or two.counters["impostors"], two)
+    assert two.counters["impostors"] == 1
     assert take(two) == []
 
 
 def test_node_id_comparison_uses_both_bytes(nodes: Nodes) -> None:
     one, two = nodes.pair()
     two.set_peers({0x301: nodes.urls[1]}, {0x301: nodes.public[1]})
-    assert one.send(2, DATA, frame(1))
+    assert one.send(2, DATA_CHANNEL, frame(1))
     assert deliver(one, two, 2, frame(0x301)) == frame(0x301)
 
 
 def test_heartbeat_is_read_before_queued_data(plain: Nodes) -> None:
     one, two = plain.pair()
-    for channel in (DATA, BEAT):
+    for channel in (DATA_CHANNEL, HEARTBEAT_CHANNEL):
         wait_for(partial(one.send, 2, channel, frame(1, b"%d" % channel)), one, two)
     wait_for(lambda: all(map(has_message, two._routers.values())), one, two)
-    assert two.receive(9, {*two._routers.values()}) == [frame(1, b"%d" % c) for c in (BEAT, DATA)]
+    assert two.receive(9, {*two._routers.values()}) == [
+        frame(1, b"%d" % c) for c in (HEARTBEAT_CHANNEL, DATA_CHANNEL)
+    ]
 
 
 def test_sockets_use_shorter_timeouts_than_tcp_defaults(plain: Nodes) -> None:
     one = plain.open(1)
     plain.meet(one, 2)
-    dealer = one._dealers[2, BEAT]
-    for each in (dealer, one._routers[DATA]):
+    dealer = one._dealers[2, HEARTBEAT_CHANNEL]
+    for each in (dealer, one._routers[DATA_CHANNEL]):
         asks = each.tcp_keepalive_idle, each.tcp_keepalive_intvl, each.tcp_keepalive_cnt
         assert (each.tcp_keepalive, *asks) == (1, 10, 3, 3)
         assert (each.tcp_maxrt, each.handshake_ivl) == (3_000, 3_000)
         assert (each.maxmsgsize, each.ipv6) == (bounds.FRAME_BYTES, 1)
     tries = dealer.connect_timeout, dealer.reconnect_ivl, dealer.reconnect_ivl_max
     assert (*tries, dealer.sndhwm) == (1_000, 100, 200, 4)
-    assert (dealer.routing_id, one._routers[DATA].backlog) == (b"1", 128)
+    assert (dealer.routing_id, one._routers[DATA_CHANNEL].backlog) == (b"1", 128)
 
 
 def test_frames_from_removed_peer_are_rejected(nodes: Nodes) -> None:
     one, two = nodes.pair()
     nodes.meet(two)
     for hops in (0, 1):  # relayed frames are rejected too
-        one.send(2, DATA, frame(1, b"late", hops))
-    wait_for(lambda: not take(two) and two.tallies["impostors"] == 2, two)
+        one.send(2, DATA_CHANNEL, frame(1, b"late", hops))
+    wait_for(lambda: not take(two) and two.counters["impostors"] == 2, two)
     nodes.meet(two, 1)
     assert deliver(one, two, 2, frame(1, b"again")) == frame(1, b"again")
 
@@ -230,72 +242,78 @@ def test_frames_from_restarted_node_are_received(nodes: Nodes, is_missed: bool) 
     again = nodes.open(1)
     nodes.meet(again, 2)
     two, anew = nodes.opened[-2], frame(1, b"anew")
-    wait_for(lambda: again.send(2, DATA, anew), again, two)
+    wait_for(lambda: again.send(2, DATA_CHANNEL, anew), again, two)
     assert wait_for(lambda: take(two), again, two, timeout_s=10) == [anew]
 
 
 def test_nothing_goes_to_a_node_without_a_key(secured: Nodes) -> None:
     one, two = secured.open(1), secured.open(2)
-    stranger = Bus(3, secured.urls[3], None)
+    stranger = ClusterBus(3, secured.urls[3], None)
     secured.opened.append(stranger)
     stranger.set_peers({1: secured.urls[1]}, {})
     one.set_peers({2: secured.urls[2], 3: secured.urls[3]}, {2: secured.public[2]})
     secured.meet(two, 1)
-    wait_for(lambda: one.send(2, DATA, frame(1)), one, two, stranger)
-    assert not one.send(3, DATA, frame(1))
+    wait_for(lambda: one.send(2, DATA_CHANNEL, frame(1)), one, two, stranger)
+    assert not one.send(3, DATA_CHANNEL, frame(1))
 
 
 def test_peer_with_wrong_key_is_not_trusted(secured: Nodes) -> None:
     one, impostor = secured.open(1), secured.open(2, secret=secured.secret[3])
     secured.meet(one, 2)
     impostor.set_peers({1: secured.urls[1]}, {1: secured.public[1]})
-    wait_for(lambda: impostor.tallies["refused_connections"], one, impostor)
-    assert not one.send(2, DATA, frame(1))
+    wait_for(lambda: impostor.counters["refused_connections"], one, impostor)
+    assert not one.send(2, DATA_CHANNEL, frame(1))
 
 
 def test_unlisted_node_is_rejected_and_notified(nodes: Nodes) -> None:
     one, two = nodes.pair()
     stranger = nodes.open(3)  # in secure mode it has a valid key pair
     nodes.meet(stranger, 1, 2)
-    wait_for(lambda: len(stranger._closed_to_us) == 2, stranger, one, two)
-    wait_for(lambda: two.tallies["refused_connections"], two)
-    assert stranger.take_closed() == {1, 2}
-    assert {*two.take_refused()} == {"127.0.0.3"}
-    assert (stranger.take_closed(), two.take_refused()) == (set(), []), "it is told once"
-    assert not stranger.send(2, DATA, frame(1))
+    wait_for(lambda: len(stranger._rejected_by) == 2, stranger, one, two)
+    wait_for(lambda: two.counters["refused_connections"], two)
+    assert stranger.drain_rejecting_peers() == {1, 2}
+    assert {*two.drain_rejected_addresses()} == {"127.0.0.3"}
+    assert (stranger.drain_rejecting_peers(), two.drain_rejected_addresses()) == (set(), []), (
+        "it is told once"
+    )
+    assert not stranger.send(2, DATA_CHANNEL, frame(1))
     assert take(two) == []
 
 
 def test_all_rejections_are_counted_but_few_addresses_kept(plain: Nodes) -> None:
     two = plain.open(2)
     with ExitStack() as opened:
-        for _ in range(REFUSED_KEPT + 2):
+        for _ in range(MAX_LOGGED_REJECTIONS + 2):
             opened.enter_context(intruder(plain, "127.0.0.3")).sendall(GREETING + READY)
-        wait_for(lambda: two.tallies["refused_connections"] >= REFUSED_KEPT + 2, two)
-    assert two.take_refused() == ["127.0.0.3"] * REFUSED_KEPT
+        wait_for(lambda: two.counters["refused_connections"] >= MAX_LOGGED_REJECTIONS + 2, two)
+    assert two.drain_rejected_addresses() == ["127.0.0.3"] * MAX_LOGGED_REJECTIONS
 
 
 def test_rejected_node_connects_once_listed(nodes: Nodes) -> None:
     one, two = nodes.open(1), nodes.open(2)
     nodes.meet(one, 2)
-    wait_for(lambda: one.send(2, DATA, frame(1)) or two.tallies["refused_connections"], one, two)
+    wait_for(
+        lambda: one.send(2, DATA_CHANNEL, frame(1)) or two.counters["refused_connections"], one, two
+    )
     nodes.meet(two, 1)
-    one.send(2, DATA, frame(1))
-    one.mend(0)
-    one.mend(MEND_MS)
+    one.send(2, DATA_CHANNEL, frame(1))
+    one.reopen_failed(0)
+    one.reopen_failed(REOPEN_AFTER_MS)
     assert deliver(one, two, 2, frame(1)) == frame(1)
 
 
 def test_abandoned_connection_is_reestablished(secured: Nodes) -> None:
-    one, plain = secured.open(1), Bus(2, secured.urls[2], None)
+    one, plain = secured.open(1), ClusterBus(2, secured.urls[2], None)
     secured.meet(one, 2)
-    wait_for(lambda: one.send(2, DATA, frame(1)) or plain.tallies["refused_connections"], plain)
+    wait_for(
+        lambda: one.send(2, DATA_CHANNEL, frame(1)) or plain.counters["refused_connections"], plain
+    )
     plain.close()
     two = secured.open(2)
     secured.meet(two, 1)
-    one.send(2, DATA, frame(1))
-    one.mend(0)
-    one.mend(MEND_MS)
+    one.send(2, DATA_CHANNEL, frame(1))
+    one.reopen_failed(0)
+    one.reopen_failed(REOPEN_AFTER_MS)
     assert not one.is_failing, "it has its time"
     assert deliver(one, two, 2, frame(1)) == frame(1)
 
@@ -304,7 +322,7 @@ def test_plaintext_is_rejected_when_keys_are_configured(secured: Nodes) -> None:
     _, two = secured.pair()
     with intruder(secured, "127.0.0.1") as raw:
         raw.sendall(GREETING + READY)
-        wait_for(lambda: two.tallies["refused_connections"], two)
+        wait_for(lambda: two.counters["refused_connections"], two)
 
 
 def intruder(nodes: Nodes, host: str) -> socket.socket:
@@ -341,7 +359,7 @@ def test_garbage_bytes_do_not_disturb_bus(plain: Nodes, data: bytes) -> None:
         with suppress(OSError):
             raw.sendall(data)
         for _ in range(20):
-            two.admit(two.poller.poll(2))
+            two.authenticate_peers(two.poller.poll(2))
             assert take(two) == []
     assert deliver(one, two, 2, frame(1, b"as ever")) == frame(1, b"as ever")
 
@@ -354,7 +372,7 @@ def test_malformed_frames_are_counted(plain: Nodes) -> None:
         said = bytearray()
         wait_for(lambda: READY_BACK in said or hear(raw, said), two)
         raw.sendall(b"\x00\x05hello" + b"\x01\x02hi\x00\x2d" + frame(1))
-        assert wait_for(lambda: take(two) or two.tallies["bad_frames"] == 2, two) is True
+        assert wait_for(lambda: take(two) or two.counters["bad_frames"] == 2, two) is True
 
 
 def test_memory_for_stalled_peer_is_limited_to_its_queue(nodes: Nodes) -> None:
@@ -362,31 +380,31 @@ def test_memory_for_stalled_peer_is_limited_to_its_queue(nodes: Nodes) -> None:
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     data = frame(1, bytes(bounds.BATCH_BYTES))
     for _ in range(5_000):  # 300 MB if all were queued
-        one.send(2, DATA, data)
-    assert one.tallies["dropped_frames"] > 4_000
+        one.send(2, DATA_CHANNEL, data)
+    assert one.counters["dropped_frames"] > 4_000
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < 80_000
     assert take(two), "and it goes on where it was"
 
 
 def test_burst_of_history_frames_fits_in_send_queue(nodes: Nodes) -> None:
     one, _ = nodes.pair()
-    assert all(one.send(2, DATA, frame(1, bytes(300))) for _ in range(300))
+    assert all(one.send(2, DATA_CHANNEL, frame(1, bytes(300))) for _ in range(300))
 
 
 def test_frames_to_absent_peer_are_dropped_and_counted(nodes: Nodes) -> None:
     one = nodes.open(1)
     nodes.meet(one, 2)
-    assert not one.send(2, DATA, frame(1))
-    assert not one.send(2, BEAT, frame(1))
-    assert not one.send(9, DATA, frame(1))
-    assert (one.tallies["dropped_frames"], one.tallies["dropped_beats"]) == (2, 1)
+    assert not one.send(2, DATA_CHANNEL, frame(1))
+    assert not one.send(2, HEARTBEAT_CHANNEL, frame(1))
+    assert not one.send(9, DATA_CHANNEL, frame(1))
+    assert (one.counters["dropped_frames"], one.counters["dropped_beats"]) == (2, 1)
     failing = []
-    for now in (7_000, 7_000 + MEND_MS - 1, 7_000 + MEND_MS):
-        one.send(2, BEAT, frame(1))
-        one.mend(now)
+    for now in (7_000, 7_000 + REOPEN_AFTER_MS - 1, 7_000 + REOPEN_AFTER_MS):
+        one.send(2, HEARTBEAT_CHANNEL, frame(1))
+        one.reopen_failed(now)
         failing.append(one.is_failing)
     assert failing == [True, True, False], "it is connected anew when it has had its time"
-    assert (one.tallies["dropped_beats"], one.tallies["sent"]) == (4, 0)
+    assert (one.counters["dropped_beats"], one.counters["sent"]) == (4, 0)
 
 
 def test_poller_blocks_until_timeout() -> None:
@@ -405,7 +423,7 @@ def test_poller_blocks_until_timeout() -> None:
 def test_address_in_use_raises_readable_error(plain: Nodes) -> None:
     plain.open(1)
     with pytest.raises(SipherdError, match="and the next port: Address already in use"):
-        Bus(7, plain.urls[1], None)
+        ClusterBus(7, plain.urls[1], None)
 
 
 @pytest.mark.parametrize(
@@ -421,7 +439,7 @@ def test_address_in_use_raises_readable_error(plain: Nodes) -> None:
 def test_malformed_admission_requests_are_ignored(request_: list[bytes]) -> None:
     admission = AllowedPeers(secure=False)
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {})
-    assert admission.answer(request_) == ([], "")
+    assert admission.handle_zap_request(request_) == ([], "")
 
 
 @pytest.mark.parametrize("shown", [[b"NULL"], [b"CURVE", z85.decode(b"x" * 40)]])
@@ -429,7 +447,7 @@ def test_shared_key_or_address_identifies_all_its_nodes(shown) -> None:
     admission = AllowedPeers(secure=len(shown) > 1)
     urls = {2: Endpoint("127.0.0.1", 1), 3: Endpoint("127.0.0.1", 3)}
     admission.set_peers(urls, dict.fromkeys(urls, "x" * 40))
-    reply, refused = admission.answer(
+    reply, refused = admission.handle_zap_request(
         [b"id", b"", b"1.0", b"1", b"", b"::ffff:127.0.0.1", b"", *shown]
     )
     assert (reply[4], refused) == (b"200", "")
@@ -440,13 +458,13 @@ def test_plain_mechanism_is_rejected_in_insecure_mode() -> None:
     admission = AllowedPeers(secure=False)
     admission.set_peers({2: Endpoint("127.0.0.1", 1)}, {})
     asked = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", b"PLAIN", b"user", b"password"]
-    assert admission.answer(asked)[1] == "127.0.0.1"
+    assert admission.handle_zap_request(asked)[1] == "127.0.0.1"
 
 
 def test_a_key_is_never_overwritten(tmp_path) -> None:
-    public = generate(tmp_path / "key")
+    public = generate_key_pair(tmp_path / "key")
     with pytest.raises(SipherdError, match="key cannot be created: File exists"):
-        generate(tmp_path / "key")
+        generate_key_pair(tmp_path / "key")
     assert public_key((tmp_path / "key").read_text()[:-1]) == public
 
 
@@ -457,6 +475,6 @@ def test_wrong_key_or_mechanism_is_rejected() -> None:
     others = [b"CURVE", key[1:]], [b"CURVE", key, key], [b"CURVE", bytes(32)]
     for shown in (*others, [b"PLAIN", key], [b"NULL", b""]):
         asked = [b"id", b"", b"1.0", b"1", b"", b"127.0.0.1", b"", *shown]
-        reply, refused = admission.answer(asked)
+        reply, refused = admission.handle_zap_request(asked)
         assert reply == [b"id", b"", b"1.0", b"1", b"400", b"not on the list", b"", b""]
         assert refused == "127.0.0.1"

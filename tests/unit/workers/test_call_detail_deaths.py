@@ -15,11 +15,11 @@ import pytest
 
 from proxy.dialog.decoded import DialogRecord, encode
 from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import key_of, units_of
+from proxy.dialog.record import dialog_key, gauge_units
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.store import DialogStore
-from proxy.dialog.tracker import Tracker
+from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters
 from proxy.shm.arena import arm_crash
 from proxy.shm.dialog_table import DialogTable
@@ -28,7 +28,7 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
 from tests.shm.shm_family import run
 from workers.timekeeper import dialogs
-from workers.timekeeper.dialogs import CdrFile, Lifetimes, dids_at_end
+from workers.timekeeper.dialogs import CdrFile, DialogExpirySweep, last_dialog_ids
 
 NOW = 1_700_000_000
 DEATHS = 50
@@ -50,10 +50,10 @@ class Place:
         for _ in range(count):
             self.made += 1
             record = DialogRecord(
-                key=key_of(b"call-%d" % self.made, b"tag"),
+                key=dialog_key(b"call-%d" % self.made, b"tag"),
                 node=1,
                 epoch=5,
-                counter=self.made,
+                did_number=self.made,
                 state=DialogState.DELETED,
                 created_ms=(NOW - 60) * 1000,
                 ended_ms=(NOW - 50) * 1000,
@@ -61,16 +61,20 @@ class Place:
                 end_code=486,
             )
             payload = encode(record)
-            assert self.table.commit(record.key, 0, payload, NOW - 1, units_of(DialogState.DELETED))
+            assert self.table.commit(
+                record.key, 0, payload, NOW - 1, gauge_units(DialogState.DELETED)
+            )
 
-    def lifetimes(self) -> Lifetimes:
+    def lifetimes(self) -> DialogExpirySweep:
         tally = self.slots.counters(0)
         store = DialogStore(self.table, self.profiles, DialogRules(), HybridClock(), tally)
         store.set_time(NOW * 1000)
         log = SimpleNamespace(enabled=lambda _: False, error=self.say)
         tables = SimpleNamespace(slots=self.slots)
-        child: Any = SimpleNamespace(tables=tables, slot=0, log=log, pause=lambda: None)
-        return Lifetimes(child, Tracker(store), CdrFile(self.path))
+        child: Any = SimpleNamespace(
+            tables=tables, slot=0, log=log, heartbeat_and_yield=lambda: None
+        )
+        return DialogExpirySweep(child, DialogTracker(store), CdrFile(self.path))
 
     def say(self, event: str, **_: object) -> None:
         self.errors.append(event)
@@ -81,7 +85,7 @@ class Place:
         A partial line remains in a file that is rotated right after a crash.
         """
         return Counter(
-            did for path in self.path.parent.glob("cdr.jsonl*") for did in dids_at_end(path)
+            did for path in self.path.parent.glob("cdr.jsonl*") for did in last_dialog_ids(path)
         )
 
     def all_dids(self) -> list[str]:
@@ -143,7 +147,8 @@ def test_each_cdr_is_written_once_despite_crashes(place):
             place.path.rename(place.path.with_name(f"cdr.jsonl.{deaths}"))
     heir = place.lifetimes()
     heir.sweep()
-    assert heir.sweep() == 0  # not `count`, because a stripe is only recounted when next locked
+    # not `count_commit_error`, because a stripe is only recounted when next locked
+    assert heir.sweep() == 0
     assert place.written() == Counter(place.all_dids())
     assert not place.errors
 

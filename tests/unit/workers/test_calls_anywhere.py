@@ -10,11 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.dialog.decoded import decode
-from proxy.dialog.layout import WRITTEN
+from proxy.dialog.layout import CDR_WRITTEN
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.sweep import Sweep
-from proxy.errors import Dispatched
-from tests.unit.dialog.calling import invite, response, within
+from proxy.dialog.sweep import DialogSweep
+from proxy.errors import PolicyAborted
+from tests.unit.dialog.calling import in_dialog_request, invite, response
 from tests.unit.workers.test_dialog_adapter import ALL, KEY, Node
 
 NODES = 3
@@ -61,14 +61,14 @@ class Calls:
         elif action in ("invite", "again"):
             self.cseq += action == "invite"
             sent = invite(cseq=self.cseq, branch=b"z9hG4bK%d" % self.cseq)
-            with suppress(Dispatched):  # the INVITE arrived too late
+            with suppress(PolicyAborted):  # the INVITE arrived too late
                 dialog = node.tracker.create(sent, b"")
                 if dialog is not None:
-                    dialog.join(b"all", b"", 0)
+                    dialog.join_profile(b"all", b"", 0)
         elif action in ("rings", "answered", "fails"):
             self.respond(node, action)
         elif action == "ends":
-            dialog = node.tracker.open(KEY)
+            dialog = node.tracker.get_dialog(KEY)
             if dialog is not None:
                 dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
         else:
@@ -76,31 +76,31 @@ class Calls:
 
     def respond(self, node: Node, action: str) -> None:
         branch = b"z9hG4bK%d" % self.cseq
-        found = node.tracker.of_invite(response(200, cseq=self.cseq), branch)
+        found = node.tracker.match_invite(response(200, cseq=self.cseq), branch)
         if found is not None and action == "rings":
-            found.provisional(response(180, cseq=self.cseq), b"s", b"d")
+            found.on_provisional(response(180, cseq=self.cseq), b"s", b"d")
         elif found is not None and action == "answered":
-            found.answered(response(200, cseq=self.cseq), b"s", b"d")
+            found.on_answer(response(200, cseq=self.cseq), b"s", b"d")
             if found.is_live:
                 self.answered.add(found.did)
         elif found is not None:
-            found.failed(486)
+            found.on_failure(486)
 
     def within(self, node: Node, action: str) -> None:
-        found = node.tracker.find(within(b"INFO", 50))
+        found = node.tracker.match_dialog(in_dialog_request(b"INFO", 50))
         if found is not None and action == "ack":
-            found.acknowledged()
+            found.on_ack()
         elif found is not None and action == "bye":
-            found.hung_up(50, 200)
+            found.on_bye_response(50, 200)
         elif found is not None:
-            found.requested(within(b"INFO", 40))
+            found.on_in_dialog_request(in_dialog_request(b"INFO", 40))
 
     def sweep(self, node: Node) -> None:
         """Sweep ended dialogs on `node` and note which CDRs have been written."""
-        Sweep(node.tracker).sweep()
+        DialogSweep(node.tracker).sweep()
         for key, payload in node.table.scan(0, 1_000)[0]:
             record = decode(key, payload)
-            if record.flags & WRITTEN:
+            if record.flags & CDR_WRITTEN:
                 self.written.add(record.did)
 
     def settle(self) -> None:
@@ -130,6 +130,6 @@ def test_all_nodes_converge_on_same_dialogs(known, steps):
             # a dialog that one node set aside for a new call is separate: other nodes may continue
             # it
             if key == KEY:
-                assert record.did not in calls.written or record.flags & WRITTEN
+                assert record.did not in calls.written or record.flags & CDR_WRITTEN
                 assert record.did.encode() not in calls.answered or record.answered_ms
-        assert [node.members.size(ALL, 0) for node in calls.nodes] == [live] * NODES
+        assert [node.members.member_count(ALL, 0) for node in calls.nodes] == [live] * NODES

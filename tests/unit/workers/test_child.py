@@ -1,4 +1,4 @@
-"""Tests for `decide` (the restart policy) and the child runtime, without real processes."""
+"""Tests for `decide_restart` (the restart policy) and the child runtime, without real processes."""
 
 from __future__ import annotations
 
@@ -17,42 +17,42 @@ import pytest
 
 from proxy.errors import ConfigError, ShmError, SipherdError
 from proxy.limits.counters import EVENTS_LOST
-from proxy.shm.history import Event, EventKind
+from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.inbox import Inbox
 from workers.runtime.child import Child, ChildSpec, Commit, ExitCode, RevisionFollower, run_target
 from workers.runtime.revision import SUPERVISOR_ROW, ConfigRevision, RevisionBoard
 from workers.supervisor.process import Supervisor
-from workers.supervisor.resources import Resources
-from workers.supervisor.restarts import Expected, Replace, decide, note_failure
-from workers.supervisor.signals import AT_ONCE, COMMANDS, SupervisorWait
-from workers.supervisor.slots import Exit, Slot
+from workers.supervisor.resources import SupervisorResources
+from workers.supervisor.restarts import ExpectedExit, Restart, decide_restart, note_failure
+from workers.supervisor.signals import COMMANDS, SAFE_READ_BYTES, SupervisorPoller
+from workers.supervisor.slots import ChildSlot, ProcessExit
 from workers.system.clocks import monotonic_ms
 
 
-def slot(*, ever_up: bool = True, up: bool = True, hung: bool = False) -> Slot:
-    made = Slot(ChildSpec("udp worker", lambda child: 0), 0, 3, ever_up=ever_up)
+def slot(*, ever_up: bool = True, up: bool = True, hung: bool = False) -> ChildSlot:
+    made = ChildSlot(ChildSpec("udp worker", lambda child: 0), 0, 3, ever_up=ever_up)
     made.up_at, made.aborted_at = 1.0 if up else None, 2.0 if hung else None
     return made
 
 
-def left(code: int) -> Exit:
-    return Exit(7, code)
+def left(code: int) -> ProcessExit:
+    return ProcessExit(7, code)
 
 
 KILLED, TERMINATED, SEGV = (
-    Exit(7, None, number) for number in (signal.SIGKILL, signal.SIGTERM, signal.SIGSEGV)
+    ProcessExit(7, None, number) for number in (signal.SIGKILL, signal.SIGTERM, signal.SIGSEGV)
 )
 WAITS = [0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30.0, 30.0]
 
 
-def decisions(exit: Exit, where: Slot, times: list[float]) -> list[float | str]:
+def decisions(exit: ProcessExit, where: ChildSlot, times: list[float]) -> list[float | str]:
     """Return the restart delay in seconds, or the reason to give up, for an exit at each time."""
     found: list[float | str] = []
     for now in times:
-        decision = decide(exit, where, False, now)
+        decision = decide_restart(exit, where, False, now)
         note_failure(exit, where, now)
-        assert not isinstance(decision, Expected)
-        found.append(decision.after_s if isinstance(decision, Replace) else decision.reason)
+        assert not isinstance(decision, ExpectedExit)
+        found.append(decision.after_s if isinstance(decision, Restart) else decision.reason)
     return found
 
 
@@ -82,7 +82,7 @@ def decisions(exit: Exit, where: Slot, times: list[float]) -> list[float | str]:
             [0, *WAITS[:4], "udp worker exited 6 times during startup: killed by SIGSEGV"],
         ),
         (
-            Exit(7, None, signal.SIGABRT),
+            ProcessExit(7, None, signal.SIGABRT),
             slot(ever_up=False, up=False, hung=True),
             0.1,
             ["udp worker did not start within 30 s"],
@@ -91,7 +91,7 @@ def decisions(exit: Exit, where: Slot, times: list[float]) -> list[float | str]:
 )
 def test_repeated_exits_increase_restart_delay(exit, where, every_s, done):
     assert decisions(exit, where, [n * every_s for n in range(len(done))]) == done
-    assert decide(exit, where, True, 0.0) == Expected()
+    assert decide_restart(exit, where, True, 0.0) == ExpectedExit()
 
 
 @pytest.mark.parametrize(("pause", "wait"), [(39, 12.8), (41, 0.2)])
@@ -114,7 +114,7 @@ def test_slot_is_failing_while_awaiting_restart_after_failure():
 
 def test_exit_descriptions():
     assert str(KILLED) == "killed by SIGKILL"
-    assert str(Exit(1, None, 99)) == "killed by signal 99"
+    assert str(ProcessExit(1, None, 99)) == "killed by signal 99"
     assert str(left(3)) == "exit status 3 (boot failed)"
     assert str(left(77)) == "exit status 77 (unknown)"
 
@@ -130,11 +130,11 @@ def test_titles_count_from_one():
 
 
 @pytest.fixture
-def resources() -> Iterator[Resources]:
+def resources() -> Iterator[SupervisorResources]:
     """Yield supervisor resources that consist of the readiness pipe only."""
-    made = Resources.__new__(Resources)
+    made = SupervisorResources.__new__(SupervisorResources)
     made.ready = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    made._arrivals, made._unread = bytearray(AT_ONCE), 0
+    made._arrivals, made._unread = bytearray(SAFE_READ_BYTES), 0
     yield made
     for fd in made.ready:
         os.close(fd)
@@ -152,14 +152,14 @@ class Short(set[int]):
         super().update(*others)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("count", [1, AT_ONCE // 4, 500])
+@pytest.mark.parametrize("count", [1, SAFE_READ_BYTES // 4, 500])
 def test_all_children_that_reported_ready_are_up(resources, count):
     os.write(resources.ready[1], struct.pack(f"={count}i", *range(1, count + 1)))
     found: set[int] = set()
-    resources.newly_up(found)
+    resources.read_ready_pids(found)
     assert found == {*range(1, count + 1)}
     found.clear()
-    resources.newly_up(found)
+    resources.read_ready_pids(found)
     assert not found
 
 
@@ -167,16 +167,16 @@ def test_readiness_report_survives_memory_error(resources):
     os.write(resources.ready[1], struct.pack("=2i", 7, 8))
     found = Short()
     with pytest.raises(MemoryError):
-        resources.newly_up(found)
+        resources.read_ready_pids(found)
     os.write(resources.ready[1], struct.pack("=i", 9))
-    resources.newly_up(found)
-    resources.newly_up(found)
+    resources.read_ready_pids(found)
+    resources.read_ready_pids(found)
     assert found == {7, 8, 9}
 
 
 def test_signals_survive_memory_error(resources):
     sent, bell = sorted(COMMANDS), os.eventfd(1)
-    before, waiter, read = signal.pthread_sigmask(signal.SIG_BLOCK, sent), SupervisorWait(), []
+    before, waiter, read = signal.pthread_sigmask(signal.SIG_BLOCK, sent), SupervisorPoller(), []
     for number in sent:
         signal.raise_signal(number)
     try:
@@ -216,7 +216,7 @@ def test_child_maps_errors_to_exit_status(error, at_start, later, said, child, l
 
     assert run_target(child, ChildSpec("x", lambda child: 0)) == 0
     assert run_target(child, ChildSpec("x", fail)) == at_start
-    child.beat()
+    child.heartbeat()
     assert run_target(child, ChildSpec("x", fail)) == later
     for line, words in zip(lines, said * (3 - len(said)), strict=True):
         assert f"]: {words}" in line
@@ -230,12 +230,12 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(child: Child, l
             raise ValueError("no")
         return None if len(asked) < 2 else lambda: taken.append(child.script)
 
-    asked, taken, board, found = [], [], child.board, []
+    asked, taken, board, found = [], [], child.revision_board, []
     child.prepare = prepare
-    board.put(ConfigRevision(child.config, b"new")), board.offer()
+    board.store_revision(ConfigRevision(child.config, b"new")), board.offer()
     for step in (int, int, int, lambda: board.settle(holds=not fails), int):
-        step(), child.beat()
-        found.append((board.answer_of(child.slot), child.script, board.active(child.slot)))
+        step(), child.heartbeat()
+        found.append((board.get_vote(child.slot), child.script, board.active(child.slot)))
     if fails:
         assert (found, len(asked)) == ([(False, b"", 1)] * 5, 1)
         assert "cannot apply configuration error=ValueError('no')" in lines[-1]
@@ -245,28 +245,32 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(child: Child, l
 
 
 def test_committed_revision_is_applied_even_after_next_offer(child: Child):
-    board, found = child.board, []
+    board, found = child.revision_board, []
     for script, holds in ((b"second", True), (b"third", False), (b"fourth", False)):
-        board.put(ConfigRevision(child.config, script)), board.offer()
-        child.beat()
+        board.store_revision(ConfigRevision(child.config, script)), board.offer()
+        child.heartbeat()
         board.settle(holds)
         found.append((child.script, board.active(child.slot)))
-    child.beat()
+    child.heartbeat()
     assert (found, child.script) == ([(b"", 1), (b"second", 2), (b"second", 2)], b"second")
 
 
 def test_rejected_revision_leaves_no_state(child: Child):
-    board = child.board
-    board.put(ConfigRevision(child.config, b"refused")), board.offer()
-    child.beat()
+    board = child.revision_board
+    board.store_revision(ConfigRevision(child.config, b"refused")), board.offer()
+    child.heartbeat()
     board.settle(holds=False)
     RevisionFollower(board, 5)  # a newly forked child
     assert board.active(5) == 1
-    board.put(ConfigRevision(child.config, b"good")), board.offer(), board.settle(holds=True)
-    child.pause()
+    (
+        board.store_revision(ConfigRevision(child.config, b"good")),
+        board.offer(),
+        board.settle(holds=True),
+    )
+    child.heartbeat_and_yield()
     assert child.script == b"good"
     heir = RevisionBoard(fd=board.fd)  # as seen by the upgraded program
-    assert (heir.offered, heir.settled, heir.holds, heir.active(SUPERVISOR_ROW)) == (3, 3, 3, 3)
+    assert (heir.offered, heir.settled, heir.committed, heir.active(SUPERVISOR_ROW)) == (3, 3, 3, 3)
 
 
 def test_long_traceback_is_logged_from_its_end(child, lines):
@@ -290,10 +294,12 @@ def test_garbage_is_collected_again_after_a_module_was_loaded(tmp_path, monkeypa
 
 def test_lost_events_are_counted(child):
     child.tables = dataclasses.replace(child.tables, events=Inbox.create(None, 4_096))
-    made = Child(int, tables=child.tables, slot=3, board=child.board, log=child.log)
+    made = Child(
+        int, tables=child.tables, slot=3, revision_board=child.revision_board, log=child.log
+    )
     for number in range(100):
-        made.log.keep(Event(EventKind.REGISTERED, number, b"alice@example.com"))
-    lost = 100 - len(child.tables.events.pop(100))
+        made.log.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
+    lost = 100 - len(child.tables.events.pop_batch(100))
     assert child.tables.slots.counters(3).get(EVENTS_LOST) == lost > 0
 
 
@@ -303,30 +309,30 @@ def test_child_logs_failure_to_acquire_resources(log, lines):
 
     held = SimpleNamespace(enter_child=enter_child)
     ours = SimpleNamespace(resources=held, slots=[], generations=SimpleNamespace(all=[]), log=log)
-    assert Supervisor._be_child(ours, slot()) == ExitCode.CRASHED
+    assert Supervisor._child_main(ours, slot()) == ExitCode.CRASHED
     assert 'failed to start what="udp worker" reason="out of memory"' in lines[-1]
 
 
 def test_heartbeat_records_current_time(child: Child) -> None:
     child.slot, began = 3, monotonic_ms()
-    child.beat()
+    child.heartbeat()
     assert began <= child.tables.slots.row(3).heartbeat <= monotonic_ms()
 
 
 def test_revisions_are_counted_from_initial_number():
     board = RevisionBoard(5)
-    assert (board.offered, board.settled, board.holds) == (5, 5, 5)
+    assert (board.offered, board.settled, board.committed) == (5, 5, 5)
     os.close(board.fd)
 
 
 def test_helper_fork_does_not_report_ready_for_parent(child: Child) -> None:
-    child.step_aside()
-    child.beat()
-    assert not child.up
+    child.disable_heartbeat()
+    child.heartbeat()
+    assert not child.is_ready
 
 
 def test_idle_wait_is_shorter_than_hang_timeout(child: Child) -> None:
-    assert child.rest_s == 2.0
+    assert child.max_sleep_s == 2.0
     workers = child.config.workers.model_copy(update={"hang_seconds": 0.5})
     child.config = child.config.model_copy(update={"workers": workers})
-    assert child.rest_s == 0.125
+    assert child.max_sleep_s == 0.125

@@ -24,19 +24,19 @@ import zmq
 
 from proxy.errors import ConfigError, ExitStatus, SipherdError
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.layout import NOBODY
+from proxy.shm.layout import TOMBSTONE_UNITS
 from proxy.shm.location_table import LocationTable
 from tests.recorded import recorded, sections
 from tests.unit.streams.pki import certificate
 from workers import cli
 from workers.cli import command_line, quick_commands
-from workers.cli.quick_commands import paragraphs, parse_params
+from workers.cli.quick_commands import format_help_lines, parse_params
 from workers.control import client
-from workers.control.client import ask
+from workers.control.client import send_command
 from workers.control.health import Health, HealthStatus
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.settings.cluster import read_secret_key
-from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
 from workers.system.version import FOLDER, VERSION
 
 SHELL = Path(__file__).parent / "shell.txt"
@@ -88,14 +88,16 @@ class Shell:
         self.folder, self.capsys, self.monkeypatch = folder, capsys, monkeypatch
         self.told: list[str] = []
         monkeypatch.chdir(folder)
-        monkeypatch.setattr("workers.supervisor.sockets.is_here", lambda host: host == "127.0.0.1")
-        monkeypatch.setattr(client, "ask", self.tell)
+        monkeypatch.setattr(
+            "workers.supervisor.sockets.is_local_address", lambda host: host == "127.0.0.1"
+        )
+        monkeypatch.setattr(client, "send_command", self.tell)
 
     def tell(self, folder: Path, method: str, params: dict[str, str]) -> Any:
         if params:
             self.told.append(f"-> {method} {' '.join(params.values())}")
             assert folder == self.folder / "var"
-        return ask(folder, method, params)
+        return send_command(folder, method, params)
 
     def played(self, text: str) -> Iterator[str]:
         """Run the commands in `text` and yield each one followed by its output."""
@@ -199,13 +201,13 @@ def test_ctl_help_works_without_server(tmp_path, capsys, monkeypatch):
 
 def test_help_is_wrapped_for_terminal():
     texts = {"ps": "List the processes.", "uptime": "Say since when " + "the server runs " * 3}
-    assert list(paragraphs(texts, 40)) == [
+    assert list(format_help_lines(texts, 40)) == [
         "ps      List the processes.",
         "uptime  Say since when the server runs",
         "        the server runs the server runs",
     ]
-    assert next(iter(paragraphs(texts, 3))) == "ps      List the processes."
-    assert [*paragraphs({"a": "x" * 50}, 40)] == ["a  " + "x" * 50], "a name stays whole"
+    assert next(iter(format_help_lines(texts, 3))) == "ps      List the processes."
+    assert [*format_help_lines({"a": "x" * 50}, 40)] == ["a  " + "x" * 50], "a name stays whole"
 
 
 PHONE = {"Contact": "sip:a@192.0.2.1", "Expires": 3, "User-agent": "Zoë " * 20}
@@ -215,7 +217,7 @@ DUMP = {"Domains": [{"AORs": [{"AOR": "a", "Contacts": [PHONE]}]}]}
 @pytest.mark.parametrize(("columns", "width"), [(70, 70), (0, 80)])
 def test_ctl_output_fits_terminal_width(columns, width, tmp_path, capsys, monkeypatch):
     def said(method: str, **answer: Any) -> Any:
-        monkeypatch.setattr("workers.control.client.ask", lambda *_: answer)
+        monkeypatch.setattr("workers.control.client.send_command", lambda *_: answer)
         return called(capsys, monkeypatch, "ctl", "-c", str(tmp_path / "s.toml"), method)
 
     (tmp_path / "s.toml").touch()
@@ -239,7 +241,7 @@ def test_json_output_escapes_only_what_encoding_requires(
 ):
     (tmp_path / "s.toml").touch()
     answers = [{"result": ["ë\x9b"]}, {"error": {"message": "ë\x9b"}}]
-    monkeypatch.setattr("workers.control.client.ask", lambda *_: answers.pop())
+    monkeypatch.setattr("workers.control.client.send_command", lambda *_: answers.pop())
     with redirect_stdout(io.TextIOWrapper(io.BytesIO(), encoding)) as out:
         assert [quick_commands.ctl(tmp_path / "s.toml", "ps", []) for _ in "12"] == [1, 0]
     assert out.detach().getvalue().decode() == f'[\n  "{shown}\\u009b"\n]\n'
@@ -263,13 +265,13 @@ def test_failed_upgrade_falls_back_to_old_program(error, reason, monkeypatch):
         raise error
 
     monkeypatch.setattr(cli, "run_command", fail)
-    monkeypatch.setattr("workers.cli.start.give_back", sys.exit)
-    monkeypatch.setenv(VARIABLE, "9")
+    monkeypatch.setattr("workers.cli.start.roll_back_upgrade", sys.exit)
+    monkeypatch.setenv(HANDOVER_ENV_VAR, "9")
     with pytest.raises(SystemExit) as ended:
         cli.main()
     assert ended.value.code == reason
     if isinstance(error, SipherdError):
-        monkeypatch.setenv(TRIAL, "1")  # in a trial run the old program is still running
+        monkeypatch.setenv(DRY_RUN_ENV_VAR, "1")  # in a trial run the old program is still running
         with pytest.raises(SystemExit) as ended:
             cli.main()
         assert ended.value.code == error.exit_status
@@ -314,7 +316,7 @@ def test_health_watch_prints_a_line_per_change(tmp_path, capsys, monkeypatch):
 @pytest.mark.parametrize("status", HealthStatus)
 def test_health_exit_code_is_health_status(status, tmp_path, capsys, monkeypatch):
     (file := tmp_path / "s.toml").touch()
-    monkeypatch.setattr("workers.control.health.look", lambda _: Health(status, "why"))
+    monkeypatch.setattr("workers.control.health.check_health", lambda _: Health(status, "why"))
     assert called(capsys, monkeypatch, "health", "-c", str(file)) == (status, "why\n", "")
 
 
@@ -322,7 +324,7 @@ def test_cli_uses_plain_sources_unless_fully_compiled(capsys, monkeypatch):
     monkeypatch.setattr("workers.system.pure_python.is_compiled", lambda: False)
     monkeypatch.setattr(sys, "meta_path", [PathFinder, *sys.meta_path])
     monkeypatch.setattr(cli, "run_command", lambda _: print(type(sys.meta_path[0]).__name__))
-    assert called(capsys, monkeypatch, "check") == (0, "PlainSources\n", "")
+    assert called(capsys, monkeypatch, "check") == (0, "SourceOnlyFinder\n", "")
 
 
 def test_reload_prints_outcome(tmp_path, capsys, monkeypatch):
@@ -336,7 +338,7 @@ def test_reload_prints_outcome(tmp_path, capsys, monkeypatch):
 
 
 def test_upgrade_proceeds_despite_invalid_config_file(tmp_path, monkeypatch):
-    monkeypatch.setenv(VARIABLE, "9")
+    monkeypatch.setenv(HANDOVER_ENV_VAR, "9")
     monkeypatch.setattr("workers.cli.start.run", sys.exit)
     monkeypatch.setattr("gc.disable", (steps := ["collect garbage"]).clear)
     with pytest.raises(SystemExit, match=r"none\.toml"):
@@ -351,7 +353,8 @@ def test_db_diff_does_not_read_rows_from_terminal(tmp_path, capsys, monkeypatch)
 
 
 def test_database_numbering_is_consistent_when_redis_is_listed_first(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("workers.storage.setup.check", lambda url: [])  # it would connect to Redis
+    # it would connect to Redis
+    monkeypatch.setattr("workers.storage.setup.check_database", lambda url: [])
     text = """a.toml: storage.urls = ["sqlite:///a.db"]
 $ sipherd db create -c a.toml
 $ sqlite3 a.db INSERT INTO dialplan (dpid, match_op, match_exp) VALUES (7, 1, '(0')
@@ -367,7 +370,7 @@ def test_password_prompt_repeats_until_entries_match(monkeypatch, capsys):
     typed = iter(["", "night", "nihgt", "night", "night"])
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("getpass.getpass", lambda *_: next(typed))
-    assert command_line._asked_password() == "night"
+    assert command_line._read_password() == "night"
     assert [*typed] == []
     assert capsys.readouterr().err == 2 * "The passwords were empty or did not match.\n"
 
@@ -377,7 +380,7 @@ def test_piped_password_is_first_line_unstripped_in_utf_8(errors, monkeypatch):
     def asked(given: bytes) -> str:
         piped = io.TextIOWrapper(io.BytesIO(given), "utf-8", errors, newline="\n")
         monkeypatch.setattr("sys.stdin", piped)
-        return command_line._asked_password()
+        return command_line._read_password()
 
     assert asked(b" a b \r\nmore\n") == " a b "
     with pytest.raises(SipherdError, match="not valid UTF-8"):
@@ -445,7 +448,7 @@ def test_ctl_finds_control_socket_despite_invalid_config(
 ):
     file = tmp_path / "s.toml"
     file.write_text(text)
-    monkeypatch.setattr("workers.control.client.AGAIN_S", -1)  # do not wait for the server
+    monkeypatch.setattr("workers.control.client.CONNECT_RETRY_S", -1)  # do not wait for the server
     status, _, err = called(capsys, monkeypatch, "ctl", "-c", str(file), "ps")
     assert status == ExitStatus.NOT_RUNNING
     assert err.startswith(
@@ -455,7 +458,12 @@ def test_ctl_finds_control_socket_despite_invalid_config(
 
 def test_table_check_reports_users_contacts_and_errors(tmp_path, capsys, monkeypatch):
     table = LocationTable.create(str(tmp_path / "location.table"), 100)
-    for key, units in ((b"alice", 2), (b"bob", 1), (b"carol", NOBODY), (b"dave", NOBODY)):
+    for key, units in (
+        (b"alice", 2),
+        (b"bob", 1),
+        (b"carol", TOMBSTONE_UNITS),
+        (b"dave", TOMBSTONE_UNITS),
+    ):
         table.commit(key, 0, b"payload", 50, units)
     out = called(capsys, monkeypatch, "table", "check", str(tmp_path / "location.table"))[1]
     assert out.endswith("; in use.\n")

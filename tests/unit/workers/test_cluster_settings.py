@@ -6,17 +6,17 @@ import textwrap
 
 import pytest
 
-from proxy.cluster.settings import Pace, Settings
+from proxy.cluster.settings import ClusterProtocolSettings, ClusterTimers
 from proxy.errors import ConfigError
 from tests.unit.workers.test_config import loaded, mistakes
-from workers.settings.cluster import is_key, parse_cluster_url, read_secret_key
+from workers.settings.cluster import is_curve_key, parse_cluster_url, read_secret_key
 from workers.settings.cluster_rules import (
     cluster_settings,
-    dividing_places,
-    hearing_profiles,
-    remarks,
+    cluster_warnings,
+    gateway_quota_cluster,
+    profile_count_clusters,
 )
-from workers.settings.contents import CONTENTS, LATER
+from workers.settings.contents import CONTENTS, TABLES_ADDED_AFTER_0_1
 
 NODE = '[node]\nid = 1\nsecret = "0123456789abcdef"\n[cluster]\n'
 PEER = 'peers = { 2 = "tcp://127.0.0.2:6100" }\n'
@@ -29,11 +29,11 @@ def test_two_node_cluster_defaults(tmp_path):
     config = loaded(tmp_path, PAIR + 'tags = { vip = "backup", b = { address = "2001:DB8::9" } }\n')
     cluster = config.cluster
     assert cluster.is_used
-    assert cluster.numbers == (1,)
+    assert cluster.cluster_ids == (1,)
     assert cluster.tag_names == ("vip", "b")
     assert cluster.tags["b"].address == "2001:db8::9"
     assert str(cluster.peers[2]) == "127.0.0.2:6100"
-    assert config.contents_of(cluster) == {"location", "limits", "destinations"}
+    assert config.replicated_contents(cluster) == {"location", "limits", "destinations"}
     assert config.replicates("location")
     assert not config.replicates("dialogs")
 
@@ -56,13 +56,13 @@ def test_cluster_is_off_by_default(tmp_path):
 def test_enabled_features_are_replicated(tmp_path):
     calls = PAIR + "[dialog]\nenabled = true\ndefault_timeout = 50_000\n"
     config = loaded(tmp_path, calls)
-    contents = config.contents_of(config.cluster)
+    contents = config.replicated_contents(config.cluster)
     shared = {"location", "dialogs", "subscriptions", "profiles", "limits", "destinations"}
     assert contents == shared
     # A call can reappear for as long as it may last, so its tombstone must be kept that long.
-    assert cluster_settings(config, config.cluster, (2,)).pace.longest_life_s == 50_000
+    assert cluster_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s == 50_000
     config = loaded(tmp_path, calls + "[push]\nurl = 'http://h'")  # likewise a push binding
-    assert cluster_settings(config, config.cluster, (2,)).pace.longest_life_s == 604_800
+    assert cluster_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s == 604_800
     shared = loaded(tmp_path, PAIR + '[storage]\nmode = "sql-only"\n')
     assert not shared.replicates("location")
     cached = '[storage]\nmode = "full-sharing-cachedb-cluster"\nurls = ["redis://h"]'
@@ -99,9 +99,15 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
     tags = { vip = "backup" }
     """
     config = loaded(tmp_path, PAIR.replace("id = 1", "id = 7") + textwrap.dedent(given))
-    pace = Pace(beat=100, silence=900, seed_wait=3_000, repair=40_000, longest_life_s=7_200)
-    assert cluster_settings(config, config.cluster, (2,)) == Settings(
-        7, (2,), seed=True, tags=("vip",), pace=pace, rerouting=False, max_lead_ms=7_000
+    pace = ClusterTimers(
+        heartbeat_ms=100,
+        failure_timeout_ms=900,
+        seed_wait_ms=3_000,
+        resync_interval_ms=40_000,
+        max_record_lifetime_s=7_200,
+    )
+    assert cluster_settings(config, config.cluster, (2,)) == ClusterProtocolSettings(
+        7, (2,), seed=True, tags=("vip",), timers=pace, rerouting=False, max_lead_ms=7_000
     )
 
 
@@ -111,14 +117,14 @@ def test_clusters_with_different_contents(tmp_path):
     third = f'[[cluster.further]]\nid = 3\ncontents = ["tables", "profiles"]\n{PEER}'
     third += 'tags.b = "backup"\n[dialog]\nenabled = true'
     config = loaded(tmp_path, PAIR + 'contents = ["location"]\n' + tags + further + third)
-    assert hearing_profiles(config) == [3]
+    assert profile_count_clusters(config) == [3]
     assert all(map(config.replicates, ("location", "limits", "tables")))
-    assert (config.cluster.numbers, config.cluster.tag_names) == ((1, 2, 3), ("vip", "b"))
-    assert config.contents_of(config.cluster.further[0]) == {"limits"}
+    assert (config.cluster.cluster_ids, config.cluster.tag_names) == ((1, 2, 3), ("vip", "b"))
+    assert config.replicated_contents(config.cluster.further[0]) == {"limits"}
     settings = cluster_settings(config, config.cluster.further[0], (2,))
     assert (settings.node, settings.cluster, settings.peers) == (1, 2, (2,))
     assert settings.tags == ()
-    assert settings.mistakes() == []
+    assert settings.validate() == []
     seeds = [cluster_settings(config, each, (2,)).seed for each in config.cluster.clusters]
     assert seeds == [False, True, False]
 
@@ -141,17 +147,18 @@ def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
     further = f"[[cluster.further]]\nid = 2\ncontents = {second}\n{PEER}"
     text = f"{PAIR}contents = {first}\n{further}"
     config = loaded(tmp_path, f"{text}[dialog]\nenabled = true\n")
-    assert (hearing_profiles(config), dividing_places(config)) == (hearing, dividing)
+    assert (profile_count_clusters(config), gateway_quota_cluster(config)) == (hearing, dividing)
     lives = [
-        cluster_settings(config, each, ()).pace.longest_life_s for each in config.cluster.clusters
+        cluster_settings(config, each, ()).timers.max_record_lifetime_s
+        for each in config.cluster.clusters
     ]
     assert lives == [43_200 if "dialogs" in first else 7_200, 7_200]
 
 
 def test_first_version_nodes_receive_only_tables_they_know():
-    assert {each.name for each in CONTENTS if each.table and each.table not in LATER} == {
-        *("location", "dialogs", "destinations")
-    }
+    assert {
+        each.name for each in CONTENTS if each.table and each.table not in TABLES_ADDED_AFTER_0_1
+    } == {*("location", "dialogs", "destinations")}
 
 
 def test_key_file_and_peer_keys_are_loaded(tmp_path):
@@ -199,10 +206,10 @@ def test_invalid_key_file_is_rejected(tmp_path, mode, text, words):
 
 
 def test_is_key_validates_z85():
-    assert is_key(KEY)
-    assert not is_key(KEY[:-5] + "#" * 5)  # five characters that encode more than 32 bits
-    assert not is_key(KEY[:-1] + " ")
-    assert [is_key(last * 8) for last in ("%nSc0", "%nSc1")] == [True, False]
+    assert is_curve_key(KEY)
+    assert not is_curve_key(KEY[:-5] + "#" * 5)  # five characters that encode more than 32 bits
+    assert not is_curve_key(KEY[:-1] + " ")
+    assert [is_curve_key(last * 8) for last in ("%nSc0", "%nSc1")] == [True, False]
 
 
 @pytest.mark.parametrize("url", ["bin:10.0.0.1:5555", "bins://10.0.0.1", "tcp://10.0.0.1"])
@@ -224,10 +231,10 @@ def test_sharing_tag_must_be_defined_in_cluster(tmp_path):
 
 def test_warns_when_cluster_has_tags_but_dialogs_have_none(tmp_path):
     tags, dialog = 'tags = { vip = "backup", b = "backup" }\n', "[dialog]\nenabled = true\n"
-    (told,) = remarks(loaded(tmp_path, PAIR + tags + dialog))
+    (told,) = cluster_warnings(loaded(tmp_path, PAIR + tags + dialog))
     assert told.startswith('[dialog] has no sharing_tag, such as "vip": ')
     for text in (PAIR + dialog, PAIR + tags, PAIR + tags + dialog + 'sharing_tag = "vip"\n'):
-        assert not [*remarks(loaded(tmp_path, text))]
+        assert not [*cluster_warnings(loaded(tmp_path, text))]
 
 
 @pytest.mark.parametrize("wrong", ["seed = 3", 'contents = ["dialogs"]'])

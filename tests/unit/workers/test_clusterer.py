@@ -18,48 +18,48 @@ from proxy.cluster.counts import PIPE, PROFILE
 from proxy.cluster.digests import Digests
 from proxy.cluster.frames import Frame, decode, encode
 from proxy.cluster.link import LinkState
-from proxy.cluster.messages import Beat, CountsTold, FrameKind, Hello
-from proxy.cluster.settings import secret_mark
-from proxy.cluster.store import Horizon
-from proxy.cluster.wire import DATA
+from proxy.cluster.messages import ClusterHeartbeat, CountsReport, FrameKind, Hello
+from proxy.cluster.settings import make_secret_fingerprint
+from proxy.cluster.store import ReplicationHorizon
+from proxy.cluster.wire import DATA_CHANNEL
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
-from proxy.dialog.profiles import GATEWAY, MOST_PLACES, place_of
+from proxy.dialog.profiles import GATEWAY, QUOTA_BASE, gateway_quota_key
 from proxy.dialog.record import did_of
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.gateways.gateway import GatewayEntry
 from proxy.limits import counters as ids
 from proxy.limits.counters import EVENTS_LOST
-from proxy.script_tables.record import FOR_EVER, Record
+from proxy.script_tables.record import NEVER_EXPIRES, ScriptRecord
 from proxy.script_tables.record import encode as encode_record
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.gateway_table import FULL, RESIZED, GatewayTable
-from proxy.shm.history import Event, EventKind
-from proxy.shm.in_parts import in_parts
+from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, OVER_CALL_LIMIT, GatewayTable
+from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.profile_table import ProfileTable
-from proxy.shm.script_records import ScriptRecords
+from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION, SCRIPTS
-from proxy.storage.queries import decode_question
+from proxy.storage.queries import decode_storage_query
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_gateways import SETS
 from tests.unit.workers.test_gateways import did as call_of
 from workers.clusterer import messengers, saved_state
-from workers.clusterer.bus import QUEUED
-from workers.clusterer.gateway_quotas import UNLIMITED, GatewayPlaces, Survey
-from workers.clusterer.nodes import configured
-from workers.clusterer.operator_commands import ANSWERS, OperatorCommands
+from workers.clusterer.bus import QUEUE_SIZES
+from workers.clusterer.gateway_quotas import UNLIMITED, GatewayCallScan, SharedChannelCounters
+from workers.clusterer.nodes import configured_nodes
+from workers.clusterer.operator_commands import MAX_RESULTS, OperatorCommands
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.replicated import dialog_adapter, open_store, script_adapter
-from workers.clusterer.report import SETTLING_MS, WARN_AGAIN_MS, ClusterReport
+from workers.clusterer.report import STARTUP_GRACE_MS, WARNING_INTERVAL_MS, ClusterReport
 from workers.clusterer.topology import Topology
 from workers.control.commands import Commands
-from workers.control.commands.cluster import Clusters
+from workers.control.commands.cluster import ClusterCommands
 from workers.control.commands.command import CommandError
-from workers.runtime.anycast_messages import COPY, STRAY
-from workers.runtime.dialogs import tracker_of
+from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM
+from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.contents import CONTENTS, COUNTS
+from workers.settings.contents import CONTENTS, COUNTER_CAPABILITIES
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.tables.cluster import STATUS_BYTES
@@ -92,12 +92,12 @@ class Clusterer:
         self.peers: list[set[int]] = []
         self.refused: list[str] = []
         self.bus: Any = SimpleNamespace(
-            tallies=Counter(),
+            counters=Counter(),
             set_peers=lambda urls, keys: self.peers.append(set(urls)),
-            take_refused=lambda: self.refused,
-            take_closed=list,
+            drain_rejected_addresses=lambda: self.refused,
+            drain_rejecting_peers=list,
         )
-        memory = saved_state.recall(child, WALL)
+        memory = saved_state.load_saved_state(child, WALL)
         self.topology = Topology(child, self.bus, memory, lambda: None)
         self.rows = messengers.RowMessenger(self.topology)
         self.events = messengers.EventMessenger(self.topology)
@@ -105,8 +105,8 @@ class Clusterer:
         self.orders = OperatorCommands(
             self.topology, lambda *tag: self.activated.append(tag), lambda: None
         )
-        self.topology.set_nodes(configured(child.config))
-        self.orders.resume()
+        self.topology.set_nodes(configured_nodes(child.config))
+        self.orders.replay_saved_commands()
 
     def reach(self, *nodes: int, over: int = 0) -> None:
         for cluster in self.topology.clusters.values():
@@ -120,15 +120,15 @@ class Clusterer:
 
     def sent(self, kind: FrameKind) -> list[tuple[int, bytes]]:
         """Return the destination and body of each outgoing frame of this kind."""
-        ready = [each for one in self.topology.clusters.values() for each in one.ready()]
+        ready = [each for one in self.topology.clusters.values() for each in one.drain_outbox()]
         frames = [decode(data) for _, _, data in ready]
         return sorted((frame.destination, frame.body) for frame in frames if frame.kind == kind)
 
     def order(self, name: str, **arguments: object) -> str:
         self.number = getattr(self, "number", 0) + 1
         order = {"number": self.number, "name": name, "arguments": arguments}
-        self.orders.receive(bytes((InternalMessage.ORDER,)) + orjson.dumps(order))
-        return self.orders.answers[str(self.number)]
+        self.orders.receive(bytes((InternalMessage.CLUSTER_COMMAND,)) + orjson.dumps(order))
+        return self.orders.results[str(self.number)]
 
 
 @pytest.fixture
@@ -155,7 +155,7 @@ def test_rows_are_sent_once_to_each_recipient(to, reached, told, clusterer):
 
 
 def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch):
-    monkeypatch.setattr(messengers, "WAITING", 3)
+    monkeypatch.setattr(messengers, "MAX_QUEUED_EVENTS", 3)
     events = messengers.EventMessenger(clusterer.topology)
     clusterer.reach()
     for number in range(5):
@@ -169,8 +169,8 @@ def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch
     assert events.send(bytes((InternalMessage.EVENT, 9)))
     assert clusterer.sent(FrameKind.EVENT) == [(node, b"\x09") for node in (2, 3)], "at once"
     heard = Frame(FrameKind.EVENT, 1, 2, 7, 5, 1, b"event")
-    clusterer.topology.clusters[1].step(encode(heard), 0, WALL)
-    assert child.tables.events.pop(9) == [(0, b"", 0, b"event")]
+    clusterer.topology.clusters[1].on_frame(encode(heard), 0, WALL)
+    assert child.tables.events.pop_batch(9) == [(0, b"", 0, b"event")]
 
 
 def test_queued_events_are_paced_to_socket_capacity(clusterer):
@@ -178,22 +178,22 @@ def test_queued_events_are_paced_to_socket_capacity(clusterer):
     clusterer.reach()
     for number in range(500):
         events.send(b"%c%03d" % (InternalMessage.EVENT, number))
-    assert not events.is_behind, "nobody would hear them"
+    assert not events.has_backlog, "nobody would hear them"
     clusterer.reach(3)
     events.send(b"%c500" % InternalMessage.EVENT)
     while sent := clusterer.sent(FrameKind.EVENT):
         told += [int(body) for _, body in sent]
-        assert len(sent) < QUEUED[DATA] / 2, "changes need room too"
-        assert events.is_behind == (len(told) < 501)
+        assert len(sent) < QUEUE_SIZES[DATA_CHANNEL] / 2, "changes need room too"
+        assert events.has_backlog == (len(told) < 501)
         events.tick()
     assert told == [*range(501)]
 
 
 def test_non_command_messages_are_forwarded_to_peers(clusterer):
     clusterer.reach(2, 3)
-    clusterer.orders.receive(bytes((COPY,)) + b"SIP/2.0 200 OK")
+    clusterer.orders.receive(bytes((ANYCAST_COPY,)) + b"SIP/2.0 200 OK")
     assert clusterer.sent(FrameKind.COPY) == [(node, b"SIP/2.0 200 OK") for node in (2, 3)]
-    clusterer.orders.receive(bytes((STRAY, 3, 0)) + b"of the second cluster")
+    clusterer.orders.receive(bytes((ANYCAST_DATAGRAM, 3, 0)) + b"of the second cluster")
     assert clusterer.sent(FrameKind.STRAY) == [(3, b"of the second cluster")]
     assert clusterer.order("reload") == ""
 
@@ -210,9 +210,11 @@ COUNTED = (  # tallies of the bus and of each cluster, as name or name=statistic
 
 def test_each_tally_is_added_to_its_statistic_once(clusterer, child):
     report, sums = ClusterReport(clusterer.topology, {}), Counter[int]()
-    of_clusters = [(each.wire.tallies, COUNTED[1]) for each in clusterer.topology.clusters.values()]
+    of_clusters = [
+        (each.wire.counters, COUNTED[1]) for each in clusterer.topology.clusters.values()
+    ]
     for now, more in enumerate((2, 0, 1)):
-        for tallies, words in ((clusterer.bus.tallies, COUNTED[0]), *of_clusters):
+        for tallies, words in ((clusterer.bus.counters, COUNTED[0]), *of_clusters):
             for number, names in enumerate((word.split("=") for word in words.split()), 1):
                 tallies[names[0]] += more * number
                 sums[ids.BY_NAME[f"sipherd:cluster_{names[-1]}"]] += more * number
@@ -222,14 +224,14 @@ def test_each_tally_is_added_to_its_statistic_once(clusterer, child):
 
 def test_invalid_peer_frames_are_counted(clusterer, child):
     cluster = clusterer.topology.clusters[2]
-    cluster.step(b"no frame", 0, WALL)
+    cluster.on_frame(b"no frame", 0, WALL)
     for kind, epoch, body in (
         (99, 5, b"of a later version"),
         (FrameKind.HELLO, 5, Hello(1, 0, 0, 0, (LOCATION,)).encode()),
-        (FrameKind.COUNTS, 4, CountsTold(()).encode()),  # sent before the peer's last restart
+        (FrameKind.COUNTS, 4, CountsReport(()).encode()),  # sent before the peer's last restart
     ):
         for _ in range(2):
-            cluster.step(encode(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
+            cluster.on_frame(encode(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
     ClusterReport(clusterer.topology, {}).tick(0, WALL)
     amiss = (
         *(ids.CLUSTER_BAD_FRAMES, ids.CLUSTER_UNKNOWN_FRAMES),
@@ -241,9 +243,9 @@ def test_invalid_peer_frames_are_counted(clusterer, child):
 def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
     report = ClusterReport(clusterer.topology, {})
     clusterer.refused = ["192.0.2.9", "192.0.2.8"]
-    clusterer.bus.take_closed = lambda: {3}
+    clusterer.bus.drain_rejecting_peers = lambda: {3}
     told = []
-    for now in (0, 2_000, WARN_AGAIN_MS - 1, WARN_AGAIN_MS):
+    for now in (0, 2_000, WARNING_INTERVAL_MS - 1, WARNING_INTERVAL_MS):
         report.tick(500_000 + now, WALL)
         told.append(sum("cluster connection rejected" in line for line in lines))
     assert told == [2, 2, 2, 4]
@@ -266,13 +268,15 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
     given = {"anycast": wanted, "provisioned": ("domain",) * wanted}
     settings = child.config.cluster.model_copy(update=given)
     child.config = child.config.model_copy(update={"cluster": settings})
-    child.reader_eventfds = [child.bell] * 4
+    child.reader_eventfds = [child.wakeup_fd] * 4
     child.tables.events = None  # no history is kept
     cluster = Clusterer(child).topology.clusters[1]
     for kind in (FrameKind.COPY, FrameKind.ROWS, FrameKind.EVENT):
-        cluster.step(encode(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL)
-    assert cluster.wire.tallies["unknown_frames"] == (0 if wanted else 2)
-    asked = [decode_question(data).number for *_, data in child.tables.questions.pop(9)]
+        cluster.on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL)
+    assert cluster.wire.counters["unknown_frames"] == (0 if wanted else 2)
+    asked = [
+        decode_storage_query(data).query_id for *_, data in child.tables.questions.pop_batch(9)
+    ]
     assert asked == [2] * wanted, "who has sent them, by whatever way"
 
 
@@ -295,7 +299,7 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
 )  # fmt: skip
 def test_invalid_command_changes_nothing(name, arguments, refusal, clusterer):
     assert clusterer.order(name, **arguments) == refusal
-    assert clusterer.topology.memory.standing == []
+    assert clusterer.topology.saved_state.persistent_commands == []
     assert clusterer.peers == [{2, 3}]
 
 
@@ -311,13 +315,13 @@ def test_commands_apply_per_cluster_until_overridden(clusterer, child):
     for status in (False, True):
         assert clusterer.order("set_status", cluster=1, node=7, status=status) == ""
         assert [each.enabled for each in clusterer.topology.clusters.values()] == [status, True]
-    pipes = {"cluster": 2, "capability": COUNTS[PIPE], "status": False}
+    pipes = {"cluster": 2, "capability": COUNTER_CAPABILITIES[PIPE], "status": False}
     assert clusterer.order("set_cap_status", **pipes) == ""
-    child.tables.cluster.set_incarnation(clusterer.topology.memory.epoch)
+    child.tables.cluster.set_incarnation(clusterer.topology.saved_state.epoch)
     successor = Clusterer(child)
     assert successor.nodes == clusterer.nodes
-    successor.orders.read_anew()
-    left = [name for name, _ in successor.topology.memory.standing]
+    successor.orders.clear_node_removals()
+    left = [name for name, _ in successor.topology.saved_state.persistent_commands]
     assert left == [*["set_status"] * 4, "set_cap_status"]
     assert Clusterer(child).nodes == {1: {2}, 2: {2}}, "who was removed stays back"
     child.tables.cluster.set_incarnation(0)
@@ -334,22 +338,22 @@ def test_a_tag_becomes_active_in_its_cluster(clusterer, tag):
 def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child, is_later):
     one = clusterer.topology.clusters[1]
     if is_later:  # some tables were added after the first version
-        one.settings = replace(one.settings, tables=(), later=one.settings.tables)
+        one.settings = replace(one.settings, tables=(), optional_tables=one.settings.tables)
     said = {"db_id": 4, "description": "office", "sip_addr": "sip:192.0.2.2"}
     clusterer.topology.nodes = [
         each._replace(**said) if each.node == 2 else each for each in clusterer.topology.nodes
     ][::-1]
     off = {"cluster": 2, "node": 3, "status": False}
     assert clusterer.order("set_status", **off) == ""
-    for cluster, capability in ((1, "usrloc-contact-repl"), (2, COUNTS[PIPE])):
+    for cluster, capability in ((1, "usrloc-contact-repl"), (2, COUNTER_CAPABILITIES[PIPE])):
         off = {"cluster": cluster, "capability": capability, "status": False}
         assert clusterer.order("set_cap_status", **off) == ""
     assert clusterer.order("synchronize", table=LOCATION) == "No other node can be reached"
     clusterer.reach(2)
-    following = one.links[2].following
+    following = one.links[2].receiver
     following.state, clusterer.topology.ticked_at = LinkState.FOLLOWING, 77
     assert clusterer.order("synchronize", table=LOCATION) == ""
-    assert (following.state, following.compare_at) == (LinkState.CATCHING_UP, 77)
+    assert (following.state, following.resync_at) == (LinkState.CATCHING_UP, 77)
     ClusterReport(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
     commands = Commands(child)
     more = {"db_id": -1, "description": "none", "sip_addr": "none"}
@@ -370,77 +374,84 @@ def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child,
     ]
     assert shown[0].pop("usrloc-contact-repl") == "no"
     assert {*shown[0].values()} == {"yes"}
-    assert shown[1] == {COUNTS[PIPE]: "no"}
+    assert shown[1] == {COUNTER_CAPABILITIES[PIPE]: "no"}
     clusterer.topology.ticked_at = 99
-    for cluster, capability in ((1, "usrloc-contact-repl"), (2, COUNTS[PIPE])):
+    for cluster, capability in ((1, "usrloc-contact-repl"), (2, COUNTER_CAPABILITIES[PIPE])):
         clusterer.order("set_cap_status", cluster=cluster, capability=capability, status=True)
     assert not one.replication.disabled | clusterer.topology.clusters[2].counts.disabled
-    assert following.compare_at == 99, "for what was left out meanwhile"
+    assert following.resync_at == 99, "for what was left out meanwhile"
 
 
 def test_synchronize_uses_any_cluster_with_reachable_node(clusterer):
     one, two = clusterer.topology.clusters.values()
     two.settings = one.settings
-    two.links[3].following.state = LinkState.FOLLOWING
+    two.links[3].receiver.state = LinkState.FOLLOWING
     assert clusterer.order("synchronize", table=LOCATION) == ""
 
 
 def test_obsolete_saved_commands_do_not_block_others(clusterer):
-    clusterer.topology.memory.standing = [
+    clusterer.topology.saved_state.persistent_commands = [
         ("of a later version", {}),
         ("remove_node", {"cluster": 1, "node": 2, "of a later version": 1}),
         ("remove_node", {"cluster": 2, "node": 9}),
         ("remove_node", {"cluster": 2, "node": 3}),
     ]
-    clusterer.orders.resume()
+    clusterer.orders.replay_saved_commands()
     assert clusterer.nodes == {1: {2}, 2: {2}}
 
 
 def test_command_results_are_limited_to_status_page_size(clusterer):
-    for _ in range(ANSWERS + 3):
+    for _ in range(MAX_RESULTS + 3):
         clusterer.order("set_status", cluster=1, node=2, status=True)
-    assert [*clusterer.orders.answers] == [str(each) for each in range(4, ANSWERS + 4)]
+    assert [*clusterer.orders.results] == [str(each) for each in range(4, MAX_RESULTS + 4)]
 
 
 def test_epoch_increases_despite_clock_rollback_or_lost_file(child):
     (child.config.node.runtime_dir / "cluster.new").write_bytes(b"left by a death" * 99)
-    first = saved_state.recall(child, WALL)
+    first = saved_state.load_saved_state(child, WALL)
     assert first.epoch == WALL
-    second = saved_state.recall(child, 5)
+    second = saved_state.load_saved_state(child, 5)
     assert second.epoch == WALL + 1
     assert second.file.stat().st_mode & 0o007 == 0
     second.file.unlink()
     child.tables.cluster.set_incarnation(second.epoch)
-    third = saved_state.recall(child, 5)
+    third = saved_state.load_saved_state(child, 5)
     assert third.epoch == WALL + 2
     nonsense = b'{"epoch": %d, "nodes": [[1]], "synced": 1, "standing": [7, ["x"], ["x", 5]]}'
     more = b'{"epoch": "1", "nodes": [["1"], 1], "reached": [[2], "3"], "standing": [[[1], {}]]}'
-    for damaged in (b"[1]", nonsense % saved_state.HIGHEST, more):
+    for damaged in (b"[1]", nonsense % saved_state.MAX_EPOCH, more):
         third.file.write_bytes(damaged)
-        found = saved_state.recall(child, WALL + 9)
-        assert (found.epoch, found.nodes, found.synced, found.standing) == (WALL + 9, None, [], [])
-        assert not found.reached
+        found = saved_state.load_saved_state(child, WALL + 9)
+        assert (found.epoch, found.nodes, found.synced_clusters, found.persistent_commands) == (
+            WALL + 9,
+            None,
+            [],
+            [],
+        )
+        assert not found.reachable_peers
 
 
 def test_state_file_write_failure_is_logged_once(child, lines):
-    memory = saved_state.recall(child, WALL)
+    memory = saved_state.load_saved_state(child, WALL)
     good, bad = memory.file, memory.file / "below a file"
     told = []
     for memory.file in (bad, bad, good, bad):
         memory.write()
-        told.append((memory.failure != "", sum("cannot write" in line for line in lines)))
+        told.append((memory.write_error != "", sum("cannot write" in line for line in lines)))
     assert told == [(True, 1), (True, 1), (False, 1), (True, 2)]
     assert re.search(r'file=".*below a file" reason=.*Not a directory', lines[-1])
 
 
 def test_synced_state_survives_restart(clusterer, child):
-    clusterer.topology.clusters[1].comparison.declare("an operator said so")
-    clusterer.topology.clusters[1].links[2].following.state = LinkState.CATCHING_UP
+    clusterer.topology.clusters[1].anti_entropy.declare_baseline("an operator said so")
+    clusterer.topology.clusters[1].links[2].receiver.state = LinkState.CATCHING_UP
     ClusterReport(clusterer.topology, {}).tick(0, WALL)
-    assert saved_state.recall(child, WALL).synced == [1]
-    clusterer.topology.clusters[1].comparison.baseline = False
+    assert saved_state.load_saved_state(child, WALL).synced_clusters == [1]
+    clusterer.topology.clusters[1].anti_entropy.has_baseline = False
     ClusterReport(clusterer.topology, {}).tick(0, WALL)
-    assert saved_state.recall(child, WALL).synced == [], "nor is who is so no longer"
+    assert saved_state.load_saved_state(child, WALL).synced_clusters == [], (
+        "nor is who is so no longer"
+    )
 
 
 def test_each_cluster_event_has_its_log_level(clusterer, lines):
@@ -452,7 +463,7 @@ def test_each_cluster_event_has_its_log_level(clusterer, lines):
     }
     wanted = [(level, event) for level, events in levels.items() for event in events]
     for _, event in wanted:
-        clusterer.topology.clusters[2].wire.note(event, "node 3")
+        clusterer.topology.clusters[2].wire.log_event(event, "node 3")
     del lines[:]
     ClusterReport(clusterer.topology, {}).tick(0, WALL)
     found = [line.removesuffix(' cluster=2 what="node 3"\n').split(maxsplit=3) for line in lines]
@@ -460,92 +471,106 @@ def test_each_cluster_event_has_its_log_level(clusterer, lines):
 
 
 def test_failed_state_file_write_is_retried(clusterer):
-    memory, report = clusterer.topology.memory, ClusterReport(clusterer.topology, {})
-    memory.reached, good = [], memory.file
+    memory, report = clusterer.topology.saved_state, ClusterReport(clusterer.topology, {})
+    memory.reachable_peers, good = [], memory.file
     memory.file = good / "below a file"
     memory.write(), report.tick(0, WALL)
     memory.file, failures = good, []
-    for now in (saved_state.AGAIN_MS - 1, saved_state.AGAIN_MS):
+    for now in (saved_state.WRITE_RETRY_MS - 1, saved_state.WRITE_RETRY_MS):
         report.tick(now, WALL)
-        failures.append(memory.failure != "")
+        failures.append(memory.write_error != "")
     assert failures == [True, False]
-    good.unlink(), report.tick(9 * saved_state.AGAIN_MS, WALL)
+    good.unlink(), report.tick(9 * saved_state.WRITE_RETRY_MS, WALL)
     assert not good.exists(), "but none that was"
 
 
 @pytest.mark.parametrize("is_same", [True, False])
 def test_recreated_table_is_not_synced(is_same, child):
-    before = saved_state.recall(child, WALL)
-    before.synced = [1, "2"]
-    before.tables = before.tables if is_same else [5]
-    before.nodes, before.reached = [["1", None]], [2, 3]
+    before = saved_state.load_saved_state(child, WALL)
+    before.synced_clusters = [1, "2"]
+    before.table_seeds = before.table_seeds if is_same else [5]
+    before.nodes, before.reachable_peers = [["1", None]], [2, 3]
     before.write()
-    after = saved_state.recall(child, WALL)
-    known = ([1] if is_same else [], before.nodes, before.reached)
-    assert (after.synced, after.nodes, after.reached) == known
+    after = saved_state.load_saved_state(child, WALL)
+    known = ([1] if is_same else [], before.nodes, before.reachable_peers)
+    assert (after.synced_clusters, after.nodes, after.reachable_peers) == known
     found = Clusterer(child).topology.clusters.values()
-    assert [each.comparison.baseline for each in found] == [is_same, False]
+    assert [each.anti_entropy.has_baseline for each in found] == [is_same, False]
 
 
 def test_node_that_lost_a_policy_table_is_not_synced(child, tmp_path):
     child.config = child.config.model_copy(update={"tables": {"notes": None}})
     found = []
     for number, seed in enumerate((5, 5, 6)):
-        child.tables.scripts = {"notes": ScriptRecords.create(f"{tmp_path}/{number}", 9, seed=seed)}
-        memory = saved_state.recall(child, WALL)
-        found.append(memory.synced)
-        memory.synced = [1]
+        child.tables.scripts = {
+            "notes": ScriptRecordStore.create(f"{tmp_path}/{number}", 9, seed=seed)
+        }
+        memory = saved_state.load_saved_state(child, WALL)
+        found.append(memory.synced_clusters)
+        memory.synced_clusters = [1]
         memory.write()
     assert found == [[], [1], []]
-    assert len(memory.tables) == 3, "of phones, gateways and notes: others may come and go"
+    assert len(memory.table_seeds) == 3, "of phones, gateways and notes: others may come and go"
     settings = Clusterer(child).topology.clusters[1].settings
-    assert (settings.tables, settings.later) == ((LOCATION, DESTINATIONS), (SCRIPTS,)), "for 0.1.0"
+    assert (settings.tables, settings.optional_tables) == ((LOCATION, DESTINATIONS), (SCRIPTS,)), (
+        "for 0.1.0"
+    )
     cluster = child.config.cluster.model_copy(update={"contents": ("location",)})
     child.config = child.config.model_copy(update={"cluster": cluster})
-    assert saved_state.tables_of(child) == [child.tables.location.seed], "those that are shared"
+    assert saved_state.current_table_seeds(child) == [child.tables.location.seed], (
+        "those that are shared"
+    )
 
 
 def test_synced_state_is_kept_while_node_list_is_unknown(clusterer):
     """The database that lists the nodes may be unreachable."""
-    memory = clusterer.topology.memory
-    memory.synced = [1]
+    memory = clusterer.topology.saved_state
+    memory.synced_clusters = [1]
     clusterer.topology.clusters.clear()
     ClusterReport(clusterer.topology, {}).tick(0, WALL)
-    assert memory.synced == [1]
+    assert memory.synced_clusters == [1]
 
 
 def test_gateway_channels_are_divided_in_one_cluster_only(child):
     child.config = child.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
     child.tables.profiles = ProfileTable.create(None, 16, 16)
     topology = Clusterer(child).topology
-    assert [topology.clusters[each].replication.has_places for each in (1, 2)] == [True, False]
-    assert [topology.kinds(each) for each in (1, 2)] == [[PROFILE, PIPE], [PIPE]]
+    assert [topology.clusters[each].replication.supports_quotas for each in (1, 2)] == [True, False]
+    assert [topology.count_kinds(each) for each in (1, 2)] == [[PROFILE, PIPE], [PIPE]]
     ClusterReport(topology, {}).tick(0, WALL)
     shown = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["capabilities"]
-    assert [each["name"] for each in shown["Capabilities"][-2:]] == [COUNTS[PROFILE], COUNTS[PIPE]]
+    assert [each["name"] for each in shown["Capabilities"][-2:]] == [
+        COUNTER_CAPABILITIES[PROFILE],
+        COUNTER_CAPABILITIES[PIPE],
+    ]
 
 
 def test_first_gateway_reports_resized_limit_and_channel_demand(child):
     child.config = child.config.model_copy(update={"gateways": SETS})
     gateways = child.tables.gateways = GatewayTable.create(None, 1)
-    places, found = GatewayPlaces(child, ProfileTable.create(None, 16, 16)), []
+    places, found = SharedChannelCounters(child, ProfileTable.create(None, 16, 16)), []
     for refused in (3, 3, -6, 0):  # the statistics may be reset
-        found.append(places.trunks(frozenset())[b"north"])
-        row = gateways.claim(b"north", 1)
-        gateways.put(row, RESIZED, 1 + 20)
-        gateways.add(row, FULL, refused)
-    assert [(each.limit, each.wanted) for each in found] == [(30, 0), (20, 3), (20, 3), (20, 0)]
+        found.append(places.gateway_usage(frozenset())[b"north"])
+        row = gateways.claim_row(b"north", 1)
+        gateways.write_u32(row, CALL_LIMIT_OVERRIDE, 1 + 20)
+        gateways.increment_counter(row, OVER_CALL_LIMIT, refused)
+    assert [(each.limit, each.rejected_calls) for each in found] == [
+        (30, 0),
+        (20, 3),
+        (20, 3),
+        (20, 0),
+    ]
 
 
 def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
     members = ProfileTable.create(None, 16, 1_000)
     child.config = child.config.model_copy(update={"gateways": SETS})
-    places = GatewayPlaces(child, members)
-    assert members.join(place_of(b"gone"), call_of(1), 7, 0, 1)
-    assert places.allow(b"gone", 10 * MOST_PLACES) == 1
-    monkeypatch.setattr(Survey, "ROWS", 19)  # so one pass covers 950 of 1,000 members
-    assert places.trunks(frozenset()) is None, "nobody knows yet which calls there are"
-    trunks = places.trunks(frozenset())
+    places = SharedChannelCounters(child, members)
+    assert members.join(gateway_quota_key(b"gone"), call_of(1), 7, 0, 1)
+    assert places.set_quota(b"gone", 10 * QUOTA_BASE) == 1
+    monkeypatch.setattr(GatewayCallScan, "ROWS", 19)  # so one pass covers 950 of 1,000 members
+    assert places.gateway_usage(frozenset()) is None, "nobody knows yet which calls there are"
+    trunks = places.gateway_usage(frozenset())
     assert {name: each[:2] for name, each in trunks.items()} == {
         b"north": (30, 0),
         b"gone": (UNLIMITED, 1),
@@ -553,20 +578,20 @@ def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
 
 
 def test_gateway_limits_follow_last_reload(child):
-    places, found = GatewayPlaces(child, ProfileTable.create(None, 16, 16)), []
+    places, found = SharedChannelCounters(child, ProfileTable.create(None, 16, 16)), []
     north, both = GatewayEntry("north", "sip:192.0.2.8", calls=30), "pstn=4;transcoding=2"
     apart = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
     for members in ([north, apart], [north]):
         groups = {"carriers": SimpleNamespace(members=members)}
-        places._source = SimpleNamespace(look=lambda sets: True, groups=groups)
-        found.append({name: each.limit for name, each in places.trunks(frozenset()).items()})
-    assert found == [{b"north": 30, **apart.counted_apart}, {b"north": 30}]
+        places._source = SimpleNamespace(refresh=lambda sets: True, groups=groups)
+        found.append({name: each.limit for name, each in places.gateway_usage(frozenset()).items()})
+    assert found == [{b"north": 30, **apart.resource_limits}, {b"north": 30}]
 
 
 @pytest.mark.parametrize("is_full", [True, False])
 def test_gateway_channel_assignment_is_retried(is_full):
     members, north = ProfileTable.create(None, 16, 2), frozenset({b"north"})
-    survey, place, placed = Survey(members, 7), place_of(b"north"), []
+    survey, place, placed = GatewayCallScan(members, 7), gateway_quota_key(b"north"), []
     survey.tick(frozenset(), frozenset(), 0.0)
     assert members.join(GATEWAY + b"\0north", call_of(1), 7, 0, 1)
     if is_full:
@@ -574,7 +599,7 @@ def test_gateway_channel_assignment_is_retried(is_full):
             members.join(b"other\0", call_of(number), 7, 0, 1)
         mend = partial(members.leave, b"other\0", call_of(2), 1)
     else:
-        stripe_at = layout.HEADER_BYTES + (members.hash_of(place) & 255) * layout.LINE
+        stripe_at = layout.HEADER_BYTES + (members.hash_of(place) & 255) * layout.CACHE_LINE_BYTES
         members.arena.lock(stripe_at)
         mend = partial(members.arena.unlock, stripe_at)
     for now, then in (
@@ -583,8 +608,8 @@ def test_gateway_channel_assignment_is_retried(is_full):
         (999.0, int),
     ):
         assert survey.tick(north, frozenset(), now)
-        placed.append(members.size(place, 1))
-        assert {row[3] for row in members.rows(0, 99)[0]} == {7}, (
+        placed.append(members.member_count(place, 1))
+        assert {row[3] for row in members.scan_members(0, 99)[0]} == {7}, (
             "by which the sweep finds the call"
         )
         then()
@@ -602,21 +627,21 @@ def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
     call.profiles = [(GATEWAY, b"north"), (b"caller", b"alice"), (b"abroad", b"")]
     payload = encode_dialog(call)
     assert calls.commit(call.key, 0, payload, 2**31, 0)
-    keys = GATEWAY + b"\0north", place_of(b"north"), b"caller\0alice", b"abroad\0"
+    keys = GATEWAY + b"\0north", gateway_quota_key(b"north"), b"caller\0alice", b"abroad\0"
     for key in keys:
         assert members.join(key, did_of(payload), calls.hash_of(call.key), 0, 1)
     if by_another_node:
         ended = encode_dialog(replace(call, state=DialogState.DELETED))
         adapter = dialog_adapter(child)
         assert adapter is not None
-        assert adapter.commit(call.key, calls.snapshot(call.key)[1], payload, ended)
+        assert adapter.commit(call.key, calls.read_with_stamp(call.key)[1], payload, ended)
     else:
-        tracker = tracker_of(child, HybridClock())
+        tracker = create_dialog_tracker(child, HybridClock())
         assert tracker is not None
-        dialog = tracker.open(call.key)
+        dialog = tracker.get_dialog(call.key)
         assert dialog is not None
         assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    assert [members.size(key, 1) for key in keys] == [0, 0, 0, 0]
+    assert [members.member_count(key, 1) for key in keys] == [0, 0, 0, 0]
 
 
 def test_node_attributes_are_applied_to_cluster(clusterer, child):
@@ -626,7 +651,9 @@ def test_node_attributes_are_applied_to_cluster(clusterer, child):
         for node in clusterer.topology.nodes
     ]
     woken: list[bool] = []
-    topology = Topology(child, clusterer.bus, clusterer.topology.memory, lambda: woken.append(True))
+    topology = Topology(
+        child, clusterer.bus, clusterer.topology.saved_state, lambda: woken.append(True)
+    )
     topology.set_nodes([each for each in nodes if each.node != 7])
     assert (woken, [each.enabled for each in topology.clusters.values()]) == ([True], [False] * 2)
     topology.set_nodes(nodes)
@@ -634,9 +661,11 @@ def test_node_attributes_are_applied_to_cluster(clusterer, child):
     assert ahead == [True, False]
     for cluster in topology.clusters.values():
         assert (cluster.settings.seed, cluster.replication.clock) == (True, topology.clock)
-        assert cluster.membership.silence_ms == 2 * child.config.cluster.silence_ms
+        assert cluster.membership.failure_timeout_ms == 2 * child.config.cluster.silence_ms
         assert [*cluster.membership.peers] == sorted(cluster.links, reverse=True)
-        assert cluster.settings.mark == secret_mark(child.secret, cluster.settings.cluster)
+        assert cluster.settings.secret_fingerprint == make_secret_fingerprint(
+            child.secret, cluster.settings.cluster
+        )
         for node, found in ((2, (True, False)), (7, (False, True))):
             topology.set_nodes([each._replace(enabled=each.node != node) for each in nodes])
             assert (cluster.enabled, 2 in cluster.links) == found
@@ -650,7 +679,10 @@ def test_database_row_makes_running_node_a_seed(clusterer):
         topology.set_nodes([each._replace(seed=seed) for each in topology.nodes])
         cluster.tick(now, WALL + now)
         told.append(
-            (cluster.comparison.baseline, Beat.decode(decode(cluster.ready()[0][2]).body).seed)
+            (
+                cluster.anti_entropy.has_baseline,
+                ClusterHeartbeat.decode(decode(cluster.drain_outbox()[0][2]).body).seed,
+            )
         )
     assert told == [(False, False), (False, False), (True, True)]
 
@@ -660,14 +692,14 @@ def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
     told = []
     for now, reached in enumerate([(2, 3), (2,), (2, 3), (2, 3), (2,), (2,), (3,), (3,)]):
         clusterer.reach(*reached)
-        report.tick(now * SETTLING_MS // 3, WALL)
+        report.tick(now * STARTUP_GRACE_MS // 3, WALL)
         events = iter(child.tables.events.peek, None)
         told.append([])
         for body in events:
-            event = Event.decode(body)
+            event = HistoryEvent.decode(body)
             told[-1].append((event.kind, event.who))
             assert event[1] == WALL
-            child.tables.events.done()
+            child.tables.events.consume_peeked()
     lost, back = EventKind.NODE_LOST, EventKind.NODE_BACK
     assert told == [
         *([], [], [], []),
@@ -680,31 +712,31 @@ def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
 
 def test_node_returning_right_after_start_raises_event(clusterer, child):
     """Peers that a new node reaches for the first time raise no event."""
-    memory = clusterer.topology.memory
+    memory = clusterer.topology.saved_state
     for known, told in ((None, []), ([2], [b"node 3"])):
-        memory.reached = known
+        memory.reachable_peers = known
         report = ClusterReport(clusterer.topology, {})
         clusterer.reach(2, 3)
-        report.tick(0, WALL), report.tick(SETTLING_MS, WALL)
-        events = [Event.decode(each) for *_, each in child.tables.events.pop(9)]
+        report.tick(0, WALL), report.tick(STARTUP_GRACE_MS, WALL)
+        events = [HistoryEvent.decode(each) for *_, each in child.tables.events.pop_batch(9)]
         assert [(event.kind, event.who) for event in events] == [
             (EventKind.NODE_BACK, who) for who in told
         ]
-        assert saved_state.recall(child, WALL).reached == [2, 3]
+        assert saved_state.load_saved_state(child, WALL).reachable_peers == [2, 3]
 
 
 def test_new_node_saves_all_peers_it_has_reached(clusterer, child):
     report = ClusterReport(clusterer.topology, {})
     for node in (2, 3):
         clusterer.reach(node), report.tick(node, WALL)
-    assert saved_state.recall(child, WALL).reached == [2, 3]
+    assert saved_state.load_saved_state(child, WALL).reachable_peers == [2, 3]
 
 
 def test_status_shows_time_since_last_peer_frame(clusterer, child):
     one = clusterer.topology.clusters[1]
     one.tick(0, WALL)
-    beat = decode(one.ready()[0][2]).body
-    one.step(encode(Frame(FrameKind.BEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
+    beat = decode(one.drain_outbox()[0][2]).body
+    one.on_frame(encode(Frame(FrameKind.BEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
     ClusterReport(clusterer.topology, {}).tick(1_300, WALL)
     status = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["status"]
     assert status["peers"][0]["heard_ms_ago"] == 300
@@ -729,11 +761,11 @@ def test_peer_without_key_is_logged(child, lines):
 def test_removed_node_is_not_reported_as_lost(clusterer, child):
     report = ClusterReport(clusterer.topology, {})
     clusterer.reach(2, 3)
-    report.tick(0, WALL), report.tick(SETTLING_MS, WALL)
+    report.tick(0, WALL), report.tick(STARTUP_GRACE_MS, WALL)
     assert clusterer.order("remove_node", cluster=2, node=3) == ""
-    report.tick(SETTLING_MS + 1, WALL)
-    assert child.tables.events.empty
-    assert saved_state.recall(child, WALL).reached == [2]
+    report.tick(STARTUP_GRACE_MS + 1, WALL)
+    assert child.tables.events.is_empty
+    assert saved_state.load_saved_state(child, WALL).reachable_peers == [2]
 
 
 def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
@@ -756,41 +788,43 @@ def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
 def test_cluster_shares_only_configured_tables(child):
     child.tables = replace(child.tables, subscriptions=child.tables.location)
     tables = {each.name: each.table for each in CONTENTS if each.table}
-    found = {name: [*open_store(child, [name]).forms] for name in tables}
+    found = {name: [*open_store(child, [name]).codecs] for name in tables}
     nothing = {"dialogs": [], "tables": []}  # dialog tracking is off and there are no policy tables
     assert found == {name: [table] for name, table in tables.items()} | nothing
 
 
 def test_all_policy_tables_are_compared(child, tmp_path):
     names = ("a", "b", "c")
-    child.tables.scripts = {n: ScriptRecords.create(str(tmp_path / n), 64) for n in names}
+    child.tables.scripts = {n: ScriptRecordStore.create(str(tmp_path / n), 64) for n in names}
     wanted = [b"%b\0%d" % (name.encode(), number) for name in names for number in range(9)]
     for key in wanted:
         assert child.tables.scripts[key[:1].decode()].commit(key, 0, b"record", 99, 1)
     adapter = script_adapter(child)
     assert adapter is not None
-    found = [key for rows in in_parts(adapter.scan, 2) for key, _ in rows]
+    found = [key for rows in iter_batches(adapter.scan, 2) for key, _ in rows]
     assert sorted(found) == wanted
     tables = [adapter.table_of(b"%b\0a\0key" % name) for name in (b"a", b"b", b"c", b"of others")]
     assert tables == [*child.tables.scripts.values(), None]
-    assert adapter.body(wanted[0], b"record") is None, "a peer would refuse all that comes with it"
-    theirs = encode_record(Record().set(b"text", FOR_EVER, (5, 2), 0))
+    assert adapter.replicated_body(wanted[0], b"record") is None, (
+        "a peer would refuse all that comes with it"
+    )
+    theirs = encode_record(ScriptRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
     assert adapter.commit(b"b\0key", 0, None, theirs)
     assert child.tables.scripts["b"].read(b"b\0key") == theirs
-    store, horizon = open_store(child, ["location", "tables"]), Horizon(7, 0, 0, 0)
+    store, horizon = open_store(child, ["location", "tables"]), ReplicationHorizon(7, 0, 0, 0)
     keys = b"c\0key", b"of others\0key"
     assert [store.apply(SCRIPTS, key, theirs, horizon) for key in keys] == [theirs, None]
     assert [store.fetch(SCRIPTS, key) for key in keys] == [theirs, None]
-    scanned = [key for found in in_parts(store.scan, 1_000) for _, key, _ in found]
+    scanned = [key for found in iter_batches(store.scan, 1_000) for _, key, _ in found]
     assert scanned == [b"b\0key", b"c\0key"]
     for hidden, shown in (({SCRIPTS}, (LOCATION,)), (set(), (LOCATION, SCRIPTS))):
-        store.hide(hidden)  # while a node of an earlier version is reachable
+        store.exclude_tables(hidden)  # while a node of an earlier version is reachable
         assert store.tables == shown
-    telling = ChangeEncoder(Digests(), store.forms, set())
+    telling = ChangeEncoder(Digests(), store.codecs, set())
     telling.begin(0)
     for key in (*keys, wanted[0]):
-        child.tables.changes.note(SCRIPTS, key)
-    assert (store.take(9, 0, telling), telling.count) == (3, 1)
+        child.tables.changes.append_change(SCRIPTS, key)
+    assert (store.read_changes(9, 0, telling), telling.count) == (3, 1)
 
 
 def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
@@ -800,13 +834,15 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
         child.config = child.config.model_copy(update={"cluster": cluster})
         process: Any = SimpleNamespace(
             topology=SimpleNamespace(nodes="known", keys={9: b"old"}, set_nodes=did.append),
-            orders=SimpleNamespace(read_anew=lambda: did.append("removed ones are back")),
+            commands=SimpleNamespace(
+                clear_node_removals=lambda: did.append("removed ones are back")
+            ),
         )
         commit = ClustererProcess.prepare(process, child)
         assert process.topology.keys, "it does not hold yet"
         commit()
         assert process.topology.keys == {}
-    assert did == ["removed ones are back", configured(child.config), "known"]
+    assert did == ["removed ones are back", configured_nodes(child.config), "known"]
 
 
 @pytest.mark.parametrize(
@@ -825,7 +861,9 @@ def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
 def test_each_control_command_sends_matching_clusterer_order(
     child, monkeypatch, command, params, order
 ):
-    monkeypatch.setattr(Clusters, "_order", lambda _, name, **given: (name, *given.values()))
+    monkeypatch.setattr(
+        ClusterCommands, "_send_to_clusterer", lambda _, name, **given: (name, *given.values())
+    )
     assert Commands(child).call(command, params) == order
 
 
@@ -852,7 +890,7 @@ def test_control_command_returns_clusterer_result(child, refusal, code):
 def test_shutdown_waits_only_for_workers(child):
     process: Any = SimpleNamespace(child=child)
     assert ClustererProcess._has_workers(process)
-    child.tables.slots.release(3)
+    child.tables.slots.release_row(3)
     assert not ClustererProcess._has_workers(process)
 
 
@@ -860,16 +898,16 @@ def test_shutdown_waits_only_for_workers(child):
 def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     """A node whose workers still run says so, because they may still route calls to gateways."""
     if stay:
-        monkeypatch.setattr("workers.clusterer.process.LAST_WORDS_S", 0.0)
+        monkeypatch.setattr("workers.clusterer.process.SHUTDOWN_DRAIN_S", 0.0)
     did: list[str] = []
     sending = SimpleNamespace(started=True, acked=4)
     cluster = SimpleNamespace(
         leave=lambda idle: did.append(f"leave, idle={idle}"),
         replication=SimpleNamespace(backlog=SimpleNamespace(head=5)),
         links={
-            2: SimpleNamespace(next_hop=2, sending=sending),
-            3: SimpleNamespace(next_hop=0, sending=SimpleNamespace(started=True, acked=0)),
-            4: SimpleNamespace(next_hop=4, sending=SimpleNamespace(started=False, acked=0)),
+            2: SimpleNamespace(next_hop=2, sender=sending),
+            3: SimpleNamespace(next_hop=0, sender=SimpleNamespace(started=True, acked=0)),
+            4: SimpleNamespace(next_hop=4, sender=SimpleNamespace(started=False, acked=0)),
         },
     )
     workers = iter([True] * 2 if stay else [True, False, False, False])
@@ -878,7 +916,7 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
         child=SimpleNamespace(stop_fd=1, parent_fd=2),
         bus=SimpleNamespace(poller=poller, close=lambda: did.append("close")),
         clusters={1: cluster, 2: SimpleNamespace(**vars(cluster) | {"links": {}})},
-        send=lambda: did.append("send"),
+        send_frames=lambda: did.append("send"),
         report=SimpleNamespace(tick=lambda now, wall: None),
         _has_workers=lambda: next(workers),
     )
@@ -887,7 +925,7 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
         did.append("turn")
         sending.acked += did.count("turn") == 4  # the peer has everything
 
-    process.attend = attend
-    process._last_turn = lambda: ClustererProcess._last_turn(process)
-    assert ClustererProcess.finish(process) == 0
+    process.run_iteration = attend
+    process._shutdown_iteration = lambda: ClustererProcess._shutdown_iteration(process)
+    assert ClustererProcess.shut_down(process) == 0
     assert did == [*["turn"] * 4, *[f"leave, idle={not stay}"] * 2, "send", "close"]

@@ -22,32 +22,39 @@ from proxy.dialog.profiles import GATEWAY
 from proxy.limits.algorithms import TAILDROP
 from proxy.limits.counters import CLUSTER_BAD_FRAMES
 from proxy.registrar import binding
-from proxy.registrar.edit import Editor
-from proxy.shm.changes import READERS
+from proxy.registrar.edit import LocationEditor
+from proxy.shm.changes import MAX_READERS
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.shm.table_ids import LOCATION, READER_CLUSTER, READER_STORAGE
-from proxy.storage.queries import Kind, Part, Status, StorageQuery, decode_question, encode_part
+from proxy.storage.queries import (
+    QueryKind,
+    QueryStatus,
+    ResultPart,
+    StorageQuery,
+    decode_storage_query,
+    encode_result_part,
+)
 from proxy.versions.hlc import HybridClock
 from tests.simulation.store import MemoryStore
-from tests.unit.cluster.test_talks import saying
+from tests.unit.cluster.test_talks import describe_frame
 from tests.unit.workers.test_database_nodes import row
 from tests.unit.workers.test_location_mirror import phone
 from tests.unit.workers.test_tag_watch import VIP, Kernel
 from workers.clusterer import process as module
 from workers.clusterer import tag_watch
-from workers.clusterer.keys import generate
+from workers.clusterer.keys import generate_key_pair
 from workers.clusterer.process import ClustererProcess
-from workers.clusterer.saved_state import recall
+from workers.clusterer.saved_state import load_saved_state
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage
 from workers.runtime.mailbox import Mailbox
 from workers.settings.cluster import MemberSettings
-from workers.settings.contents import COUNTS
-from workers.settings.registrar_rules import rules_of
+from workers.settings.contents import COUNTER_CAPABILITIES
+from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
-from workers.system.wakeups import Readers
+from workers.system.wakeups import ChangeRingReaders
 
 WALL = 1_700_000_000_000
 MANY = range(2, 30)
@@ -56,7 +63,7 @@ CLUSTER = 0x309
 
 def order_of(name: str, **arguments: object) -> bytes:
     order = {"number": 5, "name": name, "arguments": arguments}
-    return bytes((InternalMessage.ORDER,)) + orjson.dumps(order)
+    return bytes((InternalMessage.CLUSTER_COMMAND,)) + orjson.dumps(order)
 
 
 @pytest.fixture
@@ -101,13 +108,13 @@ class World:
         self.said: list[str] = []
         self.shown = ""
         self.inbox: list[bytes] = []
-        self.poller, self.tallies, self.is_failing = self, Counter[str](), False
+        self.poller, self.counters, self.is_failing = self, Counter[str](), False
         self._epoll = select.epoll()
         self.unregister = self._epoll.unregister
         self.did = Counter[str]()
-        for name in ("set_peers", "admit", "mend", "close"):
+        for name in ("set_peers", "authenticate_peers", "reopen_failed", "close"):
             setattr(self, name, lambda *_, name=name: self.did.update([name]))
-        self.take_refused = self.take_closed = list
+        self.drain_rejected_addresses = self.drain_rejecting_peers = list
 
     def join(self, cluster: Cluster) -> None:
         """Create node 2 as a member of `cluster`."""
@@ -143,7 +150,7 @@ class World:
                 self.peer_at = self.now
             if self.now >= self.peer_at:
                 self.peer_at = max(self.peer.tick(self.now, WALL + self.now), self.now + 1)
-            for _, _, data in self.peer.ready():
+            for _, _, data in self.peer.drain_outbox():
                 self.inbox.append(data)
                 self.say(2, data)
 
@@ -151,7 +158,7 @@ class World:
         """Record the clusterer's externally visible state if it has changed."""
         tables, tags = self.child.tables, self.peer.tags
         page = orjson.loads(tables.cluster_status.read())
-        acts = [tag for tag in tags.names if tables.cluster.acts(tag.encode())]
+        acts = [tag for tag in tags.names if tables.cluster.is_active(tag.encode())]
         known = [tags.get(tag).holder for tag in tags.names]
         bad = tables.slots.total(CLUSTER_BAD_FRAMES)
         why = page["clusters"][0]["status"]["why"].partition(":")[0]
@@ -163,11 +170,11 @@ class World:
     def say(self, node: int, data: bytes) -> None:
         frame = decode(data)
         if frame.kind != FrameKind.BEAT:
-            self.said.append(f"{self.now} node {node}: {saying(frame)}")
+            self.said.append(f"{self.now} node {node}: {describe_frame(frame)}")
 
     def send(self, node: int, channel: int, data: bytes) -> None:
         self.say(7, data)
-        self.peer.step(data, self.now, WALL + self.now)
+        self.peer.on_frame(data, self.now, WALL + self.now)
         self.peer_at = self.now + 1
 
     def receive(self, limit: int, ready: object) -> list[bytes]:
@@ -177,9 +184,9 @@ class World:
 
 @pytest.fixture
 def world(child: Child, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2 + READERS)]
+    fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2 + MAX_READERS)]
     child.stop_fd, child.parent_fd, *child.reader_eventfds = fds
-    child.readers = Readers(child.tables.changes, child.reader_eventfds)
+    child.readers = ChangeRingReaders(child.tables.changes, child.reader_eventfds)
     child.clusterer = Mailbox.open(1 << 16)
     world, addresses = World(child), Addresses()
     world.addresses = addresses
@@ -188,8 +195,8 @@ def world(child: Child, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
         register=world.end_naps.append, poll=lambda wait_ms: world.poll(wait_ms, is_nap=True)
     )
     clock = SimpleNamespace(thread_time_ns=int, monotonic=lambda: world.now / 1_000)
-    monkeypatch.setattr(Child, "beat", lambda _: world.did.update(["sign of life"]))
-    monkeypatch.setattr(module, "Bus", lambda *_: world)
+    monkeypatch.setattr(Child, "heartbeat", lambda _: world.did.update(["sign of life"]))
+    monkeypatch.setattr(module, "ClusterBus", lambda *_: world)
     monkeypatch.setattr(module, "Poller", lambda: naps)
     monkeypatch.setattr(module, "monotonic_ms", lambda: world.now)
     monkeypatch.setattr(module, "wall_ms", lambda: WALL + world.now)
@@ -270,22 +277,22 @@ COURSE = """
 21500 nobody can hear of a telephone, after 293 turns
 22000 the server is stopping, after 298 turns
 24000 node 7: BYE
-set_peers 1, sign of life 496, admit 496, mend 43, close 1
+set_peers 1, sign of life 496, authenticate_peers 496, reopen_failed 43, close 1
 """
 
 
 def test_clusterer_follows_expected_timeline(world, child, lines):
     process = ClustererProcess(child)
     world.join(process.clusters[CLUSTER])
-    editor = Editor(child.tables.location, rules_of(child), HybridClock())
+    editor = LocationEditor(child.tables.location, build_registrar_rules(child), HybridClock())
     pipes = child.tables.pipes
 
     def here(*users: int) -> None:
         """Register phones at a local worker, which wakes the change ring's readers."""
-        child.tables.changes.awake(READER_STORAGE)
+        child.tables.changes.mark_awake(READER_STORAGE)
         for user in users:
             aor, now_ms = b"%d@example.com" % user, WALL + world.now
-            editor.add(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
+            editor.add_binding(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
         child.readers.wake()
 
     def there(*users: int) -> None:
@@ -311,7 +318,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
             (10_050, "the tag is given to this node", lambda: child.clusterer.put(order)),
             (10_500, "an address comes", lambda: world.addresses.change({VIP})),
             (10_600, "it leaves", lambda: world.addresses.change(set())),
-            (10_700, "the tag is given to node 2", lambda: world.peer.activate("vip", 0, WALL)),
+            (10_700, "the tag is given to node 2", lambda: world.peer.activate_tag("vip", 0, WALL)),
             (10_800, "rows go there", lambda: child.clusterer.put(ROWS)),
             (10_900, "and come", lambda: world.inbox.append(ANSWER)),
             (11_000, "frames of another cluster come", lambda: world.inbox.extend([FOREIGN] * 2)),
@@ -328,8 +335,8 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, "whenever some came"
     world.said.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
     assert "\n".join(world.said) == COURSE.strip()
-    ((*_, asked),) = child.tables.questions.pop(9)
-    assert decode_question(asked) == StorageQuery(Kind.ROWS, CLUSTERER, 2, [b"more"])
+    ((*_, asked),) = child.tables.questions.pop_batch(9)
+    assert decode_storage_query(asked) == StorageQuery(QueryKind.ROWS, CLUSTERER, 2, [b"more"])
     assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
 
 
@@ -337,19 +344,19 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
 def test_secure_clusterer_startup(of_database, world, child, lines, tmp_path):
     """It starts with the configured nodes minus removed ones, or queries the database."""
     keys = {"insecure": False, "key_file": tmp_path / "key", "peer_keys": {2: "x" * 40}}
-    generate(keys["key_file"])
+    generate_key_pair(keys["key_file"])
     with_cluster(child, **keys, tags={}, from_database=of_database)
-    memory = recall(child, WALL)
-    memory.standing = [("remove_node", {"cluster": CLUSTER, "node": 2})]
+    memory = load_saved_state(child, WALL)
+    memory.persistent_commands = [("remove_node", {"cluster": CLUSTER, "node": 2})]
     memory.write(), child.tables.cluster.set_incarnation(memory.epoch)
     world.now, process = 9_000, ClustererProcess(child)
-    process.attend(())
+    process.run_iteration(())
     assert [each.links for each in process.clusters.values()] == [{}] * (not of_database)
-    asked = [decode_question(data).kind for *_, data in child.tables.questions.pop(9)]
-    assert (asked, process.due > world.now) == ([Kind.NODES] * of_database, True)
+    asked = [decode_storage_query(data).kind for *_, data in child.tables.questions.pop_batch(9)]
+    assert (asked, process.next_tick_at > world.now) == ([QueryKind.NODES] * of_database, True)
     assert "not authenticated" not in "".join(lines)
-    for news in (lambda: process.orders.answer(5), lambda: process.topology.set_nodes([])):
-        process.attend(())
+    for news in (lambda: process.commands.set_result(5), lambda: process.topology.set_nodes([])):
+        process.run_iteration(())
         assert process.poll_timeout() > 0
         news()
         assert process.poll_timeout() == 0
@@ -363,7 +370,7 @@ def with_cluster(child: Child, **given: object) -> None:
 def nodes_in_the_database(child: Child, *nodes: int) -> None:
     """Save `nodes` as if a previous clusterer had read them from the database."""
     with_cluster(child, from_database=True)
-    memory = recall(child, WALL)
+    memory = load_saved_state(child, WALL)
     memory.nodes = [
         [f"{n}", f"{CLUSTER}", f"{n}", f"bin:127.0.0.{n}:5555", "1", "3", "50", None, None, None]
         for n in nodes
@@ -376,11 +383,11 @@ def test_tag_survives_clusterer_restart_with_nodes_from_database(world, child):
     page, epoch = child.tables.cluster, WALL << 16 | 7
     page.set_tag(b"vip", epoch, True)
     process = ClustererProcess(child)
-    process.attend(())
+    process.run_iteration(())
     world.join(process.clusters[CLUSTER])
     world.now, world.inbox = 1, [ANSWER]
-    process.attend(())
-    assert (page.epoch(b"vip"), page.acts(b"vip")) == (epoch, True)
+    process.run_iteration(())
+    assert (page.tag_epoch(b"vip"), page.is_active(b"vip")) == (epoch, True)
 
 
 def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, child):
@@ -388,7 +395,7 @@ def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, child):
     process = ClustererProcess(child)
     with_cluster(child, peer_keys={2: "x" * 40})
     commit = child.prepare(child)
-    process.attend(())
+    process.run_iteration(())
     commit()
     assert ([*process.clusters[CLUSTER].links], process.topology.keys) == ([2], {2: "x" * 40})
 
@@ -401,16 +408,23 @@ def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
     assert child.tables.profiles.join(b"trunk\0a", bytes(16), 7, 0, 1)
     process = ClustererProcess(child)
     world.join(process.clusters[CLUSTER])
-    process.attend(())
+    process.run_iteration(())
     for status in (False, True):
-        arguments = {"cluster": CLUSTER, "capability": COUNTS[PROFILE], "status": status}
+        arguments = {
+            "cluster": CLUSTER,
+            "capability": COUNTER_CAPABILITIES[PROFILE],
+            "status": status,
+        }
         child.clusterer.put(order_of("set_cap_status", **arguments))
-        process.attend(())
+        process.run_iteration(())
     world.now, counts = 1_000, process.clusters[CLUSTER].counts
-    counts.hear(2, 1, 1, [(PROFILE, GATEWAY + b"\0north", 3)], world.now)
-    process.attend(())
-    assert counts.own == {(PROFILE, b"trunk\0a"): 1}
-    sizes = [child.tables.profiles.size(GATEWAY + b"\0north", WALL // 1_000 + s) for s in (10, 12)]
+    counts.on_peer_counts(2, 1, 1, [(PROFILE, GATEWAY + b"\0north", 3)], world.now)
+    process.run_iteration(())
+    assert counts.local_counts == {(PROFILE, b"trunk\0a"): 1}
+    sizes = [
+        child.tables.profiles.member_count(GATEWAY + b"\0north", WALL // 1_000 + s)
+        for s in (10, 12)
+    ]
     assert sizes == [3, 0], "what node 2 has said holds for ten seconds"
 
 
@@ -419,12 +433,14 @@ def test_reload_command_completes_once_nodes_are_loaded(world, child):
     process = ClustererProcess(child)
     assert process.poll_timeout() == 0
     child.clusterer.put(order_of("reload"))
-    process.attend(())
-    assert (process.orders.answers, process.poll_timeout()) == ({}, 0)
-    ((*_, asked),) = child.tables.questions.pop(9)
-    part = Part(decode_question(asked).number, Status.ANSWERED, False, [row(2), row(7)])
-    child.clusterer.put(bytes((InternalMessage.ANSWER,)) + encode_part(part))
-    process.attend(())
+    process.run_iteration(())
+    assert (process.commands.results, process.poll_timeout()) == ({}, 0)
+    ((*_, asked),) = child.tables.questions.pop_batch(9)
+    part = ResultPart(
+        decode_storage_query(asked).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)]
+    )
+    child.clusterer.put(bytes((InternalMessage.STORAGE_RESULT,)) + encode_result_part(part))
+    process.run_iteration(())
     assert orjson.loads(child.tables.cluster_status.read())["answers"] == {"5": ""}
     assert [each.node for each in process.topology.nodes] == [2, 7]
 
@@ -433,14 +449,14 @@ def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, 
     with_cluster(child, key_file=tmp_path / "none is needed")
     process = ClustererProcess(child)
     world.join(process.clusters[CLUSTER])
-    child.tables.slots.release(3)  # no worker is left
-    editor = Editor(child.tables.location, rules_of(child), HybridClock())
+    child.tables.slots.release_row(3)  # no worker is left
+    editor = LocationEditor(child.tables.location, build_registrar_rules(child), HybridClock())
 
     def die() -> None:
-        editor.add(b"a@example.com", phone(b"sip:a@h"), WALL // 1_000, WALL + world.now)
+        editor.add_binding(b"a@example.com", phone(b"sip:a@h"), WALL // 1_000, WALL + world.now)
         os.eventfd_write(child.parent_fd, 1)
 
-    world.steps += [(1_530, "a reload", lambda: os.eventfd_write(child.bell, 1))]
+    world.steps += [(1_530, "a reload", lambda: os.eventfd_write(child.wakeup_fd, 1))]
     world.steps += [(1_531, "", int), (1_555, "the supervisor dies", die), (9_000, "", int)]
     assert process.serve() == 0
     said = world.said[-6:]
@@ -465,15 +481,15 @@ class Paced:
         self.wanted = {CLUSTER: 9_000, 2: 9_000}
         self.looks: list[int] = []
         for number, cluster in self.process.clusters.items():
-            cluster.is_calm = True
-            cluster.due = lambda number=number: self.wanted[number]
-            cluster.tick = lambda now, _, due=cluster.due: self.looks.append(now) or due()
+            cluster.is_idle = True
+            cluster.next_deadline = lambda number=number: self.wanted[number]
+            cluster.tick = lambda now, _, due=cluster.next_deadline: self.looks.append(now) or due()
         self.turn()
 
     def turn(self, *ready: int, frames: int = 0) -> tuple[list[int], int]:
         """Run one loop iteration; return the times of its ticks and the next poll timeout."""
         self.looks, self.world.inbox = [], [ANSWER] * frames
-        self.process.attend(ready)
+        self.process.run_iteration(ready)
         return self.looks[::2], self.process.poll_timeout()
 
 
@@ -498,9 +514,13 @@ def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
 )
 def test_sleeps_until_earliest_cluster_tick(paced, wanted, pipes, wait):
     paced.wanted = dict(zip(paced.wanted, wanted, strict=True))
-    paced.clusters[0].counts.hear(2, 1, 1, [(PIPE, b"%d" % n, 1) for n in range(pipes)], 1_000)
+    paced.clusters[0].counts.on_peer_counts(
+        2, 1, 1, [(PIPE, b"%d" % n, 1) for n in range(pipes)], 1_000
+    )
     assert paced.turn(paced.process.wake_fd) == ([1_000], wait)
-    assert paced.process.ring.sleeps(READER_CLUSTER) == (wait > 1), "or workers need not wake it"
+    assert paced.process.ring.is_sleeping(READER_CLUSTER) == (wait > 1), (
+        "or workers need not wake it"
+    )
 
 
 @pytest.mark.parametrize("by_frames", [False, True])
@@ -510,7 +530,7 @@ def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
     def news() -> list[int]:
         if not by_frames:
             return paced.turn(process.wake_fd)[0]
-        paced.clusters[1].due = lambda: -1  # it has a reply to send
+        paced.clusters[1].next_deadline = lambda: -1  # it has a reply to send
         return paced.turn(frames=1)[0]
 
     assert [news() for _ in range(6)] == [[1_000]] * 4 + [[]] * 2
@@ -524,11 +544,11 @@ def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
 
 def test_unread_change_waits_only_for_next_tick(paced):
     process, waits = paced.process, []
-    process.ring.note(LOCATION, b"somebody")
-    for process.pacing.free_at in (990, 1_001):
-        process.due = 9_000
-        waits.append((process.poll_timeout(), process.due))
-        process.stores[0].take(9, 0, paced.clusters[0].replication.telling)
+    process.ring.append_change(LOCATION, b"somebody")
+    for process.pacing.next_tick_at in (990, 1_001):
+        process.next_tick_at = 9_000
+        waits.append((process.poll_timeout(), process.next_tick_at))
+        process.stores[0].read_changes(9, 0, paced.clusters[0].replication.encoder)
     assert waits == [(0, 990), (1, 1_001)]
 
 
@@ -541,21 +561,21 @@ def test_frames_of_all_clusters_are_sent(paced, world):
 
 
 def test_does_not_sleep_while_mailbox_has_messages(paced):
-    for _ in range(module.MESSAGES + 1):
+    for _ in range(module.MESSAGE_BATCH_SIZE + 1):
         paced.process.mailbox.put(b"\xfe of a later version")
     assert [paced.turn()[1] for _ in range(2)] == [0, 1_000]
 
 
 def test_work_due_during_receive_runs_in_same_iteration(paced, world):
     mended: list[int] = []
-    world.mend = mended.append
+    world.reopen_failed = mended.append
     world.receive = lambda *_: setattr(world, "now", 9_000) or []
     assert (paced.turn()[0], mended) == ([9_000], [9_000])
 
 
 def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):
     """The rate does not depend on how many frames arrive."""
-    paced.clusters[0].tags.hear("vip", WALL << 16 | 2, 2, WALL)
+    paced.clusters[0].tags.on_peer_tag("vip", WALL << 16 | 2, 2, WALL)
     waits = []
     for world.now, frames in ((1_010, 1), (1_110, 1), (1_210, 0)):
         waits.append(paced.turn(frames=frames)[1])
@@ -575,18 +595,18 @@ def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):
 )
 def test_yields_cpu_after_heavy_work(paced, world, what, used_ns, is_waited_for, wanted, did):
     process = paced.process
-    process.due, module.time.thread_time_ns = wanted, lambda: used_ns
+    process.next_tick_at, module.time.thread_time_ns = wanted, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
-        cluster.wire.tallies[what] = module.MANY // 2
-        cluster.comparison = SimpleNamespace(is_waited_for=waits)
+        cluster.wire.counters[what] = module.BUSY_RECORDS // 2
+        cluster.anti_entropy = SimpleNamespace(is_transferring=waits)
     world.poll = lambda ms, is_nap=False: paced.did.append(f"{'nap' if is_nap else 'wait'} {ms}")
     process._sleep()
-    assert (paced.did, process.is_calm) == (did, not what)
+    assert (paced.did, process.is_idle) == (did, not what)
 
 
 def test_yields_cpu_between_frames(paced):
     found = []
-    for paced.process.works, frames in ((False, 1), (False, 2), (True, 1)):
+    for paced.process.should_yield, frames in ((False, 1), (False, 2), (True, 1)):
         paced.did.clear(), paced.turn(frames=frames)
         found.append(len(paced.did))
     assert found == [0, 2, 1]

@@ -18,15 +18,15 @@ import pytest
 from proxy.limits import counters, measures
 from proxy.limits.algorithms import FEEDBACK
 from proxy.registrar.binding import Binding, decode, encode
-from proxy.shm.history import Event
-from proxy.shm.page import Page
+from proxy.shm.history import HistoryEvent
+from proxy.shm.page import SharedPage
 from proxy.shm.worker_table import WorkerCommand
-from proxy.versions.hlc import milliseconds
-from tests.unit.workers.test_live_settings import with_one
+from proxy.versions.hlc import version_milliseconds
+from tests.unit.workers.test_live_settings import with_setting
 from workers.control import process as control
 from workers.control.commands import Commands
-from workers.control.commands.command import CommandError, CommandGroup, at_once, invoke
-from workers.control.forks import MOST
+from workers.control.commands.command import CommandError, CommandGroup, invoke_command, runs_inline
+from workers.control.forks import MAX_FORKS
 from workers.control.metrics import MetricsEndpoint
 from workers.control.process import ControlEndpoint
 from workers.control.statistics import private_memory
@@ -37,8 +37,8 @@ from workers.settings.file import load
 from workers.settings.node import MetricSettings
 from workers.settings.value_types import parse_endpoint
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.system.wakeups import Readers
-from workers.timekeeper.load import LoadGauge
+from workers.system.wakeups import ChangeRingReaders
+from workers.timekeeper.load import SystemLoadSampler
 
 ADD = {"table_name": "location", "aor": "alice@example.com", "contact": "sip:a@192.0.2.1:5070"}
 LEFT = {**ADD, "expires": 600}
@@ -57,7 +57,7 @@ def refusal(commands: Commands, name: str, params: Any) -> tuple[int, str]:
 
 def test_ul_add_makes_this_node_the_contact_origin(commands, child):
     commands.call("ul_add", LEFT)
-    payload, _ = child.tables.location.snapshot(b"alice@example.com")
+    payload, _ = child.tables.location.read_with_stamp(b"alice@example.com")
     assert [each.origin for each in decode(payload)] == [7]
 
 
@@ -72,15 +72,17 @@ def test_binding_changed_by_command_gets_current_version(child, name, params):
     child.tables.location.commit(b"alice@example.com", 0, encode([phone]), 2**31, 1)
     Commands(child).call(name, params)
     stored = decode(child.tables.location.read(b"alice@example.com"))
-    assert max(milliseconds(each.version) for each in stored) >= began_ms
-    told = [Event.decode(data).at_ms >= began_ms for *_, data in child.tables.events.pop(9)]
+    assert max(version_milliseconds(each.version) for each in stored) >= began_ms
+    told = [
+        HistoryEvent.decode(data).at_ms >= began_ms for *_, data in child.tables.events.pop_batch(9)
+    ]
     assert told == [True] * (name != "ul_add")
 
 
 @pytest.mark.parametrize("host", ["192.0.2.10", "[2001:db8::1]"])
 def test_default_domain_is_first_listen_address(child, host):
-    node = with_one(child.config, "node", "domains", ())
-    child.config = with_one(node, "listen", "udp", (parse_endpoint(f"{host}:5060"),))
+    node = with_setting(child.config, "node", "domains", ())
+    child.config = with_setting(node, "listen", "udp", (parse_endpoint(f"{host}:5060"),))
     Commands(child).call("ul_add", {**LEFT, "aor": "alice"})
     assert child.tables.location.read(b"alice@" + host.encode())
 
@@ -116,7 +118,7 @@ def test_parameter_is_converted_to_declared_type(wanted, given, taken):
         return value
 
     example.__annotations__["value"] = wanted
-    assert invoke(example, {"value": given}) == taken
+    assert invoke_command(example, {"value": given}) == taken
 
 
 @pytest.mark.parametrize("given", ["1,5", "nan", "inf", "", True, [1.5]])
@@ -125,14 +127,14 @@ def test_non_numeric_parameter_is_rejected(given):
         return value
 
     with pytest.raises(CommandError, match="Invalid params: value must be a number"):
-        invoke(example, {"value": given})
+        invoke_command(example, {"value": given})
 
 
 def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, child):
     for name, limit in ((b"calm", 90), (b"strict", 50)):
         child.tables.pipes.check(name, limit, FEEDBACK, monotonic_ms())
     for _ in range(2):
-        LoadGauge(child).feed_back(0.6, monotonic_ms())
+        SystemLoadSampler(child).update_feedback_pipes(0.6, monotonic_ms())
     assert commands.call("rl_list", ["calm"])["drop_rate"] == 5.0
 
 
@@ -144,8 +146,8 @@ def test_corrupt_aor_is_listed_without_contacts(commands, child):
 
 
 def test_ps_shows_no_draining_calls_for_new_worker(commands, child):
-    child.tables.slots.claim(FIRST_WORKER_ROW, 50, "udp worker 1", 1_001)
-    child.tables.places.enter(0, 2, WorkerCommand.SERVE)
+    child.tables.slots.claim_row(FIRST_WORKER_ROW, 50, "udp worker 1", 1_001)
+    child.tables.places.init_slot(0, 2, WorkerCommand.SERVE)
     worker = commands.call("ps", [])["Processes"][-1]
     assert (worker["Generation"], "Calls" in worker) == (2, False)
 
@@ -160,7 +162,7 @@ def test_trace_parameters_are_limited_to_256_characters(commands):
 
 def test_commands_fail_until_process_has_published_status(commands, child):
     assert refusal(commands, "db_status", []) == (500, "No database is in use")
-    page = child.tables.cluster_status = Page.create(None, 1 << 16)
+    page = child.tables.cluster_status = SharedPage.create(None, 1 << 16)
     assert refusal(commands, "clusterer_list", []) == (
         500,
         "The clusterer process is not responding",
@@ -171,7 +173,7 @@ def test_commands_fail_until_process_has_published_status(commands, child):
 
 def test_waiting_for_another_process_does_not_spin(child):
     looks: list[int] = []
-    assert CommandGroup(child)._await(lambda: looks.append(1), 0.004) is None
+    assert CommandGroup(child)._poll_until(lambda: looks.append(1), 0.004) is None
     assert len(looks) <= 1
 
 
@@ -217,7 +219,7 @@ def test_exited_process_reports_no_memory():
 def test_slow_messages_is_derived_from_latency_histogram(commands, child):
     row = child.tables.slots.counters(3)
     for kind, step, count in ((0, 9, 1), (0, 10, 2), (4, 13, 4)):  # up to 0.1 s, 0.25 s, beyond 1 s
-        row.add(measures.TAKEN + kind * measures.HISTOGRAM + step, count)
+        row.add(measures.PROCESSING_TIME_COLUMN + kind * measures.HISTOGRAM_COLUMNS + step, count)
     assert commands.call("get_statistics", ["slow_messages"]) == {"core:slow_messages": 6}
     assert commands.call("list_statistics", ["slow_messages"]) == {
         "core:slow_messages": "incremental"
@@ -258,13 +260,13 @@ def test_opensips_4_command_names_are_supported(commands):
 
 def test_log_level_applies_to_processes_started_later(commands, child):
     commands.call("log_level", ["debug"])
-    assert child.page.level(9) == 4
+    assert child.log_levels.level(9) == 4
 
 
 def test_command_stops_waiting_when_server_shuts_down(child, monkeypatch):
-    monkeypatch.setattr(Child, "beat", lambda _: child.tables.places.stop())
+    monkeypatch.setattr(Child, "heartbeat", lambda _: child.tables.places.set_stopping())
     looks: list[int] = []
-    assert CommandGroup(child)._await(lambda: looks.append(1), 60.0) is None
+    assert CommandGroup(child)._poll_until(lambda: looks.append(1), 60.0) is None
     assert looks == [1]
 
 
@@ -272,7 +274,7 @@ REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "which"}
 
 
 def answered(endpoint: ControlEndpoint, line: bytes) -> bytes:
-    return bytes(asyncio.run(endpoint.answer(line)))
+    return bytes(asyncio.run(endpoint.handle_line(line)))
 
 
 @pytest.mark.parametrize(
@@ -304,8 +306,8 @@ def test_json_rpc(child):
     assert (answer["jsonrpc"], answer["id"]) == ("2.0", 1)
     assert "ul_dump" in answer["result"]
     assert orjson.loads(answered(endpoint, orjson.dumps({**REQUEST, "id": None})))["result"]
-    most = answered(endpoint, orjson.dumps([REQUEST] * control.BATCH))
-    assert (len(orjson.loads(most)), most.count(b"\n")) == (control.BATCH, 1)
+    most = answered(endpoint, orjson.dumps([REQUEST] * control.MAX_BATCH_REQUESTS))
+    assert (len(orjson.loads(most)), most.count(b"\n")) == (control.MAX_BATCH_REQUESTS, 1)
     assert answered(endpoint, b"\n") == b""
     for shape in (b"%b", b"[%b]"):
         for name in (b"which", b"ul_dump"):  # ul_dump runs in a forked process
@@ -322,7 +324,7 @@ def test_after_a_reload_commands_know_the_new_domains(child):
     endpoint, asked = ControlEndpoint(child), ["location", "alice@new.example"]
     endpoint.commands.call("ul_add", LEFT)
     assert refusal(endpoint.commands, "ul_show_contact", asked) == (404, "AOR not found")
-    child.config = with_one(child.config, "node", "domains", ("example.com", "new.example"))
+    child.config = with_setting(child.config, "node", "domains", ("example.com", "new.example"))
     child.prepare(child)()
     shown = endpoint.commands.call("ul_show_contact", asked)
     assert shown["AOR"] == "alice@example.com", "without passwords all domains are one"
@@ -330,7 +332,7 @@ def test_after_a_reload_commands_know_the_new_domains(child):
 
 def test_command_wakes_change_ring_readers(child):
     reader, changes = os.eventfd(0, os.EFD_NONBLOCK), child.tables.changes
-    child.readers = Readers(changes, [reader])
+    child.readers = ChangeRingReaders(changes, [reader])
     assert changes.announce_sleep(0, changes.head)
     answered(ControlEndpoint(child), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT}))
     assert os.eventfd_read(reader) == 1
@@ -338,19 +340,19 @@ def test_command_wakes_change_ring_readers(child):
 
 
 def test_oversized_batch_response_is_an_error(child, monkeypatch):
-    monkeypatch.setattr(control, "ANSWER_BYTES", 1_000)
+    monkeypatch.setattr(control, "MAX_RESPONSE_BYTES", 1_000)
     answer = orjson.loads(answered(ControlEndpoint(child), orjson.dumps([3] * 20)))
     assert answer["error"]["message"] == "Response too long: send the requests separately"
 
 
 def test_exception_in_command_returns_json_rpc_error(child, lines):
     endpoint = ControlEndpoint(child)
-    endpoint.commands._commands["ps"] = at_once(lambda: 1 / 0)
+    endpoint.commands._commands["ps"] = runs_inline(lambda: 1 / 0)
     answer = orjson.loads(answered(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
     assert answer["error"]["code"] == -32_603
     assert answer["id"] == "x"
     assert re.search("command failed method=ps error=.*ZeroDivisionError", lines[-1])
-    endpoint.commands._commands["ps"] = at_once(lambda: load(child.config.folder / "none"))
+    endpoint.commands._commands["ps"] = runs_inline(lambda: load(child.config.directory / "none"))
     answer = orjson.loads(answered(endpoint, asking("ps", 7)))
     assert (answer["id"], answer["error"]["code"]) == (7, 500)
     assert child.tables.slots.total(counters.TABLE_FULL) == 0
@@ -378,18 +380,21 @@ def test_slow_command_does_not_block_others(child, monkeypatch):
     read, write = os.pipe()
 
     def wait() -> str:
-        child.beat()  # must do nothing in a fork: the parent sends the heartbeat
+        child.heartbeat()  # must do nothing in a fork: the parent sends the heartbeat
         return os.read(read, 10).decode()
 
     endpoint.commands._commands["wait"] = wait
     beaten = child.tables.slots.row(child.slot).heartbeat
 
     async def scenario() -> None:
-        waits = [asyncio.create_task(endpoint.answer(asking("wait", n))) for n in range(MOST + 1)]
-        assert b"ul_dump" in await endpoint.answer(asking("which", 1))
+        waits = [
+            asyncio.create_task(endpoint.handle_line(asking("wait", n)))
+            for n in range(MAX_FORKS + 1)
+        ]
+        assert b"ul_dump" in await endpoint.handle_line(asking("which", 1))
         assert not any(task.done() for task in waits)
         await asyncio.sleep(0)
-        assert len(forks) == MOST, "the last one waits for its turn"
+        assert len(forks) == MAX_FORKS, "the last one waits for its turn"
         while waits:
             os.write(write, b"at last")
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -432,16 +437,16 @@ def test_fork_runs_niced_and_leaks_nothing(child, lines, monkeypatch):
     assert niceness == min(19, os.nice(0) + 5)
     with pytest.raises(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
-    endpoint.commands._commands["pid"] = at_once(lambda: os.getpid())
+    endpoint.commands._commands["pid"] = runs_inline(lambda: os.getpid())
     asked = asking("pid", 1), asking("pid", 1) + b" " * 4_096, b"[%b]" % asking("pid", 1)
     is_here = [b":%d," % os.getpid() in answered(endpoint, line) for line in asked]
     assert is_here == [True, False, False], "what is long to read is read apart"
-    monkeypatch.setattr("workers.control.forks.LONGEST_S", 0.0)
+    monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
     error = orjson.loads(answered(endpoint, asking("hang", 1) + b" " * 80 + b"\t"))["error"]
     assert error["message"] == "Internal error: timed out"
     assert re.search("command failed asked=.*hang.* error=.*timed out", lines[-1])
     assert " " * 80 not in lines[-1]
-    monkeypatch.setattr(endpoint, "_answer", lambda _: signal.pause())
+    monkeypatch.setattr(endpoint, "_execute_line", lambda _: signal.pause())
     assert orjson.loads(answered(endpoint, b"{" * 5_000))["id"] is None
     assert {*os.listdir("/proc/self/fd")} <= {*descriptors}
 
@@ -456,10 +461,10 @@ def test_pending_command_is_answered_during_shutdown(child, monkeypatch):
         client.connect(str(path))
         client.sendall(asking("ul_dump", 5))
         os.eventfd_write(child.parent_fd, 1)
-        monkeypatch.setattr(Child, "beat", lambda _: None)
+        monkeypatch.setattr(Child, "heartbeat", lambda _: None)
 
-    monkeypatch.setattr(Child, "beat", beat)
-    monkeypatch.setattr(control, "LAST_ANSWERS_S", 60.0)
+    monkeypatch.setattr(Child, "heartbeat", beat)
+    monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
     with socket.socket(socket.AF_UNIX) as client:
         descriptors = {*os.listdir("/proc/self/fd")}
         assert control.run(child) == 0
@@ -480,13 +485,17 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkey
             clients.append(stack.enter_context(socket.create_connection(listener.getsockname())))
             clients[-1].sendall(request)
         monkeypatch.setattr("workers.control.http_endpoint._listen", lambda at: listeners[at.port])
-        child.config = with_one(child.config, "metrics", "listen", parse_endpoint("127.0.0.1:9090"))
-        child.config = with_one(child.config, "control", "http", parse_endpoint("127.0.0.1:8888"))
+        child.config = with_setting(
+            child.config, "metrics", "listen", parse_endpoint("127.0.0.1:9090")
+        )
+        child.config = with_setting(
+            child.config, "control", "http", parse_endpoint("127.0.0.1:8888")
+        )
         child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
-        rung = [child.stop_fd, child.bell]  # signalled on the second and the first heartbeat
-        monkeypatch.setattr(Child, "beat", lambda _: os.eventfd_write(rung.pop(), 1))
-        monkeypatch.setattr(Child, "rest_s", 3_600.0)
-        monkeypatch.setattr(control, "LAST_ANSWERS_S", 60.0)
+        rung = [child.stop_fd, child.wakeup_fd]  # signalled on the second and the first heartbeat
+        monkeypatch.setattr(Child, "heartbeat", lambda _: os.eventfd_write(rung.pop(), 1))
+        monkeypatch.setattr(Child, "max_sleep_s", 3_600.0)
+        monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
         assert control.run(child) == 0
         assert [each.fileno() for each in listeners.values()] == [-1, -1]
         assert [each.recv(12) for each in clients] == [b"HTTP/1.1 503", b"HTTP/1.1 200"]
@@ -518,7 +527,7 @@ def test_trailing_parameters_may_be_given_by_name(params, taken):
     def example(about: str, count: int = 5, words: list[str] | None = None) -> tuple[Any, ...]:
         return about, count, words or []
 
-    assert invoke(example, params) == taken
+    assert invoke_command(example, params) == taken
 
 
 def test_reset_statistics_keeps_gauges(commands, child):

@@ -16,7 +16,7 @@ from workers.settings import extras
 from workers.settings.file import load
 from workers.settings.node import ListenSettings
 from workers.settings.push import PushSettings
-from workers.settings.reloadable import fixed, moved
+from workers.settings.reloadable import restart_only_settings, restart_required_errors
 from workers.settings.routing import default_script
 from workers.settings.sections import Config
 from workers.settings.toml_file import runtime_dir
@@ -31,8 +31,8 @@ def mistakes(tmp_path: Path, text: str) -> list[str]:
     file.write_text(text)
     with pytest.raises(ConfigError) as caught:
         load(file)
-    assert all(each.startswith(f"{file}:") and each.endswith(".") for each in caught.value.mistakes)
-    return [each.removeprefix(f"{file}:").removesuffix(".") for each in caught.value.mistakes]
+    assert all(each.startswith(f"{file}:") and each.endswith(".") for each in caught.value.errors)
+    return [each.removeprefix(f"{file}:").removesuffix(".") for each in caught.value.errors]
 
 
 def loaded(tmp_path: Path, text: str) -> Config:
@@ -57,7 +57,7 @@ def test_empty_file_gives_default_configuration(tmp_path, monkeypatch):
     for text, file in product(("", "[node]\nid = 2\n"), (tmp_path / "s.toml", link)):
         (tmp_path / "s.toml").write_text(text)
         folder, found = file.parent, load(file)
-        assert found.folder == folder
+        assert found.directory == folder
         assert found.node.runtime_dir == runtime_dir(file) == folder / "var"
         assert found.storage.urls == (f"sqlite:///{folder}/var/sipherd.db",)
     assert config.log.file is None
@@ -117,7 +117,7 @@ hep = "tcp:192.0.2.70"
 def test_supported_push_providers_follow_from_settings(tmp_path, monkeypatch, given, reached):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "AuthKey_A.p8").touch()
-    assert PushSettings.model_validate(given).reached == reached
+    assert PushSettings.model_validate(given).supported_providers == reached
 
 
 def test_main_settings_are_parsed_and_normalized(tmp_path):
@@ -214,9 +214,9 @@ def test_number_of_reported_errors_is_not_limited(tmp_path):
 
 
 def test_all_missing_packages_are_named():
-    said = extras.missing("redis", json="Json", nobody_has_this="One", nor_this="Two")
+    said = extras.missing_packages_hint("redis", json="Json", nobody_has_this="One", nor_this="Two")
     assert said.startswith("needs the packages One and Two: ")
-    assert extras.missing("redis", json="Json") == ""
+    assert extras.missing_packages_hint("redis", json="Json") == ""
 
 
 @pytest.mark.parametrize(
@@ -407,7 +407,7 @@ def test_latin_1_file_gives_readable_error(tmp_path):
     file.write_bytes("[node]\n# Zürich\n".encode("latin-1"))
     with pytest.raises(ConfigError) as caught:
         load(file)
-    assert caught.value.mistakes == [f"{file}:2: the file is not valid UTF-8: save it as UTF-8."]
+    assert caught.value.errors == [f"{file}:2: the file is not valid UTF-8: save it as UTF-8."]
 
 
 @pytest.mark.parametrize(
@@ -450,18 +450,18 @@ def test_the_shipped_file_names_every_setting():
 @pytest.mark.parametrize(
     ("text", "said", "value"),
     [
-        ("", "tells_domains_apart", False),
-        ("[auth]\nuse_domain = true", "tells_domains_apart", True),
-        ("[auth]\nenabled = true", "tells_domains_apart", True),
-        ("[auth]\nenabled = true\nuse_domain = false", "tells_domains_apart", False),
-        ("[push]\nmax_expires = 9_000", "longest_registration", 7_200),
-        ("[push]\nurl = 'http://h'\nmax_expires = 9_000", "longest_registration", 9_000),
+        ("", "distinguishes_domains", False),
+        ("[auth]\nuse_domain = true", "distinguishes_domains", True),
+        ("[auth]\nenabled = true", "distinguishes_domains", True),
+        ("[auth]\nenabled = true\nuse_domain = false", "distinguishes_domains", False),
+        ("[push]\nmax_expires = 9_000", "max_registration_seconds", 7_200),
+        ("[push]\nurl = 'http://h'\nmax_expires = 9_000", "max_registration_seconds", 9_000),
         (
             "[push]\ngoogle_account = '/dev/null'\nmax_expires = 9_000",
-            "longest_registration",
+            "max_registration_seconds",
             9_000,
         ),
-        ("[push]\nurl = 'http://h'\nmax_expires = 7_000", "longest_registration", 7_200),
+        ("[push]\nurl = 'http://h'\nmax_expires = 7_000", "max_registration_seconds", 7_200),
         ("[push]\ngoogle_account = '/dev/null'", "uses_lookups", True),
         ("[dialog]\ncdr_file = 'a'\ncdr_tables = true", "uses_storage", False),
         ("[dialog]\nenabled = true\ncdr_file = 'a'\ncdr_tables = true", "uses_storage", True),
@@ -489,7 +489,7 @@ def test_http_features_enable_lookups_process(tmp_path, monkeypatch, text):
     monkeypatch.setattr(extras, "find_spec", lambda name: None)
     with pytest.raises(ConfigError) as caught:
         load(file)
-    (mistake,) = caught.value.mistakes
+    (mistake,) = caught.value.errors
     wanted = f"needs the package aiohttp: {sys.executable} -m pip install 'sipherd[lookups]'"
     assert f":2: {text.splitlines()[0]} {wanted}" in mistake
 
@@ -537,10 +537,10 @@ def test_uncompiled_sources_require_opt_in(monkeypatch):
     monkeypatch.setattr(start, "is_compiled", lambda: False)
     monkeypatch.delenv(PURE, raising=False)
     with pytest.raises(SipherdError, match="compiled modules are missing"):
-        start.refuse_uncompiled(Config())
-    start.refuse_uncompiled(Config.model_validate({"workers": {"pure": True}}))
+        start.require_compiled_modules(Config())
+    start.require_compiled_modules(Config.model_validate({"workers": {"pure": True}}))
     monkeypatch.setenv(PURE, "")
-    start.refuse_uncompiled(Config())
+    start.require_compiled_modules(Config())
 
 
 def test_changing_tag_name_or_address_requires_restart():
@@ -549,13 +549,15 @@ def test_changing_tag_name_or_address_requires_restart():
         Config.model_validate({"cluster": {"tags": {n: {"address": a}}}}) for n, a in tags
     )
     for new in others:
-        assert [each[:21] for each in moved(fixed(old), new)] == ["[cluster] tags cannot"]
-    written = fixed(old)
+        assert [each[:21] for each in restart_required_errors(restart_only_settings(old), new)] == [
+            "[cluster] tags cannot"
+        ]
+    written = restart_only_settings(old)
     written["cluster"]["tags"]["vip"]["later"] = 1  # a field that only another version knows
-    assert moved(written, old) == []
+    assert restart_required_errors(written, old) == []
     # as written by an earlier version
     del written["cluster"]["tags"]["vip"]["address"], written["webhook"]
-    assert moved(written, old) == []
+    assert restart_required_errors(written, old) == []
 
 
 @pytest.mark.parametrize(
@@ -572,7 +574,7 @@ def test_changing_tag_name_or_address_requires_restart():
 def test_adding_or_removing_address_requires_restart(section, name, values):
     both = [Config.model_validate({section: {name: each} if each else {}}) for each in values]
     for old, new in (both, both[::-1]):
-        (said,) = moved(fixed(old), new)
+        (said,) = restart_required_errors(restart_only_settings(old), new)
         assert said.startswith(f"[{section}] {name} cannot be changed while the server is running")
 
 

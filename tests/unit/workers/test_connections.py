@@ -17,20 +17,20 @@ import pytest
 
 from proxy.constants import TCP
 from proxy.errors import SipherdError
-from proxy.limits.source import source_of
-from proxy.shm.flows import NOBODY
-from proxy.shm.sources import Sources
+from proxy.limits.source import parse_source_key
+from proxy.shm.flows import NO_PROCESS
+from proxy.shm.sources import FloodSourceTable
 from tests.unit.streams.loop_harness import harness
-from tests.unit.workers.test_live_settings import with_one
-from workers.control.client import NoAnswer, ask
-from workers.control.commands.command import at_once
-from workers.control.connections import Connections, Stream, TooLong, accept
-from workers.control.forks import Forks
-from workers.control.process import LINE_BYTES, ControlEndpoint
+from tests.unit.workers.test_live_settings import with_setting
+from workers.control.client import ServerNotResponding, send_command
+from workers.control.commands.command import runs_inline
+from workers.control.connections import BufferedStream, ConnectionServer, ReadLimitExceeded, accept
+from workers.control.forks import ForkRunner
+from workers.control.process import MAX_LINE_BYTES, ControlEndpoint
 from workers.runtime.logs import Log
 from workers.settings.value_types import Endpoint
 from workers.streams.process import StreamsProcess
-from workers.streams.worker_dispatch import Delivery
+from workers.streams.worker_dispatch import WorkerDispatcher
 from workers.system.stream_listeners import StreamListener
 from workers.tables.runtime_dir import CONTROL_SOCKET
 
@@ -39,7 +39,7 @@ LONGEST = b"x" * LIMIT + b"\n"
 MOST = 3
 
 
-class Door:
+class EchoServer:
     """Echo server on a Unix socket, with its test clients."""
 
     def __init__(self, folder: Path, log: Log, name: str = "door.sock") -> None:
@@ -47,13 +47,13 @@ class Door:
         self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self.listener.bind(self.path)
         self.listener.listen()
-        self.connections = Connections("door", MOST, self.echo, log)
+        self.connections = ConnectionServer("door", MOST, self.echo, log)
         self.clients: list[socket.socket] = []
 
-    async def echo(self, stream: Stream) -> None:
+    async def echo(self, stream: BufferedStream) -> None:
         """Echo each line; the lines "fail", "late" and "gone" raise exceptions."""
         while (line := await stream.read_until(b"\n", LIMIT)).endswith(b"\n"):
-            self.connections.used(stream)
+            self.connections.mark_recently_used(stream)
             if line == b"fail\n":
                 raise MemoryError
             if line == b"late\n":
@@ -81,8 +81,8 @@ class Door:
 
 
 @pytest.fixture
-def door(tmp_path: Path, log: Log) -> Iterator[Door]:
-    made = Door(tmp_path, log)
+def door(tmp_path: Path, log: Log) -> Iterator[EchoServer]:
+    made = EchoServer(tmp_path, log)
     yield made
     for each in (made.listener, *made.clients):
         each.close()
@@ -99,14 +99,14 @@ async def said(client: socket.socket, line: bytes) -> bytes:
 
 
 def test_command_fork_closes_inherited_connections(door, child):
-    forks = Forks(child)
-    forks.strangers += [Connections("nobody", MOST, door.echo, None), door.connections]
+    forks = ForkRunner(child)
+    forks.inherited_servers += [ConnectionServer("nobody", MOST, door.echo, None), door.connections]
 
     async def scenario() -> None:
         assert await said(door.client(), b"hello\n") == b"hello\n"
         held = [door.listener, *(each.connection for each in door.connections._open)]
         paths = [Path(f"/proc/self/fd/{each.fileno()}") for each in held]
-        assert bytes(await forks.ask(lambda: bytes(map(Path.is_socket, paths)))) == b"\0\0"
+        assert bytes(await forks.run_in_fork(lambda: bytes(map(Path.is_socket, paths)))) == b"\0\0"
         assert all(map(Path.is_socket, paths))
 
     door.open(scenario)
@@ -121,7 +121,7 @@ def test_failed_fork_logs_traceback_and_returns_no_result(child, tmp_path):
 
     child.log = SimpleNamespace(error=error)
     with pytest.raises(ChildProcessError):
-        asyncio.run(Forks(child).ask(lambda: fail(12)))
+        asyncio.run(ForkRunner(child).run_in_fork(lambda: fail(12)))
     logged = (tmp_path / "log").read_text()
     assert logged.startswith("command failed ZeroDivisionError")
     assert "1 // depth" in "".join(logged.splitlines()[-2:]), "the end of a long trace is kept"
@@ -217,7 +217,7 @@ def test_connection_with_failed_authentication_is_evicted_first(door):
         clients = [door.client() for _ in range(MOST)]
         for client in clients:
             assert await said(client, b"hello\n") == b"hello\n"
-        door.connections.unwanted([*door.connections._open][-1])
+        door.connections.mark_for_eviction([*door.connections._open][-1])
         for client in (door.client(), clients[0]):
             assert await said(client, b"hello\n") == b"hello\n"
         assert await said(clients[-1], b"hello\n") == b""
@@ -230,7 +230,7 @@ def test_all_connections_can_be_closed_without_waiting(door, lines):
         clients = [door.client() for _ in range(MOST)]
         for client in clients:
             assert await said(client, b"hello\n") == b"hello\n"
-        door.connections.hang_up()
+        door.connections.close_all()
         for client in clients:
             assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
         left = asyncio.all_tasks() - {asyncio.current_task()}
@@ -247,24 +247,26 @@ def test_finish_answers_pending_requests_and_stops_reading(door):
     async def scenario() -> None:
         for client, times in ((door.client(), 1), (door.client(), 2)):
             client.sendall(b"last words\n" * times)
-        await door.connections.finish(60.0)
+        await door.connections.shutdown_gracefully(60.0)
         answers.extend(client.recv(100) for client in door.clients)
 
-    async def slowly(stream: Stream) -> None:
+    async def slowly(stream: BufferedStream) -> None:
         while line := await stream.read_until(b"\n", LIMIT):
             for _ in range(9):
                 await asyncio.sleep(0)
             await stream.send(line)
 
-    door.connections = Connections("door", MOST, slowly, None)
+    door.connections = ConnectionServer("door", MOST, slowly, None)
     door.open(scenario)
     assert answers == [b"last words\n", b"last words\n" * 2]
 
 
 def test_finish_times_out_on_client_that_does_not_read(door):
-    door.connections = Connections("door", MOST, lambda stream: stream.send(bytes(1 << 22)), None)
+    door.connections = ConnectionServer(
+        "door", MOST, lambda stream: stream.send(bytes(1 << 22)), None
+    )
     door.client()
-    door.open(lambda: door.connections.finish(0.0))
+    door.open(lambda: door.connections.shutdown_gracefully(0.0))
 
 
 def test_idle_client_is_closed_and_half_closed_client_is_answered(door, child, monkeypatch):
@@ -276,16 +278,16 @@ def test_idle_client_is_closed_and_half_closed_client_is_answered(door, child, m
         client.shutdown(socket.SHUT_WR)
         assert b"Parse error" in await loop.sock_recv(client, 999)
         assert await loop.sock_recv(client, 1) == b""
-        monkeypatch.setattr("workers.control.process.IDLE_S", 0.0)
+        monkeypatch.setattr("workers.control.process.IDLE_TIMEOUT_S", 0.0)
         assert await loop.sock_recv(door.client(), 1) == b""
 
     door.open(scenario)
 
 
 def test_active_client_is_kept_unless_it_stops_reading(door, child, monkeypatch):
-    monkeypatch.setattr("workers.control.process.CONNECTIONS", 2)
+    monkeypatch.setattr("workers.control.process.MAX_CONNECTIONS", 2)
     endpoint = ControlEndpoint(child)
-    endpoint.commands._commands["much"] = at_once(lambda: "x" * (1 << 20))
+    endpoint.commands._commands["much"] = runs_inline(lambda: "x" * (1 << 20))
     door.connections = endpoint.connections
 
     async def scenario() -> None:
@@ -294,7 +296,7 @@ def test_active_client_is_kept_unless_it_stops_reading(door, child, monkeypatch)
             assert await said(client, b"x\n")
         assert await said(door.client(), b"x\n")
         assert await said(second, b"x\n") == b""
-        monkeypatch.setattr("workers.control.process.IDLE_S", 0.0)
+        monkeypatch.setattr("workers.control.process.IDLE_TIMEOUT_S", 0.0)
         assert b"xxx" in await said(first, b'{"jsonrpc": "2.0", "id": 0.5, "method": "much"}\n')
         while len(door.connections._open) > 1:
             await asyncio.sleep(0)
@@ -304,7 +306,7 @@ def test_active_client_is_kept_unless_it_stops_reading(door, child, monkeypatch)
 
 def test_pipelining_client_does_not_starve_others(door, child):
     endpoint, heard = ControlEndpoint(child), []
-    endpoint.commands._commands["say"] = at_once(lambda: heard.append(1) or len(heard))
+    endpoint.commands._commands["say"] = runs_inline(lambda: heard.append(1) or len(heard))
     door.connections, line = endpoint.connections, b'{"jsonrpc":"2.0","id":1,"method":"say"}\n'
 
     async def scenario() -> None:
@@ -318,11 +320,11 @@ def test_stream_knows_its_source_and_tolerates_reset():
     async def scenario() -> None:
         with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as gone:
             with socket.create_connection(listener.getsockname(), None, ("127.0.0.2", 0)):
-                stream = Stream(accept(listener))
+                stream = BufferedStream(accept(listener))
                 assert stream.source == "127.0.0.2"
                 stream.close()
-            stream = Stream(gone)
-            stream.hear_no_more()
+            stream = BufferedStream(gone)
+            stream.shutdown_read()
             assert stream.source == ""
 
     asyncio.run(scenario())
@@ -334,13 +336,13 @@ def test_failed_callback_closes_waiting_connections(door, child, lines):
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(endpoint.callback_failed)
+        loop.set_exception_handler(endpoint.on_callback_error)
         client = door.client()
-        assert b"Parse error" in await said(client, b"x" * LINE_BYTES + b"\n")
-        assert b"too long" in await said(door.client(), b"x" * LINE_BYTES + b"x\n")
+        assert b"Parse error" in await said(client, b"x" * MAX_LINE_BYTES + b"\n")
+        assert b"too long" in await said(door.client(), b"x" * MAX_LINE_BYTES + b"x\n")
         assert await loop.sock_recv(door.clients[-1], 1) == b""
         reader, writer = os.pipe()
-        command = loop.create_task(endpoint.forks.ask(lambda: os.read(reader, 9)))
+        command = loop.create_task(endpoint.forks.run_in_fork(lambda: os.read(reader, 9)))
         await asyncio.sleep(0)  # the fork now exists and must hold no connection open
         loop.call_soon(lambda: 1 / 0)
         assert await loop.sock_recv(client, 1) == b""
@@ -366,7 +368,7 @@ def test_failed_callback_closes_waiting_connections(door, child, lines):
 def test_client_waits_for_control_socket_and_complete_response(
     tmp_path, log, monkeypatch, answer, said
 ):
-    async def reply(stream: Stream) -> None:
+    async def reply(stream: BufferedStream) -> None:
         asked = await stream.read_until(b"\n", LIMIT)
         assert asked == b'{"jsonrpc": "2.0", "id": 1, "method": "ps", "params": ["x"]}\n'
         await (stream.read() if answer is None else stream.send(answer))
@@ -376,25 +378,27 @@ def test_client_waits_for_control_socket_and_complete_response(
 
     async def scenario() -> None:
         try:
-            found = await asyncio.to_thread(ask, tmp_path, "ps", ["x"], 60.0 * (answer is not None))
+            found = await asyncio.to_thread(
+                send_command, tmp_path, "ps", ["x"], 60.0 * (answer is not None)
+            )
         except SipherdError as error:
             found = str(error).removesuffix(".")
         assert found == said
 
     monkeypatch.setattr("workers.control.client.is_in_use", starts)
-    monkeypatch.setattr("workers.control.client.LOOK_S", 0.05)
-    door = Door(tmp_path, log, CONTROL_SOCKET if answer is None else "soon")
+    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.05)
+    door = EchoServer(tmp_path, log, CONTROL_SOCKET if answer is None else "soon")
     if answer == b"":
         with socket.socket(socket.AF_UNIX) as left:  # stale socket of a killed server
             left.bind(str(tmp_path / CONTROL_SOCKET))
-    door.connections = Connections("door", MOST, reply, log)
+    door.connections = ConnectionServer("door", MOST, reply, log)
     door.open(scenario)
     door.listener.close()
 
 
 @pytest.mark.parametrize("reads", [False, True])
 def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkeypatch, reads):
-    async def reply(stream: Stream) -> None:
+    async def reply(stream: BufferedStream) -> None:
         await stream.send(b"[")
         while len(looks) < 2:
             await asyncio.sleep(0.001)
@@ -406,26 +410,26 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
         with (
             nullcontext() if reads else pytest.raises(SipherdError, match="before the response was")
         ):
-            assert await asyncio.to_thread(ask, tmp_path, "ps", []) == [1]
+            assert await asyncio.to_thread(send_command, tmp_path, "ps", []) == [1]
 
     looks: list[Path] = []
-    monkeypatch.setattr("workers.control.client.LOOK_S", 0.001)
+    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.001)
     monkeypatch.setattr("workers.control.health.is_frozen", looks.append)
-    door = Door(tmp_path, log, CONTROL_SOCKET)
-    door.connections = Connections("door", MOST, reply, log)
+    door = EchoServer(tmp_path, log, CONTROL_SOCKET)
+    door.connections = ConnectionServer("door", MOST, reply, log)
     with door.listener:
         door.open(scenario)
 
 
 def test_long_request_is_sent_completely(tmp_path, log):
-    async def reply(stream: Stream) -> None:
-        await stream.send(b"[%d]\n" % (await stream.read_until(b"\n", LINE_BYTES)).count(b"x"))
+    async def reply(stream: BufferedStream) -> None:
+        await stream.send(b"[%d]\n" % (await stream.read_until(b"\n", MAX_LINE_BYTES)).count(b"x"))
 
     async def scenario() -> None:
-        assert await asyncio.to_thread(ask, tmp_path, "ps", ["x" * 900_000]) == [900_000]
+        assert await asyncio.to_thread(send_command, tmp_path, "ps", ["x" * 900_000]) == [900_000]
 
-    door = Door(tmp_path, log, CONTROL_SOCKET)
-    door.connections = Connections("door", MOST, reply, log)
+    door = EchoServer(tmp_path, log, CONTROL_SOCKET)
+    door.connections = ConnectionServer("door", MOST, reply, log)
     with door.listener:
         door.open(scenario)
 
@@ -436,10 +440,10 @@ def test_client_retries_when_server_has_stopped_reading(tmp_path, monkeypatch):
         there.shutdown(socket.SHUT_RD)
     pairs[2][1].sendall(b"[1]\n")
     doors = (here for here, _ in pairs)
-    monkeypatch.setattr("workers.control.client._connect_now", lambda _: next(doors))
+    monkeypatch.setattr("workers.control.client._connect_once", lambda _: next(doors))
     with pytest.raises(SipherdError, match="before the response was complete"):
-        ask(tmp_path, "ps", [], 0.0)
-    assert ask(tmp_path, "ps", []) == [1]
+        send_command(tmp_path, "ps", [], 0.0)
+    assert send_command(tmp_path, "ps", []) == [1]
     for here, there in pairs:
         there.close()
         assert here.fileno() == -1
@@ -447,25 +451,25 @@ def test_client_retries_when_server_has_stopped_reading(tmp_path, monkeypatch):
 
 def test_a_frozen_server_is_not_waited_for(door, tmp_path, monkeypatch):
     (tmp_path / CONTROL_SOCKET).symlink_to(door.path)
-    monkeypatch.setattr("workers.control.client.LOOK_S", 0.001)
+    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.001)
     monkeypatch.setattr("workers.control.health.is_frozen", lambda _: True)
-    with pytest.raises(NoAnswer, match="the server is frozen"):
-        ask(tmp_path, "ps", [], 3_600.0)
+    with pytest.raises(ServerNotResponding, match="the server is frozen"):
+        send_command(tmp_path, "ps", [], 3_600.0)
 
 
 def test_full_listen_backlog_counts_as_no_response(door, tmp_path):
     (tmp_path / CONTROL_SOCKET).symlink_to(door.path)
     door.listener.listen(0)
     door.client()  # fills the backlog
-    with pytest.raises(NoAnswer):
-        ask(tmp_path, "ps", [])
+    with pytest.raises(ServerNotResponding):
+        send_command(tmp_path, "ps", [])
 
 
 def test_read_until_stops_at_delimiter_or_end_of_stream():
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         here, there = socket.socketpair()
-        stream = Stream(here)
+        stream = BufferedStream(here)
         there.sendall(b"a\r\n\r")
         reading = loop.create_task(stream.read_until(b"\r\n\r\n", LIMIT))
         await asyncio.sleep(0)
@@ -489,9 +493,9 @@ def test_read_until_stops_at_delimiter_or_end_of_stream():
 def test_overlong_line_is_rejected_immediately(text):
     async def scenario() -> None:
         here, there = socket.socketpair()
-        stream = Stream(here)
+        stream = BufferedStream(here)
         there.sendall(text)
-        with pytest.raises(TooLong):
+        with pytest.raises(ReadLimitExceeded):
             await stream.read_until(b"\n", LIMIT)
         stream.close()
         there.close()
@@ -501,46 +505,46 @@ def test_overlong_line_is_rejected_immediately(text):
 
 def test_connections_of_banned_source_are_closed(child, monkeypatch):
     """New connections are admitted with the settings of the last reload."""
-    sources = Sources.create(None, 64, unit=1_000, density=5, seed=7)
+    sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
     with (
         harness() as server,
         server.call() as phone,
         socket.create_connection(("127.0.0.1", server.port), source_address=("127.0.0.2", 0)),
     ):
-        server.turns()
+        server.run_iterations()
         process = StreamsProcess.__new__(StreamsProcess)
         child.tables.sources = sources
         child.streams = SimpleNamespace(listeners=())
         process.child, process.loop = child, server.loop
-        process.keep_out()
+        process.enforce_bans()
         assert len(server.loop.connections) == 2
         now_ms = int(1_000 * server.loop.now)
-        sources.keep_out(source_of("127.0.0.1"), now_ms + 9_000, now_ms)
-        process.keep_out()
+        sources.insert_and_ban(parse_source_key("127.0.0.1"), now_ms + 9_000, now_ms)
+        process.enforce_bans()
         assert phone.recv(9) == b""
         assert len(server.loop.connections) == 1
         with server.call() as again_there:
             assert again_there.recv(9) == b""
         later = server.loop.now + 9.5
         monkeypatch.setattr(time, "monotonic", lambda: later)
-        server.turns(1)
-        process.keep_out()
+        server.run_iterations(1)
+        process.enforce_bans()
         assert server.loop.admission.banned == frozenset(), "time limit reached"
         for name, value in (("per_source", 3), ("origins", ("https://phone.test",))):
-            child.config = with_one(child.config, "streams", name, value)
-        process.prepare(child)()
-        assert server.loop.admission.bounds.per_source == 3
-        assert server.loop.greeter.origins == ("https://phone.test",)
+            child.config = with_setting(child.config, "streams", name, value)
+        process.prepare_reload(child)()
+        assert server.loop.admission.limits.per_source == 3
+        assert server.loop.handshaker.origins == ("https://phone.test",)
 
 
 def test_exiting_streams_process_invalidates_its_flows(child):
     with harness() as server:
         process = StreamsProcess.__new__(StreamsProcess)
         process.child, process.loop, process.flows = child, server.loop, server.flows
-        process.delivery = Delivery(child)
+        process.dispatcher = WorkerDispatcher(child)
         child.parent_fd, child.stop_fd = os.eventfd(0), os.eventfd(1)
-        assert (process.serve(), server.flows.state) == (0, NOBODY)
-        assert process.delivery.version == child.tables.places.version, "it knows who keeps calls"
+        assert (process.serve(), server.flows.state) == (0, NO_PROCESS)
+        assert process.dispatcher.version == child.tables.places.version, "it knows who keeps calls"
         for fd in (child.parent_fd, child.stop_fd):
             os.close(fd)
 
@@ -551,5 +555,5 @@ def test_outgoing_connection_may_bind_tentative_ipv6_address():
     except OSError:
         pytest.skip("no IPv6 here")
     with ours:
-        StreamListener(1, TCP, Endpoint("2001:db8::7", 5060), ours).prepare(ours)
+        StreamListener(1, TCP, Endpoint("2001:db8::7", 5060), ours).bind_outgoing_socket(ours)
         assert ours.getsockname()[0] == "2001:db8::7"

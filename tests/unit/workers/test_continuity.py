@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.shm.continuity import farewell_of, leave, resume, vouch, whole_since
+from proxy.shm.continuity import (
+    complete_since_ms,
+    last_shutdown,
+    mark_complete,
+    record_shutdown,
+    resume_continuity,
+)
 from proxy.shm.location_table import LocationTable
 from workers.settings.sections import Config
-from workers.tables.opening import Opening
-from workers.tables.persistent import open_sized
+from workers.tables.opening import OpenContext
+from workers.tables.persistent import open_with_capacity
 
 BOOT = b"this boot"
 
@@ -18,9 +24,11 @@ def lasting(tmp_path, log):
     """Return a function that opens the location table as a server starting in `boot` would."""
 
     def opened(capacity=64, boot=BOOT, now=100.0):
-        opening = Opening(tmp_path, Config(), log, boot)
-        table = open_sized(opening, "location.table", LocationTable, capacity, lambda payload: 1)
-        resume(table, now)
+        opening = OpenContext(tmp_path, Config(), log, boot)
+        table = open_with_capacity(
+            opening, "location.table", LocationTable, capacity, lambda payload: 1
+        )
+        resume_continuity(table, now)
         return table
 
     return opened
@@ -29,54 +37,56 @@ def lasting(tmp_path, log):
 def test_new_table_is_complete_since_its_creation(lasting):
     """A missing call that began after that time has ended; one that began before it was lost."""
     table = lasting(now=100.25)
-    assert whole_since(table) == 100_250
-    vouch(table, 200)
-    assert whole_since(table) == 100_250
+    assert complete_since_ms(table) == 100_250
+    mark_complete(table, 200)
+    assert complete_since_ms(table) == 100_250
 
 
 def test_timestamp_written_by_earlier_version_is_honoured(lasting):
     """The earlier version stores whole seconds, and resets them after a power failure."""
     table = lasting(now=100.25)
     table.arena.put_u64(616, 301)
-    assert whole_since(table) == 301_000
+    assert complete_since_ms(table) == 301_000
     before = table.arena.copy(0, 4_096)
-    table.touch(400)
-    vouch(table, 500)
+    table.set_legacy_timestamp(400)
+    mark_complete(table, 500)
     assert table.arena.copy(0, 4_096) == before, "nor does it delete rows after an undone upgrade"
 
 
 def test_power_failure_resets_timestamp_once(lasting):
     lasting().close(clean=True)
     table = lasting(boot=b"another", now=150)
-    assert whole_since(table) == 100_000, "it was switched off in good order"
-    leave(table, 5, 120)
+    assert complete_since_ms(table) == 100_000, "it was switched off in good order"
+    record_shutdown(table, 5, 120)
     table.close()
     table = lasting(boot=b"the next", now=200.5)
-    assert farewell_of(table) == (0, 0)
-    vouch(table, 300)
-    assert whole_since(table) == 200_500, "the storage process that begins anew changes nothing"
+    assert last_shutdown(table) == (0, 0)
+    mark_complete(table, 300)
+    assert complete_since_ms(table) == 200_500, (
+        "the storage process that begins anew changes nothing"
+    )
 
 
 def test_dropping_corrupt_record_resets_timestamp(lasting):
     """The record's database row then restores it instead of being deleted."""
     table = lasting()
     assert table.commit(b"alice", 0, b"record", 0, 1)
-    leave(table, 5, 120)
-    table.arena.put(table.slabs.follow(table.bucket_at(table.hash_of(b"alice"))) + 40, b"?")
+    record_shutdown(table, 5, 120)
+    table.arena.put(table.slabs.follow_link(table.bucket_at(table.hash_of(b"alice"))) + 40, b"?")
     table.close(clean=True)
     table = lasting(now=200)
-    assert (table.count, whole_since(table), farewell_of(table)) == (0, 200_000, (0, 0))
+    assert (table.count, complete_since_ms(table), last_shutdown(table)) == (0, 200_000, (0, 0))
 
 
 def test_resized_table_keeps_timestamp(lasting):
     table = lasting()
-    leave(table, 5, 120)
+    record_shutdown(table, 5, 120)
     table.close()
     table = lasting(capacity=128, now=200)
     assert table.capacity == 128
-    assert whole_since(table) == 100_000
-    assert farewell_of(table) == (5, 120)
+    assert complete_since_ms(table) == 100_000
+    assert last_shutdown(table) == (5, 120)
     table.close()
     table = lasting(capacity=256, boot=b"the next", now=300)
-    assert whole_since(table) == 300_000
-    assert farewell_of(table) == (0, 0)
+    assert complete_since_ms(table) == 300_000
+    assert last_shutdown(table) == (0, 0)

@@ -10,18 +10,18 @@ import pytest
 
 from proxy.cluster.counts import PIPE, PROFILE
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.profiles import GATEWAY, place_of
+from proxy.dialog.profiles import GATEWAY, gateway_quota_key
 from proxy.dialog.states import DialogState
 from proxy.limits import counters as ids
 from proxy.limits.algorithms import RED, SBT, TAILDROP
 from proxy.shm import layout
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.pipe_layout import Timing
-from proxy.shm.pipes import ADMITTED, Pipes
+from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.pipes import ADMITTED, PipeTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
-from tests.unit.cluster.trio import WALL, Trio
+from tests.unit.cluster.trio import WALL, ManualCluster
 from workers.clusterer.counts import ClusterCounts
 from workers.runtime.child import Child
 from workers.settings.sections import Config
@@ -35,7 +35,7 @@ class Site:
 
     def __init__(self, number: int, sites: Sites, contents: list[str], pair: list[int]) -> None:
         self.number, self.sites = number, sites
-        self.pipes = Pipes.create(None, 2_000, Timing(), seed=number)
+        self.pipes = PipeTable.create(None, 2_000, PipeTiming(), seed=number)
         self.profiles = ProfileTable.create(None, 1_000, 4_000, seed=number)
         with TemporaryDirectory() as folder:
             self.dialogs = DialogTable.create(f"{folder}/dialogs", 1_000, seed=number)
@@ -84,7 +84,7 @@ class Site:
             key=b"call%d\0a" % number,
             node=1,
             epoch=1,
-            counter=number,
+            did_number=number,
             state=DialogState.CONFIRMED,
             owner=1,
             sharing_tag=tag,
@@ -101,7 +101,7 @@ class Site:
         assert self.profiles.leave(key, did, (WALL + self.sites.trio.now) // 1000)
 
     def size(self, key: bytes = KEY) -> int:
-        return self.profiles.size(key, (WALL + self.sites.trio.now) // 1000)
+        return self.profiles.member_count(key, (WALL + self.sites.trio.now) // 1000)
 
     def passing(self, algorithm: int, limit: int, offered: int, name: bytes = b"p") -> int:
         now = self.sites.trio.now
@@ -120,9 +120,9 @@ class Sites:
         pairs: tuple[tuple[int, int], ...] = (),
         sharing_tag: str = "vip",
     ) -> None:
-        self.trio = Trio(nodes)
+        self.trio = ManualCluster(nodes)
         self.sharing_tag = sharing_tag
-        self.silent = SimpleNamespace(take_news=lambda limit, now: [], expire_ms=10_000)
+        self.silent = SimpleNamespace(drain_peer_updates=lambda limit, now: [], expire_ms=10_000)
         pair_of = {each: [one for one in pair if one != each] for pair in pairs for each in pair}
         self.nodes = [
             Site(number, self, list(contents), pair_of.get(number, []))
@@ -135,13 +135,13 @@ class Sites:
         for _ in range(ms // TURN_MS):
             for site in self.nodes:
                 if site.number not in self.dead:
-                    site.counts.tell(self.trio.now)
+                    site.counts.publish_local_counts(self.trio.now)
             self.trio.run(TURN_MS)
             self.hear()
 
     def hear(self) -> None:
         for site in self.nodes:
-            while site.number not in self.dead and site.counts.hear(
+            while site.number not in self.dead and site.counts.apply_peer_counts(
                 self.trio.now, WALL + self.trio.now
             ):
                 pass
@@ -173,14 +173,14 @@ def test_the_size_of_a_profile_is_the_sum_over_the_nodes():
     one.hang_up(calls[0])
     one.hang_up(calls[1])
     three.call(21)
-    three.call(22, key=place_of(b"north"))  # gateway channels are not shared as counts
+    three.call(22, key=gateway_quota_key(b"north"))  # gateway channels are not shared as counts
     one.call(31, key=b"all\0"), one.call(32, key=GATEWAY + b"\0north")
     one.call(33, key=b"trunk\0any\0value")
     sites.run(1_000)
     assert sites.sizes() == [5, 5, 5]
     assert sites.sizes(b"trunk\0any\0value") == [1, 1, 1]
     assert sites.sizes(b"all\0") == sites.sizes(GATEWAY + b"\0north") == [1, 1, 1]
-    assert sites.trio.clusters[3].counts.own == {(PROFILE, KEY): 1}
+    assert sites.trio.clusters[3].counts.local_counts == {(PROFILE, KEY): 1}
 
 
 def test_profile_limit_is_cluster_wide_except_for_updates_in_flight():
@@ -197,7 +197,7 @@ def test_profile_limit_is_cluster_wide_except_for_updates_in_flight():
         sites.hear()
         if step % 4 == 3:
             for site in (one, two):
-                site.counts.tell(sites.trio.now)
+                site.counts.publish_local_counts(sites.trio.now)
     # in the 200 ms between two updates, each node admits four calls unknown to the other
     assert limit < admitted <= limit + 4
     assert not one.profiles.join(KEY, bytes(16), 1, limit, now_s)
@@ -248,7 +248,7 @@ def test_counts_do_not_drift_across_peer_restarts():
         two.hang_up(did)
     sites.run(1_000)
     assert sites.sizes() == [0, 0]
-    assert not one.profiles.has(KEY)
+    assert not one.profiles.has_group(KEY)
 
 
 def test_restarted_clusterer_receives_peer_counts_again():
@@ -282,7 +282,7 @@ def test_counts_of_undeclared_profile_are_ignored():
     one, two = sites.nodes
     one.call(1, key=b"undeclared\0x")
     sites.run(1_000)
-    assert not two.profiles.has(b"undeclared\0x")
+    assert not two.profiles.has_group(b"undeclared\0x")
 
 
 def test_peer_counts_leave_capacity_for_local_values():
@@ -290,20 +290,22 @@ def test_peer_counts_leave_capacity_for_local_values():
     _one, two = sites.nodes
     cluster = sites.trio.clusters[1]
     for number in range(3_000):
-        cluster.counts.put(PROFILE, b"trunk\0%d" % number, 1)
+        cluster.counts.set_local(PROFILE, b"trunk\0%d" % number, 1)
     sites.run(4_000)
-    values = two.profiles.counts(b"trunk", WALL // 1000)
+    values = two.profiles.counts_by_prefix(b"trunk", WALL // 1000)
     assert 0.65 * two.profiles.groups < len(values) <= 1 + 0.7 * two.profiles.groups
     assert two.slots.total(ids.CLUSTER_COUNTS_REFUSED) >= 3_000 - len(values)
-    cluster.counts.put(PROFILE, values[0][0], 7)
+    cluster.counts.set_local(PROFILE, values[0][0], 7)
     sites.run(500)
-    assert (values[0][0], 0, 7) in two.profiles.counts(b"trunk", WALL // 1000), "it is known"
+    assert (values[0][0], 0, 7) in two.profiles.counts_by_prefix(b"trunk", WALL // 1000), (
+        "it is known"
+    )
     two.call(1)
     assert two.size() == 1
     for key, *_ in values:
-        cluster.counts.put(PROFILE, key, 0)
+        cluster.counts.set_local(PROFILE, key, 0)
     sites.run(400)
-    cluster.counts.put(PROFILE, b"trunk\0new", 1)
+    cluster.counts.set_local(PROFILE, b"trunk\0new", 1)
     sites.run(400)
     assert two.size(b"trunk\0new") == 1, "there is room again"
 
@@ -312,7 +314,7 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
     sites = Sites()
     one, two = sites.nodes
     did = one.call(1)
-    stripe_at = layout.HEADER_BYTES + (two.profiles.hash_of(KEY) & 255) * layout.LINE
+    stripe_at = layout.HEADER_BYTES + (two.profiles.hash_of(KEY) & 255) * layout.CACHE_LINE_BYTES
     two.profiles.arena.lock(stripe_at)
     sites.run(600)
     two.profiles.arena.unlock(stripe_at)
@@ -327,12 +329,12 @@ def test_count_lost_to_lock_timeout_is_counted_and_applied_later():
 
 def test_large_update_is_applied_in_batches(monkeypatch):
     sites = Sites(3, pairs=((1, 3),))
-    monkeypatch.setattr("workers.clusterer.counts.NEWS_AT_A_TIME", 2)
+    monkeypatch.setattr("workers.clusterer.counts.UPDATE_BATCH_SIZE", 2)
     told = [(PROFILE, b"trunk\0%d" % number, 1) for number in range(3)]
-    sites.trio.clusters[1].counts.hear(2, 1, 99, told, sites.trio.now)
+    sites.trio.clusters[1].counts.on_peer_counts(2, 1, 99, told, sites.trio.now)
     one = sites.nodes[0]
     for more, sizes in ((True, [1, 1, 0]), (False, [1, 1, 1])):
-        assert one.counts.hear(sites.trio.now, sites.trio.wall(1)) == more
+        assert one.counts.apply_peer_counts(sites.trio.now, sites.trio.wall(1)) == more
         assert [one.size(key) for _, key, _ in told] == sizes
 
 
@@ -361,7 +363,7 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
             site.page.set_tag(b"other", 1, active=site is active)
         sites.run(1_000)
         assert sites.sizes() == [5, 5, 5]
-        assert sites.trio.clusters[active.number].counts.own == {(PROFILE, KEY): 4}
+        assert sites.trio.clusters[active.number].counts.local_counts == {(PROFILE, KEY): 4}
     last = one.call(21, key=b"all\0")
     one.passing(SBT, 10, 1)  # the cluster has no "limits"
     sites.run(200)
@@ -369,33 +371,33 @@ def test_node_with_active_tags_reports_calls_of_its_pair(pair_and_site):
     for tag in (b"vip", b"other"):
         one.page.set_tag(tag, 2, active=False)
     sites.run(200)
-    assert sites.trio.clusters[1].counts.own == {}
+    assert sites.trio.clusters[1].counts.local_counts == {}
 
 
 def test_each_node_reports_calls_of_its_active_tag(pair_and_site, monkeypatch):
     # a full pass takes three iterations
-    monkeypatch.setattr("workers.clusterer.counts.MEMBERS_AT_A_TIME", 40)
+    monkeypatch.setattr("workers.clusterer.counts.MEMBER_BATCH_SIZE", 40)
     sites = pair_and_site
     one, two, _three = sites.nodes
     for number in range(6):
         for site in (one, two):
             site.call(number, b"vip" if number < 4 else b"other")
-            site.call(100 + number, b"vip", key=place_of(b"north"))
+            site.call(100 + number, b"vip", key=gateway_quota_key(b"north"))
     one.page.set_tag(b"vip", 1, active=True)
     two.page.set_tag(b"other", 1, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].counts.own == {(PROFILE, KEY): 4}
-    assert sites.trio.clusters[2].counts.own == {(PROFILE, KEY): 2}
+    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): 4}
+    assert sites.trio.clusters[2].counts.local_counts == {(PROFILE, KEY): 2}
     assert sites.sizes() == [6, 6, 6]
     two.page.set_tag(b"other", 2, active=False)
     one.page.set_tag(b"other", 2, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].counts.own == {(PROFILE, KEY): 6}
+    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): 6}
     assert sites.sizes() == [6, 6, 6]
     for active, calls in ((False, 4), (True, 6)):  # and all that once more
         one.page.set_tag(b"other", 3, active=active)
         sites.run(1_000)
-        assert sites.trio.clusters[1].counts.own == {(PROFILE, KEY): calls}
+        assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): calls}
 
 
 def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
@@ -408,7 +410,7 @@ def test_calls_in_same_hash_bucket_are_distinguished(pair_and_site):
     assert one.profiles.join(KEY, b"a call that went", 5, 0, 1)
     one.page.set_tag(b"vip", 1, active=True)
     sites.run(2_000)
-    assert sites.trio.clusters[1].counts.own == {(PROFILE, KEY): 2}
+    assert sites.trio.clusters[1].counts.local_counts == {(PROFILE, KEY): 2}
 
 
 def test_without_tags_each_node_reports_calls_it_owns():
@@ -419,7 +421,7 @@ def test_without_tags_each_node_reports_calls_it_owns():
         two.call(number, b"")
     sites.run(2_000)
     assert three.size() == 3
-    assert sites.trio.clusters[2].counts.own == {}
+    assert sites.trio.clusters[2].counts.local_counts == {}
 
 
 # -- pipes ----------------------------------------------------------------------------------------
@@ -430,7 +432,7 @@ def test_rate_limit_is_cluster_wide(algorithm):
     sites = Sites()
     one, two = sites.nodes
     for site in (one, two):
-        site.pipes.make(b"p", 100, algorithm, sites.trio.now)
+        site.pipes.find_or_create(b"p", 100, algorithm, sites.trio.now)
     limit = 100 if algorithm == SBT else 10  # the window is ten seconds
     passed = one.passing(algorithm, limit, 60)
     sites.run(600)
@@ -452,7 +454,7 @@ def test_concurrent_nodes_exceed_rate_only_by_updates_in_flight():
         sites.hear()
         if step % (TURN_MS // step_ms) == 0:
             for site in sites.nodes:
-                site.counts.tell(sites.trio.now)
+                site.counts.publish_local_counts(sites.trio.now)
     worst = 0
     for start in range(0, 30_000, 500):
         first = moments[0] + start
@@ -495,10 +497,10 @@ def test_idle_pipes_are_reported_as_zero():
         one.passing(RED, 10, 5, name)
         two.passing(RED, 10, 1, name)
     sites.run(1_000)
-    assert sites.trio.clusters[2].counts.of(1, PIPE, b"p", sites.trio.now) == 5
+    assert sites.trio.clusters[2].counts.peer_count(1, PIPE, b"p", sites.trio.now) == 5
     sites.run(40_000)
-    assert sites.trio.clusters[2].counts.of(1, PIPE, b"p", sites.trio.now) == 0
-    assert sites.trio.clusters[1].counts.own == {}
+    assert sites.trio.clusters[2].counts.peer_count(1, PIPE, b"p", sites.trio.now) == 0
+    assert sites.trio.clusters[1].counts.local_counts == {}
 
 
 def test_counts_are_resent_when_reenabled():

@@ -12,7 +12,7 @@ from tests.unit.workers.test_clusterer import WALL, Clusterer, config  # noqa: F
 from workers.clusterer import credential_sync
 from workers.clusterer.credential_sync import CredentialSync
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.user_cache import CacheDrop, kept_under
+from workers.runtime.user_cache import CacheDrop, subscriber_cache_keys
 from workers.settings.sections import Config
 from workers.system.clocks import monotonic_ms
 
@@ -30,7 +30,7 @@ class Node(Clusterer):
             self.sync._register_handlers(cluster)
 
     def receive(self, kind: FrameKind, body: bytes) -> None:
-        self.topology.clusters[1].step(encode(Frame(kind, 1, 2, 7, 5, 1, body)), 0, WALL)
+        self.topology.clusters[1].on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, body)), 0, WALL)
 
 
 @pytest.fixture
@@ -78,10 +78,10 @@ def test_retransmission_is_acknowledged_but_not_applied_again(child, applied):
 def test_malformed_drop_is_counted(child, applied, body):
     node = Node(child)
     node.receive(FrameKind.AUTH_DROP, body)
-    assert (applied, node.topology.clusters[1].wire.tallies["bad_frames"]) == ([], 1)
+    assert (applied, node.topology.clusters[1].wire.counters["bad_frames"]) == ([], 1)
 
 
 def test_without_use_domain_the_user_is_dropped_in_every_domain():
     settings = {"node": {"domains": ["a.example", "b.example"]}, "auth": {"use_domain": False}}
-    keys = kept_under(Config.model_validate(settings), "alice", "a.example")
+    keys = subscriber_cache_keys(Config.model_validate(settings), "alice", "a.example")
     assert subscriber_key(b"alice", b"b.example", b"", b"") in keys

@@ -14,17 +14,24 @@ import pytest
 from sqlalchemy import Float, Integer, Numeric, String, Text
 
 from proxy.errors import SipherdError
-from proxy.registrar.rows import OURS
+from proxy.registrar.rows import KV_STORE_PREFIX
 from proxy.shm.opensips_hash import opensips_hash
 from proxy.storage import schema
-from proxy.storage.queries import decode_question
+from proxy.storage.queries import decode_storage_query
 from tests.storage.test_stored_dialogs import opensips_row
 from workers.control.commands import Commands, storage
 from workers.control.commands.command import CommandError
 from workers.settings.sections import Config
-from workers.storage.opensips_differences import habits
-from workers.storage.redis_store import faults_in
-from workers.storage.setup import LONG_TEXT, _unfit, check, create, read_listing, upgrade
+from workers.storage.opensips_differences import find_opensips_differences
+from workers.storage.redis_store import unsafe_redis_settings
+from workers.storage.setup import (
+    MIN_TEXT_WIDTH,
+    _type_mismatch,
+    check_database,
+    create_tables,
+    parse_record_listing,
+    upgrade_tables,
+)
 
 
 @pytest.fixture
@@ -46,7 +53,7 @@ class Storage:
         self.asked: list[tuple[int, list[bytes | None]]] = []
 
     def put(self, message: bytes) -> bool:
-        question = decode_question(message)
+        question = decode_storage_query(message)
         self.asked.append((question.kind, list(question.fields)))
         if self.answers:
             self.status["flushes"] += 1  # type: ignore[operator]
@@ -75,7 +82,7 @@ def test_ul_flush_succeeds_only_when_everything_is_written(child, process, monke
     process.status |= {"pending": 0, "written": False}
     assert refusal() == "No database is available: 0 records not written"
     process.answers = False
-    monkeypatch.setattr(storage, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(storage, "FLUSH_TIMEOUT_S", 0.01)
     assert refusal() == "The storage process is not responding"
 
 
@@ -112,7 +119,7 @@ FITTING: dict[str, dict[str, Any]] = {
 def used_by_opensips(folder: Path) -> str:
     """Create a database with three contacts of one user, a call and a plaintext password."""
     url, now = f"sqlite:///{folder}/opensips.db", 1_800_000_000
-    create(url)
+    create_tables(url)
     with closing(sqlite3.connect(folder / "opensips.db")) as plain, plain:
         for number, seconds in enumerate((45, 45, 55)):
             began = f"{datetime.fromtimestamp(now - seconds, UTC):%Y-%m-%d %H:%M:%S}"
@@ -192,7 +199,7 @@ def used_by_opensips(folder: Path) -> str:
 def test_each_setting_that_differs_from_opensips_is_reported(tmp_path, section, changed, sentence):
     url = used_by_opensips(tmp_path)
     config = Config.model_validate(FITTING | {section: FITTING[section] | changed})
-    found = habits(url, config)
+    found = find_opensips_differences(url, config)
     assert len(found) == (sentence is not None), found
     assert sentence is None or found[0].startswith(sentence)
 
@@ -237,8 +244,8 @@ def test_only_rows_that_would_behave_differently_are_counted(tmp_path, change, s
     url = used_by_opensips(tmp_path)
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         for statement in change.split("; "):
-            plain.execute(statement, {"ours": OURS})
-    found = habits(url, Config.model_validate(FITTING | settings))
+            plain.execute(statement, {"ours": KV_STORE_PREFIX})
+    found = find_opensips_differences(url, Config.model_validate(FITTING | settings))
     assert [each[: len(said)] for each, said in zip(found, sentences, strict=True)] == sentences
 
 
@@ -248,7 +255,7 @@ def test_smallest_matching_dialog_hash_size_is_suggested(tmp_path):
     call = name.decode(), opensips_hash(name) & 8_191  # the hash is the same for a size of 32,768
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE dialog SET callid = ?, dlg_id = ? << 32", call)
-    (told,) = habits(url, Config.model_validate(FITTING))
+    (told,) = find_opensips_differences(url, Config.model_validate(FITTING))
     assert told.endswith("[dialog] hash_size = 8192")
 
 
@@ -257,10 +264,10 @@ def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
     with closing(sqlite3.connect(tmp_path / "opensips.db")) as plain, plain:
         plain.execute("UPDATE location SET domain = NULL")
         plain.execute("DROP TABLE dialog")  # not every server tracks dialogs
-    (told,) = habits(url, Config.model_validate(FITTING))
+    (told,) = find_opensips_differences(url, Config.model_validate(FITTING))
     assert told.startswith("3 contacts have no domain: set [storage] use_domain = false")
     without = FITTING | {"storage": FITTING["storage"] | {"use_domain": False}}
-    assert habits(url, Config.model_validate(without)) == []
+    assert find_opensips_differences(url, Config.model_validate(without)) == []
 
 
 # -- Checks of columns and of replicated rows ------------------------------------------------------
@@ -276,11 +283,11 @@ def test_contacts_without_domain_are_reported_if_use_domain(tmp_path):
         (String(64), String(64), ""),
         (String(63), String(64), "holds 63 characters but needs 64"),
         (Text(), String(64), ""),
-        (String(255), Text(), f"holds 255 characters but needs {LONG_TEXT}"),
+        (String(255), Text(), f"holds 255 characters but needs {MIN_TEXT_WIDTH}"),
     ],
 )
 def test_column_with_unsuitable_type_is_reported(kind, wanted, why):
-    assert _unfit(kind, wanted) == why
+    assert _type_mismatch(kind, wanted) == why
 
 
 @pytest.mark.parametrize(
@@ -288,22 +295,26 @@ def test_column_with_unsuitable_type_is_reported(kind, wanted, why):
 )
 def test_malformed_row_listing_is_rejected(line):
     good = 'domain ["a b"] 0123456789abcdef'
-    assert read_listing([good, ""]) == {("domain", '["a b"]'): "0123456789abcdef"}
+    assert parse_record_listing([good, ""]) == {("domain", '["a b"]'): "0123456789abcdef"}
     with pytest.raises(SipherdError, match="is not output of `sipherd db rows`"):
-        read_listing([good, line])
+        parse_record_listing([good, line])
 
 
 def test_redis_eviction_policy_and_cluster_mode_are_reported():
     assert (
-        faults_in({}) == faults_in({"maxmemory_policy": "noeviction", "cluster_enabled": 0}) == []
+        unsafe_redis_settings({})
+        == unsafe_redis_settings({"maxmemory_policy": "noeviction", "cluster_enabled": 0})
+        == []
     )
-    dropping, clustered = faults_in({"maxmemory_policy": "volatile-ttl", "cluster_enabled": 1})
+    dropping, clustered = unsafe_redis_settings(
+        {"maxmemory_policy": "volatile-ttl", "cluster_enabled": 1}
+    )
     assert ("is volatile-ttl" in dropping, "Redis Cluster" in clustered) == (True, True)
 
 
 def test_unreachable_server_error_hides_password(tmp_path):
     with pytest.raises(SipherdError, match=r"^mysql\+mysqldb://us:\*\*\*@localhost/x"):
-        check(f"mysql+mysqldb://us:secret@localhost/x?unix_socket={tmp_path}/none")
+        check_database(f"mysql+mysqldb://us:secret@localhost/x?unix_socket={tmp_path}/none")
 
 
 SPARE = ["dialplan", *(f"dr_{each}" for each in ("carriers", "gateways", "groups", "rules"))]
@@ -312,7 +323,7 @@ SPARE += ["registrant", "rtpengine"]  # optional tables
 
 def test_outdated_table_version_is_reported_until_upgraded(tmp_path):
     url, number = f"sqlite:///{tmp_path}/old.db", schema.VERSIONS[schema.location]
-    create(url)
+    create_tables(url)
     index = next(iter(schema.location.indexes)).name
     with closing(sqlite3.connect(tmp_path / "old.db")) as plain, plain:
         plain.execute("UPDATE version SET table_version = 7 WHERE table_name = 'location'")
@@ -320,7 +331,7 @@ def test_outdated_table_version_is_reported_until_upgraded(tmp_path):
         for table in SPARE:
             plain.execute(f"DROP TABLE {table}")
             plain.execute("DELETE FROM version WHERE table_name = ?", (table,))
-    assert check(url) == [f"table location has version 7, not {number}"]
+    assert check_database(url) == [f"table location has version 7, not {number}"]
     done = [f"table location set to version {number}", f"index {index} of location created"]
-    assert upgrade(url) == [*(f"table {table} created" for table in SPARE), *done]
-    assert check(url) == upgrade(url) == []
+    assert upgrade_tables(url) == [*(f"table {table} created" for table in SPARE), *done]
+    assert check_database(url) == upgrade_tables(url) == []

@@ -9,9 +9,20 @@ from typing import Any
 import pytest
 
 from proxy.shm.table_ids import READER_STORAGE
-from proxy.storage.queries import Fields, Part, Status, decode_question, encode_part
-from workers.clusterer.database_nodes import LOOK_MS, PATIENCE_MS, DatabaseNodes
-from workers.clusterer.nodes import NOT_STORED, ClusterNode, from_rows, silence_ms
+from proxy.storage.queries import (
+    Fields,
+    QueryStatus,
+    ResultPart,
+    decode_storage_query,
+    encode_result_part,
+)
+from workers.clusterer.database_nodes import POLL_INTERVAL_MS, QUERY_TIMEOUT_MS, DatabaseNodes
+from workers.clusterer.nodes import (
+    NOT_STORED,
+    ClusterNode,
+    node_failure_timeout_ms,
+    nodes_from_rows,
+)
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
 from workers.settings.value_types import Endpoint
@@ -40,15 +51,17 @@ class Table:
         memory = SimpleNamespace(nodes=None, write=lambda: self.did.append("write"))
         self.taken: list[list[ClusterNode]] = []
         topology: Any = SimpleNamespace(
-            child=child, memory=memory, clusters=[1], set_nodes=self.take
+            child=child, saved_state=memory, clusters=[1], set_nodes=self.take
         )
         self.topology = topology
-        topology.node = lambda _, node: next((e for e in self.taken[-1] if e.node == node), None)
+        topology.find_node = lambda _, node: next(
+            (e for e in self.taken[-1] if e.node == node), None
+        )
         self.answers: list[tuple[int, str]] = []
         orders: Any = SimpleNamespace(
-            resume=lambda: self.did.append("resume"),
-            read_anew=lambda: self.did.append("read anew"),
-            answer=lambda *answer: self.answers.append(answer),
+            replay_saved_commands=lambda: self.did.append("resume"),
+            clear_node_removals=lambda: self.did.append("read anew"),
+            set_result=lambda *answer: self.answers.append(answer),
         )
         self.nodes = DatabaseNodes(topology, orders)
         self.now = 0
@@ -57,14 +70,14 @@ class Table:
         self.taken.append(nodes)
         self.did.append("take")
 
-    def hold(self, *rows: Fields, status: int = Status.ANSWERED) -> list[int]:
+    def hold(self, *rows: Fields, status: int = QueryStatus.ANSWERED) -> list[int]:
         """Serve `rows` at the next poll and return the IDs of the enabled nodes."""
-        self.now += LOOK_MS
+        self.now += POLL_INTERVAL_MS
         self.nodes.tick(self.now)
-        for question in self.questions.take(9):
-            number = decode_question(question).number
-            part = encode_part(Part(number, status, False, list(rows)))
-            assert self.nodes.receive(bytes((InternalMessage.ANSWER,)) + part)
+        for question in self.questions.pop_messages(9):
+            number = decode_storage_query(question).query_id
+            part = encode_result_part(ResultPart(number, status, False, list(rows)))
+            assert self.nodes.receive(bytes((InternalMessage.STORAGE_RESULT,)) + part)
         return [each.node for each in self.taken[-1] if each.enabled]
 
 
@@ -101,18 +114,18 @@ def test_node_commands_survive_table_changes(table):
     table.did.clear()
     table.hold(row(1), row(2))
     assert table.did == []
-    table.nodes = DatabaseNodes(table.topology, table.nodes._orders)
+    table.nodes = DatabaseNodes(table.topology, table.nodes._commands)
     table.nodes.tick(table.now)
     assert table.did == ["take", "resume"], "what is remembered holds until the database answers"
     assert [each.node for each in table.taken[-1]] == [1, 2]
 
 
 def test_result_of_earlier_query_does_not_complete_reload(table):
-    table.nodes.tick(LOOK_MS)
-    ((*_, number, _),) = map(decode_question, table.questions.take(9))
+    table.nodes.tick(POLL_INTERVAL_MS)
+    ((*_, number, _),) = map(decode_storage_query, table.questions.pop_messages(9))
     table.nodes.reload(7)
-    part = encode_part(Part(number, Status.ANSWERED, False, [row(1)]))
-    assert table.nodes.receive(bytes((InternalMessage.ANSWER,)) + part)
+    part = encode_result_part(ResultPart(number, QueryStatus.ANSWERED, False, [row(1)]))
+    assert table.nodes.receive(bytes((InternalMessage.STORAGE_RESULT,)) + part)
     assert table.answers == []
     table.nodes.reload(8)
     assert table.hold(row(1), row(2)) == [1, 2]
@@ -121,35 +134,39 @@ def test_result_of_earlier_query_does_not_complete_reload(table):
 
 def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
     asked = []
-    for wait_ms in (0, PATIENCE_MS - 1, PATIENCE_MS):  # the first query is lost
-        table.nodes.tick(LOOK_MS + wait_ms)
-        asked.append([decode_question(each).number for each in table.questions.take(9)])
+    for wait_ms in (0, QUERY_TIMEOUT_MS - 1, QUERY_TIMEOUT_MS):  # the first query is lost
+        table.nodes.tick(POLL_INTERVAL_MS + wait_ms)
+        asked.append(
+            [decode_storage_query(each).query_id for each in table.questions.pop_messages(9)]
+        )
     assert [len(each) for each in asked] == [1, 0, 1]
     assert asked[0] != asked[2], "its answer may come all the same"
-    assert table.nodes.receive(bytes((InternalMessage.ANSWER,))), "nor is nonsense for others"
+    assert table.nodes.receive(bytes((InternalMessage.STORAGE_RESULT,))), (
+        "nor is nonsense for others"
+    )
     for rows, more in (([row(1)], True), ([row(2), row(3)], False)):
         assert table.taken == []
-        part = encode_part(Part(asked[-1][0], Status.ANSWERED, more, rows))
-        table.nodes.receive(bytes((InternalMessage.ANSWER,)) + part)
-    table.nodes.receive(bytes((InternalMessage.ANSWER,)) + part)  # a duplicate
+        part = encode_result_part(ResultPart(asked[-1][0], QueryStatus.ANSWERED, more, rows))
+        table.nodes.receive(bytes((InternalMessage.STORAGE_RESULT,)) + part)
+    table.nodes.receive(bytes((InternalMessage.STORAGE_RESULT,)) + part)  # a duplicate
     assert [[each.node for each in nodes] for nodes in table.taken] == [[1, 2, 3]]
-    for now, questions in ((2 * LOOK_MS - 1, 0), (2 * LOOK_MS, 1)):
+    for now, questions in ((2 * POLL_INTERVAL_MS - 1, 0), (2 * POLL_INTERVAL_MS, 1)):
         table.nodes.tick(now)
-        assert len(table.questions.take(9)) == questions
+        assert len(table.questions.pop_messages(9)) == questions
 
 
 def test_reload_command_queries_immediately(table):
     table.hold(row(1))
     table.nodes.reload(7)
     table.nodes.tick(table.now + 1)
-    assert len(table.questions.take(9)) == 1
+    assert len(table.questions.pop_messages(9)) == 1
 
 
 def test_database_is_not_queried_for_nodes_from_file(table):
     table.topology.child.config.cluster.from_database = False
-    nodes = DatabaseNodes(table.topology, table.nodes._orders)
-    nodes.tick(LOOK_MS), nodes.reload(7)
-    assert table.questions.take(9) == []
+    nodes = DatabaseNodes(table.topology, table.nodes._commands)
+    nodes.tick(POLL_INTERVAL_MS), nodes.reload(7)
+    assert table.questions.pop_messages(9) == []
     assert [(order, words != "") for order, words in table.answers] == [(7, True)]
 
 
@@ -167,15 +184,15 @@ def test_empty_table_is_ignored_until_explicit_reload(table):
 def test_unreachable_database_keeps_nodes(table):
     assert table.hold(row(1), row(2)) == [1, 2]
     table.nodes.reload(7)
-    assert table.hold(status=Status.UNAVAILABLE) == [1, 2]
+    assert table.hold(status=QueryStatus.UNAVAILABLE) == [1, 2]
     ((order, failure),) = table.answers
     assert order == 7
     assert "the node list is unchanged" in failure
-    table.nodes.tick(table.now + PATIENCE_MS)
-    assert table.questions.take(9) == [], "the order is over"
-    table.hold(status=Status.UNAVAILABLE)
-    table.nodes.tick(table.now + PATIENCE_MS)
-    assert len(table.questions.take(9)) == 1, "a look that has failed is soon repeated"
+    table.nodes.tick(table.now + QUERY_TIMEOUT_MS)
+    assert table.questions.pop_messages(9) == [], "the order is over"
+    table.hold(status=QueryStatus.UNAVAILABLE)
+    table.nodes.tick(table.now + QUERY_TIMEOUT_MS)
+    assert len(table.questions.pop_messages(9)) == 1, "a look that has failed is soon repeated"
 
 
 GIVEN = ["4", "2", "3", "bin:10.0.0.3:5555", "0", "6", "20", "sip:10.0.0.3", "a,seed", "office"]
@@ -186,14 +203,17 @@ def test_every_column_of_node_row_is_used():
     node = ClusterNode(2, 3, url, False, 6, 20, "sip:10.0.0.3", True, "office", 4)
     empty = ["5", "2", "4", "bin:10.0.0.3:5555", "1", "3", "50", None, None, None]
     other = ClusterNode(2, 4, url, db_id=5)
-    assert from_rows([GIVEN, empty]) == ([node, other], [])
-    assert from_rows([GIVEN, ["4", "1", *GIVEN[2:]]])[0] == [node, node._replace(cluster=1)]
-    nulls = from_rows([[*empty[:4], None, "3", None, *empty[7:]]])[0]
+    assert nodes_from_rows([GIVEN, empty]) == ([node, other], [])
+    assert nodes_from_rows([GIVEN, ["4", "1", *GIVEN[2:]]])[0] == [node, node._replace(cluster=1)]
+    nulls = nodes_from_rows([[*empty[:4], None, "3", None, *empty[7:]]])[0]
     assert nulls == [other._replace(enabled=False, priority=0)]
-    largest = from_rows([["6", "65535", "65535", *empty[3:5], "1000", *empty[6:]]])[0]
+    largest = nodes_from_rows([["6", "65535", "65535", *empty[3:5], "1000", *empty[6:]]])[0]
     assert [each[:2] for each in largest] == [(65_535, 65_535)]
     config: Any = SimpleNamespace(cluster=SimpleNamespace(silence_ms=1_000))
-    waits = [silence_ms(config, each) for each in (node, other, node._replace(db_id=NOT_STORED))]
+    waits = [
+        node_failure_timeout_ms(config, each)
+        for each in (node, other, node._replace(db_id=NOT_STORED))
+    ]
     assert waits == [2_000, 1_000, 1_000]
 
 
@@ -212,5 +232,5 @@ def test_every_column_of_node_row_is_used():
 )
 def test_invalid_node_row_is_reported(column, value):
     row = [*GIVEN[:column], value, *GIVEN[column + 1 :]] if value else GIVEN[:column]
-    nodes, wrong = from_rows([row, GIVEN])
+    nodes, wrong = nodes_from_rows([row, GIVEN])
     assert (len(nodes), [each[:6] for each in wrong]) == (1, ["row 4:"])

@@ -6,27 +6,29 @@ from sqlalchemy import make_url
 
 from proxy.errors import ConfigError
 from workers.settings import extras
-from workers.settings.database_url import kept_elsewhere, read_url
+from workers.settings.database_url import parse_database_url, resolve_secret
 from workers.settings.file import load
 
 
 def test_sqlite_paths_are_relative_to_config_directory(tmp_path):
-    assert read_url("sqlite:///a/../var/x.db", tmp_path) == f"sqlite:///{tmp_path}/var/x.db"
-    assert read_url("sqlite:////abs/x.db", tmp_path) == "sqlite:////abs/x.db"
-    assert read_url("mysql://u:p@h/db", tmp_path) == "mysql+mysqldb://u:p@h/db"
-    assert read_url("mariadb://u@h/db", tmp_path) == "mysql+mysqldb://u@h/db"
-    assert read_url("postgres://u@h/db", tmp_path) == "postgresql+psycopg://u@h/db"
+    assert (
+        parse_database_url("sqlite:///a/../var/x.db", tmp_path) == f"sqlite:///{tmp_path}/var/x.db"
+    )
+    assert parse_database_url("sqlite:////abs/x.db", tmp_path) == "sqlite:////abs/x.db"
+    assert parse_database_url("mysql://u:p@h/db", tmp_path) == "mysql+mysqldb://u:p@h/db"
+    assert parse_database_url("mariadb://u@h/db", tmp_path) == "mysql+mysqldb://u@h/db"
+    assert parse_database_url("postgres://u@h/db", tmp_path) == "postgresql+psycopg://u@h/db"
 
 
 def test_url_may_come_from_file_or_environment(tmp_path, monkeypatch):
     (tmp_path / "secret").write_text("mysql://u:p@h/db\n")
     monkeypatch.setenv("SIPHERD_DB", "mysql://u:p@h/db\n")
     for place in ("file:secret", "env:SIPHERD_DB"):
-        assert kept_elsewhere(place, tmp_path) == "mysql://u:p@h/db"
-        assert read_url(place, tmp_path) == "mysql+mysqldb://u:p@h/db"
+        assert resolve_secret(place, tmp_path) == "mysql://u:p@h/db"
+        assert parse_database_url(place, tmp_path) == "mysql+mysqldb://u:p@h/db"
     (tmp_path / "secret").write_text("Zürich", encoding="latin-1")
     with pytest.raises(ValueError, match="secret, which cannot be read"):
-        kept_elsewhere("file:secret", tmp_path)
+        resolve_secret("file:secret", tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -37,8 +39,8 @@ def test_missing_driver_error_says_how_to_install_it(tmp_path, monkeypatch, url,
     monkeypatch.setattr(extras, "find_spec", lambda name: None)
     command = rf"package {package}: {sys.executable} -m pip install 'sipherd\[{extra}\]'"
     with pytest.raises(ValueError, match=command):
-        read_url(url, tmp_path)
-    assert read_url("sqlite:///x.db", tmp_path) == f"sqlite:///{tmp_path}/x.db"
+        parse_database_url(url, tmp_path)
+    assert parse_database_url("sqlite:///x.db", tmp_path) == f"sqlite:///{tmp_path}/x.db"
 
 
 @pytest.mark.parametrize(
@@ -63,7 +65,7 @@ def test_invalid_url_error_hides_password(tmp_path, url):
     file.write_text(f'[storage]\nurls = ["{url}"]\n')
     with pytest.raises(ConfigError) as caught:
         load(file)
-    for mistake in caught.value.mistakes:
+    for mistake in caught.value.errors:
         assert "[storage] urls" in mistake
         assert "s3cret@" not in mistake
 
@@ -75,16 +77,19 @@ def test_redis_url_stores_registrations_only(tmp_path):
     storage = load(file).storage
     assert storage.mode == "full-sharing-cachedb-cluster"
     assert (storage.urls, storage.sql_urls) == ((url,), ())
-    assert read_url("rediss://h?ssl_keyfile=/a@b", tmp_path) == "rediss://h?ssl_keyfile=%2Fa%40b"
-    assert read_url(" REDIS://h/0 ", tmp_path) == "redis://h/0"
-    assert read_url("rediss://h?ssl_ca_certs=ca.pem", tmp_path) == (
+    assert (
+        parse_database_url("rediss://h?ssl_keyfile=/a@b", tmp_path)
+        == "rediss://h?ssl_keyfile=%2Fa%40b"
+    )
+    assert parse_database_url(" REDIS://h/0 ", tmp_path) == "redis://h/0"
+    assert parse_database_url("rediss://h?ssl_ca_certs=ca.pem", tmp_path) == (
         f"rediss://h?ssl_ca_certs={str(tmp_path).replace('/', '%2F')}%2Fca.pem"
     )
 
 
 @pytest.mark.parametrize("password", ["a#b", "a?b", "a/b", "a%40b"])
 def test_sql_password_may_contain_url_delimiters(tmp_path, password):
-    url = make_url(read_url(f"mysql://u@x:{password}@h:7/db?a=b@c", tmp_path))
+    url = make_url(parse_database_url(f"mysql://u@x:{password}@h:7/db?a=b@c", tmp_path))
     assert (url.username, url.password, url.host) == ("u@x", unquote(password), "h")
 
 
@@ -101,4 +106,4 @@ def test_sql_password_may_contain_url_delimiters(tmp_path, password):
 )
 def test_malformed_credentials_are_explained(tmp_path, url, said):
     with pytest.raises(ValueError, match=said):
-        read_url(url, tmp_path)
+        parse_database_url(url, tmp_path)

@@ -15,22 +15,22 @@ from typing import TYPE_CHECKING
 import pytest
 
 from proxy.limits import counters as ids
-from proxy.limits.source import source_of
+from proxy.limits.source import parse_source_key
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.shards import Shards
-from proxy.shm.sources import Sources
-from proxy.sip.address import Address, address_of
-from proxy.sip.scanner import call_id_hash, hash_call_id
+from proxy.shm.shards import ShardTable
+from proxy.shm.sources import FloodSourceTable
+from proxy.sip.address import Address, parse_address
+from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.transaction.layer import Transaction
 from tests.unit.workers.conftest import is_readable
-from workers.udp.dispatch import Predecessor
+from workers.udp.dispatch import DrainingWorker
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
-    from workers.udp.dispatch import Dispatch
+    from workers.udp.dispatch import CallDispatcher
 
 Outgoing = tuple[bytes, Address, int, Transaction | None]
 PEERS = 3
@@ -73,7 +73,7 @@ def peers() -> Iterator[list[socket.socket]]:
 
 
 def to(peer: socket.socket) -> Address:
-    return address_of(b"127.0.0.1", peer.getsockname()[1])
+    return parse_address(b"127.0.0.1", peer.getsockname()[1])
 
 
 def arrived(peer: socket.socket, count: int) -> list[bytes]:
@@ -137,7 +137,7 @@ def test_non_sip_datagrams_are_sent_too(ours, peers):
 
 
 def test_send_failure_is_reported_and_rest_of_batch_arrives(ours, peers):
-    nowhere = address_of(b"127.0.0.1", 0)
+    nowhere = parse_address(b"127.0.0.1", 0)
     good: list[Outgoing] = [(datagram(n, 1, 200), to(peers[0]), 0, None) for n in range(20)]
     bad: Outgoing = (datagram(99, 1, 200), nowhere, 0, None)
     failed: list[Outgoing] = []
@@ -182,13 +182,13 @@ def inboxes() -> list[Inbox]:
 
 
 @pytest.fixture
-def dispatch(inboxes: list[Inbox]) -> Dispatch:
+def dispatch(inboxes: list[Inbox]) -> CallDispatcher:
     """Return the dispatcher of worker 0 of two. Worker 1 never sleeps, so it needs no eventfd."""
-    from workers.udp.dispatch import Dispatch
+    from workers.udp.dispatch import CallDispatcher
 
     counters = ProcessTable.create(None, 1, ids.COUNT).counters(0)
-    shards = Shards.create(None, 2)
-    return Dispatch(0, shards, list(inboxes), [-1, -1], counters)
+    shards = ShardTable.create(None, 2)
+    return CallDispatcher(0, shards, list(inboxes), [-1, -1], counters)
 
 
 def of_the_other(start: bytes) -> bytes:
@@ -198,12 +198,12 @@ def of_the_other(start: bytes) -> bytes:
 
 
 def received(
-    ours: DatagramSocket, dispatch: Dispatch, inboxes: list[Inbox]
+    ours: DatagramSocket, dispatch: CallDispatcher, inboxes: list[Inbox]
 ) -> tuple[list[bytes], list[bytes]]:
     """Call `receive` once; return the datagrams kept here and those handed to worker 1."""
     batch: list[tuple[int, bytes, int, bytes]] = []
     ours.receive(dispatch, 0, 0, batch)
-    there = inboxes[1].pop(1000)
+    there = inboxes[1].pop_batch(1000)
     return [entry[3] for entry in batch], [entry[3] for entry in there]
 
 
@@ -221,16 +221,19 @@ def test_register_stays_local_and_invite_goes_to_owner(ours, peers, dispatch, in
 
 
 def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, dispatch):
-    sources, stranger = Sources.create(None, 64, unit=1_000, density=99, seed=7), "127.0.0.9"
-    sources.keep_out(source_of(stranger), 9_000, 0)
+    sources, stranger = (
+        FloodSourceTable.create(None, 64, unit=1_000, density=99, seed=7),
+        "127.0.0.9",
+    )
+    sources.insert_and_ban(parse_source_key(stranger), 9_000, 0)
     ours.guard = FloodGuard(sources, dispatch.counters, ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED, int)
     ours.siblings = SimpleNamespace(takes=lambda listener, sockaddr, data: b"theirs" in data)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as banned:
         banned.bind((stranger, 0))
         banned.sendto(b"REGISTER banned", port_of(ours))
     kept, before = DrainingCalls.create(None), of_the_other(b"REGISTER sip:a")
-    kept.add(call_id_hash(before))
-    dispatch.precede([Predecessor(1, kept, dispatch.inboxes[1], (0,))])
+    kept.add(datagram_call_id_hash(before))
+    dispatch.set_draining_workers([DrainingWorker(1, kept, dispatch.inboxes[1], (0,))])
     for data in (b"REGISTER theirs", before, b"REGISTER ours"):
         peers[0].sendto(data, port_of(ours))
     assert received(ours, dispatch, dispatch.inboxes) == ([b"REGISTER ours"], [before])
@@ -239,8 +242,8 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, di
 def test_only_few_banned_datagrams_are_checked_for_emergency_calls(peers, dispatch):
     from workers.udp.datagrams import stops
 
-    sources, searched = Sources.create(None, 64, unit=1_000, density=99, seed=7), []
-    sources.keep_out(source_of("127.0.0.1"), 9_000, 0)
+    sources, searched = FloodSourceTable.create(None, 64, unit=1_000, density=99, seed=7), []
+    sources.insert_and_ban(parse_source_key("127.0.0.1"), 9_000, 0)
     columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
     guard = FloodGuard(sources, dispatch.counters, *columns, int, searched.append)
     assert all(stops(guard, to(peers[0]).sockaddr, bytes(3_000)) for _ in range(9))
@@ -275,18 +278,18 @@ def test_register_backlog_is_spread_across_workers(ours, peers, dispatch, inboxe
 
 def test_backlog_means_consecutive_full_batches_of_any_size(ours, peers, dispatch, inboxes):
     for count in (8, 8, 7, 8, 8, 8):
-        assert inboxes[1].empty
+        assert inboxes[1].is_empty
         for _ in range(count):
             peers[0].sendto(of_the_other(b"REGISTER sip:a"), port_of(ours))
         ours.receive(dispatch, 0, 0, [], 8)
-    assert len(inboxes[1].pop(99)) == 8
+    assert len(inboxes[1].pop_batch(99)) == 8
 
 
 def test_register_that_needs_state_is_handed_to_owner(ours, peers, dispatch, inboxes):
     sockaddr = to(peers[0]).sockaddr
     register = of_the_other(b"REGISTER sip:a")
     assert dispatch.hand_over(3, sockaddr, register)
-    assert inboxes[1].pop(9) == [(3, sockaddr, 0, register)]
+    assert inboxes[1].pop_batch(9) == [(3, sockaddr, 0, register)]
     own = next(n for n in range(1000) if not hash_call_id(b"%d" % n) & 1)
     assert not dispatch.hand_over(3, sockaddr, b"REGISTER a\r\nCall-ID: %d\r\n\r\n" % own)
 
@@ -329,7 +332,7 @@ def test_receive_timestamp_is_passed_to_owner(ours, peers, dispatch, inboxes):
     peers[0].sendto(of_the_other(b"INVITE sip:b@a"), port_of(ours))
     now_ns = time.time_ns() + 3_000_000
     ours.receive(dispatch, now_ns, HOUR_NS, [])
-    assert [entry[2] for entry in inboxes[1].pop(9)] == [now_ns - ours.waited_ns]
+    assert [entry[2] for entry in inboxes[1].pop_batch(9)] == [now_ns - ours.waited_ns]
     assert ours.waited_ns >= 3_000_000
 
 

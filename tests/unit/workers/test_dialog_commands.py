@@ -9,21 +9,21 @@ import pytest
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.dialog import layout as at
-from proxy.dialog.bridge import End, Plan, joint_in, leave_open
+from proxy.dialog.bridge import CallEnd, TransferState, read_bridge, vacate_end
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.record import key_of, units_of
+from proxy.dialog.record import dialog_key, gauge_units
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.topology_hiding import BETWEEN
+from proxy.dialog.topology_hiding import FLAG_B2BUA
 from proxy.limits.counters import PROCESSED_DIALOGS
-from proxy.shm.named_values import listed
+from proxy.shm.named_values import encode_pairs
 from proxy.versions.hlc import HybridClock
 from tests.unit.dialog.calling import invite
 from workers.control.commands import Commands, dialog_base
-from workers.control.commands.b2b import BRIDGED, BRIDGING, SERVER, party
+from workers.control.commands.b2b import BRIDGED, BRIDGING, SERVER, parse_entity
 from workers.control.commands.command import CommandError
 from workers.runtime.child import Child
-from workers.runtime.dialogs import StateLog, tracker_of
+from workers.runtime.dialogs import DialogStateLogger, create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.log_levels import LogLevels
 from workers.runtime.logs import Log, LogStyle
@@ -59,12 +59,14 @@ class Desk:
         tag: bytes = b"",
         ago_ms: int = 5,
     ) -> None:
-        record = DialogRecord(key_of(b"call-" + name, tag or b"tag-" + name), 7, 16, number, state)
-        record.owner, record.timeout_at, record.due = owner, ANSWERED + 60 * number, 2**31
+        record = DialogRecord(
+            dialog_key(b"call-" + name, tag or b"tag-" + name), 7, 16, number, state
+        )
+        record.owner, record.timeout_at, record.next_check_at = owner, ANSWERED + 60 * number, 2**31
         record.created_ms, record.answered_ms = ANSWERED * 1_000 - ago_ms, ANSWERED * 1_000
         record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:%d@b.example" % number
         record.callees = [Leg(b"bob", b"sip:b@192.0.2.2", state=state)]
-        assert self.table.commit(record.key, 0, encode(record), 2**31, units_of(state))
+        assert self.table.commit(record.key, 0, encode(record), 2**31, gauge_units(state))
 
     def ask(self, name: str, **params: object) -> object:
         return self.commands.call(name, params)
@@ -75,16 +77,16 @@ class Desk:
         return refusal.value.code, str(refusal.value)
 
     def record(self, name: bytes) -> DialogRecord:
-        key = key_of(b"call-" + name, b"tag-" + name)
-        payload, _ = self.table.snapshot(key)
+        key = dialog_key(b"call-" + name, b"tag-" + name)
+        payload, _ = self.table.read_with_stamp(key)
         assert payload is not None
         return decode(key, payload)
 
     def internal_messages(self) -> list[bytes]:
         return [
             data
-            for place in self.child.tables.places.at_work()
-            for listener, _, _, data in self.child.tables.inbox(place).pop(100)
+            for place in self.child.tables.places.active_slots()
+            for listener, _, _, data in self.child.tables.inbox(place).pop_batch(100)
             if listener == INTERNAL_LISTENER
         ]
 
@@ -98,26 +100,27 @@ def test_dlg_end_dlg_marks_dialog_and_notifies_worker(desk):
     asked = {"dialog_id": "call-anna", "extra_hdrs": "X: y\\r\\nReason: Q.850\\r\\n"}
     assert desk.ask("dlg_end_dlg", **asked) == "OK"
     record = desk.record(b"anna")
-    assert record.flags & at.END_WANTED
+    assert record.flags & at.END_REQUESTED
     assert record.end_reason == EndReason.MI_TERMINATION
-    assert abs(record.due - time.time()) < 60  # in case the worker misses the notification
+    # in case the worker misses the notification
+    assert abs(record.next_check_at - time.time()) < 60
     assert record.variables == {b"end_headers": b"X: y\r\nReason: Q.850\r\n"}
     assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key]
 
 
-def joined(record: DialogRecord, here: End, there: End) -> bool:
-    leave_open(record, here, there)
+def joined(record: DialogRecord, here: CallEnd, there: CallEnd) -> bool:
+    vacate_end(record, here, there)
     return True
 
 
 def join(desk: Desk, *names: bytes, as_caller: bool = False) -> list[Dialog]:
     """Bridge the callers of two calls, or with `as_caller` their callees."""
-    tracker = tracker_of(desk.child, HybridClock(7))
+    tracker = create_dialog_tracker(desk.child, HybridClock(7))
     assert tracker is not None
-    calls = [tracker.open(desk.record(name).key) for name in names]
-    ends = [End(call.key, call.did, b"bob", as_caller) for call in calls]
+    calls = [tracker.get_dialog(desk.record(name).key) for name in names]
+    ends = [CallEnd(call.key, call.did, b"bob", as_caller) for call in calls]
     for call, here, there in zip(calls, ends, reversed(ends), strict=True):
-        assert call.change(partial(joined, here=here, there=there))
+        assert call.edit_record(partial(joined, here=here, there=there))
     return calls
 
 
@@ -148,9 +151,9 @@ def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
     assert desk.ask("b2b_bridge", **call, flag=flag) == "OK"
     if flag is None and ";" in named:  # the ID names a specific leg
         leaves = named.partition(";")[0].encode()
-    (moved,) = (each for each in map(desk.record, (b"anna", b"ben")) if each.plan)
+    (moved,) = (each for each in map(desk.record, (b"anna", b"ben")) if each.transfer)
     assert moved.call_id == b"call-" + leaves
-    assert abs(moved.due - time.time()) < 60
+    assert abs(moved.next_check_at - time.time()) < 60
     assert desk.ask("b2b_list")["Tuples"][0]["state"] == BRIDGING
     for again in (0, 1):
         assert desk.refused("b2b_bridge", **call, flag=again)[0] == 409, "one at a time"
@@ -169,8 +172,8 @@ def test_early_dialog_is_ended_by_node_that_has_its_invite(desk, state, owner, s
     desk.add(b"dora", 4, state, owner)
     assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
     record = desk.record(b"dora")
-    assert record.flags & at.END_WANTED
-    assert abs(record.due - time.time()) < 60
+    assert record.flags & at.END_REQUESTED
+    assert abs(record.next_check_at - time.time()) < 60
     assert (record.owner, record.version > 0) == (owner if stays else 7, True)
     assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key] * (not stays)
 
@@ -179,23 +182,27 @@ def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(desk):
     desk.add(b"dora", 4, DialogState.EARLY, 9)
     call = desk.record(b"dora")
     call.version = HybridClock().tick(int(time.time() + 30) * 1_000, 0)
-    assert desk.table.commit(call.key, desk.table.snapshot(call.key)[1], encode(call), 2**31, 0)
+    assert desk.table.commit(
+        call.key, desk.table.read_with_stamp(call.key)[1], encode(call), 2**31, 0
+    )
     assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
     assert desk.record(b"dora").version > call.version
 
 
 def test_dlg_end_dlg_retries_after_concurrent_change(desk, monkeypatch):
     desk.add(b"dora", 4, DialogState.EARLY, 9)
-    call, want_end = desk.record(b"dora"), dialog_base.want_end
+    call, want_end = desk.record(b"dora"), dialog_base.mark_for_termination
 
     def overtaken(record: DialogRecord, now: int) -> bool:
-        monkeypatch.setattr(dialog_base, "want_end", want_end)
-        assert desk.table.commit(call.key, desk.table.snapshot(call.key)[1], encode(call), 2**31, 0)
+        monkeypatch.setattr(dialog_base, "mark_for_termination", want_end)
+        assert desk.table.commit(
+            call.key, desk.table.read_with_stamp(call.key)[1], encode(call), 2**31, 0
+        )
         return want_end(record, now)
 
-    monkeypatch.setattr(dialog_base, "want_end", overtaken)
+    monkeypatch.setattr(dialog_base, "mark_for_termination", overtaken)
     assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
-    assert desk.record(b"dora").flags & at.END_WANTED
+    assert desk.record(b"dora").flags & at.END_REQUESTED
 
 
 def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(desk, monkeypatch):
@@ -206,11 +213,11 @@ def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(desk, monkeypatch
 
     monkeypatch.setattr("secrets.token_hex", overtaken)
     assert desk.refused("b2b_bridge", dialog_id="call-anna", new_uri="sip:late@x.y")[0] == 409
-    assert b"sip:first@x.y" in desk.record(b"anna").plan
+    assert b"sip:first@x.y" in desk.record(b"anna").transfer
 
 
 def test_dialog_counters_go_to_row_of_acting_process(desk):
-    call = tracker_of(desk.child, HybridClock()).create(invite(1), b"s:1")
+    call = create_dialog_tracker(desk.child, HybridClock()).create(invite(1), b"s:1")
     rows = [desk.child.tables.slots.counters(slot) for slot in (0, desk.child.slot)]
     assert (call is not None, [each.get(PROCESSED_DIALOGS) for each in rows]) == (True, [0, 1])
 
@@ -224,7 +231,7 @@ def test_ambiguous_call_id_selects_first_call(desk):
     assert desk.ask("dlg_list", callid="call-dora")["Dialog"]["state"] == DialogState.EARLY
     for name in ("anna", "zoe", "dora"):
         assert desk.ask("dlg_end_dlg", dialog_id=f"call-{name}") == "OK"
-        assert desk.record(name.encode()).flags & at.END_WANTED
+        assert desk.record(name.encode()).flags & at.END_REQUESTED
 
 
 def test_scenario_with_oversized_context_leaves_no_dialog(desk):
@@ -241,23 +248,33 @@ def test_bridged_party_renegotiates_if_configured(child, renegotiates):
     music = "sip:music@example.com"
     given = {"dialog_id": "call-anna", "new_uri": "sip:d@example.com", "prov_media_uri": music}
     assert desk.ask("b2b_bridge", **given) == "OK"
-    plan = Plan.decode(desk.record(b"anna").plan)
-    assert (plan.asks, plan.music, plan.command) == (renegotiates, music.encode(), b"b2b_bridge")
+    plan = TransferState.decode(desk.record(b"anna").transfer)
+    assert (plan.needs_transferee_offer, plan.moh_uri, plan.command) == (
+        renegotiates,
+        music.encode(),
+        b"b2b_bridge",
+    )
     parties = {"entity1": "a,sip:a@example.com,Doe, Ann", "entity2": "b,sip:b@example.com, Ben"}
     assert desk.ask("b2b_trigger_scenario", scenario_id="desk", **parties) == "OK"
     (call,) = (each for each in desk.ask("dlg_list")["Dialogs"] if "b2b" in each["callid"])
-    key = key_of(call["callid"].encode(), call["caller_tag"].encode())
-    plan = Plan.decode((record := decode(key, desk.table.snapshot(key)[0])).plan)
-    assert (plan.asks, plan.silent, abs(record.due - time.time()) < 60) == (renegotiates, 1, True)
+    key = dialog_key(call["callid"].encode(), call["caller_tag"].encode())
+    plan = TransferState.decode(
+        (record := decode(key, desk.table.read_with_stamp(key)[0])).transfer
+    )
+    assert (
+        plan.needs_transferee_offer,
+        plan.suppress_notify,
+        abs(record.next_check_at - time.time()) < 60,
+    ) == (renegotiates, 1, True)
     assert b'\r\nMax-Forwards: 70\r\nFrom: "Doe, Ann" <sip:b@example.com>;tag=' in plan.refer
     assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer
     assert b";branch=z9hG4bK" in plan.refer
-    assert record.flags & at.JOINT
-    assert joint_in(encode(record)) is not None
-    then = Plan.decode(plan.then)
-    assert (plan.command, then.command, then.left) == (*[b"b2b_trigger_scenario"] * 2, 1)
+    assert record.flags & at.HAS_BRIDGE_STATE
+    assert read_bridge(encode(record)) is not None
+    then = TransferState.decode(plan.next_transfer)
+    assert (plan.command, then.command, then.transferor_left) == (*[b"b2b_trigger_scenario"] * 2, 1)
     assert b'To: "Ben" <sip:a@example.com>' in then.refer, "whom he sees as his caller"
-    assert then.new != key, "each has a call of his own"
+    assert then.target_call_key != key, "each has a call of his own"
 
 
 @pytest.mark.parametrize(
@@ -272,19 +289,21 @@ def test_profile_is_shown_as_replicated_if_peers_share_it(desk, content, told):
 
 @pytest.mark.parametrize("shown", ['Anna"', "Anna\\", "An\nna"])
 def test_display_name_that_breaks_quoting_is_rejected(shown):
-    assert party("client1", "1,sip:ben@example.com,Anna").shown(b"") == b'"Anna" <>'
+    assert parse_entity("client1", "1,sip:ben@example.com,Anna").from_header(b"") == b'"Anna" <>'
     with pytest.raises(CommandError, match="Bad format for client1"):
-        party("client1", f"1,sip:ben@example.com,{shown}")
+        parse_entity("client1", f"1,sip:ben@example.com,{shown}")
 
 
 def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
     desk = Desk(child)
-    tracker = tracker_of(child, HybridClock())
+    tracker = create_dialog_tracker(child, HybridClock())
     assert tracker is not None
     for level in ("info", "debug"):
-        StateLog(Log(LogStyle("x", 0, False), LogLevels(level), lines.take)).attend(tracker)
-        assert (tracker.store.watcher is None) == (level == "info")
-    dialog = tracker.open(key_of(b"call-anna", b"tag-anna"))
+        DialogStateLogger(
+            Log(LogStyle("x", 0, False), LogLevels(level), lines.take)
+        ).sync_with_log_level(tracker)
+        assert (tracker.store.on_state_change is None) == (level == "info")
+    dialog = tracker.get_dialog(dialog_key(b"call-anna", b"tag-anna"))
     assert dialog is not None
     dialog.set_variable(b"a", b"b")
     dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
@@ -296,7 +315,7 @@ def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
     assert record.state == DialogState.DELETED
     forked = [*record.callees, Leg(b"latest", b"sip:c@192.0.2.3")]
     for record.callees, shown in ((forked, "latest"), ([], '""')):
-        tracker.store.watcher(record.key, 4, encode(record))
+        tracker.store.on_state_change(record.key, 4, encode(record))
         assert f" to_tag={shown} " in lines[-1]
 
 
@@ -304,7 +323,7 @@ def test_profile_end_dlgs_sends_heartbeat_after_each_call(desk, monkeypatch):
     for name in ("anna", "ben", "carl"):
         desk.ask("dlg_set_profile", dlg_id=f"call-{name}", profile="all")
     ended = []
-    monkeypatch.setattr(Child, "beat", lambda _: ended.append(len(desk.internal_messages())))
+    monkeypatch.setattr(Child, "heartbeat", lambda _: ended.append(len(desk.internal_messages())))
     assert desk.ask("profile_end_dlgs", profile="all") == "OK"
     assert (ended[0], ended[-3:]) == (0, [1, 1, 1]), "and while it looks for them"
 
@@ -321,7 +340,7 @@ def test_oversized_variable_or_headers_are_rejected_without_change(desk):
         -32_602,
         "The extra headers do not fit into the dialog",
     )
-    assert (desk.record(b"anna").flags & at.END_WANTED, desk.internal_messages()) == (0, [])
+    assert (desk.record(b"anna").flags & at.END_REQUESTED, desk.internal_messages()) == (0, [])
 
 
 def test_gateway_profile_is_not_listed_without_gateways(desk):
@@ -329,7 +348,7 @@ def test_gateway_profile_is_not_listed_without_gateways(desk):
 
 
 def test_unanswered_call_with_non_utf_8_call_id_is_listed(desk):
-    record = DialogRecord(key_of(b"call-\xff", b"a"), 7, 16, 4, DialogState.UNCONFIRMED)
+    record = DialogRecord(dialog_key(b"call-\xff", b"a"), 7, 16, 4, DialogState.UNCONFIRMED)
     assert desk.table.commit(record.key, 0, encode(record), 2**31, 0)
     shown = desk.ask("dlg_list", callid="call-\\xff")["Dialog"]
     assert (shown["callee_cseq"], shown["CALLEES"]) == ("0", [])
@@ -339,12 +358,16 @@ def test_b2b_bridge_keeps_caller_for_any_form_of_dialog_id(desk):
     for named in ("call-anna", "call-ben;tag-ben;bob"):
         assert desk.ask("b2b_bridge", dialog_id=named, new_uri="sip:d@example.com") == "OK"
     assert desk.ask("b2b_bridge", dialog_id="call-carl", new_uri="sip:d@x.y", flag=1) == "OK"
-    plans = [Plan.decode(desk.record(name).plan) for name in (b"anna", b"ben", b"carl")]
-    assert [plan.is_caller for plan in plans] == [0, 0, 1], "who leaves"
+    plans = [
+        TransferState.decode(desk.record(name).transfer) for name in (b"anna", b"ben", b"carl")
+    ]
+    assert [plan.transferor_is_caller for plan in plans] == [0, 0, 1], "who leaves"
 
 
 def test_b2bua_call_is_listed_as_b2b_session(desk):
     call = desk.record(b"ben")
-    call.hidden = listed([(b"", BETWEEN)])
-    assert desk.table.commit(call.key, desk.table.snapshot(call.key)[1], encode(call), 2**31, 0)
+    call.topology_hiding = encode_pairs([(b"", FLAG_B2BUA)])
+    assert desk.table.commit(
+        call.key, desk.table.read_with_stamp(call.key)[1], encode(call), 2**31, 0
+    )
     assert [each["key"] for each in desk.ask("b2b_list")["Tuples"]] == ["7.10.2"]

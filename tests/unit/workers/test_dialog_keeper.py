@@ -14,36 +14,41 @@ import orjson
 import pytest
 
 from proxy.constants import INTERNAL_LISTENER
-from proxy.dialog.call_detail import call_detail
-from proxy.dialog.deadlines import BYE_PATIENCE_S, MEDIA_PATIENCE_S
+from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.deadlines import BYE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AS_OPENSIPS, BYES_OPEN, MEDIA
+from proxy.dialog.layout import BYES_PENDING, MEDIA, OPENSIPS_DID_BIT
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits import counters
 from proxy.shm.cluster_page import ClusterPage
-from proxy.shm.history import Event
-from proxy.shm.script_records import ScriptRecords
+from proxy.shm.history import HistoryEvent
+from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DIALOGS
-from proxy.storage.status import SETTLED
+from proxy.storage.status import REMOVALS_WRITTEN_KEY
 from proxy.versions.hlc import HybridClock
 from tests.shm.shm_family import run
 from tests.unit.dialog.calling import invite, response
-from tests.unit.workers.test_live_settings import with_one
+from tests.unit.workers.test_live_settings import with_setting
 from tests.unit.workers.test_timekeeper import put
 from workers.control.commands import Commands
 from workers.runtime.child import Child
-from workers.runtime.day_samples import samples_in
-from workers.runtime.dialogs import tracker_of
+from workers.runtime.day_samples import load_samples
+from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
 from workers.settings.cluster import ClusterSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
-from workers.tables.runtime_dir import DAY
-from workers.timekeeper.day import DayKeeper
-from workers.timekeeper.dialogs import CdrFile, DialogKeeper, Lifetimes, dids_at_end
-from workers.timekeeper.history import HistoryKeeper
-from workers.timekeeper.process import Sweeper
+from workers.tables.runtime_dir import DAILY_STATS_FILE
+from workers.timekeeper.day import DaySampler
+from workers.timekeeper.dialogs import (
+    CdrFile,
+    DialogExpirySweep,
+    DialogMaintenance,
+    last_dialog_ids,
+)
+from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.process import TableSweeper
 
 NOW = 1_700_000_000
 
@@ -65,14 +70,14 @@ class Node:
 
     def __init__(self, child: Child) -> None:
         self.child = child
-        tracker = tracker_of(child, HybridClock())
+        tracker = create_dialog_tracker(child, HybridClock())
         self.tracker, self.table = tracker, tracker.store.table
         self.tracker.store.set_time(NOW * 1_000)
-        self.keeper = DialogKeeper(child)
+        self.keeper = DialogMaintenance(child)
 
     def call(self, number: int = 1, tag: bytes = b"") -> Dialog:
         made = self.tracker.create(invite(number), b"s:1", tag=tag)
-        made.answered(response(200, number=number), b"s:2", b"192.0.2.2:5060")
+        made.on_answer(response(200, number=number), b"s:2", b"192.0.2.2:5060")
         return made
 
     def ended(self, flags: int = 0, tag: bytes = b"") -> Dialog:
@@ -88,7 +93,11 @@ class Node:
     def told(self) -> list[bytes]:
         """Return the internal messages that the workers have received."""
         tables = self.child.tables
-        rows = [row for each in tables.places.at_work() for row in tables.inbox(each).pop(100)]
+        rows = [
+            row
+            for each in tables.places.active_slots()
+            for row in tables.inbox(each).pop_batch(100)
+        ]
         return [data for listener, _, _, data in rows if listener == INTERNAL_LISTENER]
 
 
@@ -111,7 +120,7 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
     assert [node.tick(seconds) for seconds in (4, 5)] == [2, 0]
     written = (node.child.config.node.runtime_dir / "cdr").read_bytes().splitlines()
     assert synced == [(sum(len(line) + 1 for line in written), 2)], "on the disk before they go"
-    details = [call_detail(each.record(), [b"price"]) for each in (dialog, other)]
+    details = [build_cdr(each.record(), [b"price"]) for each in (dialog, other)]
     assert sorted(map(orjson.loads, written), key=itemgetter("call_id")) == details
     assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 2
     (said,) = (line for line in lines if "call ended" in line and details[0]["did"] in line)
@@ -121,29 +130,29 @@ def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
 def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     first, second, file = node.ended(), node.call(3), CdrFile(node.child.config.dialog.cdr_file)
     assert second.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    assert file.append([call_detail(first.record(), [])])
+    assert file.append([build_cdr(first.record(), [])])
     assert node.tick(5) == 0
-    assert dids_at_end(file.path) == [each.record().whole_did for each in (first, second)]
+    assert last_dialog_ids(file.path) == [each.record().unique_did for each in (first, second)]
     assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 1
     # OpenSIPS dialog IDs have another format
-    adopted = replace(first.record(), counter=AS_OPENSIPS | 7)
+    adopted = replace(first.record(), did_number=OPENSIPS_DID_BIT | 7)
     assert all(node.keeper._lifetimes._write(file, [adopted]) for _ in range(2))
-    assert dids_at_end(file.path)[2:] == [adopted.whole_did]
+    assert last_dialog_ids(file.path)[2:] == [adopted.unique_did]
 
 
 def test_many_calls_are_processed_in_batches_with_heartbeats(node, pauses, monkeypatch):
     """The scan for newly started calls sends heartbeats too."""
-    monkeypatch.setattr("workers.timekeeper.webhook.RECORDS", 1)
+    monkeypatch.setattr("workers.timekeeper.webhook.SCAN_BATCH", 1)
     for number in range(90):
         assert node.call(number).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    node.child.config = with_one(node.child.config, "webhook", "url", "http://127.0.0.1:1/")
-    history = HistoryKeeper(node.child)
+    node.child.config = with_setting(node.child.config, "webhook", "url", "http://127.0.0.1:1/")
+    history = HistoryWriter(node.child)
     history.tick(0.0, NOW * 1_000)
-    DialogKeeper(node.child, history).follow(0.0, NOW * 1_000)
+    DialogMaintenance(node.child, history).report_answered_calls(0.0, NOW * 1_000)
     assert len(pauses) > 40
     pauses.clear()
     node.tracker.store.set_time((NOW + 5) * 1_000)
-    Lifetimes(node.child, node.tracker, None).sweep()
+    DialogExpirySweep(node.child, node.tracker, None).sweep()
     assert (node.table.count, len(pauses)) == (0, 2)
 
 
@@ -157,16 +166,16 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
     node, done = Node(child), Counter()
     node.call()
     node.keeper._lifetimes = SimpleNamespace(
-        **dict.fromkeys(("grave_cursor", "member_cursor"), 1),
-        is_crowded=is_crowded,
+        **dict.fromkeys(("tombstone_cursor", "member_cursor"), 1),
+        is_table_nearly_full=is_crowded,
         sweep=int,
-        sweep_graves=lambda before: done.update(["graves"]),
+        sweep_tombstones=lambda before: done.update(["graves"]),
         sweep_profiles=lambda: done.update(["members"]) or 0,
     )
     for second, wanted in enumerate(zip(graves, (10, 1), strict=True), 1):
         done.clear(), pauses.clear(), node.tick(second)
         assert ((done["graves"], done["members"]), len(pauses) > sum(wanted)) == (wanted, True)
-    node.keeper._lifetimes.grave_cursor = node.keeper._lifetimes.member_cursor = 0
+    node.keeper._lifetimes.tombstone_cursor = node.keeper._lifetimes.member_cursor = 0
     node.call(3), done.clear(), node.tick(3)
     assert done == {"graves": 1, "members": 1}, "a walk that has ended does not begin again"
 
@@ -175,9 +184,9 @@ def test_cdr_is_not_written_for_concurrently_changed_call(node):
     """A late 2xx may revive the call."""
     dialog, lifetimes = node.ended(), node.keeper._lifetimes
     lifetimes.tracker.store.set_time((NOW + 5) * 1_000)
-    lifetimes.due_ended(lifetimes.tracker.open(dialog.key))
+    lifetimes.on_ended_dialog_due(lifetimes.tracker.get_dialog(dialog.key))
     assert dialog.set_variable(b"price", b"3")
-    lifetimes.take_breath()
+    lifetimes.on_batch_done()
     assert node.table.count == 1
     assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 0
 
@@ -195,14 +204,14 @@ def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, 
         f'cannot write CDRs, will retry file={tmp_path} reason="Is a directory" calls=2'
         in lines[-1]
     )
-    dialog.answered(response(200, b"late"), b"s:2", b"192.0.2.2:5060")
+    dialog.on_answer(response(200, b"late"), b"s:2", b"192.0.2.2:5060")
     assert not dialog.is_live
 
 
 def test_ended_calls_are_logged_without_cdr_file(child, tmp_path, lines):
     child.config = configured(tmp_path, cdr_file=None)
     node = Node(child)
-    did = node.ended().record().whole_did
+    did = node.ended().record().unique_did
     assert node.tick(5) == 0
     assert [line for line in lines if "call ended" in line and did in line]
 
@@ -212,9 +221,9 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
     page = child.tables.cluster = ClusterPage.create(None, 7, ("east",))
     page.set_tag(b"east", 1, acts)
     child.clusterer = Mailbox.open(4_096)
-    node, history = Node(child), HistoryKeeper(child)
+    node, history = Node(child), HistoryWriter(child)
     history.tick(0.0, NOW * 1_000)
-    node.keeper = DialogKeeper(child, history)
+    node.keeper = DialogMaintenance(child, history)
     missed = node.tracker.create(invite(3), b"s:1", tag=b"east")
     assert missed.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     calls = [node.ended(tag=b"east").call_id, missed.call_id]
@@ -225,7 +234,7 @@ def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
         True,
         False,
     ] * acts
-    told = [Event.decode(message[1:]) for message in child.clusterer.take(9)]
+    told = [HistoryEvent.decode(message[1:]) for message in child.clusterer.pop_messages(9)]
     assert {(each.call_id, each.node) for each in told} == {(each, 7) for each in calls * acts}
 
 
@@ -238,7 +247,7 @@ def test_due_call_is_handed_to_its_worker(node):
 
 
 @pytest.mark.parametrize(
-    ("flag", "patience_s"), [(BYES_OPEN, BYE_PATIENCE_S), (MEDIA, MEDIA_PATIENCE_S)]
+    ("flag", "patience_s"), [(BYES_PENDING, BYE_TIMEOUT_S), (MEDIA, MEDIA_RELEASE_TIMEOUT_S)]
 )
 def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, patience_s):
     dialog = node.ended(flag)
@@ -250,45 +259,48 @@ def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, patience
 def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
     """The leaks are locks and newly allocated slots."""
     tables = node.child.tables
-    tables.scripts = {"a": ScriptRecords.create(str(tmp_path / "a.table"), 100, seed=7)}
+    tables.scripts = {"a": ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)}
     written = (tables.location, tables.dialogs, tables.scripts["a"])
     for table in written:
-        assert run(lambda table=table: [table.acquire(3), table.slabs.take(200, 3, 0)]) == 0
-    node.tick(1), Sweeper(node.child).tick(1.0, NOW)
-    assert [(table.leaks_recovered, table.repairs) for table in written] == [(1, 1)] * 3
+        assert (
+            run(lambda table=table: [table.lock_stripe(3), table.slabs.allocate_slot(200, 3, 0)])
+            == 0
+        )
+    node.tick(1), TableSweeper(node.child).tick(1.0, NOW)
+    assert [(table.leaks_recovered, table.repair_count) for table in written] == [(1, 1)] * 3
     columns = (counters.SLOTS_SCAVENGED, counters.REPAIRS)
     assert [tables.slots.total(column) for column in columns] == [2, 2]
 
 
 def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
     ringing = node.tracker.create(invite(3), b"s:1")
-    ringing.provisional(response(180, number=3), b"s:2", b"192.0.2.2:5060")
+    ringing.on_provisional(response(180, number=3), b"s:2", b"192.0.2.2:5060")
     node.call(1)
     put(node.child, b"alice@x", NOW + 60, NOW + 90)
-    day = DayKeeper(node.child)
+    day = DaySampler(node.child)
     for begun, failed in ((NOW, 4), (NOW - 3_600, 0)):  # the clock was set back
         day.failures = failed
         day.tick(begun), day.tick(begun + 60)
         assert day._samples == [[begun, 2, 1, failed]]
-    (node.child.config.node.runtime_dir / DAY).with_suffix(".new").mkdir()
+    (node.child.config.node.runtime_dir / DAILY_STATS_FILE).with_suffix(".new").mkdir()
     day.tick(NOW)
     assert 'cannot write status page graphs reason="Is a directory"' in lines[-1]
 
 
 def test_day_samples_are_checked_every_10_s_and_written_on_change(child):
-    day, path, found = DayKeeper(child), child.config.node.runtime_dir / DAY, []
+    day, path, found = DaySampler(child), child.config.node.runtime_dir / DAILY_STATS_FILE, []
     for seconds, failed in ((0, 0), (9, 2), (10, 1), (20, 0)):
         day.failures += failed
         day.tick(NOW + seconds)
-        found.append(samples_in(path))
+        found.append(load_samples(path))
         path.unlink(missing_ok=True)
     assert found == [[[NOW, 0, 0, 0]], [], [[NOW, 0, 0, 3]], []]
 
 
 def test_five_minute_samples_are_kept_for_a_day_across_restarts(child):
     for seconds in (0, 299, 300, 86_400):
-        DayKeeper(child).tick(NOW + seconds)
-    kept = samples_in(child.config.node.runtime_dir / DAY)
+        DaySampler(child).tick(NOW + seconds)
+    kept = load_samples(child.config.node.runtime_dir / DAILY_STATS_FILE)
     assert [begun - NOW for begun, *_ in kept] == [300, 86_400]
 
 
@@ -303,7 +315,7 @@ def test_new_revision_takes_effect_on_commit(node, tmp_path):
 
 def test_orphaned_profile_members_are_removed(node, lines):
     dialog = node.call()
-    assert dialog.join(b"all", b"", 0)
+    assert dialog.join_profile(b"all", b"", 0)
     node.tracker.store.remove(dialog.key, dialog.stamp)
     for seconds, size in ((4, 1), (5, 0)):
         node.tick(seconds)
@@ -331,7 +343,7 @@ def test_tombstone_is_removed_once_all_nodes_and_database_have_it(child, tmp_pat
     node.ended()
     assert node.tick(5) == 1
     for seconds, (nodes, database) in enumerate([(late, 0), (0, late), (late, late)], 6):
-        page.set_horizon(*((nodes, 0) if mode == "realtime" else (0, nodes)), 0)
-        child.tables.storage.write(orjson.dumps({SETTLED: {str(DIALOGS): database}}))
+        page.set_expiry_horizon(*((nodes, 0) if mode == "realtime" else (0, nodes)), 0)
+        child.tables.storage.write(orjson.dumps({REMOVALS_WRITTEN_KEY: {str(DIALOGS): database}}))
         left.append(node.tick(seconds))
     assert left == [1, 1, 0]

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
-from proxy.dialog.record import key_of, units_of
+from proxy.dialog.record import dialog_key, gauge_units
 from proxy.dialog.rows import dialog_row, version_of
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
 from proxy.limits import counters as ids
-from proxy.shm.continuity import vouch, whole_since
+from proxy.shm.continuity import complete_since_ms, mark_complete
 from proxy.storage import schema
 from tests.unit.workers.test_location_mirror import execute, look_again
 from tests.unit.workers.test_row_sharing import empty_database
@@ -45,7 +45,7 @@ def mirror(child: Child, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
     now, tables = time.time(), child.tables
     monkeypatch.setattr(time, "time", lambda: now)
     monkeypatch.setattr(Config, "replicates", lambda _, content: content == "dialogs")
-    tables.slots.claim(0, os.getpid(), "supervisor", int(now) + STARTED)
+    tables.slots.claim_row(0, os.getpid(), "supervisor", int(now) + STARTED)
     (tmp_path / "rows.db").write_bytes(empty_database())
     database = Database(f"sqlite:///{tmp_path}/rows.db", child.log)
     assert tables.dialogs is not None
@@ -57,7 +57,7 @@ def mirror(child: Child, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
 def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
     """Return a confirmed dialog that was last changed `second` seconds from now."""
     now = int(time.time())
-    made = DialogRecord(key_of(b"call%d" % number, b"a"), node, 1, number, state=UP)
+    made = DialogRecord(dialog_key(b"call%d" % number, b"a"), node, 1, number, state=UP)
     made.owner, made.version, made.timeout_at = node, version_at(now + second), now + 600
     made.created_ms = made.answered_ms = (now - 900) * 1_000
     made.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=UP, answered_ms=1)]
@@ -66,7 +66,7 @@ def call(second: int = 0, number: int = 1, node: int = 7) -> DialogRecord:
 
 
 def keep(mirror: DialogMirror, record: DialogRecord, payload: bytes = b"") -> None:
-    stamp = mirror.table.snapshot(record.key)[1]
+    stamp = mirror.table.read_with_stamp(record.key)[1]
     assert mirror.table.commit(record.key, stamp, payload or encode(record), 0, 0)
 
 
@@ -86,13 +86,13 @@ def test_confirmed_dialogs_are_loaded_with_gauges_and_profiles(mirror):
     damaged, theirs, ended = call(), call(80_000, 2, node=9), call(0, 3)
     ended.state = DialogState.DELETED
     keep(mirror, damaged, b"x")
-    mirror.note([damaged.key]), mirror.flush()
+    mirror.queue_keys([damaged.key]), mirror.flush()
     insert(mirror, damaged), insert(mirror, theirs), insert(mirror, ended)
-    assert (mirror.compare(), table.count, table.units) == (2, 2, 2 * units_of(UP))
+    assert (mirror.reconcile(), table.count, table.units) == (2, 2, 2 * gauge_units(UP))
     assert table.expires_at(theirs.key) == now + 600
-    assert mirror.members.counts(b"", now) == [(b"all\0", 2, 0)]
+    assert mirror.profile_table.counts_by_prefix(b"", now) == [(b"all\0", 2, 0)]
     hashes = {table.hash_of(each.key) for each in (damaged, theirs)}
-    assert {*mirror.members.list_dialogs(b"all\0")} == hashes
+    assert {*mirror.profile_table.list_dialog_hashes(b"all\0")} == hashes
 
 
 @pytest.mark.parametrize(
@@ -103,21 +103,21 @@ def test_opensips_change_wins_unless_dialog_changed_since_start(mirror, basis, o
     known = call(ours, node=9)
     known.version += later
     keep(mirror, known), insert(mirror, call(basis, node=9), timeout=known.timeout_at + 7)
-    assert mirror.compare() == counts
-    found = decode(known.key, mirror.table.snapshot(known.key)[0])
+    assert mirror.reconcile() == counts
+    found = decode(known.key, mirror.table.read_with_stamp(known.key)[0])
     assert (found.timeout_at - known.timeout_at, found.node) == (7 if counts else 0, 9)
 
 
 def test_dialog_has_exactly_one_row_that_matches_table(mirror):
     keep(mirror, known := call(-9))
-    insert(mirror, known), insert(mirror, known, dlg_id=1), mirror.compare()
+    insert(mirror, known), insert(mirror, known, dlg_id=1), mirror.reconcile()
     assert versions(mirror) == [known.version]
     execute(mirror, "DELETE FROM dialog"), insert(mirror, call(-20)), look_again(mirror)
     assert versions(mirror) == [known.version], "a copy of yesterday"
-    keep(mirror, known := call(-30)), mirror.note([known.key])
+    keep(mirror, known := call(-30)), mirror.queue_keys([known.key])
     assert versions(mirror) == [known.version], "the clock was ahead"
-    keep(mirror, known := call(-25)), mirror.note([known.key])
-    mirror.left = version_at(int(time.time()))
+    keep(mirror, known := call(-25)), mirror.queue_keys([known.key])
+    mirror.shutdown_version = version_at(int(time.time()))
     assert versions(mirror) == [known.version], "it has a row, so nobody has ended it"
 
 
@@ -127,8 +127,8 @@ def test_rows_are_rewritten_once_on_request(mirror):
         insert(mirror, call(90_000, number))  # written with a wrong clock
     written = []
     for is_asked in (False, True, False):
-        mirror.rewrite |= is_asked
-        mirror.compare(), mirror.flush()
+        mirror.needs_rewrite |= is_asked
+        mirror.reconcile(), mirror.flush()
         written.append(mirror.counters.get(ids.STORAGE_ROWS_WRITTEN))
     assert (written, versions(mirror)) == ([0, 1, 1], [call().version])
 
@@ -136,8 +136,8 @@ def test_rows_are_rewritten_once_on_request(mirror):
 def test_locked_dialog_is_logged_and_its_row_kept(mirror, lines):
     table, row = mirror.table, call()
     insert(mirror, row)
-    table.acquire(table.hash_of(row.key) & table.stripe_mask)
-    mirror.take_over(next(mirror.pages(9)))
+    table.lock_stripe(table.hash_of(row.key) & table.stripe_mask)
+    mirror.load_rows(next(mirror.read_pages(9)))
     table.arena.unlock(table.stripe_at(table.hash_of(row.key)))
     assert "row not loaded table=dialog key=call1 error=" in lines[-1]
     assert lines[-1].count("row not loaded") == 1
@@ -149,15 +149,15 @@ def test_dialog_is_stored_even_if_database_rejects_its_characters(mirror):
     execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON dialog {judge}")
     spoken = call()
     spoken.callees = [Leg(b"b", "sip:büro@192.0.2.2".encode(), state=UP, answered_ms=1)]
-    keep(mirror, spoken), mirror.compare()
+    keep(mirror, spoken), mirror.reconcile()
     assert versions(mirror) == [spoken.version]
 
 
 def test_unusable_table_is_logged_once_per_outage(mirror, lines):
     for second in (1, 2):
-        mirror.compare(), execute(mirror, "ALTER TABLE dialog RENAME TO gone")
-        keep(mirror, known := call(second)), mirror.note([known.key])
-        for step in (mirror.flush, mirror.compare):
+        mirror.reconcile(), execute(mirror, "ALTER TABLE dialog RENAME TO gone")
+        keep(mirror, known := call(second)), mirror.queue_keys([known.key])
+        for step in (mirror.flush, mirror.reconcile):
             with pytest.raises(Unavailable):
                 step()
         assert sum("dialogs not written database=sqlite:" in line for line in lines) == second
@@ -166,30 +166,30 @@ def test_unusable_table_is_logged_once_per_outage(mirror, lines):
 
 def test_opensips_change_gets_higher_version_regardless_of_clock(mirror):
     keep(mirror, known := call(50)), insert(mirror, known, timeout=known.timeout_at + 7)
-    mirror.compare()
-    assert decode(known.key, mirror.table.snapshot(known.key)[0]).version > known.version
+    mirror.reconcile()
+    assert decode(known.key, mirror.table.read_with_stamp(known.key)[0]).version > known.version
 
 
 def test_stale_row_does_not_revive_locally_ended_dialog(mirror):
-    vouch(mirror.table, time.time() - 50)
+    mark_complete(mirror.table, time.time() - 50)
     ended, earlier, theirs, damaged = (call(0, n, 9 if n == 2 else 7) for n in range(4))
     theirs.owner = 7
     keep(mirror, damaged, b"x")
     for each in (ended, earlier, theirs, damaged):
-        each.created_ms = whole_since(mirror.table) - (each is earlier)
+        each.created_ms = complete_since_ms(mirror.table) - (each is earlier)
         each.answered_ms = each.created_ms + 2_000
         insert(mirror, each)
-    assert (mirror.compare(), mirror.table.snapshot(ended.key)[0]) == (3, None)
+    assert (mirror.reconcile(), mirror.table.read_with_stamp(ended.key)[0]) == (3, None)
 
 
 def test_dialog_whose_row_was_deleted_during_downtime_has_ended(mirror):
     table, (ended, held), later = mirror.table, (call(-1, n) for n in (1, 2)), call(0, 3)
-    mirror.left = later.version
-    keep(mirror, held), table.acquire(table.hash_of(held.key) & table.stripe_mask)
-    assert mirror.difference(held.key, encode(held)) is None
+    mirror.shutdown_version = later.version
+    keep(mirror, held), table.lock_stripe(table.hash_of(held.key) & table.stripe_mask)
+    assert mirror.diff_record(held.key, encode(held)) is None
     table.arena.unlock(table.stripe_at(table.hash_of(held.key)))
-    keep(mirror, later), mirror.difference(later.key, encode(call(-1, 3)))  # changed concurrently
-    keep(mirror, ended), mirror.note_all()
+    keep(mirror, later), mirror.diff_record(later.key, encode(call(-1, 3)))  # changed concurrently
+    keep(mirror, ended), mirror.queue_all()
     assert (versions(mirror), table.count) == ([later.version], 1)
 
 
@@ -198,6 +198,6 @@ def test_dialog_too_large_for_row_is_logged(mirror, lines, monkeypatch):
         raise CorruptRecord("too large")
 
     monkeypatch.setattr("workers.storage.dialog_mirror.dialog_row", too_large)
-    keep(mirror, call()), mirror.compare()
+    keep(mirror, call()), mirror.reconcile()
     assert (versions(mirror), mirror.counters.get(ids.STORAGE_ROWS_REFUSED)) == ([], 1)
     assert "row refused table=dialog key=" in lines[-1]

@@ -9,26 +9,26 @@ from typing import Any
 
 import pytest
 
-from proxy.constants import INTERNAL_LISTENER, STREAM_LISTENERS
+from proxy.constants import FIRST_STREAM_LISTENER, INTERNAL_LISTENER
 from proxy.limits import counters as ids
 from proxy.shm.draining_calls import DrainingCalls
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.shards import Shards
+from proxy.shm.shards import ShardTable
 from proxy.shm.worker_table import WorkerCommand
-from proxy.sip.address import address_of
-from proxy.sip.scanner import call_id_hash, hash_call_id
+from proxy.sip.address import parse_address
+from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from workers.runtime.internal_messages import (
     CLUSTERER,
-    KEPT,
-    Deliveries,
+    MAX_QUEUED_MESSAGES,
+    RetryingSender,
+    broadcast_to_workers,
     send_internal,
     send_to_owner,
-    tell_workers,
 )
-from workers.streams.worker_dispatch import Delivery
-from workers.tables.shared_files import inbox_file, kept_file
-from workers.udp.dispatch import Dispatch, Predecessor
+from workers.streams.worker_dispatch import WorkerDispatcher
+from workers.tables.shared_files import draining_calls_file, inbox_file
+from workers.udp.dispatch import CallDispatcher, DrainingWorker
 from workers.udp.draining import DrainingPublisher
 
 OURS, THEIRS, BEFORE = 0, 1, 5
@@ -40,23 +40,23 @@ class Post:
     def __init__(self) -> None:
         self.inboxes = [Inbox.create(None, 65_536), Inbox.create(None, 65_536), None]
         self.slots = ProcessTable.create(None, 1, ids.COUNT)
-        shards = Shards.create(None, 2)
-        self.dispatch = Dispatch(0, shards, self.inboxes, [-1] * 6, self.slots.counters(0))
+        shards = ShardTable.create(None, 2)
+        self.dispatch = CallDispatcher(0, shards, self.inboxes, [-1] * 6, self.slots.counters(0))
         self.kept = DrainingCalls.create()
         self.before = Inbox.create(None, 65_536)
 
     def precede(self, listeners: tuple[int, ...] = (3, 0, -1)) -> None:
-        elder = Predecessor(BEFORE, self.kept, self.before, listeners)
-        eldest = Predecessor(BEFORE + 1, DrainingCalls.create(), self.before, ())  # has no calls
-        self.dispatch.precede([eldest, elder])
+        elder = DrainingWorker(BEFORE, self.kept, self.before, listeners)
+        eldest = DrainingWorker(BEFORE + 1, DrainingCalls.create(), self.before, ())  # has no calls
+        self.dispatch.set_draining_workers([eldest, elder])
 
     def gets(self, data: bytes, listener: int = 0) -> int:
         """Return the position of the worker that gets a datagram received on `listener`."""
-        if not self.dispatch.pass_on(listener, b"address", 9, data):
+        if not self.dispatch.pass_to_owner(listener, b"address", 9, data):
             return OURS
         for place, inbox in ((THEIRS, self.inboxes[1]), (BEFORE, self.before)):
             assert inbox is not None
-            if taken := inbox.pop(1):
+            if taken := inbox.pop_batch(1):
                 assert taken[0][1:] == (b"address", 9, data)
                 self.listener = taken[0][0]
                 return place
@@ -78,14 +78,16 @@ def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
     post.kept.add(call)
     assert post.gets(data) == BEFORE
     assert post.listener == 3
-    assert post.gets(data, listener=STREAM_LISTENERS) == BEFORE
-    assert post.listener == STREAM_LISTENERS, "of connections all workers have the same numbers"
+    assert post.gets(data, listener=FIRST_STREAM_LISTENER) == BEFORE
+    assert post.listener == FIRST_STREAM_LISTENER, (
+        "of connections all workers have the same numbers"
+    )
     assert (post.gets(data, listener=1), post.listener) == (BEFORE, 0)
     assert post.gets(data, listener=2) == owner, "its keeper does not know that one"
     post.kept.remove(call)
     assert post.gets(data) == owner
     post.kept.add(call)
-    post.dispatch.precede([])
+    post.dispatch.set_draining_workers([])
     assert post.dispatch.predecessors is None
     assert post.gets(data) == owner
 
@@ -93,7 +95,7 @@ def test_draining_call_goes_to_old_worker_with_its_listener_number(owner):
 def test_sleeping_worker_is_woken_for_handed_over_request():
     post, bell = Post(), os.eventfd(0, os.EFD_NONBLOCK)
     counters = post.slots.counters(0)
-    dispatch = Dispatch(0, Shards.create(None, 2), post.inboxes, [-1, bell], counters)
+    dispatch = CallDispatcher(0, ShardTable.create(None, 2), post.inboxes, [-1, bell], counters)
     assert post.inboxes[1].announce_sleep()
     assert not dispatch.hand_over(0, b"address", invite(OURS)[0])
     assert dispatch.hand_over(0, b"address", invite(THEIRS)[0])
@@ -103,9 +105,9 @@ def test_sleeping_worker_is_woken_for_handed_over_request():
 
 def test_handoffs_and_inbox_overflows_are_counted():
     post, data = Post(), invite(THEIRS)[0].ljust(6_000, b"x")
-    assert all(post.dispatch.pass_on(0, b"address", 9, data) for _ in range(20))
+    assert all(post.dispatch.pass_to_owner(0, b"address", 9, data) for _ in range(20))
     assert post.inboxes[1] is not None
-    given = len(post.inboxes[1].pop(20))
+    given = len(post.inboxes[1].pop_batch(20))
     assert 0 < given < 20
     assert [post.slots.total(each) for each in (ids.HANDED_OFF, ids.INBOX_FULL)] == [
         given,
@@ -115,9 +117,9 @@ def test_handoffs_and_inbox_overflows_are_counted():
 
 def test_call_mapped_to_unused_worker_position_stays_local():
     post = Post()
-    post.dispatch.shards.spread([2])
+    post.dispatch.shards.distribute([2])
     assert post.gets(invite(THEIRS)[0]) == OURS
-    post.dispatch.shards.spread([3])
+    post.dispatch.shards.distribute([3])
     assert post.gets(invite(THEIRS)[0]) == OURS
 
 
@@ -129,7 +131,7 @@ def test_internal_message_wakes_sleeping_worker(child):
     assert child.tables.inbox(1).announce_sleep()
     assert send_internal(child, 1, 3, b"do it")
     assert os.eventfd_read(child.inbox_eventfds[1]) == 1
-    assert child.tables.inbox(1).pop(10) == [(INTERNAL_LISTENER, b"", 0, b"\x03do it")]
+    assert child.tables.inbox(1).pop_batch(10) == [(INTERNAL_LISTENER, b"", 0, b"\x03do it")]
     for fd in child.inbox_eventfds:
         os.close(fd)
 
@@ -138,7 +140,7 @@ def test_internal_message_goes_to_owner_of_call(child):
     for call_id in (b"a@b", b"c", b"d-e-f"):
         owner = child.tables.shards.owner(hash_call_id(call_id))
         assert send_to_owner(child, call_id, 1, call_id)
-        assert [data for *_, data in child.tables.inbox(owner).pop(10)] == [b"\x01" + call_id]
+        assert [data for *_, data in child.tables.inbox(owner).pop_batch(10)] == [b"\x01" + call_id]
 
 
 def test_full_inbox_rejects_message(child):
@@ -150,49 +152,49 @@ def test_full_inbox_rejects_message(child):
 
 def test_broadcast_reaches_all_workers(child):
     for place in (0, 1):
-        child.tables.places.enter(place, 2, WorkerCommand.DRAIN)
-    child.tables.places.announce()
-    tell_workers(child, 1, b"news")
-    assert [child.tables.inbox(place).pop(9)[0][-1] for place in (0, 1)] == [b"\1news"] * 2
+        child.tables.places.init_slot(place, 2, WorkerCommand.DRAIN)
+    child.tables.places.announce_change()
+    broadcast_to_workers(child, 1, b"news")
+    assert [child.tables.inbox(place).pop_batch(9)[0][-1] for place in (0, 1)] == [b"\1news"] * 2
     while send_internal(child, 0, 1, bytes(60_000)):
         pass
-    tell_workers(child, 1, bytes(60_000))
-    assert len(child.tables.inbox(1).pop(9)) == 1, "though the one before has no room"
+    broadcast_to_workers(child, 1, bytes(60_000))
+    assert len(child.tables.inbox(1).pop_batch(9)) == 1, "though the one before has no room"
 
 
 def test_worker_started_after_sender_receives_messages(child):
     """The worker's files are mapped on demand."""
     place, folder, tables = 5, child.config.node.runtime_dir, child.tables
     inbox = Inbox.create(str(folder / inbox_file(place)), 65_536)
-    kept = DrainingCalls.create(str(folder / kept_file(place)))
+    kept = DrainingCalls.create(str(folder / draining_calls_file(place)))
     for each in (0, place):  # the first has no draining calls
-        tables.places.enter(each, 2, WorkerCommand.DRAIN)
-    tables.places.announce()
+        tables.places.init_slot(each, 2, WorkerCommand.DRAIN)
+    tables.places.announce_change()
     kept.add(hash_call_id(b"old"))
     assert [tables.inboxes[place], tables.kept[place]] == [None, None]
     for number in (1, 2):
         assert send_internal(child, place, number, b"errand")
         assert send_to_owner(child, b"old", number, b"call")
-    told = [data for *_, data in inbox.pop(9)]
+    told = [data for *_, data in inbox.pop_batch(9)]
     assert told == [b"\1errand", b"\1call", b"\2errand", b"\2call"]
     assert None not in (tables.inboxes[place], tables.kept[place]), "each is mapped once"
     assert not send_internal(child, CLUSTERER, 1, b"there is none")
-    streams = Delivery(child)
-    streams.attend()
-    phone = address_of(b"192.0.2.1", 5060)
-    streams.pass_on(hash_call_id(b"old"), STREAM_LISTENERS, phone, 9, b"BYE")
-    assert inbox.pop(9) == [(STREAM_LISTENERS, phone.sockaddr, 9, b"BYE")]
+    streams = WorkerDispatcher(child)
+    streams.refresh_draining()
+    phone = parse_address(b"192.0.2.1", 5060)
+    streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER, phone, 9, b"BYE")
+    assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER, phone.sockaddr, 9, b"BYE")]
     assert tables.slots.total(ids.HANDED_OFF) == 1
     for _ in range(9):
-        streams.pass_on(hash_call_id(b"old"), STREAM_LISTENERS, phone, 9, bytes(20_000))
-    lost = 9 - len(inbox.pop(9))
+        streams.dispatch(hash_call_id(b"old"), FIRST_STREAM_LISTENER, phone, 9, bytes(20_000))
+    lost = 9 - len(inbox.pop_batch(9))
     assert lost
     counted = [tables.slots.total(each) for each in (ids.HANDED_OFF, ids.INBOX_FULL)]
     assert counted == [10 - lost, lost]
 
 
 def test_messages_rejected_by_full_inbox_are_retried_in_order(child):
-    deliveries = Deliveries(child)
+    deliveries = RetryingSender(child)
     inbox = child.tables.inbox(0)
     while send_internal(child, 0, 1, b"x" * 60_000):
         pass
@@ -201,39 +203,42 @@ def test_messages_rejected_by_full_inbox_are_retried_in_order(child):
     deliveries.send(1, 2, b"for another worker")
     deliveries.send(0, 2, b"3")  # this one would fit
     now = time.monotonic()
-    deliveries.repeat(now)
-    assert [data for *_, data in child.tables.inbox(1).pop(10)] == [b"\x02for another worker"]
-    assert len(deliveries.kept) == 4
-    inbox.pop(1_000)
-    deliveries.repeat(now)
-    assert [data[1:2] for *_, data in inbox.pop(10)] == [b"0", b"1", b"2", b"3"]
-    assert not deliveries.kept
+    deliveries.retry_pending(now)
+    assert [data for *_, data in child.tables.inbox(1).pop_batch(10)] == [b"\x02for another worker"]
+    assert len(deliveries.pending) == 4
+    inbox.pop_batch(1_000)
+    deliveries.retry_pending(now)
+    assert [data[1:2] for *_, data in inbox.pop_batch(10)] == [b"0", b"1", b"2", b"3"]
+    assert not deliveries.pending
 
 
 def test_expired_messages_are_not_retried(child):
-    deliveries, big = Deliveries(child), b"x" * 60_000
+    deliveries, big = RetryingSender(child), b"x" * 60_000
     while send_internal(child, 0, 1, b"x" * 60_000):
         pass
-    for _ in range(KEPT + 1):
+    for _ in range(MAX_QUEUED_MESSAGES + 1):
         deliveries.send(0, 2, big)
-    assert len(deliveries.kept) == KEPT
-    deliveries.repeat(deliveries.kept[0][0] - 0.001)  # a retry does not extend the deadline
-    child.tables.inbox(0).pop(1_000)
-    deliveries.kept.append((time.monotonic() + 60, 0, 3, b"later"))
-    deliveries.repeat(time.monotonic() + 3)
-    assert not deliveries.kept
-    assert [data for *_, data in child.tables.inbox(0).pop(9)] == [b"\3later"]
+    assert len(deliveries.pending) == MAX_QUEUED_MESSAGES
+    # a retry does not extend the deadline
+    deliveries.retry_pending(deliveries.pending[0][0] - 0.001)
+    child.tables.inbox(0).pop_batch(1_000)
+    deliveries.pending.append((time.monotonic() + 60, 0, 3, b"later"))
+    deliveries.retry_pending(time.monotonic() + 3)
+    assert not deliveries.pending
+    assert [data for *_, data in child.tables.inbox(0).pop_batch(9)] == [b"\3later"]
 
 
 def test_draining_worker_keeps_calls_it_sent_requests_in():
     kept, live = DrainingCalls.create(), {5, 6}
-    layer: Any = SimpleNamespace(calls=lambda: set(live))
+    layer: Any = SimpleNamespace(call_id_hashes=lambda: set(live))
     publisher = DrainingPublisher(kept, layer)
     texts = [b"BYE sip:a SIP/2.0\r\nCall-ID: %b\r\n\r\n" % name for name in (b"x", b"y")]
     sent = [(texts[0], 7), (texts[0], 0)]
-    publisher.note([(text, None, 0, SimpleNamespace(call=call)) for text, call in sent])
-    publisher.note([(texts[1], None, 0, None)])
-    calls = 5, 7, *map(call_id_hash, texts)
+    publisher.publish_outgoing(
+        [(text, None, 0, SimpleNamespace(call_id_hash=call)) for text, call in sent]
+    )
+    publisher.publish_outgoing([(texts[1], None, 0, None)])
+    calls = 5, 7, *map(datagram_call_id_hash, texts)
     assert [kept.has(call) for call in (6, *calls)] == [True, True, True, True, False]
     live.symmetric_difference_update({5, 7})
     publisher.sweep()

@@ -18,14 +18,14 @@ from proxy.limits import measures
 from proxy.shm.changes import ChangeRing
 from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.inbox import Inbox
-from proxy.shm.shards import Shards
-from proxy.shm.sources import Sources
-from proxy.sip.address import address_by, address_of
+from proxy.shm.shards import ShardTable
+from proxy.shm.sources import FloodSourceTable
+from proxy.sip.address import address_with_transport, parse_address
 from proxy.transaction.layer import Transaction, TransactionUser
-from proxy.transaction.timers import Timed
+from proxy.transaction.timers import TimerOwner
 from tests.scenarios.world import World
-from workers.system.wakeups import Readers
-from workers.udp.dispatch import Dispatch
+from workers.system.wakeups import ChangeRingReaders
+from workers.udp.dispatch import CallDispatcher
 from workers.udp.event_loop import IDLE_SECONDS, EventLoop
 
 BATCH = 64
@@ -36,7 +36,7 @@ QUESTION = (
     b"Max-Forwards: 70\r\nFrom: <sip:a@example.com>;tag=1\r\nTo: <sip:192.0.2.100>\r\n"
     b"Call-ID: 1\r\nCSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n"
 )
-PEER = address_of(b"192.0.2.1", 5060)
+PEER = parse_address(b"192.0.2.1", 5060)
 
 
 class Silent:
@@ -57,8 +57,8 @@ def loop(world: World) -> EventLoop:
     resolver: Any = Silent()
     wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
     inbox = Inbox.create(size=4096)
-    readers = Readers(ChangeRing.create(None, 64), [])
-    dispatch = Dispatch(0, Shards.create(None, 1), [inbox], [wake_fd], world.counters)
+    readers = ChangeRingReaders(ChangeRing.create(None, 64), [])
+    dispatch = CallDispatcher(0, ShardTable.create(None, 1), [inbox], [wake_fd], world.counters)
     return EventLoop(world.core, [], dispatch, inbox, wake_fd, readers, resolver)
 
 
@@ -68,10 +68,10 @@ def test_failing_periodic_callback_does_not_affect_others(loop, world):
     def fail(now: float) -> None:
         raise RuntimeError("late")
 
-    loop.waits.extend([float, float, fail])
+    loop.timeout_checks.extend([float, float, fail])
     loop.each_second.append(lambda: told.append("second"))
     for now in (10.0, 10.04, 10.06, 11.0):
-        loop.let_time_pass(now)
+        loop.run_timers(now)
     assert told == ["second", "second"]
     assert [event[1] for event in world.log.events] == ["internal error"] * 3
 
@@ -84,14 +84,17 @@ def test_send_failure_is_logged_with_reason(loop, world):
         sender = DatagramSocket(ours.fileno(), 0)
         loop.sockets.append(sender)
         loop.senders[0] = sender
-        everybody = address_of(b"127.255.255.255", 5060)
-        gone = address_by(PEER, TLS, 7)
+        everybody = parse_address(b"127.255.255.255", 5060)
+        gone = address_with_transport(PEER, TLS, 7)
         loop.layer.outbox = [(QUESTION, everybody, 0, None)] * 2
         loop.flush()
         assert (loop.counters.get(ids.SEND_ERRORS), loop.counters.get(ids.SENT_DATAGRAMS)) == (2, 0)
         del world.log.events[1:]
-        loop.report([(b"SIP/2.0 200 OK\r\nVia: x", gone, 0, None)])
-        assert loop.reason_unsent(address_by(PEER, TLS), 0) == "no streams process is available"
+        loop.on_send_failures([(b"SIP/2.0 200 OK\r\nVia: x", gone, 0, None)])
+        assert (
+            loop.describe_send_failure(address_with_transport(PEER, TLS), 0)
+            == "no streams process is available"
+        )
     assert [(event[1], event[2]) for event in world.log.events] == [
         (
             "send failed",
@@ -116,7 +119,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
 
 def test_rest_returns_only_events_of_other_descriptors(loop):
     mine, *others = ((loop.wake_fd + n, select.EPOLLIN) for n in range(3))
-    assert loop.rest(lambda timeout, most: [mine, *others]) == others
+    assert loop.wait_for_events(lambda timeout, most: [mine, *others]) == others
     assert loop.counters.get(ids.INBOX_WAKEUPS) == 1
 
 
@@ -125,18 +128,18 @@ def test_only_readable_sockets_are_read(loop):
     one, other = loop.wake_fd + 1, loop.wake_fd + 2
     loop.reading.extend([first, second])  # type: ignore[list-item]
     loop.by_descriptor.update({one: first, other: second})  # type: ignore[dict-item]
-    loop.take()
+    loop.run_iteration()
     assert (first.reads, second.reads) == (1, 1)  # epoll has not been polled yet
-    assert loop.rest(lambda timeout, most: [(other, select.EPOLLIN)]) == []
-    loop.take()
+    assert loop.wait_for_events(lambda timeout, most: [(other, select.EPOLLIN)]) == []
+    loop.run_iteration()
     assert (first.reads, second.reads) == (1, 2)
-    assert loop.rest(lambda timeout, most: [(loop.wake_fd, select.EPOLLIN)]) == []
-    loop.take()
+    assert loop.wait_for_events(lambda timeout, most: [(loop.wake_fd, select.EPOLLIN)]) == []
+    loop.run_iteration()
     assert (first.reads, second.reads) == (1, 2)
-    loop.take()
+    loop.run_iteration()
     assert (first.reads, second.reads) == (2, 3), "who has not slept does not know"
-    loop.rest(lambda timeout, most: [(one, select.EPOLLIN), (other, select.EPOLLIN)])
-    loop.take()
+    loop.wait_for_events(lambda timeout, most: [(one, select.EPOLLIN), (other, select.EPOLLIN)])
+    loop.run_iteration()
     assert (first.reads, second.reads, loop.counters.get(ids.RECEIVED_DATAGRAMS)) == (3, 4, 7)
 
 
@@ -144,9 +147,9 @@ def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
     fds = [loop.wake_fd + n for n in (1, 2, 3)]
     loop.neighbours = {fds[0]: Queued(1_000, 3), fds[1]: Queued(1_000, 4)}
     loop.by_descriptor = {fds[2]: Queued(1_000, 1)}
-    loop.take()
-    assert loop.rest(lambda timeout, most: [(fd, select.EPOLLIN) for fd in fds]) == []
-    loop.take(), loop.take()
+    loop.run_iteration()
+    assert loop.wait_for_events(lambda timeout, most: [(fd, select.EPOLLIN) for fd in fds]) == []
+    loop.run_iteration(), loop.run_iteration()
     columns = ids.NEIGHBOUR_DATAGRAMS, ids.RECEIVED_DATAGRAMS, ids.TURNS
     assert [loop.counters.get(each) for each in columns] == [7, 8, 1]
     assert loop.neighbours[fds[0]].most_ns == loop.by_descriptor[fds[2]].most_ns > 0
@@ -154,10 +157,10 @@ def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
 
 def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, world):
     loop.reading.append(Waiting())  # type: ignore[arg-type]
-    loop.taken_at = time.monotonic() - 10
-    loop.take()
+    loop.last_iteration_at = time.monotonic() - 10
+    loop.run_iteration()
     assert loop.reading[0].waits == 0
-    loop.take()
+    loop.run_iteration()
     assert [event[1] for event in world.log.events] == ["stood still"]
 
 
@@ -182,14 +185,14 @@ class Waiting:
 def test_datagrams_queued_during_stall_are_dropped(loop, world):
     loop.reading.append(Waiting())  # type: ignore[arg-type]
     loop.neighbours[9] = neighbour = Waiting()  # type: ignore[assignment]
-    loop.take()
-    loop.take()
+    loop.run_iteration()
+    loop.run_iteration()
     assert loop.reading[0].waits == 3
     counters = loop.counters
     with pytest.MonkeyPatch.context() as patch:
         later = time.monotonic() + 2.5
         patch.setattr(time, "monotonic", lambda: later)
-        loop.take()
+        loop.run_iteration()
     assert loop.reading[0].waits == neighbour.waits == 0
     assert counters.get(ids.STALE_DATAGRAMS) == 6
     _, event, told = world.log.events[-1]
@@ -220,11 +223,11 @@ def test_queue_delay_is_capped_at_time_since_queue_was_empty(loop, monkeypatch, 
     """Kernel timestamps are not trusted beyond that, even by a replacement worker."""
     sock, now = Queued(1_000), time.monotonic()
     loop.reading.append(sock)  # type: ignore[arg-type]
-    loop.taken_at = now - before if before else 0.0
+    loop.last_iteration_at = now - before if before else 0.0
     believed_ms = []
     for later, sock.count in ((0.0, BATCH), (0.5, BATCH), (1.0, 1), (1.25, 1)):
         monkeypatch.setattr(time, "monotonic", lambda later=later: now + later)
-        loop.take()
+        loop.run_iteration()
         believed_ms.append(round(sock.most_ns / 1e6))
     assert believed_ms == [first, first + 500, first + 1_000, 250]
 
@@ -251,7 +254,7 @@ def test_requests_of_one_batch_are_answered_in_one_batch(loop):
     loop.sockets.append(asked)
     loop.senders[0] = asked
     loop.reading.append(asked)
-    loop.take()
+    loop.run_iteration()
     assert asked.sent == [17]
 
 
@@ -262,28 +265,28 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
     loop.reading.append(Queued(1_000))  # type: ignore[arg-type]
     for took_ms in (9, 3, 3, 1, 0.4, 3, 3, 3):
         worked[0] += took_ms / 1_000
-        assert loop.take()
-        found.append(loop.most)
+        assert loop.run_iteration()
+        found.append(loop.batch_size)
     assert found == [BATCH, 32, 16, 16, 32, 16, FEWEST, FEWEST]
     loop.reading.clear()
     for _ in range(FEWEST + 1):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
-    loop.take()
-    assert (loop.counters.get(ids.HANDED_IN), loop.standing_ns > 0) == (FEWEST, True)
+    loop.run_iteration()
+    assert (loop.counters.get(ids.HANDED_IN), loop.backlog_ns > 0) == (FEWEST, True)
     for most in (32, BATCH, BATCH):
         worked[0] += 1.0
-        assert (loop.take(), loop.most) == (False, most)
+        assert (loop.run_iteration(), loop.batch_size) == (False, most)
 
 
 def test_standing_queue_activates_load_shedder(loop, world):
     shedder = world.worker.shedder
     loop.reading.append(Queued(40_000_000, BATCH - 1))  # type: ignore[arg-type]
-    assert not loop.take()
-    assert (loop.waited_ns, loop.standing_ns) == (40_000_000, 0)
+    assert not loop.run_iteration()
+    assert (loop.waited_ns, loop.backlog_ns) == (40_000_000, 0)
     assert not shedder.active
     loop.reading += [Queued(30_000_000), Queued(20_000_000)]  # type: ignore[list-item]
-    assert loop.take()
-    assert (loop.waited_ns, loop.standing_ns) == (40_000_000, 30_000_000)
+    assert loop.run_iteration()
+    assert (loop.waited_ns, loop.backlog_ns) == (40_000_000, 30_000_000)
     assert shedder.active
     assert shedder.late_before_ns == 0
 
@@ -291,25 +294,25 @@ def test_standing_queue_activates_load_shedder(loop, world):
 def test_lateness_is_judged_by_receive_timestamp(loop, world):
     shedder = world.worker.shedder
     loop.reading.append(Queued(600_000_000, 1))  # type: ignore[arg-type]
-    loop.take()
+    loop.run_iteration()
     assert shedder.active
-    assert shedder.late
+    assert shedder.is_late
     loop.inbox.push(0, PEER.sockaddr, came_ns := time.time_ns() - 900_000_000, b"\r\n")
     loop.inbox.push(0, PEER.sockaddr, came_ns + 200_000_000, b"\r\n")
     loop.reading.clear()
-    loop.take()
+    loop.run_iteration()
     assert loop.counters.get(ids.HANDED_IN) == 2
     assert 900_000_000 <= loop.waited_ns <= time.time_ns() - came_ns
-    assert (shedder.late, loop.standing_ns) == (True, 0)
+    assert (shedder.is_late, loop.backlog_ns) == (True, 0)
     for _ in range(BATCH):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")
-    loop.take()
-    assert loop.standing_ns >= 900_000_000, "there may be more of them"
+    loop.run_iteration()
+    assert loop.backlog_ns >= 900_000_000, "there may be more of them"
     loop.inbox.push(0xFFFF, b"", 0, b"\0")  # internal messages have no timestamp
-    loop.take()
+    loop.run_iteration()
     assert loop.waited_ns == 0
     assert not shedder.active
-    assert not shedder.late
+    assert not shedder.is_late
 
 
 def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
@@ -317,9 +320,15 @@ def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     loop.reading.append(Queued(3_000_000, 1))  # type: ignore[arg-type]
     loop.each_second.append(lambda: now.append(1_000.25))
-    loop.take()
-    taken = measures.TAKEN + measures.CLASSES.index("other request") * measures.HISTOGRAM
-    sums_us = [loop.counters.get(each + measures.STEPS) for each in (measures.WAITED, taken)]
+    loop.run_iteration()
+    taken = (
+        measures.PROCESSING_TIME_COLUMN
+        + measures.MESSAGE_CLASSES.index("other request") * measures.HISTOGRAM_COLUMNS
+    )
+    sums_us = [
+        loop.counters.get(each + measures.BUCKET_COUNT)
+        for each in (measures.QUEUE_TIME_COLUMN, taken)
+    ]
     assert sums_us == [3_000, 253_000]
 
 
@@ -342,15 +351,15 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
     monkeypatch.setattr(time, "sleep", naps.append)
     loop.dispatch.pongs, loop.reading, loop.by_descriptor = [], [sock], {5: sock}
     for sock.pongs, sock.count in ((0, 0), (2, 0), (0, 0), (3, 0), (2, 1), (BATCH, 0)):
-        more = loop.take()
-        loop.rest(lambda timeout, most: [(5, select.EPOLLIN)])
+        more = loop.run_iteration()
+        loop.wait_for_events(lambda timeout, most: [(5, select.EPOLLIN)])
         found.append((more, len(naps)))
     assert found == [(False, 0), (False, 1), (False, 1), (False, 2), (False, 2), (True, 2)]
     loop.core.worker.internal_messages[9] = (heard := []).append
     loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
-    loop.take()
-    loop.waits.append(heard.append), now.append(1_000.25)
-    loop.take()
+    loop.run_iteration()
+    loop.timeout_checks.append(heard.append), now.append(1_000.25)
+    loop.run_iteration()
     assert heard == [b"news", 1_000.25]
 
 
@@ -362,23 +371,23 @@ def test_loop_does_not_sleep_while_inbox_has_messages(loop):
         return []
 
     loop.inbox.push(0, b"", 0, b"a message")
-    assert loop.rest(sleep) == []
+    assert loop.wait_for_events(sleep) == []
     assert slept == []
-    loop.inbox.pop(64)
-    loop.rest(sleep)
+    loop.inbox.pop_batch(64)
+    loop.wait_for_events(sleep)
     assert slept == [IDLE_SECONDS]
-    assert not loop.inbox.sleep(), "nobody has to wake it now"
+    assert not loop.inbox.sleep_id(), "nobody has to wake it now"
 
 
 def test_all_sockets_use_current_flood_guard(loop):
     own, others = Waiting(), Waiting()
     loop.sockets.append(own)  # type: ignore[arg-type]
     loop.neighbours[5] = others  # type: ignore[assignment]
-    sources = Sources.create(None, 64, unit=1_000, density=5, seed=7)
+    sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
     columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
     for guard in (FloodGuard(sources, loop.counters, *columns, lambda *_: None), None):
-        loop.use_guard(guard)
-        loop.take()
+        loop.set_flood_guard(guard)
+        loop.run_iteration()
         assert own.guard is others.guard is guard
         assert guard is None or guard.now_ms == int(loop.worker.now * 1_000)
 
@@ -401,14 +410,14 @@ class Caller(TransactionUser):
 
     failures = 0
 
-    def transport_failed(self, transaction: Transaction, now: float) -> None:
+    def on_transport_error(self, transaction: Transaction, now: float) -> None:
         self.failures += 1
 
 
 class Clumsy(TransactionUser):
     """Transaction user whose callback raises an exception."""
 
-    def transport_failed(self, transaction: Transaction, now: float) -> None:
+    def on_transport_error(self, transaction: Transaction, now: float) -> None:
         raise RuntimeError("of ours")
 
 
@@ -419,10 +428,10 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
     senders: Any = {0: Sender(), 3: Sender()}
     loop.senders.update(senders)
     loop.sockets.extend(senders.values())
-    caller, nobody = Caller(), address_of(b"192.0.2.9", 5060)
+    caller, nobody = Caller(), parse_address(b"192.0.2.9", 5060)
     loop.layer.outbox = [(b"to 0", PEER, 0, None), (b"to 3", PEER, 3, None)]
     senders[3].refusal = errno.EMSGSIZE
-    loop.layer.send(b"x" * 999, nobody, 3)
+    loop.layer.send_stateless(b"x" * 999, nobody, 3)
     loop.layer.send_request(b"z9hG4bKw", "OPTIONS", QUESTION % 2, nobody, 0, Clumsy(), 0.0)
     loop.layer.send_request(b"z9hG4bKx", "OPTIONS", QUESTION % 1, nobody, 3, caller, 0.0)
     loop.flush()
@@ -440,7 +449,7 @@ def test_listen_handles_internal_messages_and_returns_sip_messages(loop):
     loop.inbox.push(0, PEER.sockaddr, 0, QUESTION % 1)
     loop.each_second.append(lambda: heard.append(b"a second"))
     before = time.monotonic()
-    assert [data for *_, data in loop.listen()] == [QUESTION % 1]
+    assert [data for *_, data in loop.process_internal_messages()] == [QUESTION % 1]
     assert (heard, loop.layer.outbox) == ([b"news", b"a second"], [])
     assert before <= loop.worker.now <= time.monotonic()
 
@@ -453,25 +462,25 @@ def test_loop_sleeps_until_next_timer(loop, monkeypatch):
         slept.append(round(timeout, 3))
         return []
 
-    loop.let_time_pass(now - 0.7)
-    for loop.longest in (0.5, 0.2):
-        loop.rest(sleep)
+    loop.run_timers(now - 0.7)
+    for loop.max_sleep_s in (0.5, 0.2):
+        loop.wait_for_events(sleep)
     for seconds in (9.0, 0.05, 0.001):
-        loop.layer.timers.start(now, seconds, Timed(), 0)
-        loop.rest(sleep)
+        loop.layer.timers.start(now, seconds, TimerOwner(), 0)
+        loop.wait_for_events(sleep)
     loop.layer.outbox = [(b"", PEER, 0, None)]
-    loop.rest(sleep)
+    loop.wait_for_events(sleep)
     assert slept == [0.3, 0.2, IDLE_SECONDS, 0.05, BRIEF, 0], "each second something is looked at"
-    loop.layer.outbox, loop.longest, now = [], 0.5, now + 0.4
+    loop.layer.outbox, loop.max_sleep_s, now = [], 0.5, now + 0.4
     assert loop.poll_timeout() == 0.0, "to epoll less would be for ever"
 
 
 def test_dns_queries_are_expired_only_while_any_is_pending(loop):
     expired: list[float] = []
     loop.resolver.expire = lambda: expired.append(1)
-    loop.let_time_pass(1.0)
+    loop.run_timers(1.0)
     for waits in (loop.resolver.running, loop.resolver.waiting):
         waits[b"gw"] = 1
-        loop.let_time_pass(2.0)
+        loop.run_timers(2.0)
         waits.clear()
     assert len(expired) == 2

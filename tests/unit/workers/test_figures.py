@@ -2,30 +2,30 @@
 
 from __future__ import annotations
 
-from proxy.limits.bounds import FIGURES
-from proxy.shm.figures import Figures
+from proxy.limits.bounds import MAX_POLICY_METRICS
+from proxy.shm.figures import PolicyCounters
 from proxy.shm.named_words import NamedWords
 from tests.shm.shm_family import spawn, wait
 from workers.testing.policy_kit import PolicyKit
 
 
 def test_counters_are_shared_across_processes_by_name():
-    words = NamedWords.create(None, 4 * FIGURES)
-    names = [f"figure{number}" for number in range(FIGURES)]
+    words = NamedWords.create(None, 4 * MAX_POLICY_METRICS)
+    names = [f"figure{number}" for number in range(MAX_POLICY_METRICS)]
 
     def count() -> None:
-        figures = Figures(words, reversed(names))
+        figures = PolicyCounters(words, reversed(names))
         for _ in range(1_000):
             figures.count(names[7], 1)
 
     assert [wait(pid) for pid in [spawn(count) for _ in range(3)]] == [0, 0, 0]
-    assert Figures(words, names).values() == dict.fromkeys(names, 0) | {names[7]: 3_000}
+    assert PolicyCounters(words, names).values() == dict.fromkeys(names, 0) | {names[7]: 3_000}
 
 
 def test_new_counter_names_reuse_slots_of_old_ones():
     words = NamedWords.create(None, 4)
     for number in range(1, 9):
-        figures = Figures(words, [f"new{number}", "idle", f"other{number}"])
+        figures = PolicyCounters(words, [f"new{number}", "idle", f"other{number}"])
         figures.count(f"new{number}", 5)
         figures.count(f"other{number}", 7)
         assert figures.values() == {f"new{number}": 5, "idle": 0, f"other{number}": 7}

@@ -9,47 +9,52 @@ import orjson
 import pytest
 
 from proxy.core.registry import Features
-from proxy.dialog.deadlines import Intervals
+from proxy.dialog.deadlines import DialogIntervals
 from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.limits.algorithms import RED, SBT
 from proxy.limits.feedback import Gains
-from proxy.limits.source import source_of
+from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
-from proxy.shm.pipe_layout import Timing
+from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.sip.digest_algorithms import MD5, SHA_256, SHA_512_256
-from proxy.streams.admission import Admission
+from proxy.streams.admission import ConnectionAdmission
 from proxy.versions.hlc import HybridClock
 from tests.scenarios.world import World, address
-from tests.unit.workers.test_live_settings import with_one
+from tests.unit.workers.test_live_settings import with_setting
 from workers.cli.roles import child_specs
 from workers.runtime.dialogs import (
+    build_dialog_rules,
+    create_dialog_tracker,
+    create_subscriptions,
     dialog_rules_of,
-    rules_from,
-    subscriptions_of,
-    track_calls,
-    tracker_of,
+    enable_dialog_tracking,
 )
-from workers.settings.cluster import PACE
-from workers.settings.routing_rules import authentication_rules_of, pipes_of, tables_of, use_limits
+from workers.settings.cluster import DEFAULT_TIMING
+from workers.settings.routing_rules import (
+    apply_limits,
+    build_auth_rules,
+    build_rate_limiter,
+    build_script_tables,
+)
 from workers.settings.sections import Config
-from workers.settings.streams import possible_connections
-from workers.storage.mirror import default_domain, home_left_out
-from workers.storage.process import schedule_of
-from workers.streams.handshake import Greeter
-from workers.streams.process import bounds_of
+from workers.settings.streams import max_connections_by_rlimit
+from workers.storage.mirror import default_domain, omitted_location_domain
+from workers.storage.process import mirror_write_intervals
+from workers.streams.handshake import Handshaker
+from workers.streams.process import build_stream_limits
 from workers.supervisor.resources import LogOutput
-from workers.tables.cluster import find_cluster_page
-from workers.tables.dialogs import intervals_of
-from workers.tables.limits import declare_pipes, timing_of
+from workers.tables.cluster import inherit_cluster_page
+from workers.tables.dialogs import dialog_intervals
+from workers.tables.limits import declare_pipes, pipe_timing
 from workers.tables.shared_files import open_tables
-from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, answers_of
+from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, build_query_cache
 from workers.udp import authentication
-from workers.udp.anycast import siblings_of
-from workers.udp.authentication import nonces_of
-from workers.udp.process import homes_of, parking_of, resolver_of
-from workers.udp.revision import identity_of
+from workers.udp.anycast import setup_anycast_router
+from workers.udp.authentication import create_nonces
+from workers.udp.process import build_home_nodes, create_resolver, setup_delayed_responses
+from workers.udp.revision import build_identity
 
 GIVEN: dict[str, dict[str, Any]] = {
     "auth": {
@@ -120,14 +125,14 @@ def config(config: Config) -> Config:
 
 
 def test_ratelimit_settings_reach_pipes_table(config, child):
-    timing = Timing(
+    timing = PipeTiming(
         timer_interval=7_000,
         window_size=4_000,
         slot_period=500,
         limit_per_interval=True,
         expire_time=90_000,
     )
-    assert timing_of(config.ratelimit) == timing == child.tables.pipes.timing
+    assert pipe_timing(config.ratelimit) == timing == child.tables.pipes.timing
     assert child.tables.pipes.capacity == 33
 
 
@@ -139,29 +144,29 @@ def test_flood_settings_reach_sources_table(child):
 
 def test_configured_limits_apply_from_startup(config, log):
     """If only wrong passwords lead to a ban, the request rate is unlimited."""
-    config = with_one(config, "ratelimit", "pipes", ({"name": "own", "limit": 0},))
-    config = with_one(config, "flood", "wrong_passwords", 3)
-    tables = open_tables(with_one(config, "flood", "enabled", False), log)
-    (pipe,) = pipe_view.listing(tables.pipes, 1_000)
+    config = with_setting(config, "ratelimit", "pipes", ({"name": "own", "limit": 0},))
+    config = with_setting(config, "flood", "wrong_passwords", 3)
+    tables = open_tables(with_setting(config, "flood", "enabled", False), log)
+    (pipe,) = pipe_view.list_pipes(tables.pipes, 1_000)
     assert (pipe.name, pipe.limit) == (b"own", 0)
-    assert pipe_view.gains(tables.pipes) == Gains()
+    assert pipe_view.get_gains(tables.pipes) == Gains()
     assert tables.sources is not None
     assert tables.sources.density > 10_000_000
     tables.close(clean=True)
 
 
 def test_dialog_settings_reach_dialog_table(config, child):
-    wanted = Intervals(options_ping=41, reinvite_ping=301, race_condition=8, delete_delay=7)
-    assert intervals_of(config.dialog) == wanted
+    wanted = DialogIntervals(options_ping=41, reinvite_ping=301, race_condition=8, delete_delay=7)
+    assert dialog_intervals(config.dialog) == wanted
     assert (child.tables.dialogs.capacity, child.tables.dialogs.hash_size) == (300, 1_024)
     assert child.tables.dialogs.id_epoch() > 1_700_000_000, "no start gives an id again"
 
 
 def test_dialog_setup_timeout_follows_timer_c(config, child):
-    config = with_one(config, "dialog", "sharing_tag", "vip")
-    child.config = with_one(config, "limits", "timer_c_seconds", 1_000)
+    config = with_setting(config, "dialog", "sharing_tag", "vip")
+    child.config = with_setting(config, "limits", "timer_c_seconds", 1_000)
     rules = dialog_rules_of(child)
-    assert rules_from(config.dialog, 7, 180, replicated=True).replicated
+    assert build_dialog_rules(config.dialog, 7, 180, replicated=True).replicated
     assert (rules.setup_seconds, rules.tag, rules.anycast) == (1_120, b"vip", False)
     cluster = config.cluster.model_copy(update={"anycast": True})
     child.config = config.model_copy(update={"cluster": cluster})
@@ -171,17 +176,17 @@ def test_dialog_setup_timeout_follows_timer_c(config, child):
 def test_worker_uses_one_clock_for_all_versions(child, tmp_path_factory):
     """Two clocks could issue the same version twice."""
     worker = World(tmp_path_factory.mktemp("world")).worker
-    track_calls(child, worker)
+    enable_dialog_tracking(child, worker)
     assert worker.features[CallTracker].tracker.store.clock is worker.clock
 
 
 def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, child):
     said = {"profiles": ["customer"], "profiles_no_value": ["all"], "sharing_tag": "vip"}
     for name, value in said.items():
-        child.config = with_one(child.config, "dialog", name, value)
-    names = tracker_of(child, HybridClock()).store.profiles.names
+        child.config = with_setting(child.config, "dialog", name, value)
+    names = create_dialog_tracker(child, HybridClock()).store.profiles.names
     assert (names[b"customer"], names[b"all"]) == (True, False)
-    subscriptions = subscriptions_of(child, HybridClock())
+    subscriptions = create_subscriptions(child, HybridClock())
     assert (subscriptions.node, subscriptions.tag) == (7, b"vip")
 
 
@@ -189,16 +194,16 @@ def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, child)
 def test_pipe_uses_its_own_algorithm_or_the_default(config, child, is_listed):
     """This holds for a pipe declared at startup and for one that a policy recreates."""
     declared = ({"name": "own", "limit": 2, "algorithm": "SBT"}, {"name": "usual", "limit": 3})
-    config = with_one(config, "ratelimit", "pipes", declared)
-    config = with_one(config, "ratelimit", "default_algorithm", "RED")
+    config = with_setting(config, "ratelimit", "pipes", declared)
+    config = with_setting(config, "ratelimit", "default_algorithm", "RED")
     pipes = child.tables.pipes
     if is_listed:
         declare_pipes(pipes, config)
     else:
-        asked = pipes_of(config, pipes, child.tables.slots.counters(child.slot))
+        asked = build_rate_limiter(config, pipes, child.tables.slots.counters(child.slot))
         assert asked.check("own", None, None, 1.0)
         assert asked.check("usual", None, None, 1.0)
-    shown = [each[:3] for each in pipe_view.listing(pipes, 1_000)]
+    shown = [each[:3] for each in pipe_view.list_pipes(pipes, 1_000)]
     assert shown == [(b"own", SBT, 2), (b"usual", RED, 3)]
 
 
@@ -206,8 +211,8 @@ def test_timeouts_and_transaction_limit_reach_worker():
     worker: Any = SimpleNamespace(layer=SimpleNamespace())
     limits = {"timer_c_seconds": 99, "transactions": 77}
     given = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
-    use_limits(Config.model_validate(given), worker)
-    assert (worker.failover, worker.timer_c, worker.layer.capacity) == (7.5, 99, 77)
+    apply_limits(Config.model_validate(given), worker)
+    assert (worker.dns_failover_s, worker.timer_c, worker.layer.capacity) == (7.5, 99, 77)
 
 
 def test_auth_settings_reach_authentication_rules(config):
@@ -229,23 +234,23 @@ def test_auth_settings_reach_authentication_rules(config):
         check_uri=False,
         allow_rfc2069=True,
     )
-    found = authentication_rules_of(given, b"192.0.2.1")
+    found = build_auth_rules(given, b"192.0.2.1")
     for name in ("default_realm", *said, *switched):
         assert getattr(found, name) == getattr(wanted, name), name
-    assert authentication_rules_of(Config(), b"192.0.2.1").default_realm == b"192.0.2.1"
+    assert build_auth_rules(Config(), b"192.0.2.1").default_realm == b"192.0.2.1"
 
 
 def test_policy_table_uses_configured_lifetime():
     config = Config.model_validate({"tables": {"kept": {"seconds": 77}}})
     worker: Any = SimpleNamespace(clock=None, counters=None)
     files: Any = {"kept": None}
-    assert tables_of(config, files, worker)["kept"]._seconds == 77
+    assert build_script_tables(config, files, worker)["kept"]._default_ttl_s == 77
 
 
 def test_resolver_uses_configured_servers_and_timeout(config, child):
-    child.config = with_one(config, "resolver", "timeout_seconds", 0.5)
-    child.config = with_one(child.config, "resolver", "nameservers", ["192.0.2.53"])
-    resolver = resolver_of(child, lambda *_: None)
+    child.config = with_setting(config, "resolver", "timeout_seconds", 0.5)
+    child.config = with_setting(child.config, "resolver", "nameservers", ["192.0.2.53"])
+    resolver = create_resolver(child, lambda *_: None)
     assert (resolver._servers, resolver._timeout) == (["192.0.2.53"], 0.5)
     resolver.close()
 
@@ -268,16 +273,16 @@ def test_home_nodes_are_mapped_to_site_addresses(config, child, node, own):
     cluster = {"bind": "tcp://127.0.0.1", "peers": peers, "insecure": True, "homes": homes}
     ours = {**config.node.model_dump(), "id": node}
     child.config = Config.model_validate({"node": ours, "cluster": cluster})
-    found: Any = homes_of(child, None)  # type: ignore[arg-type]
+    found: Any = build_home_nodes(child, None)  # type: ignore[arg-type]
     assert found.own == own
     assert found.others[3] == b"10.1.0.10:5060"
     assert (2 in found.others) == (node == 9)
 
 
 def test_rows_omit_default_domain_without_use_domain(config, child):
-    assert home_left_out(child) == b""
-    child.config = with_one(config, "storage", "use_domain", False)
-    assert home_left_out(child) == b"example.com"
+    assert omitted_location_domain(child) == b""
+    child.config = with_setting(config, "storage", "use_domain", False)
+    assert omitted_location_domain(child) == b"example.com"
     child.config = Config.model_validate({"listen": {"udp": ["[2001:db8::5]:5060"]}})
     assert default_domain(child) == b"[2001:db8::5]"
 
@@ -293,7 +298,7 @@ def test_database_write_intervals_follow_settings(modes, seconds):
     storage = {"mode": modes[0], "interval_seconds": 4}
     dialog = {"enabled": True, "db_mode": modes[1], "db_update_period": 77}
     config = Config.model_validate({"storage": storage, "dialog": dialog})
-    assert schedule_of(config) == dict(zip((LOCATION, DIALOGS), seconds, strict=True))
+    assert mirror_write_intervals(config) == dict(zip((LOCATION, DIALOGS), seconds, strict=True))
 
 
 def test_auth_tables_have_configured_size(child):
@@ -301,18 +306,18 @@ def test_auth_tables_have_configured_size(child):
     assert access.answers.capacity == 5_000
     assert 3_000 <= access.nonces.capacity < 6_000
     assert access.nonces.lifetime_ms == 70_000
-    assert {access.lists.room, access.more_lists.room} == {9_024}
+    assert {access.lists.max_list_bytes, access.extra_lists.max_list_bytes} == {9_024}
 
 
 def test_credential_cache_uses_configured_ttls(config, child):
-    answers = answers_of(config.auth, child.tables.access)
+    answers = build_query_cache(config.auth, child.tables.access)
     assert (answers.ttl, answers.negative_ttl, answers.stale_seconds) == (70, 7, 700)
 
 
 def test_greeter_uses_configured_origins_and_proxies(config):
-    greeter = Greeter(config.streams, None)
+    greeter = Handshaker(config.streams, None)
     assert greeter.origins == ("https://phone.example.com",)
-    assert source_of("198.51.100.7") in greeter.balancers
+    assert parse_source_key("198.51.100.7") in greeter.trusted_proxies
 
 
 def test_tombstone_grace_covers_maximum_clock_lead(config, log):
@@ -322,8 +327,8 @@ def test_tombstone_grace_covers_maximum_clock_lead(config, log):
     config = Config.model_validate({**kept, "cluster": cluster})
     tables = open_tables(config, log)
     assert tables.cluster is not None
-    for page in (tables.cluster, find_cluster_page(tables.cluster.arena, config)):
-        assert page.horizon()[:2] == (config.node.id, PACE.grace_s + 14)
+    for page in (tables.cluster, inherit_cluster_page(tables.cluster.arena, config)):
+        assert page.expiry_horizon()[:2] == (config.node.id, DEFAULT_TIMING.grace_s + 14)
         assert page.has_tag(b"vip")
     tables.close(clean=True)
 
@@ -335,51 +340,51 @@ def test_clean_shutdown_marks_every_table_clean(config, log):
             *(tables.location, tables.dialogs, tables.subscriptions, tables.destinations),
             *(tables.answers, tables.waking, *tables.scripts.values()),
         ]
-        found = [each.loaded for each in lasting]
+        found = [each.recovery_result for each in lasting]
         tables.close(clean=True)
     assert len(found) == 7
     assert all(each is not None and each.was_clean and each.same_boot for each in found)
 
 
 def test_each_list_has_a_page_to_itself(child):
-    lists = (DOMAINS, ADDRESSES, DIALPLAN)
-    places = [child.tables.access.list_in(each) for each in lists]
+    lists = (DOMAINS_LIST, ADDRESSES_LIST, DIALPLAN_LIST)
+    places = [child.tables.access.locate_list(each) for each in lists]
     for number, (page, place) in zip(lists, places, strict=True):
         page.publish(place, [[b"%d" % number]])
     assert [page.read(place)[1] for page, place in places] == [[[b"%d" % each]] for each in lists]
 
 
 def test_nonce_settings_and_default_realm_apply_from_startup(config, child):
-    nonces = nonces_of(child, config.auth)
+    nonces = create_nonces(child, config.auth)
     assert (nonces.lifetime_ms, nonces.binds_source) == (70_000, True)
     child.config, child.listeners = Config(), [address(f"192.0.2.{n}:5060") for n in (5, 6)]
-    assert authentication.rules_of(child).default_realm == b"192.0.2.5"
+    assert authentication.auth_rules_for_child(child).default_realm == b"192.0.2.5"
 
 
 def test_no_two_workers_make_the_same_nonce(config, child):
     origins = set()
     for node in (7, 8):
-        child.config = with_one(config, "node", "id", node)
+        child.config = with_setting(config, "node", "id", node)
         for child.index in (0, 1):
-            origins.add(nonces_of(child, config.auth).origin)
+            origins.add(create_nonces(child, config.auth).origin)
     assert len(origins) == 4
 
 
 @pytest.mark.parametrize(
     ("changed", "seen"),
     [
-        (("storage", "list_bytes", 90_048), lambda access: access.lists.room),
+        (("storage", "list_bytes", 90_048), lambda access: access.lists.max_list_bytes),
         (("auth", "nonces", 2_000), lambda access: access.nonces.capacity),
         (("auth", "nonce_lifetime", 90), lambda access: access.nonces.lifetime_ms),
         (("auth", "nonce_lifetime", 60), lambda access: access.nonces.lifetime_ms),
     ],
 )
 def test_auth_table_files_are_recreated_when_settings_change(config, log, changed, seen):
-    found, other = [], with_one(config, *changed)
+    found, other = [], with_setting(config, *changed)
     for settings in (config, config, other, other):
         tables = open_tables(settings, log)
         found.append((seen(tables.access), tables.access.nonces.count))
-        tables.access.nonces.use(1, 1 << 41, 1, 0, 1)
+        tables.access.nonces.record_use(1, 1 << 41, 1, 0, 1)
         tables.close(clean=True)
     values, in_use = zip(*found, strict=True)
     assert values[0] == values[1] != values[2] == values[3]
@@ -388,36 +393,40 @@ def test_auth_table_files_are_recreated_when_settings_change(config, log, change
 
 def test_write_through_wait_uses_configured_limits(child):
     worker: Any = SimpleNamespace(clock=None, internal_messages={}, features=Features())
-    parked = parking_of(child, worker)
+    parked = setup_delayed_responses(child, worker)
     assert (parked.wait_s, parked.limit) == (2.5, 17)
     assert parked.retry_after == b"Retry-After: 9\r\n"
 
 
 def test_streams_process_uses_configured_connection_limits(config):
-    bounds = bounds_of(config)
+    bounds = build_stream_limits(config)
     assert (bounds.connections, bounds.per_source, bounds.handshakes) == (20, 3, 7)
-    assert (bounds.unsent_bytes, bounds.bound_s, bounds.ringing_s) == (70_000, 9_060.0, 532.0)
+    assert (bounds.unsent_bytes, bounds.registered_idle_s, bounds.ringing_idle_s) == (
+        70_000,
+        9_060.0,
+        532.0,
+    )
     exempt = {
-        host: bounds.is_exempt(source_of(host))
+        host: bounds.is_exempt(parse_source_key(host))
         for host in ("192.0.2.9", "198.51.100.7", "198.51.100.8")
     }
     assert [*exempt.values()] == [True, True, False]
     many = config.streams.model_copy(update={"connections": 1 << 40})
-    bounds = bounds_of(config.model_copy(update={"streams": many}))
-    assert bounds.connections == possible_connections(), "as many as there may be descriptors"
+    bounds = build_stream_limits(config.model_copy(update={"streams": many}))
+    assert bounds.connections == max_connections_by_rlimit(), "as many as there may be descriptors"
 
 
 def test_admission_enforces_per_source_limit_and_bans(config):
-    admission = Admission(bounds_of(config))
-    stranger, trusted = source_of("203.0.113.1"), source_of("192.0.2.9")
-    assert [admission.enter(stranger) for _ in range(4)] == [True, True, True, False]
-    assert all(admission.enter(trusted) for _ in range(4))
+    admission = ConnectionAdmission(build_stream_limits(config))
+    stranger, trusted = parse_source_key("203.0.113.1"), parse_source_key("192.0.2.9")
+    assert [admission.try_admit(stranger) for _ in range(4)] == [True, True, True, False]
+    assert all(admission.try_admit(trusted) for _ in range(4))
     admission.banned = frozenset({trusted})
-    assert not admission.enter(trusted)
-    assert admission.open == 7
-    for admission.open, admission.handshakes in ((19, 6), (20, 7)):
-        assert admission.is_full == (admission.open == 20)
-        assert admission.is_busy == (admission.handshakes == 7)
+    assert not admission.try_admit(trusted)
+    assert admission.open_count == 7
+    for admission.open_count, admission.handshakes in ((19, 6), (20, 7)):
+        assert admission.is_full == (admission.open_count == 20)
+        assert admission.is_at_handshake_limit == (admission.handshakes == 7)
 
 
 def test_child_counts_and_grace_periods_follow_settings():
@@ -427,9 +436,9 @@ def test_child_counts_and_grace_periods_follow_settings():
     given["workers"] = {"udp": 3, "grace_seconds": 7}
     specs = child_specs(Config(**given))
     found = {each.role: (each.count, each.grace_s) for each in specs}
-    assert [each.role for each in specs if each.is_awaited] == ["storage"]
+    assert [each.role for each in specs if each.starts_before_workers] == ["storage"]
     assert [each.role for each in specs if each.reads_sockets] == ["udp worker"]
-    assert [each.role for each in specs if each.last_work_s == 30] == ["control"]
+    assert [each.role for each in specs if each.upgrade_grace_s == 30] == ["control"]
     always = dict.fromkeys(("timekeeper", "tracer", "control"), (1, 7)) | {"udp worker": (3, 7)}
     wanted = {"lookups": (1, 7), "storage": (1, 17), "notifier": (1, 7), "clusterer": (1, 11)}
     assert found == always | wanted | {"streams": (2, 7)}
@@ -449,14 +458,14 @@ def test_log_settings_reach_log_output(tmp_path):
 def test_anycast_nodes_identify_themselves(config, child):
     def said() -> list[bool]:
         worker: Any = SimpleNamespace(internal_messages={}, dialogs=None)
-        nonces, calls = nonces_of(child, child.config.auth), dialog_rules_of(child)
-        worker.identity = identity_of(child)
+        nonces, calls = create_nonces(child, child.config.auth), dialog_rules_of(child)
+        worker.identity = build_identity(child)
         in_via = b";node=7;" in worker.identity.vias[0]
-        siblings = siblings_of(child, worker)
-        tells = siblings is not None and worker.tell_nodes == siblings.tell
+        siblings = setup_anycast_router(child, worker)
+        tells = siblings is not None and worker.send_to_anycast_peers == siblings.broadcast_copy
         return [in_via, nonces.node == 7, calls.anycast, tells]
 
     child.listeners = [address("192.0.2.5:5060")]
     assert not any(said())
-    child.config = with_one(config, "cluster", "anycast", True)
+    child.config = with_setting(config, "cluster", "anycast", True)
     assert all(said())

@@ -14,31 +14,31 @@ from typing import Any
 import pytest
 from sqlalchemy import make_url, text
 
-from proxy.cluster.destinations import Destinations
+from proxy.cluster.destinations import GatewayStateStore
 from proxy.errors import ShmError
 from proxy.gateways import health
 from proxy.shm.gateway_table import DISABLED
-from proxy.storage.queries import Kind, StorageQuery
+from proxy.storage.queries import QueryKind, StorageQuery
 from proxy.versions.hlc import HybridClock
 from tests.unit.workers.test_row_sharing import empty_database
 from workers.control.commands import Commands, gateways
 from workers.control.commands.command import CommandError
-from workers.runtime.gateways import GatewaySource, gateways_from, switch
+from workers.runtime.gateways import GatewaySource, build_gateways, sync_disabled_flags
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import gateway_rows, gateway_tables
 from workers.storage.database import Database
-from workers.storage.gateway_rows import socket_in
+from workers.storage.gateway_rows import resolve_socket
 from workers.storage.gateway_tables import (
-    ADDED_S,
-    AGAIN_S,
-    KEPT,
-    GatewayTables,
-    described_in,
-    faulty_rows,
+    KEPT_SNAPSHOTS,
+    RELOAD_WAIT_S,
+    RETRY_S,
+    GatewayTableLoader,
+    configured_tables,
+    describe_invalid_rows,
 )
-from workers.timekeeper.gateways import GatewayKeeper
+from workers.timekeeper.gateways import GatewayMonitor
 
 ROWS = (
     "INSERT INTO dr_gateways (gwid, type, address, description) VALUES"
@@ -78,17 +78,17 @@ def offered(child: Any, gateways: dict[str, GatewaySetSettings]) -> Any:
     return made
 
 
-def wait_for(tables: GatewayTables) -> None:
+def wait_for(tables: GatewayTableLoader) -> None:
     """Wait until the loader thread has read the tables."""
     assert tables._thread is not None
     tables._thread.join()
 
 
-def obey_commands(tables: GatewayTables, monkeypatch: pytest.MonkeyPatch) -> None:
+def obey_commands(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make reload commands load the tables synchronously."""
 
     def read(_question: bytes) -> bool:
-        tables._load(described_in(tables._child.config))
+        tables._load(configured_tables(tables._child.config))
         return True
 
     monkeypatch.setattr(gateways, "storage_mailbox", lambda _: SimpleNamespace(put=read))
@@ -99,57 +99,57 @@ def books(child: Any) -> set[str]:
 
 
 def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
-    tables = GatewayTables(child, [database])
+    tables = GatewayTableLoader(child, [database])
     # the last generation has one digit more than the previous one
-    child.tables.gateways.publish(8 - KEPT)
-    for _ in range(KEPT + 2):
-        tables._load(described_in(child.config))
+    child.tables.gateways.publish_generation(8 - KEPT_SNAPSHOTS)
+    for _ in range(KEPT_SNAPSHOTS + 2):
+        tables._load(configured_tables(child.config))
     last = child.tables.gateways.generation
-    assert books(child) == {f"gateways-{last - number}.book" for number in range(KEPT)}
-    assert len(tables._books) == KEPT
-    tables._books.clear()  # the process has exited
-    child.tables.gateways.publish(0)  # as after a reboot
-    successor = GatewayTables(child, [])
+    assert books(child) == {f"gateways-{last - number}.book" for number in range(KEPT_SNAPSHOTS)}
+    assert len(tables._snapshots) == KEPT_SNAPSHOTS
+    tables._snapshots.clear()  # the process has exited
+    child.tables.gateways.publish_generation(0)  # as after a reboot
+    successor = GatewayTableLoader(child, [])
     assert child.tables.gateways.generation == last
-    assert len(successor._books) == 1, "it is held for those who have yet to open it"
+    assert len(successor._snapshots) == 1, "it is held for those who have yet to open it"
     began = time.monotonic()
-    successor.look(0.0), wait_for(successor)
+    successor.start_load_if_due(0.0), wait_for(successor)
     assert child.tables.gateways.generation == last, "there is no database"
     before = successor._thread
-    successor.look(began + AGAIN_S - 0.1)
+    successor.start_load_if_due(began + RETRY_S - 0.1)
     assert successor._thread is before, "it waits"
     assert before.daemon, "a database that is silent does not hold up the end of the process"
     successor._databases = [database]
-    successor.look(time.monotonic() + AGAIN_S), wait_for(successor)
+    successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
     assert child.tables.gateways.generation == last + 1
-    successor.ask(StorageQuery(Kind.GATEWAYS, 0, 0, []))
-    successor.look(time.monotonic() + AGAIN_S), wait_for(successor)
-    successor.look(time.monotonic() + AGAIN_S), wait_for(successor)
+    successor.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
+    successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
+    successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
     assert child.tables.gateways.generation == last + 2, "once"
 
 
 def test_unfinished_snapshot_falls_back_to_previous_one(child, database):
-    GatewayTables(child, [database])._load(described_in(child.config))
+    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
     (child.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
     (child.config.node.runtime_dir / "gateways-copy.book").touch()
-    child.tables.gateways.publish(0)
-    successor = GatewayTables(child, [database])
+    child.tables.gateways.publish_generation(0)
+    successor = GatewayTableLoader(child, [database])
     assert child.tables.gateways.generation == 1
-    successor._load(described_in(child.config))
+    successor._load(configured_tables(child.config))
     assert child.tables.gateways.generation == 2
 
 
 def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_path, lines):
     """There is no failover if the tables are missing: that is logged for the operator to fix."""
     other, none = (Database(f"sqlite:///{tmp_path}/{name}", child.log) for name in ("no/a", "b"))
-    tables, read = GatewayTables(child, [other, database, none]), []
+    tables, read = GatewayTableLoader(child, [other, database, none]), []
     for is_allowed in (True, False):
         database.breaker.allowed = is_allowed
-        tables._load(described_in(child.config))
-        read.append((child.tables.gateways.generation, tables._wanted))
+        tables._load(configured_tables(child.config))
+        read.append((child.tables.gateways.generation, tables._load_requested))
     assert read == [(1, False), (1, False)]
     tables._databases = [database, Database(database.url, child.log)]
-    tables._load(described_in(child.config))
+    tables._load(configured_tables(child.config))
     assert child.tables.gateways.generation == 2, "nor does one that is out of use hide the next"
     assert sum('cannot load gateways reason="no such table' in line for line in lines) == 1
 
@@ -160,52 +160,52 @@ def test_readers_see_latest_snapshot(child, database):
     insert(database, "INSERT INTO dr_groups (username, domain, groupid) VALUES ('bob', 'a', 2)")
     source, found = GatewaySource(child.config.node.runtime_dir, child.tables.gateways), []
     for gateway in "bc":
-        GatewayTables(child, [database])._load(described_in(child.config))
-        assert source.look(child.config.gateways)
-        router = gateways_from(source, child.tables.gateways).router
+        GatewayTableLoader(child, [database])._load(configured_tables(child.config))
+        assert source.refresh(child.config.gateways)
+        router = build_gateways(source, child.tables.gateways).router
         found.append([each.name for each in router.routes("4940", 0, random.random).members])
         insert(database, f"UPDATE dr_rules SET gwlist = 'a,{gateway}' WHERE groupid = '0'")
     assert (found, router.group_of("bob", "a")) == ([["b"], ["a", "b"]], 2)
 
 
 def test_reload_waits_limited_time_for_added_tables(child, database):
-    tables = GatewayTables(child, [database])
-    tables.look(0.0), wait_for(tables)
+    tables = GatewayTableLoader(child, [database])
+    tables.start_load_if_due(0.0), wait_for(tables)
     read = child.tables.gateways.generation
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     for same in ({}, {"own": own}):
         wanted = offered(child, {**child.config.gateways, **same})
-        assert tables.prepare(wanted) is not None, "no table is added"
+        assert tables.prepare_reload(wanted) is not None, "no table is added"
     another = {"routes": GatewaySetSettings(table="dispatcher")}
-    assert tables.prepare(offered(child, another)) is None
+    assert tables.prepare_reload(offered(child, another)) is None
     more = {**child.config.gateways, "sets": GatewaySetSettings(table="dispatcher")}
     wanted = offered(child, more)
-    assert tables.prepare(wanted) is None
-    tables.look(0.0), wait_for(tables)
+    assert tables.prepare_reload(wanted) is None
+    tables.start_load_if_due(0.0), wait_for(tables)
     assert child.tables.gateways.generation == read + 1
-    commit = tables.prepare(wanted)
+    commit = tables.prepare_reload(wanted)
     assert commit is not None
     child.config = wanted.config
-    commit(), tables.look(0.0), wait_for(tables)
+    commit(), tables.start_load_if_due(0.0), wait_for(tables)
     assert child.tables.gateways.generation == read + 1, "they are not read twice"
     other = offered(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
     began = time.monotonic()
-    assert tables.prepare(other) is None
-    assert tables._coming_until >= began + ADDED_S
-    tables._coming_until -= ADDED_S
-    assert tables.prepare(other) is not None
+    assert tables.prepare_reload(other) is None
+    assert tables._pending_deadline >= began + RELOAD_WAIT_S
+    tables._pending_deadline -= RELOAD_WAIT_S
+    assert tables.prepare_reload(other) is not None
 
 
 def test_reload_waits_for_added_media_relay_table(child, database):
     wanted = offered(child, {**child.config.gateways})
     media = child.config.media.model_copy(update={"table": "rtpengine"})
     wanted.config = wanted.config.model_copy(update={"media": media})
-    tables = GatewayTables(child, [database])
-    assert tables.prepare(wanted) is None
-    tables.look(0.0), wait_for(tables)
+    tables = GatewayTableLoader(child, [database])
+    assert tables.prepare_reload(wanted) is None
+    tables.start_load_if_due(0.0), wait_for(tables)
     source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
-    source.look({})
-    assert source.read["engines"] == []
+    source.refresh({})
+    assert source.table_data["engines"] == []
 
 
 @pytest.mark.parametrize(
@@ -227,15 +227,15 @@ def test_tables_read_before_and_after_reload(child, held, wanted, read):
         return made
 
     def turn() -> None:
-        tables.look(0.0)
+        tables.start_load_if_due(0.0)
         if tables._thread:
             wait_for(tables)
 
     child.config, coming, seen = with_tables(held).config, with_tables(wanted), []
-    tables = GatewayTables(child, [])
-    tables._load = lambda each: seen.append("".join(each.sets) + "m" * each.has_engines)
+    tables = GatewayTableLoader(child, [])
+    tables._load = lambda each: seen.append("".join(each.sets) + "m" * each.uses_relay_table)
     turn()
-    while (commit := tables.prepare(coming)) is None:
+    while (commit := tables.prepare_reload(coming)) is None:
         turn()
     child.config = coming.config
     commit(), seen.append("|"), turn()
@@ -244,18 +244,18 @@ def test_tables_read_before_and_after_reload(child, held, wanted, read):
 
 def test_load_in_progress_is_visible_and_loads_are_serialized(child):
     table, seen, may_end = child.tables.gateways, [], threading.Event()
-    table.note_reading(True)  # left set by a crashed process
-    tables = GatewayTables(child, [])
-    assert not table.is_being_read
-    tables._load = lambda _: (seen.append(table.is_being_read), may_end.wait())
-    tables.look(0.0)
+    table.set_loading(True)  # left set by a crashed process
+    tables = GatewayTableLoader(child, [])
+    assert not table.is_loading
+    tables._load = lambda _: (seen.append(table.is_loading), may_end.wait())
+    tables.start_load_if_due(0.0)
     first = tables._thread
-    tables.ask(StorageQuery(Kind.GATEWAYS, 0, 0, [])), tables.look(0.0)
+    tables.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, [])), tables.start_load_if_due(0.0)
     may_end.set()
     assert tables._thread is first
-    tables.prepare(offered(child, {}))  # must not discard the pending request
-    wait_for(tables), tables.look(0.0), wait_for(tables)
-    assert (seen, table.is_being_read) == ([True, True], False)
+    tables.prepare_reload(offered(child, {}))  # must not discard the pending request
+    wait_for(tables), tables.start_load_if_due(0.0), wait_for(tables)
+    assert (seen, table.is_loading) == ([True, True], False)
 
 
 def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch, lines):
@@ -268,8 +268,8 @@ def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch,
     monkeypatch.setattr(
         gateway_tables, "Database", lambda url, _, reading: urls.append(url) or database
     )
-    monkeypatch.setattr(gateway_tables, "RouteBook", SimpleNamespace(write=no_room))
-    GatewayTables(child, [own])._load(described_in(child.config))
+    monkeypatch.setattr(gateway_tables, "RouteTable", SimpleNamespace(write=no_room))
+    GatewayTableLoader(child, [own])._load(configured_tables(child.config))
     assert (urls, database._connection) == (["mysql://us:secret@127.0.0.1/rows"], None)
     assert 'cannot load gateways reason="no room"' in lines[-1]
 
@@ -277,7 +277,7 @@ def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch,
 def test_ambiguous_socket_is_rejected():
     listeners = {"udp": [Endpoint("192.0.2.1", port) for port in (5070, 5080)]}
     with pytest.raises(ValueError, match="is not in"):
-        socket_in("udp:192.0.2.1", listeners)
+        resolve_socket("udp:192.0.2.1", listeners)
 
 
 def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines):
@@ -291,20 +291,20 @@ def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines)
         "UPDATE dr_gateways SET socket = 'udp:192.0.2.99' WHERE gwid = 'a'",
     )
     url = f"sqlite:///{tmp_path}/rows.db"
-    *addresses, plan, second, socket, carrier = faulty_rows(url, child.config)
+    *addresses, plan, second, socket, carrier = describe_invalid_rows(url, child.config)
     named = [each.partition(" is ignored: ")[0] for each in (*addresses, second)]
     assert named == ["address 2", "address 3", "address 4", "dialplan 2"]
     assert socket == "dr_gateways 1: socket 'udp:192.0.2.99' is not in [listen] udp"
     assert plan.startswith("dialplan 1 is ignored: '(' is not a valid Python regular expression")
     assert carrier == "dr_carriers 2: gwlist refers to unknown gone"
     own = GatewaySetSettings.model_validate({"members": {n: {"uri": "sip:h"} for n in "xy"}})
-    monkeypatch.setattr(gateway_rows, "GATEWAYS", 5)  # x, y, two carriers, a
-    found = faulty_rows(url, offered(child, {**child.config.gateways, "own": own}).config)
+    monkeypatch.setattr(gateway_rows, "MAX_GATEWAYS", 5)  # x, y, two carriers, a
+    found = describe_invalid_rows(url, offered(child, {**child.config.gateways, "own": own}).config)
     assert found[5] == "dr_gateways 2 is ignored: the limit of 5 gateways and carriers is reached"
     monkeypatch.undo()
     rules = ", ".join(["('x', '1', 'a'), ('1', '49', 'a,gone')"] * 21)
     insert(database, f"INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES {rules}")
-    GatewayTables(child, [database])._load(described_in(child.config))
+    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
     assert sum("gateway row ignored table=dr_rules row=" in line for line in lines) == 20
     assert sum("gateway row used in part table=" in line for line in lines) == 20
     assert "gateway row used in part table=dr_gateways row=1 " in lines[-21]
@@ -323,7 +323,7 @@ def test_all_sets_are_counted_and_rules_see_only_their_own_table(child, database
         "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('1', '1', 'ds1')",
     )
     sets = {"sets": GatewaySetSettings(table="dispatcher"), **child.config.gateways}
-    GatewayTables(child, [database])._load(described_in(offered(child, sets).config))
+    GatewayTableLoader(child, [database])._load(configured_tables(offered(child, sets).config))
     assert "gateways loaded gateways=4 prefixes=4 ignored=1" in lines[-1]
 
 
@@ -331,19 +331,19 @@ def test_media_relay_table_is_read_without_gateways(child, database):
     insert(database, "INSERT INTO rtpengine (socket, set_id) VALUES ('192.0.2.8:2223=2', 0)")
     media = child.config.media.model_copy(update={"table": "rtpengine"})
     child.config = child.config.model_copy(update={"gateways": {}, "media": media})
-    tables = GatewayTables(child, [database])
-    tables.look(0.0), wait_for(tables)
+    tables = GatewayTableLoader(child, [database])
+    tables.start_load_if_due(0.0), wait_for(tables)
     source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
-    assert source.look({})
-    assert source.read["engines"] == ["192.0.2.8:2223=2"]
+    assert source.refresh({})
+    assert source.table_data["engines"] == ["192.0.2.8:2223=2"]
     insert(database, "UPDATE rtpengine SET socket = ''")
-    said = faulty_rows(str(database.url), child.config)
+    said = describe_invalid_rows(str(database.url), child.config)
     assert said == ["rtpengine 1 is ignored: socket lists no media relay"]
 
 
 def test_dr_number_routing_shows_matching_rule(child, database):
     commands, began = Commands(child), int(time.time())
-    GatewayTables(child, [database])._load(described_in(child.config))
+    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
 
     def gets(*params: object) -> object:
         found = commands.call("dr_number_routing", [*params])
@@ -359,16 +359,17 @@ def test_dr_number_routing_shows_matching_rule(child, database):
     with pytest.raises(CommandError, match="Carrier ID not found"):
         commands.call("dr_carrier_status", ["dear"])
     source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
-    source.look(child.config.gateways)
-    router = gateways_from(source, child.tables.gateways).router
+    source.refresh(child.config.gateways)
+    router = build_gateways(source, child.tables.gateways).router
     assert router is not None
-    assert began <= source.read["read_at"] <= time.time()
+    assert began <= source.table_data["read_at"] <= time.time()
     assert len(router.routes("4930", 2, random.random).members) == 2
     assert commands.call("dr_carrier_status", ["cheap", "0"]) == "OK"
     assert not router.routes("4930", 2, random.random), "workers know it at once"
-    child.tables.gateways.put(child.tables.gateways.find(b"#cheap"), DISABLED, 0)
-    known = Destinations(child.tables.destinations, 7, HybridClock())
-    switch(source, child.tables.gateways, known)  # as a peer does when the change is replicated
+    child.tables.gateways.write_u32(child.tables.gateways.find_row(b"#cheap"), DISABLED, 0)
+    known = GatewayStateStore(child.tables.destinations, 7, HybridClock())
+    # as a peer does when the change is replicated
+    sync_disabled_flags(source, child.tables.gateways, known)
     assert not router.routes("4930", 2, random.random)
     assert commands.call("dr_carrier_status", {})["Carriers"] == [{"ID": "cheap", "Enabled": "no"}]
     assert commands.call("dr_gw_status", ["a"])["State"] == "Active", "its gateways stay"
@@ -383,8 +384,8 @@ def test_rule_applies_only_within_its_time_recurrence(child, database):
         " ('6', '49', 1, 'a', '20180101T000000|20180102T000000'),"
         " ('4', '49', 1, 'a', '20200101T000000|20200102T000000')",
     )
-    GatewayTables(child, [database])._load(described_in(child.config))
-    keeper, found = GatewayKeeper(child), []
+    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
+    keeper, found = GatewayMonitor(child), []
     assert Commands(child).call("dr_number_routing", ["4940", 4]) != "No match", "until it looks"
     for day in (1, 2):
         keeper.tick(float(day), int(datetime(2020, 1, day, 12).timestamp()) * 1_000)
@@ -402,7 +403,7 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
     sets = {"sets": {"table": "dispatcher"}, "media": {"table": "load_balancer"}}
     wanted = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
     child.config = offered(child, wanted).config
-    tables, commands = GatewayTables(child, [database]), Commands(child)
+    tables, commands = GatewayTableLoader(child, [database]), Commands(child)
 
     obey_commands(tables, monkeypatch)
     assert commands.call("ds_reload", {}) == "OK"
@@ -421,8 +422,8 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
         return {each["name"]: each["max"] for each in balanced["Resources"]}
 
     source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
-    source.look(child.config.gateways)
-    gateways_from(source, child.tables.gateways)  # a worker has loaded them too
+    source.refresh(child.config.gateways)
+    build_gateways(source, child.tables.gateways)  # a worker has loaded them too
     assert [each["id"] for each in commands.call("lb_list", {})["Destinations"]] == [1]
     assert most() == {"pstn": 3, "conf": 2}
     assert commands.call("lb_resize", ["1", "conf", "0"]) == "OK"
@@ -434,7 +435,7 @@ def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
 def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatch):
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     child.config = offered(child, {**child.config.gateways, "own": own}).config
-    tables, commands = GatewayTables(child, [database]), Commands(child)
+    tables, commands = GatewayTableLoader(child, [database]), Commands(child)
 
     obey_commands(tables, monkeypatch)
 
@@ -450,7 +451,7 @@ def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatc
         commands.call("dr_gw_status", [name, "0"])
     commands.call("dr_carrier_status", ["cheap", "0"])
     table = child.tables.gateways
-    health.switch(table, table.find(b"b"), True, b"no answer", 1_000)
+    health.set_health(table, table.find_row(b"b"), True, b"no answer", 1_000)
     assert commands.call("dr_reload", {}) == "OK"
     assert states() == ["Disabled MI", "Inactive", "Disabled MI", "no"]
     assert commands.call("dr_reload", {"inherit_state": "0"}) == "OK"

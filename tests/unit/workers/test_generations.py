@@ -12,14 +12,14 @@ from typing import Any, Final
 
 import pytest
 
-from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase
+from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
 from tests.unit.workers.simulated_system import System
 from tests.unit.workers.test_resources import is_open
 from workers.runtime.revision import ConfigRevision
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
-from workers.supervisor.generations import MOST_LEAVING, Generations
-from workers.supervisor.process import WATCH_S
+from workers.supervisor.generations import MAX_DRAINING_GENERATIONS, WorkerGenerations
+from workers.supervisor.process import HEARTBEAT_CHECK_S
 from workers.supervisor.slots import Children, GenerationStep
 
 OTHER: Final = Endpoint("127.0.0.2", 5060)
@@ -38,8 +38,8 @@ def places_of(system: System) -> list[int]:
 
 def test_worker_count_is_clamped_to_valid_range(system):
     for more, wanted in ((99, 64), (-99, 1)):
-        system.generations.want(more)
-        assert system.generations.wanted == wanted
+        system.generations.adjust_target_count(more)
+        assert system.generations.target_count == wanted
 
 
 def test_single_worker_is_replaced_like_several(system):
@@ -61,7 +61,7 @@ def test_dead_old_worker_does_not_starve_systemd_watchdog(system):
     """Its slot remains as long as a call is ringing at another worker of its generation."""
     fed: list[float] = []
     system.property.manager.watchdog_s = 2.0
-    system.property.manager.alive = lambda: fed.append(system.machine.clock)
+    system.property.manager.notify_watchdog = lambda: fed.append(system.machine.clock)
     system.calls = {1: 1}
     kill = lambda: system.kill_somebody(lambda: system.generations.leaving[0])  # noqa: E731
     script = [system.send(signal.SIGTTIN), *system.passes(2), kill, *system.passes(4), fed.clear]
@@ -94,7 +94,7 @@ def revision(count: int | None, *endpoints: Endpoint) -> ConfigRevision:
 
 @pytest.fixture(autouse=True)
 def any_revision(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.supervisor.reload.changes", lambda old, new: [])
+    monkeypatch.setattr("workers.supervisor.reload.changed_settings", lambda old, new: [])
 
 
 def test_reload_without_worker_count_keeps_count_set_by_signal(system):
@@ -111,7 +111,7 @@ def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
 
     def live() -> None:
         system.live()
-        if system.said("reloaded") and system.generations.coming:
+        if system.said("reloaded") and system.generations.incoming:
             unread.append(system.machine.clock - waits[-1])
         if system.property.done["all woken"]:  # woken by the revision offer
             waits.append(system.machine.clock)
@@ -124,11 +124,11 @@ def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
     system.machine.at_each_wait = live
     assert system.run(system.send(signal.SIGHUP)) == 0
     assert len(places_of(system)) == count
-    assert (waits[-1] - waits[0] < WATCH_S, max(unread) < 0.01) == (True, True)
+    assert (waits[-1] - waits[0] < HEARTBEAT_CHECK_S, max(unread) < 0.01) == (True, True)
 
 
 def test_signal_storm_leaves_limited_number_of_generations(system):
-    system.calls = dict.fromkeys(range(PLACES), 1)
+    system.calls = dict.fromkeys(range(MAX_WORKER_SLOTS), 1)
     most = 0
 
     def look() -> None:
@@ -138,7 +138,7 @@ def test_signal_storm_leaves_limited_number_of_generations(system):
     pause = [*system.passes(1), look]
     storm = [system.send(signal.SIGTTIN), *pause, system.send(signal.SIGTTOU), *pause] * 20
     assert system.run(*storm, system.send(signal.SIGTERM)) == 0
-    assert most == MOST_LEAVING
+    assert most == MAX_DRAINING_GENERATIONS
     gone = [line for line in system.property.said if line.startswith("old workers exited")]
     assert gone[:20] == [f"old workers exited {{'generation': {n}}}" for n in range(1, 21)]
 
@@ -148,24 +148,26 @@ def test_new_generation_starts_only_with_space_for_maximum_workers(system):
     # Of 192 worker positions, two are taken and 64 are required.
     for others, is_idle in (([126], True), ([127], False), ([1] * 7, True), ([1] * 8, False)):
         generations.leaving = [SimpleNamespace(slots=range(count)) for count in others]
-        assert generations.idle == is_idle
-    generations.want(1), generations.follow()
-    assert (generations.coming, generations.wanted) == (None, 3), "it has to wait"
+        assert generations.can_start_generation == is_idle
+    generations.adjust_target_count(1), generations.apply_target_count()
+    assert (generations.incoming, generations.target_count) == (None, 3), "it has to wait"
 
 
 def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
     def reload(*hosts: int) -> list[Any]:
         wanted = revision(1, *(Endpoint(f"127.0.0.{host}", 5060) for host in hosts))
         write = lambda: setattr(system, "verdict", wanted)  # noqa: E731
-        look = lambda: read.append(system.places.listeners(2))  # noqa: E731
+        look = lambda: read.append(system.places.retained_listeners(2))  # noqa: E731
         return [write, system.send(signal.SIGHUP), *system.passes(2), look]
 
     read: list[int] = []
-    system.calls = dict.fromkeys(range(PLACES), 1)
+    system.calls = dict.fromkeys(range(MAX_WORKER_SLOTS), 1)
     script = [*reload(2, 3, 4, 5), *reload(6, 3), *reload(2, 5), *reload(7)]
 
     def first_ones_end() -> None:
-        system.generations.renew("a reload", 1, (Endpoint("127.0.0.8", 5060),), hold=True)
+        system.generations.start_generation(
+            "a reload", 1, (Endpoint("127.0.0.8", 5060),), hold=True
+        )
         system.calls |= {0: 0, 1: 0}
 
     assert system.run(*script, first_ones_end, *system.passes(2), system.send(signal.SIGQUIT)) == 0
@@ -182,28 +184,28 @@ def test_call_at_old_worker_may_ring_until_timer_c(system):
 
 def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
     generations = system.generations
-    generations.renew("a reload", 2, (OTHER,), hold=True)
+    generations.start_generation("a reload", 2, (OTHER,), hold=True)
     system.live()
     generations.tick(1e6)
-    assert generations.ready, "and are not given up for waiting"
-    generations.coming.slots[1].pid = 0
-    assert not generations.ready
+    assert generations.is_incoming_ready, "and are not given up for waiting"
+    generations.incoming.slots[1].pid = 0
+    assert not generations.is_incoming_ready
 
 
 def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
     generations = system.generations
     for _ in range(2):
-        generations.renew("a signal", 3, (OTHER,))
+        generations.start_generation("a signal", 3, (OTHER,))
         generations.abandon("they fail")
     family = Children(system.supervisor.slots, generations.all)
-    after = Generations(system.property, system.machine, family, id)
-    assert (after.wanted, after.serving.number, after.leaving) == (2, 1, generations.leaving)
+    after = WorkerGenerations(system.property, system.machine, family, id)
+    assert (after.target_count, after.serving.number, after.leaving) == (2, 1, generations.leaving)
     system.property.no_room = True
-    after.want(1), after.follow()
+    after.adjust_target_count(1), after.apply_target_count()
     assert system.property.said[-1].startswith("new workers aborted {'generation': 4,")
     system.property.no_room = False
-    after.renew("upgrade", 1, (OTHER,))
-    assert after.coming.number == 4
+    after.start_generation("upgrade", 1, (OTHER,))
+    assert after.incoming.number == 4
 
 
 def test_exited_workers_leak_no_descriptors(system):
@@ -243,19 +245,19 @@ def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
     slots, places = system.generations.serving.slots, system.places
     for slot in slots:
         slot.pid = 1_000 + slot.index
-        places.reach(slot.index, WorkerPhase.EMPTY)
-        places.see(slot.index, places.version)
-    assert system.generations.empty
-    assert not places.stopping
-    system.generations.refuse(100.0)
-    assert places.stopping
-    assert [places.ordered(slot.index) for slot in slots] == [WorkerCommand.REFUSE] * 2
+        places.report_phase(slot.index, WorkerPhase.EMPTY)
+        places.acknowledge_version(slot.index, places.version)
+    assert system.generations.is_drained
+    assert not places.is_stopping
+    system.generations.reject_new_requests(100.0)
+    assert places.is_stopping
+    assert [places.get_command(slot.index) for slot in slots] == [WorkerCommand.REFUSE] * 2
     for slot in slots:
-        assert not system.generations.empty
-        places.see(slot.index, places.version)
-    assert system.generations.empty
-    places.reach(slots[1].index, WorkerPhase.SERVING)
-    assert not system.generations.empty
+        assert not system.generations.is_drained
+        places.acknowledge_version(slot.index, places.version)
+    assert system.generations.is_drained
+    places.report_phase(slots[1].index, WorkerPhase.SERVING)
+    assert not system.generations.is_drained
 
 
 EVENTS: Final = ("HUP", "HUP to others", "TTIN", "TTOU", "USR1", "kill old", "kill new", "TERM")
@@ -274,7 +276,7 @@ def happen(system: System, event: str) -> None:
         system.kill_somebody(lambda: generations.leaving[0] if generations.leaving else None)
         system.kill_somebody(lambda: generations.serving)
     elif event == "kill new":
-        system.kill_somebody(lambda: generations.coming or generations.serving)
+        system.kill_somebody(lambda: generations.incoming or generations.serving)
     else:
         system.send(getattr(signal, f"SIG{event}"))()
 
@@ -288,7 +290,7 @@ def test_every_pair_of_events_at_every_moment(first):
         system.calls = {0: 1} if moment % 2 else {}
 
         def look(system: System = system) -> None:
-            coming = system.generations.coming
+            coming = system.generations.incoming
             steps_seen.add(coming.step if coming else None)
             steps_seen.update(each.step for each in system.generations.leaving)
 
@@ -306,7 +308,7 @@ def test_every_pair_of_events_at_every_moment(first):
         )
         assert status == 0, (second, moment, system.property.said)
         assert not system.machine.living, (second, moment)
-        orders = {system.places.ordered(place) for place in range(PLACES)}
+        orders = {system.places.get_command(place) for place in range(MAX_WORKER_SLOTS)}
         assert orders <= {WorkerCommand.GONE, WorkerCommand.LEAVE}, (second, moment)
         system.world.close()
     gc.collect()  # free the shared memory mappings
@@ -327,7 +329,13 @@ class Scarce:
         held = system.property
         held.tables.places = system.generations._places = self.guarded(system.places)
         held.tables.shards = self.guarded(held.tables.shards)
-        for name in ("make_room", "give_back", "bind_sockets", "keep_sockets", "open_slot"):
+        for name in (
+            "allocate_for_workers",
+            "close_unused_sockets",
+            "bind_sockets",
+            "store_sockets_in_systemd",
+            "open_slot",
+        ):
             setattr(held, name, self.failing(getattr(held, name)))
         for name in ("info", "notice", "warning"):
             setattr(held.log, name, self.failing(getattr(held.log, name)))
@@ -368,7 +376,7 @@ def test_new_generation_takes_over_despite_any_single_failure():
             left = system.scarce.left
             system.scarce.left = 0
             pids = {slot.pid for slot in slots}
-            found.append((left, generations.coming, generations.leaving, len(slots)))
+            found.append((left, generations.incoming, generations.leaving, len(slots)))
             found.append((len(generations.serving.living), pids == {*system.machine.living}))
 
         script = [begin, *system.steps(20), *system.passes(20), look, system.send(signal.SIGTERM)]

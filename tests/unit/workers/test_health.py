@@ -22,31 +22,37 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.dialog.decoded import DialogRecord, encode
-from proxy.dialog.record import units_of
+from proxy.dialog.record import gauge_units
 from proxy.dialog.states import DialogState
 from proxy.errors import ExitStatus, SipherdError
 from proxy.limits import counters, measures
-from proxy.limits.source import source_of
-from proxy.shm.figures import Figures
-from proxy.shm.gateway_table import DISABLED, RESIZED
-from proxy.shm.page import Page
-from proxy.shm.worker_table import PLACES, WorkerCommand, WorkerPhase
-from tests.unit.workers.conftest import without_rights
+from proxy.limits.source import parse_source_key
+from proxy.shm.figures import PolicyCounters
+from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, DISABLED
+from proxy.shm.page import SharedPage
+from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
+from tests.unit.workers.conftest import without_root_privileges
 from tests.unit.workers.test_cli import called
 from tests.unit.workers.test_frozen import NOBODY
-from tests.unit.workers.test_live_settings import with_one
+from tests.unit.workers.test_live_settings import with_setting
 from workers.cli import quick_commands
 from workers.control import health, metrics
-from workers.control.client import NoAnswer, NotRunning, ask
+from workers.control.client import NotRunning, ServerNotResponding, send_command
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError
-from workers.control.connections import Stream
-from workers.control.forks import Forks
-from workers.control.health import FIRST_WORKER_ROW, HealthStatus, Pages, judge, pages_of
-from workers.control.http_endpoint import PENALTIES
+from workers.control.connections import BufferedStream
+from workers.control.forks import ForkRunner
+from workers.control.health import (
+    FIRST_WORKER_ROW,
+    HealthSources,
+    HealthStatus,
+    evaluate_health,
+    health_sources,
+)
+from workers.control.http_endpoint import MAX_AUTH_DELAYS
 from workers.control.metrics import MetricsEndpoint, NodeMetrics, metric_name
 from workers.control.reload import reload
-from workers.control.statistics import DERIVED, Statistics, private_memory
+from workers.control.statistics import DERIVED_STATISTICS, Statistics, private_memory
 from workers.control.stop import stop
 from workers.runtime.child import Child
 from workers.runtime.log_levels import FIRST_WORKER_ROW as ROW_OF_THE_FIRST
@@ -58,7 +64,7 @@ from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.system.clocks import wall_ms
-from workers.tables.runtime_dir import LOCK, lock_folder
+from workers.tables.runtime_dir import LOCK_FILE, lock_runtime_dir
 from workers.tables.shared_files import open_tables
 
 NOW = 5_000_000  # monotonic milliseconds
@@ -66,21 +72,23 @@ WALL = 1_800_000_000_000
 
 
 @pytest.fixture
-def pages(child: Child) -> Pages:
+def pages(child: Child) -> HealthSources:
     """Return the status pages of two serving workers and a supervisor with a recent heartbeat."""
     tables = child.tables
     for place in (0, 1):
-        tables.places.enter(place, 1, WorkerCommand.SERVE)
-        tables.places.reach(place, WorkerPhase.SERVING)
-        tables.slots.claim(FIRST_WORKER_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001)
-        tables.slots.beat(FIRST_WORKER_ROW + place, NOW - 100)
-    tables.slots.beat(0, NOW - 500)
-    return pages_of(tables)
+        tables.places.init_slot(place, 1, WorkerCommand.SERVE)
+        tables.places.report_phase(place, WorkerPhase.SERVING)
+        tables.slots.claim_row(
+            FIRST_WORKER_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001
+        )
+        tables.slots.record_heartbeat(FIRST_WORKER_ROW + place, NOW - 100)
+    tables.slots.record_heartbeat(0, NOW - 500)
+    return health_sources(tables)
 
 
-def says(pages: Pages, later_ms: int = 0) -> tuple[int, str]:
-    found = judge(pages, NOW + later_ms, WALL + later_ms)
-    return int(found.status), found.why
+def says(pages: HealthSources, later_ms: int = 0) -> tuple[int, str]:
+    found = evaluate_health(pages, NOW + later_ms, WALL + later_ms)
+    return int(found.status), found.reason
 
 
 def test_first_worker_row_matches_supervisor_layout():
@@ -89,49 +97,58 @@ def test_first_worker_row_matches_supervisor_layout():
 
 def test_a_server_serves_once_a_worker_does(child, pages):
     assert says(pages) == (0, "serving")
-    pages.slots.claim(0, 49, "supervisor", 1_001)  # the supervisor has no heartbeat yet
+    pages.slots.claim_row(0, 49, "supervisor", 1_001)  # the supervisor has no heartbeat yet
     assert says(pages) == (0, "serving")
     for place in (0, 1):
-        pages.places.begin(place)
-        pages.slots.claim(FIRST_WORKER_ROW + place, 60 + place, "udp worker", 1_001)
-        pages.slots.beat(FIRST_WORKER_ROW + place, NOW)
+        pages.workers.reset_phase(place)
+        pages.slots.claim_row(FIRST_WORKER_ROW + place, 60 + place, "udp worker", 1_001)
+        pages.slots.record_heartbeat(FIRST_WORKER_ROW + place, NOW)
     assert says(pages) == (1, "not serving: the server is starting")
-    pages.places.stop()
+    pages.workers.set_stopping()
     assert says(pages) == (1, "not serving: the server is stopping")
 
 
 def test_missing_heartbeats_are_reported(pages):
     # a draining worker gets no new traffic, so its state is irrelevant
     leaving = FIRST_WORKER_ROW + 2
-    pages.places.enter(2, 1, WorkerCommand.DRAIN), pages.places.reach(2, WorkerPhase.SERVING)
-    pages.slots.claim(leaving, 52, "udp worker 3", 1_001), pages.slots.beat(leaving, 1)
+    (
+        pages.workers.init_slot(2, 1, WorkerCommand.DRAIN),
+        pages.workers.report_phase(2, WorkerPhase.SERVING),
+    )
+    (
+        pages.slots.claim_row(leaving, 52, "udp worker 3", 1_001),
+        pages.slots.record_heartbeat(leaving, 1),
+    )
     assert says(pages, 599)[0] == 0
     assert says(pages, 600) == (1, "not serving: no heartbeat from any process for 0.7 s")
-    pages.slots.beat(0, NOW + 400)  # so only the workers are busy
+    pages.slots.record_heartbeat(0, NOW + 400)  # so only the workers are busy
     assert says(pages, 800)[0] == 0
     assert says(pages, 1_000) == (1, "not serving: no heartbeat from any process for 1.1 s")
-    pages.slots.beat(FIRST_WORKER_ROW, NOW + 1_900)
+    pages.slots.record_heartbeat(FIRST_WORKER_ROW, NOW + 1_900)
     assert says(pages, 1_899)[0] == 0
     assert says(pages, 1_900) == (1, "not serving: no heartbeat from udp worker 2 for 2.0 s")
     for place in (0, 1):
-        pages.slots.beat(FIRST_WORKER_ROW + place, NOW + 10_400)
+        pages.slots.record_heartbeat(FIRST_WORKER_ROW + place, NOW + 10_400)
     assert says(pages, 10_399)[0] == 0
     assert "the supervisor is frozen" in says(pages, 10_400)[1]
 
 
 def test_workers_count_at_any_position_and_supervisor_from_first_beat(pages):
-    pages.slots.claim(0, 49, "supervisor", 1_001)
+    pages.slots.claim_row(0, 49, "supervisor", 1_001)
     assert says(pages, 899) == says(pages, -5_000) == (0, "serving")
-    last = PLACES - 1
-    pages.places.enter(last, 1, WorkerCommand.SERVE), pages.places.reach(last, WorkerPhase.SERVING)
-    pages.slots.claim(FIRST_WORKER_ROW + last, 52, "the last", 1_001)
-    pages.slots.beat(FIRST_WORKER_ROW + last, NOW - 3_000)
+    last = MAX_WORKER_SLOTS - 1
+    (
+        pages.workers.init_slot(last, 1, WorkerCommand.SERVE),
+        pages.workers.report_phase(last, WorkerPhase.SERVING),
+    )
+    pages.slots.claim_row(FIRST_WORKER_ROW + last, 52, "the last", 1_001)
+    pages.slots.record_heartbeat(FIRST_WORKER_ROW + last, NOW - 3_000)
     assert says(pages) == (1, "not serving: no heartbeat from the last for 3.0 s")
 
 
 def test_workers_that_are_just_being_replaced_are_not_frozen(pages):
     for place in (0, 1):
-        pages.slots.release(FIRST_WORKER_ROW + place)
+        pages.slots.release_row(FIRST_WORKER_ROW + place)
     assert says(pages, 5_000) == (1, "not serving: the server is starting")
 
 
@@ -159,9 +176,9 @@ def test_health_depends_on_database_load_state(child, pages, page, status, why):
     if page:
         pages.storage.write(page)
     assert says(pages) == (0, "serving"), "without a database, it is left from an earlier run"
-    pages.slots.claim(1, 40, "storage", 1_001)
+    pages.slots.claim_row(1, 40, "storage", 1_001)
     assert says(pages) == (status, why)
-    assert judge(pages, NOW, WALL).serves == (status != 1)
+    assert evaluate_health(pages, NOW, WALL).is_serving == (status != 1)
     commands = Commands(child)
     if status == 1:
         with pytest.raises(CommandError, match="Not serving yet: the data has not been loaded"):
@@ -186,16 +203,16 @@ PEER = {"node_id": 2, "next_hop": 2, "heard_ms_ago": 90}
 )
 def test_health_reflects_cluster_synchronization(child, pages, status, peer, why):
     cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER, PEER | peer], **status}
-    page = child.tables.cluster_status = Page.create(None)
-    pages = pages_of(child.tables)
+    page = child.tables.cluster_status = SharedPage.create(None)
+    pages = health_sources(child.tables)
     assert says(pages)[1].endswith("the other nodes have not been contacted yet")
     others = {"enabled": True, "synced": True, "peers": []}
     clusters = [{"status": each} for each in (others, cluster)]
     page.write(json.dumps({"at": WALL, "clusters": clusters}).encode())
     said = f"serving, but not synchronised: {why}" if why else "serving"
     assert says(pages) == (2 if why else 0, said)
-    assert judge(pages, NOW, WALL + 5_000) == judge(pages, NOW, WALL)
-    assert "no cluster status update for 5 s" in judge(pages, NOW, WALL + 5_001).why
+    assert evaluate_health(pages, NOW, WALL + 5_000) == evaluate_health(pages, NOW, WALL)
+    assert "no cluster status update for 5 s" in evaluate_health(pages, NOW, WALL + 5_001).reason
 
 
 def test_possible_split_brain_is_reported(pages):
@@ -230,9 +247,9 @@ def test_server_of_another_user_cannot_be_queried(tmp_path):
     tmp_path.chmod(0)
     os.seteuid(user or 65_534)
     try:
-        found = health.look(tmp_path)
-        assert (found.status, found.serves) == (HealthStatus.UNKNOWN, False)
-        for question in (partial(ask, tmp_path, "ps", []), partial(reload, tmp_path)):
+        found = health.check_health(tmp_path)
+        assert (found.status, found.is_serving) == (HealthStatus.UNKNOWN, False)
+        for question in (partial(send_command, tmp_path, "ps", []), partial(reload, tmp_path)):
             with pytest.raises(
                 SipherdError, match="belongs to another user: run this command as root"
             ) as refused:
@@ -248,7 +265,7 @@ class Waiter:
 
     def __init__(self, child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
         self.folder, self.slept, self.signals = child.config.node.runtime_dir, 0, []
-        self.lock, self.then = lock_folder(self.folder), {}
+        self.lock, self.then = lock_runtime_dir(self.folder), {}
         monkeypatch.setattr(time, "sleep", self.sleep)
         monkeypatch.setattr(time, "monotonic", lambda: self.slept / 8)
         monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
@@ -264,7 +281,7 @@ class Waiter:
 
 
 @pytest.fixture
-def waiter(child: Child, pages: Pages, monkeypatch: pytest.MonkeyPatch) -> Iterator[Waiter]:
+def waiter(child: Child, pages: HealthSources, monkeypatch: pytest.MonkeyPatch) -> Iterator[Waiter]:
     yield (made := Waiter(child, monkeypatch))
     os.close(made.lock)
 
@@ -280,13 +297,13 @@ def waiter(child: Child, pages: Pages, monkeypatch: pytest.MonkeyPatch) -> Itera
 )
 def test_stop_sends_sigterm_once_then_sigkill(waiter, pages, state, signals):
     if state == "stops":
-        pages.places.stop()
+        pages.workers.set_stopping()
     for place in (0, 1) if state in ("slow", "frozen") else ():
-        pages.slots.beat(FIRST_WORKER_ROW + place, 1)
+        pages.slots.record_heartbeat(FIRST_WORKER_ROW + place, 1)
     if state == "frozen":
-        pages.slots.claim(0, NOBODY, "supervisor", 1_001), pages.slots.beat(0, 1)
+        pages.slots.claim_row(0, NOBODY, "supervisor", 1_001), pages.slots.record_heartbeat(0, 1)
     if state != "frozen":  # the lock file is briefly empty
-        write = (waiter.folder / LOCK).write_text
+        write = (waiter.folder / LOCK_FILE).write_text
         waiter.then = {1: partial(write, ""), 2: partial(write, str(os.getpid()))}
     waiter.then[4] = waiter.end
     stop(waiter.folder, 0.3)
@@ -299,7 +316,7 @@ def test_stop_also_stops_server_that_replaces_exited_one(waiter, monkeypatch):
         raise ProcessLookupError
 
     monkeypatch.setattr(os, "kill", gone)
-    waiter.then = {1: partial((waiter.folder / LOCK).write_text, "4242"), 3: waiter.end}
+    waiter.then = {1: partial((waiter.folder / LOCK_FILE).write_text, "4242"), 3: waiter.end}
     stop(waiter.folder)
     assert waiter.signals == [(os.getpid(), signal.SIGTERM), (4_242, signal.SIGTERM)]
 
@@ -308,7 +325,7 @@ def test_server_with_incomplete_files_counts_as_starting(waiter):
     for name in ("storage.state", RELOADS):
         (waiter.folder / name).unlink()
         (waiter.folder / name).touch()
-    assert health.look(waiter.folder).why == "not serving: the server is starting"
+    assert health.check_health(waiter.folder).reason == "not serving: the server is starting"
     with pytest.raises(SipherdError, match=f"`kill -HUP {os.getpid()}` and check its log"):
         reload(waiter.folder)
 
@@ -316,8 +333,8 @@ def test_server_with_incomplete_files_counts_as_starting(waiter):
 def test_unreadable_files_give_unknown_status(waiter, monkeypatch):
     monkeypatch.setattr(health, "is_in_use", lambda _: True)
     (waiter.folder / "processes.table").chmod(0)
-    with without_rights():
-        assert health.look(waiter.folder).status is HealthStatus.UNKNOWN
+    with without_root_privileges():
+        assert health.check_health(waiter.folder).status is HealthStatus.UNKNOWN
 
 
 def test_reload_waits_for_reload_that_began_after_its_request(waiter, child):
@@ -327,7 +344,7 @@ def test_reload_waits_for_reload_that_began_after_its_request(waiter, child):
     waiter.then[2] = partial(ReloadOutcome(6, 6, 9).write, page)
     assert reload(waiter.folder).edition == 9
     assert waiter.signals == [(0, os.getpid(), signal.SIGHUP)]
-    with pytest.raises(NoAnswer, match="has not responded for 2 s"):
+    with pytest.raises(ServerNotResponding, match="has not responded for 2 s"):
         reload(waiter.folder, 2.0)
     assert waiter.slept == 2 + 16
     waiter.then[19] = waiter.end
@@ -339,24 +356,24 @@ def test_client_waits_limited_time_for_starting_server(waiter):
     descriptors = {*os.listdir("/proc/self/fd")}
     for timeout_s, until_s in ((1.0, 1), (60.0, 1 + 10)):
         with pytest.raises(NotRunning):
-            ask(waiter.folder, "ps", [], timeout_s)
+            send_command(waiter.folder, "ps", [], timeout_s)
         assert time.monotonic() == until_s
     assert {*os.listdir("/proc/self/fd")} <= descriptors
 
 
 def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
     def beat(at: int) -> None:
-        pages.slots.beat(FIRST_WORKER_ROW, at)
+        pages.slots.record_heartbeat(FIRST_WORKER_ROW, at)
 
-    assert (health.look(waiter.folder).why, waiter.slept) == ("serving", 0)
-    Page.create(str(waiter.folder / "cluster.status"))
-    heard = health.changes(waiter.folder)
+    assert (health.check_health(waiter.folder).reason, waiter.slept) == ("serving", 0)
+    SharedPage.create(str(waiter.folder / "cluster.status"))
+    heard = health.watch_health(waiter.folder)
     assert (next(heard).status, waiter.slept) == (HealthStatus.NOT_SYNCED, 0)
     (waiter.folder / "cluster.status").unlink()
     assert (next(heard).status, waiter.slept) == (HealthStatus.SERVING, 1)
     waiter.slept = 0
     (file := waiter.folder / "s.toml").write_text('node.runtime_dir = "."')
-    waiter.then = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.places.stop}
+    waiter.then = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.workers.set_stopping}
     waiter.then[40] = lambda: 1 / 0  # ends the watch
     with open(waiter.folder / "heard", "w") as heard, redirect_stdout(heard):
         assert quick_commands.pid(file) == 0
@@ -365,7 +382,7 @@ def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
         said = (waiter.folder / "heard").read_text()
     assert said == f"{os.getpid()}\n0 serving\n1 not serving: the server is stopping\n"
     began = waiter.slept
-    assert health.look(waiter.folder).status is HealthStatus.NOT_SERVING
+    assert health.check_health(waiter.folder).status is HealthStatus.NOT_SERVING
     assert waiter.slept - began == 8, "a second, on a machine that is too busy for all looks"
 
 
@@ -403,20 +420,25 @@ def whole(tmp_path: Path, log: Log) -> Iterator[Child]:
     """
     config = Config.model_validate(tomllib.loads(text))
     tables = open_tables(config, log)
-    tables.slots.claim(0, os.getpid(), "supervisor", 1_000)
-    tables.slots.claim(3, 4_242, "udp worker 1", 1_001)
+    tables.slots.claim_row(0, os.getpid(), "supervisor", 1_000)
+    tables.slots.claim_row(3, 4_242, "udp worker 1", 1_001)
     tables.storage.write(orjson.dumps(STORAGE))
     assert tables.cluster_status is not None
     tables.cluster_status.write(orjson.dumps({**CLUSTER, "at": wall_ms() - 60_000}))
     names = {"role": "control", "index": 0, "first": True, "slot": 2, "log": log}
-    more = {"page": LogLevels(), "board": RevisionBoard(), "config": config, "tables": tables}
+    more = {
+        "log_levels": LogLevels(),
+        "revision_board": RevisionBoard(),
+        "config": config,
+        "tables": tables,
+    }
     yield Child(ready=lambda: None, **names, **more)
     tables.close(clean=True)
 
 
 def samples(child: Child) -> dict[str, float]:
     """Scrape the metrics and return the values by name and labels."""
-    text = NodeMetrics(child).text().decode()
+    text = NodeMetrics(child).render_text().decode()
     return {
         sample.name + "".join(f" {key}={value}" for key, value in sorted(sample.labels.items())): (
             sample.value
@@ -432,7 +454,7 @@ def test_every_statistic_has_a_metric_of_its_own(whole):
     found = samples(whole)
     for name, kind in Statistics(whole).kinds(["all"]).items():
         name = re.sub(r":\d+-", ":N-", name)
-        assert name in counters.BY_NAME or name in DERIVED, name
+        assert name in counters.BY_NAME or name in DERIVED_STATISTICS, name
         ending = "_total" if kind == "incremental" else ""
         assert metric_name(name) + ending in found or name.startswith("pkmem:"), name
     assert len({metric_name(name) for name in counters.NAMES}) == counters.COUNT
@@ -444,7 +466,7 @@ def test_every_statistic_has_a_metric_of_its_own(whole):
     assert found["sipherd_dialog_capacity"] == 100
     assert (
         b"# HELP sipherd_core_timestamp Seconds since the server started.\n"
-        in NodeMetrics(whole).text()
+        in NodeMetrics(whole).render_text()
     )
 
 
@@ -454,8 +476,8 @@ def test_metrics_include_peer_calls_and_omit_unknown_values(whole, monkeypatch):
     table = whole.tables.profiles
     for number, value in enumerate((b"a", b"a", b"b")):
         assert table.join(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
-    assert table.accept(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
-    whole.board.set_active(3, 7), whole.board.set_active(0, 6)
+    assert table.store_peer_count(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
+    whole.revision_board.set_active(3, 7), whole.revision_board.set_active(0, 6)
     found = samples(whole)
     assert found["sipherd_profile_dialogs profile=trunk"] == 3 + 4
     assert found["sipherd_process_edition process=udp worker 1"] == 7
@@ -474,9 +496,9 @@ def test_gateways_have_metrics_without_dialog_tracking(child):
     members = {name: {"uri": "sip:192.0.2.8", "calls": 5} for name in ("north", "south", "new")}
     sets = {"c": GatewaySetSettings.model_validate({"members": members})}
     child.config, table = child.config.model_copy(update={"gateways": sets}), child.tables.gateways
-    table.claim(b"north", 1)
-    table.put(table.claim(b"south", 1), DISABLED, 1)
-    table.put(table.find(b"south"), RESIZED, 0 + 1)
+    table.claim_row(b"north", 1)
+    table.write_u32(table.claim_row(b"south", 1), DISABLED, 1)
+    table.write_u32(table.find_row(b"south"), CALL_LIMIT_OVERRIDE, 0 + 1)
     found = samples(child)
     assert [
         found[f"sipherd_gateway_{figure} gateway={name}"]
@@ -487,9 +509,9 @@ def test_gateways_have_metrics_without_dialog_tracking(child):
 
 
 def test_policy_counters_can_be_reset(child):
-    child.config = with_one(child.config, "metrics", "counters", ("a", "b", "c"))
+    child.config = with_setting(child.config, "metrics", "counters", ("a", "b", "c"))
     for name in "abc":
-        Figures(child.tables.figures, "abc").count(name, 5)
+        PolicyCounters(child.tables.figures, "abc").count(name, 5)
     assert Statistics(child).reset(["a", "policy:c"])
     assert [*Statistics(child).values(["policy:"]).values()] == [0, 5, 0]
 
@@ -515,7 +537,7 @@ def test_derived_statistics_are_read_from_tables(whole):
     assert tables.location.commit(b"a@example.com", 0, b"record", 2**31, 3)
     for number, state in enumerate((DialogState.EARLY, *[DialogState.CONFIRMED] * 2)):
         call = DialogRecord(key=b"call%d\0a" % number, state=state)
-        assert tables.dialogs.commit(call.key, 0, encode(call), 2**31, units_of(state))
+        assert tables.dialogs.commit(call.key, 0, encode(call), 2**31, gauge_units(state))
     nodes = [{"link_state": state} for state in ("Up", "Up", "Probe")]
     known = {"clusters": [{"status": STATUS, "list": {"Nodes": nodes}}]}
     tables.cluster_status.write(orjson.dumps(known))
@@ -547,18 +569,18 @@ def test_derived_statistics_are_read_from_tables(whole):
 
 
 def test_metrics_and_health_endpoint_agree(child, pages, monkeypatch):
-    endpoint = MetricsEndpoint(child, ADDRESS, Forks(child))
+    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
 
     def figures() -> tuple[float, float, int]:
-        found, health = samples(child), asyncio.run(endpoint.answer(b"/health"))
+        found, health = samples(child), asyncio.run(endpoint.handle_request(b"/health"))
         return found["sipherd_serving"], found["sipherd_synchronised"], health.status
 
     monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
     assert figures() == (1, 1, 200)
-    pages.slots.claim(FIRST_WORKER_ROW - 1, 40, "storage", 1_001)
+    pages.slots.claim_row(FIRST_WORKER_ROW - 1, 40, "storage", 1_001)
     pages.storage.write(database("down", True))
     assert figures() == (1, 0, 200)
-    pages.places.stop()
+    pages.workers.set_stopping()
     assert figures() == (0, 0, 503)
 
 
@@ -569,10 +591,10 @@ def test_message_counters_and_latency_histograms(whole):
     row.add(measures.SENT_CODE + 503 - measures.FIRST_CODE, 6)
     row.add(measures.RECEIVED_CODE + 486 - measures.FIRST_CODE, 7)
     row.add(measures.RECEIVED_CODE + 699 - measures.FIRST_CODE, 1)
-    row.add(measures.WAITED + 1, 3)
-    row.add(measures.WAITED + measures.STEPS - 1, 2)
-    row.add(measures.WAITED + measures.STEPS, 5_250_000)
-    row.add(measures.TAKEN + measures.HISTOGRAM, 1)
+    row.add(measures.QUEUE_TIME_COLUMN + 1, 3)
+    row.add(measures.QUEUE_TIME_COLUMN + measures.BUCKET_COUNT - 1, 2)
+    row.add(measures.QUEUE_TIME_COLUMN + measures.BUCKET_COUNT, 5_250_000)
+    row.add(measures.PROCESSING_TIME_COLUMN + measures.HISTOGRAM_COLUMNS, 1)
     found = samples(whole)
     assert found["sipherd_requests_received_total method=BYE"] == 4
     assert found["sipherd_requests_received_total method=other"] == 0
@@ -603,8 +625,8 @@ garbage
 
 def test_drops_by_listener(monkeypatch):
     monkeypatch.setattr(metrics, "QUEUES", (Path("/a"), Path("/b")))
-    monkeypatch.setattr(metrics, "read_text", lambda path: PROC)
-    family = metrics.drops([Endpoint("127.0.0.1", port) for port in (5060, 5061)])
+    monkeypatch.setattr(metrics, "read_proc_file", lambda path: PROC)
+    family = metrics.kernel_drop_counter([Endpoint("127.0.0.1", port) for port in (5060, 5061)])
     assert {sample.labels["listener"]: sample.value for sample in family.samples} == {
         "127.0.0.1:5060": 2 * 22,
         "127.0.0.1:5061": 0,
@@ -626,7 +648,7 @@ def test_disabled_features_have_no_metrics(child):
 
 def exported(child: Child) -> set[str]:
     """Return all metric names that may be exported, including those without a current sample."""
-    text = NodeMetrics(child).text().decode()
+    text = NodeMetrics(child).render_text().decode()
     kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE))
     return set(kinds) | {f"{name}_bucket" for name in kinds if kinds[name] == "histogram"}
 
@@ -659,9 +681,9 @@ def said_to(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> byte
         ours, theirs = socket.socketpair()
         with ours, theirs:
             theirs.sendall(request)
-            stream = Stream(ours)
+            stream = BufferedStream(ours)
             stream.source = source
-            await endpoint.converse(stream)
+            await endpoint.handle_connection(stream)
             return theirs.recv(1 << 20)
 
     return asyncio.run(talk())
@@ -693,7 +715,9 @@ def said_to(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> byte
     ],
 )
 def test_status_code_for_each_request(child, line, host, status):
-    answer = said_to(MetricsEndpoint(child, ADDRESS, Forks(child)), line + b"\r\n" + host + b"\r\n")
+    answer = said_to(
+        MetricsEndpoint(child, ADDRESS, ForkRunner(child)), line + b"\r\n" + host + b"\r\n"
+    )
     head, _, body = answer.partition(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 %d " % status)
     assert bool(body) == (not line.startswith(b"HEAD"))
@@ -703,7 +727,9 @@ def test_status_code_for_each_request(child, line, host, status):
     "line", [b"GET /health", b"GET http://sip.example.com/health", b"OPTIONS /", b"OPTIONS /health"]
 )
 def test_health_endpoint_accepts_common_load_balancer_probes(child, line):
-    answer = said_to(MetricsEndpoint(child, ADDRESS, Forks(child)), line + b" HTTP/1.0\r\n\r\n")
+    answer = said_to(
+        MetricsEndpoint(child, ADDRESS, ForkRunner(child)), line + b" HTTP/1.0\r\n\r\n"
+    )
     assert answer.startswith(b"HTTP/1.1 503 ")
     assert answer.endswith(b"not serving: the server is starting\n")
 
@@ -720,61 +746,69 @@ def test_health_endpoint_accepts_common_load_balancer_probes(child, line):
 def test_foreign_host_header_gets_no_metrics(child, monkeypatch, path, name, status):
     monkeypatch.setattr(socket, "gethostname", lambda: name)
     request = b"GET %b HTTP/1.1\r\nHost: page.example\r\n\r\n" % path
-    assert said_to(MetricsEndpoint(child, ADDRESS, Forks(child)), request).split()[1] == status
+    assert said_to(MetricsEndpoint(child, ADDRESS, ForkRunner(child)), request).split()[1] == status
 
 
 def test_domain_added_by_reload_is_accepted_as_host(child):
-    endpoint = MetricsEndpoint(child, ADDRESS, Forks(child))
+    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
     request, found = b"GET /metrics HTTP/1.1\r\nHost: sip.new.example\r\n\r\n", []
     for domains in (("example.com",), ("new.example",)):
-        child.config = with_one(child.config, "node", "domains", domains)
+        child.config = with_setting(child.config, "node", "domains", domains)
         found.append(said_to(endpoint, request).split()[1])
     assert found == [b"421", b"200"]
 
 
 def test_incomplete_request_times_out(child, monkeypatch):
-    monkeypatch.setattr("workers.control.http_endpoint.REQUEST_S", 0.0)
-    monkeypatch.setattr(MetricsEndpoint, "answer_s", 3_600.0)
+    monkeypatch.setattr("workers.control.http_endpoint.REQUEST_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(MetricsEndpoint, "response_timeout_s", 3_600.0)
     for half in (b"GET /health", b"GET /health HTTP/1.1\r\nContent-Length: 2\r\n\r\n"):
         with pytest.raises(TimeoutError):
-            said_to(MetricsEndpoint(child, ADDRESS, Forks(child)), half)
+            said_to(MetricsEndpoint(child, ADDRESS, ForkRunner(child)), half)
 
 
 def test_metrics_response_is_cached_for_a_second(child):
     now = 10.0
-    endpoint = MetricsEndpoint(child, ADDRESS, Forks(child), lambda: now)
-    first = asyncio.run(endpoint.answer(b"/metrics"))
-    assert first.kind.startswith("text/plain; version=0.0.4;")
+    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child), lambda: now)
+    first = asyncio.run(endpoint.handle_request(b"/metrics"))
+    assert first.content_type.startswith("text/plain; version=0.0.4;")
     child.tables.slots.counters(3).add(counters.RCV_REQUESTS)
-    now += metrics.FRESH_S / 2
-    assert asyncio.run(endpoint.answer(b"/metrics")) == first
-    now += metrics.FRESH_S / 2
-    later = asyncio.run(endpoint.answer(b"/metrics"))
+    now += metrics.METRICS_CACHE_S / 2
+    assert asyncio.run(endpoint.handle_request(b"/metrics")) == first
+    now += metrics.METRICS_CACHE_S / 2
+    later = asyncio.run(endpoint.handle_request(b"/metrics"))
     assert b"\nsipherd_core_rcv_requests_total 1.0\n" in later.body
 
 
 def test_cache_lifetime_starts_when_response_is_ready(child):
     times = [11.5, 11.0, 10.0]
-    endpoint = MetricsEndpoint(child, ADDRESS, Forks(child), times.pop)
-    first = asyncio.run(endpoint.answer(b"/metrics"))
-    assert (asyncio.run(endpoint.answer(b"/metrics")).body is first.body, times) == (True, [])
+    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child), times.pop)
+    first = asyncio.run(endpoint.handle_request(b"/metrics"))
+    assert (asyncio.run(endpoint.handle_request(b"/metrics")).body is first.body, times) == (
+        True,
+        [],
+    )
 
 
 def test_internal_error_returns_500_and_is_logged(whole, lines):
     whole.tables.storage.write(b"no JSON")
-    endpoint = MetricsEndpoint(whole, ADDRESS, Forks(whole), lambda: 10.0)
-    assert [asyncio.run(endpoint.answer(b"/metrics")).status for _ in range(2)] == [500, 500]
+    endpoint = MetricsEndpoint(whole, ADDRESS, ForkRunner(whole), lambda: 10.0)
+    assert [asyncio.run(endpoint.handle_request(b"/metrics")).status for _ in range(2)] == [
+        500,
+        500,
+    ]
     assert any("metrics failed error=" in line for line in lines)
 
 
 def test_password_guessing_throttles_only_requests_with_credentials(child):
-    endpoint = MetricsEndpoint(child, ADDRESS, Forks(child))
-    endpoint._penalties[source_of("192.0.2.1")] = PENALTIES
+    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
+    endpoint._auth_delays[parse_source_key("192.0.2.1")] = MAX_AUTH_DELAYS
     login, found = b"Authorization: Basic eDp5\r\n", []
     for source, header in (("192.0.2.1", b""), ("192.0.2.1", login), ("192.0.2.2", login)):
         request = b"GET /metrics HTTP/1.1\r\n" + header + b"\r\n"
         found.append(said_to(endpoint, request, source))
     assert [each.split()[1] for each in found] == [b"200", b"429", b"200"]
     assert b"\r\nRetry-After: 1\r\n" in found[1]
-    endpoint._forgive(source_of("192.0.2.1"))
-    assert [*endpoint._penalties.values()] == [PENALTIES - 1], "each guess has its own second"
+    endpoint._end_auth_delay(parse_source_key("192.0.2.1"))
+    assert [*endpoint._auth_delays.values()] == [MAX_AUTH_DELAYS - 1], (
+        "each guess has its own second"
+    )

@@ -9,46 +9,51 @@ import pytest
 from proxy.constants import TLS
 from proxy.dialog import rejection_sources
 from proxy.dialog.decoded import DialogRecord, decode, encode
-from proxy.dialog.ended_call import event_of, keep_answered
-from proxy.dialog.layout import BYES_OPEN, WRITTEN
+from proxy.dialog.ended_call import call_history_event, log_answered_call
+from proxy.dialog.layout import BYES_PENDING, CDR_WRITTEN
 from proxy.dialog.profiles import Profiles
-from proxy.dialog.record import units_of
+from proxy.dialog.record import gauge_units
 from proxy.dialog.rules import DialogRules
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import DialogStore
 from proxy.limits import counters
 from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
-from proxy.registrar.expire import ExpiryHorizon, alone
-from proxy.registrar.layout import PUSH
+from proxy.registrar.expire import ExpiryHorizon, standalone_horizon
+from proxy.registrar.layout import PUSH_TOKEN
 from proxy.registrar.tombstones import tombstone_of
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.event_file import SMALLEST
+from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import EventRing
-from proxy.shm.flows import Flows, FlowTable
-from proxy.shm.history import Event, EventKind, History
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.shm.history import EventKind, History, HistoryEvent
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
 from workers.control.commands import Commands
 from workers.control.commands.command import CommandError
-from workers.control.event_text import PLAIN, clock, refusal, sentence
-from workers.runtime.day_samples import samples_in
+from workers.control.event_text import (
+    EVENT_TEXTS,
+    describe_event,
+    describe_rejection,
+    format_clock_time,
+)
+from workers.runtime.day_samples import load_samples
 from workers.runtime.mailbox import Mailbox
-from workers.tables.runtime_dir import DAY, HISTORY
+from workers.tables.runtime_dir import DAILY_STATS_FILE, HISTORY_FILE
 from workers.tables.streams import StreamTables
-from workers.timekeeper.event_files import open_events
-from workers.timekeeper.history import HistoryKeeper, expired_in
-from workers.timekeeper.process import Sweeper
+from workers.timekeeper.event_files import open_event_file
+from workers.timekeeper.history import HistoryWriter, expired_binding_events
+from workers.timekeeper.process import TableSweeper
 
 NOW = int(time.time())
 ALICE, BOB = b"4930111@example.com", b"4930222@example.com"
-CALL = Event(EventKind.CALL, NOW * 1_000, ALICE, BOB, b"203.0.113.8:5060", b"c1@x")
+CALL = HistoryEvent(EventKind.CALL, NOW * 1_000, ALICE, BOB, b"203.0.113.8:5060", b"c1@x")
 
 
 @pytest.fixture
 def keeper(child):
-    keeper = HistoryKeeper(child)
+    keeper = HistoryWriter(child)
     keeper.tick(0.0, NOW * 1_000)
     return keeper
 
@@ -61,15 +66,17 @@ def test_history_explains_missed_call_by_expired_registration(child, keeper):
     commands, later = Commands(child), int(time.time()) + 90
     contact = {"contact": "sip:4930222@203.0.113.9:40001", "expires": 60}
     commands.call("ul_add", {"table_name": "location", "aor": BOB.decode(), **contact})
-    assert Sweeper(child, keeper).sweep(later) == 1
+    assert TableSweeper(child, keeper).sweep(later) == 1
     missed = CALL._replace(at_ms=later * 1_000, code=404, refuser=rejection_sources.NO_PHONE)
-    keeper.keep(missed)
-    keeper.keep(missed._replace(other=b"nobody@example.com", call_id=b"c2@x"))
-    keeper.keep(Event(EventKind.UNREGISTERED, later * 1_000 + 9, b"nobody@example.com"))
+    keeper.record_event(missed)
+    keeper.record_event(missed._replace(other=b"nobody@example.com", call_id=b"c2@x"))
+    keeper.record_event(
+        HistoryEvent(EventKind.UNREGISTERED, later * 1_000 + 9, b"nobody@example.com")
+    )
     assert told(child, "4930222")[1].startswith("registration expired, last at 203.0.113.9:40001")
-    there = Event(EventKind.REGISTERED, later * 1_000 + 9, b"there@example.com")
-    keeper.keep(there)
-    keeper.keep(missed._replace(other=there.who, call_id=b"c3@x", at_ms=there.at_ms))
+    there = HistoryEvent(EventKind.REGISTERED, later * 1_000 + 9, b"there@example.com")
+    keeper.record_event(there)
+    keeper.record_event(missed._replace(other=there.who, call_id=b"c3@x", at_ms=there.at_ms))
     first, second, third = sorted(told(child, "+4930111"))
     assert third == "called there@example.com: not reached: no phone is registered"
     assert first.startswith(f"called {BOB.decode()}: not reached: no phone is registered since ")
@@ -78,63 +85,63 @@ def test_history_explains_missed_call_by_expired_registration(child, keeper):
 
 def test_later_rejections_do_not_change_time_since_phone_left(child, keeper):
     missed = CALL._replace(code=404, refuser=rejection_sources.NO_PHONE)
-    gone = Event(EventKind.EXPIRED, (NOW - 600) * 1_000, BOB)
-    keeper.keep(gone)
+    gone = HistoryEvent(EventKind.EXPIRED, (NOW - 600) * 1_000, BOB)
+    keeper.record_event(gone)
     for code in range(400, 420):
-        keeper.keep(
-            Event(EventKind.REFUSED, (NOW - 300) * 1_000, BOB, code=code, refuser=b"policy")
+        keeper.record_event(
+            HistoryEvent(EventKind.REFUSED, (NOW - 300) * 1_000, BOB, code=code, refuser=b"policy")
         )
-    keeper.keep(missed)
-    assert told(child, "4930111")[0].endswith(f"registered since {clock(NOW - 600)}")
+    keeper.record_event(missed)
+    assert told(child, "4930111")[0].endswith(f"registered since {format_clock_time(NOW - 600)}")
     (phone,) = Commands(child).call("phone_list", [])["Phones"]
-    assert (phone["state"], phone["since"]) == ("gone", clock(NOW - 600))
+    assert (phone["state"], phone["since"]) == ("gone", format_clock_time(NOW - 600))
 
 
 def test_flapping_phone_is_gone_since_its_last_expiry(child, keeper):
     """Repeated events are counted in the entry of their first occurrence."""
     came, went = EventKind.REGISTERED, EventKind.EXPIRED
     for ago, kind in ((1_200, went), (900, came), (600, went), (300, came), (120, went)):
-        keeper.keep(Event(kind, (NOW - ago) * 1_000, BOB))
-    keeper.keep(
+        keeper.record_event(HistoryEvent(kind, (NOW - ago) * 1_000, BOB))
+    keeper.record_event(
         CALL._replace(at_ms=(NOW - 120) * 1_000, code=404, refuser=rejection_sources.NO_PHONE)
     )
-    keeper.keep(Event(came, (NOW + 60) * 1_000, BOB))
-    assert told(child, "4930111")[0].endswith(f"registered since {clock(NOW - 120)}")
+    keeper.record_event(HistoryEvent(came, (NOW + 60) * 1_000, BOB))
+    assert told(child, "4930111")[0].endswith(f"registered since {format_clock_time(NOW - 120)}")
 
 
 def test_unregistered_phone_is_listed_by_its_latest_event(child, keeper):
     for ago, kind in ((900, EventKind.REFUSED), (600, EventKind.EXPIRED), (300, EventKind.REFUSED)):
-        event = Event(
+        event = HistoryEvent(
             kind, (NOW - ago) * 1_000, b"Bob@example.com", refuser=rejection_sources.PASSWORD
         )
-        keeper.keep(event._replace(at_ms=event.at_ms - 120_000))
-        keeper.keep(event)
+        keeper.record_event(event._replace(at_ms=event.at_ms - 120_000))
+        keeper.record_event(event)
         (phone,) = Commands(child).call("phone_list", ["bob"])["Phones"]
         state = "gone" if kind == EventKind.EXPIRED else "wrong password"
-        assert (phone["state"], phone["since"]) == (state, clock(NOW - ago))
+        assert (phone["state"], phone["since"]) == (state, format_clock_time(NOW - ago))
     times = {each["time"] for each in Commands(child).call("history", ["bob"])["events"]}
     assert times == {time.strftime("%F %T", time.localtime(NOW - ago)) for ago in (600, 300)}
 
 
 def test_push_phone_is_present_while_connected_then_asleep(child):
     flows = FlowTable.create(0, 5)
-    flows.begin()
+    flows.reset()
     phone = Binding(b"sip:bob@192.0.2.8")
     flow = flows.open(0, 1, TLS, False, NOW, b"")
     phone.received = b"192.0.2.8:5060;transport=tls;flow=%x" % flow
-    phone.later = {PUSH: b"apns x y"}
+    phone.extensions = {PUSH_TOKEN: b"apns x y"}
     child.tables.location.commit(BOB, 0, encode_bindings([phone]), 2**31, 1)
-    for child.streams in (None, StreamTables((), (), Flows([flows]))):
+    for child.streams in (None, StreamTables((), (), FlowTables([flows]))):
         assert Commands(child).call("phone_list", [])["there"] == 1
-    child.streams = StreamTables((), (), Flows([FlowTable.create(0, 5)]))
+    child.streams = StreamTables((), (), FlowTables([FlowTable.create(0, 5)]))
     assert Commands(child).call("phone_list", [])["asleep"] == 1
 
 
 def test_exact_number_match_excludes_similar_numbers(child, keeper):
     names = ("555100@a.example", "4930555100@a.example", "+4930555100@b.example", "4940555100@c")
     for number, name in enumerate(names):
-        keeper.keep(CALL._replace(who=name.encode(), call_id=b"%d@x" % number))
-    keeper.keep(CALL._replace(who=b"4930777200@a.example"))
+        keeper.record_event(CALL._replace(who=name.encode(), call_id=b"%d@x" % number))
+    keeper.record_event(CALL._replace(who=b"4930777200@a.example"))
     removed = encode_bindings([tombstone_of(Binding(b"sip:a@192.0.2.8"), NOW, 7)])
     child.tables.location.commit(b"4950555100@a.example", 0, removed, 2**31, 0)
 
@@ -151,7 +158,10 @@ def test_unregistered_contact_does_not_also_expire():
     for phone, expires in zip(phones, (NOW, NOW, NOW + 1), strict=True):
         phone.expires = expires
     payload = encode_bindings([tombstone_of(phones[0], NOW, 7), *phones[1:]])
-    found = [expired_in(ALICE, data, alone(7, NOW)) for data in (payload, b"damaged", None)]
+    found = [
+        expired_binding_events(ALICE, data, standalone_horizon(7, NOW))
+        for data in (payload, b"damaged", None)
+    ]
     assert [[each.who for each in events] for events in found] == [[ALICE], [], []]
 
 
@@ -160,43 +170,45 @@ def test_each_contact_expires_and_peer_contact_after_grace_period(child, keeper)
     for phone, origin in zip(phones, (7, 8, 7), strict=True):
         phone.expires, phone.origin = NOW, origin
     payload = encode_bindings(phones)
-    found = [expired_in(BOB, payload, ExpiryHorizon(7, NOW + late, 5, 0)) for late in (4, 5)]
+    found = [
+        expired_binding_events(BOB, payload, ExpiryHorizon(7, NOW + late, 5, 0)) for late in (4, 5)
+    ]
     assert [*map(len, found)] == [2, 3]
     phones[0].expires, phones[1].expires = NOW - 2, NOW - 1
     child.tables.location.commit(BOB, 0, encode_bindings(phones), NOW - 2, 3)
-    assert Sweeper(child, keeper).sweep(NOW) == len(told(child, "4930222")) == 3
+    assert TableSweeper(child, keeper).sweep(NOW) == len(told(child, "4930222")) == 3
 
 
 def test_each_rejection_source_has_its_own_message():
-    named = [each + b"x" * each.endswith(b" ") for each in rejection_sources.KINDS]
+    named = [each + b"x" * each.endswith(b" ") for each in rejection_sources.REJECTION_SOURCES]
     events = [CALL._replace(code=403, refuser=each) for each in named]
-    sentences = {refusal(each._replace(phrase=b"No")) for each in events}
+    sentences = {describe_rejection(each._replace(phrase=b"No")) for each in events}
     assert len(sentences) == len(named)
     assert not any("rejected (" in each for each in sentences)
     taken = CALL._replace(code=486, refuser=b"limit parked")
-    assert refusal(taken) == "rejected locally: the parking slot is occupied"
-    assert refusal(CALL._replace(code=487)) == "the caller cancelled"
+    assert describe_rejection(taken) == "rejected locally: the parking slot is occupied"
+    assert describe_rejection(CALL._replace(code=487)) == "the caller cancelled"
 
 
 def test_each_event_message_includes_its_details():
     facts = {"source": b"203.0.113.8:5060", "phrase": b"Snom", "duration_ms": 3_660_000, "node": 3}
-    event = Event(EventKind.REGISTERED, NOW * 1_000, ALICE, **facts)
-    told = {kind: sentence(event._replace(kind=kind), ALICE) for kind in PLAIN}
-    assert len({*told.values()}) == len(PLAIN)
+    event = HistoryEvent(EventKind.REGISTERED, NOW * 1_000, ALICE, **facts)
+    told = {kind: describe_event(event._replace(kind=kind), ALICE) for kind in EVENT_TEXTS}
+    assert len({*told.values()}) == len(EVENT_TEXTS)
     for kind in (EventKind.REGISTERED, EventKind.MOVED, EventKind.UNREGISTERED, EventKind.EXPIRED):
         assert told[kind].endswith(" 203.0.113.8:5060 (Snom)")
     assert "1 h 1 min" in told[EventKind.BANNED]
     assert told[EventKind.GATEWAY_DOWN].endswith(" (Snom)"), "why"
     assert "node 3" in told[EventKind.NODE_LOST]
     plain = f"{ALICE.decode()}: registered from 203.0.113.8:5060"
-    assert sentence(event._replace(phrase=b""), BOB) == plain
-    assert sentence(event._replace(source=b"", phrase=b""), ALICE) == "registered from here"
+    assert describe_event(event._replace(phrase=b""), BOB) == plain
+    assert describe_event(event._replace(source=b"", phrase=b""), ALICE) == "registered from here"
     often = event._replace(at_ms=86_400_000, times=2, until_s=NOW)
-    assert sentence(often, ALICE).endswith(f", 2 times since {clock(86_400)}")
+    assert describe_event(often, ALICE).endswith(f", 2 times since {format_clock_time(86_400)}")
 
 
 def test_unknown_event_kind_is_shown_by_number(child, keeper):
-    keeper.keep(CALL._replace(kind=99))
+    keeper.record_event(CALL._replace(kind=99))
     (event,) = Commands(child).call("history", [ALICE.decode(), 9, True])["events"]
     assert (event["event"], event["kind"]) == ("event 99", "")
 
@@ -205,26 +217,32 @@ def test_calls_are_described_from_view_of_queried_party():
     event = CALL._replace(code=200, duration_ms=252_000, gateways=b"north south")
     alice, bob = ALICE.decode(), BOB.decode()
     talked = "talked for 4 min 12 s, via south"
-    assert sentence(event, b"4930111") == f"called {bob}, {talked}"
-    assert sentence(event, b"4930222") == f"{alice} called, {talked}"
-    assert sentence(event, b"c1@x") == f"{alice} called {bob}, {talked}"
-    assert sentence(event._replace(who=b"@a", other=b"@b"), b"") == f"@a called @b, {talked}"
+    assert describe_event(event, b"4930111") == f"called {bob}, {talked}"
+    assert describe_event(event, b"4930222") == f"{alice} called, {talked}"
+    assert describe_event(event, b"c1@x") == f"{alice} called {bob}, {talked}"
+    assert describe_event(event._replace(who=b"@a", other=b"@b"), b"") == f"@a called @b, {talked}"
 
 
 def test_transferred_call_names_transferor(keeper, child):
     record = DialogRecord(b"c1@x\0a", from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB, end_code=486)
-    record.created_ms, record.refuser, record.transferred_by = NOW * 1_000, b"phone", b"carl@x.org"
+    record.created_ms, record.rejected_by, record.transferred_by = (
+        NOW * 1_000,
+        b"phone",
+        b"carl@x.org",
+    )
     record.phrase = b"Busy Here"
-    keeper.keep(event_of(decode(record.key, encode(record))))
+    keeper.record_event(call_history_event(decode(record.key, encode(record))))
     said = ', transferred by carl@x.org: the callee responded 486 "Busy Here"'
     assert told(child, "4930111") == [f"called {BOB.decode()}{said}"]
     assert told(child, "4930222") == [f"{ALICE.decode()} called{said}"]
     moved = CALL._replace(code=200, duration_ms=5_000, transferred_by=b"b2b_bridge")
-    assert sentence(moved, BOB).endswith(" called, by the command b2b_bridge, talked for 5 s")
+    assert describe_event(moved, BOB).endswith(" called, by the command b2b_bridge, talked for 5 s")
 
 
 def test_transferor_history_shows_transfer_result(keeper, child):
-    keeper.keep(CALL._replace(code=486, refuser=b"phone", transferred_by=b"+4930333@example.com"))
+    keeper.record_event(
+        CALL._replace(code=486, refuser=b"phone", transferred_by=b"+4930333@example.com")
+    )
     said = f"transferred {ALICE.decode()} to {BOB.decode()}: the callee responded 486"
     for about in ("4930333", "+4930333@example.com", "030 333"):
         assert told(child, about) == [said]
@@ -237,14 +255,14 @@ def test_an_ended_call_is_counted_once_however_long_it_stays(keeper, child, tmp_
     table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
     store = DialogStore(table, profiles, DialogRules(), HybridClock(), slots.counters(0))
     # BYES_OPEN: not finished yet; WRITTEN: already recorded
-    for number, flags in enumerate((0, 0, 0, BYES_OPEN, WRITTEN)):
+    for number, flags in enumerate((0, 0, 0, BYES_PENDING, CDR_WRITTEN)):
         record = DialogRecord(b"c%d\0a" % number, from_uri=b"sip:" + ALICE, to_uri=b"sip:" + BOB)
         record.flags = flags
         record.created_ms, record.end_code = NOW * 1_000 + number, 486
         record.state = DialogState.DELETED
-        assert table.commit(record.key, 0, encode(record), NOW, units_of(record.state))
+        assert table.commit(record.key, 0, encode(record), NOW, gauge_units(record.state))
         for _ in range(4):  # as when the CDR file cannot be written
-            keeper.keep_call(store, record.key)
+            keeper.record_ended_call(store, record.key)
     (one,) = told(child, ALICE.decode())
     assert ", 3 times since " in one
 
@@ -252,7 +270,7 @@ def test_an_ended_call_is_counted_once_however_long_it_stays(keeper, child, tmp_
 def test_answered_call_is_sent_to_peers_and_dedup_set_is_limited(
     keeper, child, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("workers.timekeeper.history.KEPT", 2)
+    monkeypatch.setattr("workers.timekeeper.history.MAX_REMEMBERED_CALLS", 2)
     child.clusterer = Mailbox.open(4_096)
     table = DialogTable.create(str(tmp_path / "dialogs"), 64, seed=7)
     profiles = Profiles(ProfileTable.create(None, 16, 64), (), ())
@@ -262,63 +280,67 @@ def test_answered_call_is_sent_to_peers_and_dedup_set_is_limited(
         record.created_ms = record.ended_ms = NOW * 1_000
         record.source, record.owner = b"203.0.113.8:5060", 7
         record.answered_ms, record.state = NOW * 1_000 * (name == ord("d")), DialogState.DELETED
-        assert table.commit(record.key, 0, encode(record), NOW, units_of(record.state))
+        assert table.commit(record.key, 0, encode(record), NOW, gauge_units(record.state))
     for name in b"abacbcad":
-        keeper.keep_call(store, b"%c\0a" % name)
-    heard = [Event.decode(each[1:]) for each in child.clusterer.take(9)]
+        keeper.record_ended_call(store, b"%c\0a" % name)
+    heard = [HistoryEvent.decode(each[1:]) for each in child.clusterer.pop_messages(9)]
     assert [(each.call_id, each.node) for each in heard] == [(b"%c" % name, 7) for name in b"abcad"]
     record = decode(b"a\0a", store.read(b"a\0a")[0])
     record.created_ms += 1  # the same phone tries again
     assert table.commit(record.key, store.read(record.key)[1], encode(record), NOW, 0)
-    keeper.keep_call(store, record.key)
-    assert len(child.clusterer.take(9)) == 1
+    keeper.record_ended_call(store, record.key)
+    assert len(child.clusterer.pop_messages(9)) == 1
 
 
 def test_queued_events_wait_for_history_file_while_space_remains(child, keeper, pauses, lines):
     """An undecodable event does not block the queue."""
-    events, later = child.tables.events, HistoryKeeper(child)
+    events, later = child.tables.events, HistoryWriter(child)
     events.push(0, b"", 0, b"of another version")
     for number in range(200):
-        child.log.keep(CALL._replace(code=200, call_id=b"c%d@x" % number))
+        child.log.add_to_history(CALL._replace(code=200, call_id=b"c%d@x" % number))
     later.tick(0.0, NOW * 1_000)
     assert "cannot write history reason=" in lines[-1]
     keeper.tick(1.0, NOW * 1_000)
-    assert (events.empty, len(told(child, "c199@x")), len(pauses) > 2) == (True, 1, True)
+    assert (events.is_empty, len(told(child, "c199@x")), len(pauses) > 2) == (True, 1, True)
     while events.used_bytes < events.size // 2:
         events.push(0, b"", 0, CALL._replace(kind=99).encode().ljust(9_000))
     later.tick(1.0, NOW * 1_000)
-    assert (events.empty, len(lines)) == (True, 1)
+    assert (events.is_empty, len(lines)) == (True, 1)
 
 
 def test_repeated_events_are_merged_into_one_entry(child, keeper):
-    wrong = Event(EventKind.REFUSED, NOW * 1_000, ALICE, source=b"203.0.113.8:1", code=401)
+    wrong = HistoryEvent(EventKind.REFUSED, NOW * 1_000, ALICE, source=b"203.0.113.8:1", code=401)
     for number in range(212):
         again = wrong._replace(
             at_ms=wrong.at_ms + number * 30_000, refuser=rejection_sources.PASSWORD
         )
-        keeper.keep(again)
+        keeper.record_event(again)
     (one,) = told(child, "203.0.113.8")
     assert ", 212 times since " in one
     assert one.startswith("4930111@example.com: registration rejected locally: wrong password")
     for number in range(2):
-        keeper.keep(wrong._replace(who=BOB, source=b"203.0.113.9:1", at_ms=wrong.at_ms + number))
+        keeper.record_event(
+            wrong._replace(who=BOB, source=b"203.0.113.9:1", at_ms=wrong.at_ms + number)
+        )
     assert ", 2 times since " in told(child, "203.0.113.9")[0]
 
 
 def test_time_on_another_day_includes_date():
     year, month, day = time.localtime()[:3]
     before = int(time.mktime((year - 4, month, day, 12, 0, 0, 0, 0, -1)))
-    assert clock(before).startswith(f"{year - 4}-")
-    assert "-" in clock(int(time.mktime((year, month, 1 + (day == 1), 12, 0, 0, 0, 0, -1))))
-    assert len(clock(int(time.time()))) == len("12:00")
+    assert format_clock_time(before).startswith(f"{year - 4}-")
+    assert "-" in format_clock_time(
+        int(time.mktime((year, month, 1 + (day == 1), 12, 0, 0, 0, 0, -1)))
+    )
+    assert len(format_clock_time(int(time.time()))) == len("12:00")
 
 
 def test_history_file_size_is_configured_or_automatic(child):
-    path = child.config.node.runtime_dir / HISTORY
-    for wanted, size in ((0, SMALLEST), (3 << 20, 3 << 20)):
+    path = child.config.node.runtime_dir / HISTORY_FILE
+    for wanted, size in ((0, MIN_FILE_BYTES), (3 << 20, 3 << 20)):
         control = child.config.control.model_copy(update={"history_bytes": wanted})
         child.config = child.config.model_copy(update={"control": control})
-        keeper = HistoryKeeper(child)
+        keeper = HistoryWriter(child)
         keeper.tick(0.0, NOW * 1_000)
         assert path.stat().st_size == size
         keeper.close()
@@ -327,9 +349,9 @@ def test_history_file_size_is_configured_or_automatic(child):
 def test_events_expire_after_history_hours(child):
     control = child.config.control.model_copy(update={"history_hours": 2})
     child.config = child.config.model_copy(update={"control": control})
-    keeper, ends_ms = HistoryKeeper(child), (NOW + 2 * 3_600) * 1_000
+    keeper, ends_ms = HistoryWriter(child), (NOW + 2 * 3_600) * 1_000
     keeper.tick(0.0, NOW * 1_000)
-    keeper.keep(CALL._replace(who=BOB, call_id=b"c0@x")), keeper.keep(CALL)
+    keeper.record_event(CALL._replace(who=BOB, call_id=b"c0@x")), keeper.record_event(CALL)
     keeper.tick(1.0, ends_ms - 1)
     assert told(child, "c1@x")
     keeper.tick(2.0, ends_ms + 1)
@@ -337,33 +359,35 @@ def test_events_expire_after_history_hours(child):
 
 
 def test_resized_history_file_keeps_events(child, keeper, lines):
-    keeper.keep(CALL)
-    path = child.config.node.runtime_dir / HISTORY
+    keeper.record_event(CALL)
+    path = child.config.node.runtime_dir / HISTORY_FILE
     keeper.close()
     path.with_suffix(".new").write_bytes(b"of one that died in the midst of this")
-    larger = open_events(History, path, 2 << 20, pytest.fail)
+    larger = open_event_file(History, path, 2 << 20, pytest.fail)
     assert larger.file_bytes == 2 << 20 == path.stat().st_size
-    assert History.join(str(path)).find(ALICE, 9) == [CALL._replace(node=child.config.node.id)]
+    assert History.open_shared(str(path)).search(ALICE, 9) == [
+        CALL._replace(node=child.config.node.id)
+    ]
     larger.close()
     path.write_bytes(b"no history")
     complaints = []
-    open_events(History, path, 2 << 20, lambda *said, **more: complaints.append(more)).close()
+    open_event_file(History, path, 2 << 20, lambda *said, **more: complaints.append(more)).close()
     assert complaints[0]["kept_as"].read_bytes() == b"no history"
     path.write_bytes(b"nor this")
-    HistoryKeeper(child).tick(0.0, NOW * 1_000)
+    HistoryWriter(child).tick(0.0, NOW * 1_000)
     assert ("error" in lines[-1].lower(), "kept_as=" in lines[-1]) == (True, True)
 
 
 def test_zero_history_hours_disables_history(child):
     control = child.config.control.model_copy(update={"history_hours": 0})
     child.config = child.config.model_copy(update={"control": control})
-    path = child.config.node.runtime_dir / HISTORY
+    path = child.config.node.runtime_dir / HISTORY_FILE
     path.write_bytes(b"of before")
-    keeper = HistoryKeeper(child)
-    child.log.keep(CALL), child.log.keep(CALL._replace(code=503, times=3))
+    keeper = HistoryWriter(child)
+    child.log.add_to_history(CALL), child.log.add_to_history(CALL._replace(code=503, times=3))
     keeper.tick(0.0, NOW * 1_000)
     assert keeper.day.failures == 3
-    assert [since for since, *_ in samples_in(path.with_name(DAY))] == [NOW]
+    assert [since for since, *_ in load_samples(path.with_name(DAILY_STATS_FILE))] == [NOW]
     assert not path.exists()
     with pytest.raises(CommandError, match="history_hours is 0"):
         told(child, "4930111")
@@ -377,34 +401,36 @@ def test_fast_path_for_answered_calls_stores_same_event(host):
     record.from_uri = b"sip:4930111@example.com;user=phone"
     record.to_uri = b"sip:4930222@example.com"
     record.source, record.state = (b"[%b]:5060" if b":" in host else b"%b:5060") % host, 5
-    short, general = (EventRing.create(None, SMALLEST) for _ in range(2))
-    assert keep_answered(short, record.key, encode(record), 7)
+    short, general = (EventRing.create(None, MIN_FILE_BYTES) for _ in range(2))
+    assert log_answered_call(short, record.key, encode(record), 7)
     # repeated after a crash before the dialog was removed
-    assert keep_answered(short, record.key, encode(record), 7)
-    History(general).add(event_of(record)._replace(node=7))
+    assert log_answered_call(short, record.key, encode(record), 7)
+    History(general).add(call_history_event(record)._replace(node=7))
     for about in (b"4930111", BOB, host, b"C1@x", b"c1"):
-        assert History(short).find(about, 9) == History(general).find(about, 9) != []
+        assert History(short).search(about, 9) == History(general).search(about, 9) != []
     record.gateways = b"south"
-    assert not keep_answered(short, record.key, encode(record), 7)
+    assert not log_answered_call(short, record.key, encode(record), 7)
 
 
 def test_flood_of_invented_names_evicts_no_real_events(child, keeper):
     keeper.tick(1e6, NOW * 1_000)  # idle days do not increase the budget for rejections
-    wrong = Event(EventKind.REFUSED, CALL.at_ms, b"dave@x", code=401)
+    wrong = HistoryEvent(EventKind.REFUSED, CALL.at_ms, b"dave@x", code=401)
     for number in range(2_000):  # successful calls and repeats use none of the budget
-        keeper.keep(CALL._replace(code=200, who=b"carol@x", call_id=b"c%d" % number))
-        keeper.keep(wrong._replace(at_ms=wrong.at_ms + number))
-    keeper.keep(CALL._replace(code=200))
+        keeper.record_event(CALL._replace(code=200, who=b"carol@x", call_id=b"c%d" % number))
+        keeper.record_event(wrong._replace(at_ms=wrong.at_ms + number))
+    keeper.record_event(CALL._replace(code=200))
     for number in range(20_000):
         name = b"%d@example.com" % number
-        keeper.keep(CALL._replace(at_ms=CALL.at_ms + number, who=name, code=403, call_id=name))
-    keeper.keep(CALL._replace(code=200, call_id=b"c2@x"))
-    keeper.keep(Event(EventKind.MOVED, CALL.at_ms, ALICE))
+        keeper.record_event(
+            CALL._replace(at_ms=CALL.at_ms + number, who=name, code=403, call_id=name)
+        )
+    keeper.record_event(CALL._replace(code=200, call_id=b"c2@x"))
+    keeper.record_event(HistoryEvent(EventKind.MOVED, CALL.at_ms, ALICE))
     assert len(told(child, "4930111")) == 3
     assert told(child, "7") != []
     assert told(child, "19999") == []
     keeper.tick(1e6 + 600, NOW * 1_000)  # ten minutes' worth of budget is available again
     late = [CALL._replace(who=b"late%d@x" % number, code=403) for number in range(30)]
     for event in late:
-        keeper.keep(event)
+        keeper.record_event(event)
     assert 0 < sum(told(child, f"late{number}") != [] for number in range(30)) < 20

@@ -14,12 +14,12 @@ import pytest
 
 from tests.unit.workers.conftest import is_readable
 from tests.unit.workers.test_health import ADDRESS, said_to
-from tests.unit.workers.test_live_settings import with_one
+from tests.unit.workers.test_live_settings import with_setting
 from workers.control import http_endpoint
 from workers.control.commands import Commands
-from workers.control.connections import Stream
-from workers.control.forks import Forks
-from workers.control.http_commands import HttpCommands
+from workers.control.connections import BufferedStream
+from workers.control.forks import ForkRunner
+from workers.control.http_commands import HttpCommandEndpoint
 from workers.settings.control import ControlSettings
 from workers.settings.value_types import Endpoint
 
@@ -40,11 +40,11 @@ def asked(
 
     control = ControlSettings.model_validate(settings)
     child.config = child.config.model_copy(update={"control": control})
-    endpoint = HttpCommands(child, ADDRESS, run, Commands(child), Forks(child))
+    endpoint = HttpCommandEndpoint(child, ADDRESS, run, Commands(child), ForkRunner(child))
     lines = [f"{first} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     head = "\r\n".join([*lines, f"Content-Length: {len(body)}", "\r\n"])
     status, _, rest = said_to(endpoint, head.encode() + body).partition(b"\r\n")  # type: ignore[arg-type]
-    assert not endpoint._penalties, "whoever has waited may try again"
+    assert not endpoint._auth_delays, "whoever has waited may try again"
     return int(status.split()[1]), rest.partition(b"\r\n\r\n")[2]
 
 
@@ -61,7 +61,7 @@ def asked(
 )
 @pytest.mark.parametrize("first", ["POST /mi", "GET /"])
 def test_commands_require_correct_password(child, monkeypatch, lines, first, said, status):
-    monkeypatch.setattr(http_endpoint, "PENALTY_S", 0.0)
+    monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
     headers = {"Host": LOCAL} | ({"Authorization": said} if said else {})
     found, body = asked(child, first, headers, b"{}", username="noc", password="nighté")
     assert found == status
@@ -115,15 +115,17 @@ def test_cross_origin_requests_are_rejected(child, monkeypatch, first, headers, 
     ],
 )
 def test_rejection_has_header_that_says_what_is_accepted(child, lines, monkeypatch, request_, told):
-    monkeypatch.setattr(http_endpoint, "PENALTY_S", 0.0)
-    child.config = with_one(child.config, "control", "password", "night")
-    endpoint = HttpCommands(child, ADDRESS, None, None, None)
+    monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
+    child.config = with_setting(child.config, "control", "password", "night")
+    endpoint = HttpCommandEndpoint(child, ADDRESS, None, None, None)
     assert f"\r\n{told}".encode() in said_to(endpoint, f"{request_}\r\n\r\n".encode(), "192.0.2.1")
     assert all('source=192.0.2.1 user=noc reason="wrong password"' in line for line in lines)
 
 
 def test_status_page_has_security_and_no_store_headers(child):
-    endpoint = HttpCommands(child, ADDRESS, Forks(child).ask, Commands(child), Forks(child))
+    endpoint = HttpCommandEndpoint(
+        child, ADDRESS, ForkRunner(child).run_in_fork, Commands(child), ForkRunner(child)
+    )
     page = said_to(endpoint, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")  # type: ignore[arg-type]
     head = page.partition(b"\r\n\r\n")[0].decode()
     assert re.sub(r"(?<=Length: )\d+|(?<=sha256-)[^']+", "", head).splitlines() == [
@@ -142,7 +144,7 @@ def test_status_page_has_security_and_no_store_headers(child):
 
 
 def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeypatch):
-    for pause in ("AGAIN_S", "PAUSE_S"):
+    for pause in ("BIND_RETRY_S", "ACCEPT_RETRY_S"):
         monkeypatch.setattr(http_endpoint, pause, 0.0)
 
     create_server = socket.create_server
@@ -155,7 +157,7 @@ def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeyp
     async def play() -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken:
             address = Endpoint(*taken.getsockname())
-            endpoint = HttpCommands(child, address, None, Commands(child), Forks(child))  # type: ignore[arg-type]
+            endpoint = HttpCommandEndpoint(child, address, None, Commands(child), ForkRunner(child))  # type: ignore[arg-type]
             task = asyncio.create_task(endpoint.serve())
             assert (
                 f'management interface cannot listen address={address} reason="Address already'
@@ -165,7 +167,7 @@ def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeyp
             assert "reason=MemoryError()" in await turns(), "another reason is news"
             monkeypatch.setattr(socket, "create_server", create_server)
         assert f"management interface listening address={address}" in await turns()
-        monkeypatch.setattr(http_endpoint, "AGAIN_S", 600.0)
+        monkeypatch.setattr(http_endpoint, "BIND_RETRY_S", 600.0)
         await asyncio.sleep(0)
         loop, listener = asyncio.get_running_loop(), endpoint.connections._listener
         for _ in range(2):  # as when accept() fails
@@ -173,7 +175,7 @@ def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeyp
             for _ in range(3):
                 await asyncio.sleep(0)
         task.cancel()
-        await endpoint.connections.finish(0.0)
+        await endpoint.connections.shutdown_gracefully(0.0)
         socket.create_server((address.host, address.port)).close()  # the port must be free again
 
     asyncio.run(play())
@@ -185,11 +187,14 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(child):
         return b"ran " + line
 
     async def talk() -> bytes:
-        endpoint, loop = HttpCommands(child, ADDRESS, run, None, None), asyncio.get_running_loop()
+        endpoint, loop = (
+            HttpCommandEndpoint(child, ADDRESS, run, None, None),
+            asyncio.get_running_loop(),
+        )
         ours, theirs = socket.socketpair()
         with ours, theirs:
             theirs.setblocking(False)
-            talking = asyncio.create_task(endpoint.converse(Stream(ours)))
+            talking = asyncio.create_task(endpoint.handle_connection(BufferedStream(ours)))
             theirs.sendall(
                 b"POST /mi HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
             )
@@ -207,10 +212,10 @@ def test_body_is_requested_with_100_continue_and_may_be_fragmented(child):
 
 
 def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatch):
-    endpoint = HttpCommands(child, ADDRESS, None, Commands(child), Forks(child))
-    pressed = asyncio.run(endpoint.answer(b"/", b"q=%C3%A4+b"))
+    endpoint = HttpCommandEndpoint(child, ADDRESS, None, Commands(child), ForkRunner(child))
+    pressed = asyncio.run(endpoint.handle_request(b"/", b"q=%C3%A4+b"))
     assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
-    assert asyncio.run(endpoint.answer(b"/", b"q=\xff")).status == 303
+    assert asyncio.run(endpoint.handle_request(b"/", b"q=\xff")).status == 303
     assert b"<h2>Phones</h2>" in asked(child, "GET /?phones=", {})[1]
     assert b"<title>who?</title>" in asked(child, "GET /?q=who?", {})[1]
     assert asked(child, "HEAD /?" + "a&" * 20, {}) == (400, b"")
@@ -221,22 +226,22 @@ def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatc
     assert refused[1] not in (b"\n", b"Conflict\n"), "the command says why"
     assert asked(child, "POST /mi", {}, b" \n")[0] == 400
     assert asked(child, "GET /?" + "a&" * 20, {})[0] == 400, "no form has so many fields"
-    monkeypatch.setattr("workers.control.status_page.Page.render", lambda *_: 1 / 0)
+    monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: 1 / 0)
     assert asked(child, "GET /", {}) == (
         500,
         b"The status page is unavailable: the process that ran the command crashed.\n",
     )
-    monkeypatch.setattr("workers.control.status_page.Page.render", lambda *_: signal.pause())
-    monkeypatch.setattr("workers.control.forks.LONGEST_S", 0.0)
+    monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: signal.pause())
+    monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
     assert asked(child, "GET /", {}) == (500, b"The status page is unavailable: timed out.\n")
 
 
 def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch):
-    monkeypatch.setattr(http_endpoint, "PENALTY_S", 600.0)
-    monkeypatch.setattr(http_endpoint, "PENALTIES", 2)
-    monkeypatch.setattr(HttpCommands, "most", 2)
-    child.config = with_one(child.config, "control", "password", "night")
-    connections = HttpCommands(child, ADDRESS, None, None, None).connections
+    monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 600.0)
+    monkeypatch.setattr(http_endpoint, "MAX_AUTH_DELAYS", 2)
+    monkeypatch.setattr(HttpCommandEndpoint, "max_connections", 2)
+    child.config = with_setting(child.config, "control", "password", "night")
+    connections = HttpCommandEndpoint(child, ADDRESS, None, None, None).connections
     guess = b"POST /mi HTTP/1.1\r\nAuthorization: Basic x\r\n\r\n"
 
     async def play(listener: socket.socket, clients: list[socket.socket]) -> None:
@@ -276,15 +281,15 @@ CHUNKED = b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n"
 def test_body_size_is_limited_and_notification_gets_no_content(
     child, monkeypatch, request_, status
 ):
-    monkeypatch.setattr(http_endpoint, "BODY_BYTES", 8)
-    monkeypatch.setattr(http_endpoint, "PIECES", 3)
-    endpoint = HttpCommands(child, ADDRESS, lambda _: asyncio.sleep(0, b""), None, None)
+    monkeypatch.setattr(http_endpoint, "MAX_BODY_BYTES", 8)
+    monkeypatch.setattr(http_endpoint, "MAX_BODY_CHUNKS", 3)
+    endpoint = HttpCommandEndpoint(child, ADDRESS, lambda _: asyncio.sleep(0, b""), None, None)
     assert said_to(endpoint, request_).split()[1] == status
 
 
 def test_oversized_header_is_rejected_immediately(child):
-    endpoint = HttpCommands(child, ADDRESS, None, None, None)
-    assert said_to(endpoint, b"GET /" + b"x" * http_endpoint.HEADER_BYTES).split()[1] == b"431"
+    endpoint = HttpCommandEndpoint(child, ADDRESS, None, None, None)
+    assert said_to(endpoint, b"GET /" + b"x" * http_endpoint.MAX_HEADER_BYTES).split()[1] == b"431"
 
 
 def test_client_that_disconnects_before_request_gets_no_response(child):
@@ -292,13 +297,17 @@ def test_client_that_disconnects_before_request_gets_no_response(child):
         ours, theirs = socket.socketpair()
         theirs.close()
         with ours, pytest.raises(ConnectionResetError):
-            await HttpCommands(child, ADDRESS, None, None, None).converse(Stream(ours))
+            await HttpCommandEndpoint(child, ADDRESS, None, None, None).handle_connection(
+                BufferedStream(ours)
+            )
 
     asyncio.run(talk())
 
 
 def test_client_that_does_not_read_response_times_out(child):
-    endpoint = HttpCommands(child, ADDRESS, lambda _: asyncio.sleep(0, bytes(1 << 22)), None, None)
-    endpoint.answer_s = 0.0
+    endpoint = HttpCommandEndpoint(
+        child, ADDRESS, lambda _: asyncio.sleep(0, bytes(1 << 22)), None, None
+    )
+    endpoint.response_timeout_s = 0.0
     with pytest.raises(TimeoutError):
         said_to(endpoint, CHUNKED % b"1\r\nx\r\n")

@@ -52,7 +52,7 @@ def completed(*messages: bytes) -> AddressTable:
     """Return an address table after a complete dump that contains `messages`."""
     table = AddressTable()
     assert not table.is_complete
-    table.begin()
+    table.start_dump()
     assert not table.is_complete
     assert table.feed(b"".join(messages) + message(module.NLMSG_DONE, bytes(4), 1))
     table.request()
@@ -131,18 +131,18 @@ def test_ipv6_address_counts_after_duplicate_address_detection():
 
 def test_interrupted_dump_is_requested_again():
     table = completed(link(2), address(VIP))
-    table.begin()
+    table.start_dump()
     table.feed(link(2))
     assert not table.has(VIP), "it says all anew"
     disturbed = message(module.RTM_NEWLINK, b"", 2, module.NLM_F_DUMP_INTR)
     assert not table.feed(disturbed + message(module.NLMSG_DONE, bytes(4), 2))
     assert table.has_failed
-    table.begin()
+    table.start_dump()
     assert not table.has_failed
     assert not table.feed(message(module.NLMSG_ERROR, bytes(4), 3))
     assert table.has_failed
     assert not table.is_complete
-    table.begin()
+    table.start_dump()
     assert table.feed(message(module.NLMSG_DONE, bytes(4), 4) + message(module.RTM_NEWLINK, b"", 4))
     table.feed(address(VIP))
     assert not table.has(VIP), "nor is its interface known from before"
@@ -150,16 +150,16 @@ def test_interrupted_dump_is_requested_again():
 
 def test_the_end_of_an_older_dump_is_not_the_end_of_this_one():
     table = AddressTable()
-    table.begin()
-    table.begin()
+    table.start_dump()
+    table.start_dump()
     assert not table.feed(message(module.NLMSG_DONE, bytes(4), 1))
     assert not table.is_complete
 
 
 def test_message_or_attribute_may_have_empty_payload():
     table = completed(link(2), address(VIP, attributes=attribute(3, b"")))
-    assert [*module.attributes(attribute(3, b"") * 2)] == [(3, b""), (3, b"")]
-    table.begin()
+    assert [*module.parse_netlink_attributes(attribute(3, b"") * 2)] == [(3, b""), (3, b"")]
+    table.start_dump()
     assert table.feed(message(module.NLMSG_DONE, b"", 2))
 
 
@@ -221,8 +221,8 @@ def test_socket_overflow_triggers_new_dump(watch, on_loopback, monkeypatch):
         ip("address", "del", "127.0.64.78/32", "dev", "lo")
     ip("address", "add", f"{LO_VIP}/32", "dev", "lo")
     began = []
-    begin = watch.table.begin
-    monkeypatch.setattr(watch.table, "begin", lambda: began.append(begin()))
+    begin = watch.table.start_dump
+    monkeypatch.setattr(watch.table, "start_dump", lambda: began.append(begin()))
     watch.read()
     assert began
     assert watch.table.is_complete
@@ -231,7 +231,7 @@ def test_socket_overflow_triggers_new_dump(watch, on_loopback, monkeypatch):
 
 def test_failed_dump_is_retried(watch):
     watch.read_all()
-    watch.table.begin()
+    watch.table.start_dump()
     watch.table.feed(message(module.NLMSG_ERROR, bytes(4), 2))
     watch.read_all()
     assert watch.table.has(ipaddress.ip_address("127.0.0.1"))

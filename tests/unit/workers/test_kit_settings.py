@@ -10,8 +10,8 @@ import pytest
 from proxy.errors import SipherdError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.lookups.http_lookup import PUSH_URL
-from proxy.features.media.anchoring import Anchoring
-from proxy.sip.sdp import description_of
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.sip.sdp import extract_sdp
 from workers.policy_kit import PolicyKit
 from workers.testing.policy_kit import as_datagram, credentials
 
@@ -126,8 +126,11 @@ def test_tcp_call_is_relayed_to_tcp_gateway(kit):
         "INVITE", "sip:1@office.example", source="192.0.2.1:40000;transport=tcp"
     )
     assert office.log[0].startswith("tcp ")
-    assert (trying.to.reach, trying.listener) == (b"192.0.2.1:40000;transport=tcp", invite.listener)
-    assert invite.to.reach == b"192.0.2.50:5060;transport=tcp"
+    assert (trying.to.uri_target, trying.listener) == (
+        b"192.0.2.1:40000;transport=tcp",
+        invite.listener,
+    )
+    assert invite.to.uri_target == b"192.0.2.50:5060;transport=tcp"
     assert invite.header("Via").startswith("SIP/2.0/TCP 203.0.113.5:5060;")
     assert trying.header("Via").startswith("SIP/2.0/TCP 192.0.2.1:40000;")
     assert office.answer(invite, 486)[-1].line.startswith("486")
@@ -170,10 +173,10 @@ def test_pipes_and_profiles_use_configured_names_and_limits(kit):
 def test_call_media_is_anchored_at_media_relay(kit, media, named):
     more = f"[dialog]\nenabled = true\n[media]\nmusic = '/wait.wav'\n{media}\n"
     office = kit(more)
-    assert office.world.worker.features[Anchoring].music == "/wait.wav"
+    assert office.world.worker.features[MediaAnchor].music == "/wait.wav"
     office.register("sip:bob@office.example", "sip:bob@192.0.2.2:5060")
     _, invite = office.receive(CALL + "c=IN IP6 2001:db8::1\n")
-    assert description_of(invite.message).count(b"c=IN %b\r\n" % named) == 2
+    assert extract_sdp(invite.message).count(b"c=IN %b\r\n" % named) == 2
 
 
 def test_kit_controls_gateway_load_and_route_order(kit):
@@ -473,7 +476,7 @@ def test_kit_uses_all_dns_addresses_and_dialplan_rules(kit):
     office.add_rule("^1", "local")
     invite = office.request("INVITE", "sip:1@office.example")[-1]
     assert "+49301" in office.log[0]
-    assert office.answer(invite, 503)[-1].to.reach == b"192.0.2.9:5060;transport=tcp"
+    assert office.answer(invite, 503)[-1].to.uri_target == b"192.0.2.9:5060;transport=tcp"
 
 
 def test_a_kit_leaves_no_files_behind(kit, tmp_path, monkeypatch):

@@ -12,27 +12,27 @@ import pytest
 
 from proxy.limits import counters as ids
 from proxy.limits.algorithms import SBT
-from proxy.limits.source import Trusted, source_of, source_text
-from proxy.script_tables.table import ScriptTable, Writer
+from proxy.limits.source import TrustedNetworks, format_source_key, parse_source_key
+from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm.flood_guard import FloodGuard
-from proxy.shm.history import Event, EventKind
-from proxy.shm.in_parts import in_parts
+from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
-from proxy.shm.script_records import ScriptRecords
-from proxy.shm.sources import Sources
+from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.sources import FloodSourceTable
 from proxy.sip.address import Address
 from proxy.versions.hlc import HybridClock
 from workers.clusterer.replicated import script_adapter
 from workers.control.commands import Commands
-from workers.runtime.bans import Bans, bans_of
+from workers.runtime.bans import Bans, create_bans
 from workers.runtime.logs import Log
 from workers.settings.limits import FloodSettings
 from workers.settings.sections import Config
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.tables.script_tables import BANNED
+from workers.tables.script_tables import BANS_TABLE_NAME
 from workers.tables.shared_files import open_tables
-from workers.udp.revision import flood_guard_of
+from workers.udp.revision import create_flood_guard
 
 REQUEST = b"OPTIONS sip:a@b SIP/2.0\r\n\r\n"
 TEN_YEARS = 3_650 * 86_400
@@ -43,13 +43,21 @@ class Gate:
     """Flood guard that allows five requests per second."""
 
     def __init__(self, log: Log, *trusted: str) -> None:
-        self.sources = Sources.create(None, 64, unit=1_000, density=5, seed=7)
+        self.sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
         self.counters = ProcessTable.create(None, 1, ids.COUNT).counters(0)
         self.bans = Bans(
-            self.sources, Trusted(map(ipaddress.ip_network, trusted)), 45, self.counters, log
+            self.sources,
+            TrustedNetworks(map(ipaddress.ip_network, trusted)),
+            45,
+            self.counters,
+            log,
         )
         self.guard = FloodGuard(
-            self.sources, self.counters, ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED, self.bans.over
+            self.sources,
+            self.counters,
+            ids.FLOOD_STOPPED,
+            ids.FLOOD_DISPLACED,
+            self.bans.on_rate_exceeded,
         )
         self.guard.now_ms = 1_000_500
 
@@ -78,7 +86,7 @@ def test_source_is_ipv4_address_or_ipv6_network(gate, host, mate, stranger):
     assert gate.passed(host, 10) == 6  # the sixth exceeds the limit, the seventh is dropped
     assert gate.passed(mate, 3) == 0
     assert gate.passed(stranger, 3) == 3
-    assert [source for source, _ in gate.sources.banned(1_000_500)] == [source_of(host)]
+    assert [source for source, _ in gate.sources.list_bans(1_000_500)] == [parse_source_key(host)]
     assert gate.counters.get(ids.FLOOD_STOPPED) == 7
     assert gate.counters.get(ids.FLOOD_BANS) == 1
 
@@ -121,10 +129,10 @@ def test_each_ban_is_logged_once(gate, lines):
 
 def test_ban_raises_event_for_history_and_webhooks(gate, log):
     events = Inbox.create(None, 4_096)
-    log.keep_by(events, list)
+    log.set_event_inbox(events, list)
     began = wall_ms()
     gate.passed("192.0.2.1", 10)
-    (told,) = [Event.decode(data) for *_, data in events.pop(9)]
+    (told,) = [HistoryEvent.decode(data) for *_, data in events.pop_batch(9)]
     who = b"192.0.2.1"
     assert (told.kind, told.who, told.source, told.seconds) == (EventKind.BANNED, who, who, 45)
     assert began <= told.at_ms <= wall_ms()
@@ -132,21 +140,23 @@ def test_ban_raises_event_for_history_and_webhooks(gate, log):
 
 @pytest.fixture
 def shared(gate, tmp_path) -> ScriptTable:
-    writer = Writer(1, HybridClock(), wall_ms, gate.counters)
-    return ScriptTable(BANNED, ScriptRecords.create(str(tmp_path / "bans"), 64), 60, writer)
+    writer = ScriptTableContext(1, HybridClock(), wall_ms, gate.counters)
+    return ScriptTable(
+        BANS_TABLE_NAME, ScriptRecordStore.create(str(tmp_path / "bans"), 64), 60, writer
+    )
 
 
 @pytest.fixture
 def bans(gate, log, shared) -> Bans:
     """Return the bans of a node that shares them and bans after three wrong passwords."""
-    trusted = Trusted([ipaddress.ip_network("10.0.0.0/8")])
+    trusted = TrustedNetworks([ipaddress.ip_network("10.0.0.0/8")])
     return Bans(gate.sources, trusted, 90, gate.counters, log, shared, wrong_passwords=3)
 
 
 def banned(gate: Gate) -> dict[str, int]:
     """Return the remaining seconds of each ban, by source."""
-    found = gate.sources.banned(monotonic_ms())
-    return {source_text(source): round(left_ms / 1_000) for source, left_ms in found}
+    found = gate.sources.list_bans(monotonic_ms())
+    return {format_source_key(source): round(left_ms / 1_000) for source, left_ms in found}
 
 
 def test_ban_survives_restart_unless_source_is_now_trusted(child, config, log, tmp_path):
@@ -155,16 +165,16 @@ def test_ban_survives_restart_unless_source_is_now_trusted(child, config, log, t
     flood = FloodSettings(wrong_passwords=9)
     child.config = config.model_copy(update={"node": node, "flood": flood})
     child.tables = open_tables(child.config, log)
-    bans = bans_of(child)
+    bans = create_bans(child)
     hosts = {f"10.0.{number // 250}.{number % 250}" for number in range(1_100)}
     for host in (*hosts, "198.51.100.1"):
         assert bans.ban(host, 300)
     child.tables.close(clean=True)
     flood = FloodSettings.model_validate({"wrong_passwords": 9, "trusted": ["198.51.100.0/24"]})
     child.tables = open_tables(child.config.model_copy(update={"flood": flood}), log)
-    banned = dict(child.tables.sources.banned(monotonic_ms()))
+    banned = dict(child.tables.sources.list_bans(monotonic_ms()))
     assert len(banned) > 1_050, "but for the few that may find no place among their neighbours"
-    assert {*map(source_text, banned)} <= hosts
+    assert {*map(format_source_key, banned)} <= hosts
     assert all(200_000 < left_ms <= 300_000 for left_ms in banned.values())
     child.tables.close(clean=True)
 
@@ -181,14 +191,14 @@ def test_ban_applies_on_peers_unless_they_trust_source(child, config, log, tmp_p
         nodes.append(made)
     one, other = map(script_adapter, nodes)
     for host in ("192.0.2.1", "198.51.100.1"):
-        assert bans_of(nodes[0]).ban(host, 300)
-    for key, payload in [row for rows in in_parts(one.scan, 100) for row in rows]:
-        assert other.commit(key, 0, None, one.body(key, payload))
+        assert create_bans(nodes[0]).ban(host, 300)
+    for key, payload in [row for rows in iter_batches(one.scan, 100) for row in rows]:
+        assert other.commit(key, 0, None, one.replicated_body(key, payload))
         assert not other.commit(b"\000203.0.113.1", 77, None, payload), "a worker was faster"
-    ((source, left_ms),) = nodes[1].tables.sources.banned(monotonic_ms())
-    assert source_text(source) == "192.0.2.1"
+    ((source, left_ms),) = nodes[1].tables.sources.list_bans(monotonic_ms())
+    assert format_source_key(source) == "192.0.2.1"
     assert 200_000 < left_ms <= 300_000
-    assert other.body(b"key", b"noise") is None
+    assert other.replicated_body(b"key", b"noise") is None
     for each in nodes:
         each.tables.close(clean=True)
 
@@ -215,7 +225,7 @@ def test_too_many_wrong_passwords_ban_source(gate, bans, lines):
         bans.note_wrong_password(host)
     assert banned(gate) == {"192.0.2.1": 90}
     assert 'source banned source=192.0.2.1 reason="wrong passwords" seconds=90' in lines[-1]
-    assert bans.lift(source_of("192.0.2.1"))
+    assert bans.unban(parse_source_key("192.0.2.1"))
     bans.note_wrong_password("192.0.2.1")  # the count starts again
     assert banned(gate) == {}
 
@@ -231,16 +241,16 @@ def test_ban_duration_may_be_fractional(gate, bans):
     for seconds in (100.5, 200.5):
         began = monotonic_ms()
         assert bans.ban("192.0.2.1", seconds)
-        ((_, left_ms),) = gate.sources.banned(began)
+        ((_, left_ms),) = gate.sources.list_bans(began)
         assert 0 <= left_ms - 1_000 * seconds <= monotonic_ms() - began
 
 
 def test_ban_from_another_node_can_be_lifted_here(gate, bans):
     bans.ban("192.0.2.1", 100)
     # as if this node had no local ban
-    assert gate.sources.lift(source_of("192.0.2.1"), monotonic_ms())
-    assert bans.lift(source_of("192.0.2.1"))
-    assert not bans.lift(source_of("192.0.2.1"))
+    assert gate.sources.lift_ban(parse_source_key("192.0.2.1"), monotonic_ms())
+    assert bans.unban(parse_source_key("192.0.2.1"))
+    assert not bans.unban(parse_source_key("192.0.2.1"))
 
 
 def test_repeated_ban_restarts_duration(gate, bans, lines):
@@ -252,17 +262,17 @@ def test_repeated_ban_restarts_duration(gate, bans, lines):
 
 
 def test_some_emergency_calls_get_through_a_ban(gate):
-    assert not gate.guard.may_look()
+    assert not gate.guard.may_inspect()
     columns = ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED
     urgent = re.compile(b"112").search
-    guard = FloodGuard(gate.sources, gate.counters, *columns, gate.bans.over, urgent)
+    guard = FloodGuard(gate.sources, gate.counters, *columns, gate.bans.on_rate_exceeded, urgent)
     for _ in range(2):
-        assert [guard.may_look() for _ in range(6)] == [True] * 4 + [False] * 2
-        assert sum(guard.spares(b"INVITE sip:112@a") for _ in range(60)) == 50
+        assert [guard.may_inspect() for _ in range(6)] == [True] * 4 + [False] * 2
+        assert sum(guard.is_exempt(b"INVITE sip:112@a") for _ in range(60)) == 50
         guard.now_ms += 999
-        assert not guard.spares(b"INVITE sip:112@a")
+        assert not guard.is_exempt(b"INVITE sip:112@a")
         guard.now_ms += 1
-    assert not guard.spares(REQUEST)
+    assert not guard.is_exempt(REQUEST)
 
 
 def test_displaced_sources_are_counted(gate):
@@ -275,7 +285,7 @@ def test_displaced_sources_are_counted(gate):
 def test_flood_guard_is_built_from_settings(config, child, log, tmp_path):
     from workers.udp.datagrams import stops
 
-    assert flood_guard_of(child, bans_of(child)) is None
+    assert create_flood_guard(child, create_bans(child)) is None
     settings = {
         "enabled": True,
         "reqs_density_per_unit": 3,
@@ -288,19 +298,19 @@ def test_flood_guard_is_built_from_settings(config, child, log, tmp_path):
     (other := tmp_path / "elsewhere").mkdir()
     elsewhere = config.node.model_copy(update={"runtime_dir": other})
     child.tables = open_tables(child.config.model_copy(update={"node": elsewhere}), log)
-    guard = flood_guard_of(child, bans_of(child))
+    guard = create_flood_guard(child, create_bans(child))
     assert guard is not None
     guard.now_ms = 1
     assert sum(stops(guard, Address.parse(b"10.0.0.1", 1).sockaddr, b"") for _ in range(9)) == 0
     assert sum(stops(guard, Address.parse(b"11.0.0.1", 1).sockaddr, b"") for _ in range(9)) == 5
     assert child.tables.slots.total(ids.FLOOD_STOPPED) == 5
     assert child.tables.slots.counters(child.slot).get(ids.FLOOD_BANS) == 1
-    bans = bans_of(child)
+    bans = create_bans(child)
     assert bans is not None
     bans.note_wrong_password("192.0.2.9")  # a wrong password counts for a minute
-    writer = Writer(1, HybridClock(), wall_ms, child.tables.slots.counters(0))
-    counted = ScriptTable(BANNED, child.tables.scripts[BANNED], 0, writer)
-    _, ends_ms = counted.look("wrong 192.0.2.9")
+    writer = ScriptTableContext(1, HybridClock(), wall_ms, child.tables.slots.counters(0))
+    counted = ScriptTable(BANS_TABLE_NAME, child.tables.scripts[BANS_TABLE_NAME], 0, writer)
+    _, ends_ms = counted.get_with_expiry("wrong 192.0.2.9")
     assert 0 < ends_ms - wall_ms() <= 60_000
     child.tables.close(clean=True)
 

@@ -31,14 +31,27 @@ from workers.runtime.revision import ConfigRevision
 from workers.settings.node import ListenSettings
 from workers.settings.value_types import Endpoint
 from workers.supervisor import upgrade
-from workers.supervisor.process import Stage
-from workers.supervisor.slots import Children, Slot
+from workers.supervisor.process import SupervisorStage
+from workers.supervisor.slots import Children, ChildSlot
 from workers.supervisor.upgrade_state import Program
 from workers.system.version import FOLDER, VERSION
 
 LIVES = Path(__file__).parent / "lives.txt"
-HELD = ("make_room", "give_back", "bind_sockets", "keep_sockets", "wake_all")
-PLACES = ("enter", "begin", "order", "leave_listeners", "announce", "stop")
+HELD = (
+    "allocate_for_workers",
+    "close_unused_sockets",
+    "bind_sockets",
+    "store_sockets_in_systemd",
+    "wake_all",
+)
+PLACES = (
+    "init_slot",
+    "reset_phase",
+    "set_command",
+    "set_retained_listeners",
+    "announce_change",
+    "set_stopping",
+)
 COUNTED = {column: name for name, column in counters.BY_NAME.items()}
 FIELDS = (  # substitutions that normalize the fields of a log line
     (re.escape(VERSION), "VERSION"),
@@ -100,15 +113,15 @@ class Life(System):
         for name in HELD:
             setattr(held, name, getattr(Noted(held, HELD, self.note), name))
         held.said = SimpleNamespace(append=self.note_line)  # type: ignore[assignment]
-        held.manager._tell = lambda text, _=(): self.note("tell", text.partition("\nMONO")[0])
+        held.manager._notify = lambda text, _=(): self.note("tell", text.partition("\nMONO")[0])
         held.tables.places = self.generations._places = Noted(self.places, PLACES, self.note)
-        held.tables.shards = Noted(held.tables.shards, ("spread",), self.note)
-        held.log_output.pass_on = lambda: self.note("pass on the log")
-        held.tables.slots = Noted(rows, ("release",), self.note)
+        held.tables.shards = Noted(held.tables.shards, ("distribute",), self.note)
+        held.log_output.forward_child_lines = lambda: self.note("pass on the log")
+        held.tables.slots = Noted(rows, ("release_row",), self.note)
         self.fork, machine.fork = machine.fork, self.note_fork  # type: ignore[method-assign]
         self.kill, machine.kill = machine.kill, self.note_kill  # type: ignore[method-assign]
         self.end, machine.end = machine.end, self.note_end  # type: ignore[method-assign]
-        machine.hurry = lambda pid: self.note("hurry", self.title(pid))  # type: ignore[method-assign]
+        machine.restore_scheduling = lambda pid: self.note("hurry", self.title(pid))  # type: ignore[method-assign]
         held.log_output.sink.reopen = lambda: "" if self.found else "No space left"
 
     def note(self, *words: object) -> None:
@@ -118,7 +131,9 @@ class Life(System):
         """
         name, *rest = map(shown, words)
         last = self.turn[-1].split(" ") if self.turn else []
-        if name in {"order", "enter", "leave_listeners"} and last[:1] + last[2:] == [
+        if name in {"set_command", "init_slot", "set_retained_listeners"} and last[:1] + last[
+            2:
+        ] == [
             name,
             *rest[1:],
         ]:
@@ -176,7 +191,7 @@ class Life(System):
                 self.machine.end(slot.pid, ExitCode.OK)
         super().live()
 
-    def does(self, slot: Slot) -> bool:
+    def does(self, slot: ChildSlot) -> bool:
         """Return True if the child in `slot` should act in this step."""
         if slot.generation in self.busy:
             self.property.rows.beats[slot.row] += 1
@@ -288,12 +303,15 @@ class Life(System):
         command = Program(executable="the one before", arguments=(), path="", version=version)
         before = SimpleNamespace(command=command, area=os.dup(0))
         lineage, config, life = self.property.lineage, self.property.config, self.supervisor.life
-        lineage.number, lineage.came = 2, SimpleNamespace(children=known, before=before)
+        lineage.number, lineage.received_state = 2, SimpleNamespace(children=known, before=before)
         if version == "back":
             os.close(before.area)
-            lineage.came.before, lineage.failed = None, "version 2: worker 3 could not start"
+            lineage.received_state.before, lineage.rollback_reason = (
+                None,
+                "version 2: worker 3 could not start",
+            )
         config.workers.model_fields_set = frozenset()
-        life.stage = life.told = Stage.RUNNING
+        life.stage = life.announced = SupervisorStage.RUNNING
         self.slots.sort(key=lambda slot: slot.role == lacking)  # new roles come last
         for slot in self.slots:
             slot.ever_up, slot.respawn_at = True, 0.0
@@ -319,11 +337,11 @@ def state_of(_: object, family: Children, reload_asked: bool) -> list[str]:
 def life(monkeypatch: pytest.MonkeyPatch) -> Iterator[Life]:
     life = Life()
     life.property.lineage.command = "the program that is there"  # type: ignore[assignment]
-    monkeypatch.setattr("workers.supervisor.reload.changes", lambda old, new: [])
-    monkeypatch.setattr(upgrade, "state_of", state_of)
-    monkeypatch.setattr(upgrade, "returned", lambda state, _, why: [f"({why})", *state])
-    monkeypatch.setattr(upgrade, "end_permission", lambda: life.note("end permission"))
-    monkeypatch.setattr(upgrade, "hand_over", life.become)
+    monkeypatch.setattr("workers.supervisor.reload.changed_settings", lambda old, new: [])
+    monkeypatch.setattr(upgrade, "build_upgrade_state", state_of)
+    monkeypatch.setattr(upgrade, "build_rollback_state", lambda state, _, why: [f"({why})", *state])
+    monkeypatch.setattr(upgrade, "clear_pure_override", lambda: life.note("end permission"))
+    monkeypatch.setattr(upgrade, "exec_with_state", life.become)
     yield life
     life.world.close()
 
@@ -347,5 +365,5 @@ def test_supervisor_actions_match_transcript(
         row for line in life.lines + counted for row in wrap(line, 140, subsequent_indent="      ")
     )
     found = "\n".join([happens, *rows])
-    assert "end permission" not in found or life.property.lineage.before is None
+    assert "end permission" not in found or life.property.lineage.previous is None
     assert found == recorded(request, LIVES, title, text, found)

@@ -18,9 +18,9 @@ from workers.runtime.logs import (
     PERIOD_S,
     Log,
     LogPipe,
+    LogRateLimiter,
     LogSink,
     LogStyle,
-    RateLimit,
     json_line,
     text_line,
 )
@@ -84,7 +84,7 @@ def test_line_is_truncated_only_above_atomic_pipe_write_size(render):
 
 
 def test_suppressed_count_is_reported_once():
-    limit = RateLimit()
+    limit = LogRateLimiter()
     for _ in range(BURST + 3):
         limit.admit("x", 0.0)
     assert [limit.admit("x", n * PERIOD_S) for n in (1, 2)] == [3, 0]
@@ -171,4 +171,4 @@ def test_line_has_time_and_process_despite_flood_of_other_events(log, lines, tok
     when, *words = lines[-1].split()
     assert words == ["info", f"test[{os.getpid()}]:", "other"]
     assert began <= datetime.fromisoformat(when) <= datetime.now(UTC)
-    assert not log.remembers
+    assert not log.has_history

@@ -15,9 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.shm.history import Event, EventKind
+from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.inbox import Inbox
-from tests.unit.workers.conftest import without_rights
+from tests.unit.workers.conftest import without_root_privileges
 from workers.control.process import _listen
 from workers.runtime import logs
 from workers.runtime.log_levels import LogLevels
@@ -27,15 +27,15 @@ from workers.runtime.logs import (
     PERIOD_S,
     Log,
     LogPipe,
+    LogRateLimiter,
     LogSink,
     LogStyle,
-    RateLimit,
     json_line,
     text_line,
 )
-from workers.system.terminal_json import plain_json
+from workers.system.terminal_json import terminal_safe_json
 from workers.timekeeper import dialogs
-from workers.timekeeper.dialogs import CdrFile, dids_at_end
+from workers.timekeeper.dialogs import CdrFile, last_dialog_ids
 
 WHEN = datetime(2026, 1, 2, 3, 4, 5, 678_900, UTC)
 
@@ -129,7 +129,7 @@ def test_shared_page_sets_level_of_all_processes():
 
 
 def test_event_is_rate_limited_and_suppressed_count_returned():
-    limit = RateLimit()
+    limit = LogRateLimiter()
     given = [limit.admit("x", n / 100) for n in range(BURST + 30)]
     assert given == [0] * BURST + [-1] * 30
     assert limit.admit("other", 1.0) == 0
@@ -150,7 +150,7 @@ def test_next_line_reports_suppressed_count(monkeypatch):
 
 
 def test_rate_limiter_tracks_limited_number_of_events():
-    limit = RateLimit()
+    limit = LogRateLimiter()
     for number in range(logs.CAUSES * 3):
         limit.admit(str(number), 0.0)
     assert len(limit._causes) <= logs.CAUSES
@@ -180,11 +180,11 @@ def test_sink_never_blocks_and_limits_its_backlog(kind):
         os.dup2(kept, 2)
     for _ in range(200):
         sink.write(b"x" * 9_999 + b"\n")
-    assert sink.waiting
+    assert sink.has_backlog
     assert sink.dropped > 0
     before = sink.dropped
     total = 0
-    while sink.waiting:
+    while sink.has_backlog:
         total += len(os.read(reader, 1 << 20))
         sink.flush()
     assert total + len(os.read(reader, 1 << 20)) == (200 - before) * 10_000
@@ -210,7 +210,7 @@ def test_lines_are_buffered_while_disk_is_full(tmp_path, monkeypatch, number, li
     with monkeypatch.context() as patch:
         patch.setattr(os, "write", refuse)
         sink.write(b"one\n")
-    assert sink.waiting == (number != errno.EPIPE)
+    assert sink.has_backlog == (number != errno.EPIPE)
     assert sink.dropped == (number == errno.EPIPE)
     sink.write(b"two\n")
     assert (tmp_path / "log").read_bytes() == lines
@@ -235,10 +235,10 @@ def test_a_file_is_appended_to(tmp_path):
 def test_events_lost_to_full_queue_are_counted():
     ring, lost = Inbox.create(None, 4_096), []
     ours = log([])
-    ours.keep_by(ring, lambda: lost.append(1))
+    ours.set_event_inbox(ring, lambda: lost.append(1))
     for number in range(100):
-        ours.keep(Event(EventKind.REGISTERED, number, b"alice@example.com"))
-    assert len(lost) == 100 - len(ring.pop(100)) > 0
+        ours.add_to_history(HistoryEvent(EventKind.REGISTERED, number, b"alice@example.com"))
+    assert len(lost) == 100 - len(ring.pop_batch(100)) > 0
 
 
 # -- CDR file: appending, rotation and repair -----------------------------------------------------
@@ -254,8 +254,8 @@ def test_cdr_file_has_one_line_per_call(tmp_path):
     lines = file.path.read_text().splitlines()
     assert [orjson.loads(line) for line in lines] == [detail(1), detail(2)]
     assert all(line.isprintable() for line in lines), "nor does anything steer a terminal"
-    assert file.has("1.1.1")
-    assert not file.has("1.1.3")
+    assert file.was_written("1.1.1")
+    assert not file.was_written("1.1.3")
 
 
 def test_rotated_cdr_file_is_closed(tmp_path):
@@ -265,13 +265,13 @@ def test_rotated_cdr_file_is_closed(tmp_path):
     opened = len(os.listdir("/proc/self/fd"))
     file.append([detail(2)])
     assert len(os.listdir("/proc/self/fd")) <= opened, "else the disk would keep what is deleted"
-    assert dids_at_end(tmp_path / "cdr.jsonl.1") == ["1.1.1"]
-    assert dids_at_end(file.path) == ["1.1.2"]
-    assert file.has("1.1.1")
+    assert last_dialog_ids(tmp_path / "cdr.jsonl.1") == ["1.1.1"]
+    assert last_dialog_ids(file.path) == ["1.1.2"]
+    assert file.was_written("1.1.1")
     file.path.rename(tmp_path / "cdr.jsonl.2")
     file.path.touch()  # as logrotate does
     file.append([detail(3)])
-    assert dids_at_end(file.path) == ["1.1.3"]
+    assert last_dialog_ids(file.path) == ["1.1.3"]
 
 
 def test_next_process_knows_most_recently_written_cdrs(tmp_path):
@@ -283,14 +283,14 @@ def test_next_process_knows_most_recently_written_cdrs(tmp_path):
     (tmp_path / "cdr.jsonl.d").mkdir()
     heir = CdrFile(tmp_path / "cdr.jsonl")
     assert heir.open()
-    assert [number for number in range(7) if heir.has(f"1.1.{number}")] == [3, 4, 5, 6]
+    assert [number for number in range(7) if heir.was_written(f"1.1.{number}")] == [3, 4, 5, 6]
 
 
 def test_unreadable_backup_file_does_not_block_cdrs(tmp_path, monkeypatch):
     (tmp_path / "cdr.jsonl.bak").touch(0)
     tmp_path.chmod(0o777)
     monkeypatch.chdir(tmp_path)
-    with without_rights():
+    with without_root_privileges():
         assert CdrFile(Path("cdr.jsonl")).append([detail(1)])
 
 
@@ -298,28 +298,32 @@ def test_partial_last_line_is_removed(tmp_path):
     path = tmp_path / "cdr.jsonl"
     path.write_bytes(orjson.dumps(detail(1)) + b'\n{"did":"1.1.2","rea')
     assert CdrFile(path).append([detail(2)])
-    assert dids_at_end(path) == ["1.1.1", "1.1.2"]
+    assert last_dialog_ids(path) == ["1.1.1", "1.1.2"]
     whole = b"x" * dialogs.TAIL_BYTES + b"\n" + path.read_bytes()
     for torn in (9, dialogs.BLOCK_BYTES - 1, 200_000):
         path.write_bytes(whole + b"x" * torn)
         heir = CdrFile(path)
-        assert (heir.open(), heir.has("1.1.2"), path.stat().st_size) == (True, True, len(whole))
+        assert (heir.open(), heir.was_written("1.1.2"), path.stat().st_size) == (
+            True,
+            True,
+            len(whole),
+        )
     path.write_bytes(b"x" * 200_000)
     assert CdrFile(path).append([detail(3)])
-    assert path.read_bytes() == plain_json(orjson.dumps(detail(3))) + b"\n"
+    assert path.read_bytes() == terminal_safe_json(orjson.dumps(detail(3))) + b"\n"
 
 
 def test_malformed_cdr_lines_are_skipped(tmp_path):
     path = tmp_path / "cdr.jsonl"
     path.write_bytes(b'half a line"}\n\n[1]\n{"no": 1}\n' + orjson.dumps(detail(1)) + b"\n")
-    assert dids_at_end(path) == ["1.1.1"]
+    assert last_dialog_ids(path) == ["1.1.1"]
 
 
 def test_cdr_write_to_full_disk_fails_cleanly(tmp_path):
     file = CdrFile(Path("/dev/full"))
     assert not file.append([detail(1)])
     assert file.failure == "No space left on device"
-    assert not file.has("1.1.1")
+    assert not file.was_written("1.1.1")
 
 
 def test_partially_written_cdr_is_rolled_back_and_retried(tmp_path):
@@ -333,15 +337,15 @@ def test_partially_written_cdr_is_rolled_back_and_retried(tmp_path):
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
     assert file.path.read_bytes() == whole
     assert file.append([detail(2)])
-    assert dids_at_end(file.path) == ["1.1.1", "1.1.2"]
+    assert last_dialog_ids(file.path) == ["1.1.1", "1.1.2"]
     assert file.failure == ""
 
 
 def test_number_of_remembered_dialog_ids_is_limited(tmp_path):
     file = CdrFile(tmp_path / "cdr.jsonl")
-    file.append([detail(number) for number in range(dialogs.REMEMBERED + 5)])
-    assert not file.has("1.1.4")
-    assert file.has("1.1.5")
+    file.append([detail(number) for number in range(dialogs.MAX_REMEMBERED_IDS + 5)])
+    assert not file.was_written("1.1.4")
+    assert file.was_written("1.1.5")
 
 
 def test_control_socket_cdr_and_log_files_are_not_world_accessible(tmp_path):

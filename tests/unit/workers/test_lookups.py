@@ -23,9 +23,9 @@ from proxy.features.lookups.http_lookup import (
     TOO_LATE,
     TOO_MANY,
     UNREACHABLE,
-    HttpQuestion,
+    HttpLookupRequest,
 )
-from workers.lookups.process import ALARM_S, Asker
+from workers.lookups.process import WARNING_INTERVAL_S, HttpLookupService
 from workers.runtime.child import Child
 from workers.runtime.mailbox import Mailbox
 from workers.settings.push import PushSettings
@@ -33,7 +33,7 @@ from workers.settings.routing import LookupSettings
 from workers.settings.webhook import WebhookSettings
 
 PUSH = json.dumps({"provider": "fcm"}).encode()
-Ask = Callable[[Asker, str], Awaitable[None]]
+Ask = Callable[[HttpLookupService, str], Awaitable[None]]
 Play = Callable[[Ask], list[tuple[int, int, int]]]
 
 
@@ -85,23 +85,23 @@ def play(child: Any) -> Play:
                 "push": PushSettings(url=f"{url}0", at_once=3),
             }
             child.config = child.config.model_copy(update=settings)
-            asker = Asker(child, Mailbox.open(4_096))
+            asker = HttpLookupService(child, Mailbox.open(4_096))
             asker.session = session
             await ask(asker, url)
 
     def played(ask: Ask) -> list[tuple[int, int, int]]:
         asyncio.run(run(ask))
-        return [unpack_from("<QHB", data, 1) for *_, data in child.tables.inbox(1).pop(100)]
+        return [unpack_from("<QHB", data, 1) for *_, data in child.tables.inbox(1).pop_batch(100)]
 
     return played
 
 
 def test_pushes_and_lookups_have_separate_concurrency_limits(play):
-    async def ask(asker: Asker, url: str) -> None:
+    async def ask(asker: HttpLookupService, url: str) -> None:
         began = time.monotonic()
         for number in range(1, 5):
-            asker.begin(HttpQuestion(number, 1, 40, f"{url}0"))
-            asker.begin(HttpQuestion(10 + number, 1, 40, PUSH_URL, "", PUSH))
+            asker.start_query(HttpLookupRequest(number, 1, 40, f"{url}0"))
+            asker.start_query(HttpLookupRequest(10 + number, 1, 40, PUSH_URL, "", PUSH))
         assert (len(asker.tasks), len(asker.pushes)) == (2, 3)
         await asyncio.gather(*asker.tasks, *asker.pushes)
         assert not asker.tasks | asker.pushes, "there is room again"
@@ -121,16 +121,16 @@ def test_webhook_sender_failure_ends_process(child, tmp_path):
     mailbox = Mailbox.open(4_096)
     child.stop_fd = child.parent_fd = mailbox.eventfd  # never signalled
     with pytest.raises(NotADirectoryError):
-        asyncio.run(asyncio.wait_for(Asker(child, mailbox).serve(), 9))
+        asyncio.run(asyncio.wait_for(HttpLookupService(child, mailbox).serve(), 9))
 
 
 def test_process_sleeps_until_worker_sends_request(play):
-    async def ask(asker: Asker, url: str) -> None:
-        asker.take()
-        assert asker.mailbox.put(HttpQuestion(1, 1, 30_000, f"{url}5").encode())
+    async def ask(asker: HttpLookupService, url: str) -> None:
+        asker.drain_mailbox()
+        assert asker.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}5").encode())
         for is_woken in (True, False):
             assert bool(select([asker.mailbox.eventfd], [], [], 0)[0]) == is_woken
-            asker.take()
+            asker.drain_mailbox()
         await asyncio.gather(*asker.tasks)
 
     assert play(ask) == [(1, 200, ANSWERED)]
@@ -139,12 +139,12 @@ def test_process_sleeps_until_worker_sends_request(play):
 def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monkeypatch):
     """A compressed body could expand to any size."""
     beats = []
-    monkeypatch.setattr(Child, "beat", lambda _: beats.append(1))
-    monkeypatch.setattr("workers.lookups.process.TURN_S", 0.001)
+    monkeypatch.setattr(Child, "heartbeat", lambda _: beats.append(1))
+    monkeypatch.setattr("workers.lookups.process.HEARTBEAT_INTERVAL_S", 0.001)
 
-    async def ask(asker: Asker, url: str) -> None:
+    async def ask(asker: HttpLookupService, url: str) -> None:
         asker.child.stop_fd = asker.child.parent_fd = stop = os.eventfd(0)
-        asker.mailbox.put(HttpQuestion(1, 1, 30_000, f"{url}plain").encode())
+        asker.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}plain").encode())
         serving = asyncio.create_task(asker.serve())
         while len(beats) < 2 or asker.tasks:
             await asyncio.sleep(0)
@@ -165,15 +165,15 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
 def test_results_for_busy_worker_are_delivered_later(play):
     sent = []
 
-    async def ask(asker: Asker, url: str) -> None:
-        while not asker.deliveries.kept:
+    async def ask(asker: HttpLookupService, url: str) -> None:
+        while not asker.deliveries.pending:
             sent.append(len(sent))
-            asker.answer(HttpQuestion(sent[-1], 1, 1, url), 200, ANSWERED, bytes(300))
+            asker.send_result(HttpLookupRequest(sent[-1], 1, 1, url), 200, ANSWERED, bytes(300))
         inbox = asker.child.tables.inbox(1)
-        early = [unpack_from("<Q", data, 1)[0] for *_, data in inbox.pop(100_000)]
+        early = [unpack_from("<Q", data, 1)[0] for *_, data in inbox.pop_batch(100_000)]
         assert early == sent[:-1]
-        assert asker.repeating
-        while asker.repeating:
+        assert asker.is_retry_scheduled
+        while asker.is_retry_scheduled:
             await asyncio.sleep(0)
 
     assert play(ask) == [(len(sent) - 1, 200, ANSWERED)]
@@ -192,13 +192,15 @@ def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
         ("[", None): (0, UNREACHABLE),
     }
 
-    async def ask(asker: Asker, url: str) -> None:
+    async def ask(asker: HttpLookupService, url: str) -> None:
         for number, (path, body) in enumerate(questions):
             where = "http://[" if path == "[" else f"{url}{path}"
-            question = HttpQuestion(number, 1, 30_000, where, "text/x", body)
-            await asker.ask(question, asker.session)
-        odd = HttpQuestion(9, 1, 30_000, f"{url}posted?password=secret", "text/x\r\nA: b", b"x")
-        await asker.ask(odd, asker.session)
+            question = HttpLookupRequest(number, 1, 30_000, where, "text/x", body)
+            await asker.run_query(question, asker.session)
+        odd = HttpLookupRequest(
+            9, 1, 30_000, f"{url}posted?password=secret", "text/x\r\nA: b", b"x"
+        )
+        await asker.run_query(odd, asker.session)
 
     assert [said[1:] for said in play(ask)] == [*questions.values(), (0, UNREACHABLE)]
     assert sum("HTTP lookup failed" in line for line in lines) == 2
@@ -210,11 +212,13 @@ def test_push_response_status_is_mapped_for_worker(play):
     """A push is resent if the service has just closed its connection."""
     answers = {"push": 200, "push-410": 410, "push-404-UNREGISTERED": 410, "push-404": 404}
 
-    async def ask(asker: Asker, url: str) -> None:
+    async def ask(asker: HttpLookupService, url: str) -> None:
         for path in answers:
             push = {"push": PushSettings(url=f"{url}{path}")}
             asker.child.config = asker.child.config.model_copy(update=push)
-            await asker.ask(HttpQuestion(1, 1, 30_000, PUSH_URL, "", PUSH), asker.session)
+            await asker.run_query(
+                HttpLookupRequest(1, 1, 30_000, PUSH_URL, "", PUSH), asker.session
+            )
 
     assert [status for _, status, _ in play(ask)] == list(answers.values())
 
@@ -222,22 +226,24 @@ def test_push_response_status_is_mapped_for_worker(play):
 def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
     told = []
 
-    async def ask(asker: Asker, url: str) -> None:
+    async def ask(asker: HttpLookupService, url: str) -> None:
         for provider, status, later_s in (
             ("fcm", 410, 0.0),  # an expired token
             ("apns", 405, 0.0),  # a token that is valid for calls only
             ("fcm", 204, 0.0),
             ("fcm", 500, 0.0),
-            ("fcm", 500, ALARM_S - 20),
+            ("fcm", 500, WARNING_INTERVAL_S - 20),
             ("apns", 300, 0.0),
             ("fcm", 500, 20.0),
         ):
             silent = asker.silent_until
             asker.silent_until = {name: at - later_s for name, at in silent.items()}
             push = json.dumps({"provider": provider}).encode()
-            asker.answer(HttpQuestion(1, 1, 1, PUSH_URL, "", push), status, ANSWERED)
+            asker.send_result(HttpLookupRequest(1, 1, 1, PUSH_URL, "", push), status, ANSWERED)
             told.append(sum("push failed" in line for line in lines))
-        asker.answer(HttpQuestion(1, 1, 1, PUSH_URL, "", b'{"provider":"own"}'), 0, TOO_LATE)
+        asker.send_result(
+            HttpLookupRequest(1, 1, 1, PUSH_URL, "", b'{"provider":"own"}'), 0, TOO_LATE
+        )
 
     play(ask)
     assert told == [0, 0, 0, 1, 1, 2, 3]

@@ -9,17 +9,22 @@ from typing import Any
 
 import pytest
 
-from proxy.cluster.destinations import WANTED, Destinations
-from proxy.features.media.anchoring import Anchoring
+from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateStore
+from proxy.features.media.anchoring import MediaAnchor
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from proxy.versions.hlc import HybridClock
 from tests.scenarios.world import World
 from workers.control.commands import Commands
-from workers.runtime.media_relays import engine_sets, gateways_in, is_used_anywhere, use
+from workers.runtime.media_relays import (
+    build_media_relay_sets,
+    build_relay_gateways,
+    is_relay_enabled_anywhere,
+    set_relay_enabled,
+)
 from workers.settings.media import MediaSettings
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
-from workers.udp.media import EngineFollower, EngineSockets
+from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
 
 
 @pytest.fixture
@@ -31,46 +36,48 @@ def config(config: Config) -> Config:
 def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     (tmp_path / "w").mkdir()
     worker = World(tmp_path / "w").worker
-    follower = EngineFollower(child, worker, EngineSockets(lambda *_: None))
-    follower.use(engine_sets(child.config.media, {}), "")
-    media = worker.features.get(Anchoring)
-    assert isinstance(media, Anchoring)
+    follower = MediaRelayUpdater(child, worker, MediaRelaySockets(lambda *_: None))
+    follower.configure(build_media_relay_sets(child.config.media, {}), "")
+    media = worker.features.get(MediaAnchor)
+    assert isinstance(media, MediaAnchor)
     commands = Commands(child)
 
     def chosen(number: int = 0) -> set[str]:
         keys = [b"%d" % number for number in range(32)]
-        found = [media.engines.choice(key, number).next(worker.wall_ms) for key in keys]
+        found = [
+            media.engines.select_relays(key, number).next_gateway(worker.wall_ms) for key in keys
+        ]
         return {each.name for each in found if each}
 
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
     assert chosen(3) == {"192.0.2.7:2223"}
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "0"]) == "OK"
     assert chosen() == {"192.0.2.8:2223"}
-    follower.look()
+    follower.tick()
     assert chosen() == {"192.0.2.8:2223"}
     assert chosen(3) == set()
-    media.silent.add("lan")
-    follower.use(engine_sets(child.config.media, {}), "song.wav")
-    assert (media.music, media.silent) == ("song.wav", set())
+    media.playback_failed.add("lan")
+    follower.configure(build_media_relay_sets(child.config.media, {}), "song.wav")
+    assert (media.music, media.playback_failed) == ("song.wav", set())
     assert chosen(3) == set(), "a reload changes nothing of it"
     assert commands.call("rtpengine:enable", ["192.0.2.7:2223", "1"]) == "OK"
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "2"]) == "OK"
     assert chosen() == {"192.0.2.8:2223"}, "until it answers"
     table = child.tables.gateways
-    assert table.reason(table.find(b"rtpengine 192.0.2.7:2223")) == b"to be probed"
-    media.engines.note("192.0.2.7:2223", False)
+    assert table.down_reason(table.find_row(b"rtpengine 192.0.2.7:2223")) == b"to be probed"
+    media.engines.set_health("192.0.2.7:2223", False)
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
 
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "0", "0"]) == "OK"
     assert chosen(3) == {"192.0.2.7:2223"}
-    follower.look()
+    follower.tick()
     assert (chosen(), chosen(3)) == ({"192.0.2.8:2223"}, {"192.0.2.7:2223"})
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "0", "3"]) == "OK"
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "1"]) == "OK"
-    follower.look()
+    follower.tick()
     assert (chosen(), chosen(3)) == ({"192.0.2.7:2223", "192.0.2.8:2223"}, {"192.0.2.7:2223"})
-    follower.use(engine_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), "")
+    follower.configure(build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.8",)), {}), "")
     assert chosen() == {"192.0.2.8:2223"}, "a reload has taken the other away"
     assert chosen(3) == set()
 
@@ -79,48 +86,57 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
 def test_rtpengine_enable_gets_current_version(child, of_set):
     began_ms = wall_ms()
     assert Commands(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", *of_set]) == "OK"
-    (fact,) = Destinations(child.tables.destinations, 2, HybridClock()).all(WANTED)
-    assert fact.at_ms >= began_ms
+    (fact,) = GatewayStateStore(child.tables.destinations, 2, HybridClock()).records_of_kind(
+        ADMIN_STATE_RECORD
+    )
+    assert fact.written_at_ms >= began_ms
 
 
 def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_path: Path):
     (tmp_path / "w").mkdir()
     worker, sent = World(tmp_path / "w").worker, []
     sockets: Any = SimpleNamespace(send=lambda engine, datagram: sent.append(datagram))
-    sets = engine_sets(MediaSettings(rtpengine=("192.0.2.7", "3 == 192.0.2.8")), {})
+    sets = build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.7", "3 == 192.0.2.8")), {})
     for _ in range(2):  # like two workers with the same PID
-        follower = EngineFollower(child, worker, sockets)
-        follower.use(sets, "")
-        worker.features[Anchoring].engines.note("192.0.2.8:2223", True)
-        follower.look()
+        follower = MediaRelayUpdater(child, worker, sockets)
+        follower.configure(sets, "")
+        worker.features[MediaAnchor].engines.set_health("192.0.2.8:2223", True)
+        follower.tick()
     assert all(each.endswith(b" d7:command4:pinge") for each in sent)
     assert len(set(sent)) == len(sent) > 1, "an engine repeats its answer to a cookie that it knows"
-    known = Destinations(child.tables.destinations, 2, worker.clock)
-    use(0, sets[0][0], False, known, worker.wall_ms)
-    follower.look()
-    assert not is_used_anywhere(sets, sets[0][0], known)
-    assert worker.features[Anchoring].engines.choice(b"call").next(worker.wall_ms) is None
-    assert child.tables.gateways.get(
-        worker.features[Anchoring].engines.members["192.0.2.7:2223"].row, DISABLED
+    known = GatewayStateStore(child.tables.destinations, 2, worker.clock)
+    set_relay_enabled(0, sets[0][0], False, known, worker.wall_ms)
+    follower.tick()
+    assert not is_relay_enabled_anywhere(sets, sets[0][0], known)
+    assert (
+        worker.features[MediaAnchor].engines.select_relays(b"call").next_gateway(worker.wall_ms)
+        is None
+    )
+    assert child.tables.gateways.read_u32(
+        worker.features[MediaAnchor].engines.members["192.0.2.7:2223"].row, DISABLED
     )
 
 
 def test_relays_from_table_are_added_to_configured_ones():
     media = MediaSettings(rtpengine=("192.0.2.7",), table="rtpengine")
     read = {"engines": ["192.0.2.8:2223=2", "192.0.2.7:2223=9", "1 == 192.0.2.7:2223"]}
-    found = engine_sets(media, read)
+    found = build_media_relay_sets(media, read)
     assert {number: [(each.uri, each.weight) for each in found[number]] for number in found} == {
         0: [("192.0.2.7:2223", 1), ("192.0.2.8:2223", 2)],
         1: [("192.0.2.7:2223", 1)],
     }
-    assert [*engine_sets(media, {"engines": ["2 == 192.0.2.8:1", "1 == 192.0.2.8:1"]})] == [0, 1, 2]
-    without = engine_sets(MediaSettings(rtpengine=("192.0.2.7",)), read)
+    assert [
+        *build_media_relay_sets(media, {"engines": ["2 == 192.0.2.8:1", "1 == 192.0.2.8:1"]})
+    ] == [0, 1, 2]
+    without = build_media_relay_sets(MediaSettings(rtpengine=("192.0.2.7",)), read)
     assert [each.uri for each in without[0]] == ["192.0.2.7:2223"], "the table is used no more"
 
 
 def test_relays_that_overflow_table_do_not_affect_others():
-    sets = engine_sets(MediaSettings(rtpengine=tuple(f"192.0.2.{n}" for n in range(1, 40))), {})
-    assert 0 < len(gateways_in(sets, GatewayTable.create(None, 16))[0]) < 39
+    sets = build_media_relay_sets(
+        MediaSettings(rtpengine=tuple(f"192.0.2.{n}" for n in range(1, 40))), {}
+    )
+    assert 0 < len(build_relay_gateways(sets, GatewayTable.create(None, 16))[0]) < 39
 
 
 def test_relay_response_is_received_on_sending_socket():
@@ -131,9 +147,9 @@ def test_relay_response_is_received_on_sending_socket():
         if datagram == b"bad":
             raise ValueError(datagram)
 
-    media: Any = SimpleNamespace(engines=SimpleNamespace(received=received))
-    core: Any = SimpleNamespace(survive=failed.append)
-    sockets = EngineSockets(lambda *watch: watched.append(watch))
+    media: Any = SimpleNamespace(engines=SimpleNamespace(on_datagram=received))
+    core: Any = SimpleNamespace(log_internal_error=failed.append)
+    sockets = MediaRelaySockets(lambda *watch: watched.append(watch))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as engine:
         engine.bind(("127.0.0.1", 0))
         engine.settimeout(20)

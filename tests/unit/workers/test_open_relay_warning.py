@@ -8,7 +8,7 @@ import pytest
 
 from workers.cli.command_line import check
 from workers.settings.policy_script import load_policy
-from workers.settings.script_analysis import ScriptCalls
+from workers.settings.script_analysis import ScriptAnalysis
 from workers.settings.script_open_relay import find_open_relays
 
 FUNCTIONS = """
@@ -58,7 +58,7 @@ SAFE = {
 def test_only_unchecked_relays_are_reported(name, tmp_path):
     body = textwrap.indent((OPEN | SAFE)[name], "    ")
     (script := tmp_path / "policy.py").write_text(f"{FUNCTIONS}async def on_request(r):\n{body}\n")
-    found = find_open_relays(ScriptCalls(load_policy(script), script))
+    found = find_open_relays(ScriptAnalysis(load_policy(script), script))
     assert len(found) == (name in OPEN)
 
 

@@ -12,64 +12,64 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from workers.clusterer.process import (
-    LONG_NS,
-    LONGEST_NAP_MS,
-    MANY,
-    NAP_TAKING_MS,
-    NAPS_PER_TURN,
-    SPARED_MS,
+    BUSY_RECORDS,
+    MAX_BATCH_SLEEP_MS,
+    MIN_BATCH_SLEEP_MS,
+    SLEEP_TO_CPU_RATIO,
+    TICK_BURST_MS,
     TICK_MS,
+    YIELD_AFTER_NS,
     ClustererProcess,
-    Pacing,
+    TickPacer,
 )
 
 
-def looks(pacing: Pacing, asked: list[int]) -> list[int]:
+def looks(pacing: TickPacer, asked: list[int]) -> list[int]:
     """Return the times at which polls run when they are requested at the times in `asked`."""
     found: list[int] = []
     for moment in asked:
-        now = max(moment, pacing.free_at, found[-1] if found else 0)
-        pacing.looked(now)
+        now = max(moment, pacing.next_tick_at, found[-1] if found else 0)
+        pacing.on_tick(now)
         found.append(now)
     return found
 
 
 def test_idle_period_allows_burst_then_one_poll_per_millisecond():
-    found = looks(Pacing(), [1_000] * 10)
-    saved = SPARED_MS // TICK_MS + 1
+    found = looks(TickPacer(), [1_000] * 10)
+    saved = TICK_BURST_MS // TICK_MS + 1
     assert found[:saved] == [1_000] * saved
     assert found[saved:] == [1_000 + TICK_MS * n for n in range(1, 11 - saved)]
 
 
 @given(st.lists(st.integers(1, 60), min_size=1, max_size=80).map(sorted))
 def test_polls_never_exceed_burst_plus_one_per_millisecond(asked):
-    found = looks(Pacing(), asked)
+    found = looks(TickPacer(), asked)
     for begin, first in enumerate(found):
         for count, last in enumerate(found[begin:], 1):
-            assert count <= (last - first + SPARED_MS) // TICK_MS + 1
+            assert count <= (last - first + TICK_BURST_MS) // TICK_MS + 1
 
 
 def test_early_polls_do_not_postpone_next_poll_further():
-    pacing = Pacing()
+    pacing = TickPacer()
     for _ in range(1_000):
-        pacing.looked(5_000)
-    assert pacing.free_at == 5_000 + TICK_MS
+        pacing.on_tick(5_000)
+    assert pacing.next_tick_at == 5_000 + TICK_MS
 
 
 @pytest.mark.parametrize("why", ["", "database", "bus", "history", "cluster", "log", "records"])
 def test_clusterer_polls_often_for_sources_without_wakeup(why):
     config = SimpleNamespace(cluster=SimpleNamespace(from_database=why == "database"))
-    calm = SimpleNamespace(is_calm=True, wire=SimpleNamespace(events=[]))
+    calm = SimpleNamespace(is_idle=True, wire=SimpleNamespace(events=[]))
     wire = SimpleNamespace(events=["node up"] * (why == "log"))
     process: Any = SimpleNamespace(
-        moved=5 + (why == "records"),
-        reported=5,
+        record_count=5 + (why == "records"),
+        reported_record_count=5,
         child=SimpleNamespace(config=config),
         bus=SimpleNamespace(is_failing=why == "bus"),
-        events=SimpleNamespace(is_behind=why == "history"),
-        clusters={1: calm, 2: SimpleNamespace(is_calm=why != "cluster", wire=wire)},
+        events=SimpleNamespace(has_backlog=why == "history"),
+        clusters={1: calm, 2: SimpleNamespace(is_idle=why != "cluster", wire=wire)},
     )
-    assert ClustererProcess.is_calm.fget(process) == (not why)
+    assert ClustererProcess.is_idle.fget(process) == (not why)
 
 
 @pytest.mark.parametrize(("waiting", "taken"), [(0, 0), (8, 8), (20, 20), (999, 32)])
@@ -77,30 +77,35 @@ def test_frames_are_read_until_none_remain_or_heartbeats_are_due(waiting, taken,
     """Reading eight frames takes 5 ms."""
     frames, clock = iter([bytes(44)] * waiting), iter(range(1_005, 9_000, 5))
     monkeypatch.setattr("workers.clusterer.process.monotonic_ms", lambda: next(clock))
-    bus = SimpleNamespace(receive=lambda limit, _: [*islice(frames, limit)], tallies=Counter())
+    bus = SimpleNamespace(receive=lambda limit, _: [*islice(frames, limit)], counters=Counter())
     process: Any = SimpleNamespace(bus=bus, clusters={})
-    came = ClustererProcess.take_frames(process, 1_000, ())
-    assert (came, bus.tallies["bad_frames"]) == (taken > 0, taken)
+    came = ClustererProcess.receive_frames(process, 1_000, ())
+    assert (came, bus.counters["bad_frames"]) == (taken > 0, taken)
 
 
 def test_clusterer_naps_after_busy_iteration():
-    pacing = Pacing()
-    assert pacing.nap(MANY - 1, MANY - 1, 1_000_000) == 0
-    assert pacing.nap(2 * MANY - 1, MANY, 3_000_000) == 2 * NAPS_PER_TURN
-    assert pacing.nap(2 * MANY, 2 * MANY, 4_000_000) == NAP_TAKING_MS
-    assert pacing.nap(2 * MANY, 2 * MANY, 4_000_000) == 0
+    pacing = TickPacer()
+    assert pacing.batch_sleep_ms(BUSY_RECORDS - 1, BUSY_RECORDS - 1, 1_000_000) == 0
+    assert (
+        pacing.batch_sleep_ms(2 * BUSY_RECORDS - 1, BUSY_RECORDS, 3_000_000)
+        == 2 * SLEEP_TO_CPU_RATIO
+    )
+    assert (
+        pacing.batch_sleep_ms(2 * BUSY_RECORDS, 2 * BUSY_RECORDS, 4_000_000) == MIN_BATCH_SLEEP_MS
+    )
+    assert pacing.batch_sleep_ms(2 * BUSY_RECORDS, 2 * BUSY_RECORDS, 4_000_000) == 0
 
 
 def test_long_iteration_is_detected_for_yielding_cpu():
-    pacing = Pacing()
+    pacing = TickPacer()
     found = []
-    for used_ns in (LONG_NS - 1, 2 * LONG_NS - 1, 2 * LONG_NS):
-        pacing.nap(0, 0, used_ns)
+    for used_ns in (YIELD_AFTER_NS - 1, 2 * YIELD_AFTER_NS - 1, 2 * YIELD_AFTER_NS):
+        pacing.batch_sleep_ms(0, 0, used_ns)
         found.append(pacing.was_long)
     assert found == [False, True, False]
 
 
 def test_nap_duration_is_limited():
-    pacing = Pacing()
-    assert pacing.nap(MANY, 0, 90_000_000) == LONGEST_NAP_MS
-    assert pacing.nap(2 * MANY, 0, 90_001_000) == NAP_TAKING_MS
+    pacing = TickPacer()
+    assert pacing.batch_sleep_ms(BUSY_RECORDS, 0, 90_000_000) == MAX_BATCH_SLEEP_MS
+    assert pacing.batch_sleep_ms(2 * BUSY_RECORDS, 0, 90_001_000) == MIN_BATCH_SLEEP_MS

@@ -8,11 +8,17 @@ import sys
 import pytest
 
 from workers.system import pure_python
-from workers.system.pure_python import PURE, ROOT, PlainSources, choose_form, end_permission
+from workers.system.pure_python import (
+    PURE,
+    ROOT,
+    SourceOnlyFinder,
+    clear_pure_override,
+    select_module_variant,
+)
 
 
 def test_finder_finds_only_project_source_modules():
-    find = PlainSources().find_spec
+    find = SourceOnlyFinder().find_spec
     for name in ("proxy/sip/message", "workers/system/wakeups"):
         assert find(name.replace("/", "."), None).origin == f"{ROOT / name}.py"
     others = ("workers.streams.socket_calls", "workers.udp", "tests.recorded")
@@ -24,7 +30,7 @@ def test_plain_sources_are_used_only_until_all_is_compiled(is_compiled, monkeypa
     monkeypatch.setattr(pure_python, "is_compiled", lambda: is_compiled)
     monkeypatch.setattr(sys, "meta_path", [None])
     monkeypatch.setenv(PURE, "1")
-    choose_form(), end_permission()
-    found = isinstance(sys.meta_path[0], PlainSources), PURE in os.environ
+    select_module_variant(), clear_pure_override()
+    found = isinstance(sys.meta_path[0], SourceOnlyFinder), PURE in os.environ
     monkeypatch.undo()
     assert found == (not is_compiled, not is_compiled)

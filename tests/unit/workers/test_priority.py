@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.workers.test_live_settings import with_one
+from tests.unit.workers.test_live_settings import with_setting
 from workers.control.statistics import private_memory
 from workers.runtime.child import set_title
 from workers.streams import process as streams
@@ -45,7 +45,7 @@ def process(act: Callable[[], None]) -> Iterator[int]:
 
 def may_go_ahead() -> bool:
     """Return True if the system allows raising a process's priority."""
-    wanted = max(priority.FIRST, priority.usual() - 1)
+    wanted = max(priority.MIN_NICE, priority.current_nice() - 1)
 
     def act() -> None:
         with suppress(PermissionError):
@@ -62,7 +62,7 @@ def may_go_ahead() -> bool:
 def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
     def act() -> None:
         resource.setrlimit(resource.RLIMIT_DATA, (hard, hard))
-        memory.bound(megabytes)
+        memory.set_memory_limit(megabytes)
 
     with process(act) as pid:
         assert resource.prlimit(pid, resource.RLIMIT_DATA) == (soft, hard)
@@ -72,7 +72,7 @@ def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
 
 @pytest.mark.parametrize(("module", "section"), [(streams, "streams"), (udp, "workers")])
 def test_memory_limit_follows_section_setting(child, module, section):
-    child.config = with_one(child.config, section, "memory_mb", 2_500)
+    child.config = with_setting(child.config, section, "memory_mb", 2_500)
 
     def act() -> None:
         child.tables = child.streams = None  # makes run() fail right after its setup
@@ -89,7 +89,7 @@ def test_memory_limit_follows_section_setting(child, module, section):
 def test_idle_scheduling_can_be_set_and_reverted():
     if not may_go_ahead():
         pytest.skip("needs CAP_SYS_NICE")
-    nice = priority.usual()
+    nice = priority.current_nice()
 
     def act() -> None:
         priority.raise_priority()
@@ -104,7 +104,7 @@ def test_idle_scheduling_can_be_set_and_reverted():
 
 
 def test_idle_scheduling_is_skipped_if_it_could_not_be_reverted():
-    with process(lambda: priority.run_when_idle(priority.usual())) as pid:
+    with process(lambda: priority.run_when_idle(priority.current_nice())) as pid:
         assert os.sched_getscheduler(pid) == os.SCHED_OTHER
 
 
@@ -116,7 +116,7 @@ def test_restoring_priority_of_exited_process_is_harmless():
 
 @pytest.mark.parametrize(("given", "wanted"), [(0, -10), (15, 5), (-15, -20)])
 def test_raising_priority_is_idempotent(given, wanted, monkeypatch):
-    monkeypatch.setattr(priority, "AT_START", given)
+    monkeypatch.setattr(priority, "INITIAL_NICE", given)
     if not may_go_ahead():
         pytest.skip("needs CAP_SYS_NICE")
     with process(lambda: (priority.raise_priority(), priority.raise_priority())) as pid:
@@ -132,7 +132,7 @@ def test_memory_is_trimmed_repeatedly_as_large_flood_subsides():
     trims = []
     trimmer = memory.MemoryTrimmer(trims.append)
     for floods in (20, 4, 0):
-        trimmer.watch(floods * memory.FLOOD)
+        trimmer.record_usage(floods * memory.FLOOD_TRANSACTIONS)
     assert trims == [0, 0]
 
 
@@ -140,7 +140,7 @@ def test_flood_is_over_below_quarter_of_its_peak():
     trims, found = [], []
     trimmer = memory.MemoryTrimmer(trims.append)
     for taken in (8_000, 2_000, 1_999):
-        trimmer.watch(taken), found.append(len(trims))
+        trimmer.record_usage(taken), found.append(len(trims))
     assert found == [0, 0, 1]
 
 

@@ -20,9 +20,9 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded
 
-from proxy.features.lookups.http_lookup import PUSH_URL, HttpQuestion
-from workers.lookups.process import Asker
-from workers.lookups.push_services import HOSTS, LIFE_S, Login, PushServices
+from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupRequest
+from workers.lookups.process import HttpLookupService
+from workers.lookups.push_services import HOSTS, TOKEN_LIFETIME_S, PushAuthToken, PushServices
 from workers.runtime.mailbox import Mailbox
 from workers.settings.push import PushSettings
 
@@ -120,7 +120,7 @@ def play(tmp_path: Path, keys) -> Callable[[Ask], None]:
 
 def test_apns_push_for_call(play, keys):
     async def ask(services, fake):
-        assert services.reaches("apns")
+        assert services.supports_provider("apns")
         assert [await services.send(APPLE) for _ in range(2)] == [200, 200]
         (head, body), (again, _) = fake.asked
         assert head[":path"] == "/3/device/00fc13ad"
@@ -144,9 +144,15 @@ def test_apns_push_for_call(play, keys):
 def test_apns_skips_cancel_and_message_and_sends_alert_to_non_voip_app(child, play):
     async def ask(services, fake):
         assert await services.send({**APPLE, "event": "cancel"}) == 200
-        asker, text = Asker(child, Mailbox.open(4_096)), json.dumps({**APPLE, "event": "message"})
+        asker, text = (
+            HttpLookupService(child, Mailbox.open(4_096)),
+            json.dumps({**APPLE, "event": "message"}),
+        )
         asker.services = services
-        assert await asker.push(HttpQuestion(1, 1, 9, PUSH_URL, "", text.encode()), None) == 405
+        assert (
+            await asker.send_push(HttpLookupRequest(1, 1, 9, PUSH_URL, "", text.encode()), None)
+            == 405
+        )
         assert fake.asked == []
         unknown = {**APPLE, "param": "TEAM123456.org.example.myvoip", "caller": "", "name": ""}
         assert await services.send(unknown) == 200
@@ -218,10 +224,10 @@ async def make(now: int) -> str:
 
 
 def test_auth_token_backoff_is_capped_at_token_lifetime():
-    login = Login(make)
-    login.token, login.pause_s = "old", LIFE_S - 1.0
+    login = PushAuthToken(make)
+    login.token, login.pause_s = "old", TOKEN_LIFETIME_S - 1.0
     asyncio.run(login.get(refused=login.token))
-    assert login.pause_s == LIFE_S
+    assert login.pause_s == TOKEN_LIFETIME_S
 
 
 def test_auth_token_lifetime_meets_apple_limits():
@@ -229,7 +235,7 @@ def test_auth_token_lifetime_meets_apple_limits():
 
     A token dated in the future was made before the clock was set back.
     """
-    login = Login(make)
+    login = PushAuthToken(make)
     asyncio.run(login.get())
     for minutes, is_new in ((20, False), (59, True), (-60, True)):
         login.token, login.made_at = "old", time.time() - 60 * minutes
@@ -242,7 +248,7 @@ def test_auth_token_lifetime_meets_apple_limits():
 def test_apple_team_may_be_configured(tmp_path, keys):
     (key := tmp_path / "AuthKey_ABC123DEFG.p8").write_text(pem(keys[0]))
     services = PushServices(PushSettings(apple_key=key, apple_team="TEAM654321"))
-    reached = [services.reaches(each) for each in ("apns", "apns.dev", "fcm", "other")]
+    reached = [services.supports_provider(each) for each in ("apns", "apns.dev", "fcm", "other")]
     assert reached == [True, True, False, False]
     token = asyncio.run(services.apple.get()).removeprefix("bearer ")
     assert jwt.decode(token, keys[0].public_key(), ["ES256"])["iss"] == "TEAM654321"
@@ -260,10 +266,10 @@ def test_one_key_enables_only_its_service(child, tmp_path, setting, name, told):
     # stopped by the supervisor; otherwise by the supervisor's exit
     is_told = setting == "apple_key"
     child.stop_fd, child.parent_fd = os.eventfd(is_told), os.eventfd(not is_told)
-    asker = Asker(child, Mailbox.open(4_096))
+    asker = HttpLookupService(child, Mailbox.open(4_096))
     assert asyncio.run(asker.serve()) == 0
     assert asker.services is not None
-    assert [each for each in HOSTS if asker.services.reaches(each)] == told
+    assert [each for each in HOSTS if asker.services.supports_provider(each)] == told
     assert asker.services.client.is_closed
     os.close(child.stop_fd), os.close(child.parent_fd)
 
@@ -350,7 +356,7 @@ def test_fcm_push_for_call(play, keys):
         data = json.loads(fake.asked[-1][1])["message"]["data"]  # FCM accepts only string values
         assert data == {"event": "cancel", "call-id": "c1", "from-uri": "", "display-name": ""}
         services.apple_key = ""
-        assert [services.reaches(each) for each in ("fcm", "apns")] == [True, False]
+        assert [services.supports_provider(each) for each in ("fcm", "apns")] == [True, False]
 
     play(ask)
 

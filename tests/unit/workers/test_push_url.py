@@ -9,8 +9,8 @@ from collections.abc import Callable
 import pytest
 from aiohttp import ClientSession
 
-from proxy.features.lookups.http_lookup import PUSH_URL, HttpQuestion
-from workers.lookups.process import Asker
+from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupRequest
+from workers.lookups.process import HttpLookupService
 from workers.lookups.push_services import PushServices
 from workers.runtime.mailbox import Mailbox
 from workers.settings.push import PushSettings
@@ -49,10 +49,10 @@ def push(child, tmp_path) -> Callable[[Pusher, int], list[int]]:
         server = await asyncio.start_server(pusher.serve, "127.0.0.1", 0)
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/push"
         child.config = child.config.model_copy(update={"push": PushSettings(url=url)})
-        asker = Asker(child, Mailbox.open(4_096))
+        asker = HttpLookupService(child, Mailbox.open(4_096))
         # serves other providers only
         asker.services = PushServices(PushSettings(google_account=account))
-        question = HttpQuestion(1, 0, 5_000, PUSH_URL, "application/json", PUSH)
+        question = HttpLookupRequest(1, 0, 5_000, PUSH_URL, "application/json", PUSH)
         async with ClientSession() as session:
             said = [(await asker.fetch(question, session))[0] for _ in range(times)]
         server.close()

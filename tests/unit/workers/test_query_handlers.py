@@ -16,27 +16,27 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.sql.expression import Executable
 
 from proxy.constants import INTERNAL_LISTENER
-from proxy.core.pending import LATE, Pending
+from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.auth.result_cache import FOUND, UNKNOWN
-from proxy.features.auth.user_queries import SubscriberQuestion
+from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.shm.inbox import FULL
 from proxy.shm.table_ids import LOCATION
 from proxy.storage.queries import (
     Fields,
-    Kind,
-    Part,
-    Status,
+    QueryKind,
+    QueryStatus,
+    ResultPart,
     StorageQuery,
-    decode_part,
-    decode_question,
-    encode_part,
+    decode_result_part,
+    decode_storage_query,
+    encode_result_part,
 )
 from tests.scenarios.world import World
 from workers.control.commands import Commands
 from workers.runtime import storage_client
 from workers.runtime.child import Child
 from workers.runtime.storage_client import (
-    KEPT_SECONDS,
+    LATE_RESULT_WINDOW_S,
     UNAVAILABLE,
     StorageClient,
     StorageResult,
@@ -45,18 +45,21 @@ from workers.runtime.storage_client import (
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.storage.circuit_breaker import Unavailable
-from workers.storage.database import BadStatement, Database, UnknownLetters
+from workers.storage.database import BadStatement, Database, UnsupportedCharacters
 from workers.storage.database_set import DatabaseSet
-from workers.storage.query_handlers import QueryHandler, parts
-from workers.storage.setup import create
-from workers.storage.subscriber_preload import CROWD, PAGE, UserGroups
+from workers.storage.query_handlers import QueryHandler, encode_result_messages
+from workers.storage.setup import create_tables
+from workers.storage.subscriber_preload import BURST_THRESHOLD, ROWS_PER_PAGE, SubscriberPreloader
 from workers.tables.shared_files import open_tables
-from workers.tables.users import answers_of
+from workers.tables.users import build_query_cache
 
 
 @pytest.mark.parametrize(("rows", "more"), [(0, [False]), (200, [False]), (201, [True, False])])
 def test_last_part_of_result_is_marked(rows, more):
-    assert [decode_part(each).more for each in parts(1, Status.ANSWERED, [[b"x"]] * rows)] == more
+    assert [
+        decode_result_part(each).has_more
+        for each in encode_result_messages(1, QueryStatus.ANSWERED, [[b"x"]] * rows)
+    ] == more
 
 
 class OneDatabase:
@@ -80,15 +83,15 @@ class Noting(QueryHandler):
 
     heard: dict[int, tuple[int, list[Fields]]]
 
-    def send(self, question: StorageQuery, status: int, rows: list[Fields]) -> None:
-        assert question.number not in self.heard, "answered twice"
-        self.heard[question.number] = status, rows
+    def send_result(self, question: StorageQuery, status: int, rows: list[Fields]) -> None:
+        assert question.query_id not in self.heard, "answered twice"
+        self.heard[question.query_id] = status, rows
 
 
 @pytest.fixture
 def answerer(child: Child, tmp_path: Path) -> Noting:
     file = tmp_path / "users.db"
-    create(f"sqlite:///{file}")
+    create_tables(f"sqlite:///{file}")
     with closing(sqlite3.connect(file)) as database, database:
         database.executemany(
             "INSERT INTO subscriber (username, domain, ha1) VALUES (?, ?, ?)",
@@ -102,14 +105,14 @@ def answerer(child: Child, tmp_path: Path) -> Noting:
 
 def crowd(*users: tuple[bytes, bytes | None]) -> list[StorageQuery]:
     return [
-        StorageQuery(Kind.SUBSCRIBER, 0, number, [user, domain])
+        StorageQuery(QueryKind.SUBSCRIBER, 0, number, [user, domain])
         for number, (user, domain) in enumerate(users)
     ]
 
 
 def hashes(answerer: Noting, number: int) -> list[bytes | None]:
     status, rows = answerer.heard[number]
-    assert status == Status.ANSWERED
+    assert status == QueryStatus.ANSWERED
     return sorted((row[3] for row in rows), key=str)
 
 
@@ -118,22 +121,22 @@ def test_missing_table_is_logged_once(answerer, lines):
         for table in ("address", "subscriber", "dialplan"):
             connection.exec_driver_sql(f"DROP TABLE {table}")
     for number in range(6):
-        kind = (Kind.ADDRESSES, Kind.HASHES, Kind.DIALPLAN)[number % 3]
-        answerer.answer(StorageQuery(kind, 0, number, []))
-    answered = [Status.FAILED, Status.ANSWERED, Status.ANSWERED]
+        kind = (QueryKind.ADDRESSES, QueryKind.HASHES, QueryKind.DIALPLAN)[number % 3]
+        answerer.handle_query(StorageQuery(kind, 0, number, []))
+    answered = [QueryStatus.FAILED, QueryStatus.ANSWERED, QueryStatus.ANSWERED]
     assert [answerer.heard[number][0] for number in range(6)] == 2 * answered
     (told,) = [line for line in lines if "query refused" in line]
     assert "kind=ADDRESSES" in told
     answerer.stores.bad = "[]"  # a table that exists but cannot be read
-    answerer.answer(StorageQuery(Kind.DIALPLAN, 0, 9, []))
-    assert answerer.heard[9][0] == Status.FAILED
+    answerer.handle_query(StorageQuery(QueryKind.DIALPLAN, 0, 9, []))
+    assert answerer.heard[9][0] == QueryStatus.FAILED
     for number, bad in enumerate(("alice", "", "alice"), 10):
         answerer.stores.bad = bad
-        answerer.answer(StorageQuery(Kind.URIS, 0, number, [b"alice", None]))
+        answerer.handle_query(StorageQuery(QueryKind.URIS, 0, number, [b"alice", None]))
     assert sum("kind=URIS error=no" in line for line in lines) == 2, "it was well in between"
-    answerer.answer(StorageQuery(Kind.ADDRESSES, 0, 20, []))
+    answerer.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 20, []))
     answerer.stores.bad = "[]"
-    answerer.answer(StorageQuery(Kind.ADDRESSES, 0, 21, []))
+    answerer.handle_query(StorageQuery(QueryKind.ADDRESSES, 0, 21, []))
     assert sum("kind=ADDRESSES" in line for line in lines) == 2, "for another reason"
 
 
@@ -141,8 +144,10 @@ def test_missing_table_is_logged_once(answerer, lines):
     "domain", [b"example_com", b"exam%", b"e/xample.com", b"example.co", b"", b"\xff"]
 )
 def test_domain_is_matched_exactly_without_wildcards(answerer, domain):
-    answerer.answer_together(crowd((b"u1", domain), (b"u2", domain), (b"u3", b"EXAMPLE.com")))
-    answerer.answer(StorageQuery(Kind.SUBSCRIBER, 0, 3, [b"u1", domain]))
+    answerer.handle_subscriber_batch(
+        crowd((b"u1", domain), (b"u2", domain), (b"u3", b"EXAMPLE.com"))
+    )
+    answerer.handle_query(StorageQuery(QueryKind.SUBSCRIBER, 0, 3, [b"u1", domain]))
     assert [hashes(answerer, number) for number in range(4)] == [[], [], [b"hash 3"], []]
 
 
@@ -162,12 +167,12 @@ ROWS = {
 @pytest.mark.parametrize(
     ("kind", "table", "asked", "left_out"),
     [
-        (Kind.URIS, "uri", [[b"alice", b"A.example"], [b"alice", None]], {"domain"}),
-        (Kind.ALIASES, "dbaliases", [[], [b"s", b"b"], [b"s", None]], set()),
-        (Kind.DOMAINS, "domain", [[]], set()),
-        (Kind.ADDRESSES, "address", [[]], set()),
-        (Kind.DIALPLAN, "dialplan", [[]], set()),
-        (Kind.NODES, "clusterer", [[]], set()),
+        (QueryKind.URIS, "uri", [[b"alice", b"A.example"], [b"alice", None]], {"domain"}),
+        (QueryKind.ALIASES, "dbaliases", [[], [b"s", b"b"], [b"s", None]], set()),
+        (QueryKind.DOMAINS, "domain", [[]], set()),
+        (QueryKind.ADDRESSES, "address", [[]], set()),
+        (QueryKind.DIALPLAN, "dialplan", [[]], set()),
+        (QueryKind.NODES, "clusterer", [[]], set()),
     ],
 )
 def test_row_fields_are_returned_in_column_order(answerer, kind, table, asked, left_out):
@@ -179,13 +184,13 @@ def test_row_fields_are_returned_in_column_order(answerer, kind, table, asked, l
     told = [str(value).encode() for name, value in row.items() if name not in left_out]
     nobody = [[b"bob", b"a.example"], [b"alice", b"other.example"]] if asked[0] else []
     for number, fields in enumerate(asked + nobody):
-        answerer.answer(StorageQuery(kind, 0, number, fields))
+        answerer.handle_query(StorageQuery(kind, 0, number, fields))
         rows = [told] if fields in asked else []
-        assert answerer.heard[number] == (Status.ANSWERED, rows)
-    answerer.answer(StorageQuery(kind, 0, 99, [b"alice"]))
-    assert answerer.heard[99][0] == Status.FAILED, "half a question"
-    answerer.answer(StorageQuery(kind, 0, 100, []))
-    assert (answerer.heard[100][0] == Status.ANSWERED) == ([] in asked)
+        assert answerer.heard[number] == (QueryStatus.ANSWERED, rows)
+    answerer.handle_query(StorageQuery(kind, 0, 99, [b"alice"]))
+    assert answerer.heard[99][0] == QueryStatus.FAILED, "half a question"
+    answerer.handle_query(StorageQuery(kind, 0, 100, []))
+    assert (answerer.heard[100][0] == QueryStatus.ANSWERED) == ([] in asked)
 
 
 def test_dialplan_rules_are_returned_in_insertion_order(answerer):
@@ -194,7 +199,7 @@ def test_dialplan_rules_are_returned_in_insertion_order(answerer):
         connection.exec_driver_sql(
             f"INSERT INTO dialplan ({columns}) VALUES (2,2,0,''), (1,1,0,'')"
         )
-    answerer.answer(StorageQuery(Kind.DIALPLAN, 0, 0, []))
+    answerer.handle_query(StorageQuery(QueryKind.DIALPLAN, 0, 0, []))
     assert [row[0] for row in answerer.heard[0][1]] == [b"2", b"1"]
 
 
@@ -204,7 +209,7 @@ def test_sha_digest_is_offered_only_if_some_user_has_such_a_hash(answerer):
             connection.exec_driver_sql(
                 f"UPDATE subscriber SET {column} = 'x' WHERE username = 'u3'"
             )
-        answerer.answer(StorageQuery(Kind.HASHES, 0, number, []))
+        answerer.handle_query(StorageQuery(QueryKind.HASHES, 0, number, []))
     told = [answerer.heard[number][1][0] for number in range(3)]
     assert told == [[b"False", b"False"], [b"True", b"False"], [b"True", b"True"]]
 
@@ -213,7 +218,7 @@ def test_one_query_for_each_domain(answerer):
     here, there = b"example.com", b"example.net"
     users = (b"u1", b"u2", b"u1", b"u9", b"u2", b"u1", b"u3")
     domains = (here, here, there, here, here, None, None)
-    answerer.answer_together(crowd(*zip(users, domains, strict=True)))
+    answerer.handle_subscriber_batch(crowd(*zip(users, domains, strict=True)))
     assert hashes(answerer, 0) == [b"hash 1"]
     assert hashes(answerer, 1) == hashes(answerer, 4) == [b"hash 2"]
     assert hashes(answerer, 2) == [b"another"]
@@ -226,14 +231,14 @@ def test_one_query_for_each_domain(answerer):
 @pytest.mark.parametrize(
     ("error", "status"),
     [
-        (BadStatement, Status.FAILED),
-        (UnknownLetters, Status.ANSWERED),  # no row can contain such characters
-        (Unavailable, Status.UNAVAILABLE),
+        (BadStatement, QueryStatus.FAILED),
+        (UnsupportedCharacters, QueryStatus.ANSWERED),  # no row can contain such characters
+        (Unavailable, QueryStatus.UNAVAILABLE),
     ],
 )
 def test_bad_username_in_batch_affects_only_that_user(answerer, error, status):
     answerer.stores.bad, answerer.stores.error = "mushroom", error
-    answerer.answer_together(crowd((b"u3", b"example.com"), (b"mushroom", b"example.com")))
+    answerer.handle_subscriber_batch(crowd((b"u3", b"example.com"), (b"mushroom", b"example.com")))
     assert hashes(answerer, 0) == [b"hash 3"]
     assert answerer.heard[1] == (status, [])
 
@@ -286,7 +291,7 @@ def test_worker_waits_until_storage_can_answer_queries(child, text, waits):
 
 
 def test_replacement_worker_does_not_wait_for_storage(child):
-    child.beaten_at = 7.0
+    child.previous_heartbeat_at = 7.0
     began = time.monotonic()
     await_storage(child)
     assert time.monotonic() - began < 5
@@ -313,24 +318,24 @@ def test_query_is_retried_when_queue_is_full(child, world):
     child.index = 3
     questions = StorageClient(child, world.worker)
     first, second = Pending(), Pending()
-    questions.ask(Kind.DOMAINS, [], first)
+    questions.query(QueryKind.DOMAINS, [], first)
     world.wait(0.5)
     assert not first.done
-    ring.pop(100_000)
+    ring.pop_batch(100_000)
     world.wait(0.2)
-    (asked,) = [decode_question(data) for *_, data in ring.pop(10)]
-    assert (asked.kind, asked.asker, asked.number) == (Kind.DOMAINS, 3, 1)
+    (asked,) = [decode_storage_query(data) for *_, data in ring.pop_batch(10)]
+    assert (asked.kind, asked.sender, asked.query_id) == (QueryKind.DOMAINS, 3, 1)
     questions.receive(b"\1")
     assert not first.done, "that was no answer"
-    questions.receive(encode_part(Part(1, Status.FAILED, False, [])))
-    assert first.result == StorageResult(Status.FAILED, [])
+    questions.receive(encode_result_part(ResultPart(1, QueryStatus.FAILED, False, [])))
+    assert first.result == StorageResult(QueryStatus.FAILED, [])
     fill(ring)
-    questions.ask(Kind.DOMAINS, [], second)
+    questions.query(QueryKind.DOMAINS, [], second)
     world.wait(1.2)
-    assert second.result is LATE
-    ring.pop(100_000)
+    assert second.result is TIMED_OUT
+    ring.pop_batch(100_000)
     world.wait(1)
-    assert ring.empty, "nobody waits for it any more"
+    assert ring.is_empty, "nobody waits for it any more"
 
 
 class NotingPending(Pending):
@@ -349,64 +354,72 @@ def test_late_result_is_delivered_but_query_eventually_discarded(child, world, m
     questions = StorageClient(child, world.worker)
     late, never = NotingPending(), NotingPending()
     for pending in (late, never):
-        questions.ask(Kind.SUBSCRIBER, [b"alice", b"example.com"], pending)
+        questions.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], pending)
     world.wait(1.2)
-    assert late.heard == never.heard == [LATE]
-    questions.receive(encode_part(Part(1, Status.ANSWERED, False, [[b"row"]])))
-    assert late.heard == [LATE, StorageResult(Status.ANSWERED, [[b"row"]])]
-    assert list(questions.open) == [2]
-    world.wait(KEPT_SECONDS)
-    questions.ask(Kind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    assert late.heard == never.heard == [TIMED_OUT]
+    questions.receive(encode_result_part(ResultPart(1, QueryStatus.ANSWERED, False, [[b"row"]])))
+    assert late.heard == [TIMED_OUT, StorageResult(QueryStatus.ANSWERED, [[b"row"]])]
+    assert list(questions.open_queries) == [2]
+    world.wait(LATE_RESULT_WINDOW_S)
+    questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     world.wait(1.2)
-    monkeypatch.setattr(storage_client, "KEPT", 1)
-    questions.ask(Kind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
-    assert list(questions.open) == [3, 4], "the oldest goes with the next question"
-    questions.ask(Kind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
-    assert list(questions.open) == [4, 5]
+    monkeypatch.setattr(storage_client, "MAX_OPEN_QUERIES", 1)
+    questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    assert list(questions.open_queries) == [3, 4], "the oldest goes with the next question"
+    questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    assert list(questions.open_queries) == [4, 5]
     while world.worker.pendings.begin(Pending(), 60.0, world.worker.now):
         refused = Pending()
-    questions.ask(Kind.SUBSCRIBER, [b"bob", b"example.com"], refused)
-    assert (refused.result, list(questions.open)) == (LATE, [4, 5])
+    questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], refused)
+    assert (refused.result, list(questions.open_queries)) == (TIMED_OUT, [4, 5])
 
 
 def test_query_with_longer_timeout_is_answered_later(child, world):
     """This also holds when the query numbers wrap around."""
     questions = StorageClient(child, world.worker, first=0xFFFF_FFFE)
     patient, usual = NotingPending(), NotingPending()
-    questions.ask(Kind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * KEPT_SECONDS)
-    questions.ask(Kind.SUBSCRIBER, [b"alice", b"example.com"], usual)
-    assert list(questions.open) == [0xFFFF_FFFF, 0]
-    world.wait(KEPT_SECONDS + 1)
-    questions.ask(Kind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
-    assert (patient.heard, usual.heard) == ([], [LATE])
-    questions.receive(encode_part(Part(0xFFFF_FFFF, Status.ANSWERED, True, [[b"row"]])))
+    questions.query(
+        QueryKind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * LATE_RESULT_WINDOW_S
+    )
+    questions.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], usual)
+    assert list(questions.open_queries) == [0xFFFF_FFFF, 0]
+    world.wait(LATE_RESULT_WINDOW_S + 1)
+    questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    assert (patient.heard, usual.heard) == ([], [TIMED_OUT])
+    questions.receive(
+        encode_result_part(ResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]]))
+    )
     assert patient.heard == [], "there is more"
-    questions.receive(encode_part(Part(0xFFFF_FFFF, Status.ANSWERED, False, [[b"last"]])))
-    assert patient.heard == [StorageResult(Status.ANSWERED, [[b"row"], [b"last"]])]
+    questions.receive(
+        encode_result_part(ResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, False, [[b"last"]]))
+    )
+    assert patient.heard == [StorageResult(QueryStatus.ANSWERED, [[b"row"], [b"last"]])]
 
 
 def test_no_wait_when_no_database_is_configured(child, world):
     child.config, asked = Config(), Pending()
-    child.stop_fd = child.parent_fd = child.bell
+    child.stop_fd = child.parent_fd = child.wakeup_fd
     await_storage(child, 3_600.0)
-    StorageClient(child, world.worker).ask(Kind.DOMAINS, [], asked)
+    StorageClient(child, world.worker).query(QueryKind.DOMAINS, [], asked)
     assert asked.result == UNAVAILABLE
 
 
 def test_result_for_crashed_worker_is_ignored_by_replacement(child, world):
     before = StorageClient(child, world.worker, 4_711 << 16)
-    before.ask(Kind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
+    before.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
     successor, asked = StorageClient(child, world.worker, 4_712 << 16), Pending()
-    successor.ask(Kind.SUBSCRIBER, [b"bob", b"example.com"], asked)
+    successor.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], asked)
     for number, row in ((before.number, b"alice"), (successor.number, b"bob")):
-        successor.receive(encode_part(Part(number, Status.ANSWERED, False, [[row]])))
+        successor.receive(
+            encode_result_part(ResultPart(number, QueryStatus.ANSWERED, False, [[row]]))
+        )
     assert asked.result.rows == [[b"bob"]]
 
 
 # -- Preloading all subscribers under load ---------------------------------------------------------
 
 
-USERS = PAGE + 1
+USERS = ROWS_PER_PAGE + 1
 
 
 @pytest.mark.parametrize(
@@ -423,10 +436,10 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     child, log, tmp_path, auth, state
 ):
     url, last = f"sqlite:///{tmp_path}/crowd.db", ("alice", "Example.com", "secret", "0" * 32)
-    create(url)
+    create_tables(url)
     with closing(sqlite3.connect(tmp_path / "crowd.db")) as plain, plain:
         columns = "username, domain, password, ha1"
-        rows = [(f"u{number}", *last[1:]) for number in range(PAGE)]
+        rows = [(f"u{number}", *last[1:]) for number in range(ROWS_PER_PAGE)]
         plain.executemany(f"INSERT INTO subscriber ({columns}) VALUES (?, ?, ?, ?)", [*rows, last])
     (folder := tmp_path / "own").mkdir()
     node = child.config.node.model_copy(update={"runtime_dir": folder}).model_dump()
@@ -434,36 +447,39 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     child.config = Config.model_validate({"node": node, "storage": {"urls": [url]}, "auth": given})
     child.tables = open_tables(child.config, log)
     databases, now = DatabaseSet(child), int(time.time())
-    groups, began = UserGroups(child, databases), []
-    groups.note(CROWD - 1, 80.0), groups.note(CROWD - 1, 90.0)
-    assert groups.after < 0, "so many in so long a time are no crowd"
+    groups, began = SubscriberPreloader(child, databases), []
+    groups.count_lookups(BURST_THRESHOLD - 1, 80.0), groups.count_lookups(BURST_THRESHOLD - 1, 90.0)
+    assert groups.last_row_id < 0, "so many in so long a time are no crowd"
     for at in (91.0, 165.0, 167.0):
-        groups.note(1, at), groups.note(CROWD - 1, at)
-        began.append(groups.after == 0)
+        groups.count_lookups(1, at), groups.count_lookups(BURST_THRESHOLD - 1, at)
+        began.append(groups.last_row_id == 0)
         while groups.tick(now):
             pass
     is_read = state == FOUND
     assert began == [is_read, False, is_read], "what has been read holds for a while"
     realm = {"use_domain": True, "calculate_ha1": child.config.auth.calculate_ha1}
-    question = SubscriberQuestion(b"alice", b"example.com", **realm)
-    known = answers_of(child.config.auth, child.tables.access).look(question.key)
+    question = SubscriberQuery(b"alice", b"example.com", **realm)
+    known = build_query_cache(child.config.auth, child.tables.access).get_result(question.key)
     kept = question.encode([[*(each.encode() for each in last), b"", b""]])
     assert (known.state, known.body) == (state, kept if is_read else b"")
     if is_read:
-        cache = answers_of(child.config.auth, child.tables.access)
+        cache = build_query_cache(child.config.auth, child.tables.access)
         # only entries about to expire are fetched again
         for later, fetched in ((74, now), (75, now + 75)):
-            groups.after = PAGE
-            assert (groups.tick(now + later), cache.look(question.key).fetched) == (False, fetched)
-        groups.after = 7
-        groups.note(CROWD, 500.0)
-        assert groups.after == 7, "who is reading goes on"
+            groups.last_row_id = ROWS_PER_PAGE
+            assert (groups.tick(now + later), cache.get_result(question.key).fetched_at) == (
+                False,
+                fetched,
+            )
+        groups.last_row_id = 7
+        groups.count_lookups(BURST_THRESHOLD, 500.0)
+        assert groups.last_row_id == 7, "who is reading goes on"
         databases.transaction(lambda each: each.exec_driver_sql("DROP TABLE subscriber"))
         assert not groups.tick(now)
-        groups.note(CROWD, 700.0)
-        groups.after, databases.databases[0].breaker.allowed = 0, False
+        groups.count_lookups(BURST_THRESHOLD, 700.0)
+        groups.last_row_id, databases.databases[0].breaker.allowed = 0, False
         assert not groups.tick(now), "the database has gone meanwhile"
-        groups.note(CROWD, 999.0)
-        assert groups.after < 0
+        groups.count_lookups(BURST_THRESHOLD, 999.0)
+        assert groups.last_row_id < 0
     databases.close()
     child.tables.close(clean=True)

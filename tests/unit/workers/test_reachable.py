@@ -20,23 +20,23 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError
 
 from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
-from proxy.limits.measures import COLUMNS
+from proxy.limits.measures import TOTAL_COLUMNS
 from proxy.shm.process_table import ProcessTable
 from tests.process.process_harness import wait_for
 from workers.storage import database as database_module
-from workers.storage.circuit_breaker import Breaker, Unavailable
+from workers.storage.circuit_breaker import CircuitBreaker, Unavailable
 from workers.storage.database import (
     BadStatement,
     Database,
-    TooSlow,
-    UnknownLetters,
+    StatementTimeout,
+    UnsupportedCharacters,
     count_statements,
     make_engine,
 )
-from workers.storage.postgresql import MortalConnection
+from workers.storage.postgresql import TimeoutConnection
 
 
-class Told:
+class RecordingLog:
     """Fake log that records event names."""
 
     def __init__(self) -> None:
@@ -50,18 +50,18 @@ class Told:
 
 def test_reconnect_uses_jittered_exponential_backoff():
     draws = iter((0.0, 1.0))
-    one, other = Breaker(lambda: next(draws)), Breaker(lambda: next(draws))
+    one, other = CircuitBreaker(lambda: next(draws)), CircuitBreaker(lambda: next(draws))
     for each in (one, other):
-        each.failed(100.0)
+        each.record_failure(100.0)
     assert (one.retry_at, other.retry_at) == (100.125, 100.25)
-    patient = Breaker(lambda: 1.0)
+    patient = CircuitBreaker(lambda: 1.0)
     waited = []
     for at in (*range(100, 107), 166, 167):  # a minute without failures separates the last ones
-        patient.failed(at)
+        patient.record_failure(at)
         waited.append(patient.retry_at - at)
     assert waited == [0.25, 0.5, 1.0, 2.0, 4.0, 5.0, 5.0, 0.25, 0.5]
     for _ in range(1_100):  # an outage of two hours
-        patient.failed(200)
+        patient.record_failure(200)
     assert patient.retry_at == 205
 
 
@@ -69,16 +69,16 @@ def test_outage_is_logged_with_reason_and_gets_random_delay(monkeypatch, log, li
     monkeypatch.setattr("random.random", lambda: 0.5)
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
     database = Database("sqlite://", log)
-    database.give_up("full")
+    database.mark_unusable("full")
     assert "database is down database=sqlite:// error=full" in lines[0]
     assert database.breaker.retry_at == 100.1875
 
 
 def test_recovered_database_is_usable_at_once_unless_disabled():
-    breaker = Breaker(lambda: 1.0)
-    breaker.failed(100.0)
+    breaker = CircuitBreaker(lambda: 1.0)
+    breaker.record_failure(100.0)
     assert [breaker.may_try(at) for at in (100.2, 100.3)] == [False, True]
-    breaker.succeeded()
+    breaker.record_success()
     assert breaker.may_try(100.2)
     breaker.allowed = False
     assert not breaker.may_try(200.0)
@@ -89,43 +89,43 @@ def test_read_only_database_is_not_back_after_successful_read(tmp_path):
     with sqlite3.connect(file) as plain:
         plain.execute("PRAGMA journal_mode = WAL")
         plain.execute("CREATE TABLE location (username TEXT)")
-    log = Told()
+    log = RecordingLog()
     database = Database(f"sqlite:///file:{file}?mode=ro&uri=true", log)  # type: ignore[arg-type]
 
     def do(statement: str) -> Callable[..., Any]:
         return lambda connection: connection.execute(text(statement))
 
     for _ in range(3):
-        wait_for(database.is_well)
+        wait_for(database.is_available)
         assert database.fetch(text("SELECT * FROM location")) == []
         with pytest.raises(Unavailable, match="readonly"):
             database.transaction(do("INSERT INTO location VALUES ('alice')"))
-        database.breaker.try_again()
+        database.breaker.reset_backoff()
     assert log.events == ["database is down"]
-    database.answered()
+    database.on_success()
     assert log.events == ["database is down"]
-    database.answered(changed=True)
+    database.on_success(changed=True)
     assert log.events == ["database is down", "database is up again"]
     database.close()
 
 
 def test_failed_probe_backs_off_and_records_error(tmp_path):
-    log = Told()
+    log = RecordingLog()
     database = Database(f"sqlite:///{tmp_path}/later/a.db", log)  # type: ignore[arg-type]
     for failures in (1, 2):
-        database.give_up("first")
-        database.breaker.try_again()
-        assert (database.last_error, database.is_well()) == ("first", False)
-        wait_for(lambda: database._probe is None)
+        database.mark_unusable("first")
+        database.breaker.reset_backoff()
+        assert (database.last_error, database.is_available()) == ("first", False)
+        wait_for(lambda: database._probe_state is None)
         assert (database.breaker.failures, database.last_error) == (
             2 * failures,
             "unable to open database file",
         )
     (tmp_path / "later").mkdir()
     database.breaker.retry_at = inf
-    assert (database.is_well(), database._probe) == (False, None), "it is left in peace"
-    database.breaker.try_again()
-    wait_for(database.is_well)
+    assert (database.is_available(), database._probe_state) == (False, None), "it is left in peace"
+    database.breaker.reset_backoff()
+    wait_for(database.is_available)
     for statement in ("CREATE TABLE a (b)", "DELETE FROM a"):
         assert log.events == ["database is down"], "until it has taken a change"
         database.transaction(lambda each, statement=statement: each.execute(text(statement)))
@@ -134,45 +134,45 @@ def test_failed_probe_backs_off_and_records_error(tmp_path):
 
 
 def test_each_outage_is_logged_and_ends_when_failed_operation_works():
-    log = Told()
+    log = RecordingLog()
     database = Database("sqlite://", log)  # type: ignore[arg-type]
 
     def back_after(*outages: tuple[str, ...]) -> list[bool]:
         """Lose the connection after each group of statements; return what each probe shows."""
         for statements in outages:
-            database.breaker.succeeded()
+            database.breaker.record_success()
             with pytest.raises(Unavailable, match="words"):
                 database.transaction(
                     lambda each, some=statements: lose_connection(
                         [*map(each.exec_driver_sql, some)]
                     )
                 )
-        database.breaker.succeeded()
+        database.breaker.record_success()
         database.fetch(text("SELECT 1"))
         return [event == "database is up again" for event in log.events]
 
     changing = ("CREATE TABLE a (b)", "DELETE FROM a", "SELECT 1")
     assert back_after(changing, ()) == [False]
-    database.answered(changed=True)
+    database.on_success(changed=True)
     assert back_after(()) == [False, True, False, True]
     database.close()
 
 
 def test_one_probe_thread_at_a_time_and_new_one_after_each_failure():
-    database, knocks = Database("sqlite://", Told()), SimpleQueue[str]()  # type: ignore[arg-type]
-    database.knock = knocks.get  # type: ignore[method-assign]
+    database, knocks = Database("sqlite://", RecordingLog()), SimpleQueue[str]()  # type: ignore[arg-type]
+    database.probe = knocks.get  # type: ignore[method-assign]
     for _ in range(2):
-        database.give_up("gone"), database.breaker.try_again()
+        database.mark_unusable("gone"), database.breaker.reset_backoff()
         before = set(threading.enumerate())
-        assert [database.is_well(), database.is_well()] == [False, False]
+        assert [database.is_available(), database.is_available()] == [False, False]
         (thread,) = set(threading.enumerate()) - before
         knocks.put(""), thread.join()
-        assert database.is_well()
+        assert database.is_available()
     database.breaker.allowed = False
-    assert not database.is_well()
+    assert not database.is_available()
     database.breaker.allowed = True
-    database.answered(), database.breaker.failed(inf)
-    assert not database.is_well()
+    database.on_success(), database.breaker.record_failure(inf)
+    assert not database.is_available()
 
 
 @pytest.mark.parametrize(
@@ -184,12 +184,12 @@ def test_one_probe_thread_at_a_time_and_new_one_after_each_failure():
     ],
 )
 def test_database_name_hides_password(url, name):
-    assert Database(url, Told()).name == name  # type: ignore[arg-type]
+    assert Database(url, RecordingLog()).name == name  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("reading", [False, True])
 def test_invalid_utf_8_is_readable_and_slow_query_is_not_retried(reading):
-    database = Database("sqlite://", Told(), reading)  # type: ignore[arg-type]
+    database = Database("sqlite://", RecordingLog(), reading)  # type: ignore[arg-type]
     assert database.fetch(text("SELECT CAST(x'5a6feb' AS TEXT)")) == [("Zo\ufffd",)]
     assert database.fetch(text("PRAGMA busy_timeout")) == [(1_000,)]
 
@@ -197,35 +197,35 @@ def test_invalid_utf_8_is_readable_and_slow_query_is_not_retried(reading):
         raise DBAPIError("", {}, Exception(SLOW, "words"))
 
     event.listen(database.engine, "commit", interrupt, once=True)
-    with pytest.raises(TooSlow, match="words"):
+    with pytest.raises(StatementTimeout, match="words"):
         database.fetch(text("SELECT 1"))
     database.close()
 
 
 def test_each_statement_sends_heartbeat():
     signs = []
-    database = Database("sqlite://", Told(), breathe=lambda: signs.append(1))  # type: ignore[arg-type]
+    database = Database("sqlite://", RecordingLog(), heartbeat=lambda: signs.append(1))  # type: ignore[arg-type]
     database.fetch(text("SELECT 1"))
     assert len(signs) == 3, "BEGIN and COMMIT may take their time as well"
     database.close()
 
 
 def test_slow_and_failing_statements_are_counted(monkeypatch):
-    counters = ProcessTable.create(None, 1, COLUMNS).counters(0)
-    database = Database("sqlite://", Told())  # type: ignore[arg-type]
+    counters = ProcessTable.create(None, 1, TOTAL_COLUMNS).counters(0)
+    database = Database("sqlite://", RecordingLog())  # type: ignore[arg-type]
     database.transaction(lambda each: each.execution_options(skip_user_error_events=True))
     count_statements(counters, database.engine)
     asked = ("SELECT 1", "SELECT 1 FROM nowhere")
     for longest_s in (60.0, -1.0):
-        monkeypatch.setattr(database_module, "SLOW_S", longest_s)
+        monkeypatch.setattr(database_module, "SLOW_QUERY_S", longest_s)
         assert database.fetch(text(asked[0])) == [(1,)]
         with pytest.raises(BadStatement):
             database.fetch(text(asked[1]))
     assert counters.get(SQL_TOTAL_QUERIES) == 8, "each after a BEGIN"
     assert counters.get(SQL_SLOW_QUERIES) == 4
-    away = Database("sqlite:////nowhere/a.db", Told())  # type: ignore[arg-type]
+    away = Database("sqlite:////nowhere/a.db", RecordingLog())  # type: ignore[arg-type]
     count_statements(counters, away.engine)
-    assert away.knock() == "unable to open database file"
+    assert away.probe() == "unable to open database file"
     database.close()
 
 
@@ -240,11 +240,11 @@ LOST, DEADLOCK, SLOW, UNCLEAR = 2006, 1213, 1317, 1792
         ([LOST], False, 2, 0, None),  # the connection was closed while idle
         ([LOST] * 2, False, 2, 0, Unavailable),
         ([SLOW], False, 2, 1, None),
-        ([SLOW], True, 1, 0, TooSlow),
+        ([SLOW], True, 1, 0, StatementTimeout),
     ],
 )
 def test_what_went_wrong_by_chance_is_done_again(errors, asks, tries, repeated, outcome):
-    database, done = Database("sqlite://", Told()), []  # type: ignore[arg-type]
+    database, done = Database("sqlite://", RecordingLog()), []  # type: ignore[arg-type]
     assert database.fetch(text("SELECT 1")) == [(1,)]
 
     def work(_: Any) -> int:
@@ -258,13 +258,13 @@ def test_what_went_wrong_by_chance_is_done_again(errors, asks, tries, repeated, 
     else:
         with pytest.raises(outcome):
             database.transaction(work, asks)
-    assert (len(done), database.repeated) == (tries, repeated)
+    assert (len(done), database.retry_count) == (tries, repeated)
     assert bool(database.breaker.failures) == (outcome is Unavailable)
     database.close()
 
 
 def test_no_retry_after_two_seconds(monkeypatch):
-    monkeypatch.setattr(database_module, "REPEAT_S", -1.0)
+    monkeypatch.setattr(database_module, "RETRY_WINDOW_S", -1.0)
     test_what_went_wrong_by_chance_is_done_again([DEADLOCK], False, 1, 0, Unavailable)
 
 
@@ -274,7 +274,7 @@ def lose_connection(_: Any) -> None:
 
 def test_commit_with_unknown_outcome_is_not_retried():
     """A policy may be debiting an account."""
-    database, done = Database("sqlite://", Told()), []  # type: ignore[arg-type]
+    database, done = Database("sqlite://", RecordingLog()), []  # type: ignore[arg-type]
     assert database.fetch(text("SELECT 1")) == [(1,)]
     event.listen(database.engine, "commit", lose_connection)
     with pytest.raises(Unavailable):
@@ -287,19 +287,19 @@ def test_commit_with_unknown_outcome_is_not_retried():
 def test_query_deadline_does_not_carry_over_to_next_query(monkeypatch, reading):
     """SQLite occasionally checks the deadline during a BEGIN as well."""
     monkeypatch.setattr(database_module, "SQLITE_STEPS", 1)
-    database = Database("sqlite://", Told(), reading)  # type: ignore[arg-type]
+    database = Database("sqlite://", RecordingLog(), reading)  # type: ignore[arg-type]
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
 
     def ask(connection: Any, at: float) -> Any:
-        database.bound(connection, 2.0, 1)
+        database.set_query_limits(connection, 2.0, 1)
         monkeypatch.setattr(time, "monotonic", lambda: at)
         return connection.exec_driver_sql("SELECT 1").all()
 
-    assert database.transaction(lambda each: ask(each, 101.9), asks=True) == [(1,)]
+    assert database.transaction(lambda each: ask(each, 101.9), read_only=True) == [(1,)]
     monkeypatch.setattr(time, "monotonic", lambda: 103.0)
     assert database.fetch(text("SELECT 1")) == [(1,)]
-    with pytest.raises(TooSlow):
-        database.transaction(lambda each: ask(each, 105.1), asks=True)
+    with pytest.raises(StatementTimeout):
+        database.transaction(lambda each: ask(each, 105.1), read_only=True)
     database.close()
 
 
@@ -314,7 +314,7 @@ def test_repeated_deadlocks_use_jittered_exponential_backoff(monkeypatch):
 
 @pytest.mark.parametrize(("unused_s", "connections"), [(29, 1), (31, 2)])
 def test_long_idle_connection_is_replaced(monkeypatch, unused_s, connections):
-    database, made = Database("sqlite://", Told()), []  # type: ignore[arg-type]
+    database, made = Database("sqlite://", RecordingLog()), []  # type: ignore[arg-type]
     event.listen(database.engine, "connect", lambda *_: made.append(1))
     for now in (1_000, 1_020, 1_020 + unused_s):
         monkeypatch.setattr(time, "monotonic", lambda now=now: now)
@@ -325,12 +325,12 @@ def test_long_idle_connection_is_replaced(monkeypatch, unused_s, connections):
 
 def test_unresponsive_server_is_not_waited_for_twice(monkeypatch):
     """The process would be considered hung."""
-    monkeypatch.setattr(database_module, "CONNECT_S", 0)
+    monkeypatch.setattr(database_module, "CONNECT_TIMEOUT_S", 0)
     test_what_went_wrong_by_chance_is_done_again([LOST], False, 1, 0, Unavailable)
 
 
 def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
-    file, log = tmp_path / "a.db", Told()
+    file, log = tmp_path / "a.db", RecordingLog()
     database, other = Database(f"sqlite:///{file}", log), sqlite3.connect(file, timeout=0)  # type: ignore[arg-type]
     names = ("journal_mode", "synchronous", "busy_timeout")
     assert [database.fetch(text(f"PRAGMA {each}"))[0][0] for each in names] == ["wal", 2, 1_000]
@@ -368,10 +368,10 @@ def test_url_may_override_timeouts(monkeypatch, kind, more, given):
         found.update(how or _[-1])
         raise ConnectionError  # never actually connect
 
-    def connect_mortal(made: type[MortalConnection], **how: Any) -> None:
-        connect(**how, longest_s=made.longest_s)
+    def connect_mortal(made: type[TimeoutConnection], **how: Any) -> None:
+        connect(**how, longest_s=made.timeout_s)
 
-    monkeypatch.setattr(MortalConnection, "connect", classmethod(connect_mortal))
+    monkeypatch.setattr(TimeoutConnection, "connect", classmethod(connect_mortal))
     event.listen(engine, "do_connect", connect)
     with pytest.raises(ConnectionError):
         engine.connect()
@@ -406,10 +406,10 @@ def test_postgresql_timeouts_are_set_in_each_transaction():
     ],
 )
 def test_query_timeout_uses_syntax_of_each_server(url, seconds, limit):
-    database, told = Database(url, Told()), []  # type: ignore[arg-type]
+    database, told = Database(url, RecordingLog()), []  # type: ignore[arg-type]
     connection: Any = SimpleNamespace(dialect=database.engine.dialect, exec_driver_sql=told.append)
     connection.connection = SimpleNamespace(driver_connection=None)
-    database.bound(connection, seconds, 7)
+    database.set_query_limits(connection, seconds, 7)
     assert told == [f"SET {limit}"]
 
 
@@ -442,8 +442,8 @@ def test_unresponsive_postgresql_connection_is_closed(ends, words):
         peers: list[socket.socket] = []
         threading.Thread(target=let_in, daemon=True).start()
         port, plain = listener.getsockname()[1], "sslmode=disable gssencmode=disable"
-        connection = MortalConnection.connect(f"host=127.0.0.1 port={port} {plain}")
-    connection.longest_s = 60.0 if ends else 0.01
+        connection = TimeoutConnection.connect(f"host=127.0.0.1 port={port} {plain}")
+    connection.timeout_s = 60.0 if ends else 0.01
     if ends:
         peers[0].shutdown(socket.SHUT_WR)
     with peers[0], pytest.raises(psycopg.OperationalError, match=words):
@@ -453,18 +453,18 @@ def test_unresponsive_postgresql_connection_is_closed(ends, words):
 
 def test_value_that_driver_cannot_send_raises_bad_statement():
     """Otherwise dialling thirty digits would kill the thread that runs policy queries."""
-    database = Database("sqlite://", Told())  # type: ignore[arg-type]
+    database = Database("sqlite://", RecordingLog())  # type: ignore[arg-type]
     with pytest.raises(BadStatement, match="too large"):
         database.fetch(text("SELECT :digits"), digits=10**30)
-    with pytest.raises(UnknownLetters):
+    with pytest.raises(UnsupportedCharacters):
         database.transaction(lambda _: "Zoë".encode("ascii"))
     assert database.fetch(text("SELECT 1")) == [(1,)]
     database.close()
 
 
-@pytest.mark.parametrize("kind", [{"of_policies": True}, {"reading": True}, {}])
+@pytest.mark.parametrize("kind", [{"runs_policy_sql": True}, {"reading": True}, {}])
 def test_ambiguous_error_blames_policy_statement_or_database(kind):
-    database = Database("sqlite://", Told(), **kind)  # type: ignore[arg-type]
+    database = Database("sqlite://", RecordingLog(), **kind)  # type: ignore[arg-type]
 
     def work(_: Any) -> None:
         raise DBAPIError("", {}, Exception(UNCLEAR, "words"))

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from workers.cli.quick_commands import fitted, lines_of, phones_in
-from workers.system.terminal_json import plain_json
+from workers.cli.quick_commands import contact_rows, fit_rows_to_width, format_result_lines
+from workers.system.terminal_json import terminal_safe_json
 
 CONTACTS = [{"Contact": "sip:a@b", "Expires": 3}, {"Contact": "sip:alice@b", "Expires": 3600}]
 
@@ -48,28 +48,38 @@ CONTACTS = [{"Contact": "sip:a@b", "Expires": 3}, {"Contact": "sip:alice@b", "Ex
     ],
 )
 def test_result_is_formatted_as_lines_and_columns(result, lines):
-    assert list(lines_of(result)) == lines
+    assert list(format_result_lines(result)) == lines
 
 
 def test_dump_has_one_line_per_contact():
     there = {"Contact": "sip:a@example.com@10.0.0.1;ob", "Expires": 3, "User-agent": "x"}
     behind = {**there, "Received": "sip:192.0.2.1:1024"}
     phones = [{"AOR": "alice", "Contacts": [there, behind]}, {"AOR": "bob"}]
-    rows = phones_in({"Domains": [{"AORs": [each]} for each in phones]})
+    rows = contact_rows({"Domains": [{"AORs": [each]} for each in phones]})
     assert [row.get("Contact") for row in rows] == ["10.0.0.1", "192.0.2.1:1024", None]
     assert [row["AOR"] for row in rows] == ["alice", "alice", "bob"]
 
 
 def test_longest_columns_are_truncated_to_fit_width():
-    assert list(lines_of(fitted(CONTACTS, 20))) == list(lines_of(CONTACTS))
-    lines = list(lines_of(fitted([*CONTACTS, {"Contact": "sip:b@" + 99 * "c", "Expires": 7}], 20)))
+    assert list(format_result_lines(fit_rows_to_width(CONTACTS, 20))) == list(
+        format_result_lines(CONTACTS)
+    )
+    lines = list(
+        format_result_lines(
+            fit_rows_to_width([*CONTACTS, {"Contact": "sip:b@" + 99 * "c", "Expires": 7}], 20)
+        )
+    )
     assert [len(line) for line in lines] == [20] * 4
     assert lines[2:] == ["sip:alice@b     3600", "sip:b@ccc..        7"]
-    both = list(lines_of(fitted([{"Caller": 30 * "x", "Callee": 30 * "y"}], 21)))
+    both = list(
+        format_result_lines(fit_rows_to_width([{"Caller": 30 * "x", "Callee": 30 * "y"}], 21))
+    )
     assert both[1:] == ["xxxxxxx..  yyyyyyyy.."], "no more than has to be"
-    three = fitted([dict.fromkeys("abc", "x" * 9)], 19)
-    assert (three, fitted(three, 5)) == ([dict.fromkeys("abc", "xxx..")], three), "or can be"
-    assert fitted([], 20) == []
+    three = fit_rows_to_width([dict.fromkeys("abc", "x" * 9)], 19)
+    assert (three, fit_rows_to_width(three, 5)) == ([dict.fromkeys("abc", "xxx..")], three), (
+        "or can be"
+    )
+    assert fit_rows_to_width([], 20) == []
 
 
 STEERING = "\x1b[2J\x7f\x9b2J\u202e\u2028\U000e0001"
@@ -77,8 +87,8 @@ STEERING = "\x1b[2J\x7f\x9b2J\u202e\u2028\U000e0001"
 
 def test_json_escapes_control_characters_without_changing_value():
     said = {"agent": STEERING, "name": "Zoë \N{BLACK TELEPHONE}"}
-    written = plain_json(json.dumps(said, ensure_ascii=False, indent=2).encode())
+    written = terminal_safe_json(json.dumps(said, ensure_ascii=False, indent=2).encode())
     assert json.loads(written) == said
     assert written.decode().replace("\n", "").isprintable()
     assert "Zoë \N{BLACK TELEPHONE}" in written.decode()
-    assert plain_json(b'"\x7f"') == b'"\\u007f"'
+    assert terminal_safe_json(b'"\x7f"') == b'"\\u007f"'

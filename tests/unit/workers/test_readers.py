@@ -12,10 +12,10 @@ import pytest
 from proxy.errors import ShmError
 from workers.cli.command_line import check
 from workers.settings.file import load
-from workers.settings.file_access import hidden_from_server, missing_music
+from workers.settings.file_access import missing_music_warnings, unreadable_file_warnings
 from workers.settings.sections import Config
 from workers.storage import setup
-from workers.tables.runtime_dir import LOCK, lock_folder
+from workers.tables.runtime_dir import LOCK_FILE, lock_runtime_dir
 
 NOBODY = 65_534
 
@@ -38,22 +38,22 @@ def test_files_unreadable_by_server_user_are_reported(folder, capsys):
     script.write_text("async def on_request(request): pass\n")
     file.write_text('[routing]\nscript = "policy.py"\n')
     config, group, groups = load(file), os.getegid(), os.getgroups()
-    assert hidden_from_server(config) == []
+    assert unreadable_file_warnings(config) == []
     script.chmod(0o640)
     told = f"{script} cannot be read by nobody, the owner of {folder}"
     check(file)
     assert capsys.readouterr().out == f"{file}: no errors.\n{file}: {told}.\n"
-    assert hidden_from_server(config) == [told]
+    assert unreadable_file_warnings(config) == [told]
     os.setgroups([0])
     try:
-        assert hidden_from_server(config) == [told], "the groups of root are not its"
+        assert unreadable_file_warnings(config) == [told], "the groups of root are not its"
         assert os.getgroups() == [0]
     finally:
         os.setgroups(groups)
     os.chown(folder, NOBODY, 0)
-    assert hidden_from_server(config) == [told], "its owner counts, not its group"
+    assert unreadable_file_warnings(config) == [told], "its owner counts, not its group"
     os.chown(folder, 61_234, 0)
-    assert hidden_from_server(config) == [], "nothing is known of a user without a name"
+    assert unreadable_file_warnings(config) == [], "nothing is known of a user without a name"
     assert (os.geteuid(), os.getegid(), os.getgroups()) == (0, group, groups), "root is root again"
     assert os.access(script, os.R_OK, effective_ids=True)
 
@@ -70,9 +70,11 @@ def test_every_configured_file_is_checked_for_readability(folder):
     given = {"node": {"runtime_dir": folder}, "routing": {"script": script}, "tls": tls}
     given["cluster"] = {"key_file": node}
     config = Config.model_validate({"path": file, "push": push, **given})
-    assert [each.partition(" ")[0] for each in hidden_from_server(config)] == [*map(str, files)]
+    assert [each.partition(" ")[0] for each in unreadable_file_warnings(config)] == [
+        *map(str, files)
+    ]
     os.chown(folder, 0, 0)
-    assert hidden_from_server(config) == []
+    assert unreadable_file_warnings(config) == []
 
 
 def test_music_file_must_exist_when_media_relay_is_local(folder):
@@ -80,29 +82,29 @@ def test_music_file_must_exist_when_media_relay_is_local(folder):
     told = []
     for engine in ("192.0.2.7", '192.0.2.7", "1 == 127.0.0.1:2223=2'):
         file.write_text(f'[media]\nrtpengine = ["{engine}"]\nmusic = "{music}"\n')
-        told.append(list(missing_music(load(file))))
+        told.append(list(missing_music_warnings(load(file))))
     assert told == [[], [f"[media] music: {music} does not exist on this host"]]
     music.touch()
-    assert list(missing_music(load(file))) == []
+    assert list(missing_music_warnings(load(file))) == []
     for odd in ("", "x" * 300):  # other problems are left for the media relay to report
         file.write_text(f'[media]\nrtpengine = ["127.0.0.1"]\nmusic = "{odd}"')
-        assert list(missing_music(load(file))) == []
+        assert list(missing_music_warnings(load(file))) == []
 
 
 def test_new_database_belongs_to_owner_of_its_directory(folder):
     file = folder / "sipherd.db"
-    setup.create(f"sqlite:///{file}")
+    setup.create_tables(f"sqlite:///{file}")
     assert (file.stat().st_uid, file.stat().st_gid) == (NOBODY, NOBODY)
     os.chown(file, 0, 0)
-    setup.create(f"sqlite:///{file}")
+    setup.create_tables(f"sqlite:///{file}")
     assert file.stat().st_uid == 0  # an existing file is left alone
 
 
 def test_directory_with_files_of_root_is_rejected(folder):
-    (folder / LOCK).touch(0o600)
+    (folder / LOCK_FILE).touch(0o600)
     os.seteuid(NOBODY)
     try:
         with pytest.raises(ShmError, match="contains files of another user"):
-            lock_folder(folder)
+            lock_runtime_dir(folder)
     finally:
         os.seteuid(0)

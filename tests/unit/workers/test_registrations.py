@@ -20,15 +20,15 @@ from proxy.shm.gateway_table import (
     DISABLED,
     REGISTERED_AT,
     REGISTERED_UNTIL,
-    REGISTRATION,
+    REGISTRATION_STATE,
     GatewayTable,
 )
-from tests.unit.workers.test_live_settings import with_one
+from tests.unit.workers.test_live_settings import with_setting
 from workers.runtime.child import Child
-from workers.runtime.gateways import Groups, account_of, groups_of
+from workers.runtime.gateways import Groups, build_gateway_groups, gateway_account_fields
 from workers.settings.gateways import GatewaySetSettings
 from workers.timekeeper import registrations
-from workers.timekeeper.registrations import Registrations
+from workers.timekeeper.registrations import RegistrationScheduler
 
 WALL = 1_700_000_000
 NORTH = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_seconds": 300}
@@ -36,7 +36,9 @@ NORTH = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_s
 
 def described(**member: object) -> Groups:
     members = {"north": NORTH | member} if member != {"gone": True} else {}
-    return groups_of({"trunk": GatewaySetSettings.model_validate({"members": members})}, {})
+    return build_gateway_groups(
+        {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
+    )
 
 
 class Keeper:
@@ -44,8 +46,8 @@ class Keeper:
 
     def __init__(self, child: Child) -> None:
         self.table = child.tables.gateways
-        self.row = self.table.claim(b"north", WALL)
-        self.registrations = Registrations(child)
+        self.row = self.table.claim_row(b"north", WALL)
+        self.registrations = RegistrationScheduler(child)
         self.said: list[GatewayRegistration] = []
         self.wall = WALL
         self.is_heard = True
@@ -54,12 +56,12 @@ class Keeper:
         """Advance time; return the AoR and expiry of each REGISTER that is then requested."""
         self.wall += seconds
         self.said.clear()
-        self.registrations.look(groups, acts, self.wall)
+        self.registrations.run_due(groups, acts, self.wall)
         return [(each.entry.aor, each.entry.register) for each in self.said]
 
     def registered(self, seconds: int) -> None:
-        self.table.put(self.row, REGISTRATION, REGISTERED)
-        self.table.put_time(self.row, REGISTERED_UNTIL, self.wall + seconds)
+        self.table.write_u32(self.row, REGISTRATION_STATE, REGISTERED)
+        self.table.write_u64(self.row, REGISTERED_UNTIL, self.wall + seconds)
 
 
 @pytest.fixture
@@ -85,7 +87,7 @@ def keeper(make: Callable[[], Keeper]) -> Keeper:
     keeper = make()
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
     assert keeper.said[0].entry.registrar == "sip:192.0.2.50"
-    assert keeper.table.get(keeper.row, REGISTRATION) == REGISTERING
+    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == REGISTERING
     keeper.registered(300)
     return keeper
 
@@ -117,11 +119,11 @@ def test_short_registration_is_refreshed_two_seconds_before_expiry(keeper: Keepe
 
 def test_failed_registration_is_retried_with_attempt_count(keeper: Keeper) -> None:
     for attempt in (2, 3):
-        keeper.table.put(keeper.row, REGISTRATION, REGISTRAR_ERROR)
+        keeper.table.write_u32(keeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
         assert keeper.look(described(), 59) == []
         assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
         assert keeper.said[0].attempt == attempt
-    keeper.table.put(keeper.row, REGISTRATION, REGISTRAR_ERROR)
+    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
     keeper.look(described(password="y"))
     assert keeper.said[0].attempt == 1, "of another account"
 
@@ -129,7 +131,7 @@ def test_failed_registration_is_retried_with_attempt_count(keeper: Keeper) -> No
 def test_registration_without_result_is_retried_after_timeout(make: Callable[[], Keeper]) -> None:
     keeper = make()
     assert len(keeper.look(described())) == 1
-    keeper.table.put_time(keeper.row, REGISTERED_AT, keeper.wall)
+    keeper.table.write_u64(keeper.row, REGISTERED_AT, keeper.wall)
     assert keeper.look(described(), 79) == []
     assert len(keeper.look(described())) == 1
 
@@ -138,14 +140,14 @@ def test_request_is_repeated_if_worker_did_not_accept_it(make: Callable[[], Keep
     keeper = make()
     keeper.is_heard = False
     assert keeper.look(described()) == []
-    assert keeper.table.get(keeper.row, REGISTRATION) == NOT_REGISTERED
+    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == NOT_REGISTERED
     keeper.is_heard = True
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_backup_node_neither_registers_nor_unregisters(keeper: Keeper) -> None:
     assert keeper.look(described(), acts=False) == []
-    assert keeper.table.get(keeper.row, REGISTRATION) == NOT_REGISTERED
+    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == NOT_REGISTERED
     assert keeper.look(described(gone=True), acts=False) == []
 
 
@@ -167,12 +169,17 @@ def test_trunk_sharing_tag_selects_registering_node(
 def test_many_trunks_are_registered_in_batches(make: Callable[[], Keeper]) -> None:
     keeper = make()
     members = {f"g{number}": NORTH for number in range(60)}
-    many = groups_of({"trunk": GatewaySetSettings.model_validate({"members": members})}, {})
+    many = build_gateway_groups(
+        {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
+    )
     for name in [*members][1:]:  # the first has no row yet
-        keeper.table.claim(name.encode(), WALL)
+        keeper.table.claim_row(name.encode(), WALL)
     assert [len(keeper.look(many)) for _ in range(3)] == [50, 9, 0]
-    for row in (keeper.table.find(name.encode()) for name in [*members][1:]):
-        keeper.table.put(row, REGISTRATION, REGISTERED), keeper.table.put(row, DISABLED, 1)
+    for row in (keeper.table.find_row(name.encode()) for name in [*members][1:]):
+        (
+            keeper.table.write_u32(row, REGISTRATION_STATE, REGISTERED),
+            keeper.table.write_u32(row, DISABLED, 1),
+        )
     assert [len(keeper.look(many)) for _ in range(3)] == [50, 9, 0], "and so unregistered"
     assert len(keeper.look(described(gone=True))) == 59, "all that a reload takes away"
 
@@ -201,7 +208,7 @@ def test_changed_provider_is_detected_after_restart(
 ) -> None:
     """A new Call-ID is used, because the CSeq numbers may have been lost."""
     keeper.registered(300)
-    child.tables.slots.claim(0, 1, "supervisor", 2_000)
+    child.tables.slots.claim_row(0, 1, "supervisor", 2_000)
     assert make().look(described()) == []
     later = make()
     assert later.look(described(uri="sip:198.51.100.7")) == [("sip:us@198.51.100.7", 300)]
@@ -209,39 +216,39 @@ def test_changed_provider_is_detected_after_restart(
 
 
 def test_disabled_trunk_is_unregistered_and_registered_when_enabled(keeper: Keeper) -> None:
-    keeper.table.put(keeper.row, DISABLED, 1)
+    keeper.table.write_u32(keeper.row, DISABLED, 1)
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 0)]
-    keeper.table.put(keeper.row, DISABLED, 0)
+    keeper.table.write_u32(keeper.row, DISABLED, 0)
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)], "though it is just leaving"
     keeper.registered(300)
-    keeper.table.put(keeper.row, DISABLED, 1)
+    keeper.table.write_u32(keeper.row, DISABLED, 1)
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 0)]
     assert keeper.look(described()) == []
-    keeper.table.put(keeper.row, REGISTRATION, NOT_REGISTERED)
+    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, NOT_REGISTERED)
     assert keeper.look(described(), 1_000) == []
-    keeper.table.put(keeper.row, DISABLED, 0)
+    keeper.table.write_u32(keeper.row, DISABLED, 0)
     assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
 
 
 def test_unregistering_stops_once_registration_has_expired(
     keeper: Keeper, make: Callable[[], Keeper]
 ) -> None:
-    keeper.table.put(keeper.row, DISABLED, 1)
+    keeper.table.write_u32(keeper.row, DISABLED, 1)
     later = make()  # after a crash
     later.wall = keeper.wall
     said = [later.look(described(), 100) for _ in range(4)]
     assert said == [[("sip:us@192.0.2.50", 0)]] * 2 + [[]] * 2
-    assert keeper.table.get(keeper.row, REGISTRATION) == NOT_REGISTERED
+    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == NOT_REGISTERED
 
 
 def test_failed_unregister_is_retried(keeper: Keeper) -> None:
     """Whatever the current settings, it is retried after a minute, or later without a result."""
-    keeper.table.put(keeper.row, DISABLED, 1)
+    keeper.table.write_u32(keeper.row, DISABLED, 1)
     other, left = described(uri="sip:198.51.100.7"), [("sip:us@192.0.2.50", 0)]
     assert [keeper.look(other, seconds) for seconds in (1, 79, 1)] == [left, [], left]
-    keeper.table.put(keeper.row, REGISTRATION, REGISTRAR_ERROR)
+    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
     assert [keeper.look(other, seconds) for seconds in (59, 1)] == [[], left]
-    keeper.table.put(keeper.row, REGISTRATION, NOT_REGISTERED)
+    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, NOT_REGISTERED)
     assert keeper.look(other, 80) == [], "it has worked"
 
 
@@ -256,7 +263,7 @@ def test_first_table_row_works_and_each_node_has_own_call_id(
 ) -> None:
     call_ids = set()
     for node in (1, 2):
-        child.config = with_one(child.config, "node", "id", node)
+        child.config = with_setting(child.config, "node", "id", node)
         child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
         keeper = make()
         said = [keeper.look(described(**how)) for how in ({}, {"gone": True}, {})]
@@ -277,4 +284,4 @@ def test_aor_and_registrar_follow_from_gateway_settings() -> None:
         (entry,) = described(**given)["trunk"].members
         assert {name: getattr(entry, name) for name in wanted} == wanted
     (entry,) = described(username="")["trunk"].members
-    assert account_of(entry) == {}, "what a table says of it holds"
+    assert gateway_account_fields(entry) == {}, "what a table says of it holds"

@@ -24,14 +24,14 @@ from workers.runtime.revision import RevisionBoard
 from workers.settings.file import load
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
-from workers.supervisor.resources import Resources
+from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.slots import Children
 from workers.supervisor.systemd import ServiceManager
-from workers.supervisor.upgrade_restore import adopt, adopt_family, state_of
-from workers.supervisor.upgrade_state import UpgradeState, returned
+from workers.supervisor.upgrade_restore import adopt_children, adopt_resources, build_upgrade_state
+from workers.supervisor.upgrade_state import UpgradeState, build_rollback_state
 from workers.tables import shared_files
 from workers.tables.inherited import inherit_tables
-from workers.tables.opening import Opening, SharedFile, by
+from workers.tables.opening import OpenContext, SharedFile, inherit_as
 
 RECORDED = Path(__file__).parents[2] / "released"
 FOLDER, PORT = "/var/lib/sipherd", 5060  # where the recorded servers ran
@@ -106,11 +106,11 @@ def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Running]
 
 def take_over(
     running: Running, config: Config, specs: list[ChildSpec]
-) -> tuple[Resources, Children]:
+) -> tuple[SupervisorResources, Children]:
     new = running.folder / "new"
     new.mkdir()
-    resources = adopt(config, running.state, ServiceManager(), new)
-    return resources, adopt_family(running.state, specs)
+    resources = adopt_resources(config, running.state, ServiceManager(), new)
+    return resources, adopt_children(running.state, specs)
 
 
 def test_upgrade_adopts_all_tables_and_children(running):
@@ -122,7 +122,7 @@ def test_upgrade_adopts_all_tables_and_children(running):
     assert tables.dialogs.gauges() == (0, 1)
     assert tables.slots.total(counters.REGISTRAR_ACCEPTED_REGS) == 3
     assert tables.slots.total(measures.RECEIVED_METHOD + measures.METHODS.index("REGISTER")) == 3
-    assert tables.slots.columns >= measures.COLUMNS
+    assert tables.slots.column_count >= measures.TOTAL_COLUMNS
     roles = {child["role"] for child in running.form["children"]}
     assert {slot.spec.role for slot in family.slots if slot.pid} == roles
 
@@ -130,8 +130,8 @@ def test_upgrade_adopts_all_tables_and_children(running):
 def test_rollback_state_uses_format_of_released_version(running):
     config = running.config
     resources, family = take_over(running, config, child_specs(config))
-    now = state_of(resources, family, reload_asked=False)
-    back = json.loads(returned(now, running.state, "why").model_dump_json())
+    now = build_upgrade_state(resources, family, reload_asked=False)
+    back = json.loads(build_rollback_state(now, running.state, "why").model_dump_json())
     form = running.form
     assert form.keys() <= back.keys()
     assert all(back[name] == form[name] for name in ("form", "family", "counters", "settings"))
@@ -147,7 +147,7 @@ def test_rollback_state_uses_format_of_released_version(running):
 def test_released_version_can_take_over_again(running):
     """The released version refuses if the state names a counter that it lacks."""
     config = running.config
-    now = state_of(*take_over(running, config, child_specs(config)), reload_asked=True)
+    now = build_upgrade_state(*take_over(running, config, child_specs(config)), reload_asked=True)
     assert now.reload_asked
     assert now.counters == tuple(running.form["counters"][: len(now.counters)])
 
@@ -155,22 +155,22 @@ def test_released_version_can_take_over_again(running):
 def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
     """The additions are a shared file, a process role and counters."""
     config = running.config
-    added = SharedFile("further", "further.state", made, by(shared_files.Page))
-    monkeypatch.setattr(shared_files, "Tables", WithMore)
+    added = SharedFile("further", "further.state", made, inherit_as(shared_files.SharedPage))
+    monkeypatch.setattr(shared_files, "SharedTables", WithMore)
     monkeypatch.setattr("workers.tables.inherited.FILES", (*shared_files.FILES, added))
     monkeypatch.setattr(shared_files, "FILES", (*shared_files.FILES, added))
-    monkeypatch.setattr(measures, "COLUMNS", measures.COLUMNS + 5)
+    monkeypatch.setattr(measures, "TOTAL_COLUMNS", measures.TOTAL_COLUMNS + 5)
     specs = [ChildSpec("further", lambda child: 0), *child_specs(config)]
     resources, family = take_over(running, config, specs)
-    assert resources.tables.slots.columns == measures.COLUMNS
+    assert resources.tables.slots.column_count == measures.TOTAL_COLUMNS
     assert {path.name for path in (running.folder / "new").iterdir()} >= {
         "further.state",
         "processes-2.table",
     }
-    now = state_of(resources, family, reload_asked=False)
+    now = build_upgrade_state(resources, family, reload_asked=False)
     assert "further.state" in now.files
     assert "further" in {child.role for child in now.children}
-    back = returned(now, running.state, "why")
+    back = build_rollback_state(now, running.state, "why")
     assert "further" not in {child.role for child in back.children}
     assert back.counters == running.state.counters
 
@@ -180,17 +180,17 @@ def test_policy_tables_are_created_by_upgrade_and_inherited(running):
     config = running.config.model_copy(update={"tables": tables})
     resources, family = take_over(running, config, child_specs(config))
     assert resources.tables.scripts["notes"].commit(b"notes\0alice", 0, b"away", 2**60, 1)
-    now = state_of(resources, family, reload_asked=False)
+    now = build_upgrade_state(resources, family, reload_asked=False)
     assert "table-notes.table" in now.files
-    again = inherit_tables(now.files, Opening(running.folder, config, resources.log))
+    again = inherit_tables(now.files, OpenContext(running.folder, config, resources.log))
     assert again.scripts["notes"].read(b"notes\0alice") == b"away"
 
 
-def made(opening: Opening) -> shared_files.Page:
-    return shared_files.Page.create(opening.anew("further.state"))
+def made(opening: OpenContext) -> shared_files.SharedPage:
+    return shared_files.SharedPage.create(opening.fresh_path("further.state"))
 
 
-class WithMore(shared_files.Tables):
+class WithMore(shared_files.SharedTables):
     """The tables of a later version."""
 
     def __init__(self, further: Any, **tables: Any) -> None:

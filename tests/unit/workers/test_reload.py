@@ -12,31 +12,36 @@ from typing import Any
 import pytest
 
 from proxy.errors import ConfigError
-from proxy.shm.page import Page
-from proxy.shm.pipe_view import listing
+from proxy.shm.page import SharedPage
+from proxy.shm.pipe_view import list_pipes
 from workers.runtime.child import ExitCode, RevisionFollower
 from workers.runtime.log_levels import LEVELS
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.revision import AREA_BYTES, ConfigRevision, RevisionBoard
 from workers.settings.file import load
 from workers.settings.policy_script import compile_script
-from workers.settings.reloadable import LIVE_SETTINGS, changes, fixed, moved
-from workers.settings.sections import Config
-from workers.supervisor.process import Changes
-from workers.supervisor.reload import (
-    GENTLE_S,
-    MISTAKE_CHARACTERS,
-    MISTAKES_TOLD,
-    PATIENCE_S,
-    read_revision,
-    try_files,
+from workers.settings.reloadable import (
+    RELOADABLE_SETTINGS,
+    changed_settings,
+    restart_only_settings,
+    restart_required_errors,
 )
-from workers.supervisor.resources import Resources
-from workers.supervisor.slots import FOREVER, Exit, Slot
+from workers.settings.sections import Config
+from workers.supervisor.process import ChangeScheduler
+from workers.supervisor.reload import (
+    IDLE_PRIORITY_S,
+    MAX_ERROR_LENGTH,
+    MAX_REPORTED_ERRORS,
+    PREPARE_TIMEOUT_S,
+    read_revision,
+    validate_config_files,
+)
+from workers.supervisor.resources import SupervisorResources
+from workers.supervisor.slots import FOREVER, ChildSlot, ProcessExit
 from workers.supervisor.systemd import ServiceManager
 from workers.supervisor.upgrade import Upgrade
 from workers.supervisor.upgrade_state import ProgramHistory
-from workers.supervisor.validation import NO_MEMORY, SAID_BYTES, be_trial
+from workers.supervisor.validation import MAX_OUTPUT_BYTES, NO_MEMORY, run_validation
 
 OLD = Config()
 NEW = Config.model_validate({"registrar": {"max_contacts": 3}})
@@ -48,7 +53,7 @@ class World:
     """The supervisor's reload logic with two fake children and a fake OS."""
 
     def __init__(self) -> None:
-        self.board = RevisionBoard()
+        self.revision_board = RevisionBoard()
         self.config = OLD
         self.script = CODE
         self.manager = ServiceManager()
@@ -61,21 +66,21 @@ class World:
         self.log = SimpleNamespace(notice=say, warning=say, error=say)
         count = SimpleNamespace(add=lambda column: None)
         self.tables = SimpleNamespace(
-            reloads=Page.create(), slots=SimpleNamespace(counters=lambda row: count)
+            reloads=SharedPage.create(), slots=SimpleNamespace(counters=lambda row: count)
         )
         self.slots = [slot(1), slot(2)]
-        self.children = [Process(self.board, 1), Process(self.board, 2)]
+        self.children = [Process(self.revision_board, 1), Process(self.revision_board, 2)]
         self.lineage = ProgramHistory()
         self.generations = SimpleNamespace(  # a stub: no new workers are needed here
-            idle=True,
-            wanted=2,
-            coming=None,
+            can_start_generation=True,
+            target_count=2,
+            incoming=None,
             serving=SimpleNamespace(slots=self.slots, endpoints=OLD.listen.udp),
-            due=lambda now: FOREVER,
+            next_deadline=lambda now: FOREVER,
             tick=lambda now: None,
-            follow=lambda: None,
+            apply_target_count=lambda: None,
         )
-        self.changes = Changes(self, self, self.generations, self.slots)  # type: ignore[arg-type]
+        self.changes = ChangeScheduler(self, self, self.generations, self.slots)  # type: ignore[arg-type]
         self.now = 0.0
         self.trials = 0
         self.said_by_trial = -1
@@ -84,7 +89,7 @@ class World:
         if self.fork_fails:
             raise self.fork_fails
         self.trials += 1
-        assert child.args[0].args == (self.board, self.config, self.script, self.nice)
+        assert child.args[0].args == (self.revision_board, self.config, self.script, self.nice)
         assert not os.get_inheritable(child.args[1])
         self.said_by_trial = os.dup(child.args[1])
         return 77
@@ -92,13 +97,13 @@ class World:
     def kill(self, pid: int, number: int) -> None:
         self.killed.append(pid)
 
-    def hurry(self, pid: int) -> None:
+    def restore_scheduling(self, pid: int) -> None:
         self.hurried.append(pid)
 
     def wake_all(self) -> None:
         pass
 
-    def take_over(self, revision: ConfigRevision) -> None:
+    def apply_revision(self, revision: ConfigRevision) -> None:
         self.config = revision.config
 
     def tick(self, later: float = 0.0) -> None:
@@ -116,13 +121,13 @@ class World:
         self.changes.reload()
         self.tick()
         if found is not None:
-            self.board.put(found)
-        self.trial_ends(Exit(77, status), said)
+            self.revision_board.store_revision(found)
+        self.trial_ends(ProcessExit(77, status), said)
 
-    def trial_ends(self, exit: Exit, said: bytes = b"") -> None:
+    def trial_ends(self, exit: ProcessExit, said: bytes = b"") -> None:
         os.write(self.said_by_trial, said)
         os.close(self.said_by_trial)
-        self.changes.process_ended(exit)
+        self.changes.on_process_exit(exit)
         self.tick()
 
     @property
@@ -153,24 +158,28 @@ class Process:
         self.commits += self.config is not OLD  # the new configuration must already be in place
 
     def look(self) -> None:
-        self.taker.look(self)  # type: ignore[arg-type]
+        self.taker.poll(self)  # type: ignore[arg-type]
 
 
-def slot(row: int) -> Slot:
+def slot(row: int) -> ChildSlot:
     spec = SimpleNamespace(title=lambda index: f"process {row}")
-    return Slot(spec, 0, row, image=1, pid=row)  # type: ignore[arg-type]
+    return ChildSlot(spec, 0, row, image=1, pid=row)  # type: ignore[arg-type]
 
 
 def test_supervisor_applies_new_revision(child):
     """Configured pipes are declared, and all processes use the new log level."""
     held: Any = SimpleNamespace(config=child.config, tables=child.tables, log_output=child)
     settings = {"log": {"level": "error"}, "ratelimit": {"pipes": [{"name": "new", "limit": 3}]}}
-    Resources.take_over(held, ConfigRevision(Config.model_validate(settings), NEW_CODE))
-    assert [each[0] for each in listing(child.tables.pipes, 1_000)] == [b"new"]
-    assert (child.page.level(5), held.script) == (LEVELS["error"], NEW_CODE)
-    child.page.set_level(LEVELS["debug"])
-    Resources.take_over(held, ConfigRevision(Config.model_validate(settings), NEW_CODE))
-    assert child.page.level(5) == LEVELS["debug"], "a command has set it since"
+    SupervisorResources.apply_revision(
+        held, ConfigRevision(Config.model_validate(settings), NEW_CODE)
+    )
+    assert [each[0] for each in list_pipes(child.tables.pipes, 1_000)] == [b"new"]
+    assert (child.log_levels.level(5), held.script) == (LEVELS["error"], NEW_CODE)
+    child.log_levels.set_level(LEVELS["debug"])
+    SupervisorResources.apply_revision(
+        held, ConfigRevision(Config.model_validate(settings), NEW_CODE)
+    )
+    assert child.log_levels.level(5) == LEVELS["debug"], "a command has set it since"
 
 
 def test_revision_is_committed_once_all_children_accept():
@@ -179,7 +188,7 @@ def test_revision_is_committed_once_all_children_accept():
     world.tried(ConfigRevision(NEW, NEW_CODE))
     world.answers(first)
     first.look()
-    assert (world.config, first.config, world.board.holds) == (OLD, OLD, 1)
+    assert (world.config, first.config, world.revision_board.committed) == (OLD, OLD, 1)
     world.answers(second)
     assert world.config == NEW
     assert first.config is OLD  # until it polls
@@ -187,7 +196,7 @@ def test_revision_is_committed_once_all_children_accept():
         child.look()
         child.look()
         assert (child.config, child.script, child.commits) == (NEW, NEW_CODE, 1)
-    assert [world.board.active(row) for row in (1, 2)] == [2, 2]
+    assert [world.revision_board.active(row) for row in (1, 2)] == [2, 2]
     assert world.said == [("reloaded", {"edition": 2, "changed": "registrar.max_contacts,policy"})]
 
 
@@ -210,8 +219,10 @@ def test_one_rejecting_child_fails_reload_for_all():
     for child in world.children:
         child.look()
         assert (child.config, child.commits) == (OLD, 0)
-    assert [world.board.active(row) for row in (1, 2)] == [1, 1]
-    assert world.board.settled == world.board.offered, "the next has nothing to prepare"
+    assert [world.revision_board.active(row) for row in (1, 2)] == [1, 1]
+    assert world.revision_board.settled == world.revision_board.offered, (
+        "the next has nothing to prepare"
+    )
     assert ReloadOutcome.read(world.tables.reloads).edition == 1, "which goes on"
 
 
@@ -234,10 +245,10 @@ def test_unresponsive_child_fails_reload_for_all():
     first, second = world.children
     world.tried(ConfigRevision(NEW, CODE))
     first.look()
-    world.tick(PATIENCE_S - 1)
+    world.tick(PREPARE_TIMEOUT_S - 1)
     assert world.reasons == []
     world.tick(2)
-    assert world.reasons == [f"process 2 did not respond within {PATIENCE_S:.0f} s"]
+    assert world.reasons == [f"process 2 did not respond within {PREPARE_TIMEOUT_S:.0f} s"]
     first.look()
     second.look()  # too late: the offer has been withdrawn
     assert (first.commits, second.commits, second.config) == (0, 0, OLD)
@@ -284,12 +295,12 @@ def test_child_forked_during_open_offer_replies_to_it():
     world.tried(ConfigRevision(NEW, CODE))
     first.look()
     world.slots[1].pid = 0  # the child has crashed
-    reborn = Process(world.board, 2)
+    reborn = Process(world.revision_board, 2)
     world.slots[1].pid = 3
     world.tick()
-    assert world.board.holds == 1
+    assert world.revision_board.committed == 1
     world.answers(reborn)
-    assert world.board.holds == 2
+    assert world.revision_board.committed == 2
     reborn.look()
     assert reborn.config == NEW
 
@@ -306,9 +317,9 @@ def test_child_forked_after_commit_starts_with_current_revision():
     world = World()
     world.tried(ConfigRevision(NEW, CODE))
     world.answers()
-    reborn = Process(world.board, 2)
+    reborn = Process(world.revision_board, 2)
     reborn.look()
-    assert (reborn.commits, world.board.active(2)) == (0, 2)
+    assert (reborn.commits, world.revision_board.active(2)) == (0, 2)
 
 
 def test_workers_started_for_rejected_revision_are_abandoned():
@@ -316,7 +327,7 @@ def test_workers_started_for_rejected_revision_are_abandoned():
     given_up: list[str] = []
     world.children[1].willing = False
     world.tried(ConfigRevision(NEW, CODE))
-    world.generations.coming = "workers for other addresses"
+    world.generations.incoming = "workers for other addresses"
     world.generations.abandon = given_up.append
     world.answers()
     assert given_up == ["the reload was rejected"]
@@ -334,7 +345,7 @@ def test_offer_after_rejected_one_gets_new_number():
     for child in world.children:
         child.look()
     assert [child.commits for child in world.children] == [1, 1]
-    assert world.board.active(1) == world.board.holds == 3
+    assert world.revision_board.active(1) == world.revision_board.committed == 3
 
 
 @pytest.mark.parametrize(
@@ -355,19 +366,19 @@ def test_failed_trial_is_logged(status, said, reasons):
     before = {*os.listdir("/proc/self/fd")}
     world.tried(None, status, said)
     assert (world.reasons, {*os.listdir("/proc/self/fd")} - before) == (reasons, set())
-    assert world.board.offered == 1
+    assert world.revision_board.offered == 1
 
 
 def test_trial_waits_for_idle_workers_and_ends_on_exit_despite_open_pipe():
     world = World()
-    world.generations.idle = False
+    world.generations.can_start_generation = False
     world.changes.reload(), world.tick()
     assert world.trials == 0
-    world.generations.idle = True
+    world.generations.can_start_generation = True
     world.tick(1.0)
-    world.changes.process_ended(Exit(1, ExitCode.CRASHED)), world.tick()
-    assert (world.reasons, world.changes.due(1.0)) == ([], 1.0 + GENTLE_S)
-    world.changes.process_ended(Exit(77, None, signal.SIGSEGV)), world.tick()
+    world.changes.on_process_exit(ProcessExit(1, ExitCode.CRASHED)), world.tick()
+    assert (world.reasons, world.changes.next_deadline(1.0)) == ([], 1.0 + IDLE_PRIORITY_S)
+    world.changes.on_process_exit(ProcessExit(77, None, signal.SIGSEGV)), world.tick()
     assert "killed by SIGSEGV" in str(world.reasons)
     os.close(world.said_by_trial)
 
@@ -389,9 +400,9 @@ def test_reload_command_receives_first_errors():
         None, ExitCode.CONFIG_ERROR, b"".join(b"%d%b\n" % (n, b"x" * 2_000) for n in range(30))
     )
     refused = ReloadOutcome.read(world.tables.reloads).refused
-    assert [each[:2] for each in refused] == [*(f"{n}x" for n in range(MISTAKES_TOLD))]
-    assert {len(each) for each in refused} == {MISTAKE_CHARACTERS}
-    assert [len(each) for each in world.reasons] == [2_001] * MISTAKES_TOLD, (
+    assert [each[:2] for each in refused] == [*(f"{n}x" for n in range(MAX_REPORTED_ERRORS))]
+    assert {len(each) for each in refused} == {MAX_ERROR_LENGTH}
+    assert [len(each) for each in world.reasons] == [2_001] * MAX_REPORTED_ERRORS, (
         "the log has them whole"
     )
 
@@ -404,33 +415,35 @@ def test_reload_command_receives_first_errors():
         (SystemExit(0), ExitCode.CONFIG_ERROR, "SystemExit(0) during validation."),
         (ConfigError(["x.toml:3: no\n."]), ExitCode.CONFIG_ERROR, "x.toml:3: no ."),
         (ConfigError(["\udcff", *"abcdefghij"]), ExitCode.CONFIG_ERROR, "\n".join("?abcdefghi")),
-        (ConfigError(["x" * SAID_BYTES + "y"]), ExitCode.CONFIG_ERROR, "x"),
+        (ConfigError(["x" * MAX_OUTPUT_BYTES + "y"]), ExitCode.CONFIG_ERROR, "x"),
     ],
 )
-@pytest.mark.parametrize("where", ["memory.bound", "read_revision"])
+@pytest.mark.parametrize("where", ["memory.set_memory_limit", "read_revision"])
 def test_any_failure_in_trial_gives_an_exit_status(where, error, status, said, monkeypatch):
     def failing(*args: object) -> None:
         raise error
 
     entered: list[bool] = []
     monkeypatch.setattr("workers.supervisor.signals.enter_child", partial(entered.append, True))
-    for name in ("signal.alarm", "memory.bound"):
+    for name in ("signal.alarm", "memory.set_memory_limit"):
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", lambda *args: None)
     monkeypatch.setattr(f"workers.supervisor.reload.{where}", failing)
     os.set_blocking(write := os.memfd_create("said"), False)
-    work = partial(try_files, RevisionBoard(), OLD, b"", 0)
-    assert (be_trial(work, write), entered) == (status, [True])
+    work = partial(validate_config_files, RevisionBoard(), OLD, b"", 0)
+    assert (run_validation(work, write), entered) == (status, [True])
     assert os.get_blocking(write), "a program that says much is held up, and does not fail"
-    assert os.pread(write, 2 * SAID_BYTES, 0).decode().endswith(said)
+    assert os.pread(write, 2 * MAX_OUTPUT_BYTES, 0).decode().endswith(said)
     os.close(write)
 
 
 def test_trial_has_time_and_memory_limits_and_idle_priority(monkeypatch):
     bound = {}
-    for name in ("signal.alarm", "memory.bound", "priority.run_when_idle"):
+    for name in ("signal.alarm", "memory.set_memory_limit", "priority.run_when_idle"):
         monkeypatch.setattr(f"workers.supervisor.reload.{name}", partial(bound.__setitem__, name))
     monkeypatch.setattr("workers.supervisor.reload.read_revision", lambda *_: None)
-    assert try_files(SimpleNamespace(put=bool), OLD, b"", 7, -1) == ExitCode.OK
+    assert (
+        validate_config_files(SimpleNamespace(store_revision=bool), OLD, b"", 7, -1) == ExitCode.OK
+    )
     assert [bound[name] for name in sorted(bound)] == [OLD.workers.memory_mb, 7, 30]
 
 
@@ -442,10 +455,10 @@ def test_fork_failure_rejects_reload(error, why):
     world = World()
     world.fork_fails = error
     world.changes.reload()
-    assert world.changes.due(5.0) == 5.0
+    assert world.changes.next_deadline(5.0) == 5.0
     world.tick()
     assert world.reasons == [f"cannot fork the validation process: {why}"]
-    assert world.changes.due(5.0) == FOREVER
+    assert world.changes.next_deadline(5.0) == FOREVER
 
 
 def test_requests_during_reload_cause_one_more_reload():
@@ -455,8 +468,8 @@ def test_requests_during_reload_cause_one_more_reload():
         world.changes.reload()
     world.answers()
     assert world.trials == 2
-    world.trial_ends(Exit(77, ExitCode.CRASHED))
-    assert world.changes.due(world.now) == FOREVER
+    world.trial_ends(ProcessExit(77, ExitCode.CRASHED))
+    assert world.changes.next_deadline(world.now) == FOREVER
 
 
 def test_continuous_reloads_do_not_starve_upgrade(monkeypatch):
@@ -471,7 +484,7 @@ def test_continuous_reloads_do_not_starve_upgrade(monkeypatch):
     for _ in range(3):
         world.tick()
     assert (trials, world.trials) == ([1], 2)
-    world.trial_ends(Exit(77, ExitCode.CRASHED))
+    world.trial_ends(ProcessExit(77, ExitCode.CRASHED))
 
 
 def test_changed_settings_that_need_restart_are_reported(tmp_path):
@@ -482,15 +495,18 @@ def test_changed_settings_that_need_restart_are_reported(tmp_path):
     with pytest.raises(ConfigError, match=r"a\.toml: \[node\] id cannot be changed"):
         read_revision(running, CODE)
     other = Config.model_validate({"node": {"id": 2}, "location": {"capacity": 99}, "log": {}})
-    assert moved(fixed(OLD), NEW) == []
-    assert [sentence.split(" cannot")[0] for sentence in moved(fixed(OLD), other)] == [
+    assert restart_required_errors(restart_only_settings(OLD), NEW) == []
+    assert [
+        sentence.split(" cannot")[0]
+        for sentence in restart_required_errors(restart_only_settings(OLD), other)
+    ] == [
         "[node] id",
         "[location] capacity",
     ]
 
 
 def test_live_settings_exist():
-    for section, names in LIVE_SETTINGS.items():
+    for section, names in RELOADABLE_SETTINGS.items():
         model = type(getattr(OLD, section))
         assert names <= set(model.model_fields), section
 
@@ -500,11 +516,13 @@ def test_identical_files_have_no_changes(tmp_path):
     file.write_text(
         '[ratelimit]\npipes = [{name = "a", limit = 3}]\n[flood]\ntrusted = ["::/64"]\n'
     )
-    assert changes(load(file), load(file)) == []
+    assert changed_settings(load(file), load(file)) == []
     file.write_text('[listen]\nudp = ["127.0.0.1=192.0.2.1"]\n')
     known = load(file)
     file.write_text('[listen]\nudp = ["127.0.0.1=192.0.2.2"]\n')
-    assert changes(known, load(file)) == [("listen", "udp")], "though it is the same socket"
+    assert changed_settings(known, load(file)) == [("listen", "udp")], (
+        "though it is the same socket"
+    )
 
 
 def test_changed_gateway_set_is_reported_and_reloadable(tmp_path):
@@ -513,11 +531,13 @@ def test_changed_gateway_set_is_reported_and_reloadable(tmp_path):
     file.write_text(text.format(1))
     before = load(file)
     file.write_text(text.format(2))
-    assert changes(before, load(file)) == [("gateways", "carriers")]
-    assert moved(fixed(before), load(file)) == []
+    assert changed_settings(before, load(file)) == [("gateways", "carriers")]
+    assert restart_required_errors(restart_only_settings(before), load(file)) == []
     file.write_text(f"{text.format(1)}[gateways.more]\n")
     more = load(file)
-    assert changes(before, more) == changes(more, before) == [("gateways", "more")]
+    assert (
+        changed_settings(before, more) == changed_settings(more, before) == [("gateways", "more")]
+    )
 
 
 @pytest.mark.parametrize(
@@ -535,19 +555,19 @@ def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, slips
     try:
         read_revision(running, serving)
     except ConfigError as error:
-        found = [each.partition("pipe(): ")[2].split()[0] for each in error.mistakes]
+        found = [each.partition("pipe(): ")[2].split()[0] for each in error.errors]
     assert found == slips
 
 
 def test_oversized_policy_gives_readable_error():
     board = RevisionBoard()
-    room = AREA_BYTES - len(ConfigRevision(NEW, b"").encoded()) - 100
+    room = AREA_BYTES - len(ConfigRevision(NEW, b"").to_bytes()) - 100
     with pytest.raises(ConfigError, match="too large"):
-        board.put(ConfigRevision(NEW, bytes(room)))
-    board.put(ConfigRevision(NEW, bytes(room - 2_000)))
+        board.store_revision(ConfigRevision(NEW, bytes(room)))
+    board.store_revision(ConfigRevision(NEW, bytes(room - 2_000)))
     os.close(board.fd)
 
 
 def test_revision_encoding_round_trip():
     revision = ConfigRevision(NEW, NEW_CODE)
-    assert ConfigRevision.decoded(revision.encoded()) == revision
+    assert ConfigRevision.from_bytes(revision.to_bytes()) == revision

@@ -29,59 +29,59 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from proxy.constants import TCP, TLS
-from proxy.dialog.bridge import Parked
+from proxy.dialog.bridge import ParkingState
 from proxy.dialog.decoded import DialogRecord, Leg, encode
-from proxy.dialog.opensips_fields import KEPT
-from proxy.dialog.record import key_of, units_of
+from proxy.dialog.opensips_fields import OPENSIPS_DATA_VARIABLE
+from proxy.dialog.record import dialog_key, gauge_units
 from proxy.dialog.rejection_sources import PASSWORD
 from proxy.dialog.states import DialogState
 from proxy.features.auth import subscriber
-from proxy.features.auth.result_cache import ABSENT, FOUND, AnswerCache
+from proxy.features.auth.result_cache import ABSENT, FOUND, UserCache
 from proxy.features.gateways.registration import REGISTERED
 from proxy.gateways import health
 from proxy.limits import counters
 from proxy.limits.algorithms import SBT, TAILDROP
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, PUSH, SINCE
+from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, PUSH_TOKEN, REGISTERED_SINCE
 from proxy.registrar.tombstones import tombstone_of
 from proxy.script_tables import record as script_record
 from proxy.shm import gateway_table, pipe_view, table_ids
-from proxy.shm.changes import READ, READERS
-from proxy.shm.figures import Figures
-from proxy.shm.flows import Flows, FlowTable
-from proxy.shm.history import Event, EventKind
-from proxy.shm.page import Page as SharedPage
+from proxy.shm.changes import MAX_READERS, READ
+from proxy.shm.figures import PolicyCounters
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.page import SharedPage
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
-from proxy.sip.address import address_of
-from proxy.sip.digest import ha1s_of
-from proxy.storage.queries import Kind, decode_question
-from proxy.subscriptions.subscriptions import EVENT, WATCHER, name_of
+from proxy.sip.address import parse_address
+from proxy.sip.digest import compute_all_ha1s
+from proxy.storage.queries import QueryKind, decode_storage_query
+from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, subscription_id
 from proxy.versions.hlc import HybridClock
 from tests.recorded import recorded, sections
 from tests.unit.workers.conftest import is_readable
 from workers.cli.quick_commands import parse_params
 from workers.control.commands import Commands, script_tables
 from workers.control.commands.command import CommandError
-from workers.control.health import judge_now, pages_of
+from workers.control.health import current_health, health_sources
 from workers.control.metrics import NodeMetrics
-from workers.control.status_page import Page, press
-from workers.runtime.bans import bans_of
+from workers.control.status_page import StatusPage, run_button_action
+from workers.runtime.bans import create_bans
 from workers.runtime.child import Child
-from workers.runtime.dialogs import subscriptions_of
+from workers.runtime.dialogs import create_subscriptions
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.log_levels import FIRST_WORKER_ROW
 from workers.runtime.mailbox import Mailbox
 from workers.settings.sections import Config
 from workers.storage.database import Database
-from workers.storage.gateway_tables import GatewayTables, described_in
-from workers.storage.setup import create
+from workers.storage.gateway_tables import GatewayTableLoader, configured_tables
+from workers.storage.setup import create_tables
 from workers.system.version import VERSION
 from workers.tables.streams import StreamTables
-from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
-from workers.timekeeper.history import HistoryKeeper
+from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
+from workers.timekeeper.history import HistoryWriter
 from workers.tracer.process import Tracer
-from workers.tracer.trace_store import TraceMemory
+from workers.tracer.trace_store import TraceStore
 
 REPLIES = Path(__file__).parent / "replies.txt"
 WIDTH = 140
@@ -232,7 +232,7 @@ def make_calls(child: Child) -> None:
     places = {b"carl": b"701@example.com", b"ben": b"702@example.com", b"dora": b""}
     for number, name in enumerate((b"anna", b"ben", b"carl", *states), 1):
         state = states.get(name, DialogState.CONFIRMED)
-        record = DialogRecord(key_of(b"call-" + name, b"tag-" + name), 7, 16, number, state)
+        record = DialogRecord(dialog_key(b"call-" + name, b"tag-" + name), 7, 16, number, state)
         record.owner, record.user_flags = 7, 4 * number - 4
         record.created_ms, record.timeout_at = NOW * 1_000 - 60_005, NOW + 60
         record.answered_ms = (NOW - 60) * 1_000 * (name != b"dora")
@@ -244,40 +244,47 @@ def make_calls(child: Child) -> None:
         record.callees = [callee]
         if name == b"ben":  # this call was forked to two contacts
             record.callees += [Leg(b"desk", b"sip:d@192.0.2.2", b"", b"", DialogState.EARLY, 0, 9)]
-            callee.sdp, record.variables = b"v=1", {KEPT: b"of OpenSIPS"}
+            callee.sdp, record.variables = b"v=1", {OPENSIPS_DATA_VARIABLE: b"of OpenSIPS"}
         if name == b"dora":
             record.hidden_account = b"4930777@example.com"
         if name in places:
             record.transferred_by = b"bob@example.com"
-            record.parked = Parked(b"bob", places[name], 60, NOW + 30).encode()
-        assert child.tables.dialogs.commit(record.key, 0, encode(record), 2**31, units_of(state))
+            record.parked = ParkingState(b"bob", places[name], 60, NOW + 30).encode()
+        assert child.tables.dialogs.commit(record.key, 0, encode(record), 2**31, gauge_units(state))
 
 
 def make_gateways(child: Child) -> None:
     """Create gateway state (north has traffic, south is down, west is new) and limiting pipes."""
     table, pipes, now_ms = child.tables.gateways, child.tables.pipes, 10**9
-    north, south, west = (table.claim(name, 1) for name in (b"north", b"south", b"west"))
-    counts = {"TRIED": 40, "ANSWERED": 39, "RANG": 3, "RING_MS": 2_600, "UNHEARD": 5, "FULL": 6}
-    for column, number in (counts | {"TOO_FAST": 7, "OTHER_CODES": 8}).items():
-        table.add(north, getattr(gateway_table, column), number)
+    north, south, west = (table.claim_row(name, 1) for name in (b"north", b"south", b"west"))
+    counts = {
+        "CALLS_ATTEMPTED": 40,
+        "CALLS_ANSWERED": 39,
+        "CALLS_RINGING": 3,
+        "POST_DIAL_DELAY_MS": 2_600,
+        "RESPONSE_TIMEOUTS": 5,
+        "OVER_CALL_LIMIT": 6,
+    }
+    for column, number in (counts | {"OVER_CPS_LIMIT": 7, "OTHER_CODES": 8}).items():
+        table.increment_counter(north, getattr(gateway_table, column), number)
     for code in (503, 486, 404):
-        table.add_code(north, code)
-    table.put_time(south, gateway_table.RESTS_UNTIL, NOW * 1_000 + 12_500)
+        table.count_failure(north, code)
+    table.write_u64(south, gateway_table.PAUSED_UNTIL, NOW * 1_000 + 12_500)
     for row, down in ((south, True), (west, True), (west, False)):
-        health.switch(table, row, down, b"no answer" if down else b"200", (NOW - 50) * 1_000)
-    table.put(south, gateway_table.REGISTRATION, REGISTERED)
+        health.set_health(table, row, down, b"no answer" if down else b"200", (NOW - 50) * 1_000)
+    table.write_u32(south, gateway_table.REGISTRATION_STATE, REGISTERED)
     for column, at in (("REGISTERED_AT", NOW - 9), ("REGISTERED_UNTIL", NOW + 291)):
-        table.put_time(south, getattr(gateway_table, column), at)
+        table.write_u64(south, getattr(gateway_table, column), at)
     for ago_ms in (200, 0, 0):
         pipes.check(b"trunk1", 10, SBT, now_ms - ago_ms)
         pipes.check(b"calls", 5, TAILDROP, now_ms)
     for node in (3, 2):
-        pipe_view.accept(pipes, b"trunk1", node, 1, 2 * node, now_ms)
+        pipe_view.store_peer_count(pipes, b"trunk1", node, 1, 2 * node, now_ms)
     for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
-        assert bans_of(child).ban(host, 60)
+        assert create_bans(child).ban(host, 60)
     # Two nodes have started the same counter, each with its own expiry.
-    parts = tuple(script_record.Part((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
-    counted = script_record.encode(script_record.Record(parts=parts))
+    parts = tuple(script_record.RecordPart((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
+    counted = script_record.encode(script_record.ScriptRecord(parts=parts))
     child.tables.scripts["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
 
 
@@ -287,25 +294,30 @@ def make_users(child: Child) -> None:
     phone.received, phone.path, phone.q = b"192.0.2.3:1024", b"<sip:edge.example.com;lr>", 500
     phone.socket, phone.instance = b"192.0.2.10:5061;transport=tls", b"<urn:uuid:1>"
     phone.flags, phone.user_agent, phone.expires = BEHIND_NAT | 5 << FLAG_SHIFT, b"Snom", NOW + 60
-    phone.later = {SINCE: b"%d" % (NOW - 7_200)}
+    phone.extensions = {REGISTERED_SINCE: b"%d" % (NOW - 7_200)}
     lost, asleep = Binding(b"sip:carol@10.0.0.2"), Binding(b"sip:dave@192.0.2.4")
-    lost.expires, asleep.expires, lost.silent, asleep.silent = NOW, NOW + 60, True, True
-    asleep.later = {PUSH: b"apns x y"}
+    lost.expires, asleep.expires, lost.is_unresponsive, asleep.is_unresponsive = (
+        NOW,
+        NOW + 60,
+        True,
+        True,
+    )
+    asleep.extensions = {PUSH_TOKEN: b"apns x y"}
     gone = tombstone_of(Binding(b"sip:carol@10.0.0.3"), NOW, 7)
     phones = ((b"carol", [lost, gone, phone]), (b"dave", [lost, asleep]), (b"erna", [gone]))
     for name, contacts in phones:
         commit_bindings(child.tables.location, name + b"@example.com", 0, contacts)
     tables = child.tables.access
-    answers = AnswerCache(tables.answers, ttl=100, negative_ttl=10, stale_seconds=1_000)
-    record = subscriber.pack((None, *ha1s_of(b"alice", b"example.com", b"x")[1:]))
-    answers.keep(b"sexample.com\0alice", FOUND, record, NOW - 5)
-    answers.keep(b"aexample.com\0sales", FOUND, b"alice\0example.com", NOW)
+    answers = UserCache(tables.answers, ttl=100, negative_ttl=10, stale_seconds=1_000)
+    record = subscriber.pack_ha1s((None, *compute_all_ha1s(b"alice", b"example.com", b"x")[1:]))
+    answers.store_result(b"sexample.com\0alice", FOUND, record, NOW - 5)
+    answers.store_result(b"aexample.com\0sales", FOUND, b"alice\0example.com", NOW)
     for key in (b"sexample.com\0nobody", b"aexample.com\0nobody"):
-        answers.keep(key, ABSENT, b"", NOW)
+        answers.store_result(key, ABSENT, b"", NOW)
     for user in (b"ben", b"carl"):
-        answers.keep(b"uexample.com\0" + user, FOUND, b"", NOW)
+        answers.store_result(b"uexample.com\0" + user, FOUND, b"", NOW)
     for serial in range(16, 200, 16) if tables.nonces else ():  # twelve nonces for ten slots
-        tables.nonces.use(serial, NOW * 1_000 + serial, 1, 1, NOW + 1)
+        tables.nonces.record_use(serial, NOW * 1_000 + serial, 1, 1, NOW + 1)
     addresses = [
         [b"1", b"192.0.2.9", b"32", b"5060", b"udp", None, b"trunk"],
         [b"2", b"198.51.100.77", b"24", b"0", b"any", b"sip:*", None],
@@ -314,66 +326,73 @@ def make_users(child: Child) -> None:
         [b"2", b"no address", b"24", b"0", b"any", None, None],
     ]
     for number, rows in (
-        (DOMAINS, [[b"a.example", b"x=1", b"2"], [b"b.example", None, b"0"], [None] * 3]),
-        (ADDRESSES, addresses),
-        (DIALPLAN, [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]]),
+        (DOMAINS_LIST, [[b"a.example", b"x=1", b"2"], [b"b.example", None, b"0"], [None] * 3]),
+        (ADDRESSES_LIST, addresses),
+        (DIALPLAN_LIST, [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]]),
     ):
-        page, place = tables.list_in(number)
+        page, place = tables.locate_list(number)
         page.publish(place, rows)
     child.tables.subscriptions.commit(b"damaged", 0, b"?", 2**31, 0)
-    subscriptions = subscriptions_of(child, HybridClock())
+    subscriptions = create_subscriptions(child, HybridClock())
     for name, left, subscriptions.node in ((b"104", 600, 7), (b"105", 7_200, 2), (b"106", -1, 7)):
         watcher = Binding(b"sip:%b@192.0.2.4" % name, name, 1)
-        watcher.instance, watcher.expires = name_of(name, b"t"), NOW + left
-        watcher.later = {WATCHER: b"sip:%b@example.com" % name, EVENT: b"dialog"}
-        assert subscriptions.put(b"103@example.com", watcher, 1_000)
+        watcher.instance, watcher.expires = subscription_id(name, b"t"), NOW + left
+        watcher.extensions = {
+            WATCHER_URI_FIELD: b"sip:%b@example.com" % name,
+            EVENT_FIELD: b"dialog",
+        }
+        assert subscriptions.save_subscription(b"103@example.com", watcher, 1_000)
 
 
 def make_connections(child: Child) -> None:
     """Create flows: two over TCP, one over TLS with a registration, and a closed one."""
     flows = [FlowTable.create(place, 5) for place in (0, 1)]
     for place, transport in enumerate((TCP, TLS)):
-        flows[place].begin()
-        phone = address_of(b"192.0.2.%d" % (7 + place), 5060).sockaddr
+        flows[place].reset()
+        phone = parse_address(b"192.0.2.%d" % (7 + place), 5060).sockaddr
         flow = flows[place].open(0, 1, transport, place == 0, NOW - 9, phone)
     flows[0].open(1, 1, TCP, False, NOW - 3, phone)
-    flows[1].bind(flow)
+    flows[1].mark_registered(flow)
     lost = Binding(b"sip:gina@192.0.2.8")
     lost.received, lost.expires = b"192.0.2.8:5060;transport=tls;flow=%x" % (flow + 1), NOW + 60
     commit_bindings(child.tables.location, b"gina@example.com", 0, [lost])
-    child.streams = StreamTables((), (Mailbox.open(4_096), Mailbox.open(4_096)), Flows(flows))
+    child.streams = StreamTables((), (Mailbox.open(4_096), Mailbox.open(4_096)), FlowTables(flows))
 
 
 def make_past(child: Child) -> None:
     """Create a history with one successful and three failed calls, and phones that have left."""
-    keeper = HistoryKeeper(child)
-    child.tables.events.pop(9)  # discard the ban events
+    keeper = HistoryWriter(child)
+    child.tables.events.pop_batch(9)  # discard the ban events
     keeper.tick(0.0, NOW * 1_000)
-    call = Event(EventKind.CALL, (NOW - 600) * 1_000, b"4930@a.example", b"4940@a.example")
+    call = HistoryEvent(EventKind.CALL, (NOW - 600) * 1_000, b"4930@a.example", b"4940@a.example")
     call = call._replace(source=b"203.0.113.8:5060", call_id=b"c@x", gateways=b"west north")
-    keeper.keep(call._replace(code=200, duration_ms=65_000))
+    keeper.record_event(call._replace(code=200, duration_ms=65_000))
     refused = call._replace(code=403, refuser=b"gateway north", gateways=b"north", phrase=b"<No>")
     for number in range(3):
         who = b"%d@a.example" % (4_930 + number // 2)
-        keeper.keep(refused._replace(at_ms=call.at_ms + 9_000, call_id=b"%d@x" % number, who=who))
+        keeper.record_event(
+            refused._replace(at_ms=call.at_ms + 9_000, call_id=b"%d@x" % number, who=who)
+        )
     for number, who in enumerate((b"gone@a.example", b"x@a.example", b"carol@example.com")):
-        event = Event(EventKind.EXPIRED, NOW * 1_000 - 9 + number, who, source=b"203.0.113.9:5060")
-        keeper.keep(event._replace(phrase=b"Snom"))
+        event = HistoryEvent(
+            EventKind.EXPIRED, NOW * 1_000 - 9 + number, who, source=b"203.0.113.9:5060"
+        )
+        keeper.record_event(event._replace(phrase=b"Snom"))
         if number:
             wrong = event._replace(kind=EventKind.REFUSED, refuser=PASSWORD, phrase=b"No")
-            keeper.keep(wrong._replace(at_ms=NOW * 1_000))
-    memory, invite = TraceMemory(child), b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n"
+            keeper.record_event(wrong._replace(at_ms=NOW * 1_000))
+    memory, invite = TraceStore(child), b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n"
     caller, here, callee = (
-        address_of(host, 5060).sockaddr for host in (b"203.0.113.8", b"192.0.2.10", b"192.0.2.8")
+        parse_address(host, 5060).sockaddr for host in (b"203.0.113.8", b"192.0.2.10", b"192.0.2.8")
     )
     busy = invite.replace(b"INVITE sip:b@x SIP/2.0", b"SIP/2.0 486 Busy")
     way = caller, here, callee, here, caller
     for number, (source, to) in enumerate(pairwise(way)):
         said = busy if number > 1 else invite
-        memory.keep(source, to, call.at_ms * 1_000 + number * 1_500, said)
-    memory.keep(caller, here, NOW * 1_000_000, invite.replace(b"c@x", b"d@x"))
+        memory.store_message(source, to, call.at_ms * 1_000 + number * 1_500, said)
+    memory.store_message(caller, here, NOW * 1_000_000, invite.replace(b"c@x", b"d@x"))
     trying = busy.replace(b"486 Busy", b"100 Trying").replace(b"c@x", b"d@x")
-    memory.keep(here, caller, NOW * 1_000_000 + 999, trying)
+    memory.store_message(here, caller, NOW * 1_000_000 + 999, trying)
 
 
 class Clusterer:
@@ -415,23 +434,23 @@ class Others:
     def find_rows(self, child: Child) -> None:
         """From now on, load the gateway tables whenever a command waits."""
         file = child.config.node.runtime_dir / "rows.db"
-        create(f"sqlite:///{file}")
+        create_tables(f"sqlite:///{file}")
         with closing(sqlite3.connect(file)) as database:
             database.executescript(ROWS)
-        tables = GatewayTables(child, [Database(f"sqlite:///{file}", child.log)])
-        down = child.tables.gateways.claim(b"lb1", 1)
-        health.switch(child.tables.gateways, down, True, b"no answer", NOW * 1_000)
-        self.read_rows = partial(tables._load, described_in(child.config))
+        tables = GatewayTableLoader(child, [Database(f"sqlite:///{file}", child.log)])
+        down = child.tables.gateways.claim_row(b"lb1", 1)
+        health.set_health(child.tables.gateways, down, True, b"no answer", NOW * 1_000)
+        self.read_rows = partial(tables._load, configured_tables(child.config))
 
     def beat(self) -> None:
         self.read_rows()
         self.flushes += 1
         self.page.write(orjson.dumps(tomllib.loads(DATABASES) | {"flushes": self.flushes}))
-        for number in (DOMAINS, ADDRESSES, DIALPLAN) if self.flushes > 1 else ():
-            page, place = self.access.list_in(number)
+        for number in (DOMAINS_LIST, ADDRESSES_LIST, DIALPLAN_LIST) if self.flushes > 1 else ():
+            page, place = self.access.locate_list(number)
             page.publish(place, page.read(place)[1])
         if self.flushes > 1:
-            self.tracer.turn(0.0, NOW * 1_000)
+            self.tracer.run_iteration(0.0, NOW * 1_000)
 
     def close(self) -> None:
         for each in self.tracer._collectors.values():
@@ -441,18 +460,20 @@ class Others:
 def fill(child: Child) -> None:
     """Populate the node with every kind of state."""
     tables = child.tables
-    tables.slots.claim(0, 100, "supervisor", NOW - 90, "1.0", "/opt")
+    tables.slots.claim_row(0, 100, "supervisor", NOW - 90, "1.0", "/opt")
     for place, order in enumerate((WorkerCommand.SERVE, WorkerCommand.DRAIN)):
-        tables.slots.claim(FIRST_WORKER_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001)
-        tables.slots.beat(FIRST_WORKER_ROW + place, 10**9)
+        tables.slots.claim_row(
+            FIRST_WORKER_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001
+        )
+        tables.slots.record_heartbeat(FIRST_WORKER_ROW + place, 10**9)
         tables.slots.counters(FIRST_WORKER_ROW + place).add(counters.RCV_REQUESTS, 5 + place)
-        tables.places.enter(place, 4, order)
+        tables.places.init_slot(place, 4, order)
         phase = (WorkerPhase.SERVING, WorkerPhase.DRAINING)[place]
-        tables.places.reach(place, phase, 2 + place)
+        tables.places.report_phase(place, phase, 2 + place)
     for make in (make_calls, make_gateways, make_users, make_connections, make_past):
         make(child)
-    child.reader_eventfds = [-1] * READERS
-    Figures(tables.figures, child.config.metrics.counters).count("abroad", 4)
+    child.reader_eventfds = [-1] * MAX_READERS
+    PolicyCounters(tables.figures, child.config.metrics.counters).count("abroad", 4)
     tables.cluster_status = SharedPage.create(None, 1 << 16)
     child.clusterer = Clusterer(tables.cluster_status)
 
@@ -460,12 +481,12 @@ def fill(child: Child) -> None:
 def fall_silent(child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the other processes hang, and advance the clock a second at each heartbeat."""
     passed: list[None] = []
-    monkeypatch.setattr(Child, "beat", lambda _: passed.append(None))
+    monkeypatch.setattr(Child, "heartbeat", lambda _: passed.append(None))
     monkeypatch.setattr(time, "monotonic", lambda: len(passed))
     monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
     child.clusterer.put = lambda _: True
-    child.tables.shards.spread([1])  # the first worker no longer serves
-    child.tables.lists.publish(DOMAINS, [])  # one generation ahead of the address list
+    child.tables.shards.distribute([1])  # the first worker no longer serves
+    child.tables.lists.publish(DOMAINS_LIST, [])  # one generation ahead of the address list
 
 
 # -- formatting of results -------------------------------------------------------------------------
@@ -491,7 +512,7 @@ def fields(reply: Any, name: str) -> Iterator[Any]:
 def figures(child: Child, group: str) -> str:
     """Return the metrics of `group` as text, without families that are zero."""
     lines = []
-    for family in text_string_to_metric_families(NodeMetrics(child).text().decode()):
+    for family in text_string_to_metric_families(NodeMetrics(child).render_text().decode()):
         samples = [f"{'/'.join(one.labels.values())}={one.value:g}" for one in family.samples]
         if family.name.startswith(f"sipherd_{group}") and samples != ["=0"]:
             lines.append(f"{family.name[8:]} {' '.join(samples)}")
@@ -519,7 +540,11 @@ PAGE: tuple[tuple[str, Any], ...] = (
 def page(child: Child, commands: Commands, asked: str) -> str:
     """Return the status page as text, with links in [brackets] and their target if it differs."""
     given = dict(parse_qsl(asked, keep_blank_values=True))
-    text = Page(child, commands, judge_now(pages_of(child.tables))).render(given).decode()
+    text = (
+        StatusPage(child, commands, current_health(health_sources(child.tables)))
+        .render(given)
+        .decode()
+    )
     text = text.partition("</form>" if given else "<nav>")[2]
     for found, instead in PAGE:
         text = re.sub(found, instead, text)
@@ -531,23 +556,23 @@ def heard(child: Child, since: int) -> Iterator[str]:
     """Yield the table changes after `since` and the messages sent to other processes."""
     tables, ring = child.tables, child.tables.changes
     while ring.read(since) == READ:
-        since = ring.following
+        since = ring.next_position
         yield f"{TABLES[ring.table]} {ring.key.replace(bytes(1), b' ').decode()}"
-    for place in tables.places.at_work():
-        for *_, data in tables.inbox(place).pop(99):
+    for place in tables.places.active_slots():
+        for *_, data in tables.inbox(place).pop_batch(99):
             words = re.sub("[\1-\x1f]", lambda sign: str(ord(sign[0])), data[1:].decode())
             words = words.replace("\0", " ")
             yield f"worker {place + 1}: {InternalMessage(data[0]).name} {words}"
-    for *_, data in tables.questions.pop(99):
-        question = decode_question(data)
-        yield f"storage: {Kind(question.kind).name} {b' '.join(question.fields).decode()}"
-    for *_, data in tables.events.pop(99):
-        event = Event.decode(data)
+    for *_, data in tables.questions.pop_batch(99):
+        question = decode_storage_query(data)
+        yield f"storage: {QueryKind(question.kind).name} {b' '.join(question.fields).decode()}"
+    for *_, data in tables.events.pop_batch(99):
+        event = HistoryEvent.decode(data)
         yield f"history: {EventKind(event.kind).name} {event.who.decode()} {event.phrase.decode()}"
     for number, mailbox in enumerate(child.streams.mailboxes if child.streams else ()):
-        for *_, data in mailbox.inbox.pop(99):
+        for *_, data in mailbox.inbox.pop_batch(99):
             yield f"streams {number + 1}: {int.from_bytes(data, 'little'):x}"
-    if is_readable(child.bell) and os.eventfd_read(child.bell):
+    if is_readable(child.wakeup_fd) and os.eventfd_read(child.wakeup_fd):
         yield "bell"
     while child.clusterer is not None and child.clusterer.heard:
         yield f"clusterer: {child.clusterer.heard.pop(0)}"
@@ -565,7 +590,7 @@ def answered(child: Child, commands: Commands, line: str) -> Any:
             later.setattr(time, "time", lambda: NOW + int(params[0]))
             return answered(child, commands, line.split(maxsplit=2)[2])
     if name == "POST":
-        return press(commands, dict(parse_qsl(params[0]))).decode()
+        return run_button_action(commands, dict(parse_qsl(params[0]))).decode()
     try:
         is_json = params[:1] == ["JSON"]
         reply = commands.call(name, json.loads(params[1]) if is_json else parse_params(params))
@@ -600,14 +625,14 @@ def test_command_results_match_transcript(
     if "nothing" not in title:
         fill(child)
         others = Others(child)
-        monkeypatch.setattr(Child, "beat", lambda _: others.beat())
+        monkeypatch.setattr(Child, "heartbeat", lambda _: others.beat())
         if "too much" in title:
             monkeypatch.setattr(Mailbox, "put", lambda *_: False)
             child.clusterer.put = lambda _: False
-        monkeypatch.setattr(script_tables, "MOST_LISTED", 3)
+        monkeypatch.setattr(script_tables, "MAX_LISTED_RECORDS", 3)
         if title in {"gateways", "calls in profiles"}:  # what a node has said that is gone
             for group in (b"caller\0x", b"gateway\0north"):
-                assert child.tables.profiles.accept(group, 2, 1, 50, NOW - 1, NOW - 9)
+                assert child.tables.profiles.store_peer_count(group, 2, 1, 50, NOW - 1, NOW - 9)
         if "not synchronised" in title:
             child.tables.cluster_status.write(b"")
         if "rows" in title:

@@ -23,16 +23,16 @@ from pycares import Channel
 from loadtests.machine.ports import free_port
 from proxy.constants import TCP, UDP
 from proxy.core.next_hop.dns_cache import DnsAnswer, DnsCache, Naptr, Srv
-from proxy.core.next_hop.locate import Located
+from proxy.core.next_hop.locate import NextHopResult
 from proxy.errors import ConfigError
 from tests.unit.workers.conftest import is_readable
 from workers.udp.resolver import (
     Resolver,
     WatchedFile,
-    make_answer,
+    make_dns_answer,
     parse_nameservers,
     read_hosts,
-    read_search,
+    read_search_list,
 )
 
 NO_FILE = "/dev/null"
@@ -106,7 +106,7 @@ class Loop:
         self.watched: dict[int, tuple[bool, bool]] = {}
         self.has_wanted_to_write = False
         self.clock = Clock()
-        self.found: list[Located] = []
+        self.found: list[NextHopResult] = []
         settings = {"timeout": 0.05, "tries": 1, "deadline": 30.0, "hosts_file": NO_FILE} | settings
         named = settings.pop("named", [] if "servers_file" in settings else [server.address])
         self.resolver = Resolver(
@@ -144,7 +144,7 @@ class Loop:
                     fd, bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT)
                 )
 
-    def run(self, count: int) -> list[Located]:
+    def run(self, count: int) -> list[NextHopResult]:
         deadline = time.monotonic() + 20
         while len(self.found) < count and time.monotonic() < deadline:
             self.tick()
@@ -345,27 +345,27 @@ def test_truncated_response_is_retried_over_tcp(make_loop, server):
 def test_answer_ttl_is_minimum_of_record_ttls():
     for ttls, wanted in (((70, 5, 60), 5), ((70, -1), 60), ((0, 9), 0)):  # -1: unknown to c-ares
         found = [SimpleNamespace(host="192.0.2.1", ttl=ttl) for ttl in ttls]
-        assert make_answer("A", found, None).ttl == wanted
+        assert make_dns_answer("A", found, None).ttl == wanted
 
 
 def test_all_fields_of_each_record_type_are_converted():
     hosts = [SimpleNamespace(host=f"192.0.2.{n}", ttl=7) for n in range(3)]
-    assert make_answer("A", hosts, None).records == (b"192.0.2.0", b"192.0.2.1", b"192.0.2.2")
-    assert make_answer("A", [], None) == DnsAnswer(failed=False)
+    assert make_dns_answer("A", hosts, None).records == (b"192.0.2.0", b"192.0.2.1", b"192.0.2.2")
+    assert make_dns_answer("A", [], None) == DnsAnswer(failed=False)
     place = SimpleNamespace(priority=1, weight=2, port=3, host="Gw.Example.", ttl=7)
-    assert make_answer("SRV", [place], None) == DnsAnswer((Srv(1, 2, 3, b"gw.example"),), 7)
+    assert make_dns_answer("SRV", [place], None) == DnsAnswer((Srv(1, 2, 3, b"gw.example"),), 7)
     texts = {"flags": "s", "service": "sip+d2t", "regex": "!a!B!", "replacement": "_Sip.Example."}
-    found = make_answer("NAPTR", [SimpleNamespace(order=1, preference=2, ttl=7, **texts)], None)
+    found = make_dns_answer("NAPTR", [SimpleNamespace(order=1, preference=2, ttl=7, **texts)], None)
     assert found == DnsAnswer((Naptr(1, 2, b"S", b"SIP+D2T", b"!a!B!", b"_sip.example"),), 7)
 
 
 def test_search_list_is_limited_and_invalid_options_are_ignored(tmp_path):
     conf, names = tmp_path / "resolv.conf", tuple(b"d%d" % n for n in range(17))
-    assert read_search(str(conf)) == ((), 1)
+    assert read_search_list(str(conf)) == ((), 1)
     conf.write_bytes(b"options rotate ndots:x ndots:3\nsearch " + b" ".join(names))
-    assert read_search(str(conf)) == (names[:16], 3)
+    assert read_search_list(str(conf)) == (names[:16], 3)
     conf.write_bytes(b"search old.example\ndomain lan.example")
-    assert read_search(str(conf)) == ((b"lan.example",), 1)
+    assert read_search_list(str(conf)) == ((b"lan.example",), 1)
 
 
 def test_addresses_get_transport_of_target(make_loop, server):
@@ -451,7 +451,7 @@ def test_literals_hosts_file_and_invalid_names_need_no_query(server, tmp_path, m
         (b"not a name", []),
         (b"hidden.onion", []),  # RFC 7686 §2
     ):
-        found: list[Located] = []
+        found: list[NextHopResult] = []
         loop.resolver.resolve(host, 0, b"", found.append)
         assert [target.hostport for target in found[0].targets] == expected
     assert loop.resolver.fds() == {}
@@ -529,7 +529,7 @@ def test_new_nameservers_are_noticed_and_get_pending_queries(
 def test_callback_may_start_another_lookup(loop, server):
     server.zone = {("a.example", "A"): ["192.0.2.1"], ("b.example", "A"): ["192.0.2.2"]}
 
-    def first(located: Located) -> None:
+    def first(located: NextHopResult) -> None:
         loop.found.append(located)
         loop.resolver.resolve(b"b.example", 5060, b"", loop.found.append)
 

@@ -7,18 +7,18 @@ import struct
 
 import pytest
 
-from proxy.constants import STREAM_LISTENERS, TCP
-from proxy.sip.address import Address, address_by
+from proxy.constants import FIRST_STREAM_LISTENER, TCP
+from proxy.sip.address import Address, address_with_transport
 from tests.unit.workers.test_kernel_addresses import address, attribute, completed, link, message
 from workers.system.kernel_addresses import AddressTable
 from workers.udp.routes import (
-    DESTINATIONS,
+    MAX_CACHED_ROUTES,
     KernelRoute,
     ListenerRoutes,
+    create_listener_routes,
     own_addresses,
-    routes_of,
-    way_in,
-    way_to,
+    parse_route_response,
+    query_kernel_route,
 )
 
 LISTENERS = [
@@ -101,9 +101,9 @@ def test_route_is_cached_for_ten_seconds():
         ruler.now = now
         ruler.bits(b"10.0.0.9")
     assert len(ruler.asked) == 2
-    for number in range(DESTINATIONS + 1):
+    for number in range(MAX_CACHED_ROUTES + 1):
         ruler.bits(b"10.%d.%d.%d" % (number >> 16, number >> 8 & 255, number & 255))
-    assert len(ruler.ways._known) <= DESTINATIONS
+    assert len(ruler.ways._known) <= MAX_CACHED_ROUTES
 
 
 def test_new_local_address_is_used_within_seconds():
@@ -114,36 +114,46 @@ def test_new_local_address_is_used_within_seconds():
 
 
 def test_one_listener_needs_no_routes():
-    assert routes_of(LISTENERS[:1]) is None
-    assert routes_of([LISTENERS[0], LISTENERS[3]]) is None
-    assert routes_of(LISTENERS[:1], [address_by(LISTENERS[0], TCP)]) is None
-    assert routes_of([LISTENERS[3], Address.parse(b"2001:db8:1::5", 5060)]) is not None
+    assert create_listener_routes(LISTENERS[:1]) is None
+    assert create_listener_routes([LISTENERS[0], LISTENERS[3]]) is None
+    assert (
+        create_listener_routes(LISTENERS[:1], [address_with_transport(LISTENERS[0], TCP)]) is None
+    )
+    assert create_listener_routes([LISTENERS[3], Address.parse(b"2001:db8:1::5", 5060)]) is not None
 
 
 def test_listeners_of_streams_have_their_own_numbers():
-    ways = routes_of([Address.parse(b"127.0.0.1", 5060)], [Address.parse(b"192.0.2.1", 5060)])
+    ways = create_listener_routes(
+        [Address.parse(b"127.0.0.1", 5060)], [Address.parse(b"192.0.2.1", 5060)]
+    )
     assert ways is not None
     assert ways(Address.parse(b"127.0.0.9", 5060)) == 1
-    ways = routes_of([Address.parse(b"192.0.2.1", 5060)], [Address.parse(b"127.0.0.1", 5060)])
+    ways = create_listener_routes(
+        [Address.parse(b"192.0.2.1", 5060)], [Address.parse(b"127.0.0.1", 5060)]
+    )
     assert ways is not None
-    assert ways(Address.parse(b"127.0.0.9", 5060)) == 1 << STREAM_LISTENERS
+    assert ways(Address.parse(b"127.0.0.9", 5060)) == 1 << FIRST_STREAM_LISTENER
 
 
 def test_netlink_route_responses_are_parsed():
     route = struct.pack("=BBBBBBBBI", 2, 32, 0, 0, 254, 0, 0, 1, 0)
     out = struct.pack("=HHI", 8, 4, 70_000) + struct.pack("=HH4B", 8, 7, 10, 0, 0, 5)
     head = struct.pack("=IHHII", 16 + len(route) + len(out), 24, 0, 0, 0)
-    assert way_in(head + route + out) == KernelRoute(70_000, ipaddress.ip_address("10.0.0.5"))
-    assert way_in(head + route) == KernelRoute()
-    assert way_in(message(2, route + out)) == KernelRoute(), "an error repeats the question"
+    assert parse_route_response(head + route + out) == KernelRoute(
+        70_000, ipaddress.ip_address("10.0.0.5")
+    )
+    assert parse_route_response(head + route) == KernelRoute()
+    assert parse_route_response(message(2, route + out)) == KernelRoute(), (
+        "an error repeats the question"
+    )
     v6 = ipaddress.ip_address("2001:db8::5")
-    assert way_in(message(24, route + attribute(7, v6.packed))) == KernelRoute(0, v6)
-    assert way_in(b"") == KernelRoute()
+    assert parse_route_response(message(24, route + attribute(7, v6.packed))) == KernelRoute(0, v6)
+    assert parse_route_response(b"") == KernelRoute()
 
 
 def test_the_kernel_knows_its_loopback():
     loopback = own_addresses().interface_of(ipaddress.ip_address("127.0.0.1"))
-    assert way_to(b"127.0.0.9").interface == loopback != 0
+    assert query_kernel_route(b"127.0.0.9").interface == loopback != 0
     there_or_none = own_addresses().interface_of(ipaddress.ip_address("::1"))
-    assert way_to(b"::1").interface == there_or_none
+    assert query_kernel_route(b"::1").interface == there_or_none
     assert own_addresses().interface_of(ipaddress.ip_address("192.0.2.1")) == 0

@@ -19,28 +19,34 @@ from typing import Any
 import pytest
 
 from proxy.features.auth.result_cache import FOUND
-from proxy.features.auth.user_queries import AliasQuestion, UrisQuestion
-from proxy.storage.provisioned import BUCKETS, bucket_of, number_of
-from proxy.storage.queries import Kind, StorageQuery
-from proxy.storage.row_messages import Answer, decode, encode_answer, encode_root
-from tests.unit.workers.test_live_settings import with_one
+from proxy.features.auth.user_queries import AliasQuery, UrisQuery
+from proxy.storage.provisioned import BUCKETS, bucket_of, record_id_for_key
+from proxy.storage.queries import QueryKind, StorageQuery
+from proxy.storage.row_messages import RowSyncResponse, decode, encode_root, encode_sync_response
+from tests.unit.workers.test_live_settings import with_setting
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import Mailbox
-from workers.runtime.user_cache import cache_of, kept_under
+from workers.runtime.user_cache import get_subscriber_cache, subscriber_cache_keys
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import provisioning
 from workers.storage.circuit_breaker import Unavailable
 from workers.storage.database import BadStatement
 from workers.storage.provisioned_table import ProvisionedTable
-from workers.storage.provisioning import EVERYBODY, WAITING, Provisioning, RowThread, _traces
-from workers.storage.row_caches import MANY, RowReaders
-from workers.storage.row_writer import parts
-from workers.storage.setup import create
+from workers.storage.provisioning import (
+    ALL_NODES,
+    MAX_QUEUED_MESSAGES,
+    RowReplication,
+    RowReplicationThread,
+    _read_change_token,
+)
+from workers.storage.row_caches import MAX_SINGLE_INVALIDATIONS, RowCacheInvalidator
+from workers.storage.row_writer import chunked
+from workers.storage.setup import create_tables
 from workers.storage.subscribers import add_user
 from workers.system.clocks import wall_ms
-from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS
+from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
 
 TABLES = ("subscriber", "domain")
 
@@ -49,7 +55,7 @@ TABLES = ("subscriber", "domain")
 def empty_database() -> bytes:
     """Return the contents of an SQLite file with empty tables."""
     with TemporaryDirectory() as folder:
-        create(f"sqlite:///{folder}/empty.db")
+        create_tables(f"sqlite:///{folder}/empty.db")
         return Path(folder, "empty.db").read_bytes()
 
 
@@ -67,20 +73,20 @@ class Side:
         self.heard: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
         self.said: list[Any] = []
         self.changes: list[Any] = []
-        self.thread = RowThread(child, tables or TABLES, self.heard, self.said.append)
-        self.thread._rows.load(wall_ms())
+        self.thread = RowReplicationThread(child, tables or TABLES, self.heard, self.said.append)
+        self.thread._rows.load_state(wall_ms())
 
     def turn(self, other: Side) -> None:
         """Process one message (or garbage) and deliver the resulting messages to `other`."""
         if self.heard.empty():
             self.heard.put((other.number, b"?"))
-        self.thread._turn()
+        self.thread._run_iteration()
         for each in self.said:
             if isinstance(each, dict):
                 self.changes.append(each)
             else:
                 is_root = isinstance(decode(each[1])[2], int)
-                assert each[0] == (EVERYBODY if is_root else other.number)
+                assert each[0] == (ALL_NODES if is_root else other.number)
                 other.heard.put((self.number, each[1]))
         self.said.clear()
 
@@ -100,9 +106,9 @@ def test_rows_written_on_one_node_are_reported_on_both(child, tmp_path, lines):
         assert side.changes == [
             {"subscriber": [["alice", "example.com"]], "domain": [["a"], ["b"]]}
         ]
-    assert Side(child, tmp_path, 1).thread._rows.known.root == one.thread._rows.known.root
+    assert Side(child, tmp_path, 1).thread._rows.known.root_hash == one.thread._rows.known.root_hash
     assert any("invalid table replication message node=2" in line for line in lines)
-    assert one.thread._rows.known.root == other.thread._rows.known.root
+    assert one.thread._rows.known.root_hash == other.thread._rows.known.root_hash
     for said in ("local row changes detected ", "rows received from node node=1 "):
         (line,) = (line for line in lines if said in line)
         assert {"subscriber=1", "domain=2"} <= {*line.split()}
@@ -117,7 +123,7 @@ def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monk
     told, put = [], one.heard.put
     one.heard = SimpleNamespace(empty=one.heard.empty, put=lambda m: (told.append(m[1]), put(m)))
     talk(one, other)
-    assert encode_root(one.thread._mark, one.thread._rows.known.root) in told
+    assert encode_root(one.thread._tables_hash, one.thread._rows.known.root_hash) in told
 
 
 def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
@@ -131,7 +137,7 @@ def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
     assert not in_database(other, "SELECT * FROM subscriber")
     found = []
     for days in (0, 80, 100):
-        one.thread._rows.load(wall_ms() + days * 86_400_000)
+        one.thread._rows.load_state(wall_ms() + days * 86_400_000)
         with closing(sqlite3.connect(tmp_path / "1.db")) as database:
             removed = "SELECT COUNT(*) FROM sipherd_provisioned WHERE told = 0"
             found += database.execute(removed).fetchone()
@@ -142,7 +148,7 @@ def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tm
     one, stranger = Side(child, tmp_path, 1), Side(child, tmp_path, 2, "subscriber")
     add_user(stranger.url, "alice", "example.com", "example.com", "secret")
     talk(one, stranger)
-    stranger.thread._tell_at = 0.0
+    stranger.thread._next_announce_at = 0.0
     talk(one, stranger)
     assert one.changes == []
     assert sum("node replicates different tables" in line for line in lines) == 2, "each says it"
@@ -156,9 +162,11 @@ def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tm
 def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypatch):
     side, clock = Side(child, tmp_path, 1), SimpleNamespace()
     monkeypatch.setattr(provisioning, "time", clock)
-    mark = side.thread._mark
-    same, other, third = (encode_root(mark, n) for n in (side.thread._rows.known.root, 5, 6))
-    part, last = (encode_answer(mark, Answer({}, [], following)) for following in (77, 0))
+    mark = side.thread._tables_hash
+    same, other, third = (encode_root(mark, n) for n in (side.thread._rows.known.root_hash, 5, 6))
+    part, last = (
+        encode_sync_response(mark, RowSyncResponse({}, [], following)) for following in (77, 0)
+    )
     for second, heard, tells, asks in (
         (100.0, same, True, []),
         (101.9, other, False, [0]),
@@ -175,18 +183,18 @@ def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypa
         (168.0, third, False, [0]),  # but its checksum has changed
     ):
         clock.monotonic = lambda second=second: second
-        side.heard.put((2, heard)), side.thread._turn()
+        side.heard.put((2, heard)), side.thread._run_iteration()
         told = [(node, decode(message)[2]) for node, message in side.said]
         assert [said[0] for node, said in told if node == 2] == asks, second
         assert len(told) - len(asks) == tells, second
         for message in (other, last, third, last):  # each peer has its own state
-            side.thread._answer(3, message)
+            side.thread._on_message(3, message)
         side.said.clear()
     # tables are scanned once a second
     for second, said in ((168.5, 0), (169.0, 2), (169.5, 0), (170.0, 2)):
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{second}')")
         clock.monotonic = lambda second=second: second
-        side.heard.put((2, b"?")), side.thread._turn()
+        side.heard.put((2, b"?")), side.thread._run_iteration()
         assert len(side.said) == said
         side.said.clear()
 
@@ -199,11 +207,11 @@ def test_thread_sleeps_until_due_and_longer_after_slow_scan(child, tmp_path, mon
         waits.append(timeout), clock.append(clock[-1] + min(timeout, 3))
         return 2, b"?"
 
-    thread._heard, took = SimpleNamespace(get=wait), iter((0.0, 2.0, 0.0))
-    thread._rows.look = lambda _: clock.append(clock[-1] + next(took))
+    thread._inbound, took = SimpleNamespace(get=wait), iter((0.0, 2.0, 0.0))
+    thread._rows.scan_for_changes = lambda _: clock.append(clock[-1] + next(took))
     for _ in range(6):
-        thread._turn()
-    thread._rest(5.0)
+        thread._run_iteration()
+    thread._pause(5.0)
     assert waits == [1, 0, 2, 2, 2, 1, 5, 2]
 
 
@@ -216,36 +224,39 @@ def test_thread_survives_database_errors(child, tmp_path, lines):
         if trouble := next(troubles):
             raise trouble
 
-    thread._rows.load, thread._turn = lambda _: step("load"), lambda: step("turn")
-    thread._rest = done.append
+    thread._rows.load_state, thread._run_iteration = lambda _: step("load"), lambda: step("turn")
+    thread._pause = done.append
     with pytest.raises(SystemExit):
-        thread.work()
+        thread.run()
     assert done == ["load", 5.0, "load", "turn", 60.0, "turn", "turn"]
     assert "table replication failed reason=no" in lines[-1]
 
 
 def test_messages_pass_between_thread_and_process(child):
     changes, child.clusterer, bell = [], Mailbox.open(4_096), os.eventfd(0, os.EFD_NONBLOCK)
-    between = Provisioning(child, SimpleNamespace(changed=changes.append), bell)
-    for _ in range(WAITING + 1):
-        between.hear(StorageQuery(Kind.ROWS, 0, 258, [b"heard"]))
-    assert (between._heard.qsize(), between._heard.get()) == (WAITING, (258, b"heard"))
-    between._hand_over({"domain": [["a"]]}), between._hand_over((258, b"said"))
-    between.deliver()
+    between = RowReplication(child, SimpleNamespace(on_rows_changed=changes.append), bell)
+    for _ in range(MAX_QUEUED_MESSAGES + 1):
+        between.on_peer_message(StorageQuery(QueryKind.ROWS, 0, 258, [b"heard"]))
+    assert (between._inbound.qsize(), between._inbound.get()) == (
+        MAX_QUEUED_MESSAGES,
+        (258, b"heard"),
+    )
+    between._post_to_loop({"domain": [["a"]]}), between._post_to_loop((258, b"said"))
+    between.deliver_pending()
     assert (changes, os.eventfd_read(bell)) == ([{"domain": [["a"]]}], 2)
-    assert child.clusterer.take(9) == [bytes((InternalMessage.ROWS, 2, 1)) + b"said"]
+    assert child.clusterer.pop_messages(9) == [bytes((InternalMessage.ROWS, 2, 1)) + b"said"]
     os.close(bell)
 
 
 def test_cluster_node_starts_row_replication_thread(child, monkeypatch):
     seen: queue.SimpleQueue[Any] = queue.SimpleQueue()
     work = lambda self: seen.put(([*self._rows.known.tables], threading.current_thread().daemon))  # noqa: E731
-    monkeypatch.setattr(RowThread, "work", work)
+    monkeypatch.setattr(RowReplicationThread, "run", work)
     changed = {"provisioned": TABLES, "bind": Endpoint("127.0.0.1", 5555)}
     cluster = child.config.cluster.model_copy(update=changed)
     child.config = child.config.model_copy(update={"cluster": cluster})
     before = {*threading.enumerate()}
-    Provisioning(child, None, -1)
+    RowReplication(child, None, -1)
     for thread in {*threading.enumerate()} - before:
         thread.join()
     assert seen.get_nowait() == ([*TABLES], True)
@@ -262,8 +273,8 @@ def test_changed_row_is_updated_in_place_on_peer(child, tmp_path):
     talk(one, other)
     for side, attrs, now in ((one, "x=1", 9), (other, "x=2", 1)):
         in_database(side, f"UPDATE domain SET attrs = '{attrs}'")
-        side.thread._rows.look(now)  # the later change wins despite a slow clock
-        side.thread._tell_at = 0.0
+        side.thread._rows.scan_for_changes(now)  # the later change wins despite a slow clock
+        side.thread._next_announce_at = 0.0
         talk(one, other)
         for each, number in ((one, 1), (other, 7)):
             found = in_database(each, "SELECT id, domain, attrs FROM domain")
@@ -282,8 +293,8 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     rows += ", ('z.example', ''), ('long too', printf('%.*c', 131072, 'x'))"
     in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     talk(one, other)
-    other.thread._futile.clear()  # as if a minute had passed
-    one.thread._tell_at = 0.0
+    other.thread._sync_backoff.clear()  # as if a minute had passed
+    one.thread._next_announce_at = 0.0
     talk(one, other)
     found = in_database(other, "SELECT domain FROM domain ORDER BY domain")
     assert found == [("a.example",), ("z.example",)]
@@ -295,13 +306,13 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
     in_database(one, "DELETE FROM domain WHERE domain IN ('bad', 'a.example')"), look(one)
     assert pass_on(one, other) == {"domain": [["a.example"]]}, "one of two"
     in_database(one, "DROP TABLE domain"), look(one)
-    assert one.thread._rows.answer(0, [0] * BUCKETS).records == []
+    assert one.thread._rows.build_sync_response(0, [0] * BUCKETS).records == []
 
 
 def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
-    for name in ("provisioning.PAGE", "provisioned_table.PAGE"):
+    for name in ("provisioning.ROWS_PER_PAGE", "provisioned_table.ROWS_PER_PAGE"):
         monkeypatch.setattr(f"workers.storage.{name}", 4)
-    monkeypatch.setattr(provisioning, "parts", lambda some, most=50: parts(some, most))
+    monkeypatch.setattr(provisioning, "chunked", lambda some, most=50: chunked(some, most))
     # so that several responses are needed
     monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 4_000)
     one, other = Side(child, tmp_path, 1, "domain"), Side(child, tmp_path, 2, "domain")
@@ -317,7 +328,7 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
     assert look(one) == {"domain": [["80.example"], ["9.example"]]}
     # as if each bucket had more records than are read at once
     monkeypatch.setattr(provisioning, "BUCKETS", 1)
-    monkeypatch.setattr(provisioning, "RECORDS_AT_ONCE", 2)
+    monkeypatch.setattr(provisioning, "RECORDS_PER_QUERY", 2)
     assert len(pass_on(one, other)["domain"]) == 2
 
 
@@ -332,53 +343,55 @@ def config(config: Config) -> Config:
 
 def test_changed_rows_trigger_reload_in_their_readers(child):
     asked: list[Any] = []
-    readers = RowReaders(child, SimpleNamespace(ask=asked.append))  # type: ignore[arg-type]
-    child.tables.shards.spread([1])
-    readers.changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
-    readers.changed({"dialplan": [["1"]]})
-    told = [data for *_, data in child.tables.inbox(1).pop(9)]
-    lists = (DOMAINS, ADDRESSES, DIALPLAN)
+    readers = RowCacheInvalidator(child, SimpleNamespace(request_load=asked.append))  # type: ignore[arg-type]
+    child.tables.shards.distribute([1])
+    readers.on_rows_changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
+    readers.on_rows_changed({"dialplan": [["1"]]})
+    told = [data for *_, data in child.tables.inbox(1).pop_batch(9)]
+    lists = (DOMAINS_LIST, ADDRESSES_LIST, DIALPLAN_LIST)
     assert sorted(told) == [bytes((InternalMessage.RELOAD_LIST, number)) for number in lists]
     assert not asked
-    child.config = with_one(child.config, "media", "table", "rtpengine")
+    child.config = with_setting(child.config, "media", "table", "rtpengine")
     for table in ("dispatcher", "dr_rules", "dr_carriers", "rtpengine"):
-        readers.changed({"own": [["1"]], table: [["1"]]})
-        assert asked.pop().kind == Kind.GATEWAYS
+        readers.on_rows_changed({"own": [["1"]], table: [["1"]]})
+        assert asked.pop().kind == QueryKind.GATEWAYS
     readers._child = SimpleNamespace(config=child.config, tables=SimpleNamespace(access=None))
-    readers.changed({"subscriber": [["alice", "a"]]})  # on a node without authentication
+    readers.on_rows_changed({"subscriber": [["alice", "a"]]})  # on a node without authentication
 
 
 @pytest.mark.parametrize(
     ("more", "is_kept"),
     [
-        ({"uri": [["carol", "example.com", "c"]] * (MANY - 2)}, True),
-        ({"uri": [["carol", "example.com", "c"]] * (MANY - 1)}, False),
+        ({"uri": [["carol", "example.com", "c"]] * (MAX_SINGLE_INVALIDATIONS - 2)}, True),
+        ({"uri": [["carol", "example.com", "c"]] * (MAX_SINGLE_INVALIDATIONS - 1)}, False),
         ({"subscriber": [["7"]]}, False),  # a table with other unique columns, or none
         ({"dbaliases": [["7"]]}, False),
     ],
 )
 def test_changed_subscriber_row_invalidates_cache(child, more, is_kept):
     now = int(time.time())
-    answers = cache_of(child, child.tables.access)
-    keys = [kept_under(child.config, user, "example.com")[0] for user in ("alice", "bob")]
+    answers = get_subscriber_cache(child, child.tables.access)
+    keys = [
+        subscriber_cache_keys(child.config, user, "example.com")[0] for user in ("alice", "bob")
+    ]
     for key in keys:
-        answers.keep(key, FOUND, b"", now)
+        answers.store_result(key, FOUND, b"", now)
     changes = {"subscriber": [["dave", "example.com"], ["alice", "example.com"]]} | more
-    readers = RowReaders(child, SimpleNamespace(ask=lambda _: None))  # type: ignore[arg-type]
-    readers.changed(changes | {"dispatcher": [["1"]]})
-    assert [answers.is_fresh(answers.look(key), now) for key in keys] == [False, is_kept]
+    readers = RowCacheInvalidator(child, SimpleNamespace(request_load=lambda _: None))  # type: ignore[arg-type]
+    readers.on_rows_changed(changes | {"dispatcher": [["1"]]})
+    assert [answers.is_fresh(answers.get_result(key), now) for key in keys] == [False, is_kept]
 
 
-@pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuestion), ("uri", UrisQuestion)])
+@pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuery), ("uri", UrisQuery)])
 def test_changed_alias_or_uri_row_invalidates_cache(child, table, kind):
-    now, answers = int(time.time()), cache_of(child, child.tables.access)
+    now, answers = int(time.time()), get_subscriber_cache(child, child.tables.access)
     keys = [kind(user, b"example.com").key for user in (b"Alice", b"bob")]
     for key in keys:
-        answers.keep(key, FOUND, b"", now)
+        answers.store_result(key, FOUND, b"", now)
     rest = ["Example.com", *(["sales"] if table == "uri" else [])]
     changes = {table: [["carol", *rest], ["Alice", *rest]]}
-    RowReaders(child, None).changed(changes)  # type: ignore[arg-type]
-    assert [answers.is_fresh(answers.look(key), now) for key in keys] == [False, True]
+    RowCacheInvalidator(child, None).on_rows_changed(changes)  # type: ignore[arg-type]
+    assert [answers.is_fresh(answers.get_result(key), now) for key in keys] == [False, True]
 
 
 @pytest.mark.parametrize(
@@ -399,7 +412,9 @@ def test_mass_deletion_is_replicated_only_after_a_delay(child, tmp_path, lines, 
             if rows := ", ".join(f"({n}, 'd{n}', '{said}')" for n in range(count)):
                 in_database(side, f"INSERT INTO domain (id, domain, attrs) VALUES {rows}")
         before = count, said
-        assert len(side.thread._rows.look(now + second * 1_000).get("domain", ())) == told, second
+        assert (
+            len(side.thread._rows.scan_for_changes(now + second * 1_000).get("domain", ())) == told
+        ), second
     assert sum("many rows are gone table=domain rows=" in line for line in lines) == waits
     assert not any("rows=0" in line for line in lines)
 
@@ -412,7 +427,7 @@ def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
     found = SimpleNamespace(all=lambda: rows)
     dialect = SimpleNamespace(name="mysql", is_mariadb=True)
     connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: found)
-    assert (_traces(connection, ["domain"]) == rows) is not is_new
+    assert (_read_change_token(connection, ["domain"]) == rows) is not is_new
 
 
 def away(*_: object) -> None:
@@ -422,12 +437,14 @@ def away(*_: object) -> None:
 def pass_on(one: Side, other: Side) -> dict[str, Any]:
     """Pull once from `one` into `other` without scanning; return the keys changed on `other`."""
     rows = other.thread._rows
-    found = rows.take(one.thread._rows.answer(0, rows.known.sums))
+    found = rows.apply_sync_response(
+        one.thread._rows.build_sync_response(0, rows.known.bucket_checksums)
+    )
     return {table: sorted(keys) for table, keys in found.items()}
 
 
 def look(side: Side, now_ms: int = 0) -> dict[str, Any]:
-    found = side.thread._rows.look(now_ms or wall_ms())
+    found = side.thread._rows.scan_for_changes(now_ms or wall_ms())
     return {table: sorted(keys) for table, keys in found.items()}
 
 
@@ -438,7 +455,7 @@ def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
     def traces(connection: Any, tables: list[str]) -> Any:
         return [connection.exec_driver_sql(f"SELECT * FROM {name}").all() for name in tables]
 
-    monkeypatch.setattr(provisioning, "_traces", traces)
+    monkeypatch.setattr(provisioning, "_read_change_token", traces)
 
 
 @pytest.mark.usefixtures("by_checksums")
@@ -463,15 +480,15 @@ def test_immediate_undo_of_replicated_change_is_replicated_back(child, tmp_path)
 
 @pytest.mark.usefixtures("by_checksums")
 def test_write_during_scan_and_later_undo_are_both_detected(child, tmp_path, monkeypatch):
-    side, traces = Side(child, tmp_path, 1, "domain"), provisioning._traces
+    side, traces = Side(child, tmp_path, 1, "domain"), provisioning._read_change_token
 
     def come_between(*asked: Any) -> Any:
-        monkeypatch.setattr(provisioning, "_traces", traces)
+        monkeypatch.setattr(provisioning, "_read_change_token", traces)
         found = traces(*asked)
         in_database(side, "INSERT INTO domain (domain) VALUES ('a')")
         return found
 
-    monkeypatch.setattr(provisioning, "_traces", come_between)
+    monkeypatch.setattr(provisioning, "_read_change_token", come_between)
     assert look(side) == {"domain": [["a"]]}
     in_database(side, "DELETE FROM domain")
     assert look(side) == {"domain": [["a"]]}
@@ -488,13 +505,15 @@ def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, rec
         in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {values}")
     look(side)
     if not letters:
-        rows._note("domain", [(key, number_of("domain", key), 0) for key in keys], wall_ms())
+        rows._record_local_changes(
+            "domain", [(key, record_id_for_key("domain", key), 0) for key in keys], wall_ms()
+        )
     full = {bucket_of(number) for number in rows.known.tables["domain"]}
     theirs = [int(bucket in full) for bucket in range(BUCKETS)]
-    answers = [rows.answer(0, theirs)]
-    while answers[-1].following:
-        answers.append(rows.answer(answers[-1].following, theirs))
-    assert max(len(encode_answer(0, each)) for each in answers) < 3_000
+    answers = [rows.build_sync_response(0, theirs)]
+    while answers[-1].next_bucket:
+        answers.append(rows.build_sync_response(answers[-1].next_bucket, theirs))
+    assert max(len(encode_sync_response(0, each)) for each in answers) < 3_000
     assert sorted(record.key for each in answers for record in each.records) == sorted(keys)
 
 
@@ -502,19 +521,21 @@ def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatc
     """An oversized record does not hide the others in its bucket."""
     monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 1)
     side = Side(child, tmp_path, 1)
-    names = sorted(map(str, range(200)), key=lambda name: number_of("domain", [name]))
+    names = sorted(map(str, range(200)), key=lambda name: record_id_for_key("domain", [name]))
     long, short = next(
         pair
         for pair in pairwise(names)
-        if len({bucket_of(number_of("domain", [name])) for name in pair}) == 1
+        if len({bucket_of(record_id_for_key("domain", [name])) for name in pair}) == 1
     )
     rows = f"('{long}', printf('%.*c', 131072, 'x')), ('{short}', '')"
     rows += f", ('{names[0]}', ''), ('{names[-1]}', '')"
     in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
     add_user(side.url, "alice", "example.com", "example.com", "secret"), look(side)
-    answers = [side.thread._rows.answer(0, [0] * BUCKETS)]
-    while answers[-1].following:
-        answers.append(side.thread._rows.answer(answers[-1].following, [0] * BUCKETS))
+    answers = [side.thread._rows.build_sync_response(0, [0] * BUCKETS)]
+    while answers[-1].next_bucket:
+        answers.append(
+            side.thread._rows.build_sync_response(answers[-1].next_bucket, [0] * BUCKETS)
+        )
     told = [record.key[0] for each in answers for record in each.records]
     assert sorted(told) == sorted((short, names[0], names[-1], "alice"))
 
@@ -554,7 +575,7 @@ def test_rows_that_share_a_key_can_be_added_changed_and_removed(child, tmp_path)
 )
 def test_custom_table_rows_are_identified_by_its_keys(child, tmp_path, monkeypatch, keys, second):
     """PostgreSQL lowercases column names."""
-    monkeypatch.setattr("workers.storage.provisioned_table.PAGE", 2)
+    monkeypatch.setattr("workers.storage.provisioned_table.ROWS_PER_PAGE", 2)
     one, other = (Side(child, tmp_path, number, "own") for number in (1, 2))
     name = "name TEXT DEFAULT (hex(randomblob(9)))"
     made = f"CREATE TABLE own (site INTEGER, {name}, binding_URI TEXT, note TEXT, {keys})"
@@ -580,7 +601,11 @@ def test_table_is_logged_each_time_it_becomes_unshareable(child, tmp_path, lines
 
 def test_delete_update_and_insert_apply_together_without_version_table(child, tmp_path):
     one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
-    in_database(other, "DROP TABLE sipherd_provisioned"), other.thread._rows.load(0), look(other)
+    (
+        in_database(other, "DROP TABLE sipherd_provisioned"),
+        other.thread._rows.load_state(0),
+        look(other),
+    )
     for rows in ("('a', 1), ('b', 1)", "('b', 2), ('c', 2)"):
         in_database(one, "DELETE FROM domain")
         in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
@@ -601,7 +626,7 @@ def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
             look(side, now_ms)
         pass_on(*sides), pass_on(*sides[::-1])
         assert [look(side) for side in sides] == [{}, {}]
-        assert len({side.thread._rows.known.root for side in sides}) == 1
+        assert len({side.thread._rows.known.root_hash for side in sides}) == 1
         one, other = (in_database(side, "SELECT attrs FROM domain") for side in sides)
         assert one == other
         return one[0][0] if one else ""
@@ -610,7 +635,7 @@ def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
     assert agreed(1_000) == "one", "at first that of the lowest id"
     third = Side(child, tmp_path, 3, "domain")
     assert (look(third), pass_on(sides[1], third)) == ({}, {"domain": [["a"]]})
-    assert third.thread._rows.known.root == sides[0].thread._rows.known.root
+    assert third.thread._rows.known.root_hash == sides[0].thread._rows.known.root_hash
     write(sides[1], "while it was stopped")
     sides[1] = Side(child, tmp_path, 2, "domain")
     assert agreed(2_000) == "while it was stopped"
@@ -638,15 +663,15 @@ def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, mon
     side = Side(child, tmp_path, 1, "domain")
     rows = side.thread._rows
     for name in "ab":  # a new connection restarts the change counter
-        rows.reading.drop_connection(), look(side), rows.reading.drop_connection()
+        rows.read_database.drop_connection(), look(side), rows.read_database.drop_connection()
         in_database(side, f"INSERT INTO domain (domain) VALUES ('{name}')")
         with monkeypatch.context() as patched, pytest.raises(Unavailable):
-            patched.setattr(rows.writing, "transaction", away), look(side)
+            patched.setattr(rows.write_database, "transaction", away), look(side)
         assert look(side) == {"domain": [[name]]}
     with monkeypatch.context() as patched:
-        patched.setattr(ProvisionedTable, "_read", away)
+        patched.setattr(ProvisionedTable, "_checksum_page", away)
         assert look(side) == {}, "pages that are as they were"
-        patched.setattr(ProvisionedTable, "look", away)
+        patched.setattr(ProvisionedTable, "scan", away)
         assert look(side) == {}, "nobody has written"
 
 
@@ -654,14 +679,14 @@ def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch)
     side = Side(child, tmp_path, 1, "domain")
     rows = side.thread._rows
     in_database(side, "INSERT INTO domain (domain, attrs) VALUES ('a', 'old')"), look(side)
-    root = rows.known.root
+    root = rows.known.root_hash
     in_database(side, "UPDATE domain SET attrs = 'new'")
     with monkeypatch.context() as patched:
-        patched.setattr(provisioning, "parts", lambda some: chain([some], map(away, [0])))
+        patched.setattr(provisioning, "chunked", lambda some: chain([some], map(away, [0])))
         with pytest.raises(Unavailable):
             look(side)
     in_database(side, "UPDATE domain SET attrs = 'old'"), look(side)
-    assert rows.known.root == root
+    assert rows.known.root_hash == root
 
 
 def test_restored_database_recovers_lost_changes_from_peers(child, tmp_path):
@@ -684,7 +709,7 @@ def test_changes_are_reported_despite_outage_halfway(child, tmp_path, monkeypatc
     add_user(one.url, "alice", "example.com", "example.com", "secret"), look(other)
     in_database(one, "INSERT INTO domain (domain) VALUES ('a')")
     for side, step in ((one, lambda: look(one)), (other, lambda: pass_on(one, other))):
-        writing = side.thread._rows.writing
+        writing = side.thread._rows.write_database
 
         def once(work: Any, writing: Any = writing) -> Any:
             writing.transaction = away

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError
-from proxy.limits.bounds import SCRIPT_TIMERS
+from proxy.limits.bounds import MAX_SCRIPT_TIMERS
 from workers.settings.file import load
 from workers.settings.policy_script import compile_script, load_policy, run_script
-from workers.settings.script_lint import refuse_forgotten, remarks_on, slips_of
+from workers.settings.script_lint import lint_script, reject_missing_awaits, script_config_warnings
 from workers.settings.sections import Config
 from workers.supervisor.reload import read_revision
 
@@ -28,7 +28,7 @@ def written(folder: Path, text: str) -> Path:
 
 def slips(file: Path, config: Config | None = None, doubts: bool = False) -> list[str]:
     code = compile_script(file)
-    found = slips_of(code, run_script(code, file), file, config, doubts)
+    found = lint_script(code, run_script(code, file), file, config, doubts)
     return [each.removeprefix(f"{file}:") for each in found]
 
 
@@ -39,7 +39,7 @@ def test_shipped_policies_pass_lint(file):
 
 
 TIMED = "from proxy.routing.server import every\n" + "\n".join(
-    f"@every(5)\nasync def _work{number}(server): pass" for number in range(SCRIPT_TIMERS)
+    f"@every(5)\nasync def _work{number}(server): pass" for number in range(MAX_SCRIPT_TIMERS)
 )
 
 
@@ -55,7 +55,7 @@ TIMED = "from proxy.routing.server import every\n" + "\n".join(
         ("raise SystemExit", "running the routing script failed: SystemExit()"),
         (
             f"{TIMED}\nlast = every(5)(on_request)",
-            f"more than {SCRIPT_TIMERS} functions are decorated",
+            f"more than {MAX_SCRIPT_TIMERS} functions are decorated",
         ),
         (TIMED, ""),
     ],
@@ -63,7 +63,7 @@ TIMED = "from proxy.routing.server import every\n" + "\n".join(
 def test_unusable_policy_is_rejected(text, told, tmp_path):
     file = written(tmp_path, f"async def on_request(request): pass\n{text}\n")
     if not told:
-        assert len(load_policy(file).works) == SCRIPT_TIMERS
+        assert len(load_policy(file).periodic_tasks) == MAX_SCRIPT_TIMERS
         assert "sipherd_routing" not in sys.modules, "which would keep it when it is replaced"
         return
     with pytest.raises(ConfigError, match=re.escape(told)):
@@ -206,7 +206,7 @@ def test_missing_await_is_reported(text, name, tmp_path):
 
 def refuse(file: Path) -> None:
     code = compile_script(file)
-    refuse_forgotten(code, run_script(code, file), file)
+    reject_missing_awaits(code, run_script(code, file), file)
 
 
 @pytest.mark.parametrize(
@@ -380,7 +380,11 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
             del sys.modules[name]
     nobody = "self.knows() is never awaited: write `await self.knows(...)`."
     assert told == [f"{tmp_path / name}.py:3: {nobody}" for name in names]
-    assert (script.hides, script.transfers, script.renames) == (True, True, True)
+    assert (script.uses_topology_hiding, script.uses_transfers, script.uses_change_from) == (
+        True,
+        True,
+        True,
+    )
 
 
 @pytest.mark.parametrize(
@@ -479,7 +483,8 @@ def test_calls_that_do_not_match_configuration_are_reported(text, told, tmp_path
         '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\nprofiles = ["caller"]\n'
         'profiles_no_value = ["all"]\n[ratelimit]\npipes = [{ name = "old", limit = 1 }]\n'
         '[gateways.carriers.members]\nnorth = { uri = "sip:192.0.2.50" }\n'
-        '[tables.notes]\n[gateways.servers]\ntable = "dispatcher"\n[storage]\nurls = ["sqlite:///x.db"]\n'
+        '[tables.notes]\n[gateways.servers]\ntable = "dispatcher"\n[storage]\nurls = '
+        '["sqlite:///x.db"]\n'
         '[gateways.lines]\ntable = "registrant"\n[metrics]\ncounters = ["late"]\n'
     )
     assert slips(file, load(settings)) == ([f"3: {told}"] if told else [])
@@ -488,10 +493,10 @@ def test_calls_that_do_not_match_configuration_are_reported(text, told, tmp_path
 def test_replaced_policy_is_kept_while_a_request_uses_it(tmp_path):
     script = load_policy(written(tmp_path, "async def on_request(request): pass\n"))
     running = script.on_request(None)
-    assert not script.let_go()
+    assert not script.release_if_idle()
     running.close()
     del running
-    assert script.let_go()
+    assert script.release_if_idle()
     assert not script.namespace
 
 
@@ -534,7 +539,11 @@ def test_features_used_by_policy_are_detected(other, is_imported, tmp_path, monk
         text = "import own_rules" if is_imported else text
         script = load_policy(written(tmp_path, f"{text}\nasync def on_request(request): pass\n"))
         sys.modules.pop("own_rules", None)
-        assert (script.transfers, script.hides, script.renames) == wanted
+        assert (
+            script.uses_transfers,
+            script.uses_topology_hiding,
+            script.uses_change_from,
+        ) == wanted
 
 
 def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatch):
@@ -546,7 +555,7 @@ def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatc
     text = "import own.rules, sealed\nclass Odd: __module__ = [5]\nasync def on_request(r): pass\n"
     file = written(tmp_path, text)
     try:
-        assert load_policy(file).hides
+        assert load_policy(file).uses_topology_hiding
         assert slips(file) == [], "what has no source is not read"
     finally:
         del sys.modules["own"], sys.modules["own.rules"], sys.modules["sealed"]
@@ -885,9 +894,9 @@ def test_running_policy_is_unaffected_by_changed_or_deleted_file(tmp_path):
     code = compile_script(file)
     script = run_script(code, file)
     file.write_text("async def on_request(request): request.authorize()\n")
-    refuse_forgotten(code, script, file)
+    reject_missing_awaits(code, script, file)
     file.unlink()
-    refuse_forgotten(code, script, file)
+    reject_missing_awaits(code, script, file)
 
 
 def test_parking_without_music_on_hold_gives_warning(tmp_path):
@@ -901,7 +910,7 @@ def test_parking_without_music_on_hold_gives_warning(tmp_path):
     for media in ("", music, engine, engine + music, f'table = "rtpengine"\n{music}'):
         file.write_text(f"{settings}[media]\n{media}")
         policy = run_script(compile_script(script), script)
-        told.append(list(remarks_on(policy, script, load(file))))
+        told.append(list(script_config_warnings(policy, script, load(file))))
     without = "park() without [media] {}: parked callers hear silence"
     straight = "anchor_media() without [media] rtpengine: media flows directly between endpoints"
     assert told == [
@@ -914,4 +923,5 @@ def test_parking_without_music_on_hold_gives_warning(tmp_path):
     script.write_text("async def on_request(request):\n    request.park('701', music='sip:a@b')\n")
     file.write_text(settings)
     policy = run_script(compile_script(script), script)
-    assert list(remarks_on(policy, script, load(file))) == []  # a media server plays the music
+    # a media server plays the music
+    assert list(script_config_warnings(policy, script, load(file))) == []

@@ -8,10 +8,10 @@ from typing import Any
 from loadtests.machine.ports import free_port
 from proxy.registrar.binding import Binding, encode
 from workers.settings.sections import Config
-from workers.tables.inherited import files_of, inherit_tables
-from workers.tables.opening import Opening
+from workers.tables.inherited import inherit_tables, mapped_files
+from workers.tables.opening import OpenContext
 from workers.tables.shared_files import open_tables
-from workers.tables.streams import PLACES, StreamTables
+from workers.tables.streams import MAX_STREAMS_SLOTS, StreamTables
 
 
 def with_all(config: Config, **sections: Any) -> Config:
@@ -35,8 +35,8 @@ def test_upgrade_inherits_inbox_of_every_worker(config, log, tmp_path):
     config = with_all(config, workers={"udp": 3})
     tables = open_tables(config, log)
     tables.inbox(2).push(0, b"", 0, b"late")
-    fds = {name: arena.descriptor for name, arena in files_of(tables).items()}
-    assert inherit_tables(fds, Opening(tmp_path, config, log)).inbox(2).take() == b"late"
+    fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
+    assert inherit_tables(fds, OpenContext(tmp_path, config, log)).inbox(2).pop_next() == b"late"
     tables.close(clean=True)
 
 
@@ -66,11 +66,14 @@ def test_every_stream_listener_is_handed_over_and_closed(config):
     hosts = [f"127.0.0.{number}:{free_port()}" for number in (1, 2)]
     config = with_all(config, listen={"tcp": hosts})
     streams = StreamTables.open(config)
-    assert len(streams.mailboxes) == len(streams.flows.tables) == PLACES
+    assert len(streams.mailboxes) == len(streams.flows.tables) == MAX_STREAMS_SLOTS
     assert all(streams.mailboxes[0].put(bytes(30_000)) for _ in range(9)), "a burst has room"
-    sockets = {number: os.dup(fd) for number, fd in streams.listening().items()}
+    sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
     eventfds = tuple(each.eventfd for each in streams.mailboxes)
-    for each in (streams, StreamTables.over(config, sockets, streams.files(), eventfds)):
+    for each in (
+        streams,
+        StreamTables.from_descriptors(config, sockets, streams.file_descriptors(), eventfds),
+    ):
         assert [address.hostport.decode() for address in each.addresses] == hosts
         each.stop_listening()
         assert [listener.sock.fileno() for listener in each.listeners] == [-1, -1]

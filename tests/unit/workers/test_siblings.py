@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from proxy.core.local_names import Identity
+from proxy.core.local_names import ServerIdentity
 from proxy.dialog.rules import DialogRules
 from proxy.errors import BadFrame
 from proxy.features.topology_hiding.filter import TopologyHiding
@@ -16,22 +16,22 @@ from proxy.sip.address import Address
 from proxy.sip.message import parse
 from tests.scenarios.flow import Flow
 from tests.scenarios.world import World
-from workers.runtime.anycast_messages import COPY, STRAY, Stray
+from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
 from workers.runtime.mailbox import Mailbox
 from workers.udp import anycast as siblings
-from workers.udp.anycast import TRACKED, Siblings, siblings_of
+from workers.udp.anycast import DIALOG_ID_PARAM, AnycastRouter, setup_anycast_router
 
 PHONE = bytes(16)
 
 
-def siblings_at(world: World, mailbox: Mailbox, number: int = 2) -> Siblings:
+def siblings_at(world: World, mailbox: Mailbox, number: int = 2) -> AnycastRouter:
     """Create the anycast forwarder for a worker of node `number`."""
     cluster = SimpleNamespace(anycast=True)
     config = SimpleNamespace(node=SimpleNamespace(id=number), cluster=cluster)
     child: Any = SimpleNamespace(config=config, clusterer=mailbox)
-    world.worker.identity = Identity(world.listeners, (b"example.com",), node=number)
-    siblings = siblings_of(child, world.worker)
-    assert world.worker.internal_messages[COPY] == siblings.hear
+    world.worker.identity = ServerIdentity(world.listeners, (b"example.com",), node=number)
+    siblings = setup_anycast_router(child, world.worker)
+    assert world.worker.internal_messages[ANYCAST_COPY] == siblings.on_copy
     return siblings
 
 
@@ -63,11 +63,11 @@ class Node:
 
     def told(self, data: bytes = b"") -> int:
         """Return the node to which the clusterer was asked to send a datagram, or 0 if none."""
-        told = self.mailbox.take(9)
+        told = self.mailbox.pop_messages(9)
         if not told:
             return 0
-        assert told[0][0] == STRAY
-        assert not data or Stray.decode(told[0][3:]) == (0, PHONE, data)
+        assert told[0][0] == ANYCAST_DATAGRAM
+        assert not data or AnycastDatagram.decode(told[0][3:]) == (0, PHONE, data)
         return int.from_bytes(told[0][1:3], "little")
 
 
@@ -102,7 +102,7 @@ def test_response_is_matched_by_listener_via_and_keeps_listener(node):
     node.world.listeners = (*node.world.listeners, Address.parse(b"198.51.100.1", 5070))
     response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=1;branch=z9\r\n\r\n"
     assert siblings_at(node.world, node.mailbox).takes(1, PHONE, response)
-    assert Stray.decode(node.mailbox.take(9)[0][3:]) == (1, PHONE, response)
+    assert AnycastDatagram.decode(node.mailbox.pop_messages(9)[0][3:]) == (1, PHONE, response)
     assert node.gets(b"SIP/2.0 200 " + b"1;" * 40) == node.gets(b"SIP/2.0 200 1" + b"1;" * 40) == 0
 
 
@@ -133,7 +133,7 @@ def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
     alice, tracker = node.flow.phones["alice"], node.world.worker.dialogs
     tracker.store.rules = DialogRules(node=3, anycast=True)
     ((key, _),) = tracker.store.table.scan(0, 100)[0]
-    assert tracker.open(key).change(bool)
+    assert tracker.get_dialog(key).edit_record(bool)
     assert node.gets(alice.cancel()) == 3
     node.flow.run(["reply bob 200", "ack alice"])
     assert node.gets(alice.in_dialog("INVITE")) == 1
@@ -176,7 +176,7 @@ def test_cancel_waits_for_dialog_replication(node):
     node.flow.deliver(alice, invite)
     node.flow.run(["wait 0.1"])
     assert node.told() == 1
-    assert node.siblings.early == 0
+    assert node.siblings.held_count == 0
 
 
 def test_cancel_of_local_invite_does_not_wait(node):
@@ -191,10 +191,10 @@ def test_reinvite_waits_for_dialog_replication(node):
     alice = node.flow.phones["alice"]
     again = alice.in_dialog("INVITE")
     store = node.world.worker.dialogs.store
-    call = node.world.worker.dialogs.find(parse(again))
+    call = node.world.worker.dialogs.match_dialog(parse(again))
     assert store.remove(call.key, call.stamp)
     assert node.gets(again.replace(b"INVITE", b"ACK")) == 0, "it says itself where it goes"
-    assert node.gets(again.replace(TRACKED, b"")) == 0, "of such a call there is no news"
+    assert node.gets(again.replace(DIALOG_ID_PARAM, b"")) == 0, "of such a call there is no news"
     assert node.gets(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, "it begins a call"
     assert node.siblings.takes(0, PHONE, again)
     assert node.told() == 0
@@ -230,7 +230,7 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
     store.write(key, 0, call)
     node.flow.run(["wait 1"])
     assert node.told(request) == 2
-    assert node.siblings.early == 0
+    assert node.siblings.held_count == 0
 
 
 def test_cancel_of_unknown_call_is_handled_locally_after_timeout(node):
@@ -249,7 +249,7 @@ def test_cancel_waits_long_enough_for_announcement_of_pending_invite(node):
     invite, cancel = alice.request("INVITE", "sip:bob@example.com"), alice.cancel()
     assert node.siblings.takes(0, PHONE, cancel)
     node.flow.run(["wait 0.49"])
-    node.siblings.hear(b"\1\0" + invite)
+    node.siblings.on_copy(b"\1\0" + invite)
     node.flow.run(["wait 0.02"])
     assert node.told(cancel) == 1
 
@@ -265,7 +265,7 @@ def test_node_without_dialog_tracking_handles_all_calls(tmp_path):
 def test_invite_and_cancel_go_to_node_whose_policy_is_waiting(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
-    node.siblings.hear(b"\1\1" + invite)
+    node.siblings.on_copy(b"\1\1" + invite)
     assert node.gets(invite) == node.gets(alice.cancel()) == 257
     assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
 
@@ -277,19 +277,21 @@ def test_call_owner_takes_precedence_over_nonce_issuer(node):
 
 def test_reload_keeps_announced_invites_and_uses_new_via(node):
     alice, before = node.flow.phones["alice"], node.siblings
-    before.hear(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
-    node.world.worker.identity = Identity((Address.parse(b"198.51.100.1", 5070),), (), node=2)
-    assert siblings_of(before.child, node.world.worker, before) is before, "neighbours have it"
+    before.on_copy(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
+    node.world.worker.identity = ServerIdentity((Address.parse(b"198.51.100.1", 5070),), (), node=2)
+    assert setup_anycast_router(before.child, node.world.worker, before) is before, (
+        "neighbours have it"
+    )
     assert node.gets(alice.cancel()) == 1
     assert node.gets(b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 198.51.100.1:5070;node=3;branch=z9") == 3
 
 
 def test_oldest_announced_invites_are_evicted(node, monkeypatch):
-    monkeypatch.setattr(siblings, "MOST_ELSEWHERE", 2)
+    monkeypatch.setattr(siblings, "MAX_REMOTE_INVITES", 2)
     alice = node.flow.phones["alice"]
     invites = [alice.request("INVITE", "sip:bob@example.com") for _ in range(3)]
     for invite in invites:
-        node.siblings.hear(b"\1\0" + invite)
+        node.siblings.on_copy(b"\1\0" + invite)
     assert [node.gets(invite) for invite in invites] == [0, 1, 1]
 
 
@@ -297,7 +299,7 @@ def test_invite_is_announced_while_policy_waits(tmp_path):
     flow, told = Flow(tmp_path), []
     flow.run(["world policy=thoughtful", "phone alice 192.0.2.1:5060"])
     flow.world.worker.trying_after = 0.2
-    flow.world.worker.tell_nodes = told.append
+    flow.world.worker.send_to_anycast_peers = told.append
     assert flow.run(["invite alice bob", "wait 0.9"]) == []
     assert told == [flow.phones["alice"].sent_before("INVITE")]
 
@@ -305,19 +307,19 @@ def test_invite_is_announced_while_policy_waits(tmp_path):
 def test_response_to_several_nodes_is_copied_to_all(node):
     """Bob gets a MESSAGE from two nodes, and answers both with the Via of the first."""
     node.flow.run(["request alice MESSAGE sip:bob@example.com", "reply bob 200 MESSAGE"])
-    assert node.mailbox.take(9) == []
+    assert node.mailbox.pop_messages(9) == []
     node.flow.run(["again bob"])
     answer = node.flow.phones["bob"].sent_before("200")
-    assert node.mailbox.take(9) == [bytes((COPY,)) + answer]
-    node.siblings.hear(b"\1\0" + answer)
-    assert node.mailbox.take(9) == [], "it is told once"
+    assert node.mailbox.pop_messages(9) == [bytes((ANYCAST_COPY,)) + answer]
+    node.siblings.on_copy(b"\1\0" + answer)
+    assert node.mailbox.pop_messages(9) == [], "it is told once"
 
 
 def test_response_copied_from_peer_stops_retransmissions(node):
     node.flow.run(["request alice MESSAGE sip:bob@example.com"])
     bob = node.flow.phones["bob"]
-    node.siblings.hear(b"\1\0" + bob.reply(200, "MESSAGE"))
-    assert node.siblings.elsewhere == {}
+    node.siblings.on_copy(b"\1\0" + bob.reply(200, "MESSAGE"))
+    assert node.siblings.remote_invites == {}
     (answer,) = node.world.collect()
     assert (answer.to, answer.message.status) == (node.flow.phones["alice"].at, 200)
     assert node.flow.run(["wait 40"]) == []
@@ -333,18 +335,20 @@ def test_branch_on_other_node_is_cancelled_when_call_setup_ends(tmp_path, ending
         flow.run(["registered bob 192.0.2.2:5060", "registered desk 192.0.2.3:5060 user=bob"])
         flow.run(["invite alice bob", f"reply {phone} 180"])
     one, two = flows
-    one.world.worker.tell_nodes = told.append
+    one.world.worker.send_to_anycast_peers = told.append
     one.run([ending])
     ended = told.pop()
     there = siblings_at(two.world, mailbox := Mailbox.open(1 << 16))
-    there.hear(b"\1\0" + ended), there.hear(b"\1\0" + ended)
+    there.on_copy(b"\1\0" + ended), there.on_copy(b"\1\0" + ended)
     (cancel,) = two.world.collect()
     assert two.describe([cancel]) == ["bob <- CANCEL sip:bob@192.0.2.2:5060 [vias 1, mf 70]"]
     assert cancel.message.named(b"Reason") == parse(ended).named(b"Reason")
     assert len(two.run(["reply bob 200 CANCEL", "reply bob 487", "wait 40"])) == 1, "an ACK"
-    there.hear(b"\1\0" + ended)
+    there.on_copy(b"\1\0" + ended)
     assert (told, two.world.collect()) == ([], []), "it is long over"
-    assert (there.elsewhere, mailbox.take(9)) == ({}, []), "nobody has it, or is told again"
+    assert (there.remote_invites, mailbox.pop_messages(9)) == ({}, []), (
+        "nobody has it, or is told again"
+    )
 
 
 @pytest.mark.parametrize(
@@ -363,7 +367,7 @@ def test_credentials_go_to_node_that_issued_nonce(node, start, credentials, to):
 
 
 def test_requests_waiting_for_replication_are_limited(node, monkeypatch):
-    monkeypatch.setattr(siblings, "MOST_EARLY", 2)
+    monkeypatch.setattr(siblings, "MAX_HELD_REQUESTS", 2)
     alice, taken = node.flow.phones["alice"], []
     for _ in range(3):
         alice.request("INVITE", "sip:bob@example.com")
@@ -373,16 +377,16 @@ def test_requests_waiting_for_replication_are_limited(node, monkeypatch):
 
 def test_message_stays_local_if_mailbox_is_full(node):
     cancel = node.flow.phones["alice"].cancel()
-    node.siblings.tell(cancel)
+    node.siblings.broadcast_copy(cancel)
     for size in (4_000, 1):
         while node.mailbox.put(bytes(size)):
             pass
     assert not node.siblings.takes(0, PHONE, cancel)
-    node.siblings.tell(cancel)
+    node.siblings.broadcast_copy(cancel)
     assert node.world.count("sipherd:inbox_full") == 1
 
 
 @pytest.mark.parametrize("body", [b"", b"\0", b"\0\x10", bytes(18), b"\0\x10" + bytes(16)])
 def test_malformed_forwarded_datagram_is_rejected(body):
     with pytest.raises(BadFrame):
-        Stray.decode(body)
+        AnycastDatagram.decode(body)

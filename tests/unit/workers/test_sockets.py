@@ -17,43 +17,53 @@ from typing import Any
 import pytest
 
 from loadtests.machine.ports import free_port as free_tcp_port
-from proxy.constants import STREAM_LISTENERS, TCP, WS
+from proxy.constants import FIRST_STREAM_LISTENER, TCP, WS
 from proxy.limits import measures
 from proxy.limits.counters import OVERLOADS, SHED_UNREAD
-from proxy.limits.overload import REFRESH, OverloadRules, Shedder, draw
+from proxy.limits.overload import REFRESH, LoadShedder, OverloadRules, shedding_hash
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import SHARDS
-from proxy.sip.scanner import call_id_hash
-from tests.unit.workers.conftest import without_rights
+from proxy.sip.scanner import datagram_call_id_hash
+from tests.unit.workers.conftest import without_root_privileges
 from workers.runtime.child import ChildSpec
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import steering
-from workers.supervisor.resources import Resources, _predecessors
-from workers.supervisor.slots import Generation, GenerationStep, Slot
+from workers.supervisor.resources import SupervisorResources, _predecessors
+from workers.supervisor.slots import ChildSlot, Generation, GenerationStep
 from workers.supervisor.sockets import (
     SocketError,
     SocketGroup,
     adopt_group,
-    is_reachable,
-    kept_name,
+    fd_store_name,
+    has_listening_address,
     open_group,
 )
-from workers.supervisor.steering import REACHES, steer
+from workers.supervisor.steering import SEARCH_LIMITS, attach_steering
 from workers.system import bpf
-from workers.system.kernel_sockets import IP_FREEBIND, kernel_name, socket_for, why_refused
+from workers.system.kernel_sockets import (
+    IP_FREEBIND,
+    create_freebind_socket,
+    describe_bind_error,
+    proc_net_address,
+)
 from workers.system.stream_listeners import (
-    GIVE_UP_MS,
     KEEP_COUNT,
     KEEP_IDLE_S,
     KEEP_INTERVAL_S,
+    USER_TIMEOUT_MS,
     StreamListener,
     open_listeners,
     open_socket,
 )
-from workers.testing.fake_worker import KeptLog
-from workers.udp.overload import CALM_S, OverloadWatch
-from workers.udp.socket_filter import SocketFilter, attach, detach, program
+from workers.testing.fake_worker import RecordingLog
+from workers.udp.overload import CALM_S, OverloadLogger
+from workers.udp.socket_filter import (
+    SocketFilter,
+    attach_filter,
+    build_shedding_filter,
+    detach_filter,
+)
 
 
 def free_port(host: str = "127.0.0.1") -> int:
@@ -96,12 +106,12 @@ def message_with(call_id: str, name: str = "Call-ID: ", before: int = 0) -> byte
 
 def test_narrowing_group_keeps_bound_sockets(group):
     for _ in range(2):
-        group.widen(5)
-        group.narrow()
+        group.grow_to(5)
+        group.close_unbound()
         assert len(group.fds) == 3
-    group.widen(5)
+    group.grow_to(5)
     group.bind()
-    group.narrow()
+    group.close_unbound()
     assert len(group.fds) == 5
     with socket.socket(fileno=os.dup(group.fds[4])) as last:
         assert last.getsockname() == ("127.0.0.1", group.endpoint.port)
@@ -124,10 +134,10 @@ def test_narrowing_group_keeps_bound_sockets(group):
     os.close(stranger)
 
 
-def worker_of(generation: int, number: int) -> Slot:
+def worker_of(generation: int, number: int) -> ChildSlot:
     """Return a worker slot whose position differs from its number."""
     spec = ChildSpec("udp worker", int)
-    return Slot(spec, 2 * generation + number, 0, generation=generation, number=number)
+    return ChildSlot(spec, 2 * generation + number, 0, generation=generation, number=number)
 
 
 def test_each_worker_reads_own_and_neighbour_sockets():
@@ -137,7 +147,10 @@ def test_each_worker_reads_own_and_neighbour_sockets():
     slots = [worker_of(1, 0), worker_of(1, 1)]
     generation = Generation(1, (one, two), slots, GenerationStep.SERVING)
     held: Any = SimpleNamespace(groups=groups)
-    found = [[Resources._sockets(held, each, generation, n) for n in (0, 1, 2)] for each in slots]
+    found = [
+        [SupervisorResources._sockets(held, each, generation, n) for n in (0, 1, 2)]
+        for each in slots
+    ]
     even, odd = [[10, 12], [20]], [[11, 13], [21]]
     assert found == [[even, odd, []], [odd, even, []]]
 
@@ -154,24 +167,24 @@ def test_listeners_are_mapped_to_predecessor_numbers():
 
 def test_wake_all_signals_shared_and_worker_eventfds():
     bell, *own = (os.eventfd(0, os.EFD_NONBLOCK) for _ in range(4))
-    places = SimpleNamespace(at_work=lambda: [1, 2])
+    places = SimpleNamespace(active_slots=lambda: [1, 2])
     held: Any = SimpleNamespace(
-        bell=bell, inbox_eventfds=own, tables=SimpleNamespace(places=places)
+        wakeup_fd=bell, inbox_eventfds=own, tables=SimpleNamespace(places=places)
     )
-    Resources.wake_all(held)
+    SupervisorResources.wake_all(held)
     assert [os.eventfd_read(each) for each in (bell, *own[1:])] == [1, 1, 1]
     for each in (bell, *own):
         os.close(each)
 
 
 def test_kernel_steers_datagram_to_owner_of_call_id(group):
-    steer([group], 3, KeptLog())
+    attach_steering([group], 3, RecordingLog())
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
     here = "127.0.0.1", group.endpoint.port
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         for at, call_id in enumerate(CALL_IDS):
             client.sendto(sent := message_with(call_id, before=at * 5), here)
-            owner = (call_id_hash(sent) % SHARDS) % 3
+            owner = (datagram_call_id_hash(sent) % SHARDS) % 3
             assert members[owner].recv(2_000) == sent, call_id
         for odd in (message_with("a", "i: "), message_with("a" * 96), b"REGISTER x", b"\r\n\r\n"):
             client.sendto(odd, here)  # any socket may get it
@@ -183,9 +196,11 @@ def test_kernel_steers_datagram_to_owner_of_call_id(group):
 LIKE_IT = ('From: "Caller" <sip:a@b>', "Call-Info: <http://a/b>", "Session-ID: ab5", "Cart-ID: 7")
 
 
-@pytest.mark.parametrize("reach", REACHES)
+@pytest.mark.parametrize("reach", SEARCH_LIMITS)
 def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
-    bpf.attach_program(group.fds[0], bpf.SO_ATTACH_REUSEPORT_CBPF, steering.program(3, reach))
+    bpf.attach_program(
+        group.fds[0], bpf.SO_ATTACH_REUSEPORT_CBPF, steering.build_steering_program(3, reach)
+    )
     members = [socket.socket(fileno=os.dup(fd)) for fd in group.fds]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         for at in range(4 * 8 * 6):  # each header at all eight alignments, and for several workers
@@ -194,14 +209,14 @@ def test_headers_resembling_call_id_do_not_mislead_steering(group, reach):
                 sent := message_with(f"{at}@192.0.2.1", name, at // 4 % 8),
                 ("127.0.0.1", group.endpoint.port),
             )
-            owner = (call_id_hash(sent) % SHARDS) % 3
+            owner = (datagram_call_id_hash(sent) % SHARDS) % 3
             assert members[owner].recv(2_000) == sent, sent
         far = ((0, "Call-ID: "), (393, f"{LIKE_IT[1]}{'a' * (reach.second - 48)}\r\nCall-ID: "))
         for number, (less, name) in product(range(9), far):  # at the limit of the search range
             call_id = f"{number}".ljust(reach.call_id - 1, "a")
             sent = message_with(call_id, name, reach.first - 80 - less)
             client.sendto(sent, ("127.0.0.1", group.endpoint.port))
-            assert members[(call_id_hash(sent) % SHARDS) % 3].recv(2_000) == sent, sent
+            assert members[(datagram_call_id_hash(sent) % SHARDS) % 3].recv(2_000) == sent, sent
     for each in members:
         each.close()
 
@@ -216,10 +231,12 @@ def test_shorter_bpf_program_is_tried_after_enomem(group, errors, told, monkeypa
         for number in errors[len(tried) - 1 :]:
             raise OSError(number, os.strerror(number))
 
-    tried, log = [], KeptLog()
+    tried, log = [], RecordingLog()
     monkeypatch.setattr(bpf, "attach_program", attach_program)
-    steer([group], 3, log)
-    assert tried == [steering.program(3, each) for each in REACHES[: 1 + (ENOMEM in errors)]]
+    attach_steering([group], 3, log)
+    assert tried == [
+        steering.build_steering_program(3, each) for each in SEARCH_LIMITS[: 1 + (ENOMEM in errors)]
+    ]
     assert [each[2] for each in log.events] == [{"reason": os.strerror(each)} for each in told]
 
 
@@ -229,12 +246,13 @@ def test_steering_works_with_small_optmem_max():
 import socket
 from pathlib import Path
 from workers.system import bpf
-from {steering.__name__} import REACHES, program
+from {steering.__name__} import SEARCH_LIMITS, build_steering_program
 Path("/proc/sys/net/core/optmem_max").write_text("20480")
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     ours.bind(("127.0.0.1", 0))
-    bpf.attach_program(ours.fileno(), bpf.SO_ATTACH_REUSEPORT_CBPF, program(16, REACHES[-1]))
+    bpf.attach_program(ours.fileno(), bpf.SO_ATTACH_REUSEPORT_CBPF,
+        build_steering_program(16, SEARCH_LIMITS[-1]))
 """
     run_in_a_network_of_its_own(script)
 
@@ -251,7 +269,7 @@ def poll_one(member: socket.socket) -> bool:
 def test_datagrams_are_spread(group, workers, method):
     sent = message_with("a").replace(b"INVITE", method) if method else b"\r\n\r\n"
     if workers:  # datagrams without a Call-ID or a transaction keep the default distribution
-        steer([group], workers, KeptLog())
+        attach_steering([group], workers, RecordingLog())
     for _ in range(60):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.sendto(sent, ("127.0.0.1", group.endpoint.port))
@@ -283,11 +301,11 @@ def test_nonlocal_address_can_be_bound():
 
 def test_is_reachable_requires_listen_addresses_to_be_local():
     here, gone = Endpoint("127.0.0.1", 5060), Endpoint("192.0.2.77", 5060)
-    assert is_reachable([here])
-    assert is_reachable([Endpoint("0.0.0.0", 5060), gone])
-    assert not is_reachable([here, gone])
-    assert not is_reachable([Endpoint("::1", 5060), gone])
-    assert not is_reachable([here, Endpoint("2001:db8::77", 5060)])
+    assert has_listening_address([here])
+    assert has_listening_address([Endpoint("0.0.0.0", 5060), gone])
+    assert not has_listening_address([here, gone])
+    assert not has_listening_address([Endpoint("::1", 5060), gone])
+    assert not has_listening_address([here, Endpoint("2001:db8::77", 5060)])
 
 
 @pytest.mark.parametrize(("number", "found"), [(errno.EMFILE, True), (errno.EAFNOSUPPORT, False)])
@@ -298,7 +316,7 @@ def test_is_reachable_has_result_when_probe_socket_fails(number, found, monkeypa
         raise OSError(number, "")
 
     monkeypatch.setattr(socket, "socket", refuse)
-    assert is_reachable([Endpoint("::1", 5060)]) == found
+    assert has_listening_address([Endpoint("::1", 5060)]) == found
 
 
 def test_ipv6_sockets_are_v6only():
@@ -307,20 +325,20 @@ def test_ipv6_sockets_are_v6only():
     except OSError:
         pytest.skip("no IPv6 here")
     made = open_group(Endpoint("::1", port), 1, 65_536, [])
-    assert (adopt_group(made.endpoint, made.fds), kept_name(made.endpoint)) == (
+    assert (adopt_group(made.endpoint, made.fds), fd_store_name(made.endpoint)) == (
         made,
         f"udp-..1-{port}",
     )
     with socket.socket(fileno=made.fds[0]) as member:
         assert member.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1
-    with socket_for(Endpoint("2001:db8::7", port), socket.SOCK_DGRAM) as later:
+    with create_freebind_socket(Endpoint("2001:db8::7", port), socket.SOCK_DGRAM) as later:
         assert later.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY) == 1
         later.bind(("2001:db8::7", port))  # an address that the host gets later
 
 
 def test_unprivileged_process_gets_normal_receive_buffer():
     """The buffer is no smaller than requested; the kernel doubles it for its own overhead."""
-    with without_rights():
+    with without_root_privileges():
         made = open_group(Endpoint("127.0.0.1", free_port()), 1, 32_768, [])
     with socket.socket(fileno=made.fds[0]) as member:
         assert member.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) == 65_536
@@ -328,7 +346,7 @@ def test_unprivileged_process_gets_normal_receive_buffer():
 
 def test_outgoing_connection_uses_listener_address():
     with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as caller:
-        StreamListener(1, TCP, Endpoint("127.0.0.7", 5060), server).prepare(caller)
+        StreamListener(1, TCP, Endpoint("127.0.0.7", 5060), server).bind_outgoing_socket(caller)
         caller.connect(server.getsockname())
         with server.accept()[0] as taken:
             assert taken.getpeername()[0] == "127.0.0.7"
@@ -356,7 +374,7 @@ def test_stream_listener_uses_advertised_address():
     ],
 )
 def test_bind_error_gives_readable_message(number, why):
-    assert why_refused("udp x", OSError(number, "")) == why
+    assert describe_bind_error("udp x", OSError(number, "")) == why
 
 
 def test_port_in_use_gives_readable_error(group):
@@ -413,14 +431,14 @@ def passed(ours: socket.socket, sent: list[bytes]) -> list[bytes]:
 
 def test_filter_drops_same_requests_as_shedder(ours):
     sent = [request(b"REGISTER", number, 256 + number % 200) for number in range(400)]
-    attach(ours.fileno(), program(SALT, HALF))
+    attach_filter(ours.fileno(), build_shedding_filter(SALT, HALF))
     found = passed(ours, sent)
-    assert found == [data for data in sent if draw(data, SALT) >> 16 >= HALF]
+    assert found == [data for data in sent if shedding_hash(data, SALT) >> 16 >= HALF]
     assert 100 < len(found) < 300
-    attach(ours.fileno(), program(SALT, 65_536))
+    attach_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
     assert passed(ours, sent) == []
-    detach(ours.fileno())
-    detach(ours.fileno())
+    detach_filter(ours.fileno())
+    detach_filter(ours.fileno())
     assert passed(ours, sent) == sent
 
 
@@ -429,11 +447,11 @@ def test_filter_can_be_replaced_with_small_optmem_max():
     script = f"""
 import socket
 from pathlib import Path
-from {attach.__module__} import attach, program
+from {attach_filter.__module__} import attach_filter, build_shedding_filter
 Path("/proc/sys/net/core/optmem_max").write_text("20480")
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
     for below in range(3):
-        attach(ours.fileno(), program({SALT}, below))
+        attach_filter(ours.fileno(), build_shedding_filter({SALT}, below))
 """
     run_in_a_network_of_its_own(script)
 
@@ -451,7 +469,7 @@ def test_filter_passes_everything_but_long_registers(ours):
     sent = [request(method, 1) for method in methods]
     sent += [b"SIP/2.0 200 OK\r\n".ljust(400), b"", b"\r\n", b"R", b"\0" * 400]
     sent += [request(b"REGISTER", number, 255) for number in range(20)]  # short ones
-    attach(ours.fileno(), program(SALT, 65_536))
+    attach_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
     assert passed(ours, sent) == sent
 
 
@@ -467,47 +485,48 @@ class Counting:
 
 
 @pytest.fixture
-def shedder() -> Shedder:
-    return Shedder(OverloadRules(answers=1.0), SALT)
+def shedder() -> LoadShedder:
+    return LoadShedder(OverloadRules(max_reject_rate=1.0), SALT)
 
 
-def press(shedder: Shedder) -> None:
+def press(shedder: LoadShedder) -> None:
     """Overload the shedder until it drops most REGISTER refreshes without a response."""
     for number in range(100):
-        shedder.verdict(REFRESH, 0)
-        shedder.observe(1.0, 1.0, 1.0 + number * 0.05)
-    assert shedder.threshold(REFRESH) * shedder.silent > HALF
+        shedder.decide_admission(REFRESH, 0)
+        shedder.observe_delay(1.0, 1.0, 1.0 + number * 0.05)
+    assert shedder.threshold(REFRESH) * shedder.silent_drop_fraction > HALF
 
 
 def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
     sent = [request(b"REGISTER", number) for number in range(50)]
-    attach(ours.fileno(), program(SALT, 65_536))  # left behind by a killed worker
+    # left behind by a killed worker
+    attach_filter(ours.fileno(), build_shedding_filter(SALT, 65_536))
     counting, reading = Counting(ours), [[]]
-    counters = ProcessTable.create(None, 1, measures.COLUMNS).counters(0)
-    log = KeptLog()
+    counters = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
+    log = RecordingLog()
     early = SocketFilter(shedder, lambda: reading[-1], counters, log)  # type: ignore[arg-type]
     reading.append([counting])  # the worker serves from now on
-    early.follow(100.0)
+    early.update_filters(100.0)
     assert passed(ours, sent) == sent
     counting.dropped = 7  # earlier drops
     press(shedder)
-    early.follow(100.05)  # too soon
+    early.update_filters(100.05)  # too soon
     assert passed(ours, sent) == sent
-    early.follow(100.2)
-    below = int(shedder.threshold(REFRESH) * shedder.silent)
-    assert passed(ours, sent) == [data for data in sent if draw(data, SALT) >> 16 >= below]
+    early.update_filters(100.2)
+    below = int(shedder.threshold(REFRESH) * shedder.silent_drop_fraction)
+    assert passed(ours, sent) == [data for data in sent if shedding_hash(data, SALT) >> 16 >= below]
     counting.dropped += 50
-    early.follow(100.3)
-    assert counters.get(SHED_UNREAD) == shedder.turned_away == 50
+    early.update_filters(100.3)
+    assert counters.get(SHED_UNREAD) == shedder.shed_count == 50
     counting.dropped += 5
-    early.calm()
+    early.remove_filters()
     assert passed(ours, sent) == sent
     assert counters.get(SHED_UNREAD) == 55
     counting.dropped += 5  # not filter drops: the buffer was full
-    early.calm()
+    early.remove_filters()
     assert counters.get(SHED_UNREAD) == 55
     counting.fd = os.eventfd(0)  # a descriptor that accepts no filter
-    early.follow(101.0), os.close(counting.fd)
+    early.update_filters(101.0), os.close(counting.fd)
     assert [(each[1], [*each[2]]) for each in log.events] == [
         ("cannot attach overload filter", ["reason"])
     ]
@@ -515,36 +534,38 @@ def test_filters_are_attached_under_overload_and_removed_after(ours, shedder):
 
 def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(ours):
     sent, shedder = [request(b"REGISTER", number) for number in range(50)], SimpleNamespace()
-    shedder.salt, shedder.threshold, shedder.unread = SALT, lambda kind: 65_536, int
-    counters, reading = ProcessTable.create(None, 1, measures.COLUMNS).counters(0), []
-    early = SocketFilter(shedder, lambda: reading, counters, KeptLog())  # type: ignore[arg-type]
+    shedder.salt, shedder.threshold, shedder.count_kernel_drops = SALT, lambda kind: 65_536, int
+    counters, reading = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0), []
+    early = SocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
     reading += [Counting(ours), Counting(ours)]
-    for now, shedder.silent in ((1.0, 1.0), (2.0, 0.5)):
-        early.follow(now)
+    for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.5)):
+        early.update_filters(now)
         for each in reading:
             each.dropped += 3
-    assert passed(ours, sent) == [data for data in sent if draw(data, SALT) >> 16 >= 32_768]
+    assert passed(ours, sent) == [
+        data for data in sent if shedding_hash(data, SALT) >> 16 >= 32_768
+    ]
     reading.clear()  # other workers read them now
-    early.follow(3.0)
+    early.update_filters(3.0)
     assert counters.get(SHED_UNREAD) == 6
 
 
 def test_every_socket_gets_filter_and_loses_it_after_overload(ours):
     sent, found = [request(b"REGISTER", 1)], []
-    shedder: Any = SimpleNamespace(salt=SALT, threshold=lambda kind: 65_536, unread=int)
-    counters = ProcessTable.create(None, 1, measures.COLUMNS).counters(0)
+    shedder: Any = SimpleNamespace(salt=SALT, threshold=lambda kind: 65_536, count_kernel_drops=int)
+    counters = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as first:
         reading: Any = [Counting(first), Counting(ours)]
-        early = SocketFilter(shedder, lambda: reading, counters, KeptLog())  # type: ignore[arg-type]
-        for now, shedder.silent in ((1.0, 1.0), (2.0, 0.0)):
-            early.follow(now)
+        early = SocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
+        for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.0)):
+            early.update_filters(now)
             found.append(passed(ours, sent))
     assert found == [[], sent]
 
 
 def test_socket_filter_does_not_close_descriptors(ours, shedder):
-    counters = ProcessTable.create(None, 1, measures.COLUMNS).counters(0)
-    early = SocketFilter(shedder, lambda: [Counting(ours)], counters, KeptLog())  # type: ignore
+    counters = ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
+    early = SocketFilter(shedder, lambda: [Counting(ours)], counters, RecordingLog())  # type: ignore
     del early
     assert os.fstat(ours.fileno())
 
@@ -554,19 +575,21 @@ def test_reload_creates_configured_sockets_and_releases_unused_ones():
     given = {"listen": {"receive_buffer": 65_536}, "workers": {"inbox_bytes": 262_144}}
     files: list[tuple[int, int]] = []
     forgotten: list[str] = []
-    held: Any = Resources.__new__(Resources)
+    held: Any = SupervisorResources.__new__(SupervisorResources)
     held.config, held.groups = Config.model_validate(given), {}
-    held.tables = SimpleNamespace(open_place=lambda place, _, size: files.append((place, size)))
-    held.manager = SimpleNamespace(forget=forgotten.append)
-    held.make_room([endpoint], [3, 4])
+    held.tables = SimpleNamespace(
+        prepare_worker_slot=lambda place, _, size: files.append((place, size))
+    )
+    held.manager = SimpleNamespace(remove_stored_fds=forgotten.append)
+    held.allocate_for_workers([endpoint], [3, 4])
     group = held.groups[endpoint]
     assert (len(group.fds), group.receive_buffer) == (2, 65_536)
     assert files == [(3, 262_144), (4, 262_144)]
-    held.make_room([endpoint], [5, 6, 7])
+    held.allocate_for_workers([endpoint], [5, 6, 7])
     assert (held.groups, len(group.fds)) == ({endpoint: group}, 3)
-    held.give_back({endpoint})
+    held.close_unused_sockets({endpoint})
     assert len(group.fds) == 2, "the third was for a reload that has come to nothing"
-    held.give_back(set())
+    held.close_unused_sockets(set())
     assert (held.groups, group.fds, len(forgotten)) == ({}, [], 1)
 
 
@@ -574,16 +597,16 @@ def test_overload_start_and_end_are_logged_once(log, lines):
     counted: list[tuple[int, int]] = []
     shedder: Any = SimpleNamespace(pressure=0.0, delay=0.2496)
     counters: Any = SimpleNamespace(add=lambda column, n: counted.append((column, n)))
-    watch = OverloadWatch(shedder, counters, log)
+    watch = OverloadLogger(shedder, counters, log)
     for shedder.pressure in (0.0, 0.4, 0.0, 0.6, *[0.0] * (CALM_S + 3)):
-        watch.look()
+        watch.tick()
     begun, over = lines
     assert "overloaded delay_ms=250 turned_away=40%" in begun
     assert "overload ended seconds=3" in over
     assert counted == [(OVERLOADS, 1)]
     for shedder.pressure in (0.4, *[0.0] * CALM_S):
         assert "overload ended seconds=1" not in lines[-1]
-        watch.look()
+        watch.tick()
     assert "overload ended seconds=1" in lines[-1]
 
 
@@ -594,7 +617,7 @@ def test_connections_use_tcp_keepalive_to_detect_dead_peers():
         socket.TCP_KEEPIDLE: KEEP_IDLE_S,
         socket.TCP_KEEPINTVL: KEEP_INTERVAL_S,
         socket.TCP_KEEPCNT: KEEP_COUNT,
-        socket.TCP_USER_TIMEOUT: GIVE_UP_MS,
+        socket.TCP_USER_TIMEOUT: USER_TIMEOUT_MS,
     }
     with open_socket(TCP, Endpoint("127.0.0.1", 0)) as listener:
         phone = socket.create_connection(listener.getsockname())
@@ -604,7 +627,7 @@ def test_connections_use_tcp_keepalive_to_detect_dead_peers():
             assert let_in.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
     assert found == wanted
     with socket.socket() as ours:  # outgoing connections get the same options
-        StreamListener(1, TCP, Endpoint("127.0.0.1", 5060), listener).prepare(ours)
+        StreamListener(1, TCP, Endpoint("127.0.0.1", 5060), listener).bind_outgoing_socket(ours)
         assert {each: ours.getsockopt(socket.IPPROTO_TCP, each) for each in wanted} == wanted
         assert ours.getsockname()[1] == 0, "a port serves calls to many"
 
@@ -620,7 +643,7 @@ def test_stream_port_is_reusable_but_cannot_be_bound_twice():
 
 
 def test_kernel_name_pads_port_to_four_hex_digits():
-    assert kernel_name(Endpoint("127.0.0.1", 443)) == "0100007F:01BB"
+    assert proc_net_address(Endpoint("127.0.0.1", 443)) == "0100007F:01BB"
 
 
 def test_each_listener_of_streams_has_a_number_of_its_own():
@@ -628,7 +651,7 @@ def test_each_listener_of_streams_has_a_number_of_its_own():
     found = open_listeners(Config.model_validate({"listen": listen}))
     for each in found:
         each.sock.close()
-    assert [(each.number - STREAM_LISTENERS, each.transport) for each in found] == [
+    assert [(each.number - FIRST_STREAM_LISTENER, each.transport) for each in found] == [
         (0, TCP),
         (1, WS),
     ]

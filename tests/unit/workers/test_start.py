@@ -29,9 +29,9 @@ from workers.runtime.child import ChildSpec
 from workers.runtime.revision import ConfigRevision
 from workers.settings.sections import Config
 from workers.supervisor import signals, upgrade_state
-from workers.supervisor.slots import Exit
+from workers.supervisor.slots import ProcessExit
 from workers.supervisor.system import RealSystem
-from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
 from workers.system import priority
 from workers.system.pure_python import PURE
 from workers.system.version import VERSION
@@ -50,7 +50,7 @@ def before(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 def hand(before: Running, /, **otherwise: Any) -> list[ChildSpec]:
     """Hand the recorded server's state to this process; return a spec for each child role."""
     state = before.state.model_copy(update={"pid": os.getpid(), **otherwise})
-    os.environ[VARIABLE] = str(upgrade_state.write(state))
+    os.environ[HANDOVER_ENV_VAR] = str(upgrade_state.write_upgrade_state(state))
     for fd in chain(*state.descriptors().values()):
         os.set_inheritable(fd, True)
     return [ChildSpec(role, lambda child: 0) for role in {each.role for each in state.children}]
@@ -63,7 +63,7 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
 
     def trial(policy: str, kinds: Callable[[list[ChildSpec]], list[ChildSpec]] = list) -> None:
         file.write_text(policy)
-        os.environ[TRIAL] = "1"
+        os.environ[DRY_RUN_ENV_VAR] = "1"
         try:
             assert start.serve(config, kinds(hand(before, pid=os.getppid()))) == 0
         except (SipherdError, ImportError) as error:
@@ -86,7 +86,10 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
 @pytest.mark.parametrize("reload_asked", [False, True])
 def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, reload_asked, capfd):
     def supervise(children: Any, resources: Any, system: RealSystem) -> Any:
-        assert (VARIABLE in os.environ, os.get_inheritable(resources.lock_fd)) == (False, False)
+        assert (HANDOVER_ENV_VAR in os.environ, os.get_inheritable(resources.lock_fd)) == (
+            False,
+            False,
+        )
         assert (gc.isenabled(), gc.get_freeze_count() > 0, steps) == (True, True, ["ahead"])
         found: deque[int] = deque()
         os.write(resources.log_output.pipe.ends[1], b"a line of a child\n")
@@ -111,7 +114,7 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, reloa
 
 def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
     def become(program: str, arguments: list[str], variables: dict[str, str]) -> None:
-        back = upgrade_state.read(variables)
+        back = upgrade_state.read_upgrade_state(variables)
         assert (program, variables["NOTIFY_SOCKET"]) == (back.own.command.executable, manager)
         assert back.failed.startswith(f"version {VERSION}: this version has no")
         sys.exit()
@@ -131,7 +134,7 @@ def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
 
 def test_rollback_uses_previous_config_regardless_of_file(before):
     def go_on() -> None:
-        edition = base64.b64encode(ConfigRevision(before.config, b"").encoded()).decode()
+        edition = base64.b64encode(ConfigRevision(before.config, b"").to_bytes()).decode()
         hand(before, before=None, own=before.state.before.model_copy(update={"edition": edition}))
         start.start = lambda config: config
         assert start.run(before.config.path) == before.config
@@ -170,7 +173,7 @@ def test_os_error_at_startup_gives_readable_message(config, file, what):
 
 def test_each_exited_child_is_reaped_once_with_its_status(capfd):
     def supervise() -> None:
-        system, ended = RealSystem(signals.SupervisorWait()), deque[Exit]()
+        system, ended = RealSystem(signals.SupervisorPoller()), deque[ProcessExit]()
         files = os.listdir("/proc/self/fd")
 
         def first() -> int:
@@ -183,7 +186,11 @@ def test_each_exited_child_is_reaped_once_with_its_status(capfd):
         for pid in pids:
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         system.reap(ended)
-        assert set(ended) == {Exit(pids[0], 4), Exit(pids[1], 1), Exit(pids[2], None, 9)}
+        assert set(ended) == {
+            ProcessExit(pids[0], 4),
+            ProcessExit(pids[1], 1),
+            ProcessExit(pids[2], None, 9),
+        }
         system.kill(pids[0], 0)  # an exited process
         system.kill(staying, signal.SIGKILL)
         os.waitpid(staying, 0)

@@ -9,29 +9,29 @@ from typing import Any
 import pytest
 
 from proxy.cluster.frames import decode
-from proxy.cluster.link import Link
-from proxy.cluster.settings import Settings
-from proxy.cluster.wire import Wire
+from proxy.cluster.link import PeerLink
+from proxy.cluster.settings import ClusterProtocolSettings
+from proxy.cluster.wire import ClusterOutbox
 from proxy.constants import INTERNAL_LISTENER
 from proxy.limits import counters as ids
 from proxy.shm.inbox import Inbox
 from proxy.shm.process_table import ProcessTable
 from proxy.sip.scanner import hash_call_id
-from workers.clusterer.anycast_relay import StrayMessenger
-from workers.runtime.anycast_messages import COPY, STRAY, Stray
+from workers.clusterer.anycast_relay import AnycastMessenger
+from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
 
 OPTIONS = b"SIP/2.0 200 OK\r\nCall-ID: x\r\n\r\n"
 SENDER = bytes(range(16))
 
 
 class Node:
-    """Fake environment of one node's `StrayMessenger`; its second worker owns the call."""
+    """Fake environment of one node's `AnycastMessenger`; its second worker owns the call."""
 
     def __init__(self, number: int, peer: int) -> None:
         self.first, self.inbox = Inbox.create(None, 4096), Inbox.create(None, 4096)
         self.slots = ProcessTable.create(None, 1, ids.COUNT)
         self.eventfd = os.eventfd(0, os.EFD_NONBLOCK)
-        places = SimpleNamespace(draining=list, at_work=lambda: [0, 1])
+        places = SimpleNamespace(draining_slots=list, active_slots=lambda: [0, 1])
         shards = SimpleNamespace(owner=lambda call: int(call == hash_call_id(b"x")))
         tables = SimpleNamespace(
             slots=self.slots, places=places, shards=shards, inboxes=[self.first, self.inbox]
@@ -39,15 +39,15 @@ class Node:
         child: Any = SimpleNamespace(
             tables=tables, slot=0, listeners=["one"], inbox_eventfds=[-1, self.eventfd]
         )
-        settings = Settings(node=number, cluster=1, peers=(peer,))
-        self.link = Link(peer, settings.pace, settings.window)
-        self.wire = Wire(settings, 1)
+        settings = ClusterProtocolSettings(node=number, cluster=1, peers=(peer,))
+        self.link = PeerLink(peer, settings.timers, settings.window)
+        self.wire = ClusterOutbox(settings, 1)
         self.handlers: dict[int, Any] = {}
         cluster: Any = SimpleNamespace(
-            links={peer: self.link}, wire=self.wire, let_answer=self.handlers.__setitem__
+            links={peer: self.link}, wire=self.wire, register_handler=self.handlers.__setitem__
         )
-        self.messenger = StrayMessenger(child, {1: cluster})
-        self.messenger.listen(cluster)
+        self.messenger = AnycastMessenger(child, {1: cluster})
+        self.messenger.register_handlers(cluster)
 
     def hear(self, other: Node) -> None:
         """Receive the frames that `other` has sent."""
@@ -68,49 +68,53 @@ def nodes():  # type: ignore[no-untyped-def]
 
 
 def message(listener: int = 0) -> bytes:
-    return bytes((STRAY,)) + b"\2\4" + Stray(listener, SENDER, OPTIONS).encode()
+    return (
+        bytes((ANYCAST_DATAGRAM,)) + b"\2\4" + AnycastDatagram(listener, SENDER, OPTIONS).encode()
+    )
 
 
 def test_forwarded_datagram_reaches_worker_with_original_source(nodes):
     one, two = nodes
     one.messenger.send(message())
-    assert one.inbox.pop(9) == [(0, SENDER, 0, OPTIONS)], "without that node it stays"
+    assert one.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)], "without that node it stays"
     one.link.next_hop = 2
     one.messenger.send(message())
-    assert one.inbox.empty
+    assert one.inbox.is_empty
     two.inbox.announce_sleep()
     two.hear(one)
-    assert two.inbox.pop(9) == [(0, SENDER, 0, OPTIONS)]
+    assert two.inbox.pop_batch(9) == [(0, SENDER, 0, OPTIONS)]
     assert os.eventfd_read(two.eventfd) == 1, "it is woken"
 
 
 def test_copy_reaches_only_worker_of_other_node(nodes):
     one, two = nodes
-    one.messenger.send(bytes((COPY,)) + OPTIONS)
+    one.messenger.send(bytes((ANYCAST_COPY,)) + OPTIONS)
     one.link.next_hop = 2
-    one.messenger.send(bytes((COPY,)) + OPTIONS)
+    one.messenger.send(bytes((ANYCAST_COPY,)) + OPTIONS)
     two.hear(one)
-    told = bytes((COPY,)) + b"\1\3" + OPTIONS
-    assert two.inbox.pop(9) == [(INTERNAL_LISTENER, b"", 0, told)]
-    assert one.inbox.empty
-    assert two.first.empty
+    told = bytes((ANYCAST_COPY,)) + b"\1\3" + OPTIONS
+    assert two.inbox.pop_batch(9) == [(INTERNAL_LISTENER, b"", 0, told)]
+    assert one.inbox.is_empty
+    assert two.first.is_empty
 
 
 def test_pending_invite_is_announced_to_all_workers(nodes):
     one, two = nodes
     invite = b"INVITE sip:bob@example.com SIP/2.0\r\nCall-ID: x\r\n\r\n"
     one.link.next_hop = 2
-    one.messenger.send(bytes((COPY,)) + invite)
+    one.messenger.send(bytes((ANYCAST_COPY,)) + invite)
     two.hear(one)
-    told = bytes((COPY,)) + b"\1\3" + invite
-    assert two.first.pop(9) == two.inbox.pop(9) == [(INTERNAL_LISTENER, b"", 0, told)]
+    told = bytes((ANYCAST_COPY,)) + b"\1\3" + invite
+    assert two.first.pop_batch(9) == two.inbox.pop_batch(9) == [(INTERNAL_LISTENER, b"", 0, told)]
 
 
 def test_undeliverable_datagram_is_dropped(nodes):
     one, _ = nodes
     one.messenger.send(message(listener=1))
-    assert one.inbox.empty
+    assert one.inbox.is_empty
     for _ in range(99):
         one.messenger.send(message())
-    assert one.slots.total(ids.BY_NAME["sipherd:inbox_full"]) == 99 - len(one.inbox.pop(99)) > 0
+    assert (
+        one.slots.total(ids.BY_NAME["sipherd:inbox_full"]) == 99 - len(one.inbox.pop_batch(99)) > 0
+    )
     one.messenger.send(b"\6{}")

@@ -12,11 +12,11 @@ from sqlalchemy.dialects import postgresql
 
 from proxy.errors import SipherdError
 from proxy.limits.bounds import AOR_BYTES, PASSWORD_BYTES
-from proxy.sip.digest import ha1_of, ha1s_of
-from proxy.storage.queries import Kind
+from proxy.sip.digest import compute_all_ha1s, compute_ha1
+from proxy.storage.queries import QueryKind
 from workers.storage import setup
-from workers.storage.query_handlers import QUERIES
-from workers.storage.subscribers import add_user, parse_user, remove_user, users
+from workers.storage.query_handlers import BUILTIN_QUERIES
+from workers.storage.subscribers import add_user, list_subscribers, parse_user, remove_user
 
 HASHES = "ha1, ha1_sha256, ha1_sha512t256, ha1b, password"
 
@@ -37,14 +37,14 @@ def change(url: str, statement: str) -> None:
 
 
 def hashes(password: bytes, realm: bytes = b"example.com") -> list[str]:
-    made = (*ha1s_of(b"bob", realm, password),)
-    full = ha1_of(0, b"bob@example.com", realm, password)
+    made = (*compute_all_ha1s(b"bob", realm, password),)
+    full = compute_ha1(0, b"bob@example.com", realm, password)
     return [each.decode() for each in (*made, full)]
 
 
 def test_password_change_by_other_tool_clears_old_hashes(url: str) -> None:
-    assert "trigger sipherd_one_password created" in setup.create(url)
-    assert setup.create(url) == setup.upgrade(url) == setup.check(url) == []
+    assert "trigger sipherd_one_password created" in setup.create_tables(url)
+    assert setup.create_tables(url) == setup.upgrade_tables(url) == setup.check_database(url) == []
     add_user(url, "bob", "example.com", "example.com", "first")
     assert row(url) == [*hashes(b"first"), ""]
     new = hashes(b"second")
@@ -63,61 +63,66 @@ def test_password_change_by_other_tool_clears_old_hashes(url: str) -> None:
 
 
 def test_new_database_file_is_private_to_directory_owner(tmp_path: Path) -> None:
-    setup.create(f"sqlite:///{tmp_path}/a/b/one.db")
+    setup.create_tables(f"sqlite:///{tmp_path}/a/b/one.db")
     folder = tmp_path / "a" / "b"
     owner = (os.geteuid(), folder.stat().st_gid) if os.geteuid() else (65_534, 65_533)
     os.chown(folder, *owner)
-    setup.upgrade(f"sqlite:///{folder}/two.db")
+    setup.upgrade_tables(f"sqlite:///{folder}/two.db")
     made = (folder / "two.db").stat()
     assert (made.st_uid, made.st_gid) == owner
     assert (folder.stat().st_mode | made.st_mode) & 0o027 == 0
 
 
 def test_schema_of_other_version_is_reported_only_if_unusable(url: str) -> None:
-    setup.create(url)
+    setup.create_tables(url)
     change(url, "ALTER TABLE subscriber RENAME ha1b TO HA1B")
     change(url, "DROP TRIGGER sipherd_one_password")
     change(url, "ALTER TABLE domain DROP accept_subdomain")  # OpenSIPS 3.5 still uses this table
     for table, number in (("domain", 3), ("uri", 99)):
         change(url, f"UPDATE version SET table_version = {number} WHERE table_name = '{table}'")
-    assert setup.upgrade(url) == ["trigger sipherd_one_password created"]
-    assert setup.check(url) == ["table uri has version 99, not 2"]
+    assert setup.upgrade_tables(url) == ["trigger sipherd_one_password created"]
+    assert setup.check_database(url) == ["table uri has version 99, not 2"]
     change(url, "DROP TABLE uri"), change(url, "DROP TABLE version")
     missing = ("table uri", "column domain.accept_subdomain", "table version")
-    assert setup.check(url) == [f"{each} is missing" for each in missing]
+    assert setup.check_database(url) == [f"{each} is missing" for each in missing]
 
 
 def test_duplicate_rows_count_in_record_checksum(url: str) -> None:
-    setup.create(url)
+    setup.create_tables(url)
     change(url, "DROP TABLE uri")
     change(
         url, "INSERT INTO address (grp, ip, port) VALUES (1, '192.0.2.1', 1), (1, '192.0.2.1', 1)"
     )
-    before = setup.listing(url, ["uri", "address"])
+    before = setup.list_record_checksums(url, ["uri", "address"])
     change(url, "DELETE FROM address WHERE id = 1")
-    assert (len(before), setup.listing(url, ["uri", "address"]) != before) == (1, True)
+    assert (len(before), setup.list_record_checksums(url, ["uri", "address"]) != before) == (
+        1,
+        True,
+    )
 
 
 def test_records_are_listed_in_order_and_named_by_their_whole_key(url: str) -> None:
-    setup.create(url)
+    setup.create_tables(url)
     rows = ", ".join(f"('u', 'example.com', '{number}')" for number in range(99, 35, -1))
     change(url, f"INSERT INTO uri (username, domain, uri_user) VALUES {rows}")
-    lines = setup.listing(url, ["uri"])
+    lines = setup.list_record_checksums(url, ["uri"])
     assert lines == sorted(lines)
-    here, there = setup.read_listing(lines), setup.read_listing(lines[1:])
-    assert setup.differences(here, there) == ["uri u example.com 36: only on this node"]
+    here, there = setup.parse_record_listing(lines), setup.parse_record_listing(lines[1:])
+    assert setup.diff_record_listings(here, there) == ["uri u example.com 36: only on this node"]
 
 
 def test_trigger_is_not_created_when_column_is_missing(url: str) -> None:
     change(url, "CREATE TABLE subscriber (id, password, ha1, ha1_sha256, ha1_sha512t256)")
-    assert "not created, because subscriber lacks ha1b" in setup.create(url)[-1]
+    assert "not created, because subscriber lacks ha1b" in setup.create_tables(url)[-1]
 
 
 def test_check_ignores_custom_columns_and_reports_short_ones(url: str) -> None:
     change(url, "CREATE TABLE uri (own TEXT, username CHAR(9))")
     with create_engine(url).connect() as connection:
         connection.dialect.name = "mysql"  # MySQL enforces declared column sizes
-        (words,) = (each for each in setup._faults(connection) if not each.endswith("missing"))
+        (words,) = (
+            each for each in setup._schema_problems(connection) if not each.endswith("missing")
+        )
     assert words == "column uri.username holds 9 characters but needs 64"
 
 
@@ -125,13 +130,13 @@ def test_subscriber_table_of_older_version_works_and_can_be_upgraded(url: str) -
     change(url, "CREATE TABLE subscriber (id INTEGER PRIMARY KEY, username, domain, password, ha1)")
     add_user(url, "bob", "example.com", "example.com", "first")
     assert row(url, "ha1") == hashes(b"first")[:1]
-    assert "column subscriber.ha1_sha256 is missing" in setup.check(url)
-    assert not any("ha1b" in fault for fault in setup.check(url))
-    assert setup.create(url)[-1].endswith("lacks ha1_sha256: `sipherd db upgrade` adds both")
+    assert "column subscriber.ha1_sha256 is missing" in setup.check_database(url)
+    assert not any("ha1b" in fault for fault in setup.check_database(url))
+    assert setup.create_tables(url)[-1].endswith("lacks ha1_sha256: `sipherd db upgrade` adds both")
     change(url, "UPDATE subscriber SET ha1 = 'new'")  # no trigger blocks this
     done = {"column subscriber.ha1b added", "trigger sipherd_one_password created"}
-    assert done <= {*setup.upgrade(url)}
-    assert setup.check(url) == []
+    assert done <= {*setup.upgrade_tables(url)}
+    assert setup.check_database(url) == []
 
 
 @pytest.mark.parametrize(
@@ -150,7 +155,7 @@ def test_user_argument_is_split_into_name_and_domain(user: str, found: tuple[str
 
 
 def test_invalid_usernames_and_password_lengths_are_rejected(url: str) -> None:
-    setup.create(url)
+    setup.create_tables(url)
     odd = ('a"b', "a\\b", "a b", "a\x7fb", "a@b c", "a@b\x7fc")
     for user in ("", "@example.com", "a@", *odd, "ü" * (AOR_BYTES // 2 + 1)):
         with pytest.raises(SipherdError, match=r"is not a valid user|is not allowed in a SIP user"):
@@ -165,28 +170,28 @@ def test_invalid_usernames_and_password_lengths_are_rejected(url: str) -> None:
                 "a.example",
                 "ü" * (length // 2) + "x" * (length % 2),
             )
-    assert users(url) == ["has1@a.example", f"has{PASSWORD_BYTES}@a.example"]
+    assert list_subscribers(url) == ["has1@a.example", f"has{PASSWORD_BYTES}@a.example"]
 
 
 def test_plaintext_password_is_stored_only_on_request(url: str) -> None:
-    setup.create(url)
-    add_user(url, "bob", "example.com", "realm", " first ", is_kept=True)
+    setup.create_tables(url)
+    add_user(url, "bob", "example.com", "realm", " first ", store_plaintext=True)
     assert row(url) == [*hashes(b" first ", b"realm"), " first "]
     add_user(url, "bob", "example.com", "example.com", "second")
     assert row(url) == [*hashes(b"second"), ""]
 
 
 def test_removing_user_also_removes_aliases_and_uris(url: str) -> None:
-    setup.create(url)
+    setup.create_tables(url)
     for name, domain in (("bob", "example.com"), ("ann", "example.com"), ("bob", "a.example")):
         assert add_user(url, name, domain, domain, "x") == f"{name}@{domain} added"
         user = f"'{name}', '{domain}'"
         change(url, f"INSERT INTO dbaliases VALUES (NULL, 's', '{name}.{domain}', {user})")
         change(url, f"INSERT INTO uri (username, domain, uri_user) VALUES ({user}, 'x')")
-    assert users(url) == ["bob@a.example", "ann@example.com", "bob@example.com"]
+    assert list_subscribers(url) == ["bob@a.example", "ann@example.com", "bob@example.com"]
     assert remove_user(url, "bob", "example.com")
     assert not remove_user(url, "bob", "example.com")
-    assert users(url) == ["bob@a.example", "ann@example.com"]
+    assert list_subscribers(url) == ["bob@a.example", "ann@example.com"]
     with create_engine(url).connect() as connection:
         for table in ("dbaliases", "uri"):
             left = connection.execute(text(f"SELECT username FROM {table} ORDER BY id")).scalars()
@@ -195,18 +200,18 @@ def test_removing_user_also_removes_aliases_and_uris(url: str) -> None:
 
 @pytest.mark.parametrize("written", ["example.com", "Example.COM", "example.com.", "EXAMPLE.COM."])
 def test_domain_matches_regardless_of_case_and_trailing_dot(url: str, written: str) -> None:
-    setup.create(url)
+    setup.create_tables(url)
     change(url, f"INSERT INTO subscriber (username, domain) VALUES ('bob', '{written}')")
     change(url, f"INSERT INTO uri (username, domain, uri_user) VALUES ('bob', '{written}', 'b')")
     change(url, f"INSERT INTO dbaliases VALUES (NULL, 'bob', '{written}', 'ann', '{written}')")
     with create_engine(url).connect() as connection:
-        for kind in (Kind.SUBSCRIBER, Kind.URIS, Kind.ALIASES):
+        for kind in (QueryKind.SUBSCRIBER, QueryKind.URIS, QueryKind.ALIASES):
             for domain, count in ((b"example.com", 1), (b"example_com", 0), (b"%", 0)):
-                query = QUERIES[kind][1]([b"bob", domain])
+                query = BUILTIN_QUERIES[kind][1]([b"bob", domain])
                 assert len(connection.execute(query).all()) == count
             assert str(query.compile(dialect=postgresql.dialect())).count(" ILIKE ") == 2
     assert add_user(url, "bob", "example.com", "x", "new") == "bob@example.com has a new password"
-    assert users(url) == ["bob@example.com"]
+    assert list_subscribers(url) == ["bob@example.com"]
     change(url, "DROP TABLE uri")  # not every database has it
     assert remove_user(url, "bob", "example.com")
 

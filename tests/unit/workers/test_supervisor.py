@@ -13,9 +13,9 @@ from tests.unit.workers.simulated_system import System, World
 from workers.runtime.child import ChildSpec, ExitCode
 from workers.runtime.log_levels import FIRST_WORKER_ROW as FIRST_ROW
 from workers.supervisor import signals
-from workers.supervisor.generations import first_children
-from workers.supervisor.process import FAULT_PAUSE_S, FAULTS_BORNE, FLUSH_S, Supervisor
-from workers.supervisor.slots import Children, Exit
+from workers.supervisor.generations import create_initial_slots
+from workers.supervisor.process import ERROR_PAUSE_S, FLUSH_S, MAX_FAILED_ITERATIONS, Supervisor
+from workers.supervisor.slots import Children, ProcessExit
 
 
 @pytest.fixture
@@ -41,11 +41,11 @@ def test_awaited_children_are_forked_before_workers_and_others_after(world):
     specs = [
         ChildSpec("streams", int, count=2),
         ChildSpec("worker", int, reads_sockets=True),
-        ChildSpec("storage", int, is_awaited=True),
+        ChildSpec("storage", int, starts_before_workers=True),
     ]
-    children = first_children(specs, ())
+    children = create_initial_slots(specs, ())
     world.supervisor = Supervisor(children, world.property, world.machine)
-    world.supervisor._begin()
+    world.supervisor._spawn_all()
     forked = [(slot.title, slot.row) for slot in sorted(children.slots, key=lambda slot: slot.pid)]
     assert forked == [("storage", 3), ("worker 1", FIRST_ROW), ("streams 1", 1), ("streams 2", 2)]
 
@@ -69,7 +69,7 @@ def test_watchdog_is_fed_while_all_children_are_alive(world):
     fed: list[float] = []
     manager = world.property.manager
     manager.watchdog_s = 1.5
-    manager.alive = lambda: fed.append(world.machine.clock)  # type: ignore[method-assign]
+    manager.notify_watchdog = lambda: fed.append(world.machine.clock)  # type: ignore[method-assign]
     hangs = [world.silent(2.0, FIRST_ROW)] * 3
     assert world.run(*[world.later(1.0)] * 9, *hangs) == 0
     assert fed == [102.0, 104.0, 106.0, 108.0, 111.0]
@@ -78,7 +78,7 @@ def test_watchdog_is_fed_while_all_children_are_alive(world):
 def test_pending_restart_does_not_starve_watchdog(world):
     fed: list[float] = []
     world.property.manager.watchdog_s = 1.5
-    world.property.manager.alive = lambda: fed.append(world.machine.clock)
+    world.property.manager.notify_watchdog = lambda: fed.append(world.machine.clock)
 
     def kill() -> None:
         world.machine.fork_fails = 100
@@ -149,7 +149,7 @@ def test_boot_failure_after_startup_is_retried(world):
 
 def test_an_unknown_child_is_ignored(world):
     def stray() -> None:
-        world.machine.ended.append(Exit(7, 1))
+        world.machine.ended.append(ProcessExit(7, 1))
 
     assert world.run(stray) == 0
     assert world.machine.forks == 3
@@ -195,7 +195,7 @@ def test_fork_is_retried_after_any_error(world, error, said):
 
 def test_signal_is_handled_in_next_iteration_after_memory_error(world):
     def term() -> None:
-        once(world, world.property.manager, "stopping", MemoryError(), times=3)
+        once(world, world.property.manager, "notify_stopping", MemoryError(), times=3)
         world.machine.signals = [signal.SIGTERM]
 
     nothing = [lambda: None] * 3
@@ -207,7 +207,7 @@ def test_signal_is_handled_in_next_iteration_after_memory_error(world):
     )
 
 
-@pytest.mark.parametrize("name", ["release", "counters"])
+@pytest.mark.parametrize("name", ["release_row", "counters"])
 def test_child_is_replaced_despite_error_while_recording_exit(world, name):
     def kill() -> None:
         once(world, world.property.rows, name, MemoryError())
@@ -225,12 +225,12 @@ def test_readiness_is_recorded_in_next_iteration_after_error(world):
     assert sum(line.startswith("running ") for line in world.property.said) == 1
 
 
-@pytest.mark.parametrize("name", ["keep_sockets", "gauges", "ready"])
+@pytest.mark.parametrize("name", ["store_sockets_in_systemd", "gauges", "notify_ready"])
 def test_ready_notification_is_retried_after_error(world, name):
     told: list[str] = []
     manager = world.property.manager
-    manager.ready = told.append  # type: ignore[method-assign]
-    holder = {"ready": manager, "gauges": world.property.tables.location}
+    manager.notify_ready = told.append  # type: ignore[method-assign]
+    holder = {"notify_ready": manager, "gauges": world.property.tables.location}
     once(world, holder.get(name, world.property), name, MemoryError())
     assert world.run(world.later(1.0)) == 0
     assert any(line.startswith("running ") for line in world.property.said)
@@ -239,19 +239,21 @@ def test_ready_notification_is_retried_after_error(world, name):
 
 def test_event_that_always_fails_is_dropped_without_blocking_others(world):
     def hang_up() -> None:
-        once(world, world.supervisor, "_on_signal", ValueError("?"), times=FAULTS_BORNE + 1)
+        once(
+            world, world.supervisor, "_on_signal", ValueError("?"), times=MAX_FAILED_ITERATIONS + 1
+        )
         world.machine.signals = [signal.SIGHUP]
 
     def end() -> None:
-        once(world, world.supervisor, "_on_exit", ValueError("?"), times=FAULTS_BORNE + 1)
-        world.machine.ended.append(Exit(world.pids[1], 1))
+        once(world, world.supervisor, "_on_exit", ValueError("?"), times=MAX_FAILED_ITERATIONS + 1)
+        world.machine.ended.append(ProcessExit(world.pids[1], 1))
 
-    rest = [*[lambda: None] * FAULTS_BORNE, world.later(1.0)]
+    rest = [*[lambda: None] * MAX_FAILED_ITERATIONS, world.later(1.0)]
     said: list[str] = []
     assert world.run(hang_up, *rest, end, *rest, lambda: said.extend(world.property.said)) == 0
     assert world.machine.forks == 3
     failed = [line for line in said if line.startswith("supervisor recovered from error")]
-    assert len(failed) == 2 * (FAULTS_BORNE + 1), "each has had all its tries"
+    assert len(failed) == 2 * (MAX_FAILED_ITERATIONS + 1), "each has had all its tries"
 
 
 def test_long_traceback_is_logged_from_its_end(world):
@@ -262,7 +264,7 @@ def test_long_traceback_is_logged_from_its_end(world):
 
     with pytest.raises(ValueError, match="bottom") as caught:
         dig(30)
-    world.supervisor._survive(caught.value)
+    world.supervisor._on_iteration_error(caught.value)
     assert 'raise ValueError("the bottom")' in world.property.said[0][-200:]
 
 
@@ -321,13 +323,13 @@ def test_slot_awaiting_restart_is_not_checked_for_hangs(world):
 
 def test_pending_log_lines_are_flushed_soon(world):
     sink = world.property.log_output.sink
-    sink.waiting, sink.flush = True, lambda: setattr(sink, "waiting", False)
+    sink.has_backlog, sink.flush = True, lambda: setattr(sink, "has_backlog", False)
     assert 0.0 < world.supervisor._timeout() <= FLUSH_S
-    assert (world.run(), sink.waiting) == (0, False)
+    assert (world.run(), sink.has_backlog) == (0, False)
 
 
 def test_failed_iteration_is_followed_by_a_pause(world):
     world.supervisor.slots[0].respawn_at = 0.0
     assert world.supervisor._timeout() == 0.0
-    world.supervisor._survive(ValueError())
-    assert world.supervisor._timeout() == FAULT_PAUSE_S
+    world.supervisor._on_iteration_error(ValueError())
+    assert world.supervisor._timeout() == ERROR_PAUSE_S

@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from tests.unit.workers.conftest import without_rights
+from tests.unit.workers.conftest import without_root_privileges
 from tests.unit.workers.test_resources import is_open
 from tests.unit.workers.test_sockets import free_port
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
-from workers.supervisor.resources import Resources, _open_groups
+from workers.supervisor.resources import SupervisorResources, _open_groups
 from workers.supervisor.sockets import SocketGroup
-from workers.supervisor.systemd import MOST_FDS, ServiceManager, handed_down
+from workers.supervisor.systemd import MAX_FDS_PER_MESSAGE, ServiceManager, take_systemd_fds
 
 Make = Callable[[dict[str, str]], ServiceManager]
 
@@ -69,12 +69,12 @@ def test_watchdog_interval_is_half_of_period_if_pid_matches(pid, period, seconds
 @pytest.mark.parametrize(
     ("tell", "said"),
     [
-        (lambda manager: manager.ready("up"), "READY=1\nSTATUS=up"),
-        (lambda manager: manager.says("x"), "STATUS=x"),
-        (lambda manager: manager.reloading(), "RELOADING=1\nMONOTONIC_USEC="),
-        (lambda manager: manager.stopping(), "STOPPING=1"),
-        (lambda manager: manager.alive(), "WATCHDOG=1"),
-        (lambda manager: manager.forget("a"), "FDSTOREREMOVE=1\nFDNAME=a"),
+        (lambda manager: manager.notify_ready("up"), "READY=1\nSTATUS=up"),
+        (lambda manager: manager.notify_status("x"), "STATUS=x"),
+        (lambda manager: manager.notify_reloading(), "RELOADING=1\nMONOTONIC_USEC="),
+        (lambda manager: manager.notify_stopping(), "STOPPING=1"),
+        (lambda manager: manager.notify_watchdog(), "WATCHDOG=1"),
+        (lambda manager: manager.remove_stored_fds("a"), "FDSTOREREMOVE=1\nFDNAME=a"),
     ],
 )
 def test_notification_messages(tell, said, listener, make):
@@ -86,7 +86,7 @@ def test_abstract_notify_socket_works_and_never_blocks(make):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind("")
         manager = make({"NOTIFY_SOCKET": "@" + listener.getsockname()[1:].decode()})
-        manager.alive()
+        manager.notify_watchdog()
         assert listener.recv(99, socket.MSG_DONTWAIT) == b"WATCHDOG=1"
         assert not manager._socket.getblocking()
 
@@ -95,12 +95,12 @@ def test_missing_or_closed_notify_socket_is_ignored(listener, make, tmp_path):
     managers = [make({"NOTIFY_SOCKET": str(tmp_path / name)}) for name in ("notify", "nowhere")]
     listener.close()
     for each in managers:
-        each.ready("up")
+        each.notify_ready("up")
 
 
 def test_reloading_notification_has_time_in_microseconds(listener, make):
     before_us = time.monotonic_ns() // 1_000
-    make({"NOTIFY_SOCKET": listener.getsockname()}).reloading()
+    make({"NOTIFY_SOCKET": listener.getsockname()}).notify_reloading()
     said_us = int(listener.recv(999).rpartition(b"=")[2])
     assert before_us <= said_us <= time.monotonic_ns() // 1_000
 
@@ -110,7 +110,7 @@ def test_fd_store_is_cleared_before_sockets_are_stored(listener, make):
     groups = {each: SocketGroup(each, [listener.fileno()] * 2, 0, 2) for each in endpoints}
     manager = make({"NOTIFY_SOCKET": listener.getsockname()})
     holdings: Any = SimpleNamespace(groups=groups, manager=manager)
-    Resources.keep_sockets(holdings)
+    SupervisorResources.store_sockets_in_systemd(holdings)
     said = []
     for _ in range(4):
         text, fds, _, _ = socket.recv_fds(listener, 999, 9)
@@ -126,20 +126,20 @@ def test_fd_store_is_cleared_before_sockets_are_stored(listener, make):
 
 def test_more_sockets_than_fit_into_a_message_are_kept(listener, make):
     manager = make({"NOTIFY_SOCKET": listener.getsockname()})
-    manager.keep("a", [listener.fileno()] * (MOST_FDS + 2))
+    manager.store_fds("a", [listener.fileno()] * (MAX_FDS_PER_MESSAGE + 2))
     kept = []
     for _ in range(2):
-        text, fds, _, _ = socket.recv_fds(listener, 999, MOST_FDS + 2)
+        text, fds, _, _ = socket.recv_fds(listener, 999, MAX_FDS_PER_MESSAGE + 2)
         assert text == b"FDSTORE=1\nFDNAME=a"
         kept.append(len(fds))
         for fd in fds:
             os.close(fd)
-    assert kept == [MOST_FDS, 2]
+    assert kept == [MAX_FDS_PER_MESSAGE, 2]
 
 
 def test_descriptors_passed_to_another_pid_are_ignored():
     given = {"LISTEN_PID": "1", "LISTEN_FDS": "2", "LISTEN_FDNAMES": "a:b", "HOME": "/"}
-    assert handed_down(given) == {}
+    assert take_systemd_fds(given) == {}
     assert given == {"HOME": "/"}
 
 
@@ -148,8 +148,8 @@ def test_passed_descriptors_are_grouped_by_name(listener, monkeypatch):
     fds = [os.dup2(listener.fileno(), first + number) for number in range(4)]
     monkeypatch.setattr("workers.supervisor.systemd.FIRST_FD", first)
     given = {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": "4", "LISTEN_FDNAMES": "a:b:a"}
-    assert handed_down({**given, "LISTEN_FDS": ""}) == {}
-    assert handed_down(given) == {"a": [first, first + 2], "b": [first + 1], "": [first + 3]}
+    assert take_systemd_fds({**given, "LISTEN_FDS": ""}) == {}
+    assert take_systemd_fds(given) == {"a": [first, first + 2], "b": [first + 1], "": [first + 3]}
     for fd in fds:
         assert not os.get_inheritable(fd)
         os.close(fd)
@@ -159,7 +159,7 @@ def test_nonlocal_address_and_small_receive_buffer_are_logged(log, lines):
     most = int(Path("/proc/sys/net/core/rmem_max").read_text())
     addresses = [f"{host}:{free_port()}" for host in ("127.0.0.1", "192.0.2.77")]
     config = Config.model_validate({"listen": {"udp": addresses, "receive_buffer": most + 8}})
-    with without_rights():
+    with without_root_privileges():
         groups = _open_groups(config, log, {})
     for endpoint in config.listen.udp:
         groups[endpoint].close()

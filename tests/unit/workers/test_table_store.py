@@ -7,22 +7,22 @@ from pathlib import Path
 
 import pytest
 
-from proxy.cluster.store import LOST, Horizon
+from proxy.cluster.store import CHANGES_LOST, ReplicationHorizon
 from proxy.errors import LockTimeout, TableFull
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import REMOVED
-from proxy.shm.in_parts import in_parts
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import LOCATION
 from tests.unit.workers.two_nodes import Pair
 from workers.clusterer.replicated import LocationAdapter
-from workers.clusterer.store import TableStore
+from workers.clusterer.store import ReplicatedTableStore
 
 A, B = b"<sip:alice@198.51.100.7>", b"<sip:alice@198.51.100.8>"
 C = b"<sip:alice@198.51.100.9>"
 URI_A, URI_B = A[1:-1], B[1:-1]
 ALICE = b"alice@example.com"
-AT_ONCE = Horizon(1, 0, 0, 0)
+AT_ONCE = ReplicationHorizon(1, 0, 0, 0)
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
 def agree(pair: Pair) -> None:
     """Assert that all nodes are synchronized and hold the same data."""
     assert len(pair.roots()) == 1
-    assert all(node.cluster.comparison.is_synced() for node in pair.nodes.values())
+    assert all(node.cluster.anti_entropy.is_synced() for node in pair.nodes.values())
 
 
 def record(contact: bytes = URI_A, version: int = 5, flags: int = 0, expires: int = 0) -> bytes:
@@ -56,7 +56,7 @@ def test_local_change_overtaken_by_peer_is_still_replicated(pair):
     pair.register(1, b"alice", A, expires=0)
     node = pair.nodes[1]
     node.cluster.tick(pair.now + 1, pair.wall)
-    for _, _, data in node.cluster.ready():
+    for _, _, data in node.cluster.drain_outbox():
         pair.carry(1, 2, data)
     pair.run(500)
     assert pair.users(1) == pair.users(2) == {ALICE: [URI_B]}
@@ -100,7 +100,7 @@ def test_a_late_registration_does_not_come_back(pair, how):
     elif how == "star":
         pair.register(1, b"alice", b"*", expires=0)
     elif how == "ul_rm":
-        assert editor.remove(ALICE, pair.wall)
+        assert editor.remove_aor(ALICE, pair.wall)
     else:
         assert editor.remove_contact(ALICE, URI_A, pair.wall // 1_000, pair.wall)
     pair.run(30)
@@ -211,7 +211,7 @@ def test_nodes_converge_after_change_ring_overrun(tmp_path):
         pair.run(10 * (number == 250))
     pair.register(1, b"u1", A, expires=0)
     pair.run(10_000)
-    assert pair.nodes[1].cluster.wire.tallies["overruns"] == 2
+    assert pair.nodes[1].cluster.wire.counters["overruns"] == 2
     assert len(pair.users(2)) == 499
     agree(pair)
     pair.close()
@@ -261,7 +261,7 @@ def test_merge_is_retried_after_concurrent_commit(pair):
             return super().commit(key, stamp, payload, body)
 
     adapter = Overtaken(node.table)
-    store = TableStore(node.ring, [adapter])
+    store = ReplicatedTableStore(node.ring, [adapter])
     assert store.apply(LOCATION, ALICE, record(), AT_ONCE) is not None
     assert pair.users(1) == {ALICE: [URI_A, URI_B]}
     adapter.times = 1_000
@@ -272,7 +272,7 @@ def test_merge_is_retried_after_concurrent_commit(pair):
 def test_a_full_table_keeps_what_it_has(tmp_path):
     pair = Pair(tmp_path, nodes=1)
     small = LocationTable.create(str(tmp_path / "small.table"), 16)
-    store = TableStore(pair.nodes[1].ring, [LocationAdapter(small)])
+    store = ReplicatedTableStore(pair.nodes[1].ring, [LocationAdapter(small)])
     for number in range(16):
         assert store.apply(LOCATION, b"u%d@example.com" % number, record(), AT_ONCE)
     kept = small.count
@@ -292,9 +292,9 @@ def test_full_table_at_peer_is_reported(tmp_path):
         pair.nodes[2].table.commit(key, 0, record(flags=REMOVED, expires=1), 2**32 - 1, 1)
     pair.register(1, b"alice", A)
     pair.run(200)
-    assert pair.nodes[2].cluster.wire.tallies["refused"]
-    assert "2000" in pair.nodes[2].cluster.links[1].trouble
-    assert not pair.nodes[2].cluster.comparison.is_synced()
+    assert pair.nodes[2].cluster.wire.counters["refused"]
+    assert "2000" in pair.nodes[2].cluster.links[1].stall_reason
+    assert not pair.nodes[2].cluster.anti_entropy.is_synced()
     pair.close()
 
 
@@ -304,7 +304,7 @@ def test_corrupt_record_is_replaced(pair):
     store = pair.nodes[1].store
     assert (store.fetch(LOCATION, ALICE), store.scan(0, 9_000)[0]) == (None, []), "nor is it told"
     assert pair.nodes[1].store.apply(LOCATION, ALICE, record(), AT_ONCE) == record()
-    assert (table.gauges(), store.was) == ((1, 1), None)
+    assert (table.gauges(), store.previous_body) == ((1, 1), None)
 
 
 def test_change_from_peer_is_not_replicated_again(pair):
@@ -313,15 +313,15 @@ def test_change_from_peer_is_not_replicated_again(pair):
         pair.register(1, b"u%d" % number, A)
         node.store.apply(LOCATION, ALICE, record(version=5 + number), AT_ONCE)
     assert [node.taken(limit) for limit in (1, 9, 9)] == [1, 1, 0]
-    assert node.store.was == record()
+    assert node.store.previous_body == record()
 
 
 def test_applied_record_sets_gauges_and_expiry(pair):
     node = pair.nodes[1]
-    node.store.apply(LOCATION, ALICE, record(expires=77), Horizon(1, 10, 0, 0))
+    node.store.apply(LOCATION, ALICE, record(expires=77), ReplicationHorizon(1, 10, 0, 0))
     assert (node.table.gauges(), node.table.expires_at(ALICE)) == ((1, 1), 77)
     gone = record(version=600_000 << 16, flags=REMOVED, expires=1)
-    node.store.apply(LOCATION, ALICE, gone, Horizon(1, 10, 0, 0))
+    node.store.apply(LOCATION, ALICE, gone, ReplicationHorizon(1, 10, 0, 0))
     assert (node.table.gauges(), node.table.expires_at(ALICE)) == ((0, 0), 1_200)
 
 
@@ -329,19 +329,19 @@ def test_a_scan_gives_everything_once(pair):
     for number in range(300):
         pair.register(1, b"u%d" % number, A)
     store = pair.nodes[1].store
-    keys = [key for found in in_parts(store.scan, 16) for _, key, _ in found]
+    keys = [key for found in iter_batches(store.scan, 16) for _, key, _ in found]
     assert sorted(keys) == sorted(b"u%d@example.com" % n for n in range(300))
     assert store.fetch(LOCATION, b"u300@example.com") is None
-    assert TableStore(pair.nodes[1].ring, []).scan(0, 10) == ([], 0)
+    assert ReplicatedTableStore(pair.nodes[1].ring, []).scan(0, 10) == ([], 0)
 
 
 def test_writer_crash_forces_full_rescan(pair):
     node = pair.nodes[1]
     assert node.store.at_end
-    node.ring.note_stripe(LOCATION, 3)
+    node.ring.append_stripe_change(LOCATION, 3)
     assert not node.store.at_end
-    assert node.taken(10) == LOST
+    assert node.taken(10) == CHANGES_LOST
     assert node.store.at_end
-    node.ring.note_stripe(99, 3)  # of a table that is not shared
-    node.ring.note(99, b"x")
+    node.ring.append_stripe_change(99, 3)  # of a table that is not shared
+    node.ring.append_change(99, b"x")
     assert node.taken(10) == 0

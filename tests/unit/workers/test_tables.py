@@ -16,15 +16,15 @@ import pytest
 from loadtests.machine.ports import free_port
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.decoded import encode as encode_dialog
-from proxy.dialog.record import units_of
+from proxy.dialog.record import gauge_units
 from proxy.dialog.states import DialogState
-from proxy.errors import ShmError, ShmRefused
-from proxy.limits.measures import COLUMNS
+from proxy.errors import ShmError, ShmUnavailable
+from proxy.limits.measures import TOTAL_COLUMNS
 from proxy.registrar.binding import Binding, encode
-from proxy.script_tables.table import ScriptTable, Writer
+from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm import table_ids
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.continuity import whole_since
+from proxy.shm.continuity import complete_since_ms
 from proxy.shm.inbox import Inbox
 from proxy.shm.nonce_table import ACCEPTED, FORGOTTEN
 from proxy.shm.process_table import ProcessTable
@@ -35,19 +35,19 @@ from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.system.clocks import wall_ms
 from workers.tables import runtime_dir as module
-from workers.tables.inherited import files_of, inherit_tables
-from workers.tables.location import FILES, private_location
-from workers.tables.opening import Opening
-from workers.tables.persistent import put_aside
+from workers.tables.inherited import inherit_tables, mapped_files
+from workers.tables.location import FILES, create_private_location
+from workers.tables.opening import OpenContext
+from workers.tables.persistent import quarantine_file
 from workers.tables.runtime_dir import (
-    LOCK,
-    lock_folder,
+    LOCK_FILE,
+    lock_runtime_dir,
     node_secret,
-    owner_of,
-    prepare_folder,
+    prepare_runtime_dir,
     read_boot_id,
+    supervisor_pid,
 )
-from workers.tables.shared_files import EVENT_BYTES, EVENTS, open_tables
+from workers.tables.shared_files import EVENT_RING_BYTES, EVENTS_FILE, open_tables
 from workers.tables.streams import StreamTables
 
 
@@ -59,7 +59,7 @@ def test_start_creates_expected_files_and_removes_stale_ones(config, log, tmp_pa
     for name in ("sources.table", "cluster.state", "worker-1.private"):
         (tmp_path / name).write_text("of the last start")
     open_tables(config, log).close(clean=True)
-    private_location(config, "worker-1").close(clean=True)
+    create_private_location(config, "worker-1").close(clean=True)
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "changes.ring",
         "destinations.table",
@@ -92,8 +92,8 @@ def test_records_survive_restart(config, log, lines):
     tables.location.commit(b"a@x", 0, record(b"sip:a@b"), 99, 2)
     tables.close(clean=True)
     again = open_tables(config, log)
-    assert again.location.snapshot(b"a@x")[0] == record(b"sip:a@b")
-    assert whole_since(again.location) > 0
+    assert again.location.read_with_stamp(b"a@x")[0] == record(b"sip:a@b")
+    assert complete_since_ms(again.location) > 0
     assert "table attached" in lines[-1]
     assert "was_clean=True" in lines[-1]
     again.close(clean=True)
@@ -138,7 +138,7 @@ def test_removed_policy_entries_stay_uncounted_after_resize(config, log):
         tables = open_tables(Config.model_validate({**kept, **given}), log)
         records = tables.scripts["notes"]
         if not records.count:
-            writer = Writer(1, HybridClock(), wall_ms, tables.slots.counters(0))
+            writer = ScriptTableContext(1, HybridClock(), wall_ms, tables.slots.counters(0))
             notes = ScriptTable("notes", records, 60, writer)
             for name in ("alice", "bob"):
                 notes.set(name, b"away")
@@ -153,8 +153,8 @@ def test_dialog_gauges_are_preserved_by_resize(config, log):
         tables = open_tables(config.model_copy(update={"dialog": dialog}), log)
         states = (DialogState.EARLY, *[DialogState.CONFIRMED] * 2, DialogState.DELETED)
         for number, state in enumerate(states if capacity == 100 else ()):
-            call = DialogRecord(key=b"%d\0a" % number, node=7, counter=number, state=state)
-            tables.dialogs.commit(call.key, 0, encode_dialog(call), 2**31, units_of(state))
+            call = DialogRecord(key=b"%d\0a" % number, node=7, did_number=number, state=state)
+            tables.dialogs.commit(call.key, 0, encode_dialog(call), 2**31, gauge_units(state))
         assert (tables.dialogs.capacity, tables.dialogs.gauges()) == (capacity, (1, 2))
         tables.close(clean=True)
 
@@ -169,7 +169,10 @@ def test_profiles_without_values_have_room_for_all_calls_too(config, log):
 def test_table_records_unclean_shutdown(config, log):
     open_tables(config, log).close(clean=False)
     tables = open_tables(config, log)
-    assert (tables.location.loaded.was_clean, tables.location.loaded.same_boot) == (False, True)
+    assert (
+        tables.location.recovery_result.was_clean,
+        tables.location.recovery_result.same_boot,
+    ) == (False, True)
     boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     assert read_boot_id() == UUID(boot_id).bytes
     tables.close(clean=True)
@@ -190,7 +193,7 @@ def test_each_table_reports_changes_under_its_id(config, log):
     reader = ChangeReader(tables.changes)
     for table in noted.values():
         table.commit(b"key", 0, b"record", 99, 1)
-    assert [each.table for each in reader.take(9, 0)] == [*noted]
+    assert [each.table for each in reader.read_changes(9, 0)] == [*noted]
     tables.close(clean=True)
 
 
@@ -203,13 +206,13 @@ def test_event_ring_exists_only_for_history_or_webhooks(config, log, tmp_path, h
     given = {"control": {"history_hours": hours}, "webhook": {"url": url}}
     config = Config.model_validate({**kept, **given})
     # left by a version with a smaller ring
-    Inbox.create(str(tmp_path / EVENTS), 4_096).arena.close()
+    Inbox.create(str(tmp_path / EVENTS_FILE), 4_096).arena.close()
     for begins in (True, False):
         tables = open_tables(config, log)
         assert (tables.events is not None) == is_kept
         if is_kept:
-            assert tables.events.size == EVENT_BYTES
-            assert tables.events.empty == begins, "they outlive the server"
+            assert tables.events.size == EVENT_RING_BYTES
+            assert tables.events.is_empty == begins, "they outlive the server"
             tables.events.push(0, b"", 0, b"event")
             tables.events.arena.close()
         tables.close(clean=True)
@@ -220,8 +223,8 @@ def test_reused_worker_position_starts_empty(config, log, tmp_path):
     assert {tables.shards.owner(call) for call in range(9)} == {0, 1}, "both have calls"
     assert tables.inbox(0).push(0, b"", 0, b"late")
     assert tables.kept[0].add(7)
-    tables.open_place(0, tmp_path, 4_096)
-    assert tables.inbox(0).empty
+    tables.prepare_worker_slot(0, tmp_path, 4_096)
+    assert tables.inbox(0).is_empty
     assert not tables.kept[0].has(7)
     tables.close(clean=True)
 
@@ -233,25 +236,28 @@ def test_upgrade_inherits_each_file_and_creates_missing_ones(config, log, tmp_pa
     # from a version with fewer counters
     tables.slots = ProcessTable.create(None, tables.slots.rows, 5)
     path = str(tmp_path / "processes-2.table")  # from the next version, which lacks one counter
-    tables.slots.further = ProcessTable.create(path, tables.slots.rows, COLUMNS - 6)
+    tables.slots.extension = ProcessTable.create(path, tables.slots.rows, TOTAL_COLUMNS - 6)
     tables.scripts["notes"].commit(b"key", 0, b"record", 99, 1)
     tables.inbox(1).push(0, b"", 0, b"late")
     tables.kept[1].add(7)
-    fds = {name: arena.descriptor for name, arena in files_of(tables).items()}
+    fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
     assert {*fds} == {path.name for path in tmp_path.iterdir()}
     del fds["figures.state"]
     earlier = []
     for number in (1, 2):
         earlier.append(tables)
-        tables = inherit_tables(fds, Opening(tmp_path, config, log))
-        tables.slots.counters(3).add(COLUMNS - 1)
-        assert (tables.slots.columns, tables.slots.total(COLUMNS - 1)) == (COLUMNS, number)
-        fds = {name: arena.descriptor for name, arena in files_of(tables).items()}
+        tables = inherit_tables(fds, OpenContext(tmp_path, config, log))
+        tables.slots.counters(3).add(TOTAL_COLUMNS - 1)
+        assert (tables.slots.column_count, tables.slots.total(TOTAL_COLUMNS - 1)) == (
+            TOTAL_COLUMNS,
+            number,
+        )
+        fds = {name: arena.descriptor for name, arena in mapped_files(tables).items()}
         assert {*fds} == {path.name for path in tmp_path.iterdir()} >= {"processes-3.table"}
-    assert (tables.inbox(1).take(), tables.kept[1].has(7)) == (b"late", True)
+    assert (tables.inbox(1).pop_next(), tables.kept[1].has(7)) == (b"late", True)
     assert (tables.scripts["notes"].read(b"key"), tables.inboxes[2]) == (b"record", None)
     with pytest.raises(ShmError, match="is not a location file: restart the server instead"):
-        inherit_tables({"location.table": fds["shards.table"]}, Opening(tmp_path, config, log))
+        inherit_tables({"location.table": fds["shards.table"]}, OpenContext(tmp_path, config, log))
 
 
 def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
@@ -263,13 +269,15 @@ def test_flow_ids_differ_between_starts_and_survive_upgrade(config):
         streams = StreamTables.open(config)
         assert streams is not None
         numbers |= {each.open(0, 0, 0, False, 0, b"") for each in streams.flows.tables}
-        sockets = {number: os.dup(fd) for number, fd in streams.listening().items()}
+        sockets = {number: os.dup(fd) for number, fd in streams.listener_descriptors().items()}
         eventfds = tuple(each.eventfd for each in streams.mailboxes)
         streams.mailboxes[-1].put(b"late")
-        upgraded = StreamTables.over(config, sockets, streams.files(), eventfds)
+        upgraded = StreamTables.from_descriptors(
+            config, sockets, streams.file_descriptors(), eventfds
+        )
         assert upgraded.addresses == streams.addresses
-        assert upgraded.mailboxes[-1].take(9) == [b"late"]
-        assert [each.place for each in upgraded.flows.tables] == [*range(len(eventfds))]
+        assert upgraded.mailboxes[-1].pop_messages(9) == [b"late"]
+        assert [each.process_index for each in upgraded.flows.tables] == [*range(len(eventfds))]
         streams.stop_listening(), upgraded.stop_listening()
     assert len({number & 0xFFFF_FFFF for number in numbers}) == 2 * len(streams.flows.tables)
 
@@ -291,15 +299,18 @@ def test_profiles_are_rebuilt_from_dialogs_at_start(config, log, lines):
     tables = open_tables(config, log)
     for number, state in enumerate((DialogState.CONFIRMED, DialogState.EARLY, DialogState.DELETED)):
         key, leg = b"call%d\0a" % number, Leg(state=state)
-        record = DialogRecord(key=key, node=7, counter=number, state=state, callees=[leg])
+        record = DialogRecord(key=key, node=7, did_number=number, state=state, callees=[leg])
         record.profiles = said
         assert tables.dialogs.commit(key, 0, encode_dialog(record), 2**31, 0)
     for number in range(50):
         assert tables.dialogs.commit(b"damaged%d" % number, 0, b"", 2**31, 0)
     tables.close(clean=True)
     again = open_tables(config, log)
-    assert sorted(again.profiles.counts(b"", 0)) == [(b"all\0", 2, 0), (b"trunk\0a", 2, 0)]
-    assert sorted(again.profiles.list_dialogs(b"all\0")) == sorted(
+    assert sorted(again.profiles.counts_by_prefix(b"", 0)) == [
+        (b"all\0", 2, 0),
+        (b"trunk\0a", 2, 0),
+    ]
+    assert sorted(again.profiles.list_dialog_hashes(b"all\0")) == sorted(
         again.dialogs.hash_of(b"call%d\0a" % number) for number in (0, 1)
     )
     assert sum("dialog profiles rebuilt members=4" in line for line in lines) == 1
@@ -338,7 +349,7 @@ def test_auth_cache_and_nonce_table_follow_configured_size(config, log, before, 
         given = {"auth": {"enabled": True, "cache": room, "nonces": room}, "storage": storage}
         tables = open_tables(Config.model_validate(kept | given), log)
         assert tables.answers.capacity == room <= tables.nonces.capacity < 2 * room
-        assert tables.lists.room >= 64 * max(before, room), "a larger page keeps its rows"
+        assert tables.lists.max_list_bytes >= 64 * max(before, room), "a larger page keeps its rows"
         tables.close(clean=True)
 
 
@@ -348,7 +359,7 @@ def test_nonce_older_than_new_table_file_is_rejected(config, log):
     before_ms = wall_ms() - 1_000
     tables = open_tables(Config.model_validate(kept | given), log)
     now_ms = wall_ms() + 1
-    used = [tables.nonces.use(at, at, 1, 1, now_ms // 1_000) for at in (before_ms, now_ms)]
+    used = [tables.nonces.record_use(at, at, 1, 1, now_ms // 1_000) for at in (before_ms, now_ms)]
     assert used == [FORGOTTEN, ACCEPTED]
     tables.close(clean=True)
 
@@ -381,12 +392,12 @@ def test_file_is_not_renamed_on_temporary_os_error(config, log, tmp_path):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1, hard))
     try:
-        with pytest.raises(ShmRefused, match="cannot be mapped: Too many open"):
-            location.open(Opening(tmp_path, config, log, b""))
+        with pytest.raises(ShmUnavailable, match="cannot be mapped: Too many open"):
+            location.open(OpenContext(tmp_path, config, log, b""))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    again = location.open(Opening(tmp_path, config, log, b""))
-    assert again.snapshot(b"a@x")[0] == record(b"sip:a@b")
+    again = location.open(OpenContext(tmp_path, config, log, b""))
+    assert again.read_with_stamp(b"a@x")[0] == record(b"sip:a@b")
     again.close(clean=True)
 
 
@@ -394,7 +405,7 @@ def test_three_bad_files_are_kept(tmp_path):
     file = tmp_path / "t"
     for number in range(5):
         file.write_text(str(number))
-        put_aside(file)
+        quarantine_file(file)
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {
         "t.bad-1": "4",
         "t.bad-2": "3",
@@ -404,20 +415,20 @@ def test_three_bad_files_are_kept(tmp_path):
 
 def test_runtime_directory_is_locked_exclusively(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "LOCK_WAIT_S", 0.02)
-    (tmp_path / LOCK).write_text("999999999999\n")
-    with (tmp_path / LOCK).open() as asked:
+    (tmp_path / LOCK_FILE).write_text("999999999999\n")
+    with (tmp_path / LOCK_FILE).open() as asked:
         fcntl.flock(asked, fcntl.LOCK_SH)  # as a command does that only checks the lock
-        assert owner_of(tmp_path) == 0, "that one is gone"
-    held = lock_folder(tmp_path)
-    assert owner_of(tmp_path) == os.getpid()
+        assert supervisor_pid(tmp_path) == 0, "that one is gone"
+    held = lock_runtime_dir(tmp_path)
+    assert supervisor_pid(tmp_path) == os.getpid()
     with pytest.raises(ShmError, match=f"in use by another sipherd \\(PID {os.getpid()}\\)"):
-        lock_folder(tmp_path)
+        lock_runtime_dir(tmp_path)
     os.ftruncate(held, 0)
-    assert owner_of(tmp_path) == 0, "it is about to write its number"
+    assert supervisor_pid(tmp_path) == 0, "it is about to write its number"
     monkeypatch.setattr(module, "LOCK_WAIT_S", 20.0)
     # the other server's last process exits
     monkeypatch.setattr(module.time, "sleep", lambda _: os.close(held))
-    os.close(lock_folder(tmp_path))
+    os.close(lock_runtime_dir(tmp_path))
 
 
 def test_a_file_system_without_locks_is_not_taken_for_another_server(tmp_path, monkeypatch):
@@ -426,21 +437,21 @@ def test_a_file_system_without_locks_is_not_taken_for_another_server(tmp_path, m
 
     monkeypatch.setattr(module.fcntl, "flock", refuse)
     with pytest.raises(ShmError, match="cannot be locked: No locks available"):
-        lock_folder(tmp_path)
+        lock_runtime_dir(tmp_path)
 
 
 def test_runtime_directory_is_created_private(tmp_path):
     folder = tmp_path / "a" / "b"
-    prepare_folder(folder)
-    os.close(lock_folder(folder))
-    assert {path.stat().st_mode & 0o007 for path in (folder, folder / LOCK)} == {0}
+    prepare_runtime_dir(folder)
+    os.close(lock_runtime_dir(folder))
+    assert {path.stat().st_mode & 0o007 for path in (folder, folder / LOCK_FILE)} == {0}
 
 
 def test_uncreatable_runtime_directory_gives_readable_error(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ShmError, match=r"file/var is not writable: Not a directory\."):
-        prepare_folder(tmp_path / "file" / "var")
-    assert owner_of(tmp_path / "file") == 0
+        prepare_runtime_dir(tmp_path / "file" / "var")
+    assert supervisor_pid(tmp_path / "file") == 0
 
 
 def test_node_secret_is_generated_stored_and_replaced_if_corrupt(config, tmp_path):
@@ -470,6 +481,6 @@ def test_node_secret_is_generated_stored_and_replaced_if_corrupt(config, tmp_pat
 def test_full_disk_error_names_directory(tmp_path):
     (tmp_path / ".writable").symlink_to("/dev/full")
     with pytest.raises(ShmError, match=f"^{tmp_path} is not writable: No space left"):
-        prepare_folder(tmp_path)
-    prepare_folder(tmp_path)
+        prepare_runtime_dir(tmp_path)
+    prepare_runtime_dir(tmp_path)
     assert not list(tmp_path.iterdir())

@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from proxy.errors import ConfigError
 from workers.clusterer import keys
 from workers.settings.cluster import read_secret_key
-from workers.settings.database_url import read_url
+from workers.settings.database_url import parse_database_url
 from workers.settings.policy_script import load_policy
-from workers.settings.toml_lines import find_lines, line_of
+from workers.settings.toml_lines import find_key_lines, line_of_key
 
 TEXT = '''\
 top = 1
@@ -43,7 +43,7 @@ r = 1
 
 
 def test_finds_the_line_of_each_key_and_is_not_fooled_by_text_in_values():
-    found = " ".join(f"{'.'.join(path)}:{line}" for path, line in find_lines(TEXT).items())
+    found = " ".join(f"{'.'.join(path)}:{line}" for path, line in find_key_lines(TEXT).items())
     first = "top:1 a:2 a.x:3 a.quoted key:4 a.y.z:5 a.long:9 list:13 list.0:13 list.0.n:14"
     last = "list.1:18 list.1.n:19 list.1.sub:20 list.1.sub.0:20 list.1.sub.0.k:21"
     third = "list.2:22 list.2.p:23 list.2.r:27"
@@ -51,14 +51,14 @@ def test_finds_the_line_of_each_key_and_is_not_fooled_by_text_in_values():
 
 
 def test_unknown_key_falls_back_to_enclosing_key():
-    assert line_of(find_lines(TEXT), ("a", "x", "0")) == 3
-    assert line_of(find_lines(TEXT), ("a", "missing")) == 2
-    assert line_of(find_lines(TEXT), ("nowhere", "x")) is None
+    assert line_of_key(find_key_lines(TEXT), ("a", "x", "0")) == 3
+    assert line_of_key(find_key_lines(TEXT), ("a", "missing")) == 2
+    assert line_of_key(find_key_lines(TEXT), ("nowhere", "x")) is None
 
 
 @given(st.text())
 def test_takes_any_text(text):
-    lines = find_lines(text)
+    lines = find_key_lines(text)
     assert all(1 <= number <= len(text.splitlines()) for number in lines.values())
 
 
@@ -71,7 +71,7 @@ saved_as = pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @saved_as
 def test_database_url_file_is_read_in_any_encoding(tmp_path, encoding):
     (tmp_path / "url").write_text("mysql://ü:p@h/db\r\n", encoding)
-    assert read_url("file:url", tmp_path) == "mysql+mysqldb://ü:p@h/db"
+    assert parse_database_url("file:url", tmp_path) == "mysql+mysqldb://ü:p@h/db"
 
 
 @saved_as
@@ -97,7 +97,7 @@ def test_policy_with_coding_declaration_is_decoded(tmp_path):
 @saved_as
 def test_secret_key_is_read_in_any_encoding(tmp_path, encoding):
     file = tmp_path / "cluster.key"
-    keys.generate(file)
+    keys.generate_key_pair(file)
     key = file.read_text()
     file.write_text(key, encoding)
     assert read_secret_key(file) == key.strip()

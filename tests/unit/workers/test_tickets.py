@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.certificates import certify
-from workers.streams.tickets import share_tickets
+from loadtests.machine.certificates import generate_certificate
+from workers.streams.tickets import set_ticket_key
 from workers.tables.streams import TICKET_KEY_BYTES
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     made = tmp_path_factory.mktemp("tls")
-    certify(made)
+    generate_certificate(made)
     return made
 
 
@@ -26,7 +26,7 @@ def server_context(
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(folder / "server.crt", folder / "server.key")
     context.verify_mode = asks
-    assert share_tickets([context], key)
+    assert set_ticket_key([context], key)
     return context
 
 

@@ -12,23 +12,23 @@ from types import SimpleNamespace
 import orjson
 import pytest
 
-from proxy.cluster.destinations import WANTED, Destinations
+from proxy.cluster.destinations import ADMIN_STATE_RECORD, GatewayStateStore
 from proxy.errors import LockTimeout
 from proxy.limits import counters
 from proxy.limits.algorithms import FEEDBACK, NETWORK, SBT
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.tombstones import tombstone_of
-from proxy.script_tables.table import ScriptTable, Writer
+from proxy.script_tables.table import ScriptTable, ScriptTableContext
 from proxy.shm import pipe_view
 from proxy.shm.cluster_page import ClusterPage
 from proxy.shm.gateway_table import CHANGED_AT, DOWN
 from proxy.shm.history import EventKind, History
-from proxy.shm.layout import OWN_WORDS
-from proxy.shm.pipes import ADMITTED, REFUSED
-from proxy.shm.script_records import ScriptRecords
+from proxy.shm.layout import KIND_WORDS_AT
+from proxy.shm.pipes import ADMITTED, REJECTED
+from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import LOCATION
-from proxy.storage.status import SETTLED
+from proxy.storage.status import REMOVALS_WRITTEN_KEY
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import Child
 from workers.settings.contents import DESTINATIONS, TABLES
@@ -37,21 +37,21 @@ from workers.settings.node import ListenSettings
 from workers.settings.sections import Config
 from workers.settings.storage import StorageSettings
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_sockets import kernel_name, read_text, waiting_bytes
-from workers.system.memory import FLOOD, MemoryTrimmer
-from workers.tables.runtime_dir import HISTORY
+from workers.system.kernel_sockets import proc_net_address, read_proc_file, receive_queue_bytes
+from workers.system.memory import FLOOD_TRANSACTIONS, MemoryTrimmer
+from workers.tables.runtime_dir import HISTORY_FILE
 from workers.timekeeper import process
 from workers.timekeeper.load import (
     SAMPLE_S,
-    LoadGauge,
+    CpuTicks,
     ProcessLoad,
-    Ticks,
-    busy_share,
-    processor_time,
-    ticks_of,
+    SystemLoadSampler,
+    cpu_load_between,
+    cpu_time_ns,
+    parse_cpu_ticks,
 )
-from workers.timekeeper.process import Alarms, Sweeper
-from workers.timekeeper.sweep_schedule import Rest
+from workers.timekeeper.process import AlarmLogger, TableSweeper
+from workers.timekeeper.sweep_schedule import SweepSchedule
 
 NOW = 1_000_000
 
@@ -71,10 +71,10 @@ def test_sweep_removes_only_expired_bindings(child):
     put(child, b"half@x", NOW - 1, NOW + 60)
     put(child, b"live@x", NOW + 60)
     put(child, b"ever@x", 0)
-    assert Sweeper(child).sweep(NOW) == 3
+    assert TableSweeper(child).sweep(NOW) == 3
     location = child.tables.location
     assert (location.count, location.units) == (3, 3)
-    assert location.snapshot(b"gone@x") == (None, 0)
+    assert location.read_with_stamp(b"gone@x") == (None, 0)
     assert child.tables.slots.total(counters.USRLOC_LOCATION_EXPIRES) == 3
 
 
@@ -82,18 +82,18 @@ def test_large_sweep_sends_heartbeats(child, pauses, monkeypatch):
     for number in range(900):
         put(child, b"u%d@x" % number, NOW - 1)
     monkeypatch.setattr("workers.timekeeper.sweep_schedule.BUCKETS", 16)
-    rest = Rest(child, child.tables.location)
-    assert [rest.is_over(NOW - 2) for _ in range(2)] == [True, False]
+    rest = SweepSchedule(child, child.tables.location)
+    assert [rest.is_sweep_needed(NOW - 2) for _ in range(2)] == [True, False]
     assert len(pauses) >= 900 // 16
     pauses.clear()
-    assert Sweeper(child).sweep(NOW) == 900
+    assert TableSweeper(child).sweep(NOW) == 900
     assert len(pauses) >= 900 // process.SWEEP_BATCH
     assert child.tables.location.count == 0
     assert child.tables.slots.row(child.slot).heartbeat > 0
 
 
 def test_sweep_runs_once_a_second(child):
-    sweeper = Sweeper(child)
+    sweeper = TableSweeper(child)
     put(child, b"a@x", NOW)
     sweeper.tick(10.0, NOW - 1)
     sweeper.tick(10.2, NOW)
@@ -103,9 +103,9 @@ def test_sweep_runs_once_a_second(child):
 
 
 def test_a_repair_is_counted_once(child):
-    sweeper = Sweeper(child)
-    child.tables.location.arena.add_u64(OWN_WORDS + 16, 2)
-    assert child.tables.location.repairs == 2
+    sweeper = TableSweeper(child)
+    child.tables.location.arena.add_u64(KIND_WORDS_AT + 16, 2)
+    assert child.tables.location.repair_count == 2
     for second in (10.0, 11.0):
         sweeper.tick(second, NOW)
         assert child.tables.slots.total(counters.REPAIRS) == 2
@@ -122,27 +122,29 @@ def a_gateway(child: Child, now_ms: int) -> None:
     [
         (lambda child, now_ms: None, False),
         (a_gateway, True),
-        (lambda child, now_ms: child.tables.gateways.publish(1), True),  # from a database
+        # from a database
+        (lambda child, now_ms: child.tables.gateways.publish_generation(1), True),
         (lambda child, now_ms: child.tables.pipes.check(b"busy", 100, NETWORK, now_ms), True),
     ],
 )
 def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, reason, is_often):
     """The test also checks that seconds and milliseconds are not confused."""
     turns: list[Callable[[float, int], int]] = []
-    monkeypatch.setattr(process, "take_turns", lambda _, turn: turns.append(turn) or 0)
+    monkeypatch.setattr(process, "run_periodic_loop", lambda _, turn: turns.append(turn) or 0)
     now = time.monotonic() + 600
     reason(child, round(1_000 * now))
     assert process.run(child) == 0
     put(child, b"gone@x", NOW - 1)
     put(child, b"live@x", NOW + 60)
-    child.tables.gateways.put(child.tables.gateways.claim(b"north", NOW), DOWN, 1)
-    child.tables.gateways.put_time(child.tables.gateways.find(b"north"), CHANGED_AT, NOW)
+    child.tables.gateways.write_u32(child.tables.gateways.claim_row(b"north", NOW), DOWN, 1)
+    child.tables.gateways.write_u64(child.tables.gateways.find_row(b"north"), CHANGED_AT, NOW)
     pause_ms = turns[0](now, 1_000 * NOW)
     assert pause_ms == 200 if is_often else 500_000 < pause_ms <= 601_000
     assert [key for key, _ in child.tables.location.scan(0, 100)[0]] == [b"live@x"]
     assert child.tables.slots.total(counters.SHMEM_MAX_USED_SIZE) > 0
     kinds = [
-        each.kind for each in History.join(str(child.config.node.runtime_dir / HISTORY)).events()
+        each.kind
+        for each in History.open_shared(str(child.config.node.runtime_dir / HISTORY_FILE)).events()
     ]
     assert kinds == [EventKind.GATEWAY_DOWN] * (reason is a_gateway) + [EventKind.EXPIRED]
 
@@ -150,7 +152,7 @@ def test_loop_runs_each_second_or_more_often_when_needed(child, monkeypatch, rea
 def test_full_table_is_logged_once_a_minute_per_node(child, lines):
     workers = [child.tables.slots.counters(row) for row in (3, 4)]
     workers[0].add(counters.TABLE_FULL, 7)  # before this timekeeper started
-    alarms = Alarms(child)
+    alarms = AlarmLogger(child)
     alarms.tick(10.0)
     assert lines == []
     for second in range(30):
@@ -168,7 +170,7 @@ def test_full_table_is_logged_once_a_minute_per_node(child, lines):
 
 
 def test_alarms_survive_statistics_reset(child, lines):
-    worker, alarms = child.tables.slots.counters(3), Alarms(child)
+    worker, alarms = child.tables.slots.counters(3), AlarmLogger(child)
     worker.add(counters.INBOX_FULL, 9)
     alarms.tick(10.0)
     child.tables.slots.reset(counters.INBOX_FULL)
@@ -179,7 +181,7 @@ def test_alarms_survive_statistics_reset(child, lines):
 
 
 def test_each_exceeded_limit_has_its_log_line(child, lines):
-    worker, alarms = child.tables.slots.counters(3), Alarms(child)
+    worker, alarms = child.tables.slots.counters(3), AlarmLogger(child)
     said = {
         counters.TRANSACTIONS_REFUSED: "too many transactions refused=1",
         counters.INBOX_FULL: "inbox full lost=2",
@@ -205,12 +207,12 @@ def test_peer_bindings_and_tombstones_follow_cluster_horizon(child, monkeypatch)
     gone = tombstone_of(Binding(b"sip:a@192.0.2.1"), NOW, 7)
     gone.version = (NOW - 900) * 1_000 << 16
     commit_bindings(child.tables.location, b"gone@x", 0, [gone])
-    sweeper = Sweeper(child)
+    sweeper = TableSweeper(child)
     assert sweeper.sweep(NOW + 4) == 1
     assert child.tables.location.count == 2
     assert sweeper.sweep(NOW + 5) == 1
     assert (child.tables.location.count, child.tables.location.gauges()) == (1, (0, 0))
-    page.set_horizon(gone.version + 1, 0, 5)
+    page.set_expiry_horizon(gone.version + 1, 0, 5)
     assert sweeper.sweep(NOW + 6) == 0
     assert child.tables.location.count == 0
 
@@ -218,7 +220,7 @@ def test_peer_bindings_and_tombstones_follow_cluster_horizon(child, monkeypatch)
 def test_unreplicated_bindings_expire_without_grace_period(child):
     child.tables.cluster = ClusterPage.create(None, 7, [], [1], 5)
     put(child, b"gone@x", NOW)
-    assert Sweeper(child).sweep(NOW) == 1
+    assert TableSweeper(child).sweep(NOW) == 1
 
 
 def test_active_tag_holder_expires_all_bindings_without_grace_period(child, monkeypatch):
@@ -229,9 +231,9 @@ def test_active_tag_holder_expires_all_bindings_without_grace_period(child, monk
     binding = Binding(b"sip:a@192.0.2.1")
     binding.expires, binding.origin, binding.version = NOW, 8, 1
     commit_bindings(child.tables.location, b"theirs@x", 0, [binding])
-    assert Sweeper(child).sweep(NOW) == 0
+    assert TableSweeper(child).sweep(NOW) == 0
     page.set_tag(b"vip", 1, active=True)
-    assert Sweeper(child).sweep(NOW) == 1
+    assert TableSweeper(child).sweep(NOW) == 1
 
 
 def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monkeypatch):
@@ -242,11 +244,11 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monk
     gone = tombstone_of(Binding(b"sip:a@192.0.2.1"), NOW - 900, 7)
     gone.version = (NOW - 900) * 1_000 << 16
     commit_bindings(child.tables.location, b"gone@x", 0, [gone])
-    sweeper, page = Sweeper(child), child.tables.storage
+    sweeper, page = TableSweeper(child), child.tables.storage
     late = gone.version + 1
     for stored, known, left in ((gone.version, late, 1), (late, gone.version, 1), (late, late, 0)):
-        page.write(orjson.dumps({SETTLED: {str(LOCATION): stored}}))
-        nodes.set_horizon(known, 0, 5)
+        page.write(orjson.dumps({REMOVALS_WRITTEN_KEY: {str(LOCATION): stored}}))
+        nodes.set_expiry_horizon(known, 0, 5)
         sweeper.sweep(NOW)
         assert child.tables.location.count == left
 
@@ -255,23 +257,26 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monk
 def test_tombstone_is_removed_once_every_node_has_it(child, tmp_path, monkeypatch, shared):
     """Otherwise a node that was offline would restore the entry."""
     monkeypatch.setattr(Config, "replicates", lambda self, content: content == shared)
-    records = ScriptRecords.create(str(tmp_path / "a.table"), 100, seed=7)
+    records = ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)
     child.tables.scripts = {"a": records}
     page = child.tables.cluster = ClusterPage.create(None, 7, [], [1], 5)
     long_ago = time.time_ns() // 1_000_000 - 700_000
-    writer = Writer(7, HybridClock(), lambda: long_ago, child.tables.slots.counters(3))
+    writer = ScriptTableContext(7, HybridClock(), lambda: long_ago, child.tables.slots.counters(3))
     table = ScriptTable("a", records, 60, writer)
     table.set("key", 1, seconds=0), table.remove("key")
-    gateways = Destinations(child.tables.destinations, 7, HybridClock())
-    gateways.tell(WANTED, b"north", b"\1", long_ago), gateways.forget(WANTED, b"north", long_ago)
-    sweeper, left, tables = Sweeper(child), [], (records, child.tables.destinations)
+    gateways = GatewayStateStore(child.tables.destinations, 7, HybridClock())
+    (
+        gateways.put(ADMIN_STATE_RECORD, b"north", b"\1", long_ago),
+        gateways.remove(ADMIN_STATE_RECORD, b"north", long_ago),
+    )
+    sweeper, left, tables = TableSweeper(child), [], (records, child.tables.destinations)
     locks = [(each, number) for each in tables for number in range(each.stripe_mask + 1)]
     late = 1 << 62
     turns = ((late, 0, []), (0, late, []), (late, late, locks), (late, late, []))
     for turn, (before, known, busy) in enumerate(turns):
-        page.set_horizon(before, known, 5)
+        page.set_expiry_horizon(before, known, 5)
         for table, number in busy:
-            table.acquire(number)
+            table.lock_stripe(number)
         sweeper.tick(100.0 * turn, int(time.time()))
         for table, number in busy:
             table.arena.unlock(table.stripe_at(number))
@@ -290,7 +295,7 @@ def test_tombstones_are_evicted_to_make_space_for_bindings(child, lines, monkeyp
         gone = tombstone_of(Binding(b"sip:a@192.0.2.1"), NOW, 7)
         gone.version = number + 1
         commit_bindings(child.tables.location, b"gone%d@x" % number, 0, [gone])
-    sweeper = Sweeper(child)
+    sweeper = TableSweeper(child)
     for seconds in (10, 20, 30, 40):
         sweeper.tick(float(seconds), NOW)
     assert child.tables.slots.total(counters.REMOVALS_FORGOTTEN) == 5
@@ -300,33 +305,33 @@ def test_tombstones_are_evicted_to_make_space_for_bindings(child, lines, monkeyp
     for number in range(99):
         commit_bindings(child.tables.location, b"later%d@x" % number, 0, [gone])
     pauses.clear()
-    sweeper.sweep_graves(NOW)
+    sweeper.sweep_tombstones(NOW)
     assert len(pauses) > 1, "all of them, in stretches"
 
 
 def test_policy_entry_is_kept_while_peers_may_renew_it(child, tmp_path, pauses):
-    records = ScriptRecords.create(str(tmp_path / "a.table"), 100, seed=7)
-    empty = ScriptRecords.create(str(tmp_path / "b.table"), 100, seed=7)
+    records = ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)
+    empty = ScriptRecordStore.create(str(tmp_path / "b.table"), 100, seed=7)
     child.tables.scripts, left = {"b": empty, "a": records}, []
     long_ago = time.time_ns() // 1_000_000 - 700_000
-    writer = Writer(8, HybridClock(), lambda: long_ago, child.tables.slots.counters(3))
+    writer = ScriptTableContext(8, HybridClock(), lambda: long_ago, child.tables.slots.counters(3))
     ScriptTable("a", records, 60, writer).set("key", 1)
     for grace_s in (9_000, 5):
         child.tables.cluster = ClusterPage.create(None, 7, [], [1], grace_s)
-        Sweeper(child).sweep_scripts()
+        TableSweeper(child).sweep_script_tables()
         left.append(records.count)
     assert (left, len(pauses)) == ([1, 0], 4)
 
 
 def test_locked_binding_is_counted_and_expired_in_next_sweep(child, monkeypatch):
     put(child, b"gone@x", NOW - 1)
-    sweeper = Sweeper(child)
+    sweeper = TableSweeper(child)
 
     def busy(*_: object) -> int:
         raise LockTimeout("busy")
 
     with monkeypatch.context() as patched:
-        patched.setattr(process, "expire", busy)
+        patched.setattr(process, "expire_bindings", busy)
         assert sweeper.sweep(NOW) == 0
     assert child.tables.slots.total(counters.LOCK_TIMEOUTS) == 1
     assert child.tables.slots.total(counters.USRLOC_LOCATION_EXPIRES) == 0
@@ -346,23 +351,23 @@ UDP = """   sl  local_address rem_address   st tx_queue rx_queue tr tm->when ret
 
 
 def test_cpu_ticks_are_parsed_from_proc_stat():
-    assert ticks_of(STAT) == Ticks(131, 981)
-    assert ticks_of("") == ticks_of("cpu 1 2 3 4") == Ticks(0, 0)
+    assert parse_cpu_ticks(STAT) == CpuTicks(131, 981)
+    assert parse_cpu_ticks("") == parse_cpu_ticks("cpu 1 2 3 4") == CpuTicks(0, 0)
 
 
 def test_the_load_between_two_readings():
-    assert busy_share(Ticks(100, 1_000), Ticks(150, 1_100)) == 0.5
-    assert busy_share(Ticks(100, 1_000), Ticks(100, 1_000)) == 0.0
-    assert busy_share(Ticks(100, 1_000), Ticks(0, 0)) == 0.0
+    assert cpu_load_between(CpuTicks(100, 1_000), CpuTicks(150, 1_100)) == 0.5
+    assert cpu_load_between(CpuTicks(100, 1_000), CpuTicks(100, 1_000)) == 0.0
+    assert cpu_load_between(CpuTicks(100, 1_000), CpuTicks(0, 0)) == 0.0
 
 
 def test_queues_are_found_by_the_address_they_are_bound_to():
-    v4 = kernel_name(Endpoint("127.0.0.1", 5060))
+    v4 = proc_net_address(Endpoint("127.0.0.1", 5060))
     assert v4 == "0100007F:13C4"
-    assert kernel_name(Endpoint("::1", 5060)) == f"{'0' * 24}01000000:13C4"
-    assert waiting_bytes(UDP, {v4}) == 0x1B00
-    assert waiting_bytes("", {v4}) == 0
-    assert read_text(Path("/proc/nothing")) == "", "as on a machine without IPv6"
+    assert proc_net_address(Endpoint("::1", 5060)) == f"{'0' * 24}01000000:13C4"
+    assert receive_queue_bytes(UDP, {v4}) == 0x1B00
+    assert receive_queue_bytes("", {v4}) == 0
+    assert read_proc_file(Path("/proc/nothing")) == "", "as on a machine without IPv6"
 
 
 def test_network_pipe_sees_queue_of_real_socket(child):
@@ -370,14 +375,14 @@ def test_network_pipe_sees_queue_of_real_socket(child):
         receiver.bind(("127.0.0.1", 0))
         listen = ListenSettings(udp=(Endpoint("127.0.0.1", receiver.getsockname()[1]),))
         child.config = child.config.model_copy(update={"listen": listen})
-        gauge = LoadGauge(child)
+        gauge = SystemLoadSampler(child)
         gauge.tick(10.0)
         pipes = child.tables.pipes
         assert pipes.check(b"busy", 100, NETWORK, 10_000) == ADMITTED
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.sendto(bytes(1_000), receiver.getsockname())
         gauge.tick(11.0)  # the first tick that finds a NETWORK pipe
-        assert pipes.check(b"busy", 100, NETWORK, 11_000) == REFUSED
+        assert pipes.check(b"busy", 100, NETWORK, 11_000) == REJECTED
         receiver.recv(2_000)
         gauge.tick(11.2)
         assert pipes.check(b"busy", 100, NETWORK, 11_200) == ADMITTED
@@ -389,22 +394,22 @@ def test_ipv4_and_ipv6_queues_are_summed(child, tmp_path, monkeypatch):
     listen = ListenSettings(udp=(Endpoint("127.0.0.3", 5060), Endpoint("127.0.0.2", 5060)))
     child.config = child.config.model_copy(update={"listen": listen})
     child.tables.pipes.check(b"busy", 0x900, NETWORK, 10_000)
-    LoadGauge(child).tick(10.0)
-    assert child.tables.pipes.check(b"busy", 0x900, NETWORK, 10_000) == REFUSED
+    SystemLoadSampler(child).tick(10.0)
+    assert child.tables.pipes.check(b"busy", 0x900, NETWORK, 10_000) == REJECTED
 
 
 def test_feedback_pipes_get_their_drop_rate(child):
     pipes = child.tables.pipes
-    gauge = LoadGauge(child)
+    gauge = SystemLoadSampler(child)
     pipes.check(b"calm", 90, FEEDBACK, 10_000)
     pipes.check(b"strict", 50, FEEDBACK, 10_000)
     pipes.check(b"other", 50, SBT, 10_000)
     for _ in range(2):
-        gauge.feed_back(0.6, 10_000)
-    rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.listing(pipes, 10_000)}
+        gauge.update_feedback_pipes(0.6, 10_000)
+    rates = {pipe.name: pipe.drop_rate for pipe in pipe_view.list_pipes(pipes, 10_000)}
     assert rates == {b"calm": 0, b"strict": 500, b"other": 0}
-    LoadGauge(child).feed_back(0.6, 11_000)  # as after a timekeeper restart
-    dump = pipe_view.dump(pipes, b"strict", 11_000)
+    SystemLoadSampler(child).update_feedback_pipes(0.6, 11_000)  # as after a timekeeper restart
+    dump = pipe_view.dump_pipe(pipes, b"strict", 11_000)
     assert dump.pipe.drop_rate == 750
 
 
@@ -413,8 +418,8 @@ def test_load_is_measured_per_second(child, tmp_path, monkeypatch):
     steps: list[tuple[int, float]] = []
     monkeypatch.setattr("workers.timekeeper.load.STAT", stat := tmp_path / "stat")
 
-    class Noting(LoadGauge):
-        def feed_back(self, load: float, now_ms: int) -> None:
+    class Noting(SystemLoadSampler):
+        def update_feedback_pipes(self, load: float, now_ms: int) -> None:
             steps.append((now_ms, load))
 
     gauge = Noting(child)
@@ -433,11 +438,11 @@ def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeyp
         return [turn(clock[0], NOW * 1_000) for clock[0] in (100.5, 101.0, 101.75, 102.0)]
 
     clock, followed, swept = [100.0], [], []
-    keeper = SimpleNamespace(is_followed=is_followed)
-    keeper.follow = lambda now, _: followed.append(now)
+    keeper = SimpleNamespace(reports_answered_calls=is_followed)
+    keeper.report_answered_calls = lambda now, _: followed.append(now)
     keeper.tick = lambda now, wall_ms: swept.append((now, wall_ms))
-    monkeypatch.setattr(process, "DialogKeeper", lambda _child, _history: keeper)
-    monkeypatch.setattr(process, "take_turns", turns)
+    monkeypatch.setattr(process, "DialogMaintenance", lambda _child, _history: keeper)
+    monkeypatch.setattr(process, "run_periodic_loop", turns)
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])
     often = [int(SAMPLE_S * 1_000)] * 4
     assert process.run(child) == (often if is_followed else [500, 1_000, 250, 1_000])
@@ -446,7 +451,7 @@ def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeyp
 
 def test_unused_pipes_expire(child):
     pipes = child.tables.pipes
-    gauge = LoadGauge(child)
+    gauge = SystemLoadSampler(child)
     pipes.check(b"p", 1, SBT, 10_000)
     gauge.tick(20.0)
     assert pipes.count == 1
@@ -458,19 +463,19 @@ def test_unused_pipes_expire(child):
 
 
 def test_cpu_time_of_process_is_read():
-    while processor_time(os.getpid()) == 0:
+    while cpu_time_ns(os.getpid()) == 0:
         pass  # until it has used one clock tick
-    assert processor_time(os.getppid()) > 0
-    assert processor_time(2**23) == 0  # larger than any PID
+    assert cpu_time_ns(os.getppid()) > 0
+    assert cpu_time_ns(2**23) == 0  # larger than any PID
 
 
 def test_cpu_load_of_workers_and_of_all_processes(child):
     slots = child.tables.slots
-    for each in slots.live():
-        slots.release(each.row)
+    for each in slots.occupied_rows():
+        slots.release_row(each.row)
     for row, pid, role in ((16, 1_001, "udp worker 1"), (17, 1_002, "udp worker 2")):
-        slots.claim(row, pid, role, 0)
-    slots.claim(7, 1_003, "control", 0)
+        slots.claim_row(row, pid, role, 0)
+    slots.claim_row(7, 1_003, "control", 0)
     used = dict.fromkeys([1_001, 1_002, 1_003], 0)
     load = ProcessLoad(child, used.__getitem__)
 
@@ -491,8 +496,8 @@ def test_cpu_load_of_workers_and_of_all_processes(child):
     for second in range(13, 80):
         load.tick(float(second))
     assert found()[:3] == [0, 0, round(60 / 69)]
-    slots.release(16)
-    slots.claim(16, 1_004, "udp worker 1", 0)  # replaces a dead worker and counts from now on
+    slots.release_row(16)
+    slots.claim_row(16, 1_004, "udp worker 1", 0)  # replaces a dead worker and counts from now on
     used[1_004] = 1_000
     load.tick(80.0)
     assert found()[0] == 0
@@ -503,7 +508,7 @@ def test_cpu_load_of_workers_and_of_all_processes(child):
     load.tick(85.0)
     columns = (counters.LOAD_ALL, counters.LOAD1M_ALL, counters.LOAD10M_ALL)
     assert [slots.total(each) for each in columns] == [60, 60 // 60, 100 // 72]
-    slots.release(16), slots.release(17)
+    slots.release_row(16), slots.release_row(17)
     used[1_003] += 250_000_000
     load.tick(86.0)
     assert found()[::3] == [0, 25], "while there is no worker"
@@ -529,12 +534,19 @@ def test_memory_is_trimmed_once_after_each_flood():
         return 1
 
     ebb = MemoryTrimmer(trim)
-    for taken in (0, FLOOD - 1, 0, FLOOD, FLOOD * 2, FLOOD):
-        ebb.watch(taken)
+    for taken in (
+        0,
+        FLOOD_TRANSACTIONS - 1,
+        0,
+        FLOOD_TRANSACTIONS,
+        FLOOD_TRANSACTIONS * 2,
+        FLOOD_TRANSACTIONS,
+    ):
+        ebb.record_usage(taken)
     assert trims == []
-    for taken in (FLOOD // 2 - 1, 3, 0, FLOOD - 1, 0):
-        ebb.watch(taken)
+    for taken in (FLOOD_TRANSACTIONS // 2 - 1, 3, 0, FLOOD_TRANSACTIONS - 1, 0):
+        ebb.record_usage(taken)
     assert trims == [0]
-    ebb.watch(FLOOD)
-    ebb.watch(0)
+    ebb.record_usage(FLOOD_TRANSACTIONS)
+    ebb.record_usage(0)
     assert trims == [0, 0]

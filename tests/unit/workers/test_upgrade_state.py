@@ -15,16 +15,16 @@ import pytest
 from proxy.errors import SipherdError
 from proxy.limits import counters
 from workers.runtime.child import ChildSpec
-from workers.runtime.log_levels import shared_bytes
+from workers.runtime.log_levels import create_memfd
 from workers.runtime.revision import ConfigRevision
-from workers.settings.reloadable import fixed, moved
+from workers.settings.reloadable import restart_only_settings, restart_required_errors
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import upgrade_state
-from workers.supervisor.slots import Exit
-from workers.supervisor.upgrade import version_said
-from workers.supervisor.upgrade_environment import TRIAL, VARIABLE
-from workers.supervisor.upgrade_restore import adopt_family, image_of
+from workers.supervisor.slots import ProcessExit
+from workers.supervisor.upgrade import parse_dry_run_result
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
+from workers.supervisor.upgrade_restore import adopt_children, describe_rollback_target
 from workers.supervisor.upgrade_state import (
     PreviousProgram,
     Program,
@@ -49,11 +49,15 @@ def place(row: int, **values: Any) -> SavedChild:
 
 
 def form(**values: Any) -> UpgradeState:
-    usual = {"form": upgrade_state.FORM, "family": upgrade_state.IPC_VERSION, "pid": os.getpid()}
+    usual = {
+        "form": upgrade_state.FORMAT_VERSION,
+        "family": upgrade_state.IPC_VERSION,
+        "pid": os.getpid(),
+    }
     usual |= {"image": 2, "command": command(), "before": None, "own": None, "failed": ""}
     usual |= {"reload_asked": False, "settings": {"node": {"id": 1}}, "counters": counters.NAMES}
-    usual |= {"edition": 3, "nice": 0, "lock": shared_bytes(64), "sockets": {}, "backlog": "\xff\n"}
-    usual |= {"files": {"x.table": shared_bytes(64)}, "events": {"readers": (os.eventfd(0),)}}
+    usual |= {"edition": 3, "nice": 0, "lock": create_memfd(64), "sockets": {}, "backlog": "\xff\n"}
+    usual |= {"files": {"x.table": create_memfd(64)}, "events": {"readers": (os.eventfd(0),)}}
     serving = {"number": 1, "endpoints": ("127.0.0.1:5060",), "step": "serving", "version": 0}
     generations = (SavedGeneration(**serving, deadline=float("inf")),)
     more = {"pipes": {"log": os.pipe()}, "children": (place(1),), "generations": generations}
@@ -65,10 +69,10 @@ def previous(area: int) -> PreviousProgram:
 
 
 def test_state_round_trips_through_file():
-    before = previous(shared_bytes(64))
+    before = previous(create_memfd(64))
     given = form(before=before, backlog="a line\n" * 20_000)
-    fd = upgrade_state.write(given)
-    found = upgrade_state.read({VARIABLE: str(fd)})
+    fd = upgrade_state.write_upgrade_state(given)
+    found = upgrade_state.read_upgrade_state({HANDOVER_ENV_VAR: str(fd)})
     assert found == given
     found.check()
     assert {*found.descriptors()["/"]} >= {found.lock, found.files["x.table"], before.area}
@@ -94,11 +98,11 @@ def test_unknown_fields_of_other_version_are_ignored():
             lambda: {"pipes": {"a": os.pipe(), "b": (os.eventfd(0), os.eventfd(0))}},
             "should be pipe",
         ),
-        (lambda: {"sockets": {"127.0.0.1:1": (shared_bytes(1),)}}, "should be socket"),
-        (lambda: {"children": (place(1, stop_fd=shared_bytes(1)),)}, "should be anon"),
-        (lambda: {"streams": {"16": shared_bytes(1)}}, "should be socket"),
+        (lambda: {"sockets": {"127.0.0.1:1": (create_memfd(1),)}}, "should be socket"),
+        (lambda: {"children": (place(1, stop_fd=create_memfd(1)),)}, "should be anon"),
+        (lambda: {"streams": {"16": create_memfd(1)}}, "should be socket"),
         (lambda: {"own": previous(2**30)}, "should be / but is closed"),
-        (lambda: {"files": dict.fromkeys("ab", shared_bytes(1))}, "a file descriptor twice"),
+        (lambda: {"files": dict.fromkeys("ab", create_memfd(1))}, "a file descriptor twice"),
     ],
 )
 def test_incompatible_state_is_rejected(change, said):
@@ -112,36 +116,45 @@ def test_state_with_fewer_counters_is_accepted():
 
 @pytest.mark.parametrize(
     "environment",
-    [{VARIABLE: "no number"}, {VARIABLE: str(2**30)}, {VARIABLE: str(shared_bytes(64))}],
+    [
+        {HANDOVER_ENV_VAR: "no number"},
+        {HANDOVER_ENV_VAR: str(2**30)},
+        {HANDOVER_ENV_VAR: str(create_memfd(64))},
+    ],
 )
 def test_unreadable_state_is_rejected(environment):
     with pytest.raises(SipherdError, match=r"cannot be read: .+$"):  # in one line
-        upgrade_state.read(environment)
+        upgrade_state.read_upgrade_state(environment)
 
 
 def test_state_is_valid_for_one_process_only():
-    mine = {VARIABLE: str(upgrade_state.write(form()))}
-    assert upgrade_state.read(mine).pid == os.getpid()
+    mine = {HANDOVER_ENV_VAR: str(upgrade_state.write_upgrade_state(form()))}
+    assert upgrade_state.read_upgrade_state(mine).pid == os.getpid()
     with pytest.raises(SipherdError, match="belongs to another process"):
-        upgrade_state.read({**mine, TRIAL: "1"})
-    parents = {VARIABLE: str(upgrade_state.write(form(pid=os.getppid()))), TRIAL: "1"}
-    assert upgrade_state.read(parents).pid == os.getppid()
+        upgrade_state.read_upgrade_state({**mine, DRY_RUN_ENV_VAR: "1"})
+    parents = {
+        HANDOVER_ENV_VAR: str(upgrade_state.write_upgrade_state(form(pid=os.getppid()))),
+        DRY_RUN_ENV_VAR: "1",
+    }
+    assert upgrade_state.read_upgrade_state(parents).pid == os.getppid()
 
 
 def test_program_record_contains_its_configuration_revision():
     lineage, board = (
         ProgramHistory(3, command("2"), command("3")),
-        SimpleNamespace(fd=shared_bytes(64)),
+        SimpleNamespace(fd=create_memfd(64)),
     )
-    resources: Any = SimpleNamespace(config=Config(), script=b"code", lineage=lineage, board=board)
-    image = image_of(resources)
+    resources: Any = SimpleNamespace(
+        config=Config(), script=b"code", lineage=lineage, revision_board=board
+    )
+    image = describe_rollback_target(resources)
     assert (image.number, image.command, image.area) == (3, command("3"), board.fd)
-    edition = ConfigRevision.decoded(base64.b64decode(image.edition))
+    edition = ConfigRevision.from_bytes(base64.b64decode(image.edition))
     assert edition == ConfigRevision(resources.config, b"code")
 
 
 def test_rollback_state_uses_format_of_previous_program():
-    before = previous(shared_bytes(64))
+    before = previous(create_memfd(64))
     came = form(before=before, counters=counters.NAMES[:9], settings={"node": {"id": 1}})
     now = came.model_copy(
         update={
@@ -153,16 +166,20 @@ def test_rollback_state_uses_format_of_previous_program():
             "children": (place(1, pid=7), place(2, role="further")),
         }
     )
-    back = upgrade_state.returned(now, came, "version 2: too bad")
+    back = upgrade_state.build_rollback_state(now, came, "version 2: too bad")
     assert (back.image, back.before, back.own) == (1, None, before)
     same = ("counters", "settings", "events", "streams")
     assert all(getattr(back, name) == getattr(came, name) for name in same)
     assert [(child.role, child.pid) for child in back.children] == [("control", 7)]
-    lineage = ProgramHistory.of(back)
-    assert (lineage.number, lineage.before, lineage.failed) == (1, None, "version 2: too bad")
-    assert (lineage.command, lineage.came) == (command(VERSION), back)
-    assert ProgramHistory.of(came).before == before
-    assert upgrade_state.returned(now, now, "").streams == {"16": 9}
+    lineage = ProgramHistory.from_upgrade_state(back)
+    assert (lineage.number, lineage.previous, lineage.rollback_reason) == (
+        1,
+        None,
+        "version 2: too bad",
+    )
+    assert (lineage.command, lineage.received_state) == (command(VERSION), back)
+    assert ProgramHistory.from_upgrade_state(came).previous == before
+    assert upgrade_state.build_rollback_state(now, now, "").streams == {"16": 9}
 
 
 def test_pinned_program_resolves_symlinks_as_of_start(tmp_path):
@@ -204,14 +221,14 @@ def test_executable_script_is_run_without_explicit_interpreter(mode, python, tmp
 
 
 def test_next_program_starts_at_normal_priority():
-    nice = priority.usual() + 1  # lowering the priority needs no privileges
+    nice = priority.current_nice() + 1  # lowering the priority needs no privileges
     said, write = os.pipe()
     pid = os.fork()
     if not pid:
         try:
             os.dup2(write, 1)
             program = Program(executable="/bin/sh", arguments=("-c", "nice"), path="", version="2")
-            upgrade_state.hand_over(program, form(nice=nice), {})
+            upgrade_state.exec_with_state(program, form(nice=nice), {})
         finally:
             os._exit(1)
     assert os.read(said, 99) == b"%d\n" % nice
@@ -222,11 +239,14 @@ def test_next_program_starts_at_normal_priority():
 def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkeypatch):
     def execve(executable: str, arguments: list[str], variables: dict[str, str]) -> None:
         assert (arguments, variables.get("PYTHONPATH")) == ([executable, "-m", "x"], path or None)
-        assert (upgrade_state.read(variables), variables["NOTIFY_SOCKET"]) == (state, "@it")
-        assert all(map(os.get_inheritable, (int(variables[VARIABLE]), *fds)))
+        assert (upgrade_state.read_upgrade_state(variables), variables["NOTIFY_SOCKET"]) == (
+            state,
+            "@it",
+        )
+        assert all(map(os.get_inheritable, (int(variables[HANDOVER_ENV_VAR]), *fds)))
         raise FileNotFoundError
 
-    state, ahead = form(nice=priority.usual()), []
+    state, ahead = form(nice=priority.current_nice()), []
     fds = [*chain(*state.descriptors().values())]
     monkeypatch.setenv("PYTHONPATH", "/opt/a")
     monkeypatch.setattr(os, "execve", execve)
@@ -234,34 +254,34 @@ def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkey
     program = command().model_copy(update={"path": path})
     before = {*os.listdir("/proc/self/fd")}
     with pytest.raises(FileNotFoundError):
-        upgrade_state.hand_over(program, state, {"NOTIFY_SOCKET": "@it"})
+        upgrade_state.exec_with_state(program, state, {"NOTIFY_SOCKET": "@it"})
     assert (any(map(os.get_inheritable, fds)), ahead) == (False, [True])
     assert {*os.listdir("/proc/self/fd")} <= before
     os.set_inheritable(state.lock, True)
-    variables = {VARIABLE: str(fd := upgrade_state.write(state))}
-    upgrade_state.accept(state, variables)
+    variables = {HANDOVER_ENV_VAR: str(fd := upgrade_state.write_upgrade_state(state))}
+    upgrade_state.accept_upgrade_state(state, variables)
     assert (variables, os.get_inheritable(state.lock)) == ({}, False)
     assert not any(os.path.exists(f"/proc/self/fd/{each}") for each in (fd, *state.files.values()))
 
 
 def test_a_trial_says_its_version():
-    assert version_said(Exit(1, 0), ["noise", '{"version":"2"}']) == "2"
+    assert parse_dry_run_result(ProcessExit(1, 0), ["noise", '{"version":"2"}']) == "2"
 
 
 @pytest.mark.parametrize(
     ("lines", "exit", "words"),
     [
-        (["Traceback", "SyntaxError: bad"], Exit(1, 1), "SyntaxError: bad (exit status 1"),
-        ([], Exit(1, None, 9), "no output (killed by SIGKILL)"),
-        (["all is well"], Exit(1, 0), "does not support in-place upgrades"),
-        (["7"], Exit(1, 0), "does not support in-place upgrades"),
-        (["{}"], Exit(1, 0), "does not support in-place upgrades"),
-        (["x" * 999 + ": its end"], Exit(1, 1), "x: its end (exit status 1"),
+        (["Traceback", "SyntaxError: bad"], ProcessExit(1, 1), "SyntaxError: bad (exit status 1"),
+        ([], ProcessExit(1, None, 9), "no output (killed by SIGKILL)"),
+        (["all is well"], ProcessExit(1, 0), "does not support in-place upgrades"),
+        (["7"], ProcessExit(1, 0), "does not support in-place upgrades"),
+        (["{}"], ProcessExit(1, 0), "does not support in-place upgrades"),
+        (["x" * 999 + ": its end"], ProcessExit(1, 1), "x: its end (exit status 1"),
     ],
 )
 def test_a_trial_that_fails_says_why(lines, exit, words):
     with pytest.raises(SipherdError) as caught:
-        version_said(exit, lines)
+        parse_dry_run_result(exit, lines)
     assert words in str(caught.value)
 
 
@@ -272,36 +292,47 @@ def of_two_clusters(**values: object) -> Config:
 
 def test_settings_are_compared_where_both_versions_know_them():
     config = of_two_clusters()
-    old = fixed(config)
+    old = restart_only_settings(config)
     assert "max_expires" not in old["registrar"], "a reload takes it over"
     del old["location"]["capacity"]
     del old["cluster"]["further"][0]["seed"]
     del old["webhook"]
     old["node"]["new"] = old["cluster"]["further"][0]["new"] = 1
-    assert moved(old, config) == []
+    assert restart_required_errors(old, config) == []
     old["node"]["id"] = 7
-    assert moved(old, config)[0].startswith(
+    assert restart_required_errors(old, config)[0].startswith(
         "[node] id cannot be changed while the server is running"
     )
     one, two = ({"listen": {"tcp": ["127.0.0.1", "127.0.0.2"][:n]}} for n in (1, 2))
-    [said] = moved(fixed(Config.model_validate(one)), Config.model_validate(two))
+    [said] = restart_required_errors(
+        restart_only_settings(Config.model_validate(one)), Config.model_validate(two)
+    )
     assert said.startswith("[listen] tcp cannot be changed")
 
 
 def test_changing_policy_tables_requires_restart():
     config = Config.model_validate({"tables": {"a": {"seconds": 5, "capacity": 9}, "b": {}}})
-    before = fixed(Config.model_validate({"tables": {"a": {"capacity": 9}, "c": {}}}))
-    assert [each.partition("]")[0] for each in moved(before, config)] == ["[tables.b", "[tables.c"]
-    assert len(moved(fixed(Config()), config)) == 2, "nor does a reload bring the first"
+    before = restart_only_settings(
+        Config.model_validate({"tables": {"a": {"capacity": 9}, "c": {}}})
+    )
+    assert [each.partition("]")[0] for each in restart_required_errors(before, config)] == [
+        "[tables.b",
+        "[tables.c",
+    ]
+    assert len(restart_required_errors(restart_only_settings(Config()), config)) == 2, (
+        "nor does a reload bring the first"
+    )
     del before["tables"]  # as from a version without policy tables
-    assert moved(before, config) == []
+    assert restart_required_errors(before, config) == []
 
 
 @pytest.mark.parametrize(
     "values", [{"id": 3}, {"tags": {}}, {"tags": {"vip": "backup", "b": "backup"}}]
 )
 def test_nested_setting_is_compared(values):
-    [said] = moved(fixed(of_two_clusters()), of_two_clusters(**values))
+    [said] = restart_required_errors(
+        restart_only_settings(of_two_clusters()), of_two_clusters(**values)
+    )
     assert said.startswith("[cluster] further cannot be changed")
 
 
@@ -310,9 +341,16 @@ def test_enabling_wrong_password_bans_alone_requires_restart():
         return Config.model_validate({"flood": settings})
 
     off, few, many = flood(), flood(wrong_passwords=1), flood(wrong_passwords=50)
-    assert moved(fixed(off), few)[0].startswith("[flood] wrong_passwords cannot be changed while")
-    assert moved(fixed(few), many) == []
-    assert moved(fixed(flood(enabled=True)), flood(enabled=True, wrong_passwords=20)) == []
+    assert restart_required_errors(restart_only_settings(off), few)[0].startswith(
+        "[flood] wrong_passwords cannot be changed while"
+    )
+    assert restart_required_errors(restart_only_settings(few), many) == []
+    assert (
+        restart_required_errors(
+            restart_only_settings(flood(enabled=True)), flood(enabled=True, wrong_passwords=20)
+        )
+        == []
+    )
 
 
 def test_new_process_roles_get_rows_after_inherited_ones():
@@ -323,7 +361,7 @@ def test_new_process_roles_get_rows_after_inherited_ones():
         ChildSpec("udp worker", int, reads_sockets=True),
         ChildSpec("storage", int),
     ]
-    family = adopt_family(form(children=kept), specs)
+    family = adopt_children(form(children=kept), specs)
     assert [(slot.role, slot.index, slot.row, slot.pid) for slot in family.slots] == [
         ("control", 0, 1, 101),
         ("storage", 0, 2, 102),
@@ -340,4 +378,4 @@ def test_new_process_roles_get_rows_after_inherited_ones():
         (Endpoint("127.0.0.1", 5060),),
     )
     with pytest.raises(SipherdError, match="this version has no storage"):
-        adopt_family(form(children=kept), specs[:-1])
+        adopt_children(form(children=kept), specs[:-1])

@@ -13,30 +13,35 @@ from proxy.shm.inbox import Inbox
 from tests.unit.workers.conftest import is_readable
 from workers.runtime.child import Child
 from workers.runtime.mailbox import Mailbox
-from workers.runtime.periodic_loop import take_turns
-from workers.system.wakeups import Bell, Readers, add_to, wake_owners
-from workers.timekeeper.sweep_schedule import Rest
+from workers.runtime.periodic_loop import run_periodic_loop
+from workers.system.wakeups import (
+    ChangeRingReaders,
+    WakeupListener,
+    signal_eventfd,
+    wake_inbox_owners,
+)
+from workers.timekeeper.sweep_schedule import SweepSchedule
 
 NOW = 1_700_000_000
 
 
 def test_each_listener_gets_shared_wakeup_once():
     eventfd = os.eventfd(0, os.EFD_NONBLOCK)
-    bells = [Bell(eventfd), Bell(eventfd)]
+    bells = [WakeupListener(eventfd), WakeupListener(eventfd)]
     assert not any(is_readable(bell.fileno()) for bell in bells)
-    add_to(eventfd)
+    signal_eventfd(eventfd)
     for bell in bells:
         assert is_readable(bell.fileno())
-        bell.hear()
+        bell.clear_wakeup()
         assert not is_readable(bell.fileno())
-    add_to(eventfd)
+    signal_eventfd(eventfd)
     assert all(is_readable(bell.fileno()) for bell in bells)
 
 
 def test_signalling_saturated_eventfd_is_harmless():
     eventfd = os.eventfd(0, os.EFD_NONBLOCK)
     os.eventfd_write(eventfd, 2**64 - 2)
-    add_to(eventfd)
+    signal_eventfd(eventfd)
     assert os.eventfd_read(eventfd) == 2**64 - 2
     os.close(eventfd)
 
@@ -44,12 +49,12 @@ def test_signalling_saturated_eventfd_is_harmless():
 def test_change_in_any_table_wakes_sleeping_readers():
     ring = ChangeRing.create(None, 64)
     eventfds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(3)]
-    readers = Readers(ring, eventfds)
+    readers = ChangeRingReaders(ring, eventfds)
     assert ring.announce_sleep(1, ring.head)
     assert ring.announce_sleep(2, ring.head)
     readers.wake()
     assert not is_readable(eventfds[1])
-    ring.note(6, b"key")
+    ring.append_change(6, b"key")
     readers.wake()
     assert [is_readable(each) for each in eventfds] == [False, True, True]
     os.eventfd_read(eventfds[1])
@@ -59,16 +64,16 @@ def test_change_in_any_table_wakes_sleeping_readers():
 
 def test_table_is_skipped_until_it_changes_or_a_record_is_due(child):
     table = child.tables.location
-    rest = Rest(child, table)
-    assert rest.is_over(NOW)
-    assert not rest.is_over(NOW)
+    rest = SweepSchedule(child, table)
+    assert rest.is_sweep_needed(NOW)
+    assert not rest.is_sweep_needed(NOW)
     binding = Binding(b"sip:a@192.0.2.1")
     binding.expires = NOW + 60
     commit_bindings(table, b"a@x", 0, [binding])
-    assert rest.is_over(NOW)
-    assert not rest.is_over(NOW + 59)
-    assert rest.is_over(NOW + 60)
-    assert rest.is_over(NOW + 61)
+    assert rest.is_sweep_needed(NOW)
+    assert not rest.is_sweep_needed(NOW + 59)
+    assert rest.is_sweep_needed(NOW + 60)
+    assert rest.is_sweep_needed(NOW + 61)
 
 
 def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
@@ -76,17 +81,18 @@ def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
         turns.append(now)
         if len(turns) == 1:
             assert ring.announce_sleep(0, ring.head)
-            ring.note(6, b"key"), add_to(news)
+            ring.append_change(6, b"key"), signal_eventfd(news)
         elif len(turns) == 3:
-            add_to(child.parent_fd), add_to(news)  # a pending wakeup does not delay the exit
+            # a pending wakeup does not delay the exit
+            signal_eventfd(child.parent_fd), signal_eventfd(news)
         return 20
 
     turns, ring = [], child.tables.changes
     child.stop_fd, child.parent_fd, news, reader = fds = [os.eventfd(0) for _ in range(4)]
     child.readers.eventfds.append(reader)
-    assert take_turns(child, turn, news) == 0
+    assert run_periodic_loop(child, turn, news) == 0
     assert (len(turns), turns[2] - turns[1] > 0.015) == (3, True)
-    assert (child.up, is_readable(reader)) == (True, True)
+    assert (child.is_ready, is_readable(reader)) == (True, True)
     for fd in fds:
         os.close(fd)
 
@@ -95,16 +101,16 @@ def test_wakeup_causes_one_iteration_which_wakes_change_readers(child):
 def test_sleep_ends_on_wakeup_or_in_time_for_heartbeat(child, has_news, monkeypatch):
     def turn(now: float, wall_ms: int) -> int:
         if turns:
-            add_to(child.stop_fd)
+            signal_eventfd(child.stop_fd)
         elif has_news:
-            add_to(news)
+            signal_eventfd(news)
         turns.append(now)
         return 3_600_000
 
     turns = []
-    monkeypatch.setattr(Child, "rest_s", 3_600 if has_news else 0.03)
+    monkeypatch.setattr(Child, "max_sleep_s", 3_600 if has_news else 0.03)
     child.stop_fd, child.parent_fd, news = fds = [os.eventfd(0) for _ in range(3)]
-    assert (take_turns(child, turn, news), len(turns)) == (0, 2)
+    assert (run_periodic_loop(child, turn, news), len(turns)) == (0, 2)
     assert has_news or turns[1] - turns[0] > 0.025
     for fd in fds:
         os.close(fd)
@@ -115,10 +121,14 @@ def test_an_owner_is_woken_once_for_each_sleep():
     mailbox = Mailbox(Inbox.create(None, 4_096), eventfd)
     other = Inbox.create(None, 4_096)
     assert (mailbox.may_sleep(), other.announce_sleep()) == (True, True)
-    wake_owners(sleepers := {1: mailbox.inbox, 2: other}, [-1, eventfd, eventfd])
+    wake_inbox_owners(sleepers := {1: mailbox.inbox, 2: other}, [-1, eventfd, eventfd])
     assert (os.eventfd_read(eventfd), sleepers) == (2, {})
-    wake_owners({1: mailbox.inbox, 2: other}, [-1, eventfd, eventfd])
-    assert (mailbox.may_sleep(), mailbox.take(9), mailbox.put(b"x")) == (True, [], True)
+    wake_inbox_owners({1: mailbox.inbox, 2: other}, [-1, eventfd, eventfd])
+    assert (mailbox.may_sleep(), mailbox.pop_messages(9), mailbox.put(b"x")) == (True, [], True)
     assert not is_readable(eventfd), "who takes is awake"
-    assert (mailbox.put(b"y"), mailbox.take(1), mailbox.may_sleep()) == (True, [b"x"], False)
+    assert (mailbox.put(b"y"), mailbox.pop_messages(1), mailbox.may_sleep()) == (
+        True,
+        [b"x"],
+        False,
+    )
     os.close(eventfd)

@@ -21,12 +21,12 @@ from proxy.limits.counters import (
     WEBHOOK_FAILURES,
     WEBHOOK_WAITING,
 )
-from proxy.shm.event_file import SMALLEST
+from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.outbox import Outbox
 from workers.lookups import webhook
-from workers.lookups.webhook import Webhook, headers_of
+from workers.lookups.webhook import WebhookSender, build_webhook_headers
 from workers.settings.webhook import WebhookSettings
-from workers.tables.runtime_dir import WEBHOOK
+from workers.tables.runtime_dir import WEBHOOK_FILE
 
 TURNS = 60
 
@@ -51,9 +51,9 @@ class Receiver:
 
 @pytest.fixture
 def outbox(child) -> Outbox:
-    path = str(child.config.node.runtime_dir / WEBHOOK)
-    Outbox.create(path, SMALLEST).close()
-    return Outbox.own(path)
+    path = str(child.config.node.runtime_dir / WEBHOOK_FILE)
+    Outbox.create(path, MIN_FILE_BYTES).close()
+    return Outbox.open_exclusive(path)
 
 
 @pytest.fixture
@@ -62,18 +62,18 @@ def receiver() -> Receiver:
 
 
 @pytest.fixture
-def send(child, receiver) -> Callable[[int], Webhook]:
+def send(child, receiver) -> Callable[[int], WebhookSender]:
     """Return a function that lets the sender make a given number of attempts."""
 
-    async def play(turns: int) -> Webhook:
+    async def play(turns: int) -> WebhookSender:
         app = web.Application()
         app.router.add_post("/{path}", receiver.serve)
         async with TestServer(app) as server, ClientSession() as session:
             settings = WebhookSettings(url=str(server.make_url("/events")), batch=16)
             child.config = child.config.model_copy(update={"webhook": settings})
-            webhook = Webhook(child)
+            webhook = WebhookSender(child)
             for _ in range(turns):
-                assert webhook.open()
+                assert webhook.open_outbox()
                 is_waiting = webhook.outbox.backlog > 0
                 assert await webhook.deliver(session) == is_waiting, "or it rests, or never does"
             return webhook
@@ -115,7 +115,7 @@ def test_many_rejected_events_in_a_row_do_not_block_others(child, outbox, receiv
     add(outbox, range(16, 17))
     receiver.answer = answer
     send(24)
-    assert (outbox.accepted, {*receiver.taken}) == (16, {16})
+    assert (outbox.accepted_number, {*receiver.taken}) == (16, {16})
     assert counted(child, WEBHOOK_DROPPED) == 15, "the last waits for proof that others are taken"
 
 
@@ -152,7 +152,7 @@ def test_no_event_is_dropped_while_server_rejects_everything(child, outbox, rece
     receiver.answer = lambda _: status
     began = time.monotonic()
     webhook = send(TURNS)
-    assert (webhook.pause_s, webhook.again_at >= began + 60) == (60, True)
+    assert (webhook.backoff_s, webhook.retry_at >= began + 60) == (60, True)
     assert {path for path, _, _ in receiver.asked} == {"/events"}  # redirects are not followed
     # the same events are probed each time
     assert len({name for _, name, count in receiver.asked if count == 1}) < 12
@@ -166,7 +166,7 @@ def test_no_event_is_dropped_while_server_rejects_everything(child, outbox, rece
 def test_backoff_is_reset_when_server_recovers(child, outbox, receiver, send, lines):
     add(outbox, range(1, 41))
     receiver.answer = lambda _: 503 if len(receiver.asked) < 10 else 200
-    assert [send(turns).pause_s for turns in (1, 2, 3, 4)] == [1, 2, 4, 0]
+    assert [send(turns).backoff_s for turns in (1, 2, 3, 4)] == [1, 2, 4, 0]
     assert counted(child, WEBHOOK_FAILURES) == 9
     assert counted(child, WEBHOOK_WAITING) == 40, "at the last look"
     assert "webhook recovered waiting=24" in lines[-1]
@@ -175,12 +175,13 @@ def test_backoff_is_reset_when_server_recovers(child, outbox, receiver, send, li
     )
 
 
-def until_it_rests(sender: Webhook, monkeypatch: pytest.MonkeyPatch) -> Awaitable[None]:
+def until_it_rests(sender: WebhookSender, monkeypatch: pytest.MonkeyPatch) -> Awaitable[None]:
     async def serve() -> None:
         with pytest.raises(TypeError):
             await sender.serve()
 
-    monkeypatch.setattr(webhook, "LOOK_S", None)  # makes the first sleep raise, which ends the loop
+    # makes the first sleep raise, which ends the loop
+    monkeypatch.setattr(webhook, "POLL_INTERVAL_S", None)
     return serve()
 
 
@@ -188,8 +189,8 @@ def until_it_rests(sender: Webhook, monkeypatch: pytest.MonkeyPatch) -> Awaitabl
 def test_unreachable_or_unresponsive_server_causes_backoff(
     child, outbox, monkeypatch, lines, accepts
 ):
-    monkeypatch.setattr(webhook, "ANSWER_S", 0.02)
-    monkeypatch.setattr(webhook, "SHORTEST_S", 60.0)
+    monkeypatch.setattr(webhook, "RESPONSE_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(webhook, "MIN_BACKOFF_S", 60.0)
     add(outbox, range(1, 3))
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
@@ -197,7 +198,7 @@ def test_unreachable_or_unresponsive_server_causes_backoff(
             server.listen()
         settings = WebhookSettings(url=f"http://127.0.0.1:{server.getsockname()[1]}/")
         child.config = child.config.model_copy(update={"webhook": settings})
-        asyncio.run(until_it_rests(Webhook(child), monkeypatch))
+        asyncio.run(until_it_rests(WebhookSender(child), monkeypatch))
     assert counted(child, WEBHOOK_FAILURES) == 1
     assert 'webhook delivery failed code="no answer"' in lines[-1]
 
@@ -220,7 +221,7 @@ def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch
             secret = f"whsec_{base64.b64encode(key).decode()}"
             settings = WebhookSettings(url=str(server.make_url("/")), batch=1, secret=secret)
             child.config = child.config.model_copy(update={"webhook": settings})
-            await until_it_rests(Webhook(child), monkeypatch)
+            await until_it_rests(WebhookSender(child), monkeypatch)
 
     add(outbox, range(3))
     asyncio.run(play())
@@ -228,14 +229,14 @@ def test_consecutive_batches_are_signed_as_documented(child, outbox, monkeypatch
 
 
 def test_outbox_file_being_created_is_waited_for(child, monkeypatch, lines):
-    (child.config.node.runtime_dir / WEBHOOK).write_bytes(bytes(8_192))
-    asyncio.run(until_it_rests(Webhook(child), monkeypatch))
+    (child.config.node.runtime_dir / WEBHOOK_FILE).write_bytes(bytes(8_192))
+    asyncio.run(until_it_rests(WebhookSender(child), monkeypatch))
     assert "cannot read webhook queue" in lines[-1]
 
 
 def test_events_lost_to_full_outbox_are_counted(child, outbox, receiver, send, lines):
     add(outbox, range(9_000), b'{"type":"%b"}' % (b"x" * 200))
-    waiting = [each.number for each in outbox.waiting(9_000)]
+    waiting = [each.number for each in outbox.pending_events(9_000)]
     assert 1_000 < len(waiting) < 8_000
     receiver.answer = lambda _: 200 if len(receiver.asked) > 1 else 503
     send(3)
@@ -245,41 +246,43 @@ def test_events_lost_to_full_outbox_are_counted(child, outbox, receiver, send, l
 
 
 def test_batch_size_is_limited_in_bytes(child):
-    path = str(child.config.node.runtime_dir / WEBHOOK)
+    path = str(child.config.node.runtime_dir / WEBHOOK_FILE)
     Outbox.create(path, 4 << 20).close()
-    outbox = Outbox.own(path)
+    outbox = Outbox.open_exclusive(path)
     add(outbox, range(30), b'{"type":"%b"}' % (b"x" * 50_000))
-    batch = Webhook(child).next_batch(outbox)
+    batch = WebhookSender(child).next_batch(outbox)
     assert [each.number for each in batch] == list(range(1, (1 << 20) // 50_011 + 1))
-    outbox.accepted = 30
+    outbox.accepted_number = 30
     add(outbox, range(30, 32), b'{"type":"%b"}' % (b"x" * (1 << 20)))
-    assert [each.number for each in Webhook(child).next_batch(outbox)] == [31], "but never empty"
+    assert [each.number for each in WebhookSender(child).next_batch(outbox)] == [31], (
+        "but never empty"
+    )
 
 
 def test_reload_reduces_batch_size_at_once(child, outbox):
     """Large batches may be the reason why the server fails."""
     add(outbox, range(9))
-    sender = Webhook(child)
+    sender = WebhookSender(child)
     child.config = child.config.model_copy(update={"webhook": WebhookSettings(batch=4)})
     assert [each.number for each in sender.next_batch(outbox)] == [1, 2, 3, 4]
 
 
 def test_the_same_events_have_the_same_id_whenever_they_are_sent():
-    first, again = (headers_of(b"{}", "", now) for now in (1, 2))
+    first, again = (build_webhook_headers(b"{}", "", now) for now in (1, 2))
     assert again == {**first, "webhook-timestamp": "2"}
-    assert headers_of(b"[]", "", 1)["webhook-id"] != first["webhook-id"]
+    assert build_webhook_headers(b"[]", "", 1)["webhook-id"] != first["webhook-id"]
     assert len(first["webhook-id"]) == len("msg_") + 32, "or a receiver drops others as known"
 
 
 def test_recreated_outbox_file_is_reopened(child, outbox):
-    webhook = Webhook(child)
-    assert webhook.open()
+    webhook = WebhookSender(child)
+    assert webhook.open_outbox()
     first = webhook.outbox
-    assert webhook.open()
+    assert webhook.open_outbox()
     assert webhook.outbox is first
-    path = child.config.node.runtime_dir / WEBHOOK
+    path = child.config.node.runtime_dir / WEBHOOK_FILE
     path.rename(path.with_suffix(".old"))  # rename, so that the inode number is not reused
-    assert not webhook.open()
-    Outbox.create(str(path), SMALLEST).close()
-    assert webhook.open()
+    assert not webhook.open_outbox()
+    Outbox.create(str(path), MIN_FILE_BYTES).close()
+    assert webhook.open_outbox()
     assert webhook.outbox is not first

@@ -8,28 +8,33 @@ from typing import Any
 
 import pytest
 
-from proxy.dialog.layout import WRITTEN
+from proxy.dialog.layout import CDR_WRITTEN
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import WEBHOOK_DROPPED
 from proxy.shm.changes import ChangeRing
 from proxy.shm.cluster_page import ClusterPage
-from proxy.shm.event_file import SMALLEST
-from proxy.shm.history import Event, EventKind
+from proxy.shm.event_file import MIN_FILE_BYTES
+from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.table_ids import DIALOGS, LOCATION
 from proxy.versions.hlc import HybridClock
-from tests.unit.dialog.calling import invite, response, within
-from tests.unit.workers.test_live_settings import with_one
-from workers.runtime.dialogs import tracker_of
+from tests.unit.dialog.calling import in_dialog_request, invite, response
+from tests.unit.workers.test_live_settings import with_setting
+from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.log_levels import LogLevels
 from workers.runtime.logs import Log, LogStyle
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.settings.webhook import EVENTS, WebhookSettings
-from workers.tables.runtime_dir import WEBHOOK
-from workers.tables.shared_files import CHANGE_UNITS, open_tables
-from workers.timekeeper.dialogs import DialogKeeper
-from workers.timekeeper.history import HistoryKeeper
-from workers.timekeeper.webhook import AGAIN_S, LATE_MS, MOST_REFUSALS, PATIENCE
+from workers.tables.runtime_dir import WEBHOOK_FILE
+from workers.tables.shared_files import CHANGE_RING_UNITS, open_tables
+from workers.timekeeper.dialogs import DialogMaintenance
+from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.webhook import (
+    LATE_MS,
+    MAX_OPEN_FAILURES,
+    MAX_REJECTIONS_PER_TICK,
+    REOPEN_DELAY_S,
+)
 
 NOW_MS = 1_700_000_000_000
 ALICE, BOB = b"4930111@example.com", b"4930222@example.com"
@@ -38,22 +43,24 @@ PAGE = Path(__file__).parents[3] / "docs" / "webhook.md"
 
 @pytest.fixture
 def keeper(child):
-    settings = WebhookSettings(url="http://127.0.0.1:1/", queue_bytes=SMALLEST)
+    settings = WebhookSettings(url="http://127.0.0.1:1/", queue_bytes=MIN_FILE_BYTES)
     child.config = child.config.model_copy(update={"webhook": settings})
-    keeper = HistoryKeeper(child)
+    keeper = HistoryWriter(child)
     keeper.tick(0.0, NOW_MS)
     return keeper
 
 
-def told(keeper: HistoryKeeper) -> list[dict[str, Any]]:
+def told(keeper: HistoryWriter) -> list[dict[str, Any]]:
     outbox = keeper.webhook.outbox
     assert outbox is not None
-    return [json.loads(each.text) for each in outbox.waiting(9_999)]
+    return [json.loads(each.text) for each in outbox.pending_events(9_999)]
 
 
 def test_each_kind_has_the_fields_that_the_manual_names(keeper):
     for kind in EventKind:
-        keeper.keep(Event(kind, NOW_MS + kind, ALICE, BOB, b"203.0.113.8:5060", phrase=b"\xff<b>"))
+        keeper.record_event(
+            HistoryEvent(kind, NOW_MS + kind, ALICE, BOB, b"203.0.113.8:5060", phrase=b"\xff<b>")
+        )
     found = {each["type"]: each for each in told(keeper)}
     assert {*found, "call_started", "call_ended"} == {*EVENTS}
     rows = [line for line in PAGE.read_text().splitlines() if line.startswith("| `")]
@@ -71,33 +78,38 @@ def test_each_kind_has_the_fields_that_the_manual_names(keeper):
 
 
 def test_duplicate_event_is_queued_once_and_peer_event_not_at_all(child, keeper):
-    event = Event(EventKind.REGISTERED, NOW_MS, ALICE)
-    keeper.keep(event)
-    keeper.keep(event)  # repeated by a process that was killed before acknowledging it
-    keeper.keep(event._replace(who=BOB, node=9))
+    event = HistoryEvent(EventKind.REGISTERED, NOW_MS, ALICE)
+    keeper.record_event(event)
+    keeper.record_event(event)  # repeated by a process that was killed before acknowledging it
+    keeper.record_event(event._replace(who=BOB, node=9))
     for later in (5, 6):
-        child.log.keep(event._replace(at_ms=NOW_MS + later))
+        child.log.add_to_history(event._replace(at_ms=NOW_MS + later))
     keeper.tick(1.0, NOW_MS)
     assert [each["time"] * 1_000 - NOW_MS for each in told(keeper)] == [0, 5, 6]
 
 
-@pytest.mark.parametrize(("failures", "types"), [(PATIENCE, ["moved"]), (PATIENCE + 1, [])])
+@pytest.mark.parametrize(
+    ("failures", "types"), [(MAX_OPEN_FAILURES, ["moved"]), (MAX_OPEN_FAILURES + 1, [])]
+)
 def test_events_wait_limited_time_for_outbox_file(child, keeper, lines, failures, types):
-    before, keeper = keeper, HistoryKeeper(child)  # a previous version still holds the file
-    child.log.keep(Event(EventKind.MOVED, NOW_MS, ALICE))
+    before, keeper = keeper, HistoryWriter(child)  # a previous version still holds the file
+    child.log.add_to_history(HistoryEvent(EventKind.MOVED, NOW_MS, ALICE))
     for number in range(failures):
-        keeper.tick(AGAIN_S * number, NOW_MS), keeper.tick(AGAIN_S * number + 1, NOW_MS)
+        (
+            keeper.tick(REOPEN_DELAY_S * number, NOW_MS),
+            keeper.tick(REOPEN_DELAY_S * number + 1, NOW_MS),
+        )
         before.close()  # the history file is free now
     before.webhook.outbox.close()
-    keeper.tick(AGAIN_S * failures, NOW_MS)
+    keeper.tick(REOPEN_DELAY_S * failures, NOW_MS)
     assert [each["type"] for each in told(keeper)] == types
     assert sum("cannot queue webhook events reason=" in line for line in lines) == failures
 
 
 def test_unavailable_history_delays_webhook_for_at_most_a_minute(child, keeper):
     keeper.webhook.outbox.close()
-    later, found = HistoryKeeper(child), []
-    child.log.keep(Event(EventKind.REFUSED, NOW_MS, ALICE, code=403))
+    later, found = HistoryWriter(child), []
+    child.log.add_to_history(HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, code=403))
     for second in range(62):
         later.tick(float(second), NOW_MS)
         found.append(len(told(later)))
@@ -107,8 +119,8 @@ def test_unavailable_history_delays_webhook_for_at_most_a_minute(child, keeper):
 def test_events_before_files_are_open_are_kept(child, keeper):
     """This happens in the timekeeper's first second, or while a previous version holds them."""
     keeper.close(), keeper.webhook.outbox.close()
-    keeper = HistoryKeeper(child)
-    keeper.keep(Event(EventKind.GATEWAY_DOWN, NOW_MS, b"north"))
+    keeper = HistoryWriter(child)
+    keeper.record_event(HistoryEvent(EventKind.GATEWAY_DOWN, NOW_MS, b"north"))
     keeper.tick(1.0, NOW_MS)
     assert [each["type"] for each in told(keeper)] == ["gateway_down"]
 
@@ -118,25 +130,25 @@ def test_expiry_seen_by_several_nodes_is_reported_once(child, keeper):
         node = child.config.node.model_copy(update={"id": number})
         child.config = child.config.model_copy(update={"node": node})
         for kind in (EventKind.EXPIRED, EventKind.UNREGISTERED):
-            keeper.keep(Event(kind, NOW_MS, ALICE))
+            keeper.record_event(HistoryEvent(kind, NOW_MS, ALICE))
     assert [each["type"] for each in told(keeper)] == ["expired", "unregistered", "unregistered"]
 
 
 def test_flood_of_rejections_evicts_no_other_events(child, keeper):
-    refusal = Event(EventKind.REFUSED, NOW_MS, ALICE, source=b"203.0.113.8:5060", code=401)
-    for number in range(MOST_REFUSALS):
-        keeper.keep(Event(EventKind.MOVED, NOW_MS, b"%d@x" % number))
+    refusal = HistoryEvent(EventKind.REFUSED, NOW_MS, ALICE, source=b"203.0.113.8:5060", code=401)
+    for number in range(MAX_REJECTIONS_PER_TICK):
+        keeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, b"%d@x" % number))
     for number in range(50):
-        keeper.keep(refusal._replace(at_ms=NOW_MS + number))
-    assert len(told(keeper)) == MOST_REFUSALS + 1
-    for number in range(2 * MOST_REFUSALS):
-        keeper.keep(refusal._replace(who=b"%d@x" % number))
-    keeper.keep(Event(EventKind.MOVED, NOW_MS, BOB))
-    assert len(told(keeper)) == 2 * MOST_REFUSALS + 1
-    assert child.tables.slots.total(WEBHOOK_DROPPED) == MOST_REFUSALS + 1
+        keeper.record_event(refusal._replace(at_ms=NOW_MS + number))
+    assert len(told(keeper)) == MAX_REJECTIONS_PER_TICK + 1
+    for number in range(2 * MAX_REJECTIONS_PER_TICK):
+        keeper.record_event(refusal._replace(who=b"%d@x" % number))
+    keeper.record_event(HistoryEvent(EventKind.MOVED, NOW_MS, BOB))
+    assert len(told(keeper)) == 2 * MAX_REJECTIONS_PER_TICK + 1
+    assert child.tables.slots.total(WEBHOOK_DROPPED) == MAX_REJECTIONS_PER_TICK + 1
     keeper.tick(1.0, NOW_MS)
-    keeper.keep(refusal._replace(who=b"late@x"))
-    assert len(told(keeper)) == 2 * MOST_REFUSALS + 2
+    keeper.record_event(refusal._replace(who=b"late@x"))
+    assert len(told(keeper)) == 2 * MAX_REJECTIONS_PER_TICK + 2
 
 
 NOTED = {"colour": "green", "size": "small"}
@@ -152,7 +164,7 @@ def calls(child, config, log, tmp_path):
         {
             "node": config.node.model_copy(update={"runtime_dir": folder}).model_dump(),
             "dialog": dialog,
-            "webhook": {"url": "http://127.0.0.1:1/", "queue_bytes": SMALLEST},
+            "webhook": {"url": "http://127.0.0.1:1/", "queue_bytes": MIN_FILE_BYTES},
         }
     )
     child.tables = open_tables(child.config, log)
@@ -164,14 +176,17 @@ class Node:
     """A worker's dialog tracker, with a timekeeper that queues call events."""
 
     def __init__(self, child):
-        self.history, self.tracker = HistoryKeeper(child), tracker_of(child, HybridClock())
+        self.history, self.tracker = (
+            HistoryWriter(child),
+            create_dialog_tracker(child, HybridClock()),
+        )
         self.tracker.store.set_time(NOW_MS)
-        self.keeper = DialogKeeper(child, self.history)
+        self.keeper = DialogMaintenance(child, self.history)
 
     def call(self, is_answered=True, number=1):
         call = self.tracker.create(invite(number), b"s:1")
         if is_answered:
-            call.answered(response(200, number=number), b"s:2", b"192.0.2.2:5060")
+            call.on_answer(response(200, number=number), b"s:2", b"192.0.2.2:5060")
         return call
 
     def told(self):
@@ -187,24 +202,24 @@ def node(calls):
 
 
 def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
-    node.keeper.follow(0.0, NOW_MS)
+    node.keeper.report_answered_calls(0.0, NOW_MS)
     call = node.call(is_answered=False)
     call.set_variable(b"colour", b"green")
     call.set_variable(b"size", b"small")
     call.set_variable(b"shape", b"round")
-    node.keeper.follow(1.0, NOW_MS + 1_000)
+    node.keeper.report_answered_calls(1.0, NOW_MS + 1_000)
     assert node.told() == []
-    call.answered(response(200), b"s:2", b"192.0.2.2:5060")
+    call.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     for turn in range(2, 5):
-        node.keeper.follow(float(turn), NOW_MS + 1_000 * turn)
-        call.requested(within(b"INFO", turn))
+        node.keeper.report_answered_calls(float(turn), NOW_MS + 1_000 * turn)
+        call.on_in_dialog_request(in_dialog_request(b"INFO", turn))
     (started,) = told(node.history)
     assert started["type"] == "call_started"
     assert started["data"]["variables"] == NOTED
     node.tracker.store.set_time(NOW_MS + 9_000)
     call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     node.keeper.tick(100.0, NOW_MS + 100_000)
-    node.keeper.follow(101.0, NOW_MS + 101_000)
+    node.keeper.report_answered_calls(101.0, NOW_MS + 101_000)
     assert node.told() == [("call_started", 0), ("call_ended", 9_000)]
     assert told(node.history)[1]["data"]["variables"] == NOTED
     record = json.loads(calls.config.dialog.cdr_file.read_text())
@@ -226,8 +241,8 @@ def test_short_call_is_kept_until_its_events_are_queued(
     calls, lines, is_answered, looked_ms, wanted, events
 ):
     """This holds even when nothing else needs the ended dialog."""
-    calls.config = with_one(calls.config, "dialog", "cdr_file", None)
-    calls.config = with_one(calls.config, "webhook", "events", wanted)
+    calls.config = with_setting(calls.config, "dialog", "cdr_file", None)
+    calls.config = with_setting(calls.config, "webhook", "events", wanted)
     calls.log = Log(LogStyle("test", 0, False), LogLevels("info"), lines.take)
     node = Node(calls)
     call = node.call(is_answered)
@@ -235,7 +250,8 @@ def test_short_call_is_kept_until_its_events_are_queued(
     call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     node.keeper.tick(6.0, NOW_MS + 6_000)
     node.history.tick(7.0, NOW_MS)
-    node.history.webhook.outbox.time_ms = NOW_MS + looked_ms  # it may be noted after that
+    # it may be noted after that
+    node.history.webhook.outbox.processed_until_ms = NOW_MS + looked_ms
     node.keeper.tick(20.0, NOW_MS + 20_000)
     assert (node.told(), node.tracker.store.table.count) == (events, 0)
 
@@ -251,26 +267,26 @@ def test_short_call_is_kept_until_its_events_are_queued(
 def test_call_answered_between_timekeepers_is_reported_by_next_one(
     calls, node, wanted, looked, events
 ):
-    calls.config = with_one(calls.config, "webhook", "events", wanted)
+    calls.config = with_setting(calls.config, "webhook", "events", wanted)
     if looked:
-        node.keeper.follow(0.0, NOW_MS)
+        node.keeper.report_answered_calls(0.0, NOW_MS)
     node.call()
-    DialogKeeper(calls, node.history).follow(60.0, NOW_MS + 60_000)
-    assert (node.told(), node.keeper.is_followed) == (events, wanted == EVENTS)
+    DialogMaintenance(calls, node.history).report_answered_calls(60.0, NOW_MS + 60_000)
+    assert (node.told(), node.keeper.reports_answered_calls) == (events, wanted == EVENTS)
 
 
 @pytest.mark.parametrize("fell_behind", [False, True])
 def test_call_is_reported_even_if_change_notification_was_lost(calls, node, fell_behind):
     """Either the writer crashed before notifying, or the change ring was overrun."""
-    node.keeper.follow(0.0, NOW_MS)
-    node.tracker.store.table.note_changes(ChangeRing.create(None, 4_096), DIALOGS)
+    node.keeper.report_answered_calls(0.0, NOW_MS)
+    node.tracker.store.table.enable_change_log(ChangeRing.create(None, 4_096), DIALOGS)
     node.call()
     if fell_behind:
-        for _ in range(CHANGE_UNITS + 1):
-            calls.tables.changes.note(LOCATION, b"somebody")
+        for _ in range(CHANGE_RING_UNITS + 1):
+            calls.tables.changes.append_change(LOCATION, b"somebody")
     else:
-        calls.tables.changes.note_stripe(DIALOGS, 0)
-    node.keeper.follow(1.0, NOW_MS + 1_000)
+        calls.tables.changes.append_stripe_change(DIALOGS, 0)
+    node.keeper.report_answered_calls(1.0, NOW_MS + 1_000)
     assert node.told() == [("call_started", 0)]
 
 
@@ -279,7 +295,7 @@ def test_calls_that_start_or_end_together_are_all_reported(node):
     made, found = [], []
     for turn in range(2):
         made += [node.call(number=number) for number in (2 * turn, 2 * turn + 1)]
-        node.keeper.follow(float(turn), NOW_MS)
+        node.keeper.report_answered_calls(float(turn), NOW_MS)
         found.append(len(node.told()))
     for call in made:
         assert call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
@@ -290,27 +306,27 @@ def test_calls_that_start_or_end_together_are_all_reported(node):
 def test_corrupt_record_does_not_block_other_calls(node):
     assert node.tracker.store.table.commit(b"damaged\0a", 0, b"no record", 2**31, 0)
     node.call()
-    node.keeper.follow(0.0, NOW_MS)
+    node.keeper.report_answered_calls(0.0, NOW_MS)
     assert node.told() == [("call_started", 0)]
 
 
 def test_reported_ended_call_does_not_start_again(node):
     """Its record is kept for the other nodes."""
-    assert node.call().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, WRITTEN)
-    node.keeper.follow(0.0, NOW_MS)
+    assert node.call().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, CDR_WRITTEN)
+    node.keeper.report_answered_calls(0.0, NOW_MS)
     assert node.told() == []
 
 
 def test_only_active_node_reports_call(calls):
     page = calls.tables.cluster = ClusterPage.create(None, 7, ["vip"])
-    calls.config = with_one(calls.config, "dialog", "sharing_tag", "vip")
+    calls.config = with_setting(calls.config, "dialog", "sharing_tag", "vip")
     node, found = Node(calls), []
     node.history.tick(0.0, NOW_MS)
     node.call()
     for turn in range(1, 5):
         if turn == 3:
             page.set_tag(b"vip", 1, active=True)
-        node.keeper.follow(float(turn), NOW_MS + 1_000 * turn)
+        node.keeper.report_answered_calls(float(turn), NOW_MS + 1_000 * turn)
         found.append(len(node.told()))
     assert found == [0, 0, 1, 1]
 
@@ -319,22 +335,22 @@ def test_only_configured_event_types_are_queued(child, keeper):
     settings = child.config.webhook.model_copy(update={"events": ("gateway_down",)})
     child.config = child.config.model_copy(update={"webhook": settings})
     for kind in EventKind:
-        keeper.keep(Event(kind, NOW_MS, b"north", phrase=b"no answer"))
+        keeper.record_event(HistoryEvent(kind, NOW_MS, b"north", phrase=b"no answer"))
     assert [each["data"] for each in told(keeper)] == [{"gateway": "north", "reason": "no answer"}]
 
 
 def test_outbox_size_follows_queue_bytes(child, keeper):
-    path = child.config.node.runtime_dir / WEBHOOK
-    assert SMALLEST <= path.stat().st_size < 2 * SMALLEST
+    path = child.config.node.runtime_dir / WEBHOOK_FILE
+    assert MIN_FILE_BYTES <= path.stat().st_size < 2 * MIN_FILE_BYTES
     keeper.webhook.outbox.close()
-    child.config = with_one(child.config, "webhook", "queue_bytes", 3 * SMALLEST)
-    HistoryKeeper(child).webhook.tick(0.0)
-    assert 3 * SMALLEST <= path.stat().st_size < 4 * SMALLEST
+    child.config = with_setting(child.config, "webhook", "queue_bytes", 3 * MIN_FILE_BYTES)
+    HistoryWriter(child).webhook.tick(0.0)
+    assert 3 * MIN_FILE_BYTES <= path.stat().st_size < 4 * MIN_FILE_BYTES
 
 
 def test_no_outbox_file_without_webhook_url(child, keeper):
     child.config = child.config.model_copy(update={"webhook": WebhookSettings()})
-    keeper = HistoryKeeper(child)
+    keeper = HistoryWriter(child)
     keeper.tick(0.0, NOW_MS)
     assert not (child.config.node.runtime_dir / "webhook.ring").exists()
     assert keeper.webhook.is_ready, "nobody waits for it"
@@ -349,7 +365,7 @@ def test_invalid_secret_is_rejected(secret):
 
 
 def test_the_timekeeper_follows_a_reload(calls):
-    keeper = DialogKeeper(calls)
+    keeper = DialogMaintenance(calls)
     dialog = {**calls.config.dialog.model_dump(), "race_condition_timeout": 9, "delete_delay": 8}
     dialog = DialogSettings.model_validate(dialog)
     calls.config = calls.config.model_copy(update={"dialog": dialog})

@@ -16,25 +16,25 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.phones.wire import register
-from proxy.constants import STREAM_LISTENERS, TCP, UDP, WS
+from proxy.constants import FIRST_STREAM_LISTENER, TCP, UDP, WS
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.policy_tools.toolbox import Toolbox
+from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.features.topology_hiding.filter import TopologyHiding
 from proxy.limits import counters as ids
 from proxy.limits import measures
-from proxy.limits.source import source_of
+from proxy.limits.source import parse_source_key
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
-from proxy.sip.address import Address, address_by
+from proxy.sip.address import Address, address_with_transport
 from proxy.sip.message import Message, parse
-from proxy.sip.scanner import call_id_hash, hash_call_id
-from proxy.tracing.traces import PAGE, Trace, encode
+from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
+from proxy.tracing.traces import STATUS_PAGE_COLLECTOR, Trace, encode_traces
 from proxy.transaction.layer import TransactionUser
 from tests.scenarios.telephone import Telephone
 from tests.unit.dialog.calling import invite, response
-from tests.unit.workers.test_live_settings import with_one
+from tests.unit.workers.test_live_settings import with_setting
 from tests.unit.workers.test_priority import process
-from workers.control.commands.dialog_base import want_end
+from workers.control.commands.dialog_base import mark_for_termination
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage, send_internal
 from workers.settings.node import ListenSettings
@@ -45,9 +45,9 @@ from workers.settings.sections import Config
 from workers.settings.streams import StreamSettings
 from workers.tables.streams import StreamTables
 from workers.udp.event_loop import IDLE_SECONDS
-from workers.udp.lifecycle import OPEN_S, refusing
+from workers.udp.lifecycle import RESPONSE_WAIT_S, reject_new_requests
 from workers.udp.process import UdpWorker, run
-from workers.udp.socket_filter import attach, program
+from workers.udp.socket_filter import attach_filter, build_shedding_filter
 
 BYE = (
     b"BYE sip:a@example.com SIP/2.0\r\nVia: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bKbye;rport\r\n"
@@ -92,18 +92,18 @@ class Office:
 
     def order(self, command: WorkerCommand, left: int = 0) -> bool:
         """Give the worker a command; return False if it then exits."""
-        self.places.leave_listeners(0, left)
-        self.places.order(0, command)
-        self.places.announce()
-        return self.worker.lifecycle.look()
+        self.places.set_retained_listeners(0, left)
+        self.places.set_command(0, command)
+        self.places.announce_change()
+        return self.worker.lifecycle.poll_command()
 
     def ask(self, request: bytes = b"") -> list[Message]:
         """Send `request`, or a REGISTER for a new user; return the messages the phone receives."""
         self.users += 1
         own = self.phone.getsockname()[1]
         self.phone.send(request or register(f"u{self.users}", own, domain="example.com"))
-        self.worker.loop.take()
-        self.worker.lifecycle.look()
+        self.worker.loop.run_iteration()
+        self.worker.lifecycle.poll_command()
         answers = []
         with suppress(BlockingIOError):
             while True:
@@ -112,7 +112,7 @@ class Office:
 
     def statistics(self) -> dict[str, int]:
         """Advance one second and return all non-zero statistics."""
-        self.worker.loop.let_time_pass(self.worker.worker.now + 1.0)
+        self.worker.loop.run_timers(self.worker.worker.now + 1.0)
         totals = self.child.tables.slots.totals(ids.COUNT)
         return {name: count for name, count in zip(ids.NAMES, totals, strict=True) if count}
 
@@ -141,13 +141,13 @@ def test_worker_reads_sockets_once_told_to_serve(office):
     assert office.worker.layer.capacity == 3_000
     assert office.order(WorkerCommand.SERVE)
     assert office.places.phase(0) is WorkerPhase.SERVING
-    assert office.places.seen(0) == office.places.version
-    assert office.places.drops(0) == 0, "for who comes here after a kill"
+    assert office.places.acknowledged_version(0) == office.places.version
+    assert office.places.drop_baseline(0) == 0, "for who comes here after a kill"
     assert [each.status for each in office.ask()] == [200]
     assert office.counted(ids.RECEIVED_DATAGRAMS) == 1
     office.ask()
     assert office.worker.loop.waited_ns > 0, "in the kernel, until it was read"
-    assert office.worker.loop.heard_at == office.worker.worker.now
+    assert office.worker.loop.last_received_at == office.worker.worker.now
 
 
 @pytest.mark.parametrize("is_told", [True, False])
@@ -164,17 +164,17 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(office, is_told):
             worker.loop.inbox.push(0, phone.sockaddr, 0, data)
         worker.resolver.queries += 2
         child._ready = lambda: beats.append(None)
-        office.places.order(0, WorkerCommand.LEAVE)
+        office.places.set_command(0, WorkerCommand.LEAVE)
         os.eventfd_write(child.stop_fd, 1)
         yield [(child.stop_fd if is_told else child.parent_fd, select.EPOLLIN)]
 
     events, server = wakings(), 99_999
     worker.watched_fds.add(server)
     worker.resolver.process = lambda *how: heard.append(how)
-    worker.neighbours.attend = serves.append
+    worker.neighbours.update_watch = serves.append
     watched: dict[int, int] = {}
     worker.poller = SimpleNamespace(register=watched.__setitem__, poll=lambda *_: next(events))
-    office.places.order(0, WorkerCommand.SERVE)
+    office.places.set_command(0, WorkerCommand.SERVE)
     assert worker.serve() == 0
     bells = dict.fromkeys((child.stop_fd, child.parent_fd), select.EPOLLIN)
     assert watched == bells | {child.inbox_eventfds[0]: select.EPOLLIN | select.EPOLLET}
@@ -188,10 +188,10 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(office, is_told):
 
 def test_worker_is_ready_after_storage_and_runs_without_gc(office, monkeypatch):
     child, steps = office.child, []
-    child.config = with_one(child.config, "workers", "memory_mb", 16_000)
+    child.config = with_setting(child.config, "workers", "memory_mb", 16_000)
     monkeypatch.setattr("workers.udp.process.await_storage", steps.append)
     child._ready = lambda: steps.append((gc.isenabled(), gc.get_freeze_count() > 0))
-    office.places.order(0, WorkerCommand.LEAVE)
+    office.places.set_command(0, WorkerCommand.LEAVE)
 
     def act() -> None:
         gc.unfreeze(), gc.enable()
@@ -204,7 +204,7 @@ def test_worker_is_ready_after_storage_and_runs_without_gc(office, monkeypatch):
 def test_worker_told_to_leave_before_serving_handles_nothing(office):
     request = register("u", office.phone.getsockname()[1], domain="example.com")
     office.worker.loop.inbox.push(0, office.child.listeners[0].sockaddr, 0, request)
-    office.places.order(0, WorkerCommand.LEAVE)
+    office.places.set_command(0, WorkerCommand.LEAVE)
     assert (office.worker.serve(), office.child.tables.location.count) == (0, 0)
 
 
@@ -213,7 +213,7 @@ def test_leaving_worker_drains_inbox_messages_without_timestamp(office):
     office.worker.worker.internal_messages[99] = (heard := []).append
     for _ in range(BATCH + 1):
         send_internal(office.child, 0, 99, b"")
-    assert (office.worker.leave(), len(heard)) == (0, BATCH + 1)
+    assert (office.worker.finish_and_exit(), len(heard)) == (0, BATCH + 1)
 
 
 @pytest.mark.parametrize("by_inbox", [False, True])
@@ -231,10 +231,10 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(office, by_
         heard.append((fd, len(came) < 20 * BATCH))
         os.eventfd_write(office.child.parent_fd, os.eventfd_read(fd))
 
-    worker.hear = hear
+    worker.on_socket_event = hear
     worker.worker.internal_messages[99] = another_comes
     worker.loop.sockets[0].siblings = SimpleNamespace(takes=another_comes)
-    worker.watch(server := os.eventfd(1), True, False)
+    worker.watch_socket(server := os.eventfd(1), True, False)
     office.order(WorkerCommand.SERVE)
     for _ in range(BATCH):
         another_comes()
@@ -245,7 +245,7 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(office, by_
 def test_exception_in_dns_callback_does_not_end_worker(office):
     office.worker.resolver.process = lambda *_: 1 / 0
     before = time.monotonic()
-    office.worker.hear(99_999, select.EPOLLIN)
+    office.worker.on_socket_event(99_999, select.EPOLLIN)
     assert before <= office.worker.worker.now, "timers begin now, not when it fell asleep"
     assert office.counted(ids.INTERNAL_ERRORS) == 1
 
@@ -260,18 +260,18 @@ def test_closed_nameserver_port_fails_lookup_at_once(child):
         worker.resolver.resolve(b"gw.example.com", 5060, b"", found.append)
         for _ in range(2):  # tries
             for fd, events in [] if found else worker.poller.poll(20):
-                worker.hear(fd, events)
+                worker.on_socket_event(fd, events)
         assert [each.failure for each in found] == ["DNS timeout"]
         assert worker.poller.poll(0) == []
 
 
 def test_worker_has_handler_for_every_internal_message(office):
     heard = office.worker.worker.internal_messages
-    to_others = {"ORDER", "ROWS", "EVENT", "AUTH_DROP"}
+    to_others = {"CLUSTER_COMMAND", "ROWS", "EVENT", "AUTH_DROP"}
     # it has neither a database nor connections
     by_databases = {"DURABLE", "CREDENTIALS", "RELOAD_LIST"}
     unheard = {each.name for each in InternalMessage if each not in heard}
-    assert unheard == to_others | by_databases | {"UNSENT", "HTTP_ANSWER"}
+    assert unheard == to_others | by_databases | {"UNSENT", "HTTP_RESULT"}
 
 
 def test_worker_ends_call_on_request_and_shares_subscription_table(office):
@@ -283,8 +283,8 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(office):
     head += b"Contact: <sip:%b>\r\n\r\n" % phone
     new = b"INVITE sip:a@example.com SIP/2.0\r\n" + head.replace(b";tag=a", b"")
     call = worker.dialogs.create(parse(new), ours)
-    call.answered(parse(b"SIP/2.0 200 OK\r\n" + head), ours, phone)
-    assert call.change(partial(want_end, now=0))
+    call.on_answer(parse(b"SIP/2.0 200 OK\r\n" + head), ours, phone)
+    assert call.edit_record(partial(mark_for_termination, now=0))
     worker.internal_messages[InternalMessage.DIALOG](call.key)
     assert "BYE" in {each.method for each in office.ask()}
     assert worker.dialogs.subscriptions.table is office.child.tables.subscriptions
@@ -296,14 +296,14 @@ def test_worker_ends_call_on_request_and_shares_subscription_table(office):
 def test_replacement_worker_drops_datagrams_queued_during_stall(
     child, monkeypatch, silent_s, waited_s, dropped
 ):
-    child.beaten_at = 0.0 if silent_s is None else time.monotonic() - silent_s
+    child.previous_heartbeat_at = 0.0 if silent_s is None else time.monotonic() - silent_s
     clock = SimpleNamespace(monotonic=time.monotonic, time=lambda: time.time() + waited_s)
     monkeypatch.setattr("workers.udp.lifecycle.time", clock)
     with ExitStack() as open:
         office = Office(child, open)
-        office.places.order(0, WorkerCommand.SERVE)
+        office.places.set_command(0, WorkerCommand.SERVE)
         assert office.ask() == [], "its first turn comes before its first look at the orders"
-        office.worker.loop.take()
+        office.worker.loop.run_iteration()
         found = child.tables.location.count, office.counted(ids.STALE_DATAGRAMS)
         assert found == (1 - dropped, dropped)
 
@@ -318,32 +318,33 @@ def test_each_counter_is_incremented_once_per_request(office):
     phone = Address.parse(b"127.0.0.1", office.phone.getsockname()[1])
     second = register("second", phone.port, domain="example.com")
     office.worker.loop.inbox.push(0, phone.sockaddr, 0, second)  # handed over by another worker
-    office.worker.loop.take()
+    office.worker.loop.run_iteration()
     assert office.statistics() == dict.fromkeys(each, 2) | received | {"sipherd:handed_in": 1}
     assert office.counted(measures.RECEIVED_METHOD + measures.METHODS.index("REGISTER")) == 2
 
 
 def test_worker_checks_overload_and_traces_each_second(office):
     office.worker.worker.shedder.pressure = 0.4
-    office.child.tables.traces.write(encode([Trace(1, "page", PAGE)]))
-    office.worker.loop.let_time_pass(1.0)
+    office.child.tables.traces.write(encode_traces([Trace(1, "page", STATUS_PAGE_COLLECTOR)]))
+    office.worker.loop.run_timers(1.0)
     assert office.counted(ids.OVERLOADS) == 1
     assert office.worker.loop.traffic.tap is not None
 
 
 def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(office):
     worker, done = office.worker, []
-    worker.works = SimpleNamespace(look=lambda: done.append("work"))
-    worker.trimmer = SimpleNamespace(watch=done.append)
-    attach(office.child.sockets[0][0], program(1, 65_536))  # left by a killed worker
+    worker.periodic_tasks = SimpleNamespace(run_due_jobs=lambda: done.append("work"))
+    worker.trimmer = SimpleNamespace(record_usage=done.append)
+    # left by a killed worker
+    attach_filter(office.child.sockets[0][0], build_shedding_filter(1, 65_536))
     office.order(WorkerCommand.SERVE)
-    worker.layer.serve(invite(), SOMEWHERE, 0, TransactionUser())
-    worker.loop.take()
+    worker.layer.create_server(invite(), SOMEWHERE, 0, TransactionUser())
+    worker.loop.run_iteration()
     assert office.ask(register("u" * 60, office.phone.getsockname()[1], domain="example.com"))
     office.order(WorkerCommand.DRAIN)
     done[2:] = []
-    worker.loop.let_time_pass(worker.worker.now + 1.0)
-    assert done == [worker.layer.taken, "work", worker.layer.taken]
+    worker.loop.run_timers(worker.worker.now + 1.0)
+    assert done == [worker.layer.slots_used, "work", worker.layer.slots_used]
 
 
 def test_sleeping_processes_are_woken_for_their_work(office):
@@ -358,11 +359,11 @@ def test_sleeping_processes_are_woken_for_their_work(office):
     assert office.ask(BYE.replace(b"of-before", b"%d" % theirs)) == []
     assert [each.status for each in office.ask()] == [200]
     assert [os.eventfd_read(bell) for bell in bells] == [1, 1]
-    assert len(tables.inbox(1).pop(9)) == 1
+    assert len(tables.inbox(1).pop_batch(9)) == 1
     worker, request = office.worker.worker, BYE.replace(b"of-before", b"%d" % theirs)
-    assert not worker.features[Toolbox].owns(b"%d" % theirs)
+    assert not worker.features[PolicyServices].owns_call_id(b"%d" % theirs)
     assert worker.hand_over(0, SOMEWHERE.sockaddr, request), "what needs state after all"
-    assert len(tables.inbox(1).pop(9)) == 1
+    assert len(tables.inbox(1).pop_batch(9)) == 1
     for bell in bells:
         os.close(bell)
 
@@ -394,16 +395,20 @@ def test_reload_applies_all_policy_features_and_releases_old_policy(office, tmp_
     before = office.worker.script.namespace
     office.child.prepare(office.child)()
     script = office.worker.script
-    held = worker.on_reply, worker.features[Toolbox].find_password, office.worker.works._works
-    assert held == (script.on_reply, script.find_password, script.works)
+    held = (
+        worker.on_reply,
+        worker.features[PolicyServices].find_password,
+        office.worker.periodic_tasks._jobs,
+    )
+    assert held == (script.on_reply, script.find_password, script.periodic_tasks)
     assert None not in held
     assert (
         worker.features[TopologyHiding].used_by_policy,
         worker.features[CallTracker].stores_sdp,
-        core.renames,
+        core.rewrites_caller,
     ) == (True, True, True)
     assert before
-    office.worker.loop.let_time_pass(worker.now + 1.0)
+    office.worker.loop.run_timers(worker.now + 1.0)
     assert (before, office.worker.old_scripts) == ({}, [])
 
 
@@ -414,7 +419,7 @@ def test_old_policies_are_released_after_their_last_request(office):
         names.append(worker.script.namespace)
         office.child.prepare(office.child)()
     for second, left in enumerate(([True, True], [True, False], [False, False]), 1):
-        worker.loop.let_time_pass(worker.worker.now + 2.0 * second)
+        worker.loop.run_timers(worker.worker.now + 2.0 * second)
         assert [*map(bool, names)] == left
         if calls:
             calls.pop().close()
@@ -423,7 +428,7 @@ def test_old_policies_are_released_after_their_last_request(office):
 def test_stopping_worker_rejects_new_requests_and_reports_when_empty(office):
     office.order(WorkerCommand.SERVE)
     assert office.ask()
-    office.places.stop()
+    office.places.set_stopping()
     assert office.order(WorkerCommand.REFUSE)
     (answer,) = office.ask()
     assert answer.status == 503
@@ -433,10 +438,10 @@ def test_stopping_worker_rejects_new_requests_and_reports_when_empty(office):
     assert office.counted(ids.REFUSED_STOPPING) == 1
     assert office.places.phase(0) is WorkerPhase.EMPTY
     worker, phases = office.worker.worker, []
-    office.worker.layer.serve(invite(), SOMEWHERE, 0, TransactionUser())
-    for seconds in (0.0, OPEN_S - 1.0, 1.0):
+    office.worker.layer.create_server(invite(), SOMEWHERE, 0, TransactionUser())
+    for seconds in (0.0, RESPONSE_WAIT_S - 1.0, 1.0):
         worker.set_time(worker.now + seconds, worker.wall_ms)
-        office.worker.lifecycle.look()
+        office.worker.lifecycle.poll_command()
         phases.append(office.places.phase(0))
     assert phases == [WorkerPhase.DRAINING, WorkerPhase.DRAINING, WorkerPhase.EMPTY], "it rings on"
     assert not office.order(WorkerCommand.LEAVE)
@@ -463,25 +468,29 @@ def test_draining_worker_reads_only_listeners_left_to_it(office, left, answers):
     loop, now, kept = office.worker.loop, office.worker.worker.now, office.child.tables.kept[0]
     assert office.worker.poller.poll(0) == [], "nor is it woken for that"
     layer.send_request(b"z9hG4bKbye", "BYE", request, phone, 0, TransactionUser(), now)
-    loop.take()
-    assert kept.has(call_id_hash(request)), "its answer comes back here"
-    office.worker.lifecycle.look()
-    assert (office.places.phase(0), office.places.live(0)) == (WorkerPhase.DRAINING, 1)
+    loop.run_iteration()
+    assert kept.has(datagram_call_id_hash(request)), "its answer comes back here"
+    office.worker.lifecycle.poll_command()
+    assert (office.places.phase(0), office.places.active_calls(0)) == (WorkerPhase.DRAINING, 1)
     layer.receive(parse(b"SIP/2.0 200 OK\r\n" + request.partition(b"\n")[2]), now)
-    office.worker.lifecycle.look()
-    assert (office.places.phase(0), office.places.live(0)) == (WorkerPhase.DRAINING, 0), "repeated"
-    loop.let_time_pass(now + 40.0)
-    assert not kept.has(call_id_hash(request)), "nobody waits for it any more"
-    layer.serve(invite(), phone, 0, TransactionUser()).respond(486, response(486).data, now)
-    office.worker.lifecycle.look()
-    assert (office.places.phase(0), office.places.live(0)) == (WorkerPhase.DRAINING, 0), "its ACK"
+    office.worker.lifecycle.poll_command()
+    assert (office.places.phase(0), office.places.active_calls(0)) == (WorkerPhase.DRAINING, 0), (
+        "repeated"
+    )
+    loop.run_timers(now + 40.0)
+    assert not kept.has(datagram_call_id_hash(request)), "nobody waits for it any more"
+    layer.create_server(invite(), phone, 0, TransactionUser()).respond(486, response(486).data, now)
+    office.worker.lifecycle.poll_command()
+    assert (office.places.phase(0), office.places.active_calls(0)) == (WorkerPhase.DRAINING, 0), (
+        "its ACK"
+    )
     shards = office.child.tables.shards
     calls = {shards.owner(hash_call_id(each)): each for each in (b"%d" % n for n in range(99))}
-    shards.spread([1])
-    keeping = loop.keeping
+    shards.distribute([1])
+    keeping = loop.draining_publisher
     assert office.order(WorkerCommand.CLOSE, left)
     owned = [loop.dispatch.owns(calls[place]) for place in (0, 1)]
-    assert (owned, loop.keeping) == ([True, False], keeping)
+    assert (owned, loop.draining_publisher) == ([True, False], keeping)
 
 
 @pytest.mark.parametrize("left", [0, 1])
@@ -507,26 +516,26 @@ def test_worker_answers_datagram_on_neighbours_socket(office):
         office.child.neighbours, own = [[theirs.fileno()]], office.phone.getsockname()[1]
         worker = office.worker = UdpWorker(office.child)
         office.order(WorkerCommand.SERVE)
-        worker.neighbours.attend(serves=True)
+        worker.neighbours.update_watch(serves=True)
         office.phone.sendto(register("u", own, domain="example.com"), theirs.getsockname())
-        worker.loop.rest(worker.poller.poll), worker.loop.take()
+        worker.loop.wait_for_events(worker.poller.poll), worker.loop.run_iteration()
     assert parse(office.phone.recv(4_096)).status == 200
 
 
 def test_draining_call_is_passed_to_predecessor(child):
     tables, child.predecessors = child.tables, {1: (4,)}
     bell = child.inbox_eventfds[1] = os.eventfd(0, os.EFD_NONBLOCK)
-    tables.places.enter(0, 2, WorkerCommand.PREPARE)
-    tables.places.enter(1, 1, WorkerCommand.DRAIN)
-    tables.shards.spread([0])
-    tables.kept[1].add(call_id_hash(BYE))
+    tables.places.init_slot(0, 2, WorkerCommand.PREPARE)
+    tables.places.init_slot(1, 1, WorkerCommand.DRAIN)
+    tables.shards.distribute([0])
+    tables.kept[1].add(datagram_call_id_hash(BYE))
     assert tables.inbox(1).announce_sleep()
     with ExitStack() as open:
         open.callback(os.close, bell)
         office = Office(child, open)
         office.order(WorkerCommand.SERVE)
         assert office.ask(BYE) == []
-        assert [(each[0], each[3]) for each in tables.inbox(1).pop(9)] == [(4, BYE)]
+        assert [(each[0], each[3]) for each in tables.inbox(1).pop_batch(9)] == [(4, BYE)]
         assert os.eventfd_read(bell) == 1
 
 
@@ -545,14 +554,18 @@ def test_udp_size_limit_applies_only_with_tcp_listener(child, by, udp_bytes, lim
         assert worker.worker.flows is child.streams.flows
         assert worker.resolver._transports == (UDP, TCP if by == "tcp" else WS)
         assert InternalMessage.UNSENT in worker.worker.internal_messages
-        flows.begin()
+        flows.reset()
         # messages that are not sent over UDP go to the streams process
         for data in (response(200).data, BYE):
-            worker.layer.send(data, address_by(SOMEWHERE, TCP), STREAM_LISTENERS)
+            worker.layer.send_stateless(
+                data, address_with_transport(SOMEWHERE, TCP), FIRST_STREAM_LISTENER
+            )
         worker.loop.flush()
-        assert len(child.streams.mailboxes[0].inbox.pop(9)) == 2
+        assert len(child.streams.mailboxes[0].inbox.pop_batch(9)) == 2
         for data in (response(200).data, BYE):  # over a closed connection
-            worker.layer.send(data, address_by(SOMEWHERE, WS, 7), STREAM_LISTENERS)
+            worker.layer.send_stateless(
+                data, address_with_transport(SOMEWHERE, WS, 7), FIRST_STREAM_LISTENER
+            )
         worker.loop.flush()
         byes = measures.SENT_METHOD + measures.METHODS.index("BYE")
         assert [worker.loop.counters.get(each) for each in (byes, ids.SEND_ERRORS)] == [2, 2]
@@ -567,7 +580,7 @@ def test_kernel_drops_after_handover_are_not_counted_here(office):
 
     with socket.socket(fileno=os.dup(office.child.sockets[0][0])) as ours:
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
-    office.places.note_drops(0, 0)  # noted by a worker that died before any drops
+    office.places.set_drop_baseline(0, 0)  # noted by a worker that died before any drops
     overflow()
     office.order(WorkerCommand.SERVE)
     dropped = overflow()
@@ -577,7 +590,7 @@ def test_kernel_drops_after_handover_are_not_counted_here(office):
 
 
 def test_replacement_worker_counts_drops_since_crash(office):
-    office.places.note_drops(0, office.worker.loop.sockets[0].drops() - 5)
+    office.places.set_drop_baseline(0, office.worker.loop.sockets[0].drops() - 5)
     office.order(WorkerCommand.SERVE)
     assert office.statistics()["sipherd:receive_drops"] == 5
 
@@ -592,7 +605,7 @@ def test_draining_worker_rejects_only_on_removed_listeners(office):
     async def policy(request: SimpleNamespace) -> None:
         served.append(request.listener)
 
-    served, decide = [], refusing(policy, frozenset({1}), office.worker.loop.counters)
+    served, decide = [], reject_new_requests(policy, frozenset({1}), office.worker.loop.counters)
     for listener in (0, 1):
         request = SimpleNamespace(in_dialog=False, listener=listener, reply=lambda *_, **__: None)
         next(decide(request).__await__(), None)
@@ -608,7 +621,7 @@ def test_iteration_with_only_other_workers_calls_is_counted(office, monkeypatch)
         office.phone.send(BYE.replace(b"of-before", b"%d" % theirs))
         office.ask(BYE.replace(b"of-before", b"%d" % theirs))
     assert (office.counted(ids.RECEIVED_DATAGRAMS), office.counted(ids.TURNS)) == (4, 2)
-    assert office.worker.loop.heard_at == now + 0.001
+    assert office.worker.loop.last_received_at == now + 0.001
 
 
 def test_dialog_update_blocked_by_lock_is_retried_later(office, lines):
@@ -617,22 +630,23 @@ def test_dialog_update_blocked_by_lock_is_retried_later(office, lines):
     tracker, table = office.worker.worker.dialogs, office.child.tables.dialogs
     call = tracker.create(invite(), b"s:1")
     hashed = table.hash_of(call.key)
-    table.acquire(hashed & table.stripe_mask)
-    call.answered(response(200), b"s:2", b"192.0.2.2:5060")
+    table.lock_stripe(hashed & table.stripe_mask)
+    call.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
     table.arena.unlock(table.stripe_at(hashed))
     assert call.state == DialogState.UNCONFIRMED
     office.worker.worker.set_time(office.worker.worker.now + 2.0, office.worker.worker.wall_ms)
-    assert office.worker.rest_s() == IDLE_SECONDS, "it does not sleep long over that"
-    office.worker.loop.let_time_pass(office.worker.worker.now + 1.0)
+    assert office.worker.max_sleep_s() == IDLE_SECONDS, "it does not sleep long over that"
+    office.worker.loop.run_timers(office.worker.worker.now + 1.0)
     assert call.state == DialogState.CONFIRMED_NA
     assert sum("dialog state changed" in line for line in lines) == 1
 
 
 def test_flooding_source_is_dropped_except_emergency_calls(office):
     office.order(WorkerCommand.SERVE)
-    bans = office.worker.worker.features[Toolbox].bans
+    bans = office.worker.worker.features[PolicyServices].bans
     bans.note_wrong_password("127.0.0.1")  # must not be counted
-    bans.over(source_of("127.0.0.9"), 60_000)  # at the very start of a sampling interval
+    # at the very start of a sampling interval
+    bans.on_rate_exceeded(parse_source_key("127.0.0.9"), 60_000)
     heard = [len(office.ask()) for _ in range(30)]
     assert heard[:9] == [1] * 9
     assert heard[-1] == 0
@@ -641,6 +655,6 @@ def test_flooding_source_is_dropped_except_emergency_calls(office):
         0,
     )
     phone = Telephone("ann", Address.parse(b"127.0.0.1", office.phone.getsockname()[1]))
-    office.child.tables.shards.spread([0])
+    office.child.tables.shards.distribute([0])
     assert not office.ask(phone.request("INVITE", "sip:113@example.com"))
     assert office.ask(phone.request("INVITE", "sip:112@example.com")), "but in an emergency"

@@ -7,22 +7,22 @@ from pathlib import Path
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.frames import Frame, decode
 from proxy.cluster.messages import FrameKind
-from proxy.cluster.settings import Settings
-from proxy.registrar.binding import Faults
-from proxy.registrar.edit import Editor
-from proxy.registrar.expire import ExpiryHorizon, expire
+from proxy.cluster.settings import ClusterProtocolSettings
+from proxy.registrar.binding import LocationErrorCounts
+from proxy.registrar.edit import LocationEditor
+from proxy.registrar.expire import ExpiryHorizon, expire_bindings
 from proxy.registrar.lookup import lookup
 from proxy.registrar.rules import RegistrarRules
 from proxy.registrar.save import RegisterResult, Registrar
 from proxy.shm.changes import ChangeRing
-from proxy.shm.in_parts import in_parts
+from proxy.shm.in_parts import iter_batches
 from proxy.shm.location_table import LocationTable
 from proxy.shm.table_ids import LOCATION
 from proxy.sip.address import Address
 from proxy.sip.message import parse
 from proxy.versions.hlc import HybridClock
 from workers.clusterer.replicated import LocationAdapter
-from workers.clusterer.store import TableStore
+from workers.clusterer.store import ReplicatedTableStore
 
 WALL = 1_700_000_000_000
 DOMAIN = b"example.com"
@@ -45,9 +45,9 @@ class Node:
     def begin(self) -> None:
         """Create a new change ring and clock, as a starting supervisor does."""
         self.ring = ChangeRing.create(None, self.units)
-        self.table.note_changes(self.ring, LOCATION)
+        self.table.enable_change_log(self.ring, LOCATION)
         self.clock = HybridClock()
-        self.store: TableStore
+        self.store: ReplicatedTableStore
         self.cluster: Cluster
 
     def restart(self, keep: bool) -> None:
@@ -62,14 +62,14 @@ class Node:
 
     def taken(self, limit: int) -> int:
         """Return the number of changes that the store has to replicate, or LOST."""
-        telling = self.cluster.replication.telling
+        telling = self.cluster.replication.encoder
         telling.begin(0)
-        return self.store.take(limit, 0, telling)
+        return self.store.read_changes(limit, 0, telling)
 
     def users(self) -> dict[bytes, list[bytes]]:
         """Return the contact URIs of each registered AoR."""
         found = {}
-        for key, _ in [row for rows in in_parts(self.table.scan, 1_000) for row in rows]:
+        for key, _ in [row for rows in iter_batches(self.table.scan, 1_000) for row in rows]:
             targets = lookup(self.table, key, "", LATER)
             live = sorted(t.uri for t in targets)
             if live:
@@ -98,9 +98,9 @@ class Pair:
         """Start a clusterer for node `number` on its existing table."""
         node = self.nodes[number]
         node.epoch += 1
-        node.store = TableStore(node.ring, [LocationAdapter(node.table)])
+        node.store = ReplicatedTableStore(node.ring, [LocationAdapter(node.table)])
         peers = tuple(n for n in self.nodes if n != number)
-        settings = Settings(number, peers, node.store.tables, seed=number == 1)
+        settings = ClusterProtocolSettings(number, peers, node.store.tables, seed=number == 1)
         node.cluster = Cluster(settings, node.store, HybridClock(), node.epoch)
 
     def run(self, ms: int, step_ms: int = 10) -> None:
@@ -110,7 +110,7 @@ class Pair:
             for node in self.nodes.values():
                 node.cluster.tick(self.now, self.wall)
             for node in self.nodes.values():
-                for hop, _, data in node.cluster.ready():
+                for hop, _, data in node.cluster.drain_outbox():
                     self.carry(node.number, hop, data)
 
     def carry(self, source: int, target: int, data: bytes) -> None:
@@ -119,13 +119,13 @@ class Pair:
         if self.held is not None and decode(data).kind == FrameKind.DATA:
             self.held.append((target, data))
             return
-        self.nodes[target].cluster.step(data, self.now, self.wall)
+        self.nodes[target].cluster.on_frame(data, self.now, self.wall)
 
     def release(self) -> list[Frame]:
         """Deliver the frames that were held back, and return them."""
         held, self.held = self.held or [], None
         for target, data in held:
-            self.nodes[target].cluster.step(data, self.now, self.wall)
+            self.nodes[target].cluster.on_frame(data, self.now, self.wall)
         return [decode(data) for _, data in held]
 
     def register(
@@ -140,22 +140,22 @@ class Pair:
             b"CSeq: %d REGISTER\r\nContact: %b\r\nExpires: %d\r\nContent-Length: 0\r\n\r\n"
         ) % (DOMAIN, self.cseq, uri, uri, user, self.cseq, contact, expires)
         node = self.nodes[number]
-        registrar = Registrar(node.table, node.rules, node.clock, Faults())
+        registrar = Registrar(node.table, node.rules, node.clock, LocationErrorCounts())
         result = registrar.save(parse(text), node.source, b"192.0.2.1:5060", self.wall)
         assert result.status == 200
         return result
 
-    def editor(self, number: int) -> Editor:
+    def editor(self, number: int) -> LocationEditor:
         node = self.nodes[number]
-        return Editor(node.table, node.rules, node.clock)
+        return LocationEditor(node.table, node.rules, node.clock)
 
     def sweep(self, number: int) -> int:
         """Expire bindings at node `number` as the timekeeper does; return how many expired."""
         node = self.nodes[number]
-        told = node.cluster.replication.horizon(self.wall)
-        horizon = ExpiryHorizon(told.node, told.now_s, told.grace_s, told.before)
+        told = node.cluster.replication.expiry_horizon(self.wall)
+        horizon = ExpiryHorizon(told.node, told.now_s, told.grace_s, told.tombstone_cutoff)
         keys = [key for key, _ in node.table.scan(0, 10_000)[0]]
-        return sum(expire(node.table, key, horizon) for key in keys)
+        return sum(expire_bindings(node.table, key, horizon) for key in keys)
 
     def roots(self) -> set[int]:
         return {node.cluster.replication.digests.root for node in self.nodes.values()}

@@ -9,56 +9,56 @@ import inspect
 from collections.abc import Callable
 from typing import Any, Final
 
-from workers.control.commands.auth import Access
-from workers.control.commands.b2b import Bridges
-from workers.control.commands.cluster import Clusters
+from workers.control.commands.auth import AccessCommands
+from workers.control.commands.b2b import B2bCommands
+from workers.control.commands.cluster import ClusterCommands
 from workers.control.commands.command import (
     HELP,
     METHOD_NOT_FOUND,
     NOT_FOUND,
     CommandError,
     CommandGroup,
-    at_once,
     command,
-    invoke,
+    invoke_command,
+    runs_inline,
 )
-from workers.control.commands.core import Connected, Core
-from workers.control.commands.dialog import Dialogs
+from workers.control.commands.core import ConnectionCommands, CoreCommands
+from workers.control.commands.dialog import DialogCommands
 from workers.control.commands.gateways import GatewayCommands
-from workers.control.commands.history import Past
+from workers.control.commands.history import HistoryCommands
 from workers.control.commands.limits import LimitCommands
-from workers.control.commands.location import Phones
+from workers.control.commands.location import LocationCommands
 from workers.control.commands.media import MediaCommands
-from workers.control.commands.parking import ParkingPlaces
-from workers.control.commands.script_tables import ScriptTables
-from workers.control.commands.status_report import StatusReport
-from workers.control.commands.storage import Databases
-from workers.control.commands.tracing import Traces
-from workers.control.statistics import meanings
+from workers.control.commands.parking import ParkingCommands
+from workers.control.commands.script_tables import ScriptTableCommands
+from workers.control.commands.status_report import StatusReportCommands
+from workers.control.commands.storage import DatabaseCommands
+from workers.control.commands.tracing import TraceCommands
+from workers.control.statistics import statistic_descriptions
 from workers.runtime.child import Child
 
-GROUPS: Final[tuple[type[CommandGroup], ...]] = (
-    Core,
-    Access,
-    Bridges,
-    Clusters,
-    Connected,
-    Databases,
-    Dialogs,
+COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
+    CoreCommands,
+    AccessCommands,
+    B2bCommands,
+    ClusterCommands,
+    ConnectionCommands,
+    DatabaseCommands,
+    DialogCommands,
     GatewayCommands,
     LimitCommands,
     MediaCommands,
-    ParkingPlaces,
-    Past,
-    Phones,
-    ScriptTables,
-    StatusReport,
-    Traces,
+    ParkingCommands,
+    HistoryCommands,
+    LocationCommands,
+    ScriptTableCommands,
+    StatusReportCommands,
+    TraceCommands,
 )
 
 
 # OpenSIPS 4 renames dlg_list to dialog:list. This maps each module to the prefix it replaces.
-OF_MODULES: Final = {
+MODULE_PREFIXES: Final = {
     "b2b_logic": "b2b_",
     "clusterer": "clusterer_",
     "dialog": "dlg_",
@@ -75,7 +75,7 @@ OF_MODULES: Final = {
     "usrloc": "ul_",
 }
 # OpenSIPS 4 names of the commands that have no such prefix.
-NAMED_ANEW: Final = {
+OPENSIPS4_NAMES: Final = {
     **{name: f"core:{name}" for name in ("help", "log_level", "ps", "uptime", "version", "which")},
     **{
         name: f"dialog:{name}"
@@ -97,13 +97,13 @@ NAMED_ANEW: Final = {
     "trace": "tracer:trace",
 }
 # OpenSIPS and Kamailio commands whose equivalent is a `sipherd` subcommand.
-ELSEWHERE: Final = {
+CLI_EQUIVALENTS: Final = {
     "reload": "sipherd reload",
     "reload_routes": "sipherd reload",
     "kill": "sipherd stop",
 }
-LIKENESS: Final = 0.7
-UNKNOWN: Final = "unknown MI command"
+SUGGESTION_CUTOFF: Final = 0.7
+UNKNOWN_COMMAND: Final = "unknown MI command"
 STATISTICS: Final = "statistics"  # the `help` topic that explains the statistics
 
 
@@ -112,89 +112,93 @@ class Commands(CommandGroup):
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
-        self.begin_anew()
+        self.rebuild_groups()
 
-    def begin_anew(self) -> None:
+    def rebuild_groups(self) -> None:
         """Recreate the command groups, because some cache state from the configuration."""
         self._commands = self.commands()
-        for group in GROUPS:
+        for group in COMMAND_GROUPS:
             self._commands |= group(self._child).commands()
 
     def call(self, name: str, params: list[Any] | dict[str, Any]) -> Any:
         """Run the command `name` and return its result. Raise CommandError on failure."""
-        method = self._find(name)
+        method = self._find_command(name)
         if method is None:
-            raise CommandError(METHOD_NOT_FOUND, f"Method not found: {name}", self._instead(name))
-        return invoke(method, params)
+            raise CommandError(
+                METHOD_NOT_FOUND, f"Method not found: {name}", self._suggest_command(name)
+            )
+        return invoke_command(method, params)
 
     def is_quick(self, name: str) -> bool:
         """Return True if the command is fast enough to run without forking."""
-        return getattr(self._find(name), "is_quick", False)
+        return getattr(self._find_command(name), "is_quick", False)
 
-    def _find(self, name: str) -> Callable[..., Any] | None:
-        return named(name, self._commands)
+    def _find_command(self, name: str) -> Callable[..., Any] | None:
+        return resolve_command(name, self._commands)
 
-    def _instead(self, name: str) -> str:
+    def _suggest_command(self, name: str) -> str:
         """Return a hint for an unknown command, such as ds_list for Kamailio's dispatcher.list."""
         from difflib import get_close_matches  # imported lazily to keep startup fast
 
-        if name in ELSEWHERE:
-            return f"Use `{ELSEWHERE[name]}` instead."
+        if name in CLI_EQUIVALENTS:
+            return f"Use `{CLI_EQUIVALENTS[name]}` instead."
         words = name.replace(".", ":")
-        found = self._find(words)
+        found = self._find_command(words)
         names = [found.__name__] if found else []
-        names = names or get_close_matches(words, self._commands, 3, LIKENESS)
+        names = names or get_close_matches(words, self._commands, 3, SUGGESTION_CUTOFF)
         return f"Did you mean {' or '.join(names)}? {HELP}" if names else HELP
 
-    @at_once
+    @runs_inline
     @command
     def which(self, command: str = "") -> list[Any]:
         """List all command names, including aliases, or the parameters of one command."""
         if not command:
-            return sorted({*self._commands, *map(named_anew, self._commands)})
-        method = self._find(command)
+            return sorted({*self._commands, *map(opensips4_name, self._commands)})
+        method = self._find_command(command)
         if method is None:
-            raise CommandError(NOT_FOUND, UNKNOWN)
+            raise CommandError(NOT_FOUND, UNKNOWN_COMMAND)
         return [list(inspect.signature(method).parameters)]
 
-    @at_once
+    @runs_inline
     @command
     def help(self, mi_cmd: str = "") -> dict[str, str]:
         """Describe all commands, or one command and its parameters. `help statistics` describes the
         statistics.
         """
-        return explain(mi_cmd)
+        return command_help(mi_cmd)
 
 
-def explain(subject: str = "") -> dict[str, str]:
+def command_help(subject: str = "") -> dict[str, str]:
     """Return the output of the `help` command. No running server is needed."""
     if subject == STATISTICS:
-        return meanings()
+        return statistic_descriptions()
     methods = {
         name: method
-        for group in (Commands, *GROUPS)
+        for group in (Commands, *COMMAND_GROUPS)
         for name, method in vars(group).items()
         if getattr(method, "is_command", False)
     }
     if not subject:
         return {name: inspect.getdoc(method) or "" for name, method in methods.items()}
-    method = named(subject, methods)
+    method = resolve_command(subject, methods)
     if method is None:
-        raise CommandError(NOT_FOUND, UNKNOWN, HELP)
+        raise CommandError(NOT_FOUND, UNKNOWN_COMMAND, HELP)
     _, *takes = inspect.signature(method).parameters.values()
     words = [each.name if each.default is each.empty else f"[{each.name}]" for each in takes]
     return {"Help": inspect.getdoc(method) or "", "Parameters": " ".join(words) or "none"}
 
 
-def named(name: str, commands: dict[str, Callable[..., Any]]) -> Callable[..., Any] | None:
+def resolve_command(
+    name: str, commands: dict[str, Callable[..., Any]]
+) -> Callable[..., Any] | None:
     """Return the command with this classic or OpenSIPS 4 name, or None."""
-    anew = {named_anew(each): each for each in commands}
+    anew = {opensips4_name(each): each for each in commands}
     return commands.get(anew.get(name, name.rpartition(":")[2]))
 
 
-def named_anew(name: str) -> str:
+def opensips4_name(name: str) -> str:
     """Return a command's OpenSIPS 4 name. Commands specific to sipherd keep their names."""
-    for module, part in OF_MODULES.items():
+    for module, part in MODULE_PREFIXES.items():
         if name.startswith(part):
             return f"{module}:{name.removeprefix(part)}"
-    return NAMED_ANEW.get(name, name)
+    return OPENSIPS4_NAMES.get(name, name)

@@ -7,26 +7,31 @@ from ipaddress import ip_network
 from typing import Any, Final
 
 from proxy.features.auth.address_groups import AddressGroups, AddressRow
-from proxy.features.auth.result_cache import ABSENT, FOUND, AnswerCache
+from proxy.features.auth.result_cache import ABSENT, FOUND, UserCache
 from proxy.features.policy_tools.dialplan import Dialplan
 from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
     CommandGroup,
-    at_once,
     command,
+    runs_inline,
     text,
 )
 from workers.runtime.internal_messages import InternalMessage, send_internal
-from workers.runtime.user_cache import cache_of, drop_on_peers, forget_all, kept_under
-from workers.tables.users import ADDRESSES, DIALPLAN, DOMAINS, AccessTables
+from workers.runtime.user_cache import (
+    clear_subscriber_cache,
+    drop_on_peers,
+    get_subscriber_cache,
+    subscriber_cache_keys,
+)
+from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, AccessTables
 
-KINDS: Final = {b"s": "subscribers", b"a": "aliases", b"u": "uris"}
+CACHE_KEY_PREFIXES: Final = {b"s": "subscribers", b"a": "aliases", b"u": "uris"}
 UNAVAILABLE: Final = 500
 GRACE_S: Final = 1.0
 
 
-class Access(CommandGroup):
+class AccessCommands(CommandGroup):
     """Management commands for the subscriber cache, domains, addresses and the dialplan."""
 
     # Users
@@ -35,11 +40,11 @@ class Access(CommandGroup):
     def auth_cache(self) -> dict[str, Any]:
         """Show the number of cached user lookups and of nonces in use."""
         tables = self._tables()
-        counts = {f"{name}": 0 for name in KINDS.values()}
+        counts = {f"{name}": 0 for name in CACHE_KEY_PREFIXES.values()}
         absent = 0
-        for key, payload in self._records(tables.answers):
+        for key, payload in self._scan_records(tables.answers):
             if payload[:1] == bytes((FOUND,)):
-                counts[KINDS.get(key[:1], "subscribers")] += 1
+                counts[CACHE_KEY_PREFIXES.get(key[:1], "subscribers")] += 1
             elif payload[:1] == bytes((ABSENT,)):
                 absent += 1
         nonces = tables.nonces
@@ -52,11 +57,14 @@ class Access(CommandGroup):
             "nonces_evicted": nonces.evicted if nonces else 0,
         }
 
-    @at_once
+    @runs_inline
     @command
     def auth_show(self, user: str, realm: str) -> dict[str, Any]:
         """Show the cache entry of a user, without the password and hashes."""
-        answers = [self._answers().look(key) for key in kept_under(self._child.config, user, realm)]
+        answers = [
+            self._auth_cache().get_result(key)
+            for key in subscriber_cache_keys(self._child.config, user, realm)
+        ]
         answer = next((each for each in answers if each.state == FOUND), answers[0])
         if answer.state not in (FOUND, ABSENT):
             raise CommandError(NOT_FOUND, "User not cached")
@@ -65,7 +73,7 @@ class Access(CommandGroup):
             "user": user,
             "realm": realm,
             "state": "known" if answer.state == FOUND else "absent",
-            "age": int(time.time()) - answer.fetched,
+            "age": int(time.time()) - answer.fetched_at,
             "algorithms": [
                 name
                 for bit, name in enumerate(("MD5", "SHA-256", "SHA-512-256"))
@@ -84,11 +92,14 @@ class Access(CommandGroup):
             raise CommandError(UNAVAILABLE, "The clusterer's inbox is full: try again")
         if user:
             if not sum(
-                [self._answers().forget(key) for key in kept_under(self._child.config, user, realm)]
+                [
+                    self._auth_cache().invalidate(key)
+                    for key in subscriber_cache_keys(self._child.config, user, realm)
+                ]
             ):
                 raise CommandError(NOT_FOUND, "User not cached")
             return "OK"
-        forget_all(self._child, self._answers())
+        clear_subscriber_cache(self._child, self._auth_cache())
         return "OK"
 
     # Domains
@@ -96,7 +107,7 @@ class Access(CommandGroup):
     @command
     def domain_reload(self) -> str:
         """Reload the `domain` table. Workers apply it within a second of the OK."""
-        return self._reload(DOMAINS)
+        return self._reload_list(DOMAINS_LIST)
 
     @command
     def domain_dump(self) -> dict[str, Any]:
@@ -108,7 +119,7 @@ class Access(CommandGroup):
                     "attributes": text(row[1] or b""),
                     "accept_subdomain": int((row[2] or b"0") != b"0"),
                 }
-                for row in self._rows(DOMAINS)
+                for row in self._read_list_rows(DOMAINS_LIST)
             ]
         }
 
@@ -117,44 +128,46 @@ class Access(CommandGroup):
     @command
     def address_reload(self) -> str:
         """Reload the `address` table. Workers apply it within a second of the OK."""
-        return self._reload(ADDRESSES)
+        return self._reload_list(ADDRESSES_LIST)
 
     @command
     def address_dump(self) -> dict[str, Any]:
         """List the host addresses in the `address` table."""
-        return self._partition(whole=True)
+        return self._dump_addresses(hosts=True)
 
     @command
     def subnet_dump(self) -> dict[str, Any]:
         """List the subnets in the `address` table."""
-        return self._partition(whole=False)
+        return self._dump_addresses(hosts=False)
 
     # Dialplan
 
     @command
     def dp_reload(self) -> str:
         """Reload the `dialplan` table. Workers apply it within a second of the OK."""
-        return self._reload(DIALPLAN)
+        return self._reload_list(DIALPLAN_LIST)
 
     @command
     def dp_translate(self, dpid: int, input: str) -> dict[str, str]:
         """Translate the number `input` with the rules of dial plan `dpid`."""
         rules = Dialplan()
-        rules.replace(self._rows(DIALPLAN))
+        rules.replace(self._read_list_rows(DIALPLAN_LIST))
         found = rules.translate(input, dpid)
         if found is None:
             raise CommandError(NOT_FOUND, "No translation")
         return {"Output": text(found.number), "ATTRIBUTES": text(found.attrs)}
 
-    def _partition(self, whole: bool) -> dict[str, Any]:
+    def _dump_addresses(self, hosts: bool) -> dict[str, Any]:
         groups = AddressGroups()
-        groups.replace(self._rows(ADDRESSES))
-        listed = [_shape(entry) for entry in groups.entries if _is_host(entry) == whole]
+        groups.replace(self._read_list_rows(ADDRESSES_LIST))
+        listed = [
+            _format_address_row(entry) for entry in groups.entries if _is_host(entry) == hosts
+        ]
         return {"Partitions": [{"name": "default", "Destinations": listed}]}
 
-    def _reload(self, number: int) -> str:
+    def _reload_list(self, number: int) -> str:
         """Make one worker reload a list from the database. Return "OK" once it is published."""
-        page, place = self._tables().list_in(number)
+        page, place = self._tables().locate_list(number)
         before = page.generation(place)
         worker = self._child.tables.shards.owner(0)  # any active worker will do
         if not send_internal(self._child, worker, InternalMessage.RELOAD_LIST, bytes((number,))):
@@ -163,7 +176,7 @@ class Access(CommandGroup):
         def published() -> str | None:
             return "OK" if page.generation(place) != before else None
 
-        answer = self._await(published, self._child.config.storage.wait_seconds + GRACE_S)
+        answer = self._poll_until(published, self._child.config.storage.wait_seconds + GRACE_S)
         if answer is None:
             raise CommandError(
                 UNAVAILABLE,
@@ -171,8 +184,8 @@ class Access(CommandGroup):
             )
         return answer
 
-    def _rows(self, number: int) -> list[list[bytes | None]]:
-        page, place = self._tables().list_in(number)
+    def _read_list_rows(self, number: int) -> list[list[bytes | None]]:
+        page, place = self._tables().locate_list(number)
         for _ in range(10):
             found = page.read(place)
             if found is not None:
@@ -185,15 +198,15 @@ class Access(CommandGroup):
             raise CommandError(UNAVAILABLE, "No database is in use: set [storage] urls")
         return tables
 
-    def _answers(self) -> AnswerCache:
-        return cache_of(self._child, self._tables())
+    def _auth_cache(self) -> UserCache:
+        return get_subscriber_cache(self._child, self._tables())
 
 
 def _is_host(entry: AddressRow) -> bool:
     return entry.mask == (128 if ":" in entry.ip else 32)
 
 
-def _shape(entry: AddressRow) -> dict[str, Any]:
+def _format_address_row(entry: AddressRow) -> dict[str, Any]:
     """Format an `address` row as address_dump does in OpenSIPS.
 
     The mask is a bit count for a host and a netmask for a network.

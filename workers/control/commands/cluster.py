@@ -14,20 +14,20 @@ from workers.control.commands.command import (
     SERVER_ERROR,
     CommandError,
     CommandGroup,
-    at_once,
     command,
+    runs_inline,
 )
 from workers.runtime.child import Child
 from workers.runtime.internal_messages import InternalMessage
 
-PATIENCE_S: Final = 8.0
+CLUSTERER_TIMEOUT_S: Final = 8.0
 # below this the clusterer may just be slow; above it, it is hung and gets replaced
 STALE_S: Final = 10.0
 NO_CLUSTER: Final = "This node is not in a cluster: set [cluster] bind and peers"
-SILENT: Final = "The clusterer process is not responding"
+CLUSTERER_NOT_RESPONDING: Final = "The clusterer process is not responding"
 
 
-class Clusters(CommandGroup):
+class ClusterCommands(CommandGroup):
     """Management commands that show and change this node's cluster state."""
 
     def __init__(self, child: Child) -> None:
@@ -35,11 +35,11 @@ class Clusters(CommandGroup):
 
     # -- Status ------------------------------------------------------------------------------------
 
-    @at_once
+    @runs_inline
     @command
     def cluster_status(self, cluster_id: int = 0) -> dict[str, Any]:
         """Show whether this node is synchronised, why, and each peer's replication lag."""
-        known = self._known()
+        known = self._read_status()
         shown = [each["status"] for each in known["clusters"]]
         if cluster_id:
             shown = [each for each in shown if each["cluster_id"] == cluster_id]
@@ -47,29 +47,29 @@ class Clusters(CommandGroup):
                 raise CommandError(NOT_FOUND, "Cluster not found")
         return {"Epoch": known["epoch"], "Clusters": shown}
 
-    @at_once
+    @runs_inline
     @command
     def clusterer_list(self) -> dict[str, Any]:
         """List the other nodes of each cluster with their link state and next hop."""
-        return {"Clusters": self._each("list")}
+        return {"Clusters": self._section_per_cluster("list")}
 
-    @at_once
+    @runs_inline
     @command
     def clusterer_list_topology(self) -> dict[str, Any]:
         """List each node with the neighbours that it is connected to, this node first."""
-        return {"Clusters": self._each("topology")}
+        return {"Clusters": self._section_per_cluster("topology")}
 
-    @at_once
+    @runs_inline
     @command
     def clusterer_list_cap(self) -> dict[str, Any]:
         """List the replication capabilities of each cluster and their synchronisation state."""
-        return {"Clusters": self._each("capabilities")}
+        return {"Clusters": self._section_per_cluster("capabilities")}
 
-    @at_once
+    @runs_inline
     @command
     def clusterer_list_shtags(self) -> list[Any]:
         """List the sharing tags and whether each is active or backup on this node."""
-        return [tag for tags in self._each("tags") for tag in tags]
+        return [tag for tags in self._section_per_cluster("tags") for tag in tags]
 
     # -- Actions -----------------------------------------------------------------------------------
 
@@ -77,80 +77,86 @@ class Clusters(CommandGroup):
     def clusterer_set_status(self, cluster_id: int, status: int, node_id: int = 0) -> str:
         """Disable (0) or enable (1) this node in a cluster, or this node's link to `node_id`."""
         node = node_id or self._child.config.node.id
-        return self._order("set_status", cluster=cluster_id, node=node, status=_flag(status))
+        return self._send_to_clusterer(
+            "set_status", cluster=cluster_id, node=node, status=_parse_status_flag(status)
+        )
 
     @command
     def clusterer_set_cap_status(self, cluster_id: int, capability: str, status: int) -> str:
         """Disable (0) or enable (1) replication of one capability, in both directions."""
-        arguments = {"cluster": cluster_id, "capability": capability, "status": _flag(status)}
-        return self._order("set_cap_status", **arguments)
+        arguments = {
+            "cluster": cluster_id,
+            "capability": capability,
+            "status": _parse_status_flag(status),
+        }
+        return self._send_to_clusterer("set_cap_status", **arguments)
 
     @command
     def clusterer_reload(self) -> str:
         """Reload the node list from the `clusterer` table."""
-        return self._order("reload")
+        return self._send_to_clusterer("reload")
 
     @command
     def clusterer_remove_node(self, cluster_id: int, node_id: int) -> str:
         """Remove a peer from this node's list until the node list is reloaded."""
-        return self._order("remove_node", cluster=cluster_id, node=node_id)
+        return self._send_to_clusterer("remove_node", cluster=cluster_id, node=node_id)
 
     @command
     def clusterer_shtag_set_active(self, tag: str) -> str:
         """Activate a sharing tag on this node. `tag` is `name` or `name/cluster_id`."""
-        return self._order("activate", tag=tag)
+        return self._send_to_clusterer("activate", tag=tag)
 
     @command
     def ul_cluster_sync(self) -> str:
         """Compare the registrations with those of the other nodes and repair any differences."""
-        return self._order("synchronize", table=table_ids.LOCATION)
+        return self._send_to_clusterer("synchronize", table=table_ids.LOCATION)
 
     @command
     def dlg_cluster_sync(self) -> str:
         """Compare the dialogs with those of the other nodes and repair any differences."""
-        return self._order("synchronize", table=table_ids.DIALOGS)
+        return self._send_to_clusterer("synchronize", table=table_ids.DIALOGS)
 
     # -- Communication with the clusterer process --------------------------------------------------
 
-    def _each(self, part: str) -> list[Any]:
-        return [each[part] for each in self._known()["clusters"]]
+    def _section_per_cluster(self, part: str) -> list[Any]:
+        return [each[part] for each in self._read_status()["clusters"]]
 
-    def _known(self) -> dict[str, Any]:
+    def _read_status(self) -> dict[str, Any]:
         page = self._child.tables.cluster_status
         if page is None:
             raise CommandError(SERVER_ERROR, NO_CLUSTER)
         text = page.read()
         known: dict[str, Any] = orjson.loads(text) if text else {"at": 0}
         if time.time() - known["at"] / 1_000 > STALE_S:
-            raise CommandError(SERVER_ERROR, SILENT)
+            raise CommandError(SERVER_ERROR, CLUSTERER_NOT_RESPONDING)
         return known
 
-    def _order(self, name: str, **arguments: Any) -> str:
+    def _send_to_clusterer(self, name: str, **arguments: Any) -> str:
         """Send a command to the clusterer and wait for the result on its status page."""
-        self._known()
+        self._read_status()
         number = time.time_ns()
         message = orjson.dumps({"number": number, "name": name, "arguments": arguments})
         mailbox = self._child.clusterer
-        if mailbox is None or not mailbox.put(bytes((InternalMessage.ORDER,)) + message):
+        if mailbox is None or not mailbox.put(bytes((InternalMessage.CLUSTER_COMMAND,)) + message):
             raise CommandError(SERVER_ERROR, "The clusterer process is busy: try again")
 
         def answered() -> str | None:
-            refusal: str | None = self._known()["answers"].get(str(number))
+            refusal: str | None = self._read_status()["answers"].get(str(number))
             return refusal
 
-        refusal = self._await(answered, PATIENCE_S)
+        refusal = self._poll_until(answered, CLUSTERER_TIMEOUT_S)
         if refusal is None:
-            raise CommandError(SERVER_ERROR, SILENT)
+            raise CommandError(SERVER_ERROR, CLUSTERER_NOT_RESPONDING)
         if refusal:
-            raise CommandError(_code(refusal), refusal)
+            raise CommandError(_error_code(refusal), refusal)
         return "OK"
 
 
-def _flag(status: int) -> bool:
+def _parse_status_flag(status: int) -> bool:
     if status not in {0, 1}:
         raise CommandError(INVALID_PARAMS, "Invalid params: status must be 0 or 1")
     return bool(status)
 
 
-def _code(refusal: str) -> int:
+def _error_code(refusal: str) -> int:
     return NOT_FOUND if refusal.endswith("not found") else SERVER_ERROR

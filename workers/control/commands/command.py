@@ -14,21 +14,22 @@ from collections.abc import Callable, Iterator
 from types import UnionType
 from typing import Any, Final, TypeVar, get_args
 
-from proxy.shm.in_parts import in_parts
-from proxy.shm.table import Table
+from proxy.shm.in_parts import iter_batches
+from proxy.shm.table import SharedHashTable
 from workers.runtime.child import Child
 
 INVALID_PARAMS: Final = -32_602
 METHOD_NOT_FOUND: Final = -32_601
 NOT_FOUND: Final = 404
 SERVER_ERROR: Final = 500
-NOT_YET: Final = 503
-LOOK_MS: Final = 5
+SERVICE_UNAVAILABLE: Final = 503
+POLL_INTERVAL_MS: Final = 5
 SCAN_BATCH: Final = 200
 HELP: Final = "`help` lists the commands, `help NAME` explains one."
 
-YES: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}  # OpenSIPS uses 2 for gateways
-NO: Final = {"0", "no", "n", "off", "false", ""}
+# OpenSIPS uses 2 for gateways
+TRUE_WORDS: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}
+FALSE_WORDS: Final = {"0", "no", "n", "off", "false", ""}
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 Found = TypeVar("Found")
@@ -49,7 +50,7 @@ def command(function: Function) -> Function:
     return function
 
 
-def at_once(function: Function) -> Function:
+def runs_inline(function: Function) -> Function:
     """Mark a command as fast at any table size. All other commands run in a forked process."""
     function.is_quick = True  # type: ignore[attr-defined]
     return function
@@ -69,34 +70,34 @@ class CommandGroup:
             if getattr(method, "is_command", False)
         }
 
-    def _records(self, table: Table) -> Iterator[tuple[bytes, bytes]]:
+    def _scan_records(self, table: SharedHashTable) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over all records of a shared table, updating the heartbeat between batches."""
-        for records in in_parts(table.scan, SCAN_BATCH):
+        for records in iter_batches(table.scan, SCAN_BATCH):
             yield from records
-            self._child.beat()
+            self._child.heartbeat()
 
-    def _await(self, look: Callable[[], Found | None], seconds: float) -> Found | None:
-        """Poll `look` until it returns a value, updating the heartbeat meanwhile.
+    def _poll_until(self, check: Callable[[], Found | None], seconds: float) -> Found | None:
+        """Poll `check` until it returns a value, updating the heartbeat meanwhile.
 
         Return None on timeout, or at once if the server is shutting down.
         """
         deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline and not self._child.tables.places.stopping:
-            found = look()
+        while time.monotonic() < deadline and not self._child.tables.places.is_stopping:
+            found = check()
             if found is not None:
                 return found
-            self._child.beat()
-            select.poll().poll(LOOK_MS)
+            self._child.heartbeat()
+            select.poll().poll(POLL_INTERVAL_MS)
         return None
 
 
-def invoke(method: Callable[..., Any], params: list[Any] | dict[str, Any]) -> Any:
+def invoke_command(method: Callable[..., Any], params: list[Any] | dict[str, Any]) -> Any:
     """Convert raw parameters and call a command. Raise CommandError if they are invalid."""
     signature = inspect.signature(method, eval_str=True)
     try:
         if isinstance(params, list):
-            plain, named = _parted(params, [*signature.parameters])
-            bound = signature.bind(*_gathered(plain, signature), **named)
+            plain, named = _split_named_params(params, [*signature.parameters])
+            bound = signature.bind(*_merge_surplus_params(plain, signature), **named)
         else:
             bound = signature.bind(**params)
     except TypeError as error:
@@ -104,7 +105,7 @@ def invoke(method: Callable[..., Any], params: list[Any] | dict[str, Any]) -> An
         advice = f"{method.__name__} takes {takes}. {HELP}"
         raise CommandError(INVALID_PARAMS, f"Invalid params: {error}", advice) from None
     for key, value in bound.arguments.items():
-        bound.arguments[key] = typed(key, value, signature.parameters[key].annotation)
+        bound.arguments[key] = convert_parameter(key, value, signature.parameters[key].annotation)
     return method(*bound.args, **bound.kwargs)
 
 
@@ -113,7 +114,7 @@ def text(value: bytes) -> str:
     return value.decode("utf-8", "backslashreplace")
 
 
-def _parted(params: list[Any], names: list[str]) -> tuple[list[Any], dict[str, Any]]:
+def _split_named_params(params: list[Any], names: list[str]) -> tuple[list[Any], dict[str, Any]]:
     """Split parameters into positional values and trailing name=value pairs: alice count=5."""
     for at in range(min(len(params), len(names))):
         said = [str(word).partition("=")[::2] for word in params[at:]]
@@ -123,7 +124,7 @@ def _parted(params: list[Any], names: list[str]) -> tuple[list[Any], dict[str, A
     return params, {}
 
 
-def _gathered(params: list[Any], signature: inspect.Signature) -> list[Any]:
+def _merge_surplus_params(params: list[Any], signature: inspect.Signature) -> list[Any]:
     """Merge surplus positional values into the last parameter if that parameter is a list."""
     takes = [parameter.annotation for parameter in signature.parameters.values()]
     last = len(takes) - 1
@@ -133,13 +134,13 @@ def _gathered(params: list[Any], signature: inspect.Signature) -> list[Any]:
     return [*params[:last], ",".join(words)]
 
 
-def typed(key: str, value: Any, wanted: Any) -> Any:
+def convert_parameter(key: str, value: Any, annotation: Any) -> Any:
     """Convert `value` to a parameter's annotated type, as the command line sends only text."""
-    if isinstance(wanted, UnionType) and wanted not in _READERS:
+    if isinstance(annotation, UnionType) and annotation not in _PARAMETER_PARSERS:
         if value is None:
             return None
-        wanted = get_args(wanted)[0]
-    read, what = _READERS[wanted]
+        annotation = get_args(annotation)[0]
+    read, what = _PARAMETER_PARSERS[annotation]
     try:
         return read(value)
     except ValueError:
@@ -148,34 +149,34 @@ def typed(key: str, value: Any, wanted: Any) -> Any:
         raise CommandError(INVALID_PARAMS, f"Invalid params: {key} is out of range") from None
 
 
-def _whole(value: Any) -> int:
+def _parse_int(value: Any) -> int:
     found: int = int(str(value), 0) if not isinstance(value, bool) else value
     if not -(1 << 63) <= found < 1 << 64:  # the integer range of the JSON sent between processes
         raise OverflowError
     return found
 
 
-def _number(value: Any) -> float:
+def _parse_float(value: Any) -> float:
     found = float(str(value))
     if not math.isfinite(found):
         raise ValueError
     return found
 
 
-def _truth(value: Any) -> bool:
+def _parse_bool(value: Any) -> bool:
     word = str(value).strip().lower()
-    if word not in YES | NO:
+    if word not in TRUE_WORDS | FALSE_WORDS:
         raise ValueError
-    return word in YES
+    return word in TRUE_WORDS
 
 
-def _text(value: Any) -> str:
+def _parse_text(value: Any) -> str:
     if isinstance(value, list | dict):  # `sipherd ctl` has parsed text that looks like JSON
         return json.dumps(value, ensure_ascii=False)
     return "" if value is None else str(value)
 
 
-def _words(value: Any) -> list[str]:
+def _parse_list(value: Any) -> list[str]:
     if value is None:
         return []
     if isinstance(value, str):
@@ -185,15 +186,15 @@ def _words(value: Any) -> list[str]:
     return [str(each) for each in value] if isinstance(value, list) else [str(value)]
 
 
-def _text_or_whole(value: Any) -> str | int:
-    return value if type(value) is int else _text(value)
+def _parse_text_or_int(value: Any) -> str | int:
+    return value if type(value) is int else _parse_text(value)
 
 
-_READERS: Final[dict[Any, tuple[Callable[[Any], Any], str]]] = {
-    int: (_whole, "an integer"),
-    float: (_number, "a number"),
-    bool: (_truth, "1 or 0, yes or no, on or off"),
-    str: (_text, "text"),
-    str | int: (_text_or_whole, "a string or an integer"),
-    list[str]: (_words, "a list"),
+_PARAMETER_PARSERS: Final[dict[Any, tuple[Callable[[Any], Any], str]]] = {
+    int: (_parse_int, "an integer"),
+    float: (_parse_float, "a number"),
+    bool: (_parse_bool, "1 or 0, yes or no, on or off"),
+    str: (_parse_text, "text"),
+    str | int: (_parse_text_or_int, "a string or an integer"),
+    list[str]: (_parse_list, "a list"),
 }

@@ -5,27 +5,27 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from proxy.constants import TRANSPORTS
+from proxy.constants import TRANSPORT_NAMES
 from proxy.shm.worker_table import WorkerPhase
-from proxy.sip.address import address_from
+from proxy.sip.address import address_from_sockaddr
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
-    NOT_YET,
     SERVER_ERROR,
+    SERVICE_UNAVAILABLE,
     CommandError,
     CommandGroup,
-    at_once,
     command,
+    runs_inline,
 )
-from workers.control.health import not_loaded, pages_of
+from workers.control.health import health_sources, not_loaded_reason
 from workers.control.statistics import Statistics
 from workers.runtime.child import Child
 from workers.runtime.log_levels import FIRST_WORKER_ROW, LEVELS
 from workers.system.version import VERSION
 
 
-class Core(CommandGroup):
+class CoreCommands(CommandGroup):
     """Management commands for processes, log levels and statistics."""
 
     def __init__(self, child: Child) -> None:
@@ -33,18 +33,18 @@ class Core(CommandGroup):
         self._slots = child.tables.slots
         self._statistics = Statistics(child)
 
-    @at_once
+    @runs_inline
     @command
     def version(self) -> dict[str, str]:
         """Show the server's name and version."""
         return {"Server": f"sipherd ({VERSION})"}
 
-    @at_once
+    @runs_inline
     @command
     def uptime(self) -> dict[str, str]:
         """Show the start time and uptime. Fails until the database has been loaded."""
-        if why := not_loaded(pages_of(self._child.tables)):
-            raise CommandError(NOT_YET, f"Not serving yet: {why}")
+        if why := not_loaded_reason(health_sources(self._child.tables)):
+            raise CommandError(SERVICE_UNAVAILABLE, f"Not serving yet: {why}")
         now, since = int(time.time()), self._slots.row(0).started_at
         return {
             "Now": time.ctime(now),
@@ -52,7 +52,7 @@ class Core(CommandGroup):
             "Up time": f"{now - since} [sec]",
         }
 
-    @at_once
+    @runs_inline
     @command
     def ps(self) -> dict[str, list[dict[str, Any]]]:
         """List the processes of this node."""
@@ -64,16 +64,16 @@ class Core(CommandGroup):
                     "Type": row.role,
                     "Started": row.started_at,
                     "Starts": row.starts,
-                    "Edition": self._child.board.active(row.row),
+                    "Edition": self._child.revision_board.active(row.row),
                     "Version": row.version,
                     "Folder": row.folder,
-                    **self._duty_of(row.row - FIRST_WORKER_ROW),
+                    **self._worker_state(row.row - FIRST_WORKER_ROW),
                 }
-                for row in self._slots.live()
+                for row in self._slots.occupied_rows()
             ]
         }
 
-    def _duty_of(self, place: int) -> dict[str, Any]:
+    def _worker_state(self, place: int) -> dict[str, Any]:
         """Return a worker's generation, state and, while it drains, its remaining calls.
 
         The result is empty for a process that is not a worker.
@@ -83,28 +83,36 @@ class Core(CommandGroup):
         places = self._child.tables.places
         phase = places.phase(place)
         found = {"Generation": places.generation(place), "State": phase.name.lower()}
-        return {**found, "Calls": places.live(place)} if phase is WorkerPhase.DRAINING else found
+        return (
+            {**found, "Calls": places.active_calls(place)}
+            if phase is WorkerPhase.DRAINING
+            else found
+        )
 
-    @at_once
+    @runs_inline
     @command
     def log_level(self, level: str = "", pid: int = 0) -> dict[str, Any]:
         """Show or set the log level of all processes, or of the process `pid`."""
-        rows = [row for row in self._slots.live() if pid in {0, row.pid}]
+        rows = [row for row in self._slots.occupied_rows() if pid in {0, row.pid}]
         if not rows:
             raise CommandError(NOT_FOUND, "Unknown process")
         if not level:
-            return {"Processes": [self._level_of(row) for row in rows]}
-        number = _level_number(level)
+            return {"Processes": [self._format_log_level(row) for row in rows]}
+        number = _parse_log_level(level)
         if pid:
-            self._child.page.set_level(number, rows[0].row)
+            self._child.log_levels.set_level(number, rows[0].row)
             return {"Log level": number, "PID": pid}
-        self._child.page.set_level(number)
+        self._child.log_levels.set_level(number)
         return {"New global log level": number}
 
-    def _level_of(self, row: Any) -> dict[str, Any]:
-        return {"PID": row.pid, "Log level": self._child.page.level(row.row), "Type": row.role}
+    def _format_log_level(self, row: Any) -> dict[str, Any]:
+        return {
+            "PID": row.pid,
+            "Log level": self._child.log_levels.level(row.row),
+            "Type": row.role,
+        }
 
-    @at_once
+    @runs_inline
     @command
     def get_statistics(self, statistics: list[str]) -> dict[str, int]:
         """Show statistics, selected by "all", by "group:" or by name."""
@@ -113,13 +121,13 @@ class Core(CommandGroup):
             raise CommandError(NOT_FOUND, "Statistics Not Found", "`list_statistics` lists them.")
         return found
 
-    @at_once
+    @runs_inline
     @command
     def list_statistics(self, statistics: list[str] | None = None) -> dict[str, str]:
         """List statistics with their type: incremental (counter) or non-incremental (gauge)."""
         return self._statistics.kinds(statistics or ["all"])
 
-    @at_once
+    @runs_inline
     @command
     def reset_statistics(self, statistics: list[str]) -> str:
         """Reset the given counters to zero."""
@@ -128,7 +136,7 @@ class Core(CommandGroup):
         return "OK"
 
 
-def _level_number(level: str) -> int:
+def _parse_log_level(level: str) -> int:
     if level in LEVELS:
         return LEVELS[level]
     try:
@@ -138,15 +146,15 @@ def _level_number(level: str) -> int:
     return max(known for known in LEVELS.values() if known <= max(-1, min(number, 4)))
 
 
-class Connected(CommandGroup):
+class ConnectionCommands(CommandGroup):
     """Management commands for TCP, TLS and WebSocket connections."""
 
     @command
     def streams_list(self, transport: str = "") -> list[dict[str, Any]]:
         """List the open TCP, TLS and WebSocket connections, optionally of one transport."""
         wanted = transport.lower().encode()
-        if wanted not in {b"", *TRANSPORTS}:
-            names = b", ".join(TRANSPORTS).decode()
+        if wanted not in {b"", *TRANSPORT_NAMES}:
+            names = b", ".join(TRANSPORT_NAMES).decode()
             raise CommandError(INVALID_PARAMS, f"Invalid params: transport must be one of {names}")
         streams = self._child.streams
         if streams is None:
@@ -154,18 +162,18 @@ class Connected(CommandGroup):
         return [
             {
                 "flow": f"{flow.number:x}",
-                "transport": TRANSPORTS[flow.transport].decode(),
-                "address": address_from(flow.sockaddr).hostport.decode(),
+                "transport": TRANSPORT_NAMES[flow.transport].decode(),
+                "address": address_from_sockaddr(flow.sockaddr).hostport.decode(),
                 "opened": flow.opened_at,
-                "registered": flow.is_bound,
-                "ours": flow.is_ours,
+                "registered": flow.has_registration,
+                "ours": flow.is_outbound,
             }
             for table in streams.flows.tables
-            for flow in table.flows()
-            if wanted in (b"", TRANSPORTS[flow.transport])
+            for flow in table.open_flows()
+            if wanted in (b"", TRANSPORT_NAMES[flow.transport])
         ]
 
-    @at_once
+    @runs_inline
     @command
     def streams_close(self, flow: str) -> str:
         """Close the connection with the given flow ID, as shown by streams_list."""

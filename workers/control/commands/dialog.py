@@ -9,16 +9,16 @@ from typing import Any, Final
 
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.ended_call import account_of, event_of
+from proxy.dialog.ended_call import call_history_event, caller_account
 from proxy.dialog.local_requests import HEADER_LINES
-from proxy.dialog.opensips_fields import KEPT
+from proxy.dialog.opensips_fields import OPENSIPS_DATA_VARIABLE
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.record import did_of
 from proxy.errors import CorruptRecord, ProfileUnknown
 from proxy.registrar.binding import decode as bindings_of
-from proxy.shm.event_ring import stem
-from proxy.sip.socket_names import socket_name
-from proxy.subscriptions.subscriptions import EVENT, WATCHER, watched_in
+from proxy.shm.event_ring import search_key
+from proxy.sip.socket_names import to_opensips_socket
+from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, watched_aor
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
@@ -26,13 +26,13 @@ from workers.control.commands.command import (
     command,
     text,
 )
-from workers.control.commands.dialog_base import DISABLED, TrackedCalls
+from workers.control.commands.dialog_base import DIALOGS_DISABLED, DialogCommandBase
 
 NO_DIALOG: Final = "No such dialog"
 NO_PROFILE: Final = "Profile not found"
 
 
-def dialog_shape(record: DialogRecord) -> dict[str, Any]:
+def format_dialog(record: DialogRecord) -> dict[str, Any]:
     """Format a dialog for the output of `dlg_list`."""
     start, timeout = record.answered_ms // 1000, record.timeout_at
     caller = record.caller
@@ -43,9 +43,9 @@ def dialog_shape(record: DialogRecord) -> dict[str, Any]:
         "state": record.state,
         "user_flags": f"{record.user_flags:x}" if record.user_flags else "",
         "timestart": start,
-        "datestart": _date(start),
+        "datestart": _format_date(start),
         "timeout": timeout,
-        "dateout": _date(timeout),
+        "dateout": _format_date(timeout),
         "callid": text(record.call_id),
         "from_uri": text(record.from_uri),
         "to_uri": text(record.to_uri),
@@ -53,36 +53,36 @@ def dialog_shape(record: DialogRecord) -> dict[str, Any]:
         "caller_contact": text(caller.contact),
         "callee_cseq": str(max((leg.cseq for leg in callees), default=0)),
         "caller_route_set": text(caller.routes),
-        "caller_bind_addr": _socket(caller),
+        "caller_bind_addr": _format_socket(caller),
         "caller_sdp": text(caller.sdp),
         "caller_sent_sdp": text(caller.sdp),
-        "CALLEES": [_callee(leg) for leg in callees],
+        "CALLEES": [_format_callee(leg) for leg in callees],
     }
 
 
-def context_shape(record: DialogRecord) -> dict[str, Any]:
+def format_dialog_with_context(record: DialogRecord) -> dict[str, Any]:
     """Format a dialog with its variables and profiles for the output of `dlg_list_ctx`."""
     return {
-        **dialog_shape(record),
+        **format_dialog(record),
         "context": {
             "values": [
                 {text(name): text(value)}
                 for name, value in record.variables.items()
-                if name != KEPT
+                if name != OPENSIPS_DATA_VARIABLE
             ],
             "profiles": [{text(name): text(value)} for name, value in record.profiles],
         },
     }
 
 
-def _watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any]]:
+def _format_watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any]]:
     """Format the active subscriptions to one AoR, using the OpenSIPS field names."""
     with suppress(CorruptRecord):
         return [
             {
                 "pres_uri": f"sip:{text(aor)}",
-                "watcher": text(each.later.get(WATCHER, b"")),
-                "event": text(each.later.get(EVENT, b"")),
+                "watcher": text(each.extensions.get(WATCHER_URI_FIELD, b"")),
+                "event": text(each.extensions.get(EVENT_FIELD, b"")),
                 "expires": each.expires - now,
                 "contact": text(each.contact),
                 "callid": text(each.call_id),
@@ -94,27 +94,27 @@ def _watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any]]:
     return []
 
 
-def _callee(leg: Leg) -> dict[str, Any]:
+def _format_callee(leg: Leg) -> dict[str, Any]:
     return {
         "callee_tag": text(leg.tag),
         "callee_contact": text(leg.contact),
         "caller_cseq": str(leg.caller_cseq),
         "callee_route_set": text(leg.routes),
-        "callee_bind_addr": _socket(leg),
+        "callee_bind_addr": _format_socket(leg),
         "callee_sdp": text(leg.sdp),
         "callee_sent_sdp": text(leg.sdp),
     }
 
 
-def _socket(side: Leg) -> str:
-    return text(socket_name(side.socket)) if side.socket else ""
+def _format_socket(side: Leg) -> str:
+    return text(to_opensips_socket(side.socket)) if side.socket else ""
 
 
-def _date(seconds: int) -> str:
+def _format_date(seconds: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds)) if seconds else ""
 
 
-class Dialogs(TrackedCalls):
+class DialogCommands(DialogCommandBase):
     """Management commands for the dialog table and dialog profiles."""
 
     @command
@@ -124,25 +124,27 @@ class Dialogs(TrackedCalls):
         """List dialogs: all, `counter` of them starting at `index`, or the one with a given
         Call-ID.
         """
-        return self._list(callid, from_tag, index, counter, dialog_shape)
+        return self._list_dialogs(callid, from_tag, index, counter, format_dialog)
 
     @command
     def dlg_list_ctx(
         self, callid: str = "", from_tag: str = "", index: int = 0, counter: int = 0
     ) -> dict[str, Any]:
         """List dialogs with their variables and profiles, including those that have just ended."""
-        return self._list(callid, from_tag, index, counter, context_shape, ended=True)
+        return self._list_dialogs(
+            callid, from_tag, index, counter, format_dialog_with_context, ended=True
+        )
 
     @command
     def dlg_find(self, about: str) -> dict[str, Any]:
         """Find dialogs by AoR, number, IP address or Call-ID."""
         text_of, found = about.strip().encode(), []
-        for dialog in self._all():
+        for dialog in self._iter_dialogs():
             # a cheap prefilter that rules out most dialogs
-            if stem(text_of) in dialog.key + dialog.payload:
+            if search_key(text_of) in dialog.key + dialog.payload:
                 record = dialog.record()
-                if event_of(record).is_about(text_of):
-                    found.append(dialog_shape(record) | {"account": text(account_of(record))})
+                if call_history_event(record).matches_search(text_of):
+                    found.append(format_dialog(record) | {"account": text(caller_account(record))})
         return {"Dialogs": found}
 
     @command
@@ -157,14 +159,14 @@ class Dialogs(TrackedCalls):
             raise CommandError(
                 INVALID_PARAMS, "Invalid params: extra_hdrs must be SIP header lines"
             )
-        self._end(self._live(dialog_id), headers.encode())
+        self._terminate_dialog(self._require_dialog(dialog_id), headers.encode())
         return "OK"
 
     @command
     def profile_get_size(self, profile: str, value: str = "") -> dict[str, Any]:
         """Count the dialogs in a profile, in total or for one value."""
         tracker = self._tracker()
-        size = self._asked(
+        size = self._run_profile_operation(
             lambda: tracker.store.profiles.size(
                 profile.encode(), value.encode() or None, int(time.time())
             )
@@ -179,7 +181,7 @@ class Dialogs(TrackedCalls):
     def profile_get_values(self, profile: str) -> list[dict[str, Any]]:
         """List the values of a profile with the number of dialogs for each."""
         tracker = self._tracker()
-        found = self._asked(
+        found = self._run_profile_operation(
             lambda: tracker.store.profiles.values(profile.encode(), int(time.time()))
         )
         return [{"value": text(value) or None, "count": size} for value, size in found]
@@ -187,7 +189,9 @@ class Dialogs(TrackedCalls):
     @command
     def profile_list_dlgs(self, profile: str, value: str = "") -> dict[str, Any]:
         """List the dialogs in a profile."""
-        shapes = [dialog_shape(dialog.record()) for dialog in self._members(profile, value)]
+        shapes = [
+            format_dialog(dialog.record()) for dialog in self._profile_members(profile, value)
+        ]
         return {"Dialogs": shapes}
 
     @command
@@ -195,12 +199,12 @@ class Dialogs(TrackedCalls):
         """List BLF and presence subscriptions: all, or those that watch one AoR (user@domain)."""
         table, now = self._child.tables.subscriptions, int(time.time())
         if table is None:
-            raise CommandError(NOT_FOUND, DISABLED)
+            raise CommandError(NOT_FOUND, DIALOGS_DISABLED)
         found: list[dict[str, Any]] = []
-        for key, payload in self._records(table):
-            watched = watched_in(key)
+        for key, payload in self._scan_records(table):
+            watched = watched_aor(key)
             if aor.removeprefix("sip:") in {"", text(watched)}:
-                found += _watchers(watched, payload, now)
+                found += _format_watchers(watched, payload, now)
         return {"Subscriptions": found}
 
     @command
@@ -216,9 +220,9 @@ class Dialogs(TrackedCalls):
     @command
     def profile_end_dlgs(self, profile: str, value: str = "") -> str:
         """End all calls in a profile."""
-        for dialog in self._members(profile, value):
-            self._end(dialog, b"")
-            self._child.beat()
+        for dialog in self._profile_members(profile, value):
+            self._terminate_dialog(dialog, b"")
+            self._child.heartbeat()
         return "OK"
 
     @command
@@ -227,7 +231,7 @@ class Dialogs(TrackedCalls):
         if not dlg_val_name or not DID:
             raise CommandError(INVALID_PARAMS, "Invalid params: dlg_val_name and DID are required")
         # look up all first, so that an unknown id changes nothing
-        for dialog in [self._live(each) for each in DID]:
+        for dialog in [self._require_dialog(each) for each in DID]:
             if not dialog.set_variable(dlg_val_name.encode(), dlg_val_value.encode()):
                 raise CommandError(INVALID_PARAMS, "The variable does not fit into the dialog")
         return "OK"
@@ -239,52 +243,54 @@ class Dialogs(TrackedCalls):
         """Add a dialog to a profile, ignoring limits. clear_values first removes it from the
         profile's other values.
         """
-        dialog = self._live(dlg_id)
+        dialog = self._require_dialog(dlg_id)
         name, wanted = profile.encode(), value.encode()
         # validate the profile before leaving any
-        self._asked(lambda: self._tracker().store.profiles.key(name, wanted))
+        self._run_profile_operation(lambda: self._tracker().store.profiles.key(name, wanted))
         if clear_values:
             for other, held in dialog.profiles():
                 if other == name and held != wanted:
-                    dialog.leave(other, held)
-        if not self._asked(lambda: dialog.join(name, wanted, 0)):
+                    dialog.leave_profile(other, held)
+        if not self._run_profile_operation(lambda: dialog.join_profile(name, wanted, 0)):
             raise CommandError(INVALID_PARAMS, "The dialog could not be added to the profile")
         return "OK"
 
     @command
     def dlg_unset_profile(self, dlg_id: str, profile: str, value: str = "") -> str:
         """Remove a dialog from a profile."""
-        dialog = self._live(dlg_id)
-        if not self._asked(lambda: dialog.leave(profile.encode(), value.encode())):
+        dialog = self._require_dialog(dlg_id)
+        if not self._run_profile_operation(
+            lambda: dialog.leave_profile(profile.encode(), value.encode())
+        ):
             raise CommandError(NOT_FOUND, NO_PROFILE)
         return "OK"
 
     # -- Lookup -------------------------------------------------------------------------------
 
-    def _asked(self, question: Callable[[], Any]) -> Any:
+    def _run_profile_operation(self, operation: Callable[[], Any]) -> Any:
         try:
-            return question()
+            return operation()
         except ProfileUnknown as error:
             raise CommandError(NOT_FOUND, f"{NO_PROFILE}: {error}") from None
 
-    def _list(
+    def _list_dialogs(
         self,
         callid: str,
         from_tag: str,
         index: int,
         counter: int,
-        shape: Callable[[DialogRecord], dict[str, Any]],
+        formatter: Callable[[DialogRecord], dict[str, Any]],
         ended: bool = False,
     ) -> dict[str, Any]:
         if callid:
             found = [
                 record
-                for record in (dialog.record() for dialog in self._all(ended))
+                for record in (dialog.record() for dialog in self._iter_dialogs(ended))
                 if text(record.call_id) == callid and from_tag in {"", text(record.caller.tag)}
             ]
             if not found:
                 raise CommandError(NOT_FOUND, NO_DIALOG)
-            return {"Dialog": shape(min(found, key=lambda record: record.state))}
+            return {"Dialog": formatter(min(found, key=lambda record: record.state))}
         if index < 0 or counter < 0:
             raise CommandError(
                 INVALID_PARAMS, "Invalid params: index and counter must not be negative"
@@ -292,23 +298,23 @@ class Dialogs(TrackedCalls):
         early, active = self._tracker().store.table.gauges()
         shapes: list[dict[str, Any]] = []
         seen = 0
-        for seen, dialog in enumerate(self._all(ended), 1):
+        for seen, dialog in enumerate(self._iter_dialogs(ended), 1):
             if counter and seen > index + counter:
                 break
             if seen > index:
-                shapes.append(shape(dialog.record()))
+                shapes.append(formatter(dialog.record()))
         return {"count": early + active if counter else seen, "Dialogs": shapes}
 
-    def _members(self, profile: str, value: str) -> list[Dialog]:
+    def _profile_members(self, profile: str, value: str) -> list[Dialog]:
         """Return the live dialogs in a profile. An empty `value` matches all values."""
         profiles = self._tracker().store.profiles
         name = profile.encode()
         if name not in profiles.names:
             raise CommandError(NOT_FOUND, NO_PROFILE)
         if value:
-            members = self._asked(lambda: profiles.members(name, value.encode()))
+            members = self._run_profile_operation(lambda: profiles.members(name, value.encode()))
         else:
             values = [each for each, _ in profiles.values(name, int(time.time()))]
             members = [did for each in values for did in profiles.members(name, each)]
         dids = set(members)
-        return [dialog for dialog in self._all() if did_of(dialog.payload) in dids]
+        return [dialog for dialog in self._iter_dialogs() if did_of(dialog.payload) in dids]

@@ -12,7 +12,7 @@ from proxy.dialog.deadlines import may_be_removed
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.tracker import Tracker
+from proxy.dialog.tracker import DialogTracker
 from proxy.errors import CorruptRecord
 from proxy.features.uac.dialog_requests import END_HEADERS
 from proxy.versions.hlc import HybridClock
@@ -24,110 +24,113 @@ from workers.control.commands.command import (
     text,
 )
 from workers.runtime.child import Child
-from workers.runtime.dialogs import tracker_of
+from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage, send_to_owner
 from workers.system.clocks import wall_ms
 
-ATTEMPTS: Final = 64  # enough retries that a command does not lose the race against a busy dialog
-RINGS: Final = (DialogState.UNCONFIRMED, DialogState.EARLY)
-NOT_REQUESTED: Final = "Requested Dialog not found"
-DISABLED: Final = "Dialog tracking is disabled: [dialog] enabled is false"
+# enough retries that a command does not lose the race against a busy dialog
+MAX_WRITE_ATTEMPTS: Final = 64
+EARLY_STATES: Final = (DialogState.UNCONFIRMED, DialogState.EARLY)
+DIALOG_NOT_FOUND: Final = "Requested Dialog not found"
+DIALOGS_DISABLED: Final = "Dialog tracking is disabled: [dialog] enabled is false"
 
 
-class TrackedCalls(CommandGroup):
+class DialogCommandBase(CommandGroup):
     """Base class for management commands that operate on tracked dialogs."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
-        self._tracked = tracker_of(child, HybridClock())
+        self._tracked = create_dialog_tracker(child, HybridClock())
 
     # -- Lookup -------------------------------------------------------------------------------
 
-    def _tracker(self) -> Tracker:
+    def _tracker(self) -> DialogTracker:
         if self._tracked is None:
-            raise CommandError(NOT_FOUND, DISABLED)
+            raise CommandError(NOT_FOUND, DIALOGS_DISABLED)
         self._tracked.store.set_time(wall_ms())
         return self._tracked
 
-    def _all(self, ended: bool = False) -> Iterator[Dialog]:
+    def _iter_dialogs(self, ended: bool = False) -> Iterator[Dialog]:
         """Iterate over all dialogs that have not ended.
 
         With `ended`, include those retained for `[dialog] delete_delay` (state 5).
         """
         tracker = self._tracker()
-        for key, _ in self._records(tracker.store.table):
-            dialog = tracker.open(key)
-            if dialog is not None and (dialog.is_live or (ended and self._lingers(dialog))):
+        for key, _ in self._scan_records(tracker.store.table):
+            dialog = tracker.get_dialog(key)
+            if dialog is not None and (
+                dialog.is_live or (ended and self._is_in_delete_delay(dialog))
+            ):
                 yield dialog
 
-    def _lingers(self, dialog: Dialog) -> bool:
+    def _is_in_delete_delay(self, dialog: Dialog) -> bool:
         """Return True if an ended dialog is still within its delete delay."""
         store = self._tracker().store
         return not may_be_removed(dialog.record(), store.wall, store.rules.intervals)
 
-    def _named(self, name: str) -> Dialog | None:
+    def _find_dialog(self, name: str) -> Dialog | None:
         """Return the live dialog with this did, db_id or Call-ID, or None.
 
         The dialogs of a transfer may share a Call-ID. The oldest one is then returned.
         """
         alike: list[tuple[int, int, Dialog]] = []
-        for dialog in self._all():
+        for dialog in self._iter_dialogs():
             with suppress(CorruptRecord):
                 record = dialog.record()
                 if name in (record.did, str(record.db_id)):
                     return dialog
                 if name == text(record.call_id):
-                    alike.append((record.created_ms, record.counter, dialog))
+                    alike.append((record.created_ms, record.did_number, dialog))
         return min(alike)[2] if alike else None
 
-    def _live(self, name: str) -> Dialog:
-        dialog = self._named(name)
+    def _require_dialog(self, name: str) -> Dialog:
+        dialog = self._find_dialog(name)
         if dialog is None:
-            raise CommandError(NOT_FOUND, NOT_REQUESTED)
+            raise CommandError(NOT_FOUND, DIALOG_NOT_FOUND)
         return dialog
 
     # -- Termination --------------------------------------------------------------------------
 
-    def _end(self, dialog: Dialog, headers: bytes) -> None:
+    def _terminate_dialog(self, dialog: Dialog, headers: bytes) -> None:
         """Mark a dialog for termination in its record, then notify the worker.
 
         If the notification is lost, the timekeeper repeats it.
         """
         owner = dialog.record().owner
-        if dialog.state in RINGS and owner not in {0, self._child.config.node.id}:
-            self._leave_to_its_owner(dialog)
+        if dialog.state in EARLY_STATES and owner not in {0, self._child.config.node.id}:
+            self._terminate_via_owner(dialog)
             return
         if headers and not dialog.set_variable(END_HEADERS, headers):
             raise CommandError(INVALID_PARAMS, "The extra headers do not fit into the dialog")
-        dialog.change(partial(want_end, now=self._tracker().store.wall))
+        dialog.edit_record(partial(mark_for_termination, now=self._tracker().store.wall))
         send_to_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
-    def _leave_to_its_owner(self, dialog: Dialog) -> None:
+    def _terminate_via_owner(self, dialog: Dialog) -> None:
         """Mark an early dialog for termination without taking over its ownership.
 
         Only the node that holds the INVITE transaction can cancel the call.
         """
         store = self._tracker().store
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_WRITE_ATTEMPTS):
             payload, stamp = store.read(dialog.key)
             if payload is None:
                 return
             record = decode(dialog.key, payload)
-            if not want_end(record, store.wall):
+            if not mark_for_termination(record, store.wall):
                 return
             record.version = store.clock.tick(store.wall_ms, record.version)
             if store.write(dialog.key, stamp, encode(record)):
                 return
 
 
-def want_end(record: DialogRecord, now: int) -> bool:
+def mark_for_termination(record: DialogRecord, now: int) -> bool:
     """Mark a dialog record for termination by an operator.
 
     Return False if the dialog has already ended or is already marked.
     """
-    if record.state == DialogState.DELETED or record.flags & at.END_WANTED:
+    if record.state == DialogState.DELETED or record.flags & at.END_REQUESTED:
         return False
-    record.flags |= at.END_WANTED
+    record.flags |= at.END_REQUESTED
     record.end_reason = EndReason.MI_TERMINATION
-    record.due = now
+    record.next_check_at = now
     return True

@@ -13,31 +13,31 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from proxy.cluster.destinations import FOUND, Destinations
-from proxy.dialog.profiles import GATEWAY, share_of
+from proxy.cluster.destinations import HEALTH_RECORD, GatewayStateStore
+from proxy.dialog.profiles import GATEWAY, gateway_quota
 from proxy.errors import TableFull
 from proxy.features.gateways.registration import STATES
 from proxy.gateways import health
-from proxy.gateways.gateway import ASKED_NEVER, GatewayEntry, counted_as
-from proxy.gateways.routes import Router
+from proxy.gateways.gateway import PROBE_NEVER, GatewayEntry, gateway_profile_value
+from proxy.gateways.routes import DynamicRouter
 from proxy.shm.gateway_table import (
-    ANSWERED,
+    CALL_LIMIT_OVERRIDE,
+    CALLS_ANSWERED,
+    CALLS_ATTEMPTED,
+    CALLS_RINGING,
     CHANGED_AT,
     DISABLED,
     DOWN,
-    FULL,
-    RANG,
+    OVER_CALL_LIMIT,
+    OVER_CPS_LIMIT,
+    PAUSED_UNTIL,
+    POST_DIAL_DELAY_MS,
     REGISTERED_AT,
     REGISTERED_UNTIL,
-    REGISTRATION,
-    RESIZED,
-    RESTS_UNTIL,
-    RING_MS,
-    TOO_FAST,
-    TRIED,
-    UNHEARD,
+    REGISTRATION_STATE,
+    RESPONSE_TIMEOUTS,
 )
-from proxy.storage.queries import Kind, StorageQuery, encode_question
+from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from proxy.versions.hlc import HybridClock
 from workers.control.commands.command import (
     INVALID_PARAMS,
@@ -46,33 +46,33 @@ from workers.control.commands.command import (
     CommandError,
     CommandGroup,
     command,
+    convert_parameter,
     text,
-    typed,
 )
 from workers.runtime.child import Child
 from workers.runtime.gateways import (
     DISPATCHER,
+    GatewayGroup,
     GatewaySource,
-    Group,
+    build_gateways,
     carrier_entry,
-    entries,
-    gateways_from,
-    switch,
-    want,
+    set_enabled_override,
+    sync_disabled_flags,
+    unique_gateway_entries,
 )
 from workers.runtime.storage_client import storage_mailbox
 from workers.system.clocks import wall_ms
 
-RELOAD_S: Final = 30.0
-MOST_CAPACITY: Final = 0xFFFF_FFFE  # the table stores capacity + 1 in 32 bits
-WANTED_STATES: Final = {  # ds_set_state value -> enabled
+RELOAD_TIMEOUT_S: Final = 30.0
+MAX_CAPACITY: Final = 0xFFFF_FFFE  # the table stores capacity + 1 in 32 bits
+ENABLED_BY_STATE: Final = {  # ds_set_state value -> enabled
     **dict.fromkeys(("a", "active", "1", "p", "probing", "2"), True),
     **dict.fromkeys(("i", "inactive", "0"), False),
 }
-STATES_TOLD: Final = "state must be a (active), i (inactive) or p (probing)"
+STATE_VALUES_HINT: Final = "state must be a (active), i (inactive) or p (probing)"
 
 
-class StoredCommands(CommandGroup):
+class GatewayTableCommands(CommandGroup):
     """Base class for commands on gateways or media relays that may come from a database."""
 
     def __init__(self, child: Child) -> None:
@@ -80,39 +80,43 @@ class StoredCommands(CommandGroup):
         self._table = child.tables.gateways
         self._source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
         node = child.config.node.id
-        self._known = Destinations(child.tables.destinations, node, HybridClock())
+        self._destinations = GatewayStateStore(child.tables.destinations, node, HybridClock())
 
-    def _row(self, entry: GatewayEntry) -> int:
+    def _state_row(self, entry: GatewayEntry) -> int:
         """Return the gateway's row in the shared state table, allocating one if needed.
 
         Only the allocation takes the lock.
         """
-        row = self._table.find(entry.name.encode())
-        return row if row >= 0 else self._table.claim(entry.name.encode(), int(time.time()))
+        row = self._table.find_row(entry.name.encode())
+        return row if row >= 0 else self._table.claim_row(entry.name.encode(), int(time.time()))
 
-    def _read_tables(self) -> None:
+    def _reload_tables(self) -> None:
         """Make the storage process reload the gateway tables, and wait until it has."""
         # A load already in progress may have missed the operator's latest changes.
-        self._await(lambda: None if self._table.is_being_read else True, RELOAD_S)
-        before, loads = self._table.generation, self._table.loads
-        question = encode_question(StorageQuery(Kind.GATEWAYS, 0, 0, []))
+        self._poll_until(lambda: None if self._table.is_loading else True, RELOAD_TIMEOUT_S)
+        before, loads = self._table.generation, self._table.load_count
+        question = encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
         if not storage_mailbox(self._child).put(question):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
-        if self._await(lambda: self._table.loads != loads or None, RELOAD_S) is None:
+        if (
+            self._poll_until(lambda: self._table.load_count != loads or None, RELOAD_TIMEOUT_S)
+            is None
+        ):
             raise CommandError(SERVER_ERROR, "The storage process is not responding")
         if self._table.generation == before:
             raise CommandError(SERVER_ERROR, "Failed to reload")
 
 
-class GatewayCommands(StoredCommands):
+class GatewayCommands(GatewayTableCommands):
     """Management commands for gateways, carriers, routing rules and trunk registrations."""
 
     @command
     def gateway_list(self) -> dict[str, Any]:
         """List all gateways with their state, concurrent calls and call statistics."""
-        elsewhere = self._elsewhere()
+        elsewhere = self._states_at_other_sites()
         shown = [
-            self._shown(entry, elsewhere.get(entry.name, {})) for entry in entries(self._groups())
+            self._format_gateway(entry, elsewhere.get(entry.name, {}))
+            for entry in unique_gateway_entries(self._gateway_sets())
         ]
         return {"Gateways": shown}
 
@@ -124,45 +128,47 @@ class GatewayCommands(StoredCommands):
         sets = [
             {
                 "id": group.number if group.table else title,
-                "Destinations": [self._destination(each, group, full) for each in group.members],
+                "Destinations": [
+                    self._format_destination(each, group, full) for each in group.members
+                ],
             }
-            for title, group in self._groups().items()
+            for title, group in self._gateway_sets().items()
         ]
         return {"PARTITIONS": [{"name": partition or "default", "SETS": sets}]}
 
     @command
     def ds_set_state(self, state: str, group: str, address: str) -> str:
         """Enable (a, p) or disable (i) a gateway of a set. `address` is its URI or name."""
-        enabled = WANTED_STATES.get(state.strip().lower())
+        enabled = ENABLED_BY_STATE.get(state.strip().lower())
         if enabled is None:
-            raise CommandError(SERVER_ERROR, "Bad state value", STATES_TOLD)
-        for each in self._sets_named(group):
+            raise CommandError(SERVER_ERROR, "Bad state value", STATE_VALUES_HINT)
+        for each in self._find_sets(group):
             for entry in each.members:
                 if address in {entry.uri, entry.name}:
-                    self._want(entry, enabled)
+                    self._set_enabled(entry, enabled)
                     return "OK"
         raise CommandError(NOT_FOUND, "destination not found")
 
     @command
     def ds_reload(self, partition: str = "", inherit_state: bool = True) -> str:
         """Reload the gateway tables from the database, preserving states and call counts."""
-        return self._reload(inherit_state)
+        return self._reload_gateways(inherit_state)
 
     # -- load_balancer ------------------------------------------------------------------------
 
     @command
     def lb_list(self) -> dict[str, Any]:
         """List the gateways that have a capacity, with their current load."""
-        groups = self._groups()
+        groups = self._gateway_sets()
         shown = [
             {
                 "uri": entry.uri,
                 "id": entry.number or entry.name,
                 "group": group.number if group.table else title,
-                "enabled": _yes(self._is_used(entry)),
+                "enabled": _yes_or_no(self._is_usable(entry)),
                 "auto-reenable": "on" if group.probe else "off",
-                "Resources": self._resources(entry),
-                **_attrs(entry, "attrs"),
+                "Resources": self._format_resources(entry),
+                **_format_attrs(entry, "attrs"),
             }
             for title, group in groups.items()
             for entry in group.members
@@ -173,40 +179,42 @@ class GatewayCommands(StoredCommands):
     @command
     def lb_status(self, destination_id: str, new_status: str = "") -> Any:
         """Show whether a gateway is in use, or enable (1) or disable (0) it."""
-        entry = self._balanced(destination_id)
+        entry = self._find_lb_destination(destination_id)
         if new_status:
-            self._want(entry, typed("new_status", new_status, bool))
+            self._set_enabled(entry, convert_parameter("new_status", new_status, bool))
             return "OK"
-        return {"enable": _yes(self._is_used(entry)), **_attrs(entry, "attrs")}
+        return {"enable": _yes_or_no(self._is_usable(entry)), **_format_attrs(entry, "attrs")}
 
     @command
     def lb_resize(self, destination_id: str, res_name: str, new_capacity: int) -> str:
         """Change a gateway's capacity on this node until the next lb_reload."""
-        entry = self._balanced(destination_id)
-        capacities = {each["name"]: each["max"] for each in self._resources(entry)}
+        entry = self._find_lb_destination(destination_id)
+        capacities = {each["name"]: each["max"] for each in self._format_resources(entry)}
         if res_name not in capacities:
             raise CommandError(NOT_FOUND, "Destination has no such resource")
-        if new_capacity > MOST_CAPACITY:
+        if new_capacity > MAX_CAPACITY:
             raise CommandError(INVALID_PARAMS, "Invalid params: new_capacity is too large")
         capacities[res_name] = max(0, new_capacity)
-        name = counted_as(entry.name, res_name).encode()
-        if name in entry.counted_apart:  # a worker may not have allocated this row yet
-            self._table.claim(name, int(time.time()))
-        if (row := self._table.find(name)) >= 0:
-            self._table.put(row, RESIZED, capacities[res_name] + 1)
+        name = gateway_profile_value(entry.name, res_name).encode()
+        if name in entry.resource_limits:  # a worker may not have allocated this row yet
+            self._table.claim_row(name, int(time.time()))
+        if (row := self._table.find_row(name)) >= 0:
+            self._table.write_u32(row, CALL_LIMIT_OVERRIDE, capacities[res_name] + 1)
         # A call that names no resource uses all of them.
-        self._table.put(self._row(entry), RESIZED, min(capacities.values()) + 1)
+        self._table.write_u32(
+            self._state_row(entry), CALL_LIMIT_OVERRIDE, min(capacities.values()) + 1
+        )
         return "OK"
 
     @command
     def lb_reload(self) -> str:
         """Reload the gateway tables from the database, preserving states and call counts."""
-        done = self._reload()
-        for entry in entries(self._groups()):
-            for name in (entry.name.encode(), *entry.counted_apart):
-                row = self._table.find(name)
+        done = self._reload_gateways()
+        for entry in unique_gateway_entries(self._gateway_sets()):
+            for name in (entry.name.encode(), *entry.resource_limits):
+                row = self._table.find_row(name)
                 if row >= 0:
-                    self._table.put(row, RESIZED, 0)
+                    self._table.write_u32(row, CALL_LIMIT_OVERRIDE, 0)
         return done
 
     # -- drouting -----------------------------------------------------------------------------
@@ -219,18 +227,18 @@ class GatewayCommands(StoredCommands):
                 {
                     "ID": entry.name,
                     "IP": entry.uri.partition(":")[2],
-                    **_attrs(entry, "ATTRS"),
-                    "State": self._routing_state(entry),
+                    **_format_attrs(entry, "ATTRS"),
+                    "State": self._drouting_state(entry),
                 }
-                for entry in entries(self._groups())
+                for entry in unique_gateway_entries(self._gateway_sets())
             ]
             return {"Gateways": shown}
-        for entry in entries(self._groups()):
+        for entry in unique_gateway_entries(self._gateway_sets()):
             if entry.name == gw_id:
                 if status:
-                    self._want(entry, typed("status", status, bool))
+                    self._set_enabled(entry, convert_parameter("status", status, bool))
                     return "OK"
-                return {**_attrs(entry, "ATTRS"), "State": self._routing_state(entry)}
+                return {**_format_attrs(entry, "ATTRS"), "State": self._drouting_state(entry)}
         raise CommandError(NOT_FOUND, "GW ID not found")
 
     @command
@@ -238,15 +246,15 @@ class GatewayCommands(StoredCommands):
         """Reload the gateway and routing tables from the database, preserving states and call
         counts.
         """
-        return self._reload(inherit_state)
+        return self._reload_gateways(inherit_state)
 
     @command
     def dr_reload_status(self, partition_name: str = "") -> dict[str, str]:
         """Show when the routing tables were last loaded."""
-        self._groups()
-        if not self._source.read:
+        self._gateway_sets()
+        if not self._source.table_data:
             raise CommandError(NOT_FOUND, "No Data available yet")
-        return {"Date": time.ctime(self._source.read["read_at"])}
+        return {"Date": time.ctime(self._source.table_data["read_at"])}
 
     @command
     def dr_number_routing(self, number: str, group_id: int = 0, partition_name: str = "") -> Any:
@@ -268,13 +276,13 @@ class GatewayCommands(StoredCommands):
     ) -> Any:
         """Show the state of all carriers or of one, or enable (1) or disable (0) a carrier."""
         carriers = self._router().carriers
-        used = {each.name[1:]: self._is_wanted(each) for each in self._source.carriers}
+        used = {each.name[1:]: self._is_enabled(each) for each in self._source.carriers}
         if not carrier_id:
             shown = [
                 {
                     "ID": name,
                     **({"ATTRS": each.attrs} if each.attrs else {}),
-                    "Enabled": _yes(used[name]),
+                    "Enabled": _yes_or_no(used[name]),
                 }
                 for name, each in carriers.items()
             ]
@@ -283,9 +291,12 @@ class GatewayCommands(StoredCommands):
         if carrier is None:
             raise CommandError(NOT_FOUND, "Carrier ID not found")
         if status:
-            self._want(carrier_entry(carrier_id, carrier.enabled), typed("status", status, bool))
+            self._set_enabled(
+                carrier_entry(carrier_id, carrier.enabled),
+                convert_parameter("status", status, bool),
+            )
             return "OK"
-        return {"Enabled": _yes(used[carrier_id])}
+        return {"Enabled": _yes_or_no(used[carrier_id])}
 
     # -- uac_registrant -----------------------------------------------------------------------
 
@@ -293,43 +304,47 @@ class GatewayCommands(StoredCommands):
     def reg_list(self, aor: str = "", contact: str = "", registrar: str = "") -> dict[str, Any]:
         """List all outbound registrations at carriers, or one of them, with their state."""
         if aor or contact or registrar:
-            return {"Registrant": self._record(self._registrant(aor, contact, registrar))}
-        return {"Records": [self._record(each) for each in self._registrants()]}
+            return {
+                "Registrant": self._format_registrant(
+                    self._find_registrant(aor, contact, registrar)
+                )
+            }
+        return {"Records": [self._format_registrant(each) for each in self._registrants()]}
 
     @command
     def reg_reload(self, aor: str = "", contact: str = "", registrar: str = "") -> str:
         """Reload the outbound registration accounts. Changed accounts register immediately."""
-        done = self._reload()
+        done = self._reload_gateways()
         if aor or contact or registrar:
-            self._registrant(aor, contact, registrar, "No such registrant in database")
+            self._find_registrant(aor, contact, registrar, "No such registrant in database")
         return done
 
     @command
     def reg_enable(self, aor: str, contact: str, registrar: str) -> str:
         """Enable a gateway and register with it."""
-        self._want(self._registrant(aor, contact, registrar), True)
+        self._set_enabled(self._find_registrant(aor, contact, registrar), True)
         return "OK"
 
     @command
     def reg_disable(self, aor: str, contact: str, registrar: str) -> str:
         """Disable a gateway and unregister from it."""
-        self._want(self._registrant(aor, contact, registrar), False)
+        self._set_enabled(self._find_registrant(aor, contact, registrar), False)
         return "OK"
 
     @command
     def reg_force_register(self, aor: str, contact: str, registrar: str) -> str:
         """Refresh an outbound registration now, regardless of its remaining time."""
-        row = self._row(self._registrant(aor, contact, registrar))
+        row = self._state_row(self._find_registrant(aor, contact, registrar))
         if self._table.is_disabled(row):
             raise CommandError(SERVER_ERROR, "The registrant is disabled")
-        self._table.put_time(row, REGISTERED_UNTIL, 0)
-        self._table.put_time(row, REGISTERED_AT, 0)
+        self._table.write_u64(row, REGISTERED_UNTIL, 0)
+        self._table.write_u64(row, REGISTERED_AT, 0)
         return "OK"
 
     def _registrants(self) -> Iterator[GatewayEntry]:
-        return (each for each in entries(self._groups()) if each.register)
+        return (each for each in unique_gateway_entries(self._gateway_sets()) if each.register)
 
-    def _registrant(
+    def _find_registrant(
         self, aor: str, contact: str, registrar: str, otherwise: str = "No such registrant"
     ) -> GatewayEntry:
         """Return the registrant with the AoR, contact and registrar that `reg_list` shows.
@@ -342,16 +357,16 @@ class GatewayCommands(StoredCommands):
                 return entry
         raise CommandError(NOT_FOUND, otherwise)
 
-    def _record(self, entry: GatewayEntry) -> dict[str, Any]:
-        row = self._row(entry)
-        until = self._table.time(row, REGISTERED_UNTIL)
+    def _format_registrant(self, entry: GatewayEntry) -> dict[str, Any]:
+        row = self._state_row(entry)
+        until = self._table.read_u64(row, REGISTERED_UNTIL)
         third_party = entry.third_party_registrant
         return {
             "AOR": entry.aor,
             "expires": entry.register,
-            "state": STATES[self._table.get(row, REGISTRATION)],
-            "enabled": _yes(not self._table.is_disabled(row)),
-            "last_register_sent": time.ctime(self._table.time(row, REGISTERED_AT)),
+            "state": STATES[self._table.read_u32(row, REGISTRATION_STATE)],
+            "enabled": _yes_or_no(not self._table.is_disabled(row)),
+            "last_register_sent": time.ctime(self._table.read_u64(row, REGISTERED_AT)),
             "registration_t_out": time.ctime(until),
             "registrar": entry.registrar or entry.uri,
             "binding": entry.contact,
@@ -364,74 +379,80 @@ class GatewayCommands(StoredCommands):
 
     # -- Shared helpers -----------------------------------------------------------------------
 
-    def _groups(self) -> dict[str, Group]:
-        if self._source.look(self._child.config.gateways):
-            for entry in (*entries(self._source.groups), *self._source.carriers):
+    def _gateway_sets(self) -> dict[str, GatewayGroup]:
+        if self._source.refresh(self._child.config.gateways):
+            for entry in (*unique_gateway_entries(self._source.groups), *self._source.carriers):
                 with suppress(TableFull):
-                    self._row(entry)
+                    self._state_row(entry)
             # the workers may not have applied the new tables yet
-            switch(self._source, self._table, self._known)
+            sync_disabled_flags(self._source, self._table, self._destinations)
         return self._source.groups
 
-    def _sets_named(self, name: str) -> list[Group]:
+    def _find_sets(self, name: str) -> list[GatewayGroup]:
         """Return the gateway set with this name, or else all with this id, dispatcher first."""
-        groups, last = self._groups(), name.rpartition(":")[2]
+        groups, last = self._gateway_sets(), name.rpartition(":")[2]
         if name in groups:
             return [groups[name]]
         alike = [each for title, each in groups.items() if title.rpartition(":")[2] == last]
         return sorted(alike, key=lambda each: each.table != DISPATCHER)
 
-    def _router(self) -> Router:
-        self._groups()
-        router = gateways_from(self._source, self._table).router
+    def _router(self) -> DynamicRouter:
+        self._gateway_sets()
+        router = build_gateways(self._source, self._table).router
         if router is None:
             raise CommandError(NOT_FOUND, "No Data available yet")
         return router
 
-    def _want(self, entry: GatewayEntry, enabled: bool) -> None:
-        want(entry, enabled, self._known, wall_ms())
-        self._table.put(self._row(entry), DISABLED, not enabled)
+    def _set_enabled(self, entry: GatewayEntry, enabled: bool) -> None:
+        set_enabled_override(entry, enabled, self._destinations, wall_ms())
+        self._table.write_u32(self._state_row(entry), DISABLED, not enabled)
 
-    def _is_wanted(self, entry: GatewayEntry) -> bool:
-        return not self._table.is_disabled(self._row(entry))
+    def _is_enabled(self, entry: GatewayEntry) -> bool:
+        return not self._table.is_disabled(self._state_row(entry))
 
-    def _is_used(self, entry: GatewayEntry) -> bool:
-        row = self._row(entry)
-        return self._is_wanted(entry) and not self._table.get(row, DOWN)
+    def _is_usable(self, entry: GatewayEntry) -> bool:
+        row = self._state_row(entry)
+        return self._is_enabled(entry) and not self._table.read_u32(row, DOWN)
 
-    def _calls(self, entry: GatewayEntry) -> int:
-        return self._counted(entry.name.encode())
+    def _active_calls(self, entry: GatewayEntry) -> int:
+        return self._profile_size(entry.name.encode())
 
-    def _counted(self, name: bytes) -> int:
+    def _profile_size(self, name: bytes) -> int:
         profiles = self._child.tables.profiles
-        return 0 if profiles is None else profiles.size(GATEWAY + b"\0" + name, int(time.time()))
+        return (
+            0
+            if profiles is None
+            else profiles.member_count(GATEWAY + b"\0" + name, int(time.time()))
+        )
 
-    def _resources(self, entry: GatewayEntry) -> list[dict[str, Any]]:
+    def _format_resources(self, entry: GatewayEntry) -> list[dict[str, Any]]:
         """Return each resource of a gateway with its capacity and load.
 
         A call that names no resource counts against every resource.
         """
-        apart = {name: self._counted(name) for name in entry.counted_apart}
-        unnamed = self._calls(entry) - sum(apart.values())
+        apart = {name: self._profile_size(name) for name in entry.resource_limits}
+        unnamed = self._active_calls(entry) - sum(apart.values())
         found = []
         for resource, most in entry.resources.items():
-            name = counted_as(entry.name, resource).encode()
-            row = self._table.find(name if name in apart else entry.name.encode())
-            resized = self._table.get(row, RESIZED) if row >= 0 else 0
+            name = gateway_profile_value(entry.name, resource).encode()
+            row = self._table.find_row(name if name in apart else entry.name.encode())
+            resized = self._table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
             most = resized - 1 if resized else most
             found.append({"name": resource, "max": most, "load": unnamed + apart.get(name, 0)})
         return found
 
-    def _destination(self, entry: GatewayEntry, group: Group, full: bool) -> dict[str, Any]:
-        row = self._row(entry)
-        down = self._table.get(row, DOWN)
+    def _format_destination(
+        self, entry: GatewayEntry, group: GatewayGroup, full: bool
+    ) -> dict[str, Any]:
+        row = self._state_row(entry)
+        down = self._table.read_u32(row, DOWN)
         state = "Probing" if down else "Active"
         shown = {
             "URI": entry.uri,
             "state": "Inactive" if self._table.is_disabled(row) else state,
-            "first_hit_counter": self._table.count(row, TRIED),
+            "first_hit_counter": self._table.read_counter(row, CALLS_ATTEMPTED),
             **({"socket": f"udp:{entry.socket}"} if entry.socket else {}),
-            **_attrs(entry, "attr"),
+            **_format_attrs(entry, "attr"),
         }
         if full:
             priority = -entry.priority if group.table == DISPATCHER else entry.priority
@@ -439,78 +460,85 @@ class GatewayCommands(StoredCommands):
             shown |= {"description": entry.description} if entry.description else {}
         return shown
 
-    def _routing_state(self, entry: GatewayEntry) -> str:
-        row = self._row(entry)
+    def _drouting_state(self, entry: GatewayEntry) -> str:
+        row = self._state_row(entry)
         if self._table.is_disabled(row):
             return "Disabled MI"
-        if not self._table.get(row, DOWN):
+        if not self._table.read_u32(row, DOWN):
             return "Active"
-        return "Inactive" if entry.probing == ASKED_NEVER else "Probing"
+        return "Inactive" if entry.probing == PROBE_NEVER else "Probing"
 
-    def _balanced(self, number: str) -> GatewayEntry:
-        for entry in entries(self._groups()):
+    def _find_lb_destination(self, number: str) -> GatewayEntry:
+        for entry in unique_gateway_entries(self._gateway_sets()):
             if entry.calls and number in {str(entry.number or ""), entry.name}:
                 return entry
         raise CommandError(NOT_FOUND, "Destination ID not found")
 
-    def _shown(self, entry: GatewayEntry, elsewhere: dict[str, str]) -> dict[str, Any]:
-        table, row = self._table, self._row(entry)
-        down = bool(table.get(row, DOWN))
-        tried, rang = table.count(row, TRIED), table.count(row, RANG)
-        rests_ms = table.time(row, RESTS_UNTIL) - wall_ms()
+    def _format_gateway(self, entry: GatewayEntry, elsewhere: dict[str, str]) -> dict[str, Any]:
+        table, row = self._table, self._state_row(entry)
+        down = bool(table.read_u32(row, DOWN))
+        tried, rang = (
+            table.read_counter(row, CALLS_ATTEMPTED),
+            table.read_counter(row, CALLS_RINGING),
+        )
+        rests_ms = table.read_u64(row, PAUSED_UNTIL) - wall_ms()
         return {
             "name": entry.name,
             "uri": entry.uri,
             "enabled": not table.is_disabled(row),
             "up": not down,
-            "reason": table.reason(row).decode("utf-8", "replace") if down else "",
-            "since": table.time(row, CHANGED_AT) or None,
+            "reason": table.down_reason(row).decode("utf-8", "replace") if down else "",
+            "since": table.read_u64(row, CHANGED_AT) or None,
             "rests_seconds": max(0, rests_ms // 1_000),
-            "calls": self._calls(entry),
+            "calls": self._active_calls(entry),
             "most_calls": entry.calls or None,
-            "share": self._share(entry),
+            "share": self._local_quota(entry),
             "per_second": entry.per_second or None,
             "tried": tried,
-            "answered": table.count(row, ANSWERED),
-            "unheard": table.count(row, UNHEARD),
-            "refused_full": table.count(row, FULL),
-            "refused_too_fast": table.count(row, TOO_FAST),
-            "post_dial_delay_ms": round(table.count(row, RING_MS) / rang) if rang else None,
-            "failures": {str(code): count for code, count in sorted(table.codes(row).items())},
+            "answered": table.read_counter(row, CALLS_ANSWERED),
+            "unheard": table.read_counter(row, RESPONSE_TIMEOUTS),
+            "refused_full": table.read_counter(row, OVER_CALL_LIMIT),
+            "refused_too_fast": table.read_counter(row, OVER_CPS_LIMIT),
+            "post_dial_delay_ms": round(table.read_counter(row, POST_DIAL_DELAY_MS) / rang)
+            if rang
+            else None,
+            "failures": {
+                str(code): count for code, count in sorted(table.failures_by_code(row).items())
+            },
             "other_sites": elsewhere,
         }
 
-    def _share(self, entry: GatewayEntry) -> int | None:
+    def _local_quota(self, entry: GatewayEntry) -> int | None:
         """Return this node's quota of a gateway's call limit, or None if it is not divided."""
         profiles = self._child.tables.profiles
         if profiles is None:
             return None
-        return share_of(profiles, entry.name.encode(), int(time.time()))
+        return gateway_quota(profiles, entry.name.encode(), int(time.time()))
 
-    def _elsewhere(self) -> dict[str, dict[str, str]]:
+    def _states_at_other_sites(self) -> dict[str, dict[str, str]]:
         """Return the up/down state that other sites report, by gateway name and site."""
         here = self._child.config.node.site.encode()
         found: defaultdict[str, dict[str, str]] = defaultdict(dict)
-        for fact in self._known.all(FOUND):
-            site, name = (text(each) for each in (fact.about[0], fact.about[-1]))
-            if fact.about[0] != here:
+        for fact in self._destinations.records_of_kind(HEALTH_RECORD):
+            site, name = (text(each) for each in (fact.subject[0], fact.subject[-1]))
+            if fact.subject[0] != here:
                 found[name][site] = "down" if fact.payload[:1] == b"\1" else "up"
         return found
 
-    def _reload(self, inherits: bool = True) -> str:
+    def _reload_gateways(self, inherits: bool = True) -> str:
         if not any(each.table for each in self._child.config.gateways.values()):
             raise CommandError(
                 SERVER_ERROR, "No [gateways] set uses a table: reload the configuration instead"
             )
-        self._read_tables()
+        self._reload_tables()
         if not inherits:
-            self._begin_anew()
+            self._reset_states()
         return "OK"
 
-    def _begin_anew(self) -> None:
+    def _reset_states(self) -> None:
         """Reset gateways to their database state, discarding manual and health-check changes."""
         now_ms = wall_ms()
-        self._groups()
+        self._gateway_sets()
         read = (
             entry
             for group in self._source.groups.values()
@@ -518,13 +546,13 @@ class GatewayCommands(StoredCommands):
             for entry in group.members
         )
         for entry in (*read, *self._source.carriers):
-            self._want(entry, entry.enabled)
-            health.switch(self._table, self._row(entry), False, b"", now_ms)
+            self._set_enabled(entry, entry.enabled)
+            health.set_health(self._table, self._state_row(entry), False, b"", now_ms)
 
 
-def _yes(value: bool) -> str:
+def _yes_or_no(value: bool) -> str:
     return "yes" if value else "no"
 
 
-def _attrs(entry: GatewayEntry, name: str) -> dict[str, str]:
+def _format_attrs(entry: GatewayEntry, name: str) -> dict[str, str]:
     return {name: entry.attrs} if entry.attrs else {}

@@ -7,22 +7,22 @@ from typing import Any
 
 from proxy.limits import algorithms
 from proxy.limits.feedback import Gains
-from proxy.limits.source import source_of, source_text
+from proxy.limits.source import format_source_key, parse_source_key
 from proxy.shm import pipe_view
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
     CommandError,
     CommandGroup,
-    at_once,
     command,
+    runs_inline,
     text,
 )
-from workers.runtime.bans import bans_of
+from workers.runtime.bans import create_bans
 from workers.runtime.child import Child
 from workers.system.clocks import monotonic_ms
 
-MOST_GAIN = 1e6
+MAX_PID_GAIN = 1e6
 
 
 class LimitCommands(CommandGroup):
@@ -38,25 +38,25 @@ class LimitCommands(CommandGroup):
         """List the rate limit pipes: all, one, or those that match `filter` or do not match
         `filter_out` (patterns such as trunk*).
         """
-        pipes = pipe_view.listing(self._pipes, monotonic_ms())
+        pipes = pipe_view.list_pipes(self._pipes, monotonic_ms())
         drop_rate = max((each.drop_rate for each in pipes), default=0) / 100
         if pipe:
-            dump = pipe_view.dump(self._pipes, _name(pipe), monotonic_ms())
+            dump = pipe_view.dump_pipe(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
             if dump is None:
                 raise CommandError(NOT_FOUND, "Pipe Not Found")
-            return {"Pipe": _shape(dump.pipe), "drop_rate": drop_rate}
+            return {"Pipe": _format_pipe(dump.pipe), "drop_rate": drop_rate}
         chosen = [
             each
             for each in pipes
             if (not filter or fnmatch.fnmatchcase(text(each.name), filter))
             and (not filter_out or not fnmatch.fnmatchcase(text(each.name), filter_out))
         ]
-        return {"Pipes": [_shape(each) for each in chosen], "drop_rate": drop_rate}
+        return {"Pipes": [_format_pipe(each) for each in chosen], "drop_rate": drop_rate}
 
     @command
     def rl_dump_pipe(self, pipe: str) -> dict[str, Any]:
         """Show a pipe with its sliding window and the counters of the other nodes."""
-        dump = pipe_view.dump(self._pipes, _name(pipe), monotonic_ms())
+        dump = pipe_view.dump_pipe(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
         if dump is None:
             raise CommandError(NOT_FOUND, "Pipe Not Found")
         shape: dict[str, Any] = {}
@@ -71,7 +71,7 @@ class LimitCommands(CommandGroup):
         return {
             **shape,
             "Pipe": text(dump.pipe.name),
-            "Algorithm": algorithms.NAMES[dump.pipe.algorithm],
+            "Algorithm": algorithms.ALGORITHM_NAMES[dump.pipe.algorithm],
             "Counter": dump.pipe.counter,
             "Replication Nodes": nodes,
             "Total": dump.pipe.counter + sum(dump.remote.values()),
@@ -80,11 +80,11 @@ class LimitCommands(CommandGroup):
     @command
     def rl_reset_pipe(self, pipe: str) -> str:
         """Reset a pipe's counter to zero."""
-        if not pipe_view.reset(self._pipes, _name(pipe)):
+        if not pipe_view.reset_pipe(self._pipes, _encode_pipe_name(pipe)):
             raise CommandError(NOT_FOUND, "Pipe Not Found")
         return "OK"
 
-    @at_once
+    @runs_inline
     @command
     def rl_set_pid(self, ki: str, kp: str, kd: str) -> str:
         """Set the PID controller gains of FEEDBACK pipes until the next restart."""
@@ -92,48 +92,48 @@ class LimitCommands(CommandGroup):
             gains = Gains(float(ki), float(kp), float(kd))
         except ValueError:
             raise CommandError(INVALID_PARAMS, "Invalid params: gains must be numbers") from None
-        if not all(-MOST_GAIN <= gain <= MOST_GAIN for gain in gains):
+        if not all(-MAX_PID_GAIN <= gain <= MAX_PID_GAIN for gain in gains):
             raise CommandError(INVALID_PARAMS, "Invalid params: gains are too large")
         pipe_view.set_gains(self._pipes, gains)
         return "OK"
 
-    @at_once
+    @runs_inline
     @command
     def rl_get_pid(self) -> dict[str, float]:
         """Show the PID controller gains of FEEDBACK pipes."""
-        return pipe_view.gains(self._pipes)._asdict()
+        return pipe_view.get_gains(self._pipes)._asdict()
 
     @command
     def pike_list(self) -> dict[str, list[str]]:
         """List the banned source addresses."""
-        banned = [] if self._sources is None else self._sources.banned(monotonic_ms())
-        return {"IPs": [source_text(source) for source, _ in sorted(banned)]}
+        banned = [] if self._sources is None else self._sources.list_bans(monotonic_ms())
+        return {"IPs": [format_source_key(source) for source, _ in sorted(banned)]}
 
-    @at_once
+    @runs_inline
     @command
     def pike_rm(self, ip: str) -> str:
         """Unban a source address. A ban by the policy or for wrong passwords is lifted on all
         nodes.
         """
         try:
-            source = source_of(ip)
+            source = parse_source_key(ip)
         except ValueError:
             raise CommandError(INVALID_PARAMS, "Bad IP") from None
-        bans = bans_of(self._child)
-        if bans is None or not bans.lift(source):
+        bans = create_bans(self._child)
+        if bans is None or not bans.unban(source):
             raise CommandError(NOT_FOUND, "Match not found")
         return "OK"
 
 
-def _name(pipe: str) -> bytes:
+def _encode_pipe_name(pipe: str) -> bytes:
     """Encode a pipe name as policies store it, preserving bytes that are not UTF-8."""
     return pipe.encode("utf-8", "surrogateescape")
 
 
-def _shape(pipe: pipe_view.Pipe) -> dict[str, Any]:
+def _format_pipe(pipe: pipe_view.PipeSnapshot) -> dict[str, Any]:
     return {
         "id": text(pipe.name),
-        "algorithm": algorithms.NAMES[pipe.algorithm],
+        "algorithm": algorithms.ALGORITHM_NAMES[pipe.algorithm],
         "limit": pipe.limit,
         "counter": pipe.counter,
     }

@@ -11,11 +11,11 @@ from proxy.errors import BadMessage, CorruptRecord
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.contact_id import contact_id
-from proxy.registrar.edit import Editor
-from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, REMOVED, SINCE
-from proxy.shm.history import Event, EventKind
+from proxy.registrar.edit import LocationEditor
+from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, REGISTERED_SINCE, REMOVED
+from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.headers import parse_contacts
-from proxy.sip.socket_names import socket_name
+from proxy.sip.socket_names import to_opensips_socket
 from proxy.sip.uri import parse_uri
 from proxy.versions.hlc import HybridClock
 from workers.control.commands.command import (
@@ -23,60 +23,60 @@ from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
     CommandGroup,
-    at_once,
     command,
+    runs_inline,
     text,
 )
 from workers.runtime.child import Child
-from workers.settings.registrar_rules import rules_of
+from workers.settings.registrar_rules import build_registrar_rules
 from workers.system.clocks import wall_ms
 from workers.system.version import VERSION
 
 TABLE: Final = "location"
 CONTROL_CALL_ID: Final = b"added-by-sipherd-ctl"
 NAT: Final = "NAT"  # the cflag's name in OpenSIPS' default script
-LAST_FLAGS: Final = (REMOVED >> FLAG_SHIFT) - 1
+MAX_USER_FLAGS: Final = (REMOVED >> FLAG_SHIFT) - 1
 
 _SCHEME: Final = re.compile(r"(?:sips?|tel|urn):", re.IGNORECASE)
 
 
-class Phones(CommandGroup):
+class LocationCommands(CommandGroup):
     """Management commands for the location table (registered contacts)."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
         self._table = child.tables.location
-        self._editor = Editor(self._table, rules_of(child), HybridClock())
+        self._editor = LocationEditor(self._table, build_registrar_rules(child), HybridClock())
 
     @command
     def ul_dump(self, brief: bool = False, index: int = 0, counter: int = 0) -> dict[str, Any]:
         """List the registered AoRs: all, or `counter` of them starting at `index`."""
         now, phones = int(time.time()), []
-        for number, (key, bindings) in enumerate(self._phones()):
+        for number, (key, bindings) in enumerate(self._iter_registrations()):
             if counter and number >= index + counter:
                 break
             if number >= index:
                 entry: dict[str, Any] = {"AOR": text(key)}
                 if not brief:
-                    entry["Contacts"] = [contact_shape(key, each, now) for each in bindings]
+                    entry["Contacts"] = [format_contact(key, each, now) for each in bindings]
                 phones.append(entry)
         domain = {"name": TABLE, "hash_size": self._table.capacity, "AORs": phones}
         paged = {"count": self._table.gauges()[0]} if index or counter else {}
         return {**paged, "Domains": [domain]}
 
-    @at_once
+    @runs_inline
     @command
     def ul_show_contact(self, table_name: str, aor: str) -> dict[str, Any]:
         """Show the contacts registered for an AoR."""
-        key = self._key(table_name, aor)
-        payload, _ = self._table.snapshot(key)
+        key = self._aor_key(table_name, aor)
+        payload, _ = self._table.read_with_stamp(key)
         bindings = None if payload is None else live_bindings(payload)
         if bindings is None:
             raise CommandError(NOT_FOUND, "AOR not found")
         now = int(time.time())
-        return {"AOR": text(key), "Contacts": [contact_shape(key, each, now) for each in bindings]}
+        return {"AOR": text(key), "Contacts": [format_contact(key, each, now) for each in bindings]}
 
-    @at_once
+    @runs_inline
     @command
     def ul_add(
         self,
@@ -90,47 +90,47 @@ class Phones(CommandGroup):
         methods: int = 0xFFFF_FFFF,
     ) -> str:
         """Add a contact to an AoR for `expires` seconds; 0 makes it permanent."""
-        key, now = self._key(table_name, aor), int(time.time())
-        if not 0 <= expires <= bounds.EXPIRES_SECONDS - now or not 0 <= methods <= 0xFFFF_FFFF:
+        key, now = self._aor_key(table_name, aor), int(time.time())
+        if not 0 <= expires <= bounds.MAX_EXPIRES_SECONDS - now or not 0 <= methods <= 0xFFFF_FFFF:
             raise CommandError(INVALID_PARAMS, "Invalid params: expires or methods out of range")
         added = Binding(_contact_uri(contact), CONTROL_CALL_ID, 1)
         added.expires = now + expires if expires else 0
-        added.modified, added.methods, added.q = now, methods, _thousandths(q)
+        added.modified, added.methods, added.q = now, methods, _parse_q_value(q)
         added.user_agent = f"sipherd ctl {VERSION}".encode()
         added.origin = self._child.config.node.id
-        added.flags = _flags(flags, cflags)
-        self._editor.add(key, added, now, wall_ms())
+        added.flags = _binding_flags(flags, cflags)
+        self._editor.add_binding(key, added, now, wall_ms())
         return "OK"
 
-    @at_once
+    @runs_inline
     @command
     def ul_rm(self, table_name: str, aor: str) -> str:
         """Remove an AoR with all its contacts."""
-        key = self._key(table_name, aor)
-        if not self._editor.remove(key, wall_ms()):
+        key = self._aor_key(table_name, aor)
+        if not self._editor.remove_aor(key, wall_ms()):
             raise CommandError(NOT_FOUND, "AOR not found")
-        self._child.log.keep(removed(key))
+        self._child.log.add_to_history(operator_removal_event(key))
         return "OK"
 
-    @at_once
+    @runs_inline
     @command
     def ul_rm_contact(self, table_name: str, aor: str, contact: str) -> str:
         """Remove one contact from an AoR."""
-        key = self._key(table_name, aor)
+        key = self._aor_key(table_name, aor)
         uri = _contact_uri(contact)
         if not self._editor.remove_contact(key, uri, int(time.time()), wall_ms()):
             raise CommandError(NOT_FOUND, "Contact not found")
-        self._child.log.keep(removed(key))
+        self._child.log.add_to_history(operator_removal_event(key))
         return "OK"
 
-    def _phones(self) -> Iterator[tuple[bytes, list[Binding]]]:
+    def _iter_registrations(self) -> Iterator[tuple[bytes, list[Binding]]]:
         """Iterate over all registered AoRs with their bindings."""
-        for key, payload in self._records(self._table):
+        for key, payload in self._scan_records(self._table):
             bindings = live_bindings(payload)
             if bindings is not None:
                 yield key, bindings
 
-    def _key(self, table_name: str, aor: str) -> bytes:
+    def _aor_key(self, table_name: str, aor: str) -> bytes:
         """Return the location key for "user@host", a URI, or a user in the first local domain."""
         if table_name != TABLE:
             raise CommandError(NOT_FOUND, "Table not found", "The only table is location.")
@@ -140,7 +140,7 @@ class Phones(CommandGroup):
         domains = self._editor.rules.domains
         try:
             parsed = parse_uri(uri.encode())
-            keys = [domains.aor(parsed), *domains.elsewhere(parsed)]
+            keys = [domains.aor(parsed), *domains.fallback_aors(parsed)]
         except BadMessage as error:
             raise CommandError(INVALID_PARAMS, f"Invalid params: aor: {error.reason}") from None
         return next((key for key in keys if self._table.read(key) is not None), keys[0])
@@ -162,12 +162,12 @@ def live_bindings(payload: bytes) -> list[Binding] | None:
         return []
 
 
-def removed(aor: bytes) -> Event:
+def operator_removal_event(aor: bytes) -> HistoryEvent:
     """Create the history event for an operator's removal of an AoR or a contact."""
-    return Event(EventKind.UNREGISTERED, wall_ms(), aor, phrase=b"sipherd ctl")
+    return HistoryEvent(EventKind.UNREGISTERED, wall_ms(), aor, phrase=b"sipherd ctl")
 
 
-def contact_shape(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
+def format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     """Format a contact as `ul_show_contact` does in OpenSIPS."""
     left = binding.expires - now
     shape: dict[str, Any] = {
@@ -186,10 +186,10 @@ def contact_shape(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     shape["State"] = "CS_NEW"
     shape["Flags"] = binding.flags >> FLAG_SHIFT
     shape["Cflags"] = NAT if binding.flags & BEHIND_NAT else ""
-    shape["Socket"] = text(socket_name(binding.socket)) if binding.socket else ""
+    shape["Socket"] = text(to_opensips_socket(binding.socket)) if binding.socket else ""
     shape["Methods"] = binding.methods
-    if SINCE in binding.later:
-        shape["Since"] = time.ctime(int(binding.later[SINCE]))
+    if REGISTERED_SINCE in binding.extensions:
+        shape["Since"] = time.ctime(int(binding.extensions[REGISTERED_SINCE]))
     if binding.instance:
         shape["SIP_instance"] = text(binding.instance)
     return shape
@@ -205,16 +205,16 @@ def _contact_uri(contact: str) -> bytes:
         raise CommandError(INVALID_PARAMS, f"Invalid params: contact: {error}") from None
 
 
-def _flags(flags: int, cflags: str) -> int:
+def _binding_flags(flags: int, cflags: str) -> int:
     """Combine the operator's flags, shifted up, with the NAT flag into a binding's flags."""
-    if not 0 <= flags <= LAST_FLAGS:
-        raise CommandError(INVALID_PARAMS, f"Invalid params: flags must be 0 to {LAST_FLAGS}")
+    if not 0 <= flags <= MAX_USER_FLAGS:
+        raise CommandError(INVALID_PARAMS, f"Invalid params: flags must be 0 to {MAX_USER_FLAGS}")
     if cflags.strip() not in {"", "0", NAT}:
         raise CommandError(INVALID_PARAMS, f"Invalid params: the only cflag is {NAT}")
     return flags << FLAG_SHIFT | (BEHIND_NAT if cflags.strip() == NAT else 0)
 
 
-def _thousandths(q: str) -> int:
+def _parse_q_value(q: str) -> int:
     if q in {"", "-1"}:
         return -1
     try:

@@ -4,25 +4,30 @@ from __future__ import annotations
 
 from typing import Any
 
-from proxy.script_tables.record import FOR_EVER, Value
-from proxy.script_tables.table import ScriptTable, Writer, checked, read
+from proxy.script_tables.record import NEVER_EXPIRES, Value
+from proxy.script_tables.table import (
+    ScriptTable,
+    ScriptTableContext,
+    decode_or_empty,
+    validate_value,
+)
 from proxy.versions.hlc import HybridClock
 from workers.control.commands.command import (
     INVALID_PARAMS,
     NOT_FOUND,
     CommandError,
     CommandGroup,
-    at_once,
     command,
+    runs_inline,
     text,
 )
 from workers.runtime.child import Child
 from workers.system.clocks import wall_ms
 
-MOST_LISTED = 10_000
+MAX_LISTED_RECORDS = 10_000
 
 
-class ScriptTables(CommandGroup):
+class ScriptTableCommands(CommandGroup):
     """Management commands for the policy's key-value tables, `[tables.NAME]`."""
 
     def __init__(self, child: Child) -> None:
@@ -41,24 +46,29 @@ class ScriptTables(CommandGroup):
                 ]
             }
         found: list[dict[str, Any]] = []
-        records, now_ms = self._table(table).records, wall_ms()
-        for name, body in self._records(records):
-            record, own = read(body), name.partition(b"\0")[2]
-            value = record.value(now_ms) if own.startswith(_raw(key)) else None
-            if value is not None and len(found) < MOST_LISTED:
-                found.append({"key": text(own), **_shape(value, record.live(now_ms)[-1].ends_ms)})
+        records, now_ms = self._open_table(table).records, wall_ms()
+        for name, body in self._scan_records(records):
+            record, own = decode_or_empty(body), name.partition(b"\0")[2]
+            value = record.value(now_ms) if own.startswith(_to_bytes(key)) else None
+            if value is not None and len(found) < MAX_LISTED_RECORDS:
+                found.append(
+                    {
+                        "key": text(own),
+                        **_format_value(value, record.live_parts(now_ms)[-1].expires_ms),
+                    }
+                )
         return {"Records": found}
 
-    @at_once
+    @runs_inline
     @command
     def table_get(self, table: str, key: str) -> dict[str, Any]:
         """Show the value and remaining lifetime of a key in one of the policy's shared tables."""
-        found = self._table(table).look(_raw(key))
+        found = self._open_table(table).get_with_expiry(_to_bytes(key))
         if found is None:
             raise CommandError(NOT_FOUND, "Key not found")
-        return _shape(*found)
+        return _format_value(*found)
 
-    @at_once
+    @runs_inline
     @command
     def table_set(
         self, table: str, key: str, value: str | int, seconds: float | None = None
@@ -66,39 +76,39 @@ class ScriptTables(CommandGroup):
         """Store a string or a JSON integer under a key in a shared table, for `seconds` or for the
         table's default lifetime.
         """
-        found = self._table(table)
+        found = self._open_table(table)
         try:
-            kept = checked(value if isinstance(value, int) else _raw(value))
+            kept = validate_value(value if isinstance(value, int) else _to_bytes(value))
         except ValueError as error:
             raise CommandError(INVALID_PARAMS, f"Invalid params: value: {error}") from None
         try:
-            found.set(_raw(key), kept, seconds)
+            found.set(_to_bytes(key), kept, seconds)
         except ValueError as error:
             raise CommandError(INVALID_PARAMS, f"Invalid params: seconds: {error}") from None
         return "OK"
 
-    @at_once
+    @runs_inline
     @command
     def table_remove(self, table: str, key: str) -> str:
         """Delete a key from one of the policy's shared tables."""
-        if not self._table(table).remove(_raw(key)):
+        if not self._open_table(table).remove(_to_bytes(key)):
             raise CommandError(NOT_FOUND, "Key not found")
         return "OK"
 
-    def _table(self, name: str) -> ScriptTable:
+    def _open_table(self, name: str) -> ScriptTable:
         child = self._child
         settings = child.config.tables.get(name)
         if settings is None:
             raise CommandError(NOT_FOUND, "Table not found", f"There is no [tables.{name}].")
         counters = child.tables.slots.counters(child.slot)
-        writer = Writer(child.config.node.id, self._clock, wall_ms, counters)
+        writer = ScriptTableContext(child.config.node.id, self._clock, wall_ms, counters)
         return ScriptTable(name, child.tables.scripts[name], settings.seconds, writer)
 
 
-def _shape(value: Value, ends_ms: int) -> dict[str, Any]:
-    left = {} if ends_ms == FOR_EVER else {"seconds": max(0, (ends_ms - wall_ms()) // 1_000)}
+def _format_value(value: Value, ends_ms: int) -> dict[str, Any]:
+    left = {} if ends_ms == NEVER_EXPIRES else {"seconds": max(0, (ends_ms - wall_ms()) // 1_000)}
     return {"value": text(value) if isinstance(value, bytes) else value, **left}
 
 
-def _raw(value: str) -> bytes:
+def _to_bytes(value: str) -> bytes:
     return value.encode("utf-8", "surrogateescape")

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from workers.control.commands.cluster import Clusters
+from workers.control.commands.cluster import ClusterCommands
 from workers.control.commands.command import (
     NOT_FOUND,
     CommandError,
@@ -18,22 +18,22 @@ from workers.control.commands.command import (
     command,
 )
 from workers.control.commands.gateways import GatewayCommands
-from workers.control.commands.storage import Databases
-from workers.control.health import HealthStatus, judge_now, pages_of
+from workers.control.commands.storage import DatabaseCommands
+from workers.control.health import HealthStatus, current_health, health_sources
 from workers.runtime.child import Child
 
 NOT_READY: Final = -1
 READY: Final = 1
 READY_AND_LOADING: Final = 2
-OF_HEALTH: Final = {
+STATUS_BY_HEALTH: Final = {
     HealthStatus.SERVING: READY,
     HealthStatus.NOT_SYNCED: READY_AND_LOADING,
     HealthStatus.NOT_SERVING: NOT_READY,
 }
-EVERY: Final = "all"
+ALL_IDENTIFIERS: Final = "all"
 
 
-class Part(NamedTuple):
+class StatusIdentifier(NamedTuple):
     """A status_report identifier with its status and events (times in Unix seconds)."""
 
     name: str
@@ -42,31 +42,33 @@ class Part(NamedTuple):
     events: tuple[tuple[int, str], ...] = ()
 
 
-class StatusReport(CommandGroup):
+class StatusReportCommands(CommandGroup):
     """Management commands that report the readiness of server, gateways, databases, clusters."""
 
     def __init__(self, child: Child) -> None:
         super().__init__(child)
         self._groups = {
-            "core": self._server,
-            "gateways": self._gateways,
-            "databases": self._databases,
-            "clusterer": self._clusters,
+            "core": self._server_status,
+            "gateways": self._gateway_statuses,
+            "databases": self._database_statuses,
+            "clusterer": self._cluster_statuses,
         }
 
     @command
     def sr_get_status(self, group: str, identifier: str = "") -> dict[str, Any]:
         """Show whether an identifier of a status group is ready; "all" checks every one."""
-        parts = self._parts(group)
-        if identifier.lower() == EVERY or (not identifier and len(parts) != 1):
+        parts = self._identifiers(group)
+        if identifier.lower() == ALL_IDENTIFIERS or (not identifier and len(parts) != 1):
             is_ready = all(part.status > 0 for part in parts)
-            return status_of(Part(EVERY, READY if is_ready else NOT_READY, "aggregated"))
-        return status_of(found_in(parts, identifier or parts[0].name))
+            return format_status(
+                StatusIdentifier(ALL_IDENTIFIERS, READY if is_ready else NOT_READY, "aggregated")
+            )
+        return format_status(find_identifier(parts, identifier or parts[0].name))
 
     @command
     def sr_list_status(self, group: str = "") -> list[dict[str, Any]]:
         """List the status of all identifiers, or of those in one group."""
-        return self._listed(group, lambda part: {"Name": part.name, **status_of(part)})
+        return self._format_group(group, lambda part: {"Name": part.name, **format_status(part)})
 
     @command
     def sr_list_reports(self, group: str = "", identifier: str = "") -> list[dict[str, Any]]:
@@ -74,23 +76,30 @@ class StatusReport(CommandGroup):
         identifier.
         """
         if identifier:
-            return reports_of(found_in(self._parts(group), identifier))
-        return self._listed(group, lambda part: {"Name": part.name, "Reports": reports_of(part)})
+            return format_reports(find_identifier(self._identifiers(group), identifier))
+        return self._format_group(
+            group, lambda part: {"Name": part.name, "Reports": format_reports(part)}
+        )
 
     @command
     def sr_list_identifiers(self, group: str = "") -> Any:
         """List the status identifiers of all groups or of one."""
         if group:
-            return {"Group": group, "Identifiers": [part.name for part in self._parts(group)]}
+            return {"Group": group, "Identifiers": [part.name for part in self._identifiers(group)]}
         return [self.sr_list_identifiers(each) for each in self._groups]
 
-    def _listed(self, group: str, told: Callable[[Part], dict[str, Any]]) -> list[dict[str, Any]]:
+    def _format_group(
+        self, group: str, formatter: Callable[[StatusIdentifier], dict[str, Any]]
+    ) -> list[dict[str, Any]]:
         """Format each identifier of a group, or of all groups if `group` is empty."""
         if group:
-            return [told(part) for part in self._parts(group)]
-        return [{"Name": each, "Identifiers": self._listed(each, told)} for each in self._groups]
+            return [formatter(part) for part in self._identifiers(group)]
+        return [
+            {"Name": each, "Identifiers": self._format_group(each, formatter)}
+            for each in self._groups
+        ]
 
-    def _parts(self, group: str) -> list[Part]:
+    def _identifiers(self, group: str) -> list[StatusIdentifier]:
         """Return the identifiers of a group. The list is empty if that feature is not in use."""
         if group not in self._groups:
             raise CommandError(NOT_FOUND, "Group not found", "`sr_list_identifiers` lists them.")
@@ -98,35 +107,35 @@ class StatusReport(CommandGroup):
             return list(self._groups[group]())
         return []
 
-    def _server(self) -> Iterator[Part]:
-        health = judge_now(pages_of(self._child.tables))
+    def _server_status(self) -> Iterator[StatusIdentifier]:
+        health = current_health(health_sources(self._child.tables))
         starts = tuple(
             (row.started_at, f"{row.role} started with PID {row.pid}")
-            for row in self._child.tables.slots.live()
+            for row in self._child.tables.slots.occupied_rows()
         )
-        yield Part("main", OF_HEALTH[health.status], health.why, starts)
+        yield StatusIdentifier("main", STATUS_BY_HEALTH[health.status], health.reason, starts)
 
-    def _gateways(self) -> Iterator[Part]:
+    def _gateway_statuses(self) -> Iterator[StatusIdentifier]:
         for each in GatewayCommands(self._child).gateway_list()["Gateways"]:
             state = "up" if each["up"] else f"down: {each['reason']}"
             is_ready = each["enabled"] and each["up"]
             details = state if each["enabled"] else "disabled by an operator"
             changes = ((each["since"], state),) if each["since"] else ()
-            yield Part(each["name"], READY if is_ready else NOT_READY, details, changes)
+            yield StatusIdentifier(each["name"], READY if is_ready else NOT_READY, details, changes)
 
-    def _databases(self) -> Iterator[Part]:
-        for number, each in enumerate(Databases(self._child).db_status()["databases"]):
+    def _database_statuses(self) -> Iterator[StatusIdentifier]:
+        for number, each in enumerate(DatabaseCommands(self._child).db_status()["databases"]):
             is_up = each["state"] == "up"
             details = each["url"] if is_up else f"{each['url']}: {each['error']}"
-            yield Part(str(number), READY if is_up else NOT_READY, details)
+            yield StatusIdentifier(str(number), READY if is_up else NOT_READY, details)
 
-    def _clusters(self) -> Iterator[Part]:
-        for each in Clusters(self._child).cluster_status()["Clusters"]:
+    def _cluster_statuses(self) -> Iterator[StatusIdentifier]:
+        for each in ClusterCommands(self._child).cluster_status()["Clusters"]:
             status = READY if each["synced"] else NOT_READY
-            yield Part(str(each["cluster_id"]), status, each["why"])
+            yield StatusIdentifier(str(each["cluster_id"]), status, each["why"])
 
 
-def found_in(parts: list[Part], name: str) -> Part:
+def find_identifier(parts: list[StatusIdentifier], name: str) -> StatusIdentifier:
     """Return the identifier with the given name, or raise CommandError."""
     for part in parts:
         if part.name == name:
@@ -134,12 +143,12 @@ def found_in(parts: list[Part], name: str) -> Part:
     raise CommandError(NOT_FOUND, "Identifier not found")
 
 
-def status_of(part: Part) -> dict[str, Any]:
+def format_status(part: StatusIdentifier) -> dict[str, Any]:
     """Format an identifier's readiness, status and details."""
     return {"Readiness": part.status > 0, "Status": part.status, "Details": part.details}
 
 
-def reports_of(part: Part) -> list[dict[str, Any]]:
+def format_reports(part: StatusIdentifier) -> list[dict[str, Any]]:
     """Format an identifier's events, oldest first."""
     return [
         {"Timestamp": at, "Date": time.ctime(at), "Log": event} for at, event in sorted(part.events)

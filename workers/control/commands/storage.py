@@ -6,24 +6,24 @@ from typing import Any, Final
 
 import orjson
 
-from proxy.storage.queries import Kind, StorageQuery, encode_question
+from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.control.commands.command import (
     INVALID_PARAMS,
     SERVER_ERROR,
     CommandError,
     CommandGroup,
-    at_once,
     command,
+    runs_inline,
 )
 from workers.runtime.storage_client import storage_mailbox
 
-PATIENCE_S: Final = 8.0
+FLUSH_TIMEOUT_S: Final = 8.0
 
 
-class Databases(CommandGroup):
+class DatabaseCommands(CommandGroup):
     """Management commands that query and control the storage process."""
 
-    @at_once
+    @runs_inline
     @command
     def db_status(self) -> dict[str, Any]:
         """Show each database's state, whether it is in use and up to date, and pending writes."""
@@ -33,7 +33,7 @@ class Databases(CommandGroup):
         status: dict[str, Any] = orjson.loads(text)
         return status
 
-    @at_once
+    @runs_inline
     @command
     def db_get(self) -> dict[str, Any]:
         """Show the databases in the format of OpenSIPS' db_virtual module."""
@@ -45,7 +45,7 @@ class Databases(CommandGroup):
         ]
         return {"SET": [{"index": 0, "mode": status["policy"].upper(), "URLS": urls}]}
 
-    @at_once
+    @runs_inline
     @command
     def db_set(
         self, set_index: int, db_url_index: int, may_use_db_flag: int, ignore_retries: int = 0
@@ -61,47 +61,47 @@ class Databases(CommandGroup):
         fields: list[bytes | None] = [
             str(number).encode() for number in (db_url_index, may_use_db_flag, ignore_retries)
         ]
-        self._tell(Kind.SET_DATABASE, fields)
+        self._send_to_storage(QueryKind.SET_DATABASE, fields)
         return "OK"
 
     @command
     def ul_flush(self) -> str:
         """Write pending changes to the database now."""
-        return self._await_flush(Kind.FLUSH)
+        return self._await_flush(QueryKind.FLUSH)
 
     @command
     def ul_sync(self, table_name: str = "location", aor: str = "") -> str:
         """Compare the database with the in-memory location table and repair any differences."""
         if table_name != "location":
             raise CommandError(404, "Table not found", "The only table is location.")
-        return self._await_flush(Kind.SYNC)
+        return self._await_flush(QueryKind.SYNC)
 
     @command
     def dlg_db_sync(self) -> str:
         """Load the dialogs that exist only in the database."""
-        return self._await_dialogs(Kind.SYNC_DIALOGS)
+        return self._await_dialog_flush(QueryKind.SYNC_DIALOGS)
 
     @command
     def dlg_restore_db(self) -> str:
         """Rewrite all established dialogs to the database and delete the remaining rows, except
         those of other nodes.
         """
-        return self._await_dialogs(Kind.RESTORE_DIALOGS)
+        return self._await_dialog_flush(QueryKind.RESTORE_DIALOGS)
 
-    def _await_dialogs(self, kind: Kind) -> str:
+    def _await_dialog_flush(self, kind: QueryKind) -> str:
         if not self._child.config.dialog.is_stored:
             raise CommandError(SERVER_ERROR, "Dialogs are not stored: [dialog] db_mode is none")
         return self._await_flush(kind)
 
-    def _await_flush(self, kind: Kind) -> str:
+    def _await_flush(self, kind: QueryKind) -> str:
         before = self.db_status()["flushes"]
-        self._tell(kind, [])
+        self._send_to_storage(kind, [])
 
         def flushed() -> dict[str, Any] | None:
             status = self.db_status()
             return status if status["flushes"] != before else None
 
-        status = self._await(flushed, PATIENCE_S)
+        status = self._poll_until(flushed, FLUSH_TIMEOUT_S)
         if status is None:
             raise CommandError(SERVER_ERROR, "The storage process is not responding")
         if status["pending"] or not status["written"]:
@@ -109,6 +109,8 @@ class Databases(CommandGroup):
             raise CommandError(SERVER_ERROR, f"No database is available: {left}")
         return "OK"
 
-    def _tell(self, kind: Kind, fields: list[bytes | None]) -> None:
-        if not storage_mailbox(self._child).put(encode_question(StorageQuery(kind, 0, 0, fields))):
+    def _send_to_storage(self, kind: QueryKind, fields: list[bytes | None]) -> None:
+        if not storage_mailbox(self._child).put(
+            encode_storage_query(StorageQuery(kind, 0, 0, fields))
+        ):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")

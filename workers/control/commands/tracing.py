@@ -12,24 +12,25 @@ import orjson
 from proxy.constants import INTERNAL_LISTENER
 from proxy.limits import bounds
 from proxy.shm.inbox import FULL
-from proxy.tracing.traces import CONFIGURED, PAGE, Trace, decode
+from proxy.tracing.traces import CONFIGURED_TRACE_NAME, STATUS_PAGE_COLLECTOR, Trace, decode_traces
 from workers.control.commands.command import (
     INVALID_PARAMS,
     CommandError,
     CommandGroup,
     command,
 )
-from workers.settings.tracing import collector
-from workers.system.wakeups import add_to
+from workers.settings.tracing import normalize_collector
+from workers.system.wakeups import signal_eventfd
 
 FILTERS: Final = ("caller", "callee", "ip")
-PATIENCE_S: Final = 10.0  # the tracer polls ten times a second; this allows for a busy machine
+# the tracer polls ten times a second; this allows for a busy machine
+TRACER_TIMEOUT_S: Final = 10.0
 BAD_VALUE: Final = 400  # OpenSIPS error codes
 REFUSED: Final = 500
-MOST_CHARACTERS: Final = 256
+MAX_VALUE_LENGTH: Final = 256
 
 
-class Traces(CommandGroup):
+class TraceCommands(CommandGroup):
     """Management commands that start, stop and list SIP message traces."""
 
     @command
@@ -37,25 +38,31 @@ class Traces(CommandGroup):
         """Start a SIP trace to hep:IP:PORT, or to the status page with `page`. `filter` is
         caller=USER, callee=USER or ip=IP.
         """
-        wanted = {"name": _short("id", id), "collector": _collector(uri), **_filters(filter or [])}
+        wanted = {
+            "name": _check_length("id", id),
+            "collector": _parse_collector_uri(uri),
+            **_parse_filters(filter or []),
+        }
         traces = self._traces()
-        if id in {CONFIGURED, *(each.name for each in traces)}:
+        if id in {CONFIGURED_TRACE_NAME, *(each.name for each in traces)}:
             raise CommandError(REFUSED, "Bad parameter value", "This id is in use.")
-        if len(traces) >= bounds.TRACES:
+        if len(traces) >= bounds.MAX_TRACES:
             raise CommandError(
                 REFUSED, f"The limit of {len(traces)} traces is reached: stop one with trace_stop"
             )
         ends_at = int(time.time()) + self._child.config.trace.longest_seconds
-        self._order({"begin": {**wanted, "ends_at": ends_at}}, lambda: self._named(id) is not None)
+        self._send_to_tracer(
+            {"begin": {**wanted, "ends_at": ends_at}}, lambda: self._find_trace(id) is not None
+        )
         return "OK"
 
     @command
     def trace_stop(self, id: str) -> str:
         """Stop a trace that was started with trace_start."""
-        found = self._named(id)
+        found = self._find_trace(id)
         if found is None or not found.ends_at:
             raise CommandError(BAD_VALUE, "Bad parameter value", "`trace` lists the traces.")
-        self._order({"end": id}, lambda: self._named(id) is None)
+        self._send_to_tracer({"end": id}, lambda: self._find_trace(id) is None)
         return "OK"
 
     @command
@@ -64,22 +71,26 @@ class Traces(CommandGroup):
         it.
         """
         if not mode:
-            return self._listing(id)
+            return self._list_traces(id)
         configured = self._child.config.trace.hep
-        if mode.lower() not in {"on", "off"} or id not in {"", CONFIGURED}:
+        if mode.lower() not in {"on", "off"} or id not in {"", CONFIGURED_TRACE_NAME}:
             raise CommandError(REFUSED, "Bad parameter value", "trace mode should be 'on' or 'off'")
         if configured is None:
             raise CommandError(REFUSED, "[trace] hep is not set", "`trace_start` starts a trace.")
         is_on = mode.lower() == "on"
-        self._order({"on": is_on}, lambda: (self._named(CONFIGURED) is not None) == is_on)
+        self._send_to_tracer(
+            {"on": is_on}, lambda: (self._find_trace(CONFIGURED_TRACE_NAME) is not None) == is_on
+        )
         return "OK"
 
-    def _listing(self, name: str) -> dict[str, Any]:
-        found = {each.name: _shown(each) for each in self._traces()}
-        is_on = CONFIGURED in found
+    def _list_traces(self, name: str) -> dict[str, Any]:
+        found = {each.name: _format_trace(each) for each in self._traces()}
+        is_on = CONFIGURED_TRACE_NAME in found
         configured = self._child.config.trace.hep
         if configured is not None and not is_on:
-            found[CONFIGURED] = _shown(Trace(0, CONFIGURED, configured)) | {"state": "off"}
+            found[CONFIGURED_TRACE_NAME] = _format_trace(
+                Trace(0, CONFIGURED_TRACE_NAME, configured)
+            ) | {"state": "off"}
         if not name:
             state = "on" if is_on else "off"
             return {"global": state, "trace destinations": [*found.values()]}
@@ -88,21 +99,21 @@ class Traces(CommandGroup):
         return {"trace destinations": [found[name]]}
 
     def _traces(self) -> list[Trace]:
-        return decode(self._child.tables.traces.read())
+        return decode_traces(self._child.tables.traces.read())
 
-    def _named(self, name: str) -> Trace | None:
+    def _find_trace(self, name: str) -> Trace | None:
         return next((each for each in self._traces() if each.name == name), None)
 
-    def _order(self, order: dict[str, Any], is_done: Callable[[], bool]) -> None:
+    def _send_to_tracer(self, order: dict[str, Any], is_done: Callable[[], bool]) -> None:
         """Send a command to the tracer process, which informs the workers, and wait for it."""
         ring = self._child.tables.traced
-        is_left = ring.insist(INTERNAL_LISTENER, b"", 0, orjson.dumps(order)) != FULL
-        add_to(self._child.bell)
-        if not is_left or not self._await(lambda: is_done() or None, PATIENCE_S):
+        is_left = ring.push_waiting(INTERNAL_LISTENER, b"", 0, orjson.dumps(order)) != FULL
+        signal_eventfd(self._child.wakeup_fd)
+        if not is_left or not self._poll_until(lambda: is_done() or None, TRACER_TIMEOUT_S):
             raise CommandError(REFUSED, "The tracer is busy: try again")
 
 
-def _shown(trace: Trace) -> dict[str, Any]:
+def _format_trace(trace: Trace) -> dict[str, Any]:
     """Format a trace as OpenSIPS lists it."""
     shown = {"name": trace.name, "type": "HEP", "uri": trace.collector}
     if not trace.ends_at:
@@ -112,16 +123,16 @@ def _shown(trace: Trace) -> dict[str, Any]:
     return {**shown, "state": "dynamic", "seconds left": left, "filters": filters}
 
 
-def _short(name: str, value: str) -> str:
-    if not 0 < len(value) <= MOST_CHARACTERS:
+def _check_length(name: str, value: str) -> str:
+    if not 0 < len(value) <= MAX_VALUE_LENGTH:
         raise CommandError(INVALID_PARAMS, f"Invalid params: {name} is empty or too long")
     return value
 
 
-def _collector(uri: str) -> str:
+def _parse_collector_uri(uri: str) -> str:
     """Parse a trace destination such as hep:192.0.2.70:9060;transport=tcp;version=3."""
-    if uri == PAGE:
-        return PAGE
+    if uri == STATUS_PAGE_COLLECTOR:
+        return STATUS_PAGE_COLLECTOR
     scheme, _, rest = uri.partition(":")
     address, *params = rest.split(";")
     given = dict(each.strip().lower().partition("=")[::2] for each in params)
@@ -130,12 +141,12 @@ def _collector(uri: str) -> str:
             raise ValueError(
                 "must have the form hep:192.0.2.70:9060;transport=tcp and use HEP version 3"
             )
-        return collector(f"{given.get('transport', 'udp')}:{address}")
+        return normalize_collector(f"{given.get('transport', 'udp')}:{address}")
     except ValueError as error:
         raise CommandError(INVALID_PARAMS, f"Invalid params: uri {error}") from None
 
 
-def _filters(words: list[str]) -> dict[str, str]:
+def _parse_filters(words: list[str]) -> dict[str, str]:
     """Parse name=value trace filters, skipping the empty ones that the control panel sends."""
     found: dict[str, str] = {}
     for word in words:
@@ -144,11 +155,13 @@ def _filters(words: list[str]) -> dict[str, str]:
         if name not in FILTERS:
             raise CommandError(INVALID_PARAMS, f"Invalid params: filter takes {', '.join(FILTERS)}")
         if value:
-            found[name] = _ip(value) if name == "ip" else _party(name, value)
+            found[name] = (
+                _parse_ip_filter(value) if name == "ip" else _parse_party_filter(name, value)
+            )
     return found
 
 
-def _ip(value: str) -> str:
+def _parse_ip_filter(value: str) -> str:
     """Normalize an IP address for a filter, dropping a zone (%eth0), which workers reject."""
     try:
         return str(ipaddress.ip_address(value.strip("[]"))).partition("%")[0]
@@ -158,10 +171,10 @@ def _ip(value: str) -> str:
         ) from None
 
 
-def _party(name: str, value: str) -> str:
+def _parse_party_filter(name: str, value: str) -> str:
     """Parse a caller or callee filter: a number, a user, user@domain or a URI."""
     scheme, colon, rest = value.partition(":")
     user = rest if colon and scheme.lower() in {"sip", "sips", "tel"} else value
     wanted = user.partition(";")[0]
-    _short(name, wanted.partition("@")[0].removeprefix("+"))
-    return _short(name, wanted)
+    _check_length(name, wanted.partition("@")[0].removeprefix("+"))
+    return _check_length(name, wanted)

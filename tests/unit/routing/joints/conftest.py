@@ -15,9 +15,9 @@ import pytest
 
 from proxy.dialog.decoded import decode
 from proxy.sip.message import Message
-from proxy.sip.sdp import description_of, parse_description
+from proxy.sip.sdp import extract_sdp, parse_sdp
 from tests.recorded import recorded_row
-from tests.scenarios.flow import told
+from tests.scenarios.flow import format_fields
 from tests.unit.subscriptions.office import Office
 from workers.testing.fake_worker import WALL_MS
 
@@ -29,7 +29,7 @@ USUAL = re.compile(  # fields left out of a row, and the session-level part of S
 
 def heard(message: Message) -> str:
     """Summarise a message: method or status, CSeq, sipfrag status and media ports."""
-    streams = parse_description(description_of(message)).streams
+    streams = parse_sdp(extract_sdp(message)).streams
     places = [f"{each.port} {each.direction}".removesuffix(" sendrecv") for each in streams]
     what = message.method if message.is_request else f"{message.status}"
     news = message.body[8:11].decode() if message.body.startswith(b"SIP/2.0 ") else ""
@@ -45,7 +45,7 @@ def row_of(office: Office) -> str:
     for key, payload in office.world.dialog_table.scan(0, 99)[0]:
         record = decode(key, payload)
         for part in (record, *record.callees):
-            said.append(USUAL.sub("", f"{record.did} {told(part, WALL_MS)}"))
+            said.append(USUAL.sub("", f"{record.did} {format_fields(part, WALL_MS)}"))
     return " | ".join(said)
 
 

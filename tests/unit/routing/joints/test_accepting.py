@@ -58,7 +58,7 @@ class Call:
     def records(self) -> list[DialogRecord]:
         """Return the dialog records in order of creation."""
         found = self.kit.world.dialog_table.scan(0, 100)[0]
-        return sorted((decode(*each) for each in found), key=lambda record: record.counter)
+        return sorted((decode(*each) for each in found), key=lambda record: record.did_number)
 
 
 @pytest.mark.parametrize("home", ["alice@example.com", "alice@192.0.2.100", "4930@example.com"])
@@ -67,7 +67,7 @@ def test_transferor_authenticates_and_is_billed(tmp_path, home):
     (tmp_path / "sipherd.toml").write_text('[auth]\nrealm = "office"\n')
     ours = {"domains": ["example.com"], "listeners": ["192.0.2.100:5060"]}
     call = Call(home, settings=tmp_path / "sipherd.toml", **ours)
-    accepted, told = call.refer("sip:carol@example.com", 11, login_for(call, 11))
+    accepted, told = call.refer("sip:carol@example.com", 11, refer_credentials(call, 11))
     assert (accepted.message.status, told.message.method) == (202, "NOTIFY")
     assert (told.to.hostport, told.header("Event")) == (b"192.0.2.1:5060", "refer;id=11")
     (invite,) = call.kit.advance(0)
@@ -77,14 +77,14 @@ def test_transferor_authenticates_and_is_billed(tmp_path, home):
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (b"alice@example.com",) * 2
     call.kit.world.start_worker()
-    call.kit.world.joints.own.look(call.records()[0].key)
+    call.kit.world.joints.sender.run_due_actions(call.records()[0].key)
     assert str(call.kit.advance(0)[-1]) == str(invite)
     assert call.records()[-1].forwarded_by == b"alice@example.com", "for the next worker as well"
 
 
 def test_digest_uri_of_proxy_is_rejected_without_topology_hiding():
     call = Call()
-    login = login_for(call, 11, "sip:192.0.2.100")
+    login = refer_credentials(call, 11, "sip:192.0.2.100")
     (again,) = call.refer("sip:carol@example.com", 11, login)
     assert again.message.status == 407
 
@@ -128,13 +128,13 @@ def test_unsupported_refer_to_gets_400(to):
 def test_target_sees_transferee_display_name_known_to_transferor():
     call = Call()
     call.alice.remote = f'"Ticket office" {call.alice.remote}'
-    accepted, _ = call.refer("sip:carol@example.com", 10, login_for(call, 10))
+    accepted, _ = call.refer("sip:carol@example.com", 10, refer_credentials(call, 10))
     assert accepted.message.status == 202
     (invite,) = call.kit.advance(0)
     assert invite.header("From").startswith(f'"Ticket office" <{OUTSIDE}>;tag=')
 
 
-def login_for(call: Call, number: int, uri: str = OUTSIDE) -> str:
+def refer_credentials(call: Call, number: int, uri: str = OUTSIDE) -> str:
     """Send a REFER without credentials and return the authorization line for its challenge."""
     (asked,) = call.refer("sip:carol@example.com", number - 1)
     assert asked.message.status == 407

@@ -4,38 +4,46 @@ from functools import partial
 
 import pytest
 
-from proxy.dialog.bridge import AGREEING, CALLING, FAILED, JOINED, JOINING, MOVING, plan_in
-from proxy.dialog.call_detail import call_detail
+from proxy.dialog.bridge import (
+    STEP_BRIDGED,
+    STEP_BRIDGING,
+    STEP_CALLING_TARGET,
+    STEP_FAILED,
+    STEP_MOVING_TRANSFEREE,
+    STEP_UPDATING_TARGET,
+    read_transfer_state,
+)
+from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import decode
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.limits.counters import TRANSFERS
 from tests.scenarios.policies import dismisses, tells_the_result, transfers, watched, with_registrar
-from tests.unit.routing.joints.test_crossing import Consulted
-from tests.unit.routing.joints.test_deaths import carried
+from tests.unit.routing.joints.test_crossing import AttendedTransfer
+from tests.unit.routing.joints.test_deaths import transferred_call_key
 from tests.unit.routing.joints.test_lamps import SDP
-from tests.unit.routing.joints.test_offering import CARRIER, THIRD, Moving, described
-from tests.unit.routing.joints.test_resuming import Telling
+from tests.unit.routing.joints.test_offering import CARRIER, THIRD, BlindTransfer, build_sdp
+from tests.unit.routing.joints.test_resuming import NotifyingSweep
 from tests.unit.subscriptions.office import Office
 
 
 def test_each_cdr_names_the_call_it_was_bridged_to(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     first, third = office.phones["101"], office.third
     office.answer(third, THIRD)
     office.answer(office.carrier, CARRIER)
     office.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     office.turn(1)
-    office.answer(first, described(7000, host="192.0.2.1"))
+    office.answer(first, build_sdp(7000, host="192.0.2.1"))
     office.answer(office.carrier, CARRIER)
     found = [decode(*each) for each in office.world.dialog_table.scan(0, 100)[0]]
-    calls = {each.callees[0].tag: call_detail(each) for each in found}
+    calls = {each.callees[0].tag: build_cdr(each) for each in found}
     joined = [calls[name]["joined"] for name in (b"102", b"103", b"101")]
     assert joined == [calls[name]["did"] for name in (b"101", b"102", b"102")]
 
 
 def test_refer_in_bridged_call_is_handled_by_proxy(tmp_path):
     """Even a phone that supports REFER does not know the party on the other bridged leg."""
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
     office.send(office.second, office.second.reply(200, "BYE"))
@@ -44,10 +52,10 @@ def test_refer_in_bridged_call_is_handled_by_proxy(tmp_path):
 
 
 def test_ending_the_call_cancels_ringing_transfer_target(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     office.answer(office.third, status=180)
     joints = office.world.joints
-    joints.own.end(joints.open(carried(office)), EndReason.MI_TERMINATION)
+    joints.sender.end_call(joints.open(transferred_call_key(office)), EndReason.MI_TERMINATION)
     office.turn()
     assert office.news(office.third)[-1] == "CANCEL"
 
@@ -55,19 +63,21 @@ def test_ending_the_call_cancels_ringing_transfer_target(tmp_path):
 @pytest.mark.parametrize("lives", [True, False])
 def test_transfer_that_may_be_crashing_workers_is_abandoned(tmp_path, lives):
     """A transfer is kept if workers survive it for a while."""
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     for _ in range(4):
         office.world.start_worker()
         for _ in range(1 + lives):
-            office.world.joints.own.look(carried(office))
+            office.world.joints.sender.run_due_actions(transferred_call_key(office))
             office.turn()
     assert (b"500" in office.second.last("NOTIFY").body) != lives
 
 
 def joined(folder, policy=None):
     """Complete a transfer of the carrier to 103; return the office and the dialog with 103."""
-    office = Moving(folder, policy=policy)
-    key = plan_in(office.world.joints.open(carried(office)).payload).new
+    office = BlindTransfer(folder, policy=policy)
+    key = read_transfer_state(
+        office.world.joints.open(transferred_call_key(office)).payload
+    ).target_call_key
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
     office.send(office.second, office.second.reply(200, "BYE"))
@@ -78,14 +88,14 @@ def joined(folder, policy=None):
 def test_replacement_worker_ends_other_bridged_leg(tmp_path):
     office, call = joined(tmp_path)
     assert call.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    office.world.joints.own.look(call.key)
+    office.world.joints.sender.run_due_actions(call.key)
     office.turn()
     assert office.news(office.carrier) == ["BYE"]
 
 
 def test_request_is_not_bridged_to_different_call_with_same_key(tmp_path):
     office, call = joined(tmp_path)
-    assert call.change(lambda record: not setattr(record, "counter", 99))
+    assert call.edit_record(lambda record: not setattr(record, "did_number", 99))
     office.send(office.carrier, office.carrier.in_dialog("INFO"))
     assert office.news(office.third) == []
 
@@ -93,13 +103,13 @@ def test_request_is_not_bridged_to_different_call_with_same_key(tmp_path):
 def test_ping_after_transfer_does_not_repeat_old_sdp(tmp_path):
     office, _ = joined(tmp_path, with_registrar(partial(transfers, policy=watched)))
     office.world.wait(300)
-    Telling(office.world.joints).sweep()
+    NotifyingSweep(office.world.joints).sweep()
     office.turn()
     assert office.news(office.carrier) == office.news(office.third) == ["OPTIONS"]
 
 
 def test_bridged_request_uses_route_set_of_other_leg(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     third, edge = office.third, b"<sip:192.0.2.3;lr>"
     answer = third.reply(200, "INVITE", SDP, body=THIRD)
     office.send(third, answer.replace(b"Record-Route: ", b"Record-Route: %b, " % edge, 1))
@@ -116,29 +126,33 @@ def test_ack_from_departed_transferor_is_not_bridged(tmp_path):
 
 
 def test_response_handed_over_reaches_worker_that_sent_request(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     joints, brought = office.world.joints, []
     office.answer(office.third, THIRD)
     office.world.worker.hand_over = lambda listener, source, data: not brought.append(data)
-    assert joints.bring(carried(office), office.carrier.reply(200, "INVITE", SDP, body=CARRIER))
+    assert joints.send_to_owner(
+        transferred_call_key(office), office.carrier.reply(200, "INVITE", SDP, body=CARRIER)
+    )
     office.world.worker.hand_over = None
-    joints.told(brought[0][1:])
+    joints.on_worker_message(brought[0][1:])
     office.turn()
     assert office.news(office.carrier) == ["INVITE", "ACK"]
 
 
-@pytest.mark.parametrize("step", [CALLING, JOINED, FAILED, b""])
+@pytest.mark.parametrize("step", [STEP_CALLING_TARGET, STEP_BRIDGED, STEP_FAILED, b""])
 def test_calls_of_a_transfer_are_needed_until_it_finishes(tmp_path, step):
     """They are also no longer needed once the call that carried the REFER has ended."""
-    office, Office.last = Moving(tmp_path), None
-    joints, key = office.world.joints, carried(office)
-    assert joints.transfer(key).note(step=step or CALLING, new=b"new", waits=b"music")
+    office, Office.last = BlindTransfer(tmp_path), None
+    joints, key = office.world.joints, transferred_call_key(office)
+    assert joints.transfer(key).set_plan_fields(
+        step=step or STEP_CALLING_TARGET, target_call_key=b"new", moh_call_key=b"music"
+    )
     assert step or joints.open(key).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
-    wanted = [joints.is_wanted(each, key) for each in (key, b"new", b"music", b"other")]
-    assert wanted == [step == CALLING] * 3 + [False]
+    wanted = [joints.is_transfer_active(each, key) for each in (key, b"new", b"music", b"other")]
+    assert wanted == [step == STEP_CALLING_TARGET] * 3 + [False]
 
 
-class Returning(Moving):
+class LoopbackTransfer(BlindTransfer):
     """A transfer scenario that loops messages sent to the server's own address back in."""
 
     def hand_out(self, sent) -> None:
@@ -154,7 +168,7 @@ class Returning(Moving):
 
 def test_2xx_for_call_lost_in_worker_crash_gets_ack_and_bye(tmp_path):
     """The BYE waits five seconds, during which the replacement worker may resume the call."""
-    office = Returning(tmp_path)
+    office = LoopbackTransfer(tmp_path)
     third, carrier = office.third, office.carrier
     ringing, answer = third.reply(180, "INVITE"), third.reply(200, "INVITE", SDP, body=THIRD)
     office.world.start_worker()
@@ -171,7 +185,7 @@ def test_2xx_for_call_lost_in_worker_crash_gets_ack_and_bye(tmp_path):
 
 def test_late_2xx_to_reinvite_in_bridged_call_gets_ack(tmp_path):
     """The replacement worker sends the ACK, and no BYE."""
-    office = Returning(tmp_path)
+    office = LoopbackTransfer(tmp_path)
     third, carrier = office.third, office.carrier
     office.answer(third, THIRD)
     office.answer(carrier, CARRIER)
@@ -188,7 +202,7 @@ def test_late_2xx_to_reinvite_in_bridged_call_gets_ack(tmp_path):
 
 
 def test_refer_retransmitted_after_crash_does_not_revive_subscription(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     second, refer = office.second, office.second.sent_before("REFER")
     second.status = 0
     office.answer(office.third, status=486)
@@ -199,7 +213,7 @@ def test_refer_retransmitted_after_crash_does_not_revive_subscription(tmp_path):
 
 
 def test_refer_retransmitted_after_crash_starts_no_second_transfer(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     assert office.world.worker.counters.get(TRANSFERS) == 1
     office.world.start_worker()
     counted = office.world.worker.counters.get(TRANSFERS)
@@ -208,11 +222,11 @@ def test_refer_retransmitted_after_crash_starts_no_second_transfer(tmp_path):
 
 
 def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
     office.world.start_worker()
-    office.world.joints.own.look(carried(office))
+    office.world.joints.sender.run_due_actions(transferred_call_key(office))
     office.turn()
     assert len({each.data for each in office.second.received if each.method == "BYE"}) == 1
 
@@ -220,14 +234,14 @@ def test_replacement_worker_retransmits_bye_to_transferor(tmp_path):
 @pytest.mark.parametrize("ends", [0, 1])
 def test_call_that_ended_during_worker_crash_is_not_bridged(tmp_path, ends):
     """The party in the other call is not left in a call without a peer."""
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     office.answer(office.third, THIRD)
-    joints, key = office.world.joints, carried(office)
-    assert joints.transfer(key).note(step=JOINING)
-    ended = joints.open((key, plan_in(joints.open(key).payload).new)[ends])
+    joints, key = office.world.joints, transferred_call_key(office)
+    assert joints.transfer(key).set_plan_fields(step=STEP_BRIDGING)
+    ended = joints.open((key, read_transfer_state(joints.open(key).payload).target_call_key)[ends])
     assert ended.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
     office.world.start_worker()
-    office.world.joints.transfer(key).connect_both()
+    office.world.joints.transfer(key).bridge_calls()
     office.turn()
     assert b" 487 " in office.second.last("NOTIFY").body
     assert ends or office.news(office.third)[-1] == "BYE"
@@ -241,7 +255,7 @@ def test_second_transferor_that_hangs_up_gets_no_bye(tmp_path, status):
     office.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     office.send(third, third.in_dialog("BYE"))
     office.turn(1)
-    office.answer(office.phones["101"], described(7000, host="192.0.2.1"), status)
+    office.answer(office.phones["101"], build_sdp(7000, host="192.0.2.1"), status)
     if status == 200:
         office.answer(office.carrier, CARRIER)
     assert "BYE" not in office.news(third)
@@ -252,7 +266,7 @@ def test_second_transferor_that_hangs_up_gets_no_bye(tmp_path, status):
 
 def test_replacement_worker_repeats_initial_notify_in_result_only_mode(tmp_path):
     """The first NOTIFY may have been lost in the worker crash (RFC 6665 §4.2.1.2)."""
-    office = Moving(tmp_path, policy=with_registrar(tells_the_result))
+    office = BlindTransfer(tmp_path, policy=with_registrar(tells_the_result))
     first = office.second.last("NOTIFY")
     office.world.start_worker()
     _, told = office.send(office.second, office.second.sent_before("REFER"))
@@ -264,12 +278,12 @@ def test_retransmitted_2xx_during_next_transfer_gets_ack_but_no_bye(tmp_path):
     third, carrier = office.third, office.carrier
     office.send(carrier, carrier.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
     office.turn()
-    office.answer(office.phones["101"], described(7000))
+    office.answer(office.phones["101"], build_sdp(7000))
     office.send(third, third.sent_before("200")), office.turn()
     assert office.news(third) == ["INVITE", "ACK"]
 
 
-@pytest.mark.parametrize("kind", [Moving, Consulted])
+@pytest.mark.parametrize("kind", [BlindTransfer, AttendedTransfer])
 def test_unanswered_bye_does_not_affect_next_transfer(tmp_path, kind):
     """102 does not respond to its BYE.
 
@@ -294,7 +308,7 @@ def test_unanswered_bye_does_not_affect_next_transfer(tmp_path, kind):
 
 
 def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
-    office, Office.last = Returning(tmp_path), None
+    office, Office.last = LoopbackTransfer(tmp_path), None
     third = office.third
     office.send(third, third.reply(180, "INVITE", tag="late"))
     late = third.reply(200, "INVITE", SDP, tag="late", body=THIRD)
@@ -309,8 +323,17 @@ def test_replacement_worker_sends_bye_to_second_fork_only_on_2xx(tmp_path):
 def test_transferee_counts_as_moving_from_reinvite_until_bridged(tmp_path):
     office, call = joined(tmp_path)
     joints, third, Office.last = office.world.joints, office.third, None
-    other = joints.partner(call).key
+    other = joints.other_leg(call).key
     office.send(third, third.in_dialog("REFER", headers="Refer-To: <sip:101@example.com>"))
-    for step in (CALLING, MOVING, AGREEING, JOINING, JOINED, FAILED):
-        assert joints.transfer(call.key).note(step=step)
-        assert joints.is_being_moved(other) == (step in (MOVING, AGREEING, JOINING))
+    for step in (
+        STEP_CALLING_TARGET,
+        STEP_MOVING_TRANSFEREE,
+        STEP_UPDATING_TARGET,
+        STEP_BRIDGING,
+        STEP_BRIDGED,
+        STEP_FAILED,
+    ):
+        assert joints.transfer(call.key).set_plan_fields(step=step)
+        assert joints.is_being_transferred(other) == (
+            step in (STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET, STEP_BRIDGING)
+        )

@@ -5,11 +5,11 @@ import pytest
 from proxy.sip.message import Message, parse
 from tests.scenarios.flow import Flow
 from tests.unit.routing.joints.test_lamps import SDP, Phone
-from tests.unit.routing.joints.test_offering import ASKS, CARRIER, THIRD, Moving, described
-from tests.unit.routing.joints.test_resuming import Telling
+from tests.unit.routing.joints.test_offering import ASKS, CARRIER, THIRD, BlindTransfer, build_sdp
+from tests.unit.routing.joints.test_resuming import NotifyingSweep
 
 
-class Answering(Moving):
+class AutoAnswerTransfer(BlindTransfer):
     """A transfer scenario in which every phone responds on its own, unless it has hung up."""
 
     def refer(self, wanted: str = "sip:103@example.com") -> None:
@@ -18,7 +18,7 @@ class Answering(Moving):
 
     def go_on(self, answers: int, left=None) -> None:
         """Respond to the next `answers` pending INVITE or BYE requests, skipping phone `left`."""
-        own = {self.third: THIRD, self.carrier: described(4002, "0"), self.second: described(5000)}
+        own = {self.third: THIRD, self.carrier: build_sdp(4002, "0"), self.second: build_sdp(5000)}
         for _ in range(answers):
             for phone, text in own.items():
                 asked = [each for each in phone.received if each.method in ("INVITE", "BYE")]
@@ -38,7 +38,7 @@ class Answering(Moving):
 )
 def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, who, live, steps):
     """The outcome is two bridged legs, no call, or the original call."""
-    office = Answering(tmp_path)
+    office = AutoAnswerTransfer(tmp_path)
     office.go_on(steps)
     leaver = getattr(office, who)
     is_busy = leaver is office.third and not steps
@@ -49,7 +49,7 @@ def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, who, live, steps):
     assert office.world.dialog_table.gauges() == (0, int(live[steps]))
 
 
-class Consulted(Answering):
+class AttendedTransfer(AutoAnswerTransfer):
     """An attended transfer: the transferor has called the transfer target on a second line."""
 
     def refer(self, wanted: str = "") -> None:
@@ -62,23 +62,23 @@ class Consulted(Answering):
 
     def consult(self, **options: str) -> Message:
         """Set up the consultation call and return its 200."""
-        self.call(self.line, self.third, described(5002), THIRD, **options)
+        self.call(self.line, self.third, build_sdp(5002), THIRD, **options)
         return self.line.final_response()
 
 
-class Called(Consulted):
+class InboundAttendedTransfer(AttendedTransfer):
     """An attended transfer whose consultation call was placed by the transfer target."""
 
     def consult(self, **options: str) -> Message:
         third, line, contact = self.third, self.line, options.pop("contact")
         self.send(third, third.request("INVITE", line.contact, headers=SDP, body=THIRD, cseq="50"))
-        self.send(line, line.reply(200, "INVITE", SDP, contact=contact, body=described(5002)))
+        self.send(line, line.reply(200, "INVITE", SDP, contact=contact, body=build_sdp(5002)))
         self.send(third, third.ack(third.final_response()))
         return third.final_response()
 
 
 def test_target_that_placed_consultation_call_gets_ack_with_right_cseq(tmp_path):
-    office = Called(tmp_path, policy=ASKS)
+    office = InboundAttendedTransfer(tmp_path, policy=ASKS)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
     asked, ack = (office.third.last(method) for method in ("INVITE", "ACK"))
@@ -86,20 +86,20 @@ def test_target_that_placed_consultation_call_gets_ack_with_right_cseq(tmp_path)
 
 
 def test_transferor_is_notified_of_target_timeout(tmp_path):
-    office = Consulted(tmp_path)
+    office = AttendedTransfer(tmp_path)
     office.hand_out(office.world.wait(32))
     assert b" 408 " in office.second.last("NOTIFY").body
 
 
 def test_target_asked_for_offer_gets_ack_from_replacement_worker(tmp_path):
     """The first worker crashes before it learns that the transferee has rejected the offer."""
-    office = Consulted(tmp_path)
+    office = AttendedTransfer(tmp_path)
     office.answer(office.third, THIRD)
     office.world.worker.hand_over = lambda *told: True
     office.answer(office.carrier, status=488)
     office.world.start_worker()
     office.turn(3)
-    Telling(office.world.joints).sweep()
+    NotifyingSweep(office.world.joints).sweep()
     office.turn()
     asked, ack = (office.third.last(method) for method in ("INVITE", "ACK"))
     assert (ack.cseq, b"a=inactive" in ack.body) == (asked.cseq, True)
@@ -107,7 +107,7 @@ def test_target_asked_for_offer_gets_ack_from_replacement_worker(tmp_path):
 
 @pytest.mark.parametrize("is_elsewhere", [False, True])
 def test_bridged_response_after_crash_goes_via_worker_of_requester(tmp_path, is_elsewhere):
-    office = Consulted(tmp_path)
+    office = AttendedTransfer(tmp_path)
     office.go_on(9)
     third, carrier, brought = office.third, office.carrier, []
     office.send(third, third.in_dialog("INFO", cseq="7"))
@@ -143,7 +143,7 @@ def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, asker, ot
 
 def test_offerless_reinvite_is_retried_after_491(tmp_path):
     """RFC 3261 §14.1."""
-    office = Consulted(tmp_path)
+    office = AttendedTransfer(tmp_path)
     first = office.third.last("INVITE")
     office.answer(office.third, status=491)
     office.turn(2)

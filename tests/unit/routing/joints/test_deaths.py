@@ -4,12 +4,12 @@ from contextlib import suppress
 
 import pytest
 
-from proxy.dialog.bridge import JOINING, plan_in
+from proxy.dialog.bridge import STEP_BRIDGING, read_transfer_state
 from proxy.features.b2bua.transfer import Transfer
 from tests.unit.routing.joints.test_lamps import SDP, Phone
 from tests.unit.subscriptions.office import DeskPhone, Office
 from tests.unit.subscriptions.test_lamps import answer, ring
-from workers.control.commands.b2b import Party, begin_call
+from workers.control.commands.b2b import B2bEntity, create_originated_call
 
 SAID = "v=0\r\nc=IN IP4 192.0.2.1\r\nm=audio 4000 RTP/AVP 0\r\n"
 
@@ -32,17 +32,17 @@ def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkey
 
     def revise(transfer: Transfer, change) -> bool:
         dialog = transfer.dialog()
-        if plan_in(dialog.payload).step == JOINING:
+        if read_transfer_state(dialog.payload).step == STEP_BRIDGING:
             raise Killed
         return go_on(transfer, change)
 
-    go_on = Transfer.revise
+    go_on = Transfer.update_plan
     with monkeypatch.context() as patch:
-        patch.setattr(Transfer, "revise", revise)
+        patch.setattr(Transfer, "update_plan", revise)
         with pytest.raises(Killed):
             office.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
     office.world.start_worker()
-    office.world.joints.own.look(carried(office))
+    office.world.joints.sender.run_due_actions(transferred_call_key(office))
     office.hand_out(office.world.collect())
     office.turn(3)
     heard = {message.data: message.method for message in third.received if message.is_request}
@@ -62,11 +62,11 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
         raise Killed
 
     with monkeypatch.context() as patch, suppress(Killed):
-        patch.setattr("proxy.features.b2bua.refer_handler.offer_of", die)
+        patch.setattr("proxy.features.b2bua.refer_handler.reusable_offer", die)
         if is_command:
-            both = [Party(uri.encode(), b"") for uri in (first.contact, third.aor)]
-            begin_call(office.world.joints.tracker, *both, {}, (b"one", b"two"))
-            office.world.joints.own.look(carried(office))
+            both = [B2bEntity(uri.encode(), b"") for uri in (first.contact, third.aor)]
+            create_originated_call(office.world.joints.tracker, *both, {}, (b"one", b"two"))
+            office.world.joints.sender.run_due_actions(transferred_call_key(office))
             office.turn()
             office.send(first, first.reply(200, "INVITE", headers=SDP, body=SAID))
         else:
@@ -76,12 +76,12 @@ def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch
             office.send(second, second.in_dialog("REFER", headers=f"Refer-To: <{third.aor}>"))
         office.turn()
     office.world.start_worker()
-    office.world.joints.own.look(carried(office))
+    office.world.joints.sender.run_due_actions(transferred_call_key(office))
     office.turn(1)
     assert third.last("INVITE").body.decode() == SAID
 
 
-def carried(office: Office) -> bytes:
+def transferred_call_key(office: Office) -> bytes:
     """Return the key of the dialog that is being transferred."""
     rows = office.world.dialog_table.scan(0, 100)[0]
-    return next(key for key, payload in rows if plan_in(payload) is not None)
+    return next(key for key, payload in rows if read_transfer_state(payload) is not None)

@@ -2,30 +2,30 @@
 
 import pytest
 
-from proxy.dialog.bridge import Joint
+from proxy.dialog.bridge import Bridge
 from proxy.dialog.decoded import DialogRecord, decode
 from proxy.dialog.profiles import GATEWAY, PARKED
-from proxy.features.b2bua.local_leg import vacate
-from proxy.features.b2bua.offer_answer import is_answer
-from proxy.features.b2bua.parking import who_parked
+from proxy.features.b2bua.local_leg import free_parking_slot
+from proxy.features.b2bua.offer_answer import is_valid_answer
+from proxy.features.b2bua.parking import parker_uri
 from proxy.sip.message import Message
-from proxy.sip.sdp import parse_description
+from proxy.sip.sdp import parse_sdp
 from tests.scenarios.flow import Flow
 from tests.scenarios.policies import parks, parks_with_music, with_registrar
 from tests.scenarios.world import World
-from tests.unit.routing.joints.test_crossing import Consulted
+from tests.unit.routing.joints.test_crossing import AttendedTransfer
 from tests.unit.routing.joints.test_lamps import SDP, Phone
-from tests.unit.routing.joints.test_offering import CARRIER, Moving, described
-from tests.unit.routing.joints.test_resuming import Telling
+from tests.unit.routing.joints.test_offering import CARRIER, BlindTransfer, build_sdp
+from tests.unit.routing.joints.test_resuming import NotifyingSweep
 from tests.unit.subscriptions.office import DeskPhone, Office
 from workers.settings.storage import DialogSettings
 
 POLICY = with_registrar(parks)
 OPUS = "a=rtpmap:%d opus/48000/2\r\n"
-OWN = described(5000, host="192.0.2.1")
+OWN = build_sdp(5000, host="192.0.2.1")
 
 
-class Fetching(Office):
+class ParkRetrieval(Office):
     """A carrier's caller is parked in a slot, and 101 retrieves the call."""
 
     def __init__(self, folder, said: str = CARRIER, own: str = OWN) -> None:
@@ -35,7 +35,7 @@ class Fetching(Office):
         self.call(self.carrier, said)
         ((key, _),) = self.world.dialog_table.scan(0, 9)[0]
         # the call keeps counting against its gateway
-        assert self.world.joints.open(key).join(GATEWAY, b"carrier", 0)
+        assert self.world.joints.open(key).join_profile(GATEWAY, b"carrier", 0)
         self.call(self.desk, own)
 
     def call(self, phone, said: str) -> None:
@@ -61,7 +61,7 @@ def assert_joined(office) -> None:
 
 
 def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
-    office = Fetching(tmp_path)
+    office = ParkRetrieval(tmp_path)
     desk, carrier = office.desk, office.carrier
     assert desk.final_response().body.decode() == CARRIER
     assert carrier.last("INVITE").body.decode() == OWN
@@ -73,18 +73,18 @@ def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
 @pytest.mark.parametrize(
     ("said", "own"),
     [
-        (CARRIER, described(5000, "9")),
-        (CARRIER, described(5000) + "m=video 7000 RTP/AVP 34\r\n"),
-        (CARRIER, described(5000, more="a=sendonly")),
-        (described(4000, "0 96") + OPUS % 96, described(5000, "0 97") + OPUS % 97),
-        (described(4000, more="a=crypto:1"), described(5000, more="a=crypto:1")),
+        (CARRIER, build_sdp(5000, "9")),
+        (CARRIER, build_sdp(5000) + "m=video 7000 RTP/AVP 34\r\n"),
+        (CARRIER, build_sdp(5000, more="a=sendonly")),
+        (build_sdp(4000, "0 96") + OPUS % 96, build_sdp(5000, "0 97") + OPUS % 97),
+        (build_sdp(4000, more="a=crypto:1"), build_sdp(5000, more="a=crypto:1")),
     ],
 )
 def test_incompatible_sdp_is_renegotiated(tmp_path, said, own):
-    office = Fetching(tmp_path, said, own)
+    office = ParkRetrieval(tmp_path, said, own)
     desk, carrier = office.desk, office.carrier
     answer = desk.final_response().body
-    assert parse_description(answer).streams[0].port == 9
+    assert parse_sdp(answer).streams[0].port == 9
     assert (b"a=inactive" in answer) == ("sendonly" in own), "else it would sound like a hold"
     assert (office.asked(desk), office.asked(carrier)) == (["INVITE"], [])
     office.answer(desk, OWN)
@@ -94,46 +94,46 @@ def test_incompatible_sdp_is_renegotiated(tmp_path, said, own):
 
 
 def test_changed_media_port_of_parked_caller_is_renegotiated(tmp_path):
-    office = Fetching(tmp_path)
+    office = ParkRetrieval(tmp_path)
     desk, carrier = office.desk, office.carrier
-    office.answer(carrier, described(4002))
+    office.answer(carrier, build_sdp(4002))
     assert desk.last("INVITE").body == b""
     office.answer(desk, OWN)
-    office.answer(carrier, described(4002))
-    assert desk.last("ACK").body.decode() == described(4002)
+    office.answer(carrier, build_sdp(4002))
+    assert desk.last("ACK").body.decode() == build_sdp(4002)
     assert_joined(office)
 
 
 def test_retriever_may_send_reinvite_before_bridging(tmp_path):
-    office = Fetching(tmp_path)
-    desk, more = office.desk, described(5000, host="192.0.2.1") + "m=video 7000 RTP/AVP 34\r\n"
+    office = ParkRetrieval(tmp_path)
+    desk, more = office.desk, build_sdp(5000, host="192.0.2.1") + "m=video 7000 RTP/AVP 34\r\n"
     office.send(desk, desk.in_dialog("INVITE", headers=SDP, body=more))
-    assert len(parse_description(desk.final_response().body).streams) == 2
+    assert len(parse_sdp(desk.final_response().body).streams) == 2
 
 
 def test_second_retriever_gets_486(tmp_path):
-    office = Fetching(tmp_path)
+    office = ParkRetrieval(tmp_path)
     late = office.phones["late"] = DeskPhone("late", "198.51.100.8:5060")
     office.send(late, late.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
     office.turn(1)
     assert late.final_response().status == 486
     records = [decode(*each) for each in office.world.dialog_table.scan(0, 9)[0]]
-    assert [each.refuser for each in records if each.end_code == 486] == [b"limit parked"]
+    assert [each.rejected_by for each in records if each.end_code == 486] == [b"limit parked"]
 
 
 def test_replacement_worker_continues_retrieval(tmp_path):
-    office = Fetching(tmp_path)
+    office = ParkRetrieval(tmp_path)
     keys = [key for key, _ in office.world.dialog_table.scan(0, 9)[0]]
     office.world.start_worker()
     for key in keys:
-        office.world.joints.own.look(key)
+        office.world.joints.sender.run_due_actions(key)
     office.turn(1)
     office.answer(office.carrier, CARRIER)
     assert office.asked(office.desk) == []
     assert_joined(office)
 
 
-class Untold(Fetching):
+class LostRetrieval(ParkRetrieval):
     """A retrieval in which the parked call's worker crashes as it is notified of the retriever."""
 
     def call(self, phone, said: str) -> None:
@@ -143,21 +143,21 @@ class Untold(Fetching):
 
 
 def test_call_can_be_retrieved_again_after_retrieval_lost_in_crash(tmp_path):
-    office, Office.last = Untold(tmp_path), None
+    office, Office.last = LostRetrieval(tmp_path), None
     desk, carrier = office.desk, office.carrier
     office.world.start_worker()
     office.send(desk, desk.in_dialog("BYE"))
     for _ in range(4):
-        Telling(office.world.joints).sweep()
+        NotifyingSweep(office.world.joints).sweep()
         office.turn(1)
     for _ in range(2):  # one re-INVITE for the departed retriever, one to park the caller again
         office.answer(carrier, CARRIER)
-    Fetching.call(office, desk, OWN)
+    ParkRetrieval.call(office, desk, OWN)
     office.answer(carrier, CARRIER)
     assert_joined(office)
 
 
-class Late(Fetching):
+class LateRetrieval(ParkRetrieval):
     """A retrieval in which the parked caller hangs up before the retriever's ACK arrives."""
 
     def call(self, phone, said: str) -> None:
@@ -171,11 +171,11 @@ class Late(Fetching):
 
 
 def test_retriever_gets_bye_if_parked_caller_has_hung_up(tmp_path):
-    office = Late(tmp_path)
+    office = LateRetrieval(tmp_path)
     assert office.asked(office.desk) == ["BYE"]
 
 
-class Both(Fetching):
+class ConcurrentRetrieval(ParkRetrieval):
     """A retrieval in which a second phone calls the slot before the first retriever's ACK."""
 
     def call(self, phone, said: str) -> None:
@@ -191,7 +191,7 @@ class Both(Fetching):
 
 
 def test_second_of_two_concurrent_retrievers_gets_bye(tmp_path):
-    office = Both(tmp_path)
+    office = ConcurrentRetrieval(tmp_path)
     assert office.asked(office.late) == ["BYE"]
     office.answer(office.carrier, CARRIER)
     assert_joined(office)
@@ -205,7 +205,7 @@ def test_call_cannot_be_retrieved_before_media_server_answers(tmp_path):
 
 
 def test_caller_stays_parked_after_rejecting_reinvite(tmp_path):
-    office = Fetching(tmp_path)
+    office = ParkRetrieval(tmp_path)
     office.answer(office.carrier, status=488)
     assert office.asked(office.desk) == ["BYE"]
     office.send(office.carrier, office.carrier.in_dialog("INFO"))
@@ -213,7 +213,7 @@ def test_caller_stays_parked_after_rejecting_reinvite(tmp_path):
     assert office.asked(office.carrier) == ["INVITE", "ACK"]
 
 
-class Leaving(Consulted):
+class AttendedPark(AttendedTransfer):
     """An attended transfer to a parking slot: 102 calls the slot, then transfers the carrier."""
 
     def call(self, caller, callee, offer: str, answer: str, **options: str) -> None:
@@ -227,7 +227,7 @@ class Leaving(Consulted):
 
 @pytest.mark.parametrize("status", [200, 488])
 def test_attended_park_replaces_transferor_in_slot_unless_it_fails(tmp_path, status):
-    office = Leaving(tmp_path, policy=POLICY)
+    office = AttendedPark(tmp_path, policy=POLICY)
     office.answer(office.carrier, CARRIER, status)
     office.turn(3)
     phone = office.carrier if status == 200 else office.line
@@ -235,7 +235,7 @@ def test_attended_park_replaces_transferor_in_slot_unless_it_fails(tmp_path, sta
     assert phone.received[-1].status == 200
 
 
-def come_for_him(office: Office) -> DeskPhone:
+def call_parking_slot(office: Office) -> DeskPhone:
     """Call the parking slot from 101, send the ACK and return that phone."""
     Office.last, desk = None, office.phones["101"]
     office.send(desk, desk.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
@@ -244,12 +244,12 @@ def come_for_him(office: Office) -> DeskPhone:
     return desk
 
 
-def assert_fetched(office: Moving, desk: DeskPhone) -> None:
+def assert_retrieved(office: BlindTransfer, desk: DeskPhone) -> None:
     """Assert that the parked caller is bridged to `desk` within five seconds."""
     said = {desk: OWN, office.carrier: CARRIER}
     done = {each.branch for each in office.carrier.received}
     for _ in range(5):
-        Telling(office.world.joints).sweep()
+        NotifyingSweep(office.world.joints).sweep()
         office.turn(1)
         for phone, text in said.items():
             asked = [each for each in phone.received if each.is_request and each.method == "INVITE"]
@@ -262,18 +262,18 @@ def assert_fetched(office: Moving, desk: DeskPhone) -> None:
 
 @pytest.mark.parametrize("then", ["answers", "is silent", "a worker dies"])
 def test_call_is_retrieved_before_parker_responds_to_bye(tmp_path, then):
-    office = Leaving(tmp_path, policy=POLICY)
+    office = AttendedPark(tmp_path, policy=POLICY)
     office.answer(office.carrier, CARRIER)
     assert office.second.last("BYE")
-    desk = come_for_him(office)
+    desk = call_parking_slot(office)
     if then == "answers":
         office.send(office.second, office.second.reply(200, "BYE"))
     elif then == "a worker dies":
         office.world.start_worker()
-    assert_fetched(office, desk)
+    assert_retrieved(office, desk)
 
 
-class Arriving(Moving):
+class PendingPark(BlindTransfer):
     """A blind transfer to a parking slot whose re-INVITE to the transferee is still pending."""
 
     def refer(self) -> None:
@@ -282,13 +282,13 @@ class Arriving(Moving):
 
 
 def test_call_is_retrieved_while_park_is_still_in_progress(tmp_path):
-    office = Arriving(tmp_path, policy=POLICY)
+    office = PendingPark(tmp_path, policy=POLICY)
     moving = office.carrier.last("INVITE")
-    desk = come_for_him(office)
+    desk = call_parking_slot(office)
     office.turn(1)
     assert office.carrier.last("INVITE").data == moving.data
     office.answer(office.carrier, CARRIER)
-    assert_fetched(office, desk)
+    assert_retrieved(office, desk)
 
 
 def test_no_recall_while_park_is_still_in_progress(tmp_path):
@@ -298,15 +298,15 @@ def test_no_recall_while_park_is_still_in_progress(tmp_path):
         else:
             await parks(request)
 
-    office, Office.last = Arriving(tmp_path, policy=with_registrar(policy)), None
+    office, Office.last = PendingPark(tmp_path, policy=with_registrar(policy)), None
     for called in ([], ["INVITE"]):
-        Telling(office.world.joints).sweep()
+        NotifyingSweep(office.world.joints).sweep()
         office.turn(1)
         assert office.news(office.third) == called
         office.answer(office.carrier, CARRIER)
 
 
-class Played(Consulted):
+class MediaServerPark(AttendedTransfer):
     """An attended transfer to a parking slot for which a media server plays the music."""
 
     def consult(self, **options: str) -> Message:
@@ -314,17 +314,17 @@ class Played(Consulted):
         media = self.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
         place = line.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN, **options)
         self.send(line, place)
-        self.send(media, media.reply(200, "INVITE", headers=SDP, body=described(7000)))
+        self.send(media, media.reply(200, "INVITE", headers=SDP, body=build_sdp(7000)))
         self.send(line, line.ack(line.final_response()))
         return line.final_response()
 
 
 def test_attended_park_with_media_server_can_be_retrieved(tmp_path):
-    office = Played(tmp_path, policy=with_registrar(parks_with_music))
-    office.answer(office.phones["moh"], described(7000))
+    office = MediaServerPark(tmp_path, policy=with_registrar(parks_with_music))
+    office.answer(office.phones["moh"], build_sdp(7000))
     office.answer(office.carrier, CARRIER)
     office.send(office.second, office.second.reply(200, "BYE"))
-    assert_fetched(office, come_for_him(office))
+    assert_retrieved(office, call_parking_slot(office))
 
 
 BOB = b"sip:bob@example.com"
@@ -339,12 +339,12 @@ BOB = b"sip:bob@example.com"
         ),
         (DialogRecord(b"", from_uri=BOB, transferred_by=b"b2b_bridge"), b""),
         (DialogRecord(b"", from_uri=BOB), b""),  # the caller dialled the slot directly
-        (DialogRecord(b"", from_uri=BOB, joined=Joint(is_caller=1).encode()), BOB),
+        (DialogRecord(b"", from_uri=BOB, bridge=Bridge(is_caller_vacant=1).encode()), BOB),
     ],
 )
 def test_recall_target_of_parked_call(record, who):
     """After an attended park, the recall goes to the party that first called the slot."""
-    assert who_parked(record) == who
+    assert parker_uri(record) == who
 
 
 def test_parked_caller_gets_address_of_listener_it_called(tmp_path):
@@ -367,7 +367,7 @@ def test_sdp_version_increases_for_parked_caller(tmp_path):
     phone = office.phones["101"]
     office.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
     office.send(phone, phone.ack(first := phone.final_response()))
-    office.send(phone, phone.in_dialog("INVITE", headers=SDP, body=described(5000, "8")))
+    office.send(phone, phone.in_dialog("INVITE", headers=SDP, body=build_sdp(5000, "8")))
     versions = [int(each.body.split()[3]) for each in (first, phone.final_response())]
     assert versions[1] == versions[0] + 1
 
@@ -405,12 +405,12 @@ def test_park_requires_new_call_and_transfer_an_established_one(tmp_path):
 
 
 def test_sdp_without_media_is_not_an_answer():
-    assert not is_answer(b"v=0\r\n", b"v=0\r\n")
+    assert not is_valid_answer(b"v=0\r\n", b"v=0\r\n")
 
 
 @pytest.mark.parametrize(("old", "new"), [("audio", "video"), ("AVP", "SAVP")])
 def test_sdp_with_other_media_type_or_profile_is_not_an_answer(old, new):
-    assert not is_answer(CARRIER.replace(old, new).encode(), OWN.encode())
+    assert not is_valid_answer(CARRIER.replace(old, new).encode(), OWN.encode())
 
 
 def test_no_recall_after_caller_parked_at_media_server_hangs_up(tmp_path):
@@ -427,19 +427,19 @@ def test_parked_call_times_out_after_given_seconds(tmp_path):
         request.relay() if request.in_dialog else request.park(b"701", seconds=5)
 
     office = Office(tmp_path, "101", policy=with_registrar(policy))
-    phone = come_for_him(office)
+    phone = call_parking_slot(office)
     for seconds, asked in ((4, []), (1, ["BYE"])):
-        office.world.wait(seconds), Telling(office.world.joints).sweep()
+        office.world.wait(seconds), NotifyingSweep(office.world.joints).sweep()
         office.turn()
         assert [each.method for each in phone.received if each.is_request] == asked
 
 
 def test_leaving_a_slot_keeps_other_profiles(tmp_path):
     office = Office(tmp_path, "101", policy=POLICY)
-    come_for_him(office)
+    call_parking_slot(office)
     ((key, _),) = office.world.dialog_table.scan(0, 9)[0]
     dialog = office.world.joints.open(key)
-    assert dialog.join(GATEWAY, b"carrier", 0)
-    assert dialog.join(PARKED, b"702@example.com", 1)
-    vacate(dialog)
+    assert dialog.join_profile(GATEWAY, b"carrier", 0)
+    assert dialog.join_profile(PARKED, b"702@example.com", 1)
+    free_parking_slot(dialog)
     assert dialog.profiles() == [(GATEWAY, b"carrier")]

@@ -5,12 +5,12 @@ import gc
 import pytest
 
 from tests.scenarios import policies
-from tests.scenarios.test_scenarios import ours_in_garbage
+from tests.scenarios.test_scenarios import leaked_cycle_types
 from tests.unit.routing.joints.test_mixtures import Consulting, Mixture
 from tests.unit.routing.joints.test_offering import THIRD
 
 
-class Confused(Consulting):
+class SelfReplacingTransfer(Consulting):
     """An attended transfer whose Replaces names the dialog that carries the REFER."""
 
     def consult(self, **options: str):
@@ -19,7 +19,7 @@ class Confused(Consulting):
 
 def test_call_is_not_bridged_to_itself(tmp_path):
     """The Replaces is passed to the transfer target, as for an unknown dialog."""
-    office = Confused(tmp_path, policies.cancels)
+    office = SelfReplacingTransfer(tmp_path, policies.cancels)
     (replaces,) = office.third.last("INVITE").named(b"Replaces")
     assert replaces.startswith(office.carrier.call_id.encode() + b";")
     office.react("103", 481)
@@ -56,7 +56,7 @@ def test_hold_by_replacement_worker_leaves_no_reference_cycle(tmp_path):
     try:
         office.look()
         office.world.wait(100)
-        assert ours_in_garbage() == []
+        assert leaked_cycle_types() == []
     finally:
         gc.enable()
     assert b"a=inactive" in office.third.last("ACK").body

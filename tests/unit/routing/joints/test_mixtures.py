@@ -13,16 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import plan_in
+from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.states import DialogEvent, EndReason
 from tests.recorded import recorded_row
 from tests.scenarios import policies
 from tests.unit.routing.joints.conftest import row_of
-from tests.unit.routing.joints.test_crossing import Consulted
-from tests.unit.routing.joints.test_deaths import carried
+from tests.unit.routing.joints.test_crossing import AttendedTransfer
+from tests.unit.routing.joints.test_deaths import transferred_call_key
 from tests.unit.routing.joints.test_lamps import SDP
-from tests.unit.routing.joints.test_offering import CARRIER, THIRD, Moving, described
-from tests.unit.routing.joints.test_resuming import Telling
+from tests.unit.routing.joints.test_offering import CARRIER, THIRD, BlindTransfer, build_sdp
+from tests.unit.routing.joints.test_resuming import NotifyingSweep
 from tests.unit.routing.media.fake_engine import Engines
 from tests.unit.subscriptions.office import DeskPhone, Office
 
@@ -32,8 +32,8 @@ POLICIES = [
     *(policies.renegotiates, policies.holds, policies.plays_music, policies.cancels),
     *(policies.plays_music_to_an_offer, policies.plays_music_and_dismisses, policies.dismisses),
 ]
-SAID = {"carrier": CARRIER, "102": described(5000), "103": THIRD, "moh": described(7000, "0")}
-SAID |= {"line": described(5002), "101": described(4500)}  # "line" is the second line of 102
+SAID = {"carrier": CARRIER, "102": build_sdp(5000), "103": THIRD, "moh": build_sdp(7000, "0")}
+SAID |= {"line": build_sdp(5002), "101": build_sdp(4500)}  # "line" is the second line of 102
 WANTED = ("INVITE", "UPDATE", "BYE", "CANCEL")
 EVENTS = ["a worker dies", "time passes", "hangs up", "hangs up", "repeats itself", "moves"]
 EVENTS += ["transfers", "is ended", *["answers"] * 9]
@@ -42,7 +42,7 @@ SEEDS = [165, 107, 182, 264, 13, 232, 58, 61, 96, 163, 155, 218, 259, 196, 184, 
 SEEDS += [256, 35, 127, 274, 12, 23, 262, 289, 60, 82, 112]
 
 
-class Mixture(Moving):
+class Mixture(BlindTransfer):
     """A transfer in which phones respond or hang up at random, and workers may crash."""
 
     def __init__(self, folder, policy, chance: random.Random | None = None) -> None:
@@ -61,7 +61,7 @@ class Mixture(Moving):
         make_engines = partial(Engines, self.world, music="/music.wav")
         self.engines = make_engines() if draws[0] < 0.25 else None
         if draws[1] < 0.4:
-            self.call(self.second, self.carrier, described(5000), said)
+            self.call(self.second, self.carrier, build_sdp(5000), said)
         else:
             super().connect(said)
         if 0.25 < draws[0] < 0.4:
@@ -106,7 +106,7 @@ class Mixture(Moving):
 
     def sweep(self) -> None:
         """Run the timekeeper's sweep and deliver the resulting messages."""
-        Telling(self.world.joints).sweep()
+        NotifyingSweep(self.world.joints).sweep()
         self.hand_out(self.world.collect())
 
     def look(self) -> None:
@@ -146,7 +146,7 @@ class Mixture(Moving):
             self.send(phone, refer)
         elif what == "is ended":
             key, _ = self.world.dialog_table.scan(0, 9)[0][-1]
-            self.world.joints.own.end(self.world.joints.open(key), EndReason.MI_TERMINATION)
+            self.world.joints.sender.end_call(self.world.joints.open(key), EndReason.MI_TERMINATION)
         else:
             return ""
         self.turn()
@@ -168,8 +168,8 @@ class Mixture(Moving):
     def assert_nothing_is_left(self) -> None:
         """Assert that the worker holds no transfer state and has logged no error."""
         world = self.world
-        assert (world.joints.transfers, world.joints.home.hearers) == ({}, {})
-        assert world.left() == (0, 0, 0)
+        assert (world.joints.transfers, world.joints.loopback.handlers) == ({}, {})
+        assert world.remaining_state() == (0, 0, 0)
         assert not [event for event in world.log.events if event[0] == "error"]
 
     def hearer(self, name: str) -> str:
@@ -180,7 +180,7 @@ class Mixture(Moving):
         return next((other for other, phone in self.phones.items() if [phone.at] == asked), "")
 
 
-class Consulting(Mixture, Consulted):
+class Consulting(Mixture, AttendedTransfer):
     """A randomised attended transfer."""
 
 
@@ -237,8 +237,8 @@ def test_transferor_is_notified_of_failure_missed_by_its_worker(tmp_path, reason
     """The call to the transfer target ends while the worker crashes."""
     office = Mixture(tmp_path, policies.renegotiates)
     joints = office.world.joints
-    plan = plan_in(joints.open(carried(office)).payload)
-    assert joints.open(plan.new).end(DialogEvent.TERMINATE, reason, code)
+    plan = read_transfer_state(joints.open(transferred_call_key(office)).payload)
+    assert joints.open(plan.target_call_key).end(DialogEvent.TERMINATE, reason, code)
     office.world.start_worker()
     office.look()
     assert office.second.last("NOTIFY").body == b"SIP/2.0 %b\r\n" % told
@@ -278,7 +278,7 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     left = [each for each in ("carrier", "101", "103") if office.phones[each].peer]
     talks = {name: office.hearer(name) for name in left if name not in office.gone}
     assert all(talks.values())
-    assert not office.world.joints.questions, "nothing is kept of what was asked"
+    assert not office.world.joints.offer_requests, "nothing is kept of what was asked"
     assert all(talks.get(other, name) == name for name, other in talks.items())
     steps = [type(office).__name__, policy.__name__, *filter(None, happened)]
     engine = office.engines and office.engines.engine
@@ -288,6 +288,6 @@ def test_every_remaining_party_has_a_peer(tmp_path, request, seed):
     assert row == recorded_row(request, ROWS, f"{seed:03}", row)
     for _ in range(5):  # from here on no phone sends anything
         office.world.wait(50)
-        Telling(office.world.joints).sweep()
+        NotifyingSweep(office.world.joints).sweep()
     office.world.wait(100)
     office.assert_nothing_is_left()

@@ -2,27 +2,27 @@
 
 import pytest
 
-from proxy.features.b2bua.attended_transfer import on_hold
-from proxy.features.b2bua.offer_answer import has_moved, is_as_told
-from proxy.sip.sdp import parse_description
+from proxy.features.b2bua.attended_transfer import inactive_sdp
+from proxy.features.b2bua.offer_answer import has_media_moved, is_sdp_compatible
+from proxy.sip.sdp import parse_sdp
 from tests.scenarios.policies import holds, renegotiates, with_registrar
-from tests.unit.routing.joints.test_deaths import carried
+from tests.unit.routing.joints.test_deaths import transferred_call_key
 from tests.unit.routing.joints.test_lamps import SDP, Phone
 from tests.unit.subscriptions.office import Office
 
 
-def described(port: int, codecs: str = "0 8", more: str = "", host: str = "198.51.100.7") -> str:
+def build_sdp(port: int, codecs: str = "0 8", more: str = "", host: str = "198.51.100.7") -> str:
     """Build an SDP body with one audio stream."""
     lines = ["v=0", f"o=- 1 1 IN IP4 {host}", "s=-", f"c=IN IP4 {host}", "t=0 0"]
     return "\r\n".join([*lines, f"m=audio {port} RTP/AVP {codecs}", *more.split(), ""])
 
 
 ASKS, HOLDS = with_registrar(renegotiates), with_registrar(holds)
-CARRIER = described(4000)
-THIRD = described(6000, "0", host="192.0.2.3")
+CARRIER = build_sdp(4000)
+THIRD = build_sdp(6000, "0", host="192.0.2.3")
 
 
-class Moving(Office):
+class BlindTransfer(Office):
     """A blind transfer: a carrier calls 102, which transfers the call to 103."""
 
     def __init__(self, folder, said: str = CARRIER, policy=None) -> None:
@@ -37,7 +37,7 @@ class Moving(Office):
 
     def connect(self, said: str) -> None:
         """Set up the call from the carrier to 102."""
-        self.call(self.carrier, self.second, said, described(5000))
+        self.call(self.carrier, self.second, said, build_sdp(5000))
 
     def call(self, caller, callee, offer: str, answer: str, **options: str) -> None:
         """Set up an answered call from `caller` to `callee`."""
@@ -65,14 +65,14 @@ class Moving(Office):
 
 
 def test_target_gets_offer_in_invite_and_ack_without_sdp(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     third, carrier = office.third, office.carrier
     assert third.last("INVITE").body.decode() == CARRIER
     office.answer(third, THIRD)
     assert (office.news(third), office.news(carrier)) == (["ACK"], ["INVITE"])
     assert third.last("ACK").body == b""
     assert carrier.last("INVITE").body.decode() == THIRD
-    office.answer(carrier, described(4000, "0"))
+    office.answer(carrier, build_sdp(4000, "0"))
     assert (office.news(third), office.news(carrier)) == ([], ["ACK"])
     assert office.news(office.second) == ["NOTIFY", "BYE"]
 
@@ -80,7 +80,7 @@ def test_target_gets_offer_in_invite_and_ack_without_sdp(tmp_path):
 @pytest.mark.parametrize("status", [200, 481])
 def test_481_to_ping_ends_bridged_call(tmp_path, status):
     """The other party to be pinged is on the other bridged leg."""
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
     office.turn(3)
@@ -94,7 +94,7 @@ def test_481_to_ping_ends_bridged_call(tmp_path, status):
 
 
 def test_request_to_party_that_just_hung_up_gets_481(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
     office.send(office.third, office.third.in_dialog("BYE"))
@@ -104,7 +104,7 @@ def test_request_to_party_that_just_hung_up_gets_481(tmp_path):
 
 def test_retransmitted_2xx_gets_another_ack(tmp_path):
     """The transferee has not accepted the re-INVITE yet."""
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     office.answer(office.third, THIRD)
     for _ in range(2):
         assert office.news(office.third) == ["ACK"]
@@ -114,7 +114,7 @@ def test_retransmitted_2xx_gets_another_ack(tmp_path):
 
 @pytest.mark.parametrize("by", ["103", "another phone of his"])
 def test_sdp_answer_from_183_of_same_fork_is_used(tmp_path, by):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     third, tag = office.third, by.replace(" ", "-")
     office.send(third, third.reply(183, "INVITE", headers=SDP, body=THIRD, tag=tag))
     office.send(third, third.reply(180, "INVITE", tag=tag))
@@ -125,23 +125,23 @@ def test_sdp_answer_from_183_of_same_fork_is_used(tmp_path, by):
 
 def test_hold_attributes_are_removed_from_offer_to_target(tmp_path):
     video = "m=video 4002 RTP/AVP 34\r\n"
-    office = Moving(tmp_path, described(4000, more="a=recvonly") + video + "a=inactive\r\n")
+    office = BlindTransfer(tmp_path, build_sdp(4000, more="a=recvonly") + video + "a=inactive\r\n")
     assert office.third.last("INVITE").body.decode() == CARRIER + video
 
 
 @pytest.mark.parametrize(
     "said",
     [
-        described(0),
-        described(4000, host="0.0.0.0"),
-        described(4000) + "m=video 4002 RTP/AVP 34\r\nc=IN IP4 0.0.0.0\r\n",
-        described(4000, more="a=ice-ufrag:x"),
-        described(4000, more="a=crypto:1"),
+        build_sdp(0),
+        build_sdp(4000, host="0.0.0.0"),
+        build_sdp(4000) + "m=video 4002 RTP/AVP 34\r\nc=IN IP4 0.0.0.0\r\n",
+        build_sdp(4000, more="a=ice-ufrag:x"),
+        build_sdp(4000, more="a=crypto:1"),
         "",
     ],
 )
 def test_unusable_transferee_sdp_leads_to_late_offer(tmp_path, said):
-    office = Moving(tmp_path, said)
+    office = BlindTransfer(tmp_path, said)
     assert office.third.last("INVITE").body == b""
     office.answer(office.third, THIRD)
     office.answer(office.carrier, CARRIER)
@@ -149,64 +149,64 @@ def test_unusable_transferee_sdp_leads_to_late_offer(tmp_path, said):
 
 
 def test_unresponsive_transferor_gets_final_notify_and_bye(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     office.second.status = 0
     office.answer(office.third, THIRD)
-    office.answer(office.carrier, described(4000, "0"))
+    office.answer(office.carrier, build_sdp(4000, "0"))
     office.turn(2)
     assert office.news(office.second) == ["NOTIFY", "BYE"]
 
 
 def test_changed_port_of_transferee_is_offered_to_target(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     third, carrier, second = office.third, office.carrier, office.second
     office.answer(third, THIRD)
-    office.answer(carrier, described(4002, "0"))
+    office.answer(carrier, build_sdp(4002, "0"))
     assert office.news(third) == ["ACK", "INVITE"]
-    assert third.last("INVITE").body.decode() == described(4002, "0")
+    assert third.last("INVITE").body.decode() == build_sdp(4002, "0")
     assert office.news(second) == []
     office.answer(third, THIRD)
     assert office.news(third) == ["ACK"]
     assert office.news(second) == ["NOTIFY", "BYE"]
     assert office.news(carrier) == ["INVITE", "ACK"]
-    office.send(carrier, carrier.in_dialog("INVITE", headers=SDP, body=described(4004)))
+    office.send(carrier, carrier.in_dialog("INVITE", headers=SDP, body=build_sdp(4004)))
     assert office.news(third)[-1] == "INVITE"
 
 
-def agree_anew(office) -> None:
+def assert_renegotiated(office) -> None:
     """Run and check a renegotiation: the transferee offers and the transfer target answers."""
     third, carrier = office.third, office.carrier
     assert carrier.last("INVITE").body == b""
-    office.answer(carrier, described(4004))
-    assert third.last("INVITE").body.decode() == described(4004)
-    office.answer(third, described(6004, "0", host="192.0.2.3"))
-    assert parse_description(carrier.last("ACK").body).streams[0].port == 6004
+    office.answer(carrier, build_sdp(4004))
+    assert third.last("INVITE").body.decode() == build_sdp(4004)
+    office.answer(third, build_sdp(6004, "0", host="192.0.2.3"))
+    assert parse_sdp(carrier.last("ACK").body).streams[0].port == 6004
 
 
-def assert_given_back(office) -> None:
+def assert_reconnected(office) -> None:
     """Assert that the transferee is reconnected to the transferor."""
     second, carrier = office.second, office.carrier
     assert second.last("INVITE").body == b""
-    office.answer(second, described(5000))
-    assert carrier.last("INVITE").body.decode() == described(5000)
+    office.answer(second, build_sdp(5000))
+    assert carrier.last("INVITE").body.decode() == build_sdp(5000)
     office.answer(carrier, CARRIER)
     assert second.last("ACK").body.decode() == CARRIER
 
 
 def test_target_that_rejects_changed_port_gets_bye(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     office.answer(office.third, THIRD)
-    office.answer(office.carrier, described(4002, "0"))
+    office.answer(office.carrier, build_sdp(4002, "0"))
     (answer,) = office.send(office.third, office.third.in_dialog("INVITE"))[-1:]
     assert answer.status == 491, "ours has not been refused"
     office.answer(office.third, status=488)
     assert office.third.last("BYE")
     assert b"488" in office.second.last("NOTIFY").body
-    assert_given_back(office)
+    assert_reconnected(office)
 
 
 def test_transfer_fails_after_repeated_491(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     office.answer(office.third, THIRD)
     for _ in range(6):
         office.answer(office.carrier, status=491)
@@ -218,16 +218,16 @@ def test_transfer_fails_after_repeated_491(tmp_path):
 
 @pytest.mark.parametrize("has_moved", [False, True])
 def test_replacement_worker_offers_changed_port(tmp_path, has_moved):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     third, carrier, second = office.third, office.carrier, office.second
     office.answer(third, THIRD)
-    office.answer(carrier, described(4002, "0"))
+    office.answer(carrier, build_sdp(4002, "0"))
     if has_moved:
-        office.answer(third, described(6002, "0", host="192.0.2.3"))
+        office.answer(third, build_sdp(6002, "0", host="192.0.2.3"))
     heard = follow(office, carrier if has_moved else third)
     assert heard == (["INVITE"] if has_moved else ["ACK", "INVITE"])
     if has_moved:
-        agree_anew(office)
+        assert_renegotiated(office)
     else:
         office.answer(third, THIRD)
     assert office.news(second)[-1] == "BYE"
@@ -241,7 +241,7 @@ def follow(office, asked) -> list[str]:
     before = asked.last("INVITE")
     office.news(asked)
     office.world.start_worker()
-    office.world.joints.own.look(carried(office))
+    office.world.joints.sender.run_due_actions(transferred_call_key(office))
     office.hand_out(office.world.collect())
     heard = office.news(asked)
     assert heard[-1] == "INVITE"
@@ -251,21 +251,21 @@ def follow(office, asked) -> list[str]:
 
 @pytest.mark.parametrize("policy", [None, ASKS])
 def test_offer_of_target_goes_first_after_glare(tmp_path, policy):
-    office = Moving(tmp_path, policy=policy)
+    office = BlindTransfer(tmp_path, policy=policy)
     third, carrier, joints = office.third, office.carrier, office.world.joints
     joints.transfers = {b"another call": joints.transfer(b"another call"), **joints.transfers}
     office.answer(third, THIRD)
-    office.answer(carrier, described(4002))
+    office.answer(carrier, build_sdp(4002))
     office.answer(third, status=491)
     assert carrier.last("ACK").body.decode() == (THIRD if policy else "")
     office.news(carrier)
     office.send(third, third.in_dialog("INFO"))
     assert office.send(carrier, carrier.in_dialog("UPDATE"))[-1].status == 491
     assert office.news(carrier) == [], "nothing else joins them"
-    office.send(third, third.in_dialog("INVITE", headers=SDP, body=described(6002, "0")))
-    assert carrier.last("INVITE").body.decode() == described(6002, "0")
-    office.answer(carrier, described(4002))
-    assert third.final_response().body.decode() == described(4002)
+    office.send(third, third.in_dialog("INVITE", headers=SDP, body=build_sdp(6002, "0")))
+    assert carrier.last("INVITE").body.decode() == build_sdp(6002, "0")
+    office.answer(carrier, build_sdp(4002))
+    assert third.final_response().body.decode() == build_sdp(4002)
     office.news(third)
     office.turn(5)
     assert (office.news(third), office.news(carrier)) == ([], ["INVITE"])
@@ -273,17 +273,17 @@ def test_offer_of_target_goes_first_after_glare(tmp_path, policy):
 
 @pytest.mark.parametrize("policy", [None, ASKS])
 def test_offer_is_retried_if_target_sends_491_but_no_offer(tmp_path, policy):
-    office = Moving(tmp_path, policy=policy)
+    office = BlindTransfer(tmp_path, policy=policy)
     third, carrier = office.third, office.carrier
     office.answer(third, THIRD)
-    office.answer(carrier, described(4002))
+    office.answer(carrier, build_sdp(4002))
     office.answer(third, status=491)
     office.news(carrier)
     office.turn(3)
     assert office.news(carrier) == ["INVITE"]
     assert carrier.last("INVITE").body.decode() == ("" if policy else THIRD)
-    office.answer(carrier, described(4002))
-    assert third.last("INVITE").body.decode() == described(4002)
+    office.answer(carrier, build_sdp(4002))
+    assert third.last("INVITE").body.decode() == build_sdp(4002)
     office.answer(third, THIRD)
     assert office.news(office.second) == ["NOTIFY", "BYE"]
 
@@ -291,85 +291,85 @@ def test_offer_is_retried_if_target_sends_491_but_no_offer(tmp_path, policy):
 @pytest.mark.parametrize(
     ("said", "same"),
     [
-        (described(4000, "0 101", "a=rtpmap:101 telephone-event/8000"), True),
-        (described(4000, "8"), False),
-        (described(4000, "0", "a=sendonly"), False),
-        (described(4002, "0"), False),
-        (described(4000, "0", host="198.51.100.8"), False),
-        (described(4000, "0") + "m=video 0 RTP/AVP 34\r\n", False),
-        (described(4000, "0").replace("AVP", "AVPF"), False),
+        (build_sdp(4000, "0 101", "a=rtpmap:101 telephone-event/8000"), True),
+        (build_sdp(4000, "8"), False),
+        (build_sdp(4000, "0", "a=sendonly"), False),
+        (build_sdp(4002, "0"), False),
+        (build_sdp(4000, "0", host="198.51.100.8"), False),
+        (build_sdp(4000, "0") + "m=video 0 RTP/AVP 34\r\n", False),
+        (build_sdp(4000, "0").replace("AVP", "AVPF"), False),
     ],
 )
 def test_sdp_matches_what_target_was_offered(said, same):
-    assert is_as_told(said.encode(), CARRIER.encode(), THIRD.encode()) == same
+    assert is_sdp_compatible(said.encode(), CARRIER.encode(), THIRD.encode()) == same
 
 
 @pytest.mark.parametrize(("chosen", "same"), [(0, True), (6002, False)])
 def test_rejected_stream_matches_only_if_target_also_rejected_it(chosen, same):
     video = "m=video %d RTP/AVP 34\r\n"
-    texts = (described(4000) + video % 0, CARRIER + video % 7000, THIRD + video % chosen)
-    assert is_as_told(*(each.encode() for each in texts)) == same
+    texts = (build_sdp(4000) + video % 0, CARRIER + video % 7000, THIRD + video % chosen)
+    assert is_sdp_compatible(*(each.encode() for each in texts)) == same
     more = (each + video % port for each, port in zip(texts, (8002, 8000, 9000), strict=True))
-    assert not is_as_told(*(each.encode() for each in more)), "the next one has moved"
+    assert not is_sdp_compatible(*(each.encode() for each in more)), "the next one has moved"
 
 
 def test_replacement_worker_delivers_answer_to_offer(tmp_path):
-    office = Moving(tmp_path, policy=ASKS)
+    office = BlindTransfer(tmp_path, policy=ASKS)
     office.answer(office.third, THIRD)
-    office.answer(office.carrier, described(4002))
+    office.answer(office.carrier, build_sdp(4002))
     follow(office, office.third)
-    office.answer(office.third, described(6002, "0", host="192.0.2.3"))
-    assert parse_description(office.carrier.last("ACK").body).streams[0].port == 6002
+    office.answer(office.third, build_sdp(6002, "0", host="192.0.2.3"))
+    assert parse_sdp(office.carrier.last("ACK").body).streams[0].port == 6002
     assert office.news(office.second)[-1] == "BYE"
 
 
 def test_policy_can_force_renegotiation(tmp_path):
-    office = Moving(tmp_path, policy=ASKS)
+    office = BlindTransfer(tmp_path, policy=ASKS)
     third, carrier = office.third, office.carrier
     assert third.last("INVITE").body.decode() == CARRIER
     office.answer(third, THIRD)
     assert office.news(third) == ["ACK"]
-    agree_anew(office)
-    office.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body=described(4004)))
+    assert_renegotiated(office)
+    office.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body=build_sdp(4004)))
     assert carrier.received[-1].method == "ACK"  # retransmitted, like the 2xx
     assert office.news(office.second) == ["NOTIFY", "BYE"]
 
 
 def test_transferee_without_sdp_is_not_put_on_hold(tmp_path):
-    office = Moving(tmp_path, "", policy=HOLDS)
+    office = BlindTransfer(tmp_path, "", policy=HOLDS)
     assert not [each for each in office.carrier.received if each.is_request]
 
 
 @pytest.mark.parametrize("status", [200, 488])
 def test_hold_is_lifted_when_transfer_fails(tmp_path, status):
-    office = Moving(tmp_path, policy=HOLDS)
+    office = BlindTransfer(tmp_path, policy=HOLDS)
     second, carrier = office.second, office.carrier
-    office.answer(carrier, described(4000, more="a=inactive") if status == 200 else "", status)
+    office.answer(carrier, build_sdp(4000, more="a=inactive") if status == 200 else "", status)
     office.news(carrier)
     office.answer(office.third, status=486)
     if status == 488:  # the hold was rejected
         assert (office.news(second), office.news(carrier)) == (["NOTIFY"], [])
         return
-    assert_given_back(office)
+    assert_reconnected(office)
 
 
 def test_hold_sdp_keeps_line_order():
     """The attributes of a media section follow its connection line (RFC 8866 §5)."""
     audio, video = b"m=audio 1 RTP/AVP 0\r\nc=IN IP4 1.1.1.1\r\n", b"m=video 0 RTP/AVP 34"
-    held = on_hold(audio + b"a=sendrecv\r\na=ptime:20\r\n" + video)
+    held = inactive_sdp(audio + b"a=sendrecv\r\na=ptime:20\r\n" + video)
     assert held == audio + b"a=inactive\r\na=ptime:20\r\n" + video + b"\r\na=inactive"
-    assert on_hold((audio + b"a=sendonly\r\n") * 2) == (audio + b"a=inactive\r\n") * 2
+    assert inactive_sdp((audio + b"a=sendonly\r\n") * 2) == (audio + b"a=inactive\r\n") * 2
 
 
 def test_only_changed_address_or_port_counts_as_moved():
-    assert not has_moved(described(1, "0").encode(), described(1, "8").encode())
-    for other in (described(2), described(1, host="192.0.2.9")):
-        assert has_moved(described(1).encode(), other.encode())
+    assert not has_media_moved(build_sdp(1, "0").encode(), build_sdp(1, "8").encode())
+    for other in (build_sdp(2), build_sdp(1, host="192.0.2.9")):
+        assert has_media_moved(build_sdp(1).encode(), other.encode())
 
 
 @pytest.mark.parametrize("said", ["", CARRIER])
 def test_target_2xx_without_sdp_gets_bye(tmp_path, said):
-    office = Moving(tmp_path, said)
+    office = BlindTransfer(tmp_path, said)
     office.answer(office.third)
     assert office.news(office.third) == ["ACK", "BYE"]
     assert office.news(office.carrier) == []
@@ -381,7 +381,7 @@ def test_target_2xx_without_sdp_gets_bye(tmp_path, said):
 @pytest.mark.parametrize(("status", "said"), [(200, ""), (488, ""), (488, CARRIER), (300, CARRIER)])
 def test_transfer_fails_if_transferee_gives_no_offer_or_answer(tmp_path, policy, status, said):
     """The transfer target has already answered, and the transferor keeps the original call."""
-    office = Moving(tmp_path, policy=policy)
+    office = BlindTransfer(tmp_path, policy=policy)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, said, status)
     assert office.news(office.third) == ["ACK", "BYE"]
@@ -394,7 +394,7 @@ def test_transfer_fails_if_transferee_gives_no_offer_or_answer(tmp_path, policy,
 
 
 def test_unaccepted_offer_gets_same_sdp_answer_in_each_ack(tmp_path):
-    office = Moving(tmp_path, "")
+    office = BlindTransfer(tmp_path, "")
     third = office.third
     office.answer(third, THIRD)
     answer = third.sent_before("200")
@@ -403,18 +403,18 @@ def test_unaccepted_offer_gets_same_sdp_answer_in_each_ack(tmp_path):
     office.world.wait(28)
     office.send(third, answer), office.turn()
     acks = [each.body for each in third.received if each.method == "ACK"]
-    assert acks == [on_hold(THIRD.encode())] * 2
+    assert acks == [inactive_sdp(THIRD.encode())] * 2
 
 
 def test_update_from_target_waiting_for_ack_gets_491(tmp_path):
-    office = Moving(tmp_path, "")
+    office = BlindTransfer(tmp_path, "")
     office.answer(office.third, THIRD)
     office.answer(office.carrier, status=491)
     assert office.send(office.third, office.third.in_dialog("UPDATE"))[-1].status == 491
 
 
 def test_update_from_target_gets_491_once_reinvite_is_retried(tmp_path):
-    office = Moving(tmp_path)
+    office = BlindTransfer(tmp_path)
     office.answer(office.third, THIRD)
     office.answer(office.carrier, status=491)
     office.turn(2)
@@ -424,7 +424,7 @@ def test_update_from_target_gets_491_once_reinvite_is_retried(tmp_path):
 @pytest.mark.parametrize("status", [0, 200, 300])
 def test_second_fork_of_target_gets_bye_at_any_step(tmp_path, status):
     """The INVITE carried an offer, so the ACK has no SDP."""
-    office, Office.last = Moving(tmp_path), None
+    office, Office.last = BlindTransfer(tmp_path), None
     third, office.second.status = office.third, 0
     office.send(third, third.reply(180, "INVITE"))
     late = third.reply(200, "INVITE", SDP, tag="late", body=THIRD)
@@ -437,7 +437,7 @@ def test_second_fork_of_target_gets_bye_at_any_step(tmp_path, status):
 
 
 def test_redirect_not_followed_by_policy_ends_transfer(tmp_path):
-    office = Moving(tmp_path, policy=ASKS)
+    office = BlindTransfer(tmp_path, policy=ASKS)
     office.answer(office.third, status=300)
     told = office.second.last("NOTIFY")
     assert (told.body, b"terminated" in told.data) == (b"SIP/2.0 300 Answer\r\n", True)

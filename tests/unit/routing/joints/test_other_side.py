@@ -6,7 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from proxy.dialog.bridge import CALLING, End, Plan, keep_plan, leave_open
+from proxy.dialog.bridge import (
+    STEP_CALLING_TARGET,
+    CallEnd,
+    TransferState,
+    store_transfer_state,
+    vacate_end,
+)
 from proxy.dialog.record import find_leg
 from proxy.features.b2bua.remote_party import OtherSide
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -78,8 +84,8 @@ def withhold(record) -> None:
         (lambda record: None, True),
         (lambda record: setattr(record, "from_uri", b"sip:nobody@example.com"), False),
         (withhold, True),
-        (lambda record: keep_plan(record, Plan(CALLING)), False),
-        (lambda record: leave_open(record, End(record.key, b"", b"", True)), False),
+        (lambda record: store_transfer_state(record, TransferState(STEP_CALLING_TARGET)), False),
+        (lambda record: vacate_end(record, CallEnd(record.key, b"", b"", True)), False),
     ],
 )
 def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, takes) -> None:
@@ -88,6 +94,6 @@ def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, take
         call.kit.register("sip:alice@example.com", contact)
     world, (record,) = call.kit.world, call.records()
     dialog = world.joints.open(record.key)
-    assert dialog.change(lambda record: not change(record))
+    assert dialog.edit_record(lambda record: not change(record))
     dialog.leg, dialog.from_caller = find_leg(dialog.payload, record.callees[0].tag), False
     assert OtherSide(world.worker, dialog).takes("REFER") == takes

@@ -2,26 +2,32 @@
 
 import pytest
 
-from proxy.constants import INTERNAL_LISTENER, LOOK_MESSAGE
-from proxy.dialog.bridge import ASKING, End, Plan, keep_plan, leave_open
+from proxy.constants import DIALOG_DUE_MESSAGE, INTERNAL_LISTENER
+from proxy.dialog.bridge import (
+    STEP_AWAITING_OFFER,
+    CallEnd,
+    TransferState,
+    store_transfer_state,
+    vacate_end,
+)
 from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.layout import SIGNED_FROM
+from proxy.dialog.layout import AUTHENTICATED_FROM
 from proxy.dialog.states import DialogState, EndReason
-from proxy.dialog.sweep import Sweep
+from proxy.dialog.sweep import DialogSweep
 from proxy.features.b2bua import resume
-from proxy.features.b2bua.attended_transfer import consulted, want_offer
-from proxy.features.b2bua.bridged_media import with_values
-from proxy.features.b2bua.refer import plan_of
-from proxy.features.b2bua.reinvite import Refresh
+from proxy.features.b2bua.attended_transfer import find_consultation_call, request_target_offer
+from proxy.features.b2bua.bridged_media import with_header_values
+from proxy.features.b2bua.refer import synthetic_transfer_plan
+from proxy.features.b2bua.reinvite import RefreshHandler
 from proxy.sip.header_ids import CALL_ID, CONTACT, CSEQ, FROM, TO
 from proxy.sip.message import parse
-from proxy.sip.scanner import call_id_hash, hash_call_id
+from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from tests.scenarios.flow import Flow
 from tests.scenarios.policies import record_all, with_registrar
 from tests.scenarios.world import World
 from tests.unit.routing.bench import request
 from tests.unit.routing.joints.test_accepting import Call
-from workers.control.commands.b2b import Party, begin_call
+from workers.control.commands.b2b import B2bEntity, create_originated_call
 from workers.settings.storage import DialogSettings
 from workers.testing.policy_kit import PolicyKit
 
@@ -36,11 +42,11 @@ def test_billed_account_carries_over_to_new_call(payer):
     joints = call.kit.world.joints
     dialog = joints.open(before.key)
     if payer != b"alice@example.com":  # this user's phone had forwarded the call
-        assert dialog.change(lambda record: setattr(record, "forwarded_by", payer) is None)
-    callee = End(dialog.key, dialog.did, before.callees[0].tag, False)
-    plan = plan_of(callee, ABROAD, b"chance", b"b2b_bridge")
-    assert dialog.change(lambda record: keep_plan(record, plan) is None)
-    joints.own.look(dialog.key)
+        assert dialog.edit_record(lambda record: setattr(record, "forwarded_by", payer) is None)
+    callee = CallEnd(dialog.key, dialog.did, before.callees[0].tag, False)
+    plan = synthetic_transfer_plan(callee, ABROAD, b"chance", b"b2b_bridge")
+    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
+    joints.sender.run_due_actions(dialog.key)
     (invite,) = call.kit.world.collect()
     assert str(invite) == "198.51.100.9:5060 INVITE sip:0900@198.51.100.9"
     assert invite.header("From").startswith("<sip:alice@example.com>;tag=")
@@ -48,7 +54,7 @@ def test_billed_account_carries_over_to_new_call(payer):
     record = call.records()[-1]
     assert (record.forwarded_by, record.transferred_by) == (payer, b"b2b_bridge")
     call.kit.world.start_worker()
-    call.kit.world.joints.own.look(dialog.key)
+    call.kit.world.joints.sender.run_due_actions(dialog.key)
     assert str(call.kit.world.collect()[0]) == str(invite)
     assert call.kit.world.count("sipherd:transfers") == 1
 
@@ -58,7 +64,7 @@ def test_headers_are_replaced_in_any_order():
     head, via = b"SIP/2.0 200 OK", b"Via: SIP/2.0/UDP h;branch=z9hG4bKx\r\n\r\n"
     values = {FROM: b"<sip:from>;tag=1", CSEQ: b"1000 INFO", TO: b"<sip:to>;tag=22", CALL_ID: b"id"}
     for order in (lines, lines[::-1]):
-        made = with_values(parse(b"\r\n".join([head, *order, via])), values)
+        made = with_header_values(parse(b"\r\n".join([head, *order, via])), values)
         assert {name: made.header(name) for name in values} == values
 
 
@@ -80,12 +86,18 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
     flow.run(["invite alice bob call_id=x", "reply bob 200", "ack alice"])
     joints = flow.world.joints
     dialog = joints.open(b"x\0alice2")
-    plan = plan_of(End(dialog.key, dialog.did, b"bob", is_caller), ABROAD, b"chance", b"b2b_bridge")
-    assert dialog.change(lambda record: not setattr(record, "forwarded_by", b"a@b@example.com"))
-    assert dialog.change(lambda record: keep_plan(record, plan) is None)
-    joints.own.look(dialog.key)
+    plan = synthetic_transfer_plan(
+        CallEnd(dialog.key, dialog.did, b"bob", is_caller), ABROAD, b"chance", b"b2b_bridge"
+    )
+    assert dialog.edit_record(
+        lambda record: not setattr(record, "forwarded_by", b"a@b@example.com")
+    )
+    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
+    joints.sender.run_due_actions(dialog.key)
     assert seen[-1] == ((b"192.0.2.1", 1) if is_caller else (b"192.0.2.2", 2))
-    payer = resume.payer(flow.world.worker, [(dialog.record(), plan.leaver(dialog.key))])
+    payer = resume.existing_call_payer(
+        flow.world.worker, [(dialog.record(), plan.transferor_end(dialog.key))]
+    )
     assert (payer.name, payer.domain) == (b"a@b", b"example.com")
 
 
@@ -95,10 +107,12 @@ def test_staying_party_is_billed_if_leaving_party_is_not_local(tmp_path):
     flow.run(['invite far bob call_id=x from="<sip:49@far.example>;tag=far"', "reply bob 200"])
     flow.run(["ack far"])
     dialog = flow.world.joints.open(b"x\0far")
-    plan = plan_of(End(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge")
-    assert dialog.change(lambda record: keep_plan(record, plan) is None)
-    flow.world.joints.own.look(dialog.key)
-    assert flow.world.joints.open(plan.new).record().forwarded_by == b"bob@example.com"
+    plan = synthetic_transfer_plan(
+        CallEnd(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge"
+    )
+    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
+    flow.world.joints.sender.run_due_actions(dialog.key)
+    assert flow.world.joints.open(plan.target_call_key).record().forwarded_by == b"bob@example.com"
 
 
 def test_unauthenticated_from_identity_is_not_billed():
@@ -107,13 +121,13 @@ def test_unauthenticated_from_identity_is_not_billed():
     (before,) = call.records()
     joints = call.kit.world.joints
     dialog = joints.open(before.key)
-    assert dialog.change(
-        lambda record: setattr(record, "flags", record.flags & ~SIGNED_FROM) is None
+    assert dialog.edit_record(
+        lambda record: setattr(record, "flags", record.flags & ~AUTHENTICATED_FROM) is None
     )
-    callee = End(dialog.key, dialog.did, before.callees[0].tag, False)
-    plan = plan_of(callee, ABROAD, b"chance", b"b2b_bridge")
-    assert dialog.change(lambda record: keep_plan(record, plan) is None)
-    joints.own.look(dialog.key)
+    callee = CallEnd(dialog.key, dialog.did, before.callees[0].tag, False)
+    plan = synthetic_transfer_plan(callee, ABROAD, b"chance", b"b2b_bridge")
+    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
+    joints.sender.run_due_actions(dialog.key)
     assert call.kit.world.collect() == []
 
 
@@ -122,8 +136,10 @@ def test_unauthenticated_from_identity_is_not_billed():
 def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
     names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
-    ours = End(record.key, b"", b"b", is_caller)
-    found = resume.payer(PolicyKit().world.worker, [(record, ours.other), (record, ours)])
+    ours = CallEnd(record.key, b"", b"b", is_caller)
+    found = resume.existing_call_payer(
+        PolicyKit().world.worker, [(record, ours.opposite), (record, ours)]
+    )
     assert found.aor == b"bob@example.com"
 
 
@@ -132,20 +148,31 @@ def test_leg_claimed_by_one_transfer_is_denied_to_another():
     call = Call()
     (before,) = call.records()
     joints = call.kit.world.joints
-    caller = End(before.key, b"", before.callees[0].tag, True)
-    plan = Plan(ASKING, new=before.key, callee=caller.tag, open_callee=1)
-    assert want_offer(joints, b"a call", plan)
-    assert want_offer(joints, b"a call", plan), "its worker has died"
-    assert not want_offer(joints, b"another call", plan)
-    assert joints.open(before.key).change(lambda record: leave_open(record, caller, caller) is None)
-    assert not want_offer(joints, b"a call", plan)
+    caller = CallEnd(before.key, b"", before.callees[0].tag, True)
+    plan = TransferState(
+        STEP_AWAITING_OFFER,
+        target_call_key=before.key,
+        target_call_tag=caller.tag,
+        target_is_caller=1,
+    )
+    assert request_target_offer(joints, b"a call", plan)
+    assert request_target_offer(joints, b"a call", plan), "its worker has died"
+    assert not request_target_offer(joints, b"another call", plan)
+    assert joints.open(before.key).edit_record(
+        lambda record: vacate_end(record, caller, caller) is None
+    )
+    assert not request_target_offer(joints, b"a call", plan)
 
 
 def test_transferee_is_not_moved_into_ended_call():
     call = Call()
     (before,) = call.records()
-    call.kit.world.joints.end(before.key, EndReason.MI_TERMINATION)
-    assert not want_offer(call.kit.world.joints, b"a call", Plan(ASKING, new=before.key))
+    call.kit.world.joints.end_call(before.key, EndReason.MI_TERMINATION)
+    assert not request_target_offer(
+        call.kit.world.joints,
+        b"a call",
+        TransferState(STEP_AWAITING_OFFER, target_call_key=before.key),
+    )
 
 
 @pytest.mark.parametrize(
@@ -154,8 +181,13 @@ def test_transferee_is_not_moved_into_ended_call():
         (lambda record, leg: None, True),
         (lambda record, leg: setattr(leg, "state", DialogState.DELETED), False),
         (lambda record, leg: setattr(leg, "state", DialogState.EARLY), True),
-        (lambda record, leg: setattr(record, "plan", Plan(ASKING).encode()), False),
-        (lambda record, leg: leave_open(record, End(b"", b"", leg.tag, True)), False),
+        (
+            lambda record, leg: setattr(
+                record, "transfer", TransferState(STEP_AWAITING_OFFER).encode()
+            ),
+            False,
+        ),
+        (lambda record, leg: vacate_end(record, CallEnd(b"", b"", leg.tag, True)), False),
         (lambda record, leg: setattr(record.caller, "contact", b"sip:else@192.0.2.9"), False),
     ],
 )
@@ -164,46 +196,48 @@ def test_consultation_call_must_be_live_and_include_transferor(change, is_it):
     call = Call()
     (before,) = call.records()
     joints, (leg,) = call.kit.world.joints, before.callees
-    assert joints.open(before.key).change(lambda record: not change(record, record.callees[0]))
+    assert joints.open(before.key).edit_record(lambda record: not change(record, record.callees[0]))
     name = b"%b;to-tag=%b;from-tag=%b" % (before.call_id, leg.tag, before.caller.tag)
-    found = consulted(joints, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>"))
+    found = find_consultation_call(
+        joints, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
+    )
     assert (found and found[0]) == (
-        End(before.key, before.did.encode(), leg.tag, True) if is_it else None
+        CallEnd(before.key, before.did.encode(), leg.tag, True) if is_it else None
     )
 
 
-class Telling(Sweep):
+class NotifyingSweep(DialogSweep):
     """A timekeeper sweep that notifies the worker of each dialog that is due."""
 
     def __init__(self, joints) -> None:
         super().__init__(joints.tracker)
         self.joints = joints
 
-    def due_live(self, dialog) -> None:
-        self.joints.own.look(dialog.key)
+    def on_live_dialog_due(self, dialog) -> None:
+        self.joints.sender.run_due_actions(dialog.key)
 
 
 def test_first_party_may_ring_for_a_minute():
     kit = Call().kit
     joints = kit.world.joints
-    both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = begin_call(joints.tracker, *both, {b"ticket": b"17"}, (b"one", b"two"))
-    joints.own.look(dialog.key)
+    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    dialog = create_originated_call(joints.tracker, *both, {b"ticket": b"17"}, (b"one", b"two"))
+    joints.sender.run_due_actions(dialog.key)
     (invite,) = kit.world.collect()
     assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
     kit.answer(invite, 180)
     for _ in range(60):
         assert not kit.advance(1)
-        Telling(joints).sweep()
+        NotifyingSweep(joints).sweep()
     record = joints.open(dialog.key).record()
     assert (record.state, record.forwarded_by) == (DialogState.EARLY, b"carol@example.com")
     assert record.variables == {b"ticket": b"17"}
     for _ in range(2):  # its worker reports progress every second
         assert not kit.advance(1)
-        assert joints.open(dialog.key).record().due > kit.world.worker.wall + 1
+        assert joints.open(dialog.key).record().next_check_at > kit.world.worker.wall + 1
     kit.world.start_worker()  # the replacement worker resumes the call
     assert not kit.advance(3)
-    Telling(kit.world.joints).sweep()
+    NotifyingSweep(kit.world.joints).sweep()
     assert str(kit.world.collect()[0]) == str(invite)
 
 
@@ -211,9 +245,9 @@ def test_first_party_may_ring_for_a_minute():
 def test_local_party_of_the_two_is_billed(first):
     kit = Call().kit
     joints = kit.world.joints
-    both = Party(first, b""), Party(b"sip:c%61rol@192.0.2.100", b"")
-    dialog = begin_call(joints.tracker, *both, {}, (b"one", b"two"))
-    joints.own.look(dialog.key)
+    both = B2bEntity(first, b""), B2bEntity(b"sip:c%61rol@192.0.2.100", b"")
+    dialog = create_originated_call(joints.tracker, *both, {}, (b"one", b"two"))
+    joints.sender.run_due_actions(dialog.key)
     called = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
     assert [*map(str, kit.world.collect())] == called * (first == ABROAD)
     assert joints.open(dialog.key).record().forwarded_by == b"carol@example.com"
@@ -226,40 +260,43 @@ def test_second_party_is_not_called_if_first_does_not_answer(status, heard):
     """A 2xx without SDP also counts as a failure, because no media could be set up."""
     kit = Call().kit
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
-    joints, servers = kit.world.joints, kit.world.left()[0]
-    both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = begin_call(joints.tracker, *both, {}, (b"one", b"two"))
-    joints.own.look(dialog.key)
+    joints, servers = kit.world.joints, kit.world.remaining_state()[0]
+    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    dialog = create_originated_call(joints.tracker, *both, {}, (b"one", b"two"))
+    joints.sender.run_due_actions(dialog.key)
     (invite,) = kit.world.collect()
     sent = kit.answer(invite, status) + kit.advance(1)
     assert [each.message.method for each in sent][: len(heard)] == heard
     assert {each.to.host for each in sent} == {b"192.0.2.3"}
     assert joints.open(dialog.key).record().state == DialogState.DELETED
-    assert not joints.open(dialog.key).record().plan
+    assert not joints.open(dialog.key).record().transfer
     assert not joints.transfers
     again = kit.answer(invite, status) + kit.advance(0)
     assert [each.message.method for each in again] == ["ACK"]
     kit.advance(10)
-    assert status == 200 or kit.world.left()[0] == servers, "our own INVITE has had its ACK"
+    assert status == 200 or kit.world.remaining_state()[0] == servers, (
+        "our own INVITE has had its ACK"
+    )
 
 
 def test_worker_that_owns_call_is_notified_to_continue():
     """The owner may differ from the worker that stored the plan."""
     kit = Call().kit
     joints, worker = kit.world.joints, kit.world.worker
-    both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    dialog = begin_call(joints.tracker, *both, {}, (b"one", b"two"))
+    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    dialog = create_originated_call(joints.tracker, *both, {}, (b"one", b"two"))
     brought: list[tuple[int, bytes, bytes]] = []
     worker.hand_over = lambda *what: not brought.append(what)
-    joints.tell(dialog.key)
+    joints.notify_owner(dialog.key)
     assert kit.world.collect() == []
     ((listener, _, data),) = brought
-    assert (listener, data[0]) == (INTERNAL_LISTENER, LOOK_MESSAGE)
-    assert call_id_hash(data) == hash_call_id(dialog.key.partition(b"\0")[0])
+    assert (listener, data[0]) == (INTERNAL_LISTENER, DIALOG_DUE_MESSAGE)
+    assert datagram_call_id_hash(data) == hash_call_id(dialog.key.partition(b"\0")[0])
     worker.hand_over = None
-    joints.told(data[1:])
+    joints.on_worker_message(data[1:])
     assert [each.line for each in kit.world.collect()] == ["INVITE sip:carol@192.0.2.3:5060"]
-    joints.told(data[1:].replace(dialog.key, b"gone\0tag\0"))  # the call has ended in the meantime
+    # the call has ended in the meantime
+    joints.on_worker_message(data[1:].replace(dialog.key, b"gone\0tag\0"))
     assert kit.world.collect() == []
 
 
@@ -267,10 +304,13 @@ def test_worker_that_owns_call_is_notified_to_continue():
 def test_call_is_abandoned_after_repeated_worker_crashes(rings_s):
     """A crash after the phone has rung for a while is not attributed to the call."""
     kit = Call().kit
-    both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
-    key, called = begin_call(kit.world.joints.tracker, *both, {}, (b"one", b"two")).key, []
+    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    key, called = (
+        create_originated_call(kit.world.joints.tracker, *both, {}, (b"one", b"two")).key,
+        [],
+    )
     for _ in range(5):
-        kit.world.joints.own.look(key)
+        kit.world.joints.sender.run_due_actions(key)
         called.append(any(each.line.startswith("INVITE") for each in kit.world.collect()))
         kit.advance(rings_s)
         kit.world.start_worker()
@@ -307,8 +347,8 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
 
 def test_account_billed_for_either_bridged_leg_is_used():
     first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
-    talkers = [(each, End(each.key, b"", b"x", True)) for each in (first, second)]
-    assert resume.payer(PolicyKit().world.worker, talkers).aor == b"bob@example.com"
+    talkers = [(each, CallEnd(each.key, b"", b"x", True)) for each in (first, second)]
+    assert resume.existing_call_payer(PolicyKit().world.worker, talkers).aor == b"bob@example.com"
 
 
 def test_first_2xx_to_ping_updates_remote_target():
@@ -316,10 +356,12 @@ def test_first_2xx_to_ping_updates_remote_target():
     call = Call()
     (before,) = call.records()
     (leg,), places = before.callees, []
-    ping = Refresh(call.kit.world.joints, End(before.key, b"", leg.tag, False))
+    ping = RefreshHandler(call.kit.world.joints, CallEnd(before.key, b"", leg.tag, False))
     for status, name in ((b" 300 ", b"a"), (b" 200 ", b"b"), (b" 200 ", b"c")):
         data = call.answer.message.data.replace(b" 200 ", status, 1)
-        ping.hear(with_values(parse(data), {CONTACT: b"<sip:%b@198.51.100.7>" % name}))
+        ping.on_response(
+            with_header_values(parse(data), {CONTACT: b"<sip:%b@198.51.100.7>" % name})
+        )
         places.append(call.records()[0].callees[0].contact)
     assert places == [leg.contact] + [b"sip:b@198.51.100.7"] * 2
 

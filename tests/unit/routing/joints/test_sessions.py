@@ -4,22 +4,22 @@ from dataclasses import replace
 
 import pytest
 
-from proxy.dialog.bridge import plan_in
-from proxy.dialog.session_timers import timers_of
-from proxy.features.b2bua.session_refresh import to_renew
-from proxy.features.media.anchor_options import anchor
+from proxy.dialog.bridge import read_transfer_state
+from proxy.dialog.session_timers import active_session_timers
+from proxy.features.b2bua.session_refresh import due_refresh_sdp
+from proxy.features.media.anchor_options import anchor_request_media
 from tests.scenarios import policies
-from tests.unit.routing.joints.test_deaths import carried
+from tests.unit.routing.joints.test_deaths import transferred_call_key
 from tests.unit.routing.joints.test_lamps import SDP
 from tests.unit.routing.joints.test_mixtures import SAID, Mixture, elsewhere
-from tests.unit.routing.joints.test_resuming import Telling
+from tests.unit.routing.joints.test_resuming import NotifyingSweep
 from tests.unit.routing.media.fake_engine import Engines
 from tests.unit.subscriptions.office import Office
 
 TIMER = "Supported: timer|Session-Expires: 90;refresher=uas"
 
 
-class Timed(Mixture):
+class SessionTimerTransfer(Mixture):
     """A transfer with session timers.
 
     The carrier does not support UPDATE and leaves refreshing to the proxy; 102 refreshes its own
@@ -69,7 +69,7 @@ class Timed(Mixture):
 )
 def test_refresh_without_update_support_repeats_last_sdp(tmp_path, policy, answers, has_engine):
     """The transfer target's SDP is offered only after the refresh completes (RFC 3261 §14.1)."""
-    office = Timed(tmp_path, policy, has_engine)
+    office = SessionTimerTransfer(tmp_path, policy, has_engine)
     carrier = office.carrier
     for name in answers:
         office.react(name)
@@ -87,7 +87,7 @@ def test_refresh_without_update_support_repeats_last_sdp(tmp_path, policy, answe
 @pytest.mark.parametrize(("status", "seconds"), [(200, 45), (488, 45), (491, 5), (481, 0)])
 def test_next_refresh_is_scheduled_by_response_status(tmp_path, status, seconds):
     """The departed transferor's session timer does not end the call, even after a worker crash."""
-    office = Timed(tmp_path, policies.renegotiates)
+    office = SessionTimerTransfer(tmp_path, policies.renegotiates)
     carrier = office.carrier
     office.hang_up("102")
     assert office.asked_after(45) == ["INVITE"]
@@ -107,7 +107,7 @@ def test_next_refresh_is_scheduled_by_response_status(tmp_path, status, seconds)
 
 
 def test_no_refresh_while_transfer_offer_is_pending(tmp_path):
-    office = Timed(tmp_path, policies.plays_music)
+    office = SessionTimerTransfer(tmp_path, policies.plays_music)
     office.react("moh", 180)
     assert office.asked_after(40) == []
     office.react("moh")
@@ -117,19 +117,26 @@ def test_no_refresh_while_transfer_offer_is_pending(tmp_path):
 
 
 def test_refresh_uses_latest_sdp_when_due_unless_hung_up(tmp_path):
-    office = Timed(tmp_path, policies.cancels)
-    dialog = office.world.joints.open(carried(office))
-    record, plan = dialog.record(), plan_in(dialog.payload)
-    plan.brought_as, plan.brought, plan.held = 1, b"an offer", b"a later answer"
-    due = timers_of(record)[True].due
-    assert [to_renew(record, plan, now) for now in (due - 1, due)] == [b"", plan.held]
-    assert to_renew(record, replace(plan, hung_up=1), due) == b""
+    office = SessionTimerTransfer(tmp_path, policies.cancels)
+    dialog = office.world.joints.open(transferred_call_key(office))
+    record, plan = dialog.record(), read_transfer_state(dialog.payload)
+    plan.moh_reinvite_cseq, plan.moh_offer_sdp, plan.interim_answer_sdp = (
+        1,
+        b"an offer",
+        b"a later answer",
+    )
+    due = active_session_timers(record)[True].deadline
+    assert [due_refresh_sdp(record, plan, now) for now in (due - 1, due)] == [
+        b"",
+        plan.interim_answer_sdp,
+    ]
+    assert due_refresh_sdp(record, replace(plan, bye_pending=1), due) == b""
     record.timers = record.timers.replace(b"INVITE", b"UPDATE")
-    assert to_renew(record, plan, due) == b"", "he takes an UPDATE"
+    assert due_refresh_sdp(record, plan, due) == b"", "he takes an UPDATE"
 
 
 def test_media_server_and_target_wait_for_pending_refresh(tmp_path):
-    office = Timed(tmp_path, policies.plays_music)
+    office = SessionTimerTransfer(tmp_path, policies.plays_music)
     office.react("moh", 180)
     assert office.asked_after(45) == ["INVITE"]
     office.react("moh"), office.react("103")
@@ -139,7 +146,7 @@ def test_media_server_and_target_wait_for_pending_refresh(tmp_path):
 
 
 def test_replacement_worker_repeats_invite_with_original_sdp(tmp_path):
-    office = Timed(tmp_path, policies.cancels)
+    office = SessionTimerTransfer(tmp_path, policies.cancels)
     carrier, called = office.carrier, office.third.last("INVITE")
     lines = f"{SDP}|{TIMER}"
     office.send(carrier, carrier.in_dialog("INVITE", headers=lines, body=elsewhere("carrier")))
@@ -149,7 +156,7 @@ def test_replacement_worker_repeats_invite_with_original_sdp(tmp_path):
     assert {one.body for one in office.third.received if one.is_request} == {called.body}
 
 
-def refreshes(office: Timed, *names: str) -> None:
+def refreshes(office: SessionTimerTransfer, *names: str) -> None:
     """Assert that at half the session interval each phone gets a re-INVITE with its last SDP."""
     phones = [office.phones[name] for name in names]
     heard = [[each.body for each in phone.received if each.body][-1] for phone in phones]
@@ -159,7 +166,7 @@ def refreshes(office: Timed, *names: str) -> None:
         office.accept(name, SAID[name])
 
 
-def joined(folder, renegotiate: bool = False, has_engine: bool = False) -> Timed:
+def joined(folder, renegotiate: bool = False, has_engine: bool = False) -> SessionTimerTransfer:
     """Bridge the carrier to 103, which does not support UPDATE either."""
 
     async def policy(request) -> None:
@@ -167,10 +174,10 @@ def joined(folder, renegotiate: bool = False, has_engine: bool = False) -> Timed
             request = await request.transfer(renegotiate=renegotiate)
             request.stand_between()
         if has_engine and not request.in_dialog:
-            assert anchor(request)
+            assert anchor_request_media(request)
         await policies.relay_all(request)
 
-    office = Timed(folder, policy, has_engine)
+    office = SessionTimerTransfer(folder, policy, has_engine)
     office.accept("103", SAID["103"])
     while able := [name for name in office.phones if name != "moh" and office.wanted(name)]:
         office.react(able[0]), office.turn()
@@ -215,13 +222,13 @@ def test_refresh_of_parked_call_without_update_repeats_last_sdp(tmp_path):
     )
     answer = phone.final_response()
     office.send(phone, phone.ack(answer))
-    office.world.wait(45), Telling(office.world.joints).sweep()
+    office.world.wait(45), NotifyingSweep(office.world.joints).sweep()
     (refresh,) = [each.message for each in office.world.collect()]
     assert (refresh.method, refresh.body) == ("INVITE", answer.body)
 
 
 def test_491_to_refresh_of_held_party_does_not_delay_transfer(tmp_path):
-    office = Timed(tmp_path, policies.holds)
+    office = SessionTimerTransfer(tmp_path, policies.holds)
     office.react("carrier")
     assert office.asked_after(45) == ["INVITE"]
     office.react("carrier", 491)

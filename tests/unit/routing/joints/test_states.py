@@ -1,6 +1,6 @@
 """Properties of the transfer state machine."""
 
-from proxy.dialog.bridge import ASKING, CALLING, FAILED, JOINED
+from proxy.dialog.bridge import STEP_AWAITING_OFFER, STEP_BRIDGED, STEP_CALLING_TARGET, STEP_FAILED
 from proxy.features.b2bua.states import TRANSITIONS, TransferEvent, next_step
 
 
@@ -14,18 +14,20 @@ def reachable_from(start):
 
 
 def test_blind_and_attended_transfers_can_complete():
-    assert JOINED in reachable_from(CALLING)
-    assert JOINED in reachable_from(ASKING)
+    assert STEP_BRIDGED in reachable_from(STEP_CALLING_TARGET)
+    assert STEP_BRIDGED in reachable_from(STEP_AWAITING_OFFER)
 
 
 def test_transfer_can_fail_at_every_step_until_the_legs_are_bridged():
-    failing = {step for step in TRANSITIONS if next_step(step, TransferEvent.FAILURE) == FAILED}
-    assert failing == set(TRANSITIONS) - {JOINED}
+    failing = {
+        step for step in TRANSITIONS if next_step(step, TransferEvent.FAILURE) == STEP_FAILED
+    }
+    assert failing == set(TRANSITIONS) - {STEP_BRIDGED}
 
 
 def test_no_event_revives_a_finished_transfer():
-    assert reachable_from(JOINED) == set()
-    assert reachable_from(FAILED) == {FAILED}
+    assert reachable_from(STEP_BRIDGED) == set()
+    assert reachable_from(STEP_FAILED) == {STEP_FAILED}
 
 
 def test_step_of_a_later_version_ignores_events():

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from proxy.dialog.call_detail import call_detail
+from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import decode
-from proxy.features.uac.dialog_requests import OwnRequests
-from tests.scenarios.flow import TellingSweep
+from proxy.features.uac.dialog_requests import InDialogSender
+from tests.scenarios.flow import CollectingSweep
 from tests.scenarios.telephone import Telephone
 from tests.unit.routing.media.fake_engine import Stage, port_in, sdp
 
@@ -74,10 +74,10 @@ class Call:
         """Advance time and run the timekeeper's sweep, letting the worker handle what is due."""
         self.stage.wait(seconds)
         tracker = self.stage.world.worker.dialogs
-        sweep = TellingSweep(tracker)
+        sweep = CollectingSweep(tracker)
         sweep.sweep()
-        for key in sweep.told:
-            OwnRequests(self.stage.world.worker, tracker).look(key)
+        for key in sweep.due_keys:
+            InDialogSender(self.stage.world.worker, tracker).run_due_actions(key)
 
     def ended(self) -> dict:
         """Hang up from the caller and return the CDR."""
@@ -85,4 +85,4 @@ class Call:
         self.reply(self.bob, 200, "BYE")
         self.sweep()
         rows = self.stage.world.dialog_table.scan(0, 1000)[0]
-        return call_detail(decode(*rows[0]))
+        return build_cdr(decode(*rows[0]))

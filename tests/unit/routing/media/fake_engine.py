@@ -7,14 +7,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from proxy.features.media.anchoring import Anchoring
-from proxy.features.media.bencode import decoded, encoded
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.bencode import bencode_dumps, bencode_loads
 from proxy.features.media.hooks import install_media
-from proxy.features.media.relays import MediaEngines
+from proxy.features.media.relays import MediaRelayClient
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.shm.gateway_table import GatewayTable
 from proxy.sip.message import Message
-from proxy.sip.sdp import description_of
+from proxy.sip.sdp import extract_sdp
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import Sent, World, address
 from workers.settings.storage import DialogSettings
@@ -29,7 +29,7 @@ def sdp(port: int, more: str = "") -> str:
 
 
 def port_in(message: Message) -> int:
-    found = PORT.search(description_of(message))
+    found = PORT.search(extract_sdp(message))
     return int(found[1]) if found else 0
 
 
@@ -63,8 +63,10 @@ class FakeEngine:
         waiting, self.waiting = self.waiting, []
         for datagram in waiting:
             cookie, _, body = datagram.partition(b" ")
-            said = self.heard(decoded(body)) if self.says is None else self.says
-            self.world.worker.features[Anchoring].engines.received(cookie + b" " + encoded(said))
+            said = self.heard(bencode_loads(body)) if self.says is None else self.says
+            self.world.worker.features[MediaAnchor].engines.on_datagram(
+                cookie + b" " + bencode_dumps(said)
+            )
 
     def heard(self, command: dict) -> dict:
         self.commands.append(command)
@@ -112,11 +114,15 @@ class Engines:
         """Connect the current worker to the fake media relays."""
         by_name = {each.name: each for each in self.engines}
         worker = self.world.worker
-        engines = MediaEngines(worker, self.table, lambda name, data: by_name[name].send(data), "t")
-        rows = {name: self.table.claim(name.encode(), 1) for name in by_name}
-        engines.use({0: [Gateway(GatewayEntry(name, ""), row) for name, row in rows.items()]})
-        install_media(worker, Anchoring(worker, engines))
-        worker.features[Anchoring].music = self.music
+        engines = MediaRelayClient(
+            worker, self.table, lambda name, data: by_name[name].send(data), "t"
+        )
+        rows = {name: self.table.claim_row(name.encode(), 1) for name in by_name}
+        engines.set_relays(
+            {0: [Gateway(GatewayEntry(name, ""), row) for name, row in rows.items()]}
+        )
+        install_media(worker, MediaAnchor(worker, engines))
+        worker.features[MediaAnchor].music = self.music
 
     @property
     def engine(self) -> FakeEngine:
@@ -180,7 +186,7 @@ async def transferring(request) -> None:
         await anchored(call)
 
 
-async def stands_between(request) -> None:
+async def anchored_b2bua(request) -> None:
     """Anchor the media of every call, in B2BUA mode."""
     if request.method == "INVITE" and not request.in_dialog:
         request.stand_between()

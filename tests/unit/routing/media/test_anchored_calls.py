@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.media.anchor_options import anchor
-from proxy.features.media.anchoring import ROUNDS, Anchoring
-from proxy.features.media.relays import PATIENCE
-from proxy.limits.bounds import MEDIA_QUESTIONS
+from proxy.features.media.anchor_options import anchor_request_media
+from proxy.features.media.anchoring import MAX_RELAY_ATTEMPTS, MediaAnchor
+from proxy.features.media.relays import RETRANSMIT_INTERVALS_S
+from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from tests.unit.routing.media.call import TYPE, Call
 from tests.unit.routing.media.fake_engine import (
     HELD,
     Stage,
     anchored,
+    anchored_b2bua,
     anchoring,
     port_in,
     sdp,
-    stands_between,
 )
 
 RELIABLE = f"{TYPE}|Require: 100rel|RSeq: 1"
 
 
-@pytest.fixture(params=(anchored, stands_between))
+@pytest.fixture(params=(anchored, anchored_b2bua))
 def stage(request, tmp_path):
     """Run each test with and without B2BUA mode; the media relay always sees the original tags."""
     return Stage(tmp_path, request.param)
@@ -314,13 +314,13 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
         call.reply(call.bob, 486, "INVITE")
     assert first.said()
     assert len([each for each in second.said() if each.startswith("offer")]) == 8
-    engines = stage.world.worker.features[Anchoring].engines
-    assert engines.is_down(first.name) == bool(engines.owed) == (failure == "silence")
+    engines = stage.world.worker.features[MediaAnchor].engines
+    assert engines.is_down(first.name) == bool(engines.deferred_deletes) == (failure == "silence")
     first.silent, first.failure = False, b""
     engines.tick()
     engines.tick()
     assert not engines.is_down(first.name)
-    assert not engines.owed
+    assert not engines.deferred_deletes
 
 
 @pytest.mark.parametrize(
@@ -362,7 +362,7 @@ def test_only_relay_is_retried_when_slow(call):
     call.engine.silent = False
     call.stage.wait(1)
     assert port_in(call.bob.last("INVITE")) == 14000
-    call.stage.world.worker.features[Anchoring].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].engines.tick()
     assert "delete" not in call.engine.told[-1]
 
 
@@ -372,7 +372,7 @@ def test_without_relay_new_call_is_rejected_and_existing_one_survives(call):
     call.ask(call.bob, "INVITE", sdp(5002))
     call.stage.wait(3)
     assert call.bob.received[-1].status == 500
-    assert call.engine.said() == ["?"] * len(PATIENCE) * ROUNDS
+    assert call.engine.said() == ["?"] * len(RETRANSMIT_INTERVALS_S) * MAX_RELAY_ATTEMPTS
     call.alice.received.clear()
     call.begin()
     call.stage.wait(3)
@@ -383,15 +383,15 @@ def test_without_relay_new_call_is_rejected_and_existing_one_survives(call):
 
 def test_pending_relay_commands_are_limited(call):
     call.engine.silent = True
-    engines = call.stage.world.worker.features[Anchoring].engines
+    engines = call.stage.world.worker.features[MediaAnchor].engines
     answers: list[object] = []
-    for _ in range(MEDIA_QUESTIONS + 1):
-        engines.ask(call.engine.name, {"command": "ping"}, answers.append)
+    for _ in range(MAX_PENDING_MEDIA_REQUESTS + 1):
+        engines.send_command(call.engine.name, {"command": "ping"}, answers.append)
     assert answers == [None]
     assert call.stage.world.count("sipherd:media_questions_refused") == 1
     call.stage.wait(1)
-    assert len(answers) == MEDIA_QUESTIONS + 1
-    assert not engines.open
+    assert len(answers) == MAX_PENDING_MEDIA_REQUESTS + 1
+    assert not engines.pending
 
 
 @pytest.mark.parametrize(("packets", "silent"), [(120, ["callee"]), (0, ["callee", "caller"])])
@@ -437,8 +437,8 @@ def party(*streams: int) -> dict:
 
 def test_call_uses_relay_set_chosen_by_policy(tmp_path):
     stage = Stage(tmp_path, anchoring(engines=2))
-    engines = stage.world.worker.features[Anchoring].engines
-    engines.use({0: [], 2: list(engines.members.values())})
+    engines = stage.world.worker.features[MediaAnchor].engines
+    engines.set_relays({0: [], 2: list(engines.members.values())})
     Call(stage).set_up()
 
 
@@ -483,7 +483,7 @@ def test_networks_and_encryption_need_one_offer_per_branch(tmp_path):
 def test_invalid_anchor_media_arguments_raise(tmp_path, words):
     async def policy(request) -> None:
         with pytest.raises(ValueError, match=r"media profile must|two interface names|codecs must"):
-            anchor(request, *words)
+            anchor_request_media(request, *words)
         request.reply(480)
 
     call = Call(Stage(tmp_path, policy))

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proxy.features.media.bencode import decoded, encoded
+from proxy.features.media.bencode import bencode_dumps, bencode_loads
 
 VALUES = st.recursive(
     st.integers() | st.binary(max_size=20),
@@ -16,16 +16,16 @@ VALUES = st.recursive(
 
 @given(VALUES)
 def test_value_round_trip(value):
-    assert decoded(encoded(value)) == value
+    assert bencode_loads(bencode_dumps(value)) == value
 
 
 def test_string_length_counts_utf8_bytes():
-    assert encoded({"file": "/für.wav"}) == "d4:file9:/für.wave".encode()
+    assert bencode_dumps({"file": "/für.wav"}) == "d4:file9:/für.wave".encode()
 
 
 def is_readable(data: bytes) -> bool:
     try:
-        decoded(data)
+        bencode_loads(data)
     except ValueError:
         return False
     return True

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.media.anchor_options import anchor
-from proxy.features.media.anchoring import Anchoring
-from proxy.features.media.music_on_hold import play
+from proxy.features.media.anchor_options import anchor_request_media
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.music_on_hold import start_music
 from tests.scenarios.world import address
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import FakeEngine, Stage, anchoring, sdp
@@ -35,10 +35,10 @@ def test_reinvite_fails_over_when_relay_times_out(pair):
     call.stage.wait(1)
     assert call.reply(call.alice, 200, "INVITE", sdp(4002)) == 14002
     assert second.said() == ["offer bob alice2 5002", "answer bob alice2 4002"]
-    call.stage.world.worker.features[Anchoring].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].engines.tick()
     first.silent = False
-    call.stage.world.worker.features[Anchoring].engines.tick()
-    call.stage.world.worker.features[Anchoring].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].engines.tick()
     assert not first.calls
     said = [event for _, event, _ in call.stage.world.log.events if event.startswith("media")]
     assert said == ["media relay is down", "media relay is up again"]
@@ -60,9 +60,9 @@ def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
     assert len(first.calls) == 1, "they talk there until the offer has its answer"
     call.reply(call.bob, 200, "INVITE", sdp(5002))
     call.ask(call.alice, "INVITE", sdp(4004)), call.reply(call.bob, 488, "INVITE")
-    media = call.stage.world.worker.features.get(Anchoring)
+    media = call.stage.world.worker.features.get(MediaAnchor)
     media.music = "/music.wav"
-    play(media, media.worker.dialogs.open(b"alice-2\0alice2"), b"bob")
+    start_music(media, media.worker.dialogs.get_dialog(b"alice-2\0alice2"), b"bob")
     assert first.said() == ["delete alice2"]
     assert second.said()[-3:] == [
         "offer alice2 bob 4002",
@@ -82,16 +82,16 @@ def test_moved_call_keeps_its_id_at_relay_until_it_moves_again(pair):
 def test_previous_relay_gets_delete_even_after_dialog_is_gone(pair):
     call, first, _ = pair
     worker = call.stage.world.worker
-    dialog = worker.dialogs.open(call.bob.last("INVITE").call_id + b"\0alice2")
+    dialog = worker.dialogs.get_dialog(call.bob.last("INVITE").call_id + b"\0alice2")
     call.ended()
     call.sweep(60)
-    assert worker.features[Anchoring].open(dialog) is None
+    assert worker.features[MediaAnchor].reopen_dialog(dialog) is None
     first.calls, first.silent = {b"left"}, True
-    worker.features[Anchoring].leave(dialog, first.name, b"left")
+    worker.features[MediaAnchor].release_old_session(dialog, first.name, b"left")
     call.stage.wait(4)
     first.silent = False
     for _ in range(2):
-        worker.features[Anchoring].engines.tick()
+        worker.features[MediaAnchor].engines.tick()
     assert not first.calls
 
 
@@ -103,7 +103,7 @@ def test_rejected_reinvite_keeps_call_on_its_relay(pair):
     first.silent = False
     call.reply(call.bob, 488, "INVITE")
     for _ in range(2):
-        call.stage.world.worker.features[Anchoring].engines.tick()
+        call.stage.world.worker.features[MediaAnchor].engines.tick()
     assert second.said() == ["offer alice2 bob 4002", "delete"]
     first.said()
     call.ask(call.alice, "INVITE", sdp(4004))
@@ -119,7 +119,7 @@ def test_call_survives_reinvite_that_no_relay_accepts(pair):
     first.silent = second.waits = False
     second.answer()  # too late, but the relay now has a session for the call
     for _ in range(2):
-        call.stage.world.worker.features[Anchoring].engines.tick()
+        call.stage.world.worker.features[MediaAnchor].engines.tick()
     assert call.ask(call.alice, "INVITE", sdp(4004)) == 14004
     assert first.said()[-1] == "offer alice2 bob 4004"
     assert len(first.calls) == 1
@@ -139,7 +139,7 @@ def test_relay_that_misses_an_answer_keeps_the_call(pair):
     assert call.alice.received[-1].status == 200
     first.silent = False
     for _ in range(3):
-        call.stage.world.worker.features[Anchoring].engines.tick()
+        call.stage.world.worker.features[MediaAnchor].engines.tick()
     assert len(first.calls) == 1
 
 
@@ -199,7 +199,7 @@ def test_rejected_t38_offer_preserves_srtp_keys(tmp_path):
     (voice,) = call.engine.calls
     call.ask(call.bob, "INVITE", FAX)
     call.reply(call.alice, 488, "INVITE")
-    call.stage.world.worker.features[Anchoring].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].engines.tick()
     assert call.engine.said() == ["offer bob alice2 5002", "delete"]
     assert call.engine.calls == {voice}
     call.ask(call.bob, "INVITE", FAX)
@@ -214,7 +214,7 @@ def test_accepted_t38_survives_cleanup_of_previous_rejected_one(tmp_path):
     for status, answer in ((488, ""), (200, FAX)):
         call.ask(call.bob, "UPDATE", FAX), call.reply(call.alice, status, "UPDATE", answer)
         call.stage.wait(0.1)
-    call.stage.world.worker.features[Anchoring].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].engines.tick()
     assert len(call.engine.calls) == 1
 
 
@@ -257,7 +257,7 @@ def test_per_branch_offer_is_regenerated_on_retry(tmp_path):
         if request.method == "REGISTER":
             request.save()
             return
-        assert anchor(request, callee="srtp")
+        assert anchor_request_media(request, callee="srtp")
         for _ in range(2):
             await request.relay(request.lookup())
 
@@ -286,7 +286,7 @@ def test_relay_gets_body_modified_by_policy(tmp_path):
         if request.method == "REGISTER":
             request.save()
             return
-        assert anchor(request)
+        assert anchor_request_media(request)
         for port in (b"4002", b"4004"):
             request.replace_body(request.message.body.replace(b"4000", port))
             await request.relay(request.lookup())
@@ -331,7 +331,7 @@ def test_offer_rejected_by_all_relays_causes_no_rollback(tmp_path):
     call.engine.failure = b"Ran out of ports"
     call.ask(call.alice, "INVITE", sdp(4004))
     assert call.alice.received[-1].status == 500
-    call.stage.world.worker.features[Anchoring].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].engines.tick()
     assert call.engine.said() == ["offer alice2 bob 4004"], "and it keeps the call"
 
 
@@ -400,8 +400,10 @@ def test_rejection_does_not_roll_back_offer_of_other_party(pair):
 
 def test_timed_out_relay_gets_no_delete_before_offer_is_answered(pair):
     call, first, _ = pair
-    engines = call.stage.world.worker.features[Anchoring].engines
+    engines = call.stage.world.worker.features[MediaAnchor].engines
     first.silent = True
     call.ask(call.alice, "INVITE", sdp(4002))
     call.stage.wait(1)
-    assert first.name not in [name for name, _ in engines.owed], "it has the call until an answer"
+    assert first.name not in [name for name, _ in engines.deferred_deletes], (
+        "it has the call until an answer"
+    )

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.media.anchor_options import anchor
-from proxy.features.media.anchoring import Anchoring
-from proxy.features.media.bencode import encoded
+from proxy.features.media.anchor_options import anchor_request_media
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.bencode import bencode_dumps
 from proxy.features.media.hooks import install_media
-from proxy.features.media.quality import quality_of
-from proxy.features.media.relays import FAILED, PAID_AT_ONCE, read_answer
+from proxy.features.media.quality import parse_relay_quality
+from proxy.features.media.relays import MAX_DELETES_PER_TICK, UNREADABLE_RESPONSE, parse_ng_response
 from proxy.gateways.gateway import Gateway, GatewayEntry
-from proxy.limits.bounds import MEDIA_QUESTIONS
+from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from proxy.shm.gateway_table import RETRY_AT
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import Stage, anchoring, port_in, sdp
@@ -32,35 +32,39 @@ def hang_up(call: Call) -> None:
 
 def test_marking_relay_down_again_keeps_its_retry_time(call):
     """Otherwise no trial call would ever test whether the relay is back up."""
-    engines, table = call.stage.world.worker.features[Anchoring].engines, call.stage.table
+    engines, table = call.stage.world.worker.features[MediaAnchor].engines, call.stage.table
     member = engines.members[call.engine.name]
-    engines.note(member.name, True)
-    retry = table.time(member.row, RETRY_AT)
+    engines.set_health(member.name, True)
+    retry = table.read_u64(member.row, RETRY_AT)
     assert retry > call.stage.world.worker.wall_ms
     call.stage.wait(5)
-    engines.note(member.name, True)
-    assert table.time(member.row, RETRY_AT) == retry
+    engines.set_health(member.name, True)
+    assert table.read_u64(member.row, RETRY_AT) == retry
 
 
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
-    engines, call.engine.silent = call.stage.world.worker.features[Anchoring].engines, True
+    engines, call.engine.silent = call.stage.world.worker.features[MediaAnchor].engines, True
     call.ask(call.alice, "UPDATE", sdp(4002)), call.stage.wait(0.65)
     assert (call.engine.said(), engines.is_down(call.engine.name)) == (["?"] * 3, False)
     call.stage.wait(0.1)
     assert engines.is_down(call.engine.name)
-    assert call.stage.table.reason(engines.members[call.engine.name].row) == b"silent"
+    assert call.stage.table.down_reason(engines.members[call.engine.name].row) == b"silent"
 
 
 def test_deferred_deletes_are_sent_in_limited_batches(call):
-    engines = call.stage.world.worker.features[Anchoring].engines
-    engines.owed.extend((call.engine.name, b"%d" % n) for n in range(PAID_AT_ONCE + 1))
+    engines = call.stage.world.worker.features[MediaAnchor].engines
+    engines.deferred_deletes.extend(
+        (call.engine.name, b"%d" % n) for n in range(MAX_DELETES_PER_TICK + 1)
+    )
     engines.tick()
-    assert call.engine.said() == ["delete"] * PAID_AT_ONCE
-    assert engines.owed.maxlen == MEDIA_QUESTIONS, "an engine may never come back"
+    assert call.engine.said() == ["delete"] * MAX_DELETES_PER_TICK
+    assert engines.deferred_deletes.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
+        "an engine may never come back"
+    )
 
 
 def test_removed_relay_still_gets_delete_for_its_calls(call):
-    call.stage.world.worker.features[Anchoring].engines.use({0: []})
+    call.stage.world.worker.features[MediaAnchor].engines.set_relays({0: []})
     hang_up(call)
     call.sweep()
     assert call.engine.said() == ["delete alice2"]
@@ -68,9 +72,9 @@ def test_removed_relay_still_gets_delete_for_its_calls(call):
 
 def test_disabled_relay_gets_no_new_calls(tmp_path):
     stage = Stage(tmp_path, engines=2)
-    engines, (aside, other) = stage.world.worker.features[Anchoring].engines, stage.engines
+    engines, (aside, other) = stage.world.worker.features[MediaAnchor].engines, stage.engines
     members = list(engines.members.values())
-    engines.use({0: members, 1: members}, {(0, aside.name), (1, other.name)})
+    engines.set_relays({0: members, 1: members}, {(0, aside.name), (1, other.name)})
     call = Call(stage)
     for _ in range(6):
         call.begin()
@@ -81,22 +85,26 @@ def test_disabled_relay_gets_no_new_calls(tmp_path):
 
 def test_relays_share_calls_by_weight(tmp_path):
     stage = Stage(tmp_path, engines=2)
-    engines = stage.world.worker.features[Anchoring].engines
+    engines = stage.world.worker.features[MediaAnchor].engines
     weights = zip(engines.members.items(), (1, 9), strict=True)
-    engines.use({0: [Gateway(GatewayEntry(name, "", weight=n), g.row) for (name, g), n in weights]})
-    chosen = [engines.choice(b"call %d" % n).next(0).name for n in range(200)]
+    engines.set_relays(
+        {0: [Gateway(GatewayEntry(name, "", weight=n), g.row) for (name, g), n in weights]}
+    )
+    chosen = [engines.select_relays(b"call %d" % n).next_gateway(0).name for n in range(200)]
     assert 5 < chosen.count(stage.engine.name) < 40
 
 
 def test_call_fails_immediately_if_all_relays_are_disabled(call):
-    engines = call.stage.world.worker.features[Anchoring].engines
-    engines.use({0: [*engines.members.values()]}, {(0, call.engine.name)})
+    engines = call.stage.world.worker.features[MediaAnchor].engines
+    engines.set_relays({0: [*engines.members.values()]}, {(0, call.engine.name)})
     call.begin()
     assert (call.alice.received[-1].status, call.engine.said()) == (500, [])
     assert call.stage.world.count("sipherd:media_failures") == 1
-    engines.use({1: [*engines.members.values()]})
+    engines.set_relays({1: [*engines.members.values()]})
     assert [*engines.sets] == [1]
-    assert engines.choice(b"call", 0).next(0) is None, "a reload has taken that set away"
+    assert engines.select_relays(b"call", 0).next_gateway(0) is None, (
+        "a reload has taken that set away"
+    )
 
 
 def test_call_ends_normally_after_media_relays_are_unconfigured(call):
@@ -108,16 +116,16 @@ def test_call_ends_normally_after_media_relays_are_unconfigured(call):
 
 def test_relay_result_is_not_applied_to_next_call_with_same_key(call):
     media, tracker = (
-        call.stage.world.worker.features.get(Anchoring),
+        call.stage.world.worker.features.get(MediaAnchor),
         call.stage.world.worker.dialogs,
     )
     ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
-    before = tracker.open(key)
-    assert media.open(before) is not None
-    media.released(before, b"", {})
+    before = tracker.get_dialog(key)
+    assert media.reopen_dialog(before) is not None
+    media.on_session_deleted(before, b"", {})
     assert call.ask(call.alice, "INVITE", sdp(4002)) == 14002, "it has come back to life"
     before.did = bytes(16)
-    assert media.open(before) is None
+    assert media.reopen_dialog(before) is None
 
 
 def test_slow_relay_gets_only_one_delete(call):
@@ -125,16 +133,16 @@ def test_slow_relay_gets_only_one_delete(call):
     call.engine.waits = True
     for _ in range(2):
         media, tracker = (
-            call.stage.world.worker.features.get(Anchoring),
+            call.stage.world.worker.features.get(MediaAnchor),
             call.stage.world.worker.dialogs,
         )
         ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
-        media.release(tracker.open(key))
+        media.release(tracker.get_dialog(key))
     assert len(call.engine.waiting) == 1
 
 
 def test_unreachable_relay_gets_delete_when_it_is_back_up(call):
-    engines = call.stage.world.worker.features[Anchoring].engines
+    engines = call.stage.world.worker.features[MediaAnchor].engines
     call.engine.silent = True
     hang_up(call)
     call.sweep()
@@ -161,7 +169,7 @@ def test_relay_that_responds_too_late_gets_delete(tmp_path):
     slow.answer()
     assert (len(slow.calls), len(other.calls)) == (1, 1)
     for _ in range(2):
-        stage.world.worker.features[Anchoring].engines.tick()
+        stage.world.worker.features[MediaAnchor].engines.tick()
     assert (len(slow.calls), len(other.calls)) == (0, 1)
 
 
@@ -199,7 +207,7 @@ def test_which_requests_can_anchor_media(tmp_path, method, within, engines, foun
             request.save()
             return
         if request.in_dialog == within:
-            said.append(anchor(request, engines=engines))
+            said.append(anchor_request_media(request, engines=engines))
         if request.in_dialog:
             request.relay()
         else:
@@ -220,7 +228,7 @@ def test_anchor_media_after_first_relay_call_raises(tmp_path):
             return
         await request.relay(request.lookup())
         with pytest.raises(RuntimeError, match="before the first relay"):
-            anchor(request)
+            anchor_request_media(request)
 
     call = Call(Stage(tmp_path, policy))
     call.begin()
@@ -256,8 +264,8 @@ def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, wishes, offers):
     ],
 )
 def test_relay_result_is_validated(said, is_sound):
-    assert (read_answer(encoded(said)) != FAILED) == is_sound
-    assert read_answer(encoded(said)[:-1]) == FAILED
+    assert (parse_ng_response(bencode_dumps(said)) != UNREADABLE_RESPONSE) == is_sound
+    assert parse_ng_response(bencode_dumps(said)[:-1]) == UNREADABLE_RESPONSE
 
 
 @pytest.mark.parametrize(
@@ -274,7 +282,7 @@ def test_malformed_quality_metrics_are_omitted(stats, average, found):
     streams = [{b"flags": [b"RTP"], b"SSRC": 4711, b"stats": stats}]
     said = {b"tags": {b"alice": {b"medias": [{b"streams": streams}]}}}
     said[b"SSRC"] = {b"4711": {b"average MOS": average}}
-    assert quality_of(said, b"alice").get("caller") == found
+    assert parse_relay_quality(said, b"alice").get("caller") == found
 
 
 @pytest.mark.parametrize("callees", [(b"bob", b"carol"), (b"carol", b"bob")])
@@ -285,7 +293,7 @@ def test_fork_with_most_packets_is_reported_as_callee(callees):
         stream = {b"flags": [b"RTP"], b"stats": {b"packets": packets[tag]}}
         tags[tag] = {b"medias": [{b"streams": [stream]}] * 2}  # audio and video
     found = {"caller": {"packets": 18}, "callee": {"packets": 100}}
-    assert quality_of({b"tags": tags}, b"alice") == found
+    assert parse_relay_quality({b"tags": tags}, b"alice") == found
 
 
 def test_spiralled_call_is_anchored_only_once(tmp_path):
@@ -295,7 +303,7 @@ def test_spiralled_call_is_anchored_only_once(tmp_path):
         if request.method == "REGISTER":
             request.save()
         else:
-            said.append(anchor(request))
+            said.append(anchor_request_media(request))
             request.relay(request.lookup())
 
     call = Call(Stage(tmp_path, policy))

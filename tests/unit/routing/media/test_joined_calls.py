@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.media.anchor_options import anchor
+from proxy.features.media.anchor_options import anchor_request_media
 from tests.scenarios.policies import parks
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import Stage, anchored, port_in, sdp, transferring
-from workers.control.commands.b2b import Party, begin_call
+from workers.control.commands.b2b import B2bEntity, create_originated_call
 
 
 @pytest.mark.parametrize("has_engine", [True, False])
@@ -155,7 +155,7 @@ def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
             request.save()
             return
         if request.message.from_uri.startswith(b"sip:bob@") and not request.in_dialog:
-            assert anchor(request)
+            assert anchor_request_media(request)
         await parks(request)
 
     call = Call(stage := Stage(tmp_path, policy))
@@ -168,9 +168,11 @@ def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
 
 def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
     call = Call(stage := Stage(tmp_path))
-    both = [Party(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
+    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
     joints = stage.world.joints
-    joints.own.look(begin_call(joints.tracker, *both, {}, (b"one", b"two")).key)
+    joints.sender.run_due_actions(
+        create_originated_call(joints.tracker, *both, {}, (b"one", b"two")).key
+    )
     stage.take(stage.world.collect())
     call.reply(call.alice, 200, "INVITE", sdp(4000)), stage.wait(0)
     assert port_in(call.alice.last("ACK")) == 24_000, "offer and answer have passed it"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.media.anchor_options import anchor
-from proxy.features.media.anchoring import Anchoring
-from proxy.features.media.music_on_hold import play, played, stop
+from proxy.features.media.anchor_options import anchor_request_media
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.music_on_hold import on_play_response, start_music, stop_music
 from tests.scenarios.policies import parks, with_registrar
 from tests.unit.routing.media.call import Call
 from tests.unit.routing.media.fake_engine import Stage, anchored, port_in, sdp, transferring
@@ -19,7 +19,7 @@ def stage_with(tmp_path, music: str) -> tuple[Stage, list[object]]:
     """Return a `Stage` that parks calls, and the list that collects its log warnings."""
     stage, told = Stage(tmp_path, with_registrar(parks)), []
     worker = stage.world.worker
-    worker.features[Anchoring].music = music
+    worker.features[MediaAnchor].music = music
     worker.log.warning = lambda event, **fields: told.append((event, fields))
     return stage, told
 
@@ -75,11 +75,11 @@ def test_caller_parked_by_transfer_hears_music(tmp_path):
 
 def test_parked_call_keeps_relay_options_of_policy(tmp_path):
     async def policy(request) -> None:
-        anchor(request, record=True)
+        anchor_request_media(request, record=True)
         await parks(request)
 
     stage = Stage(tmp_path, with_registrar(policy))
-    stage.world.worker.features[Anchoring].music = "/music.wav"
+    stage.world.worker.features[MediaAnchor].music = "/music.wav"
     park(stage, "carrier")
     assert stage.engine.commands[0][b"record-call"] == b"yes"
 
@@ -87,7 +87,7 @@ def test_parked_call_keeps_relay_options_of_policy(tmp_path):
 def test_call_parked_before_music_was_configured_stays_inactive(tmp_path):
     call = Call(stage := stage_with(tmp_path, "")[0])
     call.ask(call.alice, "INVITE", sdp(4000), uri="sip:701@example.com", outside=True), call.ack()
-    stage.world.worker.features[Anchoring].music = "/music.wav"
+    stage.world.worker.features[MediaAnchor].music = "/music.wav"
     call.ask(call.alice, "INVITE", sdp(4002))
     assert b"a=inactive" in call.alice.final_response().body
 
@@ -97,8 +97,8 @@ def test_playback_failure_is_logged_once_per_relay(tmp_path):
     stage.engine.plays = False
     for name in ("one", "two"):
         park(stage, name)
-    played(
-        stage.world.worker.features.get(Anchoring),
+    on_play_response(
+        stage.world.worker.features.get(MediaAnchor),
         "other",
         {b"result": b"error", b"error-reason": b"none"},
     )
@@ -108,17 +108,17 @@ def test_playback_failure_is_logged_once_per_relay(tmp_path):
 
 def test_failed_stop_or_timeout_is_not_logged_as_playback_failure(tmp_path):
     call = Call(stage := Stage(tmp_path))
-    media, call.offer = stage.world.worker.features.get(Anchoring), ""
+    media, call.offer = stage.world.worker.features.get(MediaAnchor), ""
     media.music, stage.engine.plays = "/music.wav", False
     call.begin()
-    for how in (play, stop):  # the call is not on any relay yet
-        how(media, media.worker.dialogs.open(b"alice-2\0alice2"), b"bob")
+    for how in (start_music, stop_music):  # the call is not on any relay yet
+        how(media, media.worker.dialogs.get_dialog(b"alice-2\0alice2"), b"bob")
     call.reply(call.bob, 200, "INVITE", sdp(5000))
-    dialog = media.worker.dialogs.open(b"alice-2\0alice2")
-    stop(media, dialog, b"bob")
+    dialog = media.worker.dialogs.get_dialog(b"alice-2\0alice2")
+    stop_music(media, dialog, b"bob")
     assert stage.engine.said() == ["offer bob alice2 5000", "stop media bob"]
     stage.engine.silent = True
-    play(media, dialog, b"bob"), stage.wait(1)
+    start_music(media, dialog, b"bob"), stage.wait(1)
     warned = [event for level, event, _ in stage.world.log.events if level != "debug"]
     assert warned == ["media relay is down"]
 
@@ -139,7 +139,7 @@ def test_transferee_hears_music_from_transferor_bye_until_target_answers(
     tmp_path, music, is_late, tag
 ):
     call = Call(stage := Stage(tmp_path, transferring))
-    stage.world.worker.features[Anchoring].music = music
+    stage.world.worker.features[MediaAnchor].music = music
     carol, by = stage.phone("carol", 3), call.alice if tag == "bob" else call.bob
     call.set_up()
     stage.send(by, by.in_dialog("REFER", headers="Refer-To: <sip:carol@example.com>"))
@@ -164,7 +164,7 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
             await anchored(call)
 
     call = Call(stage := Stage(tmp_path, policy))
-    stage.world.worker.features[Anchoring].music = "/music.wav"
+    stage.world.worker.features[MediaAnchor].music = "/music.wav"
     stage.phone("carol", 3)
     server, bob = stage.phone("moh", 9), call.bob
     call.set_up()
@@ -180,7 +180,7 @@ def test_relay_plays_music_if_media_server_rejects_during_worker_crash(tmp_path,
         stage.wait(0)
     else:
         stage.restart()
-    stage.world.worker.features[Anchoring].music = "/music.wav"
+    stage.world.worker.features[MediaAnchor].music = "/music.wav"
     call.sweep(3)
     stage.wait(0)
     told = [each for each in call.engine.said() if " media " in each]
@@ -195,6 +195,6 @@ def test_pinging_parked_call_keeps_its_slot_and_music(tmp_path):
     stage.send(caller, caller.ack(caller.final_response("")))
     stage.engine.said()
     ((key, _),) = stage.world.dialog_table.scan(0, 10**6)[0]
-    joints.own.ask(key)
+    joints.sender.probe_dialog(key)
     assert (stage.wait(1), stage.engine.said()) == ([], [])
     assert joints.open(key).profiles() == [(b"parked", b"799@example.com")]

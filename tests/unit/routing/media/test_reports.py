@@ -6,14 +6,14 @@ from functools import partial
 
 import pytest
 
-from proxy.dialog.call_detail import call_detail
+from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.layout import SEALED
-from proxy.dialog.topology_hiding import TO_CALLER, Hidden
-from proxy.features.media.anchoring import hear
-from proxy.features.media.quality import found_in, in_all, with_found
-from proxy.features.topology_hiding.b2bua_tags import tag_shown
-from proxy.features.topology_hiding.call_ids import call_id_shown
+from proxy.dialog.layout import CDR_STARTED
+from proxy.dialog.topology_hiding import TO_CALLER, HidingState
+from proxy.features.media.anchoring import add_relay_quality
+from proxy.features.media.quality import add_stored_packets, decode_quality, merge_quality
+from proxy.features.topology_hiding.b2bua_tags import external_tag
+from proxy.features.topology_hiding.call_ids import external_call_id
 from tests.scenarios.telephone import Telephone
 from tests.scenarios.world import World, address
 from workers.settings.storage import DialogSettings
@@ -62,7 +62,7 @@ class Call:
     @property
     def media(self) -> object:
         (row,) = self.world.dialog_table.scan(0, 10)[0]
-        return call_detail(decode(*row)).get("media")
+        return build_cdr(decode(*row)).get("media")
 
 
 @pytest.fixture
@@ -85,13 +85,15 @@ def test_report_does_not_change_cdr_already_written(call):
     """Neither a phone nor a media relay can change a CDR once it has been written."""
 
     def seal(record: DialogRecord) -> bool:
-        record.flags |= SEALED
+        record.flags |= CDR_STARTED
         return True
 
     ((key, _),) = call.world.dialog_table.scan(0, 10)[0]
-    assert call.world.worker.dialogs.open(key).change(seal)
+    assert call.world.worker.dialogs.get_dialog(key).edit_record(seal)
     assert call.report(call.alice, SPACED) == 200
-    assert not call.world.worker.dialogs.open(key).change(partial(hear, found={"caller": {}}))
+    assert not call.world.worker.dialogs.get_dialog(key).edit_record(
+        partial(add_relay_quality, found={"caller": {}})
+    )
     assert call.media is None
 
 
@@ -150,30 +152,30 @@ def test_subscribe_to_reports_and_publish_of_other_events_get_489(call):
 
 def test_report_may_use_topology_hidden_call_id(call):
     text = SPACED.replace(
-        "{call}", call_id_shown(call.world.worker.signer, b"th", b"alice-1", b"tag").decode()
+        "{call}", external_call_id(call.world.worker.signer, b"th", b"alice-1", b"tag").decode()
     )
     assert call.report(call.bob, text) == 200
     assert call.media == {"caller": FOUND}
 
 
 def test_report_may_use_topology_hidden_tag(call):
-    hidden = Hidden(b"tb", b"", b"<sip:192.0.2.100;lr;did=1>")
+    hidden = HidingState(b"tb", b"", b"<sip:192.0.2.100;lr;did=1>")
     own = call.bob.last("INVITE").from_tag
-    shown = tag_shown(call.world.worker.signer, hidden, TO_CALLER, own)
+    shown = external_tag(call.world.worker.signer, hidden, TO_CALLER, own)
     assert shown != own
     assert call.report(call.bob, SPACED.replace("{of}", shown.decode())) == 200
     assert call.media == {"caller": FOUND}
 
 
 def test_phone_reports_are_merged_with_relay_statistics():
-    known = with_found(b"", {"caller": {"packets": 9, "mos": 4.0}, "silent": ["callee"]})
-    found = found_in(with_found(known, {"caller": {"mos": 3.9}, "callee": {"mos": 4.1}}))
+    known = merge_quality(b"", {"caller": {"packets": 9, "mos": 4.0}, "silent": ["callee"]})
+    found = decode_quality(merge_quality(known, {"caller": {"mos": 3.9}, "callee": {"mos": 4.1}}))
     assert found == {
         "caller": {"packets": 9, "mos": 3.9},
         "callee": {"mos": 4.1},
         "silent": ["callee"],
     }
     more = {"caller": {"packets": 1, "jitter_ms": 3}}
-    assert in_all(known, more) == {"caller": {"packets": 10, "jitter_ms": 3}}
-    assert with_found(b"a peer may say anything", {}) == b""
-    assert in_all(b"a peer may say anything", more) == more
+    assert add_stored_packets(known, more) == {"caller": {"packets": 10, "jitter_ms": 3}}
+    assert merge_quality(b"a peer may say anything", {}) == b""
+    assert add_stored_packets(b"a peer may say anything", more) == more

@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from proxy.features.media.session import MediaSession, Side
-from proxy.limits.bounds import MEDIA_RECORD_BYTES, MEDIA_SIDES
-from proxy.shm.named_values import listed
-from proxy.sip.address import address_of
+from proxy.features.media.session import MediaSession, PartySdp
+from proxy.limits.bounds import MAX_MEDIA_PARTIES, MEDIA_RECORD_BYTES
+from proxy.shm.named_values import encode_pairs
+from proxy.sip.address import parse_address
 from proxy.sip.message import Message, parse
 
 AUDIO, SAFE, FAX = b"m=audio 4 RTP/AVP 0", b"m=audio 4 RTP/SAVP 0", b"m=image 4 udptl t38"
@@ -43,45 +43,45 @@ def said(method: str, by: str, to: str, status: int = 0) -> Message:
 )
 def test_which_messages_answer_the_pending_offer(message, answered_by, is_answer):
     session = MediaSession(offerer=b"bob", answerer=answered_by)
-    assert session.answers(message) == is_answer
+    assert session.is_answer(message) == is_answer
 
 
 def test_rollback_state_is_last_negotiated_sdp():
     """An unanswered offer never takes effect, and an answer clears the rollback state."""
     session = MediaSession()
-    session.note(said("INVITE", "alice", "bob"), b"first", b"")
+    session.record_sdp(said("INVITE", "alice", "bob"), b"first", b"")
     assert session.before == b""
-    session.note(said("INVITE", "bob", "alice", 200), b"yes", b"")
+    session.record_sdp(said("INVITE", "bob", "alice", 200), b"yes", b"")
     for text in (b"second", b"third"):
-        session.note(said("UPDATE", "alice", "bob"), text, b"")
+        session.record_sdp(said("UPDATE", "alice", "bob"), text, b"")
         assert session.before == b"first"
-    session.note(said("UPDATE", "bob", "alice", 200), b"yes", b"")
+    session.record_sdp(said("UPDATE", "bob", "alice", 200), b"yes", b"")
     assert (session.before, session.sides[b"alice"].received) == (b"", b"third")
 
 
 def test_offer_after_completed_negotiation_is_not_glare():
     session = MediaSession(offerer=b"alice", answerer=b"bob")
-    session.sides = {b"alice": Side(b"offer"), b"bob": Side(b"yes")}
-    session.note(said("UPDATE", "bob", "alice"), b"his own", b"")
+    session.sides = {b"alice": PartySdp(b"offer"), b"bob": PartySdp(b"yes")}
+    session.record_sdp(said("UPDATE", "bob", "alice"), b"his own", b"")
     assert (session.before, session.sides[b"alice"].received) == (b"yes", b"offer")
 
 
 def test_early_forks_are_dropped_when_one_answers():
     session = MediaSession()
-    session.note(said("INVITE", "alice", ""), b"offer", b"")
+    session.record_sdp(said("INVITE", "alice", ""), b"offer", b"")
     for name, status, known in (("bob", 183, 2), ("carol", 183, 3), ("carol", 200, 2)):
-        session.note(said("INVITE", name, "alice", status), b"yes", b"")
+        session.record_sdp(said("INVITE", name, "alice", status), b"yes", b"")
         assert len(session.sides) == known
-    assert session.has(b"alice", b"carol")
+    assert session.has_sdp_of(b"alice", b"carol")
 
 
 def test_only_first_early_forks_are_tracked_up_to_limit():
     session = MediaSession()
-    session.note(said("INVITE", "alice", ""), b"offer", b"")
-    for number in range(MEDIA_SIDES + 2):
-        session.note(said("INVITE", f"phone{number}", "alice", 183), b"yes", b"")
-    assert len(session.sides) == MEDIA_SIDES
-    session.note(said("INVITE", "phone0", "alice", 183), b"another", b"")
+    session.record_sdp(said("INVITE", "alice", ""), b"offer", b"")
+    for number in range(MAX_MEDIA_PARTIES + 2):
+        session.record_sdp(said("INVITE", f"phone{number}", "alice", 183), b"yes", b"")
+    assert len(session.sides) == MAX_MEDIA_PARTIES
+    session.record_sdp(said("INVITE", "phone0", "alice", 183), b"another", b"")
     assert session.sides[b"phone0"].received == b"another"
 
 
@@ -91,15 +91,17 @@ def test_repeated_answer_is_served_from_cache():
     One from another fork must switch the relay to that fork.
     """
     session = MediaSession()
-    session.note(said("INVITE", "alice", ""), b"offer", b"")
+    session.record_sdp(said("INVITE", "alice", ""), b"offer", b"")
     carol, bob = (said("INVITE", name, "alice", 183) for name in ("carol", "bob"))
-    assert session.known(bob, b"yes") == b""
-    session.note(carol, b"yes", b"of carol")
-    session.note(bob, b"yes", b"of bob")
-    assert session.known(bob, b"yes") == b"of bob"
-    assert session.known(bob, b"another") == b""
-    assert session.known(carol, b"yes") == b""
-    assert session.known(said("UPDATE", "bob", "alice"), b"yes") == b"", "an offer like his answer"
+    assert session.cached_answer(bob, b"yes") == b""
+    session.record_sdp(carol, b"yes", b"of carol")
+    session.record_sdp(bob, b"yes", b"of bob")
+    assert session.cached_answer(bob, b"yes") == b"of bob"
+    assert session.cached_answer(bob, b"another") == b""
+    assert session.cached_answer(carol, b"yes") == b""
+    assert session.cached_answer(said("UPDATE", "bob", "alice"), b"yes") == b"", (
+        "an offer like his answer"
+    )
 
 
 @pytest.mark.parametrize(
@@ -113,13 +115,13 @@ def test_repeated_answer_is_served_from_cache():
 def test_stored_sdp_is_size_limited(text, sides, is_kept):
     """If the SDP is dropped, the call still keeps its media relay."""
     session = MediaSession("engine", offerer=b"0", before=b"1")
-    session.sides = {b"%d" % n: Side(text, text) for n in range(sides)}
+    session.sides = {b"%d" % n: PartySdp(text, text) for n in range(sides)}
     found = MediaSession.decode(session.encode())
     assert (found.engine, found.offerer) == ("engine", b"0")
-    assert (found.has(b"0"), found.before) == (is_kept, b"1" if is_kept else b"")
+    assert (found.has_sdp_of(b"0"), found.before) == (is_kept, b"1" if is_kept else b"")
 
 
-V4, V6 = address_of(b"192.0.2.1", 5060), address_of(b"2001:db8::1", 5060)
+V4, V6 = parse_address(b"192.0.2.1", 5060), parse_address(b"2001:db8::1", 5060)
 
 
 @pytest.mark.parametrize(
@@ -134,7 +136,7 @@ V4, V6 = address_of(b"192.0.2.1", 5060), address_of(b"2001:db8::1", 5060)
     ],
 )
 def test_address_family_follows_sdp_of_receiver(text, receiver, family):
-    session = MediaSession(sides={b"bob": Side(text)})
+    session = MediaSession(sides={b"bob": PartySdp(text)})
     assert session.family_of(b"bob", receiver) == family
     assert MediaSession().family_of(b"bob", V6) == "IP6"
 
@@ -149,38 +151,38 @@ def test_address_family_follows_sdp_of_receiver(text, receiver, family):
     ],
 )
 def test_first_t38_offer_would_lose_srtp_keys(receiver, before, text, would):
-    sides = {b"alice": Side(before), b"bob": Side(receiver)}
+    sides = {b"alice": PartySdp(before), b"bob": PartySdp(receiver)}
     session = MediaSession(sides=sides)
     assert session.would_lose_keys(said("INVITE", "alice", "bob"), text) == would
 
 
 def test_rejected_offer_returns_call_to_original_relay():
     session = MediaSession("first", "7")
-    session.move("second", 8)
-    session.move("third", 9)
+    session.move_to_relay("second", 8)
+    session.move_to_relay("third", 9)
     assert (session.engine, session.number) == ("third", "9")
-    session.return_home()
+    session.revert_move()
     assert (session.engine, session.number, session.former) == ("first", "7", "")
 
 
 @pytest.mark.parametrize(("group", "number"), [("", 0), ("3", 3), ("three", 0)])
 def test_relay_set_number_is_parsed_with_fallback(group, number):
     """A peer node may have written an invalid value."""
-    assert MediaSession(group=group).engines == number
+    assert MediaSession(group=group).relay_set == number
 
 
 def test_media_session_round_trip():
     texts = {each.name: f"{each.name}ü" for each in fields(MediaSession) if each.type == "str"}
     tags = {each.name: each.name.encode() for each in fields(MediaSession) if each.type == "bytes"}
     session = MediaSession(**texts, **tags)
-    session.sides = {b"alice": Side(b"as it came", b"as it went"), b"bob": Side()}
+    session.sides = {b"alice": PartySdp(b"as it came", b"as it went"), b"bob": PartySdp()}
     assert len(texts) + len(tags) == len(fields(MediaSession)) - 1
     assert MediaSession.decode(session.encode()) == session
 
 
 def test_unreadable_media_session_data_is_ignored():
-    odd = listed([(b"\xff", b"1"), (b"group", b"\xff"), (b"engine", b"first")])
+    odd = encode_pairs([(b"\xff", b"1"), (b"group", b"\xff"), (b"engine", b"first")])
     for data in (b"not packed", zlib.compress(odd[:-1])):
         assert MediaSession.decode(data) == MediaSession()
     found = MediaSession.decode(zlib.compress(odd))
-    assert (found.engine, found.engines) == ("first", 0)
+    assert (found.engine, found.relay_set) == ("first", 0)

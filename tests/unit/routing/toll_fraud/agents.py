@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import quote
 
-from proxy.dialog.call_detail import Detail, call_detail
+from proxy.dialog.call_detail import CdrDict, build_cdr
 from proxy.dialog.decoded import decode
 from proxy.sip.message import Message, parse
 from workers.testing.fake_worker import address
@@ -260,12 +260,12 @@ class Site:
         """Let time pass, and do what is due in the dialogs as the timekeeper would ask for."""
         self._queue += self.kit.world.wait(seconds)
         for key, _ in self._records():
-            self.kit.world.joints.own.look(key)
+            self.kit.world.joints.sender.run_due_actions(key)
         self.until(lambda: True)
 
-    def cdrs(self) -> list[Detail]:
+    def cdrs(self) -> list[CdrDict]:
         """Return the CDR of every tracked call as it would be written now."""
-        return [call_detail(decode(key, payload)) for key, payload in self._records()]
+        return [build_cdr(decode(key, payload)) for key, payload in self._records()]
 
     def billed(self, number: str) -> list[object]:
         """Return who pays for each call to this number that a gateway has answered."""

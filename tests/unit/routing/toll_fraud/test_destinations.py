@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.features.home_nodes.forwarding import Homes
+from proxy.features.home_nodes.forwarding import HomeNodes
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from tests.unit.routing.toll_fraud.agents import (
     ALICE,
@@ -60,7 +60,9 @@ def test_registered_contact_does_not_lead_to_a_protected_address(site, host):
     assert premium_requests(site) == []
     assert site.voicemail.numbers() == [DAVE]
     assert site.kit.count("sipherd:forbidden_targets") == 1
-    (event,) = [each for each in site.worker.log.kept if each.refuser == b"forbidden target"]
+    (event,) = [
+        each for each in site.worker.log.history_events if each.refuser == b"forbidden target"
+    ]
     assert event.other == f"{DAVE}@example.com".encode()
 
 
@@ -192,7 +194,7 @@ def test_untracked_carrier_calls_keep_their_reinvites(tmp_path):
 def test_call_that_another_home_tracks_keeps_its_in_dialog_requests(tmp_path):
     site = Site(tmp_path, DEFAULT)
     site.worker.features[ProtectedAddresses].set_peers([PEER.encode()])
-    site.worker.features[Homes] = Homes(
+    site.worker.features[HomeNodes] = HomeNodes(
         site.worker.signer, f"{SERVER}:5060".encode(), {2: PEER.encode()}
     )
     peer = Agent(site, PEER)
