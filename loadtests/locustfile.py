@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from loadtests.phones.agents import Tally
 from loadtests.phones.sip_user import EXPIRES, SipUser, on_phone_loop, parse_server_address
-from loadtests.results.picture import ControllerState, draw
+from loadtests.results.picture import Timeline, draw
 
 WAVE_S = 15.0
 SHORT_S = 60
@@ -137,7 +137,7 @@ def _watch(environment: object, **_: object) -> None:
     path = getattr(environment.parsed_options, "picture", "")
     if not path:
         return
-    course, began = ControllerState(), time.monotonic()
+    course, began = Timeline(), time.monotonic()
 
     @environment.events.request.add_listener
     def note(response_time: float, exception: object, **_: object) -> None:

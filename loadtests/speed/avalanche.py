@@ -26,7 +26,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, json_line
 from loadtests.phones.generating import build
 from loadtests.results.command import measure, options
-from loadtests.results.picture import ControllerState, SecondStats, draw
+from loadtests.results.picture import SecondStats, Timeline, draw
 
 EVENTS = ("challenged", "resent", "told_to_wait", "timed_out")
 SETTINGS = """
@@ -82,9 +82,9 @@ def read_progress(course: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines if line.endswith("}")]
 
 
-def to_timeline(seconds: list[dict[str, Any]]) -> ControllerState:
+def to_timeline(seconds: list[dict[str, Any]]) -> Timeline:
     """Convert the per-second records for charting, counting registrations as operations."""
-    return ControllerState(
+    return Timeline(
         [
             SecondStats(
                 each["at"],

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from loadtests.results.command import options
 from proxy.limits import algorithms
-from proxy.limits.feedback import ControllerState, Gains, step
+from proxy.limits.feedback import Gains, Timeline, step
 from proxy.limits.source import parse_source_key
 from proxy.shm import pipe_view
 from proxy.shm.pipe_layout import PipeTiming
@@ -54,7 +54,7 @@ def offer(pipes: PipeTable, algorithm: int, limit: int, rate: float, until: int,
 
 def simulate_timekeeper(pipes: PipeTable, times: int, until: int) -> None:
     """Feed the rate limiter load samples five times per second, as the timekeeper does."""
-    course = ControllerState()
+    course = Timeline()
     while (now := now_ms()) < until:
         admitted = sum(pipe.counter for pipe in pipe_view.list_pipes(pipes, now))
         load = min(admitted / 2_000, 1.0)

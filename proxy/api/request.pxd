@@ -53,4 +53,6 @@ cdef class AuthorizeAwaitable:
     cdef bint own
 
 @cython.locals(made=AuthorizeAwaitable)
-cdef AuthorizeAwaitable make_authorize_awaitable(Request request, bytes realm, object www, bint own)
+cdef AuthorizeAwaitable _make_authorize_awaitable(
+    Request request, bytes realm, object www, bint own
+)

@@ -454,7 +454,7 @@ class Request(ProxyRequest, Server):
         a REGISTER or the From of any other request must be the user's own address.
         """
         self.auth_unawaited = True
-        return make_authorize_awaitable(self, None if realm is None else as_bytes(realm), www, own)
+        return _make_authorize_awaitable(self, None if realm is None else as_bytes(realm), www, own)
 
     def challenge(self, realm: Text | None = None, www: bool | None = None) -> None:
         """Send a digest challenge: 401 for a REGISTER, 407 for any other request."""
@@ -601,7 +601,7 @@ class AuthorizeAwaitable:
         return authenticate(request, self.realm, self.www, self.own).__await__()
 
 
-def make_authorize_awaitable(
+def _make_authorize_awaitable(
     request: Request, realm: bytes | None, www: bool | None, own: bool
 ) -> AuthorizeAwaitable:
     """Create an `AuthorizeAwaitable` without the overhead of calling the class."""

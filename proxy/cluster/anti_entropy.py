@@ -76,9 +76,9 @@ class AntiEntropy:
 
     def is_synced(self) -> bool:
         """Return True if this node has a baseline and is up to date with all reachable peers."""
-        return self.has_baseline and not self.unsynced_peers()
+        return self.has_baseline and not self._unsynced_peers()
 
-    def unsynced_peers(self) -> list[int]:
+    def _unsynced_peers(self) -> list[int]:
         """Return the responsive peers from which this node may be missing changes."""
         return [
             peer
@@ -108,7 +108,7 @@ class AntiEntropy:
             return (
                 f"a snapshot of node {self.incoming.donor} is coming: {self.incoming.count} records"
             )
-        lacking = self.unsynced_peers()
+        lacking = self._unsynced_peers()
         troubles = "".join(f"; {t}" for t in (self.links[p].stall_reason for p in lacking) if t)
         if not self.has_baseline:
             return f"not synced: {self.reason}{troubles}"

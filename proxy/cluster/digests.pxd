@@ -14,7 +14,7 @@ cpdef unsigned long long part_fingerprint(
     unsigned long long identity, unsigned long long version, unsigned long long origin
 ) noexcept
 cpdef int bucket_of(unsigned int table, bytes key) except -1
-cpdef unsigned long long record_checksum(
+cpdef unsigned long long _record_checksum(
     unsigned long long key_hash, unsigned long long live, unsigned long long dead
 ) noexcept
 

@@ -71,7 +71,7 @@ def bucket_of(table: int, key: bytes) -> int:
     return hash_bytes(key, table) & _BUCKET_MASK
 
 
-def record_checksum(key_hash: int, live: int, dead: int) -> int:
+def _record_checksum(key_hash: int, live: int, dead: int) -> int:
     """Return a record's contribution to its bucket's checksum, or 0 for an absent record."""
     return mix64(key_hash ^ live ^ mix64(dead)) if live or dead else 0
 
@@ -120,7 +120,7 @@ class Digests:
         elif old_dead:
             del self._dead[name]
         change = (
-            record_checksum(name, live, dead) - record_checksum(name, old_live, old_dead)
+            _record_checksum(name, live, dead) - _record_checksum(name, old_live, old_dead)
         ) & _U64_MASK
         at = 8 * (name & _BUCKET_MASK)
         p = self._sums

@@ -374,7 +374,7 @@ class ClusterHeartbeat(NamedTuple):
         for _ in range(count):
             epoch, holder, length = unpack(_BEAT_TAG, body, at)
             at += _BEAT_TAG.size
-            found.append((decode_tag_name(read_bytes(body, at, length)), epoch, holder))
+            found.append((_decode_tag_name(read_bytes(body, at, length)), epoch, holder))
             at += length
         return tuple(found)
 
@@ -431,7 +431,7 @@ def read_bytes(body: bytes, at: int, length: int) -> bytes:
     return body[at : at + length]
 
 
-def decode_tag_name(name: bytes) -> str:
+def _decode_tag_name(name: bytes) -> str:
     """Decode a sharing tag name; raise `BadFrame` if it is invalid."""
     if not 0 < len(name) <= bounds.TAG_NAME_BYTES:
         raise BadFrame(f"a sharing tag name of {len(name)} bytes")

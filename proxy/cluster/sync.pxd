@@ -9,6 +9,6 @@ cdef Py_ssize_t _BATCH_RECORDS, _SNAPSHOT_BYTES
 @cython.locals(total="unsigned long long", table="unsigned int", key=bytes, body=bytes)
 cpdef unsigned long long snapshot_checksum(list records) except? 0
 @cython.locals(found=list, p="const unsigned char *", record=tuple, table="unsigned int", key=bytes)
-cpdef list filter_by_bucket(list records, bytes wanted)
+cpdef list _filter_by_bucket(list records, bytes wanted)
 @cython.locals(size=Py_ssize_t, taken=Py_ssize_t, key=bytes, body=bytes)
 cpdef Py_ssize_t records_per_frame(list records) except -1

@@ -58,7 +58,7 @@ def snapshot_checksum(records: list[Record]) -> int:
     return total
 
 
-def filter_by_bucket(records: list[Record], wanted: bytes) -> list[Record]:
+def _filter_by_bucket(records: list[Record], wanted: bytes) -> list[Record]:
     """Return the records whose bucket is marked with 1 in `wanted`."""
     found: list[Record] = []
     p = wanted
@@ -161,7 +161,7 @@ class OutgoingSnapshot:
         self.scanned = self.cursor == 0
         if self.excluded_tables:
             records = [record for record in records if record[0] not in self.excluded_tables]
-        self.unsent_records += filter_by_bucket(records, self.bucket_mask)
+        self.unsent_records += _filter_by_bucket(records, self.bucket_mask)
 
     def build_frame(self) -> tuple[int, bytes]:
         """Build the next snapshot frame from the records scanned so far."""

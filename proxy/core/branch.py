@@ -187,9 +187,9 @@ class Branch(TransactionUser):
 def group_by_q(targets: list[Target]) -> list[list[Target]]:
     """Group the BRANCHES highest-q targets by q, with the best group last."""
     if len(targets) > MAX_BRANCHES:
-        targets = sorted(targets, key=target_q, reverse=True)[:MAX_BRANCHES]
+        targets = sorted(targets, key=_target_q, reverse=True)[:MAX_BRANCHES]
     groups: list[list[Target]] = []
-    for target in sorted(targets, key=target_q):
+    for target in sorted(targets, key=_target_q):
         if groups and groups[-1][0].q == target.q:
             groups[-1].append(target)
         else:
@@ -197,12 +197,12 @@ def group_by_q(targets: list[Target]) -> list[list[Target]]:
     return groups
 
 
-def target_q(target: Target) -> int:
+def _target_q(target: Target) -> int:
     """Return a target's q value, as a sort key."""
     return target.q
 
 
-def response_rank(status: int) -> tuple[int, int]:
+def _response_rank(status: int) -> tuple[int, int]:
     """Return a status's sort key, best first: 2xx, 6xx, then by class, 408 and 503 last in it."""
     if status < 300:
         return (0, status)
@@ -219,7 +219,7 @@ def response_rank(status: int) -> tuple[int, int]:
 
 def best_response_index(statuses: Sequence[int]) -> int:
     """Return the index of the best status to forward; the first one wins a tie."""
-    return min(range(len(statuses)), key=lambda index: response_rank(statuses[index]))
+    return min(range(len(statuses)), key=lambda index: _response_rank(statuses[index]))
 
 
 def merged_challenges(chosen: Message, others: Sequence[Message]) -> bytes:
@@ -257,13 +257,13 @@ def address_after_rebinding(response: Message, target: Target, seen: Address) ->
     if (
         not contact
         or parse_uri(contact).host != seen.host
-        or not uri_matches_address(target.uri, seen)
+        or not _uri_matches_address(target.uri, seen)
     ):
         return b""
-    return b"" if uri_matches_address(contact, seen) else seen.uri_target
+    return b"" if _uri_matches_address(contact, seen) else seen.uri_target
 
 
-def uri_matches_address(uri: bytes, address: Address) -> bool:
+def _uri_matches_address(uri: bytes, address: Address) -> bool:
     """Return True if a URI's host and port equal `address`."""
     named = parse_uri(uri)
     return (named.host, named.port or SIP_PORT) == (address.host, address.port)

@@ -132,18 +132,18 @@ class Fork(BranchUser):
         self.untried_groups = self.untried_groups + groups if self.untried_groups else groups
         if len(groups) > 1 and spiral_count(self.relay):
             self.breadth_divisor = len(groups)
-        self.start_next_group(now)
+        self._start_next_group(now)
 
     def start_single_target(self, target: Target, now: float) -> None:
         """Start a branch to a single target; a shortcut for `start` in the common case."""
         breadth = self.relay.max_breadth()
         self.open_branches += 1
         if breadth < self.open_branches:
-            self.fail_max_breadth(target, now)
+            self._fail_max_breadth(target, now)
         else:
             self.start_branch(target, breadth, now)
 
-    def start_next_group(self, now: float) -> None:
+    def _start_next_group(self, now: float) -> None:
         """Start the branches of the next q group, each with an equal share of Max-Breadth.
 
         If the request has spiralled, the serial groups share the breadth too, because bindings that
@@ -156,18 +156,18 @@ class Fork(BranchUser):
         if breadth < self.open_branches + len(group):
             self.untried_groups = None
             self.open_branches += 1
-            self.fail_max_breadth(group[0], now)
+            self._fail_max_breadth(group[0], now)
             return
         self.open_branches += len(group)
         for target in group:
             self.start_branch(target, breadth // len(group), now)
 
-    def fail_max_breadth(self, target: Target, now: float) -> None:
+    def _fail_max_breadth(self, target: Target, now: float) -> None:
         """Fail a target with 440 because Max-Breadth is used up (RFC 5393 §5.3.3.3)."""
-        branch = self.add_branch(target, 0)
+        branch = self._add_branch(target, 0)
         self.close_branch(branch, 440, None, now)
 
-    def add_branch(self, target: Target, breadth: int) -> Branch:
+    def _add_branch(self, target: Target, breadth: int) -> Branch:
         """Create a branch for a target and add it to the fork, without sending it."""
         branch = Branch.__new__(Branch)
         branch.begin(self, target, breadth)
@@ -192,7 +192,7 @@ class Fork(BranchUser):
 
     def start_branch(self, target: Target, breadth: int, now: float) -> None:
         """Add a branch and resolve its target; send at once if no DNS lookup is needed."""
-        branch = self.add_branch(target, breadth)
+        branch = self._add_branch(target, breadth)
         if target.sleeper is not None:
             for feature in self.worker.features.delay_branch:
                 if feature.delay_branch(branch, now):
@@ -208,9 +208,9 @@ class Fork(BranchUser):
             branch.address = address
             self.send_branch(branch, now)
         elif branch.state == LOCATING:
-            self.start_response_timer(branch, self.response_timeout, now)
+            self._start_response_timer(branch, self.response_timeout, now)
 
-    def start_response_timer(self, branch: Branch, seconds: float, now: float) -> None:
+    def _start_response_timer(self, branch: Branch, seconds: float, now: float) -> None:
         """Start a branch's response timeout; 0 leaves it to the transaction's timers."""
         if seconds > 0:
             seconds = round_timeout(seconds)
@@ -263,7 +263,7 @@ class Fork(BranchUser):
         if large is not None and len(datagram) > large.limit:
             if branch.attempt == 1 and branch.addresses[0].transport != address.transport:
                 large.mark_no_tcp(address, now)
-            elif branch.attempt == 0 and self.try_tcp_first(branch, address, now):
+            elif branch.attempt == 0 and self._try_tcp_first(branch, address, now):
                 return
         branch.state = CALLING
         method = relay.message.method
@@ -278,13 +278,13 @@ class Fork(BranchUser):
             branch.timer_c_at = now + worker.timer_c
             branch.schedule_timer_c(worker, now)
         if self.response_timeout > 0:
-            self.start_response_timer(branch, self.response_timeout, now)
+            self._start_response_timer(branch, self.response_timeout, now)
         elif self.invite and branch.target.silence > 0:
-            self.start_response_timer(branch, branch.target.silence, now)
+            self._start_response_timer(branch, branch.target.silence, now)
         elif branch.attempt + 1 < len(branch.addresses) or branch.target.other_flow is not None:
-            self.start_response_timer(branch, worker.dns_failover_s, now)
+            self._start_response_timer(branch, worker.dns_failover_s, now)
 
-    def try_tcp_first(self, branch: Branch, address: Address, now: float) -> bool:
+    def _try_tcp_first(self, branch: Branch, address: Address, now: float) -> bool:
         """Try TCP first for a large request; return False if it should go by UDP."""
         large_requests = self.worker.large_requests
         assert large_requests is not None
@@ -323,7 +323,7 @@ class Fork(BranchUser):
         elif status < 300:
             self.on_2xx(branch, status, message, now)
         elif branch.state != FINAL:
-            if status == 503 and self.try_next_address(branch, now):
+            if status == 503 and self._try_next_address(branch, now):
                 return
             self.close_branch(branch, status, message, now)
 
@@ -347,17 +347,17 @@ class Fork(BranchUser):
         if status > 100:
             branch.timer_c_at = now + self.worker.timer_c
             if self.invite and not self.final_status and not branch.is_expired:  # RFC 4320 §4.1
-                self.forward_response(status, message, branch, now)
+                self._forward_response(status, message, branch, now)
                 if self.calls is not None:
                     self.calls.on_response(self, status, message, branch)
         if branch.cancel_pending:
-            self.cancel_branch(branch, now)
+            self._cancel_branch(branch, now)
 
     def on_2xx(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
         """Forward a 2xx upstream (every one for an INVITE) and cancel the other branches."""
         first = self.final_status == 0
         if first or self.invite:
-            self.forward_response(status, message, branch, now)
+            self._forward_response(status, message, branch, now)
         if self.calls is not None:
             self.calls.on_response(self, status, message, branch)
         if branch.state != FINAL:
@@ -369,7 +369,7 @@ class Fork(BranchUser):
             self.untried_groups = None
             if self.open_branches:
                 self.cancel_reason = REASON_COMPLETED_ELSEWHERE
-                self.cancel_open_branches(now)
+                self._cancel_open_branches(now)
             user = self.user
             self.user = None
             if user is not None:
@@ -380,12 +380,12 @@ class Fork(BranchUser):
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a timeout or transport error: try the next address, or close the branch."""
-        if branch.state == FINAL or (branch.client is not None and self.yield_to_peer(now)):
+        if branch.state == FINAL or (branch.client is not None and self._yield_to_peer(now)):
             return
-        if not self.try_next_address(branch, now):
+        if not self._try_next_address(branch, now):
             self.close_branch(branch, status, None, now)
 
-    def try_next_address(self, branch: Branch, now: float) -> bool:
+    def _try_next_address(self, branch: Branch, now: float) -> bool:
         """Fail over to the next address as a new transaction (RFC 3263 §4.3); False if none."""
         if branch.attempt + 1 >= len(branch.addresses) or branch.is_abandoned or self.final_status:
             return False
@@ -394,7 +394,7 @@ class Fork(BranchUser):
         self.send_branch(branch, now)
         return True
 
-    def try_other_flow(self, branch: Branch, now: float) -> None:
+    def _try_other_flow(self, branch: Branch, now: float) -> None:
         """Start a branch over the phone's next outbound flow, if it has one (RFC 5626 §7)."""
         other = branch.target.other_flow
         if other is not None and not self.final_status:
@@ -410,14 +410,14 @@ class Fork(BranchUser):
         if branch.client is None:
             branch.context = None
         if branch.is_expired:
-            self.report_branch_ended(branch, message)
+            self._report_branch_ended(branch, message)
             return
         branch.status = status
         if not self.final_status:
             branch.response = message
         if (message is None or status == FLOW_FAILED) and not branch.is_abandoned:
             if branch.target.other_flow is not None:
-                self.try_other_flow(branch, now)
+                self._try_other_flow(branch, now)
             elif branch.target.sleeper is not None:
                 for feature in self.worker.features.on_branch_unreachable:
                     feature.on_branch_unreachable(branch, status, now)
@@ -426,25 +426,25 @@ class Fork(BranchUser):
             self.untried_groups = None
             if self.open_branches > 0:
                 self.cancel_reason = REASON_REJECTED % (status, reason_phrase(status))
-                self.cancel_open_branches(now)
+                self._cancel_open_branches(now)
         if self.open_branches == 0 and not self.final_status:
-            if self.unresponsive_branches():
-                # before `yield_to_peer`, which stops dialog updates
-                self.report_branch_ended(branch, message)
-                if self.yield_to_peer(now):
+            if self._unresponsive_branches():
+                # before `_yield_to_peer`, which stops dialog updates
+                self._report_branch_ended(branch, message)
+                if self._yield_to_peer(now):
                     return
-            self.on_no_open_branches(now)
-        self.report_branch_ended(branch, message)
+            self._on_no_open_branches(now)
+        self._report_branch_ended(branch, message)
 
-    def report_branch_ended(self, branch: Branch, message: Message | None) -> None:
+    def _report_branch_ended(self, branch: Branch, message: Message | None) -> None:
         """Report an ended INVITE branch to dialog tracking (for BLF) while the fork continues."""
         if self.calls is not None and self.invite and not self.final_status:
             self.calls.on_branch_ended(self, branch, message)
 
-    def on_no_open_branches(self, now: float) -> None:
+    def _on_no_open_branches(self, now: float) -> None:
         """With no branch open, start the next q group or notify the fork's owner."""
         if self.untried_groups and not self.cancelled:
-            self.start_next_group(now)
+            self._start_next_group(now)
             return
         user = self.user
         if user is not None:
@@ -459,7 +459,7 @@ class Fork(BranchUser):
         receives the responses.
         """
         if self.invite:
-            self.yield_to_peer(now)
+            self._yield_to_peer(now)
         elif not self.final_status and not self.server.datagram:
             relay = self.relay
             trying = build_response(
@@ -485,7 +485,7 @@ class Fork(BranchUser):
         elif self.calls is None and contact:
             branch.edits = ((message.first_of(CONTACT), contact_with_address(contact, reached)),)
 
-    def forward_response(
+    def _forward_response(
         self, status: int, message: Message | None, branch: Branch, now: float
     ) -> None:
         """Forward a branch's response upstream without our Via (§16.7 steps 3 and 9)."""
@@ -512,23 +512,23 @@ class Fork(BranchUser):
         self.user = None
         if not self.final_status:
             chosen = self.best_branch()
-            self.send_failure(chosen, now)
+            self._send_failure(chosen, now)
             if self.calls is not None:
                 self.calls.on_fork_failed(self, chosen)
             self.free_failure_responses()
         self.rewriter = None
 
-    def send_failure(self, chosen: Branch, now: float) -> None:
+    def _send_failure(self, chosen: Branch, now: float) -> None:
         """Send one branch's failure upstream, or a local substitute (§16.7 steps 6 to 9)."""
         message = chosen.response
         if message is None or message.status == 503 or (message.status == 408 and not self.invite):
             # a downstream 503 must not be forwarded (§16.7 step 6)
-            self.send_local_failure(self.local_status(chosen.status), now)
+            self._send_local_failure(self._local_status(chosen.status), now)
             return
         others = [one.response for one in self.branches if one.response is not None]
         challenges = merged_challenges(message, others) if len(others) > 1 else b""
         if not challenges:
-            self.forward_response(message.status, message, chosen, now)
+            self._forward_response(message.status, message, chosen, now)
             return
         self.final_status = message.status
         if self.rewriter is not None:
@@ -566,10 +566,10 @@ class Fork(BranchUser):
         """Return the status that `forward_best` would send for the branches from `first` on."""
         chosen = self.best_branch(first)
         if chosen.response is None or chosen.status == 503:
-            return self.local_status(chosen.status)
+            return self._local_status(chosen.status)
         return chosen.status
 
-    def local_status(self, status: int) -> int:
+    def _local_status(self, status: int) -> int:
         """Map a locally generated failure status to the status that is sent upstream."""
         if self.cancelled:
             return 487
@@ -577,7 +577,7 @@ class Fork(BranchUser):
             return FLOW_FAILED if b";phone=" in self.relay.tokens else 480
         return 500 if status == 503 else status
 
-    def send_local_failure(self, status: int, now: float) -> None:
+    def _send_local_failure(self, status: int, now: float) -> None:
         """Send a locally generated failure response upstream."""
         self.final_status = status
         if status == 408 and not self.invite:
@@ -603,7 +603,7 @@ class Fork(BranchUser):
         self.cancelled = True
         self.cancel_reason = reason
         self.untried_groups = None
-        self.cancel_open_branches(now)
+        self._cancel_open_branches(now)
 
     def end(self, status: int, now: float) -> None:
         """Cancel all branches because the request got the final `status` outside this fork."""
@@ -616,9 +616,9 @@ class Fork(BranchUser):
                 self.calls.on_fork_failed(self, self.best_branch() if self.branches else None)
             self.free_failure_responses()
             self.untried_groups = None
-            self.cancel_open_branches(now)
+            self._cancel_open_branches(now)
 
-    def yield_to_peer(self, now: float) -> bool:
+    def _yield_to_peer(self, now: float) -> bool:
         """End the fork silently and return True if another anycast node has the responses.
 
         Two nodes that share an address may forward the same INVITE with the same branch. A phone
@@ -635,12 +635,14 @@ class Fork(BranchUser):
             if (one.has_provisional and one.state != FINAL)
             or (one.status >= 600 and not self.continues_after_6xx)
         ]
-        if not calls.is_handled_elsewhere(self.relay, len(heard) > 0, self.unresponsive_branches()):
+        if not calls.is_handled_elsewhere(
+            self.relay, len(heard) > 0, self._unresponsive_branches()
+        ):
             return False
         self.end_silently(200, now)
         return True
 
-    def unresponsive_branches(self) -> list[Branch]:
+    def _unresponsive_branches(self) -> list[Branch]:
         """Return the sent branches without a response, which another anycast node may have got."""
         tracker = self.worker.dialogs
         if self.calls is None or tracker is None or not tracker.store.rules.anycast:
@@ -666,24 +668,24 @@ class Fork(BranchUser):
 
     def time_out(self, now: float) -> None:
         """Give up all open branches because the policy's timeout has expired."""
-        if self.final_status or self.yield_to_peer(now):
+        if self.final_status or self._yield_to_peer(now):
             return
         self.untried_groups = None
         for branch in list(self.branches):
             if branch.state != FINAL and not branch.is_expired:
-                self.expire_branch(branch, now)
+                self._expire_branch(branch, now)
         if self.open_branches == 0:
-            self.on_no_open_branches(now)
+            self._on_no_open_branches(now)
 
     def on_response_timeout(self, branch: Branch, now: float) -> None:
         """Handle a branch's response timeout: try the next address or flow, but accept a late
         2xx.
         """
-        if self.final_status or self.yield_to_peer(now):
+        if self.final_status or self._yield_to_peer(now):
             return
         is_wanted = not branch.is_abandoned  # no CANCEL or 6xx has arrived meanwhile
         follows = branch.state == CALLING and branch.attempt + 1 < len(branch.addresses)
-        self.expire_branch(branch, now)
+        self._expire_branch(branch, now)
         if is_wanted and follows:
             client = branch.client
             if client is not None and not self.invite:
@@ -691,22 +693,22 @@ class Fork(BranchUser):
                 # otherwise both addresses would get the request once this one is up again
                 self.worker.layer.abandon(client)
             self.open_branches += 1
-            successor = self.add_branch(branch.target, branch.breadth)
+            successor = self._add_branch(branch.target, branch.breadth)
             successor.addresses = branch.addresses
             successor.attempt = branch.attempt + 1
             self.send_branch(successor, now)
         elif is_wanted:
-            self.try_other_flow(branch, now)
+            self._try_other_flow(branch, now)
         if self.open_branches == 0:
-            self.on_no_open_branches(now)
+            self._on_no_open_branches(now)
 
-    def expire_branch(self, branch: Branch, now: float) -> None:
+    def _expire_branch(self, branch: Branch, now: float) -> None:
         """Stop waiting for a branch and cancel it if it is an INVITE; a 2xx is still forwarded."""
         branch.is_expired = branch.is_abandoned = True
         branch.status = 408
         self.open_branches -= 1
         if self.invite or branch.state == LOCATING:
-            self.cancel_branch(branch, now)
+            self._cancel_branch(branch, now)
 
     def abandon_branch(self, branch: Branch, now: float) -> None:
         """Abandon a branch that CANCEL did not end (§9.1); a late 2xx is forwarded statelessly."""
@@ -715,7 +717,7 @@ class Fork(BranchUser):
         if client is not None:
             self.worker.layer.abandon(client)
 
-    def cancel_open_branches(self, now: float) -> None:
+    def _cancel_open_branches(self, now: float) -> None:
         """Cancel every branch without a final response (§16.7 step 10).
 
         Only an INVITE can be cancelled. For other methods, no further address or flow is tried
@@ -725,7 +727,7 @@ class Fork(BranchUser):
             unheard = False
             for branch in list(self.branches):
                 if branch.state != FINAL:
-                    self.cancel_branch(branch, now)
+                    self._cancel_branch(branch, now)
                     unheard = unheard or branch.cancel_pending
             # another node may have received the 1xx
             if unheard and self.worker.send_to_anycast_peers is not None:
@@ -737,14 +739,14 @@ class Fork(BranchUser):
 
     def on_timer_c(self, branch: Branch, now: float) -> None:
         """Handle timer C (§16.8): cancel a ringing branch, or fail it with 408."""
-        if self.yield_to_peer(now):
+        if self._yield_to_peer(now):
             return
         if branch.state == PROCEEDING:
-            self.cancel_branch(branch, now)
+            self._cancel_branch(branch, now)
         else:
             self.close_branch(branch, 408, None, now)
 
-    def cancel_branch(self, branch: Branch, now: float) -> None:
+    def _cancel_branch(self, branch: Branch, now: float) -> None:
         """Cancel one branch, now or after its first provisional response (§9.1)."""
         branch.is_abandoned = True
         if branch.state == LOCATING:
@@ -760,11 +762,11 @@ class Fork(BranchUser):
             if address is None:  # the phone's connection is gone
                 self.abandon_branch(branch, now)
             elif branch.state == PROCEEDING:
-                self.send_cancel(client, asked, address, branch, now)
+                self._send_cancel(client, asked, address, branch, now)
         except BadMessage:  # the request that was sent exceeds our own parser limits
             self.abandon_branch(branch, now)
 
-    def send_cancel(
+    def _send_cancel(
         self, client: Transaction, request: Message, address: Address, owner: TimerOwner, now: float
     ) -> None:
         """Send a CANCEL once (§9.1), and start a 64*T1 timer that fires on `owner`."""

@@ -29,5 +29,5 @@ cdef class HeaderChanges:
 
 @cython.locals(value=bytes, uri=bytes, ours=bint)
 cpdef bytes policy_contact(HeaderChanges changes, ServerIdentity identity)
-cpdef check_name(bytes name)
+cpdef _check_name(bytes name)
 cpdef check_value(bytes value)

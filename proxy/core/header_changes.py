@@ -72,7 +72,7 @@ class HeaderChanges:
 
     def add(self, name: bytes, value: bytes) -> None:
         """Add a header line above the existing lines of that header."""
-        check_name(name)
+        _check_name(name)
         check_value(value)
         line = name + b": " + value + b"\r\n"
         if (
@@ -87,7 +87,7 @@ class HeaderChanges:
 
     def remove(self, name: bytes) -> int:
         """Remove all lines of a header, including added ones; return how many were removed."""
-        check_name(name)
+        _check_name(name)
         wanted = header_name_key(name)
         kept = [line for line in self.lines if header_name_key(line.partition(b":")[0]) != wanted]
         removed = len(self.lines) - len(kept)
@@ -101,7 +101,7 @@ class HeaderChanges:
 
     def replace(self, name: bytes, value: bytes) -> None:
         """Replace all lines of a header with a single one, adding it if there is none."""
-        check_name(name)
+        _check_name(name)
         check_value(value)
         found = self.message.lines_named(name)
         self.remove(name)
@@ -189,7 +189,7 @@ def header_name_key(name: bytes) -> object:
     return header_id(name) or name.lower()
 
 
-def check_name(name: bytes) -> None:
+def _check_name(name: bytes) -> None:
     """Raise ValueError if a header name is invalid or the header is protected."""
     if not _NAME.fullmatch(name):
         raise ValueError(f"{name!r} is not a valid header name")

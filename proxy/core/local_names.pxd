@@ -33,7 +33,7 @@ cdef class ServerIdentity:
     cpdef bint is_local_user_uri(self, Uri uri) except *
     cpdef int listener_of_route(self, Uri uri, int other) except -2
     cpdef add_names(self, names)
-    cdef add_name(self, bytes name, Uri uri)
+    cdef _add_name(self, bytes name, Uri uri)
     @cython.locals(shown=Address)
     cpdef bytes contact_address(self, int listener, bytes name)
     @cython.locals(route=bytes)

@@ -82,10 +82,10 @@ class ServerIdentity:
     def add_names(self, names: Iterable[bytes]) -> None:
         """Add host names by which gateways know this server; they stay, because calls use them."""
         for name in names:
-            self.add_name(name, parse_uri(b"sip:" + name))
+            self._add_name(name, parse_uri(b"sip:" + name))
         self.domains.add_hosts([host for host, _ in self.names])
 
-    def add_name(self, name: bytes, uri: Uri) -> None:
+    def _add_name(self, name: bytes, uri: Uri) -> None:
         """Treat Route entries with this host name as local, for every transport.
 
         For UDP the name is tied to no listener; the route to the destination selects one.

@@ -34,12 +34,12 @@ def has_looped(relay: Relay, source: Address) -> bool:
             ours = relay.worker.identity.is_listener(via.host, via.port)
             if ours and via.branch[23:31] == loop and len(via.branch) == BRANCH_BYTES:
                 below = parse_via(values[index + 1])
-                if is_same_sender(below, message.via, source):
+                if _is_same_sender(below, message.via, source):
                     return True
     return False
 
 
-def is_same_sender(before: Via, now: Via, source: Address) -> bool:
+def _is_same_sender(before: Via, now: Via, source: Address) -> bool:
     """Return True if a Via from an earlier pass belongs to the current sender."""
     origin = before.received or before.host
     return before.host == now.host and before.port == now.port and origin == source.host

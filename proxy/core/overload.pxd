@@ -21,4 +21,4 @@ cpdef bytes retry_after_header(LoadShedder shedder, unsigned int drawn)
 @cython.locals(kind=int)
 cpdef int shedding_class(WorkerContext worker, Message message, Address source) except -1
 @cython.locals(feature=Feature)
-cpdef bint is_known_registrant(WorkerContext worker, Message message, Address source) except -1
+cpdef bint _is_known_registrant(WorkerContext worker, Message message, Address source) except -1

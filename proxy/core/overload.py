@@ -81,11 +81,11 @@ def shedding_class(worker: WorkerContext, message: Message, source: Address) -> 
     """Return a request's load shedding class; a REGISTER needs a location table lookup."""
     kind: int = CLASS_BY_METHOD.get(message.method, OTHER)
     if kind == REGISTER:
-        return REFRESH if is_known_registrant(worker, message, source) else REGISTER
+        return REFRESH if _is_known_registrant(worker, message, source) else REGISTER
     return ESTABLISHED if message.to_tag else kind
 
 
-def is_known_registrant(worker: WorkerContext, message: Message, source: Address) -> bool:
+def _is_known_registrant(worker: WorkerContext, message: Message, source: Address) -> bool:
     """Return True if a REGISTER is for a registered AoR or responds to our challenge."""
     try:
         aor = worker.registrar.rules.domains.aor(parse_uri(message.to_addr.uri))

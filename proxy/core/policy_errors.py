@@ -23,7 +23,7 @@ class PolicyErrors:
         Once the limit of distinct errors is reached, all new ones share a single count.
         """
         clear_frames(error.__traceback__)  # frees memory for logging after a MemoryError
-        key = error_signature(error)
+        key = _error_signature(error)
         if key not in self.counts and len(self.counts) >= MAX_POLICY_ERROR_KINDS:
             key = ()
         times = self.counts[key] = self.counts.get(key, 0) + 1
@@ -31,7 +31,7 @@ class PolicyErrors:
         return times, trace
 
 
-def error_signature(error: BaseException) -> tuple[object, ...]:
+def _error_signature(error: BaseException) -> tuple[object, ...]:
     """Return the key that groups exceptions: class and traceback lines, not the message."""
     lines: list[tuple[str, int]] = []
     trace: TracebackType | None = error.__traceback__

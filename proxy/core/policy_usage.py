@@ -60,12 +60,12 @@ class CheckedAwaitable:
             return
         if isinstance(self._awaitable, Coroutine):
             self._awaitable.close()
-        if not awaits_variable(self._code) and len(UNAWAITED_CALLS) < MAX_UNAWAITED:
+        if not _awaits_variable(self._code) and len(UNAWAITED_CALLS) < MAX_UNAWAITED:
             UNAWAITED_CALLS.append(self._name)
 
 
 @lru_cache(256)
-def awaits_variable(code: CodeType) -> bool:
+def _awaits_variable(code: CodeType) -> bool:
     """Return True if a function awaits a variable, so it may validly skip that await."""
     steps = pairwise(step for step in dis.get_instructions(code) if step.opname != "CACHE")
     return any(
@@ -73,14 +73,14 @@ def awaits_variable(code: CodeType) -> bool:
     )
 
 
-def record_unawaited_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
+def _record_unawaited_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
     """Record a coroutine that Python reports as never awaited."""
     if len(UNAWAITED_CALLS) < MAX_UNAWAITED:
         UNAWAITED_CALLS.append(getattr(coroutine, "__qualname__", "a coroutine"))
 
 
 # Python's own warning would appear only once, unseen, and would not fail the request.
-warnings._warn_unawaited_coroutine = record_unawaited_coroutine  # type: ignore[attr-defined]
+warnings._warn_unawaited_coroutine = _record_unawaited_coroutine  # type: ignore[attr-defined]
 
 
 def accepting_str(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -35,24 +35,24 @@ cdef class ProxyCore:
                    layer=TransactionLayer)
     cpdef receive_batch(self, list batch)
     @cython.locals(listener=int, sockaddr=bytes, data=bytes, shedder=LoadShedder, index=Py_ssize_t)
-    cdef handle_selected(self, list part, list parsed, unsigned int mask)
-    cdef handle_datagram(self, object parsed, bytes data, bytes sockaddr, int listener)
-    cdef on_internal_error(self, object error, bytes data, bytes sockaddr, int listener)
-    cpdef run_internal_message(self, bytes data)
+    cdef _handle_selected(self, list part, list parsed, unsigned int mask)
+    cdef _handle_datagram(self, object parsed, bytes data, bytes sockaddr, int listener)
+    cdef _on_internal_error(self, object error, bytes data, bytes sockaddr, int listener)
+    cpdef _run_internal_message(self, bytes data)
     cpdef receive(self, bytes data, Address source, int listener)
     @cython.locals(message=Message)
-    cdef dispatch_parsed(self, object parsed, bytes data, Address source, int listener)
-    cdef handle_non_sip(self, object parsed, bytes data, Address source, int listener)
+    cdef _dispatch_parsed(self, object parsed, bytes data, Address source, int listener)
+    cdef _handle_non_sip(self, object parsed, bytes data, Address source, int listener)
     cpdef log_internal_error(self, object error, bytes message=*)
-    cpdef reject_malformed(self, bytes data, object error, Address source, int listener)
-    cpdef bint reply_stateless(
+    cpdef _reject_malformed(self, bytes data, object error, Address source, int listener)
+    cpdef bint _reply_stateless(
         self, bytes data, object error, Address source, int listener) except *
     @cython.locals(worker=WorkerContext, found=int, request=ProxyRequest)
-    cpdef receive_request(self, Message message, Address source, int listener)
+    cpdef _receive_request(self, Message message, Address source, int listener)
     @cython.locals(worker=WorkerContext, found=int)
-    cpdef receive_response(self, Message message, Address source, int listener)
+    cpdef _receive_response(self, Message message, Address source, int listener)
     @cython.locals(worker=WorkerContext, server=Transaction)
-    cpdef receive_cancel(self, ProxyRequest request)
+    cpdef _receive_cancel(self, ProxyRequest request)
 
-cdef object parse_datagram(int listener, bytes data)
-cdef bint cancel_matches_invite(Message cancel, Message invite) except *
+cdef object _parse_datagram(int listener, bytes data)
+cdef bint _cancel_matches_invite(Message cancel, Message invite) except *

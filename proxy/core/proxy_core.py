@@ -95,7 +95,7 @@ class ProxyCore:
             found = [
                 UNPARSED
                 if may_use_response_fast_path(self.worker, data, listener)
-                else parse_datagram(listener, data)
+                else _parse_datagram(listener, data)
                 for listener, _, _, data in part
             ]
             answers = 0  # bitmask of the datagrams that are responses
@@ -109,11 +109,11 @@ class ProxyCore:
                         answers |= 1 << index
                     layer.prefetch(message)
             if answers:
-                self.handle_selected(part, found, answers)
-            self.handle_selected(part, found, ~answers)
+                self._handle_selected(part, found, answers)
+            self._handle_selected(part, found, ~answers)
             start += PARSE_GROUP_SIZE
 
-    def handle_selected(
+    def _handle_selected(
         self, part: list[tuple[int, bytes, int, bytes]], parsed: list[object], mask: int
     ) -> None:
         """Handle the parsed datagrams that are selected by the bitmask `mask`."""
@@ -124,28 +124,28 @@ class ProxyCore:
             listener, sockaddr, received_ns, data = part[index]
             if shedder.aged_before_ns:
                 shedder.classify_age(received_ns)
-            self.handle_datagram(parsed[index], data, sockaddr, listener)
+            self._handle_datagram(parsed[index], data, sockaddr, listener)
 
-    def handle_datagram(self, parsed: object, data: bytes, sockaddr: bytes, listener: int) -> None:
-        """Handle one result of `parse_datagram`; an exception affects only this datagram."""
+    def _handle_datagram(self, parsed: object, data: bytes, sockaddr: bytes, listener: int) -> None:
+        """Handle one result of `_parse_datagram`; an exception affects only this datagram."""
         try:
             if listener == INTERNAL_LISTENER:
-                self.run_internal_message(data)
+                self._run_internal_message(data)
             elif parsed is UNPARSED:
                 self.receive(data, address_from_sockaddr(sockaddr), listener)
             else:
-                self.dispatch_parsed(parsed, data, address_from_sockaddr(sockaddr), listener)
+                self._dispatch_parsed(parsed, data, address_from_sockaddr(sockaddr), listener)
         except Exception as error:  # noqa: BLE001 - a datagram must not cost a worker its calls
-            self.on_internal_error(error, data, sockaddr, listener)
+            self._on_internal_error(error, data, sockaddr, listener)
 
-    def on_internal_error(
+    def _on_internal_error(
         self, error: Exception, data: bytes, sockaddr: bytes, listener: int
     ) -> None:
         """Log an exception raised while handling a datagram, and reply 500 statelessly."""
         self.log_internal_error(error, data[:80].partition(b"\r\n")[0])
         if listener != INTERNAL_LISTENER:
             apology = BadMessage("Internal Error", 500)
-            self.reply_stateless(data, apology, address_from_sockaddr(sockaddr), listener)
+            self._reply_stateless(data, apology, address_from_sockaddr(sockaddr), listener)
 
     def log_internal_error(self, error: Exception, message: bytes = b"") -> None:
         """Count and log an internal error raised by a datagram or timer."""
@@ -153,7 +153,7 @@ class ProxyCore:
         trace = "".join(format_tb(error.__traceback__))[-TRACE_CHARACTERS:]
         self.worker.log.error("internal error", error=repr(error), message=message, trace=trace)
 
-    def run_internal_message(self, data: bytes) -> None:
+    def _run_internal_message(self, data: bytes) -> None:
         """Dispatch a message from another process of this node to its handler."""
         self.worker.counters.add(INTERNAL_MESSAGES, 1)
         handler = self.worker.internal_messages.get(data[0]) if data else None
@@ -163,32 +163,32 @@ class ProxyCore:
     def receive(self, data: bytes, source: Address, listener: int) -> None:
         """Handle one datagram from the network, trying the response fast path first."""
         if not forward_response_fast(self.worker, data, listener):
-            self.dispatch_parsed(parse_datagram(listener, data), data, source, listener)
+            self._dispatch_parsed(_parse_datagram(listener, data), data, source, listener)
 
-    def dispatch_parsed(self, parsed: object, data: bytes, source: Address, listener: int) -> None:
-        """Dispatch a result of `parse_datagram` as a request, a response or a non-SIP datagram."""
+    def _dispatch_parsed(self, parsed: object, data: bytes, source: Address, listener: int) -> None:
+        """Dispatch a result of `_parse_datagram` as a request, a response or a non-SIP datagram."""
         try:
             if not isinstance(parsed, Message):
-                self.handle_non_sip(parsed, data, source, listener)
+                self._handle_non_sip(parsed, data, source, listener)
                 return
             message = parsed
             if message.is_request:
-                self.receive_request(message, source, listener)
+                self._receive_request(message, source, listener)
             else:
-                self.receive_response(message, source, listener)
+                self._receive_response(message, source, listener)
         except BadMessage as error:
-            self.reject_malformed(data, error, source, listener)
+            self._reject_malformed(data, error, source, listener)
 
-    def handle_non_sip(self, parsed: object, data: bytes, source: Address, listener: int) -> None:
+    def _handle_non_sip(self, parsed: object, data: bytes, source: Address, listener: int) -> None:
         """Handle a parse error or a keepalive; STUN binding requests get a response.
 
         A CRLF keepalive gets none, because RFC 5626 §3.5.1 defines no pong for UDP.
         """
         # re-raising would create a reference cycle via the traceback
         if isinstance(parsed, BadMessage):
-            self.reject_malformed(data, parsed, source, listener)
+            self._reject_malformed(data, parsed, source, listener)
         elif isinstance(parsed, Exception):
-            self.on_internal_error(parsed, data, source.sockaddr, listener)
+            self._on_internal_error(parsed, data, source.sockaddr, listener)
         elif classify_datagram(data) == KIND_STUN:
             self.worker.counters.add(STUN, 1)
             answer = stun_binding_response(data, source)
@@ -197,7 +197,7 @@ class ProxyCore:
         else:
             self.worker.counters.add(KEEPALIVES, 1)
 
-    def reject_malformed(
+    def _reject_malformed(
         self, data: bytes, error: BadMessage, source: Address, listener: int
     ) -> None:
         """Count a malformed message, and reply 4xx if it is a request that can be replied to."""
@@ -206,14 +206,14 @@ class ProxyCore:
         if isinstance(error, BadUri):
             counters.add(BAD_URIS_RCVD, 1)
         self.worker.log.debug("malformed message", source=source.hostport, error=error.reason)
-        if self.reply_stateless(data, error, source, listener):
+        if self._reply_stateless(data, error, source, listener):
             counters.add(ERR_REQUESTS, 1)
         else:
             counters.add(DROPPED_MALFORMED, 1)
             if data.startswith(b"SIP/2.0 "):
                 counters.add(ERR_REPLIES, 1)
 
-    def reply_stateless(
+    def _reply_stateless(
         self, data: bytes, error: BadMessage, source: Address, listener: int
     ) -> bool:
         """Send a stateless error response to raw data; return False if none can be built."""
@@ -227,7 +227,7 @@ class ProxyCore:
         self.worker.layer.send_stateless(answer, parse_error_destination(answer, source), listener)
         return True
 
-    def receive_request(self, message: Message, source: Address, listener: int) -> None:
+    def _receive_request(self, message: Message, source: Address, listener: int) -> None:
         """Handle a request: absorb a retransmission, process ACK or CANCEL, or run the policy."""
         worker = self.worker
         worker.counters.add(RCV_REQUESTS, 1)
@@ -241,13 +241,13 @@ class ProxyCore:
                     make_request(worker, message, source, listener), self.rewrites_caller
                 )
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
-            self.receive_cancel(make_request(worker, message, source, listener))
+            self._receive_cancel(make_request(worker, message, source, listener))
         elif found == NEW_REQUEST and not (
             worker.shedder.active and rejects_for_overload(worker, message, source, listener)
         ):
             make_request(worker, message, source, listener).run(self.policy)
 
-    def receive_response(self, message: Message, source: Address, listener: int) -> None:
+    def _receive_response(self, message: Message, source: Address, listener: int) -> None:
         """Pass a response to its client transaction, or forward it if our Via branch is valid."""
         worker = self.worker
         worker.counters.add(RCV_REPLIES, 1)
@@ -259,7 +259,7 @@ class ProxyCore:
         if found == SPARE_RESPONSE and worker.send_to_anycast_peers is not None:
             worker.send_to_anycast_peers(message.data)
 
-    def receive_cancel(self, request: ProxyRequest) -> None:
+    def _receive_cancel(self, request: ProxyRequest) -> None:
         """Reply to a CANCEL and cancel its INVITE, or forward it statelessly (§9.2, §16.10)."""
         worker = self.worker
         server = worker.layer.find_cancelled_invite(request.message)
@@ -271,8 +271,8 @@ class ProxyCore:
         came = request.message
         if (
             isinstance(invite, ProxyRequest)
-            and not cancel_matches_invite(came, invite.message)
-            and not cancel_matches_invite(unhide_cancel(worker, came), invite.message)
+            and not _cancel_matches_invite(came, invite.message)
+            and not _cancel_matches_invite(_unhide_cancel(worker, came), invite.message)
         ):
             worker.counters.add(DROP_REQUESTS, 1)  # forged CANCEL with a guessed branch
             return
@@ -281,13 +281,13 @@ class ProxyCore:
             invite.cancel(reason_lines(request.message), worker.now)
 
 
-def unhide_cancel(worker: WorkerContext, cancel: Message) -> Message:
+def _unhide_cancel(worker: WorkerContext, cancel: Message) -> Message:
     """Return a CANCEL with topology hiding undone."""
     found = topology_of(worker).restore_request(cancel)
     return cancel if found is None else found[0]
 
 
-def cancel_matches_invite(cancel: Message, invite: Message) -> bool:
+def _cancel_matches_invite(cancel: Message, invite: Message) -> bool:
     """Return True if a CANCEL has its INVITE's Call-ID, From tag and CSeq (§9.1).
 
     The source address is not compared: mobile phones change it during a call, and carriers send
@@ -300,7 +300,7 @@ def cancel_matches_invite(cancel: Message, invite: Message) -> bool:
     )
 
 
-def parse_datagram(listener: int, data: bytes) -> object:
+def _parse_datagram(listener: int, data: bytes) -> object:
     """Parse a datagram. Return the message, the parse exception, or None if it is not SIP."""
     if listener == INTERNAL_LISTENER or classify_datagram(data) != KIND_SIP:
         return None

@@ -36,6 +36,6 @@ cdef class ProxyRequest(ServerRequest):
     cdef Dialog _dialog(self)
 
 @cython.locals(target=Target)
-cdef check_targets(WorkerContext worker, list targets)
+cdef _check_targets(WorkerContext worker, list targets)
 @cython.locals(made=ProxyRequest, kind=type)
 cpdef ProxyRequest make_request(WorkerContext worker, Message message, Address source, int listener)

@@ -217,11 +217,11 @@ class ProxyRequest(ServerRequest):
         if self.auth_unawaited or UNAWAITED_CALLS:
             raise self.missing_await_error()
         if targets is not None:
-            check_targets(self.worker, targets)
+            _check_targets(self.worker, targets)
         return self.forward(targets, timeout, silence, ring_on)
 
 
-def check_targets(worker: WorkerContext, targets: list[Target]) -> None:
+def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
     """Raise TypeError for anything but a `Target`, and ValueError for an unknown socket."""
     for target in targets:
         if not isinstance(target, Target):

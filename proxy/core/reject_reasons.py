@@ -44,7 +44,7 @@ def record_rejection(
         refuser = POLICY
     told = {} if branch is None else route_cdr_fields(relay, branch.target)
     if not refuser:
-        refuser = POLICY if branch is None else failure_source(relay, branch)
+        refuser = POLICY if branch is None else _failure_source(relay, branch)
     kind = refuser if refuser in COUNTERS else refuser.partition(b" ")[0]
     relay.worker.counters.add(COUNTERS[kind])
     return {**told, b"refuser": refuser[:MAX_FIELD_BYTES], b"phrase": phrase[:MAX_FIELD_BYTES]}
@@ -53,10 +53,10 @@ def record_rejection(
 def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
     """Count a branch failure that is forwarded upstream, and return its CDR fields."""
     phrase = b"" if branch.response is None else branch.response.reason
-    return record_rejection(relay, branch, failure_source(relay, branch), branch.status, phrase)
+    return record_rejection(relay, branch, _failure_source(relay, branch), branch.status, phrase)
 
 
-def failure_source(relay: Relay, branch: Branch) -> bytes:
+def _failure_source(relay: Relay, branch: Branch) -> bytes:
     """Return the cause of a branch's failure: a gateway, phone, server, media or no response."""
     target, client = branch.target, branch.client
     if target.provenance & DENIED:

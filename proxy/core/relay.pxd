@@ -88,7 +88,7 @@ cdef class Relay:
     cpdef Address cached_address(self, Target target)
     @cython.locals(text=bytes)
     cpdef cache_address(self, Target target, Address address)
-    cdef bytes address_cache_key(self, Target target)
+    cdef bytes _address_cache_key(self, Target target)
     @cython.locals(routes=list, found=Uri)
     cpdef Uri next_hop(self, Target target)
     @cython.locals(identity=ServerIdentity, chosen=int)
@@ -102,24 +102,24 @@ cdef class Relay:
                    place=bytes, contact=bytes)
     cpdef bytes build(self, Target target, bytes branch, int listener, int breadth)
     @cython.locals(index=int)
-    cdef tuple limit_breadth(self, tuple edits, BytesBuilder insert, int breadth)
+    cdef tuple _limit_breadth(self, tuple edits, BytesBuilder insert, int breadth)
     @cython.locals(value=bytes)
     cpdef int max_breadth(self) except -1
     @cython.locals(identity=ServerIdentity, message=Message, cookie=bytes, tokens=bytes,
                    called=bytes,
                    route=bytes)
     cdef add_path(self, BytesBuilder insert, int listener, Target target)
-    cdef add_record_routes(self, BytesBuilder insert, int listener, Target target)
+    cdef _add_record_routes(self, BytesBuilder insert, int listener, Target target)
     @cython.locals(uri=Uri, name=bytes)
-    cdef bytes local_name_for_sender(self)
+    cdef bytes _local_name_for_sender(self)
     @cython.locals(message=Message)
-    cdef bint replaces_contact(self, Target target) except -1
+    cdef bint _replaces_contact(self, Target target) except -1
     @cython.locals(uri=Uri)
     cdef restore_caller_contact(self)
     @cython.locals(signer=Signer, call_id=bytes, reach=bytes, contact=bytes, tokens=bytes)
-    cdef bytes flow_tokens(self, Target target)
+    cdef bytes _flow_tokens(self, Target target)
     @cython.locals(message=Message, names=list)
     cpdef translate_from_to(self)
-    cdef add_own_route(
+    cdef _add_own_route(
         self, BytesBuilder insert, bytes route, bytes double, bytes tokens, bytes cookie
     )

@@ -211,7 +211,7 @@ class Relay:
         if len(target.path) > 0 or len(target.next_hop) > 0 or len(self.routes()) > 0:
             return None
         found = self.worker.address_cache.get(
-            target.received if target.received else self.address_cache_key(target)
+            target.received if target.received else self._address_cache_key(target)
         )
         if found is None and target.received:
             found = address_from_uri_target(target.received)
@@ -221,7 +221,7 @@ class Relay:
 
     def cache_address(self, target: Target, address: Address) -> None:
         """Cache a target's address for `cached_address`; a full cache is cleared first."""
-        text = target.received or self.address_cache_key(target)
+        text = target.received or self._address_cache_key(target)
         if target.next_hop:
             return
         if not target.path and not self.routes() and len(text) <= MAX_CACHED_TEXT_BYTES:
@@ -229,7 +229,7 @@ class Relay:
                 self.worker.address_cache.clear()
             self.worker.address_cache[text] = address
 
-    def address_cache_key(self, target: Target) -> bytes:
+    def _address_cache_key(self, target: Target) -> bytes:
         """Return a target's address cache key: its URI, plus the listener for stream transports."""
         if self.outgoing_listener < FIRST_STREAM_LISTENER:
             return target.uri
@@ -298,7 +298,7 @@ class Relay:
         if own_lines:
             insert.add(own_lines)
         if self.record_route:
-            self.add_record_routes(insert, listener, target)
+            self._add_record_routes(insert, listener, target)
         if self.path:
             self.add_path(insert, listener, target)
         request_uri = target.uri
@@ -308,7 +308,7 @@ class Relay:
             insert.add(b"Route: " + target.path + b"\r\n")
         elif len(self.routes()) > 0 or self.drop_last:
             routes = list(self.routes())
-            strict = len(routes) > 0 and not is_loose(routes[0])
+            strict = len(routes) > 0 and not _is_loose(routes[0])
             if strict or self.drop_last:
                 if strict:
                     # §16.6 step 6: a strict router expects its own URI as the Request-URI
@@ -318,14 +318,14 @@ class Relay:
                     insert.add(b"Route: " + b", ".join(routes) + b"\r\n")
                 drop = len(message.values(ROUTE))
         if breadth and (breadth < DEFAULT_BREADTH or self.invite or message.has(MAX_BREADTH)):
-            edits = self.limit_breadth(edits, insert, breadth)
+            edits = self._limit_breadth(edits, insert, breadth)
         hops = message.max_forwards - 1 if message.max_forwards >= 0 else DEFAULT_MAX_FORWARDS
         if self.source.flow:
             branch += b";i=" + flow_name(self.source)
         via, top_via, lines = identity.vias[listener], self.top_via, insert.to_bytes()
         if target.our_name:
             via = identity.via_prefix(listener, target.our_name)
-            if self.replaces_contact(target):
+            if self._replaces_contact(target):
                 place = identity.contact_address(listener, target.our_name)
                 contact = contact_with_host(message.header(CONTACT) or b"", place)
                 edits = (*edits, (message.first_of(CONTACT), contact))
@@ -339,7 +339,7 @@ class Relay:
             message, request_uri, via, top_via, hops, drop, lines, edits, branch
         )
 
-    def limit_breadth(
+    def _limit_breadth(
         self, edits: tuple[tuple[int, bytes | None], ...], insert: BytesBuilder, breadth: int
     ) -> tuple[tuple[int, bytes | None], ...]:
         """Set Max-Breadth for downstream proxies (RFC 5393 §5.3.3); return the updated edits."""
@@ -358,22 +358,22 @@ class Relay:
             raise BadMessage("Max-Breadth is not a number")
         return min(int(value), DEFAULT_BREADTH)
 
-    def add_record_routes(self, insert: BytesBuilder, listener: int, target: Target) -> None:
+    def _add_record_routes(self, insert: BytesBuilder, listener: int, target: Target) -> None:
         """Add our Record-Route; two entries if the sides see different addresses (RFC 5658)."""
         message = self.message
         cookie = self.worker.signer.route_cookie(message.call_id, message.from_tag, self.did)
-        tokens = self.flow_tokens(target)
+        tokens = self._flow_tokens(target)
         insert.add(b"Record-Route: ")
         identity = self.worker.identity
-        called = self.local_name_for_sender() if identity.names else b""
+        called = self._local_name_for_sender() if identity.names else b""
         route = identity.record_route_prefix(listener, target.our_name)
         if listener != self.listener or target.our_name != called:
-            self.add_own_route(insert, route, b";r2=on", tokens, cookie)
+            self._add_own_route(insert, route, b";r2=on", tokens, cookie)
             insert.add(b", ")
             route = identity.record_route_prefix(self.listener, called)
-            self.add_own_route(insert, route, b";r2=on", b"", cookie)
+            self._add_own_route(insert, route, b";r2=on", b"", cookie)
         else:
-            self.add_own_route(insert, route, b"", tokens, cookie)
+            self._add_own_route(insert, route, b"", tokens, cookie)
         insert.add(b"\r\n")
 
     def add_path(self, insert: BytesBuilder, listener: int, target: Target) -> None:
@@ -384,7 +384,7 @@ class Relay:
             insert.add(b">, " + self.worker.identity.routes[self.listener])
         insert.add(b">\r\n")
 
-    def local_name_for_sender(self) -> bytes:
+    def _local_name_for_sender(self) -> bytes:
         """Return the host name by which the sending gateway knows this server, or empty bytes."""
         worker = self.worker
         uri = parse_uri(self.message.request_uri)
@@ -394,7 +394,7 @@ class Relay:
             name = name or feature.local_name_for(self.source, listener.hostport)
         return name
 
-    def replaces_contact(self, target: Target) -> bool:
+    def _replaces_contact(self, target: Target) -> bool:
         """Return True if Contact is replaced by our host name for this target.
 
         That requires our Route to carry the caller's real Contact.
@@ -418,7 +418,7 @@ class Relay:
             for contact in decode_names_token(signer, call_id, self.tokens, CALLER_CONTACT_PARAM):
                 self.request_uri = contact
 
-    def flow_tokens(self, target: Target) -> bytes:
+    def _flow_tokens(self, target: Target) -> bytes:
         """Return our Record-Route's flow tokens for a caller or callee behind NAT.
 
         They include the original and rewritten From and To, if the policy changed them.
@@ -428,7 +428,7 @@ class Relay:
         if self.caller_token is None:
             self.caller_token = b""
             if self.originals:
-                self.caller_token = names_token(signer, call_id, self.from_to_pairs())
+                self.caller_token = names_token(signer, call_id, self._from_to_pairs())
             reach = caller_real_address(self.message, self.source)
             if reach:
                 contact = contact_uri(self.message.header(CONTACT) or b"")
@@ -438,12 +438,12 @@ class Relay:
             tokens += self.party_tokens
         if target.received and not target.path:
             tokens += flow_token(signer, CALLEE_PARAM, call_id, target.uri, target.received)
-        if target.our_name and self.replaces_contact(target):
+        if target.our_name and self._replaces_contact(target):
             contact = contact_uri(self.message.header(CONTACT) or b"")
             tokens += names_token(signer, call_id, [contact], CALLER_CONTACT_PARAM)
         return tokens
 
-    def from_to_pairs(self) -> list[bytes]:
+    def _from_to_pairs(self) -> list[bytes]:
         """Return [original From, new From, original To, new To]; unchanged ones are empty."""
         found = [b"", b"", b"", b""]
         for at, header in ((0, FROM), (2, TO)):
@@ -477,7 +477,7 @@ class Relay:
         params = self.message.from_addr.params
         self.rewrite_dialog_header(FROM, ANONYMOUS_FROM + (b";" + params if params else b""))
 
-    def add_own_route(
+    def _add_own_route(
         self, insert: BytesBuilder, route: bytes, double: bytes, tokens: bytes, cookie: bytes
     ) -> None:
         """Append one Record-Route entry with this dialog's ID, flow tokens and cookie."""
@@ -492,6 +492,6 @@ class Relay:
         insert.add(b">")
 
 
-def is_loose(route: bytes) -> bool:
+def _is_loose(route: bytes) -> bool:
     """Return True if a Route value names a loose router (§19.1.1)."""
     return parse_uri(parse_name_addr(route).uri).lr

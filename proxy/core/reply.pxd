@@ -29,4 +29,4 @@ cdef class ReplyRewriter:
     @cython.locals(reply=Reply, changes=HeaderChanges)
     cpdef bytes rewrite(self, Message message, Target target, bytes lines, tuple edits)
     @cython.locals(message=Message, originals=dict, to=bytes)
-    cpdef restore_headers(self, Reply reply)
+    cpdef _restore_headers(self, Reply reply)

@@ -107,10 +107,10 @@ class ReplyRewriter:
         self.contact = policy_contact(changes, self.identity)
         if reply.dropped:
             return b""
-        self.restore_headers(reply)
+        self._restore_headers(reply)
         return build_forwarded_response(reply.sent, changes.edits, changes.added_lines() + lines)
 
-    def restore_headers(self, reply: Reply) -> None:
+    def _restore_headers(self, reply: Reply) -> None:
         """Restore the request's From, To (plus tag) and Call-ID, and remove Path if unsupported."""
         message = reply.message
         if self.relay.hides_path:

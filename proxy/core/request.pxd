@@ -28,9 +28,9 @@ cdef int TRANSACTIONS_REFUSED, TRYING_TIMER
 cdef bytes CAPABILITY_HEADERS, FAULT, NOTHING, OVERLOAD, REQUEST
 
 @cython.locals(feature=Feature, fork=Fork)
-cdef Fork new_fork(Relay relay)
+cdef Fork _new_fork(Relay relay)
 @cython.locals(target=Target, feature=Feature)
-cdef Target default_target(Relay relay, bint own_route)
+cdef Target _default_target(Relay relay, bint own_route)
 
 @cython.final
 cdef class Outcome(Pending):
@@ -75,24 +75,24 @@ cdef class ServerRequest(PolicyRunner):
     cpdef bint undo_topology_hiding(self) except *
     cpdef bint passes_loop_checks(self) except *
     @cython.locals(message=Message)
-    cpdef bint may_be_relayed(self) except *
+    cpdef bint _may_be_relayed(self) except *
     @cython.locals(worker=WorkerContext, layer=TransactionLayer)
     cpdef bint ensure_transaction(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay, calls=DialogObserver, context=Fork)
     cdef bint create_fork(self) except *
     @cython.locals(port=int)
-    cpdef bint hand_over_to_owner(self) except *
+    cpdef bint _hand_over_to_owner(self) except *
     @cython.locals(context=Fork, branch=Branch)
-    cdef bint is_unrecoverable(self) except *
+    cdef bint _is_unrecoverable(self) except *
     cpdef Address reply_address(self)
     @cython.locals(worker=WorkerContext, tag=bytes, via=bytes, source=Address, datagram=bytes)
     cpdef send_response(self, int status, bytes reason, bytes headers, bytes body)
-    cdef record_rejection_reason(self, int status, bytes reason)
-    cdef forward_best_failure(self, Fork context)
+    cdef _record_rejection_reason(self, int status, bytes reason)
+    cdef _forward_best_failure(self, Fork context)
     cpdef reject(self, int status, bytes headers=*)
-    cdef reject_no_capacity(self, int status)
+    cdef _reject_no_capacity(self, int status)
     @cython.locals(status=int)
-    cdef bint is_admitted(self, DialogObserver calls) except *
+    cdef bint _is_admitted(self, DialogObserver calls) except *
     @cython.locals(context=Fork, dialog=Dialog)
     cpdef cancel(self, bytes reason, double now)
     @cython.locals(message=Message, feature=Feature)
@@ -101,15 +101,15 @@ cdef class ServerRequest(PolicyRunner):
     cdef bint can_wait(self) except *
     cdef on_bad_message(self, object error)
     @cython.locals(calls=DialogObserver)
-    cpdef fail(self, int status, str reason, bytes headers=*)
+    cpdef _fail(self, int status, str reason, bytes headers=*)
     cpdef on_policy_error(self, object error)
     cpdef dict log_context(self)
     @cython.locals(outcome=Outcome, context=Fork, now=double, feature=Feature)
     cdef Outcome forward(self, list targets, object timeout, object silence, bint ring_on=*)
     @cython.locals(context=Fork, relay=Relay, calls=DialogObserver)
-    cdef bint reuse_fork(self) except *
+    cdef bint _reuse_fork(self) except *
     @cython.locals(worker=WorkerContext, relay=Relay)
-    cpdef ReplyRewriter reply_rewriter(self)
+    cpdef ReplyRewriter _reply_rewriter(self)
     @cython.locals(context=Fork, calls=DialogObserver)
     cpdef on_policy_returned(self)
     @cython.locals(feature=Feature)

@@ -109,11 +109,11 @@ class Outcome(Pending):
         """Handle the relay's timeout, or store a request that has been ringing for a while."""
         context = self.context
         if context is not None and timer == STORE_TIMER:
-            self.store_request(context)
+            self._store_request(context)
         elif context is not None:
             context.time_out(now)
 
-    def store_request(self, context: Fork) -> None:
+    def _store_request(self, context: Fork) -> None:
         """Store the request, so that another worker can rerun the policy after a crash (R20)."""
         worker, relay = context.worker, context.relay
         if self.waiter is not None:
@@ -122,7 +122,7 @@ class Outcome(Pending):
                 self.stored_key = feature.on_long_wait(relay, until) or self.stored_key
 
 
-def new_fork(relay: Relay) -> Fork:
+def _new_fork(relay: Relay) -> Fork:
     """Create the fork for a request; a feature may substitute its own subclass."""
     for feature in relay.worker.features.create_fork:
         fork: Fork | None = feature.create_fork(relay)
@@ -131,13 +131,13 @@ def new_fork(relay: Relay) -> Fork:
     return Fork.__new__(Fork)
 
 
-def default_target(relay: Relay, own_route: bool) -> Target:
+def _default_target(relay: Relay, own_route: bool) -> Target:
     """Return the default target (Route or Request-URI), applying in-dialog identity privacy."""
     target = target_for_request_uri(relay)
     for feature in relay.worker.features.on_default_target:
         feature.on_default_target(relay, target, own_route)
     if has_privacy_header(relay.message) and len(relay.message.to_tag) > 0:
-        strip_identity_if_untrusted(relay, target)
+        _strip_identity_if_untrusted(relay, target)
     return target
 
 
@@ -229,22 +229,22 @@ class ServerRequest(PolicyRunner):
         if isinstance(error, BadUri):
             self.worker.counters.add(ids.BAD_URIS_RCVD, 1)
         headers = error.headers if isinstance(error, RequestRejected) else b""
-        self.fail(error.status, error.reason, headers)
+        self._fail(error.status, error.reason, headers)
 
-    def fail(self, status: int, reason: str, headers: bytes = b"") -> None:
+    def _fail(self, status: int, reason: str, headers: bytes = b"") -> None:
         """Send an error response on behalf of a failed policy, and end any fork."""
         self.refuser = FAULT if not reason else OVERLOAD if status == 503 else REQUEST
         self.send_response(status, reason.encode() or reason_phrase(status), headers, b"")
         calls = self.worker.features.dialogs
         if self.context is not None:
-            self.end_fork(self.context, status)
+            self._end_fork(self.context, status)
         elif calls is not None:
             calls.on_rejected(self.relaying, status)
 
     def on_policy_error(self, error: BaseException) -> None:
         """Log an exception in the policy and reply 500."""
         PolicyRunner.on_policy_error(self, error)
-        self.fail(500, "")
+        self._fail(500, "")
 
     def run_id(self) -> bytes:
         """Return an ID for the request that is the same for its retransmissions."""
@@ -298,7 +298,7 @@ class ServerRequest(PolicyRunner):
         """Return True if Max-Forwards and loop detection allow forwarding; sends no response."""
         return self.message.max_forwards != 0 and not has_looped(self.relaying, self.source)
 
-    def may_be_relayed(self) -> bool:
+    def _may_be_relayed(self) -> bool:
         """Check Max-Forwards, loops, Proxy-Require and size (§16.3); else reject, returning
         False.
         """
@@ -327,13 +327,13 @@ class ServerRequest(PolicyRunner):
         """
         if self.server is not None:
             return True
-        if is_stateless_request(self.message.data) and self.hand_over_to_owner():
+        if is_stateless_request(self.message.data) and self._hand_over_to_owner():
             return False
         worker = self.worker
         layer = worker.layer
         if layer.is_nearly_full():
             worker.counters.add(TRANSACTIONS_REFUSED, 1)
-            self.reject_no_capacity(503)
+            self._reject_no_capacity(503)
             return False
         self.relaying.fix_via()
         self.server = layer.create_server(self.message, self.reply_address(), self.listener, self)
@@ -345,7 +345,7 @@ class ServerRequest(PolicyRunner):
                 self.send_response(100, b"Trying", b"", b"")
         return True
 
-    def hand_over_to_owner(self) -> bool:
+    def _hand_over_to_owner(self) -> bool:
         """Hand the request to the worker that owns its Call-ID; False if that is this worker."""
         hand_over = self.worker.hand_over
         if hand_over is None:
@@ -379,20 +379,20 @@ class ServerRequest(PolicyRunner):
         if (
             self.answered
             or self.dropped
-            or not self.may_be_relayed()
+            or not self._may_be_relayed()
             or not self.ensure_transaction()
         ):
             if self.is_handed_over:
                 raise PolicyAborted
             outcome.end(self.answered or 500)
             return outcome
-        if not (self.create_fork() if self.context is None else self.reuse_fork()):
+        if not (self.create_fork() if self.context is None else self._reuse_fork()):
             outcome.end(self.answered)
             return outcome
         context, now = self.context, self.worker.now
         assert context is not None
         if context.rewriter is None:
-            context.rewriter = self.reply_rewriter()
+            context.rewriter = self._reply_rewriter()
         if timeout is None and self.worker.invite_timeout_s > 0 and self.relaying.invite:
             timeout = self.worker.invite_timeout_s
         if timeout is not None:
@@ -400,7 +400,7 @@ class ServerRequest(PolicyRunner):
         context.response_timeout = 0.0 if silence is None else silence
         context.continues_after_6xx = ring_on
         if targets is None:
-            context.start_single_target(default_target(self.relaying, self.own_route), now)
+            context.start_single_target(_default_target(self.relaying, self.own_route), now)
         elif len(targets) == 1:
             context.start_single_target(targets[0], now)
         elif targets:
@@ -414,19 +414,19 @@ class ServerRequest(PolicyRunner):
         """Create the request's `Fork`; return False if dialog tracking rejects the request."""
         worker, relay = self.worker, self.relaying
         calls = worker.features.dialogs
-        if calls is not None and not self.is_from_peer_node and not self.is_admitted(calls):
+        if calls is not None and not self.is_from_peer_node and not self._is_admitted(calls):
             return False
         if self.own_route and relay.dialog is None:
             relay.fix_moved_contact()
         assert self.server is not None
-        context = self.context = new_fork(relay)
+        context = self.context = _new_fork(relay)
         context.begin(self, worker, relay, self.server)
         # only the responses to INVITE, UPDATE and BYE change a dialog
         if relay.dialog is not None and (relay.invite or self.method in ("BYE", "UPDATE")):
             context.calls = calls
         return True
 
-    def reuse_fork(self) -> bool:
+    def _reuse_fork(self) -> bool:
         """Prepare the existing fork for another `relay()`; return False if the call is rejected.
 
         The policy's new changes are applied to the dialog, and earlier 3xx responses are no longer
@@ -442,28 +442,28 @@ class ServerRequest(PolicyRunner):
                     suppress_challenge(branch)
         if calls is None or not relay.invite or self.is_from_peer_node or self.in_dialog:
             return True
-        if not self.is_admitted(calls):
+        if not self._is_admitted(calls):
             return False
         if relay.dialog is not None:
             context.calls = calls
         return True
 
-    def is_admitted(self, calls: DialogObserver) -> bool:
+    def _is_admitted(self, calls: DialogObserver) -> bool:
         """Pass the request to dialog tracking; reply and return False if that rejects it."""
         status = calls.before_forward(self.relaying)
         if status:
-            self.reject_no_capacity(status)
+            self._reject_no_capacity(status)
         return status == 0
 
-    def reply_rewriter(self) -> ReplyRewriter | None:
+    def _reply_rewriter(self) -> ReplyRewriter | None:
         """Return the rewriter for this request's responses, or None if none is needed."""
         worker, relay = self.worker, self.relaying
         if worker.on_reply is None:
             changes = relay.originals or relay.hides_path
             return ReplyRewriter(relay, worker.identity, None) if changes else None
-        return ReplyRewriter(relay, worker.identity, self.call_on_reply)
+        return ReplyRewriter(relay, worker.identity, self._call_on_reply)
 
-    def call_on_reply(self, reply: Reply) -> bool:
+    def _call_on_reply(self, reply: Reply) -> bool:
         """Call the policy's `on_reply` for a response; return False if it raised."""
         handler = self.worker.on_reply
         if handler is None:  # removed by a reload
@@ -486,7 +486,7 @@ class ServerRequest(PolicyRunner):
             context.cancel(reason, now)
             if context.open_branches == 0 and not context.final_status and not self.answered:
                 self.reject(487)  # no branch is open, and the policy awaits something else
-                self.end_fork(context, 487)
+                self._end_fork(context, 487)
         elif not self.answered:
             self.reject(487)
 
@@ -498,7 +498,7 @@ class ServerRequest(PolicyRunner):
             if self.dropped and self.server is not None:
                 self.worker.layer.abandon(self.server)
             elif self.fallback_status and not self.answered and not self.dropped:
-                self.reject_no_capacity(self.fallback_status)
+                self._reject_no_capacity(self.fallback_status)
             elif not self.answered and not self.dropped and not self.waiting:
                 self.worker.log.warning("policy gave no answer", method=self.method)
                 self.reject(500)
@@ -506,15 +506,15 @@ class ServerRequest(PolicyRunner):
             if calls is not None:
                 calls.on_rejected(self.relaying, self.answered)
         elif self.answered:
-            self.end_fork(context, self.answered)
+            self._end_fork(context, self.answered)
         elif self.dropped:
-            self.end_fork(context, 500)
+            self._end_fork(context, 500)
             if self.server is not None:
                 self.worker.layer.abandon(self.server)
         elif context.open_branches == 0 and not context.final_status:
-            self.forward_best_failure(context)
+            self._forward_best_failure(context)
 
-    def end_fork(self, context: Fork, status: int) -> None:
+    def _end_fork(self, context: Fork, status: int) -> None:
         """Cancel the fork's branches because the request was replied to locally or dropped."""
         if self.relaying.dialog is not None and not self.in_dialog:
             # the dialog may have been created after the fork
@@ -539,9 +539,9 @@ class ServerRequest(PolicyRunner):
             outcome.response = context.best_branch(tried).response if context.branches else None
             outcome.end(context.best_status(tried) if context.branches else 500)
         if not waited_for and self.coroutine is None:
-            self.forward_best_failure(context)
+            self._forward_best_failure(context)
 
-    def forward_best_failure(self, context: Fork) -> None:
+    def _forward_best_failure(self, context: Fork) -> None:
         """Forward the fork's best failure upstream, and record it in the CDR or history."""
         if not self.in_dialog and self.relaying.dialog is None:
             history.add_failed_call_event(self)
@@ -582,7 +582,7 @@ class ServerRequest(PolicyRunner):
         server = self.server
         if server is None or server.datagram or self.answered or self.dropped:
             return
-        if timer < MAX_TRYING_DELAYS and self.is_unrecoverable():
+        if timer < MAX_TRYING_DELAYS and self._is_unrecoverable():
             worker = self.worker
             if timer == TRYING_TIMER and worker.send_to_anycast_peers is not None:
                 worker.send_to_anycast_peers(self.message.data)
@@ -590,7 +590,7 @@ class ServerRequest(PolicyRunner):
         else:
             self.send_response(100, b"Trying", b"", b"")
 
-    def is_unrecoverable(self) -> bool:
+    def _is_unrecoverable(self) -> bool:
         """Return True while no branch is sent or stored, so a crash would lose the request."""
         context = self.context
         if context is not None:
@@ -619,7 +619,7 @@ class ServerRequest(PolicyRunner):
             return
         worker = self.worker
         if status == 200 and self.method == "OPTIONS":
-            headers += missing_capability_headers(headers)
+            headers += _missing_capability_headers(headers)
         tag = worker.signer.local_to_tag(self.message) if status > 100 else b""
         via = self.relaying.top_via or None
         source = self.source if via is None else None
@@ -633,9 +633,9 @@ class ServerRequest(PolicyRunner):
             if status == 483:
                 worker.counters.add(TOO_MANY_HOPS, 1)
             elif status == 403 and not self.in_dialog:
-                self.log_forbidden(reason)
+                self._log_forbidden(reason)
             if status >= 300 and not self.in_dialog:
-                self.record_rejection_reason(status, reason)
+                self._record_rejection_reason(status, reason)
         if self.server is not None:
             self.server.respond(status, datagram, worker.now)
             return
@@ -643,7 +643,7 @@ class ServerRequest(PolicyRunner):
         worker.counters.add(SL_SENT_REPLIES, 1)
         worker.counters.add(SL_1XX_REPLIES + status // 100 - 1, 1)
 
-    def record_rejection_reason(self, status: int, reason: bytes) -> None:
+    def _record_rejection_reason(self, status: int, reason: bytes) -> None:
         """Record in the CDR or history which check or policy rejected the request.
 
         A digest challenge does not count as a rejection.
@@ -662,7 +662,7 @@ class ServerRequest(PolicyRunner):
         else:
             dialog.pending_extensions = told
 
-    def log_forbidden(self, reason: bytes) -> None:
+    def _log_forbidden(self, reason: bytes) -> None:
         """Log a warning for a request that was rejected with 403."""
         self.worker.log.warning(
             "request refused",
@@ -676,13 +676,13 @@ class ServerRequest(PolicyRunner):
         """Send a final response with the standard reason phrase."""
         self.send_response(status, reason_phrase(status), headers, b"")
 
-    def reject_no_capacity(self, status: int) -> None:
+    def _reject_no_capacity(self, status: int) -> None:
         """Reject the request for lack of capacity; a 503 gets Retry-After."""
         self.refuser = self.refuser or OVERLOAD
         self.reject(status, b"Retry-After: 5\r\n" if status == 503 else b"")
 
 
-def missing_capability_headers(headers: bytes) -> bytes:
+def _missing_capability_headers(headers: bytes) -> bytes:
     """Return the capability headers for a 200 to OPTIONS (RFC 3261 §11.2) not in `headers`."""
     if not headers:
         return CAPABILITY_HEADERS
@@ -691,7 +691,7 @@ def missing_capability_headers(headers: bytes) -> bytes:
     return b"".join(line for line in lines if line.partition(b":")[0].lower() not in given)
 
 
-def strip_identity_if_untrusted(relay: Relay, target: Target) -> None:
+def _strip_identity_if_untrusted(relay: Relay, target: Target) -> None:
     """Remove a withheld identity from an in-dialog request to an untrusted next hop."""
     if not withholds_identity(relay.message, relay.changes):
         return

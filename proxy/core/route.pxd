@@ -19,8 +19,8 @@ cpdef bint prepare_routes(Relay relay) except *
 cdef bint consume_route_fast(Relay relay) except -1
 @cython.locals(p=Bytes, end=Py_ssize_t)
 cpdef bint is_masked_contact(bytes uri) except *
-cdef bint is_own_record_route(ServerIdentity identity, Uri uri) except *
+cdef bint _is_own_record_route(ServerIdentity identity, Uri uri) except *
 @cython.locals(cookie=bytes, did=bytes)
-cdef bint has_cookie(Relay relay, Uri uri) except *
+cdef bint _has_cookie(Relay relay, Uri uri) except *
 @cython.locals(message=Message, signer=Signer, call_id=bytes)
-cdef bint verify_route_cookie(Relay relay, bytes data, Py_ssize_t at, bytes did) except -1
+cdef bint _verify_route_cookie(Relay relay, bytes data, Py_ssize_t at, bytes did) except -1

@@ -29,9 +29,9 @@ def prepare_routes(relay: Relay) -> bool:
     routes: list[NameAddr] = parse_routes(relay.message.values(ROUTE))
     identity = relay.worker.identity
     request_uri = parse_uri(relay.request_uri)
-    if routes and is_own_record_route(identity, request_uri):
+    if routes and _is_own_record_route(identity, request_uri):
         # a strict router put our Record-Route into the Request-URI and the target last
-        cookie_seen = has_cookie(relay, request_uri)
+        cookie_seen = _has_cookie(relay, request_uri)
         relay.request_uri = routes.pop().uri
         relay.drop_last = True
     for route in routes[relay.drop_routes :]:
@@ -40,7 +40,7 @@ def prepare_routes(relay: Relay) -> bool:
             break
         relay.drop_routes += 1
         if not cookie_seen:
-            cookie_seen = has_cookie(relay, uri)
+            cookie_seen = _has_cookie(relay, uri)
             did = did or uri.param(b"did")
         if cookie_seen:
             # the second of our two Record-Routes names the outgoing listener (RFC 5658)
@@ -56,7 +56,7 @@ def prepare_routes(relay: Relay) -> bool:
             relay.outgoing_listener = identity.listener_of_route(uri, relay.listener)
     if cookie_seen and contains_text(relay.tokens, CALLER_CONTACT_PARAM):
         relay.restore_caller_contact()
-    return cookie_seen or (relay.drop_routes > 0 and matches_tracked_dialog(relay, did or b""))
+    return cookie_seen or (relay.drop_routes > 0 and _matches_tracked_dialog(relay, did or b""))
 
 
 def consume_route_fast(relay: Relay) -> bool:
@@ -87,7 +87,7 @@ def consume_route_fast(relay: Relay) -> bool:
         tokens = slice_bytes(data, did_end, at)
         if not tokens.startswith((b";calle", b";names")) or contains_text(tokens, b">"):
             return False
-    if not verify_route_cookie(relay, data, at + 3, did):
+    if not _verify_route_cookie(relay, data, at + 3, did):
         return False
     relay.consume_only_route(did, tokens)
     return True
@@ -100,7 +100,7 @@ def is_masked_contact(uri: bytes) -> bool:
     return end > 4 and p[end - 1] == ord("=") and slice_equals(uri, end - 4, end, b";th=")
 
 
-def is_own_record_route(identity: ServerIdentity, uri: Uri) -> bool:
+def _is_own_record_route(identity: ServerIdentity, uri: Uri) -> bool:
     """Return True if a Request-URI is one of our Record-Route URIs."""
     return (
         not uri.user
@@ -110,19 +110,19 @@ def is_own_record_route(identity: ServerIdentity, uri: Uri) -> bool:
     )
 
 
-def has_cookie(relay: Relay, uri: Uri) -> bool:
+def _has_cookie(relay: Relay, uri: Uri) -> bool:
     """Return True if our Route URI has a valid cookie for this dialog, in either direction."""
     cookie = uri.param(b"k")
     if cookie is None or len(cookie) != COOKIE_BYTES:
         return False
     did = uri.param(b"did") or b""
-    if not verify_route_cookie(relay, cookie, 0, did):
+    if not _verify_route_cookie(relay, cookie, 0, did):
         return False
     relay.did = did
     return True
 
 
-def matches_tracked_dialog(relay: Relay, did: bytes) -> bool:
+def _matches_tracked_dialog(relay: Relay, did: bytes) -> bool:
     """Return True if our Route entry has no valid cookie but belongs to a tracked dialog.
 
     Such a dialog was created by OpenSIPS, which has no cookies, or under another secret. Knowing
@@ -140,7 +140,7 @@ def matches_tracked_dialog(relay: Relay, did: bytes) -> bool:
     return True
 
 
-def verify_route_cookie(relay: Relay, data: bytes, at: int, did: bytes) -> bool:
+def _verify_route_cookie(relay: Relay, data: bytes, at: int, did: bytes) -> bool:
     """Return True if the cookie at offset `at` is valid for this dialog, in either direction."""
     message = relay.message
     signer = relay.worker.signer

@@ -10,7 +10,7 @@ cdef extern from "Python.h":
     int PyIter_Send(object, object, PyObject **) except -1
     void Py_XDECREF(PyObject *)
 
-cdef inline object advance(object coroutine, object ended):
+cdef inline object _advance(object coroutine, object ended):
     """Run a coroutine to its next await; return the awaited object, or `ended` if it returns."""
     cdef PyObject *given = NULL
     cdef int awaits = PyIter_Send(coroutine, None, &given)
@@ -37,7 +37,7 @@ cdef class PolicyRunner(ForkUser):
     cpdef ensure_owner(self)
     cpdef start(self, object policy)
     cpdef step(self)
-    cdef advance_policy(self)
+    cdef _advance_policy(self)
     cpdef bint may_await(self, Pending pending) except *
     cdef bint can_wait(self) except *
     cpdef resume(self, Pending pending)

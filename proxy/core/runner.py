@@ -24,7 +24,7 @@ Text = str | bytes  # policies may pass names and values as either
 
 if not cython.compiled:
 
-    def advance(coroutine: Coroutine[Any, Any, Any], ended: Any) -> Any:
+    def _advance(coroutine: Coroutine[Any, Any, Any], ended: Any) -> Any:
         """Run a coroutine to its next await; return the awaited object, or `ended` if it
         returns.
         """
@@ -77,18 +77,18 @@ class PolicyRunner(ForkUser):
         """Resume the policy; an awaitable that it discards without `await` is a policy error."""
         if UNAWAITED_CALLS:  # left over from another run
             UNAWAITED_CALLS.clear()
-        self.advance_policy()
+        self._advance_policy()
         if UNAWAITED_CALLS or (self.auth_unawaited and self.coroutine is None):
             self.coroutine = None
             self.on_policy_error(self.missing_await_error())
 
-    def advance_policy(self) -> None:
+    def _advance_policy(self) -> None:
         """Run the policy coroutine to its next await or its end, handling its exceptions."""
         coroutine = self.coroutine
         if coroutine is None:
             return
         try:
-            awaited = advance(coroutine, POLICY_FINISHED)
+            awaited = _advance(coroutine, POLICY_FINISHED)
         except BadMessage as error:
             self.coroutine = None
             self.on_bad_message(error)

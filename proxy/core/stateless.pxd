@@ -23,17 +23,19 @@ cdef int STATELESS_RESPONSES, VIA
 @cython.locals(calls=DialogObserver, top=Via, below=Via, address=Address, towards=int, vias=list)
 cpdef handle_unmatched_response(WorkerContext worker, Message message, Address source, int listener)
 @cython.locals(calls=DialogObserver)
-cpdef forward_stateless_response(WorkerContext worker, Address address, int out_listener,
+cpdef _forward_stateless_response(WorkerContext worker, Address address, int out_listener,
     Address source, int listener,
                 Message message)
 @cython.locals(calls=DialogObserver)
-cpdef forward_ack(ProxyRequest request, bint rewrites_caller)
+cpdef _forward_ack(ProxyRequest request, bint rewrites_caller)
 @cython.locals(status=int)
-cdef bint is_forwardable_status(Message response) except *
+cdef bint _is_forwardable_status(Message response) except *
 @cython.locals(upstream=Message)
-cdef bint is_abandoned_branch(WorkerContext worker, Message response) except *
+cdef bint _is_abandoned_branch(WorkerContext worker, Message response) except *
 @cython.locals(contact=bytes, reached=bytes, route=bytes)
-cdef tuple responder_nat_edits(WorkerContext worker, Message response, Address source, int listener)
+cdef tuple _responder_nat_edits(
+    WorkerContext worker, Message response, Address source, int listener
+)
 @cython.locals(relay=Relay, calls=DialogObserver, target=Target, address=Address, way=int,
                branch=bytes)
 cpdef bint forward_ack_fast(
@@ -43,10 +45,10 @@ cpdef bint forward_ack_fast(
 cpdef handle_unmatched_ack(ProxyRequest request, bint rewrites_caller)
 @cython.locals(calls=DialogObserver, targets=list, target=Target, breadth=int)
 cpdef bint forward_stateless_request(ProxyRequest request, bint rewrites_caller) except *
-cpdef list stateless_targets(ProxyRequest request)
+cpdef list _stateless_targets(ProxyRequest request)
 @cython.locals(worker=WorkerContext, host=bytes, phones=list, phone=Target, where=bytes)
-cpdef bint is_from_registered_host(ProxyRequest request) except *
+cpdef bint _is_from_registered_host(ProxyRequest request) except *
 @cython.locals(address=Address)
-cpdef send_to_target(ProxyRequest request, Target target, int breadth)
+cpdef _send_to_target(ProxyRequest request, Target target, int breadth)
 @cython.locals(worker=WorkerContext, relay=Relay, listener=int, branch=bytes)
-cpdef send_to_address(ProxyRequest request, Target target, Address address, int breadth)
+cpdef _send_to_address(ProxyRequest request, Target target, Address address, int breadth)

@@ -75,7 +75,7 @@ def handle_unmatched_response(
     top = message.via
     if (
         len(vias) > 1
-        and is_forwardable_status(message)
+        and _is_forwardable_status(message)
         and worker.identity.is_listener(top.host, top.port)
     ):
         below = parse_via(vias[1])
@@ -86,9 +86,9 @@ def handle_unmatched_response(
             message.branch, below.branch, origin, message
         ):
             towards = worker.identity.routable_listener(address, listener)
-            if towards >= 0 and not is_abandoned_branch(worker, message):
+            if towards >= 0 and not _is_abandoned_branch(worker, message):
                 go_on = partial(
-                    forward_stateless_response, worker, address, towards, source, listener
+                    _forward_stateless_response, worker, address, towards, source, listener
                 )
                 if not _is_delayed(worker, message, go_on, address):
                     go_on(message)
@@ -98,7 +98,7 @@ def handle_unmatched_response(
     worker.counters.add(DROP_REPLIES, 1)
 
 
-def forward_stateless_response(
+def _forward_stateless_response(
     worker: WorkerContext,
     address: Address,
     out_listener: int,
@@ -111,7 +111,7 @@ def forward_stateless_response(
     if calls is not None:
         calls.on_stateless_response(message, source, listener)
         topology_of(worker).on_stateless_response(message)
-    edits = responder_nat_edits(worker, message, source, listener) + identity_removal_edits(
+    edits = _responder_nat_edits(worker, message, source, listener) + identity_removal_edits(
         worker, message, address
     )
     datagram = build_forwarded_response(message, edits, b"")
@@ -121,13 +121,13 @@ def forward_stateless_response(
     worker.counters.add(FWD_REPLIES, 1)
 
 
-def is_forwardable_status(response: Message) -> bool:
+def _is_forwardable_status(response: Message) -> bool:
     """Return False for a non-INVITE 408 or 1xx other than 100 (RFC 4320 §4), else True."""
     status = response.status
     return response.cseq_method == "INVITE" or status == 100 or (status >= 200 and status != 408)
 
 
-def is_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
+def _is_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
     """Return True for a failure response on a branch that this worker has abandoned.
 
     The server transaction still exists then, and gets its final response from another branch.
@@ -138,7 +138,7 @@ def is_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
     return worker.layer.find_server(upstream, response.cseq_method) is not None
 
 
-def responder_nat_edits(
+def _responder_nat_edits(
     worker: WorkerContext, response: Message, source: Address, listener: int
 ) -> tuple[tuple[int, bytes | None], ...]:
     """Return the edits that give the caller the real address of a responder behind NAT."""
@@ -213,19 +213,19 @@ def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     if len(tag) == OWN_TAG_BYTES and tag == worker.signer.local_to_tag(request.message):
         worker.counters.add(SL_RECEIVED_ACKS, 1)  # for our own stateless rejection
         return
-    go_on = partial(forward_rewritten_ack, request, rewrites_caller)
+    go_on = partial(_forward_rewritten_ack, request, rewrites_caller)
     if not _is_delayed(worker, request.message, go_on, None):
-        forward_ack(request, rewrites_caller)
+        _forward_ack(request, rewrites_caller)
 
 
-def forward_rewritten_ack(request: ProxyRequest, rewrites_caller: bool, ack: Message) -> None:
+def _forward_rewritten_ack(request: ProxyRequest, rewrites_caller: bool, ack: Message) -> None:
     """Forward an ACK whose SDP the media relay has rewritten."""
     seen = make_request(request.worker, ack, request.source, request.listener)
     seen.relaying.hiding = request.relaying.hiding
-    forward_ack(seen, rewrites_caller)
+    _forward_ack(seen, rewrites_caller)
 
 
-def forward_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
+def _forward_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     """Forward an ACK statelessly and record it in its dialog."""
     calls = request.worker.features.dialogs
     if forward_stateless_request(request, rewrites_caller) and calls is not None:
@@ -247,7 +247,7 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
         and not calls.before_stateless_request(request.relaying)
     ):
         return False
-    targets = stateless_targets(request)
+    targets = _stateless_targets(request)
     if rewrites_caller and not request.own_route:  # the From that the callee saw is no longer known
         request.relaying.anonymize_from()
     # RFC 5393 §5.3: bindings that point at each other must not multiply an ACK
@@ -256,11 +256,11 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
         request.worker.counters.add(DROP_REQUESTS, 1)
         return False
     for target in targets:
-        send_to_target(request, target, breadth)
+        _send_to_target(request, target, breadth)
     return True
 
 
-def stateless_targets(request: ProxyRequest) -> list[Target]:
+def _stateless_targets(request: ProxyRequest) -> list[Target]:
     """Return the targets of a stateless ACK or CANCEL: those that its INVITE would have.
 
     It may follow its dialog's Route, go to local bindings, or leave the domain if a registered
@@ -273,12 +273,12 @@ def stateless_targets(request: ProxyRequest) -> list[Target]:
     if request.is_for_us:
         phones = request.worker.registrar.lookup_targets(request.uri, "INVITE", request.worker.wall)
         return reachable_targets(request.worker, request, request.relaying.request_uri, phones)
-    if request.is_from_us and is_from_registered_host(request):
+    if request.is_from_us and _is_from_registered_host(request):
         return [target_for(request.relaying.request_uri)]
     return []
 
 
-def is_from_registered_host(request: ProxyRequest) -> bool:
+def _is_from_registered_host(request: ProxyRequest) -> bool:
     """Return True if a request comes from a host at which its From user is registered."""
     worker, host = request.worker, request.source.host
     caller = parse_uri(request.message.from_addr.uri)
@@ -290,7 +290,7 @@ def is_from_registered_host(request: ProxyRequest) -> bool:
     return False
 
 
-def send_to_target(request: ProxyRequest, target: Target, breadth: int) -> None:
+def _send_to_target(request: ProxyRequest, target: Target, breadth: int) -> None:
     """Forward an ACK or CANCEL to one target, resolving a host name first."""
     try:
         address = request.relaying.resolve_target(
@@ -300,10 +300,10 @@ def send_to_target(request: ProxyRequest, target: Target, breadth: int) -> None:
         request.worker.counters.add(DROP_REQUESTS, 1)
         return
     if address is not None:
-        send_to_address(request, target, address, breadth)
+        _send_to_address(request, target, address, breadth)
 
 
-def send_to_address(request: ProxyRequest, target: Target, address: Address, breadth: int) -> None:
+def _send_to_address(request: ProxyRequest, target: Target, address: Address, breadth: int) -> None:
     """Send an ACK or CANCEL to an address statelessly, with its INVITE's branch (§16.11)."""
     worker = request.worker
     relay = request.relaying
@@ -329,4 +329,4 @@ class PendingStatelessSend:
     def on_resolved(self, located: NextHopResult) -> None:
         """Send the request to the first resolved address, if any."""
         if located.targets:
-            send_to_address(self.request, self.target, located.targets[0], self.breadth)
+            _send_to_address(self.request, self.target, located.targets[0], self.breadth)

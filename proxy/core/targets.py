@@ -55,12 +55,12 @@ def target_for_request_uri(relay: Relay) -> Target:
                 found = feature.find_target(relay)
                 if found is not None:
                     return found
-        return out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
+        return _out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
     target = target_for(relay.request_uri)
     if relay.message.to_tag:
         target.provenance = IN_DIALOG
     if relay.worker.identity.names and relay.message.to_tag:
-        target.our_name = local_name_from_route(relay)
+        target.our_name = _local_name_from_route(relay)
     if relay.routes():
         return target
     dialog = relay.dialog
@@ -82,10 +82,10 @@ def target_for_request_uri(relay: Relay) -> Target:
 def update_closed_flow(relay: Relay, target: Target) -> None:
     """If the target's connection has closed, switch to the phone's current connection."""
     if not is_reachable(relay.worker, target):
-        switch_to_current_flow(relay.worker, addressed_aor(relay), target)
+        switch_to_current_flow(relay.worker, _addressed_aor(relay), target)
 
 
-def addressed_aor(relay: Relay) -> bytes:
+def _addressed_aor(relay: Relay) -> bytes:
     """Return the AoR that a request is for. After a transfer, To still names the old party."""
     dialog = relay.dialog
     if dialog is None or not relay.message.to_tag or not has_bridge_state(dialog.payload):
@@ -93,7 +93,7 @@ def addressed_aor(relay: Relay) -> bytes:
     return dialog_string(dialog.payload, TO_URI if dialog.from_caller else FROM_URI)
 
 
-def local_name_from_route(relay: Relay) -> bytes:
+def _local_name_from_route(relay: Relay) -> bytes:
     """Return the host name by which the other party knows this server, from our Route."""
     routes = relay.message.values(ROUTE)[: relay.drop_routes]
     uri = parse_uri(parse_name_addr(routes[-1]).uri) if routes else None
@@ -101,10 +101,10 @@ def local_name_from_route(relay: Relay) -> bytes:
     return b"" if uri is None else names.get((uri.host, uri.port), b"")
 
 
-def out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: bytes) -> Target:
+def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: bytes) -> Target:
     """Return the target of an out-of-dialog request that is not for a local domain."""
     if request.has(REPLACES):
-        target = target_from_replaces(worker, request.header(REPLACES) or b"", request_uri)
+        target = _target_from_replaces(worker, request.header(REPLACES) or b"", request_uri)
         if target is not None:
             return target
     uri = parse_uri(request_uri)
@@ -127,7 +127,7 @@ def target_from_source(contact: bytes, reached: bytes, socket: bytes) -> Target:
     return target
 
 
-def target_from_replaces(
+def _target_from_replaces(
     worker: WorkerContext, replaces: bytes, request_uri: bytes
 ) -> Target | None:
     """Return the target for a Contact in the dialog that Replaces names, or None."""

@@ -347,16 +347,16 @@ def confirm_leg(leg: Leg, record: DialogRecord) -> None:
 def from_and_to_values(record: DialogRecord, callee: Leg, to_caller: bool) -> tuple[bytes, bytes]:
     """Return the From and To values for a request to one party, as that party knows them."""
     if to_caller:
-        return name_addr_with_tag(record.to_uri, callee.tag), name_addr_with_tag(
+        return _name_addr_with_tag(record.to_uri, callee.tag), _name_addr_with_tag(
             record.from_uri, record.caller.tag
         )
     caller = record.mangled_from_uri or record.from_uri
-    return name_addr_with_tag(caller, record.caller.tag), name_addr_with_tag(
+    return _name_addr_with_tag(caller, record.caller.tag), _name_addr_with_tag(
         record.mangled_to_uri or record.to_uri, callee.tag
     )
 
 
-def name_addr_with_tag(uri: bytes, tag: bytes) -> bytes:
+def _name_addr_with_tag(uri: bytes, tag: bytes) -> bytes:
     """Format a URI and a tag as a From or To header value."""
     return b"<%b>;tag=%b" % (uri, tag)
 

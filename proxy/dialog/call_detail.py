@@ -29,7 +29,7 @@ SUCCESS = 200
 
 def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
     """Return the CDR of a call; `variables` names the dialog variables to include."""
-    leg = answering_leg(record)
+    leg = _answering_leg(record)
     answered_ms, ended_ms = record.answered_ms, record.ended_ms
     detail: CdrDict = {
         "did": record.unique_did,
@@ -53,7 +53,7 @@ def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CdrDict:
         "duration": _elapsed_seconds(answered_ms, ended_ms) if answered_ms else 0.0,
         "code": SUCCESS if answered_ms else record.end_code,
         "reason": record.end_reason_text,
-        "hung_up": ending_party(record),
+        "hung_up": _ending_party(record),
         "refused_by": "" if answered_ms else decode_for_json(record.rejected_by),
         "phrase": "" if answered_ms else decode_for_json(record.phrase),
         "gateways": decode_for_json(record.gateways),
@@ -82,7 +82,7 @@ def billed_to(record: DialogRecord) -> bytes:
     return record.forwarded_by or caller_account(record) or host
 
 
-def ending_party(record: DialogRecord) -> str:
+def _ending_party(record: DialogRecord) -> str:
     """Return which party ended or rejected the call: "caller", "callee" or "proxy"."""
     reason = EndReason(record.end_reason)
     if (
@@ -94,7 +94,7 @@ def ending_party(record: DialogRecord) -> str:
     return ENDING_PARTY_BY_REASON.get(reason, "proxy")
 
 
-def answering_leg(record: DialogRecord) -> Leg:
+def _answering_leg(record: DialogRecord) -> Leg:
     """Return the callee leg for the CDR: the first that answered, else the last one added."""
     answered = [leg for leg in record.callees if leg.answered_ms]
     if answered:

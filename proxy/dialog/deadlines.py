@@ -66,9 +66,9 @@ def due_end_reason(record: DialogRecord, now: int, intervals: DialogIntervals) -
         return EndReason.NONE
     if record.timeout_at and now >= record.timeout_at:
         return EndReason.LIFETIME_TIMEOUT
-    if has_cancel_race(record) and now >= record.answered_ms // 1000 + intervals.race_condition:
+    if _has_cancel_race(record) and now >= record.answered_ms // 1000 + intervals.race_condition:
         return EndReason.SIP_RACE_CONDITION
-    if 0 < ack_deadline(record) <= now:
+    if 0 < _ack_deadline(record) <= now:
         return EndReason.SETUP_TIMEOUT
     if any(
         not timer.refresh_method and timer.deadline <= now
@@ -78,12 +78,12 @@ def due_end_reason(record: DialogRecord, now: int, intervals: DialogIntervals) -
     return EndReason.NONE
 
 
-def has_cancel_race(record: DialogRecord) -> bool:
+def _has_cancel_race(record: DialogRecord) -> bool:
     """Return True if a CANCEL and a 2xx crossed and the policy wants such calls ended."""
     return bool(record.flags & at.RACE) and bool(record.flags & at.END_ON_RACE)
 
 
-def ack_deadline(record: DialogRecord) -> int:
+def _ack_deadline(record: DialogRecord) -> int:
     """Return the deadline for the ACK of an answered call, or 0 if none is outstanding.
 
     See RFC 3261 §13.2.2.4. After forking, the only remaining callee may be one that never got its
@@ -131,10 +131,10 @@ def pings_due(record: DialogRecord, now: int, intervals: DialogIntervals) -> lis
 
 def is_parking_due(record: DialogRecord, now: int) -> bool:
     """Return True if a parked call needs attention now."""
-    return bool(record.parked) and parking_deadline(record) <= now
+    return bool(record.parked) and _parking_deadline(record) <= now
 
 
-def parking_deadline(record: DialogRecord) -> int:
+def _parking_deadline(record: DialogRecord) -> int:
     """Return when a parked call must be checked next.
 
     This is early while the caller's ACK is missing, because it may have been lost with a worker.
@@ -163,13 +163,13 @@ def next_check_time(record: DialogRecord, now: int, intervals: DialogIntervals) 
     if record.transfer:
         moments.append(now + TRANSFER_RECHECK_S)
     elif record.parked:
-        moments.append(parking_deadline(record))
+        moments.append(_parking_deadline(record))
     moments += [timer.deadline for timer in active_session_timers(record).values()]
     answered = record.answered_ms // 1000
-    if has_cancel_race(record):
+    if _has_cancel_race(record):
         moments.append(answered + intervals.race_condition)
-    if ack_deadline(record):
-        moments.append(ack_deadline(record))
+    if _ack_deadline(record):
+        moments.append(_ack_deadline(record))
     for bits, interval in (
         (OPTIONS_PING, intervals.options_ping),
         (REINVITE_PING, intervals.reinvite_ping),

@@ -1,9 +1,9 @@
 """Dialog records as objects, for commands, CDRs, replication and infrequent changes.
 
 The two dataclasses define everything that is known about a call. A field added to either is stored,
-merged, written to the database and replicated without further code. `int_field` and `string_field`
-fields have fixed positions in the binary layout. Fields added after version 0.1.0 are extension
-fields (`extension_field`), stored by name.
+merged, written to the database and replicated without further code. `_int_field` and
+`_string_field` fields have fixed positions in the binary layout. Fields added after version 0.1.0
+are extension fields (`extension_field`), stored by name.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from proxy.shm.opensips_hash import opensips_hash
 from proxy.shm.words import put_u16, put_u32
 
 
-def int_field(where: int, size: int, default: int = 0) -> Any:
+def _int_field(where: int, size: int, default: int = 0) -> Any:
     """Declare an integer field of `size` bytes at offset `where` in the record header."""
     return field(default=default, metadata={"number": slice(where, where + size)})
 
 
-def string_field(index: int) -> Any:
+def _string_field(index: int) -> Any:
     """Declare a string field by its index in the record's list of strings."""
     return field(default=b"", metadata={"text": index})
 
@@ -41,36 +41,36 @@ def extension_field(name: bytes) -> Any:
 class Leg:
     """One party of a dialog. A callee's leg also holds the caller's CSeq state towards it."""
 
-    tag: bytes = string_field(at.LEG_TAG)
-    contact: bytes = string_field(at.LEG_CONTACT)  # remote target (RFC 3261 §12.1)
+    tag: bytes = _string_field(at.LEG_TAG)
+    contact: bytes = _string_field(at.LEG_CONTACT)  # remote target (RFC 3261 §12.1)
     # route set to this party, in sending order, without our own entry
-    routes: bytes = string_field(at.LEG_ROUTES)
-    socket: bytes = string_field(at.LEG_SOCKET)  # our listening socket facing this party
-    state: int = int_field(at.LEG_STATE, 1, DialogState.UNCONFIRMED)
-    flags: int = int_field(at.LEG_FLAGS, 1)
-    cseq: int = int_field(at.LEG_CSEQ, 4)  # last CSeq that this party sent, or 0
+    routes: bytes = _string_field(at.LEG_ROUTES)
+    socket: bytes = _string_field(at.LEG_SOCKET)  # our listening socket facing this party
+    state: int = _int_field(at.LEG_STATE, 1, DialogState.UNCONFIRMED)
+    flags: int = _int_field(at.LEG_FLAGS, 1)
+    cseq: int = _int_field(at.LEG_CSEQ, 4)  # last CSeq that this party sent, or 0
     # last CSeq that the caller sent to this callee
-    caller_cseq: int = int_field(at.LEG_CALLER_CSEQ, 4)
+    caller_cseq: int = _int_field(at.LEG_CALLER_CSEQ, 4)
     # CSeq of our last own request to this callee
-    generated_cseq: int = int_field(at.LEG_GENERATED, 4)
+    generated_cseq: int = _int_field(at.LEG_GENERATED, 4)
     # CSeq of our last own request to the caller on this callee's behalf
-    caller_generated_cseq: int = int_field(at.LEG_CALLER_GENERATED, 4)
-    answered_ms: int = int_field(at.LEG_ANSWERED, 8)
-    ended_ms: int = int_field(at.LEG_ENDED, 8)
-    end_reason: int = int_field(at.LEG_END_REASON, 2, EndReason.NONE)
-    end_code: int = int_field(at.LEG_END_CODE, 2)
+    caller_generated_cseq: int = _int_field(at.LEG_CALLER_GENERATED, 4)
+    answered_ms: int = _int_field(at.LEG_ANSWERED, 8)
+    ended_ms: int = _int_field(at.LEG_ENDED, 8)
+    end_reason: int = _int_field(at.LEG_END_REASON, 2, EndReason.NONE)
+    end_code: int = _int_field(at.LEG_END_CODE, 2)
     # value of `caller_cseq` when `generated_cseq` was assigned
-    shift_base_cseq: int = int_field(at.LEG_SHIFT_BASE, 4)
+    shift_base_cseq: int = _int_field(at.LEG_SHIFT_BASE, 4)
     # offset added to the caller's CSeqs up to `shift_base_cseq`
-    previous_shift: int = int_field(at.LEG_PREV_SHIFT, 4)
+    previous_shift: int = _int_field(at.LEG_PREV_SHIFT, 4)
     # value of `cseq` when `caller_generated_cseq` was assigned
-    caller_shift_base_cseq: int = int_field(at.LEG_CALLER_SHIFT_BASE, 4)
-    caller_previous_shift: int = int_field(at.LEG_CALLER_PREV_SHIFT, 4)
+    caller_shift_base_cseq: int = _int_field(at.LEG_CALLER_SHIFT_BASE, 4)
+    caller_previous_shift: int = _int_field(at.LEG_CALLER_PREV_SHIFT, 4)
     # the address to which the INVITE was sent
-    destination: bytes = string_field(at.LEG_DESTINATION)
+    destination: bytes = _string_field(at.LEG_DESTINATION)
     # its real address, if it differs from its Contact (NAT)
-    reached: bytes = string_field(at.LEG_REAL_ADDRESS)
-    sdp: bytes = string_field(at.LEG_SDP)  # its latest SDP, stored only if it may be needed
+    reached: bytes = _string_field(at.LEG_REAL_ADDRESS)
+    sdp: bytes = _string_field(at.LEG_SDP)  # its latest SDP, stored only if it may be needed
     unknown: NameValuePairs = field(default_factory=list)  # extension fields of later versions
 
     @property
@@ -84,31 +84,31 @@ class DialogRecord:
     """Decoded state of all dialogs created by one INVITE, with one leg per forked callee."""
 
     key: bytes
-    node: int = int_field(at.AT_NODE, 2)
-    epoch: int = int_field(at.AT_EPOCH, 4)
-    did_number: int = int_field(at.AT_DID, 8)
-    state: int = int_field(at.AT_STATE, 1, DialogState.UNCONFIRMED)
-    version: int = int_field(at.AT_VERSION, 8)
-    owner: int = int_field(at.AT_OWNER, 2)
-    created_ms: int = int_field(at.AT_CREATED, 8)
-    answered_ms: int = int_field(at.AT_ANSWERED, 8)
-    ended_ms: int = int_field(at.AT_ENDED, 8)
-    timeout_at: int = int_field(at.AT_TIMEOUT, 4)
-    lifetime: int = int_field(at.AT_LIFETIME, 4)
-    next_check_at: int = int_field(at.AT_DUE, 4)
-    flags: int = int_field(at.AT_FLAGS, 4)
-    user_flags: int = int_field(at.AT_USER_FLAGS, 4)
-    branch: int = int_field(at.AT_BRANCH, 4)  # hash of the INVITE's Via branch
-    invite_cseq: int = int_field(at.AT_INVITE_CSEQ, 4)
-    end_reason: int = int_field(at.AT_END_REASON, 2, EndReason.NONE)
-    end_code: int = int_field(at.AT_END_CODE, 2)
-    from_uri: bytes = string_field(at.FROM_URI)
-    to_uri: bytes = string_field(at.TO_URI)
-    sharing_tag: bytes = string_field(at.SHARING_TAG)
-    source: bytes = string_field(at.SOURCE)  # source address of the INVITE
+    node: int = _int_field(at.AT_NODE, 2)
+    epoch: int = _int_field(at.AT_EPOCH, 4)
+    did_number: int = _int_field(at.AT_DID, 8)
+    state: int = _int_field(at.AT_STATE, 1, DialogState.UNCONFIRMED)
+    version: int = _int_field(at.AT_VERSION, 8)
+    owner: int = _int_field(at.AT_OWNER, 2)
+    created_ms: int = _int_field(at.AT_CREATED, 8)
+    answered_ms: int = _int_field(at.AT_ANSWERED, 8)
+    ended_ms: int = _int_field(at.AT_ENDED, 8)
+    timeout_at: int = _int_field(at.AT_TIMEOUT, 4)
+    lifetime: int = _int_field(at.AT_LIFETIME, 4)
+    next_check_at: int = _int_field(at.AT_DUE, 4)
+    flags: int = _int_field(at.AT_FLAGS, 4)
+    user_flags: int = _int_field(at.AT_USER_FLAGS, 4)
+    branch: int = _int_field(at.AT_BRANCH, 4)  # hash of the INVITE's Via branch
+    invite_cseq: int = _int_field(at.AT_INVITE_CSEQ, 4)
+    end_reason: int = _int_field(at.AT_END_REASON, 2, EndReason.NONE)
+    end_code: int = _int_field(at.AT_END_CODE, 2)
+    from_uri: bytes = _string_field(at.FROM_URI)
+    to_uri: bytes = _string_field(at.TO_URI)
+    sharing_tag: bytes = _string_field(at.SHARING_TAG)
+    source: bytes = _string_field(at.SOURCE)  # source address of the INVITE
     # From and To URIs as forwarded, if they were rewritten
-    mangled_from_uri: bytes = string_field(at.MANGLED_FROM)
-    mangled_to_uri: bytes = string_field(at.MANGLED_TO)
+    mangled_from_uri: bytes = _string_field(at.MANGLED_FROM)
+    mangled_to_uri: bytes = _string_field(at.MANGLED_TO)
     media: bytes = extension_field(b"media")  # media relay state of the call (proxy/features/media)
     # JSON: RTP statistics per party, set when the call has ended
     media_stats: bytes = extension_field(b"heard")
@@ -149,7 +149,7 @@ class DialogRecord:
     @property
     def did(self) -> str:
         """The dialog ID that is carried in Record-Route."""
-        return format_did(self.node, self.epoch, self.did_number)
+        return _format_did(self.node, self.epoch, self.did_number)
 
     @property
     def unique_did(self) -> str:
@@ -178,7 +178,7 @@ class DialogRecord:
         return next((leg for leg in self.callees if leg.tag == tag), None)
 
 
-def format_did(node: int, epoch: int, counter: int) -> str:
+def _format_did(node: int, epoch: int, counter: int) -> str:
     """Format a dialog ID as text, as `did_text` does for an encoded record."""
     if not counter & at.OPENSIPS_DID_BIT:
         return f"{node:x}.{epoch:x}.{counter:x}"

@@ -27,11 +27,11 @@ cdef unsigned long long MAX_DURATION_MS
                who_size=Py_ssize_t, other_size=Py_ssize_t, source_size=Py_ssize_t,
                call_size=Py_ssize_t)
 cpdef bytes log_answered_call(EventRing ring, bytes key, bytes payload, unsigned int node)
-cdef unsigned int bucket_of_host(const unsigned char *p, Py_ssize_t end) noexcept
-cdef Py_ssize_t index_of(const unsigned char *p, Py_ssize_t at, Py_ssize_t end, int byte) noexcept
-cdef Py_ssize_t address_at(const unsigned char *p, Py_ssize_t end) noexcept
+cdef unsigned int _bucket_of_host(const unsigned char *p, Py_ssize_t end) noexcept
+cdef Py_ssize_t _index_of(const unsigned char *p, Py_ssize_t at, Py_ssize_t end, int byte) noexcept
+cdef Py_ssize_t _address_at(const unsigned char *p, Py_ssize_t end) noexcept
 @cython.locals(stop=Py_ssize_t, port=Py_ssize_t)
-cdef Py_ssize_t end_of_address(const unsigned char *p, Py_ssize_t at, Py_ssize_t end) noexcept
-cdef Py_ssize_t clamp_text_length(Py_ssize_t size) noexcept
+cdef Py_ssize_t _end_of_address(const unsigned char *p, Py_ssize_t at, Py_ssize_t end) noexcept
+cdef Py_ssize_t _clamp_text_length(Py_ssize_t size) noexcept
 @cython.locals(at=Py_ssize_t)
 cpdef bytes user_at_host(bytes uri)

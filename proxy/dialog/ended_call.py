@@ -63,12 +63,12 @@ def log_answered_call(ring: EventRing, key: bytes, payload: bytes, node: int) ->
         return NOTHING
     caller, callee = dialog_string(payload, FROM_URI), dialog_string(payload, TO_URI)
     source = dialog_string(payload, SOURCE)
-    who, other = address_at(caller, len(caller)), address_at(callee, len(callee))
-    who_size = clamp_text_length(end_of_address(caller, who, len(caller)) - who)
-    other_size = clamp_text_length(end_of_address(callee, other, len(callee)) - other)
+    who, other = _address_at(caller, len(caller)), _address_at(callee, len(callee))
+    who_size = _clamp_text_length(_end_of_address(caller, who, len(caller)) - who)
+    other_size = _clamp_text_length(_end_of_address(callee, other, len(callee)) - other)
     source_size, call_size = (
-        clamp_text_length(len(source)),
-        clamp_text_length(index_of(key, 0, len(key), 0)),
+        _clamp_text_length(len(source)),
+        _clamp_text_length(_index_of(key, 0, len(key), 0)),
     )
     made = zeroed_buffer(EVENT_HEADER_BYTES + who_size + other_size + source_size + call_size)
     q = made
@@ -94,11 +94,11 @@ def log_answered_call(ring: EventRing, key: bytes, payload: bytes, node: int) ->
         return body  # already added by a process that died before removing the call
     callers = bucket_for_slice(caller, who, who + who_size)
     callees = bucket_for_slice(callee, other, other + other_size)
-    ring.append(body, callers, callees, bucket_of_host(source, source_size), call)
+    ring.append(body, callers, callees, _bucket_of_host(source, source_size), call)
     return body
 
 
-def bucket_of_host(p: bytes, end: int) -> int:
+def _bucket_of_host(p: bytes, end: int) -> int:
     """Return the history index bucket for a source address, ignoring its port."""
     while end > 0 and p[end - 1] != COLON:
         end -= 1
@@ -107,20 +107,20 @@ def bucket_of_host(p: bytes, end: int) -> int:
     return bucket_for_slice(p, 0, end - 1)
 
 
-def index_of(p: bytes, at: int, end: int, byte: int) -> int:
+def _index_of(p: bytes, at: int, end: int, byte: int) -> int:
     """Return the index of `byte` in `p[at:end]`, or `end` if it is absent."""
     while at < end and p[at] != byte:
         at += 1
     return at
 
 
-def address_at(p: bytes, end: int) -> int:
+def _address_at(p: bytes, end: int) -> int:
     """Return the offset at which user@host starts in a URI."""
-    at = index_of(p, 0, end, COLON)
+    at = _index_of(p, 0, end, COLON)
     return at + 1 if at < end else 0
 
 
-def end_of_address(p: bytes, at: int, end: int) -> int:
+def _end_of_address(p: bytes, at: int, end: int) -> int:
     """Return the offset at which user@host ends, before any port, parameters or headers."""
     stop = at
     while stop < end and p[stop] != SEMICOLON and p[stop] != QUESTION_MARK:
@@ -131,7 +131,7 @@ def end_of_address(p: bytes, at: int, end: int) -> int:
     return port - 1 if port > at and p[port - 1] == COLON else stop
 
 
-def clamp_text_length(size: int) -> int:
+def _clamp_text_length(size: int) -> int:
     """Clamp a string length to the maximum that a history event can hold."""
     return size if 0 <= size <= MAX_EVENT_TEXT_BYTES else MAX_EVENT_TEXT_BYTES if size > 0 else 0
 
@@ -167,5 +167,5 @@ def call_history_event(record: DialogRecord) -> HistoryEvent:
 
 def user_at_host(uri: bytes) -> bytes:
     """Return the user@host part of a URI."""
-    at = address_at(uri, len(uri))
-    return uri[at : end_of_address(uri, at, len(uri))][:MAX_EVENT_TEXT_BYTES]
+    at = _address_at(uri, len(uri))
+    return uri[at : _end_of_address(uri, at, len(uri))][:MAX_EVENT_TEXT_BYTES]

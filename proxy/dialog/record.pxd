@@ -8,7 +8,7 @@ from proxy.sip.draft cimport put_bytes
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.string cimport memcpy
 
-cdef inline bytes join_with_nul(bytes one, bytes other):
+cdef inline bytes _join_with_nul(bytes one, bytes other):
     """Concatenate two byte strings with a NUL between them."""
     cdef Py_ssize_t size = len(one)
     cdef bytes made = PyBytes_FromStringAndSize(NULL, size + 1 + len(other))
@@ -40,7 +40,7 @@ cpdef bytes did_of(bytes payload)
 @cython.locals(p="const unsigned char *", out="unsigned char[32]", at=Py_ssize_t, text=bytes)
 cpdef bytes did_text(bytes payload)
 @cython.locals(digits="const unsigned char *")
-cdef Py_ssize_t put_hex(unsigned char *p, Py_ssize_t end, unsigned long long value) noexcept
+cdef Py_ssize_t _put_hex(unsigned char *p, Py_ssize_t end, unsigned long long value) noexcept
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, before=int)
 cpdef bytes dialog_string(bytes payload, int field)
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
@@ -72,7 +72,7 @@ cpdef bytes with_leg_string(bytes payload, Py_ssize_t leg, int field, bytes valu
                length=Py_ssize_t)
 cdef bytes _replace_string(bytes payload, Py_ssize_t length_at, Py_ssize_t start, bytes value)
 @cython.locals(size=Py_ssize_t, text=bytes)
-cdef Py_ssize_t checked_lengths(tuple strings) except -1
-cdef Py_ssize_t checked_length(bytes text) except -1
+cdef Py_ssize_t _checked_lengths(tuple strings) except -1
+cdef Py_ssize_t _checked_length(bytes text) except -1
 @cython.locals(p="unsigned char *", at=Py_ssize_t)
 cpdef end_all_legs(bytearray draft, int reason, unsigned long long ended_ms)

@@ -58,7 +58,7 @@ if not cython.compiled:
     )
     from proxy.sip.draft import put_bytes
 
-    def join_with_nul(one: bytes, other: bytes) -> bytes:
+    def _join_with_nul(one: bytes, other: bytes) -> bytes:
         """Concatenate two byte strings with a NUL between them."""
         return one + b"\0" + other
 
@@ -76,7 +76,7 @@ MAX_DID_TEXT_BYTES = 32  # maximum length of a dialog ID as text
 
 def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
     """Return the dialog table key for a Call-ID and the caller's tag."""
-    return join_with_nul(call_id, caller_tag)
+    return _join_with_nul(call_id, caller_tag)
 
 
 def gauge_units(state: int) -> int:
@@ -146,16 +146,16 @@ def did_text(payload: bytes) -> bytes:
         out[at] = HEX[half]
         text = out[: at + 1]
         return text if cython.compiled else bytes(text)  # type: ignore[return-value]
-    at = put_hex(out, MAX_DID_TEXT_BYTES, get_u64(p, AT_DID)) - 1
+    at = _put_hex(out, MAX_DID_TEXT_BYTES, get_u64(p, AT_DID)) - 1
     out[at] = ord(".")
-    at = put_hex(out, at, get_u32(p, AT_EPOCH)) - 1
+    at = _put_hex(out, at, get_u32(p, AT_EPOCH)) - 1
     out[at] = ord(".")
-    at = put_hex(out, at, get_u16(p, AT_NODE))
+    at = _put_hex(out, at, get_u16(p, AT_NODE))
     text = out[at:MAX_DID_TEXT_BYTES]
     return text if cython.compiled else bytes(text)  # type: ignore[return-value]
 
 
-def put_hex(p: bytearray, end: int, value: int) -> int:
+def _put_hex(p: bytearray, end: int, value: int) -> int:
     """Write `value` in hex so that it ends before offset `end`; return its start offset."""
     digits = HEX
     while True:
@@ -217,7 +217,7 @@ def new_dialog_record(
     strings: tuple[bytes, ...],
 ) -> bytes:
     """Return a new encoded record for an INVITE; `strings` must be in layout order."""
-    size = HEADER_BYTES + checked_lengths(strings)
+    size = HEADER_BYTES + _checked_lengths(strings)
     record = zeroed_buffer(size)
     p = record
     p[0] = FORMAT
@@ -280,7 +280,7 @@ def draft_with_leg(
     leg = HEADER_BYTES + legs * LEG_BYTES
     size = len(payload)
     strings = (tag, contact, routes, socket, destination, NO_SDP, reached)
-    end = size + LEG_BYTES + checked_lengths(strings)
+    end = size + LEG_BYTES + _checked_lengths(strings)
     grown = zeroed_buffer(end)
     q = grown
     put_bytes(q, 0, payload, 0, leg)
@@ -325,7 +325,7 @@ def _replace_string(payload: bytes, length_at: int, start: int, value: bytes) ->
     p = payload
     old = get_u16(p, length_at)
     size = len(payload)
-    length = checked_length(value)
+    length = _checked_length(value)
     grown = zeroed_buffer(size + length - old)
     q = grown
     put_bytes(q, 0, payload, 0, start)
@@ -343,18 +343,18 @@ def _replace_string(payload: bytes, length_at: int, start: int, value: bytes) ->
     return frozen_copy(grown)
 
 
-def checked_lengths(strings: tuple[bytes, ...]) -> int:
+def _checked_lengths(strings: tuple[bytes, ...]) -> int:
     """Return the total length of `strings`; raise `CorruptRecord` if one is too long."""
     size = 0
     for text in strings:
         size += len(text)
     if size > MAX_STRING_BYTES:
         for text in strings:
-            checked_length(text)
+            _checked_length(text)
     return size
 
 
-def checked_length(text: bytes) -> int:
+def _checked_length(text: bytes) -> int:
     """Return the length of `text`; raise `CorruptRecord` if it exceeds 65535 bytes."""
     length = len(text)
     if length > MAX_STRING_BYTES:

@@ -25,4 +25,4 @@ cpdef bint is_plausible_record(bytes payload) except -1
 cdef bint _is_plausible_leg(bytes payload, Py_ssize_t leg) except -1
 cdef bint _are_valid_timestamps(bytes payload, Py_ssize_t at, int count) except -1
 @cython.locals(p="const unsigned char *", index=Py_ssize_t)
-cpdef bint is_header_safe(bytes payload, Py_ssize_t start, Py_ssize_t end) except -1
+cpdef bint _is_header_safe(bytes payload, Py_ssize_t start, Py_ssize_t end) except -1

@@ -118,7 +118,7 @@ def is_plausible_key(key: bytes) -> bool:
     if not 2 <= len(parts) <= 3 or len(parts[1]) > TAG_BYTES:
         return False
     for part in parts:
-        if len(part) > CALL_ID_BYTES or not part or not is_header_safe(part, 0, len(part)):
+        if len(part) > CALL_ID_BYTES or not part or not _is_header_safe(part, 0, len(part)):
             return False
     return True
 
@@ -149,7 +149,7 @@ def is_plausible_record(payload: bytes) -> bool:
                 payload, start, end, PROFILE_NAME_BYTES, PROFILE_VALUE_BYTES
             ):
                 return False
-        elif field != SDP and not is_header_safe(payload, start, end):
+        elif field != SDP and not _is_header_safe(payload, start, end):
             return False
         start = end
     end = start + get_u16(p, AT_LENGTHS + 2 * EXTENSIONS)
@@ -184,7 +184,7 @@ def _is_plausible_leg(payload: bytes, leg: int) -> bool:
         end = start + get_u16(p, leg + LEG_LENGTHS + 2 * field)
         if end - start > MAX_LEG_STRING_LENGTHS[field]:
             return False
-        if field != LEG_SDP and not is_header_safe(payload, start, end):
+        if field != LEG_SDP and not _is_header_safe(payload, start, end):
             return False
         start = end
     end = start + get_u16(p, leg + LEG_LENGTHS + 2 * LEG_EXTENSIONS)
@@ -199,7 +199,7 @@ def _are_valid_timestamps(payload: bytes, at: int, count: int) -> bool:
     return count == 0
 
 
-def is_header_safe(payload: bytes, start: int, end: int) -> bool:
+def _is_header_safe(payload: bytes, start: int, end: int) -> bool:
     """Return True if a byte range is safe in a header: no control characters except tab."""
     p = payload
     for index in range(start, end):

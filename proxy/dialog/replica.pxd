@@ -23,24 +23,24 @@ cpdef bint is_dialog_tombstone(bytes payload) noexcept
 @cython.locals(left="unsigned long long", right="unsigned long long", did=bytes, our_did=bytes)
 cpdef bint is_newer(bytes theirs, bytes ours) except -1
 @cython.locals(number="unsigned long long")
-cpdef bint is_same_call(bytes theirs, bytes ours) except -1
+cpdef bint _is_same_call(bytes theirs, bytes ours) except -1
 @cython.locals(flags="unsigned int", known=int)
 cpdef int progress_rank(bytes payload) except -1
 @cython.locals(w="const unsigned char *", p="const unsigned char *", draft=bytearray,
                at=Py_ssize_t, leg=Py_ssize_t)
-cpdef bytes merge_leg_progress(bytes winner, bytes loser)
+cpdef bytes _merge_leg_progress(bytes winner, bytes loser)
 @cython.locals(p="const unsigned char *", at=Py_ssize_t, tag=bytes)
-cdef bytes add_hung_up_legs(bytes winner, bytes loser)
+cdef bytes _add_hung_up_legs(bytes winner, bytes loser)
 @cython.locals(state=int, answered="unsigned long long")
-cdef bint is_leg_further(const unsigned char *w, Py_ssize_t leg,
+cdef bint _is_leg_further(const unsigned char *w, Py_ssize_t leg,
                       const unsigned char *p, Py_ssize_t at) except -1
 @cython.locals(state=int)
-cdef int copy_leg_progress(
+cdef int _copy_leg_progress(
     bytearray draft, Py_ssize_t leg, const unsigned char *p, Py_ssize_t at
 ) except -1
 @cython.locals(p="unsigned char *", most=int, last=Py_ssize_t, at=Py_ssize_t, state=int,
                ended_ms="unsigned long long", reason=int)
-cdef int derive_state_from_legs(bytearray draft) except -1
+cdef int _derive_state_from_legs(bytearray draft) except -1
 
 
 cdef class DialogCodec(RecordCodec):

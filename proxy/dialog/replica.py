@@ -118,7 +118,7 @@ def is_newer(theirs: bytes, ours: bytes) -> bool:
     """Return True if the peer's record `theirs` wins over the local record `ours`."""
     did = did_of(theirs)
     our_did = did_of(ours)
-    if did == our_did or not is_same_call(theirs, ours):
+    if did == our_did or not _is_same_call(theirs, ours):
         left = get_u64(theirs, AT_CREATED)
         right = get_u64(ours, AT_CREATED)
         if left != right:
@@ -142,7 +142,7 @@ def is_newer(theirs: bytes, ours: bytes) -> bool:
     return theirs > ours
 
 
-def is_same_call(theirs: bytes, ours: bytes) -> bool:
+def _is_same_call(theirs: bytes, ours: bytes) -> bool:
     """Return True if two records belong to the same INVITE, even if two nodes handled it."""
     number = get_u64(theirs, AT_DID)
     if number != get_u64(ours, AT_DID):
@@ -159,7 +159,7 @@ def progress_rank(payload: bytes) -> int:
     return known + (get_u64(payload, AT_ANSWERED) > 0)
 
 
-def merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
+def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
     """Return the winning record, updated with any ACK or BYE that only the loser has seen.
 
     Messages of one call can reach different nodes within milliseconds. The node that saw the ACK or
@@ -167,27 +167,27 @@ def merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
     change.
     """
     p = loser
-    if winner[AT_STATE] == DELETED or p[AT_LEGS] == 0 or not is_same_call(winner, loser):
+    if winner[AT_STATE] == DELETED or p[AT_LEGS] == 0 or not _is_same_call(winner, loser):
         return winner
-    winner = add_hung_up_legs(winner, loser)
+    winner = _add_hung_up_legs(winner, loser)
     w = winner
     draft = None
     at = HEADER_BYTES
     while at < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
         if p[at + LEG_STATE] >= CONFIRMED or p[at + LEG_FLAGS] & LEG_HAS_BYE:
             leg = find_leg(winner, leg_string(loser, at, LEG_TAG))
-            if leg >= 0 and is_leg_further(w, leg, p, at):
+            if leg >= 0 and _is_leg_further(w, leg, p, at):
                 if draft is None:
                     draft = mutable_copy(winner)
-                copy_leg_progress(draft, leg, p, at)
+                _copy_leg_progress(draft, leg, p, at)
         at += LEG_BYTES
     if draft is None:
         return winner
-    derive_state_from_legs(draft)
+    _derive_state_from_legs(draft)
     return frozen_copy(draft)
 
 
-def add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
+def _add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
     """Return the winner plus the legs that only the loser has and that have seen a BYE.
 
     The 2xx of such a leg may still be on its way to the winner's node.
@@ -217,7 +217,7 @@ def add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
     return winner
 
 
-def is_leg_further(w: bytes, leg: int, p: bytes, at: int) -> bool:
+def _is_leg_further(w: bytes, leg: int, p: bytes, at: int) -> bool:
     """Return True if the leg at `at` in record `p` is further advanced than `leg` in `w`.
 
     A leg that has seen a BYE stays ended. Otherwise the state after the later answer wins.
@@ -233,7 +233,7 @@ def is_leg_further(w: bytes, leg: int, p: bytes, at: int) -> bool:
     return p[at + LEG_STATE] > state and 0 < get_u64(w, leg + LEG_ANSWERED) <= answered
 
 
-def copy_leg_progress(draft: bytearray, leg: int, p: bytes, at: int) -> int:
+def _copy_leg_progress(draft: bytearray, leg: int, p: bytes, at: int) -> int:
     """Copy a leg's state, BYE flag, end time and end reason from record `p` into `draft`."""
     state = p[at + LEG_STATE]
     if draft[leg + LEG_STATE] != EARLY:  # an early leg still waits for its 2xx
@@ -244,7 +244,7 @@ def copy_leg_progress(draft: bytearray, leg: int, p: bytes, at: int) -> int:
     return 0
 
 
-def derive_state_from_legs(draft: bytearray) -> int:
+def _derive_state_from_legs(draft: bytearray) -> int:
     """Derive a call's state from its legs: it ends with the last leg that was answered."""
     p = draft
     if not get_u64(p, AT_ANSWERED):
@@ -306,8 +306,8 @@ class DialogCodec(RecordCodec):
     def merge(self, ours: bytes, theirs: bytes) -> bytes:
         """Return the winning record, updated with any ACK or BYE that only the other has seen."""
         if is_newer(theirs, ours):
-            return merge_leg_progress(theirs, ours)
-        return merge_leg_progress(ours, theirs)
+            return _merge_leg_progress(theirs, ours)
+        return _merge_leg_progress(ours, theirs)
 
     def prune(self, body: bytes, me: int, now_s: int, grace_s: int, before: int) -> bytes | None:
         """Return `body`, or None if it is a tombstone that every node has.

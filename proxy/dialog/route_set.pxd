@@ -16,6 +16,6 @@ cpdef bytes routes_to_caller(Message request)
 @cython.locals(first=int, ours=bytes, above=list, each=bytes)
 cpdef bytes routes_to_callee(Message response, bytes did)
 @cython.locals(data=bytes, start=Py_ssize_t, at=Py_ssize_t, end=Py_ssize_t)
-cdef bint is_own_record_route(Message response, int first, bytes did) except -1
+cdef bint _is_own_record_route(Message response, int first, bytes did) except -1
 @cython.locals(line=bytes)
-cdef bytes join_route_values(list values)
+cdef bytes _join_route_values(list values)

@@ -55,7 +55,7 @@ def routes_to_caller(request: Message) -> bytes:
     """Return the route set towards the caller: the INVITE's Record-Route values, in order."""
     if not request.has(RECORD_ROUTE):
         return b""
-    return join_route_values(request.values(RECORD_ROUTE))
+    return _join_route_values(request.values(RECORD_ROUTE))
 
 
 def routes_to_callee(response: Message, did: bytes) -> bytes:
@@ -63,19 +63,19 @@ def routes_to_callee(response: Message, did: bytes) -> bytes:
     first = response.first_of(RECORD_ROUTE)
     if first < 0:
         return b""
-    if is_own_record_route(response, first, did):  # the common case
+    if _is_own_record_route(response, first, did):  # the common case
         return b""
     ours = b";did=" + did
     above: list[bytes] = []
     for each in response.values(RECORD_ROUTE):
         if each.find(ours) >= 0:
             above.reverse()
-            return join_route_values(above)
+            return _join_route_values(above)
         above.append(each)
     return b""
 
 
-def is_own_record_route(response: Message, first: int, did: bytes) -> bool:
+def _is_own_record_route(response: Message, first: int, did: bytes) -> bool:
     """Return True if the first value of header number `first` is our own Record-Route."""
     data = response.data
     start = response.value_start[first]
@@ -88,7 +88,7 @@ def is_own_record_route(response: Message, first: int, did: bytes) -> bool:
     )
 
 
-def join_route_values(values: list[bytes]) -> bytes:
+def _join_route_values(values: list[bytes]) -> bytes:
     """Join Route values with commas; return empty bytes if the result is too long to store."""
     line = b", ".join(values)
     return line if len(line) <= DIALOG_ROUTES_BYTES else b""

@@ -84,7 +84,7 @@ COLUMN_WIDTHS: Final = {
 }
 
 
-def main_leg(record: DialogRecord) -> Leg:
+def _main_leg(record: DialogRecord) -> Leg:
     """Return the callee leg that a row describes: the first confirmed one, else the first."""
     up = (leg for leg in record.callees if leg.is_confirmed)
     return next(up, record.callees[0] if record.callees else Leg())
@@ -92,7 +92,7 @@ def main_leg(record: DialogRecord) -> Leg:
 
 def dialog_row(record: DialogRecord) -> Row:
     """Return the database row for an answered dialog; raise `CorruptRecord` if too large."""
-    leg = main_leg(record)
+    leg = _main_leg(record)
     row = {
         "dlg_id": record.db_id,
         "callid": _truncate_to_column("callid", record.call_id),
@@ -177,7 +177,7 @@ def read_row(row: Mapping[str, Any], known: DialogRecord | None = None) -> Dialo
     said: Mapping[str, Any] = dialog_row(record) if wrote or known else {}
     before = encode(record) if wrote else b""
     is_emptied = record is known and not listed
-    leg = main_leg(record)
+    leg = _main_leg(record)
     for column, take in _COLUMN_READERS.items():
         value, expected = row[column], said.get(column, "\0")
         if is_emptied and column == "profiles":
@@ -324,7 +324,7 @@ def _encode_vars(record: DialogRecord) -> bytes:
         (name, value) for name, value in record.variables.items() if name not in RESERVED_VARIABLES
     ]
     if record.flags & REINVITE_PING_FLAGS:
-        sdps = zip(SDP_VARIABLES, (record.caller.sdp, main_leg(record).sdp), strict=True)
+        sdps = zip(SDP_VARIABLES, (record.caller.sdp, _main_leg(record).sdp), strict=True)
         pairs += [(name, sdp) for name, sdp in sdps if sdp]
     variables = encode_opensips_list(
         contact_variables(kept) + pairs, integer_variable_names(kept) if kept else ()

@@ -77,7 +77,7 @@ class DialogSweep:
             self.tracker.discard_corrupt(key)
         elif not self.is_responsible_for(dialog):
             return  # the responsible node advances its deadline
-        elif dialog.state <= DialogState.EARLY and not needs_worker(dialog):
+        elif dialog.state <= DialogState.EARLY and not _needs_worker(dialog):
             dialog.end(DialogEvent.GONE, EndReason.SETUP_TIMEOUT, REQUEST_TIMEOUT)
         elif dialog.is_live:
             self.on_live_dialog_due(dialog)
@@ -136,7 +136,7 @@ class DialogSweep:
         return removed
 
 
-def needs_worker(dialog: Dialog) -> bool:
+def _needs_worker(dialog: Dialog) -> bool:
     """Return True if a worker must handle a dialog: its end was requested or it has a transfer."""
     flags = get_u32(dialog.payload, AT_FLAGS)
     return bool(flags & END_REQUESTED) or (

@@ -22,7 +22,7 @@ cdef class HidingState:
 
 @cython.locals(notes=bytes)
 cpdef HidingState read_hiding_state(bytes payload, Py_ssize_t leg)
-cpdef bytes read_hiding_field(bytes payload)
+cpdef bytes _read_hiding_field(bytes payload)
 @cython.locals(ours=bytes, flags=bytes, prefix=bytes, used=bytes)
 cdef HidingState _parse_hiding_state(bytes notes, bytes tag, bytes to_caller, bytes to_callee)
 @cython.locals(notes=bytes, known=dict)

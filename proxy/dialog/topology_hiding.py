@@ -107,7 +107,7 @@ def hiding_state_of_leg(record: DialogRecord, callee: Leg) -> HidingState | None
 
 def read_hiding_state(payload: bytes, leg: int) -> HidingState | None:
     """Return a leg's topology hiding state from an encoded record, or None if not used."""
-    notes = read_hiding_field(payload)
+    notes = _read_hiding_field(payload)
     if not notes:
         return None
     ways = dialog_string(payload, ROUTES), leg_string(payload, leg, LEG_ROUTES)
@@ -117,11 +117,11 @@ def read_hiding_state(payload: bytes, leg: int) -> HidingState | None:
 def is_b2bua_record(payload: bytes) -> bool:
     """Return True if an encoded dialog record is in B2BUA mode."""
     return contains_text(
-        (find_pair_value(read_hiding_field(payload), b"") or b"").partition(b" ")[0], FLAG_B2BUA
+        (find_pair_value(_read_hiding_field(payload), b"") or b"").partition(b" ")[0], FLAG_B2BUA
     )
 
 
-def read_hiding_field(payload: bytes) -> bytes:
+def _read_hiding_field(payload: bytes) -> bytes:
     """Return the topology hiding field of an encoded record.
 
     It is a list keyed by callee tag; the entry with an empty key applies to all callees.
@@ -157,7 +157,7 @@ def hiding_state_update(
 
     Return an empty dict if the record already contains them.
     """
-    notes = read_hiding_field(payload)
+    notes = _read_hiding_field(payload)
     if find_pair_value(notes, tag) == hidden.own_routes:
         return {}
     known = dict(decode_pairs(notes))
@@ -175,7 +175,7 @@ def cseq_offset_update(payload: bytes, leg: int, number: int) -> dict[bytes, byt
 
     If this server has already sent a request on the callee's behalf, the offset is 0.
     """
-    known = dict(decode_pairs(read_hiding_field(payload)))
+    known = dict(decode_pairs(_read_hiding_field(payload)))
     name = leg_string(payload, leg, LEG_TAG) + CSEQ_OFFSET_SUFFIX
     if name in known:
         return {}

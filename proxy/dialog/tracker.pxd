@@ -42,7 +42,7 @@ cdef class DialogTracker:
     cpdef Dialog match_dialog(self, Message message, bytes did=*)
     @cython.locals(key=bytes, payload=bytes, stamp="unsigned long long")
     cpdef Dialog match_invite(self, Message message, bytes branch, bytes did=*)
-    cpdef unsigned int branch_hash(self, bytes branch, bytes request_uri) except? 0
+    cpdef unsigned int _branch_hash(self, bytes branch, bytes request_uri) except? 0
     @cython.locals(payload=bytes, stamp="unsigned long long")
     cpdef Dialog get_dialog(self, bytes key)
     @cython.locals(payload=bytes, stamp="unsigned long long")
@@ -62,5 +62,5 @@ cdef class DialogTracker:
     cdef bint _move_ended_dialog(self, bytes key, bytes payload, unsigned long long stamp) except *
 
 @cython.locals(p="const unsigned char *")
-cdef bint is_retransmitted_invite(bytes payload, unsigned int cseq, unsigned int branch) except -1
-cdef bytes truncate_uri(bytes uri)
+cdef bint _is_retransmitted_invite(bytes payload, unsigned int cseq, unsigned int branch) except -1
+cdef bytes _truncate_uri(bytes uri)

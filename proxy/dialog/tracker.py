@@ -97,7 +97,7 @@ class DialogTracker:
         """
         store = self.store
         key = dialog_key(invite.call_id, invite.from_tag)
-        branch = self.branch_hash(invite.branch, invite.request_uri)
+        branch = self._branch_hash(invite.branch, invite.request_uri)
         for _ in range(MAX_COMMIT_ATTEMPTS):
             did = store.table.to_opensips_id(store.new_did(), invite.call_id)
             if store.rules.anycast:
@@ -107,11 +107,11 @@ class DialogTracker:
             beside = False
             payload, stamp = store.read(key)
             if payload is not None:
-                if not flags & HAS_BRIDGE_STATE and is_late_retransmission(
+                if not flags & HAS_BRIDGE_STATE and _is_late_retransmission(
                     payload, invite.cseq, branch, store.wall_ms
                 ):
                     raise PolicyAborted
-                if is_retransmitted_invite(payload, invite.cseq, branch):
+                if _is_retransmitted_invite(payload, invite.cseq, branch):
                     if payload[AT_STATE] != DELETED:
                         return make_dialog(store, key, payload, stamp)
                     did = did_of(payload)
@@ -147,7 +147,7 @@ class DialogTracker:
         found = self._match_leg(message, message.from_tag, message.to_tag, True, did)
         if found is None:
             found = self._match_leg(message, message.to_tag, message.from_tag, False, did)
-        if found is None and self.store.rules.replicated and is_final_bye_response(message):
+        if found is None and self.store.rules.replicated and _is_final_bye_response(message):
             tags = message.from_tag, message.to_tag
             return placeholder_dialog(self.store, message.call_id, *tags)
         return found
@@ -164,11 +164,11 @@ class DialogTracker:
             payload, stamp = self.store.read(key)
         if payload is None or get_u32(payload, AT_INVITE_CSEQ) != message.cseq:
             return None
-        if not did and get_u32(payload, AT_BRANCH) != self.branch_hash(branch, NOTHING):
+        if not did and get_u32(payload, AT_BRANCH) != self._branch_hash(branch, NOTHING):
             return None
         return make_dialog(self.store, key, payload, stamp)
 
-    def branch_hash(self, branch: bytes, request_uri: bytes) -> int:
+    def _branch_hash(self, branch: bytes, request_uri: bytes) -> int:
         """Return the hash that distinguishes INVITEs with the same Call-ID and tag.
 
         It is the same on every node, so that a peer recognizes the INVITE. RFC 2543 phones have no
@@ -236,8 +236,8 @@ class DialogTracker:
             invite.cseq,
             branch,
             (
-                truncate_uri(slice_bytes(invite.data, invite.from_at[2], invite.from_at[3])),
-                truncate_uri(slice_bytes(invite.data, invite.to_at[2], invite.to_at[3])),
+                _truncate_uri(slice_bytes(invite.data, invite.from_at[2], invite.from_at[3])),
+                _truncate_uri(slice_bytes(invite.data, invite.to_at[2], invite.to_at[3])),
                 remote_target(invite),
                 routes_to_caller(invite),
                 socket,
@@ -286,7 +286,7 @@ class DialogTracker:
         return aside != WRITE_FAILED and store.remove(key, stamp)
 
 
-def is_retransmitted_invite(payload: bytes, cseq: int, branch: int) -> bool:
+def _is_retransmitted_invite(payload: bytes, cseq: int, branch: int) -> bool:
     """Return True if an INVITE with this CSeq and branch retransmits the record's INVITE.
 
     A caller that has sent the ACK does not retransmit. An ended record that was answered, or whose
@@ -302,7 +302,7 @@ def is_retransmitted_invite(payload: bytes, cseq: int, branch: int) -> bool:
     return get_u64(p, AT_ANSWERED) == 0 and not get_u32(p, AT_FLAGS) & CDR_STARTED
 
 
-def is_late_retransmission(payload: bytes, cseq: int, branch: int, now_ms: int) -> bool:
+def _is_late_retransmission(payload: bytes, cseq: int, branch: int, now_ms: int) -> bool:
     """Return True for a late INVITE retransmission of a recently answered or cancelled call.
 
     The worker or node that saw the response would absorb it (RFC 6026 §7.1), but may have died.
@@ -317,11 +317,11 @@ def is_late_retransmission(payload: bytes, cseq: int, branch: int, now_ms: int) 
     return is_over and since + RETRANSMISSION_WINDOW_MS > now_ms
 
 
-def is_final_bye_response(message: Message) -> bool:
+def _is_final_bye_response(message: Message) -> bool:
     """Return True if `message` is a final response to a BYE."""
     return message.status >= 200 and message.cseq_method == "BYE"
 
 
-def truncate_uri(uri: bytes) -> bytes:
+def _truncate_uri(uri: bytes) -> bytes:
     """Truncate a URI to the maximum length that a dialog record stores."""
     return uri if len(uri) <= URI_BYTES else uri[:URI_BYTES]

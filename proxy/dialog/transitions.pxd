@@ -45,11 +45,11 @@ cpdef bytearray after_provisional(
                reached=bytes, socket=bytes, destination=bytes)
 cpdef bytearray after_success(bytes payload, DialogStore store, bytes did, CalleeResponse callee,
                               bint cancelled)
-cdef bytes leg_contact(bytes payload, Py_ssize_t leg)
+cdef bytes _leg_contact(bytes payload, Py_ssize_t leg)
 @cython.locals(p="const unsigned char *", at=Py_ssize_t)
-cdef Py_ssize_t find_reusable_leg(bytes payload) except -2
+cdef Py_ssize_t _find_reusable_leg(bytes payload) except -2
 @cython.locals(p="unsigned char *", until="long long")
-cdef mark_answered(bytearray draft, DialogStore store, int status, bint cancelled)
+cdef _mark_answered(bytearray draft, DialogStore store, int status, bint cancelled)
 @cython.locals(p="const unsigned char *", q="unsigned char *", at=Py_ssize_t, ends=bint,
                draft=bytearray, reason=int, rises=bint, over=bint, ended_ms="unsigned long long")
 cpdef bytearray after_bye(bytes payload, DialogStore store, Py_ssize_t leg, bint from_caller,
@@ -57,7 +57,7 @@ cpdef bytearray after_bye(bytes payload, DialogStore store, Py_ssize_t leg, bint
                           bint cancelled)
 cpdef schedule_early_check(bytearray draft, DialogStore store)
 @cython.locals(p="const unsigned char *")
-cdef bint has_missed_answer(
+cdef bint _has_missed_answer(
     bytes payload, DialogStore store, Py_ssize_t leg, bint from_caller
 ) except *
 @cython.locals(p="const unsigned char *", draft=bytearray)
@@ -72,4 +72,4 @@ cpdef bytes with_remote_target(
 @cython.locals(field=int, value=bytes)
 cpdef bytes with_rewritten_uris(bytes payload, bytes contact, bytes from_uri, bytes to_uri)
 @cython.locals(p="const unsigned char *", at=Py_ssize_t, count=int)
-cdef int count_confirmed_legs(bytearray payload) except -1
+cdef int _count_confirmed_legs(bytearray payload) except -1

@@ -196,7 +196,7 @@ def after_success(
     response, contact, reached = callee.response, callee.contact, callee.real_address
     socket, destination = callee.socket, callee.destination
     leg = find_leg(payload, response.to_tag)
-    if not contact and not (leg >= 0 and has_contact_uri(response, leg_contact(payload, leg))):
+    if not contact and not (leg >= 0 and has_contact_uri(response, _leg_contact(payload, leg))):
         contact = remote_target(response)
     routes = routes_to_callee(response, did)
     event = SUCCESS
@@ -209,7 +209,7 @@ def after_success(
             return None  # a retransmission, possibly crossing the BYE
         if not TABLE[p[leg + LEG_STATE] * EVENT_COUNT + event]:
             return None
-        if contact and leg_contact(payload, leg) != contact:
+        if contact and _leg_contact(payload, leg) != contact:
             payload = with_leg_string(payload, leg, LEG_CONTACT, contact)
         if leg_string(payload, leg, LEG_ROUTES) != routes:
             payload = with_leg_string(payload, leg, LEG_ROUTES, routes)
@@ -223,7 +223,7 @@ def after_success(
             payload, CONFIRMED_NA, cseq, 0, tag, contact, routes, socket, destination, reached
         )
     else:
-        leg = find_reusable_leg(payload)
+        leg = _find_reusable_leg(payload)
         if leg < 0:
             return None
         for field, text in (
@@ -243,19 +243,19 @@ def after_success(
     put_u64(draft, leg + LEG_ANSWERED, store.wall_ms)
     to = TABLE[p[AT_STATE] * EVENT_COUNT + event]
     if to:
-        mark_answered(draft, store, response.status, cancelled)
+        _mark_answered(draft, store, response.status, cancelled)
     if event == SUCCESS_AFTER_BYE and store.rules.replicated:
         # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
         return after_bye(frozen_copy(draft), store, leg, True, 0, OK, store.wall_ms, cancelled)
     return draft
 
 
-def leg_contact(payload: bytes, leg: int) -> bytes:
+def _leg_contact(payload: bytes, leg: int) -> bytes:
     """Return the stored remote target of a callee leg."""
     return leg_string(payload, leg, LEG_CONTACT)
 
 
-def find_reusable_leg(payload: bytes) -> int:
+def _find_reusable_leg(payload: bytes) -> int:
     """Return the offset of an unanswered leg that a 2xx can reuse in a full record, or -1.
 
     Otherwise a callee could create many early dialogs and then answer without being tracked or
@@ -268,7 +268,7 @@ def find_reusable_leg(payload: bytes) -> int:
     return at if at >= HEADER_BYTES else -1
 
 
-def mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled: bool) -> None:
+def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled: bool) -> None:
     """Mark a call as answered by its first 2xx and start its lifetime."""
     p = draft
     draft[AT_STATE] = CONFIRMED_NA
@@ -312,7 +312,7 @@ def after_bye(
     if leg < 0:
         return None
     over = status < 300 or status in DIALOG_ENDING_STATUSES
-    if over and has_missed_answer(payload, store, leg, from_caller):
+    if over and _has_missed_answer(payload, store, leg, from_caller):
         payload = with_implied_answer(payload, store, leg, bye_received_ms)
     p = payload
     at = leg + (LEG_CALLER_CSEQ if from_caller else LEG_CSEQ)
@@ -336,14 +336,14 @@ def after_bye(
         draft[leg + LEG_STATE] = DELETED
         put_u64(q, leg + LEG_ENDED, ended_ms)
         put_u16(q, leg + LEG_END_REASON, reason)
-        if not count_confirmed_legs(draft):
+        if not _count_confirmed_legs(draft):
             mark_ended(draft, store, reason, ended_ms, cancelled)
         elif get_u32(q, AT_DUE) > store.wall + ACK_TIMEOUT_S:  # the remaining leg may lack its ACK
             put_u32(q, AT_DUE, store.wall + ACK_TIMEOUT_S)
     return draft
 
 
-def has_missed_answer(payload: bytes, store: DialogStore, leg: int, from_caller: bool) -> bool:
+def _has_missed_answer(payload: bytes, store: DialogStore, leg: int, from_caller: bool) -> bool:
     """Return True if a BYE implies a 2xx that passed through another node unreplicated.
 
     A callee sends BYE only after answering (RFC 3261 §15). A caller may also end an early dialog,
@@ -362,7 +362,7 @@ def with_implied_answer(payload: bytes, store: DialogStore, leg: int, wall_ms: i
     draft[leg + LEG_STATE] = CONFIRMED_NA
     put_u64(draft, leg + LEG_ANSWERED, wall_ms)
     if TABLE[p[AT_STATE] * EVENT_COUNT + SUCCESS]:
-        mark_answered(draft, store, OK, False)
+        _mark_answered(draft, store, OK, False)
         put_u64(draft, AT_ANSWERED, wall_ms)
     return frozen_copy(draft)
 
@@ -406,7 +406,7 @@ def with_rewritten_uris(payload: bytes, contact: bytes, from_uri: bytes, to_uri:
     return payload
 
 
-def count_confirmed_legs(payload: bytearray) -> int:
+def _count_confirmed_legs(payload: bytearray) -> int:
     """Return the number of callee legs that are answered and have not ended."""
     p = payload
     count = 0

@@ -11,6 +11,6 @@ cdef int CONTACT, LEG_CALLER_CSEQ, LEG_CONTACT, LEG_CSEQ, LEG_ROUTES, ROUTES
 
 cpdef bytes recipient_target(Dialog dialog)
 cpdef tuple recipient_target_and_routes(Dialog dialog)
-cdef bytes route_uri(bytes route)
+cdef bytes _route_uri(bytes route)
 @cython.locals(a=Uri, b=Uri)
 cpdef bint is_same_user_and_host(bytes one, bytes other) except *

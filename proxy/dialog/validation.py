@@ -66,12 +66,12 @@ def validate(dialog: Dialog, request: Message, request_uri: bytes, routes: list[
     if len(expected) != len(routes):
         return Validity.BAD_ROUTES
     for one, other in zip(expected, routes, strict=True):
-        if one != other and not is_same_user_and_host(route_uri(one), route_uri(other)):
+        if one != other and not is_same_user_and_host(_route_uri(one), _route_uri(other)):
             return Validity.BAD_ROUTES
     return Validity.VALID
 
 
-def route_uri(route: bytes) -> bytes:
+def _route_uri(route: bytes) -> bytes:
     """Return the URI of a Route value."""
     return parse_name_addr(route).uri
 

@@ -22,22 +22,22 @@ cdef class GatewaySelector:
     cdef readonly bint ignores_health
 
     @cython.locals(gateway=Gateway)
-    cpdef bint has_available_gateway(self, uint64_t wall_ms) except *
+    cpdef bint _has_available_gateway(self, uint64_t wall_ms) except *
     @cython.locals(best=list, priority=int, level=int, gateway=Gateway, chosen=Gateway,
                    usual=Gateway)
     cpdef Gateway next_gateway(self, uint64_t wall_ms)
     @cython.locals(first=list, last=int, mark=double, low=int, high=int, middle=int)
-    cpdef Gateway pick_first_choice(self)
+    cpdef Gateway _pick_first_choice(self)
     @cython.locals(size=Py_ssize_t, one=Py_ssize_t, other=Py_ssize_t)
     cpdef list sample_two(self, list among)
     @cython.locals(total=double, mark=double, gateway=Gateway)
-    cpdef Gateway pick_by_weight(self, list among)
+    cpdef Gateway _pick_by_weight(self, list among)
     @cython.locals(chosen=Gateway, highest=double, equals=int, score=double, gateway=Gateway)
-    cpdef Gateway pick_best_score(self, list among)
+    cpdef Gateway _pick_best_score(self, list among)
     @cython.locals(calls=int)
-    cpdef double free_capacity_score(self, Gateway gateway) except *
+    cpdef double _free_capacity_score(self, Gateway gateway) except *
     @cython.locals(chosen=Gateway, highest=uint64_t, drawn=uint64_t, gateway=Gateway)
-    cpdef Gateway pick_by_key(self, list among)
+    cpdef Gateway _pick_by_key(self, list among)
 
 
-cdef double rendezvous_score(uint64_t drawn, int weight) except *
+cdef double _rendezvous_score(uint64_t drawn, int weight) except *

@@ -62,9 +62,9 @@ class GatewaySelector:
         self.hash = 0 if key is None else mix64(fnv1a(key, 0))
         self.tried: list[Gateway] = []
         # if all seem down, try them anyway: the health checks are more likely wrong
-        self.ignores_health = not self.has_available_gateway(wall_ms)
+        self.ignores_health = not self._has_available_gateway(wall_ms)
 
-    def has_available_gateway(self, wall_ms: int) -> bool:
+    def _has_available_gateway(self, wall_ms: int) -> bool:
         """Return True if any gateway is enabled and available."""
         for gateway in self.members:
             if not self.table.is_disabled(gateway.row) and self.table.is_ready(
@@ -76,7 +76,7 @@ class GatewaySelector:
     def next_gateway(self, wall_ms: int) -> Gateway | None:
         """Return the next gateway to try, or None when all have been tried or are unavailable."""
         if not self.tried and self.first_choices:
-            usual = self.pick_first_choice()
+            usual = self._pick_first_choice()
             if not self.table.is_disabled(usual.row) and (
                 self.ignores_health or self.table.is_ready(usual.row, wall_ms)
             ):
@@ -101,19 +101,19 @@ class GatewaySelector:
         chosen = best[0]
         if len(best) > 1 and self.order != _LISTED:
             chosen = (
-                self.pick_by_weight(best) if self.order == _WEIGHT else self.pick_best_score(best)
+                self._pick_by_weight(best) if self.order == _WEIGHT else self._pick_best_score(best)
             )
         self.tried.append(chosen)
         return chosen
 
-    def pick_first_choice(self) -> Gateway:
+    def _pick_first_choice(self) -> Gateway:
         """Return the first-choice gateway, assuming that all gateways are available."""
         first = self.first_choices
         last = len(first) - 1
         if last == 0 or self.order == _LISTED:
             return first[0]
         if self.order != _WEIGHT:
-            return self.pick_best_score(first)
+            return self._pick_best_score(first)
         mark = self.uniform() * self.cumulative_weights[last]
         low, high = 0, last
         while low < high:
@@ -124,7 +124,7 @@ class GatewaySelector:
                 low = middle + 1
         return first[low]
 
-    def pick_by_weight(self, among: list[Gateway]) -> Gateway:
+    def _pick_by_weight(self, among: list[Gateway]) -> Gateway:
         """Return a random gateway from `among`, in proportion to its weight."""
         total = 0
         for gateway in among:
@@ -136,21 +136,21 @@ class GatewaySelector:
                 return gateway
         return among[len(among) - 1]
 
-    def pick_best_score(self, among: list[Gateway]) -> Gateway:
+    def _pick_best_score(self, among: list[Gateway]) -> Gateway:
         """Return the gateway with the best key score or the most free capacity.
 
         Ties in capacity are broken at random. In a large set only two random gateways are compared,
         which is faster and still balances a hundred gateways about evenly.
         """
         if self.order == _BY_KEY:
-            return self.pick_by_key(among)
+            return self._pick_by_key(among)
         if len(among) > _MAX_FULL_COMPARISON:
             among = self.sample_two(among)
         chosen = among[0]
         highest = -1.0e300
         equals = 0
         for gateway in among:
-            score = self.free_capacity_score(gateway)
+            score = self._free_capacity_score(gateway)
             if score > highest:
                 highest = score
                 chosen = gateway
@@ -161,7 +161,7 @@ class GatewaySelector:
                     chosen = gateway
         return chosen
 
-    def pick_by_key(self, among: list[Gateway]) -> Gateway:
+    def _pick_by_key(self, among: list[Gateway]) -> Gateway:
         """Return the gateway with the highest rendezvous hash score for the request's key."""
         chosen = among[0]
         highest = mix64(self.hash ^ chosen.hash)
@@ -170,7 +170,7 @@ class GatewaySelector:
             if gateway.weight == chosen.weight:
                 if drawn <= highest:
                     continue
-            elif rendezvous_score(drawn, gateway.weight) <= rendezvous_score(
+            elif _rendezvous_score(drawn, gateway.weight) <= _rendezvous_score(
                 highest, chosen.weight
             ):
                 continue
@@ -184,7 +184,7 @@ class GatewaySelector:
         other = int(self.uniform() * (size - 1))
         return [among[one], among[other + (other >= one)]]
 
-    def free_capacity_score(self, gateway: Gateway) -> float:
+    def _free_capacity_score(self, gateway: Gateway) -> float:
         """Return a gateway's fraction of free capacity.
 
         Without a call limit, return minus its calls per unit of weight, so that fewer calls score
@@ -196,7 +196,7 @@ class GatewaySelector:
         return -float(calls) / max(gateway.weight, 1)
 
 
-def rendezvous_score(drawn: int, weight: int) -> float:
+def _rendezvous_score(drawn: int, weight: int) -> float:
     """Return the weighted rendezvous score of a hash; twice the weight wins twice as often."""
     if weight < 1:
         return -1.0

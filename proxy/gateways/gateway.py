@@ -113,7 +113,7 @@ class Gateway:
         self.password = entry.password.encode()
         self.our_name = entry.our_name.encode()
         self.hash = mix64(fnv1a(entry.name.encode(), 0))
-        self.address = address_of_uri(self.uri)
+        self.address = _address_of_uri(self.uri)
 
     def __repr__(self) -> str:
         return f"<Gateway {self.name} {self.uri.decode('ascii', 'replace')}>"
@@ -137,7 +137,7 @@ def gateway_profile_value(name: str, resource: str) -> str:
     return f"{name} {resource}" if resource else name
 
 
-def address_of_uri(uri: bytes) -> bytes:
+def _address_of_uri(uri: bytes) -> bytes:
     """Return a URI's host, port and parameters, adding transport=tls for a sips: URI.
 
     See RFC 3261 §26.2.2.

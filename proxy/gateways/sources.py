@@ -29,14 +29,14 @@ class GatewaySources:
             return
         for address in before:
             places = self._by_host.get(address.host, {})
-            for place in source_keys(gateway, address):
+            for place in _source_keys(gateway, address):
                 places.get(place, {}).pop(gateway, None)
             if not places.get((ANY, ANY)):
                 self._by_host.pop(address.host, None)
         self._addresses[gateway] = found
         for address in found:
             places = self._by_host.setdefault(address.host, {})
-            for place in source_keys(gateway, address):
+            for place in _source_keys(gateway, address):
                 places.setdefault(place, {})[gateway] = None
 
     def addresses_by_name(self) -> dict[str, tuple[Address, ...]]:
@@ -61,7 +61,7 @@ class GatewaySources:
         return None
 
 
-def source_keys(gateway: Gateway, address: Address) -> tuple[SourceKey, ...]:
+def _source_keys(gateway: Gateway, address: Address) -> tuple[SourceKey, ...]:
     """Return all (listener, port) keys under which a gateway's address is indexed."""
     own, port = gateway.socket, address.port
     return (own, port), (own, ANY), (ANY, port), (ANY, ANY)

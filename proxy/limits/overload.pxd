@@ -35,11 +35,11 @@ cdef class LoadShedder:
     cpdef set_age_cutoffs(self, double waited, double standing, long long now_ns)
     cpdef classify_age(self, long long received_ns)
     @cython.locals(elapsed=double, delay=double, change=double)
-    cpdef update_pressure(self, double now)
+    cpdef _update_pressure(self, double now)
     @cython.locals(granted=double, unsaid=double)
-    cdef update_drop_fraction(self, double elapsed)
+    cdef _update_drop_fraction(self, double elapsed)
     @cython.locals(total=double, left=double, load=double, part=double, kind=int)
-    cdef update_thresholds(self)
+    cdef _update_thresholds(self)
     @cython.locals(place=int, threshold=int)
     cpdef int decide_admission(self, int kind, unsigned int request_hash) except -1
     cpdef int threshold(self, int kind) except -1

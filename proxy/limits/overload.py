@@ -135,7 +135,7 @@ class LoadShedder:
         if standing < self._min_delay:
             self._min_delay = standing
         if now >= self._updated_at + UPDATE_INTERVAL_S:
-            self.update_pressure(now)
+            self._update_pressure(now)
         self.active = self.pressure > 0 or standing > self.target_delay or waited > self.stale_after
 
     def set_age_cutoffs(self, waited: float, standing: float, now_ns: int) -> None:
@@ -156,7 +156,7 @@ class LoadShedder:
         self.is_aged = 0 < received_ns < self.aged_before_ns
         self.is_late = 0 < received_ns < self.late_before_ns
 
-    def update_pressure(self, now: float) -> None:
+    def _update_pressure(self, now: float) -> None:
         """Run one PI controller step, then update the drop fraction and the thresholds."""
         elapsed = min(now - self._updated_at, MAX_INTERVAL_S)
         delay = min(self._min_delay, self._previous_min_delay)
@@ -170,17 +170,17 @@ class LoadShedder:
         self._previous_min_delay = self._min_delay
         self._min_delay = INFINITE_DELAY_S
         self._updated_at = now
-        self.update_drop_fraction(elapsed)
-        self.update_thresholds()
+        self._update_drop_fraction(elapsed)
+        self._update_thresholds()
 
-    def update_drop_fraction(self, elapsed: float) -> None:
+    def _update_drop_fraction(self, elapsed: float) -> None:
         """Compute the fraction of shed requests to drop silently to stay within the 503 rate."""
         granted = self.max_reject_rate * elapsed
         unsaid = 1.0 - granted / self.shed_count if self.shed_count > granted else 0.0
         self.silent_drop_fraction = (self.silent_drop_fraction + unsaid) / 2 if unsaid else 0.0
         self.shed_count = 0
 
-    def update_thresholds(self) -> None:
+    def _update_thresholds(self) -> None:
         """Compute the shedding threshold of each request class from its recent load."""
         total = 0.0
         for kind in _SHED_ORDER:

@@ -15,7 +15,7 @@ cdef class Domains:
     cpdef bint serves(self, bytes host) except *
     cpdef bytes local_domain_of(self, bytes host)
     cdef bytes _resolve_variant(self, bytes host)
-    cpdef bint is_local_subdomain(self, bytes host) except *
+    cpdef bint _is_local_subdomain(self, bytes host) except *
     cpdef bytes aor(self, Uri uri)
     cpdef list fallback_aors(self, Uri uri)
 

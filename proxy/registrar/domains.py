@@ -80,11 +80,11 @@ class Domains:
         if host.endswith(b"."):  # a fully qualified name (RFC 1034 §3.1)
             host = host[:-1]
         home = self.domain_by_host.get(host)
-        if home is None and self.wildcard_domains and self.is_local_subdomain(host):
+        if home is None and self.wildcard_domains and self._is_local_subdomain(host):
             return host
         return home
 
-    def is_local_subdomain(self, host: bytes) -> bool:
+    def _is_local_subdomain(self, host: bytes) -> bool:
         """Return True if `host` is a subdomain of a domain that accepts subdomains."""
         while True:
             _, dot, host = host.partition(b".")

@@ -49,7 +49,7 @@ cpdef list lookup(
 @cython.locals(last=dict, others=list, target=Target, newer=Target)
 cdef list _one_flow_per_phone(list targets)
 @cython.locals(target=Target, q="unsigned int")
-cdef Target target_at(bytes payload, Py_ssize_t at, unsigned int methods)
+cdef Target _target_at(bytes payload, Py_ssize_t at, unsigned int methods)
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t)
 cpdef bytes registered_from(bytes payload, Py_ssize_t at)
 @cython.locals(p="const unsigned char *")

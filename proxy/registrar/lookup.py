@@ -113,7 +113,7 @@ def lookup(
         if is_live(payload, at, now):
             methods = get_u32(payload, at + AT_METHODS)
             if wanted == 0 or methods & wanted:
-                target = target_at(payload, at, methods)
+                target = _target_at(payload, at, methods)
                 target.aor = aor_key
                 if get_u32(payload, at + AT_REG_ID):
                     target.phone = binding_string(payload, at, INSTANCE).lower()
@@ -148,7 +148,7 @@ def _one_flow_per_phone(targets: list[Target]) -> list[Target]:
     return [target for target in targets if target not in others]
 
 
-def target_at(payload: bytes, at: int, methods: int) -> Target:
+def _target_at(payload: bytes, at: int, methods: int) -> Target:
     """Return the target for the binding at offset `at` of a valid location record."""
     target = Target.__new__(Target)
     target.uri = binding_string(payload, at, CONTACT)

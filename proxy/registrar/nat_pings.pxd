@@ -50,7 +50,7 @@ cdef class NatPingScheduler:
         int missed,
                           long long now) except *
     @cython.locals(name=bytes, draft=BytesBuilder)
-    cdef bytes build_options(self, bytes contact, bytes socket, unsigned int number, bytes call_id)
+    cdef bytes _build_options(self, bytes contact, bytes socket, unsigned int number, bytes call_id)
     @cython.locals(number="unsigned int", others=list)
     cpdef list record_responses(self, list numbers, long long wall_ms)
     cpdef bint on_response(self, bytes branch, long long wall_ms) except *

@@ -193,7 +193,7 @@ class NatPingScheduler:
             self.unresponsive[number] = (aor, contact, received)
             if self._on_unresponsive(aor, contact, payload, at, missed, now):
                 return
-        pings.append((self.build_options(contact, socket, number, call_id), address, listener))
+        pings.append((self._build_options(contact, socket, number, call_id), address, listener))
 
     def _on_unresponsive(
         self, aor: bytes, contact: bytes, payload: bytes, at: int, missed: int, now: int
@@ -214,7 +214,7 @@ class NatPingScheduler:
                 self.editor.set_unresponsive(aor, contact, True, now * 1_000, received)
         return False
 
-    def build_options(self, contact: bytes, socket: bytes, number: int, call_id: bytes) -> bytes:
+    def _build_options(self, contact: bytes, socket: bytes, number: int, call_id: bytes) -> bytes:
         """Build an OPTIONS ping whose branch carries the ping ID `number`."""
         name = b"%08x" % number
         draft = _draft

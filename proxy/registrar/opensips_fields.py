@@ -43,7 +43,7 @@ def extract_opensips_data(row: Mapping[str, Any]) -> OpensipsContactData:
     return OpensipsContactData(row["attr"] or None, names, flags, keys)
 
 
-def restore_opensips_data(row: Row, kept: OpensipsContactData) -> None:
+def _restore_opensips_data(row: Row, kept: OpensipsContactData) -> None:
     """Write preserved OpenSIPS-only data back into a row that sipherd has built."""
     row["attr"] = kept.attr
     if kept.branch_flags:
@@ -78,7 +78,7 @@ class OpensipsDataCache:
         parts = self._parts.get(aor, {})
         for row in rows:
             if row["contact"] in parts:
-                restore_opensips_data(row, parts[row["contact"]])
+                _restore_opensips_data(row, parts[row["contact"]])
 
     def forget(self, aor: bytes) -> None:
         """Discard the preserved data of an AoR that has no contacts left."""

@@ -151,7 +151,7 @@ def parse_push_contact(
         return PushContact(plain, b" ".join(found) if found[2] else b"", b"")
     if named and named not in rules.providers:
         raise RequestRejected("Push Notification Service Not Supported", 555)
-    features = feature_caps_lines(
+    features = _feature_caps_lines(
         (named,) if named else rules.providers, contact.param(b"+sip.pnsreg") is not None
     )
     if not named or not found[2]:  # only a query for push support
@@ -168,7 +168,7 @@ def parse_push_contact(
     return PushContact(plain + PUSH_MARKER, token, features)
 
 
-def feature_caps_lines(providers: tuple[bytes, ...], renews: bool) -> bytes:
+def _feature_caps_lines(providers: tuple[bytes, ...], renews: bool) -> bytes:
     """Return Feature-Caps lines (RFC 6809) for the providers, with `sip.pnsreg` if `renews`."""
     when = b';+sip.pnsreg="%d"' % REFRESH_LEAD_S if renews else b""
     return b"".join(b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (each, when) for each in providers)

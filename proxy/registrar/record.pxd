@@ -19,7 +19,7 @@ cpdef Py_ssize_t end_of_strings(bytes payload, Py_ssize_t at) except -1
 @cython.locals(start=Py_ssize_t, before=int)
 cpdef Py_ssize_t binding_string_offset(const unsigned char *p, Py_ssize_t at, int field) noexcept
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
-cdef int append_binding_string(
+cdef int _append_binding_string(
     BytesBuilder draft, bytes payload, Py_ssize_t at, int field
 ) except -1
 @cython.locals(p="const unsigned char *", start=Py_ssize_t)
@@ -33,7 +33,7 @@ cpdef Py_ssize_t find_contact(bytes payload, Py_ssize_t count, bytes contact) ex
 @cython.locals(p="const unsigned char *", at=Py_ssize_t, earliest="unsigned int",
                expires="unsigned int", removed="unsigned long long", _=Py_ssize_t)
 cpdef unsigned int next_expiry(bytes payload, Py_ssize_t count) except? 0
-cpdef bint is_tombstone(const unsigned char *payload, Py_ssize_t at) noexcept
+cpdef bint _is_tombstone(const unsigned char *payload, Py_ssize_t at) noexcept
 @cython.locals(p="const unsigned char *", units="unsigned int", at=Py_ssize_t, _=Py_ssize_t)
 cpdef unsigned int gauge_units(bytes payload, Py_ssize_t count) except? 0
 @cython.locals(p="unsigned char *", draft=BytesBuilder)
@@ -50,7 +50,7 @@ cpdef Py_ssize_t live_count(bytes payload, Py_ssize_t count, unsigned int now) e
 cpdef bytes contact_lines(bytes payload, Py_ssize_t count, unsigned int now)
 @cython.locals(p="const unsigned char *", expires="unsigned int", q="unsigned int",
                reg_id="unsigned int", left="long long")
-cdef int add_contact_line(
+cdef int _add_contact_line(
     BytesBuilder draft, bytes payload, Py_ssize_t at, unsigned int now
 ) except -1
 cpdef bytes format_q(int q)

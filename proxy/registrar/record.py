@@ -89,7 +89,7 @@ def binding_string(payload: bytes, at: int, field: int) -> bytes:
     return p[start : start + get_u16(p, at + AT_LENGTHS + 2 * field)]
 
 
-def append_binding_string(draft: BytesBuilder, payload: bytes, at: int, field: int) -> None:
+def _append_binding_string(draft: BytesBuilder, payload: bytes, at: int, field: int) -> None:
     """Append string `field` of the binding at offset `at` to `draft`."""
     p = payload
     start = binding_string_offset(p, at, field)
@@ -140,7 +140,7 @@ def next_expiry(payload: bytes, count: int) -> int:
     return earliest
 
 
-def is_tombstone(payload: bytes, at: int) -> bool:
+def _is_tombstone(payload: bytes, at: int) -> bool:
     """Return True if the binding at offset `at` is a tombstone."""
     return get_u16(payload, at + AT_FLAGS) & REMOVED != 0
 
@@ -152,7 +152,7 @@ def gauge_units(payload: bytes, count: int) -> int:
     units = 0
     at = HEADER_BYTES
     for _ in range(count):
-        units += not is_tombstone(payload, at)
+        units += not _is_tombstone(payload, at)
         at += BINDING_BYTES
     return units if units else TOMBSTONE_UNITS
 
@@ -212,17 +212,17 @@ def contact_lines(payload: bytes, count: int, now: int) -> bytes:
     at = HEADER_BYTES
     for _ in range(count):
         if is_live(payload, at, now):
-            add_contact_line(draft, payload, at, now)
+            _add_contact_line(draft, payload, at, now)
         at += BINDING_BYTES
     return draft.to_bytes()
 
 
-def add_contact_line(draft: BytesBuilder, payload: bytes, at: int, now: int) -> None:
+def _add_contact_line(draft: BytesBuilder, payload: bytes, at: int, now: int) -> None:
     """Append the Contact header line of the binding at offset `at` to `draft`."""
     p = payload
     expires = get_u32(p, at + AT_EXPIRES)
     draft.add(b"Contact: <")
-    append_binding_string(draft, payload, at, CONTACT)
+    _append_binding_string(draft, payload, at, CONTACT)
     q = get_u16(p, at + AT_Q)
     if q == NO_Q:
         draft.add(b">;expires=")
@@ -235,7 +235,7 @@ def add_contact_line(draft: BytesBuilder, payload: bytes, at: int, now: int) -> 
     draft.add_number(left)
     if get_u16(p, at + AT_LENGTHS + 2 * INSTANCE):
         draft.add(b';+sip.instance="')
-        append_binding_string(draft, payload, at, INSTANCE)
+        _append_binding_string(draft, payload, at, INSTANCE)
         draft.add(b'"')
         reg_id = get_u32(p, at + AT_REG_ID)
         if reg_id:

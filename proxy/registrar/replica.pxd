@@ -22,7 +22,7 @@ cdef BytesBuilder _draft
 cpdef bytes binding_identity(bytes payload, Py_ssize_t at)
 @cython.locals(value="unsigned long long", version="unsigned long long",
                told="unsigned long long", start=Py_ssize_t)
-cpdef unsigned long long binding_fingerprint(bytes payload, Py_ssize_t at) except? 0
+cpdef unsigned long long _binding_fingerprint(bytes payload, Py_ssize_t at) except? 0
 @cython.locals(left="unsigned long long", right="unsigned long long", origin="unsigned int",
                our_origin="unsigned int")
 cpdef bint is_newer(bytes theirs, Py_ssize_t at, bytes ours, Py_ssize_t our_at) except *
@@ -39,7 +39,7 @@ cdef bytes _without_removed(dict chosen, bytes ours, bytes theirs)
 cpdef bint precedes(bytes payload, Py_ssize_t at, bytes other, Py_ssize_t other_at) except -1
 @cython.locals(count=Py_ssize_t, head=bytearray, pieces=list, size=Py_ssize_t, to=Py_ssize_t,
                payload=bytes, at=Py_ssize_t, text=bytes)
-cpdef bytes build_location_record(list bindings)
+cpdef bytes _build_location_record(list bindings)
 @cython.locals(expires="unsigned int")
 cdef bint _is_expired(bytes payload, Py_ssize_t at, unsigned int me, unsigned long long now_s,
                    unsigned long long grace_s, unsigned long long before) except *

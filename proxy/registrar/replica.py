@@ -76,7 +76,7 @@ def binding_identity(payload: bytes, at: int) -> bytes:
     return binding_string(payload, at, INSTANCE).lower() + b"\0%d" % reg_id
 
 
-def binding_fingerprint(payload: bytes, at: int) -> int:
+def _binding_fingerprint(payload: bytes, at: int) -> int:
     """Return a binding's fingerprint, which changes with its version and is equal on all nodes.
 
     It also covers the expiry and CSeq, because a node that lost its tables and whose clock went
@@ -181,7 +181,7 @@ def _assemble(chosen: dict[bytes, tuple[bytes, int]]) -> bytes:
     if _count_fitting(chosen, names) < len(names):
         names.sort(key=lambda name: _retention_rank(*chosen[name]), reverse=True)
         names = sorted(names[: _count_fitting(chosen, names)])
-    return build_location_record([chosen[name] for name in names])
+    return _build_location_record([chosen[name] for name in names])
 
 
 def _count_fitting(chosen: dict[bytes, tuple[bytes, int]], names: list[bytes]) -> int:
@@ -203,7 +203,7 @@ def _retention_rank(payload: bytes, at: int) -> tuple[bool, int, int]:
     return live, get_u64(payload, at), get_u16(payload, at + AT_ORIGIN)
 
 
-def build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
+def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
     """Build a location record from bindings given as (source record, offset) pairs."""
     count = len(bindings)
     head = bytearray(HEADER_BYTES + count * BINDING_BYTES)
@@ -277,9 +277,9 @@ class BindingsCodec(RecordCodec):
         for index in range(binding_count(body)):
             at = HEADER_BYTES + index * BINDING_BYTES
             if get_u16(body, at + AT_FLAGS) & REMOVED:
-                dead = (dead + binding_fingerprint(body, at)) & U64_MASK
+                dead = (dead + _binding_fingerprint(body, at)) & U64_MASK
             else:
-                live = (live + binding_fingerprint(body, at)) & U64_MASK
+                live = (live + _binding_fingerprint(body, at)) & U64_MASK
         self.live_fingerprint = live
         self.dead_fingerprint = dead
         return 0
@@ -347,7 +347,7 @@ class BindingsCodec(RecordCodec):
             at = HEADER_BYTES + index * BINDING_BYTES
             if not _is_expired(body, at, me, now_s, grace_s, before):
                 kept.append((body, at))
-        return build_location_record(kept) if kept else None
+        return _build_location_record(kept) if kept else None
 
 
 def _is_expired(payload: bytes, at: int, me: int, now_s: int, grace_s: int, before: int) -> bool:

@@ -107,11 +107,11 @@ def location_row(key: bytes, binding: Binding, identity: int, as_time: DatetimeC
         more["_la"] = json.dumps(texts, separators=(",", ":"))
     if binding.tag:
         more["_st"] = binding.tag.decode("latin-1")
-    row["kv_store"] = encode_kv_store(binding.version, more)
+    row["kv_store"] = _encode_kv_store(binding.version, more)
     return row
 
 
-def encode_kv_store(version: int, more: Mapping[str, str]) -> str:
+def _encode_kv_store(version: int, more: Mapping[str, str]) -> str:
     """Return the kv_store JSON for a row, with the version first; `more` must not be empty."""
     texts = orjson.dumps(more).decode()
     if "\\u0000" in texts:
@@ -144,7 +144,7 @@ def ascii_only_row(row: Row) -> Row:
         name: value.encode("ascii", "replace").decode() if isinstance(value, str) else value
         for name, value in row.items()
     }
-    plain["kv_store"] = encode_kv_store(int(version, 16), more)
+    plain["kv_store"] = _encode_kv_store(int(version, 16), more)
     return plain
 
 

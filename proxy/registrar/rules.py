@@ -19,7 +19,7 @@ TOO_BRIEF_LIMIT_S = 3600  # RFC 3261 §10.3, step 7: an hour or more is never "t
 ALLOW_CACHE_SIZE = 1024
 
 
-def no_jitter() -> float:
+def _no_jitter() -> float:
     """Return 0.0; the random source for a registrar without expiry jitter."""
     return 0.0
 
@@ -36,7 +36,7 @@ class RegistrarRules:
         max_expires: int = 7200,
         nat_expires: int = 0,
         expires_jitter: float = 0.0,
-        uniform: Callable[[], float] = no_jitter,
+        uniform: Callable[[], float] = _no_jitter,
         max_contacts: int = 10,
         when_full: str = "replace",
         retry_after: int = 30,

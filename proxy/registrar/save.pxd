@@ -33,7 +33,7 @@ cdef class RegisterResult:
 
 
 @cython.locals(result=RegisterResult)
-cpdef RegisterResult make_result(int status, bytes reason, bytes headers, bytes aor)
+cpdef RegisterResult _make_result(int status, bytes reason, bytes headers, bytes aor)
 @cython.locals(contact=ContactValue, at=Py_ssize_t)
 cdef Py_ssize_t _find_refreshed_binding(
     bytes payload, Py_ssize_t count, Registration wanted
@@ -62,10 +62,10 @@ cdef class Registrar:
     cdef RegisterResult try_register(self, Registration wanted)
     @cython.locals(contact=ContactValue, record=bytes, due="unsigned int",
                    units="unsigned int", result=RegisterResult)
-    cdef RegisterResult refresh_binding(self, Registration wanted, bytes payload, Py_ssize_t count,
+    cdef RegisterResult _refresh_binding(self, Registration wanted, bytes payload, Py_ssize_t count,
                                 unsigned long long stamp, Py_ssize_t at)
     @cython.locals(stored=list, live=list, rules=RegistrarRules, each_leaves_one=bint, gone=list,
                    plan=BindingUpdate, record=bytes, version="unsigned long long", binding=Binding,
                    kept=list, result=RegisterResult, has_room=bint)
-    cdef RegisterResult update_bindings(self, Registration wanted, bytes payload, Py_ssize_t count,
+    cdef RegisterResult _update_bindings(self, Registration wanted, bytes payload, Py_ssize_t count,
                                 unsigned long long stamp)

@@ -66,7 +66,7 @@ class RegisterResult:
         return f"<RegisterResult {self.status} {self.reason!r} {self.headers!r}>"
 
 
-def make_result(status: int, reason: bytes, headers: bytes, aor: bytes) -> RegisterResult:
+def _make_result(status: int, reason: bytes, headers: bytes, aor: bytes) -> RegisterResult:
     """Return a `RegisterResult` with `changed` set to False."""
     result = RegisterResult.__new__(RegisterResult)
     result.status = status
@@ -113,7 +113,7 @@ class Registrar:
                 table, request, source, listener, now, now_ms, rules, self.clock
             )
             if headers is not None:
-                refreshed = make_result(200, b"OK", headers, usual.aor)
+                refreshed = _make_result(200, b"OK", headers, usual.aor)
                 refreshed.changed = True
                 return refreshed
             if usual.conflicts:
@@ -131,15 +131,15 @@ class Registrar:
                     return result
                 faults.conflicts += 1
         except RequestRejected as error:
-            return make_result(error.status, error.reason.encode(), error.headers, aor)
+            return _make_result(error.status, error.reason.encode(), error.headers, aor)
         except BadMessage as error:
-            return make_result(error.status, error.reason.encode(), b"", aor)
+            return _make_result(error.status, error.reason.encode(), b"", aor)
         except LockTimeout:
             faults.lock_timeouts += 1
-            return make_result(0, b"", b"", aor)
+            return _make_result(0, b"", b"", aor)
         except ShmError:
             faults.full += 1
-        return make_result(503, b"Service Unavailable", rules.retry_after, aor)
+        return _make_result(503, b"Service Unavailable", rules.retry_after, aor)
 
     def lookup_targets(self, uri: Uri, method: str, now: int) -> list[Target]:
         """Return the live contacts of the user in `uri` that allow `method`, highest q first.
@@ -169,12 +169,12 @@ class Registrar:
         if payload is not None and count and single:
             at = _find_refreshed_binding(payload, count, wanted)
             if at:
-                return self.refresh_binding(wanted, payload, count, stamp, at)
+                return self._refresh_binding(wanted, payload, count, stamp, at)
         if not wanted.contacts:
             return _ok_result(wanted, payload, count)
-        return self.update_bindings(wanted, payload, count, stamp)
+        return self._update_bindings(wanted, payload, count, stamp)
 
-    def refresh_binding(
+    def _refresh_binding(
         self, wanted: Registration, payload: bytes, count: int, stamp: int, at: int
     ) -> RegisterResult | None:
         """Refresh the binding at offset `at`; return None on a commit conflict."""
@@ -197,7 +197,7 @@ class Registrar:
         result.changed = True
         return result
 
-    def update_bindings(
+    def _update_bindings(
         self, wanted: Registration, payload: bytes | None, count: int, stamp: int
     ) -> RegisterResult | None:
         """Decode the record, apply the whole REGISTER and commit; return None on a conflict."""
@@ -274,4 +274,4 @@ def _ok_result(wanted: Registration, record: bytes | None, count: int) -> Regist
         headers += b"Path: " + wanted.path + b"\r\nSupported: path\r\n"
     if wanted.feature_caps:
         headers += wanted.feature_caps
-    return make_result(200, b"OK", headers, wanted.aor)
+    return _make_result(200, b"OK", headers, wanted.aor)

@@ -19,10 +19,10 @@ RESERVE_DIVISOR = 16  # and none may remain once the last 1/16 is in use
 
 def has_excess_tombstones(table: SharedHashTable) -> bool:
     """Return True if a location table has more tombstone-only records than allowed."""
-    return excess_tombstones(table) > 0
+    return _excess_tombstones(table) > 0
 
 
-def excess_tombstones(table: SharedHashTable) -> int:
+def _excess_tombstones(table: SharedHashTable) -> int:
     """Return how many tombstone-only records must be deleted; 0 or less means none."""
     graves = table.units // TOMBSTONE_UNITS
     most = table.capacity // MAX_TOMBSTONE_DIVISOR
@@ -67,7 +67,7 @@ class TombstoneCollector:
                     removed += 1
                     self.dropped_early += version >= settled
         if self._cursor == 0:
-            self._before = self._cutoff_version(excess_tombstones(table))
+            self._before = self._cutoff_version(_excess_tombstones(table))
         return removed
 
     def _remove(self, key: bytes, seen: bytes) -> bool:

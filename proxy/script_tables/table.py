@@ -116,7 +116,8 @@ class ScriptTable:
         """Add `by` to a counter and return the result. An existing counter keeps its expiry."""
         ends_ms, now_ms = self._expiry_ms(None), self._writer.now_ms()
         done = self._update_record(
-            key, lambda record, mark: record.incremented(validate_number(by), ends_ms, mark, now_ms)
+            key,
+            lambda record, mark: record.incremented(_validate_number(by), ends_ms, mark, now_ms),
         )
         value = done.value(now_ms)
         return value if isinstance(value, int) else by
@@ -186,7 +187,7 @@ def decode_or_empty(body: bytes | None) -> ScriptRecord:
 def validate_value(value: Text | int) -> Value:
     """Return `value` as bytes or int for storage; raise TypeError or ValueError if invalid."""
     if isinstance(value, int):
-        return validate_number(value)
+        return _validate_number(value)
     if not isinstance(value, str | bytes):
         raise TypeError(f"a table value must be str, bytes or int, not {value!r}")
     text = as_bytes(value)
@@ -195,7 +196,7 @@ def validate_value(value: Text | int) -> Value:
     return text
 
 
-def validate_number(value: int) -> int:
+def _validate_number(value: int) -> int:
     """Return `value` if it is an integer in range; raise TypeError or ValueError if not."""
     if not isinstance(value, int):
         raise TypeError(f"a table increment must be an integer, not {value!r}")

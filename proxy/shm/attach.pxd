@@ -14,7 +14,7 @@ cdef class FileTable(SharedHashTable):
     pass
 
 
-cpdef int init_locks(SharedHashTable table) except -1
+cpdef int _init_locks(SharedHashTable table) except -1
 @cython.locals(page="size_t", at="size_t")
 cdef int _clear_pages(SharedHashTable table) except -1
 @cython.locals(page="size_t", at="size_t", written_at="size_t")

@@ -61,7 +61,7 @@ class FileTable(SharedHashTable):
         )
         arena = Arena.create(path, size)
         table = cls(arena, geometry, seed)
-        init_locks(table)
+        _init_locks(table)
         layout.write_header(
             *(arena, cls.KIND, layout.TABLE_LAYOUT, geometry),
             seed=seed,
@@ -82,7 +82,7 @@ class FileTable(SharedHashTable):
         table = open_table(cls, arena, header)
         layout.set_clean(arena, False)
         layout.set_boot_id(arena, boot_id)
-        found = recover_table(table)
+        found = _recover_table(table)
         table.recovery_result = found._replace(
             was_clean=header.clean, same_boot=header.boot_id == boot_id
         )
@@ -101,7 +101,7 @@ def open_table(kind: type[TableType], arena: Arena, header: layout.FileHeader) -
     return kind(arena, header.geometry, header.seed)
 
 
-def init_locks(table: SharedHashTable) -> int:
+def _init_locks(table: SharedHashTable) -> int:
     """Initialise all locks of a table. No other process may have the file open."""
     for stripe in range(table.stripe_mask + 1):
         table.arena.init_lock(table.stripes_at + stripe * _LINE)
@@ -111,11 +111,11 @@ def init_locks(table: SharedHashTable) -> int:
     return 0
 
 
-def recover_table(table: SharedHashTable) -> layout.RecoveryResult:
+def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
     """Verify every record, repair the chains, and rebuild the free lists and counts."""
     kept = bytearray((table.arena.size >> 5) + 1)
     damaged = bytearray(table.bucket_mask + 1)
-    init_locks(table)
+    _init_locks(table)
     _clear_pages(table)
     dropped = _mark_reachable(table, kept, damaged)
     freed, adopted = _sweep_unlinked_slots(table, kept, damaged)

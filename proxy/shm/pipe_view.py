@@ -82,7 +82,7 @@ def dump_pipe(pipes: PipeTable, name: bytes, now_ms: int) -> PipeDump | None:
     slots = []
     if pipe.algorithm == algorithms.SBT:
         slots = _window_counts(pipes, entry, now_ms)
-    return PipeDump(pipe, slots, remote_counts(pipes, entry, now_ms))
+    return PipeDump(pipe, slots, _remote_counts(pipes, entry, now_ms))
 
 
 def _window_counts(pipes: PipeTable, entry: int, now_ms: int) -> list[int]:
@@ -205,12 +205,12 @@ def _find_peer_slot(pipes: PipeTable, entry: int, node: int, now_ms: int) -> int
 
 
 def _is_fresh(word: int, now_ms: int) -> bool:
-    """Return True if a peer's count is at most ten seconds old, as in `PipeTable.peer_count`."""
+    """Return True if a peer's count is at most ten seconds old, as in `PipeTable._peer_count`."""
     age = now_ms // TENTH_MS - (word >> 32)
     return word != 0 and age <= PEER_COUNT_TTL_TENTHS
 
 
-def remote_counts(pipes: PipeTable, entry: int, now_ms: int) -> dict[int, int]:
+def _remote_counts(pipes: PipeTable, entry: int, now_ms: int) -> dict[int, int]:
     """Return the unexpired counts of peer nodes for a pipe, by node ID."""
     counts = {}
     for place in range(bounds.MAX_PIPE_NODES):

@@ -56,7 +56,7 @@ cdef class PipeTable:
     @cython.locals(remotes="uint32_t", taken="uint64_t")
     cdef uint64_t _remaining_quota(self, size_t at, uint64_t most, uint64_t now_ms) except? 0
     @cython.locals(oldest="uint64_t", total="uint64_t", word="uint64_t", place="size_t")
-    cpdef uint64_t peer_count(self, size_t at, uint64_t now_ms) except? 0
+    cpdef uint64_t _peer_count(self, size_t at, uint64_t now_ms) except? 0
     cdef uint64_t _increment_interval(self, size_t pair, uint64_t epoch) except? 0
     @cython.locals(epoch="uint64_t", current="uint64_t", previous="uint64_t")
     cdef uint64_t _sliding_count(self, size_t pair, uint64_t now_ms) except? 0

@@ -209,10 +209,10 @@ class PipeTable:
         remotes = self.arena.u32(at + _PEER_SLOTS_USED)
         if remotes == 0:
             return most
-        taken = self.peer_count(at, now_ms)
+        taken = self._peer_count(at, now_ms)
         return most - taken if taken < most else 0
 
-    def peer_count(self, at: int, now_ms: int) -> int:
+    def _peer_count(self, at: int, now_ms: int) -> int:
         """Return the sum of the peer nodes' unexpired counts for the pipe at `at`."""
         oldest = (now_ms // 100 - _REMOTE_TENTHS) & _MASK32
         total = 0

@@ -6,7 +6,7 @@ from proxy.shm.arena cimport Arena
 
 cdef unsigned long long _MASK64
 
-cdef inline int add_to_counter(Arena arena, size_t at, int64_t n) except -1:
+cdef inline int _add_to_counter(Arena arena, size_t at, int64_t n) except -1:
     """Add `n` to one of this process's counters. The offset must be within the file."""
     if arena.base == NULL:
         return arena.add_unshared_u64(at, n)  # raises, because the file is closed

@@ -21,7 +21,7 @@ from proxy.shm.arena import Arena
 
 if not cython.compiled:
 
-    def add_to_counter(arena: Arena, at: int, n: int) -> None:
+    def _add_to_counter(arena: Arena, at: int, n: int) -> None:
         """Add `n` to the counter at offset `at`, which only this process writes."""
         arena.add_unshared_u64(at, n)
 
@@ -78,7 +78,7 @@ class Counters:
         """Add `n`, which may be negative, to a counter."""
         if counter >= self.count:
             return self._extension_for(counter).add(counter - self.count, n)
-        add_to_counter(self._arena, self.at + 8 * counter, n)
+        _add_to_counter(self._arena, self.at + 8 * counter, n)
         return 0
 
     def get(self, counter: int) -> int:

@@ -35,7 +35,7 @@ cdef class ProfileTable:
     cpdef uint32_t member_count(self, bytes key, uint64_t now) except? 0
     cpdef bint has_group(self, bytes key) except *
     @cython.locals(stripe=size_t)
-    cpdef finish_interrupted_ops(self)
+    cpdef _finish_interrupted_ops(self)
     cpdef bytes key_at(self, uint32_t group)
     @cython.locals(found=list, group=uint32_t, group_at=size_t, key=bytes, count=uint32_t)
     cpdef list counts_by_prefix(self, bytes prefix, uint64_t now)
@@ -51,7 +51,7 @@ cdef class ProfileTable:
     @cython.locals(at=size_t, owner=uint32_t, group=uint32_t, stripe_at=size_t)
     cpdef bint free_abandoned_slot(self, uint32_t member) except -1
     @cython.locals(hash32=uint32_t, stripe_at=size_t)
-    cpdef bint free_group_if_empty(self, uint32_t group, uint64_t now) except -1
+    cpdef bint _free_group_if_empty(self, uint32_t group, uint64_t now) except -1
     cpdef uint32_t hash_of(self, bytes key) except 0
     @cython.locals(at=size_t)
     cdef size_t _acquire(self, uint32_t hash32) except 0

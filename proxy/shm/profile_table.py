@@ -249,7 +249,7 @@ class ProfileTable:
         completed first, so that counts are corrected even in stripes that are not in use.
         """
         if cursor == 0:
-            self.finish_interrupted_ops()
+            self._finish_interrupted_ops()
         group = cursor
         end = min(cursor + limit, self.groups)
         while group < end:
@@ -258,13 +258,13 @@ class ProfileTable:
                 if self.arena.u32(at + _KEY_LENGTH) == 0 or (
                     self.arena.u32(at + _COUNT) == 0 and self._peer_count(at, now) == 0
                 ):
-                    self.free_group_if_empty(group, now)
+                    self._free_group_if_empty(group, now)
             group += 1
         return group if group < self.groups else 0
 
     # -- crash recovery -----------------------------------------------------------------------
 
-    def finish_interrupted_ops(self) -> None:
+    def _finish_interrupted_ops(self) -> None:
         """Complete the joins and leaves of lock holders that died. May raise LockTimeout."""
         for stripe in range(_STRIPES):
             if self.arena.u32(_STRIPES_AT + stripe * _LINE + _OP):
@@ -290,7 +290,7 @@ class ProfileTable:
         finally:
             self.arena.unlock(stripe_at)
 
-    def free_group_if_empty(self, group: int, now: int) -> bool:
+    def _free_group_if_empty(self, group: int, now: int) -> bool:
         """Free a group that is empty or was left incomplete by a crash; True if freed."""
         hash32 = self.arena.u32(_INDEX_AT + 4 * group)
         if hash32 == 0:

@@ -11,7 +11,7 @@ cdef size_t _PAGE, _LINE, _AFTER_LOCK, _MAX_UNITS, _IS_BUSY
 
 
 @cython.locals(check="uint32_t")
-cdef uint32_t page_entry(uint32_t size_class, uint32_t free_list)
+cdef uint32_t _page_entry(uint32_t size_class, uint32_t free_list)
 
 
 @cython.final

@@ -80,7 +80,7 @@ _CLASS_BY_UNITS = bytes(
 )
 
 
-def page_entry(size_class: int, free_list: int) -> int:
+def _page_entry(size_class: int, free_list: int) -> int:
     """Return the page table word that assigns a page to a size class and a free list."""
     check = (0xA5 ^ (size_class + 1) ^ free_list) & 0xFF
     return 0x5A000000 | check << 16 | free_list << 8 | (size_class + 1)
@@ -109,7 +109,7 @@ class SlabAllocator:
         free_list = entry >> 8 & 0xFF
         if size_class >= _CLASSES or free_list >= _LISTS:
             return -1
-        return size_class if entry == page_entry(size_class, free_list) else -1
+        return size_class if entry == _page_entry(size_class, free_list) else -1
 
     def class_slot_size(self, size_class: int) -> int:
         """Return the slot size of a size class, computed rather than read from SLOT_SIZES."""
@@ -222,7 +222,7 @@ class SlabAllocator:
         """Add a page to a free list whose lock is held; return False if no page is left."""
         page = self.arena.u32(self.hint_at)
         while page < self.page_count and not self.arena.compare_swap_u32(
-            self.table_at + 4 * page, 0, page_entry(size_class, free_list)
+            self.table_at + 4 * page, 0, _page_entry(size_class, free_list)
         ):
             page += 1
         if page >= self.page_count:
@@ -262,7 +262,7 @@ class SlabAllocator:
         return released
 
     def _release_list(self, size_class: int, free_list: int) -> int:
-        entry = page_entry(size_class, free_list)
+        entry = _page_entry(size_class, free_list)
         lock_at = self.lock_offset(size_class, free_list)
         released = 0
         got = self.arena.try_lock(lock_at)
@@ -331,7 +331,7 @@ class SlabAllocator:
 
     def rebuild_free_list(self, size_class: int, free_list: int) -> int:
         """Rebuild a free list from the slot states. The lock must be held, or the table unused."""
-        entry = page_entry(size_class, free_list)
+        entry = _page_entry(size_class, free_list)
         size = self.class_slot_size(size_class)
         head = 0
         for page in range(self.page_count):

@@ -110,12 +110,12 @@ class DigestClient:
         else:
             secret = stored[1].lower()
         if number in _SESS_ALGORITHMS:
-            secret = hex_digest(kind, b":".join((secret, nonce, cnonce)))
+            secret = _hex_digest(kind, b":".join((secret, nonce, cnonce)))
         target = method + b":" + uri
         if qop == b"auth-int":
-            target += b":" + hex_digest(kind, body)
+            target += b":" + _hex_digest(kind, body)
         middle = (nonce, count, cnonce, qop) if qop else (nonce,)
-        response = hex_digest(kind, b":".join((secret, *middle, hex_digest(kind, target))))
+        response = _hex_digest(kind, b":".join((secret, *middle, _hex_digest(kind, target))))
         parts = [
             b"username=" + quote_string(self.username),
             b"realm=" + quote_string(realm),
@@ -151,6 +151,6 @@ def _choose_qop(params: dict[bytes, bytes]) -> bytes | None:
     return next((each for each in (b"auth", b"auth-int") if each in offered), None)
 
 
-def hex_digest(kind: int, text: bytes) -> bytes:
+def _hex_digest(kind: int, text: bytes) -> bytes:
     """Return the hex digest of `text` with the hash function at index `kind` in `HASH_NAMES`."""
     return hashlib.new(HASH_NAMES[kind], text, usedforsecurity=False).hexdigest().encode()

@@ -24,6 +24,6 @@ cdef class BytesBuilder:
     cpdef int add_slice(self, bytes data, Py_ssize_t start, Py_ssize_t end) except -1
     @cython.locals(at=Py_ssize_t, rest="unsigned long long")
     cpdef int add_number(self, unsigned long long number) except -1
-    cdef int grow(self, Py_ssize_t length) except -1
+    cdef int _grow(self, Py_ssize_t length) except -1
     @cython.locals(room="unsigned char *")
     cpdef bytes to_bytes(self)

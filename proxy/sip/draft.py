@@ -37,7 +37,7 @@ class BytesBuilder:
         p = text
         length = len(text)
         if length > self.capacity - self.used:
-            self.grow(length)
+            self._grow(length)
         put_bytes(self.buffer, self.used, p, 0, length)
         self.used += length
         return 0
@@ -48,7 +48,7 @@ class BytesBuilder:
         if length > 0:
             p = data
             if length > self.capacity - self.used:
-                self.grow(length)
+                self._grow(length)
             put_bytes(self.buffer, self.used, p, start, length)
             self.used += length
         return 0
@@ -56,7 +56,7 @@ class BytesBuilder:
     def add_number(self, number: int) -> int:
         """Append a non-negative integer in decimal."""
         if self.capacity - self.used < 20:
-            self.grow(20)
+            self._grow(20)
         at = self.used
         rest = number
         while rest > 9:
@@ -71,7 +71,7 @@ class BytesBuilder:
             at -= 1
         return 0
 
-    def grow(self, length: int) -> int:
+    def _grow(self, length: int) -> int:
         """Enlarge the buffer so that `length` more bytes fit."""
         self.store.extend(bytes(self.capacity + length))
         self.buffer = self.store

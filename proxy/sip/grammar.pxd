@@ -131,9 +131,9 @@ cdef int scan_param(Bytes p, int i, int end, int *out) except -1
 @cython.locals(index=int, other=Bytes)
 cdef bint equals_ignore_case(Bytes p, int start, int end, bytes name) noexcept
 @cython.locals(i=int, octet=int, first=int, value=int)
-cdef bint is_valid_ipv4(Bytes p, int start, int end) noexcept
+cdef bint _is_valid_ipv4(Bytes p, int start, int end) noexcept
 @cython.locals(i=int, groups=int, first=int, compressed=bint)
-cdef bint is_valid_ipv6(Bytes p, int start, int end) noexcept
+cdef bint _is_valid_ipv6(Bytes p, int start, int end) noexcept
 @cython.locals(first=int)
 cdef int scan_host(Bytes p, int i, int end) except -1
 cdef int parse_port(Bytes p, int start, int end) except -1

@@ -215,7 +215,7 @@ def equals_ignore_case(p: bytes, start: int, end: int, name: bytes) -> bool:
     return start + index == end
 
 
-def is_valid_ipv4(p: bytes, start: int, end: int) -> bool:
+def _is_valid_ipv4(p: bytes, start: int, end: int) -> bool:
     """Return True if p[start:end] is a dotted-decimal IPv4 address without leading zeros.
 
     Leading zeros are rejected because some parsers read 010 as eight and others as ten.
@@ -236,7 +236,7 @@ def is_valid_ipv4(p: bytes, start: int, end: int) -> bool:
     return i == end
 
 
-def is_valid_ipv6(p: bytes, start: int, end: int) -> bool:
+def _is_valid_ipv6(p: bytes, start: int, end: int) -> bool:
     """Return True if p[start:end] is an IPv6 address without brackets (RFC 4291 §2.2).
 
     A zone ID is rejected because it is meaningless on another host. A third colon before an
@@ -250,12 +250,12 @@ def is_valid_ipv6(p: bytes, start: int, end: int) -> bool:
         i += 2
     while i < end:
         if compressed and p[i] == ord(":") and p[i - 1] == ord(":"):
-            return groups < 6 and is_valid_ipv4(p, i + 1, end)
+            return groups < 6 and _is_valid_ipv4(p, i + 1, end)
         first = i
         while i < end and HEX[p[i]]:
             i += 1
         if i < end and p[i] == ord("."):
-            return is_valid_ipv4(p, first, end) and (groups < 6 if compressed else groups == 6)
+            return _is_valid_ipv4(p, first, end) and (groups < 6 if compressed else groups == 6)
         if i == first or i - first > 4:
             return False
         groups += 1
@@ -278,7 +278,7 @@ def scan_host(p: bytes, i: int, end: int) -> int:
     if i < end and p[i] == ord("["):
         while i < end and p[i] != ord("]"):
             i += 1
-        if i == end or not is_valid_ipv6(p, first + 1, i):
+        if i == end or not _is_valid_ipv6(p, first + 1, i):
             raise BadMessage("A bad IPv6 address")
         return i + 1
     i = span_host(p, i, end, HOST)

@@ -64,7 +64,7 @@ cpdef bytes rewrite_name_addr(NameAddr addr, bytes display, bytes uri)
 @cython.locals(p=Bytes, out="int[24]")
 cpdef Via parse_via(bytes value)
 @cython.locals(made=Via, transport=bytes, host=bytes)
-cdef Via via_from_offsets(bytes data, int *out)
+cdef Via _via_from_offsets(bytes data, int *out)
 @cython.locals(p=Bytes, number="long long")
 cdef int _parse_number_param(bytes data, int start, int end, int limit, str error_text) except -2
 cdef bytes _normalize_address(bytes text)

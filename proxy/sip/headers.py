@@ -120,10 +120,10 @@ def parse_via(value: bytes) -> Via:
         out = [0] * 24
     if scan_via(p, 0, len(value), out) != len(value):
         raise BadMessage("Via: more than one value")
-    return via_from_offsets(value, out)
+    return _via_from_offsets(value, out)
 
 
-def via_from_offsets(data: bytes, out: list[int]) -> Via:
+def _via_from_offsets(data: bytes, out: list[int]) -> Via:
     """Build a `Via` from the offsets that `scan_via` found in `data`."""
     made = Via.__new__(Via)
     made.raw = slice_bytes(data, out[14], out[13])

@@ -30,7 +30,7 @@ def build_placeholder_sdp(
     said = (
         [DEFAULT_AUDIO_SECTION]
         if not offer
-        else [answer_media_section(section) for section in sections[1:]]
+        else [_answer_media_section(section) for section in sections[1:]]
     )
     if not any(section.startswith(b"m=audio 9 ") for section in said):
         return b""
@@ -45,7 +45,7 @@ def build_placeholder_sdp(
     return head + b"".join(said)
 
 
-def answer_media_section(section: bytes) -> bytes:
+def _answer_media_section(section: bytes) -> bytes:
     """Answer one SDP media section: accept audio and reject anything else (RFC 3264 §6)."""
     first, *lines = section.splitlines()
     kind, _, more = first.partition(b" ")

@@ -73,7 +73,7 @@ cpdef bytes canonical_v6(bytes host)
 cpdef bytes uri_with(Uri uri, bytes user, bytes host, object port)
 cdef bytes _canonical_host(Uri uri)
 @cython.locals(size=Py_ssize_t, at=Py_ssize_t)
-cdef bint is_canonical_aor(Uri uri) noexcept
+cdef bint _is_canonical_aor(Uri uri) noexcept
 @cython.locals(key=bytes, draft=BytesBuilder)
 cpdef bytes aor_key(Uri uri, bytes home=*)
 cpdef bytes legacy_aor_key(Uri uri)

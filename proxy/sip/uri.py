@@ -326,7 +326,7 @@ def _canonical_host(uri: Uri) -> bytes:
     return b"[" + canonical_v6(uri.host) + b"]" if uri.host_is_v6 else uri.host
 
 
-def is_canonical_aor(uri: Uri) -> bool:
+def _is_canonical_aor(uri: Uri) -> bool:
     """Return True if the URI is just scheme:user@host, already in canonical AoR form."""
     size = len(uri.raw)
     at = size - len(uri.host)
@@ -347,7 +347,7 @@ def aor_key(uri: Uri, home: bytes = b"") -> bytes:
     if not uri.is_sip:
         key = uri.scheme + b":" + uri.user
     elif uri.user:
-        if is_canonical_aor(uri) and (not home or home == uri.host):
+        if _is_canonical_aor(uri) and (not home or home == uri.host):
             return slice_bytes(uri.raw, len(uri.scheme) + 1, len(uri.raw))
         draft = _draft
         draft.reset()

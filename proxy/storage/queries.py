@@ -78,7 +78,7 @@ class ResultPart(NamedTuple):
 def encode_storage_query(question: StorageQuery) -> bytes:
     """Serialize a storage query."""
     kind, asker, number, fields = question
-    return _QUERY_HEADER.pack(kind, asker, number) + encode_fields(fields)
+    return _QUERY_HEADER.pack(kind, asker, number) + _encode_fields(fields)
 
 
 def decode_storage_query(data: bytes) -> StorageQuery:
@@ -94,7 +94,7 @@ def decode_storage_query(data: bytes) -> StorageQuery:
 def encode_result_part(part: ResultPart) -> bytes:
     """Serialize one part of a query result."""
     head = _RESULT_HEADER.pack(part.query_id, part.status, part.has_more)
-    return head + b"".join(map(encode_fields, part.rows))
+    return head + b"".join(map(_encode_fields, part.rows))
 
 
 def decode_result_part(data: bytes) -> ResultPart:
@@ -111,7 +111,7 @@ def decode_result_part(data: bytes) -> ResultPart:
     return ResultPart(number, status, bool(more), rows)
 
 
-def encode_fields(fields: Fields) -> bytes:
+def _encode_fields(fields: Fields) -> bytes:
     """Serialize a result row or the fields of a query."""
     pieces = [_COUNT.pack(len(fields))]
     for field in fields:

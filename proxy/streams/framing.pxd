@@ -19,10 +19,10 @@ cdef class Framer:
     @cython.locals(rest=bytearray)
     cpdef list feed(self, bytes data)
     @cython.locals(at=Py_ssize_t)
-    cdef bint may_be_complete(self, bytearray rest) except *
+    cdef bint _may_be_complete(self, bytearray rest) except *
     @cython.locals(p=Bytes, end=int, found=list, i=int, size=int)
-    cdef list split_messages(self, bytes data)
+    cdef list _split_messages(self, bytes data)
     @cython.locals(p=Bytes, size=int)
-    cdef int size_at(self, bytes data, int i, int end) except -1
-    cdef int set_error(self, str reason, int status) except -1
-    cdef buffer_partial(self, bytes data, int i, int end, int size)
+    cdef int _size_at(self, bytes data, int i, int end) except -1
+    cdef int _set_error(self, str reason, int status) except -1
+    cdef _buffer_partial(self, bytes data, int i, int end, int size)

@@ -62,13 +62,13 @@ class Framer:
         rest = self.partial
         if rest is not None:
             rest += data
-            if not self.may_be_complete(rest):
+            if not self._may_be_complete(rest):
                 return []
             data = bytes(rest)
             self.partial = None
-        return self.split_messages(data)
+        return self._split_messages(data)
 
-    def may_be_complete(self, rest: bytearray) -> bool:
+    def _may_be_complete(self, rest: bytearray) -> bool:
         """Return True if the buffered bytes may now hold a complete message or an error."""
         if self.expected_size > 0:
             return len(rest) >= self.expected_size
@@ -76,7 +76,7 @@ class Framer:
         self.search_offset = max(len(rest) - 3, 0)
         return at >= 0 or len(rest) > MAX_MESSAGE_BYTES or rest[0] < 32
 
-    def split_messages(self, data: bytes) -> list[bytes]:
+    def _split_messages(self, data: bytes) -> list[bytes]:
         """Return the complete messages at the start of `data` and buffer the remainder."""
         p = data
         end = len(data)
@@ -90,9 +90,9 @@ class Framer:
                     self.crlf_count = 0
                     found.append(PING)
                 continue
-            size = self.size_at(data, i, end)
+            size = self._size_at(data, i, end)
             if size == 0 or size > end - i:
-                self.buffer_partial(data, i, end, size)
+                self._buffer_partial(data, i, end, size)
                 return found
             self.crlf_count = 0
             if size == end:
@@ -102,7 +102,7 @@ class Framer:
             i += size
         return found
 
-    def size_at(self, data: bytes, i: int, end: int) -> int:
+    def _size_at(self, data: bytes, i: int, end: int) -> int:
         """Return the size of the message at index `i`, or 0 if it is not known yet or invalid."""
         p = data
         if p[i] < 2:  # STUN; a SIP message never starts like this (RFC 5389 §6)
@@ -110,28 +110,28 @@ class Framer:
         if p[i] < 32:
             if p[i] == ord("\r") and i + 1 == end:
                 return 0
-            return self.set_error("Invalid start of message", 400)
+            return self._set_error("Invalid start of message", 400)
         size = message_size(data, i, end)
         if size == 0:
             return (
-                self.set_error("The headers are too long", 513)
+                self._set_error("The headers are too long", 513)
                 if end - i > MAX_MESSAGE_BYTES
                 else 0
             )
         if size == _MISSING:
-            return self.set_error("Content-Length is missing", 400)
+            return self._set_error("Content-Length is missing", 400)
         if size == _UNREADABLE:
-            return self.set_error("Content-Length is unreadable", 400)
+            return self._set_error("Content-Length is unreadable", 400)
         if size == _TOO_LARGE or size > MAX_MESSAGE_BYTES:
-            return self.set_error("The message is too large", 513)
+            return self._set_error("The message is too large", 513)
         return size
 
-    def set_error(self, reason: str, status: int) -> int:
+    def _set_error(self, reason: str, status: int) -> int:
         """Record a framing error, after which message boundaries are unknown; return 0."""
         self.error = BadMessage(reason, status)
         return 0
 
-    def buffer_partial(self, data: bytes, i: int, end: int, size: int) -> None:
+    def _buffer_partial(self, data: bytes, i: int, end: int, size: int) -> None:
         """Buffer data[i:end] as the start of a message of `size` bytes (0: size unknown)."""
         self.partial = bytearray(slice_bytes(data, i, end))
         self.expected_size = size

@@ -33,9 +33,9 @@ cdef class HeaderScan:
     @cython.locals(p=Bytes, end=int, i=int)
     cdef scan_transaction_id(self, bytes data, bint with_kind)
     cdef int reset(self, Bytes p, int start, int end) noexcept
-    cdef bint read_cseq_method(self, Bytes p, int i, int end) noexcept
+    cdef bint _read_cseq_method(self, Bytes p, int i, int end) noexcept
     @cython.locals(at=int, stop=int)
-    cdef int find_branch(self, Bytes p, int i, int end) noexcept
+    cdef int _find_branch(self, Bytes p, int i, int end) noexcept
 
 
 cdef HeaderScan _head

@@ -94,7 +94,7 @@ class HeaderScan:
                     if not knows_call:
                         self.call_id_hash = call_id_hash_at(p, i + 8, end)
                         knows_call = True
-                elif self.method_kind == 0 and self.read_cseq_method(p, i, end):
+                elif self.method_kind == 0 and self._read_cseq_method(p, i, end):
                     pass
                 elif p[i + 1] | 32 == ord("o"):
                     at = _after_name(p, i, end, b"content-length")
@@ -105,7 +105,7 @@ class HeaderScan:
                         knows_call = True
             elif first == ord("v"):
                 if self.branch_start == 0:
-                    self.find_branch(p, i, end)
+                    self._find_branch(p, i, end)
             elif first == ord("l"):
                 at = _after_name(p, i, end, b"l")
             elif first == ord("i") and not knows_call:
@@ -125,9 +125,9 @@ class HeaderScan:
         while 0 < i < end and p[i] != ord("\r"):
             if p[i] | 32 == ord("v"):
                 if self.branch_start == 0:
-                    self.find_branch(p, i, end)
+                    self._find_branch(p, i, end)
             elif p[i] | 32 == ord("c"):
-                self.read_cseq_method(p, i, end)
+                self._read_cseq_method(p, i, end)
             if self.branch_start > 0 and (self.method_kind > 0 or not with_kind):
                 return
             i = find_byte(p, i, end, 10) + 1
@@ -141,7 +141,7 @@ class HeaderScan:
         )
         return 0
 
-    def read_cseq_method(self, p: bytes, i: int, end: int) -> bool:
+    def _read_cseq_method(self, p: bytes, i: int, end: int) -> bool:
         """If the line at `i` is the CSeq, set `method_kind` from its method and return True."""
         if i + 8 <= end and word_at(p, i) & _SIX_BYTE_MASK == _CSEQ_PREFIX:
             i += 6
@@ -152,7 +152,7 @@ class HeaderScan:
         self.method_kind = _method_kind(p, i, _next_line(p, i, end))
         return True
 
-    def find_branch(self, p: bytes, i: int, end: int) -> int:
+    def _find_branch(self, p: bytes, i: int, end: int) -> int:
         """If the line at `i` is a Via, store the offsets of its first value's branch."""
         if i + 8 <= end and word_at(p, i) & _FIVE_BYTE_MASK == _VIA_PREFIX:
             at = i + 5

@@ -43,7 +43,7 @@ cdef class StreamRetransmitter:
     @cython.locals(held=PendingStreamRequest)
     cpdef on_response(self, object way, HeaderScan head, bytes data)
     @cython.locals(size=int, held=PendingStreamRequest)
-    cdef PendingStreamRequest find_request(
+    cdef PendingStreamRequest _find_request(
         self, HeaderScan head, bytes data, unsigned long long mark
     )
     @cython.locals(at=Py_ssize_t, other=PendingStreamRequest)
@@ -56,4 +56,4 @@ cdef class StreamRetransmitter:
 
 
 @cython.locals(mark="unsigned long long")
-cdef unsigned long long hash_branch(Bytes p, int start, int end) noexcept
+cdef unsigned long long _hash_branch(Bytes p, int start, int end) noexcept

@@ -91,8 +91,8 @@ class StreamRetransmitter:
 
     def track_request(self, way: Any, head: HeaderScan, data: bytes, now: float) -> None:
         """Store a request for retransmission, unless it is a duplicate or memory is full."""
-        mark = hash_branch(data, head.branch_start, head.branch_end)
-        held = self.find_request(head, data, mark)
+        mark = _hash_branch(data, head.branch_start, head.branch_end)
+        held = self._find_request(head, data, mark)
         if held is not None:
             if held.connection is way:
                 return
@@ -110,11 +110,15 @@ class StreamRetransmitter:
 
     def on_response(self, way: Any, head: HeaderScan, data: bytes) -> None:
         """Stop retransmitting the request that this response matches."""
-        held = self.find_request(head, data, hash_branch(data, head.branch_start, head.branch_end))
+        held = self._find_request(
+            head, data, _hash_branch(data, head.branch_start, head.branch_end)
+        )
         if held is not None and held.connection is way:
             self.release(held)
 
-    def find_request(self, head: HeaderScan, data: bytes, mark: int) -> PendingStreamRequest | None:
+    def _find_request(
+        self, head: HeaderScan, data: bytes, mark: int
+    ) -> PendingStreamRequest | None:
         """Return the pending request with this branch and method kind, or None.
 
         The kind is needed because a CANCEL has the same branch as its INVITE.
@@ -188,7 +192,7 @@ class StreamRetransmitter:
         return found
 
 
-def hash_branch(p: bytes, start: int, end: int) -> int:
+def _hash_branch(p: bytes, start: int, end: int) -> int:
     """Return a per-process keyed hash of the branch in p[start:end]."""
     mark = _SECRET ^ (end - start)
     while start + 8 <= end:

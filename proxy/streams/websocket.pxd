@@ -7,7 +7,7 @@ cdef int _FIN, _MASKED, _CONTROL, MAX_MESSAGE_BYTES
 
 cpdef bytes build_frame(int code, bytes payload)
 @cython.locals(made=bytearray, room="unsigned char *", key=Bytes, i=Py_ssize_t)
-cpdef bytes unmask_payload(bytes payload, bytes mask)
+cpdef bytes _unmask_payload(bytes payload, bytes mask)
 
 
 @cython.final
@@ -21,8 +21,8 @@ cdef class WebSocketFrameReader:
     @cython.locals(found=list, i=Py_ssize_t, end=Py_ssize_t, used=Py_ssize_t)
     cpdef list feed(self, bytes data)
     @cython.locals(p=Bytes, left=Py_ssize_t, size=Py_ssize_t, head=Py_ssize_t, payload=bytes)
-    cdef Py_ssize_t parse_frame(
+    cdef Py_ssize_t _parse_frame(
         self, bytes data, Py_ssize_t i, Py_ssize_t end, list found
     ) except -1
-    cdef on_frame(self, int code, bint last, bytes payload, list found)
-    cdef int fail(self, int why) except -1
+    cdef _on_frame(self, int code, bint last, bytes payload, list found)
+    cdef int _fail(self, int why) except -1

@@ -45,7 +45,7 @@ def opcode_for(message: bytes) -> int:
     return TEXT
 
 
-def unmask_payload(payload: bytes, mask: bytes) -> bytes:
+def _unmask_payload(payload: bytes, mask: bytes) -> bytes:
     """Unmask the payload of a client frame (RFC 6455 §5.3)."""
     made = bytearray(payload)
     room = made  # a C pointer to the buffer when compiled
@@ -82,14 +82,14 @@ class WebSocketFrameReader:
         i = 0
         end = len(data)
         while i < end and not self.close_code:
-            used = self.parse_frame(data, i, end, found)
+            used = self._parse_frame(data, i, end, found)
             if used == 0:
                 self.partial += data[i:]
                 break
             i += used
         return found
 
-    def parse_frame(self, data: bytes, i: int, end: int, found: list[tuple[int, bytes]]) -> int:
+    def _parse_frame(self, data: bytes, i: int, end: int, found: list[tuple[int, bytes]]) -> int:
         """Parse the frame at index `i` and return its size, or 0 if it is incomplete or invalid."""
         p = data
         left = end - i
@@ -104,7 +104,7 @@ class WebSocketFrameReader:
             head = 14
         # Reserved bits need an extension, and none was negotiated (§5.2). Clients must mask (§5.1).
         if p[i] & 0x70 or not p[i + 1] & _MASKED:
-            return self.fail(PROTOCOL_ERROR)
+            return self._fail(PROTOCOL_ERROR)
         if left < head:
             self.needed_bytes = head
             return 0
@@ -112,18 +112,18 @@ class WebSocketFrameReader:
             size = p[i + 2] << 8 | p[i + 3]
         elif size == 127:
             if p[i + 2] or p[i + 3] or p[i + 4] or p[i + 5] or p[i + 6]:
-                return self.fail(TOO_BIG)
+                return self._fail(TOO_BIG)
             size = p[i + 7] << 16 | p[i + 8] << 8 | p[i + 9]
         if size > MAX_MESSAGE_BYTES:
-            return self.fail(TOO_BIG)
+            return self._fail(TOO_BIG)
         if left < head + size:
             self.needed_bytes = head + size
             return 0
-        payload = unmask_payload(data[i + head : i + head + size], data[i + head - 4 : i + head])
-        self.on_frame(p[i] & 15, p[i] & _FIN != 0, payload, found)
+        payload = _unmask_payload(data[i + head : i + head + size], data[i + head - 4 : i + head])
+        self._on_frame(p[i] & 15, p[i] & _FIN != 0, payload, found)
         return head + size
 
-    def on_frame(
+    def _on_frame(
         self, code: int, last: bool, payload: bytes, found: list[tuple[int, bytes]]
     ) -> None:
         """Process a control frame or a message fragment, adding complete results to `found`."""
@@ -134,14 +134,14 @@ class WebSocketFrameReader:
                 or code > PONG
                 or ((code == CLOSE) and len(payload) == 1)
             ):
-                self.fail(PROTOCOL_ERROR)
+                self._fail(PROTOCOL_ERROR)
                 return
             if code == CLOSE:
-                self.fail(NORMAL_CLOSURE)
+                self._fail(NORMAL_CLOSURE)
             found.append((code, payload))
             return
         if code > BINARY or (code == 0) != (self.opcode != 0):
-            self.fail(PROTOCOL_ERROR)
+            self._fail(PROTOCOL_ERROR)
             return
         if last and code:
             found.append((code, payload))
@@ -150,13 +150,13 @@ class WebSocketFrameReader:
         self.fragments.append(payload)
         self.size += len(payload)
         if self.size > MAX_MESSAGE_BYTES or len(self.fragments) > MAX_MESSAGE_BYTES:
-            self.fail(TOO_BIG)
+            self._fail(TOO_BIG)
         elif last:
             found.append((self.opcode, b"".join(self.fragments)))
             self.opcode = self.size = 0
             self.fragments = []
 
-    def fail(self, why: int) -> int:
+    def _fail(self, why: int) -> int:
         """Stop reading and record the close code to send; return 0."""
         self.close_code = why
         return 0

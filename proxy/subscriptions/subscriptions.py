@@ -81,7 +81,7 @@ def decode_watchers(payload: bytes | None) -> list[Binding]:
         return []
 
 
-def has_subscription(payload: bytes | None, name: bytes) -> bool:
+def _has_subscription(payload: bytes | None, name: bytes) -> bool:
     """Return True if a record contains a subscription, avoiding a full decode if possible."""
     if payload is None or name not in payload:
         return False
@@ -154,7 +154,7 @@ class Subscriptions:
         size = RECORD_BYTES - len(encode([watcher]))
         for key in subscription_keys(aor):
             payload, stamp = self.table.read_with_stamp(key)
-            if has_subscription(payload, watcher.instance):
+            if _has_subscription(payload, watcher.instance):
                 return key, payload, stamp
             count = 0 if payload is None else max(binding_count(payload), 0)
             if payload is not None:

@@ -39,7 +39,7 @@ def normalize_contact(uri: bytes) -> bytes:
 def phone_id(phone: Target) -> bytes:
     """Return the phone ID of a registered contact: its normalized URI and real host."""
     place = normalize_contact(phone.uri)
-    return place + b" " + host_in(phone.received or first_route_address(phone.path) or place)
+    return place + b" " + host_in(phone.received or _first_route_address(phone.path) or place)
 
 
 def possible_phone_ids(contact: bytes, reached: bytes, routes: bytes, seen: bytes) -> set[bytes]:
@@ -52,7 +52,7 @@ def possible_phone_ids(contact: bytes, reached: bytes, routes: bytes, seen: byte
         return {place + b" " + host_in(reached)}
     return {
         place + b" " + host_in(each)
-        for each in (first_route_address(routes) or place, seen)
+        for each in (_first_route_address(routes) or place, seen)
         if each
     }
 
@@ -65,7 +65,7 @@ def host_in(place: bytes) -> bytes:
     return host.partition(b":")[0]
 
 
-def first_route_address(routes: bytes) -> bytes:
+def _first_route_address(routes: bytes) -> bytes:
     """Return the normalized URI of the first Route value."""
     return normalize_contact(routes.partition(b">")[0])
 

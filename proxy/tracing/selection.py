@@ -125,10 +125,10 @@ class TraceSelector:
             if each.matches(message):
                 found |= each.bit
         if message is not None and found != known and message.cseq_method != "OPTIONS":
-            self.follow_call(datagram_call_id_hash(data), found)
+            self._follow_call(datagram_call_id_hash(data), found)
         return self.unfiltered_mask | found
 
-    def follow_call(self, call: int, wanted: int) -> None:
+    def _follow_call(self, call: int, wanted: int) -> None:
         """Trace the rest of a call with this mask, evicting the oldest call if at the limit."""
         if len(self.mask_by_call) >= MAX_FOLLOWED_CALLS:
             del self.mask_by_call[next(iter(self.mask_by_call))]

@@ -76,9 +76,9 @@ cdef class TransactionLayer:
     @cython.locals(method=str, server=Transaction)
     cpdef int receive(self, Message message, double now) except -1
     @cython.locals(server=Transaction)
-    cpdef int receive_ack(self, Message ack, double now) except -1
+    cpdef int _receive_ack(self, Message ack, double now) except -1
     @cython.locals(client=Transaction, stimulus=int)
-    cpdef int receive_response(self, Message response, double now) except -1
+    cpdef int _receive_response(self, Message response, double now) except -1
     cpdef Transaction find_cancelled_invite(self, Message cancel)
     cdef Transaction find_server(self, Message request, str method)
     cpdef Transaction find_client(self, bytes branch, str method)
@@ -91,24 +91,24 @@ cdef class TransactionLayer:
         self, bytes branch, str method, bytes datagram, Address address, int listener,
         TransactionUser user, double now, unsigned int call=*)
     cpdef send_stateless(self, bytes datagram, Address address, int listener)
-    cdef deliver_locally(self, bytes datagram)
+    cdef _deliver_locally(self, bytes datagram)
     @cython.locals(row=int, state=int, column=int)
     cpdef bint run_transition(
         self, Transaction transaction, int stimulus, Message message, double now
     ) except *
-    cpdef perform_action(self, Transaction transaction, int action, Message message, double now)
-    cdef queue_datagram(self, Transaction transaction)
+    cpdef _perform_action(self, Transaction transaction, int action, Message message, double now)
+    cdef _queue_datagram(self, Transaction transaction)
     @cython.locals(interval=double)
-    cdef start_retransmit(self, Transaction transaction, double now)
-    cdef int retransmit_column(self, double interval) except -1
-    cdef send_ack(self, Transaction client, Message response)
+    cdef _start_retransmit(self, Transaction transaction, double now)
+    cdef int _retransmit_column(self, double interval) except -1
+    cdef _send_ack(self, Transaction client, Message response)
     @cython.locals(user=TransactionUser)
-    cdef report_slow_response(self, Transaction client, double now)
-    cdef pass_to_user(self, Transaction transaction, Message message, double now)
+    cdef _report_slow_response(self, Transaction client, double now)
+    cdef _pass_to_user(self, Transaction transaction, Message message, double now)
     @cython.locals(user=TransactionUser)
-    cdef report_failure(self, Transaction transaction, int action, double now)
+    cdef _report_failure(self, Transaction transaction, int action, double now)
     cpdef abandon(self, Transaction transaction)
     @cython.locals(machine=int, matching=TransactionTable)
-    cdef clean_up(self, Transaction transaction)
+    cdef _clean_up(self, Transaction transaction)
     @cython.locals(user=TransactionUser)
-    cdef detach_user(self, Transaction transaction)
+    cdef _detach_user(self, Transaction transaction)

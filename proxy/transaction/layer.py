@@ -235,17 +235,17 @@ class TransactionLayer:
     def receive(self, message: Message, now: float) -> int:
         """Match a received message to a transaction and return a `MatchResult` value."""
         if not message.is_request:
-            return self.receive_response(message, now)
+            return self._receive_response(message, now)
         method = message.method
         if method == "ACK":
-            return self.receive_ack(message, now)
+            return self._receive_ack(message, now)
         server = self.find_server(message, method)
         if server is None:
             return NEW_REQUEST
         self.run_transition(server, REQUEST, message, now)
         return ABSORBED
 
-    def receive_ack(self, ack: Message, now: float) -> int:
+    def _receive_ack(self, ack: Message, now: float) -> int:
         """Match an ACK: absorb it for a non-2xx response, and pass it on for a 2xx (RFC 6026)."""
         server = self.find_server(ack, "INVITE")
         if server is None:
@@ -253,7 +253,7 @@ class TransactionLayer:
         self.run_transition(server, ACK, ack, now)
         return STRAY_ACK if server.state == ACCEPTED else ABSORBED
 
-    def receive_response(self, response: Message, now: float) -> int:
+    def _receive_response(self, response: Message, now: float) -> int:
         """Pass a response to its client transaction (§17.1.3) and return a `MatchResult` value."""
         client = self.find_client(response.branch, response.cseq_method)
         if client is None:
@@ -331,17 +331,17 @@ class TransactionLayer:
         self.clients.add(method, branch, client)
         self.reserve_slots(client, len(datagram))
         for action in INITIAL_ACTIONS[machine]:
-            self.perform_action(client, action, None, now)
+            self._perform_action(client, action, None, now)
         return client
 
     def send_stateless(self, datagram: bytes, address: Address, listener: int) -> None:
         """Send a datagram statelessly, without a transaction."""
         if listener == LOCAL_LISTENER:
-            self.deliver_locally(datagram)
+            self._deliver_locally(datagram)
         else:
             self.outbox.append((datagram, address, listener, None))
 
-    def deliver_locally(self, datagram: bytes) -> None:
+    def _deliver_locally(self, datagram: bytes) -> None:
         """Deliver a response to a request that this worker generated for itself."""
         if datagram and self.on_local_response is not None:
             self.on_local_response(datagram)
@@ -360,59 +360,59 @@ class TransactionLayer:
         ):
             if ACTIONS[column] == NO_ACTION:
                 break
-            self.perform_action(transaction, ACTIONS[column], message, now)
+            self._perform_action(transaction, ACTIONS[column], message, now)
         if state >= COMPLETED:
-            self.clean_up(transaction)
+            self._clean_up(transaction)
         return True
 
-    def perform_action(
+    def _perform_action(
         self, transaction: Transaction, action: int, message: Message | None, now: float
     ) -> None:
         """Perform one `TransactionAction` of a state machine transition."""
         if action == PASS:
-            self.pass_to_user(transaction, message, now)
+            self._pass_to_user(transaction, message, now)
         elif action == SEND_RESPONSE:
-            self.queue_datagram(transaction)
+            self._queue_datagram(transaction)
         elif action == START_LINGER:
             self.timeout_timers.start(now + self.transaction_timeout, transaction, LINGER)
         elif action == START_LINGER_T4:
             self.t4_timers.start(now + self.t4, transaction, LINGER)
         elif action == START_RETRANSMIT:
-            self.start_retransmit(transaction, now)
+            self._start_retransmit(transaction, now)
         elif action == START_RETRANSMIT_T2:
             if transaction.interval >= self.t2:
-                self.report_slow_response(transaction, now)
+                self._report_slow_response(transaction, now)
             transaction.interval = self.t2
             self.timers.start(now, self.t2, transaction, RETRANSMIT)
         elif action == START_TIMEOUT:
             self.timeout_timers.start(now + self.transaction_timeout, transaction, TIMEOUT)
         elif action == RESEND_RESPONSE:
-            self.queue_datagram(transaction)
+            self._queue_datagram(transaction)
         elif action == SEND_REQUEST:
             if transaction.interval > 0:
                 if transaction.address.transport:
                     return
                 if transaction.machine == CLIENT_INVITE:
-                    self.report_slow_response(transaction, now)
+                    self._report_slow_response(transaction, now)
                     if transaction.state == TERMINATED:
                         return
-                self.stats[self.retransmit_column(transaction.interval)] += 1
-            self.queue_datagram(transaction)
+                self.stats[self._retransmit_column(transaction.interval)] += 1
+            self._queue_datagram(transaction)
         elif action == SEND_ACK:
-            self.send_ack(transaction, message)
+            self._send_ack(transaction, message)
         else:
-            self.report_failure(transaction, action, now)
+            self._report_failure(transaction, action, now)
 
-    def queue_datagram(self, transaction: Transaction) -> None:
+    def _queue_datagram(self, transaction: Transaction) -> None:
         """Queue the transaction's stored datagram for sending, if it has one."""
         if transaction.listener == LOCAL_LISTENER:
-            self.deliver_locally(transaction.datagram)
+            self._deliver_locally(transaction.datagram)
         elif transaction.datagram:
             self.outbox.append(
                 (transaction.datagram, transaction.address, transaction.listener, transaction)
             )
 
-    def start_retransmit(self, transaction: Transaction, now: float) -> None:
+    def _start_retransmit(self, transaction: Transaction, now: float) -> None:
         """Start timer A, E or G: T1, then doubling; E and G stop at T2 (§17.1.2.2, §17.2.1)."""
         if transaction.address.transport and transaction.machine != CLIENT_NON_INVITE:
             return  # reliable transport; timer E still runs, to detect slow responses
@@ -424,17 +424,17 @@ class TransactionLayer:
         if interval >= self.t2 and transaction.machine != CLIENT_INVITE:
             interval = self.t2
             if transaction.machine == CLIENT_NON_INVITE:
-                self.report_slow_response(transaction, now)
+                self._report_slow_response(transaction, now)
         transaction.interval = interval
         self.timers.start(now, interval, transaction, RETRANSMIT)
 
-    def retransmit_column(self, interval: float) -> int:
+    def _retransmit_column(self, interval: float) -> int:
         """Return the `TransactionStat` column for a request retransmitted after `interval`."""
         if interval >= 8 * self.t1:
             return RESENT_T2
         return RESENT_T1 + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
 
-    def send_ack(self, client: Transaction, response: Message | None) -> None:
+    def _send_ack(self, client: Transaction, response: Message | None) -> None:
         """Send the ACK for a non-2xx final response; it replaces the stored INVITE."""
         if response is not None and not client.datagram.startswith(b"ACK "):
             try:
@@ -442,21 +442,21 @@ class TransactionLayer:
             except BadMessage:
                 # the sent request exceeds our parser's limits; wait for timer D
                 client.datagram = b""
-        self.queue_datagram(client)
+        self._queue_datagram(client)
 
-    def report_slow_response(self, client: Transaction, now: float) -> None:
+    def _report_slow_response(self, client: Transaction, now: float) -> None:
         """Tell the transaction user that a response is slow in coming (RFC 4320 §4.1)."""
         user = client.user
         if user is not None:
             user.on_slow_response(client, now)
 
-    def pass_to_user(self, transaction: Transaction, message: Message | None, now: float) -> None:
+    def _pass_to_user(self, transaction: Transaction, message: Message | None, now: float) -> None:
         """Pass a response to the transaction user; `receive` reports an ACK instead."""
         user = transaction.user
         if user is not None and message is not None and not message.is_request:
             user.on_response_received(transaction, message, now)
 
-    def report_failure(self, transaction: Transaction, action: int, now: float) -> None:
+    def _report_failure(self, transaction: Transaction, action: int, now: float) -> None:
         """Report a timeout or transport error to the transaction user."""
         user = transaction.user
         if action == REPORT_TIMEOUT and transaction.machine < SERVER_INVITE:
@@ -471,9 +471,9 @@ class TransactionLayer:
     def abandon(self, transaction: Transaction) -> None:
         """Terminate a transaction that will get no response (RFC 4320 §4.2, RFC 3261 §9.1)."""
         transaction.state = TERMINATED
-        self.clean_up(transaction)
+        self._clean_up(transaction)
 
-    def clean_up(self, transaction: Transaction) -> None:
+    def _clean_up(self, transaction: Transaction) -> None:
         """Free what a completed transaction no longer needs, and remove a terminated one."""
         machine = transaction.machine
         if transaction.state == TERMINATED:
@@ -481,18 +481,18 @@ class TransactionLayer:
             matching.remove(transaction)
             self.slots_used -= transaction.slots_used
             transaction.slots_used = 0
-            self.detach_user(transaction)
+            self._detach_user(transaction)
             transaction.datagram = b""
         elif transaction.state == ACCEPTED:
             transaction.datagram = b""  # no more retransmissions
             if machine == SERVER_INVITE:
-                self.detach_user(transaction)
+                self._detach_user(transaction)
         else:
-            self.detach_user(transaction)
+            self._detach_user(transaction)
             if machine == CLIENT_NON_INVITE:
                 transaction.datagram = b""
 
-    def detach_user(self, transaction: Transaction) -> None:
+    def _detach_user(self, transaction: Transaction) -> None:
         """Detach a transaction from its transaction user, and notify the user."""
         user = transaction.user
         if user is not None:

@@ -37,7 +37,7 @@ from workers.system.version import FOLDER, VERSION
 def run(file: Path) -> int:
     """Implement `sipherd run`: load the configuration, run the server, return the exit status."""
     try:
-        config = config_before_rollback() or load(file)
+        config = _config_before_rollback() or load(file)
     except ConfigError as error:
         error.exit_status = ExitStatus.BAD_CONFIGURATION
         raise
@@ -121,7 +121,7 @@ def _dry_run_upgrade(config: Config, specs: list[ChildSpec], state: UpgradeState
     return 0
 
 
-def config_before_rollback() -> Config | None:
+def _config_before_rollback() -> Config | None:
     """Return the configuration in use before a rolled-back upgrade, or None if there is none."""
     if HANDOVER_ENV_VAR not in os.environ:
         return None

@@ -105,7 +105,7 @@ class ClustererProcess:
         self.events = EventMessenger(self.topology)
         self.credentials = CredentialSync(self.topology)
         self.clusters, self.stores = self.topology.clusters, self.topology.stores
-        self.commands = OperatorCommands(self.topology, self.activate_tag, self.report_soon)
+        self.commands = OperatorCommands(self.topology, self.activate_tag, self._report_soon)
         self.database_nodes = DatabaseNodes(self.topology, self.commands)
         self.commands.reload = self.database_nodes.reload
         self.report = ClusterReport(self.topology, self.commands.results)
@@ -211,9 +211,9 @@ class ClustererProcess:
         if self.wake_fd in ready:
             self.next_tick_at = min(self.next_tick_at, max(now, self.pacing.next_tick_at))
         if self.tags.fd in ready or now >= self.tags_at:
-            self.check_tags(now)
+            self._check_tags(now)
         for message in self.mailbox.pop_messages(MESSAGE_BATCH_SIZE):
-            self.on_message(message)
+            self._on_message(message)
         self.bus.authenticate_peers(ready)
         if self.receive_frames(now, ready):
             wanted = min(cluster.next_deadline() for cluster in self.clusters.values())
@@ -297,7 +297,7 @@ class ClustererProcess:
         """
         self.next_tick_at = self.tags_at = 0
 
-    def report_soon(self) -> None:
+    def _report_soon(self) -> None:
         """Schedule an immediate status report, because a command waits for its result."""
         self.report_at = -IDLE_MS
         # so that the counts reflect every command, even one that is soon undone
@@ -309,14 +309,14 @@ class ClustererProcess:
         self.tags.publish()
         self.next_tick_at = 0
 
-    def check_tags(self, now: int) -> None:
+    def _check_tags(self, now: int) -> None:
         """Update the sharing tags from the virtual IP addresses, before any other work."""
         if self.tags.tick(now, wall_ms()):
             self.next_tick_at = 0
         self.are_tags_settled = self.tags.are_settled
         self.tags_at = now + (IDLE_CHECK_MS if self.are_tags_settled else TAG_CHECK_MS)
 
-    def on_message(self, message: bytes) -> None:
+    def _on_message(self, message: bytes) -> None:
         """Dispatch a message from another process of this node."""
         takers = (
             self.rows.send,
@@ -339,7 +339,7 @@ class ClustererProcess:
             if not self._has_workers():
                 break
         until = time.monotonic() + SHUTDOWN_ACK_WAIT_S
-        while time.monotonic() < until and any(map(has_unacked_changes, self.clusters.values())):
+        while time.monotonic() < until and any(map(_has_unacked_changes, self.clusters.values())):
             self._shutdown_iteration()
         for cluster in self.clusters.values():
             cluster.leave(idle=not self._has_workers())
@@ -357,7 +357,7 @@ class ClustererProcess:
         self.run_iteration(self.bus.poller.poll(10))
 
 
-def has_unacked_changes(cluster: Cluster) -> bool:
+def _has_unacked_changes(cluster: Cluster) -> bool:
     """Return True if a reachable peer has not yet acknowledged all local changes."""
     head = cluster.replication.backlog.head
     links = cluster.links.values()

@@ -181,7 +181,7 @@ def script_adapter(child: Child) -> ScriptAdapter | None:
     return ScriptAdapter(child) if child.tables.scripts else None
 
 
-def subscription_adapter(child: Child) -> LocationAdapter | None:
+def _subscription_adapter(child: Child) -> LocationAdapter | None:
     """Return the adapter for subscriptions, or None if there is no subscription table."""
     table = child.tables.subscriptions
     return None if table is None else LocationAdapter(table, table_ids.SUBSCRIPTIONS)
@@ -201,7 +201,7 @@ def dialog_adapter(child: Child) -> DialogAdapter | None:
 ADAPTERS: Final[dict[int, Callable[[Child], TableAdapter | None]]] = {
     table_ids.LOCATION: lambda child: LocationAdapter(child.tables.location),
     table_ids.DIALOGS: dialog_adapter,
-    table_ids.SUBSCRIPTIONS: subscription_adapter,
+    table_ids.SUBSCRIPTIONS: _subscription_adapter,
     table_ids.WAKING: lambda child: LocationAdapter(child.tables.waking, table_ids.WAKING),
     table_ids.SCRIPTS: script_adapter,
     table_ids.DESTINATIONS: lambda child: GatewayStateAdapter(child.tables.destinations),

@@ -108,7 +108,7 @@ class SharingTagManager:
             tag = name.encode()
             epoch = self._page.tag_epoch(tag)
             if epoch:
-                cluster.tags.restore(name, epoch, former_holder(self._page, tag))
+                cluster.tags.restore(name, epoch, _former_holder(self._page, tag))
         self._page.set_incarnation(cluster.wire.epoch)
 
     def _follow_addresses(self, watch: AddressWatch, now: int, wall: int) -> None:
@@ -222,7 +222,7 @@ def is_successor(cluster: Cluster, leaver: int, now: int) -> bool:
     )
 
 
-def former_holder(page: ClusterPage, tag: bytes) -> int:
+def _former_holder(page: ClusterPage, tag: bytes) -> int:
     """Return the node that held a tag according to the shared page, or 0 if none."""
     if page.is_active(tag):
         return page.node

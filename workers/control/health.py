@@ -80,9 +80,9 @@ def health_sources(tables: SharedTables) -> HealthSources:
 
 def evaluate_health(pages: HealthSources, now_ms: int, wall_ms: int) -> Health:
     """Evaluate a server's health from its shared memory. `now_ms` is monotonic time."""
-    if why := not_serving_reason(pages, now_ms):
+    if why := _not_serving_reason(pages, now_ms):
         return Health(HealthStatus.NOT_SERVING, f"not serving: {why}")
-    if why := not_synced_reason(pages, wall_ms):
+    if why := _not_synced_reason(pages, wall_ms):
         return Health(HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {why}")
     return Health(HealthStatus.SERVING, "serving")
 
@@ -181,7 +181,7 @@ def _open_health_sources(folder: Path) -> HealthSources:
 # -- Serving checks --------------------------------------------------------------------------------
 
 
-def not_serving_reason(pages: HealthSources, now_ms: int) -> str:
+def _not_serving_reason(pages: HealthSources, now_ms: int) -> str:
     """Return the reason why the node cannot serve SIP traffic, or "" if it can."""
     if pages.workers.is_stopping:
         return "the server is stopping"
@@ -248,7 +248,7 @@ def _has_heartbeat(row: ProcessRow) -> bool:
 # -- Synchronization checks ------------------------------------------------------------------------
 
 
-def not_synced_reason(pages: HealthSources, wall_ms: int) -> str:
+def _not_synced_reason(pages: HealthSources, wall_ms: int) -> str:
     """Return the reason why this node may be missing data, or "" if it is in sync."""
     if _has_process(pages, "storage") and _read_json_page(pages.storage).get("away"):
         return "no database is reachable"

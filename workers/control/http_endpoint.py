@@ -44,7 +44,7 @@ ACCEPT_RETRY_S: Final = 1.0  # delay before accepting again after accept() has f
 BACKLOG: Final = 128
 
 
-async def keep_listening(
+async def _keep_listening(
     address: Endpoint, connections: ConnectionServer, events: tuple[str, str], log: Log
 ) -> None:
     """Listen on `address` until cancelled, retrying while it is in use or unavailable.
@@ -147,7 +147,7 @@ class HttpEndpoint(ABC):
 
     async def serve(self) -> None:
         """Accept connections for the lifetime of the process."""
-        await keep_listening(self._address, self.connections, self.log_messages, self._log)
+        await _keep_listening(self._address, self.connections, self.log_messages, self._log)
 
     async def handle_connection(self, stream: BufferedStream) -> None:
         """Read one HTTP request from a connection and send the response."""

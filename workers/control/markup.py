@@ -171,14 +171,14 @@ def render_ladder(messages: Sequence[TracedMessage]) -> str:
         return ""
     sides = list(dict.fromkeys(side for each in messages for side in (each.source, each.to)))
     head = "".join(f"<th scope=col colspan=2>{escape_html(text(side))}" for side in sides)
-    rows = "".join(render_ladder_row(each, sides, messages[0].at_us) for each in messages)
+    rows = "".join(_render_ladder_row(each, sides, messages[0].at_us) for each in messages)
     return (
         "<h2>Messages</h2><div class=wide><table class=ladder>"
         f"<thead><tr><th>{head}</thead><tbody>{rows}</table></div>"
     )
 
 
-def render_ladder_row(message: TracedMessage, sides: list[bytes], first_us: int) -> str:
+def _render_ladder_row(message: TracedMessage, sides: list[bytes], first_us: int) -> str:
     """Render one message of a ladder diagram as an arrow between two columns."""
     source, to = sides.index(message.source), sides.index(message.to)
     left, right = min(source, to), max(source, to)

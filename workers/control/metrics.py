@@ -233,7 +233,7 @@ def _now() -> int:
 SECOND_US: Final = 1_000_000
 
 
-def message_counters(slots: ProcessTable) -> Iterator[Metric]:
+def _message_counters(slots: ProcessTable) -> Iterator[Metric]:
     """Yield counters of received and sent messages, by method and by status code."""
     for way, by_method, by_code in (
         ("received", measures.RECEIVED_METHOD, measures.RECEIVED_CODE),
@@ -259,7 +259,7 @@ def message_counters(slots: ProcessTable) -> Iterator[Metric]:
         yield responses
 
 
-def latency_histograms(slots: ProcessTable) -> Iterator[Metric]:
+def _latency_histograms(slots: ProcessTable) -> Iterator[Metric]:
     """Yield histograms of queue delay and of total message processing time."""
     waited = HistogramMetricFamily(
         "sipherd_queue_delay_seconds",
@@ -300,7 +300,7 @@ def kernel_drop_counter(listeners: Iterable[Endpoint]) -> Metric:
     names = {proc_net_address(listener): str(listener) for listener in listeners}
     dropped = dict.fromkeys(names.values(), 0)
     for path in QUEUES:
-        for name, count in parse_udp_drops(read_proc_file(path)):
+        for name, count in _parse_udp_drops(read_proc_file(path)):
             if name in names:
                 dropped[names[name]] += count
     family = CounterMetricFamily(
@@ -313,7 +313,7 @@ def kernel_drop_counter(listeners: Iterable[Endpoint]) -> Metric:
     return family
 
 
-def parse_udp_drops(text: str) -> list[tuple[str, int]]:
+def _parse_udp_drops(text: str) -> list[tuple[str, int]]:
     """Parse /proc/net/udp into (local address, drops) for each socket."""
     rows = (line.split() for line in text.splitlines()[1:])
     return [(fields[1], int(fields[-1])) for fields in rows if len(fields) > 12]
@@ -343,8 +343,8 @@ class NodeMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         """Read and yield all metric families."""
         yield from self._statistic_metrics()
-        yield from message_counters(self._child.tables.slots)
-        yield from latency_histograms(self._child.tables.slots)
+        yield from _message_counters(self._child.tables.slots)
+        yield from _latency_histograms(self._child.tables.slots)
         yield kernel_drop_counter(self._child.config.listen.udp)
         yield from self._health_metrics()
         yield from self._process_metrics()

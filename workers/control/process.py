@@ -138,7 +138,7 @@ class ControlEndpoint:
         self._counters = child.tables.slots.counters(child.slot)
         self.commands = Commands(child)
         self.connections = ConnectionServer(
-            CONTROL_SOCKET, MAX_CONNECTIONS, self.handle_connection, child.log
+            CONTROL_SOCKET, MAX_CONNECTIONS, self._handle_connection, child.log
         )
         self.forks = ForkRunner(child)
         self.forks.inherited_servers.append(self.connections)
@@ -149,7 +149,7 @@ class ControlEndpoint:
         self._log.callback_failed(loop, context)
         self.connections.close_all()
 
-    async def handle_connection(self, stream: BufferedStream) -> None:
+    async def _handle_connection(self, stream: BufferedStream) -> None:
         """Respond to request lines until the client disconnects or times out."""
         line = b"\n"
         while line.endswith(b"\n"):  # a final line without a newline is handled too

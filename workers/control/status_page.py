@@ -74,14 +74,14 @@ class StatusPage:
         self._history_commands = HistoryCommands(child)
         self._history = self._history_commands.history_or_empty()
         self._now = int(time.time())
-        self._rejecting_gateways = find_rejecting_gateways(self._history, self._now * 1_000)
+        self._rejecting_gateways = _find_rejecting_gateways(self._history, self._now * 1_000)
 
     def render(self, fields: Mapping[str, str]) -> bytes:
         """Render the page: a confirmation, search results, the phone list or the overview."""
         query = fields.get("q", "").strip()
         gateways = self._run_command("gateway_list").get("Gateways", [])
         if self._allows_changes and ("end" in fields or "gateway" in fields):
-            body = render_confirmation(fields)
+            body = _render_confirmation(fields)
         elif query:
             body = self._render_search_results(query, gateways)
         elif "phones" in fields:
@@ -348,7 +348,7 @@ class StatusPage:
         return search_link(call["callid"], since), " → ".join(map(search_link, sides)), button
 
 
-def find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
+def _find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
     """Return the gateways that have rejected all their recent calls, each with a description."""
     carried = list(islice(history.latest_in_category(EventCategory.CARRIED), MAX_EVENTS_SCANNED))
     since = now_ms - HOUR_MS
@@ -363,7 +363,7 @@ def find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
         *carried,
         *islice(history.latest_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED),
     ):
-        for name in gateways_that_rejected(event):
+        for name in _gateways_that_rejected(event):
             if event.last_ms > max(since, worked.get(name, 0)):
                 refused[name] += event.times
                 if event.category == EventCategory.FAILURES:
@@ -375,7 +375,7 @@ def find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
     }
 
 
-def gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
+def _gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
     """Return the gateways that rejected a call, even if another gateway then accepted it."""
     if event.category == EventCategory.CARRIED:
         return event.gateways.split()[:-1]
@@ -390,7 +390,7 @@ def format_status_suffix(event: HistoryEvent | None) -> str:
     return f": {event.code} {phrase}".rstrip()
 
 
-def render_confirmation(fields: Mapping[str, str]) -> str:
+def _render_confirmation(fields: Mapping[str, str]) -> str:
     """Render the confirmation prompt for ending a call or disabling a gateway."""
     if "end" in fields:
         asked, label = "End this call?", "End call"

@@ -167,7 +167,7 @@ def _translate_call(scope: TranslationScope, call: Call) -> Code:
     return Code(text, word.mode, level)
 
 
-def convert_send_reply(scope: TranslationScope, call: Call) -> Code:
+def _convert_send_reply(scope: TranslationScope, call: Call) -> Code:
     """Translate `sl_send_reply(404, "Not here")` and similar calls into `request.reply()`."""
     if scope.function.context == REPLY:
         return scope.unsupported(
@@ -216,7 +216,7 @@ def _emit_reply(scope: TranslationScope, text: str) -> Code:
     return TRUE
 
 
-def convert_reply_error(scope: TranslationScope, call: Call) -> Code:
+def _convert_reply_error(scope: TranslationScope, call: Call) -> Code:
     """Translate `sl_reply_error()` into a 500 response if none has been sent yet."""
     is_silent = scope.function.context == REQUEST and scope.path.acted == {False}
     return _emit_reply(scope, "500") if is_silent else TRUE
@@ -225,8 +225,8 @@ def convert_reply_error(scope: TranslationScope, call: Call) -> Code:
 _PHRASES: Final = {"200": "ok", "404": "not found", "403": "forbidden", "486": "busy here"}
 
 
-def convert_append_to_reply(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_append_to_reply()`, which adds a header to all later local responses."""
+def _convert_append_to_reply(scope: TranslationScope, call: Call) -> Code:
+    """Translate `_convert_append_to_reply()`, which adds a header to all later local responses."""
     if scope.function.context == REPLY:
         return scope.unsupported(
             format_expression(call), "use reply.add_header() in on_reply", CALLS
@@ -239,8 +239,10 @@ def convert_append_to_reply(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_save(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_save("location")` into `request.save()`, which also sends the response."""
+def _convert_save(scope: TranslationScope, call: Call) -> Code:
+    """Translate `_convert_save("location")` into `request.save()`, which also sends the
+    response.
+    """
     scope.usage_of(REGISTRATION_TABLES).kinds.add(argument_text(scope, call))
     flags = argument_text(scope, call, 1)
     if re.fullmatch(r"0x[0-9a-fA-F]+|\d+", flags):
@@ -258,7 +260,7 @@ def convert_save(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_route_type_test(scope: TranslationScope, call: Call) -> Code:
+def _convert_route_type_test(scope: TranslationScope, call: Call) -> Code:
     """Evaluate `is_reply()`, `t_is_failure_route()` and similar from the enclosing route type."""
     context = scope.function.context
     asked = {"is_reply": REPLY, "t_is_reply_route": REPLY, "t_is_failure_route": FAILURE}
@@ -272,8 +274,8 @@ def convert_route_type_test(scope: TranslationScope, call: Call) -> Code:
     return TRUE if call.name == "t_is_request_route" and context == REQUEST else FALSE
 
 
-def convert_record_route(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_record_route()`, into `request.hide()` if the script uses topology
+def _convert_record_route(scope: TranslationScope, call: Call) -> Code:
+    """Translate `_convert_record_route()`, into `request.hide()` if the script uses topology
     hiding.
     """
     if call.name != "record_route":
@@ -284,7 +286,7 @@ def convert_record_route(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_topology_hiding(scope: TranslationScope, call: Call) -> Code:
+def _convert_topology_hiding(scope: TranslationScope, call: Call) -> Code:
     """Translate `topology_hiding("UCD")` and its flags into `request.hide()`."""
     flags = argument_text(scope, call)
     given = []
@@ -299,7 +301,7 @@ def convert_topology_hiding(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_b2b_init(scope: TranslationScope, call: Call) -> Code:
+def _convert_b2b_init(scope: TranslationScope, call: Call) -> Code:
     """Translate `b2b_init_request("top hiding")` into B2BUA mode plus a relay of the INVITE."""
     if argument_text(scope, call) != "top hiding":
         return scope.unsupported(
@@ -315,7 +317,7 @@ def build_in_dialog_relay() -> IfNode:
     return IfNode(ours, [LineNode("request.relay()"), JumpNode("exit")], [])
 
 
-def convert_has_totag(scope: TranslationScope, call: Call) -> Code:
+def _convert_has_totag(scope: TranslationScope, call: Call) -> Code:
     """Translate `has_totag()`, as a constant if the result is already known at this point."""
     if scope.function.context == REPLY:
         return Code("reply.message.to_tag", BOOL)
@@ -323,7 +325,7 @@ def convert_has_totag(scope: TranslationScope, call: Call) -> Code:
     return Code("request.in_dialog", BOOL) if up is None else TRUE if up else FALSE
 
 
-def convert_check_trans(scope: TranslationScope, call: Call) -> Code:
+def _convert_check_trans(scope: TranslationScope, call: Call) -> Code:
     """Translate `t_check_trans()` into a constant.
 
     on_reply() only sees responses with a transaction, and on_request() sees no retransmissions.
@@ -331,7 +333,7 @@ def convert_check_trans(scope: TranslationScope, call: Call) -> Code:
     return TRUE if scope.function.context == REPLY else FALSE
 
 
-def convert_maxfwd_check(scope: TranslationScope, call: Call) -> Code:
+def _convert_maxfwd_check(scope: TranslationScope, call: Call) -> Code:
     """Translate Max-Forwards checks such as `mf_process_maxfwd_header(10)`."""
     if call.name == "is_maxfwd_lt":
         most = as_int(translate_argument(scope, call.arguments[0])).as_operand(COMPARED)
@@ -340,8 +342,8 @@ def convert_maxfwd_check(scope: TranslationScope, call: Call) -> Code:
     return Code("not request.last_hop", BOOL, NEGATED)
 
 
-def convert_is_method(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_is_method("INVITE|BYE")` into a test of the request method."""
+def _convert_is_method(scope: TranslationScope, call: Call) -> Code:
+    """Translate `_convert_is_method("INVITE|BYE")` into a test of the request method."""
     asked = tested_methods(call, scope.defined)
     if asked is None:
         return scope.unsupported(
@@ -350,8 +352,8 @@ def convert_is_method(scope: TranslationScope, call: Call) -> Code:
     return build_method_test(scope, asked)
 
 
-def convert_append_hf(scope: TranslationScope, call: Call) -> Code:
-    """Translate `append_hf()` and similar calls into `convert_append_hf()`."""
+def _convert_append_hf(scope: TranslationScope, call: Call) -> Code:
+    """Translate `append_hf()` and similar calls into `_convert_append_hf()`."""
     if call.name.endswith("_value"):
         return scope.unsupported(
             format_expression(call), "request.replace_header(name, value)", CALLS
@@ -371,15 +373,15 @@ def convert_append_hf(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_apply_changes(scope: TranslationScope, call: Call) -> Code:
+def _convert_apply_changes(scope: TranslationScope, call: Call) -> Code:
     """Drop `msg_apply_changes()`, warning that variables keep the received values."""
     if CHANGES_FROM_OR_TO in scope.constants:
         scope.add_note("$fu, $tu and their parts keep the values that were received", CALLS)
     return TRUE
 
 
-def convert_add_diversion(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_add_diversion("user-busy")`; the URI defaults to the original
+def _convert_add_diversion(scope: TranslationScope, call: Call) -> Code:
+    """Translate `_convert_add_diversion("user-busy")`; the URI defaults to the original
     Request-URI.
     """
     reason, uri = argument_text(scope, call), argument_text(scope, call, 1) or "$ou"
@@ -388,15 +390,15 @@ def convert_add_diversion(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_remove_hf(scope: TranslationScope, call: Call) -> Code:
-    """Translate `remove_hf("Name")` into `convert_remove_hf()`."""
+def _convert_remove_hf(scope: TranslationScope, call: Call) -> Code:
+    """Translate `remove_hf("Name")` into `_convert_remove_hf()`."""
     name = argument_text(scope, call)
     if not re.fullmatch(r"[\w-]+", name):
         return scope.unsupported(
             format_expression(call), "headers cannot be removed by pattern", SAFETY
         )
     if name.lower() == "route" and scope.function.context == REQUEST:
-        reject_preloaded_route(scope)
+        _reject_preloaded_route(scope)
     if name.lower() in ("route", "record-route", "via", "max-forwards"):  # managed by the core
         return Code(f"{message_object_name(scope)}.message.named({quoted(name)})", BOOL)
     return Code(f"{message_object_name(scope)}.remove_header({quoted(name)})", INT)
@@ -414,7 +416,7 @@ def build_preloaded_route_check(condition: Code) -> IfNode:
     return IfNode(logical_and(condition, Code("request.has_route", BOOL)), refusal, [])
 
 
-def reject_preloaded_route(scope: TranslationScope) -> None:
+def _reject_preloaded_route(scope: TranslationScope) -> None:
     """Emit a 403 for out-of-dialog requests with a preloaded Route to another server."""
     if scope.path.in_dialog is True or scope.conditional:
         return
@@ -440,7 +442,7 @@ def _convert_async(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_json_get(scope: TranslationScope, call: Call) -> Code:
+def _convert_json_get(scope: TranslationScope, call: Call) -> Code:
     """Translate `jansson_get()` and `json_get_field()` into a JSON field assignment."""
     at = 0 if call.name == "jansson_get" else 1
     text = as_bytes(translate_argument(scope, call.arguments[1 - at])).text
@@ -453,7 +455,7 @@ def convert_json_get(scope: TranslationScope, call: Call) -> Code:
     return translate_variable(scope, target) if has_replaced_text else field
 
 
-def convert_is_present_hf(scope: TranslationScope, call: Call) -> Code:
+def _convert_is_present_hf(scope: TranslationScope, call: Call) -> Code:
     """Translate `is_present_hf("Authorization")` into a test for the header."""
     name = argument_text(scope, call)
     if len(call.arguments) > 1 or not re.fullmatch(r"[\w-]+", name):
@@ -463,8 +465,8 @@ def convert_is_present_hf(scope: TranslationScope, call: Call) -> Code:
     return Code(f"{message_object_name(scope)}.message.named({quoted(name)})", BOOL)
 
 
-def convert_has_body(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_has_body("application/sdp")` and `sdp_content()`."""
+def _convert_has_body(scope: TranslationScope, call: Call) -> Code:
+    """Translate `_convert_has_body("application/sdp")` and `sdp_content()`."""
     owner, kind = message_object_name(scope), argument_text(scope, call).lower()
     body = Code(f"{owner}.message.body", BOOL)
     if call.name == "sdp_content":
@@ -486,7 +488,7 @@ SDP: Final = "application/sdp"
 OFFER_METHODS: Final = frozenset(["INVITE", "UPDATE", "PRACK"])
 
 
-def convert_rtpengine_manage(scope: TranslationScope, call: Call) -> Code:
+def _convert_rtpengine_manage(scope: TranslationScope, call: Call) -> Code:
     """Translate `rtpengine_manage()` and similar into one `anchor_media()` per new call."""
     is_new_call = ("INVITE", False) in scope.path.facts
     flags = argument_text(scope, call).lower()
@@ -511,7 +513,7 @@ def convert_rtpengine_manage(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_rtpengine_set(scope: TranslationScope, call: Call) -> Code:
+def _convert_rtpengine_set(scope: TranslationScope, call: Call) -> Code:
     """Drop `rtpengine_use_set(N)`, with a report note if it names a non-default set."""
     if argument_text(scope, call) in ("0", "1", ""):
         return TRUE
@@ -533,7 +535,7 @@ _NAT: Final = re.compile(
 )
 
 
-def convert_flag_call(scope: TranslationScope, call: Call) -> Code:
+def _convert_flag_call(scope: TranslationScope, call: Call) -> Code:
     """Translate `setflag(X)`, `isflagset(X)` and similar into a boolean variable."""
     given = call.arguments[0]
     text = given.text if isinstance(given, Literal) else format_expression(given)
@@ -548,7 +550,7 @@ def convert_flag_call(scope: TranslationScope, call: Call) -> Code:
     name = flag_name(text)
     name = scope.twins.get((f"{kind[1] if kind else ''}flag", name)) or name
     if call.name == "setflag" and literal_text(scope, given) == scope.constants.get(DIALOG_FLAG):
-        scope.emit_side_effects(convert_create_dialog(scope, Call("create_dialog", [])))
+        scope.emit_side_effects(_convert_create_dialog(scope, Call("create_dialog", [])))
     if call.name == "setbflag" and scope.path.methods == {"REGISTER"}:
         scope.usage_of(f"registered {name}").writers.add(scope.function.name)
     kept = scope.previous_variables.get(f"registered {name}")
@@ -562,8 +564,8 @@ def convert_flag_call(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_create_dialog(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_create_dialog("B")`, guarded so that it only runs for an initial
+def _convert_create_dialog(scope: TranslationScope, call: Call) -> Code:
+    """Translate `_convert_create_dialog("B")`, guarded so that it only runs for an initial
     INVITE.
     """
     if ("INVITE", False) not in scope.path.facts or scope.function.context != REQUEST:
@@ -577,15 +579,15 @@ def convert_create_dialog(scope: TranslationScope, call: Call) -> Code:
     return Code(text, BOOL, OR if " or " in text else ATOM)
 
 
-def convert_dialog_timeout(scope: TranslationScope, call: Call) -> Code:
-    """Translate `dlg_set_timeout(3600)` into the timeout argument of `convert_create_dialog()`."""
+def _convert_dialog_timeout(scope: TranslationScope, call: Call) -> Code:
+    """Translate `dlg_set_timeout(3600)` into the timeout argument of `_convert_create_dialog()`."""
     set_dialog_timeout(
         scope, parse_variable("$DLG_timeout"), translate_argument(scope, call.arguments[0])
     )
     return TRUE
 
 
-def convert_dialog_profile(scope: TranslationScope, call: Call) -> Code:
+def _convert_dialog_profile(scope: TranslationScope, call: Call) -> Code:
     """Translate dialog profile calls such as `set_dlg_profile("caller", "$fU")`."""
     name = quoted(argument_text(scope, call).partition("/")[0])
     has_value = len(call.arguments) > (2 if call.name == "get_profile_size" else 1)
@@ -601,7 +603,7 @@ def convert_dialog_profile(scope: TranslationScope, call: Call) -> Code:
     return Code(f"request.{verb}_profile({given})", BOOL)
 
 
-def convert_dialog_value(scope: TranslationScope, call: Call) -> Code:
+def _convert_dialog_value(scope: TranslationScope, call: Call) -> Code:
     """Translate `store_dlg_value("name", "value")` and `fetch_dlg_value("name", $avp(x))`."""
     name = quoted(argument_text(scope, call))
     if call.name == "fetch_dlg_value":
@@ -615,7 +617,7 @@ def convert_dialog_value(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_route_param(scope: TranslationScope, call: Call) -> Code:
+def _convert_route_param(scope: TranslationScope, call: Call) -> Code:
     """Translate `add_rr_param()` and `check_route_param()`; the core handles NAT parameters."""
     text = argument_text(scope, call).strip("; ")
     name, _, value = text.partition("=")
@@ -646,7 +648,7 @@ def convert_route_param(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_strip_or_prefix(scope: TranslationScope, call: Call) -> Code:
+def _convert_strip_or_prefix(scope: TranslationScope, call: Call) -> Code:
     """Translate `strip(2)`, `strip_tail(2)` and `prefix("+")` into a change of the URI user."""
     if "targets" in scope.path.uris:
         number = translate_variable(scope, "$rU").text
@@ -687,7 +689,7 @@ def _strip_slice(scope: TranslationScope, call: Call) -> str:
     return f":-{size.text}" if size.text.isdigit() else f":-{size.as_operand(ATOM)} or None"
 
 
-def convert_uri_rewrite(scope: TranslationScope, call: Call) -> Code:
+def _convert_uri_rewrite(scope: TranslationScope, call: Call) -> Code:
     """Translate `rewritehostport("10.0.0.1:5060")` and similar Request-URI rewrites."""
     text = argument_text(scope, call)
     if call.name in ("rewriteuri", "seturi"):
@@ -708,14 +710,14 @@ def convert_uri_rewrite(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_revert_uri(scope: TranslationScope, call: Call) -> Code:
+def _convert_revert_uri(scope: TranslationScope, call: Call) -> Code:
     """Report `revert_uri()`, which restores the original Request-URI, as unsupported."""
     return scope.unsupported(
         format_expression(call), "save request.uri in a variable before changing it", CALLS
     )
 
 
-def convert_uac_replace(scope: TranslationScope, call: Call) -> Code:
+def _convert_uac_replace(scope: TranslationScope, call: Call) -> Code:
     """Translate `uac_replace_from("name", "sip:uri")` and `uac_replace_to()`."""
     which = "from" if call.name.endswith("from") else "to"
     given = [as_bytes(translate_argument(scope, each)) for each in call.arguments]
@@ -735,7 +737,7 @@ def convert_uac_replace(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_xlog(scope: TranslationScope, call: Call) -> Code:
+def _convert_xlog(scope: TranslationScope, call: Call) -> Code:
     """Translate `xlog()` and similar calls into a log line."""
     texts = [literal_text(scope, each) for each in call.arguments]
     text = build_log_call(scope, call.name, texts) if texts else ""
@@ -744,8 +746,8 @@ def convert_xlog(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_regex_search(scope: TranslationScope, call: Call) -> Code:
-    """Translate regular expression tests such as `convert_regex_search()` and `pcre_match("$ua",
+def _convert_regex_search(scope: TranslationScope, call: Call) -> Code:
+    """Translate regular expression tests such as `_convert_regex_search()` and `pcre_match("$ua",
     "pattern")`.
     """
     if len(call.arguments) < 2:
@@ -759,7 +761,7 @@ def convert_regex_search(scope: TranslationScope, call: Call) -> Code:
     return found
 
 
-def convert_string_test(scope: TranslationScope, call: Call) -> Code:
+def _convert_string_test(scope: TranslationScope, call: Call) -> Code:
     """Translate string tests such as `starts_with("$rU", "00")` and `strempty($x)`."""
     value = as_bytes(translate_argument(scope, call.arguments[0]))
     if call.name == "strempty":
@@ -773,7 +775,7 @@ def convert_string_test(scope: TranslationScope, call: Call) -> Code:
     return Code(f"{value.as_operand(ADDED)} == {other.as_operand(ADDED)}", BOOL, COMPARED)
 
 
-def convert_number_test(scope: TranslationScope, call: Call) -> Code:
+def _convert_number_test(scope: TranslationScope, call: Call) -> Code:
     """Translate number tests such as `is_numeric("$rU")` and `is_uri_user_e164("$ru")`."""
     given = [translate_argument(scope, each) for each in call.arguments] or [
         translate_variable(scope, "$rU")
@@ -789,7 +791,7 @@ def convert_number_test(scope: TranslationScope, call: Call) -> Code:
     return Code(f"{value.as_operand(9)}.isdigit()", BOOL)
 
 
-def convert_ip_test(scope: TranslationScope, call: Call) -> Code:
+def _convert_ip_test(scope: TranslationScope, call: Call) -> Code:
     """Translate IP address tests such as `is_ip_rfc1918("$si")` and `is_in_subnet()`."""
     text = argument_text(scope, call)
     value = as_bytes(translate_argument(scope, call.arguments[0])).text
@@ -827,14 +829,14 @@ def _is_network(text: str) -> bool:
         return False
 
 
-def convert_is_avp_set(scope: TranslationScope, call: Call) -> Code:
+def _convert_is_avp_set(scope: TranslationScope, call: Call) -> Code:
     """Translate `is_avp_set("$avp(x)")` into a comparison with null."""
     text = re.sub(r"/\w+$", "", argument_text(scope, call))
     variable = Variable(text if text.startswith("$") else f"$avp({text})")
     return scope.translate_test(Binary("!=", variable, Variable("$null")))
 
 
-def convert_variable_edit(scope: TranslationScope, call: Call) -> Code:
+def _convert_variable_edit(scope: TranslationScope, call: Call) -> Code:
     """Translate `pv_printf("$var(x)", "text $rU")` and `avp_copy()` into assignments."""
     if call.name in ("pv_printf", "avp_printf"):
         assign_variable(
@@ -855,7 +857,7 @@ def convert_variable_edit(scope: TranslationScope, call: Call) -> Code:
     )
 
 
-def convert_update_stat(scope: TranslationScope, call: Call) -> Code:
+def _convert_update_stat(scope: TranslationScope, call: Call) -> Code:
     """Translate `update_stat("name", "+1")` into `request.count()`."""
     by = argument_text(scope, call, 1).lstrip("+")
     name = re.sub(r"\W", "_", argument_text(scope, call))
@@ -866,7 +868,7 @@ def convert_update_stat(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_dp_translate(scope: TranslationScope, call: Call) -> Code:
+def _convert_dp_translate(scope: TranslationScope, call: Call) -> Code:
     """Translate `dp_translate(1, "$rU/$rU", $avp(attrs))` into a dialplan lookup."""
     plan = as_int(translate_argument(scope, call.arguments[0])).text
     more = "" if plan == "1" else f", plan={plan}"
@@ -883,7 +885,7 @@ def convert_dp_translate(scope: TranslationScope, call: Call) -> Code:
     return emit_lookup(scope, f"request.translate({number}{more})", given)
 
 
-def convert_add_path(scope: TranslationScope, call: Call) -> Code:
+def _convert_add_path(scope: TranslationScope, call: Call) -> Code:
     """Translate `add_path_received()`, and `mid_registrar_save()` in mirror mode, into Path."""
     if call.name == "mid_registrar_save":
         if scope.function.context != REQUEST or KEEPS_REGISTRATIONS in scope.constants:
@@ -900,15 +902,15 @@ def convert_add_path(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_avp_delete(scope: TranslationScope, call: Call) -> Code:
+def _convert_avp_delete(scope: TranslationScope, call: Call) -> Code:
     """Translate `avp_delete("$avp(x)")` into an assignment of None."""
     text = re.sub(r"/\w+$", "", argument_text(scope, call))
     assign_variable(scope, text if text.startswith("$") else f"$avp({text})", NOTHING)
     return TRUE
 
 
-def convert_route_exists(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_route_exists("X")` and `route_if_exists("X")` at conversion time."""
+def _convert_route_exists(scope: TranslationScope, call: Call) -> Code:
+    """Translate `_convert_route_exists("X")` and `route_if_exists("X")` at conversion time."""
     if "$" in argument_text(scope, call):
         return scope.unsupported(
             format_expression(call), "the route name must be a constant", CALLS
@@ -919,8 +921,8 @@ def convert_route_exists(scope: TranslationScope, call: Call) -> Code:
     return TRUE if is_there else FALSE
 
 
-def convert_sleep(scope: TranslationScope, call: Call) -> Code:
-    """Translate `convert_sleep(1)` and `usleep(1000)` into `await request.sleep()`."""
+def _convert_sleep(scope: TranslationScope, call: Call) -> Code:
+    """Translate `_convert_sleep(1)` and `usleep(1000)` into `await request.sleep()`."""
     time = as_int(translate_argument(scope, call.arguments[0]))
     if call.name != "usleep":
         seconds = time.text
@@ -932,7 +934,7 @@ def convert_sleep(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_handle_subscribe(scope: TranslationScope, call: Call) -> Code:
+def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> Code:
     """Translate `handle_subscribe()` for BLF; other presence functions are unsupported."""
     if call.name != "handle_subscribe" or "SUBSCRIBE" not in scope.path.methods:
         return scope.unsupported(format_expression(call), "this needs a presence server", COMFORT)
@@ -942,7 +944,7 @@ def convert_handle_subscribe(scope: TranslationScope, call: Call) -> Code:
     return TRUE
 
 
-def convert_rl_check(scope: TranslationScope, call: Call) -> Code:
+def _convert_rl_check(scope: TranslationScope, call: Call) -> Code:
     """Translate the rate limit check `rl_check("name", 10)` into `request.pipe()`."""
     name = as_text_argument(as_bytes(translate_argument(scope, call.arguments[0])))
     limit = (
@@ -951,16 +953,16 @@ def convert_rl_check(scope: TranslationScope, call: Call) -> Code:
     return Code(f"request.pipe({name}{', ' + limit if limit else ''})", BOOL)
 
 
-def convert_sdp_with_media(scope: TranslationScope, call: Call) -> Code:
+def _convert_sdp_with_media(scope: TranslationScope, call: Call) -> Code:
     """Translate `sdp_with_media("video")`; other media types are unsupported."""
     if argument_text(scope, call) == "video":
         return Code("request.description.has_video", BOOL)
     return scope.unsupported(format_expression(call), "request.description.streams", CALLS)
 
 
-def convert_uac_req_send(scope: TranslationScope, call: Call) -> Code:
+def _convert_uac_req_send(scope: TranslationScope, call: Call) -> Code:
     """Translate `uac_req_send()` and its `$uac_req(...)` assignments into
-    `convert_uac_req_send()`.
+    `_convert_uac_req_send()`.
     """
     for name in ("uac_apasswd", "uac_auser"):  # so that the next pass knows which routes set them
         scope.usage_of(name).readers.add(scope.function.name)
@@ -999,7 +1001,7 @@ def convert_uac_req_send(scope: TranslationScope, call: Call) -> Code:
 UAC_SEND_CALLS: Final = "calls of uac_req_send()"
 
 
-def convert_set_body(scope: TranslationScope, call: Call) -> Code:
+def _convert_set_body(scope: TranslationScope, call: Call) -> Code:
     """Translate `set_body("text", "text/plain")` and `remove_body()`."""
     given = [as_text_argument(as_bytes(translate_argument(scope, each))) for each in call.arguments]
     if given and call.name != "set_body":
@@ -1012,9 +1014,9 @@ def convert_set_body(scope: TranslationScope, call: Call) -> Code:
 
 
 _HANDLERS_BY_ROW: Final[dict[str, Handler]] = {
-    "is_method": convert_is_method,
-    "has_totag": convert_has_totag,
-    "t_check_trans": convert_check_trans,
+    "is_method": _convert_is_method,
+    "has_totag": _convert_has_totag,
+    "t_check_trans": _convert_check_trans,
     "loose_route": convert_loose_route,
     "loose_route_mode": convert_loose_route,
     "t_relay": convert_relay,
@@ -1024,66 +1026,66 @@ _HANDLERS_BY_ROW: Final[dict[str, Handler]] = {
     "t_check_status": convert_check_status,
     "t_set_fr": convert_t_set_fr,
     "t_is_set": convert_t_is_set,
-    "is_request": convert_route_type_test,
+    "is_request": _convert_route_type_test,
     "append_branch": convert_append_branch,
-    "avp_delete": convert_avp_delete,
-    "update_stat": convert_update_stat,
-    "dp_translate": convert_dp_translate,
-    "add_path": convert_add_path,
-    "mid_registrar_save": convert_add_path,
-    "jansson_get": convert_json_get,
+    "avp_delete": _convert_avp_delete,
+    "update_stat": _convert_update_stat,
+    "dp_translate": _convert_dp_translate,
+    "add_path": _convert_add_path,
+    "mid_registrar_save": _convert_add_path,
+    "jansson_get": _convert_json_get,
     "sht_rm": convert_sht_rm,
     "cache_store": convert_cache_call,
-    "sl_send_reply": convert_send_reply,
-    "sl_reply_error": convert_reply_error,
-    "append_to_reply": convert_append_to_reply,
-    "save": convert_save,
+    "sl_send_reply": _convert_send_reply,
+    "sl_reply_error": _convert_reply_error,
+    "append_to_reply": _convert_append_to_reply,
+    "save": _convert_save,
     "lookup": convert_lookup,
     "registered": convert_registered,
-    "record_route": convert_record_route,
-    "topology_hiding": convert_topology_hiding,
-    "b2b_init_request": convert_b2b_init,
-    "append_hf": convert_append_hf,
-    "remove_hf": convert_remove_hf,
-    "msg_apply_changes": convert_apply_changes,
-    "add_diversion": convert_add_diversion,
-    "is_present_hf": convert_is_present_hf,
-    "has_body": convert_has_body,
-    "sdp_with_media": convert_sdp_with_media,
-    "add_rr_param": convert_route_param,
-    "check_route_param": convert_route_param,
-    "is_direction": convert_route_param,
-    "rtpengine_manage": convert_rtpengine_manage,
-    "start_recording": convert_rtpengine_manage,
-    "set_rtpengine_set": convert_rtpengine_set,
-    "mf_process_maxfwd_header": convert_maxfwd_check,
-    "xlog": convert_xlog,
-    "setflag": convert_flag_call,
+    "record_route": _convert_record_route,
+    "topology_hiding": _convert_topology_hiding,
+    "b2b_init_request": _convert_b2b_init,
+    "append_hf": _convert_append_hf,
+    "remove_hf": _convert_remove_hf,
+    "msg_apply_changes": _convert_apply_changes,
+    "add_diversion": _convert_add_diversion,
+    "is_present_hf": _convert_is_present_hf,
+    "has_body": _convert_has_body,
+    "sdp_with_media": _convert_sdp_with_media,
+    "add_rr_param": _convert_route_param,
+    "check_route_param": _convert_route_param,
+    "is_direction": _convert_route_param,
+    "rtpengine_manage": _convert_rtpengine_manage,
+    "start_recording": _convert_rtpengine_manage,
+    "set_rtpengine_set": _convert_rtpengine_set,
+    "mf_process_maxfwd_header": _convert_maxfwd_check,
+    "xlog": _convert_xlog,
+    "setflag": _convert_flag_call,
     "auth_check": convert_auth_check,
     "pv_auth_check": convert_pv_auth_check,
     "www_challenge": convert_challenge,
     "has_credentials": convert_has_credentials,
     "db_check_to": convert_check_identity,
-    "create_dialog": convert_create_dialog,
-    "dlg_set_timeout": convert_dialog_timeout,
-    "set_dlg_profile": convert_dialog_profile,
-    "unset_dlg_profile": convert_dialog_profile,
-    "get_profile_size": convert_dialog_profile,
-    "is_in_profile": convert_dialog_profile,
-    "store_dlg_value": convert_dialog_value,
-    "fetch_dlg_value": convert_dialog_value,
-    "uac_replace_from": convert_uac_replace,
-    "uac_replace_to": convert_uac_replace,
+    "create_dialog": _convert_create_dialog,
+    "dlg_set_timeout": _convert_dialog_timeout,
+    "set_dlg_profile": _convert_dialog_profile,
+    "unset_dlg_profile": _convert_dialog_profile,
+    "get_profile_size": _convert_dialog_profile,
+    "is_in_profile": _convert_dialog_profile,
+    "store_dlg_value": _convert_dialog_value,
+    "fetch_dlg_value": _convert_dialog_value,
+    "uac_replace_from": _convert_uac_replace,
+    "uac_replace_to": _convert_uac_replace,
     "uac_auth": convert_uac_auth,
-    "strip": convert_strip_or_prefix,
-    "rewriteuser": convert_uri_rewrite,
-    "revert_uri": convert_revert_uri,
+    "strip": _convert_strip_or_prefix,
+    "rewriteuser": _convert_uri_rewrite,
+    "revert_uri": _convert_revert_uri,
     "setdsturi": convert_setdsturi,
     "force_send_socket": convert_force_send_socket,
     "is_myself": convert_is_myself,
     "check_source_address": convert_check_address,
     "alias_db_lookup": convert_alias_lookup,
-    "rl_check": convert_rl_check,
+    "rl_check": _convert_rl_check,
     "ds_select_dst": convert_select_gateway,
     "do_routing": convert_select_gateway,
     "ds_next_dst": convert_next_gateway,
@@ -1095,17 +1097,17 @@ _HANDLERS_BY_ROW: Final[dict[str, Handler]] = {
     "db_is_user_in": convert_is_user_in,
     "rest_get": convert_http_request,
     "rest_post": convert_http_request,
-    "is_avp_set": convert_is_avp_set,
-    "avp_printf": convert_variable_edit,
-    "strempty": convert_string_test,
-    "pcre_match": convert_regex_search,
-    "is_ip": convert_ip_test,
-    "is_numeric": convert_number_test,
-    "route_exists": convert_route_exists,
-    "usleep": convert_sleep,
-    "uac_req_send": convert_uac_req_send,
-    "set_body": convert_set_body,
-    "handle_publish": convert_handle_subscribe,
+    "is_avp_set": _convert_is_avp_set,
+    "avp_printf": _convert_variable_edit,
+    "strempty": _convert_string_test,
+    "pcre_match": _convert_regex_search,
+    "is_ip": _convert_ip_test,
+    "is_numeric": _convert_number_test,
+    "route_exists": _convert_route_exists,
+    "usleep": _convert_sleep,
+    "uac_req_send": _convert_uac_req_send,
+    "set_body": _convert_set_body,
+    "handle_publish": _convert_handle_subscribe,
 }
 
 

@@ -28,7 +28,7 @@ def run(script: Path, folder: Path, names: list[str], program: str | None = None
     made = convert(script, defined)
     if not made.has_routes:
         raise SipherdError(_explain_missing_routes(script))
-    write_converted_files(made, folder)
+    _write_converted_files(made, folder)
     print("\n".join([f"{made.summary}.", *made.remarks]))
     decisions = [each for each in made.line_reports if each.entry.verdict == DECIDE]
     if decisions:
@@ -51,7 +51,7 @@ def _definition(text: str) -> tuple[str, str]:
     return name, value
 
 
-def write_converted_files(made: ConversionResult, folder: Path) -> None:
+def _write_converted_files(made: ConversionResult, folder: Path) -> None:
     """Write the files of a conversion, refusing to overwrite any that already exist."""
     folder.mkdir(parents=True, exist_ok=True)
     files = {name: folder / name for name in (*made.files, "test_routing.py")}

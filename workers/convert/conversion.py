@@ -77,7 +77,7 @@ def convert(script: Path, defined: dict[str, str]) -> ConversionResult:
         remarks.append(NO_ADDRESS)
     add_required_settings(settings, policy, translator.constants)
     policy = add_listeners_constant(policy, settings)
-    told, blank = collect_line_reports(read, account, source)
+    told, blank = _collect_line_reports(read, account, source)
     if "raise NotImplementedError" in policy:
         remarks.append(NOTE_UNSUPPORTED)
     if settings.pending_tls_listeners:
@@ -133,7 +133,7 @@ def _unused_route_reason(kind: str, name: str) -> str:
     )
 
 
-def collect_line_reports(
+def _collect_line_reports(
     read: Preprocessor, account: ReportCollector, source: TokenizedSource
 ) -> tuple[list[LineReport], int]:
     """Return each significant script line with its verdict, and the number of other lines."""

@@ -82,14 +82,14 @@ def translate_condition(scope: TranslationScope, value: Expression) -> Code:
             return negate(translate_condition(scope, value.value))
         if value.sign == "defined":
             code = _presence_value(scope, value.value)
-            return header_presence_test(code) or fold_truth(code)
+            return header_presence_test(code) or _fold_truth(code)
     if isinstance(value, Binary):
         if value.sign in ("&&", "||"):
             return _translate_logical(scope, value)
         if value.sign in _COMPARES:
             return translate_comparison(scope, value)
     if isinstance(value, Call):
-        return fold_truth(
+        return _fold_truth(
             call_route(scope, value, BOOL)
             if value.name == "route"
             else translate_call(scope, value)
@@ -99,7 +99,7 @@ def translate_condition(scope: TranslationScope, value: Expression) -> Code:
     if is_text and KAMAILIO in scope.constants and "missing(" not in code.text:
         # in Kamailio, a non-numeric string is false
         return _build_comparison(">", code, Code("0", INT))
-    return fold_truth(code)
+    return _fold_truth(code)
 
 
 def _presence_value(scope: TranslationScope, value: Expression) -> Code:
@@ -135,7 +135,7 @@ def _translate_logical(scope: TranslationScope, value: Binary) -> Code:
     return logical_and(left, right) if is_and else logical_or(left, right)
 
 
-def fold_truth(code: Code) -> Code:
+def _fold_truth(code: Code) -> Code:
     """Fold a constant expression into `TRUE` or `FALSE`; return any other unchanged."""
     if code.kind == NONE:
         return FALSE
@@ -201,9 +201,9 @@ def _translate_comparison(scope: TranslationScope, value: Binary) -> Code:
     if right.kind == NONE and isinstance(value.left, Variable):
         return _is_null(scope, value.left, left)
     if right.kind == NONE or (constant_value(right) == "" and value.sign == "=="):
-        return negate(fold_truth(left))
+        return negate(_fold_truth(left))
     if left.kind == NONE:
-        return negate(fold_truth(right))
+        return negate(_fold_truth(right))
     if (
         left.text in _IDENTITY_EXPRESSIONS
         and right.text in _IDENTITY_EXPRESSIONS
@@ -242,7 +242,7 @@ def _translate_equality(scope: TranslationScope, left: Code, right: Code) -> Cod
         left, right = as_bytes(left), as_bytes(right)
     if said is None and not is_kamailio and left.kind == right.kind == BYTES:
         sides = (
-            each if each.text.endswith(".host") else lowercased(each) for each in (left, right)
+            each if each.text.endswith(".host") else _lowercased(each) for each in (left, right)
         )
         return _build_comparison("==", *sides)
     if said is None or said.lower() == said.upper() or constant_value(left) is not None:
@@ -254,10 +254,10 @@ def _translate_equality(scope: TranslationScope, left: Code, right: Code) -> Cod
         return _build_comparison("==", left, bytes_literal(said.lower()))
     if is_kamailio or left.kind not in (BYTES, ANY) or "missing(" in left.text:
         return _build_comparison("==", left, right)
-    return _build_comparison("==", lowercased(left), bytes_literal(said.lower()))
+    return _build_comparison("==", _lowercased(left), bytes_literal(said.lower()))
 
 
-def lowercased(value: Code) -> Code:
+def _lowercased(value: Code) -> Code:
     """Return code that converts a value to lower-case bytes."""
     return Code(f"{as_bytes(value).as_operand(ATOM)}.lower()", BYTES)
 
@@ -300,7 +300,7 @@ def _is_null(scope: TranslationScope, variable: Variable, code: Code) -> Code:
         if name not in scope.results and "missing(" not in code.text:
             scope.usage_of(name).may_be_none = True  # so that it starts as None
             return Code(f'{code.text} in (None, b"")', BOOL, COMPARED)
-    return negate(header_presence_test(code) or fold_truth(code))
+    return negate(header_presence_test(code) or _fold_truth(code))
 
 
 def _build_comparison(sign: str, left: Code, right: Code) -> Code:

@@ -56,15 +56,15 @@ _OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
 }
 
 
-def evaluate_for_status(scope: TranslationScope, test: Expression, status: int) -> bool | None:
+def _evaluate_for_status(scope: TranslationScope, test: Expression, status: int) -> bool | None:
     """Evaluate a condition for a response status; None if it depends on anything else."""
     if isinstance(test, Unary) and test.sign == "!":
-        inner = evaluate_for_status(scope, test.value, status)
+        inner = _evaluate_for_status(scope, test.value, status)
         return None if inner is None else not inner
     if isinstance(test, Binary) and test.sign in ("&&", "||"):
         one, other = (
-            evaluate_for_status(scope, test.left, status),
-            evaluate_for_status(scope, test.right, status),
+            _evaluate_for_status(scope, test.left, status),
+            _evaluate_for_status(scope, test.right, status),
         )
         decides = test.sign == "||"
         if decides in (one, other):
@@ -89,7 +89,7 @@ def evaluate_for_status(scope: TranslationScope, test: Expression, status: int) 
     return False if test.name in ("t_is_canceled", "t_was_cancelled", "t_is_cancelled") else None
 
 
-def tries_next_gateway(
+def _tries_next_gateway(
     scope: TranslationScope, statements: list[Statement], status: int, depth: int = 0
 ) -> bool | None:
     """Return True if these statements try the next gateway after a response with `status`.
@@ -98,13 +98,13 @@ def tries_next_gateway(
     """
     for each in statements:
         asked = each.test if isinstance(each, If | While) else getattr(each, "value", None)
-        holding = evaluate_for_status(scope, asked, status) if asked else False
+        holding = _evaluate_for_status(scope, asked, status) if asked else False
         if asked and holding is not False and _selects_next_gateway(scope, asked, status, depth):
             return True
         if isinstance(each, Jump):
             return False
         found = [
-            tries_next_gateway(scope, way, status, depth)
+            _tries_next_gateway(scope, way, status, depth)
             for way in _possible_branches(each, holding)
         ]
         if True in found:
@@ -157,7 +157,7 @@ def _selects_next_gateway(
         if (
             block
             and depth < MAX_ROUTE_DEPTH
-            and tries_next_gateway(scope, block.body, status, depth + 1)
+            and _tries_next_gateway(scope, block.body, status, depth + 1)
         ):
             return True
     return False
@@ -190,7 +190,7 @@ def failover_argument(scope: TranslationScope, armed: list[str]) -> str:
         scope.failover_statuses[key] = {
             status
             for status in range(300, 700)
-            if any(tries_next_gateway(scope, body, status) for body in bodies)
+            if any(_tries_next_gateway(scope, body, status) for body in bodies)
         }
     statuses = scope.failover_statuses[key]
     if not statuses:

@@ -25,7 +25,7 @@ class SampleRequest(NamedTuple):
     more: dict[str, Any]
 
 
-def sample_requests(domain: str) -> list[SampleRequest]:
+def _sample_requests(domain: str) -> list[SampleRequest]:
     """Return the sample requests, which cover the decisions that most scripts make."""
     alice = {"caller": f"sip:alice@{domain}", "password": PASSWORD}
     eve = {"caller": "sip:eve@example.net", "source": "198.51.100.9:5060"}
@@ -105,7 +105,7 @@ def generate_policy_tests(folder: Path, domain: str, policy: str) -> str:
     phone, contact = f"sip:bob@{domain}", f"sip:bob@{PHONE}"
     text = TEST_FILE_HEADER.replace("{options}", options).replace("{phone}", quoted(phone))
     out = [text.replace("{contact}", quoted(contact))]
-    for case in sample_requests(domain):
+    for case in _sample_requests(domain):
         with redirect_stderr(StringIO()):  # hide the errors logged for unconverted statements
             kit = PolicyKit(**given)
             kit.register(phone, contact)

@@ -231,7 +231,7 @@ class ScriptParser:
         kind = {"request_route": "route", "reply_route": "onreply_route"}.get(head.text, head.text)
         opened = self.at
         try:
-            body = self.parse_body()
+            body = self._parse_body()
             failure = None
         except ScriptSyntaxError as error:
             body, failure = [], error
@@ -256,24 +256,24 @@ class ScriptParser:
             ):
                 return
 
-    def parse_body(self) -> list[Statement]:
+    def _parse_body(self) -> list[Statement]:
         """Parse a brace-enclosed list of statements."""
         self.consume("{")
         found: list[Statement] = []
         while not self.is_at("}"):
-            found += self.parse_statement()
+            found += self._parse_statement()
         self.comments_before(self.consume("}").row)
         return found
 
     # -- statements ---------------------------------------------------------------------------
 
-    def parse_statement(self) -> list[Statement]:
+    def _parse_statement(self) -> list[Statement]:
         """Parse one statement; a nested brace block yields several, a lone semicolon none."""
         if self.is_at(";"):
             self.consume()
             return []
         if self.is_at("{"):
-            return self.parse_body()
+            return self._parse_body()
         token = self.current
         comments = self.comments_before(token.row)
         if token.kind == WORD and token.text in _STATEMENTS:
@@ -290,11 +290,11 @@ class ScriptParser:
 
     def _simple_statement(self) -> Statement:
         first = self.current.row
-        left = self.parse_expression()
+        left = self._parse_expression()
         made: Statement
         if self.is_at(*_ASSIGNS):
             sign = self.consume().text
-            value = self.parse_expression()
+            value = self._parse_expression()
             made = Assign(first, self._previous_row(), left, sign, value)
         elif self.is_at("++", "--"):
             sign = self.consume().text
@@ -320,18 +320,18 @@ class ScriptParser:
 
     def _if(self) -> Statement:
         first = self.consume().row
-        test = self.parse_expression()
-        then = self.parse_statement()
+        test = self._parse_expression()
+        then = self._parse_statement()
         other: list[Statement] = []
         if self.is_at("else"):
             self.consume()
-            other = self.parse_statement()
+            other = self._parse_statement()
         return If(first, self._previous_row(), test, then, other)
 
     def _while(self) -> Statement:
         first = self.consume().row
-        test = self.parse_expression()
-        return While(first, self._previous_row(), test, self.parse_statement())
+        test = self._parse_expression()
+        return While(first, self._previous_row(), test, self._parse_statement())
 
     def _for(self) -> Statement:
         """Parse OpenSIPS' `for ($var(x) in ...)` as a loop over an unsupported call named "for"."""
@@ -341,14 +341,14 @@ class ScriptParser:
         while not self.is_at(")"):
             words.append(self.consume().text)
         self.consume()
-        body = self.parse_statement()
+        body = self._parse_statement()
         return While(
             first, self._previous_row(), Call("for", [Literal(TEXT, " ".join(words))]), body
         )
 
     def _switch(self) -> Statement:
         first = self.consume().row
-        value = self.parse_expression()
+        value = self._parse_expression()
         self.consume("{")
         cases: list[tuple[list[Expression | None], list[Statement]]] = []
         while not self.is_at("}"):
@@ -359,7 +359,7 @@ class ScriptParser:
             if labels:
                 cases.append((labels, []))
             elif cases:
-                cases[-1][1].extend(self.parse_statement())
+                cases[-1][1].extend(self._parse_statement())
             else:
                 raise ScriptSyntaxError(self.current.row, "a switch must begin with a case")
         self.consume("}")
@@ -368,7 +368,7 @@ class ScriptParser:
     def _label(self, value: Expression) -> Expression:
         """Parse a case label; Kamailio's `case /^0/:` becomes a regular expression test."""
         is_pattern = self.is_at("/")
-        label = self.parse_expression()
+        label = self._parse_expression()
         return Binary("=~", value, label) if is_pattern else label
 
     def _jump(self) -> Statement:
@@ -377,32 +377,34 @@ class ScriptParser:
         if self.is_at("(") and self.peek().text == ")":
             self.at += 2
         elif not self.is_at(";", "}") and self.current.row == token.row:
-            value = self.parse_expression()
+            value = self._parse_expression()
         made = Jump(token.row, self._previous_row(), token.text, value)
         self._end_statement()
         return made
 
     # -- expressions --------------------------------------------------------------------------
 
-    def parse_expression(self, level: int = 0) -> Expression:
+    def _parse_expression(self, level: int = 0) -> Expression:
         """Parse an expression whose operators have at least precedence `level`."""
         if level == len(_PRECEDENCE_LEVELS):
             return self._unary()
-        left = self.parse_expression(level + 1)
+        left = self._parse_expression(level + 1)
         while self.is_at(*_PRECEDENCE_LEVELS[level]):
             sign = self.consume().text
-            left = Binary(_OPERATOR_ALIASES.get(sign, sign), left, self.parse_expression(level + 1))
+            left = Binary(
+                _OPERATOR_ALIASES.get(sign, sign), left, self._parse_expression(level + 1)
+            )
         return left
 
     def _unary(self) -> Expression:
         if self.is_at("!", "not"):  # `!$au == $fU` negates the whole comparison
             self.consume()
-            return Unary("!", self.parse_expression(_COMPARING))
+            return Unary("!", self._parse_expression(_COMPARING))
         if self.is_at("-", "~", "+", "defined"):
             return Unary(self.consume().text, self._unary())
         if self.is_at("["):  # OpenSIPS' brackets for arithmetic
             self.consume()
-            inside = self.parse_expression()
+            inside = self._parse_expression()
             self.consume("]")
             return inside
         if not self.is_at("("):
@@ -412,7 +414,7 @@ class ScriptParser:
             self.at += 3
             return Unary("(int)", self._unary()) if is_number else self._unary()
         self.consume()
-        inside = self.parse_expression()
+        inside = self._parse_expression()
         if self.is_at("="):  # `if ($x = y)` is rare and usually a typo
             raise ScriptSyntaxError(self.current.row, "assignment inside a condition")
         self.consume(")")
@@ -462,7 +464,7 @@ class ScriptParser:
                     found.append(Literal(TEXT, '""'))
                 self.consume()
                 continue
-            found.append(self.parse_expression())
+            found.append(self._parse_expression())
             loose = []
             while not self.is_at(",", ")"):  # such as /regular expression/g without quotes
                 loose.append(self.consume().text)

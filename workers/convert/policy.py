@@ -446,7 +446,7 @@ def _extract_repeated_uris(nodes: Nodes) -> list[str]:
         if text.count(long) > 1 and not re.search(
             rf"(?<!\w){name}(?![\w=])", text.replace(long, "")
         ):
-            replace_in_nodes(nodes, long, name)
+            _replace_in_nodes(nodes, long, name)
             made.append(f"    {name} = {long}")
     return made
 
@@ -459,17 +459,17 @@ def remove_node(nodes: Nodes, left_out: IfNode) -> Nodes:
     return [each for each in nodes if each != left_out]
 
 
-def replace_in_nodes(nodes: Nodes, old: str, new: str) -> None:
+def _replace_in_nodes(nodes: Nodes, old: str, new: str) -> None:
     """Replace `old` with `new` in the code of a node tree, but not in string literals."""
     for node in nodes:
         if isinstance(node, LineNode):
             node.text = _sub_in_code(re.escape(old), new, node.text)
         elif isinstance(node, IfNode):
             node.test = node.test._replace(text=_sub_in_code(re.escape(old), new, node.test.text))
-            replace_in_nodes([*node.then, *node.other], old, new)
+            _replace_in_nodes([*node.then, *node.other], old, new)
         elif isinstance(node, LoopNode):
             node.test = node.test._replace(text=_sub_in_code(re.escape(old), new, node.test.text))
-            replace_in_nodes(node.body, old, new)
+            _replace_in_nodes(node.body, old, new)
 
 
 def _imports(body: str) -> str:

@@ -204,7 +204,7 @@ def _relay_to_gateways_or_targets(scope: TranslationScope, where: list[str]) -> 
 
 
 def _relay_to_gateways(scope: TranslationScope, name: str) -> None:
-    given = failover_suffix(scope)
+    given = _failover_suffix(scope)
     limits = (
         scope.previous_variables.get(GATEWAY_ATTEMPT_LIMIT) or scope.usage_of(GATEWAY_ATTEMPT_LIMIT)
     ).kinds
@@ -236,7 +236,7 @@ def _emit_relay_call(scope: TranslationScope, text: str, name: str) -> None:
     emit_failure_routes(scope, name, unplaced)
 
 
-def failover_suffix(scope: TranslationScope) -> str:
+def _failover_suffix(scope: TranslationScope) -> str:
     """Return the failover argument for `relay_to()` with a leading comma, or ""."""
     found = failover_argument(scope, sorted(map(str, scope.path.failures - {""})))
     return f", {found}" if found else ""

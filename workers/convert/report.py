@@ -69,7 +69,7 @@ class LineReport(NamedTuple):
     entry: ReportEntry
 
 
-def group_line_reports(
+def _group_line_reports(
     told: list[LineReport],
 ) -> Iterator[tuple[SourceLine, SourceLine, ReportEntry]]:
     """Yield (first, last, verdict) for each run of consecutive lines with the same verdict."""
@@ -99,7 +99,7 @@ def format_report(told: list[LineReport], blank: int, remarks: list[str]) -> str
             out += [f"  {line.location}  {entry.text}" for line, entry in found]
             seen.update(found)
     for verdict, title in ((CARRIED, "Carried over"), (NOTHING_TO_DO, "Nothing to do")):
-        rows = [each for each in group_line_reports(told) if each[2].verdict == verdict]
+        rows = [each for each in _group_line_reports(told) if each[2].verdict == verdict]
         out += ["", f"{title}:", ""] if rows else []
         for first, last, entry in rows:
             upto = f"-{last.number}" if last.number != first.number else ""

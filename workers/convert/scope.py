@@ -166,7 +166,7 @@ class TranslationScope:
     ) -> None:
         self.blocks = blocks
         self.names: dict[tuple[str, str], str] = (
-            last.names if last else route_function_names(blocks)
+            last.names if last else _route_function_names(blocks)
         )
         self.defined = defined
         self.locations = locations
@@ -201,7 +201,7 @@ class TranslationScope:
         # routes that may run more than once
         self.repeated: set[str] = last.repeated if last else set()
         self.results: dict[str, Code] = {}  # return codes saved by `$var(rc) = $rc`
-        self.escaping = last.escaping_destinations() if last else frozenset()
+        self.escaping = last._escaping_destinations() if last else frozenset()
         self.calling = ""  # the function whose arguments are being translated
         # depth inside right operands of `and`/`or`, where no line can be emitted
         self.conditional = 0
@@ -210,7 +210,7 @@ class TranslationScope:
         self.passwords: dict[int, str] = last.passwords if last else {}
         self.checks_identity: bool = last.checks_identity if last else False
 
-    def escaping_destinations(self) -> frozenset[str]:
+    def _escaping_destinations(self) -> frozenset[str]:
         """Return the destination variables that a called route sets for its caller."""
         found: set[str] = set()
         for key, known in self.route_summaries.items():
@@ -420,7 +420,7 @@ class TranslationScope:
             default = "" if empty == "None" else f", {empty}"
             return Code(f"request.values.get({quoted(name)}{default})", kind)
         if name not in self.function.assigned:
-            if name in DESTINATIONS and name in self.inherited_destinations():
+            if name in DESTINATIONS and name in self._inherited_destinations():
                 self.function.parameters[name] = empty
             else:
                 self.function.initial.setdefault(name, empty)
@@ -445,7 +445,7 @@ class TranslationScope:
         place = f"request.values[{quoted(name)}]" if self.is_shared(name) else name
         self.emit_line(f"{place} = {found[1] if found else value.text}")
 
-    def inherited_destinations(self) -> set[str]:
+    def _inherited_destinations(self) -> set[str]:
         """Return the destination variables that the current route's callers may have set."""
         known = self.previous_routes.get(self.function.name)
         return _destinations_in(known.before) if known and known.before else set()
@@ -504,7 +504,7 @@ EXTERNAL_LOOKUP_CALLS: Final = frozenset(
 )
 
 
-def route_function_names(
+def _route_function_names(
     blocks: Mapping[tuple[str, str], RouteBlock],
 ) -> dict[tuple[str, str], str]:
     """Return a unique Python function name for each route."""

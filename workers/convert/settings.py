@@ -94,23 +94,25 @@ class SettingsBuilder:
         for each in settings:
             name = ".".join(each.values[:2]) if each.name == "modparam" else each.name
             if found := re.fullmatch(r"port|proto_\w+\.(\w+)_port|(tls)_port_no", name):
-                self.ports[found[1] or found[2] or ""] = self.resolve_defines(each.values[-1])
+                self.ports[found[1] or found[2] or ""] = self._resolve_defines(each.values[-1])
         for each in settings:
             self.setting = each
             if each.name in ("modparam", "modparamx") and len(each.values) >= 2:
                 for module in each.values[0].split("|"):
                     value = each.values[2] if len(each.values) > 2 else ""
-                    self._convert_setting(f"{module}.{each.values[1]}", self.resolve_defines(value))
+                    self._convert_setting(
+                        f"{module}.{each.values[1]}", self._resolve_defines(value)
+                    )
             elif each.name.startswith("loadmodule") or each.name in ("mpath", "loadpath"):
                 self.mark(NOTHING_TO_DO, "no modules need to be loaded")
             elif "." in each.name:
                 self._custom(each)
             else:
                 self._convert_setting(
-                    each.name, self.resolve_defines(each.values[0] if each.values else "")
+                    each.name, self._resolve_defines(each.values[0] if each.values else "")
                 )
 
-    def resolve_defines(self, value: str) -> str:
+    def _resolve_defines(self, value: str) -> str:
         """Return a value with the script's defined names substituted and quotes removed."""
         value = value.strip()
         if value in self.defined:
@@ -143,7 +145,7 @@ class SettingsBuilder:
         constant.
         """
         value = re.split(r"\s+desc(?:r|ription)?\s", setting.values[0])[0]
-        found = re.match(r"[\"']?([^\"']*)[\"']?", self.resolve_defines(value))
+        found = re.match(r"[\"']?([^\"']*)[\"']?", self._resolve_defines(value))
         name = setting.name.replace(".", "_").upper()
         self.constants[name] = bytes_literal(found[1] if found else "").text
         self.mark(CARRIED, f"routing.py, {name}")

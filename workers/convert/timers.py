@@ -70,7 +70,7 @@ def build_periodic_functions(
         own, said = translate_routes([alone, *others], lines, defined, dict(main.constants))
         if seconds < 1 or any(entry.verdict == DECIDE for _, _, entry in said.marks):
             continue
-        body = rewrite_for_server(PolicyBuilder(own, "").main_function_body() or "request")
+        body = _rewrite_for_server(PolicyBuilder(own, "").main_function_body() or "request")
         if not _needs_no_message(body):
             continue
         body = body.replace('"""The main route."""', f'"""{block.kind}[{block.name}]."""')
@@ -104,7 +104,7 @@ def _needs_no_message(body: str) -> bool:
     return all(found[1] in SERVER_METHODS for found in _USED.finditer(code))
 
 
-def rewrite_for_server(text: str) -> str:
+def _rewrite_for_server(text: str) -> str:
     """Rewrite a function body to use `server` instead of `request`, without `drop()` calls."""
     text = re.sub(r"request\.drop\(\)(?:\n *return\b)?", "return", text)
     text = re.sub(r"\n    return\n*$", "\n", text)

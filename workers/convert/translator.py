@@ -279,7 +279,7 @@ class Translator(TranslationScope):
                 rest = statements[at:]
                 self.report.mark(rest[0].first, rest[-1].last, NOTHING_TO_DO, "unreachable")
                 break
-            self.translate_statement(statement)
+            self._translate_statement(statement)
         for choice in self.choices:
             note_gateway_check_order(self, choice, not is_main and False in self.path.acted)
         # no gateway selection is pending
@@ -288,7 +288,7 @@ class Translator(TranslationScope):
         made, (self.nodes, self.choices) = self.nodes, outer
         return made
 
-    def translate_statement(self, statement: Statement) -> None:
+    def _translate_statement(self, statement: Statement) -> None:
         """Translate one statement; it emits nothing if the core already does its work."""
         before, rc, row = self.nodes[:], self.rc, (self.row, self.last_row)
         self.row, self.last_row, self.rc = statement.first, statement.last, None
@@ -395,7 +395,7 @@ class Translator(TranslationScope):
         held_rc, failed_rc = self._return_codes(test, code)
         start, self.rc = self.path, held_rc
         self.path = self.assume(start, test, True) if code != FALSE else FlowState({})
-        self.apply_lookup_result(test, True, before)
+        self._apply_lookup_result(test, True, before)
         assigned = self.function.assigned
         self.function.assigned = set(assigned)
         results = dict(self.results)
@@ -405,7 +405,7 @@ class Translator(TranslationScope):
         self.function.assigned = set(assigned)
         after, self.rc = self.path, failed_rc
         self.path = self.assume(start, test, False) if code != TRUE else FlowState({})
-        self.apply_lookup_result(test, False, before)
+        self._apply_lookup_result(test, False, before)
         other = self._translate_branch(code, False, statement.other)
         its = self.function.assigned if self.path else mine
         self.function.assigned = (its or set()) & (mine if mine is not None else its or set())
@@ -552,12 +552,12 @@ class Translator(TranslationScope):
     def _allow_lookup_failure(self, value: Expression, before: FlowState) -> None:
         """Update the flow facts for a `lookup()` whose result is ignored and may be a failure."""
         found = self.path.copy()
-        self.apply_lookup_result(value, False, before)
+        self._apply_lookup_result(value, False, before)
         self.path = found.merged_with(self.path)
 
-    def apply_lookup_result(self, test: Expression, holds: bool, before: FlowState) -> None:
+    def _apply_lookup_result(self, test: Expression, holds: bool, before: FlowState) -> None:
         """Restore the previous destination in the flow facts where `lookup()` has failed."""
-        found = lookup_succeeded(test, holds)
+        found = _lookup_succeeded(test, holds)
         if found and "targets" in self.path.where:
             self.path = self.path.with_destination(["targets"])
         asks = any(
@@ -621,7 +621,10 @@ class Translator(TranslationScope):
         # the failure branch selects other gateways and continues below
         if is_open and "gateways" in after_none.where:
             path, self.path, function.no_gateway_nodes = self.path, after_none.copy(), inner
-            none_free = [*none_free, *nodes_from_relay(simplify_nodes(self.translate_block(below)))]
+            none_free = [
+                *none_free,
+                *_nodes_from_relay(simplify_nodes(self.translate_block(below))),
+            ]
             self.path, function.no_gateway_nodes, function.assigned = path, before, assigned
         elif is_open and False in after_none.acted and (none_free or not refused):
             self.add_note(NOTE_CONTINUES, CALLS)
@@ -713,7 +716,7 @@ class Translator(TranslationScope):
         value = statement.value
         if has_call(value):  # evaluate it only once for all cases
             value = Variable("$var(switched)")
-            self.translate_statement(
+            self._translate_statement(
                 Assign(statement.first, statement.first, value, "=", statement.value)
             )
         named = parse_variable(value.text) if isinstance(value, Variable) else None
@@ -725,7 +728,7 @@ class Translator(TranslationScope):
             value, rc = Variable("$rc"), kept  # saved earlier by `$var(rc) = $rc`
         for each in switch_to_conditions(statement, value):
             self.rc = rc
-            self.translate_statement(each)
+            self._translate_statement(each)
 
     def _jump(self, statement: Jump, rc: Code | None) -> None:
         if (
@@ -837,15 +840,15 @@ CHALLENGES: Final = ("www_challenge", "proxy_challenge", "auth_challenge")
 ARMING: Final = {"t_on_failure": "failure", "t_on_branch": "branch", "t_on_reply": ""}
 
 
-def lookup_succeeded(test: Expression, holds: bool) -> bool | None:
+def _lookup_succeeded(test: Expression, holds: bool) -> bool | None:
     """Return whether lookup() succeeded if `test` evaluates to `holds`; None if unknown."""
     if isinstance(test, Unary) and test.sign == "!":
-        return lookup_succeeded(test.value, not holds)
+        return _lookup_succeeded(test.value, not holds)
     if isinstance(test, Call) and test.name == "lookup":
         return holds
     # both operands have that value
     if isinstance(test, Binary) and test.sign == ("&&" if holds else "||"):
-        left, right = lookup_succeeded(test.left, holds), lookup_succeeded(test.right, holds)
+        left, right = _lookup_succeeded(test.left, holds), _lookup_succeeded(test.right, holds)
         return left if right is None else right
     return None
 
@@ -859,7 +862,7 @@ def _succeeds(test: Expression, holds: bool) -> bool:
     return holds and isinstance(test, Call) and test.name != "route"
 
 
-def nodes_from_relay(nodes: Nodes) -> Nodes:
+def _nodes_from_relay(nodes: Nodes) -> Nodes:
     """Drop the nodes before the first relay or jump, which ran before the failed relay."""
     for at, node in enumerate(nodes):
         if isinstance(node, JumpNode) or re.search(r"relay|gateways", flatten_code([node])):

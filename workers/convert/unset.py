@@ -61,7 +61,7 @@ def may_be_unset(scope: TranslationScope, value: Expression) -> bool:
     return may_be_absent(code)
 
 
-def is_set_test(scope: TranslationScope, variable: Variable) -> Code:
+def _is_set_test(scope: TranslationScope, variable: Variable) -> Code:
     """Return code that tests whether a variable is set."""
     named = parse_variable(variable.text)
     if named.base in SCRIPT_VARIABLE_CLASSES:
@@ -103,7 +103,7 @@ def adjust_for_unset(scope: TranslationScope, value: Binary, code: Code) -> Code
         return code
     if value.sign == "==" and said == 0 and is_optional_integer(scope, left):
         return code
-    there = is_set_test(scope, left)
+    there = _is_set_test(scope, left)
     if value.sign != "==" or said != "" or parse_variable(left.text).transformations:
         return logical_and(there, code)
     if there.text.endswith(" is not None"):

@@ -151,7 +151,7 @@ def translate_variable(scope: TranslationScope, text: str) -> Code:
             scope.preceding_literal(given) if name == "re.subst" and given.startswith("$") else None
         )
         try:
-            made = apply_transformation(code, change if rule is None else f"{name},{rule}")
+            made = _apply_transformation(code, change if rule is None else f"{name},{rule}")
         except (IndexError, ValueError):  # such as {s.substr,a,1}
             made = None
         if made is None:
@@ -536,7 +536,7 @@ def translate_format_string(scope: TranslationScope, text: str) -> Code:
 # -- transformations ------------------------------------------------------------------------------
 
 
-def apply_transformation(code: Code, change: str) -> Code | None:
+def _apply_transformation(code: Code, change: str) -> Code | None:
     """Apply a transformation such as `{s.len}` to code; return None if it is unsupported."""
     name, *given = change.split(",")
     value = as_bytes(code)

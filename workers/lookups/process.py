@@ -149,7 +149,7 @@ class HttpLookupService:
         except (ClientError, OSError, ValueError) as error:
             self.send_result(question, 0, UNREACHABLE)
             self.child.log.debug(
-                "HTTP lookup failed", host=host_of(question.url), error=type(error).__name__
+                "HTTP lookup failed", host=_host_of(question.url), error=type(error).__name__
             )
         else:
             if len(body) > self.settings.answer_bytes:
@@ -199,28 +199,28 @@ class HttpLookupService:
         locked.
         """
         if question.url == PUSH_URL and not 200 <= status < 300:
-            self.log_push_failure(question, status, FAILURES[failure])
+            self._log_push_failure(question, status, FAILURES[failure])
         data = encode_http_result(question.number, status, failure, body)
         self.deliveries.send(question.worker, InternalMessage.HTTP_RESULT, data)
         if self.deliveries.pending and not self.is_retry_scheduled:
-            self.retry_deliveries()
+            self._retry_deliveries()
 
-    def log_push_failure(self, question: HttpLookupRequest, status: int, reason: str) -> None:
+    def _log_push_failure(self, question: HttpLookupRequest, status: int, reason: str) -> None:
         """Log a failed push, at most once a minute per service; token errors are not logged."""
         provider, now = orjson.loads(question.body or b"")["provider"], time.monotonic()
         if status not in TOKEN_ERROR_STATUSES and now >= self.silent_until.get(provider, 0.0):
             self.silent_until[provider] = now + WARNING_INTERVAL_S
             self.child.log.warning("push failed", service=provider, code=status, reason=reason)
 
-    def retry_deliveries(self) -> None:
+    def _retry_deliveries(self) -> None:
         """Retry undelivered results, and schedule another retry if any remain."""
         self.deliveries.retry_pending(time.monotonic())
         self.is_retry_scheduled = len(self.deliveries.pending) > 0
         if self.is_retry_scheduled:
-            asyncio.get_running_loop().call_later(DELIVERY_RETRY_S, self.retry_deliveries)
+            asyncio.get_running_loop().call_later(DELIVERY_RETRY_S, self._retry_deliveries)
 
 
-def host_of(url: str) -> str | None:
+def _host_of(url: str) -> str | None:
     """Return only the host of a URL, since the rest may be confidential; None if invalid."""
     try:
         return urlsplit(url).hostname

@@ -40,7 +40,7 @@ KEEPALIVE_OPTIONS: Final = (  # keeps firewall state alive, and detects quickly 
 )
 
 
-def create_http2_client() -> httpx2.AsyncClient:
+def _create_http2_client() -> httpx2.AsyncClient:
     """Create an HTTP/2 client with long-lived connections."""
     way = httpx2.AsyncHTTPTransport(
         http1=False, http2=True, limits=CONNECTIONS, socket_options=KEEPALIVE_OPTIONS
@@ -85,15 +85,15 @@ class PushServices:
         self.apple_key, self.key_id = "", ""
         self.account: dict[str, str] = {}
         self.team = settings.apple_team
-        self.apple = PushAuthToken(lambda now: self.apple_token(self.team, now))
-        self.google = PushAuthToken(self.google_token)
+        self.apple = PushAuthToken(lambda now: self._apple_token(self.team, now))
+        self.google = PushAuthToken(self._google_token)
         if settings.apple_key is not None:
             self.apple_key = settings.apple_key.read_text()
             found = APPLE_KEY_FILE_NAME.fullmatch(settings.apple_key.name)
             self.key_id = found[1] if found else ""
         if settings.google_account is not None:
             self.account = orjson.loads(settings.google_account.read_bytes())
-        self.client = create_http2_client()
+        self.client = _create_http2_client()
 
     def supports_provider(self, provider: str) -> bool:
         """Return True if pushes for this `pn-provider` value can be sent directly."""
@@ -109,12 +109,12 @@ class PushServices:
         """
         try:
             if push["provider"] in FCM_PROVIDERS:
-                return await self.send_fcm(push)
-            return await self.send_apns(push)
+                return await self._send_fcm(push)
+            return await self._send_apns(push)
         except httpx2.HTTPError as error:
             raise ConnectionError(type(error).__name__) from None
 
-    async def send_apns(self, push: dict[str, str]) -> int:
+    async def _send_apns(self, push: dict[str, str]) -> int:
         """Send a push through APNs and return the HTTP status.
 
         No push is sent for a `cancel` event: an app that finds no call after a push ends it by
@@ -144,35 +144,35 @@ class PushServices:
             "aps": {"call-id": push["call_id"], **text}
             if by_call
             else {"alert": text, "sound": "default"},
-            **call_payload_fields(push),
+            **_call_payload_fields(push),
         }
         if self.team:
-            return await post_push(self.client, self.apple, url, headers, body)
+            return await _post_push(self.client, self.apple, url, headers, body)
         # only Apple can tell whether this team matches the key
-        async with create_http2_client() as client:
-            login = PushAuthToken(partial(self.apple_token, team))
-            status = await post_push(client, login, url, headers, body)
+        async with _create_http2_client() as client:
+            login = PushAuthToken(partial(self._apple_token, team))
+            status = await _post_push(client, login, url, headers, body)
             if status == 200:
                 self.team, self.apple = team, login
             return status
 
-    async def apple_token(self, team: str, now: int) -> str:
+    async def _apple_token(self, team: str, now: int) -> str:
         """Return the APNs Authorization value: a JWT signed with the configured key."""
         claims = {"iss": team, "iat": now}
         return "bearer " + jwt.encode(claims, self.apple_key, "ES256", headers={"kid": self.key_id})
 
-    async def send_fcm(self, push: dict[str, str]) -> int:
+    async def _send_fcm(self, push: dict[str, str]) -> int:
         """Send a push through FCM as a data message and return the HTTP status."""
         message = {
             "token": push["prid"],
             "android": {"priority": "high", "ttl": "30s"},
-            "data": {"event": push["event"], **call_payload_fields(push)},
+            "data": {"event": push["event"], **_call_payload_fields(push)},
         }
         project = self.account["project_id"]
         url = f"{self.hosts[push['provider']]}/v1/projects/{project}/messages:send"
-        return await post_push(self.client, self.google, url, {}, {"message": message})
+        return await _post_push(self.client, self.google, url, {}, {"message": message})
 
-    async def google_token(self, now: int) -> str:
+    async def _google_token(self, now: int) -> str:
         """Fetch an OAuth access token for the Google service account."""
         uri, mail = self.account["token_uri"], self.account["client_email"]
         claims = {"iss": mail, "scope": SCOPE, "aud": uri, "iat": now, "exp": now + 3_600}
@@ -182,13 +182,13 @@ class PushServices:
         return f"Bearer {answer.json()['access_token']}"
 
 
-def call_payload_fields(push: dict[str, str]) -> dict[str, str]:
+def _call_payload_fields(push: dict[str, str]) -> dict[str, str]:
     """Return the call details for a push payload, under Linphone's field names."""
     known = {"call-id": push["call_id"], "from-uri": push.get("caller", "")}
     return {**known, "display-name": push.get("name", "")}
 
 
-async def post_push(
+async def _post_push(
     client: httpx2.AsyncClient,
     login: PushAuthToken,
     url: str,

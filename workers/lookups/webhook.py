@@ -93,7 +93,7 @@ class WebhookSender:
         status = await self.send(session, batch)
         if status in BAD_EVENT_STATUSES and len(batch) > 1:
             self.batch_size = len(batch) // 2  # bisect to find the rejected event
-        elif status in BAD_EVENT_STATUSES and await self.is_event_invalid(session, batch):
+        elif status in BAD_EVENT_STATUSES and await self._is_event_invalid(session, batch):
             self.outbox.accepted_number = batch[0].number
             self.counters.add(WEBHOOK_DROPPED)
             self.child.log.error("webhook rejected event", id=batch[0].id, code=status)
@@ -126,7 +126,7 @@ class WebhookSender:
                 return events[:place]
         return events
 
-    async def is_event_invalid(self, session: ClientSession, refused: list[PendingEvent]) -> bool:
+    async def _is_event_invalid(self, session: ClientSession, refused: list[PendingEvent]) -> bool:
         """Return True if the server accepts later events but still rejects this one.
 
         In that case the event is at fault, not the server.
@@ -148,7 +148,7 @@ class WebhookSender:
         from aiohttp import ClientError
 
         settings = self.child.config.webhook
-        body = build_webhook_body(batch)
+        body = _build_webhook_body(batch)
         headers = build_webhook_headers(body, settings.secret, int(time.time()))
         try:
             async with session.post(
@@ -160,7 +160,7 @@ class WebhookSender:
             return 0
 
 
-def build_webhook_body(batch: list[PendingEvent]) -> bytes:
+def _build_webhook_body(batch: list[PendingEvent]) -> bytes:
     """Encode a batch of events as JSON, each with its ID and sequence number."""
     events = (b'{"id":"%b","number":%d,%b' % (one.id, one.number, one.text[1:]) for one in batch)
     return b'{"events":[%b]}' % b",".join(events)

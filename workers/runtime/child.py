@@ -123,7 +123,7 @@ class Child:
         self._beat = self.tables.slots.record_heartbeat
         self.readers = ChangeRingReaders(self.tables.changes, getattr(self, "reader_eventfds", []))
         self._revision_follower = RevisionFollower(self.revision_board, self.slot)
-        self.prepare = nothing_to_prepare
+        self.prepare = _nothing_to_prepare
         self._heartbeat_disabled = False
         count_lost = partial(self.tables.slots.counters(self.slot).add, EVENTS_LOST)
         self.log.set_event_inbox(self.tables.events, count_lost)
@@ -279,7 +279,7 @@ class RevisionFollower:
         self._board.set_active(self._row, self._seen)
 
 
-def nothing_to_prepare(child: Child) -> Commit:
+def _nothing_to_prepare(child: Child) -> Commit:
     """Return a no-op commit function, for processes that read their settings on demand."""
     return lambda: None
 

@@ -85,10 +85,10 @@ class DialogStateLogger:
     def sync_with_log_level(self, tracker: DialogTracker) -> None:
         """Attach to the tracker only while debug logging is enabled; called once a second."""
         tracker.store.on_state_change = (
-            self.on_state_changed if self._log.enabled("debug") else None
+            self._on_state_changed if self._log.enabled("debug") else None
         )
 
-    def on_state_changed(self, key: bytes, before: int, payload: bytes) -> None:
+    def _on_state_changed(self, key: bytes, before: int, payload: bytes) -> None:
         """Log a dialog state change at debug level."""
         record = decode(key, payload)
         self._log.debug(

@@ -73,7 +73,7 @@ class GatewaySource:
     def refresh(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
         """Reload `groups` if the configuration or the snapshot changed; return True if so."""
         generation = self._table.generation
-        if has_same_gateways(sets, self._sets):
+        if _has_same_gateways(sets, self._sets):
             self._sets = sets
         if sets is self._sets and generation == self._generation:
             return False
@@ -98,7 +98,7 @@ class GatewaySource:
         return [carrier_entry(name, Carrier(*each).enabled) for name, each in read.items()]
 
 
-def has_same_gateways(
+def _has_same_gateways(
     sets: Mapping[str, settings.GatewaySetSettings],
     others: Mapping[str, settings.GatewaySetSettings] | None,
 ) -> bool:
@@ -160,13 +160,13 @@ def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayE
     return entry._replace(
         socket="" if member.listener is None else str(member.listener),
         register=member.register_seconds,
-        registrar=member.registrar or ("" if aor == at_gateway else aor_domain_uri(aor)),
+        registrar=member.registrar or ("" if aor == at_gateway else _aor_domain_uri(aor)),
         aor=aor,
-        contact=member.contact or contact_by_name(aor, member.our_name, uri),
+        contact=member.contact or _contact_by_name(aor, member.our_name, uri),
     )
 
 
-def contact_by_name(aor: str, our_name: str, gateway: Uri) -> str:
+def _contact_by_name(aor: str, our_name: str, gateway: Uri) -> str:
     """Return the Contact URI for a gateway that knows this server as `our_name`, else ""."""
     if not our_name:
         return ""
@@ -175,7 +175,7 @@ def contact_by_name(aor: str, our_name: str, gateway: Uri) -> str:
     return "sip:" + f"{user}@" * bool(user) + our_name + f";transport={way}" * bool(way)
 
 
-def aor_domain_uri(aor: str) -> str:
+def _aor_domain_uri(aor: str) -> str:
     """Return the URI of the domain of an address of record (RFC 3261 §10.2)."""
     scheme, _, rest = aor.partition(":")
     return f"{scheme}:{rest.rpartition('@')[2].partition(';')[0]}"

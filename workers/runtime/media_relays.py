@@ -58,7 +58,7 @@ def build_relay_gateways(sets: MediaRelaySets, table: GatewayTable) -> dict[int,
 
 def is_relay_enabled(number: int, entry: GatewayEntry, known: GatewayStateStore) -> bool:
     """Return True if a media relay is enabled in a set; a per-set override takes precedence."""
-    said = known.get(ADMIN_STATE_RECORD, relay_override_key(number, entry))
+    said = known.get(ADMIN_STATE_RECORD, _relay_override_key(number, entry))
     return is_gateway_enabled(entry, known) if said is None else said.payload == b"\1"
 
 
@@ -73,7 +73,7 @@ def set_relay_enabled(
     number: int, entry: GatewayEntry, enabled: bool, known: GatewayStateStore, now_ms: int
 ) -> None:
     """Enable or disable a media relay in one set, cluster-wide."""
-    known.put(ADMIN_STATE_RECORD, relay_override_key(number, entry), bytes((enabled,)), now_ms)
+    known.put(ADMIN_STATE_RECORD, _relay_override_key(number, entry), bytes((enabled,)), now_ms)
 
 
 def set_relay_enabled_everywhere(
@@ -82,9 +82,9 @@ def set_relay_enabled_everywhere(
     """Enable or disable a media relay in all sets, clearing any per-set overrides."""
     set_enabled_override(entry, enabled, known, now_ms)
     for number in sets:
-        known.remove(ADMIN_STATE_RECORD, relay_override_key(number, entry), now_ms)
+        known.remove(ADMIN_STATE_RECORD, _relay_override_key(number, entry), now_ms)
 
 
-def relay_override_key(number: int, entry: GatewayEntry) -> bytes:
+def _relay_override_key(number: int, entry: GatewayEntry) -> bytes:
     """Return the key under which a media relay's override for one set is stored."""
     return f"{entry.name} in {number}".encode()

@@ -98,7 +98,7 @@ class RecurrenceUpdater:
 
 def parse_timerec(text: str) -> TimePredicate:
     """Parse a recurrence expression into a predicate on datetimes; ValueError if invalid."""
-    tokens = [each.strip() for each in tokenize_timerec(text)]
+    tokens = [each.strip() for each in _tokenize_timerec(text)]
     try:
         holds, rest = _parse_or(tokens)
     except OverflowError:
@@ -108,7 +108,7 @@ def parse_timerec(text: str) -> TimePredicate:
     return holds
 
 
-def tokenize_timerec(text: str) -> list[str]:
+def _tokenize_timerec(text: str) -> list[str]:
     """Split a recurrence expression into operators and recurrences.
 
     A / inside a time zone name, such as Europe/Berlin, is not an operator.
@@ -159,10 +159,10 @@ def _parse_operand(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
         if not rest or rest[0] != ")":
             raise ValueError("a closing bracket is missing")
         return inner, rest[1:]
-    return parse_recurrence(first), rest
+    return _parse_recurrence(first), rest
 
 
-def parse_recurrence(text: str) -> TimePredicate:
+def _parse_recurrence(text: str) -> TimePredicate:
     """Parse a single recurrence into a predicate on datetimes."""
     parts = [part.strip() for part in text.split("|")]
     zone: tzinfo = tzlocal()  # one shared tzinfo, so that date arithmetic uses wall-clock time

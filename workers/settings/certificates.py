@@ -70,7 +70,7 @@ _DER_SIGNATURES: Final = [  # leading bytes of DER files, with the matching PEM 
 ]
 
 
-def read_pem_blocks(path: Path) -> list[tuple[str, bytes]]:
+def _read_pem_blocks(path: Path) -> list[tuple[str, bytes]]:
     """Return the (PEM label, DER data) blocks of a PEM or DER file.
 
     Raise CertificateError if the file is unreadable, empty or damaged.
@@ -125,9 +125,9 @@ def _encode_pem(label: str, data: bytes) -> bytes:
     return b"-----BEGIN %b-----\n%b\n-----END %b-----\n" % (name, body, name)
 
 
-def read_certificates(path: Path) -> list[bytes]:
+def _read_certificates(path: Path) -> list[bytes]:
     """Return a file's certificates in DER. Raise CertificateError if it contains none."""
-    blocks = read_pem_blocks(path)
+    blocks = _read_pem_blocks(path)
     found = dict.fromkeys(data for label, data in blocks if label == "CERTIFICATE")
     if found:
         return list(found)
@@ -152,9 +152,9 @@ class CertificateKeyPair:
 
         If `key` is None, the key is read from the certificate file.
         """
-        chain = read_certificates(certificate)
+        chain = _read_certificates(certificate)
         keys = [
-            block for block in read_pem_blocks(key or certificate) if PRIVATE_KEY_LABEL in block[0]
+            block for block in _read_pem_blocks(key or certificate) if PRIVATE_KEY_LABEL in block[0]
         ]
         if not keys and key is None:
             raise CertificateError(
@@ -244,7 +244,7 @@ class CertificateInfo:
     issuer: Any
 
 
-def inspect_certificate(pair: CertificateKeyPair) -> CertificateInfo:
+def _inspect_certificate(pair: CertificateKeyPair) -> CertificateInfo:
     """Test a key pair with an in-memory handshake and return the certificate's details.
 
     Raise CertificateError if the handshake fails.
@@ -291,7 +291,7 @@ class TlsContexts:
 
     def __init__(self, settings: TlsSettings) -> None:
         pairs = [CertificateKeyPair.read(each.certificate, each.key) for each in settings.pairs]
-        self.infos = [inspect_certificate(pair) for pair in pairs]
+        self.infos = [_inspect_certificate(pair) for pair in pairs]
         issuers = (facts.issuer for facts in self.infos)
         self.pairs = list(map(CertificateKeyPair.with_sorted_chain, pairs, issuers))
         self.server = None
@@ -380,7 +380,7 @@ def _client_context(settings: TlsSettings, pairs: list[CertificateKeyPair]) -> s
 
 def _read_ca_certificates(path: Path) -> bytes:
     """Return a CA file's certificates in DER. Raise CertificateError if OpenSSL rejects them."""
-    found = b"".join(read_certificates(path))
+    found = b"".join(_read_certificates(path))
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=found)
     except (ssl.SSLError, ValueError):

@@ -42,7 +42,7 @@ def gateway_quota_cluster(config: Config) -> int:
     return min(profile_count_clusters(config) or sharing, default=0)
 
 
-def max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
+def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
     """Return the longest time in seconds that a record can live without a new version.
 
     For that long, a stale copy could bring a removed record back.
@@ -63,7 +63,7 @@ def cluster_settings(
         failure_timeout_ms=cluster.silence_ms,
         seed_wait_ms=cluster.seed_fallback_interval * 1_000,
         resync_interval_ms=cluster.repair_seconds * 1_000,
-        max_record_lifetime_s=max_record_lifetime_s(config, config.replicated_contents(member)),
+        max_record_lifetime_s=_max_record_lifetime_s(config, config.replicated_contents(member)),
     )
     return ClusterProtocolSettings(
         config.node.id,

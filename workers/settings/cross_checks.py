@@ -19,15 +19,15 @@ def cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
     """Yield all cross-setting errors of a configuration."""
     for look in (
         cluster_rules.cluster_errors,
-        check_gateways,
-        check_push,
-        check_sql_requirements,
-        check_tls,
+        _check_gateways,
+        _check_push,
+        _check_sql_requirements,
+        _check_tls,
     ):
         yield from look(config)
 
 
-def check_gateways(config: Config) -> Iterator[SettingProblem]:
+def _check_gateways(config: Config) -> Iterator[SettingProblem]:
     """Yield the errors in the `[gateways]` sections."""
     known: dict[str, tuple[str, GatewaySettings]] = {}
     listeners = {str(each) for each in config.listen.udp}
@@ -58,7 +58,7 @@ def check_gateways(config: Config) -> Iterator[SettingProblem]:
                 yield where, f"{title} differs from the gateway {name} in [gateways.{other}]"
 
 
-def check_push(config: Config) -> Iterator[SettingProblem]:
+def _check_push(config: Config) -> Iterator[SettingProblem]:
     """Yield the errors in `[push]`, `[webhook]` and `[lookups]`."""
     if config.uses_lookups and (needs := missing_packages_hint("lookups", aiohttp="aiohttp")):
         section = (
@@ -73,7 +73,7 @@ def check_push(config: Config) -> Iterator[SettingProblem]:
         yield ("push",), "[push] does not work with [storage] mode sql-only"
 
 
-def check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
+def _check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
     """Yield an error for each feature that needs an SQL database if none is configured."""
     switched_on: dict[tuple[str, ...], bool] = {
         ("auth", "enabled"): config.auth.enabled,
@@ -100,7 +100,7 @@ def check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
             yield place, f"[{'.'.join(place[:-1])}] {place[-1]} {needs}"
 
 
-def check_tls(config: Config) -> Iterator[SettingProblem]:
+def _check_tls(config: Config) -> Iterator[SettingProblem]:
     """Yield the TLS errors in `[listen]` and `[tls]`."""
     listen, tls = config.listen, config.tls
     for name in ("tls", "wss"):

@@ -109,7 +109,7 @@ class ScriptAnalysis:
             first = min([node.lineno, *(each.lineno for each in node.decorator_list)])
             self._functions[str(text.path), first] = node
             is_handler = text is self.sources[0] and node in text.tree.body
-            self.parameter_types[node] = declared_parameter_types(node, is_handler)
+            self.parameter_types[node] = _declared_parameter_types(node, is_handler)
             around = self.enclosing_function(node)
             self._local_names.setdefault(around, set()).add(node.name)
             self._nested_functions.setdefault((around, node.name), node)
@@ -275,19 +275,19 @@ class ScriptAnalysis:
         return "classmethod" in marks or not is_class or ast.unparse(called.value) == "self"
 
 
-def is_every_decorator(decorator: ast.expr) -> bool:
+def _is_every_decorator(decorator: ast.expr) -> bool:
     """Return True if a decorator is `@every(...)`, which makes a function periodic."""
     return isinstance(decorator, ast.Call) and ast.unparse(decorator.func).endswith("every")
 
 
-def declared_parameter_types(function: FunctionNode, is_top: bool) -> dict[str, type]:
+def _declared_parameter_types(function: FunctionNode, is_top: bool) -> dict[str, type]:
     """Return a function's API parameter types, by position in a handler or by annotation."""
     arguments = [*function.args.posonlyargs, *function.args.args]
     if is_top and function.name in HANDLER_PARAMETER_TYPES:
         kinds = HANDLER_PARAMETER_TYPES[function.name]
         given = zip(arguments, kinds, strict=False)
         return {each.arg: kind for each, kind in given if kind is not bytes}
-    if any(map(is_every_decorator, function.decorator_list)):
+    if any(map(_is_every_decorator, function.decorator_list)):
         return {each.arg: Server for each in arguments[:1]}
     found: dict[str, type] = {}
     for each in (*arguments, *function.args.kwonlyargs):

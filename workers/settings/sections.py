@@ -54,7 +54,7 @@ class _LazyValidation:
 LazySection = Annotated[AnySection, _LazyValidation()]
 
 
-def default_section(section: type[AnySection]) -> Any:
+def _default_section(section: type[AnySection]) -> Any:
     """Return a field whose default is the section's defaults, created without validation."""
     return Field(default_factory=section.model_construct)
 
@@ -62,36 +62,36 @@ def default_section(section: type[AnySection]) -> Any:
 class Config(Section):
     """The complete configuration. `path` is the file that it was read from."""
 
-    node: LazySection[NodeSettings] = default_section(NodeSettings)
-    listen: LazySection[ListenSettings] = default_section(ListenSettings)
-    workers: LazySection[WorkerSettings] = default_section(WorkerSettings)
-    location: LazySection[LocationSettings] = default_section(LocationSettings)
-    registrar: LazySection[RegistrarSettings] = default_section(RegistrarSettings)
-    nat: LazySection[NatSettings] = default_section(NatSettings)
-    push: LazySection[PushSettings] = default_section(PushSettings)
-    auth: LazySection[AuthSettings] = default_section(AuthSettings)
-    routing: LazySection[RoutingSettings] = default_section(RoutingSettings)
-    resolver: LazySection[ResolverSettings] = default_section(ResolverSettings)
-    lookups: LazySection[LookupSettings] = default_section(LookupSettings)
-    limits: LazySection[LimitSettings] = default_section(LimitSettings)
-    ratelimit: LazySection[RatelimitSettings] = default_section(RatelimitSettings)
-    flood: LazySection[FloodSettings] = default_section(FloodSettings)
-    overload: LazySection[OverloadSettings] = default_section(OverloadSettings)
-    storage: LazySection[StorageSettings] = default_section(StorageSettings)
-    dialog: LazySection[DialogSettings] = default_section(DialogSettings)
+    node: LazySection[NodeSettings] = _default_section(NodeSettings)
+    listen: LazySection[ListenSettings] = _default_section(ListenSettings)
+    workers: LazySection[WorkerSettings] = _default_section(WorkerSettings)
+    location: LazySection[LocationSettings] = _default_section(LocationSettings)
+    registrar: LazySection[RegistrarSettings] = _default_section(RegistrarSettings)
+    nat: LazySection[NatSettings] = _default_section(NatSettings)
+    push: LazySection[PushSettings] = _default_section(PushSettings)
+    auth: LazySection[AuthSettings] = _default_section(AuthSettings)
+    routing: LazySection[RoutingSettings] = _default_section(RoutingSettings)
+    resolver: LazySection[ResolverSettings] = _default_section(ResolverSettings)
+    lookups: LazySection[LookupSettings] = _default_section(LookupSettings)
+    limits: LazySection[LimitSettings] = _default_section(LimitSettings)
+    ratelimit: LazySection[RatelimitSettings] = _default_section(RatelimitSettings)
+    flood: LazySection[FloodSettings] = _default_section(FloodSettings)
+    overload: LazySection[OverloadSettings] = _default_section(OverloadSettings)
+    storage: LazySection[StorageSettings] = _default_section(StorageSettings)
+    dialog: LazySection[DialogSettings] = _default_section(DialogSettings)
     gateways: dict[GatewayName, LazySection[GatewaySetSettings]] = Field(default_factory=dict)
     tables: Annotated[
         dict[TableName, LazySection[TableSettings]], Field(max_length=bounds.MAX_SCRIPT_TABLES)
     ] = Field(default_factory=dict)
-    media: LazySection[MediaSettings] = default_section(MediaSettings)
-    cluster: LazySection[ClusterSettings] = default_section(ClusterSettings)
-    streams: LazySection[StreamSettings] = default_section(StreamSettings)
-    tls: LazySection[TlsSettings] = default_section(TlsSettings)
-    log: LazySection[LogSettings] = default_section(LogSettings)
-    metrics: LazySection[MetricSettings] = default_section(MetricSettings)
-    control: LazySection[ControlSettings] = default_section(ControlSettings)
-    trace: LazySection[TraceSettings] = default_section(TraceSettings)
-    webhook: LazySection[WebhookSettings] = default_section(WebhookSettings)
+    media: LazySection[MediaSettings] = _default_section(MediaSettings)
+    cluster: LazySection[ClusterSettings] = _default_section(ClusterSettings)
+    streams: LazySection[StreamSettings] = _default_section(StreamSettings)
+    tls: LazySection[TlsSettings] = _default_section(TlsSettings)
+    log: LazySection[LogSettings] = _default_section(LogSettings)
+    metrics: LazySection[MetricSettings] = _default_section(MetricSettings)
+    control: LazySection[ControlSettings] = _default_section(ControlSettings)
+    trace: LazySection[TraceSettings] = _default_section(TraceSettings)
+    webhook: LazySection[WebhookSettings] = _default_section(WebhookSettings)
     path: Path = Field(default=Path("sipherd.toml"), exclude=True)
 
     @property

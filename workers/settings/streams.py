@@ -22,7 +22,7 @@ MAX_CONNECTIONS = 131_072  # per process
 DEFAULT_PORTS = {"http": 80, "https": 443}  # browsers omit these in Origin
 
 
-def normalize_origin(value: str) -> str:
+def _normalize_origin(value: str) -> str:
     """Normalize a URL to the form that browsers send in Origin (RFC 6454 §6.2).
 
     Raise ValueError for a value that could never match.
@@ -48,7 +48,7 @@ def normalize_origin(value: str) -> str:
 def _normalize_origin_leniently(value: str) -> str:
     """Normalize an origin, but keep an invalid one: only `sipherd check` reports it."""
     try:
-        return normalize_origin(value)
+        return _normalize_origin(value)
     except ValueError:
         return value
 
@@ -118,7 +118,7 @@ class StreamSettings(Section):
         found = []
         for origin in self.origins:
             try:
-                normalize_origin(origin)
+                _normalize_origin(origin)
             except ValueError as error:
                 found.append(f'[streams] origins: "{origin}" {error}.')
         return found

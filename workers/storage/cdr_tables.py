@@ -88,7 +88,7 @@ def _parse_cdr_line(line: bytes) -> CdrFields:
     return detail if isinstance(detail, dict) and "did" in detail else {}
 
 
-def cdr_to_row(
+def _cdr_to_row(
     detail: CdrFields, table: Table, clock: DatabaseClock, ascii_only: bool
 ) -> dict[str, Any]:
     """Build the `acc` or `missed_calls` row for a CDR.
@@ -209,4 +209,4 @@ class CdrTableWriter:
             times = [Column(each, schema.TIME) for each in ("time", "created")]
             table = Table(name, MetaData(), *times, autoload_with=connection)
             some = [each for each in details if (each["answer"] is not None) == answered]
-            yield table, [cdr_to_row(each, table, clock, plainly) for each in some]
+            yield table, [_cdr_to_row(each, table, clock, plainly) for each in some]

@@ -55,7 +55,7 @@ class DatabaseSet:
                 database = Database(url, child.log, heartbeat=child.heartbeat_only)
                 self.databases.append(database)
                 self.stores.append(
-                    MirroredDatabase(database, create_sql_mirrors(child, database, not is_shared))
+                    MirroredDatabase(database, _create_sql_mirrors(child, database, not is_shared))
                 )
         others = [store for store in self.stores if store not in shared]
         self.groups = [
@@ -233,7 +233,7 @@ class DatabaseSet:
             store.database.close()
 
 
-def create_sql_mirrors(
+def _create_sql_mirrors(
     child: Child, database: Database, stores_location: bool
 ) -> list[MirroredTable[Any]]:
     """Create the mirrors of the tables that an SQL database is to store."""

@@ -106,12 +106,14 @@ class GatewayRowParser:
         found: dict[str, Carrier] = {}
 
         def take(row: Row) -> None:
-            listed = self._known_gateways("dr_carriers", row, parse_gwlist(row["gwlist"], gateways))
-            flags, state = int_column(row, "flags"), int_column(row, "state")
-            found[validate_gateway_name(f"#{text_column(row, 'carrierid')}")[1:]] = Carrier(
+            listed = self._known_gateways(
+                "dr_carriers", row, _parse_gwlist(row["gwlist"], gateways)
+            )
+            flags, state = _int_column(row, "flags"), _int_column(row, "state")
+            found[_validate_gateway_name(f"#{text_column(row, 'carrierid')}")[1:]] = Carrier(
                 state != OPENSIPS_INACTIVE and not flags & 2,
                 bool(flags & 1),
-                parse_sort_alg(row),
+                _parse_sort_alg(row),
                 listed,
                 text_column(row, "attrs"),
             )
@@ -126,7 +128,7 @@ class GatewayRowParser:
         found: dict[tuple[GroupId, bytes], bytes] = {}
         more: defaultdict[tuple[GroupId, bytes], list[bytes]] = defaultdict(list)
         known = gateways | {f"#{name}" for name in carriers}
-        listed = functools.cache(lambda text: parse_gwlist(text, known))
+        listed = functools.cache(lambda text: _parse_gwlist(text, known))
 
         def take(row: Row) -> None:
             prefix = prefix_column(row, "prefix").encode()
@@ -134,14 +136,14 @@ class GatewayRowParser:
                 raise ValueError(f"a prefix has at most {MAX_PREFIX_DIGITS} digits")
             rule = Rule(
                 int(row["ruleid"]),
-                int_column(row, "priority"),
+                _int_column(row, "priority"),
                 self._timerec_index(text_column(row, "timerec")),
-                parse_sort_alg(row),
+                _parse_sort_alg(row),
                 self._known_gateways("dr_rules", row, listed(row["gwlist"])),
                 text_column(row, "attrs"),
             )
             text = orjson.dumps(tuple(rule))
-            for group in parse_group_ids(row):
+            for group in _parse_group_ids(row):
                 if (group, prefix) in found:
                     more[group, prefix].append(text)
                 else:
@@ -163,7 +165,7 @@ class GatewayRowParser:
                 text_column(row, "username"),
                 normalize_domain(text_column(row, "domain").encode()),
             )
-            (group,) = parse_group_ids(row)
+            (group,) = _parse_group_ids(row)
             found[f"{name}@{domain.decode()}" if domain else name] = group
 
         self._parse_each_row("dr_groups", rows, take)
@@ -174,8 +176,8 @@ class GatewayRowParser:
         found: list[str] = []
 
         def take(row: Row) -> None:
-            number = non_negative_column(row, "set_id")
-            said = [parse_relay_socket(each, number) for each in str(row["socket"] or "").split()]
+            number = _non_negative_column(row, "set_id")
+            said = [_parse_relay_socket(each, number) for each in str(row["socket"] or "").split()]
             if not said:
                 raise ValueError("socket lists no media relay")
             if len(found) + len(said) > MAX_MEDIA_RELAYS:
@@ -198,7 +200,7 @@ class GatewayRowParser:
         try:
             return resolve_socket(text, self._listeners)
         except UnknownSocket as error:
-            self.warnings.append(RowProblem(table, row_id(row), str(error)))
+            self.warnings.append(RowProblem(table, _row_id(row), str(error)))
             return ""
 
     def _known_gateways(
@@ -213,7 +215,7 @@ class GatewayRowParser:
             reason = f"gwlist refers to unknown {', '.join(missing)}"
             if not known:
                 raise ValueError(reason)
-            self.warnings.append(RowProblem(table, row_id(row), reason))
+            self.warnings.append(RowProblem(table, _row_id(row), reason))
         return known
 
     def _parse_each_row(self, table: str, rows: Iterable[Row], take: Callable[[Row], None]) -> None:
@@ -222,32 +224,32 @@ class GatewayRowParser:
                 take(row)
             except (KeyError, TypeError, ValueError) as error:
                 reason = f"no column {error}" if isinstance(error, KeyError) else str(error)
-                self.errors.append(RowProblem(table, row_id(row), reason))
+                self.errors.append(RowProblem(table, _row_id(row), reason))
 
 
-def parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
-    """Parse an OpenSIPS or Kamailio `parse_dispatcher_row` row into (set id, gateway)."""
+def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
+    """Parse an OpenSIPS or Kamailio `_parse_dispatcher_row` row into (set id, gateway)."""
     attrs = text_column(row, "attrs")
     parts = [part.partition("=") for part in attrs.split(";")]
     given: dict[str, Any] = {name.strip(): value.strip() for name, _, value in parts}
     if "flags" in row:  # Kamailio keeps in attrs what OpenSIPS has columns for
-        enabled = not int_column(row, "flags") & KAMAILIO_DISABLED_FLAGS
+        enabled = not _int_column(row, "flags") & KAMAILIO_DISABLED_FLAGS
         name = given.get("duid") or f"ds{row['id']}"
     else:
-        enabled = int_column(row, "state") != OPENSIPS_INACTIVE
+        enabled = _int_column(row, "state") != OPENSIPS_INACTIVE
         given = {"weight": row.get("weight"), "socket": text_column(row, "socket")}
         name = f"ds{row['id']}"
     # like sipherd's weights, rweight is relative to the gateways that are up
     weight = given.get("rweight") or given.get("weight")
     if str(weight).startswith(FREESWITCH_SCHEME):
         raise ValueError("weights reported by FreeSWITCH are not supported: use a number")
-    return int_column(row, "setid"), GatewayEntry(
-        validate_gateway_name(name),
-        uri_column(row, "destination"),
+    return _int_column(row, "setid"), GatewayEntry(
+        _validate_gateway_name(name),
+        _uri_column(row, "destination"),
         enabled,
-        parse_integer(weight, 1, "weight"),
-        -int_column(row, "priority"),  # in dispatcher, the highest priority goes first
-        parse_integer(given.get("maxload"), 0, "maxload"),
+        _parse_integer(weight, 1, "weight"),
+        -_int_column(row, "priority"),  # in dispatcher, the highest priority goes first
+        _parse_integer(given.get("maxload"), 0, "maxload"),
         socket=given.get("socket", ""),
         attrs=attrs,
         description=text_column(row, "description"),
@@ -255,7 +257,7 @@ def parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     )
 
 
-def parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
+def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     """Parse a `load_balancer` row. The call limit is the smallest resource capacity."""
     resources = text_column(row, "resources")
     if FREESWITCH_SCHEME in resources:
@@ -265,50 +267,50 @@ def parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     capacities = [part.partition("=")[2].strip() for part in resources.split(";") if part.strip()]
     if not capacities or not all(each.isdigit() and int(each) > 0 for each in capacities):
         raise ValueError(f"resources {resources!r} has no valid capacity: write pstn=30")
-    return int_column(row, "group_id"), GatewayEntry(
+    return _int_column(row, "group_id"), GatewayEntry(
         f"lb{row['id']}",
-        uri_column(row, "dst_uri"),
-        calls=min(parse_integer(each, 0, "capacity") for each in capacities),
+        _uri_column(row, "dst_uri"),
+        calls=min(_parse_integer(each, 0, "capacity") for each in capacities),
         attrs=text_column(row, "attrs"),
         description=text_column(row, "description"),
         number=int(row["id"]),
         resource=resources,
-        probing=parse_probe_mode(row),
+        probing=_parse_probe_mode(row),
     )
 
 
-def parse_dr_gateways_row(row: Row) -> tuple[GroupId, GatewayEntry]:
+def _parse_dr_gateways_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     """Parse a `dr_gateways` row into (0, gateway)."""
     return 0, GatewayEntry(
-        validate_gateway_name(text_column(row, "gwid")),
-        uri_column(row, "address"),
-        int_column(row, "state") != OPENSIPS_INACTIVE,
+        _validate_gateway_name(text_column(row, "gwid")),
+        _uri_column(row, "address"),
+        _int_column(row, "state") != OPENSIPS_INACTIVE,
         prefix=prefix_column(row, "pri_prefix"),
-        strip=non_negative_column(row, "strip"),
+        strip=_non_negative_column(row, "strip"),
         socket=text_column(row, "socket"),
         attrs=text_column(row, "attrs"),
         description=text_column(row, "description"),
         number=int(row["id"]),
-        probing=parse_probe_mode(row),
+        probing=_parse_probe_mode(row),
     )
 
 
-def parse_registrant_row(row: Row) -> tuple[GroupId, GatewayEntry]:
-    """Parse a `parse_registrant_row` row into a gateway with which this server registers."""
-    registrar = uri_column(row, "registrar")
+def _parse_registrant_row(row: Row) -> tuple[GroupId, GatewayEntry]:
+    """Parse a `_parse_registrant_row` row into a gateway with which this server registers."""
+    registrar = _uri_column(row, "registrar")
     third_party = text_column(row, "third_party_registrant")
     return 0, GatewayEntry(
         f"reg{row['id']}",
         validate_sip_uri(text_column(row, "proxy") or registrar),
-        int_column(row, "state") == 0,
+        _int_column(row, "state") == 0,
         socket=text_column(row, "forced_socket"),
         number=int(row["id"]),
-        username=username_column(row, "username"),
+        username=_username_column(row, "username"),
         password=text_column(row, "password"),
-        register=non_negative_column(row, "expiry") or DEFAULT_REGISTER_S,
+        register=_non_negative_column(row, "expiry") or DEFAULT_REGISTER_S,
         registrar=registrar,
-        aor=uri_column(row, "aor"),
-        contact=uri_column(row, "binding_URI"),
+        aor=_uri_column(row, "aor"),
+        contact=_uri_column(row, "binding_URI"),
         tag=text_column(row, "cluster_shtag").partition("/")[0],
         contact_params=validate_contact_params(text_column(row, "binding_params")),
         third_party_registrant=validate_sip_uri(third_party) if third_party else "",
@@ -316,20 +318,20 @@ def parse_registrant_row(row: Row) -> tuple[GroupId, GatewayEntry]:
 
 
 ROW_PARSERS: Final = {
-    "dispatcher": parse_dispatcher_row,
-    "load_balancer": parse_load_balancer_row,
-    "dr_gateways": parse_dr_gateways_row,
-    "registrant": parse_registrant_row,
+    "dispatcher": _parse_dispatcher_row,
+    "load_balancer": _parse_load_balancer_row,
+    "dr_gateways": _parse_dr_gateways_row,
+    "registrant": _parse_registrant_row,
 }
 
 
-def parse_probe_mode(row: Row) -> int:
-    """Return a row's health check mode. In `parse_dispatcher_row`, `probe_mode` means something
+def _parse_probe_mode(row: Row) -> int:
+    """Return a row's health check mode. In `_parse_dispatcher_row`, `probe_mode` means something
     else.
     """
     if "probe_mode" not in row:
         return PROBE_ALWAYS
-    mode = int_column(row, "probe_mode")
+    mode = _int_column(row, "probe_mode")
     if mode not in PROBE_MODES:
         raise ValueError(
             f"probe_mode {mode} is invalid: use 0 (never), 1 (while down) or 2 (always)"
@@ -337,38 +339,38 @@ def parse_probe_mode(row: Row) -> int:
     return PROBE_MODES[mode]
 
 
-def parse_gwlist(text: Any, known: set[str]) -> tuple[WeightedNames, list[str]]:
+def _parse_gwlist(text: Any, known: set[str]) -> tuple[WeightedNames, list[str]]:
     """Parse a gwlist such as `gw1=10,#carrier,gw2`.
 
     Return the known names with their weights, and the unknown names.
     """
     found: WeightedNames = []
     missing = []
-    for part in split_list(text):
+    for part in _split_list(text):
         name, _, weight = map(str.strip, part.partition("="))
         if name in known:
-            found.append((name, parse_integer(weight, 1, "weight")))
+            found.append((name, _parse_integer(weight, 1, "weight")))
         else:
             missing.append(name)
     return found, missing
 
 
-def parse_group_ids(row: Row) -> list[GroupId]:
+def _parse_group_ids(row: Row) -> list[GroupId]:
     """Parse the `groupid` column of a rule or user into a list of group ids."""
     groups = [
-        parse_integer(each, 0, "groupid", MAX_GROUP_ID) for each in split_list(row["groupid"])
+        _parse_integer(each, 0, "groupid", MAX_GROUP_ID) for each in _split_list(row["groupid"])
     ]
     if not groups:
         raise ValueError("groupid is empty")
     return groups
 
 
-def parse_sort_alg(row: Row) -> str:
+def _parse_sort_alg(row: Row) -> str:
     """Return the `sort_alg` letter that sets the order of a gateway list (default "N")."""
     return text_column(row, "sort_alg")[:1].upper() or "N"
 
 
-def split_list(text: Any) -> Iterator[str]:
+def _split_list(text: Any) -> Iterator[str]:
     """Split a list at commas and semicolons, skipping empty items."""
     parts = ("" if text is None else str(text)).replace(";", ",").split(",")
     return filter(None, map(str.strip, parts))
@@ -385,7 +387,7 @@ def prefix_column(row: Row, column: str) -> str:
     raise ValueError(f"{column} {text!r} is not a valid number prefix: use digits only")
 
 
-def validate_gateway_name(name: str) -> str:
+def _validate_gateway_name(name: str) -> str:
     """Return the gateway name if it is valid, otherwise raise ValueError."""
     if not 0 < len(name.encode()) <= GATEWAY_NAME_BYTES or not name.isprintable():
         raise ValueError(f"{name!r} is not a valid gateway name")
@@ -398,7 +400,7 @@ def text_column(row: Row, column: str) -> str:
     return "" if value is None else str(value).strip()
 
 
-def uri_column(row: Row, column: str) -> str:
+def _uri_column(row: Row, column: str) -> str:
     """Return a column as a validated SIP URI."""
     value = text_column(row, column)
     try:
@@ -407,7 +409,7 @@ def uri_column(row: Row, column: str) -> str:
         raise ValueError(f"{column} {value!r} {error}") from None
 
 
-def parse_relay_socket(text: str, number: GroupId) -> str:
+def _parse_relay_socket(text: str, number: GroupId) -> str:
     """Parse a media relay socket such as udp:192.0.2.7:2223=2 for the given set."""
     try:
         return str(normalize_relay_address(f"{number}{RELAY_SET_SEPARATOR}{text}", OPENSIPS_PORT))
@@ -415,7 +417,7 @@ def parse_relay_socket(text: str, number: GroupId) -> str:
         raise ValueError(f"socket {text!r} {error}") from None
 
 
-def username_column(row: Row, column: str) -> str:
+def _username_column(row: Row, column: str) -> str:
     """Return a username column, rejecting a number that a spreadsheet has rounded."""
     name = text_column(row, column)
     if _SCIENTIFIC_NOTATION.fullmatch(name):
@@ -425,25 +427,25 @@ def username_column(row: Row, column: str) -> str:
     return name
 
 
-def row_id(row: Row) -> int:
+def _row_id(row: Row) -> int:
     """Return a row's `id` or `ruleid`, or 0 if it has neither."""
     return int(row.get("id", row.get("ruleid", 0)))
 
 
-def int_column(row: Row, column: str) -> int:
+def _int_column(row: Row, column: str) -> int:
     """Return a column as an integer, or 0 if it is empty."""
-    return parse_integer(row.get(column), 0, column)
+    return _parse_integer(row.get(column), 0, column)
 
 
-def non_negative_column(row: Row, column: str) -> int:
+def _non_negative_column(row: Row, column: str) -> int:
     """Return a column as a non-negative integer, or 0 if it is empty."""
-    number = int_column(row, column)
+    number = _int_column(row, column)
     if number < 0:
         raise ValueError(f"{column} {number} is negative")
     return number
 
 
-def parse_integer(value: Any, default: int, column: str, limit: int = MAX_COLUMN_VALUE) -> int:
+def _parse_integer(value: Any, default: int, column: str, limit: int = MAX_COLUMN_VALUE) -> int:
     """Parse a column value such as 10, "10" or 10.0 as an integer, with a default if empty."""
     text = "" if value is None else str(value).strip().removesuffix(".0")
     if not text:

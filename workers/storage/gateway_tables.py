@@ -87,7 +87,7 @@ class GatewayTableLoader:
     def _publish_last_snapshot(self) -> None:
         """Publish the last snapshot on disk, because the database may be down at startup."""
         folder: Path = self._child.config.node.runtime_dir
-        found = sorted(filter(None, map(snapshot_generation, folder.glob("gateways-*.book"))))
+        found = sorted(filter(None, map(_snapshot_generation, folder.glob("gateways-*.book"))))
         for generation in reversed(found):
             with suppress(ShmError):  # incomplete after a crash or power failure
                 self._snapshots.append(
@@ -128,7 +128,7 @@ class GatewayTableLoader:
             added = {
                 title: each
                 for title, each in offered.sets.items()
-                if uses_new_table(each, held.sets.get(title))
+                if _uses_new_table(each, held.sets.get(title))
             }
             has_more = bool(added) or offered.uses_relay_table > held.uses_relay_table
             both = ConfiguredTables(
@@ -179,7 +179,7 @@ class GatewayTableLoader:
         self, described: ConfiguredTables
     ) -> Callable[[Connection], LoadedTables]:
         listeners = self._child.config.listen.by_transport
-        return lambda connection: read_gateway_tables(connection, described, listeners)
+        return lambda connection: _read_gateway_tables(connection, described, listeners)
 
     def _publish(self, read: LoadedTables) -> None:
         self._write_snapshot(read.rules, read.metadata)
@@ -202,24 +202,24 @@ class GatewayTableLoader:
         generation = self._table.generation + 1
         path = gateway_snapshot_path(folder, generation)
         path.unlink(missing_ok=True)
-        shown = orjson.dumps(metadata, default=to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS)
+        shown = orjson.dumps(metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS)
         self._snapshots.append(RouteTable.write(str(path), rules, len(metadata["times"]), shown))
         self._table.publish_generation(generation)
         del self._snapshots[:-KEPT_SNAPSHOTS]
         gateway_snapshot_path(folder, generation - KEPT_SNAPSHOTS).unlink(missing_ok=True)
 
 
-def uses_new_table(each: GatewaySetSettings, held: GatewaySetSettings | None) -> bool:
+def _uses_new_table(each: GatewaySetSettings, held: GatewaySetSettings | None) -> bool:
     """Return True if a gateway set uses a table that it did not use before."""
     return bool(each.table) and (held is None or held.table != each.table)
 
 
-def to_snapshot_tuple(each: GatewayEntry | Carrier) -> tuple[Any, ...]:
+def _to_snapshot_tuple(each: GatewayEntry | Carrier) -> tuple[Any, ...]:
     """Convert a gateway or carrier to the tuple that is stored in a snapshot."""
     return each.legacy_fields if isinstance(each, GatewayEntry) else tuple(each)
 
 
-def snapshot_generation(book: Path) -> int:
+def _snapshot_generation(book: Path) -> int:
     """Return the generation in a snapshot's file name, or 0 for any other file."""
     number = book.stem.partition("-")[2]
     return int(number) if number.isdigit() else 0
@@ -234,14 +234,14 @@ class LoadedTables(NamedTuple):
     metadata: dict[str, Any]
 
 
-def read_gateway_tables(
+def _read_gateway_tables(
     connection: Connection, described: ConfiguredTables, listeners: Listeners
 ) -> LoadedTables:
     """Read and parse all configured gateway tables, streaming the rules in batches."""
     sets = described.sets
     own = [name for each in sets.values() for name in each.members]
     is_routed = any(each.table == ROUTING for each in sets.values())
-    carriers = [*iter_table_rows(connection, "dr_carriers")] if is_routed else []
+    carriers = [*_iter_table_rows(connection, "dr_carriers")] if is_routed else []
     reader = GatewayRowParser(
         listeners, [*own, *(f"#{text_column(row, 'carrierid')}" for row in carriers)]
     )
@@ -249,19 +249,19 @@ def read_gateway_tables(
     said: dict[str, Any] = {"groups": groups, "carriers": {}, "users": {}}
     rules: dict[tuple[int, bytes], bytes] = {}
     if described.uses_relay_table:
-        said[RELAYS_KEY] = reader.parse_media_relays(iter_table_rows(connection, "rtpengine"))
+        said[RELAYS_KEY] = reader.parse_media_relays(_iter_table_rows(connection, "rtpengine"))
     for title, group in sets.items():
         if not group.table:
             continue
         groups[title] = reader.parse_gateway_sets(
-            group.table, iter_table_rows(connection, group.table)
+            group.table, _iter_table_rows(connection, group.table)
         )
         if group.table == ROUTING:
             names = {entry.name for each in groups[title].values() for entry in each}
             said["carriers"] = reader.parse_carriers(carriers, names)
-            said["users"] = reader.parse_user_groups(iter_table_rows(connection, "dr_groups"))
+            said["users"] = reader.parse_user_groups(_iter_table_rows(connection, "dr_groups"))
             rules = reader.parse_rules(
-                iter_table_rows(connection, "dr_rules"), names, said["carriers"]
+                _iter_table_rows(connection, "dr_rules"), names, said["carriers"]
             )
     read = [entry for found in groups.values() for each in found.values() for entry in each]
     said["later"] = {entry.name: entry.extension_fields for entry in read if entry.extension_fields}
@@ -273,12 +273,12 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
     """Return a message for each unusable or partly usable address, dialplan or gateway row."""
 
     def look(connection: Connection) -> list[str]:
-        left_out, losses = [*address_row_errors(iter_table_rows(connection, "address"))], []
+        left_out, losses = [*_address_row_errors(_iter_table_rows(connection, "address"))], []
         if inspect(connection).has_table("dialplan"):
-            left_out += dialplan_row_errors(iter_table_rows(connection, "dialplan"))
+            left_out += _dialplan_row_errors(_iter_table_rows(connection, "dialplan"))
         described = configured_tables(config)
         if described.has_tables:
-            reader = read_gateway_tables(connection, described, config.listen.by_transport).parser
+            reader = _read_gateway_tables(connection, described, config.listen.by_transport).parser
             left_out += reader.errors
             losses = reader.warnings
         said = [f"{table} {row} is ignored: {reason}" for table, row, reason in left_out]
@@ -287,7 +287,7 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
     return with_database(url, look)
 
 
-def address_row_errors(rows: Iterable[Row]) -> Iterator[RowProblem]:
+def _address_row_errors(rows: Iterable[Row]) -> Iterator[RowProblem]:
     """Yield an error for each invalid `address` row."""
     for row in rows:
         try:
@@ -296,7 +296,7 @@ def address_row_errors(rows: Iterable[Row]) -> Iterator[RowProblem]:
             yield RowProblem("address", row["id"], str(error))
 
 
-def dialplan_row_errors(rows: Iterable[Row]) -> Iterator[RowProblem]:
+def _dialplan_row_errors(rows: Iterable[Row]) -> Iterator[RowProblem]:
     """Yield an error for each invalid `dialplan` row."""
     for row in rows:
         try:
@@ -305,7 +305,7 @@ def dialplan_row_errors(rows: Iterable[Row]) -> Iterator[RowProblem]:
             yield RowProblem("dialplan", row["id"], str(error))
 
 
-def iter_table_rows(connection: Connection, table: str) -> Iterator[Row]:
+def _iter_table_rows(connection: Connection, table: str) -> Iterator[Row]:
     """Yield all rows of a table as dicts, whichever columns the table has."""
     found = connection.execute(
         text(f"SELECT * FROM {table}"), execution_options={"yield_per": FETCH_BATCH_ROWS}

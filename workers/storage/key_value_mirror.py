@@ -102,7 +102,7 @@ class KeyValueMirror(MirroredTable[bytes]):
     def _needs_write(self, key: bytes, document: bytes, beside: dict[bytes, bytes]) -> bool:
         """Merge a stored document into the table. Return True if the store may lack local data."""
         try:
-            return self.merge_document(key, document)
+            return self._merge_document(key, document)
         except ShmError:
             theirs = CODEC.prune(
                 decode_document(document) or b"", *self._expiry_horizon(int(time.time()))
@@ -154,7 +154,7 @@ class KeyValueMirror(MirroredTable[bytes]):
 
     # -- Reading from the store ------------------------------------------------------------------
 
-    def merge_document(self, key: bytes, document: bytes) -> bool:
+    def _merge_document(self, key: bytes, document: bytes) -> bool:
         """Merge a document into the table. Return True if the store lacks local data.
 
         If the table cannot hold it, raise ShmError without recording its version, so that it is not
@@ -232,7 +232,7 @@ class KeyValueMirror(MirroredTable[bytes]):
                 some, self._call_store(self.store.read_documents, some), strict=True
             ):
                 try:
-                    if self.merge_document(key, document):
+                    if self._merge_document(key, document):
                         self.queue_keys([key])
                 except TableFull:
                     self.overflow_rows += 1

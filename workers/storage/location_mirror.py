@@ -180,7 +180,7 @@ class LocationMirror(SqlMirror):
         self.match_call_id = child.config.registrar.match_call_id
         self.node = child.config.node.id
         self.clock = DatabaseClock(database.engine.dialect)
-        self.apply_domain_settings()
+        self._apply_domain_settings()
         replicated = child.config.replicates("location")
         # With replication, a loaded row must not get a version that beats a peer's later change.
         self.clock_lead_s = 0 if replicated else MAX_CLOCK_LEAD_S
@@ -192,7 +192,7 @@ class LocationMirror(SqlMirror):
         self.preserved_columns = OpensipsDataCache()
         self.startup_version = version_at(int(child.tables.slots.row(0).started_at))
 
-    def apply_domain_settings(self) -> None:
+    def _apply_domain_settings(self) -> None:
         """Update from the configuration which domain is omitted from rows."""
         self.omitted_domain = omitted_location_domain(self.child)
         self.reader = LocationRowReader(
@@ -202,7 +202,7 @@ class LocationMirror(SqlMirror):
     def on_reload(self) -> None:
         """Apply a reload, rewriting the affected rows if the omitted domain has changed."""
         before = self.omitted_domain
-        self.apply_domain_settings()
+        self._apply_domain_settings()
         if self.omitted_domain != before:
             concerned = [
                 key for key in self.known if split_aor(key)[1] in (before, self.omitted_domain)

@@ -62,7 +62,7 @@ class WriteBatch:
             yield piece
 
 
-def rescan_database(mirror: SqlMirror, since: int) -> Iterator[bool]:
+def _rescan_database(mirror: SqlMirror, since: int) -> Iterator[bool]:
     """Rescan a database in steps: load other writers' rows and requeue the missing ones.
 
     `since` is the version of a change made now. Rows with later versions may be written during the
@@ -88,7 +88,7 @@ def rescan_database(mirror: SqlMirror, since: int) -> Iterator[bool]:
             there = [
                 (identity, version)
                 for identity, version in known.versions.items()
-                if version >= since or sorted_contains(seen, identity)
+                if version >= since or _sorted_contains(seen, identity)
             ]
             if 2 * len(there) < len(known.rows):
                 mirror.known[key] = make_known_rows(there, 0, known.removal_version)
@@ -96,7 +96,7 @@ def rescan_database(mirror: SqlMirror, since: int) -> Iterator[bool]:
         yield True
 
 
-def sorted_contains(numbers: array[int], wanted: int) -> bool:
+def _sorted_contains(numbers: array[int], wanted: int) -> bool:
     """Return True if a sorted array contains a number."""
     at = bisect_left(numbers, wanted)
     return at < len(numbers) and numbers[at] == wanted
@@ -155,7 +155,7 @@ class SqlMirror(MirroredTable[KnownRows]):
 
     def start_rescan(self) -> None:
         """Start an incremental rescan, which does not hold up pending writes."""
-        self.rescan_steps = rescan_database(self, wall_ms() << COUNTER_BITS)
+        self.rescan_steps = _rescan_database(self, wall_ms() << COUNTER_BITS)
 
     # -- Writing to the database -----------------------------------------------------------------
 

@@ -48,7 +48,7 @@ def _sample_rows(connection: Connection, *columns: Any) -> Sequence[Any]:
     return connection.execute(select(*columns).limit(MAX_SAMPLED_ROWS)).all()
 
 
-def check_location_rows(connection: Connection, config: Config) -> Iterator[str]:
+def _check_location_rows(connection: Connection, config: Config) -> Iterator[str]:
     """Yield the differences suggested by OpenSIPS rows in the `location` table."""
     table, settings = schema.location.c, config.registrar
     columns = (table.username, table.domain, table.expires, table.last_modified, table.kv_store)
@@ -87,7 +87,7 @@ def _lifetime(row: Any) -> int:
         return 0
 
 
-def check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
+def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
     """Yield the differences suggested by OpenSIPS rows in the `dialog` table."""
     table, settings = schema.dialog.c, config.dialog
     columns = (table.dlg_id, table.callid, table.profiles, table.vars, table.caller_sock)
@@ -124,7 +124,7 @@ def check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
         yield f'calls came in at {socket}: set [listen] udp = [..., "{socket[4:]}"]'
 
 
-def check_subscriber_rows(connection: Connection, config: Config) -> Iterator[str]:
+def _check_subscriber_rows(connection: Connection, config: Config) -> Iterator[str]:
     """Yield a message if subscribers have only plaintext passwords that would be ignored."""
     table = schema.subscriber.c
     plain = select(func.count()).where(table.ha1 == "", table.password != "")
@@ -138,7 +138,7 @@ def _to_bytes(value: Any) -> bytes:
 
 
 COMPATIBILITY_CHECKS: Final[tuple[tuple[Any, CompatibilityCheck], ...]] = (
-    (schema.location, check_location_rows),
-    (schema.dialog, check_dialog_rows),
-    (schema.subscriber, check_subscriber_rows),
+    (schema.location, _check_location_rows),
+    (schema.dialog, _check_dialog_rows),
+    (schema.subscriber, _check_subscriber_rows),
 )

@@ -341,10 +341,10 @@ class StorageProcess:
             child, RowCacheInvalidator(child, self.gateways), self.wake_fd
         )
         self.handlers: dict[int, Callable[[StorageQuery], None]] = {
-            QueryKind.FLUSH: self.flush_now,
-            QueryKind.SYNC: self.sync_location,
-            QueryKind.SYNC_DIALOGS: self.sync_dialogs,
-            QueryKind.RESTORE_DIALOGS: self.restore_dialogs,
+            QueryKind.FLUSH: self._flush_now,
+            QueryKind.SYNC: self._sync_location,
+            QueryKind.SYNC_DIALOGS: self._sync_dialogs,
+            QueryKind.RESTORE_DIALOGS: self._restore_dialogs,
             QueryKind.SET_DATABASE: self.set_database,
             QueryKind.QUERY: self.policy_sql.submit,
             QueryKind.CHANGE: self.policy_sql.submit,
@@ -443,7 +443,7 @@ class StorageProcess:
             if due:
                 for number in due:
                     self.write_at[number] = now + self.write_intervals[number]
-                self.flush_tables(due)
+                self._flush_tables(due)
         if self.sql_only is not None:
             self.sql_only.sweep_expired(now)
         self.stores.poll_remote_changes(now)
@@ -472,7 +472,7 @@ class StorageProcess:
             self.stores.queued_until = int(time.time())
         return len(changes)
 
-    def flush_tables(self, tables: set[int]) -> bool:
+    def _flush_tables(self, tables: set[int]) -> bool:
         """Flush the given tables. Return True if all active databases have their changes.
 
         Workers that wait for registrations to be stored are notified.
@@ -501,7 +501,7 @@ class StorageProcess:
                 select.select([], [], [], 0.01)
         while self.read_change_ring(time.monotonic()):
             pass
-        if self.flush_tables(set(self.write_intervals)):
+        if self._flush_tables(set(self.write_intervals)):
             if is_alone and self.stores.is_in_sync:
                 followed = [each for store in self.stores.active for each in store.mirrors]
                 mirrors = [each for each in followed if isinstance(each, SqlMirror)]
@@ -532,35 +532,35 @@ class StorageProcess:
         self.query_handler.handle_subscriber_batch(users)
         self.users.count_lookups(len(users), time.monotonic())
 
-    def flush_now(self, _question: StorageQuery) -> None:
+    def _flush_now(self, _question: StorageQuery) -> None:
         """Write all pending changes and publish the result (`ul_flush`)."""
-        self.write_everything()
+        self._write_everything()
         self.flushes += 1  # the waiting command sees this counter change only after the write
         self.publish_status()
 
-    def write_everything(self) -> None:
+    def _write_everything(self) -> None:
         """Write all changes made so far, in all mirrored tables."""
         while self.read_change_ring(time.monotonic()) == MAX_CHANGES_PER_TICK:
             pass
-        has_all = self.flush_tables(set(self.write_intervals))
+        has_all = self._flush_tables(set(self.write_intervals))
         self.written = has_all and self.stores.is_in_sync
 
-    def sync_location(self, question: StorageQuery) -> None:
+    def _sync_location(self, question: StorageQuery) -> None:
         """Load other writers' `location` rows and write the missing ones (`ul_sync`)."""
         self.stores.resync_table(LOCATION)
-        self.flush_now(question)
+        self._flush_now(question)
 
-    def sync_dialogs(self, question: StorageQuery) -> None:
+    def _sync_dialogs(self, question: StorageQuery) -> None:
         """Load the rows that other writers added to the `dialog` table (`dlg_db_sync`)."""
-        self.write_everything()
+        self._write_everything()
         self.stores.resync_table(DIALOGS)
-        self.flush_now(question)
+        self._flush_now(question)
 
-    def restore_dialogs(self, question: StorageQuery) -> None:
+    def _restore_dialogs(self, question: StorageQuery) -> None:
         """Rewrite all active dialogs and delete all other rows (`dlg_restore_db`)."""
         self.stores.rewrite_dialogs()
         self.stores.select_active()
-        self.flush_now(question)
+        self._flush_now(question)
 
     def set_database(self, question: StorageQuery) -> None:
         """Allow or forbid a database, optionally retrying it at once (`db_set`)."""

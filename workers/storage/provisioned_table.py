@@ -72,10 +72,10 @@ class ProvisionedTable:
 
     def __init__(self, connection: Connection, name: str) -> None:
         inspector = inspect(connection)
-        columns = [canonical_column_name(each["name"]) for each in inspector.get_columns(name)]
+        columns = [_canonical_column_name(each["name"]) for each in inspector.get_columns(name)]
         identity = list(inspector.get_pk_constraint(name)["constrained_columns"])
         unique = [
-            [canonical_column_name(column) for column in each["column_names"] if column]
+            [_canonical_column_name(column) for column in each["column_names"] if column]
             for each in inspector.get_unique_constraints(name)
         ]
         key = RECORD_KEY_COLUMNS.get(name) or next(iter(unique), None) or identity
@@ -237,7 +237,7 @@ class ProvisionedTable:
             connection.execute(insert(self._table), new)
 
 
-def canonical_column_name(name: str) -> str:
+def _canonical_column_name(name: str) -> str:
     """Return a column name as all nodes spell it, undoing PostgreSQL's case folding."""
     return BINDING_URI if name == BINDING_URI.lower() else name
 

@@ -71,7 +71,7 @@ class Store(RecordStore):
         """Connect to the server and return its run_id."""
         self._client = open_client(self.url)
         self._script = self._client.register_script(COMPARE_AND_SET_SCRIPT)
-        return master_run_id(self._client)
+        return _master_run_id(self._client)
 
     def disconnect(self) -> None:
         """Close the Redis client."""
@@ -83,7 +83,7 @@ class Store(RecordStore):
         """Test that the server is reachable and a master. Return the error, or "" on success."""
         try:
             with open_client(self.url) as client:
-                master_run_id(client)
+                _master_run_id(client)
         except self.errors as error:
             return store_error_text(error)
         return ""
@@ -142,7 +142,7 @@ class Store(RecordStore):
     def check_server(cls, url: str) -> list[str]:
         """Return a message for each Redis setting that could lose registrations."""
         with open_client(url) as client:
-            master_run_id(client)
+            _master_run_id(client)
             return unsafe_redis_settings(client.info("everything"))
 
 
@@ -158,7 +158,7 @@ def open_client(url: str) -> Any:
     )
 
 
-def master_run_id(client: Any) -> str:
+def _master_run_id(client: Any) -> str:
     """Return the server's run_id. Raise ConnectionError if the server is a replica."""
     told = client.info("replication")
     if told["role"] != "master":

@@ -22,7 +22,7 @@ class RowWriter:
     """A precompiled bulk upsert for one table in one SQL dialect."""
 
     def __init__(self, rows: statements.VersionColumn, dialect: Dialect) -> None:
-        self._sql, names = compile_positional(
+        self._sql, names = _compile_positional(
             statements.upsert(rows, dialect_family(dialect)), dialect
         )
         self._values = itemgetter(*names)
@@ -38,7 +38,7 @@ class ContactRefresher:
 
     def __init__(self, dialect: Dialect) -> None:
         kind = dialect_family(dialect)
-        self._sql, names = compile_positional(statements.refresh_contact(kind), dialect)
+        self._sql, names = _compile_positional(statements.refresh_contact(kind), dialect)
         self._values = itemgetter(*map(REFRESH_PARAMETERS.index, names))
         self._rowcount_per_row = 2 if kind == "mysql" else 1
 
@@ -62,7 +62,7 @@ def dialect_family(dialect: Dialect) -> str:
     return dialect.name if dialect.name in statements.ON_CONFLICT_INSERTS else "mysql"
 
 
-def compile_positional(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:
+def _compile_positional(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:
     """Compile a statement and return its SQL text and its parameter names in order."""
     made = statement.compile(dialect=dialect)
     names = getattr(made, "positiontup", None)

@@ -52,7 +52,7 @@ _TRIGGER_EXISTS_SQL: Final = {
 }
 
 
-def create_password_trigger(connection: Connection) -> list[str]:
+def _create_password_trigger(connection: Connection) -> list[str]:
     """Create the trigger that clears stale password hashes, and return messages about it.
 
     opensips-cli and the control panel update only `ha1` (MD5), so the old password would still be
@@ -114,7 +114,7 @@ def create_tables(url: str) -> list[str]:
     if store_class_for_url(url):
         return check_database(url)  # a key-value store needs no schema
     return with_database(
-        _ensure_sqlite_file(url), lambda each: _create(each) + create_password_trigger(each)
+        _ensure_sqlite_file(url), lambda each: _create(each) + _create_password_trigger(each)
     )
 
 
@@ -124,7 +124,7 @@ def upgrade_tables(url: str) -> list[str]:
         return check_database(url)
     return with_database(
         _ensure_sqlite_file(url),
-        lambda each: _create(each) + _upgrade(each) + create_password_trigger(each),
+        lambda each: _create(each) + _upgrade(each) + _create_password_trigger(each),
     )
 
 

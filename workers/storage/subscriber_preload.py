@@ -58,9 +58,9 @@ class SubscriberPreloader:
             and now >= self.next_preload_at
             and self.last_row_id < 0
         ):
-            self.start_preload(now)
+            self._start_preload(now)
 
-    def start_preload(self, now: float) -> None:
+    def _start_preload(self, now: float) -> None:
         """Start a preload if all users fit into the cache and `[auth] use_domain` is on."""
         auth, tables = self.child.config.auth, self.child.tables.access
         self.next_preload_at = now + auth.cache_ttl * PRELOAD_INTERVAL_SHARE
@@ -84,11 +84,11 @@ class SubscriberPreloader:
         except (Unavailable, BadStatement):
             rows = []
         for row in rows:
-            self.cache_subscriber(row, wall)
+            self._cache_subscriber(row, wall)
         self.last_row_id = rows[-1].id if len(rows) == ROWS_PER_PAGE else -1
         return self.last_row_id >= 0
 
-    def cache_subscriber(self, row: Any, wall: int) -> None:
+    def _cache_subscriber(self, row: Any, wall: int) -> None:
         """Put one subscriber row into the cache, unless a fresh entry is already there."""
         fields = row_to_fields(row)
         name, domain = fields[0] or b"", normalize_domain(fields[1] or b"")

@@ -52,7 +52,7 @@ def add_user(
     secret = password.encode()
     if not 0 < len(secret) <= PASSWORD_BYTES:
         raise SipherdError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
-    hashes = credential_columns(name, domain, realm, secret)
+    hashes = _credential_columns(name, domain, realm, secret)
     if store_plaintext:
         hashes["password"] = password
 
@@ -124,7 +124,7 @@ def _conflicting_username(connection: Connection, name: str, domain: str) -> str
     return names[0] if names and name not in names else ""
 
 
-def credential_columns(name: str, domain: str, realm: str, password: bytes) -> dict[str, str]:
+def _credential_columns(name: str, domain: str, realm: str, password: bytes) -> dict[str, str]:
     """Return the credential columns for a password: all HA1 hashes and an empty plaintext."""
     ha1, sha256, sha512t256 = compute_all_ha1s(name.encode(), realm.encode(), password)
     ha1b = compute_ha1(0, f"{name}@{domain}".encode(), realm.encode(), password)

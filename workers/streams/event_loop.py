@@ -123,8 +123,8 @@ class StreamLoop(OpenConnections):
             connection = self.connections.get(fd)
             if connection is not None:
                 if mask & OUT:
-                    self.on_writable(connection)
-                if mask != OUT and self.on_readable(connection):
+                    self._on_writable(connection)
+                if mask != OUT and self._on_readable(connection):
                     heard.append(connection)
             elif fd in self.listeners:
                 callers.append(self.listeners[fd])
@@ -133,14 +133,14 @@ class StreamLoop(OpenConnections):
         # Read everything, then process it, then write. Alternating per message would make the
         # kernel's code and ours evict each other from the CPU cache.
         for connection in heard:
-            self.process_input(connection)
-        self.queue_worker_messages()
+            self._process_input(connection)
+        self._queue_worker_messages()
         self.timers.fire_due(self.now)
         self.flush()
         for listener in callers:
             self.accept(listener)
         for _ in range(min(len(self.pending_handshakes), ACCEPTS_PER_ITERATION)):
-            self.continue_handshake(self.pending_handshakes.popleft())
+            self._continue_handshake(self.pending_handshakes.popleft())
         is_busy = len(self.handshaking) > 0 and self.admission.is_at_handshake_limit
         if is_busy:
             self.set_aside_stalled()
@@ -181,10 +181,10 @@ class StreamLoop(OpenConnections):
                 if connection.state != OPEN:
                     self.begin_handshake(connection, HANDSHAKE_TIMEOUT_S)
                     # the client's first bytes have arrived (see `open_socket`)
-                    self.on_readable(connection)
+                    self._on_readable(connection)
 
-    def on_readable(self, connection: StreamConnection) -> bool:
-        """Read from a connection; return True if there is data for `process_input`."""
+    def _on_readable(self, connection: StreamConnection) -> bool:
+        """Read from a connection; return True if there is data for `_process_input`."""
         if connection.state == CLOSED:
             return False
         try:
@@ -195,7 +195,7 @@ class StreamLoop(OpenConnections):
         if data is None:
             return False
         if not data:
-            self.on_end_of_input(connection)
+            self._on_end_of_input(connection)
             return False
         connection.last_received_at = self.now
         if connection.state == OPEN:
@@ -207,7 +207,7 @@ class StreamLoop(OpenConnections):
             self.pending_handshakes.append(connection)
         return False
 
-    def continue_handshake(self, connection: StreamConnection) -> None:
+    def _continue_handshake(self, connection: StreamConnection) -> None:
         """Continue a connection's PROXY, TLS or WebSocket handshake with its received data."""
         if connection.state == CLOSED:
             return
@@ -217,23 +217,23 @@ class StreamLoop(OpenConnections):
             rest = self.handshaker.continue_handshake(connection, early)
         except (ssl.SSLError, BadMessage) as error:
             self.counters.add(ids.STREAMS_GREETINGS_FAILED, 1)
-            self.write(connection, self.take_output(connection))
+            self.write(connection, self._take_output(connection))
             self.close(connection, error.reason or "TLS error")
             return
-        answer = self.take_output(connection)
+        answer = self._take_output(connection)
         self.write(connection, answer)
         if connection.state == OPEN:
             self.end_handshake(connection)
             if rest:
-                self.process_plaintext(connection, rest)
+                self._process_plaintext(connection, rest)
             elif not answer:
                 send_quick_ack(connection.fd)
         if connection.is_half_closed:
-            self.close_if_drained(connection)
+            self._close_if_drained(connection)
         elif connection.tls is not None and connection.tls.is_peer_closed:
-            self.on_end_of_input(connection)
+            self._on_end_of_input(connection)
 
-    def process_input(self, connection: StreamConnection) -> None:
+    def _process_input(self, connection: StreamConnection) -> None:
         """Decrypt a connection's received data and dispatch the complete messages."""
         data, connection.input_buffer = connection.input_buffer, b""
         if connection.tls is not None:
@@ -242,11 +242,11 @@ class StreamLoop(OpenConnections):
             except ssl.SSLError as error:
                 self.close(connection, error.reason or "TLS")
                 return
-        self.process_plaintext(connection, data)
+        self._process_plaintext(connection, data)
         if connection.tls is not None and connection.tls.is_peer_closed:
-            self.on_end_of_input(connection)
+            self._on_end_of_input(connection)
 
-    def process_plaintext(self, connection: StreamConnection, data: bytes) -> None:
+    def _process_plaintext(self, connection: StreamConnection, data: bytes) -> None:
         """Dispatch the messages that this plaintext completes."""
         at = 0
         size = len(data)
@@ -254,23 +254,23 @@ class StreamLoop(OpenConnections):
             message = connection.framer.complete_message_at(data, at)
             if message is None:
                 break
-            self.on_message(connection, message)
+            self._on_message(connection, message)
             at += len(message)
         if at < size:
-            self.process_fragments(connection, data[at:])
+            self._process_fragments(connection, data[at:])
         elif size:  # a partial TLS record yields no plaintext and must not reset the timer
             connection.partial_since = 0.0
         if connection.has_output():
             self.pending_writes.append(connection)
 
-    def process_fragments(self, connection: StreamConnection, data: bytes) -> None:
+    def _process_fragments(self, connection: StreamConnection, data: bytes) -> None:
         """Slow path: feed partial messages, keepalives or WebSocket frames to the framer."""
         messages = connection.extract_messages(data)
         for message in messages:
-            self.on_message(connection, message)
+            self._on_message(connection, message)
         fault = connection.framing_error()
         if fault is not None:
-            self.on_framing_error(connection, fault)
+            self._on_framing_error(connection, fault)
         elif not connection.buffered_bytes():
             connection.partial_since = 0.0
         elif messages or not connection.partial_since:  # a new partial message has started
@@ -279,16 +279,16 @@ class StreamLoop(OpenConnections):
                 self.now, PARTIAL_MESSAGE_TIMEOUT_S, connection, PARTIAL_MESSAGE_TIMER
             )
 
-    def on_message(self, connection: StreamConnection, message: bytes) -> None:
+    def _on_message(self, connection: StreamConnection, message: bytes) -> None:
         """Reply to a CRLF or STUN keepalive, or dispatch a complete SIP message to a worker."""
         if message is PING:
             self.counters.add(ids.STREAMS_PINGS, 1)
-            self.queue_message(connection, PONG)
+            self._queue_message(connection, PONG)
             return
         if message[0] < 2:
             answer = stun_binding_response(message, connection.source)
             if answer:
-                self.queue_message(connection, answer)
+                self._queue_message(connection, answer)
             return
         connection.has_received_message = True
         head = scan_headers(message)
@@ -298,12 +298,12 @@ class StreamLoop(OpenConnections):
                 self.inbound_requests.track_request(connection, head, message, self.now)
             elif connection.last_request_at > 0:
                 self.outbound_requests.on_response(connection, head, message)
-                self.update_ringing(connection, head, message)
+                self._update_ringing(connection, head, message)
         self.dispatcher.dispatch(
             call, connection.listener, connection.source, self.wall_ns, message
         )
 
-    def on_framing_error(self, connection: StreamConnection, fault: BadMessage) -> None:
+    def _on_framing_error(self, connection: StreamConnection, fault: BadMessage) -> None:
         """Send an error response for a framing error if possible, and close the connection."""
         rest = bytes(connection.framer.partial or b"")
         answer = (
@@ -315,12 +315,12 @@ class StreamLoop(OpenConnections):
             connection.queue_message(answer)
         if connection.frames is None or connection.frames.close_code != NORMAL_CLOSURE:
             self.counters.add(ids.STREAMS_UNREADABLE, 1)
-        self.write(connection, self.take_output(connection))
+        self.write(connection, self._take_output(connection))
         self.close(connection, fault.reason)
 
     # -- output --------------------------------------------------------------------------------
 
-    def queue_worker_messages(self) -> None:
+    def _queue_worker_messages(self) -> None:
         """Queue the outgoing messages from workers on their connections."""
         inbox = self.inbox
         for _ in range(BATCH_SIZE):
@@ -328,7 +328,7 @@ class StreamLoop(OpenConnections):
             if data is None:
                 return
             if inbox.listener == INTERNAL_LISTENER:
-                self.close_flow(int.from_bytes(data, "little"))
+                self._close_flow(int.from_bytes(data, "little"))
                 continue
             connection = self.find_or_connect(inbox.sockaddr, inbox.listener)
             if connection is None and is_response(data):
@@ -338,29 +338,29 @@ class StreamLoop(OpenConnections):
                 self.dispatcher.report_unsent(data)
             else:
                 data = ensure_content_length(data)
-                self.track_sent_message(connection, data)
-                self.queue_message(connection, data)
+                self._track_sent_message(connection, data)
+                self._queue_message(connection, data)
 
-    def close_flow(self, flow: int) -> None:
+    def _close_flow(self, flow: int) -> None:
         """Close the connection with this flow ID at an operator's request."""
         slot = flow >> 32 & 0xFFFFFF
         connection = self.slots[slot] if slot < len(self.slots) else None
         if connection is not None and connection.source.flow == flow:
             self.close(connection, "closed by an operator")
 
-    def track_sent_message(self, connection: StreamConnection, data: bytes) -> None:
+    def _track_sent_message(self, connection: StreamConnection, data: bytes) -> None:
         """Track an outgoing request as pending, or stop retransmitting on an outgoing response."""
         head = scan_branch_and_method(data, self.inbound_requests.cancel_count > 0)
         if head.branch_start == 0 or head.method_kind == ACK_KIND:
             return
         if is_response(data):
             self.inbound_requests.on_response(connection, head, data)
-            self.update_ringing(connection, head, data)
+            self._update_ringing(connection, head, data)
         else:
             connection.last_request_at = self.now
             self.outbound_requests.track_request(connection, head, data, self.now)
 
-    def update_ringing(self, connection: StreamConnection, head: HeaderScan, data: bytes) -> None:
+    def _update_ringing(self, connection: StreamConnection, head: HeaderScan, data: bytes) -> None:
         """Track ringing calls, because their connection may stay idle for minutes."""
         if data[STATUS_AT] == PROVISIONAL:
             until = self.now + self.admission.limits.ringing_idle_s
@@ -368,7 +368,7 @@ class StreamLoop(OpenConnections):
         elif connection.ringing and head.method_kind != CANCEL_KIND:
             connection.ringing.pop(data[head.branch_start : head.branch_end], None)
 
-    def queue_message(self, connection: StreamConnection, message: bytes) -> None:
+    def _queue_message(self, connection: StreamConnection, message: bytes) -> None:
         """Queue a message to be written at the end of this loop iteration."""
         if not connection.output:
             self.pending_writes.append(connection)
@@ -379,14 +379,14 @@ class StreamLoop(OpenConnections):
         if not self.pending_writes:
             return
         written, self.pending_writes = self.pending_writes, []
-        output = [self.take_output(connection) for connection in written]
+        output = [self._take_output(connection) for connection in written]
         for at, connection in enumerate(written):
             if output[at]:
                 self.write(connection, output[at])
             if connection.is_half_closed:
-                self.close_if_drained(connection)
+                self._close_if_drained(connection)
 
-    def take_output(self, connection: StreamConnection) -> bytes:
+    def _take_output(self, connection: StreamConnection) -> bytes:
         """Return a connection's pending output; on a TLS error, close it and return b""."""
         try:
             return connection.take_output()
@@ -401,14 +401,14 @@ class StreamLoop(OpenConnections):
         if connection.unsent:
             connection.unsent += data
         elif data:
-            connection.unsent = self.write_to_socket(connection, data)
+            connection.unsent = self._write_to_socket(connection, data)
             if connection.unsent:
-                self.update_epoll_mask(connection)
+                self._update_epoll_mask(connection)
         if connection.unsent and len(connection.unsent) > self.admission.limits.unsent_bytes:
             self.counters.add(ids.STREAMS_STUCK, 1)
             self.close(connection, "peer is not reading")
 
-    def write_to_socket(self, connection: StreamConnection, data: bytes) -> bytes:
+    def _write_to_socket(self, connection: StreamConnection, data: bytes) -> bytes:
         """Write to the socket and return the bytes that it did not accept."""
         try:
             sent = transmit(connection.fd, data)
@@ -417,7 +417,7 @@ class StreamLoop(OpenConnections):
             return b""
         return data[sent:] if sent < len(data) else b""
 
-    def on_writable(self, connection: StreamConnection) -> None:
+    def _on_writable(self, connection: StreamConnection) -> None:
         """Handle a writable socket: complete an outbound connect, or write buffered data."""
         if connection.state == CONNECTING:
             if connect_error(connection.fd):
@@ -430,15 +430,15 @@ class StreamLoop(OpenConnections):
                 return
             if connection.state == OPEN:
                 self.end_handshake(connection)
-            self.write(connection, self.take_output(connection))
+            self.write(connection, self._take_output(connection))
         elif connection.unsent:
-            connection.unsent = self.write_to_socket(connection, connection.unsent)
+            connection.unsent = self._write_to_socket(connection, connection.unsent)
         if not connection.unsent:
-            self.update_epoll_mask(connection)
+            self._update_epoll_mask(connection)
             if connection.is_half_closed:
-                self.close_if_drained(connection)
+                self._close_if_drained(connection)
 
-    def update_epoll_mask(self, connection: StreamConnection) -> None:
+    def _update_epoll_mask(self, connection: StreamConnection) -> None:
         """Update a connection's epoll mask, so that end of input is reported only once."""
         if connection.state != CLOSED:
             wanted = 0 if connection.is_half_closed else select.EPOLLIN
@@ -446,20 +446,20 @@ class StreamLoop(OpenConnections):
 
     # -- closing -------------------------------------------------------------------------------
 
-    def on_end_of_input(self, connection: StreamConnection) -> None:
+    def _on_end_of_input(self, connection: StreamConnection) -> None:
         """Handle end of input. The peer may have only half-closed and still expect responses."""
         if connection.is_half_closed:  # second event: the peer has closed both directions
             self.close(connection, "closed by the peer")
             return
         connection.is_half_closed = True
-        self.close_if_drained(connection)
+        self._close_if_drained(connection)
         if connection.state != CLOSED:
             self.flows.mark_half_closed(connection.slot)
             self.remove_from_index(connection)
             self.fail_pending_requests(connection)
-            self.update_epoll_mask(connection)
+            self._update_epoll_mask(connection)
 
-    def close_if_drained(self, connection: StreamConnection) -> None:
+    def _close_if_drained(self, connection: StreamConnection) -> None:
         """Close a half-closed connection once no responses are outstanding."""
         if not connection.is_handshake_queued and not (
             connection.state == OPEN and self.is_peer_waiting(connection)
@@ -482,7 +482,7 @@ class StreamLoop(OpenConnections):
                 self.close(connection, "handshake timeout")
             return
         if connection.is_half_closed:
-            self.close_if_drained(connection)
+            self._close_if_drained(connection)
             self.idle_check_timers.start(now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER)
             return
         silence = now - connection.last_received_at

@@ -45,4 +45,4 @@ cdef class OpenConnections(ConnectionOwner):
     cpdef close(self, StreamConnection connection, str why)
 
 @cython.locals(p=Bytes, at=int)
-cdef uint64_t flow_id_from_sockaddr(bytes sockaddr) except? 1
+cdef uint64_t _flow_id_from_sockaddr(bytes sockaddr) except? 1

@@ -74,10 +74,10 @@ class OpenConnections(ConnectionOwner):
         self.timers = Timers()
         self.idle_check_timers = self.timers.queue_for(IDLE_CHECK_INTERVAL_S)
         most = admission.limits.pending_request_bytes
-        self.inbound_requests = StreamRetransmitter(self.timers, most, self.resend_to_worker)
+        self.inbound_requests = StreamRetransmitter(self.timers, most, self._resend_to_worker)
         # requests that we sent; never retransmitted
         self.outbound_requests = StreamRetransmitter(
-            self.timers, most, self.resend_to_worker, GIVE_UP_AFTER_S
+            self.timers, most, self._resend_to_worker, GIVE_UP_AFTER_S
         )
         self.poller = select.epoll()
         self.poll_fd = self.poller.fileno()
@@ -92,7 +92,7 @@ class OpenConnections(ConnectionOwner):
         self.now = time.monotonic()
         self.wall_ns = time.time_ns()
 
-    def resend_to_worker(self, connection: StreamConnection, message: bytes) -> bool:
+    def _resend_to_worker(self, connection: StreamConnection, message: bytes) -> bool:
         """Retransmit a request to its worker; return False if its connection is closed."""
         if connection.state == CLOSED:
             return False
@@ -176,9 +176,9 @@ class OpenConnections(ConnectionOwner):
 
     def find_or_connect(self, sockaddr: bytes, listener: int) -> StreamConnection | None:
         """Return the connection for a sockaddr, connecting if it has no flow ID; None if gone."""
-        flow = flow_id_from_sockaddr(sockaddr)
+        flow = _flow_id_from_sockaddr(sockaddr)
         if not flow:
-            return self.by_address.get(sockaddr) or self.reuse_or_connect(
+            return self.by_address.get(sockaddr) or self._reuse_or_connect(
                 address_from_sockaddr(sockaddr), listener
             )
         slot = flow >> 32 & 0xFFFFFF
@@ -187,7 +187,7 @@ class OpenConnections(ConnectionOwner):
             return None
         return connection
 
-    def reuse_or_connect(self, to: Address, listener: int) -> StreamConnection | None:
+    def _reuse_or_connect(self, to: Address, listener: int) -> StreamConnection | None:
         """Return an outbound connection to `to`, reusing an open one if it names only an IP.
 
         Carriers put an IP address in Contact although their certificate is for their domain.
@@ -307,7 +307,7 @@ class OpenConnections(ConnectionOwner):
         self.counters.set(ids.STREAMS_OPEN, self.admission.open_count)
 
 
-def flow_id_from_sockaddr(sockaddr: bytes) -> int:
+def _flow_id_from_sockaddr(sockaddr: bytes) -> int:
     """Return the flow ID appended to a sockaddr (see `Address`), or 0 if there is none."""
     p = sockaddr
     at = 17 if p[0] == V4 else 29

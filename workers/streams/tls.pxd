@@ -15,5 +15,5 @@ cdef class TlsLayer:
     @cython.locals(found=bytes, piece=bytes, most=Py_ssize_t, is_one=bint)
     cpdef bytes decrypt(self, bytes data)
     @cython.locals(p=Bytes, at=Py_ssize_t, count=int, size=Py_ssize_t)
-    cdef bint is_single_record(self, bytes data) except *
+    cdef bint _is_single_record(self, bytes data) except *
     cpdef bytes encrypt(self, bytes data)

@@ -17,7 +17,7 @@ _incoming = ssl.MemoryBIO()
 _outgoing = ssl.MemoryBIO()
 
 
-def clear_shared_bios() -> None:
+def _clear_shared_bios() -> None:
     """Discard what a failed connection left in the shared BIOs, usually an alert."""
     _incoming.read()
     _outgoing.read()
@@ -53,7 +53,7 @@ class TlsLayer:
 
     def decrypt(self, data: bytes) -> bytes:
         """Decrypt received data and return the plaintext; may raise ssl.SSLError."""
-        is_one = self.is_single_record(data)
+        is_one = self._is_single_record(data)
         most = len(data)
         found = b""
         _incoming.write(data)
@@ -63,7 +63,7 @@ class TlsLayer:
             except ssl.SSLWantReadError:
                 break
             except Exception:
-                clear_shared_bios()
+                _clear_shared_bios()
                 raise
             if is_one and piece:
                 return piece  # a single record: nothing else can be left
@@ -79,7 +79,7 @@ class TlsLayer:
             self.pending_output += _outgoing.read()
         return found
 
-    def is_single_record(self, data: bytes) -> bool:
+    def _is_single_record(self, data: bytes) -> bool:
         """Return True if `data` is exactly one TLS record, which is the common case."""
         p = data
         at = count = 0
@@ -96,7 +96,7 @@ class TlsLayer:
             try:
                 self.ssl_object.write(data)
             except Exception:
-                clear_shared_bios()
+                _clear_shared_bios()
                 raise
         if not self.pending_output:
             return _outgoing.read()

@@ -45,16 +45,16 @@ class WebSocketUpgrade:
             return self.reject(400)
         headers = dict(event.headers)
         key = headers.get(b"sec-websocket-key", b"")
-        if b"websocket" not in header_values(event, b"upgrade") or not key:
+        if b"websocket" not in _header_values(event, b"upgrade") or not key:
             return self.reject(426)
         if headers.get(b"sec-websocket-version") != VERSION:
             return self.reject(426)  # the 426 lists our version (§4.4)
-        if SIP_SUBPROTOCOL not in header_values(event, b"sec-websocket-protocol"):
+        if SIP_SUBPROTOCOL not in _header_values(event, b"sec-websocket-protocol"):
             return self.reject(400)
         if self.origins and headers.get(b"origin", b"").lower() not in self.origins:
             return self.reject(403)
         self.forwarded_for = list(
-            map(parse_forwarded_host, header_values(event, b"x-forwarded-for"))
+            map(_parse_forwarded_host, _header_values(event, b"x-forwarded-for"))
         )
         accept = b64encode(sha1(key + GUID, usedforsecurity=False).digest())
         self.response = self._format_response(
@@ -82,13 +82,13 @@ class WebSocketUpgrade:
         return b"HTTP/1.1 %d %b\r\n%b\r\n" % (status, PHRASES[status], lines)
 
 
-def header_values(request: h11.Request, name: bytes) -> list[bytes]:
+def _header_values(request: h11.Request, name: bytes) -> list[bytes]:
     """Return all comma-separated values of an HTTP header, in lower case (RFC 9110 §5.3)."""
     lines = [value for key, value in request.headers if key == name]
     return [value.strip().lower() for value in b",".join(lines).split(b",") if value.strip()]
 
 
-def parse_forwarded_host(forwarded: bytes) -> bytes:
+def _parse_forwarded_host(forwarded: bytes) -> bytes:
     """Return the host of an X-Forwarded-For value, without port or brackets."""
     matched = HOST_PATTERN.fullmatch(forwarded)
     host = b"" if matched is None else matched[matched.lastindex or 0]

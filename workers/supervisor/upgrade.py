@@ -74,7 +74,7 @@ class Upgrade:
 
     def _dry_run(self, program: Program, state: UpgradeState, limit_s: float) -> Steps[str]:
         """Dry-run a program's takeover and return its version; raise `SipherdError` on failure."""
-        exit, lines = yield from self.trial.run(partial(exec_dry_run, program, state), limit_s)
+        exit, lines = yield from self.trial.run(partial(_exec_dry_run, program, state), limit_s)
         return parse_dry_run_result(exit, lines)
 
     def _state(self) -> UpgradeState:
@@ -198,7 +198,7 @@ class Upgrade:
 # -- the dry run -----------------------------------------------------------------------------------
 
 
-def exec_dry_run(program: Program, state: UpgradeState, report_fd: int) -> NoReturn:
+def _exec_dry_run(program: Program, state: UpgradeState, report_fd: int) -> NoReturn:
     """Exec `program` in dry-run mode, with its output redirected to the report pipe."""
     os.dup2(report_fd, 1)
     os.dup2(report_fd, 2)

@@ -16,7 +16,7 @@ CLUSTER_STATUS_FILE: Final = "cluster.status"
 STATUS_BYTES: Final = 1 << 20  # enough for all peers of all clusters; unused space costs nothing
 
 
-def open_cluster_page(opening: OpenContext) -> ClusterPage | None:
+def _open_cluster_page(opening: OpenContext) -> ClusterPage | None:
     """Create the cluster state page with all sharing tags in backup; None without a cluster."""
     node, cluster = opening.config.node.id, opening.config.cluster
     if not cluster.is_used:
@@ -33,7 +33,7 @@ def inherit_cluster_page(arena: Arena, config: Config) -> ClusterPage:
     return ClusterPage.from_arena(arena, config.node.id, cluster.tag_names, cluster.cluster_ids)
 
 
-def open_cluster_status(opening: OpenContext) -> SharedPage | None:
+def _open_cluster_status(opening: OpenContext) -> SharedPage | None:
     """Create the page for the clusterer's status report; None without a cluster."""
     if not opening.config.cluster.is_used:
         return None
@@ -41,6 +41,6 @@ def open_cluster_status(opening: OpenContext) -> SharedPage | None:
 
 
 FILES: Final = (
-    SharedFile("cluster", CLUSTER_STATE_FILE, open_cluster_page, inherit_cluster_page),
-    SharedFile("cluster_status", CLUSTER_STATUS_FILE, open_cluster_status, inherit_as(SharedPage)),
+    SharedFile("cluster", CLUSTER_STATE_FILE, _open_cluster_page, inherit_cluster_page),
+    SharedFile("cluster_status", CLUSTER_STATUS_FILE, _open_cluster_status, inherit_as(SharedPage)),
 )

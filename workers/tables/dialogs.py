@@ -41,12 +41,12 @@ def dialog_intervals(settings: DialogSettings) -> DialogIntervals:
     )
 
 
-def open_dialogs(opening: OpenContext) -> DialogTable | None:
+def _open_dialogs(opening: OpenContext) -> DialogTable | None:
     """Open the persistent dialog table; return None if dialog tracking is disabled."""
     settings = opening.config.dialog
     if not settings.enabled:
         return None
-    table = open_persistent(opening, DIALOGS_FILE, DialogTable, settings.capacity, dialog_units)
+    table = open_persistent(opening, DIALOGS_FILE, DialogTable, settings.capacity, _dialog_units)
     table.begin_id_epoch(int(time.time()))
     table.set_hash_size(opensips_hash_size(settings))
     return table
@@ -57,12 +57,12 @@ def opensips_hash_size(settings: DialogSettings) -> int:
     return 1 << settings.hash_size.bit_length() - 1
 
 
-def dialog_units(payload: bytes) -> int:
+def _dialog_units(payload: bytes) -> int:
     """Return a stored dialog's contribution to the early and active dialog gauges."""
     return gauge_units(payload[AT_STATE])
 
 
-def open_profiles(opening: OpenContext) -> ProfileTable | None:
+def _open_profiles(opening: OpenContext) -> ProfileTable | None:
     """Create a profile table large enough for all dialogs, and add the existing ones."""
     config, table = opening.config, opening.opened["dialogs"]
     if table is None:
@@ -82,13 +82,13 @@ def open_profiles(opening: OpenContext) -> ProfileTable | None:
         seed=secrets.randbits(63),
     )
     declared = Profiles(profiles, settings.profiles, settings.profiles_no_value)
-    joined = rebuild_profiles(profiles, declared, table)
+    joined = _rebuild_profiles(profiles, declared, table)
     if joined:
         opening.log.info("dialog profiles rebuilt", members=joined)
     return profiles
 
 
-def rebuild_profiles(profiles: ProfileTable, declared: Profiles, table: DialogTable) -> int:
+def _rebuild_profiles(profiles: ProfileTable, declared: Profiles, table: DialogTable) -> int:
     """Add every live dialog to its profiles; return the number of memberships."""
     joined, now = 0, int(time.time())
     for records in iter_batches(table.scan, SCAN_BATCH):
@@ -125,9 +125,9 @@ def join_profiles(
 
 FILES: Final = (
     SharedFile(
-        *("dialogs", DIALOGS_FILE, open_dialogs, inherit_as(DialogTable)),
+        *("dialogs", DIALOGS_FILE, _open_dialogs, inherit_as(DialogTable)),
         is_persistent=True,
         change_table_id=table_ids.DIALOGS,
     ),
-    SharedFile("profiles", PROFILES_FILE, open_profiles, inherit_as(ProfileTable)),
+    SharedFile("profiles", PROFILES_FILE, _open_profiles, inherit_as(ProfileTable)),
 )

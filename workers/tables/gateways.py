@@ -13,7 +13,7 @@ from workers.tables.opening import transient_file
 from workers.tables.persistent import persistent_file
 
 
-def destination_units(body: bytes) -> int:
+def _destination_units(body: bytes) -> int:
     """Return 1 if a stored destination record is live, or 0 if it is a tombstone."""
     return int(payload_of(body) is not None)
 
@@ -21,7 +21,7 @@ def destination_units(body: bytes) -> int:
 FILES: Final = (
     persistent_file(
         *("destinations", "destinations.table", DestinationTable, bounds.MAX_DESTINATIONS),
-        *(destination_units, table_ids.DESTINATIONS),
+        *(_destination_units, table_ids.DESTINATIONS),
     ),
     transient_file("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),
 )

@@ -35,7 +35,7 @@ def mapped_files(tables: SharedTables) -> dict[str, Arena]:
     for number in count(2):
         if further is None:
             break
-        found[counters_file_name(number)] = further
+        found[_counters_file_name(number)] = further
         further = further.extension
     found |= {script_file_name(name): each for name, each in tables.scripts.items()}
     found |= {inbox_file(place): each for place, each in enumerate(tables.inboxes)}
@@ -43,7 +43,7 @@ def mapped_files(tables: SharedTables) -> dict[str, Arena]:
     return {name: each.arena for name, each in found.items() if each is not None}
 
 
-def counters_file_name(number: int) -> str:
+def _counters_file_name(number: int) -> str:
     """Return the name of an extension file for counters that an older process table lacks."""
     return f"processes-{number}.table"
 
@@ -70,7 +70,7 @@ def inherit_tables(fds: Mapping[str, int], opening: OpenContext) -> SharedTables
     last = tables.slots
     for number in count(2):
         name, missing = (
-            counters_file_name(number),
+            _counters_file_name(number),
             measures.TOTAL_COLUMNS - tables.slots.column_count,
         )
         if name in fds:

@@ -20,7 +20,7 @@ SOURCES_FILE: Final = "sources.table"
 UNLIMITED_DENSITY: Final = 0xFFFF_FFFF  # a request count that is never reached in one time unit
 
 
-def open_pipes(opening: OpenContext) -> PipeTable:
+def _open_pipes(opening: OpenContext) -> PipeTable:
     """Create the rate limit table with the pipes declared in the configuration."""
     settings = opening.config.ratelimit
     path, timing = opening.fresh_path(PIPES_FILE), pipe_timing(settings)
@@ -49,7 +49,7 @@ def declare_pipes(pipes: PipeTable, config: Config) -> None:
         pipe_view.declare_pipe(pipes, pipe.name.encode(), pipe.limit, algorithm, 0)
 
 
-def open_sources(opening: OpenContext) -> FloodSourceTable | None:
+def _open_sources(opening: OpenContext) -> FloodSourceTable | None:
     """Create the flood guard's source table; return None if bans are not used."""
     settings = opening.config.flood
     if not settings.can_ban:
@@ -64,6 +64,6 @@ def open_sources(opening: OpenContext) -> FloodSourceTable | None:
 
 
 FILES: Final = (
-    SharedFile("pipes", PIPES_FILE, open_pipes, inherit_as(PipeTable)),
-    SharedFile("sources", SOURCES_FILE, open_sources, inherit_as(FloodSourceTable)),
+    SharedFile("pipes", PIPES_FILE, _open_pipes, inherit_as(PipeTable)),
+    SharedFile("sources", SOURCES_FILE, _open_sources, inherit_as(FloodSourceTable)),
 )

@@ -16,7 +16,7 @@ DEFAULT_STORED_CALLS: Final = 2_500  # ringing calls stored for worker recovery 
 PRIVATE_RECORDS: Final = 4_096
 
 
-def location_units(payload: bytes) -> int:
+def _location_units(payload: bytes) -> int:
     """Return the units of a stored location record, based on its live bindings."""
     return gauge_units(payload, binding_count(payload))
 
@@ -30,12 +30,12 @@ def create_private_location(config: Config, name: str) -> LocationTable:
     return table
 
 
-def subscription_capacity(config: Config) -> int:
+def _subscription_capacity(config: Config) -> int:
     """Return the capacity of the BLF subscription table; 0 without dialog tracking."""
     return config.dialog.capacity if config.dialog.enabled else 0
 
 
-def stored_request_capacity(config: Config) -> int:
+def _stored_request_capacity(config: Config) -> int:
     """Return the capacity of the table of stored requests that wait for phones."""
     return SLOTS_PER_STORED_REQUEST * (
         config.push.calls if config.push.supported_providers else DEFAULT_STORED_CALLS
@@ -45,19 +45,19 @@ def stored_request_capacity(config: Config) -> int:
 FILES: Final = (
     persistent_file(
         *("location", LOCATION_FILE, LocationTable, lambda config: config.location.capacity),
-        *(location_units, table_ids.LOCATION),
+        *(_location_units, table_ids.LOCATION),
     ),
     persistent_file(
-        *("subscriptions", "subscriptions.table", LocationTable, subscription_capacity),
-        *(location_units, table_ids.SUBSCRIPTIONS),
+        *("subscriptions", "subscriptions.table", LocationTable, _subscription_capacity),
+        *(_location_units, table_ids.SUBSCRIPTIONS),
     ),
     persistent_file(
         *(
             "waking",
             "waking.table",
             LocationTable,
-            stored_request_capacity,
-            location_units,
+            _stored_request_capacity,
+            _location_units,
             table_ids.WAKING,
         ),
     ),

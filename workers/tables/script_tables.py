@@ -35,7 +35,7 @@ def script_files(config: Config) -> list[SharedFile]:
             script_file_name(name),
             ScriptRecordStore,
             each,
-            script_record_units,
+            _script_record_units,
             table_ids.SCRIPTS,
         )
         for name, each in capacities.items()
@@ -60,6 +60,6 @@ def restore_bans(
             apply_ban_record(sources, trusted, name, body, *times)
 
 
-def script_record_units(body: bytes) -> int:
+def _script_record_units(body: bytes) -> int:
     """Return 1 if a stored script record has a value, or 0 if it is a tombstone."""
     return int(len(decode_or_empty(body).parts) > 0)

@@ -63,13 +63,13 @@ EVENTS_FILE: Final = "events.ring"
 PROCESSES_FILE: Final = "processes.table"
 
 
-def open_processes(opening: OpenContext) -> ProcessTable:
+def _open_processes(opening: OpenContext) -> ProcessTable:
     """Create the process table, which holds the supervisor's children and their counters."""
     path = opening.fresh_path(PROCESSES_FILE)
     return ProcessTable.create(path, ROWS, measures.TOTAL_COLUMNS, boot_id=opening.boot_id)
 
 
-def open_events(opening: OpenContext) -> Inbox | None:
+def _open_events(opening: OpenContext) -> Inbox | None:
     """Open the queue of history and webhook events, keeping old ones; None if both are off."""
     if opening.config.control.history_hours == 0 and not opening.config.webhook.url:
         return None
@@ -88,7 +88,7 @@ FILES: Final[tuple[SharedFile, ...]] = (
     *limits.FILES,
     *cluster.FILES,
     *gateways.FILES,
-    SharedFile("slots", PROCESSES_FILE, open_processes, inherit_as(ProcessTable)),
+    SharedFile("slots", PROCESSES_FILE, _open_processes, inherit_as(ProcessTable)),
     transient_file("places", "workers.table", WorkerTable),
     transient_file("shards", "shards.table", ShardTable, 1),
     transient_file("runs", "runs.state", NamedWords, 2 * MAX_SCRIPT_TIMERS),
@@ -101,7 +101,7 @@ FILES: Final[tuple[SharedFile, ...]] = (
     transient_file("traces", "traces.state", SharedPage),
     transient_file("traced", "traced.ring", Inbox, TRACE_RING_BYTES),
     transient_file("trace_off", "trace-off.state", SharedPage),
-    SharedFile("events", EVENTS_FILE, open_events, inherit_as(Inbox), is_persistent=True),
+    SharedFile("events", EVENTS_FILE, _open_events, inherit_as(Inbox), is_persistent=True),
 )
 PER_WORKER_FILE_PATTERNS: Final = ("inbox-*.ring", "kept-*.set", "processes-*.table")
 

@@ -64,19 +64,19 @@ class StreamTables:
             for number, (transport, endpoint) in zip(sockets, stream_endpoints(config), strict=True)
         ]
         mailboxes = [
-            Mailbox.from_inherited_fds((files[ring_name(place)], eventfd), ring_name(place))
+            Mailbox.from_inherited_fds((files[_ring_name(place)], eventfd), _ring_name(place))
             for place, eventfd in enumerate(eventfds)
         ]
         tables = [
-            FlowTable.from_arena(Arena.inherit(files[flows_name(place)], flows_name(place)))
+            FlowTable.from_arena(Arena.inherit(files[_flows_name(place)], _flows_name(place)))
             for place in range(len(mailboxes))
         ]
         return cls(tuple(listeners), tuple(mailboxes), FlowTables(tables))
 
     def file_descriptors(self) -> dict[str, int]:
         """Return the descriptors of the queues and flow tables, by file name."""
-        rings = {ring_name(n): each.fds[0] for n, each in enumerate(self.mailboxes)}
-        tables = {flows_name(n): e.arena.descriptor for n, e in enumerate(self.flows.tables)}
+        rings = {_ring_name(n): each.fds[0] for n, each in enumerate(self.mailboxes)}
+        tables = {_flows_name(n): e.arena.descriptor for n, e in enumerate(self.flows.tables)}
         return rings | tables
 
     def listener_descriptors(self) -> dict[str, int]:
@@ -94,11 +94,11 @@ class StreamTables:
             listener.sock.close()
 
 
-def ring_name(place: int) -> str:
+def _ring_name(place: int) -> str:
     """Return the name of the outgoing message queue of a streams process slot."""
     return f"streams-{place + 1}.ring"
 
 
-def flows_name(place: int) -> str:
+def _flows_name(place: int) -> str:
     """Return the name of the flow table of a streams process slot."""
     return f"flows-{place + 1}.table"

@@ -58,7 +58,7 @@ def build_query_cache(settings: AuthSettings, tables: AccessTables) -> UserCache
     )
 
 
-def open_query_cache(opening: OpenContext) -> QueryCacheTable | None:
+def _open_query_cache(opening: OpenContext) -> QueryCacheTable | None:
     """Open the shared cache of user query results; return None if no database is used."""
     if not opening.config.uses_storage:
         return None
@@ -70,7 +70,7 @@ def open_query_cache(opening: OpenContext) -> QueryCacheTable | None:
     )
 
 
-def open_lists(name: str, count: int, opening: OpenContext) -> SharedRowLists | None:
+def _open_lists(name: str, count: int, opening: OpenContext) -> SharedRowLists | None:
     """Open a file of complete small database tables; return None if no database is used."""
     room = opening.config.storage.list_bytes
 
@@ -84,7 +84,7 @@ def open_lists(name: str, count: int, opening: OpenContext) -> SharedRowLists | 
     )
 
 
-def open_nonces(opening: OpenContext) -> NonceTable | None:
+def _open_nonces(opening: OpenContext) -> NonceTable | None:
     """Open the nonce table; return None unless authentication and a database are in use."""
     auth = opening.config.auth
 
@@ -133,14 +133,14 @@ FILES: Final = (
     SharedFile(
         "answers",
         QUERY_CACHE_FILE,
-        open_query_cache,
+        _open_query_cache,
         inherit_as(QueryCacheTable),
         is_persistent=True,
     ),
     SharedFile(
         "lists",
         LISTS_FILE,
-        partial(open_lists, LISTS_FILE, LIST_COUNT),
+        partial(_open_lists, LISTS_FILE, LIST_COUNT),
         inherit_as(SharedRowLists),
         is_persistent=True,
     ),
@@ -148,10 +148,10 @@ FILES: Final = (
         *(
             "more_lists",
             EXTRA_LISTS_FILE,
-            partial(open_lists, EXTRA_LISTS_FILE, EXTRA_LIST_COUNT),
+            partial(_open_lists, EXTRA_LISTS_FILE, EXTRA_LIST_COUNT),
             inherit_as(SharedRowLists),
         ),
         is_persistent=True,
     ),
-    SharedFile("nonces", NONCES_FILE, open_nonces, inherit_as(NonceTable), is_persistent=True),
+    SharedFile("nonces", NONCES_FILE, _open_nonces, inherit_as(NonceTable), is_persistent=True),
 )

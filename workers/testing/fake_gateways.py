@@ -53,7 +53,7 @@ class FakeGateways:
         gateways.load_timeouts(checked)
         add_local_names(world.worker, source.groups)
         if routes:
-            gateways.router = build_fake_router(gateways, routes)
+            gateways.router = _build_fake_router(gateways, routes)
         sync_disabled_flags(source, self._table, None)
         GatewayAddresses(world.worker).refresh_addresses()
 
@@ -82,7 +82,7 @@ class FakeGateways:
         )
 
 
-def build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) -> DynamicRouter:
+def _build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) -> DynamicRouter:
     """Build the router behind `request.routes()` from ordered gateway names per prefix."""
     rules = {}
     for number, (prefix, names) in enumerate(routes.items()):

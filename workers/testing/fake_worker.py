@@ -148,7 +148,7 @@ class FakeWorker:
         """Start a fresh worker with no transaction state, as after a kill -9."""
         self.layer = TransactionLayer(TimerConfig(), self.capacity)
         several = len(self.listeners) > 1
-        ways = self.listeners_for if several else None
+        ways = self._listeners_for if several else None
         identity = ServerIdentity(self.listeners, self.domains, self.streams, self.advertised, ways)
         self.worker = create_worker_context(
             self.layer,
@@ -165,7 +165,7 @@ class FakeWorker:
             self.pipes, self.declared, "TAILDROP", self.counters
         )
         if self.dialogs is not None:
-            tracker = self.create_tracker(self.dialogs, self.worker)
+            tracker = self._create_tracker(self.dialogs, self.worker)
             tracker.subscriptions = Subscriptions(self.watchers, self.worker.clock)
             set_dialog_tracker(self.worker, tracker)
             self.joints = enable_bridging(self.worker, tracker)
@@ -182,13 +182,13 @@ class FakeWorker:
             self.joints.resume = partial(resume_transfer, self.core)
         self.sync_clock()
 
-    def listeners_for(self, to: Address) -> int:
+    def _listeners_for(self, to: Address) -> int:
         """Return a bitmask of the listeners in the same /24 network as `to`."""
         network = to.host.rpartition(b".")[0]
         here = enumerate(self.listeners)
         return sum(1 << i for i, one in here if network and one.host.startswith(network + b"."))
 
-    def create_tracker(self, settings: DialogSettings, worker: WorkerContext) -> DialogTracker:
+    def _create_tracker(self, settings: DialogSettings, worker: WorkerContext) -> DialogTracker:
         """Create a dialog tracker from `[dialog]` settings."""
         profiles = Profiles(self.members, settings.profiles, settings.profiles_no_value)
         rules = build_dialog_rules(settings, node=self.node, timer_c=181)

@@ -199,7 +199,7 @@ def credentials(
     realm, nonce = offer[b"realm"].decode(), offer[b"nonce"].decode()
     algorithm = offer.get(b"algorithm", b"MD5").decode()
     qop = offer.get(b"qop", b"auth").partition(b",")[0].decode()
-    digest = partial(hex_digest, algorithm.removesuffix("-sess"))
+    digest = partial(_hex_digest, algorithm.removesuffix("-sess"))
     ha1, ha2 = digest(f"{user}:{realm}:{password}"), f"{method}:{uri}"
     if algorithm.endswith("-sess"):
         ha1 = digest(f"{ha1}:{nonce}:kit")
@@ -212,7 +212,7 @@ def credentials(
     )
 
 
-def hex_digest(algorithm: str, text: str) -> str:
+def _hex_digest(algorithm: str, text: str) -> str:
     """Return the hex digest of `text` with one of the RFC 8760 algorithms."""
     name = {"SHA-256": "sha256", "SHA-512-256": "sha512_256"}.get(algorithm, "md5")
     return hashlib.new(name, text.encode(), usedforsecurity=False).hexdigest()
@@ -220,7 +220,7 @@ def hex_digest(algorithm: str, text: str) -> str:
 
 def md5(text: str) -> str:
     """Return the MD5 hex digest of `text`."""
-    return hex_digest("MD5", text)
+    return _hex_digest("MD5", text)
 
 
 class FakeWebServers(HttpLookupClient):
@@ -241,7 +241,7 @@ class FakeWebServers(HttpLookupClient):
         return lookup
 
 
-def dialog_settings_for_test(
+def _dialog_settings_for_test(
     settings: DialogSettings, profiles: Sequence[str] | None, is_needed: bool
 ) -> DialogSettings | None:
     """Return the dialog settings for a test, or None if dialog tracking is off."""
@@ -295,7 +295,7 @@ class PolicyKit:
                 name.encode(): tuple(address(each) for each in found)
                 for name, found in (names or {}).items()
             },
-            dialogs=dialog_settings_for_test(config.dialog, profiles, gateways is not None),
+            dialogs=_dialog_settings_for_test(config.dialog, profiles, gateways is not None),
             **options,
         )
         self.users = FakeUsers(dict(users or {}))

@@ -116,7 +116,7 @@ class TableSweeper:
             if is_over or now >= self._graves_at:
                 self._graves_at = now + LONGEST_PERIOD_S
                 self.sweep_tombstones(now_wall)
-                self.sweep_destinations(now_wall)
+                self._sweep_destinations(now_wall)
             self.expire_lookup_cache(now_wall)
             self.sweep_script_tables()
 
@@ -132,7 +132,7 @@ class TableSweeper:
             self._counters.add(counters.REMOVALS_FORGOTTEN, self._graves.dropped_early)
             self._graves.dropped_early = 0
 
-    def sweep_destinations(self, now_wall: int) -> None:
+    def _sweep_destinations(self, now_wall: int) -> None:
         """Purge the destination tombstones that have been replicated to every node."""
         tables, before = self._child.tables, self._replicated_version(DESTINATIONS)
         try:

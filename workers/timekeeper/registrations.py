@@ -74,7 +74,7 @@ class RegistrationScheduler:
     def _register(self, entry: GatewayEntry, row: int, wall: int) -> bool:
         """Register with a gateway if that is due or its account changed; return True if so."""
         before, wanted = self._sent.get(entry.name), self._registration(entry)
-        is_new = self._table.read_u64(row, REGISTRATION_HASH) != account_hash(wanted.entry)
+        is_new = self._table.read_u64(row, REGISTRATION_HASH) != _account_hash(wanted.entry)
         if not is_new and not self._is_due(row, wall):
             return False
         if before is not None and before.binding != wanted.binding:
@@ -146,7 +146,7 @@ class RegistrationScheduler:
             return
         table.write_u64(row, REGISTERED_AT, wall)
         if wanted.entry.register:
-            table.write_u64(row, REGISTRATION_HASH, account_hash(wanted.entry))
+            table.write_u64(row, REGISTRATION_HASH, _account_hash(wanted.entry))
             self._sent[wanted.entry.name] = wanted
 
     def _send_to_worker(self, wanted: GatewayRegistration) -> bool:
@@ -154,7 +154,7 @@ class RegistrationScheduler:
         return send_to_owner(self._child, call_id, InternalMessage.REGISTER, wanted.message)
 
 
-def account_hash(entry: GatewayEntry) -> int:
+def _account_hash(entry: GatewayEntry) -> int:
     """Return a hash of a gateway's account settings that is stable across restarts."""
     text = orjson.dumps(entry.registration_values)
     return int.from_bytes(blake2b(text, digest_size=8).digest(), "little")

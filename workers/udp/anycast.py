@@ -81,7 +81,7 @@ class AnycastRouter:
         known.
         """
         is_response = data.startswith(RESPONSE)
-        node = self.response_owner(listener, data) if is_response else self.request_owner(data)
+        node = self._response_owner(listener, data) if is_response else self.request_owner(data)
         if node in (0, self.node_id):
             return False
         stray = AnycastDatagram(listener, sockaddr, data)
@@ -108,13 +108,13 @@ class AnycastRouter:
             self.worker.layer.receive(message, self.worker.now)
             return
         if message.method == "CANCEL":
-            self.on_remote_cancel(message)
+            self._on_remote_cancel(message)
             return
         if len(self.remote_invites) == MAX_REMOTE_INVITES:
             del self.remote_invites[next(iter(self.remote_invites))]
         self.remote_invites[stored_request_key(message)] = int.from_bytes(told[:2], "little")
 
-    def on_remote_cancel(self, cancel: Message) -> None:
+    def _on_remote_cancel(self, cancel: Message) -> None:
         """Give up an INVITE that this node also forwarded, because another node has ended it."""
         invite = self.worker.layer.find_cancelled_invite(cancel)
         fork = invite.user.context if invite and isinstance(invite.user, ServerRequest) else None
@@ -122,7 +122,7 @@ class AnycastRouter:
             fork.cancel_reason = reason_lines(cancel)
             fork.end_silently(CANCELLED, self.worker.now)
 
-    def response_owner(self, listener: int, response: bytes) -> int:
+    def _response_owner(self, listener: int, response: bytes) -> int:
         """Return the ID of the node named in a response's Via, or 0 if there is none."""
         via = self.vias[listener]
         at = response.find(via)
@@ -134,18 +134,18 @@ class AnycastRouter:
     def request_owner(self, request: bytes) -> int:
         """Return the node that owns a request: 0 for any node, `OWNER_UNKNOWN` if not known yet."""
         try:
-            node = self.invite_owner(request) if request.startswith(INVITE_RELATED_METHODS) else 0
+            node = self._invite_owner(request) if request.startswith(INVITE_RELATED_METHODS) else 0
             if (
                 node == 0
                 and self.worker.features[TopologyHiding].used_by_policy
-                and self.awaits_hidden_dialog(request)
+                and self._awaits_hidden_dialog(request)
             ):
                 return OWNER_UNKNOWN
         except SipherdError:  # the core reports the error; raising here would crash the worker
             node = 0
-        return node or nonce_issuer(request)
+        return node or _nonce_issuer(request)
 
-    def awaits_hidden_dialog(self, request: bytes) -> bool:
+    def _awaits_hidden_dialog(self, request: bytes) -> bool:
         """Return True if a request needs a topology-hidden dialog that has not replicated yet."""
         message = parse(request)
         if not message.to_tag:
@@ -155,7 +155,7 @@ class AnycastRouter:
         ) or decode_tag(self.worker.signer, message.to_tag)
         return bool(names_us) and unhide_request(self.worker, message) is None
 
-    def invite_owner(self, request: bytes) -> int:
+    def _invite_owner(self, request: bytes) -> int:
         """Return the node that handles an INVITE transaction: 0 for any, `OWNER_UNKNOWN` if not
         known yet.
         """
@@ -166,7 +166,7 @@ class AnycastRouter:
         found = tracker.match_invite(message, message.branch)
         if found is None:
             found = tracker.match_dialog(message)
-            if found is not None and is_initial_ack(message, found):
+            if found is not None and _is_initial_ack(message, found):
                 return 0
         if found is None:
             node = (
@@ -174,11 +174,11 @@ class AnycastRouter:
                 if self.remote_invites
                 else 0
             )
-            return node or (OWNER_UNKNOWN if self.awaits_dialog(message) else 0)
+            return node or (OWNER_UNKNOWN if self._awaits_dialog(message) else 0)
         by_owner = found.state in (DialogState.EARLY, DialogState.DELETED)
         return get_u16(found.payload, AT_OWNER if by_owner else AT_NODE)
 
-    def awaits_dialog(self, message: Message) -> bool:
+    def _awaits_dialog(self, message: Message) -> bool:
         """Return True if a CANCEL or re-INVITE must belong to a call that is not known here yet."""
         if message.method == "CANCEL":
             return self.worker.layer.find_cancelled_invite(message) is None
@@ -203,10 +203,10 @@ class HeldRequest(TimerOwner):
         if self.siblings.held_count >= MAX_HELD_REQUESTS:
             return False
         self.siblings.held_count += 1
-        self.schedule_check(self.siblings.worker.now)
+        self._schedule_check(self.siblings.worker.now)
         return True
 
-    def schedule_check(self, now: float) -> None:
+    def _schedule_check(self, now: float) -> None:
         """Schedule the next check for the request's owner."""
         self.looks += 1
         self.siblings.worker.layer.timers.start(now, OWNER_POLL_S, self, 0)
@@ -215,19 +215,19 @@ class HeldRequest(TimerOwner):
         """Pass the request to its owner once known, or to this node after the last check."""
         node = self.siblings.request_owner(self.stray.data)
         if node == OWNER_UNKNOWN and self.looks < self.most_looks:
-            self.schedule_check(now)
+            self._schedule_check(now)
             return
         self.siblings.held_count -= 1
         self.siblings.send_to_node(node if node > 0 else self.siblings.node_id, self.stray)
 
 
-def is_initial_ack(message: Message, call: Dialog) -> bool:
+def _is_initial_ack(message: Message, call: Dialog) -> bool:
     """Return True if a message is the caller's ACK for the 2xx to the initial INVITE."""
     first = get_u32(call.payload, AT_INVITE_CSEQ)
     return message.method == "ACK" and call.from_caller and message.cseq == first
 
 
-def nonce_issuer(request: bytes) -> int:
+def _nonce_issuer(request: bytes) -> int:
     """Return the ID of the node that issued the nonce in a request's credentials, or 0."""
     found = None if request.startswith(b"ACK ") else NONCE_NODE_PATTERN.search(request)
     return 0 if found is None else int(found[1], 16)

@@ -142,9 +142,9 @@ class DatabaseLists:
             page, place = self.tables.locate_list(number)
             is_new = page.generation(place) != self.seen[number]
             if is_new and number not in self.being_applied:
-                self.run_in_steps(self.apply_list(number))
+                self._run_in_steps(self._apply_list(number))
 
-    def run_in_steps(self, steps: Iterator[None]) -> None:
+    def _run_in_steps(self, steps: Iterator[None]) -> None:
         """Run a long task in timed steps while serving, or to completion before that."""
         if self.is_serving:
             StepwiseTask(self.worker, steps).on_timer(0, self.worker.now)
@@ -177,7 +177,7 @@ class DatabaseLists:
                 page.publish(place, [])  # a missing table counts as an empty list
         if fetched and fetched.status == QueryStatus.ANSWERED:
             self.load_at[number] = float("inf")
-            self.run_in_steps(self.publish(number, fetched.rows))
+            self._run_in_steps(self.publish(number, fetched.rows))
 
     def publish(self, number: int, rows: list[Row]) -> Iterator[None]:
         """Publish a list to all workers, in steps, unless a newer load was published first."""
@@ -195,7 +195,7 @@ class DatabaseLists:
         except ShmError as error:
             self.child.log.error("list too long", reason=error)
 
-    def apply_list(self, number: int) -> Iterator[None]:
+    def _apply_list(self, number: int) -> Iterator[None]:
         """Apply a published list to this worker, in steps."""
         page, place = self.tables.locate_list(number)
         found = page.read_packed(place)
@@ -215,10 +215,10 @@ class DatabaseLists:
             self.being_applied.discard(number)
             self.applied_hashes[number] = hash(data)
             if self.child.first:
-                self.log_invalid_rows(NAMES[number], rules)
+                self._log_invalid_rows(NAMES[number], rules)
         self.seen[number] = generation
 
-    def log_invalid_rows(self, table: str, rules: AddressGroups | Dialplan) -> None:
+    def _log_invalid_rows(self, table: str, rules: AddressGroups | Dialplan) -> None:
         """Log the invalid rows of an address or dialplan table."""
         log = self.child.log
         for reason in rules.errors:

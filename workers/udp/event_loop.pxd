@@ -59,22 +59,22 @@ cdef class EventLoop:
                    received_ns="long long", handed_ns="long long")
     cpdef bint run_iteration(self) except *
     @cython.locals(pongs=Py_ssize_t)
-    cdef gather_pongs(self, Py_ssize_t count, bint more)
+    cdef _gather_pongs(self, Py_ssize_t count, bint more)
     @cython.locals(count=Py_ssize_t, received=Py_ssize_t, now=double, most_ns="long long",
                    reading=list)
     cdef Py_ssize_t receive(self, long long now_ns, list batch) except -1
-    cdef record_queue_delay(self, long long waited_ns, bint is_full)
+    cdef _record_queue_delay(self, long long waited_ns, bint is_full)
     @cython.locals(before=double, took=double)
-    cdef adapt_batch_size(self, bint is_full)
+    cdef _adapt_batch_size(self, bint is_full)
     @cython.locals(shedder=LoadShedder, waited=double, standing=double)
-    cdef report_queue_delay(self, long long now_ns)
-    cdef object update_clocks(self)
+    cdef _report_queue_delay(self, long long now_ns)
+    cdef object _update_clocks(self)
     @cython.locals(count=Py_ssize_t)
-    cdef Py_ssize_t read_neighbour_sockets(
+    cdef Py_ssize_t _read_neighbour_sockets(
         self, long long now_ns, long long most_ns, list batch
     ) except -1
     @cython.locals(count=Py_ssize_t)
-    cdef discard_stale_datagrams(self, double stood_still)
+    cdef _discard_stale_datagrams(self, double stood_still)
     cpdef run_timers(self, double now)
     @cython.locals(outbox=list, datagrams=list, failed=list)
     cpdef flush(self)

@@ -113,10 +113,10 @@ class EventLoop:
 
     def run_iteration(self) -> bool:
         """Run one iteration: receive, route, fire timers, send. Return True if a batch was full."""
-        received_ns = self.update_clocks()
+        received_ns = self._update_clocks()
         stood_still = self.worker.now - self.last_iteration_at
         if stood_still > STALE_SECONDS and self.last_iteration_at > 0:
-            self.discard_stale_datagrams(stood_still)
+            self._discard_stale_datagrams(stood_still)
         if self.emptied_at <= 0:
             self.emptied_at = (
                 self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
@@ -130,8 +130,8 @@ class EventLoop:
             self.counters.add(HANDED_IN, len(handed_in))
             handed_ns = handed_in[0][2]
             if handed_ns:  # otherwise it is not a datagram or has no timestamp
-                self.record_queue_delay(received_ns - handed_ns, len(handed_in) == self.batch_size)
-        self.report_queue_delay(received_ns)
+                self._record_queue_delay(received_ns - handed_ns, len(handed_in) == self.batch_size)
+        self._report_queue_delay(received_ns)
         if (
             count
             and not (batch or handed_in)
@@ -140,7 +140,7 @@ class EventLoop:
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
-            self.gather_pongs(count, more)
+            self._gather_pongs(count, more)
             return more  # only keepalive responses or handed-off datagrams: nothing to do
         self.timers_run_at = self.worker.now
         if handed_in:
@@ -160,10 +160,10 @@ class EventLoop:
             self.traffic.record_latency(
                 self.waited_ns, int((time.monotonic() - self.worker.now) * 1e9)
             )
-        self.adapt_batch_size(self.backlog_ns > 0)
+        self._adapt_batch_size(self.backlog_ns > 0)
         return more
 
-    def gather_pongs(self, count: int, more: bool) -> None:
+    def _gather_pongs(self, count: int, more: bool) -> None:
         """Allow a short sleep to batch NAT keepalive responses if nothing else arrived."""
         pongs = len(self.dispatch.pongs or ())
         self.may_nap = not more and pongs == self.pongs + count
@@ -171,13 +171,13 @@ class EventLoop:
 
     def process_internal_messages(self) -> list[Incoming]:
         """Process internal messages during start-up; return the datagrams found in the inbox."""
-        self.update_clocks()
+        self._update_clocks()
         came = self.inbox.pop_batch(BATCH)
         self.core.receive_batch([each for each in came if each[0] == INTERNAL_LISTENER])
         self.run_timers(self.worker.now)
         return [each for each in came if each[0] != INTERNAL_LISTENER]
 
-    def adapt_batch_size(self, is_full: bool) -> None:
+    def _adapt_batch_size(self, is_full: bool) -> None:
         """Adapt the batch size to the CPU time per batch, because output waits for the whole
         batch.
         """
@@ -202,29 +202,29 @@ class EventLoop:
             received = sock.receive(self.dispatch, now_ns, most_ns, batch, self.batch_size)
             if received:
                 count += received
-                self.record_queue_delay(sock.waited_ns, received == self.batch_size)
+                self._record_queue_delay(sock.waited_ns, received == self.batch_size)
         if self.backlog_ns == 0:
             self.emptied_at = now
         if self.ready_neighbour_sockets:
-            count += self.read_neighbour_sockets(now_ns, most_ns, batch)
+            count += self._read_neighbour_sockets(now_ns, most_ns, batch)
         if len(batch) < count:
             self.dispatch.wake()
         return count
 
-    def record_queue_delay(self, waited_ns: int, is_full: bool) -> None:
+    def _record_queue_delay(self, waited_ns: int, is_full: bool) -> None:
         """Record the queueing time of a batch's oldest message; a full batch means a backlog."""
         self.waited_ns = max(self.waited_ns, waited_ns)
         if is_full:
             self.backlog_ns = max(self.backlog_ns, waited_ns, 1)
 
-    def report_queue_delay(self, now_ns: int) -> None:
+    def _report_queue_delay(self, now_ns: int) -> None:
         """Report the current queueing times to overload control."""
         shedder = self.worker.shedder
         waited, standing = self.waited_ns / 1e9, self.backlog_ns / 1e9
         shedder.observe_delay(waited, standing, self.worker.now)
         shedder.set_age_cutoffs(waited, standing, now_ns)
 
-    def read_neighbour_sockets(self, now_ns: int, most_ns: int, batch: list[Incoming]) -> int:
+    def _read_neighbour_sockets(self, now_ns: int, most_ns: int, batch: list[Incoming]) -> int:
         """Read the next worker's ready sockets into `batch`; return the datagram count."""
         count = 0
         for sock in self.ready_neighbour_sockets:
@@ -233,7 +233,7 @@ class EventLoop:
         self.counters.add(NEIGHBOUR_DATAGRAMS, count)
         return count
 
-    def discard_stale_datagrams(self, stood_still: float) -> None:
+    def _discard_stale_datagrams(self, stood_still: float) -> None:
         """Discard the datagrams that were queued while this process was stopped or starved.
 
         Their senders will retransmit or have failed over to another node, where an old REGISTER
@@ -251,7 +251,7 @@ class EventLoop:
         for sock in (*self.sockets, *self.neighbours.values()):
             sock.guard = guard
 
-    def update_clocks(self) -> int:
+    def _update_clocks(self) -> int:
         """Update the worker's and the flood guard's clocks; return the wall time in nanoseconds."""
         wall_ns = time.time_ns()
         self.worker.set_time(time.monotonic(), wall_ns // 1_000_000)

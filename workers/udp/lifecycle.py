@@ -105,9 +105,9 @@ class WorkerLifecycle:
         if order is not self.command:
             before, self.command = self.command, order
             if before is WorkerCommand.PREPARE and order is not WorkerCommand.LEAVE:
-                self.start_serving()
+                self._start_serving()
             if order in DRAINING_COMMANDS and before not in DRAINING_COMMANDS:
-                self.drain()
+                self._drain()
             elif order is WorkerCommand.REFUSE:
                 self.refused_at = self.worker.now
                 self.use_policy()
@@ -116,18 +116,18 @@ class WorkerLifecycle:
         if order is WorkerCommand.LEAVE:
             return False
         if self.command is not WorkerCommand.SERVE:
-            self.report_progress()
+            self._report_progress()
         if version != self.seen:
             self.seen = version
             self.places.acknowledge_version(self.place, version)
         return True
 
-    def start_serving(self) -> None:
+    def _start_serving(self) -> None:
         """Start reading this worker's sockets and enter the serving phase."""
-        self.set_read_sockets(self.loop.sockets)
+        self._set_read_sockets(self.loop.sockets)
         # a restart: the loop discards datagrams that have been queued too long
         if self.child.previous_heartbeat_at:
-            waited_s = max((longest_wait_s(each.fd) for each in self.loop.sockets), default=0.0)
+            waited_s = max((_longest_wait_s(each.fd) for each in self.loop.sockets), default=0.0)
             self.loop.last_iteration_at = max(
                 self.child.previous_heartbeat_at, time.monotonic() - waited_s
             )
@@ -135,7 +135,7 @@ class WorkerLifecycle:
         self.places.set_drop_baseline(self.place, before)
         self.places.report_phase(self.place, WorkerPhase.SERVING)
 
-    def set_read_sockets(self, wanted: list[Any]) -> None:
+    def _set_read_sockets(self, wanted: list[Any]) -> None:
         """Register exactly these sockets with epoll for reading."""
         wanted_fds = {each.fd: each for each in wanted}
         before = self.loop.by_descriptor
@@ -146,7 +146,7 @@ class WorkerLifecycle:
             self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
         self.loop.reading, self.loop.by_descriptor = wanted, wanted_fds
 
-    def drain(self) -> None:
+    def _drain(self) -> None:
         """Start draining: new workers read the sockets, and calls in progress stay here."""
         self.tallies.stop_counting_drops()
         dispatch = self.loop.dispatch
@@ -174,12 +174,14 @@ class WorkerLifecycle:
         )
         if self.command in DRAINING_COMMANDS:
             ours = places.retained_listeners(self.place)
-            self.set_read_sockets([each for each in self.loop.sockets if ours >> each.listener & 1])
+            self._set_read_sockets(
+                [each for each in self.loop.sockets if ours >> each.listener & 1]
+            )
             self.use_policy()
 
     # -- remaining work ----------------------------------------------------------------------------
 
-    def report_progress(self) -> None:
+    def _report_progress(self) -> None:
         """Report the draining phase and the number of unfinished requests to the supervisor."""
         unfinished = self.count_unfinished()
         has_more = bool(unfinished) or self.expects_more_messages()
@@ -225,7 +227,7 @@ class WorkerLifecycle:
         return policy
 
 
-def longest_wait_s(fd: int) -> float:
+def _longest_wait_s(fd: int) -> float:
     """Return how many seconds the oldest datagram has been queued in a socket, or 0."""
     with suppress(OSError), socket.socket(fileno=os.dup(fd)) as sock:
         room = socket.CMSG_SPACE(TIMESPEC.size)

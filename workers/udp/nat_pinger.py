@@ -43,7 +43,7 @@ class NatPinger:
             child.tables.cluster,
         )
         worker.nat_pings = self.pings
-        worker.internal_messages[int(InternalMessage.PONGS)] = self.on_forwarded_pongs
+        worker.internal_messages[int(InternalMessage.PONGS)] = self._on_forwarded_pongs
 
     def tick(self, now: float) -> None:
         """Process collected keepalive responses and send the NAT pings that are due."""
@@ -56,13 +56,13 @@ class NatPinger:
         aside = interval and self.traffic.tap is None
         pongs, self.dispatch.pongs = self.dispatch.pongs, [] if aside else None
         if pongs:
-            self.on_pongs(pongs, workers)
+            self._on_pongs(pongs, workers)
         if not interval or not self.worker.registrar.table.count:
             return
         if self.child.index not in workers:
             return  # this worker is draining
-        self.apply_config()
-        share, call_id = workers.index(self.child.index), self.own_call_id()
+        self._apply_config()
+        share, call_id = workers.index(self.child.index), self._own_call_id()
         if not call_id:
             return  # other workers already own its calls
         due = self.pings.due_pings(self.worker.wall_ms, interval, share, len(workers), call_id)
@@ -70,7 +70,7 @@ class NatPinger:
             self.worker.layer.send_stateless(datagram, address, listener)
         self.worker.counters.add(NAT_PINGS, len(due))
 
-    def on_pongs(self, pongs: list[int], workers: list[int]) -> None:
+    def _on_pongs(self, pongs: list[int], workers: list[int]) -> None:
         """Record keepalive responses and pass those for other workers' pings on to them."""
         self.traffic.count_pongs(pongs)
         self.worker.counters.add(RCV_REPLIES, len(pongs))
@@ -81,18 +81,18 @@ class NatPinger:
                 if place != self.child.index:
                     send_internal(self.child, place, InternalMessage.PONGS, told)
 
-    def on_forwarded_pongs(self, data: bytes) -> None:
+    def _on_forwarded_pongs(self, data: bytes) -> None:
         """Record keepalive responses that another worker received and passed on."""
         self.pings.record_responses(array("I", data).tolist(), self.worker.wall_ms)
 
-    def apply_config(self) -> None:
+    def _apply_config(self) -> None:
         """Apply the current configuration to the NAT pings."""
         self.pings.editor.rules = self.worker.registrar.rules
         self.pings.listeners = self.worker.identity.sockets
         config = self.child.config
         self.pings.node_parameter = b";node=%d" % config.node.id if config.cluster.anycast else b""
 
-    def own_call_id(self) -> bytes:
+    def _own_call_id(self) -> bytes:
         """Return a Call-ID that hashes to this worker, or b"" if it owns none."""
         shards = self.child.tables.shards
         for _ in range(TRIES):

@@ -86,7 +86,7 @@ class UdpWorker:
         counters = child.tables.slots.counters(child.slot)
         self.trimmer = MemoryTrimmer()
         sockets = datagram_sockets(child.sockets)
-        dispatch = create_dispatcher(child, counters)
+        dispatch = _create_dispatcher(child, counters)
         self.poller = select.epoll()
         self.resolver = create_resolver(child, self.watch_socket)
         self.watched_fds: set[int] = set()
@@ -97,7 +97,7 @@ class UdpWorker:
             self.layer,
             Signer(child.secret),
             revision.identity,
-            select_location_table(child),
+            _select_location_table(child),
             revision.rules,
             counters,
             child.log,
@@ -128,8 +128,8 @@ class UdpWorker:
             self.loop,
             self.poller,
             self.tallies,
-            find_draining_workers(child),
-            self.install_policy,
+            _find_draining_workers(child),
+            self._install_policy,
         )
         self.neighbours = NeighbourSockets(
             datagram_sockets(child.neighbours), self.loop, self.poller
@@ -138,28 +138,28 @@ class UdpWorker:
         self.loop.each_second.extend(
             [
                 self.tallies.flush_counts,
-                self.trim_memory,
-                self.release_old_policies,
+                self._trim_memory,
+                self._release_old_policies,
                 tracing.update_tap,
             ]
         )
-        self.setup_overload_control()
-        self.setup_dialog_tasks()
-        self.setup_media_relays()
-        self.setup_contact_reachability()
-        self.setup_storage()
+        self._setup_overload_control()
+        self._setup_dialog_tasks()
+        self._setup_media_relays()
+        self._setup_contact_reachability()
+        self._setup_storage()
         self.periodic_tasks = create_task_scheduler(child, self.worker)
-        self.loop.each_second.append(self.run_periodic_tasks)
-        self.apply_revision(revision)
-        self.setup_gateways()
+        self.loop.each_second.append(self._run_periodic_tasks)
+        self._apply_revision(revision)
+        self._setup_gateways()
         child.prepare = self.prepare
 
-    def setup_gateways(self) -> None:
+    def _setup_gateways(self) -> None:
         """Set up the once-per-second update of the gateways and their state."""
         self.gateways = GatewayUpdater(self.child, self.worker, self.engines)
         self.loop.each_second.append(self.gateways.tick)
 
-    def setup_overload_control(self) -> None:
+    def _setup_overload_control(self) -> None:
         """Set up overload control: load shedding, its logging and the socket filter."""
         child, loop, shedder = self.child, self.loop, self.worker.shedder
         shedder.salt = random_shedding_salt()
@@ -167,7 +167,7 @@ class UdpWorker:
         early = SocketFilter(shedder, lambda: loop.reading, loop.counters, child.log)
         loop.timeout_checks.append(early.update_filters)
 
-    def setup_media_relays(self) -> None:
+    def _setup_media_relays(self) -> None:
         """Set up the media relay sockets and updater; requires dialog tracking."""
         self.engine_sockets = MediaRelaySockets(self.watch_socket)
         self.engines: MediaRelayUpdater | None = None
@@ -175,7 +175,7 @@ class UdpWorker:
             self.engines = MediaRelayUpdater(self.child, self.worker, self.engine_sockets)
             self.loop.each_second.append(self.engines.tick)
 
-    def setup_contact_reachability(self) -> None:
+    def _setup_contact_reachability(self) -> None:
         """Set up NAT keepalives, home nodes, push notifications and stream transports."""
         self.loop.timeout_checks.append(NatPinger(self.child, self.worker, self.loop).tick)
         self.worker.features[HomeNodes] = build_home_nodes(self.child, self.worker.signer)
@@ -194,12 +194,12 @@ class UdpWorker:
             unsent = partial(on_request_unsent, self.worker)
             self.worker.internal_messages[int(InternalMessage.UNSENT)] = unsent
 
-    def setup_storage(self) -> None:
+    def _setup_storage(self) -> None:
         """Set up the storage client and the configured features that depend on the database."""
         child, worker, loop = self.child, self.worker, self.loop
         self.storage_client = StorageClient(child, worker, os.getpid() << 16)
         worker.features[SqlQueries] = SqlQueries(self.storage_client.query, worker.counters)
-        remote = setup_sql_only_client(child, worker, self.storage_client)
+        remote = _setup_sql_only_client(child, worker, self.storage_client)
         if remote is not None:
             loop.timeout_checks.append(remote.expire)
         self.database_lists = setup_database_access(child, worker, self.storage_client.query)
@@ -218,33 +218,33 @@ class UdpWorker:
 
         def commit() -> None:
             self.old_scripts.append(self.script)
-            self.apply_revision(revision)
+            self._apply_revision(revision)
             self.gateways.tick()
             if self.database_lists is not None:
                 self.database_lists.reload_all()
 
         return commit
 
-    def apply_revision(self, revision: WorkerRevision) -> None:
+    def _apply_revision(self, revision: WorkerRevision) -> None:
         """Switch the worker to a revision's settings and policy."""
         self.script = revision.script
         self.periodic_tasks.set_jobs(self.script.periodic_tasks)
         revision.apply(self.worker, self.loop)
-        self.install_policy()
+        self._install_policy()
 
-    def install_policy(self) -> None:
+    def _install_policy(self) -> None:
         """Install the policy in the core, wrapped to reject new requests if the worker is
         stopping.
         """
         self.loop.core.policy = self.lifecycle.wrap_policy(self.script.on_request)
         self.loop.core.rewrites_caller = self.script.uses_change_from
 
-    def run_periodic_tasks(self) -> None:
+    def _run_periodic_tasks(self) -> None:
         """Start the policy's due periodic tasks, unless the worker is draining."""
         if self.lifecycle.command is WorkerCommand.SERVE:
             self.periodic_tasks.run_due_jobs()
 
-    def release_old_policies(self) -> None:
+    def _release_old_policies(self) -> None:
         """Free replaced policies that no request is using any more."""
         if self.old_scripts:
             self.old_scripts = [each for each in self.old_scripts if not each.release_if_idle()]
@@ -353,11 +353,11 @@ class UdpWorker:
         self.tallies.flush_counts()
         return 0
 
-    def trim_memory(self) -> None:
+    def _trim_memory(self) -> None:
         """Return memory to the system after a traffic flood."""
         self.trimmer.record_usage(self.layer.slots_used)
 
-    def setup_dialog_tasks(self) -> None:
+    def _setup_dialog_tasks(self) -> None:
         """Register the periodic tasks of dialog tracking, if it is enabled."""
         tracker = self.worker.dialogs
         if tracker is not None:
@@ -406,13 +406,13 @@ def datagram_sockets(listeners: list[list[int]]) -> list[DatagramSocket]:
     return [DatagramSocket(fd, number) for number, fds in enumerate(listeners) for fd in fds]
 
 
-def create_dispatcher(child: Child, counters: Counters) -> CallDispatcher:
+def _create_dispatcher(child: Child, counters: Counters) -> CallDispatcher:
     """Create the dispatcher that passes datagrams to the workers that own their calls."""
     shards, inboxes = child.tables.shards, child.tables.inboxes
     return CallDispatcher(child.index, shards, inboxes, child.inbox_eventfds, counters)
 
 
-def select_location_table(child: Child) -> LocationTable:
+def _select_location_table(child: Child) -> LocationTable:
     """Return the location table: the shared one, or a private cache in sql-only mode."""
     if child.config.storage.mode == SQL_ONLY:
         return create_private_location(child.config, f"worker-{child.index + 1}")
@@ -431,7 +431,7 @@ def build_home_nodes(child: Child, signer: Signer) -> HomeNodes | None:
     return HomeNodes(signer, own, others) if others else None
 
 
-def find_draining_workers(child: Child) -> list[DrainingWorker]:
+def _find_draining_workers(child: Child) -> list[DrainingWorker]:
     """Return the older workers that may still be draining calls."""
     inboxes, kept = child.tables.inboxes, child.tables.kept
     return [
@@ -441,18 +441,18 @@ def find_draining_workers(child: Child) -> list[DrainingWorker]:
     ]
 
 
-def retry_after_header(child: Child) -> bytes:
+def _retry_after_header(child: Child) -> bytes:
     """Return the Retry-After header for requests rejected while waiting for the database."""
     return b"Retry-After: %d\r\n" % max(1, child.config.registrar.retry_after)
 
 
-def setup_sql_only_client(
+def _setup_sql_only_client(
     child: Child, worker: WorkerContext, questions: StorageClient
 ) -> SqlOnlyClient | None:
     """Set up the database client for sql-only mode; return None in other modes."""
     if child.config.storage.mode != SQL_ONLY:
         return None
-    remote = SqlOnlyClient(worker, questions.query, retry_after_header(child))
+    remote = SqlOnlyClient(worker, questions.query, _retry_after_header(child))
     worker.features[SqlOnlyClient] = remote
     return remote
 
@@ -467,7 +467,7 @@ def setup_delayed_responses(child: Child, worker: WorkerContext) -> DelayedRespo
         READER_STORAGE,
         settings.wait_seconds,
         settings.parked,
-        retry_after_header(child),
+        _retry_after_header(child),
         child.tables.slots.counters(child.slot),
         worker.clock,
         RejectedWrites(child.tables.refusals),

@@ -67,7 +67,7 @@ class RequestRecovery:
 
     def _is_orphaned(self, row: StoredRequest) -> bool:
         if row.origin == self.child.config.node.id:
-            return not is_process_alive(row.process)
+            return not _is_process_alive(row.process)
         return self.cluster is not None and self.cluster.is_responsible_for(self.tag, row.origin)
 
     def _horizon(self) -> ExpiryHorizon:
@@ -78,7 +78,7 @@ class RequestRecovery:
         return ExpiryHorizon(node, now, grace, before)
 
 
-def is_process_alive(process: int) -> bool:
+def _is_process_alive(process: int) -> bool:
     """Return True if a process with this PID exists."""
     try:
         os.kill(process, 0)

@@ -62,7 +62,7 @@ class WorkerRevision:
             self.script.uses_topology_hiding,
             self.script.uses_transfers,
         )
-        worker.features[ProtectedAddresses].set_peers(peer_hosts(child))
+        worker.features[ProtectedAddresses].set_peers(_peer_hosts(child))
         apply_limits(config, worker)
         worker.shedder.apply_settings(overload_rules(config))
         toolbox = worker.features[PolicyServices]
@@ -92,7 +92,7 @@ def create_flood_guard(child: Child, bans: Bans | None) -> FloodGuard | None:
     )
 
 
-def peer_hosts(child: Child) -> set[bytes]:
+def _peer_hosts(child: Child) -> set[bytes]:
     """Return the hosts of the other cluster nodes, the virtual IPs and the homes.
 
     This node's own hosts are left out, because only its listeners are protected there.

@@ -24,4 +24,4 @@ cdef class StreamSender:
     @cython.locals(address=Address, left=Address, flow=uint64_t, place=int, outcome=int,
                    inbox=Inbox)
     cdef push(self, tuple entry, list failed)
-    cdef int process_for_address(self, Address address) except -2
+    cdef int _process_for_address(self, Address address) except -2

@@ -68,13 +68,13 @@ class StreamSender:
         address: Address = entry[1]
         flow = address.flow
         if flow and not self.flows.is_open(flow):
-            left = self.fallback_destination(entry[0], address)
+            left = self._fallback_destination(entry[0], address)
             if left is None:
                 failed.append(entry)
                 return
             address = left
             flow = address.flow
-        place = flow >> 56 if flow else self.process_for_address(address)
+        place = flow >> 56 if flow else self._process_for_address(address)
         if place < 0:
             failed.append(entry)
             return
@@ -87,7 +87,7 @@ class StreamSender:
         elif outcome == WAKE:
             self.processes_to_wake[place] = inbox
 
-    def fallback_destination(self, data: bytes, closed: Address) -> Address | None:
+    def _fallback_destination(self, data: bytes, closed: Address) -> Address | None:
         """Return the destination for a response whose connection is closed; None for a request."""
         if not is_response(data):
             return None
@@ -95,7 +95,7 @@ class StreamSender:
             return closed
         return reconnect_address(data, closed)
 
-    def process_for_address(self, address: Address) -> int:
+    def _process_for_address(self, address: Address) -> int:
         """Return the index of the streams process that connects to `address`, or -1 if none is up.
 
         The choice is stable, so that one connection is reused.

@@ -24,9 +24,9 @@ class TraceFollower:
         self.worker = worker
         self.traffic = traffic
         self.seen: tuple[int, ServerIdentity | None] = (0, None)
-        worker.internal_messages[int(InternalMessage.TRACES)] = self.on_traces_changed
+        worker.internal_messages[int(InternalMessage.TRACES)] = self._on_traces_changed
 
-    def on_traces_changed(self, data: bytes) -> None:
+    def _on_traces_changed(self, data: bytes) -> None:
         """Handle the internal message that a trace has started or ended."""
         self.update_tap()
 

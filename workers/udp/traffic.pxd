@@ -37,4 +37,4 @@ cdef class TrafficStats:
     cpdef sent(self, list outbox)
     @cython.locals(total=int, kind=int, count=int)
     cpdef record_latency(self, long long waited_ns, long long taken_ns)
-    cdef observe(self, int histogram, int count, long long time_us)
+    cdef _observe(self, int histogram, int count, long long time_us)

@@ -127,14 +127,14 @@ class TrafficStats:
             if count:
                 total += count
                 self.seen[kind] = 0
-                self.observe(
+                self._observe(
                     PROCESSING_TIME_COLUMN + kind * HISTOGRAM_COLUMNS,
                     count,
                     (waited_ns + taken_ns) // 1_000,
                 )
-        self.observe(QUEUE_TIME_COLUMN, total, waited_ns // 1_000)
+        self._observe(QUEUE_TIME_COLUMN, total, waited_ns // 1_000)
 
-    def observe(self, histogram: int, count: int, time_us: int) -> None:
+    def _observe(self, histogram: int, count: int, time_us: int) -> None:
         """Add `count` observations of `time_us` to a histogram."""
         self.counters.add(histogram + histogram_bucket(time_us), count)
         self.counters.add(histogram + BUCKET_COUNT, count * time_us)

@@ -94,7 +94,7 @@ def literal_hop_address(hop: NextHop) -> Address | None:
     if hop.transport in (b"", b"udp"):
         return literal_address(hop.host, hop.port)
     transport = TRANSPORT_NAMES.index(hop.transport)
-    return with_transport(
+    return _with_transport(
         literal_address(hop.host, hop.port or TRANSPORT_SPECS[transport].port), transport, hop.host
     )
 
@@ -103,11 +103,11 @@ def static_addresses(hop: NextHop, hosts: Sequence[bytes]) -> tuple[Address, ...
     """Return a next hop's addresses from a static list of hosts, without DNS."""
     transport = TRANSPORT_NAMES.index(hop.transport) if hop.transport else UDP
     port = hop.port or TRANSPORT_SPECS[transport].port
-    found = [with_transport(literal_address(host, port), transport, hop.host) for host in hosts]
+    found = [_with_transport(literal_address(host, port), transport, hop.host) for host in hosts]
     return tuple(address for address in found if address is not None)
 
 
-def with_transport(address: Address | None, transport: int, domain: bytes) -> Address | None:
+def _with_transport(address: Address | None, transport: int, domain: bytes) -> Address | None:
     """Return an address with `transport` set; for TLS, the certificate must name `domain`."""
     if address is None or transport == UDP:
         return address
@@ -144,14 +144,14 @@ def locate(
     if address is not None:
         return NextHopResult((address,))
     try:
-        name = normalize_dns_name(hop.host)
+        name = _normalize_dns_name(hop.host)
         transport, places = yield from _select_srv_targets(name, hop, uniform, transports)
         return (yield from _resolve_srv_targets(places, families, transport, name))
     except NextHopLookupError as failure:
         return NextHopResult((), str(failure))
 
 
-def normalize_dns_name(host: bytes) -> bytes:
+def _normalize_dns_name(host: bytes) -> bytes:
     """Return `host` normalised for a DNS query; raise SearchFailed if it is invalid."""
     name = host.lower().removesuffix(b".")
     if not is_dns_name(name):
@@ -181,7 +181,7 @@ def _select_srv_targets(
     if not hop.transport:
         (answer,) = yield (DnsQuery(name, "NAPTR"),)
         # A NAPTR failure is ignored, because such servers often handle SRV correctly.
-        chosen = naptr_service(cast("tuple[Naptr, ...]", answer.records), transports)
+        chosen = _naptr_service(cast("tuple[Naptr, ...]", answer.records), transports)
         streams = [
             one for one in transports if one != UDP and not TRANSPORT_SPECS[one].is_websocket
         ]
@@ -213,7 +213,7 @@ def _priority(record: Srv) -> int:
     return record.priority
 
 
-def naptr_service(
+def _naptr_service(
     records: Sequence[Naptr], transports: Sequence[int] = (UDP,)
 ) -> tuple[int, bytes] | None:
     """Return the transport and SRV name of the best usable NAPTR record (§4.1), or None."""
@@ -276,7 +276,7 @@ def _resolve_srv_targets(
         failed = failed or answer.failed
         for text in cast("tuple[bytes, ...]", answer.records[:MAX_DNS_RECORDS]):
             port = places[index // len(families)].port
-            address = with_transport(literal_address(text, port), transport, domain)
+            address = _with_transport(literal_address(text, port), transport, domain)
             if address is not None and address not in targets:
                 targets.append(address)
     if targets:

@@ -40,7 +40,7 @@ class RouteNameLookup(Pending):
         self.finish(located)
 
 
-def top_route_hostname(request: ServerRequest) -> NextHop | None:
+def _top_route_hostname(request: ServerRequest) -> NextHop | None:
     """Return the next hop of the top remaining Route if it is a host name without a user."""
     routes = request.relaying.routes()
     if not routes or RouteNameLookup.pending_count >= MAX_PENDING_LOOKUPS:
@@ -54,7 +54,7 @@ def top_route_hostname(request: ServerRequest) -> NextHop | None:
         return None
 
 
-def pop_route_if_local(request: ServerRequest, located: Any) -> bool:
+def _pop_route_if_local(request: ServerRequest, located: Any) -> bool:
     """Remove the top Route and return True if it resolved to one of our listeners."""
     identity = request.worker.identity
     if not located or not any(identity.is_listener(at.host, at.port) for at in located.targets):
@@ -68,12 +68,12 @@ def pop_route_if_local(request: ServerRequest, located: Any) -> bool:
 
 def pop_cached_local_routes(request: ServerRequest) -> RouteNameLookup | None:
     """Remove Routes cached as local; return the first lookup that must be awaited, or None."""
-    while (hop := top_route_hostname(request)) is not None:
+    while (hop := _top_route_hostname(request)) is not None:
         question = RouteNameLookup()
         question.start_lookup(request, hop)
         if not question.done:
             return question
-        if not pop_route_if_local(request, question.result):
+        if not _pop_route_if_local(request, question.result):
             break
     return None
 
@@ -85,6 +85,6 @@ async def resolve_routes_then_run(
     worker = request.worker
     while (question := pop_cached_local_routes(request)) is not None:
         worker.pendings.begin(question, DNS_TIMEOUT_S, worker.now)
-        if not pop_route_if_local(request, await question):
+        if not _pop_route_if_local(request, await question):
             break
     await policy(request)

@@ -16,11 +16,11 @@ cpdef bytes encrypt_token(Signer signer, bytes bound, list texts, bint packs=*)
 cpdef list decrypt_token(Signer signer, bytes bound, bytes text, bint packs=*)
 cpdef int cache_put(dict known, bytes name, object meaning) except -1
 @cython.locals(at=Py_ssize_t)
-cdef int apply_keystream(Signer signer, unsigned long long mac, bytearray whole) except -1
+cdef int _apply_keystream(Signer signer, unsigned long long mac, bytearray whole) except -1
 @cython.locals(p="unsigned char *", i=Py_ssize_t)
-cdef int xor_word(bytearray whole, Py_ssize_t at, unsigned long long word) except -1
+cdef int _xor_word(bytearray whole, Py_ssize_t at, unsigned long long word) except -1
 @cython.locals(p="const unsigned char *", draft=BytesBuilder, start=Py_ssize_t, at=Py_ssize_t,
                end=Py_ssize_t, stop=Py_ssize_t, word=bytes, byte=bytes)
-cdef bytes compress_headers(bytes text)
+cdef bytes _compress_headers(bytes text)
 @cython.locals(word=bytes, byte=bytes)
-cdef bytes decompress_headers(bytes text)
+cdef bytes _decompress_headers(bytes text)

@@ -47,11 +47,11 @@ def encrypt_token(signer: Signer, bound: bytes, texts: list[bytes], packs: bool 
     """
     text = b"\0".join(texts)
     if packs:
-        text = compress_headers(text)
+        text = _compress_headers(text)
     mac = signer.token_mac(bound, text)
     whole = mutable_copy(MAC_PLACEHOLDER + text)
-    xor_word(whole, 0, mac)
-    apply_keystream(signer, mac, whole)
+    _xor_word(whole, 0, mac)
+    _apply_keystream(signer, mac, whole)
     made: bytes = b2a_base64(whole, newline=False).translate(TO_URL).rstrip(b"=")
     cache_put(signer.token_cache, made, (bound, texts))
     return made
@@ -69,11 +69,11 @@ def decrypt_token(signer: Signer, bound: bytes, text: bytes, packs: bool = False
     if len(whole) <= MAC_BYTES:
         return []
     mac = int.from_bytes(whole[:MAC_BYTES], "big")
-    apply_keystream(signer, mac, whole)
+    _apply_keystream(signer, mac, whole)
     found = frozen_copy(whole)[MAC_BYTES:]
     if signer.token_mac(bound, found) != mac:
         return []
-    texts = (decompress_headers(found) if packs else found).split(b"\0")
+    texts = (_decompress_headers(found) if packs else found).split(b"\0")
     cache_put(signer.token_cache, text, (bound, texts))
     return texts
 
@@ -86,14 +86,14 @@ def cache_put(known: dict[bytes, Any], name: bytes, meaning: Any) -> int:
     return 0
 
 
-def apply_keystream(signer: Signer, mac: int, whole: bytearray) -> int:
+def _apply_keystream(signer: Signer, mac: int, whole: bytearray) -> int:
     """Encrypt or decrypt the bytes after the MAC in place, by XOR with the keystream."""
     for at in range(MAC_BYTES, len(whole), 8):
-        xor_word(whole, at, signer.token_keystream(mac, at // 8 - 1))
+        _xor_word(whole, at, signer.token_keystream(mac, at // 8 - 1))
     return 0
 
 
-def xor_word(whole: bytearray, at: int, word: int) -> int:
+def _xor_word(whole: bytearray, at: int, word: int) -> int:
     """XOR up to eight bytes at offset `at` with a big-endian 64-bit `word`."""
     p = whole
     for i in range(min(8, len(whole) - at)):
@@ -101,7 +101,7 @@ def xor_word(whole: bytearray, at: int, word: int) -> int:
     return 0
 
 
-def compress_headers(text: bytes) -> bytes:
+def _compress_headers(text: bytes) -> bytes:
     """Compress text by replacing common Via and Route substrings with single bytes."""
     if not text.isascii():
         return UNCOMPRESSED_MARKER + text
@@ -125,8 +125,8 @@ def compress_headers(text: bytes) -> bytes:
     return draft.to_bytes()
 
 
-def decompress_headers(text: bytes) -> bytes:
-    """Decompress text that `compress_headers` has compressed."""
+def _decompress_headers(text: bytes) -> bytes:
+    """Decompress text that `_compress_headers` has compressed."""
     if text.startswith(UNCOMPRESSED_MARKER):
         return text[1:]
     for word, byte in COMPRESSION_WORDS:

@@ -23,7 +23,7 @@ cdef inline char *put_place(char *room, Bytes p, Py_ssize_t size, bint is_read) 
         room[i] = <char>one
     return room + size
 
-cdef inline bytes format_flow_token(bytes side, bytes reach, unsigned long long mac):
+cdef inline bytes _format_flow_token(bytes side, bytes reach, unsigned long long mac):
     """Build a flow token from its parameter prefix, address and MAC."""
     cdef Py_ssize_t size = PyBytes_GET_SIZE(side)
     cdef Py_ssize_t length = PyBytes_GET_SIZE(reach)
@@ -35,7 +35,7 @@ cdef inline bytes format_flow_token(bytes side, bytes reach, unsigned long long 
     put_digits(<unsigned char *>room + 1, mac)
     return made
 
-cdef inline bytes unescape_flow_address(bytes tokens, Py_ssize_t start, Py_ssize_t end):
+cdef inline bytes _unescape_flow_address(bytes tokens, Py_ssize_t start, Py_ssize_t end):
     """Return the unescaped address between two offsets of a flow token."""
     cdef bytes made = PyBytes_FromStringAndSize(NULL, end - start)
     put_place(PyBytes_AS_STRING(made), <Bytes>tokens + start, end - start, True)
@@ -47,7 +47,7 @@ cpdef bytes flow_token_address(
     Signer signer, bytes tokens, bytes side, bytes call_id, bytes contact
 )
 @cython.locals(p=Bytes, start=int, end=int, size=int, after=int, port=int, uri=Uri)
-cdef unsigned long long flow_token_mac(
+cdef unsigned long long _flow_token_mac(
     Signer signer, bytes call_id, bytes contact, bytes reach
 ) except? 0
 @cython.locals(index=int, start=Py_ssize_t, at=Py_ssize_t, value=bytes, token=bytes)

@@ -29,11 +29,11 @@ if not cython.compiled:
     ESCAPE_TABLE = bytes.maketrans(b";=", b"~+")
     UNESCAPE_TABLE = bytes.maketrans(b"~+", b";=")
 
-    def format_flow_token(side: bytes, reach: bytes, mac: int) -> bytes:
+    def _format_flow_token(side: bytes, reach: bytes, mac: int) -> bytes:
         """Build a flow token from its parameter prefix, address and MAC."""
         return b"%b%b~%016x" % (side, reach.translate(ESCAPE_TABLE), mac)
 
-    def unescape_flow_address(tokens: bytes, start: int, end: int) -> bytes:
+    def _unescape_flow_address(tokens: bytes, start: int, end: int) -> bytes:
         """Return the unescaped address between two offsets of a flow token."""
         return tokens[start:end].translate(UNESCAPE_TABLE)
 
@@ -47,7 +47,7 @@ TRANSPORT_PARAMS = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECA
 
 def flow_token(signer: Signer, side: bytes, call_id: bytes, contact: bytes, reach: bytes) -> bytes:
     """Return the signed URI parameter that maps `contact` to its real address `reach`."""
-    return format_flow_token(side, reach, flow_token_mac(signer, call_id, contact, reach))
+    return _format_flow_token(side, reach, _flow_token_mac(signer, call_id, contact, reach))
 
 
 def flow_token_address(
@@ -61,9 +61,9 @@ def flow_token_address(
         if end < 0:
             end = len(tokens)
         if end - start > MAC_BYTES and tokens[end - MAC_BYTES - 1] == ord("~"):
-            reach = unescape_flow_address(tokens, start, end - MAC_BYTES - 1)
+            reach = _unescape_flow_address(tokens, start, end - MAC_BYTES - 1)
             if matches_hex16(
-                tokens, end - MAC_BYTES, flow_token_mac(signer, call_id, contact, reach)
+                tokens, end - MAC_BYTES, _flow_token_mac(signer, call_id, contact, reach)
             ):
                 return reach
         tokens = slice_bytes(tokens, end, len(tokens))
@@ -71,7 +71,7 @@ def flow_token_address(
     return b""
 
 
-def flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, reach: bytes) -> int:
+def _flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, reach: bytes) -> int:
     """Return the MAC of a flow token, over Call-ID, Contact host and port, and address."""
     p = contact
     size = len(contact)

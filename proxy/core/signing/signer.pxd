@@ -20,7 +20,7 @@ cdef inline void put_digits(unsigned char *room, unsigned long long number) noex
     memcpy(room, &high, 8)
     memcpy(room + 8, &low, 8)
 
-cdef inline bytes hex16(unsigned long long number):
+cdef inline bytes _hex16(unsigned long long number):
     """Return a 64-bit number as sixteen hex digits."""
     cdef unsigned char digits[16]
     put_digits(digits, number)
@@ -39,7 +39,7 @@ cdef Py_ssize_t BRANCH_BYTES
 cdef bytes COOKIE
 cdef SipHash _hash
 
-cdef inline bytes format_branch(unsigned long long mac, unsigned long long suffix):
+cdef inline bytes _format_branch(unsigned long long mac, unsigned long long suffix):
     """Format a Via branch from its MAC and suffix."""
     cdef unsigned char text[39]
     memcpy(text, b"z9hG4bK", 7)

@@ -20,11 +20,11 @@ from proxy.sip.message import Message
 
 if not cython.compiled:
 
-    def format_branch(mac: int, suffix: int) -> bytes:
+    def _format_branch(mac: int, suffix: int) -> bytes:
         """Format a Via branch from its MAC and suffix."""
         return BRANCH_COOKIE + b"%016x%016x" % (mac, suffix)
 
-    def hex16(number: int) -> bytes:
+    def _hex16(number: int) -> bytes:
         """Return a 64-bit number as sixteen hex digits."""
         return b"%016x" % number
 
@@ -48,7 +48,7 @@ _hash = SipHash()
 
 def hex_digits(value: int, width: int) -> bytes:
     """Return the lowest `width` hex digits of a number; `width` is at most 16."""
-    return hex16(value)[16 - width :]
+    return _hex16(value)[16 - width :]
 
 
 class Signer:
@@ -101,7 +101,7 @@ class Signer:
         ACK and CANCEL get the same branch as their INVITE.
         """
         suffix = loop << 32 | aim
-        return format_branch(self._mac(request.branch, origin, request, suffix), suffix)
+        return _format_branch(self._mac(request.branch, origin, request, suffix), suffix)
 
     def verify_branch(
         self, branch: bytes, next_branch: bytes, origin: bytes, response: Message
@@ -130,7 +130,7 @@ class Signer:
 
         The cookie also authenticates the dialog ID `did`.
         """
-        return hex16(self._cookie(call_id, caller_tag, did))
+        return _hex16(self._cookie(call_id, caller_tag, did))
 
     def verify_cookie(
         self, data: bytes, at: int, call_id: bytes, caller_tag: bytes, did: bytes
@@ -185,17 +185,17 @@ class Signer:
             made.begin(self.hash_key0, self.hash_key1, True)
             made.add_number(OWN_TAG | len(request.call_id))
             made.add(request.call_id)
-            return hex16(made.end())
+            return _hex16(made.end())
         made.begin(self.key0, self.key1, False)
         made.add_number(OWN_TAG | len(request.call_id) | len(request.from_tag) << 24)
         made.add(request.call_id)
         made.add(request.from_tag)
         made.add(request.branch)
-        return hex16(made.end())
+        return _hex16(made.end())
 
     def local_branch(self, request: bytes) -> bytes:
         """Return the Via branch of a locally generated request, derived from the ID `request`.
 
         A request that is resent after a crash thus looks like a retransmission.
         """
-        return COOKIE + hex16(siphash(self.key0, self.key1, OWN_BRANCH, request))
+        return COOKIE + _hex16(siphash(self.key0, self.key1, OWN_BRANCH, request))

@@ -6,7 +6,7 @@ from proxy.sip.grammar cimport word_at
 
 cdef unsigned long long SIP0, SIP1, SIP2, SIP3
 
-cdef inline unsigned long long last_word(
+cdef inline unsigned long long _last_word(
     const unsigned char *p, Py_ssize_t start, Py_ssize_t size
 ) noexcept:
     """Return the final word: the bytes of `p` from `start`, with the length in the top byte."""
@@ -17,29 +17,29 @@ cdef inline unsigned long long last_word(
         memcpy(&word, p, size)  # assumes little-endian, like the whole module
     return word | <unsigned long long>((size + 8) & 0xFF) << 56
 
-cdef inline unsigned long long rotate_left(unsigned long long number, int bits) noexcept:
+cdef inline unsigned long long _rotate_left(unsigned long long number, int bits) noexcept:
     """Rotate a 64-bit number left by `bits`."""
     return number << bits | number >> (64 - bits)
 
-cdef inline void sip_round(unsigned long long *v) noexcept:
+cdef inline void _sip_round(unsigned long long *v) noexcept:
     """Apply one SipRound to the state `v`."""
     v[0] += v[1]
-    v[1] = rotate_left(v[1], 13) ^ v[0]
-    v[0] = rotate_left(v[0], 32)
+    v[1] = _rotate_left(v[1], 13) ^ v[0]
+    v[0] = _rotate_left(v[0], 32)
     v[2] += v[3]
-    v[3] = rotate_left(v[3], 16) ^ v[2]
+    v[3] = _rotate_left(v[3], 16) ^ v[2]
     v[0] += v[3]
-    v[3] = rotate_left(v[3], 21) ^ v[0]
+    v[3] = _rotate_left(v[3], 21) ^ v[0]
     v[2] += v[1]
-    v[1] = rotate_left(v[1], 17) ^ v[2]
-    v[2] = rotate_left(v[2], 32)
+    v[1] = _rotate_left(v[1], 17) ^ v[2]
+    v[2] = _rotate_left(v[2], 32)
 
-cdef inline void absorb_word(unsigned long long *v, unsigned long long word, bint lean) noexcept:
+cdef inline void _absorb_word(unsigned long long *v, unsigned long long word, bint lean) noexcept:
     """Absorb one 64-bit word into the state `v`."""
     v[3] ^= word
-    sip_round(v)
+    _sip_round(v)
     if not lean:
-        sip_round(v)
+        _sip_round(v)
     v[0] ^= word
 
 @cython.final

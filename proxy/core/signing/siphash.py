@@ -11,37 +11,37 @@ import cython
 if not cython.compiled:
     from proxy.sip.grammar import word_at
 
-    def last_word(p: bytes, start: int, size: int) -> int:
+    def _last_word(p: bytes, start: int, size: int) -> int:
         """Return the final word: the bytes of `p` from `start`, with the length in the top byte."""
         return int.from_bytes(p[start:size], "little") | ((size + 8) & 0xFF) << 56
 
-    def wrap64(number: int) -> int:
+    def _wrap64(number: int) -> int:
         """Truncate a number to 64 bits, as C arithmetic does."""
         return number & 0xFFFFFFFFFFFFFFFF
 
-    def rotate_left(number: int, bits: int) -> int:
+    def _rotate_left(number: int, bits: int) -> int:
         """Rotate a 64-bit number left by `bits`."""
-        return wrap64(number << bits) | number >> (64 - bits)
+        return _wrap64(number << bits) | number >> (64 - bits)
 
-    def sip_round(v: list[int]) -> None:
+    def _sip_round(v: list[int]) -> None:
         """Apply one SipRound to the state `v`."""
-        v[0] = wrap64(v[0] + v[1])
-        v[1] = rotate_left(v[1], 13) ^ v[0]
-        v[0] = rotate_left(v[0], 32)
-        v[2] = wrap64(v[2] + v[3])
-        v[3] = rotate_left(v[3], 16) ^ v[2]
-        v[0] = wrap64(v[0] + v[3])
-        v[3] = rotate_left(v[3], 21) ^ v[0]
-        v[2] = wrap64(v[2] + v[1])
-        v[1] = rotate_left(v[1], 17) ^ v[2]
-        v[2] = rotate_left(v[2], 32)
+        v[0] = _wrap64(v[0] + v[1])
+        v[1] = _rotate_left(v[1], 13) ^ v[0]
+        v[0] = _rotate_left(v[0], 32)
+        v[2] = _wrap64(v[2] + v[3])
+        v[3] = _rotate_left(v[3], 16) ^ v[2]
+        v[0] = _wrap64(v[0] + v[3])
+        v[3] = _rotate_left(v[3], 21) ^ v[0]
+        v[2] = _wrap64(v[2] + v[1])
+        v[1] = _rotate_left(v[1], 17) ^ v[2]
+        v[2] = _rotate_left(v[2], 32)
 
-    def absorb_word(v: list[int], word: int, lean: bool) -> None:
+    def _absorb_word(v: list[int], word: int, lean: bool) -> None:
         """Absorb one 64-bit word into the state `v`."""
         v[3] ^= word
-        sip_round(v)
+        _sip_round(v)
         if not lean:
-            sip_round(v)
+            _sip_round(v)
         v[0] ^= word
 
 
@@ -72,7 +72,7 @@ class SipHash:
 
     def add_number(self, number: int) -> int:
         """Add a 64-bit number to the hash."""
-        absorb_word(self.state, number, self.lean)
+        _absorb_word(self.state, number, self.lean)
         return 0
 
     def add(self, text: bytes) -> int:
@@ -84,8 +84,8 @@ class SipHash:
         whole = size & -8
         lean = self.lean
         for at in range(0, whole, 8):
-            absorb_word(v, word_at(p, at), lean)
-        absorb_word(v, last_word(p, whole, size), lean)
+            _absorb_word(v, word_at(p, at), lean)
+        _absorb_word(v, _last_word(p, whole, size), lean)
         state[0] = v[0]
         state[1] = v[1]
         state[2] = v[2]
@@ -96,11 +96,11 @@ class SipHash:
         """Finalise the hash and return its 64-bit value."""
         v = self.state
         v[2] ^= 0xFF
-        sip_round(v)
-        sip_round(v)
-        sip_round(v)
+        _sip_round(v)
+        _sip_round(v)
+        _sip_round(v)
         if not self.lean:
-            sip_round(v)
+            _sip_round(v)
         return v[0] ^ v[1] ^ v[2] ^ v[3]
 
 

@@ -56,7 +56,7 @@ cdef class Authentication(Feature):
     cpdef bytes realm_for_request(self, ServerRequest request, bint www)
     @cython.locals(message=Message, best=Credentials, given=Credentials, rank=Py_ssize_t,
                    place=Py_ssize_t, index=int, count=int, algorithms=tuple)
-    cpdef Credentials credentials_for_realm(self, ServerRequest request, int header, bytes realm)
+    cpdef Credentials _credentials_for_realm(self, ServerRequest request, int header, bytes realm)
     @cython.locals(lines=bytes, name=bytes, nonce=bytes, worker=WorkerContext)
     cpdef challenge(self, ServerRequest request, bint www, bytes realm, bint stale, int below=*)
     @cython.locals(asked=bytes)
@@ -72,12 +72,12 @@ cdef class Authentication(Feature):
                                       bytes full_name=*)
     @cython.locals(message=Message, index=int, given=Credentials)
     cpdef consume_credentials(self, ServerRequest request, bytes realm)
-    cpdef bint is_in_user_realm(self, ServerRequest request, User user, Uri uri) except *
+    cpdef bint _is_in_user_realm(self, ServerRequest request, User user, Uri uri) except *
     cpdef bint is_own_uri(self, ServerRequest request, User user, Uri uri) except *
 
 @cython.locals(message=Message)
-cpdef Uri claimed_uri(ServerRequest request, bint www)
-cpdef reply_auth_unavailable(ServerRequest request)
+cpdef Uri _claimed_uri(ServerRequest request, bint www)
+cpdef _reply_auth_unavailable(ServerRequest request)
 
 @cython.locals(plain=bytes)
-cpdef bint user_part_equals(bytes user, bytes name) except *
+cpdef bint _user_part_equals(bytes user, bytes name) except *

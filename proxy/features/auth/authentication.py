@@ -139,12 +139,12 @@ class Authentication(Feature):
         self, request: ServerRequest, header: int, realm: bytes, uri: Uri
     ) -> Credentials | None:
         """Return the request's credentials for `realm`, or for the legacy 0.1.0 realm, or None."""
-        found = self.credentials_for_realm(request, header, realm)
-        if found is None and uri.host != realm and self.is_legacy_realm(request, uri, realm):
-            found = self.credentials_for_realm(request, header, uri.host)
+        found = self._credentials_for_realm(request, header, realm)
+        if found is None and uri.host != realm and self._is_legacy_realm(request, uri, realm):
+            found = self._credentials_for_realm(request, header, uri.host)
         return found
 
-    def is_legacy_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
+    def _is_legacy_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
         """Return True if the URI's host is a local alias of `realm` and was a realm in 0.1.0.
 
         Users who registered at a local IP address have HA1 values with that address as the realm.
@@ -156,9 +156,9 @@ class Authentication(Feature):
 
     def realm_for_request(self, request: ServerRequest, www: bool) -> bytes:
         """Return the realm of the To URI if `www` (registrar), else that of the caller's URI."""
-        return self.realm_of(request, claimed_uri(request, www))
+        return self.realm_of(request, _claimed_uri(request, www))
 
-    def credentials_for_realm(
+    def _credentials_for_realm(
         self, request: ServerRequest, header: int, realm: bytes
     ) -> Credentials | None:
         """Return the credentials for `realm` with the strongest enabled algorithm (§22.3)."""
@@ -192,7 +192,7 @@ class Authentication(Feature):
         name = b"WWW-Authenticate: " if www else b"Proxy-Authenticate: "
         lines = b""
         offered = self.offered_algorithms
-        if MD5 in offered and supports_only_md5(request.message):
+        if MD5 in offered and _supports_only_md5(request.message):
             offered = (MD5,)
         for algorithm in offered:
             if below and HASH_BY_ALGORITHM[algorithm] >= HASH_BY_ALGORITHM[below]:
@@ -236,8 +236,8 @@ class Authentication(Feature):
         if weaker:
             self.challenge(request, www, given.realm, True, given.algorithm)
             return
-        uri = claimed_uri(request, www)
-        again = given.realm == realm != uri.host and self.is_legacy_realm(request, uri, realm)
+        uri = _claimed_uri(request, www)
+        again = given.realm == realm != uri.host and self._is_legacy_realm(request, uri, realm)
         self.challenge(request, www, uri.host if again else realm, again)
 
     # -- authentication steps -------------------------------------------------------------------
@@ -253,13 +253,13 @@ class Authentication(Feature):
         if (
             not self.rules.check_uri
             or given.uri == asked
-            or self.digest_uri_matches(request, given.uri)
+            or self._digest_uri_matches(request, given.uri)
         ):
             return True
         request.worker.counters.add(AUTH_OTHER_URI, 1)
         return False
 
-    def digest_uri_matches(self, request: ServerRequest, signed: bytes) -> bool:
+    def _digest_uri_matches(self, request: ServerRequest, signed: bytes) -> bool:
         """Return True if the digest `uri` matches the Request-URI, ignoring port and parameters.
 
         Many phones omit those. The match never permits a callee or registrar that the phone did not
@@ -308,9 +308,9 @@ class Authentication(Feature):
             return False
         return right and answer.state == FOUND
 
-    def cached_subscriber(self, given: Credentials, domain: bytes) -> CachedResult:
+    def _cached_subscriber(self, given: Credentials, domain: bytes) -> CachedResult:
         """Return the cached result for the credentials' user, trying the queries of
-        `authenticate_user`.
+        `_authenticate_user`.
         """
         question = self.subscriber_query(given.username, given.realm, domain)
         tried = 0
@@ -324,12 +324,12 @@ class Authentication(Feature):
 
     def should_refetch_user(self, given: Credentials, domain: bytes) -> bool:
         """Return True if the database should be queried again for a new password or user."""
-        answer = self.cached_subscriber(given, domain)
-        return not self.has_only_weaker_ha1(answer, given) and self.user_lookup.allow_refresh(
+        answer = self._cached_subscriber(given, domain)
+        return not self._has_only_weaker_ha1(answer, given) and self.user_lookup.allow_refresh(
             answer
         )
 
-    def has_only_weaker_ha1(self, answer: CachedResult, given: Credentials) -> bool:
+    def _has_only_weaker_ha1(self, answer: CachedResult, given: Credentials) -> bool:
         """Return True if the user has no HA1 for the algorithm tried, but one for a weaker one."""
         tried = HASH_BY_ALGORITHM[given.algorithm]
         if answer.state != FOUND or has_ha1(answer.body, tried):
@@ -344,9 +344,9 @@ class Authentication(Feature):
 
         See docs/authentication.md#who-guesses-passwords.
         """
-        answer = self.cached_subscriber(given, domain)
+        answer = self._cached_subscriber(given, domain)
         request.refuser = PASSWORD
-        if not self.has_only_weaker_ha1(answer, given):
+        if not self._has_only_weaker_ha1(answer, given):
             bans = request.worker.features[PolicyServices].bans
             if bans is not None:
                 bans.note_wrong_password(request.source.host.decode())
@@ -419,7 +419,7 @@ class Authentication(Feature):
 
     # -- address ownership ----------------------------------------------------------------------
 
-    def is_in_user_realm(self, request: ServerRequest, user: User, uri: Uri) -> bool:
+    def _is_in_user_realm(self, request: ServerRequest, user: User, uri: Uri) -> bool:
         """Return True if a URI is in the user's domain, or in a domain with the same realm."""
         if uri.host == user.realm:
             return True
@@ -428,7 +428,7 @@ class Authentication(Feature):
 
     def is_own_uri(self, request: ServerRequest, user: User, uri: Uri) -> bool:
         """Return True if a URI has the user's own name and domain (no alias lookup)."""
-        return user_part_equals(uri.user, user.name) and self.is_in_user_realm(request, user, uri)
+        return _user_part_equals(uri.user, user.name) and self._is_in_user_realm(request, user, uri)
 
     async def owns_alias(self, request: ServerRequest, user: User, uri: Uri) -> bool | None:
         """Return whether `dbaliases` or `uri` assigns a URI to the user; None if a lookup
@@ -441,7 +441,7 @@ class Authentication(Feature):
             same = domain == user.domain or (domain == user.realm and not self.rules.use_domain)
             if name == user.name and same:
                 return True
-        if not uri.user or not self.is_in_user_realm(request, user, uri):
+        if not uri.user or not self._is_in_user_realm(request, user, uri):
             # no user owns a bare domain, and the `uri` table has no names of other domains
             return False
         uris = await self.user_lookup.lookup(UrisQuery(user.name, user.domain))
@@ -450,13 +450,13 @@ class Authentication(Feature):
         return None if alias is None or uris is None else False
 
 
-def supports_only_md5(message: Message) -> bool:
+def _supports_only_md5(message: Message) -> bool:
     """Return True if the User-Agent is known to fail when offered any algorithm besides MD5."""
     agents = message.named(b"User-Agent")
     return len(agents) > 0 and MD5_ONLY_USER_AGENTS.match(agents[0]) is not None
 
 
-def user_part_equals(user: bytes, name: bytes) -> bool:
+def _user_part_equals(user: bytes, name: bytes) -> bool:
     """Return True if a URI's user part equals `name`, ignoring escaping (RFC 3261 §19.1.4)."""
     plain = unescape_user(user)
     if plain == name and b"%" not in name:
@@ -464,7 +464,7 @@ def user_part_equals(user: bytes, name: bytes) -> bool:
     return plain == unescape_user(escape_user(name))  # ü is %C3%BC in a URI, and % is %25
 
 
-def claimed_uri(request: ServerRequest, www: bool) -> Uri:
+def _claimed_uri(request: ServerRequest, www: bool) -> Uri:
     """Return the URI that the user must own: To for a registrar, the caller's for a proxy."""
     message = request.message
     if www:
@@ -472,7 +472,7 @@ def claimed_uri(request: ServerRequest, www: bool) -> Uri:
     return claimed_caller_uri(message) or parse_uri(message.from_uri)
 
 
-def challenge_or_reject(
+def _challenge_or_reject(
     request: ServerRequest,
     auth: Authentication,
     www: bool,
@@ -492,13 +492,13 @@ async def authorize(
 ) -> User | None:
     """Authenticate a request and return its user, or None after replying 401, 407, 403 or 503."""
     worker = request.worker
-    uri = claimed_uri(request, www)
+    uri = _claimed_uri(request, www)
     domain = realm or b""  # a realm named by the policy is also the domain of its users
     realm = realm or auth.realm_of(request, uri)
     header = AUTHORIZATION if www else PROXY_AUTHORIZATION
     given = auth.find_credentials(request, header, realm, uri)
     if given is None or not auth.is_acceptable_digest(request, given):
-        challenge_or_reject(
+        _challenge_or_reject(
             request, auth, www, realm, uri, own and not domain and request.method == "REGISTER"
         )
         return None
@@ -512,18 +512,22 @@ async def authorize(
         auth.challenge(request, www, realm, True)
         return None
     domain = domain or auth.domain_of(request, uri, realm)
-    user = await authenticate_user(request, auth, given, domain, False)
-    if user is None and not is_request_handled(request) and auth.should_refetch_user(given, domain):
-        user = await authenticate_user(request, auth, given, domain, True)
+    user = await _authenticate_user(request, auth, given, domain, False)
+    if (
+        user is None
+        and not _is_request_handled(request)
+        and auth.should_refetch_user(given, domain)
+    ):
+        user = await _authenticate_user(request, auth, given, domain, True)
     if user is None:
-        if not is_request_handled(request):
+        if not _is_request_handled(request):
             worker.counters.add(AUTH_WRONG, 1)
             auth.report_auth_failure(request, given, domain)
             auth.rechallenge(request, given, www, asked_in)
         return None
     used = auth.use_nonce(request, given, issued_ms)
     if used < 0:
-        reply_auth_unavailable(request)
+        _reply_auth_unavailable(request)
         return None
     if not used:
         worker.counters.add(AUTH_REPLAYS, 1)
@@ -531,7 +535,7 @@ async def authorize(
         return None
     named = www or not is_anonymous_uri(uri)  # an anonymous caller has no address to own
     foreign = own and named and not auth.is_own_uri(request, user, uri)
-    if foreign and not await require_alias_owner(request, auth, user, uri):
+    if foreign and not await _require_alias_owner(request, auth, user, uri):
         return None
     worker.counters.add(AUTH_ACCEPTED, 1)
     if request.method != "REGISTER":
@@ -539,12 +543,12 @@ async def authorize(
     return user
 
 
-def is_request_handled(request: ServerRequest) -> bool:
+def _is_request_handled(request: ServerRequest) -> bool:
     """Return True if the request has a final response or was handed to another worker."""
     return request.answered > 0 or request.dropped
 
 
-async def authenticate_user(
+async def _authenticate_user(
     request: ServerRequest, auth: Authentication, given: Credentials, domain: bytes, refresh: bool
 ) -> User | None:
     """Return the user whose password matches the credentials, or None.
@@ -562,7 +566,7 @@ async def authenticate_user(
                 return None
             answer = await auth.user_lookup.lookup(question, refresh)
             if answer is None:
-                reply_auth_unavailable(request)
+                _reply_auth_unavailable(request)
                 return None
         if auth.verify_response(request, given, answer):
             return User(question.username, realm, question.domain)
@@ -572,7 +576,7 @@ async def authenticate_user(
     return None
 
 
-async def require_alias_owner(
+async def _require_alias_owner(
     request: ServerRequest, auth: Authentication, user: User, uri: Uri
 ) -> bool:
     """Return True if the URI is an alias of the user; otherwise reject the request."""
@@ -580,7 +584,7 @@ async def require_alias_owner(
         return False
     owner = await auth.owns_alias(request, user, uri)
     if owner is None:
-        reply_auth_unavailable(request)
+        _reply_auth_unavailable(request)
     elif not owner:
         request.worker.counters.add(AUTH_NOT_OWNER, 1)
         request.refuser = OTHER_USER
@@ -588,7 +592,7 @@ async def require_alias_owner(
     return owner is True
 
 
-def reply_auth_unavailable(request: ServerRequest) -> None:
+def _reply_auth_unavailable(request: ServerRequest) -> None:
     """Reply 503 with Retry-After, so that the phone does not treat its password as wrong."""
     request.worker.counters.add(AUTH_UNAVAILABLE, 1)
     request.refuser = DATABASE

@@ -108,7 +108,7 @@ class UserCache:
             is_open or self.is_fresh(answer, now)
         ):
             return False
-        if answer.state != _FOUND and self.is_negative_cache_full(now):
+        if answer.state != _FOUND and self._is_negative_cache_full(now):
             return True
         try:
             return self._commit(
@@ -119,7 +119,7 @@ class UserCache:
 
     def store_result(self, key: bytes, state: int, body: bytes, now: int) -> bool:
         """Cache a database result; return False if it could not be stored."""
-        if state != _FOUND and self.is_negative_cache_full(now):
+        if state != _FOUND and self._is_negative_cache_full(now):
             self.invalidate(key)
             return False
         try:
@@ -144,7 +144,7 @@ class UserCache:
             pass
         return False
 
-    def is_negative_cache_full(self, now: int) -> bool:
+    def _is_negative_cache_full(self, now: int) -> bool:
         """Return True if the limit on negative results is reached (user names can be forged)."""
         if now != self._counted_at:
             self._counted_at = now

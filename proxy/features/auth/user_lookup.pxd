@@ -30,14 +30,14 @@ cdef class UserLookup:
 
     @cython.locals(now="long long", answer=CachedResult)
     cpdef CachedResult get_cached(self, UserQuery question)
-    cpdef query_if_unclaimed(self, UserQuery question, CachedResult answer)
-    cpdef bint claim_query(self, bytes key) except *
-    cpdef start_query(self, UserQuery question)
+    cpdef _query_if_unclaimed(self, UserQuery question, CachedResult answer)
+    cpdef bint _claim_query(self, bytes key) except *
+    cpdef _start_query(self, UserQuery question)
     cpdef on_query_result(self, bytes key, bytes body)
     cpdef on_query_failed(self, bytes key, int why)
-    cpdef fail_waiters(self, bytes key, int why)
+    cpdef _fail_waiters(self, bytes key, int why)
     cpdef on_worker_notification(self, bytes notification)
     cpdef bint has_recent_result(self) except *
     cpdef mark_db_down(self)
     cpdef mark_db_up(self)
-    cpdef resume_waiters(self, bytes key, CachedResult answer)
+    cpdef _resume_waiters(self, bytes key, CachedResult answer)

@@ -106,12 +106,12 @@ class UserLookup:
         answer = self.cache.get_result(question.key)
         if self.cache.is_fresh(answer, now):
             if self.cache.needs_refresh(answer, now) and self.worker.now >= self.paused_until:
-                self.query_if_unclaimed(question, answer)
+                self._query_if_unclaimed(question, answer)
             return answer
         if self.is_db_down and self.cache.is_usable_stale(answer, now):
             if self.worker.now >= self.paused_until:
                 self.mark_db_down()  # extend the pause: one background query probes the database
-                self.query_if_unclaimed(question, answer)
+                self._query_if_unclaimed(question, answer)
             return answer
         return None
 
@@ -173,9 +173,9 @@ class UserLookup:
         if waiting is None:
             waiting = self.waiters[key] = []
         waiting.append(pending)
-        if key not in self.own_query_keys and (refresh or self.claim_query(key)):
+        if key not in self.own_query_keys and (refresh or self._claim_query(key)):
             self.own_query_keys.add(key)
-            self.start_query(question)
+            self._start_query(question)
         is_asked = key in self.own_query_keys
         if not is_asked:
             known = self.cache.get_result(key)
@@ -183,9 +183,9 @@ class UserLookup:
             if known.fetched_at >= known.queried_at and self.cache.is_fresh(
                 known, self.worker.wall
             ):
-                self.resume_waiters(key, known)
+                self._resume_waiters(key, known)
         result = await pending
-        # timed out; otherwise `resume_waiters` has removed the list
+        # timed out; otherwise `_resume_waiters` has removed the list
         if self.waiters.get(key) is waiting:
             waiting.remove(pending)
             if not waiting:
@@ -203,16 +203,16 @@ class UserLookup:
         answer: CachedResult | None = result or None
         return answer
 
-    def query_if_unclaimed(self, question: UserQuery, answer: CachedResult) -> None:
+    def _query_if_unclaimed(self, question: UserQuery, answer: CachedResult) -> None:
         """Start a query unless another process on this node is already running it."""
         if self.cache.claim_query(question.key, answer, self.worker.wall):
-            self.start_query(question)
+            self._start_query(question)
 
-    def claim_query(self, key: bytes) -> bool:
+    def _claim_query(self, key: bytes) -> bool:
         """Claim the query for a key; return False if another process is already running it."""
         return self.cache.claim_query(key, self.cache.get_result(key), self.worker.wall)
 
-    def start_query(self, question: UserQuery) -> None:
+    def _start_query(self, question: UserQuery) -> None:
         """Send a query to storage unconditionally."""
         self.worker.counters.add(AUTH_FETCHES, 1)
         self.send_query(question.kind, question.fields(), PendingUserQuery(self, question))
@@ -222,35 +222,35 @@ class UserLookup:
         self.mark_db_up()
         state = ABSENT if body is None else FOUND
         self.cache.store_result(key, state, body or b"", self.worker.wall)
-        self.resume_waiters(key, make_cached_result(state, body or b"", self.worker.wall))
+        self._resume_waiters(key, make_cached_result(state, body or b"", self.worker.wall))
         self.notify_workers(bytes((state,)) + key)
 
     def on_query_failed(self, key: bytes, why: int) -> None:
         """Resume the requests that wait for a failed query, and notify the other workers."""
         self.worker.counters.add(AUTH_FETCH_FAILURES, 1)
-        self.fail_waiters(key, why)
+        self._fail_waiters(key, why)
         self.notify_workers(bytes((why,)) + key)
 
-    def fail_waiters(self, key: bytes, why: int) -> None:
+    def _fail_waiters(self, key: bytes, why: int) -> None:
         """Resume waiting requests without a result; `why` is UNKNOWN, REFUSED or SLOW."""
         if why == UNKNOWN:
             self.mark_db_down()
         elif why == QUERY_REJECTED:
             self.mark_db_up()
-        self.resume_waiters(key, None)
+        self._resume_waiters(key, None)
 
     def on_worker_notification(self, notification: bytes) -> None:
         """Handle another worker's notification of a query result: a state byte and the key."""
         state, key = notification[0], notification[1:]
         if state in (UNKNOWN, QUERY_REJECTED, QUERY_SLOW):
-            self.fail_waiters(key, state)
+            self._fail_waiters(key, state)
             return
         self.mark_db_up()
         if state == ABSENT:
-            self.resume_waiters(key, make_cached_result(ABSENT, b"", self.worker.wall))
+            self._resume_waiters(key, make_cached_result(ABSENT, b"", self.worker.wall))
         elif key in self.waiters:
             answer = self.cache.get_result(key)
-            self.resume_waiters(
+            self._resume_waiters(
                 key, answer if self.cache.is_fresh(answer, self.worker.wall) else None
             )
 
@@ -269,7 +269,7 @@ class UserLookup:
         self.paused_until = 0.0
         self.last_result_at = self.worker.now
 
-    def resume_waiters(self, key: bytes, answer: CachedResult | None) -> None:
+    def _resume_waiters(self, key: bytes, answer: CachedResult | None) -> None:
         """Resume all requests that wait for a key."""
         self.own_query_keys.discard(key)
         for pending in self.waiters.pop(key, ()):

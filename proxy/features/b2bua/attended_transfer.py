@@ -128,7 +128,7 @@ class TargetOfferRequest(Reinvite):
 
         The callback is set only now, to avoid a cycle if it is never sent.
         """
-        self.on_sdp = self.on_target_offer
+        self.on_sdp = self._on_target_offer
         super().begin()
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -138,21 +138,21 @@ class TargetOfferRequest(Reinvite):
         elif self.joints.offer_requests.get(self.end.key) is self:
             del self.joints.offer_requests[self.end.key]
 
-    def on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
+    def _on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
         """Pass the target's offer, via any media relay, or its failure on to the transfer."""
         dialog, reply, self.on_sdp = self.transfer.dialog(), self.reply, ignore_sdp
         if self.joints.offer_requests.get(self.end.key) is not self:
             if raw_sdp:  # the transfer has been abandoned
                 self.send_ack(inactive_sdp(raw_sdp))
         elif offer and dialog is not None and reply is not None:
-            tell = self.report_to_transfer
+            tell = self._report_to_transfer
             rewrite_sdp_for_leg(
                 self.transfer.worker, dialog, reply, lambda seen: tell(extract_sdp(seen), b"")
             )
         elif reply is None:
-            self.report_to_transfer(b"", b"408 Refused")
+            self._report_to_transfer(b"", b"408 Refused")
         else:
-            self.report_to_transfer(
+            self._report_to_transfer(
                 b"", b"488 No Offer" if reply.status < 300 else b"%d Refused" % reply.status
             )
 
@@ -165,9 +165,9 @@ class TargetOfferRequest(Reinvite):
             self.send_ack(plan.transferee_sdp)
         if dialog is not None:
             dialog.edit_record(partial(self.joints.store_plan, plan=None))
-            release_target(self.joints, dialog)
+            _release_target(self.joints, dialog)
 
-    def report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
+    def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
         """Store the offer or failure in the transfer's plan and notify that call's worker."""
         _, plan = self.transfer.load_plan()
         asking = None if plan is None else self.joints.open(plan.target_call_key)
@@ -200,10 +200,10 @@ def restore_consultation(joints: BridgedCalls, plan: TransferState, status: byte
     if dialog.edit_record(close):
         joints.notify_owner(plan.target_call_key)
     else:
-        release_target(joints, dialog)
+        _release_target(joints, dialog)
 
 
-def release_target(joints: BridgedCalls, dialog: Dialog) -> None:
+def _release_target(joints: BridgedCalls, dialog: Dialog) -> None:
     """Leave the transfer target's call as it was; end it if it only came to retrieve a call."""
     parked = read_parking_state(dialog.payload)
     if parked is not None and parked.retrieved_call_key:  # the server was its only peer

@@ -48,13 +48,13 @@ def rewrite_sdp_for_leg(
     A request here is server-generated and carries the SDP of a party in another call.
     """
     if message.is_request:
-        source, receiver = connecting_dialog(worker, dialog), receiver_address(dialog, message)
-        pass_through_relay(worker, dialog, message, callback, source, receiver)
+        source, receiver = _connecting_dialog(worker, dialog), _receiver_address(dialog, message)
+        _pass_through_relay(worker, dialog, message, callback, source, receiver)
     else:
-        pass_through_relay(worker, dialog, message, callback, None)
+        _pass_through_relay(worker, dialog, message, callback, None)
 
 
-def receiver_address(dialog: Dialog, request: Message) -> Address | None:
+def _receiver_address(dialog: Dialog, request: Message) -> Address | None:
     """Return the address of a server-generated request's receiver, to detect WebRTC clients."""
     record = dialog.record()
     leg = record.find_callee(request.to_tag)
@@ -70,7 +70,7 @@ def parse_stored_address(reach: bytes) -> Address | None:
         return None
 
 
-def connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
+def _connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
     """Return the dialog of the party that is being connected to this call, or None."""
     joints = worker.features[CallTracker].bridges
     for each in (dialog, joints.other_leg(dialog)):
@@ -81,7 +81,7 @@ def connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
     return None
 
 
-def pass_through_relay(
+def _pass_through_relay(
     worker: WorkerContext,
     dialog: Dialog,
     message: Message,
@@ -128,7 +128,7 @@ class BridgedMedia:
             # the response will carry the offer
             if message.is_request and message.method == "INVITE":
                 for each in filter(has_media_relay, (self.sender_dialog, self.receiver_dialog)):
-                    self.media.rewrite_sdp(each, with_dialog_tags(each, message), callback)
+                    self.media.rewrite_sdp(each, _with_dialog_tags(each, message), callback)
             return False
         worker = self.media.worker
         first, last = (
@@ -141,20 +141,22 @@ class BridgedMedia:
             callback(with_sdp(message, extract_sdp(seen)))
 
         def pass_on(seen: Message) -> None:
-            pass_through_relay(worker, last, with_dialog_tags(last, seen), finish, first, receiver)
+            _pass_through_relay(
+                worker, last, _with_dialog_tags(last, seen), finish, first, receiver
+            )
 
         # only the last relay faces the receiver
         behind = None if has_media_relay(last) else receiver
-        pass_through_relay(worker, first, with_dialog_tags(first, message), pass_on, None, behind)
+        _pass_through_relay(worker, first, _with_dialog_tags(first, message), pass_on, None, behind)
         return True
 
     def roll_back_offer(self, dialog: Dialog, request: Message) -> None:
         """Roll back a rejected offer at both media relays; see `MediaAnchor.roll_back_offer`."""
         for each in filter(has_media_relay, (self.receiver_dialog, self.sender_dialog)):
-            self.media.roll_back_offer(each, with_dialog_tags(each, request))
+            self.media.roll_back_offer(each, _with_dialog_tags(each, request))
 
 
-def with_dialog_tags(dialog: Dialog, message: Message) -> Message:
+def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
     """Return a message with the From and To tags of `dialog`, for that call's media relay."""
     caller, callee = caller_tag_of(dialog), leg_string(dialog.payload, dialog.leg, LEG_TAG)
     tags = (caller, callee) if dialog.from_caller else (callee, caller)

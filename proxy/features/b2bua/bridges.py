@@ -105,15 +105,15 @@ class BridgeManager(BridgedCalls):
         joint, plan = read_bridge(dialog.payload), read_transfer_state(dialog.payload)
         method = relay.message.method
         if joint is not None and bool(joint.is_caller_vacant) == dialog.from_caller:
-            return self.on_replaced_party_request(dialog, method)
+            return self._on_replaced_party_request(dialog, method)
         if (
             joint is not None
             and joint.is_caller_vacant
             and joint.callee_tag not in (b"", callee_tag_of(dialog))
         ):
-            return on_surplus_callee_request(dialog, relay.message)
+            return _on_surplus_callee_request(dialog, relay.message)
         if method == "BYE":
-            return self.on_bye(relay.message, dialog, plan)
+            return self._on_bye(relay.message, dialog, plan)
         ours = self.local_callee_dialog(dialog)
         if ours is not None:
             return self.local_callee.on_in_dialog_request(relay, dialog, ours)
@@ -138,17 +138,17 @@ class BridgeManager(BridgedCalls):
         if not partner.is_live:
             return 481
         dialog.on_in_dialog_request(relay.message)
-        self.redirect_to_other_leg(relay, partner)
+        self._redirect_to_other_leg(relay, partner)
         return FORWARD_TO_OTHER_LEG
 
-    def on_replaced_party_request(self, dialog: Dialog, method: str) -> int:
+    def _on_replaced_party_request(self, dialog: Dialog, method: str) -> int:
         """Return the status for a request from a party that was replaced: 200 for BYE, else 481."""
         if method != "BYE":
             return 481
         self.transfer(dialog.key).on_transferor_left()
         return 200
 
-    def on_bye(self, bye: Message, dialog: Dialog, plan: TransferState | None) -> int:
+    def _on_bye(self, bye: Message, dialog: Dialog, plan: TransferState | None) -> int:
         """Handle a BYE: end the other leg, or let a pending transfer or parking continue."""
         parked = (
             None if plan is not None or dialog.from_caller else read_parking_state(dialog.payload)
@@ -173,7 +173,7 @@ class BridgeManager(BridgedCalls):
         is_open = read_bridge(dialog.payload) is not None or has_local_callee(dialog)
         if not is_open and (plan is None or not plan.transferor_left):
             return FORWARD_NORMALLY
-        partner = self.mark_other_leg_ended(dialog)
+        partner = self._mark_other_leg_ended(dialog)
         dialog.on_bye_response(bye.cseq, 200)
         if partner is not None:
             self.notify_owner(partner.key)
@@ -181,11 +181,11 @@ class BridgeManager(BridgedCalls):
 
     def end_other_leg(self, dialog: Dialog, reason: EndReason | None = None) -> None:
         """End the dialog that is bridged with `dialog`, if there is one."""
-        partner = self.mark_other_leg_ended(dialog, reason)
+        partner = self._mark_other_leg_ended(dialog, reason)
         if partner is not None:
             self.notify_owner(partner.key)
 
-    def mark_other_leg_ended(
+    def _mark_other_leg_ended(
         self, dialog: Dialog, reason: EndReason | None = None
     ) -> Dialog | None:
         """Mark the other leg for termination and return it; the default reason is a BYE."""
@@ -218,10 +218,10 @@ class BridgeManager(BridgedCalls):
         joint = read_bridge(dialog.payload)
         if partner is None or joint is None or bool(joint.is_caller_vacant) == dialog.from_caller:
             return False
-        self.redirect_to_other_leg(relay, partner)
+        self._redirect_to_other_leg(relay, partner)
         return True
 
-    def redirect_to_other_leg(self, relay: Relay, partner: Dialog) -> None:
+    def _redirect_to_other_leg(self, relay: Relay, partner: Dialog) -> None:
         """Rewrite a request so that it is forwarded in the other leg's dialog."""
         record = partner.record()
         leg = record.find_callee(callee_tag_of(partner)) or Leg()
@@ -401,11 +401,15 @@ class BridgeManager(BridgedCalls):
             answer = with_header_values(answer, {CALL_ID: call_id})
         dialog = self.tracker.match_dialog(answer)
         joint = None if dialog is None else read_bridge(dialog.payload)
-        if dialog is not None and joint is not None and self.is_orphaned_2xx(answer, dialog, joint):
+        if (
+            dialog is not None
+            and joint is not None
+            and self._is_orphaned_2xx(answer, dialog, joint)
+        ):
             self.ack_and_bye(dialog.key, answer.to_tag)
             return True
-        if dialog is not None and joint is not None and is_late_2xx(answer, dialog, joint):
-            self.reject_late_2xx(answer, dialog)
+        if dialog is not None and joint is not None and _is_late_2xx(answer, dialog, joint):
+            self._reject_late_2xx(answer, dialog)
             return True
         if (
             joint is not None
@@ -413,9 +417,9 @@ class BridgeManager(BridgedCalls):
             and self.send_to_owner(joint.partner_key, response.data)
         ):
             return True
-        return dialog is not None and self.ack_orphaned_2xx(answer, dialog)
+        return dialog is not None and self._ack_orphaned_2xx(answer, dialog)
 
-    def reject_late_2xx(self, answer: Message, dialog: Dialog) -> None:
+    def _reject_late_2xx(self, answer: Message, dialog: Dialog) -> None:
         """Send ACK and BYE for a second callee's 2xx (RFC 3261 §13.2.2.4); later only the ACK."""
         leg = dialog.record().find_callee(answer.to_tag)
         if leg is not None and leg.is_confirmed:
@@ -423,7 +427,7 @@ class BridgeManager(BridgedCalls):
         else:
             self.send_ack(CallEnd(dialog.key, dialog.did, answer.to_tag, False), answer.cseq, b"")
 
-    def ack_orphaned_2xx(self, answer: Message, dialog: Dialog) -> bool:
+    def _ack_orphaned_2xx(self, answer: Message, dialog: Dialog) -> bool:
         """Send the ACK for an orphaned 2xx to a server re-INVITE; False for other responses.
 
         The sending worker may have crashed before the ACK left. An UPDATE needs no ACK, but the
@@ -448,7 +452,7 @@ class BridgeManager(BridgedCalls):
             record_reinvite_2xx(self, end, answer)
         return method == "UPDATE" or self.send_ack(end, number, b"") is not None
 
-    def is_orphaned_2xx(self, answer: Message, dialog: Dialog, joint: Bridge) -> bool:
+    def _is_orphaned_2xx(self, answer: Message, dialog: Dialog, joint: Bridge) -> bool:
         """Return True for a 2xx of a transfer call that no transfer is going to acknowledge."""
         if joint.partner_key or not joint.is_caller_vacant or answer.cseq_method != "INVITE":
             return False
@@ -472,14 +476,14 @@ class BridgeManager(BridgedCalls):
         self.end_other_leg(dialog, reason)
 
 
-def is_late_2xx(answer: Message, dialog: Dialog, joint: Bridge) -> bool:
+def _is_late_2xx(answer: Message, dialog: Dialog, joint: Bridge) -> bool:
     """Return True for a 2xx to a server INVITE from a callee other than the bridged one."""
     is_other = bool(joint.is_caller_vacant) and joint.callee_tag not in (b"", callee_tag_of(dialog))
     is_taken = answer.cseq_method == "INVITE" and 200 <= answer.status < 300
     return is_other and is_taken and dialog.from_caller
 
 
-def on_surplus_callee_request(dialog: Dialog, request: Message) -> int:
+def _on_surplus_callee_request(dialog: Dialog, request: Message) -> int:
     """Return the status for a surplus callee's request; its BYE ends only its own dialog."""
     if request.method != "BYE":
         return 481

@@ -96,7 +96,7 @@ class ClickToCall(Transfer):
         number, offer = last_sent_cseq(leg, False), storable_sdp(response)
         plan = read_transfer_state(dialog.payload)
         if plan is not None and plan.needs_transferee_offer and offer:
-            self.call_second_party(number, b"", offer)
+            self._call_second_party(number, b"", offer)
             return
         ack = request_for_media_relay(
             record, leg, False, "ACK", number, inactive_sdp(extract_sdp(response))
@@ -105,10 +105,10 @@ class ClickToCall(Transfer):
             self.worker,
             dialog,
             ack,
-            lambda seen: self.call_second_party(number, extract_sdp(seen), offer),
+            lambda seen: self._call_second_party(number, extract_sdp(seen), offer),
         )
 
-    def call_second_party(self, number: int, answer: bytes, offer: bytes) -> None:
+    def _call_second_party(self, number: int, answer: bytes, offer: bytes) -> None:
         """Switch the plan to calling the second party; the first party's ACK is sent with that.
 
         The second party gets the first one's `offer`, because many carriers reject an INVITE
@@ -146,7 +146,7 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, plan: TransferState) ->
     joints: BridgeManager = worker.features[CallTracker].bridges
     wanted, here = parse(plan.refer), worker.identity.contact_address(0, b"").partition(b";")[0]
     invite = with_header_values(wanted, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (here, wanted.branch)})
-    user, nowhere = first_local_user(worker, wanted), parse_address(b"127.0.0.1", 0)
+    user, nowhere = _first_local_user(worker, wanted), parse_address(b"127.0.0.1", 0)
     started = ClickToCall(joints, dialog.key)
     started.register()
     call = make_billed_request(worker, invite, nowhere, 0, user)
@@ -155,7 +155,7 @@ def start_click_to_call(core: ProxyCore, dialog: Dialog, plan: TransferState) ->
     started.heartbeat()
 
 
-def first_local_user(worker: WorkerContext, invite: Message) -> User | None:
+def _first_local_user(worker: WorkerContext, invite: Message) -> User | None:
     """Return the first local user among an INVITE's Request-URI and From, or None."""
     for each in (invite.request_uri, invite.from_uri):
         uri = parse_uri(each)

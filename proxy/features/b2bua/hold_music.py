@@ -85,22 +85,22 @@ class MusicOnHold(TimerOwner):
                 self.joints.loopback.ack_failure(self.call)
             self.skip_media_server()
         elif response.status >= 200:
-            self.on_media_server_2xx(response)
+            self._on_media_server_2xx(response)
 
-    def on_media_server_2xx(self, response: Message) -> None:
+    def _on_media_server_2xx(self, response: Message) -> None:
         """Handle a media server's 2xx: connect the first one if still needed, end any other."""
         if response.to_tag == self.media_server_tag:
             if self.acknowledgement is not None:
                 self.acknowledgement.send()
             return
         if self.media_server_tag:
-            self.reject_late_2xx(response)
+            self._reject_late_2xx(response)
             return
-        if self.defer_if_pending(partial(self.on_media_server_2xx, response)):
+        if self.defer_if_pending(partial(self._on_media_server_2xx, response)):
             return
         self.media_server_tag = response.to_tag
         _, plan = self.transfer.load_plan()
-        said, connect = extract_sdp(response), partial(self.connect_media_server, response)
+        said, connect = extract_sdp(response), partial(self._connect_media_server, response)
         if (
             plan is None
             or plan.step != STEP_CALLING_TARGET
@@ -110,25 +110,25 @@ class MusicOnHold(TimerOwner):
         ):
             connect(b"", b"")
         elif self.transfer.offer_request is not None and plan.interim_ack_cseq:
-            go_on = self.block_steps_until(connect)
+            go_on = self._block_steps_until(connect)
             own = self.transfer.offer_request.received_sdp
             self.transfer.answer_open_offer(said, lambda: go_on(own, b""))
         else:
             self.send_hold_offer(said, connect)
 
-    def reject_late_2xx(self, response: Message) -> AckRequest | None:
+    def _reject_late_2xx(self, response: Message) -> AckRequest | None:
         """Send ACK and BYE for a media server's unwanted 2xx."""
         return self.transfer.reject_late_2xx(
             response, None if self.call is None else self.call.message
         )
 
-    def connect_media_server(self, response: Message, raw_sdp: bytes, answer: bytes) -> None:
+    def _connect_media_server(self, response: Message, raw_sdp: bytes, answer: bytes) -> None:
         """Send the transferee's SDP answer in the media server's ACK; hang up if there is none."""
         dialog = self.joints.open(self.key)
         if dialog is None:
             return
         if not raw_sdp:
-            self.acknowledgement = self.reject_late_2xx(response)
+            self.acknowledgement = self._reject_late_2xx(response)
             self.skip_media_server()
             return
         number = [0]
@@ -176,7 +176,7 @@ class MusicOnHold(TimerOwner):
             self.transfer.start_offer_timer()
             invite(offer)
 
-        self.transfer.request_transferee_offer(self.block_steps_until(offered))
+        self.transfer.request_transferee_offer(self._block_steps_until(offered))
 
     def send_hold_offer(self, offer: bytes, then: SdpCallback) -> None:
         """Re-INVITE the transferee with the hold or music offer; store it if it is accepted."""
@@ -186,24 +186,24 @@ class MusicOnHold(TimerOwner):
                 self.transfer.set_plan_fields(moh_offer_sdp=offer)
             then(said, answer)
 
-        self.reinvite_transferee("moh_reinvite_cseq", offer, note)
+        self._reinvite_transferee("moh_reinvite_cseq", offer, note)
 
     def refresh_session(self, plan: TransferState, text: bytes) -> None:
         """Refresh the transferee's session, unless another re-INVITE is pending."""
         if not self.is_reinvite_pending:
             SessionRefreshReinvite(
-                self.transfer, self.transferee, plan, text, self.block_steps_until(ignore_sdp)
+                self.transfer, self.transferee, plan, text, self._block_steps_until(ignore_sdp)
             ).begin()
 
-    def reinvite_transferee(self, cseq_field: str, offer: bytes, then: SdpCallback) -> None:
+    def _reinvite_transferee(self, cseq_field: str, offer: bytes, then: SdpCallback) -> None:
         """Send the transferee a re-INVITE with `offer`; `cseq_field` names the plan's CSeq
         field.
         """
         Reinvite(
-            self.transfer, self.transferee, cseq_field, offer, self.block_steps_until(then)
+            self.transfer, self.transferee, cseq_field, offer, self._block_steps_until(then)
         ).begin()
 
-    def block_steps_until(self, then: SdpCallback) -> SdpCallback:
+    def _block_steps_until(self, then: SdpCallback) -> SdpCallback:
         """Defer further transfer steps until the returned wrapper of `then` is called."""
 
         def go_on(said: bytes, answer: bytes) -> None:
@@ -223,10 +223,10 @@ class MusicOnHold(TimerOwner):
             leaver, held = plan.transferor_end(self.transfer.key), inactive_sdp(self.transferee_sdp)
             self.transfer.is_hold_pending = True
             Reinvite(
-                self.transfer, leaver, "transferor_hold_cseq", held, self.on_transferor_held
+                self.transfer, leaver, "transferor_hold_cseq", held, self._on_transferor_held
             ).begin()
 
-    def on_transferor_held(self, raw_sdp: bytes, answer: bytes) -> None:
+    def _on_transferor_held(self, raw_sdp: bytes, answer: bytes) -> None:
         """Note that the transferor's hold re-INVITE has completed, whether accepted or not."""
         self.transfer.is_hold_pending = False
 
@@ -234,19 +234,19 @@ class MusicOnHold(TimerOwner):
         """Reconnect transferee and transferor after the transfer has failed."""
         leaver = plan.transferor_end(self.transfer.key)
         self.transferor_reinvite = Reinvite(
-            self.transfer, leaver, "transferor_reinvite_cseq", b"", self.on_transferor_offer
+            self.transfer, leaver, "transferor_reinvite_cseq", b"", self._on_transferor_offer
         )
         self.transferor_reinvite.begin()
 
-    def on_transferor_offer(self, raw_sdp: bytes, offer: bytes) -> None:
+    def _on_transferor_offer(self, raw_sdp: bytes, offer: bytes) -> None:
         """Pass the transferor's offer on to the transferee; end the call if there is none."""
         if offer:
-            self.reinvite_transferee("return_reinvite_cseq", offer, self.on_transferee_answer)
+            self._reinvite_transferee("return_reinvite_cseq", offer, self._on_transferee_answer)
         else:
             self.transfer.close()
             self.joints.end_call(self.transfer.key, EndReason.UPSTREAM_BYE)
 
-    def on_transferee_answer(self, raw_sdp: bytes, answer: bytes) -> None:
+    def _on_transferee_answer(self, raw_sdp: bytes, answer: bytes) -> None:
         """Send the transferee's answer in the transferor's ACK, and close the transfer."""
         if self.transferor_reinvite is not None:
             self.transferor_reinvite.send_ack(

@@ -75,9 +75,9 @@ class LocalCallee:
 
         def respond(said: Message) -> None:
             dialog.on_answer(said, listener.uri_target, listener.hostport)
-            self.send_200(request, said)
+            self._send_200(request, said)
 
-        self.accept_request(request, dialog, dialog, media, respond)
+        self._accept_request(request, dialog, dialog, media, respond)
         if request.answered == 200:  # otherwise the call ends with the policy, freeing its slot
             relay.dialog = None
 
@@ -95,11 +95,11 @@ class LocalCallee:
         if not isinstance(request, ServerRequest):
             return 500
         dialog.on_in_dialog_request(message)
-        media, send = media_handler_for(self.worker, dialog), partial(self.send_200, request)
-        self.accept_request(request, dialog, ours, media, send)
+        media, send = media_handler_for(self.worker, dialog), partial(self._send_200, request)
+        self._accept_request(request, dialog, ours, media, send)
         return 200
 
-    def accept_request(
+    def _accept_request(
         self,
         request: ServerRequest,
         dialog: Dialog,
@@ -109,7 +109,7 @@ class LocalCallee:
     ) -> None:
         """Build the 200 for an INVITE or UPDATE, passing both through the media relay as usual."""
         relay, identity = request.relaying, self.worker.identity
-        if not is_audio_or_no_offer(request.message):
+        if not _is_audio_or_no_offer(request.message):
             request.reject(488)
             return
         request.answered = 200  # prevents another response meanwhile
@@ -117,8 +117,8 @@ class LocalCallee:
         built = parse(relay.build(target, relay.branch(target, 0), relay.listener, 0))
 
         def reply(seen: Message) -> None:
-            said = self.build_200(built, extract_sdp(seen), ours, relay.listener)
-            via_media_relay(media, dialog, unhide_response(self.worker, said), tell)
+            said = self._build_200(built, extract_sdp(seen), ours, relay.listener)
+            _via_media_relay(media, dialog, unhide_response(self.worker, said), tell)
 
         def tell(said: Message) -> None:
             respond(said)
@@ -127,9 +127,9 @@ class LocalCallee:
             if call is not None:
                 store_sent_sdp(call, CallEnd(call.key, call.did, tag, is_caller), extract_sdp(said))
 
-        via_media_relay(media, dialog, request.message, reply)
+        _via_media_relay(media, dialog, request.message, reply)
 
-    def build_200(self, request: Message, offer: bytes, ours: Dialog, listener: int) -> Message:
+    def _build_200(self, request: Message, offer: bytes, ours: Dialog, listener: int) -> Message:
         """Build the 200 response to a request, with SDP where one is required."""
         parked = read_parking_state(ours.payload) or ParkingState()
         identity, media = self.worker.identity, self.worker.features.get(MediaAnchor)
@@ -149,7 +149,7 @@ class LocalCallee:
         )
         return parse(made)
 
-    def send_200(self, request: ServerRequest, ok_response: Message) -> None:
+    def _send_200(self, request: ServerRequest, ok_response: Message) -> None:
         """Send a 200 response; for an INVITE, retransmit it until the ACK arrives."""
         server, layer = request.server, self.worker.layer
         if server is None:
@@ -157,7 +157,7 @@ class LocalCallee:
         datagram = hide_response(self.worker, ok_response, build_forwarded_response(ok_response))
         server.respond(200, datagram, self.worker.now)
         if ok_response.cseq_method == "INVITE" and server.listener != LOCAL_LISTENER:
-            name = invite_key(request.message)
+            name = _invite_key(request.message)
             repetition = self.retransmissions[name] = Retransmitted2xx(
                 self.retransmissions, name, datagram, server
             )
@@ -165,7 +165,7 @@ class LocalCallee:
 
     def on_ack(self, ack: Message, dialog: Dialog) -> None:
         """Handle the caller's ACK: stop retransmitting the 2xx and start the wait."""
-        self.retransmissions.pop(invite_key(ack), None)
+        self.retransmissions.pop(_invite_key(ack), None)
         dialog.on_ack(True)
         self.start_waiting(dialog)
 
@@ -199,7 +199,7 @@ class LocalCallee:
             self.start_waiting(dialog)
         elif method == "INVITE" and on_response is not None:
             asked = request_for_media_relay(record, leg, False, method, number, body)
-            on_response(self.build_200(asked, body, dialog, 0))
+            on_response(self._build_200(asked, body, dialog, 0))
         elif method == "BYE" and dialog.is_live:
             if MediaAnchor in self.worker.features:
                 stop_music(self.worker.features[MediaAnchor], dialog, caller_tag_of(dialog))
@@ -244,7 +244,7 @@ class Retransmitted2xx(TimerOwner):
         layer.timers.start(now, pause, self, 0)
 
 
-def via_media_relay(
+def _via_media_relay(
     media: MediaAnchor | None, dialog: Dialog, message: Message, callback: Respond
 ) -> None:
     """Pass a message through the call's media relay, if any, then call `callback` with it."""
@@ -254,13 +254,13 @@ def via_media_relay(
         callback(message)
 
 
-def is_audio_or_no_offer(message: Message) -> bool:
+def _is_audio_or_no_offer(message: Message) -> bool:
     """Return True if a message offers audio or has no SDP offer."""
     offer = extract_sdp(message)
     return not offer or b"m=audio " in offer
 
 
-def invite_key(message: Message) -> bytes:
+def _invite_key(message: Message) -> bytes:
     """Return the key that an INVITE shares with its response and its ACK."""
     return b"%b %b %d" % (message.call_id, message.from_tag, message.cseq)
 

@@ -25,9 +25,9 @@ class Loopback(TimerOwner):
         self.worker = worker
         self.handlers: dict[bytes, LoopbackHandler] = {}
         self.queued_responses: list[bytes] = []
-        worker.layer.on_local_response = self.queue_response
+        worker.layer.on_local_response = self._queue_response
 
-    def queue_response(self, datagram: bytes) -> None:
+    def _queue_response(self, datagram: bytes) -> None:
         """Queue a response, to be dispatched after its sender's code has returned."""
         self.worker.layer.timers.start(self.worker.now, 0.0, self, 0)
         self.queued_responses.append(datagram)

@@ -151,7 +151,7 @@ class TransfereeReinvite(Reinvite):
             moved,
             "transferee_reinvite_cseq",
             offer,
-            partial(on_transferee_gone, transfer),
+            partial(_on_transferee_gone, transfer),
         )
 
     def on_final_status(self, status: int) -> None:
@@ -169,7 +169,7 @@ class TransfereeReinvite(Reinvite):
             self.transfer.abort_after_answer(b"%d %b" % (reply.status, reply.reason))
 
 
-def on_transferee_gone(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None:
+def _on_transferee_gone(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None:
     """Fail the transfer with 481 because the transferee has hung up."""
     transfer.abort_after_answer(b"481 Call/Transaction Does Not Exist")
 
@@ -183,7 +183,7 @@ class TargetReinvite(Reinvite):
             plan.target_end,
             "target_reinvite_cseq",
             plan.transferee_updated_sdp,
-            partial(on_target_answer, transfer),
+            partial(_on_target_answer, transfer),
         )
 
     def on_final_status(self, status: int) -> None:
@@ -218,7 +218,7 @@ def update_target_sdp(transfer: Transfer, text: bytes) -> None:
         TargetReinvite(transfer, plan).begin()
 
 
-def on_target_answer(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None:
+def _on_target_answer(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None:
     """Handle the target's answer: bridge the calls, or renegotiate if its media moved."""
     _, plan = transfer.load_plan()
     if plan is None:

@@ -64,10 +64,10 @@ def park(request: ProxyRequest, place: bytes, seconds: int, back_to: bytes, musi
     for each in filter(None, (back_to, music)):
         if not is_sip_uri(each):
             raise ValueError(f"{each!r} is not a SIP URI that can be called")
-    dialog = create_waiting_dialog(request)
+    dialog = _create_waiting_dialog(request)
     if dialog is None:
         return True
-    aor = slot_aor(request, place)
+    aor = _slot_aor(request, place)
     if not dialog.join_profile(PARKED, aor, 1):
         request.fallback_status, request.refuser = BUSY, LIMIT + PARKED
         return False
@@ -78,7 +78,7 @@ def park(request: ProxyRequest, place: bytes, seconds: int, back_to: bytes, musi
         request.redirect(music)
         request.relay(request.lookup() if request.is_for_us else None)
     else:
-        require_call_tracker(request).bridges.local_callee.answer_call(request, dialog, parked)
+        _require_call_tracker(request).bridges.local_callee.answer_call(request, dialog, parked)
     return True
 
 
@@ -86,7 +86,7 @@ def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
     """Arrange to connect the caller to `uri` when the callee hangs up."""
     if not is_sip_uri(uri):
         raise ValueError(f"{uri!r} is not a SIP URI that can be called")
-    dialog = create_waiting_dialog(request)
+    dialog = _create_waiting_dialog(request)
     if dialog is not None:
         parked = ParkingState(
             recall_after_s=NO_TIMEOUT_S,
@@ -101,22 +101,22 @@ async def retrieve_parked_call(request: ProxyRequest, place: bytes, strangers: b
     taker = await authenticate(request) if needs_authentication(request) else None
     if reject_unauthorized_pickup(request, taker, strangers):
         return True
-    joints: BridgeManager = require_call_tracker(request).bridges
-    waiting, message = find_parked_call(joints, slot_aor(request, place)), request.message
+    joints: BridgeManager = _require_call_tracker(request).bridges
+    waiting, message = _find_parked_call(joints, _slot_aor(request, place)), request.message
     if waiting is None or waiting.key == dialog_key(message.call_id, message.from_tag):
         return False  # or it holds this very call, whose INVITE is being rerun after a worker crash
-    dialog = create_waiting_dialog(request)
+    dialog = _create_waiting_dialog(request)
     if dialog is None:
         return True
     wanted = ParkingState(expires_at=request.worker.wall, retrieved_call_key=waiting.key)
-    offer, told = storable_sdp(message), parked_party_sdp(waiting)
+    offer, told = storable_sdp(message), _parked_party_sdp(waiting)
     if not is_anchored(dialog) and is_valid_answer(told, offer):
         wanted.offer_sdp, wanted.answer_sdp = offer, told
     joints.local_callee.answer_call(request, dialog, wanted)
     return True
 
 
-def require_call_tracker(request: ProxyRequest) -> CallTracker:
+def _require_call_tracker(request: ProxyRequest) -> CallTracker:
     """Return the worker's `CallTracker`; raise RuntimeError if dialog tracking is off."""
     calls: CallTracker | None = request.worker.features.get(CallTracker)
     if calls is None:
@@ -124,9 +124,9 @@ def require_call_tracker(request: ProxyRequest) -> CallTracker:
     return calls
 
 
-def create_waiting_dialog(request: ProxyRequest) -> Dialog | None:
+def _create_waiting_dialog(request: ProxyRequest) -> Dialog | None:
     """Create the dialog of an initial INVITE; reply 503 and return None if the table is full."""
-    calls, relay = require_call_tracker(request), request.relaying
+    calls, relay = _require_call_tracker(request), request.relaying
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError(
             "only an initial INVITE can be parked; park an established call by a transfer"
@@ -138,13 +138,13 @@ def create_waiting_dialog(request: ProxyRequest) -> Dialog | None:
     return relay.dialog
 
 
-def slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
+def _slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
     """Return a parking slot's AoR in the called domain."""
     domains = request.worker.registrar.rules.domains
     return domains.aor(parse_uri(uri_with(request.uri, slot, None, None)))
 
 
-def find_parked_call(joints: BridgeManager, slot: bytes) -> Dialog | None:
+def _find_parked_call(joints: BridgeManager, slot: bytes) -> Dialog | None:
     """Return the call parked in a slot, unless it is being retrieved or is on another node."""
     store = joints.tracker.store
     key = store.profiles.key(PARKED, slot)
@@ -160,12 +160,12 @@ def find_parked_call(joints: BridgeManager, slot: bytes) -> Dialog | None:
             if plan is not None and not plan.is_caller_replaced(name):
                 continue
             # otherwise it is still ringing at the media server
-            if waiting_callee_tag(found.record(), parked):
+            if _waiting_callee_tag(found.record(), parked):
                 return found
     return None
 
 
-def is_parking_in_progress(joints: BridgeManager, dialog: Dialog) -> bool:
+def _is_parking_in_progress(joints: BridgeManager, dialog: Dialog) -> bool:
     """Return True while the transfer that parks a call is still in progress."""
     plan, joint = read_transfer_state(dialog.payload), read_bridge(dialog.payload)
     if plan is not None:
@@ -177,28 +177,28 @@ def is_parking_in_progress(joints: BridgeManager, dialog: Dialog) -> bool:
     ) or joints.is_being_transferred(dialog.key)
 
 
-def parked_party_sdp(waiting: Dialog) -> bytes:
+def _parked_party_sdp(waiting: Dialog) -> bytes:
     """Return the parked party's latest SDP, or empty bytes if it is not reusable."""
     parked = read_parking_state(waiting.payload) or ParkingState()
-    tag = waiting_callee_tag(waiting.record(), parked)
+    tag = _waiting_callee_tag(waiting.record(), parked)
     return reusable_offer(waiting, CallEnd(waiting.key, waiting.did, tag, True))
 
 
 def run_parking_actions(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
     """Run a waiting call's due action: assume a lost ACK, retrieve, or recall on timeout."""
     if joints.local_callee.has_missed_ack(dialog, parked):
-        dialog.edit_record(confirm_without_ack)
+        dialog.edit_record(_confirm_without_ack)
         joints.local_callee.start_waiting(dialog)
     elif parked.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
-            bridge_parked_call(joints, dialog, parked)
-    elif parked.expires_at > joints.worker.wall or is_parking_in_progress(joints, dialog):
+            _bridge_parked_call(joints, dialog, parked)
+    elif parked.expires_at > joints.worker.wall or _is_parking_in_progress(joints, dialog):
         return
     elif not start_recall(joints, dialog, parked):
         joints.sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
 
 
-def confirm_without_ack(record: DialogRecord) -> bool:
+def _confirm_without_ack(record: DialogRecord) -> bool:
     """Mark a dialog as confirmed although its ACK was never seen."""
     presume_ack(record)
     return True
@@ -211,7 +211,7 @@ def start_recall(joints: BridgeManager, dialog: Dialog, parked: ParkingState) ->
         return False
     name = b"parked %b %d" % (dialog.key, parked.expires_at)
     chance = joints.worker.signer.local_branch(name)[len(BRANCH_COOKIE) :]
-    leaver = CallEnd(dialog.key, dialog.did, waiting_callee_tag(dialog.record(), parked), False)
+    leaver = CallEnd(dialog.key, dialog.did, _waiting_callee_tag(dialog.record(), parked), False)
     plan = synthetic_transfer_plan(leaver, target, chance, parked.slot or ON_HANG_UP_ORIGIN)
     parked.expires_at = wall + parked.recall_after_s
 
@@ -227,7 +227,7 @@ def start_recall(joints: BridgeManager, dialog: Dialog, parked: ParkingState) ->
     return True
 
 
-def waiting_callee_tag(record: DialogRecord, parked: ParkingState) -> bytes:
+def _waiting_callee_tag(record: DialogRecord, parked: ParkingState) -> bytes:
     """Return the tag of a waiting caller's callee: the server's own or the media server's."""
     return parked.local_tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
 
@@ -243,14 +243,14 @@ def parker_uri(record: DialogRecord) -> bytes:
     return b"sip:" + account if account else record.from_uri
 
 
-def bridge_parked_call(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
+def _bridge_parked_call(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
     """Start bridging the parked call to the retrieving call, or end the latter if too late."""
     waiting = joints.open(parked.retrieved_call_key)
     there = None if waiting is None else read_parking_state(waiting.payload)
     if waiting is not None and waiting.is_live and there is not None:
-        if is_parking_in_progress(joints, waiting):
+        if _is_parking_in_progress(joints, waiting):
             return  # the retrieving call stays due and is retried
-        tag = waiting_callee_tag(waiting.record(), there)
+        tag = _waiting_callee_tag(waiting.record(), there)
         plan = TransferState(
             STEP_AWAITING_OFFER,
             callee_tag=tag,

@@ -44,14 +44,14 @@ def parse_refer_to(refer: Message, domains: Domains) -> ReferTarget | None:
         if method.upper() != b"INVITE" or not (uri.is_sip or uri.scheme == b"tel"):
             return None
         own = {
-            parse_uri(each).host for each in map(uri_of_contact, refer.named(b"Contact")) if each
+            parse_uri(each).host for each in map(_uri_of_contact, refer.named(b"Contact")) if each
         }
         home = domains.local_domain_of(sender.host)
         if home and (uri.scheme == b"tel" or uri.host in own):
             return ReferTarget(
-                uri_with(sender, uri.user, None, None), replaces_from_uri_headers(headers)
+                uri_with(sender, uri.user, None, None), _replaces_from_uri_headers(headers)
             )
-        return ReferTarget(without_method(named), replaces_from_uri_headers(headers))
+        return ReferTarget(_without_method(named), _replaces_from_uri_headers(headers))
     except (BadMessage, ValueError):
         return None
 
@@ -64,18 +64,18 @@ def is_sip_uri(uri: bytes) -> bool:
         return False
 
 
-def uri_of_contact(value: bytes) -> bytes:
+def _uri_of_contact(value: bytes) -> bytes:
     """Return the URI of a Contact header value."""
     return parse_name_addr(value).uri
 
 
-def without_method(uri: bytes) -> bytes:
+def _without_method(uri: bytes) -> bytes:
     """Return a URI without its `method` parameter."""
     head, *params = uri.split(b";")
     return b";".join([head, *(each for each in params if not each.lower().startswith(b"method="))])
 
 
-def replaces_from_uri_headers(headers: bytes) -> bytes:
+def _replaces_from_uri_headers(headers: bytes) -> bytes:
     """Return the unescaped Replaces value from URI headers (RFC 3261 §19.1.1), or empty bytes.
 
     Raises ValueError if it contains line breaks or control characters.

@@ -107,18 +107,18 @@ class AcceptedTransfer:
         transfer = self.transfer
         transfer.target_request, transfer.invite = call, self.invite
         transfer.bridges.loopback.inject_request(call, self.receiver, transfer.on_response)
-        track_transfer_call(call, self.plan, self.user, transfer.key)
+        _track_transfer_call(call, self.plan, self.user, transfer.key)
         if self.plan.moh_uri == HOLD:
-            self.hold_transferee()
+            self._hold_transferee()
         elif self.plan.moh_uri:
-            self.start_music_on_hold(type(call))
+            self._start_music_on_hold(type(call))
         # the transferee's offer awaits an answer
         elif self.plan.interim_ack_cseq and not self.plan.interim_answer_sdp:
             transfer.start_offer_timer(
                 OPEN_OFFER_TIMEOUT_S if self.plan.sdp_offered_to_target else 0.0
             )
 
-    def hold_transferee(self) -> None:
+    def _hold_transferee(self) -> None:
         """Put the transferee on hold, if its SDP is known."""
         transfer, plan = self.transfer, self.plan
         dialog = transfer.dialog()
@@ -129,10 +129,10 @@ class AcceptedTransfer:
                 lambda said, answer: None if answer else waits.skip_media_server(),
             )
 
-    def start_music_on_hold(self, kind: type[ServerRequest]) -> None:
+    def _start_music_on_hold(self, kind: type[ServerRequest]) -> None:
         """Call the music-on-hold server for the transferee, unless that call is already over."""
         joints, plan, worker = self.transfer.bridges, self.plan, self.transfer.worker
-        key = dialog_key(self.invite.call_id, tag_from_refer(worker, b"music", parse(plan.refer)))
+        key = dialog_key(self.invite.call_id, _tag_from_refer(worker, b"music", parse(plan.refer)))
         dialog, known = joints.open(self.transfer.key), joints.open(key)
         moved = None if dialog is None else transferee_party(dialog, plan)
         other = None if moved is None else joints.open(moved.key)
@@ -154,14 +154,14 @@ class AcceptedTransfer:
         self.transfer.music_on_hold = waits
 
         def invite(offer: bytes) -> None:
-            made = build_transfer_invite(
+            made = _build_transfer_invite(
                 worker, plan, moved, record, key, ReferTarget(plan.moh_uri), offer
             )
             call = waits.call = kind(worker, made, self.receiver, plan.listener)
             joints.loopback.inject_request(call, self.receiver, waits.on_response)
-            track_transfer_call(call, plan, self.user, self.transfer.key)
-            call.relaying.hiding = inherited_hiding(record, moved)
-            call.run(relay_to_request_uri)
+            _track_transfer_call(call, plan, self.user, self.transfer.key)
+            call.relaying.hiding = _inherited_hiding(record, moved)
+            call.run(_relay_to_request_uri)
 
         if plan.needs_transferee_offer or plan.interim_ack_cseq:
             waits.request_transferee_offer(invite)
@@ -189,10 +189,10 @@ async def accept_refer(
     if wish is None:
         request.reply(400, "Bad Refer-To")
         return None
-    known = dialog_transfer_plan(request.dialog)
+    known = _dialog_transfer_plan(request.dialog)
     # retransmission after a worker crash
     if known is not None and known.refer == request.message.data:
-        user = decode_billed_user(known.billed_user)
+        user = _decode_billed_user(known.billed_user)
     else:
         user = await billed_user(request)
         if request.answered:
@@ -206,13 +206,13 @@ async def accept_refer(
     plan.release_transferor, plan.moh_uri = int(notify == "never"), music
     found = find_consultation_call(joints, wish.replaces, request.message)
     if found is None:
-        return start_transfer(request, joints, wish, user, plan)
+        return _start_transfer(request, joints, wish, user, plan)
     end, record = found
     if record.state != DialogState.EARLY:
-        return start_transfer(request, joints, wish, user, plan, end)
+        return _start_transfer(request, joints, wish, user, plan, end)
     wish = ReferTarget(cancel_early_consultation(joints, end, record))
     await request.pause(CANCEL_SETTLE_S)  # let the target's phone process the CANCEL first
-    return start_transfer(request, joints, wish, user, plan)
+    return _start_transfer(request, joints, wish, user, plan)
 
 
 async def billed_user(request: ProxyRequest) -> User | None:
@@ -226,7 +226,7 @@ async def billed_user(request: ProxyRequest) -> User | None:
     if needs_authentication(request):
         return await authenticate(request, own=False)
     if request.relaying.account:  # the dialog knows the user, although From does not name one
-        return await authorize_party(request)
+        return await _authorize_party(request)
     if not request.is_from_us:
         if not is_exempt(request.relaying):
             reject_refer(request, UNKNOWN_SENDER)
@@ -236,7 +236,7 @@ async def billed_user(request: ProxyRequest) -> User | None:
     return User(unescape_user(uri.user), home, home)
 
 
-async def authorize_party(request: ProxyRequest) -> User | None:
+async def _authorize_party(request: ProxyRequest) -> User | None:
     """Authenticate the sender of a REFER in the realm of the user at that end of the dialog.
 
     The source address alone must not authorise a charge, because it can be forged over UDP.
@@ -247,7 +247,7 @@ async def authorize_party(request: ProxyRequest) -> User | None:
     return await authenticate(request, None if auth.rules.realm else realm, own=False)
 
 
-def start_transfer(
+def _start_transfer(
     request: ProxyRequest,
     joints: BridgeManager,
     wish: ReferTarget,
@@ -274,7 +274,7 @@ def start_transfer(
         return None
     if plan is None:
         plan = wanted
-        fill_plan_from_refer(plan, request, dialog, wish, user, end)
+        _fill_plan_from_refer(plan, request, dialog, wish, user, end)
         if not dialog.edit_record(partial(joints.store_plan, plan=plan)):
             request.reply(503)
             return None
@@ -294,7 +294,7 @@ def start_transfer(
     return accepted
 
 
-def fill_plan_from_refer(
+def _fill_plan_from_refer(
     plan: TransferState,
     request: ProxyRequest,
     dialog: Dialog,
@@ -310,7 +310,7 @@ def fill_plan_from_refer(
     plan.billed_user = b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
     plan.suppress_notify = int(has_refer_sub_false(refer))
     plan.transferor_left = plan.release_transferor  # the transferor is about to get a BYE
-    plan.target_call_key = dialog_key(refer.call_id, tag_from_refer(request.worker, b"tag", refer))
+    plan.target_call_key = dialog_key(refer.call_id, _tag_from_refer(request.worker, b"tag", refer))
     plan.target, plan.replaces = wish
     if end is not None:
         plan.step, plan.is_attended, plan.target_call_key = STEP_AWAITING_OFFER, 1, end.key
@@ -336,7 +336,7 @@ def prepare_target_call(
         plan.sdp_offered_to_target = reusable_offer(other, moved)
         transfer.set_plan_fields(sdp_offered_to_target=plan.sdp_offered_to_target)
     wish = ReferTarget(plan.target, plan.replaces)
-    invite = build_transfer_invite(
+    invite = _build_transfer_invite(
         joints.worker, plan, moved, record, plan.target_call_key, wish, plan.sdp_offered_to_target
     )
     seen = record.source if moved.is_caller else side.destination
@@ -347,7 +347,7 @@ def prepare_target_call(
     )
 
 
-def build_transfer_invite(
+def _build_transfer_invite(
     worker: WorkerContext,
     plan: TransferState,
     transferee: CallEnd,
@@ -359,7 +359,7 @@ def build_transfer_invite(
     """Build an INVITE on behalf of the transferee; `key` is the new dialog's key."""
     refer, tag = parse(plan.refer), key.split(b"\0")[1]
     here = worker.identity.contact_address(plan.listener, b"").partition(b";")[0]
-    branch = branch_from_refer(
+    branch = _branch_from_refer(
         worker, refer, b"transfer " if key == plan.target_call_key else b"music "
     )
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (here, branch)
@@ -368,7 +368,7 @@ def build_transfer_invite(
     return parse(build_target_invite(wish, refer, name, tag, side.contact, via, offer))
 
 
-def inherited_hiding(record: DialogRecord, end: CallEnd) -> HidingState | None:
+def _inherited_hiding(record: DialogRecord, end: CallEnd) -> HidingState | None:
     """Return the topology hiding settings that a party's new call inherits, or None."""
     hidden = hiding_state_of_leg(record, record.find_callee(end.tag) or Leg())
     if hidden is None:
@@ -379,23 +379,23 @@ def inherited_hiding(record: DialogRecord, end: CallEnd) -> HidingState | None:
     )
 
 
-async def relay_to_request_uri(call: ProxyRequest) -> None:
+async def _relay_to_request_uri(call: ProxyRequest) -> None:
     """Route a call to an operator-configured URI, bypassing the routing policy."""
     call.relay(call.lookup() if call.is_for_us else None)
 
 
-def branch_from_refer(worker: WorkerContext, refer: Message, what: bytes) -> bytes:
+def _branch_from_refer(worker: WorkerContext, refer: Message, what: bytes) -> bytes:
     """Return the Via branch for an INVITE that results from a REFER."""
     return worker.signer.local_branch(what + refer.branch + refer.call_id + refer.from_tag)
 
 
-def tag_from_refer(worker: WorkerContext, what: bytes, refer: Message) -> bytes:
+def _tag_from_refer(worker: WorkerContext, what: bytes, refer: Message) -> bytes:
     """Return a local tag that is derived from a REFER."""
     said = b"%b %b %b %d" % (what, refer.call_id, refer.from_tag, refer.cseq)
     return worker.signer.local_branch(said)[len(BRANCH_COOKIE) :]
 
 
-def track_transfer_call(
+def _track_transfer_call(
     call: ServerRequest, plan: TransferState, user: User | None, key: bytes
 ) -> bool:
     """Create the dialog record for a transfer's new call; return False if the table is full.
@@ -420,12 +420,12 @@ def track_transfer_call(
     return dialog.edit_record(name)
 
 
-def dialog_transfer_plan(dialog: Dialog | None) -> TransferState | None:
+def _dialog_transfer_plan(dialog: Dialog | None) -> TransferState | None:
     """Return the plan of the transfer in progress in a dialog, or None."""
     return None if dialog is None else read_transfer_state(dialog.payload)
 
 
-def decode_billed_user(text: bytes) -> User | None:
+def _decode_billed_user(text: bytes) -> User | None:
     """Decode the billed user stored in a transfer plan; None if there is none."""
     return User(*text.split(b"\0")) if text else None
 

@@ -41,12 +41,12 @@ def resume_transfer(core: ProxyCore, dialog: Dialog, plan: TransferState) -> Non
     elif plan.command:
         if not plan.attempts:
             core.worker.counters.add(TRANSFERS, 1)
-        call_transfer_target(core, dialog, plan)
+        _call_transfer_target(core, dialog, plan)
     else:
         core.receive(plan.refer, address_from_sockaddr(plan.source), plan.listener)
 
 
-def call_transfer_target(core: ProxyCore, dialog: Dialog, plan: TransferState) -> None:
+def _call_transfer_target(core: ProxyCore, dialog: Dialog, plan: TransferState) -> None:
     """Call the target of a command's transfer, as if the replaced party had sent a REFER."""
     worker = core.worker
     joints: BridgeManager = worker.features[CallTracker].bridges
@@ -55,7 +55,7 @@ def call_transfer_target(core: ProxyCore, dialog: Dialog, plan: TransferState) -
     side = party_leg(record, leaver)
     talkers = [(record, leaver)] + ([] if other is None else [(other.record(), moved)])
     plan.listener = 0 if side is None else worker.identity.sockets.get(side.socket, 0)
-    recalls = is_recall(dialog, plan)
+    recalls = _is_recall(dialog, plan)
     user = (
         recall_payer(worker, record, plan.target)
         if recalls
@@ -95,7 +95,7 @@ def existing_call_payer(worker: WorkerContext, talkers: list[CallParty]) -> User
     return None
 
 
-def is_recall(dialog: Dialog, plan: TransferState) -> bool:
+def _is_recall(dialog: Dialog, plan: TransferState) -> bool:
     """Return True if a plan recalls the party that parked the call, rather than `back_to`."""
     parked = read_parking_state(dialog.payload)
     return parked is not None and not parked.recall_uri and plan.command == parked.slot

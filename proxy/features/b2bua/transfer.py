@@ -88,7 +88,7 @@ SUCCESS: Final = b"200 OK"
 SIPFRAG: Final = b"message/sipfrag;version=2.0"
 
 PlanUpdate = Callable[[DialogRecord, TransferState], bool]
-CseqPairs = tuple[tuple[int, int], tuple[int, int]]  # two results of `last_cseqs`
+CseqPairs = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cseqs`
 
 
 class BridgeEndpoint(NamedTuple):
@@ -143,7 +143,7 @@ class Transfer(TimerOwner):
         dialog, plan = self.load_plan()
         if dialog is None or plan is None or plan.step in (STEP_BRIDGED, STEP_FAILED):
             if response.to_tag == self.target_tag:
-                self.ack_target()  # the ACK was lost
+                self._ack_target()  # the ACK was lost
             else:
                 self.reject_late_2xx(response, self.invite)
             return
@@ -155,7 +155,7 @@ class Transfer(TimerOwner):
             self.reject_late_2xx(response, self.invite)
             return
         if self.target_tag:  # retransmission
-            self.ack_target()
+            self._ack_target()
             return
         self.target_tag, plan.target_call_tag = response.to_tag, response.to_tag
         plan.target_sdp = extract_sdp(response)
@@ -166,9 +166,9 @@ class Transfer(TimerOwner):
         ):
             plan.target_sdp = extract_sdp(self.early_sdp_response)
         if plan.sdp_offered_to_target:  # the ACK needs no SDP, so it can be sent now
-            plan.target_ack_cseq = self.last_target_cseq(plan)
+            plan.target_ack_cseq = self._last_target_cseq(plan)
         if plan.target_sdp:
-            self.start_moving_transferee(plan)
+            self._start_moving_transferee(plan)
         else:
             self.abort_after_answer(b"488 Not Acceptable Here")
 
@@ -176,16 +176,16 @@ class Transfer(TimerOwner):
         """Send ACK and BYE for a 2xx that is no longer wanted (RFC 3261 §13.2.2.4)."""
         is_offer = invite is None or not extract_sdp(invite)
         answer = inactive_sdp(extract_sdp(response)) if is_offer else b""
-        return self.ack_and_bye(
+        return self._ack_and_bye(
             dialog_key(response.call_id, response.from_tag), response.to_tag, answer
         )
 
-    def hang_up_target(self, plan: TransferState, tag: bytes) -> None:
+    def _hang_up_target(self, plan: TransferState, tag: bytes) -> None:
         """Send ACK and BYE to the transfer target."""
         answer = b"" if plan.sdp_offered_to_target else inactive_sdp(plan.target_sdp)
-        self.acknowledgement = self.ack_and_bye(plan.target_call_key, tag, answer)
+        self.acknowledgement = self._ack_and_bye(plan.target_call_key, tag, answer)
 
-    def ack_and_bye(self, key: bytes, tag: bytes, answer: bytes) -> AckRequest | None:
+    def _ack_and_bye(self, key: bytes, tag: bytes, answer: bytes) -> AckRequest | None:
         """Send ACK and BYE for a 2xx; for its retransmissions, only the ACK."""
         end = CallEnd(key, b"", tag, False)
         if end in self.late_2xx_acks:
@@ -194,13 +194,13 @@ class Transfer(TimerOwner):
             self.late_2xx_acks[end] = ack
         return self.late_2xx_acks.get(end)
 
-    def last_target_cseq(self, plan: TransferState) -> int:
+    def _last_target_cseq(self, plan: TransferState) -> int:
         """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
         new = self.bridges.open(plan.target_call_key)
         leg = None if new is None else new.record().find_callee(plan.target_call_tag)
         return 0 if leg is None else last_sent_cseq(leg, bool(plan.target_is_caller))
 
-    def start_moving_transferee(self, plan: TransferState) -> None:
+    def _start_moving_transferee(self, plan: TransferState) -> None:
         """Store the target's SDP, enter step MOVING and re-INVITE the transferee."""
         number = plan.transferee_reinvite_cseq if plan.step == STEP_MOVING_TRANSFEREE else 0
         if self.advance(
@@ -210,8 +210,8 @@ class Transfer(TimerOwner):
             target_ack_cseq=plan.target_ack_cseq,
             transferee_reinvite_cseq=number,
         ):
-            self.ack_target()
-            self.reinvite_transferee()
+            self._ack_target()
+            self._reinvite_transferee()
 
     def continue_attended(self) -> None:
         """Continue an attended transfer: request the target's SDP offer, or act on the result."""
@@ -226,14 +226,14 @@ class Transfer(TimerOwner):
         elif not self.target_tag:
             self.target_tag = plan.target_call_tag
             if plan.step != STEP_UPDATING_TARGET:
-                self.start_moving_transferee(plan)
+                self._start_moving_transferee(plan)
                 return
-            self.ack_target()  # the ACK may not have been sent before a crash
+            self._ack_target()  # the ACK may not have been sent before a crash
             TargetReinvite(self, plan).begin()
 
     # -- the transferee ---------------------------------------------------------------------------
 
-    def reinvite_transferee(self) -> None:
+    def _reinvite_transferee(self) -> None:
         """Send the transfer target's SDP to the transferee, or ask the transferee for an offer."""
         dialog, plan = self.load_plan()
         if dialog is None or plan is None:
@@ -249,7 +249,7 @@ class Transfer(TimerOwner):
             plan.target_sdp, partial(self.start_bridging, plan.target_ack_cseq, b"")
         ):
             return  # the target's SDP answered the transferee's open offer
-        elif not self.answer_open_offer(b"", self.reinvite_transferee):
+        elif not self.answer_open_offer(b"", self._reinvite_transferee):
             TransfereeReinvite(self, moved, plan.target_sdp).begin()
 
     def request_transferee_offer(self, then: SdpCallback) -> None:
@@ -308,7 +308,7 @@ class Transfer(TimerOwner):
         self.is_backing_off = False
         _, plan = self.load_plan()
         if plan is not None and plan.step == STEP_MOVING_TRANSFEREE:
-            self.reinvite_transferee()
+            self._reinvite_transferee()
 
     def pass_sdp_to_target(self, response: Message) -> None:
         """Pass the transferee's SDP through both calls' media relays to the transfer target."""
@@ -381,18 +381,18 @@ class Transfer(TimerOwner):
         is_caller = bool(plan.target_is_caller)  # whether the target is the caller in its dialog
         ours = CallEnd(plan.target_call_key, new.did, plan.target_call_tag, not is_caller)
         counts = (
-            last_cseqs(other, moved.tag, moved.is_caller),
-            last_cseqs(new, plan.target_call_tag, is_caller),
+            _last_cseqs(other, moved.tag, moved.is_caller),
+            _last_cseqs(new, plan.target_call_tag, is_caller),
         )
         flags = MEDIA if is_anchored(new) or is_anchored(other) else 0
         there = BridgeEndpoint(ours, new.record().unique_did.encode(), flags)
         here = BridgeEndpoint(moved.opposite, other.record().unique_did.encode(), flags)
-        new.edit_record(partial(self.link_record, end=ours, partner=here, counts=counts[::-1]))
+        new.edit_record(partial(self._link_record, end=ours, partner=here, counts=counts[::-1]))
         if plan.is_attended:
-            new.edit_record(partial(store_consultation_exit, plan=plan))
+            new.edit_record(partial(_store_consultation_exit, plan=plan))
         if moved.key != self.key:
             other.edit_record(
-                partial(self.link_record, end=moved.opposite, partner=there, counts=counts)
+                partial(self._link_record, end=moved.opposite, partner=there, counts=counts)
             )
 
         def note(record: DialogRecord, plan: TransferState) -> bool:
@@ -403,7 +403,7 @@ class Transfer(TimerOwner):
                 plan.transferee_sdp, plan.target_ack_cseq = b"", 0
             gone = CallEnd(record.key, dialog.did, plan.callee_tag, bool(plan.transferor_is_caller))
             if moved.key == self.key:
-                self.link_record(record, gone, there, counts)
+                self._link_record(record, gone, there, counts)
             else:
                 vacate_end(
                     record, gone.opposite, call=Bridge.decode(record.bridge).partner_unique_did
@@ -416,7 +416,7 @@ class Transfer(TimerOwner):
             self.bridges.notify_owner(plan.target_call_key)
         self.complete_transfer()
 
-    def link_record(
+    def _link_record(
         self, record: DialogRecord, end: CallEnd, partner: BridgeEndpoint, counts: CseqPairs
     ) -> bool:
         """Replace the party `end` in a dialog record with a link to the other call.
@@ -438,10 +438,10 @@ class Transfer(TimerOwner):
         """Complete a bridged transfer: stop the music, ACK the target and notify the transferor."""
         self.end_music_on_hold()
         if self.acknowledgement is None:  # otherwise the target already has its ACK
-            self.ack_target()
+            self._ack_target()
         self.notify_transferor(SUCCESS, self.release_transferor)
 
-    def ack_target(self) -> None:
+    def _ack_target(self) -> None:
         """Send the ACK for the transfer target's 2xx, or resend it for a retransmission."""
         if self.acknowledgement is None:
             _, plan = self.load_plan()
@@ -460,7 +460,7 @@ class Transfer(TimerOwner):
         if joint is None or joint.partner is None:
             if plan.transferor_left:
                 dialog.edit_record(
-                    partial(mark_leg_ended, tag=plan.callee_tag, now_ms=self.worker.wall_ms)
+                    partial(_mark_leg_ended, tag=plan.callee_tag, now_ms=self.worker.wall_ms)
                 )
             self.close()
             self.sender.end_call(dialog, bye_end_reason(bool(plan.transferor_is_caller)))
@@ -472,7 +472,7 @@ class Transfer(TimerOwner):
             self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, parted, 0)
         elif parked is not None and not parked.local_tag:  # the call was parked at a media server
             free_parking_slot(dialog)
-        if plan.transferor_left or not self.send_bye_to_transferor(parted.report):
+        if plan.transferor_left or not self._send_bye_to_transferor(parted.report):
             parted.report(0)
 
     def release_transferor_early(self) -> None:
@@ -484,9 +484,9 @@ class Transfer(TimerOwner):
             if asked is not None and plan is not None and plan.refer == asked.refer:
                 self.on_transferor_left()  # otherwise another transfer has started meanwhile
 
-        self.send_bye_to_transferor(report)
+        self._send_bye_to_transferor(report)
 
-    def send_bye_to_transferor(self, report: Callable[[int], None]) -> bool:
+    def _send_bye_to_transferor(self, report: Callable[[int], None]) -> bool:
         """Send BYE to the transferor; return False if its leg is gone."""
         taken: list[int] = []
 
@@ -505,11 +505,11 @@ class Transfer(TimerOwner):
             ]
             return True
 
-        return self.update_plan(take) and self.send_to_transferor(
+        return self.update_plan(take) and self._send_to_transferor(
             "BYE", taken[0], report, RequestContent()
         )
 
-    def send_to_transferor(
+    def _send_to_transferor(
         self, method: str, number: int, report: Callable[[int], None], content: RequestContent
     ) -> bool:
         """Send an in-dialog request to the transferor; return False if its leg is gone."""
@@ -531,7 +531,7 @@ class Transfer(TimerOwner):
         if plan is not None and plan.is_attended:
             restore_consultation(self.bridges, plan, status)
         elif plan is not None and self.target_tag:
-            self.hang_up_target(plan, self.target_tag)
+            self._hang_up_target(plan, self.target_tag)
         self.fail(status)
 
     def fail(self, status: bytes) -> None:
@@ -567,7 +567,7 @@ class Transfer(TimerOwner):
                 vacate_end(record, plan.transferor_end(record.key))
             # the transferee is in another dialog
             elif plan.transferor_left and is_party_present(record, bool(plan.transferor_is_caller)):
-                mark_leg_ended(record, plan.callee_tag, self.worker.wall_ms)
+                _mark_leg_ended(record, plan.callee_tag, self.worker.wall_ms)
             left[:] = [plan] if plan.transferor_left else []
             return True
 
@@ -606,7 +606,7 @@ class Transfer(TimerOwner):
         headers, body = refer_notify_content(taken[1], status, then is not None)
         if then is not None:
             self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, once, 0)
-        self.send_to_transferor(
+        self._send_to_transferor(
             "NOTIFY", taken[0], once.report, RequestContent(headers, body, SIPFRAG)
         )
 
@@ -643,7 +643,7 @@ class Transfer(TimerOwner):
             if plan.step in (STEP_AWAITING_OFFER, STEP_MOVING_TRANSFEREE):
                 self.abort_after_answer(b"487 Request Terminated")
         elif plan is not None and plan.step in (STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET):
-            self.hang_up_target(plan, plan.target_call_tag)  # too late for a CANCEL
+            self._hang_up_target(plan, plan.target_call_tag)  # too late for a CANCEL
         elif self.target_request is not None:
             self.target_request.cancel(b"", self.worker.now)
 
@@ -739,9 +739,9 @@ class Transfer(TimerOwner):
     def register(self) -> None:
         """Register the transfer as running on this worker."""
         self.bridges.transfers[self.key] = self
-        self.start_timer(WATCHDOG_TIMER)
+        self._start_timer(WATCHDOG_TIMER)
 
-    def retire_if_orphaned(self) -> None:
+    def _retire_if_orphaned(self) -> None:
         """Retire the transfer if its plan is gone and its INVITE is no longer pending."""
         if self.bridges.transfers.get(self.key) is not self:
             return
@@ -750,7 +750,7 @@ class Transfer(TimerOwner):
         if plan is None and (server is None or server.state > TransactionState.PROCEEDING):
             self.retire()
         else:
-            self.start_timer(WATCHDOG_TIMER)
+            self._start_timer(WATCHDOG_TIMER)
 
     def retire(self) -> None:
         """Unregister the transfer; it only handles retransmissions for another 64*T1."""
@@ -758,9 +758,9 @@ class Transfer(TimerOwner):
             return
         self.bridges.transfers.pop(self.key, None)
         self.target_request, self.is_retired = None, True
-        self.start_timer(CLEANUP_TIMER)
+        self._start_timer(CLEANUP_TIMER)
 
-    def start_timer(self, timer: int) -> None:
+    def _start_timer(self, timer: int) -> None:
         """Start one of the transfer's timers with the transaction timeout (64*T1)."""
         layer = self.worker.layer
         layer.timers.start(self.worker.now, layer.transaction_timeout, self, timer)
@@ -772,7 +772,7 @@ class Transfer(TimerOwner):
         elif timer == OFFER_TIMER and self.hold_open_offer(lambda: None):
             self.end_music_on_hold()
         elif timer == WATCHDOG_TIMER:
-            self.retire_if_orphaned()
+            self._retire_if_orphaned()
         elif timer == CLEANUP_TIMER:
             if self.invite is not None:
                 self.bridges.loopback.handlers.pop(self.invite.branch, None)
@@ -802,7 +802,7 @@ def transferee_party(dialog: Dialog, plan: TransferState) -> CallEnd:
     return CallEnd(dialog.key, dialog.did, plan.callee_tag, not plan.transferor_is_caller)
 
 
-def store_consultation_exit(record: DialogRecord, plan: TransferState) -> bool:
+def _store_consultation_exit(record: DialogRecord, plan: TransferState) -> bool:
     """Store the plan that ACKs the target and removes the transferor in the consultation call."""
     left = TransferState(
         STEP_BRIDGED,
@@ -820,7 +820,7 @@ def store_consultation_exit(record: DialogRecord, plan: TransferState) -> bool:
     return True
 
 
-def mark_leg_ended(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
+def _mark_leg_ended(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
     """Mark a leg as ended so that it gets no BYE; return False if it does not exist."""
     leg = record.find_callee(tag)
     if leg is not None:
@@ -833,7 +833,7 @@ def bye_end_reason(caller: bool) -> EndReason:
     return EndReason.DOWNSTREAM_BYE if caller else EndReason.UPSTREAM_BYE
 
 
-def last_cseqs(dialog: Dialog, tag: bytes, is_caller: bool) -> tuple[int, int]:
+def _last_cseqs(dialog: Dialog, tag: bytes, is_caller: bool) -> tuple[int, int]:
     """Return the last CSeq sent to a party and the last CSeq received from it."""
     leg = dialog.record().find_callee(tag) or Leg()
     return last_sent_cseq(leg, is_caller), last_received_cseq(leg, is_caller)

@@ -41,9 +41,9 @@ class NotifySender:
         if notice.watcher.instance in self.in_flight:
             self.queued[notice.watcher.instance] = notice
         else:
-            self.send_now(notice)
+            self._send_now(notice)
 
-    def send_now(self, notice: Notification) -> None:
+    def _send_now(self, notice: Notification) -> None:
         """Build and send the NOTIFY for a notice immediately."""
         watcher, name = notice.watcher, notice.watcher.instance
         user = watcher.extensions.get(WATCHER_URI_FIELD, b"")
@@ -55,7 +55,7 @@ class NotifySender:
             return
         self.worker.counters.add(NOTIFIES, 1)
         this = b"%b %d" % (name, notice.cseq)
-        answered = partial(self.on_notify_result, notice)
+        answered = partial(self._on_notify_result, notice)
         build = partial(notice.build_request, way)
         request = NotifyRequest(self.worker, "NOTIFY", this, build, answered)
         self.in_flight[name] = request
@@ -63,14 +63,14 @@ class NotifySender:
         if notice.cseq <= LAST_INITIAL_NOTICE:
             self.worker.layer.timers.start(self.worker.now, INITIAL_NOTIFY_TIMEOUT_S, request, 0)
 
-    def on_notify_result(self, notice: Notification, status: int) -> None:
+    def _on_notify_result(self, notice: Notification, status: int) -> None:
         """Handle a NOTIFY's result: end the subscription on 408 or 481, else send the next one."""
         name = notice.watcher.instance
         self.in_flight.pop(name, None)
         following = self.queued.pop(name, None)
         if status not in TERMINATING_STATUSES:
             if following is not None:
-                self.send_now(following)
+                self._send_now(following)
             return
         if status == STATUS_TIMEOUT and notice.expires_s:
             contact = notice.watcher.contact

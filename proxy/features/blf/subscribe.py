@@ -36,7 +36,7 @@ async def watch(request: ProxyRequest, strangers: bool) -> bool:
     An in-dialog SUBSCRIBE is not challenged, because it has to know the dialog's tags.
     """
     message, tracker = request.message, request.worker.dialogs
-    if tracker is None or not is_blf_subscribe(request):
+    if tracker is None or not _is_blf_subscribe(request):
         return False
     subscriptions: Subscriptions = tracker.subscriptions
     if not message.to_tag and needs_authentication(request) and await authenticate(request) is None:
@@ -48,10 +48,10 @@ async def watch(request: ProxyRequest, strangers: bool) -> bool:
     aor, name = aor_key(request.uri, home), subscription_id(message.call_id, message.from_tag)
     known = subscriptions.find_subscription(aor, name)
     if known is None:
-        aor = await resolve_watched_aor(request, aor) or b""
+        aor = await _resolve_watched_aor(request, aor) or b""
         known = subscriptions.find_subscription(aor, name) if aor else None
     if message.to_tag:
-        status = 0 if known is not None and matches_subscription(message, known, wall) else 481
+        status = 0 if known is not None and _matches_subscription(message, known, wall) else 481
     elif not strangers and not is_same_tenant(
         request.worker, parse_uri(message.from_uri), aor.rpartition(b"@")[2] or home
     ):
@@ -63,11 +63,11 @@ async def watch(request: ProxyRequest, strangers: bool) -> bool:
         return True
     seconds = requested_expires(message)
     if known is None or message.cseq > known.cseq:  # otherwise a retransmission
-        watcher = build_subscription(request, known, wall + seconds)
+        watcher = _build_subscription(request, known, wall + seconds)
         try:
-            store_subscription(request, subscriptions, aor, watcher, known is None)
+            _store_subscription(request, subscriptions, aor, watcher, known is None)
         except (TableFull, LockTimeout) as error:
-            reject_subscription(request, aor, error)
+            _reject_subscription(request, aor, error)
             return True
     here = request.worker.identity.contact_address(request.listener, b"")
     lines = [b"Expires: %d\r\nContact: <sip:%b@%b>\r\n" % (seconds, request.uri.user, here)]
@@ -76,7 +76,7 @@ async def watch(request: ProxyRequest, strangers: bool) -> bool:
     return True
 
 
-def store_subscription(
+def _store_subscription(
     request: ProxyRequest, subscriptions: Subscriptions, aor: bytes, watcher: Binding, is_new: bool
 ) -> None:
     """Store a subscription; a new one replaces the same phone's previous subscription."""
@@ -86,13 +86,13 @@ def store_subscription(
             f"the subscriber has reached the limit of {MAX_WATCHED_USERS} subscriptions"
         )
     for old in subscriptions.find_by_contact(aor, watcher.contact) if is_new else ():
-        if is_same_phone(old, watcher):
+        if _is_same_phone(old, watcher):
             subscriptions.terminate_silently(aor, old.instance, now_ms)
     if not subscriptions.save_subscription(aor, watcher, now_ms):
         raise TableFull(f"the user has reached the limit of {MAX_WATCHERS} watchers")
 
 
-def reject_subscription(request: ProxyRequest, aor: bytes, error: Exception) -> None:
+def _reject_subscription(request: ProxyRequest, aor: bytes, error: Exception) -> None:
     """Reject a SUBSCRIBE with 503 because it cannot be stored."""
     request.worker.counters.add(SUBSCRIPTIONS_REFUSED, 1)
     watcher, source = request.message.from_uri, request.source.host
@@ -102,7 +102,7 @@ def reject_subscription(request: ProxyRequest, aor: bytes, error: Exception) -> 
     request.reply(503, headers=b"Retry-After: 60\r\n")
 
 
-async def resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | None:
+async def _resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | None:
     """Resolve a watched AoR, which may be an alias; return None if the user does not exist.
 
     A user is assumed to exist if registered, or if the database cannot be queried.
@@ -124,7 +124,7 @@ async def resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | None
     return aor if found is None or found.state == FOUND else None
 
 
-def is_same_phone(old: Binding, new: Binding) -> bool:
+def _is_same_phone(old: Binding, new: Binding) -> bool:
     """Return True if a new subscription duplicates an old one, as after a phone reboot."""
     return (
         old.is_live(new.methods)
@@ -134,7 +134,7 @@ def is_same_phone(old: Binding, new: Binding) -> bool:
     )
 
 
-def is_blf_subscribe(request: ProxyRequest) -> bool:
+def _is_blf_subscribe(request: ProxyRequest) -> bool:
     """Return True for a dialog or presence SUBSCRIBE that is addressed to a local user."""
     return (
         request.method == "SUBSCRIBE"
@@ -150,7 +150,7 @@ def event_package(message: Message) -> bytes:
     return parse_event_package(message.header(EVENT) or b"")
 
 
-def matches_subscription(message: Message, known: Binding, now: int) -> bool:
+def _matches_subscription(message: Message, known: Binding, now: int) -> bool:
     """Return True if a request belongs to a live subscription or is a retransmission."""
     is_last = message.cseq <= known.cseq
     return known.extensions.get(fields.LOCAL_TAG_FIELD) == message.to_tag and (
@@ -164,7 +164,7 @@ def requested_expires(message: Message) -> int:
     return min(int(asked[:10]), MAX_EXPIRES_S) if asked.isdigit() else MAX_EXPIRES_S
 
 
-def build_subscription(request: ProxyRequest, known: Binding | None, expires: int) -> Binding:
+def _build_subscription(request: ProxyRequest, known: Binding | None, expires: int) -> Binding:
     """Build the stored subscription record from a SUBSCRIBE."""
     message, worker = request.message, request.worker
     listener: Address = worker.identity.listeners[request.listener]

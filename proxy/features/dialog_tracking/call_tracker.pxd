@@ -54,7 +54,7 @@ cdef class CallTracker(DialogObserver):
     cpdef bint create_dialog(self, Relay relay, unsigned int flags, unsigned int lifetime,
                      bytes tag) except *
     @cython.locals(changes=HeaderChanges, dialog=Dialog, contact=bytes, uris=list)
-    cdef store_rewritten_headers(self, Relay relay)
+    cdef _store_rewritten_headers(self, Relay relay)
     @cython.locals(found=Dialog)
     cpdef Dialog find_dialog(self, Relay relay)
     @cython.locals(method=str, status=int)
@@ -70,7 +70,7 @@ cdef class CallTracker(DialogObserver):
     cdef on_response(self, BranchUser fork, int status, Message message, Branch branch)
     cdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)
     @cython.locals(dialog=Dialog, asking=bytes, asking_reached=bytes)
-    cdef apply_target_refresh(self, Relay relay, bytes contact, bytes reached)
+    cdef _apply_target_refresh(self, Relay relay, bytes contact, bytes reached)
     @cython.locals(found=Dialog)
     cdef Dialog reopen_dialog(self, BranchUser fork)
     @cython.locals(dialog=Dialog)
@@ -88,15 +88,15 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(status=int, method=str, dialog=Dialog, ours=Address, reached=bytes)
     cpdef on_stateless_response(self, Message response, Address source, int listener)
     @cython.locals(dialog=Dialog, contact=bytes, reached=bytes)
-    cdef track_in_dialog_response(self, Message response, Address source)
+    cdef _track_in_dialog_response(self, Message response, Address source)
     @cython.locals(found=Dialog)
-    cdef Dialog find_initial_dialog(self, Message response)
+    cdef Dialog _find_initial_dialog(self, Message response)
     cpdef bint repair_route(self, Relay relay) except *
 
 @cython.locals(uri=bytes)
-cdef int from_identity_flags(Relay relay) except -1
+cdef int _from_identity_flags(Relay relay) except -1
 @cython.locals(uri=bytes, domains=Domains)
-cdef bint is_named_by_to(Relay relay, bytes aor) except -1
-cdef bint is_external_target(Relay relay, Target target) except *
+cdef bint _is_named_by_to(Relay relay, bytes aor) except -1
+cdef bint _is_external_target(Relay relay, Target target) except *
 @cython.locals(hidden=bytes)
-cdef bytes previous_nat_contact(Dialog dialog)
+cdef bytes _previous_nat_contact(Dialog dialog)

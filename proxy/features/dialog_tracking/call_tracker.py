@@ -116,7 +116,7 @@ class CallTracker(DialogObserver):
             return 0
         if self.create_dialog(relay, 0, 0, NOTHING):
             if relay.changes is not None:
-                self.store_rewritten_headers(relay)
+                self._store_rewritten_headers(relay)
             return 0
         return 503 if rules.refuse_when_full else 0
 
@@ -125,7 +125,7 @@ class CallTracker(DialogObserver):
         if relay.dialog is not None:  # created earlier for a profile, media relay or transfer
             if flags or lifetime or tag:
                 relay.dialog.edit_record(
-                    partial(merge_dialog_options, flags=flags, lifetime=lifetime, tag=tag)
+                    partial(_merge_dialog_options, flags=flags, lifetime=lifetime, tag=tag)
                 )
             return True
         message, source = relay.message, relay.source
@@ -142,7 +142,7 @@ class CallTracker(DialogObserver):
             flags |= CALLER_CERTIFIED
         account = relay.account
         if account:
-            flags |= from_identity_flags(relay)
+            flags |= _from_identity_flags(relay)
             account = (
                 NOTHING if flags & AUTHENTICATED_FROM else encode_pairs([(b"account", account)])
             )
@@ -157,7 +157,7 @@ class CallTracker(DialogObserver):
         relay.dialog = dialog
         return True
 
-    def store_rewritten_headers(self, relay: Relay) -> None:
+    def _store_rewritten_headers(self, relay: Relay) -> None:
         """Store the Contact, From and To that the callee sees, if the policy changed them."""
         changes, dialog = relay.changes, relay.dialog
         if changes is None or dialog is None:
@@ -241,13 +241,13 @@ class CallTracker(DialogObserver):
             return False
         if found[AT_STATE] == DELETED or get_u16(found, AT_OWNER) != store.rules.node:
             return True
-        return is_ringing_on_peer(decode(dialog.key, found), unheard)
+        return _is_ringing_on_peer(decode(dialog.key, found), unheard)
 
     def adopt_invite(self, invite: Message) -> None:
         """Adopt an INVITE from a crashed worker or node by marking its early legs as lost."""
         dialog = self.tracker.match_invite(invite, invite.branch)
         if dialog is not None:
-            dialog.edit_record(mark_legs_lost)
+            dialog.edit_record(_mark_legs_lost)
 
     def on_response(
         self, fork: BranchUser, status: int, message: Message | None, branch: Branch
@@ -272,7 +272,7 @@ class CallTracker(DialogObserver):
         if dialog.leg < 0:
             listener: Address = self.worker.identity.listeners[client.listener]
             socket = listener.uri_target
-            flags = LEG_NOT_REGISTERED if is_external_target(relay, branch.target) else 0
+            flags = LEG_NOT_REGISTERED if _is_external_target(relay, branch.target) else 0
             if message.status < 200:
                 dialog.on_provisional(
                     message, socket, seen.uri_target, contact, branch.responder_address, flags
@@ -285,7 +285,7 @@ class CallTracker(DialogObserver):
                 ):
                     dialog.pending_extensions = route_cdr_fields(relay, branch.target)
                 aor = branch.target.aor
-                if aor and relay is not None and not is_named_by_to(relay, aor):
+                if aor and relay is not None and not _is_named_by_to(relay, aor):
                     dialog.pending_extensions = {
                         **(dialog.pending_extensions or {}),
                         b"answered_by": aor,
@@ -305,7 +305,7 @@ class CallTracker(DialogObserver):
         if message.status < 200 or relay is None:
             return
         if dialog.leg >= 0:
-            self.apply_target_refresh(
+            self._apply_target_refresh(
                 relay, contact or remote_target(message), branch.responder_address
             )
             if get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE:
@@ -313,9 +313,9 @@ class CallTracker(DialogObserver):
         if not get_u32(dialog.payload, AT_FLAGS) & NEEDS_SDP_FLAGS:
             return
         if dialog.from_caller:
-            store_dialog_sdp(dialog, message.to_tag, relay.message, message)
+            _store_dialog_sdp(dialog, message.to_tag, relay.message, message)
         else:
-            store_dialog_sdp(dialog, message.from_tag, message, relay.message)
+            _store_dialog_sdp(dialog, message.from_tag, message, relay.message)
 
     def on_bye_response(self, dialog: Dialog, cseq: int, status: int) -> None:
         """Handle a BYE's final response, and end the other leg if the call is bridged."""
@@ -325,7 +325,7 @@ class CallTracker(DialogObserver):
         ):
             self.bridges.end_other_leg(dialog)
 
-    def apply_target_refresh(self, relay: Relay, contact: bytes, reached: bytes) -> None:
+    def _apply_target_refresh(self, relay: Relay, contact: bytes, reached: bytes) -> None:
         """Apply a target refresh (2xx to a re-INVITE or UPDATE) to both parties' contacts."""
         dialog = relay.dialog
         if dialog is None:
@@ -376,10 +376,10 @@ class CallTracker(DialogObserver):
         store = dialog.store
         if store.rules.anycast and message is None and not branch.has_provisional:
             found = store.read(dialog.key)[0]
-            if found is not None and is_ringing_on_peer(decode(dialog.key, found), [branch]):
+            if found is not None and _is_ringing_on_peer(decode(dialog.key, found), [branch]):
                 return
         tag = NOTHING if message is None else message.to_tag
-        phone, now_ms = branch_endpoint(branch), store.wall_ms
+        phone, now_ms = _branch_endpoint(branch), store.wall_ms
         dialog.edit_record(partial(end_early_legs, tag=tag, phone=phone, now_ms=now_ms))
 
     # -- stateless forwarding ---------------------------------------------------------------------
@@ -404,9 +404,9 @@ class CallTracker(DialogObserver):
         dialog.on_ack(len(relay.did) > 0)
         if get_u32(dialog.payload, AT_FLAGS) & NEEDS_SDP_FLAGS and relay.message.body:  # SDP answer
             if dialog.from_caller:
-                store_dialog_sdp(dialog, relay.message.to_tag, relay.message, None)
+                _store_dialog_sdp(dialog, relay.message.to_tag, relay.message, None)
             else:
-                store_dialog_sdp(dialog, relay.message.from_tag, None, relay.message)
+                _store_dialog_sdp(dialog, relay.message.from_tag, None, relay.message)
 
     def restore_response(self, response: Message) -> Message:
         """Return a stateless response with its request's original CSeq and dialog identifiers."""
@@ -428,9 +428,9 @@ class CallTracker(DialogObserver):
         method = response.cseq_method
         if status == 100 or method not in ("INVITE", "UPDATE", "BYE"):
             return
-        dialog = self.find_initial_dialog(response) if method == "INVITE" else None
+        dialog = self._find_initial_dialog(response) if method == "INVITE" else None
         if dialog is None:
-            self.track_in_dialog_response(response, source)
+            self._track_in_dialog_response(response, source)
             return
         ours: Address = self.worker.identity.listeners[listener]
         reached = real_address_for_contact(remote_target(response), NOTHING, source)
@@ -443,7 +443,7 @@ class CallTracker(DialogObserver):
             dialog.pending_extensions = {b"phrase": response.reason[:MAX_FIELD_BYTES]}
             dialog.on_failure(status)
 
-    def track_in_dialog_response(self, response: Message, source: Address) -> None:
+    def _track_in_dialog_response(self, response: Message, source: Address) -> None:
         """Update the dialog after forwarding a response to an in-dialog request statelessly."""
         dialog = self.tracker.match_dialog(response)
         if dialog is None or response.status < 200:
@@ -452,10 +452,10 @@ class CallTracker(DialogObserver):
             self.on_bye_response(dialog, response.cseq, response.status)
         elif response.status < 300:
             contact = remote_target(response)
-            reached = real_address_for_contact(contact, previous_nat_contact(dialog), source)
+            reached = real_address_for_contact(contact, _previous_nat_contact(dialog), source)
             dialog.on_target_refresh(NOTHING, NOTHING, contact, reached)
 
-    def find_initial_dialog(self, response: Message) -> Dialog | None:
+    def _find_initial_dialog(self, response: Message) -> Dialog | None:
         """Return the dialog whose initial INVITE a response belongs to, or None."""
         below = parse_via(response.values(VIA)[1])
         found = self.tracker.match_invite(response, below.branch)
@@ -490,7 +490,7 @@ class CallTracker(DialogObserver):
         return True
 
 
-def merge_dialog_options(record: DialogRecord, flags: int, lifetime: int, tag: bytes) -> bool:
+def _merge_dialog_options(record: DialogRecord, flags: int, lifetime: int, tag: bytes) -> bool:
     """Add flags, lifetime and sharing tag to a dialog record; return True if it changed."""
     before = record.flags, record.lifetime, record.sharing_tag
     wanted = record.flags | flags, lifetime or record.lifetime, tag or record.sharing_tag
@@ -498,7 +498,7 @@ def merge_dialog_options(record: DialogRecord, flags: int, lifetime: int, tag: b
     return wanted != before
 
 
-def from_identity_flags(relay: Relay) -> int:
+def _from_identity_flags(relay: Relay) -> int:
     """Return SIGNED_FROM if From is the authenticated account, WITHHELD_FROM if anonymous."""
     uri = relay.message.from_uri
     if user_at_host(uri) == relay.account:
@@ -506,7 +506,7 @@ def from_identity_flags(relay: Relay) -> int:
     return ANONYMOUS_FROM if is_anonymous_uri(parse_uri(uri)) else 0
 
 
-def is_named_by_to(relay: Relay, aor: bytes) -> bool:
+def _is_named_by_to(relay: Relay, aor: bytes) -> bool:
     """Return True if To names this AoR, so that the record need not store it."""
     uri = relay.message.to_uri
     if len(uri) == len(aor) + 4 and uri.endswith(aor):
@@ -518,14 +518,14 @@ def is_named_by_to(relay: Relay, aor: bytes) -> bool:
         return False
 
 
-def is_external_target(relay: Relay | None, target: Target) -> bool:
+def _is_external_target(relay: Relay | None, target: Target) -> bool:
     """Return True if a call went to a gateway or was retargeted to an unregistered URI."""
     if relay is None or relay.gateways_tried is not None:
         return relay is not None
     return target.methods == 0 and target.uri != relay.message.request_uri
 
 
-def previous_nat_contact(dialog: Dialog) -> bytes:
+def _previous_nat_contact(dialog: Dialog) -> bytes:
     """Return the other party's current Contact if it is behind NAT, else empty bytes."""
     if dialog.from_caller:
         hidden = leg_string(dialog.payload, dialog.leg, LEG_REAL_ADDRESS)
@@ -534,7 +534,7 @@ def previous_nat_contact(dialog: Dialog) -> bytes:
     return recipient_target(dialog) if hidden else NOTHING
 
 
-def branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
+def _branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
     """Return a branch's contact and destination address, as stored in a dialog leg."""
     client = branch.client
     return normalize_contact(
@@ -542,9 +542,9 @@ def branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
     ), NOTHING if client is None else client.address.uri_target
 
 
-def is_ringing_on_peer(record: DialogRecord, unheard: list[Branch]) -> bool:
+def _is_ringing_on_peer(record: DialogRecord, unheard: list[Branch]) -> bool:
     """Return True if one of the branches targets a phone that is ringing via another node."""
-    phones = [branch_endpoint(branch) for branch in unheard]
+    phones = [_branch_endpoint(branch) for branch in unheard]
     return any(
         leg.state == DialogState.EARLY
         and not leg.flags & LEG_LOST
@@ -553,7 +553,7 @@ def is_ringing_on_peer(record: DialogRecord, unheard: list[Branch]) -> bool:
     )
 
 
-def mark_legs_lost(record: DialogRecord) -> bool:
+def _mark_legs_lost(record: DialogRecord) -> bool:
     """Mark all callee legs as lost, because the worker that tracked them has crashed."""
     for leg in record.callees:
         leg.flags |= LEG_LOST
@@ -575,7 +575,7 @@ def end_early_legs(
     return len(over) > 0
 
 
-def store_dialog_sdp(
+def _store_dialog_sdp(
     dialog: Dialog, tag: bytes, caller: Message | None, callee: Message | None
 ) -> None:
     """Store the caller's and callee's SDP in the dialog, for server-generated re-INVITEs."""

@@ -32,13 +32,13 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
         for place in (key, key + b"\0" + did):
             call = tracker.get_dialog(place)
             if call is not None and call.did == did and call.is_live:
-                seen = callee_leg_from_request(relay, callee, caller == message.from_tag)
-                call.edit_record(partial(add_callee_leg, seen=seen))
+                seen = _callee_leg_from_request(relay, callee, caller == message.from_tag)
+                call.edit_record(partial(_add_callee_leg, seen=seen))
                 return tracker.match_dialog(message, did)
-    return placeholder_for_relay(tracker, relay) if tracker.store.rules.replicated else None
+    return _placeholder_for_relay(tracker, relay) if tracker.store.rules.replicated else None
 
 
-def placeholder_for_relay(tracker: DialogTracker, relay: Relay) -> Dialog:
+def _placeholder_for_relay(tracker: DialogTracker, relay: Relay) -> Dialog:
     """Return a placeholder dialog for a call that another node has not replicated yet."""
     message = relay.message
     tags = message.from_tag, message.to_tag
@@ -48,7 +48,7 @@ def placeholder_for_relay(tracker: DialogTracker, relay: Relay) -> Dialog:
     )
 
 
-def callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
+def _callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
     """Build a callee leg from a request; the caller's requests supply contact and route set."""
     leg = Leg(tag, state=DialogState.EARLY)
     if by_caller:
@@ -57,7 +57,7 @@ def callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
     return leg
 
 
-def add_callee_leg(record: DialogRecord, seen: Leg) -> bool:
+def _add_callee_leg(record: DialogRecord, seen: Leg) -> bool:
     """Add an early callee leg to a dialog record; return False if present or at the limit."""
     if len(record.callees) >= MAX_DIALOG_LEGS or record.find_callee(seen.tag) is not None:
         return False

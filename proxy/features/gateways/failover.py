@@ -95,18 +95,18 @@ class RingingTimer(TimerOwner):
         self.seconds = seconds
         self.has_alternative = has_alternative
         self.expired = False
-        self.start_timer(context.worker.now)
+        self._start_timer(context.worker.now)
 
-    def start_timer(self, now: float) -> None:
+    def _start_timer(self, now: float) -> None:
         """Start the ringing timeout for the gateway's current address."""
-        self.branch = branches_to(self.context, self.target)[-1]
+        self.branch = _branches_to(self.context, self.target)[-1]
         self.context.worker.layer.timers.start(now, round_timeout(self.seconds), self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Fail over unless the branch is ringing or final, or no other gateway is available."""
-        branch = branches_to(self.context, self.target)[-1]
+        branch = _branches_to(self.context, self.target)[-1]
         if branch is not self.branch:  # the previous address timed out
-            self.start_timer(now)
+            self._start_timer(now)
             return
         if (
             branch.state == FINAL
@@ -117,9 +117,9 @@ class RingingTimer(TimerOwner):
             return
         self.expired = True
         self.context.on_response_timeout(branch, now)  # resumes the policy if no branch is left
-        if branches_to(self.context, self.target)[-1] is not branch:
+        if _branches_to(self.context, self.target)[-1] is not branch:
             self.expired = False
-            self.start_timer(now)
+            self._start_timer(now)
 
 
 class Gateways(Feature):
@@ -205,7 +205,7 @@ class Gateways(Feature):
         """Return a gateway's approximate call count, for load balancing but not for limits."""
         load = self.loads.get((gateway.row, resource))
         if load is None or not 0 <= worker.wall_ms - load.counted_ms < LOAD_RECOUNT_MS:
-            load = GatewayLoad(active_call_count(worker, gateway, resource), worker.wall_ms)
+            load = GatewayLoad(_active_call_count(worker, gateway, resource), worker.wall_ms)
             self.loads[gateway.row, resource] = load
         return load.calls
 
@@ -234,7 +234,7 @@ class GatewayResult:
     def accepting_gateway(self, context: Fork) -> Gateway:
         """Return the gateway that responded with 2xx."""
         for gateway, branch in self.attempts:
-            if 200 <= deciding_branch(context, branch.target).status < 300:
+            if 200 <= _deciding_branch(context, branch.target).status < 300:
                 return gateway
         return self.tried[-1]
 
@@ -258,7 +258,7 @@ async def relay_to(
     if gateways is None:
         raise RuntimeError("this node has no gateways")
     if request.in_dialog:
-        return await relay_in_dialog(request, timeout, silence)
+        return await _relay_in_dialog(request, timeout, silence)
     if resource and isinstance(where, Routes):
         raise ValueError("resource cannot be used with routes from dr_rules")
     members = where if isinstance(where, Routes) else gateways.get_set(where)
@@ -276,7 +276,7 @@ async def relay_to(
         if at_most and len(way.tried) >= at_most:
             return False
         return any(
-            each not in selection.tried and has_free_channel(request, each, resource)
+            each not in selection.tried and _has_free_channel(request, each, resource)
             for each in members.members
         )
 
@@ -287,7 +287,7 @@ async def relay_to(
             gateway is None
             and not way.tried
             and may_wait
-            and is_quota_exhausted(request, members, resource)
+            and _is_quota_exhausted(request, members, resource)
         ):
             may_wait = False
             await request.pause(QUOTA_WAIT_S)
@@ -295,10 +295,10 @@ async def relay_to(
             continue
         if gateway is None or (at_most and len(way.tried) >= at_most):
             break
-        if not acquire_channel(request, gateway, resource):
+        if not _acquire_channel(request, gateway, resource):
             continue
         way.tried.append(gateway)
-        if not await try_gateway(request, gateway, way, try_next, timeout, patience, others):
+        if not await _try_gateway(request, gateway, way, try_next, timeout, patience, others):
             break
     if not way.tried:
         request.fallback_status = UNAVAILABLE if members.members else NOT_FOUND
@@ -306,7 +306,7 @@ async def relay_to(
     return way
 
 
-async def relay_in_dialog(
+async def _relay_in_dialog(
     request: ProxyRequest, timeout: float | None, silence: float | None
 ) -> GatewayResult:
     """Forward an in-dialog request along its route set, ignoring the gateway set."""
@@ -319,7 +319,7 @@ async def relay_in_dialog(
     return way
 
 
-async def try_gateway(
+async def _try_gateway(
     request: ProxyRequest,
     gateway: Gateway,
     result: GatewayResult,
@@ -356,7 +356,7 @@ async def try_gateway(
         elif timeouts.ringing_within and request.method == "INVITE":
             ringing = RingingTimer(context, timeouts.ringing_within, has_alternative)
         outcome = await relayed
-        branch = deciding_branch(context, target)
+        branch = _deciding_branch(context, target)
         result.status, result.response = outcome.status, outcome.response
         if outcome.status >= 300:
             result.set_best_failure(context)
@@ -364,29 +364,29 @@ async def try_gateway(
         if is_asked and login.prepare_retry(branch):
             continue
         login.restore_cseq()
-        record_gateway_result(request, gateway, branch, started)
+        _record_gateway_result(request, gateway, branch, started)
         if is_asked:
             on_credentials_rejected(worker, worker.features.get(Gateways), gateway, branch)
             result.set_best_failure(context)
         if not 200 <= outcome.status < 300:
-            release_channel(request, gateway, result.resource)
+            _release_channel(request, gateway, result.resource)
             waited_enough = ringing is not None and ringing.expired
             return waited_enough or (not branch.rang_at and branch.status in try_next)
         result.gateway = result.accepting_gateway(context)
         if result.gateway is not gateway:  # a late 2xx from an earlier gateway
-            release_channel(request, gateway, result.resource)
-            acquire_channel(request, result.gateway, result.resource, False)
+            _release_channel(request, gateway, result.resource)
+            _acquire_channel(request, result.gateway, result.resource, False)
         return False
 
 
-def branches_to(context: Fork, target: Target) -> list[Branch]:
+def _branches_to(context: Fork, target: Target) -> list[Branch]:
     """Return the branches to a gateway, one per address tried, oldest first."""
     return [each for each in context.branches if each.target is target]
 
 
-def deciding_branch(context: Fork, target: Target) -> Branch:
+def _deciding_branch(context: Fork, target: Target) -> Branch:
     """Return the branch that determines a gateway's result: one with a 2xx, else the last."""
-    tried = branches_to(context, target)
+    tried = _branches_to(context, target)
     return next((each for each in tried if 200 <= each.status < 300), tried[-1])
 
 
@@ -416,7 +416,7 @@ def find_routes(worker: WorkerContext, number: str, caller: Uri, group: int | No
 # -- gateway channels ---------------------------------------------------------------------------
 
 
-def active_call_count(worker: WorkerContext, gateway: Gateway, resource: str) -> int:
+def _active_call_count(worker: WorkerContext, gateway: Gateway, resource: str) -> int:
     """Return a gateway's number of active calls, in total or for one resource."""
     if worker.dialogs is None:
         return 0
@@ -424,7 +424,7 @@ def active_call_count(worker: WorkerContext, gateway: Gateway, resource: str) ->
     return worker.dialogs.store.profiles.size(GATEWAY, name, worker.wall)
 
 
-def capacity_row(table: GatewayTable, gateway: Gateway, resource: str) -> int:
+def _capacity_row(table: GatewayTable, gateway: Gateway, resource: str) -> int:
     """Return the table row with the capacity of a gateway or its resource, or -1."""
     return (
         table.find_row(gateway_profile_value(gateway.name, resource).encode())
@@ -433,37 +433,37 @@ def capacity_row(table: GatewayTable, gateway: Gateway, resource: str) -> int:
     )
 
 
-def call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int | None:
+def _call_limit(table: GatewayTable, gateway: Gateway, resource: str) -> int | None:
     """Return a gateway's concurrent call limit, or None if it is unlimited."""
-    row = capacity_row(table, gateway, resource)
+    row = _capacity_row(table, gateway, resource)
     resized = table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
     return resized - 1 if resized else gateway.calls or None
 
 
-def has_free_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> bool:
+def _has_free_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> bool:
     """Return True if a gateway is enabled, ready and probably below its call limit."""
     worker, table = request.worker, request.worker.features[Gateways].table
     if table.is_disabled(gateway.row) or not table.is_ready(gateway.row, worker.wall_ms):
         return False
-    limit = call_limit(table, gateway, resource)
+    limit = _call_limit(table, gateway, resource)
     return (
         limit is None
         or request.is_emergency
-        or active_call_count(worker, gateway, resource) < limit
+        or _active_call_count(worker, gateway, resource) < limit
     )
 
 
-def is_quota_exhausted(request: ProxyRequest, members: GatewaySet, resource: str) -> bool:
+def _is_quota_exhausted(request: ProxyRequest, members: GatewaySet, resource: str) -> bool:
     """Return True if a gateway has a free channel, but this node's quota of it is used up."""
     worker = request.worker
     if worker.dialogs is None:
         return False
     profiles, table = worker.dialogs.store.profiles, worker.features[Gateways].table
     for gateway in members.members if profiles.uses_quotas else ():
-        limit = call_limit(table, gateway, resource)
+        limit = _call_limit(table, gateway, resource)
         if limit is None or table.is_disabled(gateway.row):
             continue
-        if active_call_count(worker, gateway, resource) >= limit:
+        if _active_call_count(worker, gateway, resource) >= limit:
             continue
         place = gateway_quota_key(gateway_profile_value(gateway.name, resource).encode())
         if profiles.table.member_count(place, worker.wall) >= QUOTA_BASE:
@@ -471,7 +471,7 @@ def is_quota_exhausted(request: ProxyRequest, members: GatewaySet, resource: str
     return False
 
 
-def acquire_channel(
+def _acquire_channel(
     request: ProxyRequest, gateway: Gateway, resource: str, limited: bool = True
 ) -> bool:
     """Reserve a channel on a gateway; return False if its call or CPS limit is reached.
@@ -484,10 +484,10 @@ def acquire_channel(
         return True
     limited = limited and not request.is_emergency
     if worker.dialogs is not None:
-        limit = call_limit(table, gateway, resource) if limited else None
+        limit = _call_limit(table, gateway, resource) if limited else None
         name = gateway_profile_value(gateway.name, resource)
         if not add_to_profile(request, GATEWAY_PROFILE, name, limit) and limit is not None:
-            for row in {gateway.row, capacity_row(table, gateway, resource)} - {-1}:
+            for row in {gateway.row, _capacity_row(table, gateway, resource)} - {-1}:
                 table.increment_counter(row, OVER_CALL_LIMIT)
             return False
         if resource:  # also count it in the gateway's total
@@ -495,7 +495,7 @@ def acquire_channel(
     if limited and gateway.per_second and Ratelimit in worker.features:
         pipe = f"{GATEWAY_PROFILE}:{gateway.name}"
         if not worker.features[Ratelimit].check(pipe, gateway.per_second, "SECOND", worker.now):
-            release_channel(request, gateway, resource)
+            _release_channel(request, gateway, resource)
             table.increment_counter(gateway.row, OVER_CPS_LIMIT)
             return False
     load = worker.features[Gateways].loads.get((gateway.row, resource))
@@ -504,7 +504,7 @@ def acquire_channel(
     return True
 
 
-def release_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> None:
+def _release_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> None:
     """Release the request's channel on a gateway."""
     if request.method == "INVITE" and request.worker.dialogs is not None:
         for name in {gateway.name, gateway_profile_value(gateway.name, resource)}:
@@ -514,7 +514,7 @@ def release_channel(request: ProxyRequest, gateway: Gateway, resource: str) -> N
 # -- gateway health and statistics ----------------------------------------------------------------
 
 
-def record_gateway_result(
+def _record_gateway_result(
     request: ProxyRequest, gateway: Gateway, branch: Branch, started: float
 ) -> None:
     """Update a gateway's health and statistics from the result of a branch."""
@@ -523,7 +523,7 @@ def record_gateway_result(
     row, status, response = gateway.row, branch.status, branch.response
     now_ms, wall_ms = int(worker.now * 1_000), worker.wall_ms
     if request.method == "INVITE":
-        count_gateway_call(table, row, branch, started, worker.now)
+        _count_gateway_call(table, row, branch, started, worker.now)
     if (
         200 <= status < 300
         or (response is not None and status != UNAVAILABLE)
@@ -544,7 +544,7 @@ def record_gateway_result(
         log_gateway_state(worker, gateway)
 
 
-def count_gateway_call(
+def _count_gateway_call(
     table: GatewayTable, row: int, branch: Branch, started: float, now: float
 ) -> None:
     """Update a gateway's call counters from the result of an INVITE branch."""

@@ -55,7 +55,7 @@ class GatewayProbe(TimerOwner):
         build = partial(build_options, gateway.uri, self.call_id)
         name, report = (
             b"%b %d" % (self.call_id, address_index),
-            partial(self.on_result, address_index),
+            partial(self._on_result, address_index),
         )
         self.request = ClientRequest(self.worker, "OPTIONS", name, build, report)
         self.request.addresses, self.request.address_index = addresses, address_index
@@ -64,9 +64,9 @@ class GatewayProbe(TimerOwner):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Record a timeout for the address that `timer` indexes."""
-        self.on_result(timer, 0)
+        self._on_result(timer, 0)
 
-    def on_result(self, address_index: int, status: int) -> None:
+    def _on_result(self, address_index: int, status: int) -> None:
         """Handle one address's result: try the next address or update the gateway's health.
 
         The statuses 408 and 503 may be locally generated.

@@ -105,9 +105,9 @@ class TrunkRegistration:
         server that issued it.
         """
         if self.entry.register:
-            self.store_state(AUTHENTICATING if self.login.challenge_count else REGISTERING)
+            self._store_state(AUTHENTICATING if self.login.challenge_count else REGISTERING)
         else:
-            self.store_state(
+            self._store_state(
                 AUTHENTICATING_UNREGISTER if self.login.challenge_count else UNREGISTERING
             )
         name = f"{self.spec.call_id} {self.cseq}".encode()
@@ -145,8 +145,8 @@ class TrunkRegistration:
         if response is None:
             self.on_failure(TIMEOUT if status == STATUS_TIMEOUT else INTERNAL_ERROR, status)
         elif 200 <= status < 300:
-            self.on_success(response)
-        elif self.retries + 1 < CSEQ_STEP and self.prepare_retry(response):
+            self._on_success(response)
+        elif self.retries + 1 < CSEQ_STEP and self._prepare_retry(response):
             self.retries += 1
             self.send_register(addresses)
         else:
@@ -154,31 +154,31 @@ class TrunkRegistration:
                 WRONG_CREDENTIALS if status in AUTH_FAILURE_STATUSES else REGISTRAR_ERROR, status
             )
 
-    def prepare_retry(self, response: Message) -> bool:
+    def _prepare_retry(self, response: Message) -> bool:
         """Adopt a challenge or Min-Expires from a response; return True if a retry can work."""
         if response.status in AUTH_HEADERS_BY_STATUS:
             return self.entry.username != "" and self.login.accept_challenge(response)
         if response.status != TOO_BRIEF:
             return False
-        least = max(map(parse_delta_seconds, response.named(b"Min-Expires")), default=0)
+        least = max(map(_parse_delta_seconds, response.named(b"Min-Expires")), default=0)
         is_longer = 0 < self.expires < least
         self.expires = max(self.expires, least)
         return is_longer
 
-    def on_success(self, response: Message) -> None:
+    def _on_success(self, response: Message) -> None:
         """Record a successful registration or unregistration from a 2xx response."""
         if not self.entry.register:
-            self.store_state(NOT_REGISTERED)
+            self._store_state(NOT_REGISTERED)
             return
         seconds = granted_expires(response, self.contact.encode(), self.expires)
         if not seconds:
             self.on_failure(REGISTRAR_ERROR, response.status)
             return
-        self.store_state(REGISTERED, self.worker.wall + seconds)
+        self._store_state(REGISTERED, self.worker.wall + seconds)
 
     def on_failure(self, state: int, status: int) -> None:
         """Record and log a failed registration; the timekeeper retries it."""
-        self.store_state(state)
+        self._store_state(state)
         if should_log_occurrence(self.spec.attempt):
             self.worker.log.warning(
                 "registration at gateway failed",
@@ -187,7 +187,7 @@ class TrunkRegistration:
                 times=self.spec.attempt,
             )
 
-    def store_state(self, state: int, until: int = 0) -> None:
+    def _store_state(self, state: int, until: int = 0) -> None:
         """Store the registration state in the gateway table, for the timekeeper and `reg_list`.
 
         Nothing is stored if a newer registration of the gateway has started.
@@ -233,16 +233,16 @@ def granted_expires(response: Message, ours: bytes, asked: int) -> int:
         contacts = parse_contacts(response.headers(CONTACT))
     except BadMessage:  # the registration succeeded anyway
         contacts = []
-    found = [each for each in contacts if is_same_contact(each.uri, ours)] or contacts * (
+    found = [each for each in contacts if _is_same_contact(each.uri, ours)] or contacts * (
         len(contacts) == 1
     )
     value = found[0].param(b"expires") if found else None
     if value is None or not value.isdigit():
         value = response.header(EXPIRES) or b""
-    return parse_delta_seconds(value) if value.isdigit() else asked
+    return _parse_delta_seconds(value) if value.isdigit() else asked
 
 
-def is_same_contact(one: bytes, other: bytes) -> bool:
+def _is_same_contact(one: bytes, other: bytes) -> bool:
     """Return True if two contact URIs have the same user, host and port."""
     try:
         a, b = parse_uri(one), parse_uri(other)
@@ -251,7 +251,7 @@ def is_same_contact(one: bytes, other: bytes) -> bool:
     return (a.user, a.host, a.port or SIP_PORT) == (b.user, b.host, b.port or SIP_PORT)
 
 
-def parse_delta_seconds(value: bytes) -> int:
+def _parse_delta_seconds(value: bytes) -> int:
     """Parse delta-seconds; return 0 if invalid or longer than 10 digits (RFC 3261 §20.19)."""
     value = value.strip()
     return int(value) if value.isdigit() and len(value) <= 10 else 0

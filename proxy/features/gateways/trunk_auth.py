@@ -80,7 +80,7 @@ class TrunkAuthentication:
         relay, message = self.relay, self.relay.message
         dialog = relay.dialog
         if dialog is not None and dialog.leg >= 0:
-            return allocate_retry_cseq(dialog, message.cseq) or message.cseq
+            return _allocate_retry_cseq(dialog, message.cseq) or message.cseq
         is_last = message.to_tag and message.method == "BYE"
         is_alone = not message.to_tag and message.method not in DIALOG_CREATING_METHODS
         is_followed = dialog is not None
@@ -130,7 +130,7 @@ def retry_with_trunk_auth(gateways: Any, user: ForkUser, context: Fork, now: flo
     if (
         dialog is not None
         and dialog.from_caller
-        and follows_dialog_route(context.relay, branch.target)
+        and _follows_dialog_route(context.relay, branch.target)
     ):
         profiles = dialog.profiles()
     gateway = find_leg_gateway(gateways, profiles, client.address, listener.hostport)
@@ -143,7 +143,7 @@ def retry_with_trunk_auth(gateways: Any, user: ForkUser, context: Fork, now: flo
     return True
 
 
-def follows_dialog_route(relay: Relay, target: Target) -> bool:
+def _follows_dialog_route(relay: Relay, target: Target) -> bool:
     """Return True if a request follows its dialog's route, unchanged by policy or caller."""
     dialog = relay.dialog
     if dialog is None or not recipient_target(dialog):
@@ -169,7 +169,7 @@ def find_leg_gateway(
     return found
 
 
-def allocate_retry_cseq(dialog: Dialog, number: int) -> int:
+def _allocate_retry_cseq(dialog: Dialog, number: int) -> int:
     """Allocate the CSeq for resending an in-dialog request received with `number`; 0: failed."""
     taken = 0
     tag, to_caller = leg_string(dialog.payload, dialog.leg, LEG_TAG), not dialog.from_caller

@@ -41,7 +41,7 @@ class HomeNodes(Feature):
 
     def on_request(self, request: Any, policy: Handler) -> Handler | None:
         """Bypass the policy for a request that another home has already routed."""
-        return deliver_from_peer if request.is_from_peer_node else policy
+        return _deliver_from_peer if request.is_from_peer_node else policy
 
     def select_contacts(self, request: Any, called: bytes, contacts: list[Target]) -> list[Target]:
         """Return the targets, replacing those of each other home node by one route to that node."""
@@ -104,7 +104,7 @@ def _preference(target: Target) -> int:
     return -target.q
 
 
-async def deliver_from_peer(request: ProxyRequest) -> None:
+async def _deliver_from_peer(request: ProxyRequest) -> None:
     """Deliver a request from another cluster node to local bindings, bypassing the policy."""
     if request.message.has(RECORD_ROUTE):
         request.record_route()

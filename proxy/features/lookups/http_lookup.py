@@ -145,7 +145,7 @@ class HttpLookupClient:
         )
         self.counters.add(LOOKUPS, 1)
         if not self.pendings.begin(lookup, seconds, now) or not self.send(question.encode()):
-            self.complete_lookup(lookup, failed_http_result(TOO_MANY))
+            self._complete_lookup(lookup, failed_http_result(TOO_MANY))
         else:
             self.pending[self.last_id] = lookup
         return lookup
@@ -155,11 +155,11 @@ class HttpLookupClient:
         number, status, failure = _RESULT_HEADER.unpack_from(data)
         lookup = self.pending.pop(number, None)
         if lookup is not None:
-            self.complete_lookup(
+            self._complete_lookup(
                 lookup, HttpResult(status, data[_RESULT_HEADER.size :], FAILURES[failure])
             )
 
-    def complete_lookup(self, lookup: HttpLookup, answer: HttpResult) -> None:
+    def _complete_lookup(self, lookup: HttpLookup, answer: HttpResult) -> None:
         """Complete a lookup with its result, counting a failure."""
         if answer.failure:
             self.counters.add(LOOKUP_FAILURES, 1)

@@ -180,11 +180,11 @@ def encode_query(
         raise ValueError(f"the query's placeholders and the given values do not match: {odd}")
     fields: Fields = [b"%d" % round(seconds * 1_000), statement.encode()]
     for name, value in values.items():
-        fields += [name.encode(), encode_value(value)]
+        fields += [name.encode(), _encode_value(value)]
     return fields
 
 
-def encode_value(value: Value) -> bytes | None:
+def _encode_value(value: Value) -> bytes | None:
     """Encode a query parameter with a one-letter type prefix; None stays None."""
     if value is None:
         return None
@@ -209,11 +209,11 @@ def decode_query(fields: Fields) -> tuple[float, str, dict[str, Value]]:
         raise ValueError("truncated query")
     names, values = fields[2::2], fields[3::2]
     pairs = zip(names, values, strict=True)
-    found = {(name or b"").decode(): decode_value(value) for name, value in pairs}
+    found = {(name or b"").decode(): _decode_value(value) for name, value in pairs}
     return int(fields[0]) / 1_000, fields[1].decode(), found
 
 
-def decode_value(field_: bytes | None) -> Value:
+def _decode_value(field_: bytes | None) -> Value:
     """Decode a query parameter; invalid UTF-8 becomes replacement characters."""
     if field_ is None:
         return None

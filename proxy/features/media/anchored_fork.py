@@ -46,7 +46,7 @@ class AnchoredFork(Fork):
         self.offers: dict[bytes, Message | None] = {}
         self.waiting_branches: dict[bytes, list[Branch]] = {}  # branches waiting for each of those
         self.anchored_dialog = dialog
-        self.can_share_offer = not message.to_tag and is_plain_rtp_session(
+        self.can_share_offer = not message.to_tag and _is_plain_rtp_session(
             load_media_session(dialog)
         )
         # queued responses, in order of arrival
@@ -61,7 +61,7 @@ class AnchoredFork(Fork):
             self.original_request = message  # the policy has replaced the body
             self.offers.clear()
         address = branch.address or branch.addresses[branch.attempt]
-        name = self.offer_key(branch, address)
+        name = self._offer_key(branch, address)
         offer = self.offers.get(name)
         if offer is not None:
             self.relay.message = offer
@@ -70,13 +70,13 @@ class AnchoredFork(Fork):
         branch.state = LOCATING
         asking = self.waiting_branches.setdefault(name, [])
         asking.append(branch)
-        go_on = partial(self.on_offer_rewritten, name)
+        go_on = partial(self._on_offer_rewritten, name)
         if len(asking) == 1 and not self.media.rewrite_sdp(
             self.anchored_dialog, self.original_request, go_on, address, name
         ):
             go_on(self.original_request)
 
-    def offer_key(self, branch: Branch, address: Address) -> bytes:
+    def _offer_key(self, branch: Branch, address: Address) -> bytes:
         """Return the Via branch if this branch needs its own offer, or b"" for the shared one.
 
         A shared offer cannot give each callee its own encryption or network.
@@ -90,7 +90,7 @@ class AnchoredFork(Fork):
         attempt = branch.attempt + MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
         return self.relay.branch(branch.target, attempt)
 
-    def on_offer_rewritten(self, name: bytes, offer: Message | None) -> None:
+    def _on_offer_rewritten(self, name: bytes, offer: Message | None) -> None:
         """Send the branches that waited for a rewritten offer; with None, fail them with 503."""
         now = self.worker.now
         self.offers[name] = offer
@@ -118,26 +118,26 @@ class AnchoredFork(Fork):
             self.hides_topology = message.via_count > 1
         self.queued_responses.append((branch, message))
         if len(self.queued_responses) == 1:
-            self.process_queued_responses()
+            self._process_queued_responses()
 
-    def process_queued_responses(self) -> None:
+    def _process_queued_responses(self) -> None:
         """Process queued responses in order, until one has to wait for the media relay."""
         while self.queued_responses:
             branch, message = self.queued_responses[0]
             if 100 < message.status < 300 and self.media.rewrite_sdp(
-                self.anchored_dialog, message, self.on_response_rewritten, self.server.address
+                self.anchored_dialog, message, self._on_response_rewritten, self.server.address
             ):
                 return
             self.queued_responses.popleft()
-            self.process_response(branch, message)
+            self._process_response(branch, message)
 
-    def on_response_rewritten(self, response: Message | None) -> None:
+    def _on_response_rewritten(self, response: Message | None) -> None:
         """Forward the first queued response as rewritten, or unchanged if the relay failed."""
         branch, came = self.queued_responses.popleft()
-        self.process_response(branch, response or came)
-        self.process_queued_responses()
+        self._process_response(branch, response or came)
+        self._process_queued_responses()
 
-    def process_response(self, branch: Branch, message: Message) -> None:
+    def _process_response(self, branch: Branch, message: Message) -> None:
         """Handle a response as a plain `Fork` does."""
         now = self.worker.now
         try:
@@ -146,7 +146,7 @@ class AnchoredFork(Fork):
             self.on_unusable_response(branch, message, error, now)
 
 
-def is_plain_rtp_session(session: MediaSession) -> bool:
+def _is_plain_rtp_session(session: MediaSession) -> bool:
     """Return True if a session asks for no particular networks, codecs or encryption."""
     has_wishes = session.networks or session.codecs
     return not has_wishes and {session.caller, session.callee} <= {"", "rtp"}

@@ -62,7 +62,7 @@ class MediaAnchor:
 
     def anchor_call(self, dialog: Dialog, session: MediaSession) -> bool:
         """Mark a new call as anchored and store its media session; return False on failure."""
-        return dialog.edit_record(partial(write_media_session, session=session, flag=MEDIA))
+        return dialog.edit_record(partial(_write_media_session, session=session, flag=MEDIA))
 
     def reopen_dialog(self, dialog: Dialog) -> Dialog | None:
         """Return the current state of a dialog, or None if its record is gone."""
@@ -91,7 +91,7 @@ class MediaAnchor:
         session = load_media_session(current)
         text = extract_sdp(message)
         if not text:
-            return self.on_message_without_sdp(current, session, message)
+            return self._on_message_without_sdp(current, session, message)
         known = session.cached_answer(message, text)
         if known:
             callback(with_sdp(message, known))
@@ -100,7 +100,7 @@ class MediaAnchor:
             SdpRewrite(self, current, *what).begin(session)
         return True
 
-    def on_message_without_sdp(
+    def _on_message_without_sdp(
         self, dialog: Dialog, session: MediaSession, message: Message
     ) -> bool:
         """Update the offer/answer state for a message without SDP; always return False.
@@ -111,16 +111,16 @@ class MediaAnchor:
         if message.is_request:
             if message.method == "INVITE" and session.offerer:
                 session.offerer = b""
-                store_media_session(dialog, session)
+                _store_media_session(dialog, session)
         elif message.method == "INVITE" and 200 <= message.status < 300:
             side = session.sides.get(by)
             if side is not None and session.offerer == to and session.answerer != by:
                 name = relay_call_id(dialog, session.number)
                 self.engines.send_command(
-                    session.engine, answer_command(name, to, by, side.received), ignore_response
+                    session.engine, _answer_command(name, to, by, side.received), ignore_response
                 )
                 session.answerer = by
-                store_media_session(dialog, session)
+                _store_media_session(dialog, session)
         return False
 
     def roll_back_offer(self, dialog: Dialog, message: Message) -> None:
@@ -147,22 +147,22 @@ class MediaAnchor:
             self.engines.deferred_deletes.append((session.engine, name))
             session.revert_move()
         else:
-            answer = answer_command(name, by, to, session.sides[to].received)
+            answer = _answer_command(name, by, to, session.sides[to].received)
             ask = partial(self.engines.send_command, session.engine, answer, ignore_response)
             self.engines.send_command(
-                session.engine, offer_command(name, by, to, before), lambda _: ask()
+                session.engine, _offer_command(name, by, to, before), lambda _: ask()
             )
-        store_media_session(current, session)
+        _store_media_session(current, session)
 
     def release_old_session(self, dialog: Dialog, engine: str, name: bytes) -> None:
         """Delete a call's session on its previous media relay after the call has moved."""
-        done = partial(self.on_old_session_deleted, dialog, engine, name)
+        done = partial(self._on_old_session_deleted, dialog, engine, name)
         if self.engines.is_down(engine):
             done(None)
         else:
             self.engines.release(engine, name, done, caller_tag_of(dialog))
 
-    def on_old_session_deleted(
+    def _on_old_session_deleted(
         self, dialog: Dialog, engine: str, name: bytes, answer: NgResponse | None
     ) -> None:
         """Store a previous relay's call statistics; without a response, retry the delete later."""
@@ -209,7 +209,7 @@ class MediaAnchor:
         recording = load_media_session(current).recording
         if recording:
             found["recording"] = recording
-        current.edit_record(partial(clear_media_session, found=found))
+        current.edit_record(partial(_clear_media_session, found=found))
 
 
 class SdpRewrite:
@@ -249,16 +249,16 @@ class SdpRewrite:
         if self.modifies_session or not session.engine:
             name = relay_call_id(self.dialog, session.number)
             self.selection = engines.select_relays(name, session.relay_set)
-        if not session.engine and not self.select_next_relay(session):
-            self.fail()
+        if not session.engine and not self._select_next_relay(session):
+            self._fail()
             return
         if self.modifies_session and engines.is_down(session.engine):
-            self.select_next_relay(session)
+            self._select_next_relay(session)
         elif self.modifies_session and session.would_lose_keys(self.message, self.sdp):
-            self.assign_relay(session.engine, session)
+            self._assign_relay(session.engine, session)
         self.send_command(session)
 
-    def select_next_relay(self, session: MediaSession) -> bool:
+    def _select_next_relay(self, session: MediaSession) -> bool:
         """Assign the call to the next media relay; return False if none is left."""
         if session.engine != self.engine:
             return True  # another branch has already failed over
@@ -268,26 +268,26 @@ class SdpRewrite:
             engine = self.selection.next_gateway(wall_ms)
         if not engine:
             return False
-        self.assign_relay(engine.name, session)
+        self._assign_relay(engine.name, session)
         return True
 
-    def assign_relay(self, engine: str, session: MediaSession) -> None:
+    def _assign_relay(self, engine: str, session: MediaSession) -> None:
         """Store the chosen relay before using it, so that another worker can release it."""
         if self.modifies_session:
             session.move_to_relay(engine, self.anchoring.worker.wall_ms)
         else:
             session.engine = engine
-        store_media_session(self.dialog, session)
+        _store_media_session(self.dialog, session)
 
     def send_command(self, session: MediaSession) -> None:
         """Send the offer or answer command to the session's media relay."""
         self.engine = session.engine
         self.attempts += 1
         self.anchoring.engines.send_command(
-            self.engine, self.build_command(session), self.on_relay_response
+            self.engine, self._build_command(session), self._on_relay_response
         )
 
-    def build_command(self, session: MediaSession) -> dict[str, BencodeValue]:
+    def _build_command(self, session: MediaSession) -> dict[str, BencodeValue]:
         """Build the ng command. An offer has all options, because the relay may have restarted."""
         by, to = sender_receiver_tags(self.message)
         caller = caller_tag_of(self.dialog)
@@ -298,11 +298,11 @@ class SdpRewrite:
             NO_ENDPOINT_LEARNING if self.is_exact else {}
         )
         if session.is_answer(self.message):
-            asked = asked | answer_command(name, to, by, self.sdp)
+            asked = asked | _answer_command(name, to, by, self.sdp)
             if self.message.branch in session.branches.split():
                 asked["via-branch"] = self.message.branch
             return asked
-        asked = asked | offer_command(name, by, to, self.sdp)
+        asked = asked | _offer_command(name, by, to, self.sdp)
         family = session.family_of(to, self.receiver)
         if family:
             asked["address-family"] = family
@@ -319,7 +319,7 @@ class SdpRewrite:
             asked["record-call"] = session.records
         return asked
 
-    def on_relay_response(self, answer: NgResponse | None) -> None:
+    def _on_relay_response(self, answer: NgResponse | None) -> None:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
         current = self.anchoring.reopen_dialog(self.dialog)
         sent = None if answer is None else answer.get(b"sdp")
@@ -327,33 +327,33 @@ class SdpRewrite:
             self.dialog = current
             session = load_media_session(current)
             if answer is not None and sent:
-                self.store_result(session, answer, sent)
-            elif self.retry_or_fail_over(session, answer):
+                self._store_result(session, answer, sent)
+            elif self._retry_or_fail_over(session, answer):
                 return
         if sent:
             self.callback(with_sdp(self.message, sent))
         else:
-            self.fail()
+            self._fail()
 
-    def retry_or_fail_over(self, session: MediaSession, answer: NgResponse | None) -> bool:
+    def _retry_or_fail_over(self, session: MediaSession, answer: NgResponse | None) -> bool:
         """Try the next relay, or the unresponsive one again; return False to give up."""
         engines = self.anchoring.engines
         asked = (self.engine, relay_call_id(self.dialog, session.number))
         # that relay keeps the session either way
         is_home = self.modifies_session and not session.former
-        if self.select_next_relay(session):
+        if self._select_next_relay(session):
             if answer is None and not is_home:
                 engines.deferred_deletes.append(asked)
         elif answer is not None or self.attempts >= MAX_RELAY_ATTEMPTS:
             if self.modifies_session and not is_home:
                 engines.deferred_deletes.append(asked)
                 session.revert_move()
-                store_media_session(self.dialog, session)
+                _store_media_session(self.dialog, session)
             return False
         self.send_command(session)
         return True
 
-    def store_result(self, session: MediaSession, answer: NgResponse, sent: bytes) -> None:
+    def _store_result(self, session: MediaSession, answer: NgResponse, sent: bytes) -> None:
         """Store the rewritten SDP in the session, and release a replaced relay session."""
         session.record_sdp(self.message, self.sdp, sent)
         if self.branch:
@@ -365,14 +365,14 @@ class SdpRewrite:
         former = session.former if session.answerer else ""
         if former:
             session.former = ""
-        store_media_session(self.dialog, session)
+        _store_media_session(self.dialog, session)
         if former:
             engine, _, number = former.partition(" ")
             self.anchoring.release_old_session(
                 self.dialog, engine, relay_call_id(self.dialog, number)
             )
 
-    def fail(self) -> None:
+    def _fail(self) -> None:
         """Report that no media relay accepted the SDP."""
         self.anchoring.worker.counters.add(MEDIA_FAILURES, 1)
         self.callback(None)
@@ -387,18 +387,18 @@ def relay_call_id(dialog: Dialog, number: str) -> bytes:
     return name + b"/" + number.encode() if number else name
 
 
-def offer_command(name: bytes, by: bytes, to: bytes, text: bytes) -> dict[str, BencodeValue]:
+def _offer_command(name: bytes, by: bytes, to: bytes, text: bytes) -> dict[str, BencodeValue]:
     """Build the `offer` command from tag `by` to tag `to`, which may still be empty."""
-    said = sdp_command("offer", name, by, text)
+    said = _sdp_command("offer", name, by, text)
     return {**said, "to-tag": to} if to else said
 
 
-def answer_command(name: bytes, offerer: bytes, by: bytes, text: bytes) -> dict[str, BencodeValue]:
+def _answer_command(name: bytes, offerer: bytes, by: bytes, text: bytes) -> dict[str, BencodeValue]:
     """Build the `answer` command for the party `by`, which answers `offerer`."""
-    return {**sdp_command("answer", name, offerer, text), "to-tag": by}
+    return {**_sdp_command("answer", name, offerer, text), "to-tag": by}
 
 
-def sdp_command(command: str, name: bytes, offerer: bytes, text: bytes) -> dict[str, BencodeValue]:
+def _sdp_command(command: str, name: bytes, offerer: bytes, text: bytes) -> dict[str, BencodeValue]:
     """Build the fields that the `offer` and `answer` commands share."""
     return {
         "command": command,
@@ -422,12 +422,12 @@ def load_media_session(dialog: Dialog) -> MediaSession:
     return MediaSession.decode(dialog.record().media)
 
 
-def store_media_session(dialog: Dialog, session: MediaSession) -> None:
+def _store_media_session(dialog: Dialog, session: MediaSession) -> None:
     """Store a media session in its dialog's record."""
-    dialog.edit_record(partial(write_media_session, session=session, flag=0))
+    dialog.edit_record(partial(_write_media_session, session=session, flag=0))
 
 
-def write_media_session(record: DialogRecord, session: MediaSession, flag: int) -> bool:
+def _write_media_session(record: DialogRecord, session: MediaSession, flag: int) -> bool:
     """Write a media session into a dialog record and set `flag`."""
     record.media = session.encode()
     record.flags |= flag
@@ -444,7 +444,7 @@ def add_relay_quality(record: DialogRecord, found: QualityStats) -> bool:
     return True
 
 
-def clear_media_session(record: DialogRecord, found: QualityStats) -> bool:
+def _clear_media_session(record: DialogRecord, found: QualityStats) -> bool:
     """Clear a record's media session and store the final call quality `found`."""
     record.media, record.media_stats = b"", merge_quality(record.media_stats, found)
     record.flags &= ~MEDIA

@@ -17,7 +17,7 @@ def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     """Start music on hold for the party with `tag`, if music is configured."""
     session = load_media_session(dialog)
     if media.music and session.engine:
-        command = playback_command(dialog, tag, "play media")
+        command = _playback_command(dialog, tag, "play media")
         command |= {"file": media.music, "repeat-times": REPEAT_COUNT}
         media.engines.send_command(
             session.engine, command, partial(on_play_response, media, session.engine), True
@@ -28,12 +28,12 @@ def stop_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     """Stop music on hold for the party with `tag`."""
     session = load_media_session(dialog)
     if media.music and session.engine:
-        command = playback_command(dialog, tag, "stop media")
+        command = _playback_command(dialog, tag, "stop media")
         # a new offer may have stopped it already
         media.engines.send_command(session.engine, command, ignore_response, True)
 
 
-def playback_command(dialog: Dialog, tag: bytes, command: str) -> dict[str, BencodeValue]:
+def _playback_command(dialog: Dialog, tag: bytes, command: str) -> dict[str, BencodeValue]:
     """Build a media playback command for one party of a call."""
     name = relay_call_id(dialog, load_media_session(dialog).number)
     return {"command": command, "call-id": name, "from-tag": tag}

@@ -20,28 +20,28 @@ def parse_relay_quality(answer: NgResponse, caller: bytes) -> QualityStats:
     party's RTCP reports, if any. The result is empty if the response is malformed.
     """
     try:
-        return stats_by_party(answer.get(b"tags") or {}, answer.get(b"SSRC") or {}, caller)
+        return _stats_by_party(answer.get(b"tags") or {}, answer.get(b"SSRC") or {}, caller)
     except (AttributeError, KeyError, TypeError, ValueError):
         return {}
 
 
-def stats_by_party(tags: Any, reports: Any, caller: bytes) -> QualityStats:
+def _stats_by_party(tags: Any, reports: Any, caller: bytes) -> QualityStats:
     """Build the per-party statistics from the `tags` and `SSRC` parts of a relay response."""
     found: QualityStats = {}
     for tag, party in tags.items():
         side = "caller" if tag == caller else "callee"
         heard: QualityStats = {"packets": 0}
-        for stream in rtp_streams(party):
+        for stream in _rtp_streams(party):
             heard["packets"] += int(stream[b"stats"][b"packets"])
             report = reports.get(b"%d" % stream.get(b"SSRC", 0))
             if report:
-                heard |= rtcp_averages(report)
+                heard |= _rtcp_averages(report)
         if side not in found or found[side]["packets"] < heard["packets"]:
             found[side] = heard
     return found
 
 
-def rtp_streams(party: Any) -> Iterator[Any]:
+def _rtp_streams(party: Any) -> Iterator[Any]:
     """Yield the RTP streams of one party in a relay response."""
     for media in party.get(b"medias", ()):
         for stream in media.get(b"streams", ()):
@@ -49,7 +49,7 @@ def rtp_streams(party: Any) -> Iterator[Any]:
                 yield stream
 
 
-def rtcp_averages(report: Any) -> QualityStats:
+def _rtcp_averages(report: Any) -> QualityStats:
     """Return a stream's average loss and jitter from its RTCP reports."""
     average = report.get(b"average MOS", {})
     found: QualityStats = {}

@@ -38,16 +38,16 @@ def take_report(request: ProxyRequest) -> bool:
         return False
     tracker = request.worker.dialogs
     if tracker is not None:
-        store_quality_report(tracker, request.worker.signer, message)
+        _store_quality_report(tracker, request.worker.signer, message)
     tag = request.worker.signer.local_to_tag(message)
     lines = b"SIP-ETag: %b\r\nExpires: %d\r\n" % (tag, requested_expires(message))
     request.reply(200, headers=lines)
     return True
 
 
-def store_quality_report(tracker: DialogTracker, signer: Signer, message: Message) -> None:
+def _store_quality_report(tracker: DialogTracker, signer: Signer, message: Message) -> None:
     """Add a quality report to its call's dialog record, unless the CDR is already written."""
-    named, found = DIALOG_ID_PATTERN.search(message.body), parse_local_metrics(message.body)
+    named, found = DIALOG_ID_PATTERN.search(message.body), _parse_local_metrics(message.body)
     if named is None or not found:
         return
     call_id = internal_call_id(signer, named[1])
@@ -56,12 +56,14 @@ def store_quality_report(tracker: DialogTracker, signer: Signer, message: Messag
         dialog = tracker.get_dialog(dialog_key(call_id, caller))
         if dialog is not None and find_leg(dialog.payload, callee) >= 0:
             dialog.edit_record(
-                partial(add_reported_quality, reporter=uri_user_part(message.from_uri), found=found)
+                partial(
+                    _add_reported_quality, reporter=_uri_user_part(message.from_uri), found=found
+                )
             )
             return
 
 
-def parse_local_metrics(report: bytes) -> QualityStats:
+def _parse_local_metrics(report: bytes) -> QualityStats:
     """Extract loss, jitter and MOS from the LocalMetrics section of a report."""
     received = report.partition(b"LocalMetrics")[2].partition(b"RemoteMetrics")[0]
     found: QualityStats = {
@@ -72,15 +74,15 @@ def parse_local_metrics(report: bytes) -> QualityStats:
     return found
 
 
-def add_reported_quality(record: DialogRecord, reporter: bytes, found: QualityStats) -> bool:
+def _add_reported_quality(record: DialogRecord, reporter: bytes, found: QualityStats) -> bool:
     """Store a report's metrics under the other party, whose audio they describe."""
     if record.flags & CDR_STARTED:
         return False
-    heard = "callee" if uri_user_part(record.from_uri) == reporter else "caller"
+    heard = "callee" if _uri_user_part(record.from_uri) == reporter else "caller"
     record.media_stats = merge_quality(record.media_stats, {heard: found})
     return True
 
 
-def uri_user_part(uri: bytes) -> bytes:
+def _uri_user_part(uri: bytes) -> bytes:
     """Return the user part of a URI, which may be truncated after it."""
     return uri.partition(b":")[2].partition(b"@")[0]

@@ -30,7 +30,7 @@ def rewrite_stateless_sdp(
     media = worker.features.get(MediaAnchor)
     if media is None or message.method not in SDP_METHODS:
         return False
-    dialog = find_message_dialog(worker, message)
+    dialog = _find_message_dialog(worker, message)
     media = None if dialog is None else media_handler_for(worker, dialog)
     if dialog is None or media is None:
         return False
@@ -38,7 +38,7 @@ def rewrite_stateless_sdp(
         media.roll_back_offer(dialog, message)
         return False
     return media.rewrite_sdp(
-        dialog, message, partial(deliver_rewritten, message, callback), receiver
+        dialog, message, partial(_deliver_rewritten, message, callback), receiver
     )
 
 
@@ -51,14 +51,14 @@ def media_handler_for(worker: WorkerContext, dialog: Dialog) -> MediaAnchor | No
     return streams or worker.features.get(MediaAnchor)
 
 
-def deliver_rewritten(
+def _deliver_rewritten(
     original: Message, callback: Callable[[Message], None], rewritten_message: Message | None
 ) -> None:
     """Call `callback` with the rewritten message, or with the original if the relay failed."""
     callback(rewritten_message or original)
 
 
-def find_message_dialog(worker: WorkerContext, message: Message) -> Dialog | None:
+def _find_message_dialog(worker: WorkerContext, message: Message) -> Dialog | None:
     """Return the dialog that a message belongs to or creates, or None."""
     tracker = worker.dialogs
     if tracker is None:

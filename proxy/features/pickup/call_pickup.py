@@ -56,19 +56,19 @@ async def pick_up(request: ProxyRequest, user: bytes, strangers: bool) -> bool:
         return True
     domains = worker.registrar.rules.domains
     calls = UserCalls(worker.dialogs.store.table, worker.registrar.table, domains)
-    await scan_early_dialogs(request, calls, worker.dialogs.store.table)
+    await _scan_early_dialogs(request, calls, worker.dialogs.store.table)
     aor = domains.aor(parse_uri(uri_with(request.uri, user, None, None)))
     found = next(iter(calls.calls_of(aor, calls.registered_phones(aor, worker.wall))), None)
     if found is None or found.leg is None or not found.is_ringing:
         return False
     call, caller = found.call, found.call.caller
     phone = (
-        find_registered_contact(worker, call.from_uri, caller.contact)
+        _find_registered_contact(worker, call.from_uri, caller.contact)
         if is_party_present(call, True)
         else None
     )
     if phone is None:
-        await pick_up_external_call(request, call, b"sip:" + taker.aor if taker else b"")
+        await _pick_up_external_call(request, call, b"sip:" + taker.aor if taker else b"")
         return True
     name = b"%b;to-tag=%b;from-tag=%b;early-only" % (call.call_id, caller.tag, found.leg.tag)
     hidden = hiding_state_of_leg(call, found.leg)
@@ -86,13 +86,13 @@ def reject_unauthorized_pickup(
     """Return True, after rejecting the request, if its sender may not pick up calls."""
     if needs_authentication(request) and pickup_user is None:
         return True
-    if strangers or may_pick_up(request, pickup_user):
+    if strangers or _may_pick_up(request, pickup_user):
         return False
     request.reply(403)
     return True
 
 
-def may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
+def _may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
     """Return True if the user picking up belongs to the called domain, even if anonymous."""
     if pickup_user is None or request.is_from_colleague:
         return request.is_from_colleague
@@ -101,7 +101,7 @@ def may_pick_up(request: ProxyRequest, pickup_user: User | None) -> bool:
     return is_same_tenant(request.worker, parse_uri(b"sip:" + pickup_user.aor), home)
 
 
-async def scan_early_dialogs(
+async def _scan_early_dialogs(
     request: ProxyRequest, calls: UserCalls, table: SharedHashTable
 ) -> None:
     """Load all early dialogs into `calls`, scanning the table in chunks."""
@@ -116,7 +116,7 @@ async def scan_early_dialogs(
         await request.pause(PAUSE_S)
 
 
-def find_registered_contact(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
+def _find_registered_contact(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
     """Return the user's registered binding that has this Contact, or None."""
     phones = worker.registrar.lookup_targets(parse_uri(user), "", worker.wall)
     return next(
@@ -125,7 +125,7 @@ def find_registered_contact(worker: WorkerContext, user: bytes, contact: bytes) 
     )
 
 
-async def pick_up_external_call(request: ProxyRequest, call: DialogRecord, user: bytes) -> None:
+async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user: bytes) -> None:
     """Pick up an external call: fork its INVITE to the pickup phone, with Replaces."""
     message, worker = request.message, request.worker
     if not request.ensure_transaction():
@@ -155,7 +155,7 @@ async def pick_up_external_call(request: ProxyRequest, call: DialogRecord, user:
 def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
     """Add a branch for the pickup phone to a ringing INVITE of this worker."""
     socket, _, _, key, user, contact, reached, replacing = data.split(b"\r\n", 7)
-    target = find_registered_contact(worker, user, contact)
+    target = _find_registered_contact(worker, user, contact)
     if target is None:
         target = target_from_source(contact, reached, socket)
         target.provenance = 0 if reached else REFERRED

@@ -111,8 +111,8 @@ class PushNotifier(Feature):
             return False
         one = PushWait(self, branch, sleeper, request, now)
         is_awake = not sleeper.is_unreachable and is_reachable(self.worker, branch.target)
-        if not is_awake and not self.store_and_push(one, now):
-            self.close_waiting_branch(one, now)
+        if not is_awake and not self._store_and_push(one, now):
+            self._close_waiting_branch(one, now)
             return True
         self.worker.layer.timers.start(now, POLL_S, one, 0)
         return not is_awake
@@ -139,7 +139,7 @@ class PushNotifier(Feature):
         context.open_branches += 1
         context.start_branch(target, branch.breadth, now)
 
-    def store_and_push(self, one: PushWait, now: float) -> bool:
+    def _store_and_push(self, one: PushWait, now: float) -> bool:
         """Store the request and send the push; return False if it cannot be stored."""
         relay, now_s = cast("Fork", one.branch.context).relay, self.worker.wall
         push = self.worker.registrar.rules.push
@@ -153,10 +153,10 @@ class PushNotifier(Feature):
         one.key, one.until = key, now + until - now_s
         one.caller = push_caller_fields(relay)
         if not known:
-            self.send_push(one, PUSH_EVENTS[one.request.method])
+            self._send_push(one, PUSH_EVENTS[one.request.method])
         return True
 
-    def send_push(self, one: PushWait, event: str) -> None:
+    def _send_push(self, one: PushWait, event: str) -> None:
         """Send a push notification for `event` without waiting for the result."""
         worker = self.worker
         if HttpLookupClient not in worker.features:
@@ -181,9 +181,9 @@ class PushNotifier(Feature):
         worker.counters.add(ids.PUSHES_REFUSED, 1)
         if answer.status == UNKNOWN_TOKEN and not one.is_over:
             one.is_over = True
-            self.remove_stored_request(one)
+            self._remove_stored_request(one)
             if one.branch.state == LOCATING:
-                self.close_waiting_branch(one, worker.now)
+                self._close_waiting_branch(one, worker.now)
             editor = LocationEditor(worker.registrar.table, worker.registrar.rules, worker.clock)
             with suppress(ShmError):
                 editor.remove_push_token(
@@ -197,26 +197,26 @@ class PushNotifier(Feature):
         branch, context = one.branch, one.branch.context
         if context is None or context.final_status or branch.state > CALLING or branch.is_abandoned:
             if one.key and branch.is_abandoned and not branch.has_provisional:
-                self.send_cancel_push(one)
+                self._send_cancel_push(one)
             # a MESSAGE branch is never cancelled
             if context is not None and branch.state == LOCATING:
-                self.close_waiting_branch(one, now)
-            return self.remove_stored_request(one)
-        phone = self.reregistered_target(one)
+                self._close_waiting_branch(one, now)
+            return self._remove_stored_request(one)
+        phone = self._reregistered_target(one)
         if phone is not None:
-            self.call_woken_phone(one, phone, now)
-            return self.remove_stored_request(one)
+            self._call_woken_phone(one, phone, now)
+            return self._remove_stored_request(one)
         if one.key and now >= one.until:
             self.worker.counters.add(ids.PHONES_TOO_LATE, 1)
-            self.send_cancel_push(one)
+            self._send_cancel_push(one)
             if branch.state == LOCATING:
-                self.close_waiting_branch(one, now)
-            return self.remove_stored_request(one)
+                self._close_waiting_branch(one, now)
+            return self._remove_stored_request(one)
         if not one.key and now >= one.since + PUSH_AFTER_S:
-            return self.store_and_push(one, now)
+            return self._store_and_push(one, now)
         return True
 
-    def reregistered_target(self, one: PushWait) -> Target | None:
+    def _reregistered_target(self, one: PushWait) -> Target | None:
         """Return the phone's target if it has re-registered and is reachable, else None."""
         worker, sleeper = self.worker, one.push_contact
         table = worker.registrar.table
@@ -231,10 +231,10 @@ class PushNotifier(Feature):
                 and found.token == sleeper.token
                 and found.last_register_id != sleeper.last_register_id
             ):
-                return self.route_to_phone(one, target)
+                return self._route_to_phone(one, target)
         return None
 
-    def route_to_phone(self, one: PushWait, phone: Target) -> Target | None:
+    def _route_to_phone(self, one: PushWait, phone: Target) -> Target | None:
         """Return the target for a re-registered phone, directly or via its home node, or None."""
         worker, context = self.worker, cast("Fork", one.branch.context)
         if HomeNodes in worker.features:
@@ -244,7 +244,7 @@ class PushNotifier(Feature):
                 return elsewhere
         return phone if is_reachable(worker, phone) else None
 
-    def call_woken_phone(self, one: PushWait, phone: Target, now: float) -> None:
+    def _call_woken_phone(self, one: PushWait, phone: Target, now: float) -> None:
         """Replace a waiting branch with one to the re-registered phone."""
         self.worker.counters.add(ids.PHONES_WOKEN, 1)
         branch, client = one.branch, one.branch.client
@@ -259,25 +259,25 @@ class PushNotifier(Feature):
         context.open_branches += 1
         context.start_branch(phone, branch.breadth, now)
         if client is None:
-            self.close_waiting_branch(one, now)
+            self._close_waiting_branch(one, now)
             return
         # the earlier request may still arrive and must then be cancelled
         branch.is_abandoned = True
         context.on_response_timeout(branch, now)
         branch.status = STATUS_NOT_WOKEN
 
-    def close_waiting_branch(self, one: PushWait, now: float) -> None:
+    def _close_waiting_branch(self, one: PushWait, now: float) -> None:
         """Close a waiting branch whose phone did not register or got a new branch."""
         context = cast("Fork", one.branch.context)
         one.branch.target.sleeper = None
         context.close_branch(one.branch, STATUS_NOT_WOKEN, None, now)
 
-    def send_cancel_push(self, one: PushWait) -> None:
+    def _send_cancel_push(self, one: PushWait) -> None:
         """Send a "cancel" push for an INVITE that is no longer ringing."""
         if one.request.method == "INVITE":
-            self.send_push(one, "cancel")
+            self._send_push(one, "cancel")
 
-    def remove_stored_request(self, one: PushWait) -> bool:
+    def _remove_stored_request(self, one: PushWait) -> bool:
         """Remove a waiting branch's stored request; always return False."""
         if one.key:
             self.request_store.remove(one.key)

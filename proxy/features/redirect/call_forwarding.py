@@ -33,22 +33,22 @@ async def follow_redirect(
     if not 300 <= outcome.status < 400 or outcome.response is None:
         return outcome
     domains = request.worker.registrar.rules.domains
-    phone = consume_redirects(request.context, request.earlier_branch_count)
+    phone = _consume_redirects(request.context, request.earlier_branch_count)
     called, response, been = request.uri, outcome.response, request.visited_aors
     if been is None:
         been = request.visited_aors = []
     been.append(domains.aor(called))
     place = b""
     if phone is not None and len(been) <= at_most:
-        place = next_redirect_uri(response, phone, called, domains, been)
+        place = _next_redirect_uri(response, phone, called, domains, been)
     if phone is None or not place:
-        return completed_outcome(480)
-    return await route_redirected(
-        request, place, phone.aor, diversion_value(called, response), at_most
+        return _completed_outcome(480)
+    return await _route_redirected(
+        request, place, phone.aor, _diversion_value(called, response), at_most
     )
 
 
-async def route_redirected(
+async def _route_redirected(
     request: ProxyRequest, new_uri: bytes, owner: bytes, diversion_header: bytes, at_most: int
 ) -> Outcome | GatewayResult:
     """Run the policy for a 3xx target, as a call by `owner`, whose binding sent the 3xx.
@@ -56,12 +56,12 @@ async def route_redirected(
     If that call fails, the request is restored to its earlier state.
     """
     relay, before, forwarder = request.relaying, request.outcome, request.forwarder
-    uri, changes, message = relay.request_uri, relay.changes, message_before_media_relay(request)
+    uri, changes, message = relay.request_uri, relay.changes, _message_before_media_relay(request)
     # a copy of the current header changes
     changes = None if changes is None else changes.copy_without(())
     referred_uri, relay.referred_uri = relay.referred_uri, new_uri
     request.forwarder = user_with(request.worker, owner)
-    record_forwarder(request, owner)
+    _record_forwarder(request, owner)
     relay.header_changes().add(b"Diversion", diversion_header)
     request.redirect(new_uri)
     request.fallback_status, was_tracked = 0, request.dialog is not None
@@ -69,10 +69,10 @@ async def route_redirected(
         assert request.policy is not None
         await request.policy(request)
         if not was_tracked:  # the policy may have begun to track the call only now
-            record_forwarder(request, owner)
+            _record_forwarder(request, owner)
         outcome = request.outcome
         if outcome is None or outcome is before:
-            outcome = completed_outcome(request.fallback_status or 480)
+            outcome = _completed_outcome(request.fallback_status or 480)
         elif not outcome.status:
             await outcome
         # further redirects are billed to the new callee
@@ -80,7 +80,7 @@ async def route_redirected(
     finally:
         request.forwarder, relay.referred_uri = forwarder, referred_uri
     if last.status >= 300:
-        record_forwarder(request, b"" if forwarder is None else forwarder.aor)
+        _record_forwarder(request, b"" if forwarder is None else forwarder.aor)
         request.redirect(uri)
         relay.changes, relay.message = changes, message
         # Rewritten headers stay in `originals`, because late responses still carry them.
@@ -91,7 +91,7 @@ async def route_redirected(
     return last
 
 
-def message_before_media_relay(request: ProxyRequest) -> Message:
+def _message_before_media_relay(request: ProxyRequest) -> Message:
     """Return the request with the policy's SDP, before the media relay rewrote it."""
     context, message = request.context, request.relaying.message
     if isinstance(context, AnchoredFork) and message in context.offers.values():
@@ -99,7 +99,7 @@ def message_before_media_relay(request: ProxyRequest) -> Message:
     return message
 
 
-def record_forwarder(request: ProxyRequest, user: bytes) -> None:
+def _record_forwarder(request: ProxyRequest, user: bytes) -> None:
     """Store the forwarding user, to whom the call is billed, in the dialog record."""
 
     def name(record: DialogRecord) -> bool:
@@ -110,7 +110,7 @@ def record_forwarder(request: ProxyRequest, user: bytes) -> None:
         request.dialog.edit_record(name)
 
 
-def next_redirect_uri(
+def _next_redirect_uri(
     response: Message, phone: Target, called: Uri, domains: Domains, visited: list[bytes]
 ) -> bytes:
     """Return the highest-q Contact of a 3xx that was not tried yet, or empty bytes.
@@ -137,13 +137,13 @@ def next_redirect_uri(
     return b""
 
 
-def diversion_value(called: Uri, response: Message) -> bytes:
+def _diversion_value(called: Uri, response: Message) -> bytes:
     """Build the Diversion header value (RFC 5806) with the forwarding user and the reason."""
     said = REASON.search(b",".join(response.named(b"Diversion")))
     return b"<%b>;reason=%b;counter=1" % (called.raw, said[1].lower() if said else b"unconditional")
 
 
-def consume_redirects(context: Fork | None, first: int) -> Target | None:
+def _consume_redirects(context: Fork | None, first: int) -> Target | None:
     """Turn all 3xx results into 480, and return the target that sent the best one.
 
     Only branches from `first` on are candidates. The result is None if the target is not a
@@ -159,7 +159,7 @@ def consume_redirects(context: Fork | None, first: int) -> Target | None:
     return chosen.target if is_new and chosen.target.aor else None
 
 
-def completed_outcome(status: int) -> Outcome:
+def _completed_outcome(status: int) -> Outcome:
     """Return a completed `Outcome` with `status`, for a request that was not forwarded."""
     outcome = Outcome()
     outcome.end(status)

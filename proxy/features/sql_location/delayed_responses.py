@@ -73,7 +73,7 @@ class DelayedResponses(Feature):
         if result.changed:
             position, version = table.last_change_position, self.clock.last_version
         else:
-            position, version = self.ring.head, last_version(request, result, table)
+            position, version = self.ring.head, _last_version(request, result, table)
         if self.ring.done_position(self.reader) >= position:
             return self.refusals.refresh() and self._reject_if_not_stored(
                 request, result, position, version
@@ -126,7 +126,7 @@ class DelayedResponses(Feature):
         request.send_response(503, reason_phrase(503), self.retry_after, b"")
 
 
-def last_version(request: ServerRequest, result: RegisterResult, table: CommittedTable) -> int:
+def _last_version(request: ServerRequest, result: RegisterResult, table: CommittedTable) -> int:
     """Return the newest version among the bindings with this REGISTER's Call-ID, or 0."""
     record = table.read_with_stamp(result.aor)[0]
     if record is None or binding_count(record) < 0:

@@ -81,7 +81,7 @@ class SqlOnlyClient(Feature):
 
     def on_request(self, request: Any, policy: Handler) -> Handler | None:
         """Delay the policy until the bindings of the Request-URI have been fetched."""
-        return None if self.prefetch_location(request, policy) else policy
+        return None if self._prefetch_location(request, policy) else policy
 
     def save_registration(self, request: Any) -> bool:
         """Pass every REGISTER to the storage process."""
@@ -100,7 +100,7 @@ class SqlOnlyClient(Feature):
         fields: Fields = [message.data, source.sockaddr, listener]
         self.send_request(int(QueryKind.REGISTER), fields, pending)
 
-    def prefetch_location(self, request: ServerRequest, policy: Any) -> bool:
+    def _prefetch_location(self, request: ServerRequest, policy: Any) -> bool:
         """Start fetching the Request-URI's record; return True if the policy must not run yet."""
         if request.method == "REGISTER" or request.in_dialog:
             return False

@@ -51,7 +51,7 @@ class StoredRequest(NamedTuple):
         return made
 
 
-def decode_stored_request(payload: bytes | None) -> StoredRequest | None:
+def _decode_stored_request(payload: bytes | None) -> StoredRequest | None:
     """Decode a stored request from a table record; return None if it no longer waits."""
     if payload is None or binding_count(payload) < 1:
         return None
@@ -84,7 +84,7 @@ class RequestStore(Feature):
 
     def stored_until(self, key: bytes) -> int:
         """Return the expiry time of an already stored request, or 0 if it is not stored."""
-        row = decode_stored_request(self.table.read_with_stamp(key)[0])
+        row = _decode_stored_request(self.table.read_with_stamp(key)[0])
         return row.until if row is not None else 0
 
     def store(self, key: bytes, relay: Relay, until: int) -> bool:
@@ -122,7 +122,7 @@ class RequestStore(Feature):
         """Return the unexpired stored requests of all nodes."""
         rows: list[StoredRequest] = []
         for found in iter_batches(self.table.scan, SCAN_BATCH_ROWS):
-            waiting = [decode_stored_request(payload) for _, payload in found]
+            waiting = [_decode_stored_request(payload) for _, payload in found]
             rows += [row for row in waiting if row is not None and row.until > self.worker.wall]
         return rows
 

@@ -45,12 +45,12 @@ NUMBER: Final = re.compile(rb"(?:\d[^a-zA-Z\d]*){3}")
 def is_allowed(relay: Relay, target: Target, address: Address) -> bool:
     """Return True if the request may go to `address`; otherwise report it and mark `target`."""
     worker = relay.worker
-    if not is_protected(worker, address) and not names_gateway(worker, relay.next_hop(target).raw):
+    if not is_protected(worker, address) and not _names_gateway(worker, relay.next_hop(target).raw):
         return True
     if target.provenance == BINDING_URI:
-        allowed, origin = binding_may_reach(worker, target, address), "registered contact"
+        allowed, origin = _binding_may_reach(worker, target, address), "registered contact"
     elif target.provenance == IN_DIALOG:
-        allowed, origin = dialog_may_reach(relay, target, address), "in-dialog target"
+        allowed, origin = _dialog_may_reach(relay, target, address), "in-dialog target"
     elif target.provenance == UNROUTED:
         is_known = bool(relay.account) or is_trusted(worker, relay.source)
         allowed, origin = is_known or relay.message.method not in CHARGEABLE, "in-dialog target"
@@ -84,7 +84,7 @@ def _is_gateway_host(worker: WorkerContext, host: bytes) -> bool:
     return gateways is not None and host in gateways.sources.hosts
 
 
-def names_gateway(worker: WorkerContext, uri: bytes) -> bool:
+def _names_gateway(worker: WorkerContext, uri: bytes) -> bool:
     """Return True if a URI has the host name of a gateway, whatever DNS returns for it now."""
     gateways = worker.features[ProtectedAddresses].gateways
     return gateways is not None and host_in(uri) in gateways.host_names
@@ -108,20 +108,20 @@ def mark_referred(relay: Relay, target: Target) -> None:
 # -- bindings --------------------------------------------------------------------------------------
 
 
-def binding_may_reach(worker: WorkerContext, binding: Target, address: Address) -> bool:
+def _binding_may_reach(worker: WorkerContext, binding: Target, address: Address) -> bool:
     """Return True if a binding may be reached through the protected next hop `address`."""
     if binding.next_hop:  # set by the policy
         return True
     hosts, host = proven_hosts(worker, binding), host_of(address)
     if not binding.path:
         return host in hosts
-    if host != hosts[0] and not are_one_system(worker, hosts[0], host):
+    if host != hosts[0] and not _are_one_system(worker, hosts[0], host):
         return False
     # The edge proxy forwards along the rest of the Path, and gateways may trust it as well.
     later = [parse_name_addr(value).uri for value in split_commas(binding.path)[1:]]
     hops = [(uri, [host, *hosts]) for uri in later] + [(binding.uri, hosts[-1:])]
     return not any(
-        host_in(uri) not in own and is_gateway_behind_edge(worker, uri, hosts[0], uri in later)
+        host_in(uri) not in own and _is_gateway_behind_edge(worker, uri, hosts[0], uri in later)
         for uri, own in hops
     )
 
@@ -135,29 +135,29 @@ def proven_hosts(worker: WorkerContext, binding: Target) -> list[bytes]:
     for text in binding.registered_from.split():
         hosts.append(canonical_host(text))
         address = literal_address(hosts[-1], 0)
-        if address is None or not is_protected_host(worker, address):
+        if address is None or not _is_protected_host(worker, address):
             break
     return hosts
 
 
-def is_protected_host(worker: WorkerContext, address: Address) -> bool:
+def _is_protected_host(worker: WorkerContext, address: Address) -> bool:
     """Return True if any port of this host is protected."""
     own = any(address.host == host for host, _ in worker.identity.hosts)
     return own or is_protected(worker, address)
 
 
-def is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool) -> bool:
+def _is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool) -> bool:
     """Return True if a later Path entry, or the Contact behind a Path, names a protected host.
 
     A trusted network does not count, because the private Contact of a phone may fall into it.
     """
     address = address_in_uri(uri)
     if address is None:
-        return names_gateway(worker, uri)
+        return _names_gateway(worker, uri)
     if not is_protected(worker, address):
         return False
     host = host_of(address)
-    if is_path and are_one_system(worker, edge, host):  # a second interface of the edge proxy
+    if is_path and _are_one_system(worker, edge, host):  # a second interface of the edge proxy
         return False
     if _is_gateway_host(worker, host):
         return True
@@ -165,7 +165,7 @@ def is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_pa
     return row is None or row.mask == (128 if b":" in host else 32)
 
 
-def are_one_system(worker: WorkerContext, one: bytes, other: bytes) -> bool:
+def _are_one_system(worker: WorkerContext, one: bytes, other: bytes) -> bool:
     """Return True if two hosts share a gateway set, or a group of `address` without a gateway."""
     gateways = worker.features[ProtectedAddresses].gateways
     if gateways is not None and other in gateways.sources.hosts:
@@ -179,7 +179,7 @@ def are_one_system(worker: WorkerContext, one: bytes, other: bytes) -> bool:
 # -- dialogs ---------------------------------------------------------------------------------------
 
 
-def dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
+def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
     """Return True if an in-dialog request may go to the protected next hop `address`."""
     dialog, method = relay.dialog, relay.message.method
     if dialog is not None and dialog.leg >= 0:
@@ -187,26 +187,26 @@ def dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
         leg = record.find_callee(leg_string(dialog.payload, dialog.leg, LEG_TAG)) or Leg()
         to_caller = not dialog.from_caller
         if not record.source or to_caller or leg.destination:
-            is_party = party_may_reach(relay.worker, record, leg, to_caller, address, method)
-            if not is_party and not has_party_token(relay):  # a spiral's second pass has tokens
+            is_party = _party_may_reach(relay.worker, record, leg, to_caller, address, method)
+            if not is_party and not _has_party_token(relay):  # a spiral's second pass has tokens
                 return False
             party = record.caller if to_caller else leg
-            return method != "INVITE" or not dials(target.uri, party.contact, record.sent_number)
+            return method != "INVITE" or not _dials(target.uri, party.contact, record.sent_number)
     if method not in CHARGEABLE:
         return True
     if relay.routes() and host_of(address) in relay.worker.features[ProtectedAddresses].peers:
         return True  # that node checks the next hop
     if lacks_record(relay):
-        return method != "REFER" and not dials(target.uri, b"", b"")
-    return has_party_token(relay)
+        return method != "REFER" and not _dials(target.uri, b"", b"")
+    return _has_party_token(relay)
 
 
-def has_party_token(relay: Relay) -> bool:
+def _has_party_token(relay: Relay) -> bool:
     """Return True if our Route certifies that the receiver's side is at a protected address."""
     name = TRUSTED_CALLEE if relay.from_caller else TRUSTED_CALLER
     message = relay.message
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
-    return party_token(relay, name, caller_tag) in relay.tokens
+    return _party_token(relay, name, caller_tag) in relay.tokens
 
 
 def lacks_record(relay: Relay) -> bool:
@@ -217,7 +217,7 @@ def lacks_record(relay: Relay) -> bool:
     return relay.did not in (b"", TRACKED_ELSEWHERE)
 
 
-def party_may_reach(
+def _party_may_reach(
     worker: WorkerContext,
     record: DialogRecord,
     leg: Leg,
@@ -241,22 +241,22 @@ def party_may_reach(
         return True
     if not is_protected(worker, seen):
         return False
-    return method not in CHARGEABLE or may_hand_over(worker, host, host_of(address))
+    return method not in CHARGEABLE or _may_hand_over(worker, host, host_of(address))
 
 
-def may_hand_over(worker: WorkerContext, party: bytes, other: bytes) -> bool:
+def _may_hand_over(worker: WorkerContext, party: bytes, other: bytes) -> bool:
     """Return True if a party at one protected host may continue its dialog at another.
 
     A carrier may use several hosts, but a customer's PBX must not name the carrier as its Contact.
     """
     if _is_gateway_host(worker, party):
-        return not _is_gateway_host(worker, other) or are_one_system(worker, party, other)
+        return not _is_gateway_host(worker, other) or _are_one_system(worker, party, other)
     protected = worker.features[ProtectedAddresses]
     is_cluster_node = party in protected.peers or protected.group_of(party) < 0
-    return is_cluster_node or are_one_system(worker, party, other)
+    return is_cluster_node or _are_one_system(worker, party, other)
 
 
-def dials(request_uri: bytes, contact: bytes, number: bytes) -> bool:
+def _dials(request_uri: bytes, contact: bytes, number: bytes) -> bool:
     """Return True if a Request-URI has a phone number other than `number` and that of `contact`.
 
     Some gateways treat an INVITE with an unknown To tag as a new call (RFC 3261 §12.2.2).
@@ -273,10 +273,10 @@ def party_tokens(relay: Relay, caller: bool, callee: bool) -> bytes:
     if message.to_tag:
         return b""
     names = [TRUSTED_CALLER] * caller + [TRUSTED_CALLEE] * callee
-    return b"".join(party_token(relay, name, message.from_tag) for name in names)
+    return b"".join(_party_token(relay, name, message.from_tag) for name in names)
 
 
-def party_token(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
+def _party_token(relay: Relay, name: bytes, caller_tag: bytes) -> bytes:
     """Return one such parameter, signed for this dialog."""
     return name + relay.worker.signer.route_cookie(
         relay.message.call_id, caller_tag, name + relay.did
@@ -297,8 +297,8 @@ def own_request_may_reach(
     """Return True if the server's own in-dialog request may go to `address`; log a denial."""
     if not is_protected(worker, address):
         return True
-    allowed = party_may_reach(worker, record, leg, to_caller, address, method)
-    return allowed or deny_own_request(worker, method, address)
+    allowed = _party_may_reach(worker, record, leg, to_caller, address, method)
+    return allowed or _deny_own_request(worker, method, address)
 
 
 def own_request_may_reach_binding(
@@ -307,10 +307,12 @@ def own_request_may_reach_binding(
     """Return True if the server's own request to a binding may go to `address`; log a denial."""
     if not binding.provenance or not is_protected(worker, address):
         return True
-    return binding_may_reach(worker, binding, address) or deny_own_request(worker, method, address)
+    return _binding_may_reach(worker, binding, address) or _deny_own_request(
+        worker, method, address
+    )
 
 
-def deny_own_request(worker: WorkerContext, method: str, address: Address) -> bool:
+def _deny_own_request(worker: WorkerContext, method: str, address: Address) -> bool:
     """Log and count a request that the server does not send; return False."""
     worker.counters.add(FORBIDDEN_TARGETS, 1)
     worker.log.warning("forbidden target", method=method, destination=address.hostport)

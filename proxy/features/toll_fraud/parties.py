@@ -50,10 +50,10 @@ def party_at(worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: b
         return Party(b"", host, None)
     if not is_caller:
         aor = record.answered_by or local_aor(worker, record.to_uri)
-        binding = binding_at(worker, aor, leg.contact, host, bool(leg.flags & LEG_NOT_REGISTERED))
+        binding = _binding_at(worker, aor, leg.contact, host, bool(leg.flags & LEG_NOT_REGISTERED))
         return Party(aor if binding is not None else b"", host, binding)
     account, claimed = caller_account(record), local_aor(worker, record.from_uri)
-    binding = binding_at(worker, account or claimed, record.caller.contact, host, True)
+    binding = _binding_at(worker, account or claimed, record.caller.contact, host, True)
     if account and binding is None:  # the password has proven the user, wherever the phone is now
         binding = matching(bindings_of(worker, account), record.caller.contact)
     return Party(
@@ -63,11 +63,11 @@ def party_at(worker: WorkerContext, record: DialogRecord, leg: Leg, is_caller: b
     )
 
 
-def binding_at(
+def _binding_at(
     worker: WorkerContext, aor: bytes, contact: bytes, host: bytes, needs_contact: bool
 ) -> Target | None:
     """Return the binding of `aor` that is reached at `host`, preferring one with this Contact."""
-    there = [each for each in bindings_of(worker, aor) if is_reached_at(worker, each, host)]
+    there = [each for each in bindings_of(worker, aor) if _is_reached_at(worker, each, host)]
     found = matching(there, contact)
     return found if found is not None or needs_contact else next(iter(there), None)
 
@@ -86,7 +86,7 @@ def matching(bindings: list[Target], contact: bytes) -> Target | None:
     )
 
 
-def is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
+def _is_reached_at(worker: WorkerContext, binding: Target, host: bytes) -> bool:
     """Return True if requests for a binding are sent to `host`, or come from there."""
     homes = worker.features.get(HomeNodes)
     home = b"" if homes is None else homes.others.get(binding.origin, b"")

@@ -39,26 +39,26 @@ async def identify_sender(
     only if the REFER comes from that party's host. Otherwise a local From is challenged.
     """
     relay: Relay = request.relaying
-    if not is_exempt(relay) and not is_checked_by_peer(relay):
+    if not is_exempt(relay) and not _is_checked_by_peer(relay):
         dialog = request.dialog
         plan = None if dialog is None else read_transfer_state(dialog.payload)
-        parties = tracked_parties(relay)
+        parties = _tracked_parties(relay)
         if plan is not None and plan.refer == request.message.data:  # accepted by a dead worker
             relay.account = b"@".join(plan.billed_user.split(b"\0")[::2])
-        elif parties is not None and is_sent_by_user(relay, parties[0]):
+        elif parties is not None and _is_sent_by_user(relay, parties[0]):
             relay.account = parties[0].aor
         elif request.is_from_us and await authenticate(request, own=False) is None:
             return
     await policy(request)
 
 
-def is_sent_by_user(relay: Relay, sender: Party) -> bool:
+def _is_sent_by_user(relay: Relay, sender: Party) -> bool:
     """Return True if a request comes from the local user that its tags name as the sender."""
     has_direction = relay.message.from_tag != relay.message.to_tag  # a callee can copy the tag
     return has_direction and bool(sender.aor) and sender.host == host_of(relay.source)
 
 
-def is_checked_by_peer(relay: Relay) -> bool:
+def _is_checked_by_peer(relay: Relay) -> bool:
     """Return True if another home tracks the dialog, and has seen this request or will see it."""
     if relay.did != TRACKED_ELSEWHERE:
         return False
@@ -73,7 +73,7 @@ def is_exempt(relay: Relay) -> bool:
     return Authentication not in relay.worker.features or is_trusted(relay.worker, relay.source)
 
 
-def tracked_parties(relay: Relay) -> tuple[Party, Party] | None:
+def _tracked_parties(relay: Relay) -> tuple[Party, Party] | None:
     """Return the sender and the receiver of an in-dialog request; None if it is not tracked."""
     calls = relay.worker.features.dialogs
     dialog = None if calls is None or not relay.message.to_tag else calls.find_dialog(relay)
@@ -82,11 +82,11 @@ def tracked_parties(relay: Relay) -> tuple[Party, Party] | None:
 
 def objection_to(relay: Relay, targets: list[Target] | None) -> bytes:
     """Return why a REFER may not be relayed to `targets`, or along its route; empty if it may."""
-    if is_exempt(relay) or is_checked_by_peer(relay):
+    if is_exempt(relay) or _is_checked_by_peer(relay):
         return b""
     if not relay.account:
         return UNKNOWN_SENDER
-    parties = tracked_parties(relay)
+    parties = _tracked_parties(relay)
     if parties is None and lacks_record(relay):
         return UNKNOWN_DIALOG
     recipients = [each.aor for each in targets or ()] + ([parties[1].aor] if parties else [])

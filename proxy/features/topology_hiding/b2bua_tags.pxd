@@ -26,7 +26,7 @@ cpdef bytes external_tag(Signer signer, HidingState hidden, bytes side, bytes ta
 @cython.locals(changes=dict, caller=bytes)
 cpdef dict external_id_changes(Signer signer, HidingState hidden, bint to_callee, Message message)
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
-cpdef dict b2bua_id_changes(Signer signer, HidingState hidden, bint to_callee, Message message)
+cpdef dict _b2bua_id_changes(Signer signer, HidingState hidden, bint to_callee, Message message)
 @cython.locals(ways=bytes)
 cpdef bytes encode_translation(HidingState hidden, bint to_callee)
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")

@@ -94,11 +94,11 @@ def external_id_changes(
         shown = external_call_id(signer, hidden.call_id_prefix, message.call_id, caller)
         changes[message.first_of(CALL_ID)] = shown
     if hidden.is_b2bua:
-        changes |= b2bua_id_changes(signer, hidden, to_callee, message)
+        changes |= _b2bua_id_changes(signer, hidden, to_callee, message)
     return changes
 
 
-def b2bua_id_changes(
+def _b2bua_id_changes(
     signer: Signer, hidden: HidingState, to_callee: bool, message: Message
 ) -> Changes:
     """Return the tag and CSeq changes for B2BUA mode; none in other modes."""
@@ -121,7 +121,7 @@ def externalize_request(
     if hidden is None or not hidden.is_b2bua:
         return request
     message = parse(request)
-    return rewrite_message(message, b2bua_id_changes(signer, hidden, not to_caller, message))
+    return rewrite_message(message, _b2bua_id_changes(signer, hidden, not to_caller, message))
 
 
 def encode_translation(hidden: HidingState, to_callee: bool) -> bytes:
@@ -163,10 +163,10 @@ def tag_change(message: Message, header: int, tag: bytes) -> Changes:
         at = message.to_at
     if at[6] == at[4] + 5 and at[7] == message.value_end[index]:  # no parameter but ;tag=
         return {index: slice_bytes(message.data, message.value_start[index], at[6]) + tag}
-    return {index: with_tag(message.value(index), tag)}
+    return {index: _with_tag(message.value(index), tag)}
 
 
-def with_tag(value: bytes, tag: bytes) -> bytes:
+def _with_tag(value: bytes, tag: bytes) -> bytes:
     """Return a From or To value with its tag replaced, wherever the tag parameter is."""
     params = value.rfind(b">") + 1
     return value[:params] + TAG_PARAM.sub(lambda found: found[1] + tag, value[params:])

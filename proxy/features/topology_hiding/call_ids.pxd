@@ -13,6 +13,6 @@ cdef unsigned int FNV_PRIME_INVERSE, FNV_PRIME, SHARDS
 cpdef bytes external_call_id(Signer signer, bytes prefix, bytes call_id, bytes caller)
 @cython.locals(letters=Bytes, count=int, i=int, k=int, one="unsigned int", third="unsigned int",
                before_last="unsigned int")
-cdef bytes shard_suffix(unsigned int prefix_hash, unsigned int target_hash)
+cdef bytes _shard_suffix(unsigned int prefix_hash, unsigned int target_hash)
 @cython.locals(at=Py_ssize_t, texts=list)
 cpdef bytes internal_call_id(Signer signer, bytes call_id)

@@ -42,12 +42,12 @@ def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller: byte
         made = prefix + b"." + encrypt_token(signer, CALL_ID_CONTEXT, texts)
         if len(made) + 3 > CALL_ID_BYTES:
             return call_id
-        made += shard_suffix(hash_call_id(made), hash_call_id(call_id))
+        made += _shard_suffix(hash_call_id(made), hash_call_id(call_id))
         cache_put(signer.external_id_cache, name, made)
     return made
 
 
-def shard_suffix(prefix_hash: int, target_hash: int) -> bytes:
+def _shard_suffix(prefix_hash: int, target_hash: int) -> bytes:
     """Return three letters that continue the hash `prefix_hash` to the shard of the hash
     `target_hash`.
     """

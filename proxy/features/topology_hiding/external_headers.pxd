@@ -11,7 +11,7 @@ cdef int CONTACT
 cdef BytesBuilder _draft
 
 @cython.locals(info=bytes)
-cpdef bytes external_contact(Signer signer, HidingState hidden, bytes side, bytes contact)
+cpdef bytes _external_contact(Signer signer, HidingState hidden, bytes side, bytes contact)
 @cython.locals(changes=dict, contact=bytes)
 cpdef dict external_contact_changes(Signer signer, HidingState hidden, bytes side, Message message)
 @cython.locals(data=bytes, draft=BytesBuilder, at=int, index=int, changed=bytes)

@@ -20,7 +20,7 @@ _draft = BytesBuilder()
 Changes = dict[int, bytes | None]  # new header values by line index; None removes the line
 
 
-def external_contact(signer: Signer, hidden: HidingState, side: bytes, contact: bytes) -> bytes:
+def _external_contact(signer: Signer, hidden: HidingState, side: bytes, contact: bytes) -> bytes:
     """Return the masked Contact that leads through this server to `contact` of `side`."""
     if hidden.is_tracked:
         return build_hiding_contact(hidden, side, contact)
@@ -38,7 +38,7 @@ def external_contact_changes(
     for index in header_line_indexes(message, CONTACT):
         contact = contact_uri(message.value(index))
         changes[index] = (
-            external_contact(signer, hidden, side, contact) if hidden.own_routes else None
+            _external_contact(signer, hidden, side, contact) if hidden.own_routes else None
         )
     return changes
 

@@ -24,12 +24,12 @@ def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
     """Raise Refused with the response if the B2BUA replies to an in-dialog request itself."""
     if relay.invite:
         check_session_interval(relay.message)
-        check_reinvite_glare(relay, dialog)
+        _check_reinvite_glare(relay, dialog)
     elif relay.message.method == "UPDATE" and relay.hiding.has_timers and dialog.is_live:
         reply_to_session_refresh(relay, dialog)
 
 
-def check_reinvite_glare(relay: Relay, dialog: Dialog) -> None:
+def _check_reinvite_glare(relay: Relay, dialog: Dialog) -> None:
     """Admit a re-INVITE unless another one is pending; else raise Refused with 491 or 500.
 
     The sender gets 100 Trying at once, as from a UA. The dialog record stores the transaction key

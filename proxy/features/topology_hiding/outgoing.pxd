@@ -26,6 +26,6 @@ cdef int AT_FLAGS, AT_LEGS, HEADER_BYTES, HAS_BRIDGE_STATE, RECORD_ROUTE, VIA
 cpdef bytes build_hidden_request(
     Relay relay, object target, bytes branch, int listener, int breadth
 )
-cdef HidingState outgoing_leg_hiding(Dialog dialog, HidingState hidden)
+cdef HidingState _outgoing_leg_hiding(Dialog dialog, HidingState hidden)
 @cython.locals(routes=list, flags=bytes, own=int, ours=bytes, to_caller=bytes, cseq="long long")
-cdef HidingState hiding_from_request(Message request, HidingState hidden, Relay relay)
+cdef HidingState _hiding_from_request(Message request, HidingState hidden, Relay relay)

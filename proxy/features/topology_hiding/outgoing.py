@@ -73,9 +73,9 @@ def build_hidden_request(
     kind = side
     if not message.to_tag and message.method != "CANCEL":
         kind = INITIAL_REQUEST
-        hidden = hiding_from_request(message, hidden, relay)
+        hidden = _hiding_from_request(message, hidden, relay)
     elif not from_caller and not hidden.routes_to_callee and not hidden.is_tracked:
-        back = route_back_to_callee(came, relay.source)
+        back = _route_back_to_callee(came, relay.source)
         hidden = HidingState(
             hidden.flags, hidden.call_id_prefix, hidden.own_routes, hidden.routes_to_caller, back
         )
@@ -83,10 +83,10 @@ def build_hidden_request(
     changes: Changes = dict.fromkeys(vias[1:] + header_line_indexes(message, RECORD_ROUTE))
     to_callee, there = from_caller, hidden
     if message.to_tag and dialog is not None:
-        to_callee, there = dialog.from_caller, outgoing_leg_hiding(dialog, hidden)
+        to_callee, there = dialog.from_caller, _outgoing_leg_hiding(dialog, hidden)
     if message.method != "ACK":  # an ACK gets no response
         below = b", ".join([message.value(index) for index in vias[1:]])
-        asker = sender_target(relay) if hidden.is_tracked and kind != INITIAL_REQUEST else b""
+        asker = _sender_target(relay) if hidden.is_tracked and kind != INITIAL_REQUEST else b""
         timer = parse_session_timer(came, b"uas") if hidden.has_timers else None
         asked = b"" if timer is None else timer.encode()
         texts = [
@@ -109,14 +109,14 @@ def build_hidden_request(
     return rewrite_message(message, changes, lines)
 
 
-def outgoing_leg_hiding(dialog: Dialog, hidden: HidingState) -> HidingState:
+def _outgoing_leg_hiding(dialog: Dialog, hidden: HidingState) -> HidingState:
     """Return the hiding state of the outgoing leg, which after a transfer is another dialog."""
     if not get_u32(dialog.payload, AT_FLAGS) & HAS_BRIDGE_STATE or dialog.leg < 0:
         return hidden
     return read_hiding_state(dialog.payload, dialog.leg) or hiding_state_for_bridge(hidden)
 
 
-def hiding_from_request(request: Message, hidden: HidingState, relay: Relay) -> HidingState:
+def _hiding_from_request(request: Message, hidden: HidingState, relay: Relay) -> HidingState:
     """Build the hiding state from an initial request that has our Record-Route on top."""
     routes, flags = request.values(RECORD_ROUTE), hidden.flags
     own = 2 if routes and contains_text(routes[0], b";r2=on") else 1
@@ -129,7 +129,7 @@ def hiding_from_request(request: Message, hidden: HidingState, relay: Relay) -> 
     return HidingState(flags, hidden.call_id_prefix, ours, to_caller, hidden.routes_to_callee)
 
 
-def sender_target(relay: Relay) -> bytes:
+def _sender_target(relay: Relay) -> bytes:
     """Return the Contact and real address that an INVITE or UPDATE sets if it is accepted."""
     if relay.message.method not in ("INVITE", "UPDATE"):
         return b""
@@ -149,7 +149,7 @@ def hiding_of_invite(worker: WorkerContext, request: Message) -> HidingState | N
     return HidingState(known.flags, known.call_id_prefix, known.own_routes)
 
 
-def route_back_to_callee(request: Message, source: Address) -> bytes:
+def _route_back_to_callee(request: Message, source: Address) -> bytes:
     """Derive the route set to the callee from its request, when none was stored.
 
     Record-Route is used if the proxies repeat it; otherwise the previous hop is the route.

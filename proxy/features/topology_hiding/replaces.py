@@ -22,7 +22,7 @@ DIALOG_REF_HEADERS: Final = (b"Replaces", b"Target-Dialog", b"Join")
 
 def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog | None:
     """Return the dialog with this `did` that Replaces, Join or Target-Dialog refers to."""
-    for index in dialog_ref_lines(request):
+    for index in _dialog_ref_lines(request):
         call_id, _, named = internal_dialog_ref(worker.signer, request.value(index)).partition(b";")
         tags = [found[3] for found in DIALOG_TAG_PARAM.finditer(named)]
         for tag in tags:
@@ -42,7 +42,7 @@ def dialog_ref_changes(
 ) -> dict[int, bytes | None]:
     """Return the changes that translate a request's dialog references for its receiver."""
     changes: dict[int, bytes | None] = {}
-    for index in dialog_ref_lines(request):
+    for index in _dialog_ref_lines(request):
         written = request.value(index)
         shown = external_dialog_ref(signer, hidden, to_callee, internal_dialog_ref(signer, written))
         if shown != written:
@@ -71,6 +71,6 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
     return None if shown == written else parse(rewrite_message(request, {index: shown}))
 
 
-def dialog_ref_lines(request: Message) -> list[int]:
+def _dialog_ref_lines(request: Message) -> list[int]:
     """Return the indexes of all Replaces, Target-Dialog and Join lines."""
     return [index for name in DIALOG_REF_HEADERS for index in request.lines_named(name)]

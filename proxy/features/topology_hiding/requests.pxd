@@ -21,15 +21,15 @@ cdef int CONTACT, LEG_CONTACT, REPLACES, ROUTE
 
 @cython.locals(party=DecodedTag, shown=bytes, uri=Uri, ways=bytes, meant=Message, from_callee=bint)
 cpdef tuple unhide_request(object worker, Message request)
-cdef bint is_b2bua_contact(Uri uri, HidingState hidden) except -1
-cdef Message with_internal_ids(Signer signer, Message request, bytes ways)
+cdef bint _is_b2bua_contact(Uri uri, HidingState hidden) except -1
+cdef Message _with_internal_ids(Signer signer, Message request, bytes ways)
 @cython.locals(lines=bytes, within=HidingState, changes=dict, first=bytes, data=bytes)
-cdef tuple restore_target_and_route(
+cdef tuple _restore_target_and_route(
     Signer signer, Message request, bytes side, bytes contact, HidingState hidden
 )
-cdef tuple state_from_contact(object worker, Uri uri)
+cdef tuple _state_from_contact(object worker, Uri uri)
 @cython.locals(dialog=Dialog, hidden=HidingState, is_caller=bint, payload=bytes, leg=Py_ssize_t,
                contact=bytes)
-cdef tuple state_from_dialog(object worker, Message request, bytes did, bytes side)
+cdef tuple _state_from_dialog(object worker, Message request, bytes did, bytes side)
 @cython.locals(ours=bytes, behind=bytes)
-cdef bytes unhidden_route(HidingState hidden, bytes side)
+cdef bytes _unhidden_route(HidingState hidden, bytes side)

@@ -70,7 +70,7 @@ def unhide_request(
     shown = request.request_uri
     if party is None and not contains_text(shown, b";th=") and not contains_text(shown, b".th."):
         is_new = not request.to_tag and request.has(REPLACES)
-        return unhide_replaces(worker, request) if is_new else None
+        return _unhide_replaces(worker, request) if is_new else None
     uri, ways = parse_uri(restore_hiding_parameters(shown)), b""
     side, did = uri.param(b"th"), uri.param(b"did")
     if side is None and party is not None:
@@ -78,31 +78,31 @@ def unhide_request(
     if side not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_ours(uri):
         return None
     from_callee = side == TO_CALLER
-    found = state_from_contact(worker, uri)
+    found = _state_from_contact(worker, uri)
     if found is not None:
-        meant = with_internal_ids(signer, request, encode_translation(found[1], from_callee))
-        return restore_target_and_route(signer, meant, side, found[0], found[1])
+        meant = _with_internal_ids(signer, request, encode_translation(found[1], from_callee))
+        return _restore_target_and_route(signer, meant, side, found[0], found[1])
     # In a spiral, the internal Call-ID may itself be a masked one.
     for names in (ways + TRANSLATE_CALL_ID, ways) if from_callee else (ways,):
-        meant = with_internal_ids(signer, request, names)
-        found = state_from_dialog(worker, meant, did, side)
-        if found is not None and (not ways or is_b2bua_contact(uri, found[1])):
-            return restore_target_and_route(signer, meant, side, found[0], found[1])
-    return unhide_replaces(worker, request) if ways and not request.to_tag else None
+        meant = _with_internal_ids(signer, request, names)
+        found = _state_from_dialog(worker, meant, did, side)
+        if found is not None and (not ways or _is_b2bua_contact(uri, found[1])):
+            return _restore_target_and_route(signer, meant, side, found[0], found[1])
+    return _unhide_replaces(worker, request) if ways and not request.to_tag else None
 
 
-def unhide_replaces(worker: WorkerContext, request: Message) -> tuple[Message, None] | None:
+def _unhide_replaces(worker: WorkerContext, request: Message) -> tuple[Message, None] | None:
     """Return (INVITE with Replaces translated for its receiver, None), or None if unchanged."""
     message = translate_replaces(worker, request)
     return None if message is None else (message, None)
 
 
-def is_b2bua_contact(uri: Uri, hidden: HidingState) -> bool:
+def _is_b2bua_contact(uri: Uri, hidden: HidingState) -> bool:
     """Return True if a URI can be our B2BUA Contact; a non-2xx ACK names the callee instead."""
     return not uri.user or contains_text(hidden.flags, FLAG_KEEP_USER)
 
 
-def with_internal_ids(signer: Signer, request: Message, ways: bytes) -> Message:
+def _with_internal_ids(signer: Signer, request: Message, ways: bytes) -> Message:
     """Restore an in-dialog request's internal identifiers; `ways` is as in
     `internal_id_changes`.
     """
@@ -111,7 +111,7 @@ def with_internal_ids(signer: Signer, request: Message, ways: bytes) -> Message:
     return parse(rewrite_message(request, internal_id_changes(signer, request, ways)))
 
 
-def restore_target_and_route(
+def _restore_target_and_route(
     signer: Signer, request: Message, side: bytes, contact: bytes, hidden: HidingState
 ) -> tuple[Message, HidingState | None]:
     """Rebuild a request with the party's real Contact as Request-URI and the full Route."""
@@ -123,7 +123,7 @@ def restore_target_and_route(
             changes |= shift_cseq_references(
                 request, partial(add, hidden.cseq_offset(side == TO_CALLER))
             )
-        lines = b"Route: " + unhidden_route(hidden, side) + b"\r\n"
+        lines = b"Route: " + _unhidden_route(hidden, side) + b"\r\n"
     else:
         changes = dialog_ref_changes(signer, request, hidden, side == TO_CALLEE)
     first = b"%b %b SIP/2.0\r\n" % (request.method.encode(), contact)
@@ -131,7 +131,7 @@ def restore_target_and_route(
     return parse(first + data[request.first_line_end - request.start :]), within
 
 
-def state_from_contact(worker: Any, uri: Uri) -> tuple[bytes, HidingState] | None:
+def _state_from_contact(worker: Any, uri: Uri) -> tuple[bytes, HidingState] | None:
     """Decrypt the real Contact and hiding state from a URI's `thinfo` parameter, or None."""
     text = uri.param(b"thinfo")
     texts = decrypt_token(worker.signer, NO_CALL_CONTEXT, text, True) if text else []
@@ -140,7 +140,7 @@ def state_from_contact(worker: Any, uri: Uri) -> tuple[bytes, HidingState] | Non
     return texts[1], HidingState(*texts[2:])
 
 
-def state_from_dialog(
+def _state_from_dialog(
     worker: WorkerContext, request: Message, did: bytes | None, side: bytes
 ) -> tuple[bytes, HidingState] | None:
     """Return a party's real Contact and the hiding state from the dialog record, or None."""
@@ -165,7 +165,7 @@ def state_from_dialog(
     return (contact, hidden) if contact and hidden is not None else None
 
 
-def unhidden_route(hidden: HidingState, side: bytes) -> bytes:
+def _unhidden_route(hidden: HidingState, side: bytes) -> bytes:
     """Return the Route value that a request to `side` would have without topology hiding."""
     if not hidden.own_routes:
         raise BadMessage("Topology-hidden Contact without our Route")

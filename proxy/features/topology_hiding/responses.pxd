@@ -18,7 +18,7 @@ from proxy.sip.message cimport Message, parse
 cdef int CONTACT, RECORD_ROUTE, VIA, VIA_TOKEN_FIELDS
 
 @cython.locals(at="int *", value=bytes, texts=list)
-cdef list decrypt_via_token(object worker, Message response)
+cdef list _decrypt_via_token(object worker, Message response)
 @cython.locals(found=list, kind=bytes, ways=bytes, below=bytes, hidden=HidingState, top=int,
                changes=dict, lines=bytes)
 cpdef Message unhide_response(object worker, Message response)
@@ -26,8 +26,8 @@ cpdef Message unhide_response(object worker, Message response)
                changes=dict, lines=bytes, side=bytes)
 cpdef bytes hide_response(object worker, Message response, bytes datagram, Dialog dialog=*)
 @cython.locals(below=Via)
-cpdef Dialog find_response_dialog(object worker, Message response, HidingState hidden, bint is_new)
+cpdef Dialog _find_response_dialog(object worker, Message response, HidingState hidden, bint is_new)
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t, above=list, ours=bytes, to_callee=bytes)
-cdef HidingState with_callee_routes(HidingState hidden, list routes)
+cdef HidingState _with_callee_routes(HidingState hidden, list routes)
 @cython.locals(shown=bytes, call_id=bytes)
-cdef store_hiding_state(Signer signer, Message response, HidingState hidden, Dialog dialog)
+cdef _store_hiding_state(Signer signer, Message response, HidingState hidden, Dialog dialog)

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 VIA_TOKEN_FIELDS = 4 + HIDING_FIELD_COUNT
 
 
-def decrypt_via_token(worker: Any, response: Message) -> list[bytes] | None:
+def _decrypt_via_token(worker: Any, response: Message) -> list[bytes] | None:
     """Decrypt the hiding data in a response's top Via; return None if there is none."""
     at = response.via_at
     value = find_parameter_value(slice_bytes(response.data, at[12], at[13]), b";th=")
@@ -57,7 +57,7 @@ def decrypt_via_token(worker: Any, response: Message) -> list[bytes] | None:
 
 def unhide_response(worker: Any, response: Message) -> Message:
     """Undo topology hiding on a received response; other responses are returned unchanged."""
-    found = decrypt_via_token(worker, response)
+    found = _decrypt_via_token(worker, response)
     if found is None:
         return response
     kind, ways, below, hidden = found[0][:1], found[0][1:], found[1], HidingState(*found[4:])
@@ -78,7 +78,7 @@ def hide_response(
 
     `dialog` is the response's dialog, if it is already open.
     """
-    found = decrypt_via_token(worker, response)
+    found = _decrypt_via_token(worker, response)
     if found is None:
         return datagram
     kind, hidden = found[0][:1], HidingState(*found[4:])
@@ -89,13 +89,13 @@ def hide_response(
     lines = b""
     if message.status < 300:
         if dialog is None and hidden.is_tracked:
-            dialog = find_response_dialog(worker, response, hidden, kind == INITIAL_REQUEST)
+            dialog = _find_response_dialog(worker, response, hidden, kind == INITIAL_REQUEST)
         if kind == INITIAL_REQUEST and hidden.own_routes:
-            hidden = with_callee_routes(hidden, message.values(RECORD_ROUTE))
+            hidden = _with_callee_routes(hidden, message.values(RECORD_ROUTE))
             if routes and hidden.routes_to_caller:
                 changes[routes[0]] = hidden.routes_to_caller
             if message.to_tag and dialog is not None:
-                store_hiding_state(worker.signer, response, hidden, dialog)
+                _store_hiding_state(worker.signer, response, hidden, dialog)
         side = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
         changes |= external_contact_changes(worker.signer, hidden, side, message)
         # after a transfer, only the responder's leg may have a session timer
@@ -110,7 +110,7 @@ def hide_response(
     return rewrite_message(message, changes, lines)
 
 
-def find_response_dialog(
+def _find_response_dialog(
     worker: Any, response: Message, hidden: HidingState, is_new: bool
 ) -> Dialog | None:
     """Return the tracked dialog that a response belongs to, or None."""
@@ -129,15 +129,15 @@ def find_response_dialog(
 
 def apply_stateless_refresh(worker: Any, response: Message) -> None:
     """Apply the target refresh of a request that this worker never saw, from its 2xx."""
-    found = decrypt_via_token(worker, response) if 200 <= response.status < 300 else None
+    found = _decrypt_via_token(worker, response) if 200 <= response.status < 300 else None
     if found is not None and found[2]:
-        dialog = find_response_dialog(worker, response, HidingState(*found[4:]), is_new=False)
+        dialog = _find_response_dialog(worker, response, HidingState(*found[4:]), is_new=False)
         if dialog is not None:
             contact, _, reached = found[2].partition(b" ")
             dialog.on_target_refresh(contact, reached, b"", b"")
 
 
-def with_callee_routes(hidden: HidingState, routes: list[bytes]) -> HidingState:
+def _with_callee_routes(hidden: HidingState, routes: list[bytes]) -> HidingState:
     """Return the hiding state with the callee's route set from a response's Record-Route."""
     if len(routes) == 1:
         return HidingState(
@@ -153,7 +153,7 @@ def with_callee_routes(hidden: HidingState, routes: list[bytes]) -> HidingState:
     )
 
 
-def store_hiding_state(
+def _store_hiding_state(
     signer: Signer, response: Message, hidden: HidingState, dialog: Dialog
 ) -> None:
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""

@@ -126,13 +126,13 @@ def reply_to_session_refresh(relay: Relay, dialog: Dialog) -> None:
     dialog.on_in_dialog_request(request)
     dialog.on_target_refresh(contact, sender_real_address(contact, request, relay.source), b"", b"")
     store_session_timers(relay.worker, dialog, {dialog.from_caller: timer})
-    raise RequestRejected("OK", 200, granted_timer_headers(timer))
+    raise RequestRejected("OK", 200, _granted_timer_headers(timer))
 
 
 # -- responses ------------------------------------------------------------------------------------
 
 
-def granted_timer_headers(timer: SessionTimer) -> bytes:
+def _granted_timer_headers(timer: SessionTimer) -> bytes:
     """Return the session timer header lines for a 2xx to the party that asked for a timer."""
     return timer.header_line(b"uas", b"uac") + (
         b"" if timer.refresh_method else b"Require: timer\r\n"
@@ -156,9 +156,9 @@ def response_timer_changes(
     elif dialog is not None and joint is not None:
         has_asked = bool(joint.is_caller_vacant) != dialog.from_caller
         here, there = (asking, answering) if has_asked else (answering, asking)
-        store_bridged_leg_timer(worker, dialog, here)
-        store_bridged_leg_timer(worker, bridged_dialog(worker.dialogs, dialog), there)
-    return strip_timer_headers(answer), b"" if asking is None else granted_timer_headers(asking)
+        _store_bridged_leg_timer(worker, dialog, here)
+        _store_bridged_leg_timer(worker, bridged_dialog(worker.dialogs, dialog), there)
+    return strip_timer_headers(answer), b"" if asking is None else _granted_timer_headers(asking)
 
 
 def on_own_refresh_2xx(worker: Any, dialog: Dialog, to_caller: bool, answer: Message) -> None:
@@ -172,7 +172,9 @@ def on_own_refresh_2xx(worker: Any, dialog: Dialog, to_caller: bool, answer: Mes
         store_session_timers(worker, dialog, {to_caller: ours if timer.refresh_method else said})
 
 
-def store_bridged_leg_timer(worker: Any, dialog: Dialog | None, timer: SessionTimer | None) -> None:
+def _store_bridged_leg_timer(
+    worker: Any, dialog: Dialog | None, timer: SessionTimer | None
+) -> None:
     """Store the session timer of a bridged leg's party; the other leg stores its own."""
     joint = None if dialog is None else read_bridge(dialog.payload)
     if dialog is not None and joint is not None and is_b2bua_record(dialog.payload):

@@ -526,11 +526,11 @@ def find_initial_invites(worker: WorkerContext, key: bytes) -> list[ServerReques
     return [
         each
         for each in users
-        if isinstance(each, ServerRequest) and is_initial_invite_of(each, key)
+        if isinstance(each, ServerRequest) and _is_initial_invite_of(each, key)
     ]
 
 
-def is_initial_invite_of(incoming: ServerRequest, key: bytes) -> bool:
+def _is_initial_invite_of(incoming: ServerRequest, key: bytes) -> bool:
     """Return True if a request is the initial INVITE of the dialog under `key`."""
     dialog = incoming.relaying.dialog
     return dialog is not None and dialog.key == key and not incoming.message.to_tag

@@ -123,7 +123,7 @@ class PolicyRequestSender(Pending):
             copy.may_reach = partial(
                 own_request_may_reach_binding, self.worker, target, copy.method
             )
-            copy.send_to(next_hop_of(target), target.socket)
+            copy.send_to(_next_hop_of(target), target.socket)
 
     def _targets(self) -> list[Target]:
         """Return the registered contacts of a local user, else the URI itself."""
@@ -161,7 +161,7 @@ class PolicyRequestSender(Pending):
     def on_branch_result(self, answer: SendResult) -> None:
         """Handle one branch's result: the first 2xx wins, else the first most informative one."""
         self.pending_branches -= 1
-        if self.best.response is None or result_rank(answer) > result_rank(self.best):
+        if self.best.response is None or _result_rank(answer) > _result_rank(self.best):
             self.best = answer
         if answer.status < 300 or self.pending_branches == 0:
             self.finish(self.best)
@@ -185,7 +185,7 @@ class PolicyRequestBranch(ClientRequest):
         build: BuildRequest,
         sender: PolicyRequestSender,
     ) -> None:
-        super().__init__(worker, method, name, build, self.report_result)
+        super().__init__(worker, method, name, build, self._report_result)
         self.sender = sender
         self.response: Message | None = None
 
@@ -195,12 +195,12 @@ class PolicyRequestBranch(ClientRequest):
             self.response = response
         super().on_response_received(client, response, now)
 
-    def report_result(self, status: int) -> None:
+    def _report_result(self, status: int) -> None:
         """Report this branch's final status and response to its `PolicyRequestSender`."""
         self.sender.on_branch_result(SendResult(status, self.response))
 
 
-def result_rank(answer: SendResult) -> int:
+def _result_rank(answer: SendResult) -> int:
     """Rank a result: timeout 0, 480 response 1, other failure 2, and 2xx 3."""
     if answer.response is None or answer.status == STATUS_TIMEOUT:
         return 0
@@ -209,7 +209,7 @@ def result_rank(answer: SendResult) -> int:
     return 3 if answer.status < 300 else 2
 
 
-def next_hop_of(target: Target) -> bytes:
+def _next_hop_of(target: Target) -> bytes:
     """Return a target's next-hop URI: its first Path, its received address or its contact."""
     if target.path:
         return parse_name_addr(split_commas(target.path)[0]).uri

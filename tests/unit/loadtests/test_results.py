@@ -6,12 +6,12 @@ from importlib.util import find_spec
 
 import pytest
 
-from loadtests.results.picture import ControllerState, SecondStats, draw, percentile
+from loadtests.results.picture import SecondStats, Timeline, draw, percentile
 from loadtests.results.samples import Sample, growth, growths
 
 
-def run() -> ControllerState:
-    course = ControllerState()
+def run() -> Timeline:
+    course = Timeline()
     for number in range(100):
         course.record(0.2, float(number), failed=number == 7)
     course.record(3.9, 5.0, failed=True)

@@ -134,7 +134,7 @@ class Commands(CommandGroup):
         return getattr(self._find_command(name), "is_quick", False)
 
     def _find_command(self, name: str) -> Callable[..., Any] | None:
-        return resolve_command(name, self._commands)
+        return _resolve_command(name, self._commands)
 
     def _suggest_command(self, name: str) -> str:
         """Return a hint for an unknown command, such as ds_list for Kamailio's dispatcher.list."""
@@ -153,7 +153,7 @@ class Commands(CommandGroup):
     def which(self, command: str = "") -> list[Any]:
         """List all command names, including aliases, or the parameters of one command."""
         if not command:
-            return sorted({*self._commands, *map(opensips4_name, self._commands)})
+            return sorted({*self._commands, *map(_opensips4_name, self._commands)})
         method = self._find_command(command)
         if method is None:
             raise CommandError(NOT_FOUND, UNKNOWN_COMMAND)
@@ -180,7 +180,7 @@ def command_help(subject: str = "") -> dict[str, str]:
     }
     if not subject:
         return {name: inspect.getdoc(method) or "" for name, method in methods.items()}
-    method = resolve_command(subject, methods)
+    method = _resolve_command(subject, methods)
     if method is None:
         raise CommandError(NOT_FOUND, UNKNOWN_COMMAND, HELP)
     _, *takes = inspect.signature(method).parameters.values()
@@ -188,15 +188,15 @@ def command_help(subject: str = "") -> dict[str, str]:
     return {"Help": inspect.getdoc(method) or "", "Parameters": " ".join(words) or "none"}
 
 
-def resolve_command(
+def _resolve_command(
     name: str, commands: dict[str, Callable[..., Any]]
 ) -> Callable[..., Any] | None:
     """Return the command with this classic or OpenSIPS 4 name, or None."""
-    anew = {opensips4_name(each): each for each in commands}
+    anew = {_opensips4_name(each): each for each in commands}
     return commands.get(anew.get(name, name.rpartition(":")[2]))
 
 
-def opensips4_name(name: str) -> str:
+def _opensips4_name(name: str) -> str:
     """Return a command's OpenSIPS 4 name. Commands specific to sipherd keep their names."""
     for module, part in MODULE_PREFIXES.items():
         if name.startswith(part):

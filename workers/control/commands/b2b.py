@@ -82,10 +82,10 @@ class B2bCommands(DialogCommandBase):
         With prov_media_uri, the transferee is connected to that media server while the target
         rings.
         """
-        target = validate_target_uri(new_uri)
+        target = _validate_target_uri(new_uri)
         if flag not in (None, 0, 1):
             raise CommandError(NOT_FOUND, "Invalid 'flag' parameter")
-        music = validate_target_uri(prov_media_uri) if prov_media_uri else b""
+        music = _validate_target_uri(prov_media_uri) if prov_media_uri else b""
         dialog = self._find_session(dialog_id)
         sides = self._connected_parties(dialog)
         if not sides:
@@ -134,7 +134,7 @@ class B2bCommands(DialogCommandBase):
             with suppress(CorruptRecord):
                 sides = self._connected_parties(dialog)
                 if sides:
-                    sessions[sides[0].end.key] = format_session(sides)
+                    sessions[sides[0].end.key] = _format_session(sides)
         return {"Tuples": list(sessions.values())}
 
     @command
@@ -228,7 +228,7 @@ def create_originated_call(
     `tokens` holds a random token for the call to each party. With `renegotiate`, the second party
     answers the first party's SDP offer. Return None if there is no capacity for the call.
     """
-    invite = build_first_invite(first, second, tokens[0])
+    invite = _build_first_invite(first, second, tokens[0])
     dialog = tracker.create(parse(invite), b"", at.HAS_BRIDGE_STATE)
     if dialog is None:
         return None
@@ -264,10 +264,10 @@ def parse_entity(parameter: str, value: str) -> B2bEntity:
         raise CommandError(BAD_REQUEST, f"Missing destination URI for {parameter}")
     if not display.isprintable() or set(display) & set('"\\'):
         raise CommandError(BAD_REQUEST, f"Bad format for {parameter}")
-    return B2bEntity(validate_target_uri(uri.strip()), display.strip().encode())
+    return B2bEntity(_validate_target_uri(uri.strip()), display.strip().encode())
 
 
-def build_first_invite(first: B2bEntity, second: B2bEntity, token: bytes) -> bytes:
+def _build_first_invite(first: B2bEntity, second: B2bEntity, token: bytes) -> bytes:
     """Build the INVITE to the first party, with the second party as the caller."""
     lines = [
         b"INVITE %b SIP/2.0" % first.uri,
@@ -284,7 +284,7 @@ def build_first_invite(first: B2bEntity, second: B2bEntity, token: bytes) -> byt
     return b"\r\n".join(lines)
 
 
-def validate_target_uri(value: str) -> bytes:
+def _validate_target_uri(value: str) -> bytes:
     """Validate a Request-URI for an INVITE and return it, or raise CommandError."""
     try:
         uri = parse_uri(value.encode())
@@ -296,11 +296,11 @@ def validate_target_uri(value: str) -> bytes:
     return uri.raw
 
 
-def format_session(sides: list[SessionParty]) -> dict[str, Any]:
+def _format_session(sides: list[SessionParty]) -> dict[str, Any]:
     """Format one session for the output of `b2b_list`."""
     first = sides[0].record
     shapes = [
-        format_session_party(index, side, sides[1 - index]) for index, side in enumerate(sides)
+        _format_session_party(index, side, sides[1 - index]) for index, side in enumerate(sides)
     ]
     return {
         "id": first.did_number,
@@ -315,7 +315,7 @@ def format_session(sides: list[SessionParty]) -> dict[str, Any]:
     }
 
 
-def format_session_party(index: int, side: SessionParty, peer: SessionParty) -> dict[str, Any]:
+def _format_session_party(index: int, side: SessionParty, peer: SessionParty) -> dict[str, Any]:
     """Format one party of a session for the output of `b2b_list`."""
     return {
         "index": index,

@@ -32,7 +32,7 @@ NO_DIALOG: Final = "No such dialog"
 NO_PROFILE: Final = "Profile not found"
 
 
-def format_dialog(record: DialogRecord) -> dict[str, Any]:
+def _format_dialog(record: DialogRecord) -> dict[str, Any]:
     """Format a dialog for the output of `dlg_list`."""
     start, timeout = record.answered_ms // 1000, record.timeout_at
     caller = record.caller
@@ -60,10 +60,10 @@ def format_dialog(record: DialogRecord) -> dict[str, Any]:
     }
 
 
-def format_dialog_with_context(record: DialogRecord) -> dict[str, Any]:
+def _format_dialog_with_context(record: DialogRecord) -> dict[str, Any]:
     """Format a dialog with its variables and profiles for the output of `dlg_list_ctx`."""
     return {
-        **format_dialog(record),
+        **_format_dialog(record),
         "context": {
             "values": [
                 {text(name): text(value)}
@@ -124,7 +124,7 @@ class DialogCommands(DialogCommandBase):
         """List dialogs: all, `counter` of them starting at `index`, or the one with a given
         Call-ID.
         """
-        return self._list_dialogs(callid, from_tag, index, counter, format_dialog)
+        return self._list_dialogs(callid, from_tag, index, counter, _format_dialog)
 
     @command
     def dlg_list_ctx(
@@ -132,7 +132,7 @@ class DialogCommands(DialogCommandBase):
     ) -> dict[str, Any]:
         """List dialogs with their variables and profiles, including those that have just ended."""
         return self._list_dialogs(
-            callid, from_tag, index, counter, format_dialog_with_context, ended=True
+            callid, from_tag, index, counter, _format_dialog_with_context, ended=True
         )
 
     @command
@@ -144,7 +144,7 @@ class DialogCommands(DialogCommandBase):
             if search_key(text_of) in dialog.key + dialog.payload:
                 record = dialog.record()
                 if call_history_event(record).matches_search(text_of):
-                    found.append(format_dialog(record) | {"account": text(caller_account(record))})
+                    found.append(_format_dialog(record) | {"account": text(caller_account(record))})
         return {"Dialogs": found}
 
     @command
@@ -190,7 +190,7 @@ class DialogCommands(DialogCommandBase):
     def profile_list_dlgs(self, profile: str, value: str = "") -> dict[str, Any]:
         """List the dialogs in a profile."""
         shapes = [
-            format_dialog(dialog.record()) for dialog in self._profile_members(profile, value)
+            _format_dialog(dialog.record()) for dialog in self._profile_members(profile, value)
         ]
         return {"Dialogs": shapes}
 

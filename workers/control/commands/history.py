@@ -56,19 +56,19 @@ class HistoryCommands(CommandGroup):
     @command
     def history(self, about: str, count: int = 50, full: bool = False) -> dict[str, Any]:
         """Show the recent events of an AoR, number, IP address, Call-ID, gateway or node."""
-        kept, found = self.open_history(), []
+        kept, found = self._open_history(), []
         names = self.resolve_search_term(about)
         who = names[0] if len(names) == 1 else about.strip().encode()
         for event in kept.search(who, max(1, min(count, MAX_EVENTS))):
             row = {
-                "time": format_timestamp_ms(event.last_ms),
+                "time": _format_timestamp_ms(event.last_ms),
                 "event": describe_history_event(kept, event, who),
             }
             found.append(row | _event_fields(event) if full else row)
         since = kept.oldest_event_ms()
         answer: dict[str, Any] = {
             "events": found,
-            "begins": format_timestamp_ms(since) if since else None,
+            "begins": _format_timestamp_ms(since) if since else None,
         }
         if len(names) > 1:
             answer["perhaps"] = [text(name) for name in names]
@@ -121,7 +121,7 @@ class HistoryCommands(CommandGroup):
         kept, last = self.history_or_empty(), dict[bytes, HistoryEvent]()
         for thread in (EventCategory.GONE, EventCategory.FAILURES):
             for event in islice(kept.latest_in_category(thread), MAX_SCANNED_EVENTS):
-                if event.kind in UNREGISTERED_KINDS or is_wrong_password(event):
+                if event.kind in UNREGISTERED_KINDS or _is_wrong_password(event):
                     before = last.get(event.who)
                     if before is None or before.last_ms < event.last_ms:
                         last[event.who] = event
@@ -161,11 +161,11 @@ class HistoryCommands(CommandGroup):
     def history_or_empty(self) -> History:
         """Open the event history, or return an empty one if it is disabled or unreadable."""
         try:
-            return self.open_history()
+            return self._open_history()
         except CommandError:
             return History.create(None, 0)
 
-    def open_history(self) -> History:
+    def _open_history(self) -> History:
         """Open the event history file, or return an empty history if there is no file yet.
 
         Raise CommandError if the history is disabled or unreadable.
@@ -181,7 +181,7 @@ class HistoryCommands(CommandGroup):
             raise CommandError(NOT_FOUND, f"The history cannot be read: {error}") from None
 
 
-def is_wrong_password(event: HistoryEvent) -> bool:
+def _is_wrong_password(event: HistoryEvent) -> bool:
     """Return True if the event is a rejection because of a wrong password."""
     return event.kind == EventKind.REFUSED and event.refuser == PASSWORD
 
@@ -190,11 +190,11 @@ def describe_history_event(
     history: History, event: HistoryEvent, about: bytes, words: EventFormatter = PLAIN_FORMATTER
 ) -> str:
     """Describe an event in one sentence, adding context from related events."""
-    since = describe_offline_since(history, event) if event.refuser == NO_PHONE else ""
+    since = _describe_offline_since(history, event) if event.refuser == NO_PHONE else ""
     return describe_event(event, about, words) + since
 
 
-def describe_offline_since(history: History, call: HistoryEvent) -> str:
+def _describe_offline_since(history: History, call: HistoryEvent) -> str:
     """Return a sentence ending that says since when a call's callee was unregistered."""
 
     def when(event: HistoryEvent) -> int:
@@ -216,7 +216,7 @@ def describe_offline_since(history: History, call: HistoryEvent) -> str:
     )
 
 
-def format_timestamp_ms(at_ms: int) -> str:
+def _format_timestamp_ms(at_ms: int) -> str:
     """Format a Unix time in milliseconds as local date and time."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms // 1_000))
 

@@ -58,7 +58,7 @@ class LocationCommands(CommandGroup):
             if number >= index:
                 entry: dict[str, Any] = {"AOR": text(key)}
                 if not brief:
-                    entry["Contacts"] = [format_contact(key, each, now) for each in bindings]
+                    entry["Contacts"] = [_format_contact(key, each, now) for each in bindings]
                 phones.append(entry)
         domain = {"name": TABLE, "hash_size": self._table.capacity, "AORs": phones}
         paged = {"count": self._table.gauges()[0]} if index or counter else {}
@@ -74,7 +74,10 @@ class LocationCommands(CommandGroup):
         if bindings is None:
             raise CommandError(NOT_FOUND, "AOR not found")
         now = int(time.time())
-        return {"AOR": text(key), "Contacts": [format_contact(key, each, now) for each in bindings]}
+        return {
+            "AOR": text(key),
+            "Contacts": [_format_contact(key, each, now) for each in bindings],
+        }
 
     @runs_inline
     @command
@@ -109,7 +112,7 @@ class LocationCommands(CommandGroup):
         key = self._aor_key(table_name, aor)
         if not self._editor.remove_aor(key, wall_ms()):
             raise CommandError(NOT_FOUND, "AOR not found")
-        self._child.log.add_to_history(operator_removal_event(key))
+        self._child.log.add_to_history(_operator_removal_event(key))
         return "OK"
 
     @runs_inline
@@ -120,7 +123,7 @@ class LocationCommands(CommandGroup):
         uri = _contact_uri(contact)
         if not self._editor.remove_contact(key, uri, int(time.time()), wall_ms()):
             raise CommandError(NOT_FOUND, "Contact not found")
-        self._child.log.add_to_history(operator_removal_event(key))
+        self._child.log.add_to_history(_operator_removal_event(key))
         return "OK"
 
     def _iter_registrations(self) -> Iterator[tuple[bytes, list[Binding]]]:
@@ -162,12 +165,12 @@ def live_bindings(payload: bytes) -> list[Binding] | None:
         return []
 
 
-def operator_removal_event(aor: bytes) -> HistoryEvent:
+def _operator_removal_event(aor: bytes) -> HistoryEvent:
     """Create the history event for an operator's removal of an AoR or a contact."""
     return HistoryEvent(EventKind.UNREGISTERED, wall_ms(), aor, phrase=b"sipherd ctl")
 
 
-def format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
+def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     """Format a contact as `ul_show_contact` does in OpenSIPS."""
     left = binding.expires - now
     shape: dict[str, Any] = {

@@ -20,11 +20,11 @@ class ParkingCommands(DialogCommandBase):
         for dialog in self._iter_dialogs():
             parked = read_parking_state(dialog.payload)
             if parked is not None and parked.slot:
-                found.append(format_parked_call(dialog.record(), parked))
+                found.append(_format_parked_call(dialog.record(), parked))
         return sorted(found, key=lambda each: str(each["place"]))
 
 
-def format_parked_call(call: DialogRecord, parked: ParkingState) -> dict[str, Any]:
+def _format_parked_call(call: DialogRecord, parked: ParkingState) -> dict[str, Any]:
     """Format a parked call for the output of `parked_list`."""
     return {
         "place": text(parked.slot),

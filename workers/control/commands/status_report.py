@@ -60,15 +60,15 @@ class StatusReportCommands(CommandGroup):
         parts = self._identifiers(group)
         if identifier.lower() == ALL_IDENTIFIERS or (not identifier and len(parts) != 1):
             is_ready = all(part.status > 0 for part in parts)
-            return format_status(
+            return _format_status(
                 StatusIdentifier(ALL_IDENTIFIERS, READY if is_ready else NOT_READY, "aggregated")
             )
-        return format_status(find_identifier(parts, identifier or parts[0].name))
+        return _format_status(_find_identifier(parts, identifier or parts[0].name))
 
     @command
     def sr_list_status(self, group: str = "") -> list[dict[str, Any]]:
         """List the status of all identifiers, or of those in one group."""
-        return self._format_group(group, lambda part: {"Name": part.name, **format_status(part)})
+        return self._format_group(group, lambda part: {"Name": part.name, **_format_status(part)})
 
     @command
     def sr_list_reports(self, group: str = "", identifier: str = "") -> list[dict[str, Any]]:
@@ -76,9 +76,9 @@ class StatusReportCommands(CommandGroup):
         identifier.
         """
         if identifier:
-            return format_reports(find_identifier(self._identifiers(group), identifier))
+            return _format_reports(_find_identifier(self._identifiers(group), identifier))
         return self._format_group(
-            group, lambda part: {"Name": part.name, "Reports": format_reports(part)}
+            group, lambda part: {"Name": part.name, "Reports": _format_reports(part)}
         )
 
     @command
@@ -135,7 +135,7 @@ class StatusReportCommands(CommandGroup):
             yield StatusIdentifier(str(each["cluster_id"]), status, each["why"])
 
 
-def find_identifier(parts: list[StatusIdentifier], name: str) -> StatusIdentifier:
+def _find_identifier(parts: list[StatusIdentifier], name: str) -> StatusIdentifier:
     """Return the identifier with the given name, or raise CommandError."""
     for part in parts:
         if part.name == name:
@@ -143,12 +143,12 @@ def find_identifier(parts: list[StatusIdentifier], name: str) -> StatusIdentifie
     raise CommandError(NOT_FOUND, "Identifier not found")
 
 
-def format_status(part: StatusIdentifier) -> dict[str, Any]:
+def _format_status(part: StatusIdentifier) -> dict[str, Any]:
     """Format an identifier's readiness, status and details."""
     return {"Readiness": part.status > 0, "Status": part.status, "Details": part.details}
 
 
-def format_reports(part: StatusIdentifier) -> list[dict[str, Any]]:
+def _format_reports(part: StatusIdentifier) -> list[dict[str, Any]]:
     """Format an identifier's events, oldest first."""
     return [
         {"Timestamp": at, "Date": time.ctime(at), "Log": event} for at, event in sorted(part.events)
