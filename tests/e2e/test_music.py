@@ -15,7 +15,6 @@ from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog
 from tests.e2e.baresip_runner import Baresip, start_external_call
 from tests.e2e.conftest import run_server
-from tests.e2e.death import WorkerCrash
 from tests.e2e.test_media import (
     RtpEndpoint,
     establish_media_call,
@@ -23,6 +22,7 @@ from tests.e2e.test_media import (
     relay_settings,
 )
 from tests.e2e.test_transfers import answer_reinvite, learn, refer
+from tests.e2e.worker_crash import WorkerCrash
 
 pytestmark = pytest.mark.ours
 

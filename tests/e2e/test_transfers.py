@@ -19,7 +19,6 @@ from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog, Packet
 from tests.e2e.baresip_runner import Baresip, start_external_call, write_tone
 from tests.e2e.conftest import run_server
-from tests.e2e.death import WorkerCrash
 from tests.e2e.test_authentication import PASSWORD, SETTINGS, add_users
 from tests.e2e.test_media import (
     RtpEndpoint,
@@ -28,6 +27,7 @@ from tests.e2e.test_media import (
     has_two_way_audio,
     relay_settings,
 )
+from tests.e2e.worker_crash import WorkerCrash
 from workers.control.commands.b2b import BRIDGED
 
 pytestmark = pytest.mark.ours

@@ -14,7 +14,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from tests.process.process_harness import START_S, wait_for
 from tests.process.test_provider import SOUTH, VOICEMAIL, Machine
-from tests.unit.routing.toll_fraud.agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
+from tests.unit.features.toll_fraud.agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
 
 MOBILE = "+491702222222"  # the tutorial sends these numbers to the carrier "south"
 TO_PREMIUM = f"sip:{PREMIUM}@example.com"

@@ -4,7 +4,7 @@ from proxy.sip import header_ids as h
 from proxy.sip.headers import parse_contacts
 from proxy.sip.uri import aor_key, parse_uri
 from tests.torture.case import Case
-from tests.torture.usual import SDP, contact, make_case, plain
+from tests.torture.message_builder import SDP, contact, make_case, plain
 from tests.wire import wire
 
 WSINV = wire(

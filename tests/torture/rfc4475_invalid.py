@@ -1,6 +1,6 @@
 """Original messages modelled on RFC 4475 §3.1.2: rejected, unless harmless to a proxy."""
 
-from tests.torture.usual import CSEQ_I, CSEQ_O, INVITE, OPTIONS, SDP, make_case
+from tests.torture.message_builder import CSEQ_I, CSEQ_O, INVITE, OPTIONS, SDP, make_case
 
 INVALID = [
     make_case(

@@ -3,7 +3,7 @@
 from proxy.sip import header_ids as h
 from proxy.sip.uri import parse_uri
 from tests.torture.case import Case
-from tests.torture.usual import CSEQ_I, CSEQ_O, INVITE, OPTIONS, SDP, contact, make_case
+from tests.torture.message_builder import CSEQ_I, CSEQ_O, INVITE, OPTIONS, SDP, contact, make_case
 from tests.wire import wire
 
 SEMANTICS = [

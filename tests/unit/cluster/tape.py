@@ -22,8 +22,8 @@ from proxy.registrar.layout import ALL_CONTACTS, REMOVED
 from proxy.versions.hlc import HybridClock
 from tests.simulation.calls import next_record
 from tests.simulation.store import DESTINATIONS, DIALOGS, FORMS, LOCATION, MemoryStore
-from tests.unit.cluster.later import later
-from tests.unit.cluster.trio import WALL, ManualCluster
+from tests.unit.cluster.future_frames import later
+from tests.unit.cluster.manual_cluster import WALL, ManualCluster
 
 FOLDER = Path(__file__).parent / "streams"
 MARK = make_secret_fingerprint(b"a secret of the nodes", 1)

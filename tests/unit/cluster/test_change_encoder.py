@@ -14,7 +14,7 @@ from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import DELTA_FORMAT
 from tests.simulation.store import DESTINATIONS, FORMS, LOCATION
-from tests.unit.cluster.trio import ManualCluster
+from tests.unit.cluster.manual_cluster import ManualCluster
 
 
 def key_of(number: int) -> bytes:

@@ -35,7 +35,7 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.binding import encode as encode_bindings
 from proxy.registrar.record import binding_count
 from tests.simulation.store import DESTINATIONS, LATER, LOCATION, MemoryStore
-from tests.unit.cluster.trio import WALL, ManualCluster, deliver_all
+from tests.unit.cluster.manual_cluster import WALL, ManualCluster, deliver_all
 
 
 def test_tombstone_retention_horizon():

@@ -20,9 +20,9 @@ from proxy.cluster.messages import (
 from proxy.cluster.settings import make_secret_fingerprint
 from proxy.errors import BadFrame
 from tests.simulation.store import DESTINATIONS
-from tests.unit.cluster.later import LATER_KIND, MORE, later, with_extra_fields
+from tests.unit.cluster.future_frames import LATER_KIND, MORE, later, with_extra_fields
+from tests.unit.cluster.manual_cluster import WALL, ManualCluster
 from tests.unit.cluster.tape import Player, load, result
-from tests.unit.cluster.trio import WALL, ManualCluster
 
 
 def state_of(pair: ManualCluster) -> list[object]:

@@ -20,8 +20,8 @@ from proxy.cluster.sync import choose_donor, records_per_frame, snapshot_checksu
 from proxy.errors import LockTimeout, TableFull
 from proxy.limits import bounds
 from tests.simulation.store import DESTINATIONS
+from tests.unit.cluster.manual_cluster import ManualCluster
 from tests.unit.cluster.test_talks import describe_frame
-from tests.unit.cluster.trio import ManualCluster
 
 ONE, OTHER = ((DESTINATIONS, key, encode_live_record(1, 2, b"")) for key in (b"one", b"other"))
 

@@ -35,7 +35,7 @@ from proxy.cluster.quota_messages import QuotaAssignmentMessage, QuotaReportMess
 from tests.recorded import recorded, sections
 from tests.simulation.store import DESTINATIONS
 from tests.simulation.trunk import SimulatedQuotas
-from tests.unit.cluster.trio import WALL, ManualCluster
+from tests.unit.cluster.manual_cluster import WALL, ManualCluster
 
 TALKS = Path(__file__).parent / "talks.txt"
 SECTIONS = sections(TALKS)

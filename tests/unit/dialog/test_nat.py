@@ -11,7 +11,7 @@ from proxy.dialog.nat import (
     sender_real_address,
 )
 from tests.scenarios.world import address
-from tests.unit.routing.bench import request
+from tests.unit.core.bench import request
 
 SEEN = "203.0.113.7:1024"
 SEEN_V6 = "[2001:db8::7]:1024"

@@ -20,8 +20,8 @@ from tests.scenarios.world import World
 from tests.shm.shm_family import spawn, wait
 from tests.unit.streams.loop_harness import Workers
 from tests.unit.workers.conftest import is_readable
-from tests.unit.workers.test_event_loop import Caller
-from tests.unit.workers.test_logs import log
+from tests.unit.workers.runtime.test_logs import log
+from tests.unit.workers.udp.test_event_loop import Caller
 from workers.runtime.mailbox import Mailbox
 from workers.udp.stream_sender import StreamSender, on_request_unsent
 

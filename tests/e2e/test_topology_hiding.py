@@ -1,0 +1,108 @@
+"""Calls and transfers with topology hiding and in B2BUA mode."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from loadtests.nodes.servers import Sipherd, wait_until
+from loadtests.phones.party import Party, Switch
+from tests.e2e.baresip_runner import Baresip, call_and_check_audio
+from tests.e2e.test_endurance import run
+from tests.e2e.worker_crash import WorkerCrash
+
+pytestmark = pytest.mark.ours
+POLICY = """
+async def on_request(request):
+    if request.method == "REGISTER":
+        request.save()
+    elif request.in_dialog:
+        request.relay()
+    elif not request.uri.user:
+        request.reply(200)
+    else:
+        request.HIDE
+        request.relay(request.lookup())
+"""
+SETTINGS = '[routing]\nscript = "policy.py"\n'
+TRACKED = SETTINGS + "[dialog]\nenabled = true\n"
+KINDS = {
+    "sealed": ("hide(call_id=True)", SETTINGS),
+    "tracked": ("hide(call_id=True)", TRACKED),
+    "between": ("stand_between()", TRACKED),
+}
+
+
+def hiding_server(hides: str, settings: str, folder: Path) -> Sipherd:
+    """Create a server whose policy calls the given topology hiding method."""
+    (folder / "policy.py").write_text(POLICY.replace("HIDE", hides))
+    return Sipherd(folder, settings=settings)
+
+
+@pytest.fixture(params=KINDS)
+def start(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[..., Baresip]]:
+    """A factory of registered softphones, for each kind of topology hiding."""
+    with ExitStack() as stack:
+        server = stack.enter_context(hiding_server(*KINDS[request.param], tmp_path))
+
+        def phone(user: str, **options: object) -> Baresip:
+            soft = Baresip(tmp_path / user, user, server.port, **options)  # type: ignore[arg-type]
+            stack.callback(soft.stop)
+            soft.wait_registered()
+            return soft
+
+        yield phone
+
+
+def test_softphones_talk_and_transfer(start):
+    alice, bob, carol = start("alice"), start("bob", tone=700.0), start("carol", tone=1100.0)
+    call_and_check_audio(alice, bob)
+    call_and_check_audio(bob, alice)
+
+    alice.command("dial", f"sip:bob@{bob.domain}")
+    bob.wait_event("CALL_INCOMING")
+    bob.command("accept")
+    for phone in (alice, bob):
+        phone.wait_event("CALL_ESTABLISHED")
+    bob.command("transfer", f"sip:carol@{carol.domain}")
+    carol.wait_event("CALL_INCOMING")
+    carol.command("accept")
+    assert bob.wait_event("CALL_CLOSED")["param"] == "Call transfered", "as a NOTIFY has told him"
+    carol.wait_event("CALL_ESTABLISHED")
+    assert wait_until(lambda: carol.has_received_tone(alice.tone), 20, 0.1)
+    assert wait_until(lambda: alice.has_received_tone(carol.tone), 20, 0.1)
+    carol.command("hangup")
+    alice.wait_event("CALL_CLOSED")
+
+
+MOMENTS = [("before", "INVITE"), ("after", "INVITE"), ("before", "ACK")]
+
+
+@pytest.mark.parametrize(("moment", "method"), MOMENTS)
+def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, moment: str, method: str) -> None:
+    """All workers are killed while a call is being set up in B2BUA mode."""
+    with ExitStack() as stack:
+        server = stack.enter_context(hiding_server(*KINDS["between"], tmp_path))
+        ann, bob = (Party(name, Switch((server.host, server.port))) for name in ("ann", "bob"))
+        for each in (ann, bob):
+            stack.callback(each.switch.close)
+            each.register()
+        death = WorkerCrash(server, bob, moment, method)
+        hers, his = ann.talk_to(bob)
+        death.wait()
+        asked = bob.expect("INVITE")
+        assert asked.get("CSeq") == "1 INVITE"
+        assert asked.get("Call-ID").startswith("B2B.")
+        ann.wait_until_bridged(hers, bob)
+        (shown,) = server.ctl("b2b_list")["Tuples"]
+        assert shown["SERVERS"][0]["key"].startswith(hers.call_id)
+        bob.hang_up(his, ann)
+
+
+def test_bridged_responses_reach_requester_on_another_worker():
+    """The transfer target has its own dialog, which half the time belongs to another worker."""
+    options = ("--calls", 12, "--rate", 12, "--kills", 0, "--pause", 0.1, "--way", "between")
+    assert run("reliability.transfers", *options, "--stories", "consulted")["records"] == 24

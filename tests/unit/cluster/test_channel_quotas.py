@@ -1,0 +1,505 @@
+"""Dividing gateway channels into per-node quotas: every channel is assigned exactly once.
+
+This must hold when nodes run out of channels, become unreachable or join.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+import pytest
+
+from proxy.cluster.frames import Frame, decode, encode
+from proxy.cluster.messages import FrameKind
+from proxy.cluster.quota_division import ChannelDemand, grantable_quotas, target_quotas
+from proxy.cluster.quota_leader import PeerQuotaState
+from proxy.cluster.quota_messages import (
+    GatewayQuotaReport,
+    QuotaAssignment,
+    QuotaAssignmentMessage,
+    QuotaReportMessage,
+)
+from proxy.cluster.settings import ClusterTimers
+from proxy.limits.bounds import COUNTS_PER_FRAME, MAX_GATEWAYS
+from tests.simulation.trunk import LIMITS, SimulatedQuotas
+from tests.unit.cluster.manual_cluster import ManualCluster, deliver_all
+
+MARK = b"of one secret..."
+NORTH = b"north"
+PLACES = LIMITS[NORTH]
+SOON = 1_000
+LEASE = ClusterTimers().quota_lease_ms
+
+
+class Nodes(ManualCluster):
+    """A simulated cluster in which every node has gateways with channel limits."""
+
+    def __init__(self, nodes: int = 2) -> None:
+        super().__init__(nodes, secret_fingerprint=MARK)
+        self.places = {number: SimulatedQuotas() for number in self.numbers}
+        for number in self.numbers:
+            self.boot(number)
+
+    def shares(self) -> list[int]:
+        return [self.places[number].shares.get(NORTH, 0) for number in self.clusters]
+
+    def restart(self, number: int) -> None:
+        self.places[number].shares.clear()
+        self.boot(number, keep_tables=True)
+
+
+def lose(*kinds: FrameKind) -> Callable[[int, int, Frame], bool]:
+    return lambda source, target, frame: frame.kind not in kinds
+
+
+def nothing(source: int, target: int, frame: Frame) -> bool:
+    return False
+
+
+def test_lost_quota_assignments_are_retransmitted():
+    cluster = Nodes()
+    cluster.keep = lose(FrameKind.ALLOT)
+    cluster.run(SOON)
+    assert cluster.shares()[1] == 0
+    assert cluster.shares()[0] <= PLACES - PLACES // 2
+    cluster.keep = deliver_all
+    cluster.run(2 * SOON)
+    assert sum(cluster.shares()) == PLACES
+
+
+@pytest.mark.parametrize("in_a_frame", [1, COUNTS_PER_FRAME])
+def test_all_pending_assignments_are_retransmitted_within_a_second(in_a_frame, monkeypatch):
+    monkeypatch.setattr("proxy.limits.bounds.COUNTS_PER_FRAME", in_a_frame)
+    cluster = Nodes(3)
+    for places in cluster.places.values():
+        places.limits = {NORTH: 3, b"south": 6}
+    cluster.keep = lose(FrameKind.ALLOT)
+    cluster.run(SOON, 50)
+    cluster.keep = deliver_all
+    cluster.run(ClusterTimers().quota_refresh_ms, 50)
+    assert [each.shares for each in cluster.places.values()] == [{NORTH: 1, b"south": 2}] * 3
+
+
+def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
+    cluster = Nodes()
+    cluster.run(SOON, 50)
+    entries = tuple(
+        GatewayQuotaReport(name, 0, 4, ChannelDemand(0, 0), 0) for name in (b"new", b"newer")
+    )
+    session = cluster.clusters[2].quotas._session
+    told = QuotaReportMessage(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
+    cluster.say(FrameKind.PLACES, 2, 1, told.encode())
+    (said,) = (
+        QuotaAssignmentMessage.decode(decode(data).body)
+        for _, _, data in cluster.clusters[1].drain_outbox()
+    )
+    assert said == QuotaAssignmentMessage(
+        session, (QuotaAssignment(b"new", 1, 4), QuotaAssignment(b"newer", 1, 4))
+    )
+
+
+def test_bye_frame_of_a_later_version_also_frees_the_quota():
+    cluster = Nodes()
+    cluster.run(SOON, 50)
+    del cluster.clusters[2]
+    cluster.say(FrameKind.BYE, 2, 1, b"\1and later fields")
+    cluster.run(100, 50)
+    assert cluster.shares() == [PLACES]
+
+
+def test_stale_quota_assignments_are_ignored():
+    cluster = Nodes()
+    cluster.run(SOON)
+    for number in (2, 1):
+        cluster.places[number].calls.clear()
+        for _ in range(20):
+            cluster.places[number].call(NORTH)
+            cluster.run(100)
+        cluster.places[number].calls.clear()
+    shares = cluster.shares()
+    orders = cluster.sent(FrameKind.ALLOT, 1)
+    said = [
+        order.quota
+        for each in orders
+        for order in QuotaAssignmentMessage.decode(each.body).assignments
+    ]
+    assert len({*said}) > 1
+    for frame in orders:
+        cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
+        assert cluster.shares() == shares
+
+
+def test_split_brain_halves_keep_their_quotas_until_the_lease_expires():
+    cluster = Nodes()
+    cluster.run(LEASE, 100)
+    cluster.keep = nothing
+    cluster.run(LEASE - SOON, 100)
+    assert sum(cluster.shares()) == PLACES
+    cluster.run(3 * SOON, 100)
+    assert cluster.shares() == [PLACES, PLACES]
+    former = cluster.sent(FrameKind.ALLOT, 1)
+    cluster.keep = deliver_all
+    cluster.run(3 * SOON)
+    shares = cluster.shares()
+    assert sum(shares) == PLACES
+    for frame in former:
+        allotting = QuotaAssignmentMessage.decode(frame.body)
+        orders = tuple(each._replace(serial=99, quota=PLACES) for each in allotting.assignments)
+        frame.body = allotting._replace(assignments=orders).encode()
+        cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
+        assert cluster.shares() == shares, "they are of before"
+
+
+def test_nodes_follow_one_leader_after_a_partition_heals():
+    cluster = Nodes(3)
+    cluster.run(SOON)
+    cluster.keep = lambda source, target, frame: 1 not in (source, target)
+    cluster.run(LEASE + 3 * SOON, 100)
+    assert cluster.shares()[0] == sum(cluster.shares()[1:]) == PLACES
+    cluster.keep = deliver_all
+    cluster.run(3 * SOON)
+    assert sum(cluster.shares()) == PLACES
+
+
+def test_lowest_of_three_leaders_is_followed_at_once():
+    cluster = Nodes(3)
+    cluster.keep = nothing
+    cluster.run(2 * SOON, 100)
+    cluster.keep = lose(FrameKind.PLACES)
+    cluster.run(SOON, 50)
+    third = cluster.clusters[3]
+    for number in (2, 1):
+        told = QuotaReportMessage(number, cluster.epochs[number], 1, 0, ())
+        cluster.say(FrameKind.PLACES, number, 3, told.encode())
+    cluster.run(100, 50)
+    followed = [
+        what for event, what in third.drain_events() if event == "gateway quota leader changed"
+    ]
+    assert followed == ["node 3 assigns the quotas", "node 1 assigns the quotas"]
+
+
+def test_quota_of_an_unreachable_node_is_reserved_until_its_lease_expires():
+    """This holds even if the node's leader is gone too."""
+    cluster = Nodes(3)
+    cluster.run(SOON)
+    before = cluster.shares()[1]
+    for gone in ({1}, {1, 3}):
+        cluster.keep = lambda source, target, frame, gone=gone: not gone & {source, target}
+        cluster.run(LEASE // 2 + 2 * SOON, 100)
+    assert cluster.shares()[1] == before
+    cluster.run(LEASE // 2, 100)
+    assert cluster.shares()[1] == PLACES
+
+
+def test_quotas_of_several_unreachable_nodes_add_up():
+    cluster = Nodes(3)
+    cluster.run(SOON, 50)
+    cluster.keep = nothing
+    cluster.run(3 * SOON, 100)
+    assert sum(cluster.shares()) == PLACES
+    assert ("gateway quota leader changed", "node 1 assigns the quotas") in cluster.clusters[
+        3
+    ].drain_events()
+
+
+def test_calls_of_a_removed_leader_keep_their_channels():
+    cluster = Nodes()
+    cluster.run(SOON, 50)
+    cluster.places[2].left[NORTH] = 2
+    cluster.clusters[2].set_peers((), {})
+    cluster.run(SOON, 50)
+    assert cluster.shares()[1] == PLACES - 2
+
+
+def test_calls_of_a_node_never_seen_keep_their_channels():
+    cluster = Nodes()
+    del cluster.clusters[2]
+    cluster.places[1].left[NORTH] = 2
+    cluster.run(LEASE + SOON, 500)
+    assert cluster.shares() == [PLACES - 2]
+
+
+def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
+    cluster = Nodes()
+    cluster.run(SOON, 50)
+    session, places = cluster.clusters[2].quotas._session, cluster.places[2]
+    assert places.call(NORTH)
+    cluster.say(
+        FrameKind.ALLOT,
+        1,
+        2,
+        QuotaAssignmentMessage(session, (QuotaAssignment(NORTH, 99, 0),)).encode(),
+    )
+    (told,) = (
+        QuotaReportMessage.decode(decode(data).body)
+        for _, _, data in cluster.clusters[2].drain_outbox()
+    )
+    assert [each.demand for each in told.gateways] == [ChannelDemand(0, 1)]
+
+
+def test_report_of_the_latest_session_wins():
+    cluster = Nodes()
+    cluster.run(SOON, 50)
+    for session, calls in ((9, 5), (8, 0)):
+        entry = GatewayQuotaReport(NORTH, 90 - 10 * session, PLACES, ChannelDemand(calls, calls), 0)
+        told = QuotaReportMessage(1, cluster.epochs[1], session, 1, (entry,))
+        cluster.say(FrameKind.PLACES, 2, 1, told.encode())
+        assert cluster.shares()[0] <= PLACES - 5
+    assert cluster.clusters[1].quotas.allocator.peers[2].reserved_channels(NORTH) >= 5
+
+
+def test_only_the_leader_assigns_quotas_and_only_for_this_session():
+    cluster = Nodes(3)
+    cluster.run(SOON)
+    shares = cluster.shares()
+    session = cluster.clusters[2].quotas._session
+    orders = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, PLACES)
+    for sender, ago, is_taken in ((3, 0, False), (1, 1, False), (1, 0, True)):
+        body = QuotaAssignmentMessage(session - ago, orders).encode()
+        frame = Frame(FrameKind.ALLOT, 1, sender, 2, cluster.epochs[sender], 0, body)
+        cluster.clusters[2].on_frame(encode(frame), cluster.now, cluster.wall(2))
+        assert (cluster.shares() != shares) == is_taken
+
+
+def test_calls_left_by_a_dead_node_keep_their_channels():
+    cluster = Nodes(3)
+    cluster.run(SOON)
+    del cluster.clusters[1]
+    for number, left in ((2, 1), (3, 2)):  # one node does not know yet that a call has ended
+        cluster.places[number].left[NORTH] = left
+    cluster.run(LEASE + 3 * SOON, 100)
+    assert sum(cluster.shares()) == PLACES - 2
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_stopped_node_releases_its_quota_until_it_restarts(number):
+    cluster = Nodes()
+    cluster.run(SOON)
+    cluster.leave(number, idle=True)
+    cluster.run(SOON)
+    assert cluster.shares() == [PLACES]
+    cluster.restart(number)
+    cluster.run(2 * SOON)
+    assert sum(cluster.shares()) == PLACES
+    assert min(cluster.shares()) > 0
+
+
+def test_leaving_node_with_running_workers_keeps_its_quota():
+    cluster = Nodes()
+    cluster.run(SOON)
+    shares = cluster.shares()
+    cluster.leave(1, idle=False)
+    cluster.run(5 * SOON)
+    assert cluster.shares() == shares[1:]
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_restarted_node_keeps_the_channels_of_its_calls(number):
+    cluster = Nodes()
+    cluster.run(SOON)
+    for _ in range(3):
+        assert cluster.places[number].call(NORTH)
+    cluster.restart(number)
+    assert not cluster.places[number].call(NORTH), "it does not know yet what others have"
+    cluster.run(2 * SOON)
+    assert sum(cluster.shares()) == PLACES
+    assert cluster.places[number].call(NORTH)
+
+
+def test_clusterer_restart_never_oversubscribes_the_gateway():
+    """Workers keep using the previous quota until the new clusterer sets another."""
+    cluster = Nodes()
+    cluster.run(SOON)
+    for number in (2, 1):
+        for _ in range(20):
+            cluster.places[number].call(NORTH)
+            cluster.run(100)
+        cluster.places[number].calls.clear()
+        cluster.boot(number, keep_tables=True)
+        for _ in range(200):
+            cluster.run(10)
+            assert sum(cluster.shares()) <= PLACES
+    assert sum(cluster.shares()) == PLACES
+
+
+def test_node_gets_no_quota_until_its_calls_are_known():
+    cluster = Nodes()
+    known = cluster.places[2].gateway_usage
+    cluster.places[2].gateway_usage = lambda gone: None  # type: ignore[method-assign,assignment,return-value]
+    cluster.run(SOON)
+    assert cluster.shares()[1] == 0
+    cluster.places[2].gateway_usage = known  # type: ignore[method-assign]
+    cluster.run(2 * SOON)
+    assert sum(cluster.shares()) == PLACES
+
+
+def test_quota_of_a_removed_node_is_redistributed():
+    cluster = Nodes(3)
+    cluster.keep = lose(FrameKind.ALLOT)
+    cluster.run(SOON)
+    del cluster.clusters[3]
+    for number in (1, 2):
+        cluster.clusters[number].set_peers((3 - number,), {})
+    cluster.keep = deliver_all
+    cluster.run(2 * SOON)
+    assert sum(cluster.shares()) == PLACES
+
+
+def test_leader_removed_and_readded_at_once_is_followed_again():
+    cluster = Nodes()
+    cluster.run(SOON)
+    follower = cluster.clusters[2]
+    follower.set_peers((), {})
+    follower.set_peers((1,), {})
+    follower.on_frame(encode(cluster.sent(FrameKind.BEAT, 1)[-1]), cluster.now, cluster.wall(2))
+    cluster.keep = lose(FrameKind.PLACES)
+    cluster.run(100)
+    cluster.keep = deliver_all
+    cluster.run(3 * SOON)
+    assert (follower.quotas.leader, sum(cluster.shares())) == (1, PLACES)
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_node_without_limited_gateways_does_not_block_the_others(number):
+    cluster = Nodes()
+    cluster.places[number].limits = {}
+    cluster.run(SOON)
+    assert cluster.shares() == [PLACES * (number == 2), PLACES * (number == 1)]
+
+
+@pytest.mark.parametrize(("alone", "part"), [(1, 3), (3, 2)])
+def test_isolated_node_starts_with_an_equal_share(alone, part):
+    cluster = Nodes(3)
+    cluster.clusters = {alone: cluster.clusters[alone]}
+    cluster.now = 10 * LEASE
+    silence = ClusterTimers().failure_timeout_ms
+    for ms, share in ((silence, 0), (100, part), (LEASE - silence - 100, part), (100, PLACES)):
+        cluster.run(ms, 100)  # its first tick comes after 100 ms
+        assert cluster.shares() == [share]
+
+
+def test_peer_is_not_a_follower_until_it_has_reported_all_gateways():
+    peer, one = PeerQuotaState(1), GatewayQuotaReport(NORTH, 3, 30, ChannelDemand(5, 4, 0), 0)
+    assert peer.reserved_channels(NORTH) == 0
+    peer.on_report(QuotaReportMessage(1, 7, 1, 2, (one,)))
+    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one,)))  # stale report
+    assert not peer.follows_leader(1, 7)
+    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(name=b"south"),)))
+    assert [peer.follows_leader(*who) for who in ((1, 7), (1, 8), (2, 7))] == [True, False, False]
+    peer.assignments[NORTH] = QuotaAssignment(NORTH, 4, 9)
+    assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (True, 9)
+    peer.on_report(QuotaReportMessage(1, 7, 1, 1, (one._replace(serial=2),)))  # stale report
+    assert peer.reports[NORTH].serial == 3
+    peer.on_report(
+        QuotaReportMessage(1, 7, 1, 1, (one._replace(serial=4, demand=ChannelDemand(9, 4, 0)),))
+    )
+    assert (peer.has_pending_assignment(NORTH), peer.reserved_channels(NORTH)) == (False, 9)
+    peer.on_report(
+        QuotaReportMessage(1, 7, 1, 1, (one._replace(serial=5, demand=ChannelDemand(2, 4, 0)),))
+    )
+    assert peer.reserved_channels(NORTH) == 4, "its calls, and no order that is done"
+
+
+def test_gateways_per_peer_are_limited():
+    peer, one = PeerQuotaState(1), GatewayQuotaReport(b"0", 3, 30, ChannelDemand(5, 4, 0), 0)
+    many = [one._replace(name=b"%d" % number) for number in range(MAX_GATEWAYS + 1)]
+    peer.on_report(
+        QuotaReportMessage(1, 7, 1, len(many), (*many, one._replace(demand=ChannelDemand(6, 4, 0))))
+    )
+    assert (len(peer.reports), peer.reserved_channels(b"0"), peer.follows_leader(1, 7)) == (
+        MAX_GATEWAYS,
+        6,
+        True,
+    )
+
+
+def test_quotas_are_assigned_for_more_gateways_than_fit_in_a_frame():
+    cluster, limits = Nodes(), {b"%d" % number: 2 for number in range(COUNTS_PER_FRAME + 1)}
+    for places in cluster.places.values():
+        places.limits = limits
+    cluster.run(900, 100)
+    assert [each.shares for each in cluster.places.values()] == [dict.fromkeys(limits, 1)] * 2
+    assert not any(each.wire.counters["bad_frames"] for each in cluster.clusters.values())
+
+
+def test_lowest_configured_limit_applies():
+    cluster = Nodes()
+    cluster.run(SOON)
+    cluster.places[2].limits = {**LIMITS, NORTH: 4}
+    cluster.run(SOON)
+    assert sum(cluster.shares()) == 4
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_node_without_gateways_takes_no_part(number):
+    cluster = Nodes()
+    unused = cluster.places.pop(number)
+    cluster.boot(number)
+    cluster.run(SOON)
+    assert cluster.places[3 - number].shares[NORTH] == PLACES
+    assert not unused.shares
+    assert not cluster.clusters[number].wire.counters["unknown_frames"]
+
+
+# -- Quota calculation: calls in progress keep their channels, and few channels move --------------
+
+
+@pytest.mark.parametrize(
+    ("places", "needs", "shares"),
+    [
+        (30, [ChannelDemand(0, 0), ChannelDemand(0, 0)], [15, 15]),
+        (31, [ChannelDemand(0, 0), ChannelDemand(16, 0), ChannelDemand(0, 0)], [10, 11, 10]),
+        # good enough: 16 and 14 would be even
+        (30, [ChannelDemand(15, 12), ChannelDemand(15, 9)], [15, 15]),
+        (30, [ChannelDemand(15, 15), ChannelDemand(15, 1)], [22, 8]),
+        # twice as many free channels is tolerated
+        (30, [ChannelDemand(15, 13), ChannelDemand(15, 9)], [15, 15]),
+        # it has channels for the calls it rejected
+        (30, [ChannelDemand(15, 11, 1), ChannelDemand(15, 9)], [15, 15]),
+        # moving channels would gain nothing
+        (30, [ChannelDemand(15, 14, 5), ChannelDemand(15, 13, 5)], [15, 15]),
+        # no additional call would get a channel
+        (30, [ChannelDemand(10, 15), ChannelDemand(15, 15)], [10, 15]),
+        (9, [ChannelDemand(5, 5), ChannelDemand(5, 5)], [4, 4]),
+        # a node that rejected calls has priority
+        (30, [ChannelDemand(15, 15, 9), ChannelDemand(15, 11)], [19, 11]),
+        # it rejected more calls than it has free channels
+        (30, [ChannelDemand(15, 10, 9), ChannelDemand(15, 9)], [20, 10]),
+        (30, [ChannelDemand(29, 29), ChannelDemand(1, 0)], [29, 1]),
+        (30, [ChannelDemand(29, 29, 3), ChannelDemand(1, 0)], [30, 0]),
+        (30, [ChannelDemand(15, 15, 50), ChannelDemand(15, 15, 50)], [15, 15]),
+        (10, [ChannelDemand(15, 15), ChannelDemand(15, 5)], [7, 2]),  # the limit was lowered
+        (0, [ChannelDemand(0, 0), ChannelDemand(3, 0)], [0, 0]),
+        (1, [ChannelDemand(1, 0), ChannelDemand(0, 0, 1)], [0, 1]),
+        (5, [], []),
+    ],
+)
+def test_channels_are_divided_by_demand(places, needs, shares):
+    assert target_quotas(places, needs) == shares
+
+
+def test_channels_still_held_by_others_are_not_assigned():
+    assert grantable_quotas(30, [ChannelDemand(15, 15), ChannelDemand(15, 1)]) == [15, 8]
+    assert grantable_quotas(30, [ChannelDemand(15, 15), ChannelDemand(8, 1)]) == [22, 8]
+    assert grantable_quotas(10, [ChannelDemand(15, 15), ChannelDemand(15, 5)]) == [7, 2]
+
+
+def test_quotas_never_exceed_the_limit_for_random_demand():
+    chance = random.Random(5)
+    for _ in range(3_000):
+        needs = [
+            ChannelDemand(chance.randrange(12), chance.randrange(12), chance.randrange(3))
+            for _ in range(chance.randint(1, 5))
+        ]
+        places = chance.randrange(50)
+        shares, given = target_quotas(places, needs), grantable_quotas(places, needs)
+        calls = [need.calls for need in needs]
+        if sum(calls) <= places:
+            assert sum(map(max, shares, calls)) == places
+        assert sum(shares) <= places
+        held = sum(need.reserved_channels for need in needs)
+        more = sum(
+            max(0, share - need.reserved_channels) for share, need in zip(given, needs, strict=True)
+        )
+        assert held + more <= max(held, places)

@@ -1,0 +1,67 @@
+"""Features attach to the core through the registry."""
+
+from proxy.core.hooks import Feature, topology_of
+from proxy.core.registry import HOOKS, Features
+from proxy.features.topology_hiding.filter import TopologyHiding
+from tests.unit.core.bench import CALLER, request, world
+
+
+class Trusting(Feature):
+    def is_trusted(self, address):
+        return True
+
+
+class Maintenance(Feature):
+    """The example in ARCHITECTURE.md."""
+
+    def on_request(self, request, policy):
+        return self.reject if request.method == "INVITE" else policy
+
+    async def reject(self, request):
+        request.reply(503)
+
+
+def test_registry_lists_every_hook_of_the_base_class():
+    declared = {name for name in vars(Feature) if not name.startswith("_")} - {"attach_hooks"}
+    assert declared == set(HOOKS)
+
+
+def test_feature_subscribes_only_to_the_hooks_that_it_overrides():
+    features = Features()
+    trusting = features[Trusting] = Trusting()
+    assert {name: getattr(features, name) for name in HOOKS if getattr(features, name)} == {
+        "is_trusted": (trusting,)
+    }
+
+
+def test_replaced_feature_keeps_its_position_among_the_subscribers():
+    class Second(Trusting):
+        pass
+
+    features = Features()
+    features[Trusting] = Trusting()
+    second = features[Second] = Second()
+    reloaded = features[Trusting] = Trusting()
+    assert features.is_trusted == (reloaded, second)
+
+
+def test_removed_feature_leaves_its_hooks():
+    features = Features()
+    features[Trusting] = Trusting()
+    features[Trusting] = None
+    assert (features.is_trusted, features.get(Trusting), Trusting in features) == ((), None, False)
+
+
+def test_feature_can_replace_the_policy_for_a_request(tmp_path):
+    node = world(tmp_path)
+    node.worker.features[Maintenance] = Maintenance()
+    sent = node.deliver(request().data, CALLER)
+    assert [each.line for each in sent] == ["503 Service Unavailable"]
+
+
+def test_messages_pass_unchanged_without_a_topology_filter(tmp_path):
+    worker = world(tmp_path).worker
+    worker.features[TopologyHiding] = None
+    message = request()
+    assert topology_of(worker).restore_request(message) is None
+    assert topology_of(worker).rewrite_response(message, b"datagram", None) == b"datagram"

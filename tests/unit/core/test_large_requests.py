@@ -1,0 +1,112 @@
+"""Tests for sending large requests over TCP, with fallback to UDP (RFC 3261 §18.1.1)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from proxy.constants import TCP, UDP
+from proxy.core.next_hop.large_requests import NO_TCP_CACHE_SIZE, LargeRequests
+from proxy.registrar.lookup import target_for
+from proxy.sip.address import address_with_transport
+from proxy.sip.patching import build_response
+from tests.scenarios.telephone import Telephone
+from tests.scenarios.world import Sent, World, address
+from tests.unit.core.bench import request
+
+ALICE, BOB, CARRIER = (address(f"192.0.2.{host}:5060") for host in (1, 2, 50))
+LARGE = "x" * 1_300
+
+
+class Node(World):
+    """A node that listens on UDP and TCP."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, streams=("tcp:192.0.2.100:5060",))
+        self.worker.large_requests = LargeRequests(1_300)
+        self.alice = Telephone("alice", ALICE)
+
+    def ask(self, uri: str, body: str = LARGE, **options: str) -> list[Sent]:
+        """Send a MESSAGE from alice and return the forwarded requests."""
+        sent = self.deliver(self.alice.request("MESSAGE", uri, body=body, **options), ALICE)
+        return [each for each in sent if each.message.is_request]
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Node:
+    return Node(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("uri", "body", "transport"),
+    [
+        ("sip:49301@192.0.2.50", LARGE, TCP),
+        ("sip:49301@192.0.2.50", "short", UDP),
+        ("sip:49301@192.0.2.50;transport=udp", LARGE, UDP),
+        ("sip:bob@example.com", LARGE, UDP),  # this phone has registered over UDP
+    ],
+)
+def test_large_request_uses_tcp_unless_transport_is_fixed(node, uri, body, transport):
+    node.deliver(Telephone("bob", BOB).register(), BOB)
+    (sent,) = node.ask(uri, body)
+    assert sent.to.transport == transport
+    assert (b"SIP/2.0/TCP" in sent.data) == (transport == TCP)
+
+
+@pytest.mark.parametrize(
+    ("to_tag", "next_hop", "by_tcp"),
+    [
+        ("", b"", True),
+        ("", b"sip:192.0.2.50", True),
+        ("", b"sip:192.0.2.50;transport=udp", False),
+        ("callee", b"", False),  # in-dialog requests keep their transport
+    ],
+)
+def test_which_large_requests_stay_on_udp(to_tag, next_hop, by_tcp):
+    target = target_for(b"sip:49301@192.0.2.50", next_hop)
+    way = LargeRequests(1_300).tcp_address(request(to_tag=to_tag), target, CARRIER, 0.0)
+    assert way == (address_with_transport(CARRIER, TCP) if by_tcp else None)
+
+
+def test_request_of_exactly_the_limit_uses_udp(node):
+    uri = "sip:49301@192.0.2.50"
+    size = len(node.ask(uri)[0].data)
+    for limit, transport in ((size, UDP), (size - 1, TCP)):
+        node.worker.large_requests = LargeRequests(limit)
+        assert node.ask(uri)[0].to.transport == transport
+
+
+def test_udp_fallback_tries_both_addresses_of_a_name(node):
+    node.names = {b"gw.example.net": (CARRIER, BOB)}
+    node.unreachable.add(address_with_transport(CARRIER, TCP))
+    (sent,) = node.ask("sip:49301@gw.example.net")
+    assert sent.to == CARRIER
+    full = build_response(sent.message, 503, b"Full", b"tag")
+    assert [each.to for each in node.deliver(full, CARRIER)] == [BOB]
+    (again,) = node.ask("sip:49301@gw.example.net")  # UDP at once: the TCP failure is cached
+    node.deliver(build_response(again.message, 503, b"Full", b"tag"), CARRIER)
+    assert node.ask("sip:49301@192.0.2.2")[0].to == address_with_transport(BOB, TCP), (
+        "who was not asked yet"
+    )
+
+
+def test_tcp_failure_falls_back_to_udp_and_is_cached(node):
+    by_stream = address_with_transport(CARRIER, TCP)
+    node.unreachable |= {by_stream, address_with_transport(BOB, TCP)}
+    assert [node.ask(f"sip:1@192.0.2.{host}")[0].to for host in (50, 2)] == [CARRIER, BOB]
+    node.unreachable.clear()
+    for passed, where in ((0.0, CARRIER), (599.0, CARRIER), (2.0, by_stream)):
+        node.wait(passed)
+        assert node.ask("sip:49301@192.0.2.50")[0].to == where
+
+
+def test_tcp_failure_cache_is_limited():
+    large, target = LargeRequests(1_300), target_for(b"sip:49301@192.0.2.50")
+    hops = [address(f"192.0.2.50:{port + 1}") for port in range(NO_TCP_CACHE_SIZE + 1)]
+    for hop in hops:
+        large.mark_no_tcp(hop, 0.0)
+    assert [large.tcp_address(request(), target, hops[at], 1.0) is None for at in (0, -1)] == [
+        False,
+        True,
+    ]

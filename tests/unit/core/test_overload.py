@@ -1,0 +1,219 @@
+"""Tests for overload control: which requests get 503, are dropped, or are unaffected."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from proxy.core.overload import retry_after_header, shedding_class
+from proxy.limits.overload import (
+    ESTABLISHED,
+    INVITE,
+    OPTIONS,
+    OTHER,
+    REFRESH,
+    REGISTER,
+    OverloadRules,
+)
+from proxy.sip.message import parse
+from tests.scenarios.telephone import Telephone
+from tests.scenarios.world import World, address
+from tests.unit.features.auth.digest_auth import PHONE, AuthWorld, Phone
+
+ALICE = address("192.0.2.1:5060")
+BOB = address("192.0.2.2:5060")
+KINDS = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> World:
+    return World(tmp_path, listeners=("192.0.2.100:5060", "192.0.2.100:5070"))
+
+
+@pytest.fixture
+def alice() -> Telephone:
+    return Telephone("alice", ALICE)
+
+
+@pytest.fixture
+def bob() -> Telephone:
+    return Telephone("bob", BOB)
+
+
+def press(world: World, refreshes: bool = True) -> None:
+    """Overload a node so that it sheds all new requests, and refreshes too if `refreshes`."""
+    shedder = world.worker.shedder
+    shedder.apply_settings(OverloadRules(target_delay=0.0))
+    # allows for the decay with an empty queue
+    shedder.pressure = (1.0 if refreshes else 0.5) / 0.93
+    for _ in range(100):
+        for kind in KINDS:
+            shedder.decide_admission(kind, 0xFFFFFFFF)
+        for _ in range(11):  # as much load as all other kinds together
+            shedder.decide_admission(REFRESH, 0xFFFFFFFF)
+    shedder.shed_count = 0
+    shedder.observe_delay(0.0, 0.0, world.now)
+    assert shedder.threshold(INVITE) == 65_536
+    assert shedder.threshold(REFRESH) == (65_536 if refreshes else 0)
+
+
+def relieve(world: World) -> None:
+    world.worker.shedder.active = False
+
+
+def lines(world: World, phone: Telephone, data: bytes) -> list[str]:
+    return [one.line for one in world.deliver(data, phone.at)]
+
+
+def test_new_request_gets_503_with_random_retry_after(world, alice):
+    press(world)
+    seen = set()
+    for _ in range(20):
+        [answer] = world.deliver(alice.request("OPTIONS", "sip:example.com"), ALICE, 1)
+        assert answer.line == "503 Service Unavailable"
+        assert (answer.to, answer.listener) == (ALICE, 1)
+        seen.add(int(answer.header("Retry-After") or ""))
+    assert 10 <= min(seen) < max(seen) <= 20
+    times = {retry_after_header(world.worker.shedder, drawn) for drawn in range(99)}
+    assert times == {b"Retry-After: %d\r\n" % seconds for seconds in range(10, 21)}
+    assert world.count("sipherd:shed_options") == world.count("sipherd:shed_answered") == 20
+    assert world.remaining_state() == (0, 0, 0)
+
+
+def test_light_overload_sheds_only_some_requests(world, alice):
+    shedder = world.worker.shedder
+    shedder.apply_settings(OverloadRules(target_delay=0.0))
+    shedder.pressure = 0.5
+    shedder.decide_admission(OPTIONS, 0xFFFFFFFF)
+    shedder.observe_delay(0.0, 0.0, world.now)
+    asked = (alice.request("OPTIONS", "sip:example.com") for _ in range(40))
+    told = {line for data in asked for line in lines(world, alice, data)}
+    assert told == {"200 OK", "503 Service Unavailable"}
+
+
+def test_shed_requests_are_counted_per_kind(world, alice):
+    world.deliver(alice.register(), ALICE)
+    press(world)
+    bob = Telephone("bob", BOB)
+    for data in (
+        alice.register(),
+        bob.register(),
+        bob.request("INVITE", "sip:alice@example.com"),
+        bob.request("MESSAGE", "sip:alice@example.com"),
+        bob.request("OPTIONS", "sip:example.com"),
+    ):
+        [answer] = world.deliver(data, ALICE)
+        assert answer.line.startswith("503")
+    for name in ("refreshes", "registers", "invites", "others", "options"):
+        assert world.count(f"sipherd:shed_{name}") == 1
+
+
+def test_call_in_progress_is_unaffected_by_overload(world, alice, bob):
+    world.deliver(bob.register(), BOB)
+    invite = alice.request("INVITE", "sip:bob@example.com")
+    trying, forwarded = world.deliver(invite, ALICE)
+    press(world)
+    assert lines(world, alice, invite) == [trying.line]  # a retransmission is not a new request
+    bob.received.append(forwarded.message)
+    [ringing] = world.deliver(bob.reply(180, "INVITE"), BOB)
+    assert ringing.line.startswith("180")
+    [answered] = world.deliver(bob.reply(200, "INVITE"), BOB)
+    assert answered.line.startswith("200")
+    [ack] = world.deliver(alice.ack(answered.message), ALICE)
+    assert ack.line.startswith("ACK")
+    [bye] = world.deliver(alice.in_dialog("BYE"), ALICE)
+    assert bye.line.startswith("BYE")
+    assert world.count("sipherd:shed_answered") == 0
+
+
+def test_cancel_is_not_shed(world, alice, bob):
+    world.deliver(bob.register(), BOB)
+    world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE)
+    press(world)
+    assert "200 OK" in lines(world, alice, alice.cancel())
+
+
+def test_registration_refresh_has_priority_over_new_requests(world, alice, bob):
+    world.deliver(alice.register(), ALICE)
+    press(world, refreshes=False)
+    assert lines(world, alice, alice.register()) == ["200 OK"]
+    for_bob = bob.register().replace(b"From: <sip:bob", b"From: <sip:alice")
+    assert lines(world, bob, for_bob) == ["503 Service Unavailable"]
+    assert lines(world, bob, bob.request("INVITE", "sip:alice@example.com"))[0].startswith("503")
+
+
+def test_request_queued_too_long_is_dropped(world, alice):
+    shedder = world.worker.shedder
+    shedder.active = True
+    shedder.late_before_ns = shedder.aged_before_ns = 5_000
+    data = alice.request("OPTIONS", "sip:example.com")
+    world.core.receive_batch([(0, ALICE.sockaddr, 4_999, data), (0, ALICE.sockaddr, 5_000, data)])
+    assert [one.line for one in world.collect()] == ["200 OK"]
+    assert world.count("sipherd:shed_late") == 1
+    world.core.receive_batch([(0, ALICE.sockaddr, 0, data)])  # no arrival timestamp
+    assert len(world.collect()) == 1
+
+
+def test_requests_are_accepted_again_after_overload(world, alice):
+    press(world)
+    assert lines(world, alice, alice.register()) == ["503 Service Unavailable"]
+    relieve(world)
+    assert lines(world, alice, alice.register()) == ["200 OK"]
+
+
+@pytest.mark.parametrize(
+    ("method", "kind"),
+    [
+        ("INVITE", INVITE),
+        ("OPTIONS", OPTIONS),
+        ("MESSAGE", OTHER),
+        ("SUBSCRIBE", OTHER),
+        ("PUBLISH", OTHER),
+        ("NOTIFY", OTHER),
+        ("FOO", OTHER),
+        ("BYE", ESTABLISHED),
+        ("PRACK", ESTABLISHED),
+        ("UPDATE", ESTABLISHED),
+        ("REGISTER", REGISTER),
+    ],
+)
+def test_request_classification(world, alice, method, kind):
+    new = parse(alice.request(method, "sip:example.com"))
+    assert shedding_class(world.worker, new, ALICE) == kind
+    within = parse(alice.request(method, "sip:example.com", to="<sip:b@example.com>;tag=x"))
+    expected = REGISTER if method == "REGISTER" else ESTABLISHED  # a REGISTER is never in a dialog
+    assert shedding_class(world.worker, within, ALICE) == expected
+
+
+def test_register_with_valid_nonce_has_refresh_priority(tmp_path):
+    here = AuthWorld(tmp_path)
+    phone = Phone(here, b"alice", b"wonderland")
+    given = phone.asked()[0]
+    answering = phone.answering(given)
+
+    def kind(headers: bytes) -> int:
+        return shedding_class(here.worker, parse(phone.text(b"REGISTER", headers)), PHONE)
+
+    assert kind(b"") == REGISTER
+    assert kind(answering) == REFRESH
+    assert kind(answering.replace(given.nonce, b"0" * len(given.nonce))) == REGISTER
+    assert kind(b"Authorization: Digest nonsense\r\n") == REGISTER
+    here.wait(301)
+    assert kind(answering) == REGISTER, "its nonce is too old"
+
+
+def test_shedding_decision_depends_on_salt(world, alice):
+    """Otherwise an attacker who knows the code could craft requests that are never shed."""
+    press(world)
+    asked, told = [alice.request("OPTIONS", "sip:example.com") for _ in range(8)], []
+    for salt in (1, 2):
+        world.worker.shedder.salt = salt
+        told.append([world.deliver(each, ALICE)[0].header("Retry-After") for each in asked])
+    assert told[0] != told[1]
+
+
+def test_503_is_sent_from_receiving_listener(world, alice):
+    press(world)
+    (answer,) = world.deliver(alice.request("INVITE", "sip:bob@example.com"), ALICE, 1)
+    assert (answer.message.status, answer.listener) == (503, 1)

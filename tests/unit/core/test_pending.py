@@ -1,0 +1,550 @@
+"""Tests for async policy operations: each completes once, or as `TIMED_OUT`, for one policy."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Callable
+from enum import Enum
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from proxy.api.request import Request
+from proxy.constants import INTERNAL_LISTENER
+from proxy.core.pending import TIMED_OUT, Pending, round_timeout
+from proxy.core.request import Outcome
+from proxy.features.lookups.http_lookup import (
+    ANSWERED,
+    FAILURES,
+    TOO_LARGE,
+    HttpLookupClient,
+    HttpLookupRequest,
+    HttpResult,
+    encode_http_result,
+    validate_http_request,
+)
+from proxy.features.lookups.sql_query import (
+    PendingSqlChange,
+    SqlQueries,
+    SqlResult,
+    decode_query,
+    encode_change,
+    encode_query,
+    to_sql_result,
+)
+from proxy.limits import bounds
+from proxy.limits.bounds import (
+    MAX_SQL_PARAMS,
+    MAX_SQL_ROWS,
+    SQL_PARAM_BYTES,
+    SQL_STATEMENT_BYTES,
+    SQL_TIMEOUT_SECONDS,
+)
+from proxy.storage.queries import Fields, QueryStatus
+from tests.scenarios.world import World, address
+from tests.unit.core.bench import fill_pending_slots
+from tests.unit.core.test_policy_errors import raises
+from workers.runtime.storage_client import StorageResult
+from workers.testing.policy_kit import PolicyKit
+
+PHONE = address("192.0.2.1:5060")
+
+
+def invite(number: int) -> bytes:
+    return (
+        b"INVITE sip:bob@example.com SIP/2.0\r\n"
+        b"Via: SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bK%d\r\n"
+        b"From: <sip:alice@example.com>;tag=1\r\nTo: <sip:bob@example.com>\r\nCall-ID: %d\r\n"
+        b"CSeq: 1 INVITE\r\nContent-Length: 0\r\n\r\n" % (number, number)
+    )
+
+
+class AwaitingPolicy:
+    """A policy that awaits a `Pending` and replies according to its result."""
+
+    def __init__(self) -> None:
+        self.asked: list[Pending] = []
+        self.told: list[object] = []
+
+    async def __call__(self, request: Request) -> None:
+        pending = Pending()
+        self.asked.append(pending)
+        request.worker.pendings.begin(pending, 2.0, request.worker.now)
+        self.told.append(await pending)
+        request.reply(486 if self.told[-1] else 503)
+
+
+def world_of(tmp_path: Path) -> tuple[World, AwaitingPolicy]:
+    policy = AwaitingPolicy()
+    return World(tmp_path, policy=policy, capacity=2 * bounds.MAX_PENDING_LOOKUPS), policy
+
+
+def test_result_resumes_the_policy(tmp_path):
+    world, policy = world_of(tmp_path)
+    (trying,) = world.deliver(invite(1), PHONE)
+    assert trying.message.status == 100
+    (again,) = world.deliver(invite(1), PHONE)
+    assert again.data == trying.data, "a repeated request is not asked about again"
+    assert world.worker.pendings.count == 1
+    policy.asked[0].finish("found")
+    policy.asked[0].finish("too late to matter")
+    (answer,) = world.collect()
+    assert answer.message.status == 486
+    assert policy.told == ["found"]
+    assert world.worker.pendings.count == 0
+    assert {sent.message.status for sent in world.wait(10)} == {486}, "again, for want of an ACK"
+    assert world.count("sipherd:pendings_late") == 0
+
+
+def test_timeout_resumes_policy_with_late(tmp_path):
+    world, policy = world_of(tmp_path)
+    world.deliver(invite(1), PHONE)
+    (answer,) = world.wait(2.0)
+    assert answer.message.status == 503
+    assert policy.told == [TIMED_OUT]
+    assert world.worker.pendings.count == 0
+    assert world.count("sipherd:pendings_late") == 1
+
+
+def test_result_may_arrive_before_await(tmp_path):
+    async def policy(request: Request) -> None:
+        pending = Pending()
+        request.worker.pendings.begin(pending, 1.0, request.worker.now)
+        pending.finish(486)
+        request.reply(await pending)
+
+    (answer,) = World(tmp_path, policy=policy).deliver(invite(1), PHONE)
+    assert answer.message.status == 486
+
+
+@pytest.mark.compiled  # reaching the limit is slow in plain Python
+def test_operations_over_limit_are_late_immediately(tmp_path):
+    world, policy = world_of(tmp_path)
+    for number in range(bounds.MAX_PENDING_LOOKUPS):
+        world.deliver(invite(number), PHONE)
+    (answer,) = world.deliver(invite(bounds.MAX_PENDING_LOOKUPS), PHONE)
+    assert answer.message.status == 503
+    assert policy.told == [TIMED_OUT]
+    assert world.count("sipherd:pendings_refused") == 1
+
+
+def test_awaiting_unstarted_pending_is_a_policy_error(tmp_path):
+    async def nobody(request: Request) -> None:
+        await Pending()
+
+    async def another(request: Request) -> None:
+        await Outcome()
+
+    for folder, policy in (("a", nobody), ("b", another)):
+        (tmp_path / folder).mkdir()
+        world = World(tmp_path / folder, policy=policy)
+        (answer,) = world.deliver(invite(1), PHONE)
+        assert answer.message.status == 500
+        assert world.count("sipherd:policy_errors") == 1
+
+
+def test_two_policies_cannot_await_same_pending(tmp_path):
+    """The first policy would never be resumed."""
+    shared = Pending()
+
+    async def policy(request: Request) -> None:
+        if not shared.in_progress:
+            request.worker.pendings.begin(shared, 2.0, request.worker.now)
+        await shared
+        request.reply(486)
+
+    world = World(tmp_path, policy=policy)
+    found = [world.deliver(invite(number), PHONE)[-1].message.status for number in (1, 2)]
+    shared.finish(None)
+    assert [*found, world.collect()[-1].message.status] == [100, 500, 486]
+
+
+def test_timeouts_are_rounded_to_few_distinct_values():
+    assert {round_timeout(n / 100) for n in range(1, 1001)} == {n / 10 for n in range(1, 101)}
+    assert (round_timeout(-1.0), round_timeout(10.4), round_timeout(1e9)) == (
+        0.1,
+        10.0,
+        bounds.MAX_LOOKUP_SECONDS,
+    )
+    assert round_timeout(20.9) == 21.0
+
+
+def test_internal_messages_reach_their_handler(tmp_path):
+    world = World(tmp_path)
+    told: list[bytes] = []
+    world.worker.internal_messages[7] = told.append
+    world.worker.internal_messages[9] = raises(RuntimeError())
+    for data in (b"\x09fails", b"\x07hello", b"\x08nobody knows", b""):
+        world.core.receive_batch([(INTERNAL_LISTENER, b"", 0, data)])
+    assert (told, world.collect()) == ([b"hello"], [])
+    assert [world.count(f"sipherd:internal_{what}") for what in ("messages", "errors")] == [4, 1]
+
+
+# -- HTTP lookups: limited in number, completed once, and network errors never raise --
+
+
+URL = "http://192.0.2.80/route?to=bob"
+LONGEST = "https://x/".ljust(bounds.URI_BYTES, "y")
+
+
+class HttpGetScenario:
+    """A test node whose policy calls `http_get`, with the queries it has put into the ring."""
+
+    def __init__(self, folder: Path, has_room: bool = True) -> None:
+        self.answers: list[HttpResult] = []
+        self.questions: list[HttpLookupRequest] = []
+        self.world = World(folder, policy=self.policy)
+        worker = self.world.worker
+        self.lookups = HttpLookupClient(3, 7 << 32, self.take, worker.pendings, worker.counters)
+        worker.features[HttpLookupClient] = self.lookups
+        self.has_room = has_room
+
+    def take(self, data: bytes) -> bool:
+        self.questions.append(HttpLookupRequest.decode(data))
+        return self.has_room
+
+    async def policy(self, request: Request) -> None:
+        self.answers.append(await request.http_get(URL, timeout=0.5))
+        request.reply(486)
+
+
+def test_http_get_returns_matching_result_once(tmp_path):
+    asking = HttpGetScenario(tmp_path)
+    asking.world.deliver(invite(1), PHONE)
+    (question,) = asking.questions
+    assert question == HttpLookupRequest((7 << 32) + 1, 3, 500, URL)
+    asking.lookups.on_result(encode_http_result(question.number + 1, 200, ANSWERED, b"not ours"))
+    assert asking.answers == []
+    for body in (b'{"x": 1}', b"again"):
+        asking.lookups.on_result(encode_http_result(question.number, 200, ANSWERED, body))
+    (answer,) = asking.answers
+    assert (answer.ok, answer.json(), answer.failure) == (True, {"x": 1}, "")
+    assert [sent.line for sent in asking.world.collect()] == ["486 Busy Here"]
+    assert (asking.lookups.pending, asking.world.worker.pendings.count) == ({}, 0)
+    asking.world.wait(1)  # past the query's deadline
+    assert asking.world.count("sipherd:lookups") == 1
+    assert asking.world.count("sipherd:lookup_failures") == 0
+
+
+class HttpPostScenario(HttpGetScenario):
+    async def policy(self, request: Request) -> None:
+        await request.http_post(URL, "a,b", timeout=0.25, content_type="text/csv")
+
+
+def test_http_post_passes_body_content_type_and_timeout(tmp_path):
+    asking = HttpPostScenario(tmp_path)
+    asking.world.deliver(invite(1), PHONE)
+    assert asking.questions == [HttpLookupRequest((7 << 32) + 1, 3, 250, URL, "text/csv", b"a,b")]
+
+
+def test_timeout_is_rounded_to_milliseconds_and_never_zero(tmp_path):
+    asking = HttpGetScenario(tmp_path)
+    for seconds in (1.001, 0.0001):
+        asking.lookups.start_lookup(URL, None, "", seconds, asking.world.now)
+    assert [each.milliseconds for each in asking.questions] == [1_001, 1]
+    assert round_timeout(bounds.MAX_LOOKUP_SECONDS + 1) == bounds.MAX_LOOKUP_SECONDS
+
+
+def test_timed_out_lookup_is_discarded(tmp_path):
+    asking = HttpGetScenario(tmp_path)
+    asking.world.deliver(invite(1), PHONE)
+    asking.world.wait(0.4)
+    assert asking.answers == []
+    asking.world.wait(0.2)
+    assert asking.answers == [HttpResult(failure="no answer in time")]
+    assert asking.lookups.pending == {}
+    assert asking.world.count("sipherd:lookup_failures") == 1
+    asking.lookups.on_result(encode_http_result(asking.questions[0].number, 200, ANSWERED))
+
+
+@pytest.mark.parametrize("what_is_full", ["the ring", "those who wait"])
+def test_lookup_fails_immediately_when_queue_is_full(tmp_path, what_is_full):
+    asking = HttpGetScenario(tmp_path, has_room=what_is_full != "the ring")
+    pendings = asking.world.worker.pendings
+    if asking.has_room:
+        fill_pending_slots(pendings)
+    before = pendings.count
+    asking.world.deliver(invite(1), PHONE)
+    assert asking.answers == [HttpResult(failure="too many questions are open")]
+    assert (asking.lookups.pending, pendings.count) == ({}, before)
+    assert asking.world.count("sipherd:pendings_refused") == asking.has_room
+    assert asking.world.count("sipherd:lookup_failures") == 1
+
+
+@pytest.mark.parametrize(("status", "ok"), [(199, False), (299, True), (300, False)])
+def test_only_2xx_http_status_is_ok(status, ok):
+    assert HttpResult(status).ok is ok
+
+
+def test_lookup_failure_has_a_description(tmp_path):
+    asking = HttpGetScenario(tmp_path)
+    asking.world.deliver(invite(1), PHONE)
+    asking.lookups.on_result(encode_http_result(asking.questions[0].number, 0, TOO_LARGE))
+    (answer,) = asking.answers
+    assert (answer.ok, answer.failure) == (False, FAILURES[TOO_LARGE])
+    assert answer.json("nothing") == "nothing"
+
+
+def test_http_query_encoding_round_trip():
+    for question in (
+        HttpLookupRequest(1, 2, 3, URL),
+        HttpLookupRequest(2**64 - 1, 63, 2**32 - 1, URL, "text/plain", b""),
+        HttpLookupRequest(1, 2, 3, URL, "application/json", b"\0\xff" * 100),
+    ):
+        assert HttpLookupRequest.decode(question.encode()) == question
+
+
+@pytest.mark.parametrize(
+    ("url", "body", "kind"),
+    [
+        ("ftp://x/", None, ""),
+        ("http://x/ y", None, ""),
+        ("http://x/\r\nHost: y", None, ""),
+        (LONGEST + "y", None, ""),
+        ("http://x/", b"x" * (bounds.HTTP_REQUEST_BODY_BYTES + 1), "text/plain"),
+        ("http://x/", b"", "text/plain\r\nX: y"),
+        ("http://x/", b"", "x" * 129),
+        ("http://ü/", None, ""),
+    ],
+)
+def test_invalid_http_query_raises_value_error(url, body, kind):
+    validate_http_request(LONGEST, b"x" * bounds.HTTP_REQUEST_BODY_BYTES, "x" * 128)
+    with pytest.raises(ValueError, match=r"not an http|must not exceed|at most|content type"):
+        validate_http_request(url, body, kind)
+
+
+# -- SQL queries from a policy: allowed statements, encoding and results --
+
+
+TABLE = """
+    CREATE TABLE routes (prefix TEXT, gateway TEXT, cost INTEGER);
+    INSERT INTO routes VALUES ('49', '192.0.2.50', 3), ('4930', '192.0.2.51', 5), ('1', NULL, 0);
+"""
+SCRIPT = """
+    async def on_request(request):
+        answer = await request.sql_query(
+            "SELECT gateway, cost FROM routes WHERE :number LIKE prefix || :any"
+            " ORDER BY length(prefix) DESC",
+            number=request.uri.user, any="%",
+        )
+        gateway, cost = answer.first.get("gateway"), answer.first.get("cost")
+        request.reply(200, f"{answer.failure or 'ok'} {len(answer.rows)} {gateway} {cost}")
+"""
+
+
+@pytest.fixture
+def kit(tmp_path: Path) -> Callable[[str], PolicyKit]:
+    def made(script: str) -> PolicyKit:
+        path = tmp_path / "routing.py"
+        path.write_text(textwrap.dedent(script))
+        made = PolicyKit(path)
+        made.database.script(TABLE)
+        return made
+
+    return made
+
+
+def test_sql_query_returns_rows(kit):
+    office = kit(SCRIPT)
+    for number, line in (
+        ("4930123", "200 ok 2 b'192.0.2.51' b'5'"),
+        ("123", "200 ok 1 None b'0'"),
+        ("7", "200 ok 0 None None"),
+        ("%27%20OR%201", "200 ok 0 None None"),
+    ):
+        sent = office.request("OPTIONS", f"sip:{number}@example.com")
+        assert [one.line for one in sent] == [line]
+    assert office.count("sipherd:sql_queries") == 4
+    office.database.away = True
+    (sent_back,) = office.request("OPTIONS", "sip:49@example.com")
+    assert sent_back.line == "200 no database can be asked 0 None None"
+    assert office.count("sipherd:sql_query_failures") == 1
+
+
+def test_policy_timeout_is_passed_to_database(kit):
+    office = kit(
+        """
+        async def on_request(request):
+            await request.sql_query("SELECT 1", timeout=2.5)
+            done = await request.sql_execute("DELETE FROM routes", timeout=1.5)
+            request.reply(299, f"{done.count} {done.failure}")
+        """
+    )
+    asked: list[float] = []
+
+    def ask(*question: Any) -> None:
+        asked.append(question[3])
+        office.database.ask(*question)
+
+    office.world.worker.features[SqlQueries] = SqlQueries(ask, office.world.worker.counters)
+    for office.database.away, line in ((False, "299 3 "), (True, "299 0 no database can be asked")):
+        assert office.request("OPTIONS", "sip:1@example.com")[-1].line == line
+    assert asked == [2.5, 1.5] * 2
+    names = ("sql_queries", "sql_query_failures")
+    assert [office.count(f"sipherd:{name}") for name in names] == [4, 2]
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "request.sql_query('DELETE FROM routes')",
+        "request.sql_query('SELECT * FROM nothing', timeout=9)",
+        "request.sql_query('SELECT :a', b=1)",
+        "request.sql_query('SELECT :a', a=[1])",
+    ],
+)
+def test_invalid_sql_call_is_a_policy_error(kit, call):
+    office = kit(f"async def on_request(request):\n    await {call}\n")
+    (sent,) = office.request("OPTIONS", "sip:1@example.com")
+    assert sent.line.startswith("500 ")
+    assert office.count("sipherd:policy_errors") == 1
+
+
+@pytest.mark.parametrize(
+    ("statement", "reason"),
+    [
+        ("UPDATE routes SET cost = 0", "must begin with SELECT"),
+        ("SELECTED", "must begin with SELECT"),
+        ("", "must begin with SELECT"),
+        ("SELECT '49'", "not contain ':"),
+        ('SELECT "49"', 'not contain ":'),
+        ("SELECT 1 \\G", r"not contain \\:"),
+        ("SELECT 1; DROP TABLE routes", "not contain ;:"),
+        ("SELECT 1 -- all of it", "not contain --:"),
+        ("SELECT 1 # all of it", "not contain #:"),
+        ("SELECT /*!50000 1 */ 2", r"not contain /\*:"),
+        ("SELECT prefix INTO OUTFILE :f FROM routes", "not contain INTO:"),
+        ("SELECT 1 FROM routes for  update", "not contain for  update:"),
+        ("SELECT :a, :b", "do not match: a, b"),
+        ("SELECT 1".ljust(SQL_STATEMENT_BYTES + 1), "characters"),
+    ],
+)
+def test_invalid_query_statement_is_rejected(statement, reason):
+    with pytest.raises(ValueError, match=reason):
+        encode_query(statement, {}, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("statement", "reason"),
+    [
+        ("SELECT 1", "must begin with INSERT"),
+        ("DROP TABLE routes", "must begin with INSERT"),
+        ("UPDATE routes SET gateway = 'x'", "not contain ':"),
+        ('UPDATE routes SET gateway = "x"', 'not contain ":'),
+        ("UPDATE routes SET cost = 1 \\G", r"not contain \\:"),
+        ("DELETE FROM routes; DROP TABLE routes", "not contain ;:"),
+        ("DELETE FROM routes -- WHERE cost = 1", "not contain --:"),
+        ("DELETE FROM routes # WHERE cost = 1", "not contain #:"),
+        ("DELETE FROM routes /* WHERE */", r"not contain /\*:"),
+        ("INSERT INTO routes SELECT 1 INTO DUMPFILE :f", "not contain DUMPFILE:"),
+        ("INSERT INTO routes SELECT 1 INTO outfile :f", "not contain outfile:"),
+    ],
+)
+def test_invalid_write_statement_is_rejected(statement, reason):
+    with pytest.raises(ValueError, match=reason):
+        encode_change(statement, {}, 1.0)
+
+
+@pytest.mark.parametrize("verb", ["INSERT INTO", "replace into", " Update", "DELETE FROM"])
+def test_insert_replace_update_and_delete_are_accepted(verb):
+    statement = f"{verb} routes … :a"
+    assert decode_query(encode_change(statement, {"a": 1}, 0.5)) == (0.5, statement, {"a": 1})
+
+
+def test_write_that_fails_after_timeout_counts_as_one_failure(tmp_path):
+    world = World(tmp_path)
+    change = PendingSqlChange(world.worker.counters)
+    world.worker.pendings.begin(change, 1, world.now)
+    world.wait(2)
+    change.finish(StorageResult(QueryStatus.FAILED, []))
+    assert change.outcome().failure == "no answer in time"
+    assert world.count("sipherd:sql_query_failures") == 1
+
+
+def test_number_of_query_parameters_is_limited():
+    for count in (MAX_SQL_PARAMS, MAX_SQL_PARAMS + 1):
+        values = {f"a{n}": n for n in range(count)}
+        statement = "SELECT " + ", ".join(f":{name}" for name in values)
+        if count == MAX_SQL_PARAMS:
+            encode_query(statement, values, 1.0)
+    with pytest.raises(ValueError, match=f"characters and {MAX_SQL_PARAMS} values"):
+        encode_query(statement, values, 1.0)
+
+
+def test_oversized_value_or_invalid_timeout_is_rejected():
+    statement = "SELECT :a".ljust(SQL_STATEMENT_BYTES)
+    encode_query(statement, {"a": b"x" * SQL_PARAM_BYTES}, SQL_TIMEOUT_SECONDS)
+    with pytest.raises(ValueError, match="must not exceed"):
+        encode_query("SELECT :a", {"a": b"x" * (SQL_PARAM_BYTES + 1)}, 1.0)
+    for seconds in (0, -1, SQL_TIMEOUT_SECONDS + 1, float("nan")):
+        with pytest.raises(ValueError, match="timeout must be"):
+            encode_query("SELECT 1", {}, seconds)
+
+
+@pytest.mark.parametrize("value", ["é", b"abc", b"\xff", 17, -1, 0.1234567, None, "", b""])
+def test_query_parameter_round_trip(value):
+    seconds, statement, values = decode_query(encode_query("with x SELECT :a", {"a": value}, 1.001))
+    found = values["a"]
+    assert (seconds, statement) == (1.001, "with x SELECT :a")
+    assert found == (value.decode("utf-8", "replace") if isinstance(value, bytes) else value)
+    assert type(found) is (str if isinstance(value, bytes) else type(value))
+
+
+def test_surrogate_bool_and_unused_parameters():
+    assert decode_query(encode_query("SELECT :a", {"a": "x\udcff"}, 1.0))[2] == {"a": "x?"}
+    with pytest.raises(TypeError, match="not True"):
+        encode_query("SELECT :a", {"a": True}, 1.0)
+    with pytest.raises(ValueError, match="do not match: b"):
+        encode_query("SELECT :a", {"a": 1, "b": 2}, 1.0)
+
+
+def test_enum_member_is_encoded_as_its_value():
+    for member in (HTTPStatus.GONE, Enum("Tariff", {"FLAT": "flat"}, type=str).FLAT):
+        found = decode_query(encode_query("SELECT :a", {"a": member}, 1.0))[2]["a"]
+        assert (found, type(found)) == (member.value, type(member.value))
+
+
+@pytest.mark.parametrize(
+    "fields", [[], [b"1"], [None, b"x"], [b"1", None], [b"x", b"y"], [b"1", b"x", b"n"]]
+)
+def test_malformed_encoded_query_is_rejected(fields):
+    with pytest.raises(ValueError, match=r"truncated query|invalid literal"):
+        decode_query(fields)
+
+
+def test_storage_result_is_converted_to_sql_result():
+    rows: list[Fields] = [[b"a", b"b"], [b"1", None], [b"2", b"x"]]
+    answer = to_sql_result(StorageResult(QueryStatus.ANSWERED, rows))
+    assert answer == SqlResult([{"a": b"1", "b": None}, {"a": b"2", "b": b"x"}])
+    assert answer.ok
+    assert answer.first == {"a": b"1", "b": None}
+    empty = to_sql_result(StorageResult(QueryStatus.ANSWERED, []))
+    assert (empty.ok, empty.first) == (True, {})
+    for status in (
+        QueryStatus.UNAVAILABLE,
+        QueryStatus.FAILED,
+        QueryStatus.TOO_LARGE,
+        QueryStatus.TOO_MANY,
+    ):
+        failed = to_sql_result(StorageResult(status, []))
+        assert not failed.ok
+        assert failed.first == {}
+    assert to_sql_result(TIMED_OUT).failure == "no answer in time"
+
+
+def test_too_many_rows_fail_the_query(kit):
+    office = kit(
+        """
+        async def on_request(request):
+            answer = await request.sql_query("SELECT prefix FROM routes")
+            request.reply(200, f"{len(answer.rows)} {answer.failure}")
+        """
+    )
+    (sent,) = office.request("OPTIONS", "sip:1@example.com")
+    assert sent.line == "200 3 "
+    rows = ",".join(f"('{n}', NULL, 0)" for n in range(MAX_SQL_ROWS))
+    office.database.script(f"INSERT INTO routes VALUES {rows}")
+    (sent,) = office.request("OPTIONS", "sip:1@example.com")
+    assert sent.line == "200 0 the answer is too large"

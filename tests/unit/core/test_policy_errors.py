@@ -1,0 +1,275 @@
+"""Tests that a policy error fails only the request being handled."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from proxy.api.request import Request
+from proxy.core.policy_errors import (
+    TRACE_CHARACTERS,
+    PolicyErrors,
+    policy_error_location,
+    should_log_occurrence,
+)
+from proxy.features.gateways.failover import Gateways
+from proxy.features.lookups.sql_query import SqlQueries
+from proxy.features.policy_tools.ratelimit import Ratelimit
+from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.limits.bounds import MAX_POLICY_ERROR_KINDS
+from proxy.registrar.lookup import target_for
+from proxy.shm.cluster_page import ClusterPage
+from tests.scenarios.world import World, address
+from tests.unit.core.bench import with_policy
+from workers.settings.storage import DialogSettings
+from workers.testing.policy_kit import PolicyKit
+
+PHONE = address("192.0.2.1:5060")
+INVITE = (
+    b"INVITE sip:bob@example.com SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bK1\r\n"
+    b"From: <sip:alice@example.com>;tag=1\r\nTo: <sip:bob@example.com>\r\nCall-ID: 1\r\n"
+    b"CSeq: 1 INVITE\r\nContent-Length: 0\r\n\r\n"
+)
+
+
+def raises(error: BaseException) -> Callable[[Request], object]:
+    def policy(request: Request) -> None:
+        raise error
+
+    return policy
+
+
+MISTAKES: dict[str, Callable[[Request], object]] = {
+    "sys.exit": lambda request: sys.exit(3),
+    "KeyboardInterrupt": raises(KeyboardInterrupt()),
+    "CancelledError": raises(asyncio.CancelledError()),
+    "GeneratorExit": raises(GeneratorExit()),
+    "StopIteration": raises(StopIteration()),
+    "status 99": lambda request: request.reply(99),
+    "status 700": lambda request: request.reply(700),
+    "line end in a reason": lambda request: request.reply(480, "No\r\nX: y"),
+    "half a header line": lambda request: request.reply(480, headers=b"X: y"),
+    "a NUL in a header line": lambda request: request.reply(480, headers=b"X: y\0\r\n"),
+    "text that is none": lambda request: request.reply(480, "\ud800"),
+    "line end in a name": lambda request: request.add_header(b"X\r\nY", b"z"),
+    "no name": lambda request: request.add_header(b"", b"a"),
+    "more than a name": lambda request: request.add_header(b"X:", b"a"),
+    "no target": lambda request: request.relay([None]),  # type: ignore[list-item]
+    "text for a target": lambda request: request.relay(["sip:bob@192.0.2.2"]),  # type: ignore[list-item]
+    "one target of two": lambda request: request.relay(
+        [target_for(b"sip:bob@192.0.2.2"), None]  # type: ignore[list-item]
+    ),
+}
+
+
+@pytest.mark.parametrize("name", MISTAKES)
+def test_policy_error_yields_500(tmp_path: Path, name: str) -> None:
+    async def policy(request: Request) -> None:
+        MISTAKES[name](request)
+        request.reply(200)
+
+    world = World(tmp_path, policy=policy)
+    (answer,) = world.deliver(INVITE, PHONE)
+    assert answer.message.status == 500
+    assert world.count("sipherd:policy_errors") == 1
+
+
+UNAWAITED = {
+    "authorize": "if request.authorize() is not None:\n        request.save()",
+    "authorize, kept": "user = request.authorize()\n    if user:\n        request.save()",
+    "authorize, at the end": "user = request.authorize()",
+    "is_allowed": "if is_allowed(request):\n        request.save()",
+    "alias_lookup": "if request.alias_lookup():\n        request.save()",
+    "relay_to": "if request.relay_to('carriers'):\n        request.save()",
+    "follow": "request.follow(None)\n    request.save()",
+    "sleep, before an answer": "request.sleep(1)\n    request.reply(200)",
+    "sleep": "request.sleep(1)\n    request.save()",
+    "http_get": "if request.http_get('http://x/'):\n        request.save()",
+    "http_get, kept": "answer = request.http_get('http://x/')\n    answer is not None",
+    "http_get, beside another": "await is_allowed(request)\n    request.http_get('http://x/')",
+    "sql_query": "if request.sql_query('SELECT 1').ok:\n        request.save()",
+    "sql_query, lost": "request.sql_query('SELECT 1')\n    request.save()",
+    "authorize, before an answer": "user = request.authorize()\n    request.reply(200)",
+    "authorize, before a relay": (
+        "from proxy.registrar.lookup import target_for\n    user = request.authorize()\n"
+        "    request.relay([target_for('sip:192.0.2.9')])"
+    ),
+}
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("name", UNAWAITED)
+def test_missing_await_is_a_policy_error(tmp_path: Path, name: str) -> None:
+    """An unawaited `authorize()` is truthy and would accept every request."""
+    kit = guarded(tmp_path, UNAWAITED[name])
+    (answer,) = kit.request("REGISTER", "sip:example.com", headers={"Contact": "<sip:a@192.0.2.1>"})
+    assert answer.line == "500 Server Internal Error"
+    assert kit.count("sipherd:policy_errors") == 1
+    (told,) = [each for each in kit.log if each.startswith("policy failed")]
+    assert f"missing await for {name.partition(',')[0]}()" in told
+    assert kit.count("registrar:accepted_regs") == 0
+
+
+def guarded(folder: Path, body: str) -> PolicyKit:
+    script = folder / "routing.py"
+    script.write_text(
+        "async def is_allowed(request):\n    return False\n"
+        f"async def on_request(request):\n    {body}\n"
+    )
+    gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
+    return PolicyKit(script, users={"alice": "secret"}, gateways=gateways)
+
+
+@pytest.mark.parametrize(("password", "status"), [("secret", 200), ("wrong", 401)])
+def test_lookup_may_be_started_before_it_is_awaited(
+    tmp_path: Path, password: str, status: int
+) -> None:
+    """An unauthenticated request is rejected before the lookup is awaited, which is no error."""
+    body = (
+        "asked = request.http_get('http://x/')\n    if await request.authorize() is None:\n"
+        "        return\n    assert (await asked).status == 204\n    request.save()"
+    )
+    kit = guarded(tmp_path, body)
+    kit.web.answers["http://x/"] = (204, b"")
+    contact = {"Contact": "<sip:alice@192.0.2.1>"}
+    aor = "sip:alice@example.com"
+    sent = kit.request("REGISTER", "sip:example.com", to=aor, headers=contact, password=password)
+    assert sent[-1].message.status == status
+    assert not [each for each in kit.log if each.startswith("policy failed")]
+
+
+SENSELESS = {
+    "request.hide(call_id='a b')": "b'a b' is not a valid Call-ID prefix",
+    "await request.http_get('ftp://192.0.2.80/')": "is not an http or https URL",
+    "request.add_path()": "Path can be added only to a REGISTER",
+    "request.count('calls', -1)": "a counter can only increase",
+    "await request.relay_to(request.routes('030'), resource='x')": "resource cannot be used",
+    "await request.transfer()": "transfer() needs an in-dialog REFER",
+    "await request.transfer(on_leave='stay')": "on_leave must be go on or cancel",
+    "await request.transfer(notify='all')": "notify must be progress or result or never",
+    "await request.transfer(music='moh')": "music must be a SIP URI or 'hold', not b'moh'",
+    "request.park('700', seconds=0)": "the parking time must be 1 to 86400 seconds",
+    "request.park('700', seconds=86_401)": "the parking time must be 1 to 86400 seconds",
+    "request.park('700', back_to='bob')": "b'bob' is not a SIP URI",
+    "request.park('700', music='moh')": "b'moh' is not a SIP URI",
+    "request.on_hang_up('tel:1')": "b'tel:1' is not a SIP URI",
+    "request.relay(); request.anchor_media()": (
+        "anchor_media() must be called before the first relay()"
+    ),
+    "request.anchor_media(networks=('in',))": "networks must be two interface names",
+    "request.anchor_media(codecs='PCMA')": "codecs must be a sequence of names",
+    "request.anchor_media(caller='jabber')": "a media profile must be one of",
+    "request.log('called', level='loud')": (
+        "level must be one of debug, info, warning, error, not loud"
+    ),
+    "await request.send_request('INVITE', 'sip:bob@192.0.2.2')": "a policy cannot originate INVITE",
+    "target_for('sip:192.0.2.8', next_hop='192.0.2.9:5060')": "next_hop must be a SIP URI",
+    "request.challenge()": "challenge() needs [auth] enabled = true",
+    "await request.authorize()": "authorize() needs [auth] enabled = true",
+}
+LACKING = {
+    "await request.sql_query('SELECT 1')": "this node has no databases",
+    "await request.sql_execute('DELETE FROM calls')": "this node has no databases",
+    "request.pipe('calls', 1)": "this node has no pipes",
+    "request.ban('192.0.2.9', 60)": "ban() needs [flood] enabled = true",
+    "request.count('calls')": "this node has no custom counters",
+    "request.profile_size('caller')": "[dialog] is not enabled",
+    "await request.transfer()": "transfer() needs [dialog] enabled = true",
+    "request.park('700')": "park(), fetch() and on_hang_up() need [dialog] enabled = true",
+    "await request.fetch('700', strangers=True)": "need [dialog] enabled = true",
+    "request.on_hang_up('sip:1@x')": "need [dialog] enabled = true",
+    "await request.relay_to('carriers')": "this node has no gateways",
+    "request.routes('030')": "no [gateways] set has table",
+}
+
+
+def told_of(folder: Path, call: str, **options: Any) -> PolicyKit:
+    return with_policy(folder, f"{call}\nrequest.reply(299)", **options)
+
+
+@pytest.mark.parametrize("call", SENSELESS)
+def test_invalid_api_call_is_explained_in_log(tmp_path: Path, call: str) -> None:
+    gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
+    kit = told_of(tmp_path, call, profiles=[], gateways=gateways, routes={"030": ["north"]})
+    assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.status == 500
+    assert SENSELESS[call] in kit.log[-1].replace("\\'", "'")
+
+
+def test_unknown_sharing_tag_is_an_error(tmp_path: Path) -> None:
+    async def policy(request: Request) -> None:
+        request.create_dialog(tag="vip")
+
+    dialogs = DialogSettings(enabled=True)
+    world = World(tmp_path, policy, dialogs=dialogs, cluster=ClusterPage.create(None, 1))
+    world.deliver(INVITE, PHONE)
+    assert "[cluster] tags has no vip" in str(world.log.events)
+
+
+@pytest.mark.parametrize("call", LACKING)
+def test_use_of_disabled_feature_is_explained_in_log(tmp_path: Path, call: str) -> None:
+    kit = told_of(tmp_path, call)
+    worker = kit.world.worker
+    worker.features[SqlQueries] = worker.features[Ratelimit] = worker.features[Gateways] = None
+    worker.features[PolicyServices].bans = worker.features[PolicyServices].custom_counters = None
+    assert kit.request("INVITE", "sip:bob@192.0.2.2")[-1].message.status == 500
+    assert LACKING[call] in kit.log[-1]
+
+
+def test_distinct_errors_beyond_limit_share_one_counter() -> None:
+    faults = PolicyErrors()
+    kinds = [
+        type(f"Error{number}", (Exception,), {}) for number in range(MAX_POLICY_ERROR_KINDS + 9)
+    ]
+    assert [faults.record_error(kind())[0] for kind in kinds] == [1] * MAX_POLICY_ERROR_KINDS + [
+        *range(1, 10)
+    ]
+    assert len(faults.counts) == MAX_POLICY_ERROR_KINDS + 1
+    assert faults.record_error(kinds[0]())[0] == 2, "which has a place of its own"
+
+
+def test_repeated_error_is_logged_at_powers_of_ten() -> None:
+    assert [times for times in range(1, 2_001) if should_log_occurrence(times)] == [
+        1,
+        10,
+        100,
+        1_000,
+    ]
+
+
+DEEP = """
+def down(depth, which, held):
+    if depth:
+        down(depth - 1, which, held)
+    if which:
+        raise KeyError
+    raise KeyError
+"""
+
+
+def test_error_is_identified_and_logged_by_its_last_frames() -> None:
+    """The call depth does not matter, and the locals of the frames are released."""
+    script, names = "x" * 900, {"__name__": "proxy_rules"}
+    exec(compile(DEEP, script, "exec"), names)
+    faults, noted = PolicyErrors(), []
+    for depth, which in ((20, 0), (30, 0), (20, 1)):
+        with pytest.raises(KeyError) as raised:
+            names["down"](depth, which, "much")
+        noted.append((*faults.record_error(raised.value), policy_error_location(raised.value)))
+        assert raised.traceback[-1].locals == {}
+    told = [(times, len(trace), trace[-16:], place) for times, trace, place in noted]
+    assert told == [
+        (1, TRACE_CHARACTERS, "line 7, in down\n", f"{script}:7"),
+        (2, 0, "", f"{script}:7"),
+        (1, TRACE_CHARACTERS, "line 6, in down\n", f"{script}:6"),
+    ]
+
+
+def test_all_unawaited_calls_are_named_in_log(tmp_path):
+    kit = guarded(tmp_path, "request.sleep(1); request.http_get('http://192.0.2.80/')")
+    kit.request("OPTIONS", "sip:example.com")
+    assert "missing await for sleep(), http_get()" in kit.log[-1]

@@ -1,0 +1,193 @@
+"""Fuzz test with random policies and phones (fixed seeds): every request ends cleanly."""
+
+from __future__ import annotations
+
+import gc
+import heapq
+import random
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from proxy.features.lookups.http_lookup import PUSH_URL
+from proxy.shm.flows import FlowTable
+from proxy.shm.location_table import LocationTable
+from proxy.sip.patching import build_cancel
+from tests.scenarios.test_scenarios import leaked_cycle_types
+from tests.unit.core.bench import CALLER, request, with_policy
+from tests.unit.features.push.test_push import Phones
+from workers.testing.fake_worker import Sent, address
+
+SEEDS = range(150)  # widen it for a longer search
+TARGETS = (
+    *("request.lookup()", "request.lookup()", "request.lookup('sip:carol@example.com')", "[]"),
+    *("None", "[target_for(b'sip:x@two.example')]", "[target_for(b'sip:x@none.example')]"),
+)
+LIMITS = ("", "", "timeout=0.3", "timeout=5", "timeout=40", "silence=1", "timeout=3, silence=2")
+STEPS = (
+    *("outcome = await request.relay({targets}, {limit})",) * 6,
+    *("request.relay({targets}, {limit})", "outcome = request.relay({targets}, {limit})") * 2,
+    *("outcome = await request.relay_to('trunk', {limit})", "await request.sleep({seconds})") * 3,
+    *("if outcome: outcome = await request.follow(outcome)",) * 3,
+    "outcome = await request.follow(await request.relay(request.lookup(), {limit}))",
+    "outcome = await request.relay({targets}, ring_on=True, {limit})",
+    "if outcome and not outcome.status: await outcome",
+    "if request.transferred_by: return request.reply({status})",
+    *("request.reply({status})", "request.drop()", "request.change_uri(user='carol')"),
+    *("request.hide()", "request.hide(call_id=True)", "request.stand_between()"),
+    *("request.record_route()", "request.change_from(user='x')", "request.add_header('X', 'y')"),
+    "if request.method == 'INVITE': request.create_dialog()",
+    "if request.method == 'INVITE': request.join_profile('calls', 'x', 1)",
+    "await request.http_get('http://192.0.2.80/')",
+    "await request.send_request('MESSAGE', 'sip:carol@example.com', timeout={seconds})",
+    "request.send_request('OPTIONS', 'sip:two.example')",
+)
+ON_REPLY = "def on_reply(request, reply):\n    if reply.status == 183: reply.drop()\n"
+NAMES = {"two.example": ["192.0.2.11:5060", "192.0.2.12:5060"]}
+MEMBERS = {
+    "north": {"uri": "sip:two.example"},
+    "south": {"uri": "sip:192.0.2.13", "username": "we", "password": "secret"},
+}
+DESK_PHONES = {2: ("bob", "1"), 3: ("bob", "1"), 4: ("bob", "0.5"), 5: ("carol", "1")}
+FINALS = (0, 0, 0, 200, 200, 302, 302, 407, 408, 430, 486, 486, 503, 503, 603)  # 0: none
+HEADERS = {
+    302: {"Contact": "<sip:carol@example.com>"},
+    407: {"Proxy-Authenticate": 'Digest realm="r", nonce="n"'},
+}
+
+
+def policy_by(draw: random.Random) -> str:
+    """Generate a random body for `on_request`."""
+    lines = ["if request.method == 'REGISTER': return request.save()", "outcome = None"]
+    for _ in range(draw.randint(1, 6)):
+        step, targets, limit = map(draw.choice, (STEPS, TARGETS, LIMITS))
+        seconds, status = draw.choice((0.1, 1, 4, 40)), draw.choice((180, 200, 302, 486))
+        lines.append(step.format(targets=targets, limit=limit, seconds=seconds, status=status))
+    return "\n".join(lines)
+
+
+class RandomScenario(Phones):
+    """One request to bob, who has desk phones and possibly a mobile that needs push."""
+
+    def __init__(self, folder: Path, seed: int) -> None:
+        self.draw = draw = random.Random(seed)
+        self.policy, more = policy_by(draw), draw.choice(("", ON_REPLY))
+        sets = {"trunk": {"members": MEMBERS, "ringing_within": draw.choice((0, 2))}}
+        self.kit = with_policy(
+            folder, self.policy, more, names=NAMES, gateways=sets, profiles=["calls"]
+        )
+        self.world = world = self.kit.world
+        world.dns_waits = draw.random() < 0.5
+        world.unreachable = {address(f"192.0.2.{draw.randrange(2, 20)}:5060")}
+        self.due: list[tuple[float, float, Callable[[], list[Sent] | None]]] = []
+        self.sent: list[Sent] = []
+        self.asked: dict[bytes, Sent] = {}  # keyed by branch, like the next two
+        self.ringing: set[bytes] = set()  # neither cancelled nor answered yet
+        self.ended: set[bytes] = set()
+        self.connect_phones(folder)
+        self.method = draw.choice(("INVITE", "INVITE", "MESSAGE"))
+        self.request = request(self.method, "sip:bob@example.com", "Contact: <sip:a@192.0.2.1>")
+        self.soon(self.call, 0)
+        self.soon(self.call)
+        if self.method == "INVITE" and draw.random() < 0.4:
+            self.soon(partial(world.deliver, build_cancel(self.request), CALLER))
+
+    def connect_phones(self, folder: Path) -> None:
+        """Register most desk phones, and sometimes a mobile that disconnects and reconnects."""
+        self.table = LocationTable.create(str(folder / "waking.table"), 100)
+        self.open, self.slot = FlowTable.create(0, 7), 0
+        self.open.reset()
+        self.prepare(1)
+        for host, (user, q) in DESK_PHONES.items():
+            if self.draw.random() < 0.8:
+                self.kit.register(f"sip:{user}@example.com", f"sip:{user}@192.0.2.{host}", q=q)
+        if self.draw.random() < 0.4:
+            self.register()
+            self.kit.web.answers[PUSH_URL] = (self.draw.choice((200, 200, 410)), b"")
+            self.soon(self.sleep, self.draw.choice((0, 20)))
+            self.soon(self.register)
+
+    def soon(self, act: Callable[[], list[Sent] | None], most: float = 20) -> None:
+        """Schedule `act` within `most` seconds, usually much sooner."""
+        at = self.world.now + most * self.draw.random() ** 3
+        heapq.heappush(self.due, (at, self.draw.random(), act))
+
+    def call(self) -> list[Sent]:
+        """Send or retransmit the caller's request, unless it already has a final response."""
+        return [] if self.finals() else self.kit.receive(self.request.data)
+
+    def answer(self, asked: Sent, status: int, again: bool = False) -> list[Sent]:
+        """Send a response from a phone, possibly twice, while its client transaction exists.
+
+        A later response would be forwarded statelessly, as after a worker crash.
+        """
+        branch = asked.message.branch
+        client = self.world.layer.find_client(branch, asked.message.method)
+        if not status or client is None or (branch in self.ended and not again):
+            return []
+        if status >= 200:
+            self.ended.add(branch)
+            self.ringing.discard(branch)
+        elif asked.message.method == "INVITE" and not again and asked.to.host != b"203.0.113.9":
+            self.ringing.add(branch)  # a CANCEL cannot reach the disconnected mobile
+        if self.draw.random() < 0.2:
+            self.soon(partial(self.answer, asked, status, again=True))
+        return self.kit.answer(asked, status, headers=HEADERS.get(status))
+
+    def hear(self, sent: list[Sent]) -> None:
+        """Schedule random responses to the new requests in `sent`."""
+        self.sent += sent
+        for one in sent:
+            message, choice = one.message, self.draw.choice
+            asked = self.asked.get(message.branch)
+            if asked is not None and one.data.startswith(b"CANCEL"):
+                self.ringing.discard(message.branch)
+                self.soon(partial(self.kit.answer, one, choice((200, 200, 481))), 1)
+                self.soon(partial(self.answer, asked, choice((487, 487, 487, 200, 0))), 2)
+            elif asked is None and one.data.startswith((b"INVITE", b"MESSAGE", b"OPTIONS")):
+                self.asked[message.branch] = one
+                self.soon(partial(self.answer, one, choice((0, 0, 100, 180, 180, 183))), 5)
+                self.soon(partial(self.answer, one, choice(FINALS)), choice((1, 10, 50)))
+        if self.world.dns_queries:
+            self.soon(self.world.answer_dns, 3)
+
+    def finals(self) -> list[int]:
+        """Return the final statuses that the caller has received, without retransmissions."""
+        got = {one.data: one.message for one in self.sent if one.to == CALLER}.values()
+        return [one.status for one in got if one.status >= 200 and one.cseq_method == self.method]
+
+    def run(self) -> None:
+        """Run until no events remain, then check the invariants."""
+        world, timers = self.world, self.world.layer.timers
+        for _ in range(10_000):  # never reached if all timers terminate
+            moments = (timers.next_deadline(), self.due[0][0] if self.due else None)
+            if not any(moments):
+                break
+            self.hear(self.kit.advance(max(0, min(filter(None, moments)) - world.now)))
+            if self.due and self.due[0][0] <= world.now:
+                self.hear((heapq.heappop(self.due)[2]() or []) + world.collect())
+        assert [each for each in world.log.events if each[0] == "error"] == []
+        finals = self.finals()
+        if self.method == "INVITE":  # RFC 3261 §16.7 step 5: every 2xx is forwarded
+            assert finals or "drop" in self.policy
+            assert set(finals[1:]) <= {200}
+        else:  # RFC 4320 §4.2: no response instead of a 408
+            assert len(finals) <= 1
+        assert (self.ringing, self.waiting, world.remaining_state()) == (set(), 0, (0, 0, 0))
+        assert leaked_cycle_types() == []
+
+
+def test_request_ends_cleanly_with_random_policy_and_phones(tmp_path: Path) -> None:
+    gc.disable()
+    try:
+        for seed in SEEDS:
+            (folder := tmp_path / str(seed)).mkdir()
+            play = RandomScenario(folder, seed)
+            gc.collect()  # free the previous scenario
+            try:
+                play.run()
+            except Exception as error:
+                error.add_note(f"seed {seed}, {play.method}:\n{play.policy}\n{play.sent}")
+                raise
+    finally:
+        gc.enable()

@@ -1,0 +1,287 @@
+"""Tests for the exact bytes of a forwarded request (RFC 3261 §16.6)."""
+
+from contextlib import nullcontext
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS, WS
+from proxy.core.local_names import ServerIdentity
+from proxy.core.signing.flow_token import CALLEE_PARAM, CALLER_PARAM, flow_token
+from proxy.errors import BadMessage
+from proxy.limits.bounds import MAX_CACHED_TEXT_BYTES
+from proxy.registrar.lookup import target_for
+from proxy.sip.address import address_with_transport
+from proxy.sip.header_ids import MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
+from proxy.sip.message import parse
+from tests.scenarios.world import address
+from tests.unit.core.bench import registered, relay_of, request, world
+
+TARGET = target_for(b"sip:bob@192.0.2.2:5060")
+
+
+def test_forwarded_request_differs_only_where_required(tmp_path):
+    message = request(headers="X-Odd:  Spaced \t,value |s: folded|x-odd: again", max_forwards="10")
+    relay = relay_of(world(tmp_path), message)
+    sent = relay.build(TARGET, b"z9hG4bKx", 0, 0)
+    assert sent.startswith(
+        b"INVITE sip:bob@192.0.2.2:5060 SIP/2.0\r\n"
+        b"Via: SIP/2.0/UDP 192.0.2.100:5060;branch=z9hG4bKx\r\n"
+    )
+    rest = sent.split(b"\r\n", 2)[2]
+    expected = message.data.split(b"\r\n", 1)[1].replace(b"Max-Forwards: 10", b"Max-Forwards: 9")
+    assert rest == expected
+
+
+@pytest.mark.parametrize("given", [b"", b"<sip:pbx@198.51.100.1>"])
+@pytest.mark.parametrize(
+    ("methods", "there"),
+    [
+        ("INVITE UPDATE NOTIFY REFER SUBSCRIBE", b"<sip:a@192.0.2.1:5060>"),
+        ("BYE INFO PRACK MESSAGE", b"<sip:a@10.0.0.1>"),  # not target refresh requests
+    ],
+)
+def test_nated_contact_is_fixed_unless_policy_sets_another(tmp_path, methods, there, given):
+    for method in methods.split():
+        message = request(method, headers="Contact: <sip:a@10.0.0.1>", to_tag="b")
+        relay = relay_of(world(tmp_path), message)
+        relay.header_changes().replace(b"Contact" if given else b"X-New", given)
+        relay.fix_moved_contact()
+        assert relay.header_changes().final_values(b"Contact") == [given or there]
+
+
+@pytest.mark.parametrize(
+    ("from_caller", "own", "other"),
+    [(True, CALLER_PARAM, CALLEE_PARAM), (False, CALLEE_PARAM, CALLER_PARAM)],
+)
+def test_contact_is_not_rewritten_if_flow_token_matches_source(tmp_path, from_caller, own, other):
+    relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@10.0.0.1>", to_tag="b"))
+    relay.from_caller, reach = from_caller, relay.source.uri_target
+    for side, is_told in ((own, False), (other, True)):
+        relay.tokens = flow_token(relay.worker.signer, side, b"c1", b"sip:a@10.0.0.1", reach)
+        relay.fix_moved_contact()
+        assert (relay.changes is not None) == is_told
+
+
+def test_contact_is_not_rewritten_if_it_matches_source_again(tmp_path):
+    relay = relay_of(world(tmp_path), request(headers="Contact: <sip:a@192.0.2.1>", to_tag="b"))
+    relay.tokens = flow_token(
+        relay.worker.signer, CALLER_PARAM, b"c1", b"sip:a@192.0.2.1", b"1.2.3.4:5"
+    )
+    relay.tokens += b";names=forged"
+    relay.fix_moved_contact()
+    relay.translate_from_to()
+    assert relay.changes is None
+
+
+def test_phone_is_called_from_its_listener_if_that_still_exists(tmp_path):
+    relay = relay_of(world(tmp_path, "192.0.2.100:5060", "192.0.2.100:5070"), request(), 1)
+    known = [b"192.0.2.100:5060", b"192.0.2.100:5080", b""]
+    ways = [
+        relay.select_listener(target_for(TARGET.uri, b"", each), relay.source) for each in known
+    ]
+    assert ways == [0, 1, 1]
+    relay.outgoing_listener = 0
+    assert relay.select_listener(target_for(TARGET.uri, b"", known[1]), relay.source) == 0, (
+        "as the call"
+    )
+
+
+def test_address_literal_cache_is_limited(tmp_path):
+    relay = relay_of(world(tmp_path), request())
+    known = relay.worker.address_cache
+    known.update(dict.fromkeys(range(65_535)))
+    for user, size in ((b"a", 65_536), (b"b", 1), (b"c" * MAX_CACHED_TEXT_BYTES, 1)):
+        assert relay.resolve_target(target_for(b"sip:%b@192.0.2.2" % user), None).port == 5060
+        assert len(known) == size
+
+
+def test_max_forwards_is_added_if_absent(tmp_path):
+    relay = relay_of(world(tmp_path), request(max_forwards=""))
+    assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == 70
+
+
+def test_double_record_route_when_listeners_differ(tmp_path):
+    both = world(tmp_path, "192.0.2.100:5060", "[2001:db8::100]:5060")
+    relay = relay_of(both, request())
+    relay.record_route = True
+    one = parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).values(RECORD_ROUTE)
+    assert len(one) == 1
+    assert one[0].startswith(b"<sip:192.0.2.100:5060;lr;k=")
+    out, back = parse(relay.build(TARGET, b"z9hG4bKx", 1, 0)).values(RECORD_ROUTE)
+    assert out.startswith(b"<sip:[2001:db8::100]:5060;lr;r2=on;k=")
+    assert back.startswith(b"<sip:192.0.2.100:5060;lr;r2=on;k=")
+
+
+def test_path_precedes_remaining_route_entries(tmp_path):
+    here = world(tmp_path)
+    path = "<sip:192.0.2.50;lr>, <sip:10.0.0.9;lr>"
+    target = registered(here, "sip:bob@10.0.0.2:5060", "192.0.2.50:5060", path)
+    relay = relay_of(here, request(headers="Route: <sip:192.0.2.60;lr>"))
+    sent = parse(relay.build(target, b"z9hG4bKx", 0, 0))
+    assert sent.values(ROUTE) == [
+        b"<sip:192.0.2.50;lr>",
+        b"<sip:10.0.0.9;lr>",
+        b"<sip:192.0.2.60;lr>",
+    ]
+    assert relay.next_hop(target).host == b"192.0.2.50"
+
+
+def test_next_hop_precedence_is_policy_path_route_received_target(tmp_path):
+    here, uri, nat = world(tmp_path), "sip:bob@10.0.0.2:5062", "203.0.113.5:40001"
+    plain, routed = (relay_of(here, request(headers=h)) for h in ("", "Route: <sip:192.0.2.60;lr>"))
+    behind_nat, behind_proxy = (
+        registered(world(tmp_path), uri, nat, path) for path in ("", "<sip:192.0.2.50;lr>")
+    )
+    direct, sent = target_for(uri.encode()), target_for(uri.encode(), b"sip:192.0.2.70")
+    ways = [
+        (plain, direct, "10.0.0.2:5062"),
+        (plain, behind_nat, nat),
+        (plain, sent, "192.0.2.70:5060"),
+        (plain, behind_proxy, "192.0.2.50:5060"),
+        (routed, behind_proxy, "192.0.2.50:5060"),
+        (routed, behind_nat, "192.0.2.60:5060"),
+    ]
+    for relay, target, place in ways * 2:  # twice, to check that cached hops are not mixed up
+        assert relay.resolve_target(target, None).hostport == place.encode()
+
+
+@pytest.mark.parametrize(
+    ("listener", "uri", "transport"),
+    [
+        (0, b"sip:gw@192.0.2.50:5060", b""),
+        (FIRST_STREAM_LISTENER, b"sip:gw@192.0.2.50:5060", b"tcp"),
+        (FIRST_STREAM_LISTENER + 1, b"sip:gw@192.0.2.50", b"tls"),
+        (FIRST_STREAM_LISTENER + 1, b"sip:gw@192.0.2.50;transport=udp", b"udp"),
+        # no connection can be opened to a browser
+        (FIRST_STREAM_LISTENER + 2, b"sip:gw@192.0.2.50", b""),
+    ],
+)
+def test_in_dialog_transport_follows_record_route(tmp_path, listener, uri, transport):
+    here = world(tmp_path)
+    ours = [address_with_transport(here.listeners[0], each) for each in (TCP, TLS, WS)]
+    here.worker.identity = ServerIdentity(here.listeners, here.domains, tuple(ours))
+    relay = relay_of(here, request("BYE", to_tag="b"))
+    target = target_for(uri)
+    relay.cache_address(target, here.listeners[0])
+    relay.outgoing_listener = listener
+    assert relay.next_hop(target).transport == transport
+    assert (relay.cached_address(target) is None) == (listener > 0)
+    relay.cache_address(target, here.listeners[0])
+    relay.outgoing_listener = FIRST_STREAM_LISTENER
+    assert (relay.cached_address(target) is None) == (listener != FIRST_STREAM_LISTENER)
+
+
+@pytest.mark.parametrize(
+    ("method", "headers", "given_breadth", "stands"),
+    [
+        ("INVITE", "", 60, [b"60"]),
+        ("INVITE", "", 20, [b"20"]),
+        ("INVITE", "Max-Breadth: 9", 4, [b"4"]),
+        ("MESSAGE", "", 60, []),
+        ("MESSAGE", "", 30, [b"30"]),
+        ("MESSAGE", "Max-Breadth: 9", 9, [b"9"]),
+        ("MESSAGE", "Max-Breadth: 99", 60, [b"60"]),
+        ("CANCEL", "Max-Breadth: 9", 0, [b"9"]),
+    ],
+)
+def test_max_breadth(tmp_path, method, headers, given_breadth, stands):
+    relay = relay_of(world(tmp_path), request(method, headers=f"X: 1|{headers}"))
+    relay.header_changes().remove(b"X")
+    sent = parse(relay.build(TARGET, b"z9hG4bKx", 0, given_breadth))
+    assert (sent.values(MAX_BREADTH), sent.named(b"X")) == (stands, [])
+
+
+@pytest.mark.parametrize(
+    ("value", "breadth"),
+    [
+        *(("", 60), ("0", 0), ("7", 7), ("99999", 60)),
+        *((wrong, None) for wrong in ("-1", "1.5", "many", "999999")),
+    ],
+)
+def test_breadth(tmp_path, value, breadth):
+    headers = f"Max-Breadth: {value}" if value else ""
+    relay = relay_of(world(tmp_path), request(headers=headers))
+    refused = pytest.raises(BadMessage, match="Max-Breadth")
+    with refused if breadth is None else nullcontext():
+        assert relay.max_breadth() == breadth
+
+
+def test_each_address_and_path_has_its_own_branch(tmp_path):
+    relay = relay_of(world(tmp_path), request())
+    uri = TARGET.uri.decode()
+    nat = registered(world(tmp_path), uri, "203.0.113.5:40001")
+    edge = registered(world(tmp_path), uri, path="<sip:192.0.2.50;lr>")
+    branches = [relay.branch(TARGET, n) for n in range(3)]
+    branches += [relay.branch(nat, 0), relay.branch(edge, 0)]
+    assert len(set(branches)) == 5
+    assert len({branch[23:31] for branch in branches}) == 1  # one loop hash
+
+
+def test_branch_depends_on_request_as_received(tmp_path):
+    here = world(tmp_path)
+    routes = [f"Route: <sip:192.0.2.60;lr>, <sip:192.0.2.{n};lr>" for n in (61, 61, 62)]
+    first, redirected, routed = (relay_of(here, request(headers=each)) for each in routes)
+    redirected.redirect(b"sip:carol@example.com")
+    assert first.branch(TARGET, 0) == redirected.branch(TARGET, 0) != routed.branch(TARGET, 0)
+
+
+def test_anonymised_from_gets_no_tag_if_original_had_none(tmp_path):
+    relay = relay_of(world(tmp_path), parse(request().data.replace(b";tag=a", b"")))
+    relay.anonymize_from()
+    shown = parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).named(b"From")
+    assert shown == [b'"Anonymous" <sip:anonymous@anonymous.invalid>']
+
+
+def test_ack_and_cancel_get_the_branch_of_their_invite(tmp_path):
+    here = world(tmp_path)
+    branches = {
+        relay_of(here, request(method, to_tag=tag)).branch(TARGET, 0)
+        for method, tag in (("INVITE", ""), ("CANCEL", ""), ("ACK", "b"))
+    }
+    assert len(branches) == 1
+
+
+route = st.sampled_from(
+    [
+        "<sip:192.0.2.60;lr>",
+        "<sip:192.0.2.61:5070;lr;x=1>",
+        '"P, one" <sip:192.0.2.62;lr>;y="a,b"',
+        "<sip:192.0.2.63>",
+    ]
+)
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=60)
+@given(lines=st.lists(st.lists(route, min_size=1, max_size=3), min_size=1, max_size=3))
+def test_any_route_set_is_forwarded_intact(tmp_path, lines):
+    here = world(tmp_path)
+    headers = "|".join("Route: " + ", ".join(line) for line in lines)
+    relay = relay_of(here, request(headers=headers))
+    sent = parse(relay.build(TARGET, b"z9hG4bKx", 0, 0))
+    values = [value.encode() for line in lines for value in line]
+    if b";lr" in values[0]:
+        assert sent.request_uri == TARGET.uri
+        assert sent.values(ROUTE) == values
+    else:
+        assert sent.request_uri == b"sip:192.0.2.63"
+        assert sent.values(ROUTE) == [*values[1:], b"<" + TARGET.uri + b">"]
+    assert len(sent.values(VIA)) == 2
+
+
+@pytest.mark.parametrize(("came", "goes"), [("1", 0), ("2", 1), ("", 70)])
+def test_max_forwards_is_decremented(tmp_path, came, goes):
+    relay = relay_of(world(tmp_path), request(max_forwards=came))
+    assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).max_forwards == goes
+
+
+def test_host_name_is_resolved_with_its_port(tmp_path):
+    """With an explicit port, SRV records are not used (RFC 3263 §4.2)."""
+    here, asked = world(tmp_path), []
+    here.worker.resolve = lambda *question: asked.append(question[:2])
+    registered(
+        here, "sip:bob@pc.example.org:5070", "192.0.2.2:5070", "<sip:edge.example.org:5080;lr>"
+    )
+    here.deliver(request(uri="sip:bob@example.com").data, address("192.0.2.1:5060"))
+    assert asked == [(b"edge.example.org", 5080)]

@@ -1,0 +1,131 @@
+"""Tests that the request fast path builds the same bytes as the general path."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from proxy.core.proxy_request import make_request
+from proxy.core.stateless import forward_ack_fast, handle_unmatched_ack
+from proxy.limits import counters
+from proxy.registrar.lookup import target_for
+from proxy.sip.message import parse
+from proxy.sip.patching import build_forwarded_request
+from tests.scenarios.telephone import Telephone
+from tests.scenarios.world import World, address
+from tests.unit.core.bench import relay_of, request
+from workers.settings.storage import DialogSettings
+
+URI, BRANCH = b"sip:bob@192.0.2.2", b"z9hG4bK0123456789abcdef0123456789abcdef"
+ROUTE = "Route: <sip:192.0.2.100;lr>"
+LINES = [ROUTE, f"{ROUTE}, <sip:192.0.2.101;lr>", "X: 1", "Subject: a,b", "Expires: 5"]
+
+
+@pytest.fixture(scope="module")
+def here(tmp_path_factory: pytest.TempPathFactory) -> World:
+    folder: Path = tmp_path_factory.mktemp("node")
+    return World(folder)
+
+
+@settings(deadline=None)
+@given(
+    headers=st.lists(st.sampled_from(LINES), max_size=4, unique=True),
+    hops=st.sampled_from(["", "1", "9", "10", "11", "070", "100", "101", "255"]),
+    via=st.sampled_from(["192.0.2.1", "192.0.2.1;rport", "192.0.2.1:5070;received=192.0.2.9"]),
+    further=st.booleans(),
+    dropped=st.integers(0, 2),
+)
+def test_forwarded_request_is_identical_on_both_paths(here, headers, hops, via, further, dropped):
+    vias = (f"{via};branch=z9hG4bKa", *(["198.51.100.7;branch=z9hG4bKb"] if further else []))
+    message = request("MESSAGE", headers="|".join(headers), vias=vias, max_forwards=hops)
+    relay = relay_of(here, message)
+    relay.drop_routes = dropped
+    left = int(hops) - 1 if hops else 70
+    expected = build_forwarded_request(
+        message, URI, here.worker.identity.vias[0], relay.top_via, left, dropped, b"", (), BRANCH
+    )
+    assert relay.build(target_for(URI), BRANCH, 0, 0) == expected
+
+
+# -- The ACK fast path forwards what the general path would, or changes nothing --
+
+
+ALICE, BOB = address("192.0.2.1:5060"), address("192.0.2.2:5060")
+PLAIN, INSIDE = "sip:bob@192.0.2.2:5060", "sip:bob@10.0.0.7:5060"
+
+
+class Twins:
+    """Two nodes with the same secret and the same call, which bob has answered."""
+
+    def __init__(self, folder: Path, contact: str, *, tracked: bool) -> None:
+        self.worlds = []
+        for name in ("usual", "general"):
+            (folder / name).mkdir()
+            dialogs = DialogSettings(enabled=True, capacity=100) if tracked else None
+            self.worlds.append(World(folder / name, dialogs=dialogs))
+        self.alice, self.bob = Telephone("alice", ALICE), Telephone("bob", BOB)
+        self.to_both(self.bob.register(contact=f"<{contact}>"), self.bob)
+        invite = self.to_both(self.alice.request("INVITE", "sip:bob@example.com"), self.alice)[-1]
+        self.bob.received.append(parse(invite))
+        answer = self.to_both(self.bob.reply(200, "INVITE", contact=contact), self.bob)
+        self.ack = self.alice.ack(parse(answer[0])).decode()
+
+    def to_both(self, data: bytes, phone: Telephone) -> list[bytes]:
+        """Deliver a message to both nodes, assert equal output, and return it."""
+        found = [[one.data for one in world.deliver(data, phone.at)] for world in self.worlds]
+        assert found[0] == found[1]
+        return found[0]
+
+    def same(self, text: str) -> tuple[bool, int]:
+        """Deliver an ACK to both nodes; return (fast path taken, number of messages sent)."""
+        usual, general = self.worlds
+        ack = parse(text.encode())
+        before = seen(usual)
+        taken = forward_ack_fast(usual.worker, ack, ALICE, 0)
+        if not taken:
+            assert seen(usual) == before
+            handle_unmatched_ack(make_request(usual.worker, ack, ALICE, 0), False)
+        handle_unmatched_ack(make_request(general.worker, parse(text.encode()), ALICE, 0), False)
+        assert seen(usual) == seen(general)
+        sent = [[(one.data, one.to) for one in world.collect()] for world in self.worlds]
+        assert sent[0] == sent[1]
+        return taken, len(sent[0])
+
+
+def seen(world: World) -> tuple[object, ...]:
+    """Return a snapshot of all state that an ACK may change."""
+    counts = [world.counters.get(counters.column_of(at)) for at in range(len(counters.NAMES))]
+    return counts, len(world.layer.outbox), len(world.layer.timers)
+
+
+@pytest.mark.parametrize("tracked", [False, True])
+@pytest.mark.parametrize("contact", [PLAIN, INSIDE])
+def test_ordinary_ack_takes_fast_path(tmp_path, contact, tracked):
+    twins = Twins(tmp_path, contact, tracked=tracked)
+    assert twins.same(twins.ack) == (True, 1)
+    assert twins.same(twins.ack) == (True, 1)  # the ACK for a retransmitted 2xx
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "taken", "sent"),
+    [
+        ("Max-Forwards: 70", "Max-Forwards: 0", False, 0),
+        ("Max-Forwards: 70\r\n", "", True, 1),
+        ("Max-Forwards: 70", "Max-Breadth: 5\r\nMax-Forwards: 70", False, 1),
+        ("Via: ", "Via: SIP/2.0/UDP 198.51.100.7;branch=z9hG4bKb\r\nVia: ", False, 1),
+        (";tag=bob", "", False, 1),
+        (";tag=bob", ";tag=0123456789abcdef", False, 1),
+        (";k=", ";k=0", False, 0),
+        ("Route: ", "X: ", False, 0),
+        ("Route: ", "Route: <sip:198.51.100.7;lr>\r\nRoute: ", False, 0),
+        (";lr", "", False, 1),
+        ("ACK sip:bob@192.0.2.2:5060", "ACK sip:bob@phone.example.net", False, 0),
+    ],
+)
+def test_unusual_ack_is_forwarded_identically(tmp_path, old, new, taken, sent):
+    twins = Twins(tmp_path, PLAIN, tracked=False)
+    assert old in twins.ack
+    assert twins.same(twins.ack.replace(old, new, 1)) == (taken, sent)

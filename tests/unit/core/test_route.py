@@ -1,0 +1,312 @@
+"""Tests for Route preprocessing (RFC 3261 §16.4), loop detection and flow tokens."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from proxy.core.loop_detection import first_pass_branch, has_looped, spiral_count
+from proxy.core.route import prepare_routes
+from proxy.core.signing.flow_token import (
+    CALLEE_PARAM,
+    CALLER_PARAM,
+    callee_token_edits,
+    contact_with_address,
+    flow_token,
+    flow_token_address,
+)
+from proxy.core.signing.signer import Signer
+from proxy.dialog.decoded import DialogRecord
+from proxy.limits.bounds import MAX_SPIRALS
+from proxy.registrar.lookup import target_for
+from proxy.sip.message import Message, parse
+from proxy.sip.uri import parse_uri
+from tests.scenarios.flow import Flow
+from tests.scenarios.world import World, address
+from tests.unit.core.bench import relay_of, request, world
+from tests.unit.dialog.call_messages import response
+
+OURS = "<sip:192.0.2.100:5060;lr>"
+THEIRS = "<sip:192.0.2.60;lr>"
+
+
+def cookie_of(here: World, message: Message) -> str:
+    return here.worker.signer.route_cookie(message.call_id, message.from_tag).decode()
+
+
+@pytest.mark.parametrize(
+    ("route", "left"),
+    [
+        (OURS, []),
+        (f"{OURS}, {THEIRS}", [THEIRS]),
+        (f"{OURS}|Route: {OURS}, {THEIRS}", [THEIRS]),
+        (f"{OURS}, {OURS}, {OURS}, {THEIRS}", [THEIRS]),
+        (f"{THEIRS}, {OURS}", [THEIRS, OURS]),
+        ("<sip:example.com;lr>", []),
+        # a URI with a user part is not the proxy
+        ("<sip:bob@192.0.2.100;lr>", ["<sip:bob@192.0.2.100;lr>"]),
+    ],
+)
+def test_own_route_entries_are_removed_from_top(tmp_path, route, left):
+    relay = relay_of(world(tmp_path), request(headers=f"Route: {route}"))
+    assert not prepare_routes(relay)
+    assert [value.decode() for value in relay.routes()] == left
+
+
+def test_route_cookie_is_valid_in_both_directions(tmp_path):
+    here = world(tmp_path)
+    cookie = cookie_of(here, request())
+    ours = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>"
+    assert prepare_routes(relay_of(here, request("BYE", headers=ours, to_tag="b")))
+    further = relay_of(here, request("BYE", headers=f"{ours}|Route: {OURS}, {THEIRS}", to_tag="b"))
+    assert prepare_routes(further)
+    assert further.routes() == [THEIRS.encode()]
+    turned = request("BYE", headers=ours, to_tag="b").data.replace(b"tag=a", b"tag=x")
+    turned = turned.replace(b"tag=b", b"tag=a")
+    assert prepare_routes(relay_of(here, parse(turned)))
+    stranger = turned.replace(b"tag=a", b"tag=y")
+    assert not prepare_routes(relay_of(here, parse(stranger)))
+    other_call = request("BYE", headers=ours, to_tag="b").data.replace(b"c1", b"c2")
+    assert not prepare_routes(relay_of(here, parse(other_call)))
+
+
+@pytest.mark.parametrize("value", ["", "k", "k=", "k=0123456789abcdef", "k={}0"])
+def test_invalid_route_cookie_is_rejected(tmp_path, value):
+    here = world(tmp_path)
+    value = value.format(cookie_of(here, request()))
+    headers = f"Route: <sip:192.0.2.100:5060;lr;{value}>" if value else f"Route: {OURS}"
+    assert not prepare_routes(relay_of(here, request("BYE", headers=headers)))
+
+
+def test_two_route_entries_in_one_line_both_contribute_tokens(tmp_path):
+    here = world(tmp_path)
+    k = cookie_of(here, request())
+    ours = f"<sip:192.0.2.100:5060;lr;caller=a>, <sip:192.0.2.100:5060;lr;callee=b;k={k}>"
+    relay = relay_of(here, request("BYE", headers=f"Route: {ours}", to_tag="b"))
+    assert (prepare_routes(relay), relay.drop_routes) == (True, 2)
+    assert (b";caller=a" in relay.tokens, b";callee=b" in relay.tokens) == (True, True)
+
+
+@pytest.mark.parametrize(("mark", "host"), [("k=0123456789abcdef", 100), ("did=7.1", 2)])
+def test_last_route_from_strict_router_is_target_even_if_local(tmp_path, mark, host):
+    here = world(tmp_path)
+    last = f"sip:192.0.2.{host}:5060;lr;k={cookie_of(here, request())}"
+    uri = f"sip:192.0.2.100;lr;{mark}"
+    relay = relay_of(here, request("BYE", uri=uri, headers=f"Route: <{last}>", to_tag="b"))
+    prepare_routes(relay)
+    assert relay.request_uri == last.encode()
+    assert parse(relay.build(TARGET, b"z9hG4bKx", 0, 0)).named(b"Route") == []
+
+
+def test_request_from_strict_router_is_restored(tmp_path):
+    here = world(tmp_path)
+    uri = f"sip:192.0.2.100:5060;lr;k={cookie_of(here, request())}"
+    headers = f"Route: {THEIRS}, <sip:bob@192.0.2.2>"
+    relay = relay_of(here, request("BYE", uri=uri, headers=headers, to_tag="b"))
+    assert prepare_routes(relay)
+    assert relay.request_uri == b"sip:bob@192.0.2.2"
+    assert relay.routes() == [THEIRS.encode()]
+
+
+@pytest.mark.parametrize(
+    "uri", ["sip:192.0.2.100", "sip:192.0.2.7;lr;k=0123456789abcdef", "sip:bob@192.0.2.100;k=1"]
+)
+def test_request_to_server_with_route_is_not_strict_routing(tmp_path, uri):
+    relay = relay_of(world(tmp_path), request(uri=uri, headers=f"Route: {THEIRS}"))
+    assert not prepare_routes(relay)
+    assert relay.request_uri == uri.encode()
+    assert relay.routes() == [THEIRS.encode()]
+
+
+def test_last_own_route_entry_selects_outgoing_listener(tmp_path):
+    here = world(tmp_path, "192.0.2.100:5060", "198.51.100.1:5060")
+    k = cookie_of(here, request())
+    usual = relay_of(here, request(headers=f"Route: <sip:198.51.100.1:5060;lr;k={k}>"), listener=1)
+    prepare_routes(usual)
+    assert usual.outgoing_listener == 1
+    pair = f"Route: <sip:192.0.2.100;lr;r2=on;k={k}>, <sip:198.51.100.1:5060;lr;r2=on;k={k}>"
+    relay = relay_of(here, request(headers=pair))
+    prepare_routes(relay)
+    assert relay.outgoing_listener == 1
+    relay = relay_of(here, request(headers=f"Route: <sip:example.com;lr;k={k}>"), listener=1)
+    prepare_routes(relay)
+    assert relay.outgoing_listener == 1  # a domain names no listener, so the incoming one is used
+    relay = relay_of(here, request(headers="Route: <sip:192.0.2.100;lr>"))
+    prepare_routes(relay)
+    assert relay.outgoing_listener == -1  # a preloaded outbound proxy Route selects no listener
+
+
+@pytest.mark.parametrize(("epoch", "heard"), [(0, "alice <- INFO"), (7, "bob <- 404")])
+def test_call_set_up_by_opensips_needs_no_dialog_id(tmp_path, epoch, heard):
+    """Its Route has no sipherd parameters. Calls set up by sipherd always carry a `did`."""
+    flow = Flow(tmp_path)
+    phones = [f"registered {name} 192.0.2.{n}:5060" for n, name in enumerate(("alice", "bob"), 1)]
+    flow.run(["world dialogs=99", *phones, "invite alice bob", "reply bob 200", "ack alice"])
+    ((key, _),) = flow.world.dialog_table.scan(0, 1_000)[0]
+
+    def take_over(record: DialogRecord) -> bool:
+        record.epoch = epoch
+        return True
+
+    assert flow.world.worker.dialogs.get_dialog(key).edit_record(take_over)
+    (line,) = flow.run(['dialog bob INFO swap=";did=[^;>]+;k=[0-9a-f]+ -> "'])
+    assert line.startswith(heard)
+    (line,) = flow.run(['dialog bob INFO swap="Route: \\S+ -> Route: <sip:192.0.2.9;lr>"'])
+    assert line.startswith("bob <- 4"), "without a Route of ours it is any request"
+
+
+@pytest.mark.parametrize(("side", "from_caller"), [("alice", True), ("bob", False)])
+def test_call_is_matched_by_dialog_id_after_secret_change(tmp_path, side, from_caller):
+    flow = Flow(tmp_path)
+    phones = [f"registered {name} 192.0.2.{n}:5060" for n, name in enumerate(("alice", "bob"), 1)]
+    flow.run(["world dialogs=99", *phones, "invite alice bob", "reply bob 200", "ack alice"])
+    bye = re.sub(rb";k=\w+>", f">, {OURS}".encode(), flow.phones[side].in_dialog("BYE"))
+    relay = relay_of(flow.world, parse(bye))
+    assert prepare_routes(relay)
+    assert (relay.did.decode(), relay.from_caller) == (flow.made["{did}"], from_caller)
+
+
+# -- Loops and spirals (RFC 3261 §16.3 step 4, RFC 5393) ------------------------------------------
+
+
+TARGET = target_for(b"sip:bob@192.0.2.2:5060")
+BOB = address("192.0.2.2:5060")
+
+
+def test_only_identical_request_from_same_sender_is_a_loop(tmp_path):
+    here = world(tmp_path)
+    first = relay_of(here, request())
+    assert not has_looped(first, address("192.0.2.1:5060"))
+    ours = f"192.0.2.100:5060;branch={first.branch(TARGET, 0).decode()}"
+    bob = "192.0.2.2;branch=z9hG4bKb"
+
+    def loops(*vias: str, uri: str = "sip:bob@192.0.2.2", headers: str = "") -> bool:
+        return has_looped(relay_of(here, request(vias=vias, uri=uri, headers=headers)), BOB)
+
+    again = (bob, ours, "192.0.2.2;branch=z9hG4bKa")
+    assert not loops(bob, ours, "192.0.2.1;branch=z9hG4bKa")  # sent back by its first recipient
+    assert loops(*again)
+    assert not loops(*again, uri="sip:carol@192.0.2.2")
+    assert not loops(bob, f"{ours}0", again[2])
+    assert not loops(*again, headers="Route: <sip:192.0.2.60;lr>")
+    # another proxy's Via
+    assert not loops(bob, ours.replace("2.100", "2.101"), "192.0.2.2;branch=z9hG4bKa")
+    assert not loops(bob, ours, "192.0.2.2:5070;branch=z9hG4bKa")  # another phone on that host
+    behind_nat = "192.0.2.2;branch=z9hG4bKa;received=203.0.113.9"
+    assert not loops(bob, ours, behind_nat)  # the same Via behind another NAT
+    # another phone behind the same NAT
+    assert not loops(bob, ours, "10.0.0.9;branch=z9hG4bKa;received=192.0.2.2")
+
+
+@pytest.mark.parametrize(("times", "looped"), [(MAX_SPIRALS, False), (MAX_SPIRALS + 1, True)])
+def test_too_many_spirals_count_as_loop(tmp_path, times, looped):
+    """The limit applies however the request has changed, because contacts may point at each
+    other.
+    """
+    ours = [f"192.0.2.100:5060;branch=z9hG4bK{number}" for number in range(times)]
+    relay = relay_of(world(tmp_path), request(vias=("192.0.2.2;branch=z9hG4bKb", *ours, "a.test")))
+    assert has_looped(relay, BOB) == looped
+
+
+def test_spirals_are_counted_and_first_branch_is_found(tmp_path):
+    here = world(tmp_path)
+    first = relay_of(here, request(vias=("192.0.2.1;branch=z9hG4bKa",)))
+    ours = f"192.0.2.100:5060;branch={first.branch(TARGET, 0).decode()}"
+    spiral = relay_of(
+        here, request(vias=("192.0.2.2;branch=z9hG4bKb", ours, "192.0.2.1;branch=z9hG4bKa"))
+    )
+    beside = "192.0.2.100:5070;branch=z9hG4bKc"  # another server on the same host
+    assert spiral_count(relay_of(here, request(vias=(beside, "192.0.2.1;branch=z9hG4bKa")))) == 0
+    assert spiral_count(first) == 0
+    assert spiral_count(spiral) == 1
+    assert first_pass_branch(spiral) == b"z9hG4bKa"
+    assert first_pass_branch(first) == b""
+    spiral.begin(here.worker, spiral.message, BOB, 0)
+    again = f"192.0.2.100:5060;branch={spiral.branch(TARGET, 0).decode()}"
+    before = ("192.0.2.2;branch=z9hG4bKb", ours, "192.0.2.1;branch=z9hG4bKa")
+    third = relay_of(here, request(vias=("192.0.2.3;branch=z9hG4bKc", again, *before)))
+    assert (spiral_count(third), first_pass_branch(third)) == (2, b"z9hG4bKa")
+    forged = f"192.0.2.100:5060;branch=z9hG4bK{'0' * 32}"
+    made_up = ("192.0.2.2;branch=z9hG4bKb", forged, "192.0.2.1;branch=z9hG4bKa")
+    assert first_pass_branch(relay_of(here, request(vias=made_up))) == b""
+
+
+# -- Flow tokens: signed by the proxy, and valid for one Contact in one call ----------------------
+
+
+SIGNER = Signer(b"sixteen bytes or more")
+CONTACT = b"sip:bob@10.0.0.5:5060;ob"
+
+
+@pytest.mark.parametrize(
+    "reach",
+    [b"203.0.113.8:40001", b"[2001:db8::9]:5062", b"203.0.113.8:4000;transport=tls;flow=1a2b"],
+)
+def test_flow_token_gives_reachable_address_of_contact(reach):
+    token = flow_token(SIGNER, CALLEE_PARAM, b"call", CONTACT, reach)
+    assert parse_uri(b"sip:192.0.2.100:5060;lr" + token).param(b"callee")
+    assert flow_token_address(SIGNER, token, CALLEE_PARAM, b"call", CONTACT) == reach
+    for same in (b"sip:10.0.0.5", b"sip:bob@10.0.0.5:5060?Subject=x"):
+        assert flow_token_address(SIGNER, token, CALLEE_PARAM, b"call", same) == reach
+    assert (
+        flow_token_address(SIGNER, b";caller=x" + token + b";x=y", CALLEE_PARAM, b"call", CONTACT)
+        == reach
+    )
+    other = flow_token(SIGNER, CALLEE_PARAM, b"call", b"sip:another@10.0.0.9", b"203.0.113.9:1")
+    assert flow_token_address(SIGNER, other + token, CALLEE_PARAM, b"call", CONTACT) == reach, (
+        "of two phones"
+    )
+
+
+def test_flow_token_is_same_on_every_node():
+    token = flow_token(
+        SIGNER, CALLEE_PARAM, b"call", CONTACT, b"203.0.113.8:4000;transport=tls;flow=1a"
+    )
+    assert token == b";callee=203.0.113.8:4000~transport+tls~flow+1a~f3354d7679183fca"
+
+
+def test_callee_flow_token_is_added_to_response_once():
+    route, reach = b"<sip:192.0.2.100:5060;lr", b"203.0.113.8:40001"
+    answer = response(200, routes=b"Record-Route: %b;k=0123456789abcdef>\r\n" % route)
+    ((_, told),) = callee_token_edits(SIGNER, route, answer, CONTACT, reach)
+    assert told is not None
+    assert flow_token_address(SIGNER, told, CALLEE_PARAM, answer.call_id, CONTACT) == reach
+    assert callee_token_edits(SIGNER, b"<sip:192.0.2.101:5060;lr", answer, CONTACT, reach) == ()
+    assert callee_token_edits(SIGNER, route, answer, b"", reach) == ()
+    for routes in (b"Record-Route: %b\r\n" % told, b"Record-Route: %b>\r\n" % route, b""):
+        assert callee_token_edits(SIGNER, route, response(200, routes=routes), CONTACT, reach) == ()
+
+
+def test_flow_token_is_invalid_for_other_party_call_or_contact():
+    token = flow_token(SIGNER, CALLEE_PARAM, b"call", CONTACT, b"203.0.113.8:40001")
+    assert not flow_token_address(SIGNER, token, CALLER_PARAM, b"call", CONTACT)
+    assert not flow_token_address(SIGNER, token, CALLEE_PARAM, b"other", CONTACT)
+    for elsewhere in (b"sip:bob@10.0.0.5:5062", b"sip:10.0.0.5:5062", b"sip:bob@10.0.0.6:5060"):
+        assert not flow_token_address(SIGNER, token, CALLEE_PARAM, b"call", elsewhere)
+    forged = token.replace(b"203.0.113.8", b"203.0.113.9")
+    assert not flow_token_address(SIGNER, forged, CALLEE_PARAM, b"call", CONTACT)
+    assert not flow_token_address(SIGNER, b";callee=", CALLEE_PARAM, b"call", CONTACT)
+
+
+def test_contact_is_rewritten_to_reachable_address():
+    assert contact_with_address(CONTACT, b"203.0.113.8:40001") == b"<sip:bob@203.0.113.8:40001;ob>"
+    assert (
+        contact_with_address(CONTACT, b"192.0.2.8:1;transport=tcp")
+        == b"<sip:bob@192.0.2.8:1;ob;transport=tcp>"
+    )
+    # transport appears only once (RFC 3261 §19.1.1)
+    for said in (b";ob", b";transport=ws;ob", b";ob;Transport=WS"):
+        flow = contact_with_address(
+            b"sip:x@df7jal.invalid" + said, b"[2001:db8::9]:80;transport=wss;flow=1"
+        )
+        assert flow == b"<sip:x@[2001:db8::9]:80;ob;transport=wss;flow=1>"
+
+
+def test_loop_is_detected_after_any_number_of_hops(tmp_path):
+    here = world(tmp_path)
+    first = relay_of(here, request())
+    ours = "192.0.2.100:5060;branch=" + first.branch(target_for(b"sip:a"), 0).decode()
+    since = [f"192.0.2.{host};branch=z9hG4bK{host}" for host in (1, 7, 8)]
+    again = relay_of(here, request(vias=(*since, ours, "192.0.2.1;branch=z9hG4bKa")))
+    assert has_looped(again, again.source)

@@ -1,0 +1,915 @@
+"""Tests for digest authentication: which requests are accepted, and the responses to the rest."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from proxy.api.request import Request
+from proxy.features.auth.nonce import Nonces
+from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.registrar.lookup import target_for
+from proxy.shm.nonce_table import NonceTable
+from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
+from proxy.sip.digest_algorithms import (
+    DIGEST_NAMES,
+    MD5,
+    RESPONSE_HEX_LENGTHS,
+    SHA_256,
+    SHA_256_SESS,
+    SHA_512_256,
+)
+from tests.scenarios.world import WALL_MS, address
+from tests.unit.features.auth.digest_auth import (
+    LIFETIME_MS,
+    PHONE,
+    SECRET,
+    THIEF,
+    AuthWorld,
+    Phone,
+    challenges,
+)
+
+INVITE = b"INVITE"
+BOB = b"sip:bob@example.com"
+
+
+@pytest.fixture
+def here(tmp_path: Path) -> AuthWorld:
+    return AuthWorld(tmp_path)
+
+
+@pytest.fixture
+def alice(here: AuthWorld) -> Phone:
+    return Phone(here, b"alice", b"wonderland")
+
+
+def test_register_with_correct_password_succeeds(here: AuthWorld, alice: Phone) -> None:
+    given = alice.asked()
+    assert [each.algorithm for each in given] == [b"SHA-256", b"MD5"]  # RFC 8760: strongest first
+    assert {each.realm for each in given} == {b"example.com"}
+    assert not any(each.stale for each in given)
+    assert alice.send(headers=alice.answering(given[0]))[0].status == 200
+    assert here.location.count == 1
+    assert here.count("sipherd:auth_accepted") == 1
+
+
+def test_options_ping_to_server_is_not_challenged(here: AuthWorld, alice: Phone) -> None:
+    """Monitors and trunks have no password and treat anything but 200 as a failure."""
+    assert alice.send(b"OPTIONS", uri=b"sip:example.com")[0].status == 200
+    assert alice.send(b"OPTIONS", uri=BOB)[0].status == 407
+
+
+@pytest.mark.parametrize("algorithm", sorted(DIGEST_NAMES))
+@pytest.mark.parametrize("qop", [b"auth", b"auth-int"])
+def test_every_algorithm_and_qop(tmp_path: Path, algorithm: int, qop: bytes) -> None:
+    alice = Phone(AuthWorld(tmp_path, algorithms=(algorithm,), qop=qop), b"alice", b"wonderland")
+    (given,) = alice.asked()
+    assert given.algorithm == DIGEST_NAMES[algorithm]
+    wrong = Phone(alice.here, b"alice", b"wonderbread").answering(given, qop=qop, body=b"x")
+    assert alice.send(headers=wrong, body=b"x")[0].status == 401
+    right = alice.answering(given, qop=qop, body=b"x")
+    if qop == b"auth-int":
+        assert alice.send(headers=right, body=b"y")[0].status == 401
+    assert alice.send(headers=right, body=b"x")[0].status == 200
+    assert len(given.nonce) == 44
+    assert RESPONSE_HEX_LENGTHS[algorithm] in (32, 64)
+
+
+def test_unknown_user_and_wrong_password_are_indistinguishable(here: AuthWorld) -> None:
+    told, worked = [], []
+    for user in (b"alice", b"nobody"):
+        phone = Phone(here, user, b"guess")
+        phone.call_id = b"same"
+        given = phone.asked()[0]
+        phone.send(headers=phone.answering(given, nc=1))  # now both are cached
+        before = here.auth.verifier.secret_hash_count
+        answer = phone.send(headers=phone.answering(given, nc=2))[0]
+        worked.append(here.auth.verifier.secret_hash_count - before)
+        told.append((answer.status, [c._replace(nonce=b"") for c in challenges(answer)]))
+    assert told[0] == told[1]
+    assert told[0][0] == 401
+    assert worked[0] == worked[1] == 1
+    assert here.count("sipherd:auth_wrong") == 4
+
+
+def test_new_password_and_new_user_take_effect_within_seconds(
+    here: AuthWorld, alice: Phone
+) -> None:
+    assert alice.register() == 200
+    carol = Phone(here, b"carol", b"christmas")
+    assert carol.register() == 401
+    here.database.users |= {b"alice": b"looking-glass", b"carol": b"christmas"}
+    assert carol.register() == 401
+    here.wait(4)  # a database result this recent is not queried again
+    assert alice.register() == 200
+    other = Phone(here, b"alice", b"looking-glass")
+    other.call_id = b"other"
+    assert other.register() == 200
+    assert alice.register() == 401
+    assert carol.register() == 200
+
+
+def test_password_guessing_causes_limited_database_queries(here: AuthWorld, alice: Phone) -> None:
+    guessers = [Phone(here, b"user%d" % number, b"guess") for number in range(50)]
+    here.database.users |= {guesser.user: b"secret" for guesser in guessers}
+    for _ in range(3):  # the third round causes as many queries as the second
+        before = len(here.database.asked)
+        assert [guesser.register() for guesser in guessers] == [401] * 50
+        here.wait(4)
+    assert len(here.database.asked) - before == 20
+
+
+def test_failed_authentication_is_logged(here: AuthWorld) -> None:
+    noted: list[str] = []
+    here.worker.features[PolicyServices].bans = SimpleNamespace(note_wrong_password=noted.append)
+    for user in (b"alice", b"Nobody"):
+        assert Phone(here, user, b"guess").register() == 401
+    guesser = Phone(here, b"alice", b"guess")
+    guesser.call_id = b"another"
+    elsewhere = guesser.answering(guesser.asked()[0], username=b'"alice@else.example"')
+    assert guesser.send(headers=elsewhere)[0].status == 401
+    told = [fields for _, event, fields in here.log.events if event == "login refused"]
+    who = {"source": PHONE.host, "realm": b"example.com"}
+    assert told == [
+        {**who, "user": b"alice", "reason": "wrong password"},
+        {**who, "user": b"Nobody", "reason": "no such user"},
+        {**who, "user": b"alice@else.example", "reason": "no such user"},
+    ]
+    assert here.count("sipherd:refusals_password") == 3
+    assert noted == 3 * [PHONE.host.decode()], "who does it too often is banned"
+
+
+def test_forbidden_relay_attempt_is_logged(here: AuthWorld) -> None:
+    mallory = Phone(here, b"mallory", b"")
+    elsewhere = {"uri": b"sip:1@bank.example", "sender": b"sip:mallory@evil.example"}
+    assert [each.status for each in mallory.send(b"MESSAGE", **elsewhere)] == [403]
+    assert here.log.events[-1] == (
+        "warning",
+        "request refused",
+        {
+            "source": PHONE.host,
+            "reason": b"Relay Forbidden",
+            "method": "MESSAGE",
+            "user": b"sip:mallory@evil.example",
+        },
+    )
+
+
+BOTH, OLD = (MD5, SHA_256), b"baresip v1.0.0 (x86_64/linux)"
+
+
+@pytest.mark.parametrize(
+    ("configured", "agent", "algorithms"),
+    [
+        (BOTH, b"", [b"SHA-256", b"MD5"]),  # the strongest first
+        ((*BOTH, SHA_512_256), b"", [b"SHA-512-256", b"SHA-256", b"MD5"]),
+        (BOTH, OLD, [b"MD5"]),
+        ((SHA_256,), OLD, [b"SHA-256"]),
+        (BOTH, b"baresip v3.11.0 (x86_64/Linux)", [b"MD5"]),
+        (BOTH, b"baresip v3.12.0 (x86_64/Linux)", [b"SHA-256", b"MD5"]),
+        (BOTH, b"PJSUA v2.10 Linux-5.4", [b"MD5"]),
+        (BOTH, b"PJSUA v2.11 Linux-5.4", [b"SHA-256", b"MD5"]),
+        (BOTH, b"PJSUA v2.9 win32", [b"MD5"]),
+        (BOTH, b"PJSUA v1.16 win32", [b"MD5"]),
+        (BOTH, b"webaresip v1.0.0", [b"SHA-256", b"MD5"]),
+    ],
+)
+def test_user_agents_that_fail_on_sha256_are_offered_md5_only(
+    tmp_path, configured, agent, algorithms
+):
+    alice = Phone(AuthWorld(tmp_path, algorithms=configured), b"alice", b"wonderland")
+    asked = alice.asked(headers=b"User-Agent: %b\r\n" % agent)
+    assert [each.algorithm for each in asked] == algorithms
+
+
+# -- nonces -------------------------------------------------------------------------------------
+
+
+def test_nonce_may_be_reused_with_unused_nc(here: AuthWorld, alice: Phone) -> None:
+    given = alice.asked()[0]
+    for nc in (1, 2, 3, 10, 7, 8):
+        assert alice.send(headers=alice.answering(given, nc=nc))[0].status == 200
+    assert here.count("sipherd:auth_challenges") == 1
+
+
+def test_replay_is_rejected_on_any_worker(here: AuthWorld, alice: Phone) -> None:
+    given = alice.asked()[0]
+    line = alice.answering(given)
+    assert alice.send(headers=line)[0].status == 200
+    (again,) = alice.send(headers=line, contact=b"sip:thief@198.51.100.66")
+    assert again.status == 401
+    assert all(each.stale for each in challenges(again))
+    here.start_worker()
+    alice.source = THIEF
+    (again,) = alice.send(headers=line, contact=b"sip:thief@198.51.100.66")
+    assert again.status == 401
+    assert here.count("sipherd:auth_replays") == 2
+
+
+def test_retransmission_is_not_a_replay(here: AuthWorld, alice: Phone) -> None:
+    line = alice.answering(alice.asked()[0])
+    assert alice.send(headers=line)[0].status == 200
+    alice.cseq -= 1
+    assert alice.send(headers=line)[0].status == 200
+    alice.cseq -= 1
+    here.wait(33)
+    assert alice.send(headers=line)[0].status == 401
+
+
+@pytest.mark.parametrize(("port", "status"), [(5060, 200), (5061, 401)])
+def test_retransmission_to_another_worker_needs_same_source_port(
+    here: AuthWorld, alice: Phone, port: int, status: int
+) -> None:
+    line = alice.answering(alice.asked()[0])
+    assert alice.send(headers=line)[0].status == 200
+    here.start_worker()
+    alice.cseq -= 1
+    alice.source = address(f"203.0.113.7:{port}")
+    assert alice.send(headers=line)[0].status == status
+
+
+def test_nonce_counted_by_another_node_is_stale(here: AuthWorld, alice: Phone) -> None:
+    used = []
+    for node in (1, 2):
+        here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, node=node)
+        here.start_worker()
+        if used:
+            (answer,) = alice.send(headers=alice.answering(used[0], nc=2))
+            assert answer.status == 401
+            assert all(each.stale for each in challenges(answer))
+        used = alice.asked()
+        assert alice.send(headers=alice.answering(used[0]))[0].status == 200
+
+
+def test_nonce_can_be_bound_to_source_ip(here: AuthWorld, alice: Phone) -> None:
+    """The source port may differ, because a NAT can change it."""
+    here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
+    here.start_worker()
+    given = alice.asked()[0]
+    for nc, (source, status) in enumerate((("203.0.113.7:9", 200), ("203.0.113.8:5060", 401)), 1):
+        alice.source = address(source)
+        assert alice.send(headers=alice.answering(given, nc=nc))[0].status == status
+
+
+def test_expired_nonce_is_stale(here: AuthWorld, alice: Phone) -> None:
+    given = alice.asked()[0]
+    here.wait(301)
+    (answer,) = alice.send(headers=alice.answering(given))
+    assert answer.status == 401
+    renewed = challenges(answer)
+    assert all(each.stale for each in renewed)
+    assert alice.send(headers=alice.answering(renewed[0]))[0].status == 200
+    assert here.count("sipherd:auth_stale") == 1
+
+
+def test_forged_nonce_gets_new_challenge(here: AuthWorld, alice: Phone) -> None:
+    given = alice.asked()[0]
+    for forged in (b"f" + given.nonce[1:], given.nonce[:-1], b""):
+        (answer,) = alice.send(headers=alice.answering(given._replace(nonce=forged)))
+        assert (answer.status, [each.stale for each in challenges(answer)]) == (401, [False] * 2)
+    assert here.database.asked == []  # no database query without a valid nonce
+
+
+def test_failed_invite_authentication_gets_407_again(here: AuthWorld, alice: Phone) -> None:
+    sha, md5 = alice.asked(INVITE, uri=BOB)
+    right = alice.answering(sha, INVITE, target=BOB)
+    assert alice.send(INVITE, right, uri=BOB)[-1].status == 404
+    wrong = [Phone(here, b"alice", b"x").answering(each, INVITE, target=BOB) for each in (sha, md5)]
+    forged = alice.answering(sha._replace(nonce=b"1"), INVITE, target=BOB)
+    for seconds, line in ((0, right), (0, wrong[0]), (0, wrong[1]), (0, forged), (301, right)):
+        here.wait(seconds)
+        assert alice.send(INVITE, line, uri=BOB)[-1].status == 407
+
+
+def test_md5_only_phone_may_use_nonce_of_first_challenge(tmp_path: Path) -> None:
+    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
+    here.nonces = Nonces(SECRET, 1, lifetime_ms=LIFETIME_MS, binds_source=True)
+    here.start_worker()
+    here.auth.set_available_hashes((True, True, False))
+    here.database.columns[b"alice"] = [*compute_all_ha1s(b"alice", b"example.com", b"wonderland")]
+    alice = Phone(here, b"alice", b"wonderland")
+    sha, md5 = alice.asked()
+    assert alice.send(headers=alice.answering(md5._replace(nonce=sha.nonce)))[0].status == 200
+
+
+def test_nonce_is_valid_for_one_realm_only(here: AuthWorld, alice: Phone) -> None:
+    sha, md5 = alice.asked()
+    crossed = alice.answering(md5._replace(nonce=sha.nonce))  # a nonce is not bound to an algorithm
+    assert alice.send(headers=crossed)[0].status == 200
+    elsewhere = alice.answering(sha._replace(realm=b"example.org"))
+    assert alice.send(headers=elsewhere)[0].status == 401
+    assert here.count("sipherd:auth_wrong") == 0
+
+
+def test_nonce_is_accepted_by_node_with_same_secret(tmp_path: Path, alice: Phone) -> None:
+    (tmp_path / "b").mkdir()
+    sibling = AuthWorld(tmp_path / "b")
+    given = alice.asked()[0]
+    alice.here = sibling
+    assert alice.send(headers=alice.answering(given))[0].status == 200
+
+
+# -- Scope of the credentials ---------------------------------------------------------------------
+
+
+def test_digest_uri_mismatch_is_accepted_without_check_uri(tmp_path: Path) -> None:
+    alice = Phone(AuthWorld(tmp_path, check_uri=False), b"alice", b"wonderland")
+    line = alice.answering(alice.asked()[0], target=b"sip:sbc.example.org")
+    assert alice.send(headers=line)[0].status == 200
+
+
+@pytest.mark.parametrize("to", [BOB, b"sip:anonymous@example.com"])
+def test_register_for_another_users_aor_gets_403(here: AuthWorld, alice: Phone, to: bytes) -> None:
+    line = alice.answering(alice.asked()[0])
+    (answer,) = alice.send(headers=line, to=to)
+    assert (answer.status, answer.reason) == (403, b"Forbidden auth ID")
+    assert here.location.count == 0
+    assert here.count("sipherd:auth_not_owner") == 1
+
+
+def test_register_for_foreign_domain_gets_404_without_challenge(
+    here: AuthWorld, alice: Phone
+) -> None:
+    (answer,) = alice.send(uri=b"sip:example.org", to=b"sip:alice@example.org")
+    assert (answer.status, answer.reason) == (404, b"Not Found")
+    assert here.count("sipherd:auth_challenges") == 0
+
+
+def test_user_may_register_own_aliases_and_uris(here: AuthWorld, alice: Phone) -> None:
+    here.database.aliases[b"sales", b"example.com"] = (b"alice", b"example.com")
+    here.database.uris[b"alice"] = [b"alice.smith", b"desk", b"reception"]
+    given = alice.asked()[0]
+    for nc, name in enumerate((b"s%61les", b"rec%65ption", b"bob", b"smith"), 1):
+        alice.call_id = name
+        line = alice.answering(given, nc=nc)
+        answers = alice.send(headers=line, to=b"sip:%b@example.com" % name)
+        assert answers[-1].status == (403 if name in (b"bob", b"smith") else 200)
+    assert here.location.count == 2
+    here.wait(4)
+    asked = len(here.database.asked)
+    assert alice.send(headers=alice.answering(given, nc=9), to=b"sip:sales@example.com")
+    assert len(here.database.asked) == asked, "what is known of names holds for longer"
+
+
+def test_digest_username_may_include_domain(here: AuthWorld, alice: Phone) -> None:
+    """The domain is case-insensitive, and the phone may have hashed the user name alone."""
+    here.database.domains = [b"example.com"]
+    given = alice.asked()[0]
+    names = {b"alice@Example.COM": 200, b"alice@else.example": 401, b"nobody@example.com": 401}
+    names[b"@example.com"] = 401
+    for nc, (name, status) in enumerate(names.items(), 1):
+        line = alice.answering(given, nc=nc, username=b'"%b"' % name)
+        assert alice.send(headers=line)[0].status == status
+    assert all(name for _, (name, _) in here.database.asked)
+
+
+def test_nonce_table_evictions_are_counted(here: AuthWorld) -> None:
+    here.used = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
+    here.start_worker()
+    for number in range(here.used.capacity + 1):
+        phone = Phone(here, b"alice", b"wonderland")
+        phone.call_id = b"%d" % number
+        assert phone.register() == 200
+        here.wait(1)
+    assert here.count("sipherd:nonces_evicted") == here.used.evicted > 0
+
+
+def test_invite_is_authenticated_and_own_credentials_are_removed(
+    here: AuthWorld, alice: Phone
+) -> None:
+    bob = Phone(here, b"bob", b"builder")
+    bob.source = THIEF
+    assert bob.register(contact=b"sip:bob@198.51.100.66:5060") == 200
+    (asked,) = alice.send(INVITE, uri=BOB, to=BOB)
+    assert asked.status == 407
+    foreign = b'Proxy-Authorization: Digest username="alice", realm="other", nonce="1", uri="sip:x"'
+    foreign += b', response=""\r\n'
+    line = alice.answering(challenges(asked)[0], INVITE, target=BOB)
+    alice.cseq += 1
+    bearer = b"Authorization: Bearer 7\r\n"
+    first, _, rest = alice.text(INVITE, bearer + foreign, uri=BOB, to=BOB).partition(b"\r\n")
+    sent = here.deliver(first + b"\r\n" + 2 * line + rest, PHONE)  # in any header position
+    (forwarded,) = [one.message for one in sent if one.to == THIEF]
+    assert forwarded.named(b"Proxy-Authorization") == [foreign[21:-2]]
+    assert forwarded.named(b"Authorization") == [b"Bearer 7"]
+
+
+def test_forwarded_register_keeps_credentials_for_upstream_registrar(tmp_path: Path) -> None:
+    async def policy(request: Request) -> None:
+        if await request.authorize():
+            request.relay([target_for(b"sip:198.51.100.66:5060")])
+
+    alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
+    line = alice.answering(alice.asked()[0])
+    sent = alice.here.deliver(alice.text(b"REGISTER", line), PHONE)
+    (forwarded,) = [one.message for one in sent if one.to == THIEF]
+    assert forwarded.named(b"Authorization") == [line[15:-2]]
+
+
+def test_call_from_foreign_domain_to_local_user_is_not_challenged(here: AuthWorld) -> None:
+    stranger = Phone(here, b"zoe", b"")
+    answers = stranger.send(INVITE, uri=BOB, to=BOB, sender=b"sip:zoe@example.org")
+    assert answers[-1].status == 404
+
+
+# -- Multiple and unusual Authorization headers ---------------------------------------------------
+
+
+def test_strongest_credentials_for_own_realm_are_used(here: AuthWorld, alice: Phone) -> None:
+    sha, md5 = alice.asked()
+    other = alice.answering(sha._replace(realm=b"example.org"))
+    wrong = Phone(here, b"alice", b"wrong").answering(md5)
+    right = alice.answering(sha)
+    assert alice.send(headers=other + wrong + right)[0].status == 200
+    assert alice.send(headers=alice.answering(sha, nc=2) + wrong)[0].status == 200
+    basic = b"Authorization: Basic YWxpY2U6d29uZGVybGFuZA==\r\n"
+    assert alice.send(headers=basic)[0].status == 401
+    assert alice.send(headers=basic * 8)[0].status == 401
+    assert alice.send(headers=basic * 9)[0].status == 400
+
+
+@pytest.mark.parametrize("algorithm", [b"AKAv1-MD5", b"SHA-1", b"MD5-", b'""'])
+def test_unknown_algorithm_is_rejected(alice: Phone, algorithm: bytes) -> None:
+    line = alice.answering(alice.asked()[1], algorithm=algorithm)
+    assert alice.send(headers=line)[0].status in (400, 401)
+
+
+@pytest.mark.parametrize("algorithm", sorted(DIGEST_NAMES))
+def test_rfc2069_digest_is_accepted_only_if_allowed(tmp_path: Path, algorithm: int) -> None:
+    """It is never accepted with a -sess algorithm."""
+    for allowed in (False, True):
+        (folder := tmp_path / str(allowed)).mkdir()
+        here = AuthWorld(folder, allow_rfc2069=allowed, algorithms=(algorithm,))
+        alice = Phone(here, b"alice", b"wonderland")
+        (given,) = alice.asked()
+        line = alice.answering(given, qop=b"", cnonce=b"")
+        is_taken = allowed and not given.algorithm.endswith(b"-sess")
+        assert alice.send(headers=line)[0].status == (200 if is_taken else 401)
+        # without nc, a nonce is valid for one request only
+        assert alice.send(headers=line)[0].status == 401
+        assert here.count("sipherd:auth_replays") == is_taken
+        assert alice.send(headers=alice.answering(given))[0].status == (401 if is_taken else 200)
+        assert alice.send(headers=alice.answering(given, nc=2))[0].status == 200
+
+
+def test_qop_that_was_not_offered_is_rejected(here: AuthWorld, alice: Phone) -> None:
+    line = alice.answering(alice.asked()[0], qop=b"auth-int")
+    assert alice.send(headers=line)[0].status == 401
+
+
+def test_either_offered_qop_is_accepted(tmp_path: Path) -> None:
+    alice = Phone(AuthWorld(tmp_path, qop=b"auth,auth-int"), b"alice", b"wonderland")
+    assert b'qop="auth,auth-int"' in alice.send()[0].data
+    for qop in (b"auth", b"auth-int"):
+        assert alice.send(headers=alice.answering(alice.asked()[0], qop=qop))[0].status == 200
+
+
+HOSTILE = (b"'", b'"', b"\\", b"%00", b"\x00", b"--", b";", "😀".encode(), b"\xff\xfe", b"\xbf\x27")
+
+
+@pytest.mark.parametrize("piece", HOSTILE)
+def test_sql_injection_in_username_is_bound_as_value_or_rejected(
+    here: AuthWorld, alice: Phone, piece: bytes
+) -> None:
+    given = alice.asked()[0]
+    for name in (piece, b"alice" + piece, piece + b" OR 1=1", b"' UNION SELECT " + piece):
+        mallory = Phone(here, b"alice", b"x")
+        line = mallory.answering(given, username=b'"' + name + b'"')
+        answers = alice.send(headers=line)
+        assert [answer.status for answer in answers] in ([400], [401])
+        if here.database.asked:
+            assert here.database.asked[-1][1][0] == name
+            name.decode()
+    assert here.location.count == 0
+
+
+# -- the database ---------------------------------------------------------------------------------
+
+
+def test_ha1_columns_work_like_plaintext_password(tmp_path: Path) -> None:
+    here = AuthWorld(tmp_path, calculate_ha1=False)
+    md5, sha, _ = compute_all_ha1s(b"alice", b"example.com", b"wonderland")
+    here.database.columns[b"alice"] = [
+        md5.upper() + b" ",
+        sha,
+        md5,
+    ]  # the last value is invalid for its column
+    alice = Phone(here, b"alice", b"wonderland")
+    for given in alice.asked():
+        assert alice.send(headers=alice.answering(given, nc=int(given.algorithm == b"MD5") + 1))
+    assert here.count("sipherd:auth_accepted") == 2
+    own = compute_all_ha1s(b"bob", b"example.com", b"builder")[0]
+    here.database.columns[b"bob"] = [own, b"not a hash", None]
+    bob = Phone(here, b"bob", b"builder")
+    (answer,) = bob.send(headers=bob.answering(bob.asked()[0]))
+    assert here.count("sipherd:auth_no_hash") == 1
+    assert "login refused" not in [event for _, event, _ in here.log.events], "nobody guesses"
+    (weaker,) = challenges(answer)  # the user may have the other hash
+    assert (weaker.algorithm, weaker.stale) == (b"MD5", True)
+    assert bob.send(headers=bob.answering(weaker))[0].status == 200
+    carol = Phone(here, b"carol", b"nobody")  # an unknown user gets the same response
+    (answer,) = carol.send(headers=carol.answering(carol.asked()[0]))
+    assert [each._replace(nonce=weaker.nonce) for each in challenges(answer)] == [weaker]
+    (answer,) = carol.send(headers=carol.answering(challenges(answer)[0]))
+    assert [each.stale for each in challenges(answer)] == [False, False]
+    assert here.count("sipherd:auth_no_hash") == 1, "who does not exist lacks none"
+    here.wait(4)
+    asked = len(here.database.asked)
+    assert bob.register() == 401
+    assert len(here.database.asked) == asked, "it is known that he has the other hash"
+
+
+def test_placeholder_for_missing_hash_never_authenticates(tmp_path: Path) -> None:
+    """The placeholder is public, and the same for all missing hashes and unknown users."""
+    here = AuthWorld(tmp_path, calculate_ha1=False)
+    md5, *_ = compute_all_ha1s(b"bob", b"example.com", b"builder")
+    here.database.columns[b"bob"] = [md5, None, None]
+    here.database.users = {}
+    for name in (b"bob", b"nobody"):
+        phone = Phone(here, name, b"")
+        given = phone.asked()[0]
+        for nc in (1, 2):  # the second time the user's hashes are cached
+            line = phone.answering(given, nc=nc, ha1=DUMMY_HA1S[1])
+            assert phone.send(headers=line)[0].status == 401
+
+
+@pytest.mark.parametrize(
+    ("offered", "kind", "has_md5"),
+    [((SHA_256, MD5), 1, True), ((SHA_256,), 0, True), ((SHA_256, MD5), 0, False)],
+    ids=["stronger", "not configured", "not offered"],
+)
+def test_missing_hash_is_logged_as_failure_if_no_fallback_is_offered(
+    tmp_path, offered, kind, has_md5
+):
+    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=offered)
+    here.auth.set_available_hashes((has_md5, True, False))
+    ha1s = compute_all_ha1s(b"bob", b"example.com", b"builder")
+    here.database.columns[b"bob"] = [each if each == ha1s[kind] else None for each in ha1s]
+    bob = Phone(here, b"bob", b"builder")
+    assert bob.send(headers=bob.answering(bob.asked()[-1]))[0].status == 401
+    assert [event for _, event, _ in here.log.events] == ["login refused"]
+
+
+def test_user_with_empty_password_cannot_authenticate(here: AuthWorld) -> None:
+    here.database.users[b"carol"] = b""
+    assert Phone(here, b"carol", b"").register() == 401
+    assert here.log.events[-1][1] == "login refused"
+    here.database.users[b"carol"] = b"christmas"
+    here.wait(4)
+    carol = Phone(here, b"carol", b"christmas")
+    carol.call_id = b"another"
+    assert carol.register() == 200, "her first one holds at once"
+
+
+@pytest.mark.parametrize("seconds", [500, 10_000])  # within the cache TTL, and after it
+def test_cached_users_authenticate_while_database_is_down(
+    here: AuthWorld, alice: Phone, seconds: int
+) -> None:
+    assert alice.register() == 200
+    here.database.away = True
+    here.wait(seconds)
+    assert alice.register() == 200
+    here.wait(4)
+    bob = Phone(here, b"bob", b"builder")
+    given = bob.asked()[0]
+    (answer,) = bob.send(headers=bob.answering(given))
+    assert answer.status == 503
+    assert answer.named(b"Retry-After") == [b"5"]
+    assert here.count("sipherd:auth_unavailable") == 1
+    assert here.count("sipherd:refusals_database") == 1
+    asked = len(here.database.asked)
+    assert bob.send(headers=bob.answering(given, nc=2))[0].status == 503
+    assert alice.register() == 200
+    assert len(here.database.asked) == asked  # no new query during the backoff
+    here.database.away = False
+    here.wait(3)
+    assert bob.send(headers=bob.answering(given, nc=3))[0].status == 200
+
+
+def test_hanging_database_yields_503_for_uncached_user_after_2_seconds(
+    here: AuthWorld, alice: Phone
+) -> None:
+    here.database.silent = True
+    assert alice.send(headers=alice.answering(alice.asked()[0])) == []
+    late = here.wait(2.5)
+    assert [one.message.status for one in late] == [503]
+    assert here.auth.user_lookup.waiters == {}
+    bob = Phone(here, b"bob", b"builder")
+    bob.call_id = b"bob"
+    assert bob.register() == 503, "at once: for a second nobody else tries"
+
+
+def test_password_change_is_noticed_by_cache_refresh(here: AuthWorld, alice: Phone) -> None:
+    assert alice.register() == 200
+    here.database.users[b"alice"] = b"looking glass"
+    here.wait(500)
+    assert alice.register() == 200  # the cached password still applies and is refreshed
+    assert alice.register() == 401
+    alice.password = b"looking glass"
+    assert alice.register() == 200
+
+
+def test_challenge_amplification_is_limited(here: AuthWorld, alice: Phone) -> None:
+    request = alice.text(b"REGISTER")
+    (answer,) = here.deliver(request, PHONE)
+    assert len(answer.data) <= 1.8 * len(request)
+
+
+# -- Other policy API calls -----------------------------------------------------------------------
+
+
+def test_policy_may_resolve_alias_and_challenge_any_request(tmp_path: Path) -> None:
+    seen: list[tuple[bool, bytes]] = []
+
+    async def policy(request: Request) -> None:
+        seen.append((await request.alias_lookup(), request.uri.raw))
+        request.challenge(realm=b"elsewhere", www=True)
+
+    here = AuthWorld(tmp_path, policy=policy)
+    here.database.aliases[b"sales", b"example.com"] = (b"A lice", b"example.com")
+    zoe = Phone(here, b"zoe", b"")
+    here.database.refuses = {b"eve"}
+    for number, user in enumerate((b"s%61les", b"bob", b"eve")):
+        zoe.call_id = b"call-%d" % number
+        (answer,) = zoe.send(b"OPTIONS", uri=b"sip:%b@example.com" % user)
+        assert answer.status == 401
+        assert {each.realm for each in challenges(answer)} == {b"elsewhere"}
+    others = [(False, b"sip:%b@example.com" % name) for name in (b"bob", b"eve")]
+    assert seen == [(True, b"sip:A%20lice@example.com"), *others]
+    for uri in (b"sip:example.com", b"tel:+4930"):
+        zoe.send(b"MESSAGE", uri=uri)
+    assert len(here.database.asked) == 3, "those are nobody's alias"
+    here.database.aliases[b"odd", b"example.org"] = (b"bob", b"example.com\r\nX: y")
+    assert (zoe.send(b"MESSAGE", uri=b"sip:odd@example.org")[0].status, len(seen)) == (400, 5)
+
+
+# -- Cases that cannot be decided -------------------------------------------------------------
+
+
+def test_only_algorithms_with_stored_hashes_are_offered(tmp_path: Path) -> None:
+    here = AuthWorld(tmp_path, calculate_ha1=False)
+    alice = Phone(here, b"alice", b"wonderland")
+    for has_sha, names in ((False, [b"MD5"]), (True, [b"SHA-256", b"MD5"])):
+        here.auth.set_available_hashes((True, has_sha, False))
+        assert [each.algorithm for each in alice.asked()] == names
+    here.auth.set_available_hashes((False, False, False))
+    assert len(alice.asked()) == 2, "nobody is there yet"
+    here.worker.features[
+        PolicyServices
+    ].find_password = here.auth.set_available_hashes  # a password callback supports all algorithms
+    here.auth.set_available_hashes((True, False, False))
+    assert len(alice.asked()) == 2
+
+
+@pytest.mark.parametrize(
+    ("hashes", "again"),
+    [
+        ((True, True, True), [(b"MD5", True)]),
+        ((False, True, True), [(b"SHA-512-256", False), (b"SHA-256", False)]),
+    ],
+)
+def test_failure_is_challenged_with_weaker_algorithms_in_use(tmp_path, hashes, again):
+    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_512_256))
+    here.auth.set_available_hashes(hashes)
+    guesser = Phone(here, b"alice", b"guess")
+    (answer,) = guesser.send(headers=guesser.answering(guesser.asked()[1]))
+    assert [(each.algorithm, each.stale) for each in challenges(answer)] == again
+
+
+def test_sess_variant_is_not_a_separate_hash(tmp_path: Path) -> None:
+    """It is not offered after a failure, and it does not hide a weaker hash that a user has."""
+    here = AuthWorld(tmp_path, calculate_ha1=False, algorithms=(MD5, SHA_256, SHA_256_SESS))
+    here.database.columns[b"bob"] = [
+        compute_all_ha1s(b"bob", b"example.com", b"builder")[0],
+        None,
+        None,
+    ]
+    bob = Phone(here, b"bob", b"builder")
+    (again,) = challenges(bob.send(headers=bob.answering(bob.asked()[1]))[0])
+    assert (again.algorithm, here.log.events) == (b"MD5", [])
+
+
+def test_request_handed_to_another_worker_is_not_a_failed_attempt(
+    here: AuthWorld, alice: Phone
+) -> None:
+    line = alice.answering(alice.asked()[0])
+    here.worker.hand_over = lambda listener, source, data: True
+    assert alice.send(headers=line) == []
+    assert (here.count("sipherd:auth_wrong"), here.log.events, here.database.asked) == (0, [], [])
+
+
+def test_plaintext_passwords_offer_every_algorithm(alice: Phone) -> None:
+    alice.here.auth.set_available_hashes((True, False, False))  # type: ignore[attr-defined]
+    assert len(alice.asked()) == 2
+
+
+@pytest.mark.parametrize("question", [b"sales", b"alice"])
+def test_failed_identity_lookup_gets_503(here: AuthWorld, alice: Phone, question: bytes) -> None:
+    """Either the alias query or the query for the user's other URIs fails."""
+    assert alice.register() == 200
+    here.database.refuses = {question}
+    line = alice.answering(alice.asked(to=b"sip:sales@example.com")[0])
+    (answer,) = alice.send(headers=line, to=b"sip:sales@example.com")
+    assert answer.status == 503, "and not 403, by which a phone gives up"
+    assert answer.named(b"Retry-After") == [b"5"]
+    assert here.count("sipherd:auth_unavailable") == 1
+    assert (here.count("sipherd:auth_accepted"), here.location.count) == (1, 1), "the first alone"
+
+
+def test_no_capacity_to_wait_for_password_query_gets_503(tmp_path: Path) -> None:
+    here = AuthWorld(tmp_path, capacity=2)
+    here.database.silent = True
+    alice, bob = Phone(here, b"alice", b"wonderland"), Phone(here, b"bob", b"builder")
+    lines = [each.answering(each.asked()[0]) for each in (alice, bob)]
+    assert alice.send(headers=lines[0]) == []
+    (answer,) = bob.send(headers=lines[1])
+    assert (answer.status, answer.named(b"Retry-After")) == (503, [b"5"])
+    here.database.answer()
+    assert [each.message.status for each in here.collect()] == [200]
+
+
+def test_no_capacity_to_wait_for_alias_query_gets_503(tmp_path: Path) -> None:
+    here = AuthWorld(tmp_path, capacity=2)
+    alice, bob = Phone(here, b"alice", b"wonderland"), Phone(here, b"bob", b"builder")
+    assert alice.register() == 200
+    here.wait(40)
+    here.database.silent = True
+    sales = b"sip:sales@example.com"
+    line = alice.answering(alice.asked(to=sales)[0])
+    assert bob.send(headers=bob.answering(bob.asked()[0])) == []
+    assert [each.status for each in alice.send(headers=line, to=sales)] == [503]
+    assert len(here.database.open) == 1, "nobody asks for what nobody waits for"
+
+
+def test_policy_sends_challenge_itself(tmp_path: Path) -> None:
+    """The realm is that of the address to be authenticated, unless the policy gives one.
+
+    The challenge never has stale=true, which would make a phone resend the same password forever.
+    """
+
+    async def policy(request: Request) -> None:
+        request.challenge(*([b"sales"] if request.method == "MESSAGE" else []))
+
+    here = AuthWorld(tmp_path, policy=policy, domains=(b"example.com", b"example.org"))
+    alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.org"
+    found = [alice.asked(each, to=to)[0] for each in (b"REGISTER", b"INVITE", b"MESSAGE")]
+    assert [(each.header, each.realm, each.stale) for each in found] == [
+        (b"Authorization", b"example.org", False),
+        (b"Proxy-Authorization", b"example.com", False),
+        (b"Proxy-Authorization", b"sales", False),
+    ]
+
+
+def test_password_does_not_authorize_identity_in_foreign_domain(tmp_path: Path) -> None:
+    """This holds although foreign callers are challenged with the local realm."""
+
+    async def policy(request: Request) -> None:
+        if await request.authorize():
+            request.reply(200)
+
+    alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
+    withheld = b"sip:anonymous@anonymous.invalid"  # belongs to no user
+    names = {b"sip:alice@example.com": 200, b"sip:alice@bank.example": 403, withheld: 200}
+    for sender, status in names.items():
+        line = alice.answering(alice.asked(b"MESSAGE", sender=sender)[0], b"MESSAGE")
+        assert alice.send(b"MESSAGE", line, sender=sender)[-1].status == status
+
+
+def test_p_preferred_identity_does_not_authorize_another_users_from(
+    here: AuthWorld, alice: Phone
+) -> None:
+    """The callee sees From, so another header identifies the caller only if From is anonymous."""
+    said = b"P-Preferred-Identity: <sip:alice@example.com>\r\n"
+    call = {"uri": b"sip:x@example.org", "sender": BOB}
+    given = alice.asked(INVITE, headers=said, **call)[0]
+    line = alice.answering(given, INVITE, target=b"sip:x@example.org")
+    assert alice.send(INVITE, said + line, **call)[-1].status == 403
+
+
+@pytest.mark.parametrize(
+    ("options", "host", "domain"),
+    [
+        ({"realm": b"office"}, b"example.com", b"example.com"),
+        ({"realm": b"office", "use_domain": False}, b"example.org", b"example.org"),
+        # any sender can invent that subdomain
+        ({"use_domain": False}, b"shop.example.org", b"example.com"),
+        # alice has no row in that domain
+        ({"realm": b"example.com"}, b"shop.example.org", b"example.com"),
+        ({}, b"bank.example", b"example.com"),
+    ],
+)
+def test_authenticated_aor_when_any_identity_is_allowed(tmp_path, options, host, domain):
+    async def policy(request: Request) -> None:
+        user = await request.authorize(own=False)
+        if user is not None:
+            request.reply(200, user.aor.decode())
+
+    here = AuthWorld(tmp_path, policy=policy, **options)
+    for domains in (here.worker.identity.domains, here.rules.domains):
+        domains.load_rows([[b"example.org", None, b"1"]])
+    here.database.domains = [b"example.com", None]
+    alice, to = Phone(here, b"alice", b"wonderland"), b"sip:bob@" + host
+    line = alice.answering(alice.asked(to=to)[0])
+    assert alice.send(headers=line, to=to)[0].reason == b"alice@" + domain
+
+
+def test_authenticated_aor_does_not_depend_on_realm(tmp_path: Path) -> None:
+    async def policy(request: Request) -> None:
+        user = await request.authorize()
+        if user is not None:
+            request.reply(200, user.aor.decode())
+
+    alice = Phone(AuthWorld(tmp_path, policy=policy, realm=b"office"), b"alice", b"wonderland")
+    line = alice.answering(alice.asked()[0])
+    assert alice.send(headers=line)[0].reason == b"alice@example.com"
+
+
+def test_busy_nonce_table_lock_gets_503(here: AuthWorld) -> None:
+    """Another worker holds the lock.
+
+    No request may pass without its nonce use being counted, and a 503 does not make a phone discard
+    its password.
+    """
+    here.used = NonceTable.create(None, 1, LIFETIME_MS, WALL_MS - 1_000_000)
+    here.start_worker()
+    here.used.arena.lock(4096)
+    try:
+        alice = Phone(here, b"alice", b"wonderland")
+        assert alice.register() == 503
+    finally:
+        here.used.arena.unlock(4096)
+    assert here.count("sipherd:lock_timeouts") == 1
+    assert alice.register() == 200
+
+
+@pytest.mark.parametrize(
+    ("use_domain", "host", "realm"),
+    [
+        (True, b"example.org", b"example.org"),
+        (True, b"shop.example.org", b"shop.example.org"),
+        (False, b"example.org", b"example.org"),
+        (False, b"shop.example.org", b"example.com"),
+    ],
+)
+def test_each_domain_is_a_realm(
+    tmp_path: Path, use_domain: bool, host: bytes, realm: bytes
+) -> None:
+    here = AuthWorld(tmp_path, use_domain=use_domain)
+    for domains in (here.worker.identity.domains, here.worker.registrar.rules.domains):
+        domains.load_rows([[b"example.org", None, b"1"]])
+    given = Phone(here, b"alice", b"").asked(to=b"sip:alice@" + host)
+    assert {each.realm for each in given} == {realm}
+
+
+def test_register_fails_after_domain_is_removed(here: AuthWorld) -> None:
+    every = (here.worker.identity.domains, here.worker.registrar.rules.domains)
+    alice, to = Phone(here, b"alice", b"wonderland"), b"sip:alice@example.net"
+    for domains in every:
+        domains.load_rows([[b"example.net", None, None]])
+    given = alice.asked(to=to, uri=b"sip:example.net")[0]
+    found = []
+    for nc in (1, 2, 3):
+        line = alice.answering(given, nc=nc, target=b"sip:example.net")
+        found.append(alice.send(headers=line, to=to, uri=b"sip:example.net")[-1].status)
+        if nc == 2:
+            for domains in every:
+                domains.load_rows([])
+    assert found[:2] == [200, 200]
+    assert found[2] != 200
+
+
+def test_authorization_header_for_own_401_is_removed_from_invite(tmp_path: Path) -> None:
+    """A policy may challenge a caller with 401, as it does for REGISTER."""
+
+    async def policy(request: Request) -> None:
+        if await request.authorize(www=True):
+            request.relay([target_for(b"sip:198.51.100.66:5060")])
+
+    alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
+    call = {"uri": BOB, "to": b"sip:alice@example.com"}
+    given = alice.asked(INVITE, **call)[0]
+    alice.cseq += 1
+    text = alice.text(INVITE, alice.answering(given, INVITE, target=BOB), **call)
+    (forwarded,) = [one.message for one in alice.here.deliver(text, PHONE) if one.to == THIEF]
+    assert forwarded.named(b"Authorization") == []
+
+
+def test_anonymous_caller_is_challenged_with_realm_of_own_domain(tmp_path: Path) -> None:
+    zoe = Phone(AuthWorld(tmp_path, domains=(b"example.com", b"example.org")), b"zoe", b"")
+    said = b"P-Preferred-Identity: <sip:zoe@example.org>\r\n"
+    given = zoe.asked(INVITE, headers=said, uri=BOB, sender=b"sip:anonymous@anonymous.invalid")
+    assert {each.realm for each in given} == {b"example.org"}
+
+
+def test_realm_set_by_policy_applies_to_all_domains(tmp_path: Path) -> None:
+    async def policy(request: Request) -> None:
+        if await request.authorize(realm="office"):
+            request.reply(200)
+
+    alice = Phone(AuthWorld(tmp_path, policy=policy), b"alice", b"wonderland")
+    given = alice.asked(to=b"sip:alice@example.net")
+    assert {each.realm for each in given} == {b"office"}
+    assert alice.send(headers=alice.answering(given[0]), to=b"sip:alice@office")[0].status == 200

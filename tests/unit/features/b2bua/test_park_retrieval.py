@@ -1,0 +1,445 @@
+"""Tests for retrieving a parked call, reusing the parked caller's latest SDP if compatible."""
+
+import pytest
+
+from proxy.dialog.bridge import Bridge
+from proxy.dialog.decoded import DialogRecord, decode
+from proxy.dialog.profiles import GATEWAY, PARKED
+from proxy.features.b2bua.local_leg import free_parking_slot
+from proxy.features.b2bua.offer_answer import is_valid_answer
+from proxy.features.b2bua.parking import parker_uri
+from proxy.sip.message import Message
+from proxy.sip.sdp import parse_sdp
+from tests.scenarios.flow import Flow
+from tests.scenarios.policies import parks, parks_with_music, with_registrar
+from tests.scenarios.world import World
+from tests.unit.features.b2bua.test_blf import SDP, Phone
+from tests.unit.features.b2bua.test_offer_answer import CARRIER, BlindTransfer, build_sdp
+from tests.unit.features.b2bua.test_resume import NotifyingSweep
+from tests.unit.features.b2bua.test_transfer_races import AttendedTransfer
+from tests.unit.features.blf.office import DeskPhone, Office
+from workers.settings.storage import DialogSettings
+
+POLICY = with_registrar(parks)
+OPUS = "a=rtpmap:%d opus/48000/2\r\n"
+OWN = build_sdp(5000, host="192.0.2.1")
+
+
+class ParkRetrieval(Office):
+    """A carrier's caller is parked in a slot, and 101 retrieves the call."""
+
+    def __init__(self, folder, said: str = CARRIER, own: str = OWN) -> None:
+        super().__init__(folder, "101", policy=POLICY)
+        self.desk = self.phones["101"] = Phone("101", "192.0.2.1:5060")
+        self.carrier = self.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
+        self.call(self.carrier, said)
+        ((key, _),) = self.world.dialog_table.scan(0, 9)[0]
+        # the call keeps counting against its gateway
+        assert self.world.joints.open(key).join_profile(GATEWAY, b"carrier", 0)
+        self.call(self.desk, own)
+
+    def call(self, phone, said: str) -> None:
+        """Call the parking slot from `phone`."""
+        self.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=said))
+        self.send(phone, phone.ack(phone.final_response()))
+        self.turn(1)
+
+    def answer(self, phone, text: str = "", status: int = 200) -> None:
+        """Respond to the last INVITE that `phone` received."""
+        self.send(phone, phone.reply(status, "INVITE", headers=SDP if text else "", body=text))
+        self.turn(1)
+
+    def asked(self, phone) -> list[str]:
+        """Return the methods of the requests that `phone` received, without retransmissions."""
+        return list({each.data: each.method for each in phone.received if each.is_request}.values())
+
+
+def assert_joined(office) -> None:
+    """Assert that an in-dialog request from the retriever reaches the parked caller."""
+    office.send(office.desk, office.desk.in_dialog("INFO"))
+    assert office.asked(office.carrier)[-1] == "INFO"
+
+
+def test_retriever_is_answered_with_sdp_of_parked_caller(tmp_path):
+    office = ParkRetrieval(tmp_path)
+    desk, carrier = office.desk, office.carrier
+    assert desk.final_response().body.decode() == CARRIER
+    assert carrier.last("INVITE").body.decode() == OWN
+    office.answer(carrier, CARRIER)
+    assert (office.asked(desk), office.asked(carrier)) == ([], ["INVITE", "ACK"])
+    assert_joined(office)
+
+
+@pytest.mark.parametrize(
+    ("said", "own"),
+    [
+        (CARRIER, build_sdp(5000, "9")),
+        (CARRIER, build_sdp(5000) + "m=video 7000 RTP/AVP 34\r\n"),
+        (CARRIER, build_sdp(5000, more="a=sendonly")),
+        (build_sdp(4000, "0 96") + OPUS % 96, build_sdp(5000, "0 97") + OPUS % 97),
+        (build_sdp(4000, more="a=crypto:1"), build_sdp(5000, more="a=crypto:1")),
+    ],
+)
+def test_incompatible_sdp_is_renegotiated(tmp_path, said, own):
+    office = ParkRetrieval(tmp_path, said, own)
+    desk, carrier = office.desk, office.carrier
+    answer = desk.final_response().body
+    assert parse_sdp(answer).streams[0].port == 9
+    assert (b"a=inactive" in answer) == ("sendonly" in own), "else it would sound like a hold"
+    assert (office.asked(desk), office.asked(carrier)) == (["INVITE"], [])
+    office.answer(desk, OWN)
+    office.answer(carrier, CARRIER)
+    assert desk.last("ACK").body.decode() == CARRIER
+    assert_joined(office)
+
+
+def test_changed_media_port_of_parked_caller_is_renegotiated(tmp_path):
+    office = ParkRetrieval(tmp_path)
+    desk, carrier = office.desk, office.carrier
+    office.answer(carrier, build_sdp(4002))
+    assert desk.last("INVITE").body == b""
+    office.answer(desk, OWN)
+    office.answer(carrier, build_sdp(4002))
+    assert desk.last("ACK").body.decode() == build_sdp(4002)
+    assert_joined(office)
+
+
+def test_retriever_may_send_reinvite_before_bridging(tmp_path):
+    office = ParkRetrieval(tmp_path)
+    desk, more = office.desk, build_sdp(5000, host="192.0.2.1") + "m=video 7000 RTP/AVP 34\r\n"
+    office.send(desk, desk.in_dialog("INVITE", headers=SDP, body=more))
+    assert len(parse_sdp(desk.final_response().body).streams) == 2
+
+
+def test_second_retriever_gets_486(tmp_path):
+    office = ParkRetrieval(tmp_path)
+    late = office.phones["late"] = DeskPhone("late", "198.51.100.8:5060")
+    office.send(late, late.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    office.turn(1)
+    assert late.final_response().status == 486
+    records = [decode(*each) for each in office.world.dialog_table.scan(0, 9)[0]]
+    assert [each.rejected_by for each in records if each.end_code == 486] == [b"limit parked"]
+
+
+def test_replacement_worker_continues_retrieval(tmp_path):
+    office = ParkRetrieval(tmp_path)
+    keys = [key for key, _ in office.world.dialog_table.scan(0, 9)[0]]
+    office.world.start_worker()
+    for key in keys:
+        office.world.joints.sender.run_due_actions(key)
+    office.turn(1)
+    office.answer(office.carrier, CARRIER)
+    assert office.asked(office.desk) == []
+    assert_joined(office)
+
+
+class LostRetrieval(ParkRetrieval):
+    """A retrieval in which the parked call's worker crashes as it is notified of the retriever."""
+
+    def call(self, phone, said: str) -> None:
+        if phone is self.desk:
+            self.world.worker.hand_over = lambda *told: True
+        super().call(phone, said)
+
+
+def test_call_can_be_retrieved_again_after_retrieval_lost_in_crash(tmp_path):
+    office, Office.last = LostRetrieval(tmp_path), None
+    desk, carrier = office.desk, office.carrier
+    office.world.start_worker()
+    office.send(desk, desk.in_dialog("BYE"))
+    for _ in range(4):
+        NotifyingSweep(office.world.joints).sweep()
+        office.turn(1)
+    for _ in range(2):  # one re-INVITE for the departed retriever, one to park the caller again
+        office.answer(carrier, CARRIER)
+    ParkRetrieval.call(office, desk, OWN)
+    office.answer(carrier, CARRIER)
+    assert_joined(office)
+
+
+class LateRetrieval(ParkRetrieval):
+    """A retrieval in which the parked caller hangs up before the retriever's ACK arrives."""
+
+    def call(self, phone, said: str) -> None:
+        if phone is self.carrier:
+            super().call(phone, said)
+            return
+        self.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=said))
+        self.send(self.carrier, self.carrier.in_dialog("BYE"))
+        self.send(phone, phone.ack(phone.final_response()))
+        self.turn(1)
+
+
+def test_retriever_gets_bye_if_parked_caller_has_hung_up(tmp_path):
+    office = LateRetrieval(tmp_path)
+    assert office.asked(office.desk) == ["BYE"]
+
+
+class ConcurrentRetrieval(ParkRetrieval):
+    """A retrieval in which a second phone calls the slot before the first retriever's ACK."""
+
+    def call(self, phone, said: str) -> None:
+        if phone is self.carrier:
+            super().call(phone, said)
+            return
+        self.late = self.phones["late"] = DeskPhone("late", "198.51.100.8:5060")
+        for each in (phone, self.late):
+            self.send(each, each.request("INVITE", "sip:701@example.com", headers=SDP, body=said))
+        for each in (phone, self.late):
+            self.send(each, each.ack(each.final_response()))
+        self.turn(1)
+
+
+def test_second_of_two_concurrent_retrievers_gets_bye(tmp_path):
+    office = ConcurrentRetrieval(tmp_path)
+    assert office.asked(office.late) == ["BYE"]
+    office.answer(office.carrier, CARRIER)
+    assert_joined(office)
+
+
+def test_call_cannot_be_retrieved_before_media_server_answers(tmp_path):
+    office = Office(tmp_path, "101", "102", policy=with_registrar(parks_with_music))
+    for phone in office.phones.values():
+        office.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    assert [each.received[-1].status for each in office.phones.values()] == [100, 486]
+
+
+def test_caller_stays_parked_after_rejecting_reinvite(tmp_path):
+    office = ParkRetrieval(tmp_path)
+    office.answer(office.carrier, status=488)
+    assert office.asked(office.desk) == ["BYE"]
+    office.send(office.carrier, office.carrier.in_dialog("INFO"))
+    assert office.carrier.final_response().status == 200
+    assert office.asked(office.carrier) == ["INVITE", "ACK"]
+
+
+class AttendedPark(AttendedTransfer):
+    """An attended transfer to a parking slot: 102 calls the slot, then transfers the carrier."""
+
+    def call(self, caller, callee, offer: str, answer: str, **options: str) -> None:
+        if callee is not self.third:
+            super().call(caller, callee, offer, answer, **options)
+            return
+        place = caller.request("INVITE", "sip:701@example.com", headers=SDP, body=offer, **options)
+        self.send(caller, place)
+        self.send(caller, caller.ack(caller.final_response()))
+
+
+@pytest.mark.parametrize("status", [200, 488])
+def test_attended_park_replaces_transferor_in_slot_unless_it_fails(tmp_path, status):
+    office = AttendedPark(tmp_path, policy=POLICY)
+    office.answer(office.carrier, CARRIER, status)
+    office.turn(3)
+    phone = office.carrier if status == 200 else office.line
+    office.send(phone, phone.in_dialog("INFO"))
+    assert phone.received[-1].status == 200
+
+
+def call_parking_slot(office: Office) -> DeskPhone:
+    """Call the parking slot from 101, send the ACK and return that phone."""
+    Office.last, desk = None, office.phones["101"]
+    office.send(desk, desk.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    assert desk.final_response().status == 200
+    office.send(desk, desk.ack(desk.final_response()))
+    return desk
+
+
+def assert_retrieved(office: BlindTransfer, desk: DeskPhone) -> None:
+    """Assert that the parked caller is bridged to `desk` within five seconds."""
+    said = {desk: OWN, office.carrier: CARRIER}
+    done = {each.branch for each in office.carrier.received}
+    for _ in range(5):
+        NotifyingSweep(office.world.joints).sweep()
+        office.turn(1)
+        for phone, text in said.items():
+            asked = [each for each in phone.received if each.is_request and each.method == "INVITE"]
+            if asked and asked[-1].branch not in done:
+                done.add(asked[-1].branch)
+                office.answer(phone, text)
+    office.send(office.carrier, office.carrier.in_dialog("INFO"))
+    assert desk.received[-1].method == "INFO"
+
+
+@pytest.mark.parametrize("then", ["answers", "is silent", "a worker dies"])
+def test_call_is_retrieved_before_parker_responds_to_bye(tmp_path, then):
+    office = AttendedPark(tmp_path, policy=POLICY)
+    office.answer(office.carrier, CARRIER)
+    assert office.second.last("BYE")
+    desk = call_parking_slot(office)
+    if then == "answers":
+        office.send(office.second, office.second.reply(200, "BYE"))
+    elif then == "a worker dies":
+        office.world.start_worker()
+    assert_retrieved(office, desk)
+
+
+class PendingPark(BlindTransfer):
+    """A blind transfer to a parking slot whose re-INVITE to the transferee is still pending."""
+
+    def refer(self) -> None:
+        refer = self.second.in_dialog("REFER", headers="Refer-To: <sip:701@example.com>")
+        self.send(self.second, refer)
+
+
+def test_call_is_retrieved_while_park_is_still_in_progress(tmp_path):
+    office = PendingPark(tmp_path, policy=POLICY)
+    moving = office.carrier.last("INVITE")
+    desk = call_parking_slot(office)
+    office.turn(1)
+    assert office.carrier.last("INVITE").data == moving.data
+    office.answer(office.carrier, CARRIER)
+    assert_retrieved(office, desk)
+
+
+def test_no_recall_while_park_is_still_in_progress(tmp_path):
+    async def policy(request) -> None:
+        if request.method == "REFER":
+            (await request.transfer()).park(b"701", seconds=1, back_to="sip:103@example.com")
+        else:
+            await parks(request)
+
+    office, Office.last = PendingPark(tmp_path, policy=with_registrar(policy)), None
+    for called in ([], ["INVITE"]):
+        NotifyingSweep(office.world.joints).sweep()
+        office.turn(1)
+        assert office.news(office.third) == called
+        office.answer(office.carrier, CARRIER)
+
+
+class MediaServerPark(AttendedTransfer):
+    """An attended transfer to a parking slot for which a media server plays the music."""
+
+    def consult(self, **options: str) -> Message:
+        line = self.line
+        media = self.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
+        place = line.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN, **options)
+        self.send(line, place)
+        self.send(media, media.reply(200, "INVITE", headers=SDP, body=build_sdp(7000)))
+        self.send(line, line.ack(line.final_response()))
+        return line.final_response()
+
+
+def test_attended_park_with_media_server_can_be_retrieved(tmp_path):
+    office = MediaServerPark(tmp_path, policy=with_registrar(parks_with_music))
+    office.answer(office.phones["moh"], build_sdp(7000))
+    office.answer(office.carrier, CARRIER)
+    office.send(office.second, office.second.reply(200, "BYE"))
+    assert_retrieved(office, call_parking_slot(office))
+
+
+BOB = b"sip:bob@example.com"
+
+
+@pytest.mark.parametrize(
+    ("record", "who"),
+    [
+        (
+            DialogRecord(b"", from_uri=BOB, transferred_by=b"carol@example.com"),
+            b"sip:carol@example.com",
+        ),
+        (DialogRecord(b"", from_uri=BOB, transferred_by=b"b2b_bridge"), b""),
+        (DialogRecord(b"", from_uri=BOB), b""),  # the caller dialled the slot directly
+        (DialogRecord(b"", from_uri=BOB, bridge=Bridge(is_caller_vacant=1).encode()), BOB),
+    ],
+)
+def test_recall_target_of_parked_call(record, who):
+    """After an attended park, the recall goes to the party that first called the slot."""
+    assert parker_uri(record) == who
+
+
+def test_parked_caller_gets_address_of_listener_it_called(tmp_path):
+    world = World(
+        tmp_path,
+        POLICY,
+        listeners=("192.0.2.100:5060", "198.51.100.1:5060"),
+        dialogs=DialogSettings(enabled=True),
+    )
+    phone = DeskPhone("49301234567", "198.51.100.7:5060")
+    invite = phone.request("INVITE", "sip:701@example.com", headers=SDP, body=CARRIER)
+    answer = world.deliver(invite, phone.at, 1)[-1].message
+    assert b"c=IN IP4 198.51.100.1\r\n" in answer.body
+    assert b"192.0.2.100" not in answer.data
+
+
+def test_sdp_version_increases_for_parked_caller(tmp_path):
+    """RFC 3264 §8."""
+    office = Office(tmp_path, "101", policy=POLICY)
+    phone = office.phones["101"]
+    office.send(phone, phone.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    office.send(phone, phone.ack(first := phone.final_response()))
+    office.send(phone, phone.in_dialog("INVITE", headers=SDP, body=build_sdp(5000, "8")))
+    versions = [int(each.body.split()[3]) for each in (first, phone.final_response())]
+    assert versions[1] == versions[0] + 1
+
+
+def test_call_is_parked_only_with_media_server_that_answered(tmp_path):
+    office = Office(tmp_path, "101", "102", policy=with_registrar(parks_with_music))
+    first, second = office.phones.values()
+    media = office.phones["moh"] = DeskPhone("moh", "192.0.2.9:5060")
+    office.send(first, first.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    office.send(media, media.reply(180, "INVITE", tag="rings"))
+    office.send(second, second.request("INVITE", "sip:701@example.com", headers=SDP, body=OWN))
+    assert second.final_response().status == 486
+
+
+def test_park_requires_new_call_and_transfer_an_established_one(tmp_path):
+    """The parking time is limited to one day."""
+    refused = []
+
+    async def policy(request) -> None:
+        try:
+            if request.method == "REFER":
+                await request.transfer()
+            else:
+                request.park(b"701", seconds=int(request.uri.user or 1))
+        except ValueError:
+            refused.append(request.method)
+
+    office = Office(tmp_path, "101", policy=with_registrar(policy))
+    phone = office.phones["101"]
+    for method, seconds in (("REFER", 1), ("MESSAGE", 1), ("INVITE", 86_401), ("INVITE", 86_400)):
+        office.send(phone, phone.request(method, f"sip:{seconds}@example.com"))
+    assert (refused, phone.final_response().status) == (["REFER", "MESSAGE", "INVITE"], 200)
+    office.send(phone, phone.request("INVITE", "sip:1@example.com", to="<sip:1@example.com>;tag=1"))
+    assert refused[3:] == ["INVITE"]
+
+
+def test_sdp_without_media_is_not_an_answer():
+    assert not is_valid_answer(b"v=0\r\n", b"v=0\r\n")
+
+
+@pytest.mark.parametrize(("old", "new"), [("audio", "video"), ("AVP", "SAVP")])
+def test_sdp_with_other_media_type_or_profile_is_not_an_answer(old, new):
+    assert not is_valid_answer(CARRIER.replace(old, new).encode(), OWN.encode())
+
+
+def test_no_recall_after_caller_parked_at_media_server_hangs_up(tmp_path):
+    flow, said = Flow(tmp_path), f'headers="{SDP}" body=media'
+    flow.run(["world policy=parks_with_music dialogs=99", "phone alice 192.0.2.1:5060"])
+    flow.run(["registered bob 192.0.2.2:5060", "phone moh 192.0.2.9:5060"])
+    flow.run([f"invite alice 799 {said}", f"reply moh 200 {said}", "ack alice"])
+    sent = flow.run(["bye alice", "wait 0"])
+    assert [line.partition(" sip")[0] for line in sent] == ["moh <- BYE"]
+
+
+def test_parked_call_times_out_after_given_seconds(tmp_path):
+    async def policy(request) -> None:
+        request.relay() if request.in_dialog else request.park(b"701", seconds=5)
+
+    office = Office(tmp_path, "101", policy=with_registrar(policy))
+    phone = call_parking_slot(office)
+    for seconds, asked in ((4, []), (1, ["BYE"])):
+        office.world.wait(seconds), NotifyingSweep(office.world.joints).sweep()
+        office.turn()
+        assert [each.method for each in phone.received if each.is_request] == asked
+
+
+def test_leaving_a_slot_keeps_other_profiles(tmp_path):
+    office = Office(tmp_path, "101", policy=POLICY)
+    call_parking_slot(office)
+    ((key, _),) = office.world.dialog_table.scan(0, 9)[0]
+    dialog = office.world.joints.open(key)
+    assert dialog.join_profile(GATEWAY, b"carrier", 0)
+    assert dialog.join_profile(PARKED, b"702@example.com", 1)
+    free_parking_slot(dialog)
+    assert dialog.profiles() == [(GATEWAY, b"carrier")]

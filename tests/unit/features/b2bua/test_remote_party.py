@@ -1,0 +1,99 @@
+"""Tests for `request.other_side`: whether the other party can handle a REFER itself."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from proxy.dialog.bridge import (
+    STEP_CALLING_TARGET,
+    CallEnd,
+    TransferState,
+    store_transfer_state,
+    vacate_end,
+)
+from proxy.dialog.record import find_leg
+from proxy.features.b2bua.remote_party import OtherSide
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from tests.scenarios.telephone import Telephone
+from tests.unit.features.b2bua.test_refer_handler import Call
+from workers.testing.policy_kit import PolicyKit, address
+
+POLICY = """
+from proxy.registrar.lookup import target_for
+
+async def on_request(request):
+    if request.method == "REGISTER":
+        request.save()
+    elif request.in_dialog and request.method == "REFER":
+        request.reply(200 if request.other_side.takes("REFER") else 405)
+    elif request.in_dialog:
+        request.relay()
+    else:
+        request.record_route()
+        request.relay(request.lookup() or [target_for(b"sip:far@198.51.100.7")])
+"""
+ALICE, BOB, FAR = "192.0.2.1:5060", "192.0.2.2:5060", "198.51.100.7:5060"
+
+
+@pytest.mark.parametrize(
+    ("called", "methods", "takes"),
+    [
+        (BOB, "INVITE, ACK, BYE", False),
+        (BOB, "INVITE, ACK, BYE, REFER", True),
+        (BOB, "", True),  # no methods listed in Allow
+        (FAR, "", False),  # a carrier may advertise REFER without acting on it
+    ],
+)
+def test_phone_supports_methods_from_allow_of_its_register(
+    tmp_path: Path, called, methods, takes
+) -> None:
+    (tmp_path / "routing.py").write_text(POLICY)
+    kit = PolicyKit(tmp_path / "routing.py", profiles=[])
+    kit.world.worker.features[CallTracker].stores_sdp = True
+    for user, place in (("alice", ALICE), ("bob", BOB)):
+        registration = Telephone(user, address(place)).register(headers=f"Allow: {methods}")
+        kit.receive(registration, source=place)
+    alice, bob = Telephone("alice", address(ALICE)), Telephone("bob", address(called))
+    uri = "sip:bob@example.com" if called == BOB else "sip:+4930@example.com"
+    for sent in kit.receive(alice.request("INVITE", uri), source=ALICE):
+        bob.received += [sent.message] if sent.message.is_request else []
+    for sent in kit.receive(
+        bob.reply(200, "INVITE", contact=bob.contact + ";line=2"), source=called
+    ):
+        alice.received.append(sent.message)
+    kit.receive(alice.ack(alice.final_response()), source=ALICE)
+    answers = [kit.receive(alice.in_dialog("REFER"), source=ALICE)[-1].message.status]
+    if called == BOB:  # also test the opposite direction
+        answers.append(kit.receive(bob.in_dialog("REFER"), source=BOB)[-1].message.status)
+    assert set(answers) == {200 if takes else 405}
+
+
+def withhold(record) -> None:
+    """Make the caller anonymous, identified only by the authenticated account."""
+    record.from_uri, record.hidden_account = (
+        b"sip:anonymous@anonymous.invalid",
+        b"alice@example.com",
+    )
+
+
+@pytest.mark.parametrize(
+    ("change", "takes"),
+    [
+        (lambda record: None, True),
+        (lambda record: setattr(record, "from_uri", b"sip:nobody@example.com"), False),
+        (withhold, True),
+        (lambda record: store_transfer_state(record, TransferState(STEP_CALLING_TARGET)), False),
+        (lambda record: vacate_end(record, CallEnd(record.key, b"", b"", True)), False),
+    ],
+)
+def test_refer_is_not_left_to_phone_once_proxy_has_begun_a_transfer(change, takes) -> None:
+    call = Call()
+    for contact in ("sip:alice@192.0.2.8", call.alice.contact, "sip:alice@192.0.2.9"):
+        call.kit.register("sip:alice@example.com", contact)
+    world, (record,) = call.kit.world, call.records()
+    dialog = world.joints.open(record.key)
+    assert dialog.edit_record(lambda record: not change(record))
+    dialog.leg, dialog.from_caller = find_leg(dialog.payload, record.callees[0].tag), False
+    assert OtherSide(world.worker, dialog).takes("REFER") == takes

@@ -1,0 +1,385 @@
+"""Tests for calls that the server places on a command: billing, ringing time and recovery."""
+
+import pytest
+
+from proxy.constants import DIALOG_DUE_MESSAGE, INTERNAL_LISTENER
+from proxy.dialog.bridge import (
+    STEP_AWAITING_OFFER,
+    CallEnd,
+    TransferState,
+    store_transfer_state,
+    vacate_end,
+)
+from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.layout import AUTHENTICATED_FROM
+from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.sweep import DialogSweep
+from proxy.features.b2bua import resume
+from proxy.features.b2bua.attended_transfer import find_consultation_call, request_target_offer
+from proxy.features.b2bua.bridged_media import with_header_values
+from proxy.features.b2bua.refer import synthetic_transfer_plan
+from proxy.features.b2bua.reinvite import RefreshHandler
+from proxy.sip.header_ids import CALL_ID, CONTACT, CSEQ, FROM, TO
+from proxy.sip.message import parse
+from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
+from tests.scenarios.flow import Flow
+from tests.scenarios.policies import record_all, with_registrar
+from tests.scenarios.world import World
+from tests.unit.core.bench import request
+from tests.unit.features.b2bua.test_refer_handler import Call
+from workers.control.commands.b2b import B2bEntity, create_originated_call
+from workers.settings.storage import DialogSettings
+from workers.testing.policy_kit import PolicyKit
+
+ABROAD = b"sip:0900@198.51.100.9"
+
+
+@pytest.mark.parametrize("payer", [b"alice@example.com", b"bob@example.com"])
+def test_billed_account_carries_over_to_new_call(payer):
+    """Alice has called an external number and is bridged to another external number."""
+    call = Call()
+    (before,) = call.records()
+    joints = call.kit.world.joints
+    dialog = joints.open(before.key)
+    if payer != b"alice@example.com":  # this user's phone had forwarded the call
+        assert dialog.edit_record(lambda record: setattr(record, "forwarded_by", payer) is None)
+    callee = CallEnd(dialog.key, dialog.did, before.callees[0].tag, False)
+    plan = synthetic_transfer_plan(callee, ABROAD, b"chance", b"b2b_bridge")
+    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
+    joints.sender.run_due_actions(dialog.key)
+    (invite,) = call.kit.world.collect()
+    assert str(invite) == "198.51.100.9:5060 INVITE sip:0900@198.51.100.9"
+    assert invite.header("From").startswith("<sip:alice@example.com>;tag=")
+    assert not invite.message.named(b"Referred-By")
+    record = call.records()[-1]
+    assert (record.forwarded_by, record.transferred_by) == (payer, b"b2b_bridge")
+    call.kit.world.start_worker()
+    call.kit.world.joints.sender.run_due_actions(dialog.key)
+    assert str(call.kit.world.collect()[0]) == str(invite)
+    assert call.kit.world.count("sipherd:transfers") == 1
+
+
+def test_headers_are_replaced_in_any_order():
+    lines = [b"CSeq: 1 INFO", b"Call-ID: c", b"To: <sip:t>;tag=t", b"From: <sip:f>;tag=f"]
+    head, via = b"SIP/2.0 200 OK", b"Via: SIP/2.0/UDP h;branch=z9hG4bKx\r\n\r\n"
+    values = {FROM: b"<sip:from>;tag=1", CSEQ: b"1000 INFO", TO: b"<sip:to>;tag=22", CALL_ID: b"id"}
+    for order in (lines, lines[::-1]):
+        made = with_header_values(parse(b"\r\n".join([head, *order, via])), values)
+        assert {name: made.header(name) for name in values} == values
+
+
+@pytest.mark.parametrize("is_caller", [True, False])
+def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
+    """A billed account whose user name contains an @ also carries over."""
+    seen = []
+
+    async def policy(call) -> None:
+        seen.append((call.source.host, call.listener))
+        await record_all(call)
+
+    flow = Flow(tmp_path)
+    listeners = "192.0.2.100:5060", "192.0.2.100:5070", "192.0.2.100:5080"
+    settings = DialogSettings(enabled=True, capacity=99)
+    flow._world = World(tmp_path, with_registrar(policy), listeners=listeners, dialogs=settings)
+    for number, name in enumerate(("alice", "bob"), 1):
+        flow.run([f"registered {name} 192.0.2.{number}:5060 to={listeners[number]}"])
+    flow.run(["invite alice bob call_id=x", "reply bob 200", "ack alice"])
+    joints = flow.world.joints
+    dialog = joints.open(b"x\0alice2")
+    plan = synthetic_transfer_plan(
+        CallEnd(dialog.key, dialog.did, b"bob", is_caller), ABROAD, b"chance", b"b2b_bridge"
+    )
+    assert dialog.edit_record(
+        lambda record: not setattr(record, "forwarded_by", b"a@b@example.com")
+    )
+    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
+    joints.sender.run_due_actions(dialog.key)
+    assert seen[-1] == ((b"192.0.2.1", 1) if is_caller else (b"192.0.2.2", 2))
+    payer = resume.existing_call_payer(
+        flow.world.worker, [(dialog.record(), plan.transferor_end(dialog.key))]
+    )
+    assert (payer.name, payer.domain) == (b"a@b", b"example.com")
+
+
+def test_staying_party_is_billed_if_leaving_party_is_not_local(tmp_path):
+    flow = Flow(tmp_path)
+    flow.run(["world dialogs=99", "phone far 198.51.100.7:5060", "registered bob 192.0.2.2:5060"])
+    flow.run(['invite far bob call_id=x from="<sip:49@far.example>;tag=far"', "reply bob 200"])
+    flow.run(["ack far"])
+    dialog = flow.world.joints.open(b"x\0far")
+    plan = synthetic_transfer_plan(
+        CallEnd(dialog.key, dialog.did, b"bob", True), ABROAD, b"chance", b"b2b_bridge"
+    )
+    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
+    flow.world.joints.sender.run_due_actions(dialog.key)
+    assert flow.world.joints.open(plan.target_call_key).record().forwarded_by == b"bob@example.com"
+
+
+def test_unauthenticated_from_identity_is_not_billed():
+    """A caller that needs no password claims to be alice, whose own phone is elsewhere."""
+    call = Call()
+    (before,) = call.records()
+    joints = call.kit.world.joints
+    dialog = joints.open(before.key)
+    assert dialog.edit_record(
+        lambda record: setattr(record, "flags", record.flags & ~AUTHENTICATED_FROM) is None
+    )
+    callee = CallEnd(dialog.key, dialog.did, before.callees[0].tag, False)
+    plan = synthetic_transfer_plan(callee, ABROAD, b"chance", b"b2b_bridge")
+    assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
+    joints.sender.run_due_actions(dialog.key)
+    assert call.kit.world.collect() == []
+
+
+@pytest.mark.parametrize("is_caller", [True, False])
+@pytest.mark.parametrize("other", [b"sip:49@carrier.example", b"sip:example.com"])
+def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
+    names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
+    record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
+    ours = CallEnd(record.key, b"", b"b", is_caller)
+    found = resume.existing_call_payer(
+        PolicyKit().world.worker, [(record, ours.opposite), (record, ours)]
+    )
+    assert found.aor == b"bob@example.com"
+
+
+def test_leg_claimed_by_one_transfer_is_denied_to_another():
+    """Of two concurrent transfers, the second finds the transfer target's call already bridged."""
+    call = Call()
+    (before,) = call.records()
+    joints = call.kit.world.joints
+    caller = CallEnd(before.key, b"", before.callees[0].tag, True)
+    plan = TransferState(
+        STEP_AWAITING_OFFER,
+        target_call_key=before.key,
+        target_call_tag=caller.tag,
+        target_is_caller=1,
+    )
+    assert request_target_offer(joints, b"a call", plan)
+    assert request_target_offer(joints, b"a call", plan), "its worker has died"
+    assert not request_target_offer(joints, b"another call", plan)
+    assert joints.open(before.key).edit_record(
+        lambda record: vacate_end(record, caller, caller) is None
+    )
+    assert not request_target_offer(joints, b"a call", plan)
+
+
+def test_transferee_is_not_moved_into_ended_call():
+    call = Call()
+    (before,) = call.records()
+    call.kit.world.joints.end_call(before.key, EndReason.MI_TERMINATION)
+    assert not request_target_offer(
+        call.kit.world.joints,
+        b"a call",
+        TransferState(STEP_AWAITING_OFFER, target_call_key=before.key),
+    )
+
+
+@pytest.mark.parametrize(
+    ("change", "is_it"),
+    [
+        (lambda record, leg: None, True),
+        (lambda record, leg: setattr(leg, "state", DialogState.DELETED), False),
+        (lambda record, leg: setattr(leg, "state", DialogState.EARLY), True),
+        (
+            lambda record, leg: setattr(
+                record, "transfer", TransferState(STEP_AWAITING_OFFER).encode()
+            ),
+            False,
+        ),
+        (lambda record, leg: vacate_end(record, CallEnd(b"", b"", leg.tag, True)), False),
+        (lambda record, leg: setattr(record.caller, "contact", b"sip:else@192.0.2.9"), False),
+    ],
+)
+def test_consultation_call_must_be_live_and_include_transferor(change, is_it):
+    """Otherwise the Replaces is passed to the transfer target, whose phone may know the dialog."""
+    call = Call()
+    (before,) = call.records()
+    joints, (leg,) = call.kit.world.joints, before.callees
+    assert joints.open(before.key).edit_record(lambda record: not change(record, record.callees[0]))
+    name = b"%b;to-tag=%b;from-tag=%b" % (before.call_id, leg.tag, before.caller.tag)
+    found = find_consultation_call(
+        joints, name, request("REFER", headers="Contact: <sip:alice@192.0.2.1:5060>")
+    )
+    assert (found and found[0]) == (
+        CallEnd(before.key, before.did.encode(), leg.tag, True) if is_it else None
+    )
+
+
+class NotifyingSweep(DialogSweep):
+    """A timekeeper sweep that notifies the worker of each dialog that is due."""
+
+    def __init__(self, joints) -> None:
+        super().__init__(joints.tracker)
+        self.joints = joints
+
+    def on_live_dialog_due(self, dialog) -> None:
+        self.joints.sender.run_due_actions(dialog.key)
+
+
+def test_first_party_may_ring_for_a_minute():
+    kit = Call().kit
+    joints = kit.world.joints
+    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    dialog = create_originated_call(joints.tracker, *both, {b"ticket": b"17"}, (b"one", b"two"))
+    joints.sender.run_due_actions(dialog.key)
+    (invite,) = kit.world.collect()
+    assert str(invite) == "192.0.2.3:5060 INVITE sip:carol@192.0.2.3:5060"
+    kit.answer(invite, 180)
+    for _ in range(60):
+        assert not kit.advance(1)
+        NotifyingSweep(joints).sweep()
+    record = joints.open(dialog.key).record()
+    assert (record.state, record.forwarded_by) == (DialogState.EARLY, b"carol@example.com")
+    assert record.variables == {b"ticket": b"17"}
+    for _ in range(2):  # its worker reports progress every second
+        assert not kit.advance(1)
+        assert joints.open(dialog.key).record().next_check_at > kit.world.worker.wall + 1
+    kit.world.start_worker()  # the replacement worker resumes the call
+    assert not kit.advance(3)
+    NotifyingSweep(kit.world.joints).sweep()
+    assert str(kit.world.collect()[0]) == str(invite)
+
+
+@pytest.mark.parametrize("first", [ABROAD, b"sip:example.com"])
+def test_local_party_of_the_two_is_billed(first):
+    kit = Call().kit
+    joints = kit.world.joints
+    both = B2bEntity(first, b""), B2bEntity(b"sip:c%61rol@192.0.2.100", b"")
+    dialog = create_originated_call(joints.tracker, *both, {}, (b"one", b"two"))
+    joints.sender.run_due_actions(dialog.key)
+    called = ["198.51.100.9:5060 INVITE sip:0900@198.51.100.9"]
+    assert [*map(str, kit.world.collect())] == called * (first == ABROAD)
+    assert joints.open(dialog.key).record().forwarded_by == b"carol@example.com"
+
+
+@pytest.mark.parametrize(
+    ("status", "heard"), [(300, ["ACK"]), (486, ["ACK"]), (200, ["ACK", "BYE"])]
+)
+def test_second_party_is_not_called_if_first_does_not_answer(status, heard):
+    """A 2xx without SDP also counts as a failure, because no media could be set up."""
+    kit = Call().kit
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    joints, servers = kit.world.joints, kit.world.remaining_state()[0]
+    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    dialog = create_originated_call(joints.tracker, *both, {}, (b"one", b"two"))
+    joints.sender.run_due_actions(dialog.key)
+    (invite,) = kit.world.collect()
+    sent = kit.answer(invite, status) + kit.advance(1)
+    assert [each.message.method for each in sent][: len(heard)] == heard
+    assert {each.to.host for each in sent} == {b"192.0.2.3"}
+    assert joints.open(dialog.key).record().state == DialogState.DELETED
+    assert not joints.open(dialog.key).record().transfer
+    assert not joints.transfers
+    again = kit.answer(invite, status) + kit.advance(0)
+    assert [each.message.method for each in again] == ["ACK"]
+    kit.advance(10)
+    assert status == 200 or kit.world.remaining_state()[0] == servers, (
+        "our own INVITE has had its ACK"
+    )
+
+
+def test_worker_that_owns_call_is_notified_to_continue():
+    """The owner may differ from the worker that stored the plan."""
+    kit = Call().kit
+    joints, worker = kit.world.joints, kit.world.worker
+    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    dialog = create_originated_call(joints.tracker, *both, {}, (b"one", b"two"))
+    brought: list[tuple[int, bytes, bytes]] = []
+    worker.hand_over = lambda *what: not brought.append(what)
+    joints.notify_owner(dialog.key)
+    assert kit.world.collect() == []
+    ((listener, _, data),) = brought
+    assert (listener, data[0]) == (INTERNAL_LISTENER, DIALOG_DUE_MESSAGE)
+    assert datagram_call_id_hash(data) == hash_call_id(dialog.key.partition(b"\0")[0])
+    worker.hand_over = None
+    joints.on_worker_message(data[1:])
+    assert [each.line for each in kit.world.collect()] == ["INVITE sip:carol@192.0.2.3:5060"]
+    # the call has ended in the meantime
+    joints.on_worker_message(data[1:].replace(dialog.key, b"gone\0tag\0"))
+    assert kit.world.collect() == []
+
+
+@pytest.mark.parametrize("rings_s", [0, 2])
+def test_call_is_abandoned_after_repeated_worker_crashes(rings_s):
+    """A crash after the phone has rung for a while is not attributed to the call."""
+    kit = Call().kit
+    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"carol", b"bob")]
+    key, called = (
+        create_originated_call(kit.world.joints.tracker, *both, {}, (b"one", b"two")).key,
+        [],
+    )
+    for _ in range(5):
+        kit.world.joints.sender.run_due_actions(key)
+        called.append(any(each.line.startswith("INVITE") for each in kit.world.collect()))
+        kit.advance(rings_s)
+        kit.world.start_worker()
+    assert called == [True] * 3 + [rings_s > 0] * 2
+
+
+def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
+    """It uses the same listener and user, and does not report that ringing has stopped."""
+    seen = []
+
+    async def policy(request) -> None:
+        call = await request.transfer() if request.method == "REFER" else request
+        if call is not request:
+            seen.append((call.listener, call.message.via.port, call.transferred_by.aor))
+        await record_all(call)
+
+    flow, listeners = Flow(tmp_path), ("192.0.2.100:5060", "192.0.2.100:5070")
+    settings = DialogSettings(enabled=True, capacity=99)
+    flow._world = World(tmp_path, with_registrar(policy), listeners=listeners, dialogs=settings)
+    flow.run(
+        ["registered alice 192.0.2.1:5060", f"registered bob 192.0.2.2:5060 to={listeners[1]}"]
+    )
+    flow.run([f"registered carol 192.0.2.3:5060 to={listeners[1]}"])
+    flow.run(['invite alice bob to="<sip:b%6fb@192.0.2.100>"', "reply bob 200", "ack alice"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@192.0.2.2>"', "wait 0"])
+    flow.run(["reply carol 180", "wait 0", "forget", "wait 3", "sweep", "wait 0"])
+    assert seen == [(1, 5070, b"bob@example.com")] * 2
+    assert flow.phones["bob"].last("NOTIFY").body == b"SIP/2.0 180 Answer\r\n"
+    said = 'headers="Content-Type: application/sdp" body=media'
+    flow.run([f"reply carol 200 {said}", "wait 0"])
+    ack = "carol <- ACK sip:carol@192.0.2.3:5060 [vias 1, mf 70] from 192.0.2.100:5070"
+    assert ack in flow.run([f"reply alice 200 {said}"])
+
+
+def test_account_billed_for_either_bridged_leg_is_used():
+    first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
+    talkers = [(each, CallEnd(each.key, b"", b"x", True)) for each in (first, second)]
+    assert resume.existing_call_payer(PolicyKit().world.worker, talkers).aor == b"bob@example.com"
+
+
+def test_first_2xx_to_ping_updates_remote_target():
+    """RFC 3261 §12.2.1.2."""
+    call = Call()
+    (before,) = call.records()
+    (leg,), places = before.callees, []
+    ping = RefreshHandler(call.kit.world.joints, CallEnd(before.key, b"", leg.tag, False))
+    for status, name in ((b" 300 ", b"a"), (b" 200 ", b"b"), (b" 200 ", b"c")):
+        data = call.answer.message.data.replace(b" 200 ", status, 1)
+        ping.on_response(
+            with_header_values(parse(data), {CONTACT: b"<sip:%b@198.51.100.7>" % name})
+        )
+        places.append(call.records()[0].callees[0].contact)
+    assert places == [leg.contact] + [b"sip:b@198.51.100.7"] * 2
+
+
+def test_media_server_may_be_a_user_and_uses_listener_of_refer(tmp_path):
+    async def policy(request) -> None:
+        is_refer = request.method == "REFER"
+        await record_all(
+            await request.transfer(music="sip:moh@example.com") if is_refer else request
+        )
+
+    flow, listeners = Flow(tmp_path), ("192.0.2.100:5060", "192.0.2.100:5070")
+    settings = DialogSettings(enabled=True, capacity=99)
+    flow._world = World(tmp_path, with_registrar(policy), listeners=listeners, dialogs=settings)
+    for number, name in enumerate(("alice", "bob", "carol", "moh"), 1):
+        flow.run([f"registered {name} 192.0.2.{number}:5060 to={listeners[1]}"])
+    flow.run(["invite alice bob", "reply bob 200", "ack alice"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
+    invite = flow.phones["moh"].last("INVITE")
+    assert invite.request_uri == b"sip:moh@192.0.2.4:5060"
+    assert b"5060" not in b"".join([*invite.named(b"Via"), *invite.named(b"Record-Route")])

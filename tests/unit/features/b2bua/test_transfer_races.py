@@ -1,0 +1,158 @@
+"""Tests for hang-ups, glare and crashes that race with a transfer."""
+
+import pytest
+
+from proxy.sip.message import Message, parse
+from tests.scenarios.flow import Flow
+from tests.unit.features.b2bua.test_blf import SDP, Phone
+from tests.unit.features.b2bua.test_offer_answer import (
+    ASKS,
+    CARRIER,
+    THIRD,
+    BlindTransfer,
+    build_sdp,
+)
+from tests.unit.features.b2bua.test_resume import NotifyingSweep
+
+
+class AutoAnswerTransfer(BlindTransfer):
+    """A transfer scenario in which every phone responds on its own, unless it has hung up."""
+
+    def refer(self, wanted: str = "sip:103@example.com") -> None:
+        self.done = {each.branch for phone in self.phones.values() for each in phone.received}
+        self.send(self.second, self.second.in_dialog("REFER", headers=f"Refer-To: <{wanted}>"))
+
+    def go_on(self, answers: int, left=None) -> None:
+        """Respond to the next `answers` pending INVITE or BYE requests, skipping phone `left`."""
+        own = {self.third: THIRD, self.carrier: build_sdp(4002, "0"), self.second: build_sdp(5000)}
+        for _ in range(answers):
+            for phone, text in own.items():
+                asked = [each for each in phone.received if each.method in ("INVITE", "BYE")]
+                asked = [each for each in asked if each.is_request and each.branch not in self.done]
+                if asked and phone is not left:
+                    self.done.add(asked[-1].branch)
+                    if asked[-1].method == "BYE":
+                        self.send(phone, phone.reply(200, "BYE"))
+                    else:
+                        self.answer(phone, text)
+                    break
+
+
+@pytest.mark.parametrize("steps", range(4))
+@pytest.mark.parametrize(
+    ("who", "live"), [("second", "2222"), ("carrier", "0000"), ("third", "1110")]
+)
+def test_hangup_at_any_step_leaves_no_orphaned_leg(tmp_path, who, live, steps):
+    """The outcome is two bridged legs, no call, or the original call."""
+    office = AutoAnswerTransfer(tmp_path)
+    office.go_on(steps)
+    leaver = getattr(office, who)
+    is_busy = leaver is office.third and not steps
+    office.send(leaver, leaver.reply(486, "INVITE") if is_busy else leaver.in_dialog("BYE"))
+    for _ in range(2):
+        office.go_on(9, leaver)
+        office.turn(40)
+    assert office.world.dialog_table.gauges() == (0, int(live[steps]))
+
+
+class AttendedTransfer(AutoAnswerTransfer):
+    """An attended transfer: the transferor has called the transfer target on a second line."""
+
+    def refer(self, wanted: str = "") -> None:
+        line, third = Phone("102", "192.0.2.2:5062"), self.third
+        self.line = self.phones["line"] = line
+        here = {"contact": self.second.contact, "call_id": "consultation"}
+        call = self.consult(**here)
+        tags = f"to-tag%3D{call.to_tag.decode()}%3Bfrom-tag%3D{call.from_tag.decode()}"
+        super().refer(f"{third.contact}?Replaces={call.call_id.decode()}%3B{tags}")
+
+    def consult(self, **options: str) -> Message:
+        """Set up the consultation call and return its 200."""
+        self.call(self.line, self.third, build_sdp(5002), THIRD, **options)
+        return self.line.final_response()
+
+
+class InboundAttendedTransfer(AttendedTransfer):
+    """An attended transfer whose consultation call was placed by the transfer target."""
+
+    def consult(self, **options: str) -> Message:
+        third, line, contact = self.third, self.line, options.pop("contact")
+        self.send(third, third.request("INVITE", line.contact, headers=SDP, body=THIRD, cseq="50"))
+        self.send(line, line.reply(200, "INVITE", SDP, contact=contact, body=build_sdp(5002)))
+        self.send(third, third.ack(third.final_response()))
+        return third.final_response()
+
+
+def test_target_that_placed_consultation_call_gets_ack_with_right_cseq(tmp_path):
+    office = InboundAttendedTransfer(tmp_path, policy=ASKS)
+    office.answer(office.third, THIRD)
+    office.answer(office.carrier, CARRIER)
+    asked, ack = (office.third.last(method) for method in ("INVITE", "ACK"))
+    assert (ack.cseq, ack.body.decode()) == (asked.cseq, CARRIER)
+
+
+def test_transferor_is_notified_of_target_timeout(tmp_path):
+    office = AttendedTransfer(tmp_path)
+    office.hand_out(office.world.wait(32))
+    assert b" 408 " in office.second.last("NOTIFY").body
+
+
+def test_target_asked_for_offer_gets_ack_from_replacement_worker(tmp_path):
+    """The first worker crashes before it learns that the transferee has rejected the offer."""
+    office = AttendedTransfer(tmp_path)
+    office.answer(office.third, THIRD)
+    office.world.worker.hand_over = lambda *told: True
+    office.answer(office.carrier, status=488)
+    office.world.start_worker()
+    office.turn(3)
+    NotifyingSweep(office.world.joints).sweep()
+    office.turn()
+    asked, ack = (office.third.last(method) for method in ("INVITE", "ACK"))
+    assert (ack.cseq, b"a=inactive" in ack.body) == (asked.cseq, True)
+
+
+@pytest.mark.parametrize("is_elsewhere", [False, True])
+def test_bridged_response_after_crash_goes_via_worker_of_requester(tmp_path, is_elsewhere):
+    office = AttendedTransfer(tmp_path)
+    office.go_on(9)
+    third, carrier, brought = office.third, office.carrier, []
+    office.send(third, third.in_dialog("INFO", cseq="7"))
+    office.world.start_worker()
+    office.world.worker.hand_over = lambda *what: brought.append(parse(what[2])) or is_elsewhere
+    office.send(carrier, carrier.reply(200, "INFO"))
+    answers = [each for each in third.received if each.cseq_method == "INFO"]
+    names = [(each.call_id, each.cseq) for each in brought + answers]
+    assert names == [(b"consultation", 7)] * (1 if is_elsewhere else 2)
+
+
+@pytest.mark.parametrize(("asker", "other"), [("alice", "carol"), ("carol", "alice")])
+def test_bridged_request_uses_listener_known_to_its_receiver(tmp_path, asker, other):
+    """The response is routed back after a crash, even if its CSeq equals that of an initial
+    INVITE.
+    """
+    flow, said = Flow(tmp_path), f'headers="{SDP}" body=media'
+    ours = {"alice": "192.0.2.100:5060", "bob": "192.0.2.100:5070", "carol": "192.0.2.100:5080"}
+    flow.run([f"world policy=transfers_for_bob dialogs=99 listeners={','.join(ours.values())}"])
+    for number, name in enumerate(ours, 1):
+        flow.run([f"registered {name} 192.0.2.{number}:5060 to={ours[name]}"])
+    flow.run(["invite alice bob cseq=4", "reply bob 200", "ack alice"])
+    flow.run(['dialog bob REFER headers="Refer-To: <sip:carol@example.com>"', "wait 0"])
+    flow.run([f"reply carol 200 {said}", "wait 0", f"reply alice 200 {said}", "wait 0"])
+    phone = flow.phones[asker]
+    for _ in range(3):
+        assert flow.run([f"dialog {asker} INFO"])[-1].endswith(ours[other])
+        asked = parse(phone.history[-1])
+        flow.run(["forget", f"reply {other} 200 INFO"])
+        answer = phone.received[-1]
+        assert (answer.status, answer.cseq, answer.to_tag) == (200, asked.cseq, asked.to_tag)
+
+
+def test_offerless_reinvite_is_retried_after_491(tmp_path):
+    """RFC 3261 §14.1."""
+    office = AttendedTransfer(tmp_path)
+    first = office.third.last("INVITE")
+    office.answer(office.third, status=491)
+    office.turn(2)
+    assert office.third.last("INVITE").cseq == first.cseq + 1
+    office.answer(office.third, THIRD)
+    assert office.carrier.last("INVITE").body.decode() == THIRD

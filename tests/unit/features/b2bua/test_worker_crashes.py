@@ -1,0 +1,87 @@
+"""Tests for worker crashes in the middle of bridging, where no external event marks the step."""
+
+from contextlib import suppress
+
+import pytest
+
+from proxy.dialog.bridge import STEP_BRIDGING, read_transfer_state
+from proxy.features.b2bua.transfer import Transfer
+from tests.unit.features.b2bua.test_blf import SDP, Phone
+from tests.unit.features.blf.office import DeskPhone, Office
+from tests.unit.features.blf.test_blf import answer, ring
+from workers.control.commands.b2b import B2bEntity, create_originated_call
+
+SAID = "v=0\r\nc=IN IP4 192.0.2.1\r\nm=audio 4000 RTP/AVP 0\r\n"
+
+
+class Killed(Exception):
+    """Raised to simulate a worker crash."""
+
+
+def test_half_bridged_calls_are_completed_by_replacement_worker(tmp_path, monkeypatch):
+    office = Office(tmp_path, "101", "102", "103")
+    third = office.phones["103"]
+    second = office.phones["102"] = Phone("102", "192.0.2.2:5060")
+    carrier = office.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
+    ring(office, "carrier", "102")
+    answer(office, "carrier", "102")
+    office.send(second, second.in_dialog("REFER", headers="Refer-To: <sip:103@example.com>"))
+    office.turn(1)
+    office.send(third, third.reply(200, "INVITE", headers=SDP, body="offer"))
+    office.turn(1)
+
+    def revise(transfer: Transfer, change) -> bool:
+        dialog = transfer.dialog()
+        if read_transfer_state(dialog.payload).step == STEP_BRIDGING:
+            raise Killed
+        return go_on(transfer, change)
+
+    go_on = Transfer.update_plan
+    with monkeypatch.context() as patch:
+        patch.setattr(Transfer, "update_plan", revise)
+        with pytest.raises(Killed):
+            office.send(carrier, carrier.reply(200, "INVITE", headers=SDP, body="answer"))
+    office.world.start_worker()
+    office.world.joints.sender.run_due_actions(transferred_call_key(office))
+    office.hand_out(office.world.collect())
+    office.turn(3)
+    heard = {message.data: message.method for message in third.received if message.is_request}
+    assert list(heard.values()) == ["INVITE", "ACK"]
+    assert third.received[-1].body == b"answer"
+    assert [message.method for message in second.received if message.is_request][-1] == "BYE"
+
+
+@pytest.mark.parametrize("is_command", [False, True])
+def test_target_gets_offer_despite_crash_while_building_it(tmp_path, monkeypatch, is_command):
+    office, Office.last = Office(tmp_path, "101", "102", "103"), None
+    third = office.phones["103"]
+    first = office.phones["carrier"] = DeskPhone("49301234567", "198.51.100.7:5060")
+    second = office.phones["102"] = Phone("102", "192.0.2.2:5060")
+
+    def die(*_) -> bytes:
+        raise Killed
+
+    with monkeypatch.context() as patch, suppress(Killed):
+        patch.setattr("proxy.features.b2bua.refer_handler.reusable_offer", die)
+        if is_command:
+            both = [B2bEntity(uri.encode(), b"") for uri in (first.contact, third.aor)]
+            create_originated_call(office.world.joints.tracker, *both, {}, (b"one", b"two"))
+            office.world.joints.sender.run_due_actions(transferred_call_key(office))
+            office.turn()
+            office.send(first, first.reply(200, "INVITE", headers=SDP, body=SAID))
+        else:
+            office.send(first, first.request("INVITE", second.aor, headers=SDP, body=SAID))
+            office.send(second, second.reply(200, "INVITE", headers=SDP, body="answer"))
+            office.send(first, first.ack(first.final_response()))
+            office.send(second, second.in_dialog("REFER", headers=f"Refer-To: <{third.aor}>"))
+        office.turn()
+    office.world.start_worker()
+    office.world.joints.sender.run_due_actions(transferred_call_key(office))
+    office.turn(1)
+    assert third.last("INVITE").body.decode() == SAID
+
+
+def transferred_call_key(office: Office) -> bytes:
+    """Return the key of the dialog that is being transferred."""
+    rows = office.world.dialog_table.scan(0, 100)[0]
+    return next(key for key, payload in rows if read_transfer_state(payload) is not None)

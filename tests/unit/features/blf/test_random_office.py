@@ -1,0 +1,145 @@
+"""Randomised office simulation: every BLF key always shows the state of its phone."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from proxy.sip.message import Message
+from tests.scenarios.telephone import Telephone
+from tests.unit.features.blf.office import DeskPhone, Office
+
+NAMES = ("yealink", "snom", "polycom", "grandstream", "cisco")
+
+
+class Line(Telephone):
+    """One line of a phone, which sees only the messages of its own call."""
+
+    def __init__(self, phone: DeskPhone, call: bytes = b"") -> None:
+        super().__init__(phone.name, phone.at)
+        self.phone, self.call, self.received = phone, call, phone.received
+
+    def next_serial(self) -> int:
+        return self.phone.next_serial()
+
+    def of_call(self) -> list[Message]:
+        return [each for each in reversed(self.received) if each.call_id == self.call]
+
+    def last(self, method: str) -> Message:
+        return next(each for each in self.of_call() if each.is_request and each.method == method)
+
+    def final_response(self, tag: str = "") -> Message:
+        return next(
+            each
+            for each in self.of_call()
+            if each.status >= 200 and each.cseq_method == "INVITE" and tag in each.to_tag.decode()
+        )
+
+
+class Talk:
+    """A call between two phones, which starts in the ringing state."""
+
+    def __init__(self, office: Office, caller: str, callee: str) -> None:
+        self.office, self.names = office, (caller, callee)
+        self.caller = Line(office.phones[caller])
+        invite = self.caller.request("INVITE", f"sip:{callee}@example.com")
+        assert self.caller.invite is not None
+        self.caller.call = self.caller.invite.call_id
+        self.callee = Line(office.phones[callee], self.caller.call)
+        self.say(self.caller, invite)
+        self.say(self.callee, self.callee.reply(180, "INVITE"))
+        self.rings = True
+
+    def say(self, line: Line, data: bytes) -> None:
+        self.office.send(line.phone, data)
+
+    def sides(self, chance: random.Random) -> list[Line]:
+        return chance.sample([self.caller, self.callee], 2)
+
+    # -- User actions; each returns True if the call is over --
+
+    def answer(self, chance: random.Random) -> bool:
+        self.say(self.callee, self.callee.reply(200, "INVITE"))
+        self.say(self.caller, self.caller.ack(self.caller.final_response()))
+        self.rings = False
+        return False
+
+    def decline(self, chance: random.Random) -> bool:
+        self.say(self.callee, self.callee.reply(486, "INVITE"))
+        self.say(self.caller, self.caller.ack(self.caller.final_response()))
+        return True
+
+    def cancel(self, chance: random.Random) -> bool:
+        self.say(self.caller, self.caller.cancel())
+        self.say(self.callee, self.callee.reply(200, "CANCEL"))
+        self.say(self.callee, self.callee.reply(487, "INVITE"))
+        return True
+
+    def hold(self, chance: random.Random) -> bool:
+        one, other = self.sides(chance)
+        self.say(one, one.in_dialog("INVITE"))
+        self.say(other, other.reply(200, "INVITE"))
+        self.say(one, one.ack(one.final_response()))
+        return False
+
+    def hang_up(self, chance: random.Random) -> bool:
+        one, other = self.sides(chance)
+        self.say(one, one.in_dialog("BYE"))
+        self.say(other, other.reply(200, "BYE"))
+        return True
+
+    def refer(self, chance: random.Random, to: str) -> str:
+        """Send a REFER and a BYE from one party; return the name of the transferee."""
+        one, other = self.sides(chance)
+        self.say(one, one.in_dialog("REFER", headers=f"Refer-To: <sip:{to}@example.com>"))
+        self.say(other, other.reply(202, "REFER"))
+        self.say(one, one.in_dialog("BYE"))
+        self.say(other, other.reply(200, "BYE"))
+        return other.name
+
+
+def wanted(talks: list[Talk]) -> dict[str, str]:
+    """Return the expected BLF states: ringing takes precedence, and a caller is busy."""
+    lamps = dict.fromkeys(NAMES, "terminated")
+    for talk in sorted(talks, key=lambda talk: talk.rings):
+        caller, callee = talk.names
+        if lamps[caller] != "early":
+            lamps[caller] = "confirmed"
+        lamps[callee] = "early" if talk.rings else "confirmed"
+    return lamps
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_blf_always_matches_call_state(tmp_path, seed):
+    chance, office, talks = random.Random(seed), Office(tmp_path, *NAMES), []
+    for watcher in NAMES:
+        for user in NAMES:
+            assert watcher == user or office.subscribe(watcher, user).status == 200
+    office.turn(1)
+    for _ in range(40):
+        is_late = office.phones["cisco"].status == 0
+        # it leaves some NOTIFYs without a response
+        office.phones["cisco"].status = chance.choice([200, 200, 0])
+        free = [name for name in NAMES if sum(name in talk.names for talk in talks) < 2]
+        if len(free) > 1 and (not talks or chance.random() < 0.4):
+            talks.append(Talk(office, *chance.sample(free, 2)))
+        else:
+            talk = talks.pop(chance.randrange(len(talks)))
+            if talk.rings:
+                is_over = chance.choice([talk.answer, talk.answer, talk.decline, talk.cancel])
+            else:
+                is_over = chance.choice([talk.hold, talk.hang_up, talk.hang_up])
+            others = [name for name in free if name not in talk.names]
+            if not talk.rings and others and chance.random() < 0.3:
+                to = chance.choice(others)
+                talks.append(Talk(office, talk.refer(chance, to), to))
+            elif not is_over(chance):
+                talks.append(talk)
+        office.turn(5 if is_late else 1.1)
+        for name, phone in office.phones.items():
+            if phone.status == 0:  # it gets the remaining updates once it responds
+                continue
+            expected = wanted(talks)
+            del expected[name]
+            assert phone.lamps == expected, [(talk.names, talk.rings) for talk in talks]

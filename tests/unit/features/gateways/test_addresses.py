@@ -1,0 +1,247 @@
+"""Tests for identifying a gateway by source address, using current DNS results."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from proxy.core.next_hop.dns_cache import DNS_QUEUE_FULL, DNS_TIMEOUT, NO_SUCH_HOST
+from proxy.core.next_hop.locate import NextHopResult
+from proxy.features.gateways.addresses import GatewayAddresses
+from proxy.features.gateways.failover import Gateways
+from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
+from proxy.gateways.route_table import RouteTable
+from proxy.gateways.sources import GatewaySources
+from proxy.shm.gateway_table import DISABLED, GatewayTable
+from tests.unit.core.bench import world
+from workers.runtime.gateways import (
+    GatewayGroup,
+    GatewaySource,
+    build_gateways,
+    build_router,
+    gateway_snapshot_path,
+    sync_disabled_flags,
+    unique_gateway_entries,
+)
+from workers.settings.gateways import GatewaySetSettings
+from workers.testing.fake_worker import address
+
+NORTH = address("192.0.2.50:5060")
+MOVED = address("192.0.2.51:5060")
+SETS = {
+    "carriers": GatewaySetSettings.model_validate(
+        {
+            "members": {
+                "north": {"uri": "sip:north.example.net:5071;transport=udp"},
+                "south": {"uri": "sip:192.0.2.60"},
+            }
+        }
+    )
+}
+
+
+class Node:
+    """A worker that periodically resolves the addresses of its gateways."""
+
+    def __init__(self, folder: Path) -> None:
+        self.here = world(folder)
+        self.worker = self.here.worker
+        self.worker.resolve = self.resolve
+        self.told = NextHopResult((NORTH,))
+        self.table = GatewayTable.create(None, 8)
+        self.reload()
+        self.addresses = GatewayAddresses(self.worker)
+
+    def resolve(self, _h: bytes, _p: int, _t: bytes, callback: Callable[[Any], None]) -> None:
+        callback(self.told)
+
+    def reload(self) -> None:
+        source = GatewaySource(Path(), self.table)
+        source.refresh(SETS)
+        self.worker.features[Gateways] = build_gateways(source, self.table)
+
+    def known(self) -> list[str]:
+        """Advance 31 s and return the gateway names for the two test addresses ("" if none)."""
+        self.here.now += 31
+        self.here.sync_clock()
+        self.addresses.refresh_addresses()
+        found = [
+            self.worker.features[Gateways].sources.find_gateway(each, b"")
+            for each in (NORTH, MOVED)
+        ]
+        return [each.name if each else "" for each in found]
+
+
+def test_full_table_drops_only_gateways_that_do_not_fit(tmp_path):
+    node = Node(tmp_path)
+    node.table = GatewayTable.create(None, 1)
+    node.table.claim_row(b"south", int(time.time()))
+    node.reload()
+    assert [each.name for each in node.worker.features[Gateways].sets["carriers"].members] == [
+        "south"
+    ]
+    carriers = {name: [name == "on", False, "", [["south", 1]]] for name in ("on", "off")}
+    rule = {name: b'[[1, 0, -1, "N", [["#%b", 1]]]]' % name.encode() for name in carriers}
+    book = RouteTable.write(None, {(0, b"1"): rule["on"], (0, b"2"): rule["off"]}, 0, b"")
+    members = node.worker.features[Gateways].sets["carriers"].members
+    router = build_router(book, {"carriers": carriers, "users": {}}, members, node.table)
+    assert [bool(router.routes(number, 0, random.random)) for number in "12"] == [True, False]
+
+
+def test_operator_command_overrides_carrier_state_in_table(tmp_path):
+    node = Node(tmp_path)
+    book = RouteTable.write(None, {(0, b"1"): b'[[1, 0, -1, "N", [["#c", 1]]]]'}, 0, b"")
+    members = node.worker.features[Gateways].sets["carriers"].members
+    for in_table in (True, False):
+        read = {"carriers": {"c": [in_table, False, "", [["south", 1]]]}, "users": {}}
+        router = build_router(book, read, members, node.table)
+        node.table.write_u32(node.table.find_row(b"#c"), DISABLED, in_table)
+        assert bool(router.routes("1", 0, random.random)) != in_table
+
+
+def test_address_removed_from_dns_is_no_longer_trusted(tmp_path):
+    node = Node(tmp_path)
+    assert node.known() == ["north", ""]
+    node.told = NextHopResult((MOVED,))
+    assert node.known() == ["", "north"]
+    for failure in (DNS_TIMEOUT, DNS_QUEUE_FULL):  # inconclusive DNS results
+        node.told = NextHopResult((), failure)
+        assert node.known() == ["", "north"]
+    node.reload()
+    assert node.known() == ["", "north"]
+    node.told = NextHopResult((), NO_SUCH_HOST)
+    assert node.known() == ["", ""]
+    south = node.worker.features[Gateways].sources.find_gateway(address("192.0.2.60:9"), b"")
+    assert south is not None
+    assert south.name == "south"
+
+
+def test_name_is_resolved_periodically_and_may_have_several_addresses(tmp_path):
+    node, asked = Node(tmp_path), []
+    node.told = NextHopResult((NORTH, MOVED))
+    assert node.known() == ["north", "north"]
+    node.worker.resolve = lambda *question: asked.append(question[:3])
+    for _ in range(60):
+        node.here.now += 1
+        node.here.sync_clock()
+        node.addresses.refresh_addresses()
+    assert asked == [(b"north.example.net", 5071, b"udp")] * 2
+
+
+def test_names_are_resolved_in_batches_of_100(tmp_path):
+    node, asked = Node(tmp_path), []
+    members = [Gateway(GatewayEntry(f"{n}", f"sip:g{n}.example.net"), 0) for n in range(130)]
+    node.worker.features[Gateways].sets = {"many": GatewaySet(members, 0)}
+    node.worker.resolve = lambda host, *_: asked.append(host)
+    for so_far in (100, 130, 130):
+        node.addresses.refresh_addresses()
+        assert len(asked) == len({*asked}) == so_far
+    node.reload()
+    node.known()
+    assert asked[130:] == [b"north.example.net"], "and for those of earlier gateways no longer"
+
+
+def test_gateways_at_one_address_are_matched_by_listener_then_port():
+    ports = {"usual": (5060, ""), "other": (5080, ""), "ours": (5080, "10.0.0.5:5060")}
+    ports["second"] = (5090, "10.0.0.5:5060")
+    sources = GatewaySources()
+    gateways = {
+        name: Gateway(GatewayEntry(name, "", socket=own), 0) for name, (_, own) in ports.items()
+    }
+    for name, (port, _) in ports.items():
+        sources.set_addresses(gateways[name], (address(f"192.0.2.50:{port}"),))
+
+    def found(port: int, socket: bytes) -> str:
+        gateway = sources.find_gateway(address(f"192.0.2.50:{port}"), socket)
+        return gateway.name if gateway else ""
+
+    assert found(40_000, b"10.0.0.5:5060") == found(5060, b"10.0.0.5:5060") == "ours"
+    assert found(5090, b"10.0.0.5:5060") == "second"
+    assert found(5080, b"10.0.0.6:5060") == "other"
+    assert found(40_000, b"10.0.0.6:5060") == "usual"
+    for name in ports:
+        sources.set_addresses(gateways[name], (MOVED,))
+    assert found(5060, b"") == ""
+
+
+def test_moving_a_gateway_keeps_others_at_its_old_address():
+    one, other = (Gateway(GatewayEntry(name, ""), 0) for name in ("one", "other"))
+    sources = GatewaySources()
+    for gateway in (one, other, one):
+        sources.set_addresses(gateway, (NORTH,))
+    assert sources.find_gateway(NORTH, b"") is one, "however often the DNS says the same"
+    sources.set_addresses(one, (MOVED,))
+    assert [sources.find_gateway(at, b"") for at in (NORTH, MOVED)] == [other, one]
+
+
+def test_reload_with_unchanged_gateways_does_not_rebuild_them():
+    table = GatewayTable.create(None, 8)
+    source = GatewaySource(Path(), table)
+    members = {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.60"}}
+
+    def look(order: list[str]) -> bool:
+        described = {"members": {name: members[name] for name in order}}
+        return source.refresh({**SETS, "more": GatewaySetSettings.model_validate(described)})
+
+    assert look(["north", "south"])
+    assert not look(["north", "south"])
+    assert look(["south", "north"]), "the order decides who is first"
+
+
+def test_new_route_snapshot_is_loaded_once_and_only_when_readable(tmp_path):
+    table = SimpleNamespace(generation=0)
+    source = GatewaySource(tmp_path, table)
+    assert source.refresh(SETS)
+    table.generation = 1
+    assert not source.refresh(SETS)
+    assert (source.refresh({}), source.groups) == (True, {}), "a reload does not wait for it"
+    RouteTable.write(str(gateway_snapshot_path(tmp_path, 1)), {}, 0, b"{}")
+    assert [source.refresh(SETS) for _ in range(2)] == [True, False]
+    table.generation = 2
+    assert not source.refresh(SETS)
+    RouteTable.write(str(gateway_snapshot_path(tmp_path, 2)), {}, 0, b'{"users": {}}')
+    assert (source.refresh(SETS), source.table_data) == (True, {"users": {}}), "it is tried again"
+
+
+def test_gateway_in_several_sets_is_shared_but_uses_options_of_each():
+    table = GatewayTable.create(None, 8)
+    source = GatewaySource(Path(), table)
+    kept = SETS["carriers"].model_copy(update={"keep_uri": True})
+    source.refresh({**SETS, "kept": kept, "again": SETS["carriers"]})
+    assert [(each.name, each.aor) for each in unique_gateway_entries(source.groups)] == [
+        ("north", "sip:north.example.net"),
+        ("south", "sip:192.0.2.60"),
+    ]
+    first, kept, again = (each.members[0] for each in build_gateways(source, table).sets.values())
+    assert (first is again, first.keeps_uri, kept.keeps_uri) == (True, False, True)
+    assert build_gateways(source, table, float).uniform is float
+
+
+def test_explicit_registrar_overrides_account_domain():
+    said = {"uri": "sip:192.0.2.1", "username": "us@carrier.example", "registrar": "sip:r.example"}
+    source = GatewaySource(Path(), GatewayTable.create(None, 8))
+    source.refresh({"a": GatewaySetSettings.model_validate({"members": {"north": said}})})
+    assert [each.registrar for each in unique_gateway_entries(source.groups)] == ["sip:r.example"]
+
+
+@pytest.mark.parametrize("name", ["south", "#south"])
+def test_entry_disabled_in_config_is_disabled_in_reused_table_row(name):
+    table = GatewayTable.create(None, 1)
+    table.claim_row(b"gone", 1)
+    source = GatewaySource(Path(), table)
+    if name == "south":
+        source.groups = {
+            "a": GatewayGroup("free", 0, False, members=[GatewayEntry(name, "sip:a", False)])
+        }
+        build_gateways(source, table)
+    else:
+        source.table_data = {"carriers": {"south": [False, False, "", []]}, "users": {}}
+        build_router(RouteTable.write(None, {}, 0, b""), source.table_data, [], table)
+    sync_disabled_flags(source, table, None)
+    assert (table.find_row(name.encode()), bool(table.is_disabled(0))) == (0, True)

@@ -1,0 +1,276 @@
+"""Tests for reaching phones through their home node, with a Route signed for each call."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from proxy.api.request import Request
+from proxy.core.signing.signer import Signer
+from proxy.core.targets import is_secure_target, reachable_targets
+from proxy.features.home_nodes.forwarding import HomeNodes, live_bindings
+from proxy.features.push.wake_up import PushNotifier
+from proxy.features.stored_requests.request_store import RequestStore
+from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.commit import commit_record
+from proxy.registrar.lookup import Target, lookup
+from proxy.registrar.push import PushClient, PushRules
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.shm.location_table import LocationTable
+from proxy.sip.message import Message, parse
+from proxy.sip.patching import build_response
+from tests.scenarios.telephone import Telephone
+from tests.scenarios.world import World, address
+from tests.unit.core.bench import CALLER, request
+from workers.settings.storage import DialogSettings
+
+BERLIN, MUNICH = b"192.0.2.1:5060", b"198.51.100.1:5060"
+CALLED = b"sip:bob@example.com"
+PLACES = {"alice": "192.0.2.9:5060", "bob": "198.51.100.2:5060"}
+
+
+def homes(own: bytes, others: dict[int, bytes]) -> HomeNodes:
+    return HomeNodes(Signer(b"s" * 32), own, others)
+
+
+def invite(call_id: bytes = b"call", route: bytes = b"") -> Message:
+    head = b"INVITE %b SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.9;branch=z9hG4bKx\r\n" % CALLED
+    names = b"From: <sip:a@example.com>;tag=a\r\nTo: <%b>\r\n" % CALLED
+    more = b"Route: %b\r\n" % route if route else b""
+    return parse(head + names + more + b"Call-ID: %b\r\nCSeq: 1 INVITE\r\n\r\n" % call_id)
+
+
+def looked_up(folder: Path, bindings: list[Binding]) -> list[Target]:
+    table = LocationTable.create(str(folder / "location"), 64)
+    assert table.commit(b"bob", 0, encode(bindings), 2_000, len(bindings))
+    found = lookup(table, b"bob", "INVITE", 1_000)
+    table.close()
+    return found
+
+
+def phones(folder: Path, *registered: tuple[int, int]) -> list[Target]:
+    """Return targets for bindings given as (registering node, q value) pairs."""
+    bindings = []
+    for number, (origin, q) in enumerate(registered):
+        binding = Binding(b"sip:bob@10.0.0.%d" % number)
+        binding.origin, binding.q = origin, q
+        bindings.append(binding)
+    return looked_up(folder, bindings)
+
+
+def test_contacts_of_one_home_node_share_one_branch_with_highest_q(tmp_path):
+    asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
+    found = phones(tmp_path, (1, 700), (2, 900), (3, 500), (2, 100))
+    here = homes(BERLIN, {2: MUNICH, 3: MUNICH})
+    away, near = here.select_contacts(asked, CALLED, found)
+    assert (away.uri, away.q, away.silence) == (CALLED, 900, 2.0)
+    assert away.path.startswith(b"<sip:%b;lr;home=" % MUNICH)
+    assert near.uri == b"sip:bob@10.0.0.0"
+    near.sleeper = PushClient._make([b""] * len(PushClient._fields))
+    assert here.target_for_woken(invite(), CALLED, near) is None, (
+        "who wakes up here is called from here"
+    )
+    asked.is_from_peer_node = True
+    assert here.select_contacts(asked, CALLED, found) == [near], "it never goes back"
+
+
+def test_remote_contact_keeps_its_lowered_priority(tmp_path):
+    asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
+    binding = Binding(b"sip:bob@10.0.0.1")
+    binding.origin, binding.is_unresponsive = 2, True  # it does not respond to pings
+    here, (phone,) = homes(BERLIN, {2: MUNICH}), looked_up(tmp_path, [binding])
+    assert here.select_contacts(asked, CALLED, [phone])[0].q < 0
+    assert here.target_for_woken(invite(), CALLED, phone) is None, "it has not slept"
+    phone.sleeper = PushClient._make([b""] * len(PushClient._fields))
+    assert here.target_for_woken(invite(), CALLED, phone).q == phone.q
+
+
+def test_home_node_accepts_peer_route_signed_for_this_call_only(tmp_path):
+    asked: Any = SimpleNamespace(message=invite(), is_from_peer_node=False)
+    (away,) = homes(BERLIN, {2: MUNICH}).select_contacts(asked, CALLED, phones(tmp_path, (2, 1)))
+    munich = homes(MUNICH, {1: BERLIN})
+    assert munich.is_from_peer(invite(route=away.path))
+    assert munich.is_from_peer(invite(route=b"<sip:192.0.2.7;lr>, " + away.path))
+    assert not munich.is_from_peer(invite(b"another", away.path))
+    assert not munich.is_from_peer(parse(invite(route=away.path).data.replace(b"tag=a", b"tag=b")))
+    assert not homes(BERLIN, {2: MUNICH}).is_from_peer(invite(route=away.path))
+
+
+@pytest.mark.parametrize(
+    ("uri", "received", "private"),
+    [
+        (b"sips:bob@192.0.2.7", b"", True),
+        (b"sip:bob@192.0.2.7", b"192.0.2.7:1;transport=tls;flow=1.1", True),
+        (b"sip:bob@192.0.2.7", b"192.0.2.7:1;transport=wss;flow=1.1", True),
+        (b"sips:bob@192.0.2.7", b"192.0.2.7:1;transport=tcp;flow=1.1", False),
+        (b"sip:bob@192.0.2.7", b"", False),
+    ],
+)
+def test_phone_reached_over_tls_is_private(tmp_path, uri, received, private):
+    binding = Binding(uri)
+    binding.received = received
+    (found,) = looked_up(tmp_path, [binding])
+    assert is_secure_target(found) == private
+
+
+def test_phone_connected_to_another_home_node_counts_as_reachable(tmp_path):
+    found = []
+    for origin in (2, 9):
+        binding = Binding(b"sip:bob@10.0.0.7")
+        binding.origin, binding.received = origin, b"203.0.113.7:1;transport=tcp;flow=5"
+        (tmp_path / str(origin)).mkdir()
+        found += looked_up(tmp_path / str(origin), [binding])
+    worker = World(tmp_path).worker
+    worker.features[HomeNodes], worker.flows = (
+        homes(BERLIN, {2: MUNICH}),
+        FlowTables([FlowTable.create(0, 7)]),
+    )
+    assert [phone.origin for phone in live_bindings(worker, found)] == [2]
+
+
+@pytest.mark.parametrize(("method", "count"), [("INVITE", 1), ("OPTIONS", 0)])
+def test_disconnected_push_phone_is_reachable_for_methods_that_wake_it(tmp_path, method, count):
+    binding = Binding(b"sip:bob@10.0.0.7")
+    binding.received = b"203.0.113.7:1;transport=tcp;flow=5"
+    (phone,) = looked_up(tmp_path, [binding])
+    phone.sleeper = PushClient._make([b""] * len(PushClient._fields))
+    (folder := tmp_path / "node").mkdir()
+    worker = World(folder, push=PushRules((b"apns",), 604_800)).worker
+    kept = RequestStore(worker, LocationTable.create(str(folder / "kept"), 9), 0)
+    worker.features[PushNotifier], worker.flows = (
+        PushNotifier(worker, kept),
+        FlowTables([FlowTable.create(0, 7)]),
+    )
+    asked = Request(worker, request(method), CALLER, 0)
+    assert len(reachable_targets(worker, asked, CALLED, [phone])) == count
+
+
+async def refusing(request) -> None:
+    """A home node policy that saves registrations and rejects everything else."""
+    if request.method == "REGISTER":
+        request.save()
+    else:
+        request.reply(403)
+
+
+async def telling(request) -> None:
+    """A policy that sends a MESSAGE of its own."""
+    await request.send_request("MESSAGE", "sip:bob@example.com", body="Hello")
+
+
+def two_homes(folder_of_all: Path, policy=None, **more: Any) -> tuple[World, World, Telephone]:
+    """Return node Berlin running `policy`, node Munich, and bob's phone registered at Munich."""
+    nodes = []
+    for number, (own, script) in enumerate(((BERLIN, policy), (MUNICH, refusing)), 1):
+        folder = folder_of_all / str(number)
+        folder.mkdir()
+        push = PushRules((b"apns",), 604_800)
+        node = World(folder, script, listeners=(own.decode(),), node=number, push=push, **more)
+        node.worker.features[HomeNodes] = HomeNodes(
+            node.worker.signer, own, {3 - number: (MUNICH, BERLIN)[number - 1]}
+        )
+        nodes.append(node)
+    berlin, munich = nodes
+    bob = Telephone("bob", address(PLACES["bob"]))
+    munich.deliver(bob.register(), bob.at)
+    payload = munich.location.read_with_stamp(b"bob@example.com")[0]
+    assert decode(payload)[0].origin == 2
+    commit_record(berlin.location, b"bob@example.com", 0, payload)
+    return berlin, munich, bob
+
+
+def test_locally_generated_message_is_routed_via_home_node(tmp_path):
+    berlin, munich, bob = two_homes(tmp_path, telling)
+    alice = Telephone("alice", address(PLACES["alice"]))
+    (message,) = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
+    assert str(message) == "198.51.100.1:5060 MESSAGE sip:bob@example.com"
+    (there,) = munich.deliver(message.data, address(BERLIN.decode()))
+    assert (there.to, there.message.body, there.header("Record-Route")) == (bob.at, b"Hello", None)
+
+
+def test_locally_generated_message_has_one_branch_per_home_node(tmp_path):
+    berlin, _, _ = two_homes(tmp_path, telling)
+    berlin.worker.features[HomeNodes].others[3] = b"203.0.113.1:5060"
+    payload, stamp = berlin.location.read_with_stamp(b"bob@example.com")
+    (desk,), (mobile,) = decode(payload), decode(payload)
+    mobile.contact, mobile.origin = b"sip:bob@203.0.113.2", 3
+    commit_record(berlin.location, b"bob@example.com", stamp, encode([desk, mobile]))
+    alice = Telephone("alice", address(PLACES["alice"]))
+    sent = berlin.deliver(alice.request("OPTIONS", "sip:example.com"), alice.at)
+    assert len({one.to for one in sent}) == len({one.message.branch for one in sent}) == 2
+
+
+def test_unresponsive_home_node_times_out_after_two_seconds(tmp_path):
+    berlin, _, _ = two_homes(tmp_path)
+    alice = Telephone("alice", address(PLACES["alice"]))
+    berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
+    told = [[one.line for one in berlin.wait(time) if one.to == alice.at] for time in (1.9, 0.2)]
+    assert told == [[], ["408 Request Timeout"]]
+
+
+def test_message_via_home_node_has_no_short_timeout(tmp_path):
+    """Unlike an INVITE, a MESSAGE gets no 100 that would show the home node is up."""
+    berlin, _, _ = two_homes(tmp_path)
+    alice = Telephone("alice", address(PLACES["alice"]))
+    (sent,) = berlin.deliver(alice.request("MESSAGE", "sip:bob@example.com"), alice.at)
+    berlin.wait(3)
+    answers = berlin.deliver(build_response(sent.message, 200, b"Read", b"tag"), sent.to)
+    assert [str(one) for one in answers] == ["192.0.2.9:5060 200 Read"]
+
+
+def test_home_node_forwards_call_from_peer_without_running_policy(tmp_path):
+    berlin, munich, bob = two_homes(tmp_path, dialogs=DialogSettings(enabled=True, capacity=16))
+    alice = Telephone("alice", address(PLACES["alice"]))
+    (invite,) = berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)[1:]
+    assert str(invite) == "198.51.100.1:5060 INVITE sip:bob@example.com"
+    trying, ringing = munich.deliver(invite.data, address(BERLIN.decode()))
+    assert ";did=0;" in str(ringing.header("Record-Route")), "the call has its record in Berlin"
+    assert (berlin.dialog_table.count, munich.dialog_table.count) == (1, 0)
+    assert (trying.message.status, str(ringing)) == (
+        100,
+        f"{bob.at.hostport.decode()} INVITE {bob.contact}",
+    )
+    munich.deliver(bob.register(expires="0"), bob.at)
+    (again,) = berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)[1:]
+    *_, answer = munich.deliver(again.data, address(BERLIN.decode()))
+    assert answer.message.status == 480
+    stranger = munich.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
+    assert stranger[-1].message.status == 403
+
+
+def test_cancel_after_crash_reaches_home_node(tmp_path):
+    alice = Telephone("alice", address(PLACES["alice"]))
+    sent = []
+    for folder in ("before", "after"):
+        (tmp_path / folder).mkdir()
+        berlin, _, _ = two_homes(tmp_path / folder)
+        message = alice.cancel() if sent else alice.request("INVITE", "sip:bob@example.com")
+        sent.append(berlin.deliver(message, alice.at)[-1])
+    invite, cancel = sent
+    assert str(cancel) == "198.51.100.1:5060 CANCEL sip:bob@example.com"
+    assert cancel.message.branch == invite.message.branch
+
+
+def test_only_pushed_phone_rings_after_waking_at_another_home_node(tmp_path):
+    berlin, munich, _ = two_homes(tmp_path)
+    for number, node in enumerate((berlin, munich)):
+        worker, table = node.worker, LocationTable.create(str(tmp_path / f"kept{number}"), 9)
+        worker.features[PushNotifier] = PushNotifier(worker, RequestStore(worker, table, number))
+    mobile, alice = (Telephone(name, address(PLACES["alice"])) for name in ("bob", "alice"))
+    contact = "<sip:bob@192.0.2.9:{};pn-provider=apns;pn-param=T.a.voip;pn-prid=1>"
+    berlin.deliver(mobile.register(contact=contact.format(5060)), mobile.at)
+    berlin.deliver(alice.request("INVITE", "sip:bob@example.com"), alice.at)
+    berlin.wait(2)
+    for port, token in ((5062, "=1"), (5064, "=2")):
+        there = contact.format(port).replace("=1", token)
+        munich.deliver(mobile.register(contact=there), mobile.at)
+    stamp = berlin.location.read_with_stamp(b"bob@example.com")[1]
+    payload = munich.location.read_with_stamp(b"bob@example.com")[0]
+    commit_record(berlin.location, b"bob@example.com", stamp, payload)
+    (invite,) = (one for one in berlin.wait(0.4) if b";woken=" in one.message.request_uri)
+    assert invite.to.hostport == MUNICH
+    rung = munich.deliver(invite.data, address(BERLIN.decode()))[1:]
+    assert [one.line for one in rung] == ["INVITE sip:bob@192.0.2.9:5062;wakes"]

@@ -1,0 +1,178 @@
+"""Tests for the media relay commands of bridged calls."""
+
+from __future__ import annotations
+
+import pytest
+
+from proxy.features.media.anchor_options import anchor_request_media
+from tests.scenarios.policies import parks
+from tests.unit.features.media.call import Call
+from tests.unit.features.media.fake_engine import Stage, anchored, port_in, sdp, transferring
+from workers.control.commands.b2b import B2bEntity, create_originated_call
+
+
+@pytest.mark.parametrize("has_engine", [True, False])
+def test_endpoint_learning_is_off_towards_another_relay(tmp_path, has_engine):
+    async def policy(request) -> None:
+        call = await request.transfer() if request.method == "REFER" else request
+        if has_engine or call is request:
+            await anchored(call)
+        else:
+            call.relay(call.lookup())
+
+    call = Call(stage := Stage(tmp_path, policy))
+    carol, bob = stage.phone("carol", 3), call.bob
+    call.set_up()
+    call.transfer(bob, (carol, 6000))
+    offer = stage.engine.commands[-1]
+    assert (offer[b"from-tag"], offer[b"to-tag"]) == (b"bob", b"alice2")
+    assert offer.get(b"endpoint-learning") == ([b"off"] if has_engine else None)
+
+
+def test_endpoint_learning_stays_off_in_second_transfer(tmp_path):
+    """At the second transfer the transferee is already in a bridged call."""
+    call = Call(stage := Stage(tmp_path, transferring))
+    alice, bob, carol, dave = call.alice, call.bob, stage.phone("carol", 3), stage.phone("dave", 4)
+    call.set_up()
+    call.transfer(bob, (carol, 6000), (alice, 4000))
+    stage.send(carol, carol.in_dialog("REFER", headers="Refer-To: <sip:dave@example.com>"))
+    stage.wait(0)
+    call.reply(dave, 200, "INVITE", sdp(7000))
+    stage.wait(0)
+    offer = stage.engine.commands[-1]
+    assert (offer[b"to-tag"], offer[b"endpoint-learning"]) == (b"alice2", [b"off"])
+
+
+@pytest.mark.parametrize("has_engine", [True, False])
+def test_transferred_browser_gets_webrtc_sdp_for_target(tmp_path, has_engine):
+    """The SDP comes from the browser's own media relay, or else from that of the new call.
+
+    In the first case the two relays exchange plain RTP.
+    """
+
+    async def policy(request) -> None:
+        if has_engine or request.method != "INVITE" or request.in_dialog:
+            await transferring(request)
+        else:
+            request.record_route()
+            request.relay(request.lookup())
+
+    call = Call(stage := Stage(tmp_path, policy, streams=("ws:192.0.2.100:8080",)))
+    browser = stage.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
+    alice, carol = call.alice, stage.phone("carol", 3)
+    call.ask(alice, "INVITE", sdp(4000), uri=browser.aor, outside=True)
+    call.reply(browser, 200, "INVITE", sdp(7000))
+    call.ack()
+    call.transfer(alice)
+    stage.engine.commands.clear()
+    call.reply(carol, 200, "INVITE", sdp(6000))
+    stage.wait(0)
+    told = [(each[b"command"], each[b"ICE"]) for each in stage.engine.commands]
+    both = [(b"answer", b"remove"), (b"offer", b"force")]
+    assert told == (both if has_engine else [(b"offer", b"force")])
+    call.reply(browser, 200, "INVITE", sdp(7000)), stage.wait(0)
+    stage.engine.commands.clear()
+    call.ask(carol, "INVITE", sdp(6002))
+    assert [each[b"ICE"] for each in stage.engine.commands] == [ice for _, ice in told], "later too"
+
+
+@pytest.mark.parametrize("named", ["bob", "carol"])
+def test_bridged_sdp_passes_through_relay_of_either_leg(tmp_path, named):
+    async def policy(request) -> None:
+        call = await request.transfer() if request.method == "REFER" else request
+        if call is None:
+            return
+        if call.method == "INVITE" and not call.in_dialog and call.uri.user != named.encode():
+            call.record_route()
+            call.relay(call.lookup())
+        else:
+            await anchored(call)
+
+    call = Call(stage := Stage(tmp_path, policy))
+    alice, bob, carol = call.alice, call.bob, stage.phone("carol", 3)
+    call.begin()
+    call.reply(bob, 200, "INVITE", sdp(5000))
+    call.ack()
+    call.transfer(bob, (carol, 6000), (alice, 4000))
+    stage.wait(3)
+    assert call.ask(carol, "INVITE", sdp(6002)) == 16_002
+    assert call.reply(alice, 200, "INVITE", sdp(4002)) == 14_002
+    assert call.ask(alice, "INVITE", sdp(4004)) == 14_004
+
+
+def test_bridged_sdp_passes_through_both_relays(tmp_path):
+    """Each leg keeps its media relay, so each party sees only the address of its own relay."""
+    call = Call(stage := Stage(tmp_path, transferring))
+    alice, bob, carol = call.alice, call.bob, stage.phone("carol", 3)
+    call.set_up()
+    call.transfer(bob, (carol, 6000), (alice, 4000))
+    call.reply(bob, 200, "NOTIFY")
+    stage.wait(3)
+    stage.engine.said()
+    assert call.ask(carol, "INVITE", sdp(6002)) == 26_002
+    assert call.reply(alice, 200, "INVITE", sdp(4002)) == 24_002
+    told = [each.split() for each in stage.engine.said()]
+    assert [each[0] for each in told] == ["offer", "offer", "answer", "answer"]
+    assert [each[-1] for each in told] == ["6002", "16002", "4002", "14002"]
+    assert [each[1:3] for each in told[1:3]] == [["bob", "alice2"]] * 2  # with the tags of that leg
+    assert call.ask(alice, "INVITE", sdp(4004)) == 24_004
+    stage.engine.said()
+    assert call.reply(carol, 488, "INVITE") == 0
+    undone = {each.rpartition(" ")[0] for each in stage.engine.said()}
+    assert len(undone) == 4, "offer and answer of before, in both calls"
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_bridged_previous_offerer_may_send_offerless_reinvite(tmp_path, dies):
+    """The SDP in the 200 is a new offer, not an answer to that party's previous offer."""
+    call = Call(stage := Stage(tmp_path, transferring))
+    alice, carol = call.alice, stage.phone("carol", 3)
+    call.set_up()
+    call.transfer(call.bob, (carol, 6000), (alice, 4000))
+    call.ask(carol, "INVITE", sdp(6002)), call.reply(alice, 200, "INVITE", sdp(4002))
+    stage.engine.said()
+    assert call.ask(carol, "INVITE") == 0
+    if dies:
+        stage.restart()
+    assert call.reply(alice, 200, "INVITE", sdp(4004)) == 24_004
+    assert call.ask(carol, "ACK", sdp(6004)) == 26_004
+    told = [each.split() for each in stage.engine.said()]
+    assert [each[0] for each in told] == ["offer", "offer", "answer", "answer"]
+    hers = ("offer", "4004"), ("answer", "16004")
+    assert [told[0], told[3]] == [[kind, "alice2", "bob", port] for kind, port in hers]
+
+
+def test_browser_gets_webrtc_answer_from_replacement_worker(tmp_path):
+    call = Call(stage := Stage(tmp_path, streams=("ws:192.0.2.100:8080",)))
+    call.alice = stage.phone("dave", "192.0.2.4:4000;transport=ws;flow=4")
+    call.begin(), stage.restart(), call.reply(call.bob, 200, "INVITE", sdp(5000))
+    assert stage.engine.commands[-1][b"ICE"] == b"force"
+
+
+def test_anchored_retriever_is_not_given_port_of_parked_caller(tmp_path):
+    async def policy(request) -> None:
+        if request.method == "REGISTER":
+            request.save()
+            return
+        if request.message.from_uri.startswith(b"sip:bob@") and not request.in_dialog:
+            assert anchor_request_media(request)
+        await parks(request)
+
+    call = Call(stage := Stage(tmp_path, policy))
+    for phone, port in ((call.alice, 4000), (call.bob, 5000)):
+        call.ask(phone, "INVITE", sdp(port), uri="sip:701@example.com", outside=True)
+        stage.send(phone, phone.ack(phone.final_response()))
+    assert port_in(call.bob.final_response()) == 10_009
+    assert call.bob.last("INVITE").body == b"", "his engine makes of his offer what she gets"
+
+
+def test_first_party_of_click_to_dial_is_held_at_its_relay(tmp_path):
+    call = Call(stage := Stage(tmp_path))
+    both = [B2bEntity(b"sip:%b@example.com" % name, b"") for name in (b"alice", b"bob")]
+    joints = stage.world.joints
+    joints.sender.run_due_actions(
+        create_originated_call(joints.tracker, *both, {}, (b"one", b"two")).key
+    )
+    stage.take(stage.world.collect())
+    call.reply(call.alice, 200, "INVITE", sdp(4000)), stage.wait(0)
+    assert port_in(call.alice.last("ACK")) == 24_000, "offer and answer have passed it"

@@ -1,0 +1,314 @@
+"""Tests for media relay selection and health, including unresponsive and removed relays."""
+
+from __future__ import annotations
+
+import pytest
+
+from proxy.features.media.anchor_options import anchor_request_media
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.media.bencode import bencode_dumps
+from proxy.features.media.hooks import install_media
+from proxy.features.media.quality import parse_relay_quality
+from proxy.features.media.relays import MAX_DELETES_PER_TICK, UNREADABLE_RESPONSE, parse_ng_response
+from proxy.gateways.gateway import Gateway, GatewayEntry
+from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
+from proxy.shm.gateway_table import RETRY_AT
+from tests.unit.features.media.call import Call
+from tests.unit.features.media.fake_engine import Stage, anchoring, port_in, sdp
+
+
+@pytest.fixture
+def call(tmp_path) -> Call:
+    """Return an established call."""
+    made = Call(Stage(tmp_path))
+    made.set_up()
+    return made
+
+
+def hang_up(call: Call) -> None:
+    call.ask(call.alice, "BYE")
+    call.reply(call.bob, 200, "BYE")
+
+
+def test_marking_relay_down_again_keeps_its_retry_time(call):
+    """Otherwise no trial call would ever test whether the relay is back up."""
+    engines, table = call.stage.world.worker.features[MediaAnchor].engines, call.stage.table
+    member = engines.members[call.engine.name]
+    engines.set_health(member.name, True)
+    retry = table.read_u64(member.row, RETRY_AT)
+    assert retry > call.stage.world.worker.wall_ms
+    call.stage.wait(5)
+    engines.set_health(member.name, True)
+    assert table.read_u64(member.row, RETRY_AT) == retry
+
+
+def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
+    engines, call.engine.silent = call.stage.world.worker.features[MediaAnchor].engines, True
+    call.ask(call.alice, "UPDATE", sdp(4002)), call.stage.wait(0.65)
+    assert (call.engine.said(), engines.is_down(call.engine.name)) == (["?"] * 3, False)
+    call.stage.wait(0.1)
+    assert engines.is_down(call.engine.name)
+    assert call.stage.table.down_reason(engines.members[call.engine.name].row) == b"silent"
+
+
+def test_deferred_deletes_are_sent_in_limited_batches(call):
+    engines = call.stage.world.worker.features[MediaAnchor].engines
+    engines.deferred_deletes.extend(
+        (call.engine.name, b"%d" % n) for n in range(MAX_DELETES_PER_TICK + 1)
+    )
+    engines.tick()
+    assert call.engine.said() == ["delete"] * MAX_DELETES_PER_TICK
+    assert engines.deferred_deletes.maxlen == MAX_PENDING_MEDIA_REQUESTS, (
+        "an engine may never come back"
+    )
+
+
+def test_removed_relay_still_gets_delete_for_its_calls(call):
+    call.stage.world.worker.features[MediaAnchor].engines.set_relays({0: []})
+    hang_up(call)
+    call.sweep()
+    assert call.engine.said() == ["delete alice2"]
+
+
+def test_disabled_relay_gets_no_new_calls(tmp_path):
+    stage = Stage(tmp_path, engines=2)
+    engines, (aside, other) = stage.world.worker.features[MediaAnchor].engines, stage.engines
+    members = list(engines.members.values())
+    engines.set_relays({0: members, 1: members}, {(0, aside.name), (1, other.name)})
+    call = Call(stage)
+    for _ in range(6):
+        call.begin()
+        call.reply(call.bob, 486, "INVITE")
+    assert (len(aside.said()), len(other.said())) == (0, 6)
+    assert aside.name in engines.members, "calls that it has go on"
+
+
+def test_relays_share_calls_by_weight(tmp_path):
+    stage = Stage(tmp_path, engines=2)
+    engines = stage.world.worker.features[MediaAnchor].engines
+    weights = zip(engines.members.items(), (1, 9), strict=True)
+    engines.set_relays(
+        {0: [Gateway(GatewayEntry(name, "", weight=n), g.row) for (name, g), n in weights]}
+    )
+    chosen = [engines.select_relays(b"call %d" % n).next_gateway(0).name for n in range(200)]
+    assert 5 < chosen.count(stage.engine.name) < 40
+
+
+def test_call_fails_immediately_if_all_relays_are_disabled(call):
+    engines = call.stage.world.worker.features[MediaAnchor].engines
+    engines.set_relays({0: [*engines.members.values()]}, {(0, call.engine.name)})
+    call.begin()
+    assert (call.alice.received[-1].status, call.engine.said()) == (500, [])
+    assert call.stage.world.count("sipherd:media_failures") == 1
+    engines.set_relays({1: [*engines.members.values()]})
+    assert [*engines.sets] == [1]
+    assert engines.select_relays(b"call", 0).next_gateway(0) is None, (
+        "a reload has taken that set away"
+    )
+
+
+def test_call_ends_normally_after_media_relays_are_unconfigured(call):
+    install_media(call.stage.world.worker, None)
+    hang_up(call)
+    call.sweep()
+    assert call.engine.said() == []
+
+
+def test_relay_result_is_not_applied_to_next_call_with_same_key(call):
+    media, tracker = (
+        call.stage.world.worker.features.get(MediaAnchor),
+        call.stage.world.worker.dialogs,
+    )
+    ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
+    before = tracker.get_dialog(key)
+    assert media.reopen_dialog(before) is not None
+    media.on_session_deleted(before, b"", {})
+    assert call.ask(call.alice, "INVITE", sdp(4002)) == 14002, "it has come back to life"
+    before.did = bytes(16)
+    assert media.reopen_dialog(before) is None
+
+
+def test_slow_relay_gets_only_one_delete(call):
+    hang_up(call)
+    call.engine.waits = True
+    for _ in range(2):
+        media, tracker = (
+            call.stage.world.worker.features.get(MediaAnchor),
+            call.stage.world.worker.dialogs,
+        )
+        ((key, _),) = call.stage.world.dialog_table.scan(0, 1000)[0]
+        media.release(tracker.get_dialog(key))
+    assert len(call.engine.waiting) == 1
+
+
+def test_unreachable_relay_gets_delete_when_it_is_back_up(call):
+    engines = call.stage.world.worker.features[MediaAnchor].engines
+    call.engine.silent = True
+    hang_up(call)
+    call.sweep()
+    call.stage.wait(1)
+    assert engines.is_down(call.engine.name)
+    call.engine.said()
+    call.sweep()
+    assert call.engine.said() == [], "nobody asks it but for whether it is there"
+    call.engine.silent = False
+    engines.tick()
+    call.sweep()
+    assert call.engine.said() == ["ping", "delete alice2"]
+
+
+def test_relay_that_responds_too_late_gets_delete(tmp_path):
+    stage = Stage(tmp_path, engines=2)
+    for each in stage.engines:
+        each.waits = True
+    Call(stage).begin()
+    slow, other = sorted(stage.engines, key=lambda each: -len(each.waiting))
+    other.waits = False
+    stage.wait(1)
+    slow.waits = False
+    slow.answer()
+    assert (len(slow.calls), len(other.calls)) == (1, 1)
+    for _ in range(2):
+        stage.world.worker.features[MediaAnchor].engines.tick()
+    assert (len(slow.calls), len(other.calls)) == (0, 1)
+
+
+@pytest.mark.parametrize("number", [0, 1])
+def test_per_branch_offers_all_use_the_same_relay(tmp_path, number):
+    """Both offers go to the first relay chosen, which has run out of ports."""
+    call = Call(stage := Stage(tmp_path, anchoring(networks=("inside", "outside")), engines=2))
+    carol = call.also_rings("carol", 3)
+    full, other = stage.engines[number], stage.engines[1 - number]
+    full.failure = b"Ran out of ports"
+    full.waits = True
+    call.begin()
+    full.answer()
+    stage.take(stage.world.collect())
+    assert [len(each.calls) for each in (full, other)] == [0, 1]
+    assert other.said() == ["offer alice2 4000"] * 2
+    for phone in (call.bob, carol):
+        assert port_in(phone.last("INVITE")) == 14000
+
+
+@pytest.mark.parametrize(
+    ("method", "within", "engines", "found"),
+    [
+        ("INVITE", False, 0, True),
+        ("INVITE", False, 7, False),  # there is no such set
+        ("MESSAGE", False, 0, False),
+        ("INVITE", True, 0, False),
+    ],
+)
+def test_which_requests_can_anchor_media(tmp_path, method, within, engines, found):
+    said = []
+
+    async def policy(request) -> None:
+        if request.method == "REGISTER":
+            request.save()
+            return
+        if request.in_dialog == within:
+            said.append(anchor_request_media(request, engines=engines))
+        if request.in_dialog:
+            request.relay()
+        else:
+            request.relay(request.lookup())
+
+    call = Call(Stage(tmp_path, policy))
+    call.ask(call.alice, method, sdp(4000), uri=call.bob.aor, outside=True)
+    if within:
+        call.reply(call.bob, 200, "INVITE")
+        call.ask(call.bob, "INVITE", sdp(5000))
+    assert said == [found]
+
+
+def test_anchor_media_after_first_relay_call_raises(tmp_path):
+    async def policy(request) -> None:
+        if request.method == "REGISTER":
+            request.save()
+            return
+        await request.relay(request.lookup())
+        with pytest.raises(RuntimeError, match="before the first relay"):
+            anchor_request_media(request)
+
+    call = Call(Stage(tmp_path, policy))
+    call.begin()
+    call.reply(call.bob, 486, "INVITE")
+    assert call.alice.received[-1].status == 486
+
+
+@pytest.mark.parametrize(
+    ("wishes", "offers"),
+    [
+        ({}, 1),
+        ({"caller": "rtp", "callee": "rtp"}, 1),
+        ({"callee": "srtp"}, 2),  # each branch gets its own SRTP keys
+        ({"caller": "webrtc"}, 2),
+        ({"codecs": ("PCMA",)}, 2),
+        ({"networks": ("inside", "outside")}, 2),
+    ],
+)
+def test_forks_share_one_offer_if_it_is_plain_rtp(tmp_path, wishes, offers):
+    call = Call(Stage(tmp_path, anchoring(**wishes)))
+    call.also_rings("carol", 3)
+    call.begin()
+    assert call.engine.said() == ["offer alice2 4000"] * offers
+
+
+@pytest.mark.parametrize(
+    ("said", "is_sound"),
+    [
+        ({"sdp": "v=0", "recordings": ["/rec/1"]}, True),
+        ({"recordings": ["/rec/1", 1]}, False),
+        ({"recordings": "/rec/1"}, False),
+        ({"sdp": 1}, False),
+    ],
+)
+def test_relay_result_is_validated(said, is_sound):
+    assert (parse_ng_response(bencode_dumps(said)) != UNREADABLE_RESPONSE) == is_sound
+    assert parse_ng_response(bencode_dumps(said)[:-1]) == UNREADABLE_RESPONSE
+
+
+@pytest.mark.parametrize(
+    ("stats", "average", "found"),
+    [
+        ({}, {}, None),
+        ({b"packets": []}, {}, None),
+        ({b"packets": b"many"}, {}, None),
+        ({b"packets": 9}, {b"jitter": 4}, {"packets": 9, "jitter_ms": 4}),
+        ({b"packets": 9}, {b"packet loss": [], b"jitter": b"nan"}, {"packets": 9}),
+    ],
+)
+def test_malformed_quality_metrics_are_omitted(stats, average, found):
+    streams = [{b"flags": [b"RTP"], b"SSRC": 4711, b"stats": stats}]
+    said = {b"tags": {b"alice": {b"medias": [{b"streams": streams}]}}}
+    said[b"SSRC"] = {b"4711": {b"average MOS": average}}
+    assert parse_relay_quality(said, b"alice").get("caller") == found
+
+
+@pytest.mark.parametrize("callees", [(b"bob", b"carol"), (b"carol", b"bob")])
+def test_fork_with_most_packets_is_reported_as_callee(callees):
+    packets = {b"alice": 9, b"bob": 50, b"carol": 0}
+    tags = {}
+    for tag in (b"alice", *callees):
+        stream = {b"flags": [b"RTP"], b"stats": {b"packets": packets[tag]}}
+        tags[tag] = {b"medias": [{b"streams": [stream]}] * 2}  # audio and video
+    found = {"caller": {"packets": 18}, "callee": {"packets": 100}}
+    assert parse_relay_quality({b"tags": tags}, b"alice") == found
+
+
+def test_spiralled_call_is_anchored_only_once(tmp_path):
+    said = []
+
+    async def policy(request) -> None:
+        if request.method == "REGISTER":
+            request.save()
+        else:
+            said.append(anchor_request_media(request))
+            request.relay(request.lookup())
+
+    call = Call(Stage(tmp_path, policy))
+    call.begin()
+    _, _, rest = call.bob.last("INVITE").data.partition(b"\r\n")
+    via = b"Via: SIP/2.0/UDP 192.0.2.2:5060;branch=z9hG4bKback\r\n"
+    call.stage.send(call.bob, b"INVITE sip:alice@example.com SIP/2.0\r\n" + via + rest)
+    assert (said, call.engine.said()) == ([True, False], ["offer alice2 4000"])

@@ -1,0 +1,363 @@
+"""Tests for call forwarding by a phone's 3xx redirect: billing, limits and loops."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from proxy.dialog.decoded import DialogRecord, decode
+from tests.unit.core.bench import with_policy
+from tests.unit.features.media.call import Call
+from tests.unit.features.media.fake_engine import Stage, sdp
+from workers.testing.policy_kit import PolicyKit
+
+POLICY = """
+async def on_request(request):
+    if not request.is_for_us:
+        request.reply(403)
+        return
+    request.record_route()
+    request.add_header("X-Called", request.uri.user)
+    number = request.uri.user
+    if number.isdigit():
+        if request.gateway is None and await request.authorize():
+            await request.relay_to("carriers")
+        else:
+            request.reply(403, "Not at our expense")
+        return
+    outcome = await request.follow(await request.relay(request.lookup(), timeout=20))
+    if outcome.status in (403, 480, 486) and number != b"dave":
+        request.relay(request.lookup("sip:voicemail@example.com"))
+"""
+EXAMPLES = Path(__file__).parents[4] / "conf" / "examples"
+CARRIER = "192.0.2.50:5060"
+PHONES = {"bob": "192.0.2.2:5060", "carol": "192.0.2.3:5060", "voicemail": "192.0.2.20:5060"}
+OUTSIDE = {"caller": "sip:+4930@carrier.example", "source": CARRIER}
+
+
+@pytest.fixture
+def kit(tmp_path: Path) -> PolicyKit:
+    (tmp_path / "routing.py").write_text(POLICY)
+    members = {"north": {"uri": f"sip:{CARRIER}"}}
+    made = PolicyKit(
+        tmp_path / "routing.py",
+        users={"bob": "secret"},
+        profiles=[],
+        gateways={"carriers": {"members": members}},
+    )
+    for user, place in PHONES.items():
+        made.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
+    return made
+
+
+def redirect_with_302(kit: PolicyKit, invite, *contacts: str, **headers: str) -> list:
+    """Respond to `invite` with a 302 to `contacts`."""
+    return kit.answer(invite, 302, headers={"Contact": ", ".join(contacts), **headers})
+
+
+def record_of(kit: PolicyKit) -> DialogRecord:
+    ((key, payload),) = kit.world.worker.dialogs.store.table.scan(0, 100)[0]
+    return decode(key, payload)
+
+
+@pytest.mark.parametrize(
+    "to",
+    ["sip:4917155@example.com", "sip:4917155@192.0.2.2", "sip:4917155@192.0.2.100", "tel:4917155"],
+)
+def test_call_forwarded_to_mobile_is_billed_to_forwarding_user(kit, to):
+    invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    out = redirect_with_302(kit, invite, f"<{to}>")[-1]
+    assert str(out) == f"{CARRIER} INVITE sip:4917155@{CARRIER}"
+    assert out.message.named(b"Diversion") == [
+        b"<sip:bob@example.com>;reason=unconditional;counter=1"
+    ]
+    assert [str(each) for each in kit.answer(out, 200)] == [f"{CARRIER} 200 Answer"]
+    assert record_of(kit).forwarded_by == b"bob@example.com", "who pays for it to its end"
+
+
+@pytest.mark.parametrize("called", ["sip:b%6Fb@example.com", "sip:bob@192.0.2.100"])
+def test_forwarding_user_is_normalised_from_any_called_uri(kit, called):
+    out = redirect_with_302(
+        kit, kit.request("INVITE", called, **OUTSIDE)[-1], "<sip:4917155@example.com>"
+    )
+    assert str(out[-1]) == f"{CARRIER} INVITE sip:4917155@{CARRIER}"
+    assert record_of(kit).forwarded_by == b"bob@example.com"
+
+
+def test_failed_forward_goes_to_voicemail_of_original_callee(kit):
+    invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    out = redirect_with_302(kit, invite, "<sip:4917155@example.com>")[-1]
+    last = kit.answer(out, 486)[-1]
+    assert str(last) == f"{PHONES['voicemail']} INVITE sip:voicemail@{PHONES['voicemail']}"
+    told = [last.message.named(name) for name in (b"X-Called", b"Diversion")]
+    assert told == [[b"bob"], []], "nothing of where else it has been"
+
+
+def test_voicemail_gets_identity_of_original_caller():
+    """With the mailbox owner's identity, the voicemail would play the messages to the caller."""
+    kit = PolicyKit(EXAMPLES / "residential.py", users={"bob": "secret"}, profiles=[])
+    kit.add_address(1, "192.0.2.50")
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    caller = {"P-Asserted-Identity": "<sip:+4930@carrier.example>"}
+    invite = kit.request("INVITE", "sip:bob@example.com", headers=caller, **OUTSIDE)[-1]
+    mobile = redirect_with_302(kit, invite, "<tel:+4917155>")[-1]
+    assert str(mobile) == f"{CARRIER} INVITE sip:+4917155@{CARRIER}"
+    assert mobile.message.named(b"P-Asserted-Identity") == [b"<sip:bob@example.com>"]
+    voicemail = kit.answer(mobile, 486)[-1]
+    assert str(voicemail) == "192.0.2.20:5060 INVITE sip:bob@192.0.2.20:5060"
+    assert voicemail.message.named(b"P-Asserted-Identity") == [b"<sip:+4930@carrier.example>"]
+    assert len(voicemail.message.named(b"Diversion")) == 1
+    assert record_of(kit).forwarded_by == b""
+
+
+def test_redirect_rejected_by_policy_is_not_followed(kit):
+    invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    last = redirect_with_302(kit, invite, "<sip:eve@example.net>")[-1]
+    assert str(last) == f"{PHONES['voicemail']} INVITE sip:voicemail@{PHONES['voicemail']}"
+    assert str(kit.answer(last, 404)[-1]) == f"{CARRIER} 404 Answer"
+
+
+def test_forwarding_user_is_same_tenant_only_in_own_domain(tmp_path):
+    (tmp_path / "routing.py").write_text(
+        "async def on_request(request):\n    request.log('asked', own=request.is_from_colleague)\n"
+        "    if phones := request.lookup():\n"
+        "        await request.follow(await request.relay(phones))\n"
+    )
+    domains = ["example.com", "example.net"]
+    for domain in domains:
+        kit = PolicyKit(tmp_path / "routing.py", domains=domains)
+        kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
+        invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+        redirect_with_302(kit, invite, f"<sip:carol@{domain}>")
+        assert f"'own': {domain == 'example.com'}" in kit.log[1]
+
+
+def test_follow_reports_why_redirect_target_was_not_called(tmp_path):
+    (tmp_path / "routing.py").write_text(
+        "async def on_request(request):\n    if not request.is_for_us:\n"
+        "        return request.uri.user.isdigit() and request.reply(int(request.uri.user))\n"
+        "    for _ in range(3):\n"
+        "        outcome = await request.follow(await request.relay(request.lookup()))\n"
+        "        request.values.setdefault('heard', []).append(outcome.status)\n"
+        "    request.reply(299, str(request.values['heard']))\n"
+    )
+    kit = PolicyKit(tmp_path / "routing.py")
+    kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
+    last = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    for user in ("403", "300", "unanswered"):
+        last = redirect_with_302(kit, last, f"<sip:{user}@example.net>")[-1]
+    assert last.line == "299 [403, 300, 480]"
+
+
+PAYING = """
+async def on_request(request):
+    request.record_route()
+    payer = request.transferred_by and request.transferred_by.aor
+    if request.uri.user.isdigit():
+        request.log("pays", payer=payer)
+        return request.reply(403)
+    outcome = await request.relay(request.lookup())
+    if {follows} or not payer:
+        await request.follow(outcome)
+    if {goes_on} and payer:
+        request.relay(request.lookup("sip:voicemail@example.com"))
+"""
+
+
+def forwarded_twice(folder: Path, follows: bool, goes_on: bool) -> tuple[PolicyKit, list]:
+    """Forward a call from Bob to Carol, and from Carol to a forbidden number."""
+    (folder / "routing.py").write_text(PAYING.format(follows=follows, goes_on=goes_on))
+    kit = PolicyKit(folder / "routing.py", profiles=[])
+    for user, place in PHONES.items():
+        kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
+    sent = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)
+    for user in ("carol", "900"):
+        sent = redirect_with_302(kit, sent[-1], f"<sip:{user}@example.com>")
+    return kit, sent
+
+
+@pytest.mark.parametrize("follows", [True, False])
+def test_second_forward_is_billed_to_second_user(tmp_path, follows):
+    kit, sent = forwarded_twice(tmp_path, follows, goes_on=False)
+    assert [fields["payer"] for *_, fields in kit.world.log.events] == [b"carol@example.com"]
+    assert sent[-1].message.status == 480
+
+
+def test_billing_reverts_to_first_user_when_second_forward_fails(tmp_path):
+    kit, sent = forwarded_twice(tmp_path, follows=True, goes_on=True)
+    assert sent[-1].to.hostport.decode() == PHONES["voicemail"]
+    assert record_of(kit).forwarded_by == b"bob@example.com"
+
+
+def test_forwarding_loop_is_not_followed(kit):
+    invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    second = redirect_with_302(kit, invite, "<sip:carol@example.com>")[-1]
+    assert str(second) == f"{PHONES['carol']} INVITE sip:carol@{PHONES['carol']}"
+    third = redirect_with_302(kit, second, "<sip:bob@example.com>")[-1]
+    assert str(third) == f"{PHONES['voicemail']} INVITE sip:voicemail@{PHONES['voicemail']}"
+
+
+def test_redirect_from_unregistered_target_is_not_followed(tmp_path):
+    """There would be no account to bill."""
+    (tmp_path / "routing.py").write_text(
+        "from proxy.registrar.lookup import target_for\nasync def on_request(request):\n"
+        "    outcome = await request.relay([target_for('sip:1@192.0.2.9')])\n"
+        "    await request.follow(outcome)\n"
+    )
+    kit = PolicyKit(tmp_path / "routing.py")
+    sent = redirect_with_302(
+        kit, kit.request("INVITE", "sip:1@example.com")[-1], "<sip:2@example.com>"
+    )
+    assert [each.line.partition(" ")[0] for each in sent] == ["ACK", "480"]
+
+
+@pytest.mark.parametrize("status", [300, 302, 399])
+def test_redirect_is_not_passed_to_caller(kit, status):
+    for host in (4, 5):
+        kit.register("sip:dave@example.com", f"sip:dave@192.0.2.{host}:5060")
+    for invite in kit.request("INVITE", "sip:dave@example.com", **OUTSIDE)[1:]:
+        sent = kit.answer(invite, status, headers={"Contact": "<sip:eve@example.net>"})
+    assert str(sent[-1]) == f"{CARRIER} 480 Temporarily Unavailable"
+
+
+def test_failure_of_other_branch_is_kept_when_redirect_is_rejected(kit):
+    for host in (4, 5):
+        kit.register("sip:dave@example.com", f"sip:dave@192.0.2.{host}:5060")
+    _, refuses, forwards = kit.request("INVITE", "sip:dave@example.com", **OUTSIDE)
+    kit.answer(refuses, 400, headers={"Contact": "<sip:carol@example.com>"})
+    assert redirect_with_302(kit, forwards, "<sip:eve@example.net>")[-1].line == "400 Answer"
+    invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    sent = kit.answer(invite, 400, headers={"Contact": "<sip:carol@example.com>"})
+    assert sent[-1].line == "400 Answer", "which sends nothing on"
+
+
+@pytest.mark.parametrize(("less", "more"), [(";q=0", ";q=0.1"), (";q=0.999", "")])
+def test_redirect_contact_with_highest_q_is_followed(kit, less, more):
+    invite = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)[-1]
+    contacts = [f"<sip:4917155@example.com>{less}", f"<sip:carol@example.com?a=b>{more}"]
+    contacts.insert(0, "<sip:no@such@place>")
+    last = redirect_with_302(
+        kit, invite, *contacts, Diversion="<sip:bob@example.com>;reason=No-Answer"
+    )[-1]
+    assert str(last) == f"{PHONES['carol']} INVITE sip:carol@{PHONES['carol']}"
+    assert last.message.named(b"Diversion") == [b"<sip:bob@example.com>;reason=no-answer;counter=1"]
+
+
+TELLING = """
+async def on_request(request):
+    request.record_route()
+    row = request.check_source_address(1) is not None
+    told = {"row": row, "media": request.anchor_media(), "payer": request.transferred_by}
+    request.log("asked", group=request.source_group, **told)
+    if request.is_for_us:
+        outcome = await request.follow(await request.relay(request.lookup()), at_most=2)
+        request.log("over", status=outcome.status, payer=request.transferred_by)
+"""
+
+
+def test_forwarded_call_does_not_inherit_privileges_of_caller(tmp_path):
+    """The caller's trusted address applies to the original request only, not to a redirect."""
+    (tmp_path / "routing.py").write_text(TELLING)
+    kit = PolicyKit(tmp_path / "routing.py", profiles=[])
+    kit.add_address(1, "192.0.2.50")
+    for user, place in PHONES.items():
+        kit.register(f"sip:{user}@example.com", f"sip:{user}@{place}")
+    sent = kit.request("INVITE", "sip:bob@example.com", **OUTSIDE)
+    for user in ("carol", "voicemail", "dave"):
+        sent = redirect_with_302(kit, sent[-1], f"<sip:{user}@example.com>")
+    assert [line.partition("'INVITE', ")[2] for line in kit.log] == [
+        "'group': 1, 'row': True, 'media': False, 'payer': None}",
+        "'group': -1, 'row': False, 'media': False, 'payer': User(b'bob@example.com')}",
+        "'group': -1, 'row': False, 'media': False, 'payer': User(b'carol@example.com')}",
+        "'status': 480, 'payer': User(b'carol@example.com')}",
+        "'status': 480, 'payer': User(b'bob@example.com')}",
+        "'status': 480, 'payer': None}",
+    ]
+
+
+RENAMING = """
+async def on_request(request):
+    request.record_route()
+    if request.in_dialog:
+        request.relay()
+    elif request.transferred_by:
+        request.change_from(user="4930")
+        request.replace_body("for the carrier", "text/plain")
+        await request.relay() if request.uri.user == b"busy" else request.reply(403)
+    else:
+        request.change_to("Bob")
+        await request.follow(await request.relay(request.lookup()))
+        request.relay(request.lookup("sip:voicemail@example.com"))
+"""
+
+
+@pytest.mark.parametrize("profiles", [None, []])
+@pytest.mark.parametrize("place", ["busy", "forbidden"])
+def test_header_and_body_changes_for_failed_redirect_are_reverted(tmp_path, place, profiles):
+    (tmp_path / "routing.py").write_text(RENAMING)
+    kit = PolicyKit(tmp_path / "routing.py", profiles=profiles)
+    for user, at in PHONES.items():
+        kit.register(f"sip:{user}@example.com", f"sip:{user}@{at}")
+    invite = kit.request("INVITE", "sip:bob@example.com")[-1]
+    last = redirect_with_302(kit, invite, f"<sip:{place}@{CARRIER}>")[-1]
+    if place == "busy":
+        last = kit.answer(last, 486)[-1]
+    assert (last.to.hostport.decode(), last.message.body) == (PHONES["voicemail"], b"")
+    (bye,) = kit.follow_up(kit.answer(last, 200)[-1], "BYE")
+    assert last.header("From") == bye.header("From") == invite.header("From")
+    assert last.message.to_addr.display == bye.message.to_addr.display == b"Bob"
+
+
+def test_media_relay_gets_original_offer_after_failed_redirect(tmp_path):
+    async def policy(request) -> None:
+        if request.method == "REGISTER":
+            request.save()
+        elif request.transferred_by:
+            request.replace_body(sdp(6000))
+            await request.relay()
+        else:
+            request.anchor_media()
+            await request.follow(await request.relay(request.lookup()))
+            request.relay(request.lookup("sip:voicemail@example.com"))
+
+    call = Call(Stage(tmp_path, policy))
+    carol = call.stage.phone("carol", 3)
+    call.stage.phone("voicemail", 20)
+    call.begin()
+    assert call.reply(call.bob, 302, "INVITE", contact=carol.contact) == 16_000
+    assert call.reply(carol, 486, "INVITE") == 14_000
+
+
+SECOND = """
+if request.transferred_by:
+    user = request.transferred_by
+    return request.log("asked", uri=request.uri.raw, user=user.aor, realm=user.realm)
+await request.relay([target_for("sip:192.0.2.9")])
+await request.follow(await request.relay(request.lookup()))
+"""
+
+
+@pytest.mark.parametrize(
+    ("contact", "asked"),
+    [
+        ("<sip:carol@example.com?a=b>", True),
+        ("<sip:carol@example.com", False),
+        ("<tel:1 2>", False),
+    ],
+)
+def test_redirect_is_followed_after_earlier_relay_was_declined(tmp_path, contact, asked):
+    kit = with_policy(tmp_path, SECOND)
+    kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
+    invite = kit.answer(kit.request("INVITE", "sip:bob@192.0.2.100")[-1], 603)[-1]
+    assert redirect_with_302(kit, invite, contact)[-1].message.status == 603
+    told = [[*fields.values()][2:] for *_, fields in kit.world.log.events]
+    assert told == [[b"sip:carol@example.com", b"bob@example.com", b"example.com"]] * asked
+
+
+def test_forwarder_is_the_owner_of_the_binding_and_not_the_request_uri(tmp_path):
+    kit = with_policy(tmp_path, SECOND.replace("lookup()", "lookup('sip:bob@example.com')"))
+    kit.register("sip:bob@example.com", f"sip:bob@{PHONES['bob']}")
+    invite = kit.answer(kit.request("INVITE", "sip:bob@other.example")[-1], 486)[-1]
+    redirect_with_302(kit, invite, "<sip:carol@example.com>")
+    assert [fields["user"] for *_, fields in kit.world.log.events] == [b"bob@example.com"]

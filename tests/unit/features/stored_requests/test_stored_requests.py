@@ -1,0 +1,145 @@
+"""Tests for which requests are stored so that another worker can resume them."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from proxy.features.stored_requests.request_store import (
+    SCAN_BATCH_ROWS,
+    RequestStore,
+    StoredRequest,
+    stored_request_key,
+)
+from proxy.registrar.binding import decode
+from proxy.registrar.expire import standalone_horizon
+from proxy.shm.location_table import LocationTable
+from proxy.sip.message import parse
+from tests.unit.core.bench import relay_of, request
+from workers.testing.policy_kit import PolicyKit
+
+POLICY = '''"""A time limit for phones, another way for those who are busy."""
+
+from proxy.routing.request import Request
+
+
+async def on_request(request: Request) -> None:
+    if request.uri.user == b"desk":
+        request.relay(request.lookup(), timeout=20)
+        return
+    outcome = await request.relay(request.lookup(), timeout=20)
+    if outcome.status == 486:
+        await request.relay(request.lookup("sip:desk@example.com"), timeout=20)
+'''
+
+
+@pytest.fixture
+def kit(tmp_path):
+    (tmp_path / "policy.py").write_text(POLICY)
+    listeners = ("192.0.2.100:5060", "192.0.2.100:5070")
+    kit = PolicyKit(tmp_path / "policy.py", domains=["example.com"], listeners=listeners)
+    kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    kit.register("sip:desk@example.com", "sip:desk@192.0.2.3:5060")
+    table = LocationTable.create(str(tmp_path / "waking.table"), 4)
+    worker = kit.world.worker
+    worker.features[RequestStore] = RequestStore(worker, table, os.getpid())
+    return kit
+
+
+@pytest.mark.parametrize("status", [200, 404])
+def test_call_is_stored_after_one_second_until_final_response(kit, status):
+    _, invite = kit.request("INVITE", "sip:bob@example.com", listener=1)
+    kit.answer(invite, 180)
+    assert not kit.world.worker.features[RequestStore].rows()
+    kit.advance(1.1)
+    (row,) = kit.world.worker.features[RequestStore].rows()
+    assert row.data.startswith(b"INVITE sip:bob@example.com ")
+    assert (row.until, row.listener) == (kit.world.worker.wall + 20, 1)
+    kit.answer(invite, status)
+    assert not kit.world.worker.features[RequestStore].rows()
+
+
+def test_rerouted_call_is_stored_again(kit):
+    _, invite = kit.request("INVITE", "sip:bob@example.com")
+    kit.advance(1.1)
+    (_, elsewhere) = kit.answer(invite, 486)
+    assert not kit.world.worker.features[RequestStore].rows()
+    kit.advance(1.1)
+    assert len(kit.world.worker.features[RequestStore].rows()) == 1
+    kit.hang_up()
+    kit.answer(elsewhere, 487)
+    assert not kit.world.worker.features[RequestStore].rows()
+
+
+@pytest.mark.parametrize(
+    ("method", "user", "tag"),
+    [("MESSAGE", "bob", ""), ("INVITE", "bob", ";tag=within"), ("INVITE", "desk", "")],
+)
+def test_only_initial_invite_with_waiting_policy_is_stored(kit, method, user, tag):
+    kit.receive(
+        f"""
+        {method} sip:{user}@example.com SIP/2.0
+        Via: SIP/2.0/UDP 192.0.2.1:5060;branch=z9hG4bK1
+        From: <sip:alice@example.com>;tag=1
+        To: <sip:{user}@example.com>{tag}
+        Call-ID: one
+        CSeq: 1 {method}
+        """
+    )
+    assert kit.world.layer.clients.with_method(method)
+    kit.advance(1.1)
+    assert not kit.world.worker.features[RequestStore].rows()
+
+
+def test_finished_requests_are_swept_from_table(kit):
+    worker = kit.world.worker
+    for answered in (True, False):
+        _, invite = kit.request("INVITE", "sip:bob@example.com")
+        kit.advance(1.1)
+        if answered:
+            kit.answer(invite, 200)
+    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 2
+    worker.features[RequestStore].sweep(standalone_horizon(1, worker.wall + 1))
+    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 1
+    assert len(worker.features[RequestStore].rows()) == 1
+    # no timer has fired, as if the worker had crashed
+    worker.set_time(worker.now, worker.wall_ms + 20_000)
+    assert worker.features[RequestStore].rows() == []
+
+
+def test_row_version_increases_with_each_change(kit):
+    """The higher version wins, in whatever order other nodes receive the changes (R11)."""
+    worker, seen = kit.world.worker, []
+    _, invite = kit.request("INVITE", "sip:bob@example.com")
+    kit.advance(1.1)
+    ((key, payload),) = worker.features[RequestStore].table.scan(0, 1_000)[0]
+    seen.append(decode(payload)[0])
+    kit.answer(invite, 200)
+    seen.append(decode(worker.features[RequestStore].table.read_with_stamp(key)[0])[0])
+    assert 0 < seen[0].version < seen[1].version
+    assert seen[0].origin == seen[1].origin == worker.registrar.rules.node
+    worker.features[RequestStore].remove(b"never kept")
+    assert len(worker.features[RequestStore].table.scan(0, 1_000)[0]) == 1
+
+
+def test_more_rows_than_one_scan_are_all_listed_and_swept(kit, tmp_path):
+    worker, relay = kit.world.worker, relay_of(kit.world, request())
+    kept = RequestStore(worker, LocationTable.create(str(tmp_path / "many"), 2_000), 77)
+    for number in range(SCAN_BATCH_ROWS + 1):
+        assert kept.store(b"%d" % number, relay, worker.wall + 1)
+    row = StoredRequest(worker.wall + 1, 1, 77, 0, relay.source.sockaddr, relay.message.data)
+    assert kept.rows() == [row] * (SCAN_BATCH_ROWS + 1)
+    kept.sweep(standalone_horizon(1, worker.wall + 2))
+    assert kept.rows() == []
+
+
+def test_each_request_and_phone_has_its_own_key():
+    data = request().data
+    others = [data.replace(*one) for one in ((b"bKa", b"bKb"), (b"c1", b"c2"), (b"=a", b"=b"))]
+    keys = [
+        stored_request_key(parse(each), phone)
+        for each in (data, *others)
+        for phone in (b"", b"token")
+    ]
+    assert len({*keys}) == 8

@@ -1,0 +1,147 @@
+"""Tests for topology hiding tokens: encrypted values, rewritten Call-IDs and tags."""
+
+from functools import partial
+
+import pytest
+
+from proxy.core.signing.encryption import decrypt_token, encrypt_token
+from proxy.core.signing.signer import Signer
+from proxy.dialog.topology_hiding import TO_CALLEE, TO_CALLER, HidingState
+from proxy.errors import BadMessage
+from proxy.features.topology_hiding.b2bua_tags import (
+    decode_tag,
+    external_dialog_ref,
+    external_tag,
+    internal_dialog_ref,
+    replaced_tag,
+    split_dialog_ref,
+    tag_change,
+)
+from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
+from proxy.shm.shards import SHARDS
+from proxy.sip.header_ids import TO
+from proxy.sip.message import parse
+from proxy.sip.scanner import hash_call_id
+from tests.unit.core.bench import request
+
+SIGNER = Signer(b"a secret of some length")
+OTHER = Signer(b"another secret of such a length")
+
+
+def test_token_decrypts_only_with_same_secret_and_context():
+    texts = [b"SIP/2.0/UDP 10.0.0.1:5060;branch=z9hG4bK-1;rport=5060", b"", b"<sip:10.0.0.9;lr>"]
+    text = encrypt_token(SIGNER, b"branch", texts, packs=True)
+    assert b"10.0.0" not in text
+    assert text.replace(b"-", b"").replace(b"_", b"").isalnum()
+    assert decrypt_token(SIGNER, b"branch", text, packs=True) == texts
+    assert decrypt_token(SIGNER, b"other", text, packs=True) == []
+    assert decrypt_token(OTHER, b"branch", text, packs=True) == []
+    for at in range(len(text)):
+        changed = text[:at] + (b"A" if text[at : at + 1] != b"A" else b"B") + text[at + 1 :]
+        # the last character has unused bits
+        assert decrypt_token(SIGNER, b"branch", changed, packs=True) in ([], texts)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"SIP/2.0/TLS [2001:db8::1];branch=z9hG4bKa;rport=5061;received=2001:db8::1;S<;k=",
+        b"<sip:192.0.2.100;lr;did=1.2.3;k=0123456789abcdef>, <sip:10.0.0.9;transport=tcp;lr>",
+        'SIP/2.0/UDP 10.0.0.1;branch=z9hG4bKa;comment="für"'.encode(),
+        bytes(range(1, 256)),
+    ],
+)
+def test_token_is_decrypted_by_another_signer_with_same_secret(text):
+    for packs in (False, True):
+        there = Signer(b"a secret of some length")
+        made = encrypt_token(SIGNER, b"branch", [text, b""], packs)
+        assert decrypt_token(there, b"branch", made, packs) == [text, b""]
+
+
+@pytest.mark.parametrize("text", [b"", b"A", b"====", b"\xff\xfe", b"not sealed by anybody"])
+def test_invalid_token_decrypts_to_nothing(text):
+    assert decrypt_token(SIGNER, b"", text) == []
+
+
+def test_rewritten_call_id_maps_to_same_worker():
+    for number in range(300):
+        own = b"%d-1a2b3c@192.168.1.%d" % (number * 7919, number % 256)
+        shown = external_call_id(SIGNER, b"PBX", own, b"tag")
+        assert shown.startswith(b"PBX.")
+        assert b"192.168" not in shown
+        assert hash_call_id(shown) % SHARDS == hash_call_id(own) % SHARDS
+        assert internal_call_id(SIGNER, shown) == own
+        assert internal_call_id(OTHER, shown) == shown
+        assert external_call_id(SIGNER, b"PBX", own, b"other") != shown
+
+
+def test_call_id_too_long_to_rewrite_is_unchanged():
+    assert external_call_id(SIGNER, b"th", b"x" * 100, b"tag") != b"x" * 100
+    long = bytes(range(48, 58)) * 25
+    shown = external_call_id(SIGNER, b"th", long, b"tag")
+    assert len(shown) <= 255
+    assert internal_call_id(SIGNER, shown) == long
+    assert internal_call_id(SIGNER, b"a.b.c@host") == b"a.b.c@host"
+    assert external_call_id(SIGNER, b"", long, b"tag") == long
+
+
+def test_rewritten_call_id_never_exceeds_255_bytes():
+    own = b"x" * 150
+    shown = [external_call_id(SIGNER, b"p." + b"x" * size, own, b"tag") for size in range(31)]
+    assert max(map(len, shown)) == 255
+    assert {internal_call_id(SIGNER, each) for each in shown} == {own}
+
+
+def test_rewritten_tag_encodes_party_and_dialog_id():
+    for did, side in ((b"1", TO_CALLER), (b"1", TO_CALLEE), (b"2", TO_CALLEE)):
+        hidden = HidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
+        party = decode_tag(SIGNER, external_tag(SIGNER, hidden, side, b"same"))
+        assert (party.side, party.did, party.tag) == (side, did, b"same")
+        assert external_tag(SIGNER, hidden, side, b"") == b""
+
+
+def test_tag_too_long_to_rewrite_is_rejected():
+    hidden = HidingState(b"tb", b"", b"<sip:h;lr;did=1>")
+    shown = []
+    with pytest.raises(BadMessage, match="too long"):
+        shown.extend(
+            external_tag(SIGNER, hidden, TO_CALLER, b"x" * size) for size in range(150, 255)
+        )
+    assert len(shown[-1]) == 255
+
+
+def test_duplicate_tag_parameters_are_both_rewritten():
+    lines = ["SIP/2.0 491 Request Pending", "Via: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK1"]
+    lines += ["From: <sip:a@b>;tag=1", 'To: "->" <sip:c@d;tag=x>;tag=2;tag=2']
+    lines += ["Call-ID: 1", "CSeq: 1 INVITE"]
+    message = parse("\r\n".join([*lines, "", ""]).encode())
+    changes = tag_change(message, TO, b"ours")
+    assert list(changes.values()) == [b'"->" <sip:c@d;tag=x>;tag=ours;tag=ours']
+
+
+def test_replaces_parameters_are_case_insensitive():
+    """The receiver of a Replaces owns `to-tag` and knows the other party by a rewritten tag."""
+    name = b"call;To-Tag=own;FROM-tag=other"
+    assert split_dialog_ref(name) == (b"call", b"own", b"other")
+    assert replaced_tag(request(headers="Replaces: call;From-Tag=other;To-Tag=own")) == b"own"
+    shown = external_dialog_ref(SIGNER, HidingState(b"tb", b"", b"<sip:h;lr;did=1>"), True, name)
+    assert shown.startswith(b"call;To-Tag=own;FROM-tag=B2B.")
+    assert internal_dialog_ref(SIGNER, shown) == name
+    known = external_call_id(SIGNER, b"th", b"call", b"other")
+    assert external_dialog_ref(SIGNER, HidingState(b"t", b"th"), True, name) == name.replace(
+        b"call", known
+    )
+
+
+def test_cache_of_rewritten_values_is_limited():
+    signer, hidden = (
+        Signer(b"a secret of some length"),
+        HidingState(b"b", own_routes=b"<sip:h;lr;did=1>"),
+    )
+    for show in (
+        partial(external_tag, signer, hidden, TO_CALLER),
+        partial(external_call_id, signer, b"th", b"x"),
+    ):
+        signer.external_id_cache.update(dict.fromkeys(range(20_000)))
+        show(b"tag")
+        assert len(signer.external_id_cache) < 20_000

@@ -1,0 +1,132 @@
+"""The code paths in ARCHITECTURE.md list functions that really run, in that order."""
+
+from __future__ import annotations
+
+import re
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from proxy.core import proxy_core
+from tests.unit.features.auth.digest_auth import AuthWorld
+from tests.unit.workers.conftest import child, lines, log  # noqa: F401 - fixtures
+from tests.unit.workers.settings.test_reloadable import IDLE
+from tests.unit.workers.supervisor.test_reload import NEW, NEW_CODE
+from tests.unit.workers.supervisor.test_reload import World as Supervisor
+from workers.runtime.child import Child
+from workers.runtime.gateways import GatewaySource, build_gateways
+from workers.runtime.revision import ConfigRevision
+from workers.settings.sections import Config
+from workers.storage.database import Database
+from workers.storage.gateway_tables import GatewayTableLoader
+from workers.storage.setup import create_tables, with_database
+from workers.testing.policy_kit import PolicyKit
+from workers.udp.revision import WorkerRevision
+
+ROOT = Path(__file__).resolve().parents[2]
+WAYS = (
+    (ROOT / "ARCHITECTURE.md").read_text().partition("\n## Code paths\n")[2].partition("\n## ")[0]
+)
+STEP = re.compile(r"^- `(.+?)` \(`(.+?)`\): ", re.MULTILINE)
+
+pytestmark = pytest.mark.skipif(
+    not proxy_core.__file__.endswith(".py"), reason="compiled functions cannot be followed: --pure"
+)
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Config:
+    return Config.model_validate(
+        {
+            "node": {"runtime_dir": tmp_path},
+            "location": {"capacity": 1_000},
+            "storage": {"urls": [f"sqlite:///{tmp_path}/rows.db"]},
+            "gateways": {"carriers": {"table": "dispatcher"}},
+        }
+    )
+
+
+def registers(child: Child) -> None:  # noqa: F811
+    kit = PolicyKit(ROOT / "conf/routing.py", users={"alice": "x"})
+    contact = {"Contact": "<sip:alice@192.0.2.1>"}
+    (answer,) = kit.request("REGISTER", ALICE, caller=ALICE, password="x", headers=contact)
+    assert answer.line == "200 OK"
+
+
+def calls(child: Child) -> None:  # noqa: F811
+    kit = PolicyKit(ROOT / "conf/routing.py", profiles=[])
+    kit.register(ALICE, "sip:alice@192.0.2.2:5060")
+    *_, invite = kit.request("INVITE", ALICE, caller="sip:bob@example.com")
+    *_, answer = kit.answer(invite, 200)
+    (bye,) = kit.follow_up(answer, "BYE")
+    assert bye.line.startswith("BYE")
+
+
+def reloads(child: Child) -> None:  # noqa: F811
+    supervisor = Supervisor()
+    supervisor.tried(ConfigRevision(NEW, NEW_CODE))
+    for _ in range(2):
+        for each in supervisor.children:
+            each.look()
+        supervisor.tick()
+    assert supervisor.config == NEW
+    folder = child.config.node.runtime_dir / "worker"
+    folder.mkdir()
+    here = AuthWorld(folder)
+    child.listeners = here.listeners
+    WorkerRevision(child, here.script).apply(here.worker, IDLE)
+
+
+def reads_a_row(child: Child) -> None:  # noqa: F811
+    (url,) = child.config.storage.urls
+    create_tables(url)
+    row = "INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:192.0.2.50')"
+    with_database(url, lambda connection: [str(connection.exec_driver_sql(row).rowcount)])
+    tables = GatewayTableLoader(child, [Database(url, child.log)])
+    tables.request_load(None)  # type: ignore[arg-type]
+    tables.start_load_if_due(0.0)
+    assert tables._thread is not None
+    tables._thread.join()
+    source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
+    assert source.refresh(child.config.gateways)
+    assert "carriers:1" in build_gateways(source, child.tables.gateways).sets
+
+
+ALICE = "sip:alice@example.com"
+THINGS: dict[str, Callable[[Child], None]] = {
+    "A REGISTER with a password": registers,
+    "A call from INVITE to BYE": calls,
+    "A reload": reloads,
+    "A new gateway row": reads_a_row,
+}
+
+
+def test_every_documented_code_path_has_a_scenario():
+    assert re.findall(r"^### (.+)$", WAYS, re.MULTILINE) == list(THINGS)
+
+
+@pytest.mark.parametrize("title", THINGS)
+def test_documented_functions_are_called_in_order(title, child):  # noqa: F811
+    steps = STEP.findall(WAYS.partition(f"### {title}\n")[2].partition("\n### ")[0])
+    assert len(steps) >= 5
+    left = list(steps)
+
+    def follow(frame: Any, event: str, _: Any) -> None:
+        if event == "call" and left:
+            name, file = left[0]
+            code = frame.f_code
+            if code.co_qualname == name and code.co_filename.endswith(f"/{file}"):
+                del left[0]
+
+    threading.setprofile(follow)
+    sys.setprofile(follow)
+    try:
+        THINGS[title](child)
+    finally:
+        sys.setprofile(None)
+        threading.setprofile(None)
+    assert not left, f"{left[0][0]} is not on the way, or comes earlier"

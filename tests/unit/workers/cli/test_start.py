@@ -1,0 +1,201 @@
+"""Tests for startup: fresh start, trial run, upgrade and rollback.
+
+Startup changes the running process, so each test runs in its own.
+"""
+
+from __future__ import annotations
+
+import base64
+import errno
+import gc
+import os
+import signal
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import chain
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from proxy.errors import SipherdError
+from tests.shm.shm_family import run
+from tests.unit.workers.supervisor.test_released_server import RECORDED, Running
+from workers.cli import start
+from workers.runtime.child import ChildSpec
+from workers.runtime.revision import ConfigRevision
+from workers.settings.sections import Config
+from workers.supervisor import signals, upgrade_state
+from workers.supervisor.slots import ProcessExit
+from workers.supervisor.system import RealSystem
+from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
+from workers.system import priority
+from workers.system.pure_python import PURE
+from workers.system.version import VERSION
+
+ANSWERS = "async def on_request(request): request.reply(404)\n"
+
+
+@pytest.fixture(scope="module")
+def before(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+    folder = tmp_path_factory.mktemp("before") / "run"
+    found = Running(max(RECORDED.glob("running-*.tar.xz")), folder)
+    yield found
+    found.close()
+
+
+def hand(before: Running, /, **otherwise: Any) -> list[ChildSpec]:
+    """Hand the recorded server's state to this process; return a spec for each child role."""
+    state = before.state.model_copy(update={"pid": os.getpid(), **otherwise})
+    os.environ[HANDOVER_ENV_VAR] = str(upgrade_state.write_upgrade_state(state))
+    for fd in chain(*state.descriptors().values()):
+        os.set_inheritable(fd, True)
+    return [ChildSpec(role, lambda child: 0) for role in {each.role for each in state.children}]
+
+
+def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, capfd):
+    file, left = tmp_path / "policy.py", before.folder / ".trial"
+    routing = before.config.routing.model_copy(update={"script": file})
+    config = before.config.model_copy(update={"routing": routing})
+
+    def trial(policy: str, kinds: Callable[[list[ChildSpec]], list[ChildSpec]] = list) -> None:
+        file.write_text(policy)
+        os.environ[DRY_RUN_ENV_VAR] = "1"
+        try:
+            assert start.serve(config, kinds(hand(before, pid=os.getppid()))) == 0
+        except (SipherdError, ImportError) as error:
+            print(error, flush=True)
+
+    def said(*given: Any) -> str:
+        assert run(partial(trial, *given)) == 0
+        assert sorted(before.folder.iterdir()) == files
+        return capfd.readouterr().out
+
+    files = sorted(before.folder.iterdir())
+    (left / "of one that was killed").mkdir(parents=True)
+    assert said(ANSWERS) == f'{{"version":"{VERSION}"}}\n'
+    assert "is never awaited" in said("async def on_request(request): request.authorize()")
+    assert "self_test" in said(ANSWERS + "def self_test(): 1 / 0")
+    assert "this version has no " in said(ANSWERS, lambda kinds: kinds[1:])
+    assert "workers.none" in said(ANSWERS, lambda kinds: [*kinds, ChildSpec("a", "workers.none")])
+
+
+@pytest.mark.parametrize("reload_asked", [False, True])
+def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, reload_asked, capfd):
+    def supervise(children: Any, resources: Any, system: RealSystem) -> Any:
+        assert (HANDOVER_ENV_VAR in os.environ, os.get_inheritable(resources.lock_fd)) == (
+            False,
+            False,
+        )
+        assert (gc.isenabled(), gc.get_freeze_count() > 0, steps) == (True, True, ["ahead"])
+        found: deque[int] = deque()
+        os.write(resources.log_output.pipe.ends[1], b"a line of a child\n")
+        system.wait(0, found)
+        assert list(found) == [signal.SIGHUP] * reload_asked
+        os.write(resources.ready[1], bytes(4))
+        signal.alarm(60)
+        system.wait(None, found)  # a child's readiness report wakes it
+        return SimpleNamespace(run=lambda: 7)
+
+    def take_over() -> None:
+        start.Supervisor, priority.raise_priority = supervise, lambda: steps.append("ahead")
+        gc.unfreeze(), gc.disable()
+        assert start.serve(before.config, hand(before, reload_asked=reload_asked)) == 7
+
+    steps: list[str] = []
+    assert run(take_over) == 0
+    said = capfd.readouterr().err
+    assert f"took over version={VERSION} children={len(before.state.children)}\n" in said
+    assert "a line of a child\n" in said
+
+
+def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
+    def become(program: str, arguments: list[str], variables: dict[str, str]) -> None:
+        back = upgrade_state.read_upgrade_state(variables)
+        assert (program, variables["NOTIFY_SOCKET"]) == (back.own.command.executable, manager)
+        assert back.failed.startswith(f"version {VERSION}: this version has no")
+        sys.exit()
+
+    def take_over() -> None:
+        os.execve, os.environ["NOTIFY_SOCKET"] = become, manager
+        with pytest.raises(SystemExit):
+            start.serve(before.config, hand(before)[1:])
+        with pytest.raises(
+            SipherdError, match="no previous version to roll back to: this version has no"
+        ):
+            start.serve(before.config, hand(before, before=None)[1:])
+
+    manager = str(tmp_path / "notify")
+    assert run(take_over) == 0
+
+
+def test_rollback_uses_previous_config_regardless_of_file(before):
+    def go_on() -> None:
+        edition = base64.b64encode(ConfigRevision(before.config, b"").to_bytes()).decode()
+        hand(before, before=None, own=before.state.before.model_copy(update={"edition": edition}))
+        start.start = lambda config: config
+        assert start.run(before.config.path) == before.config
+
+    before.config.path.write_text("[of a later version]")
+    assert run(go_on) == 0
+
+
+@pytest.mark.parametrize("by", ["nobody", "the file", "the environment", "being compiled"])
+def test_plain_sources_require_opt_in(by, monkeypatch):
+    monkeypatch.setattr(start, "is_compiled", lambda: by == "being compiled")
+    monkeypatch.setattr(start, "serve", lambda config, specs: 0)
+    monkeypatch.setattr(os, "environ", {PURE: "1"} if by == "the environment" else {})
+    config = Config.model_validate({"workers": {"pure": by == "the file"}})
+    if by == "nobody":
+        with pytest.raises(SipherdError, match="compiled modules are missing"):
+            start.start(config)
+    else:
+        assert start.start(config) == 0
+
+
+@pytest.mark.parametrize(
+    ("file", "what"), [(None, "system error"), ("/a.log", "/a.log cannot be used")]
+)
+def test_os_error_at_startup_gives_readable_message(config, file, what):
+    def refuse(*_: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files", file)
+
+    def begin() -> None:
+        start.LogOutput.open = refuse
+        with pytest.raises(SipherdError, match=rf"^{what}: Too many open files\.$"):
+            start.serve(config, [])
+
+    assert run(begin) == 0
+
+
+def test_each_exited_child_is_reaped_once_with_its_status(capfd):
+    def supervise() -> None:
+        system, ended = RealSystem(signals.SupervisorPoller()), deque[ProcessExit]()
+        files = os.listdir("/proc/self/fd")
+
+        def first() -> int:
+            return 4 if os.listdir("/proc/self/fd") == files else 5
+
+        children = (first, lambda: 1 // 0, lambda: time.sleep(60), lambda: time.sleep(60))
+        *pids, staying = map(system.fork, children)
+        assert first() == 4, "a fork leaves no file open, here or there"
+        system.kill(pids[2], signal.SIGKILL)
+        for pid in pids:
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        system.reap(ended)
+        assert set(ended) == {
+            ProcessExit(pids[0], 4),
+            ProcessExit(pids[1], 1),
+            ProcessExit(pids[2], None, 9),
+        }
+        system.kill(pids[0], 0)  # an exited process
+        system.kill(staying, signal.SIGKILL)
+        os.waitpid(staying, 0)
+        system.reap(ended)
+        assert len(ended) == 3
+
+    assert run(supervise) == 0
+    assert "ZeroDivisionError" in capfd.readouterr().err

@@ -1,0 +1,931 @@
+"""Tests for the clusterer process: message forwarding, commands, counters and logging."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import Counter
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import orjson
+import pytest
+
+from proxy.cluster.change_encoder import ChangeEncoder
+from proxy.cluster.counts import PIPE, PROFILE
+from proxy.cluster.digests import Digests
+from proxy.cluster.frames import Frame, decode, encode
+from proxy.cluster.link import LinkState
+from proxy.cluster.messages import ClusterHeartbeat, CountsReport, FrameKind, Hello
+from proxy.cluster.settings import make_secret_fingerprint
+from proxy.cluster.store import ReplicationHorizon
+from proxy.cluster.wire import DATA_CHANNEL
+from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.decoded import encode as encode_dialog
+from proxy.dialog.profiles import GATEWAY, QUOTA_BASE, gateway_quota_key
+from proxy.dialog.record import did_of
+from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.gateways.gateway import GatewayEntry
+from proxy.limits import counters as ids
+from proxy.limits.counters import EVENTS_LOST
+from proxy.script_tables.record import NEVER_EXPIRES, ScriptRecord
+from proxy.script_tables.record import encode as encode_record
+from proxy.shm import layout
+from proxy.shm.dialog_table import DialogTable
+from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, OVER_CALL_LIMIT, GatewayTable
+from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.in_parts import iter_batches
+from proxy.shm.profile_table import ProfileTable
+from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.table_ids import DESTINATIONS, DIALOGS, LOCATION, SCRIPTS
+from proxy.storage.queries import decode_storage_query
+from proxy.versions.hlc import HybridClock
+from tests.unit.workers.clusterer.test_gateway_quotas import SETS
+from tests.unit.workers.clusterer.test_gateway_quotas import did as call_of
+from workers.clusterer import messengers, saved_state
+from workers.clusterer.bus import QUEUE_SIZES
+from workers.clusterer.gateway_quotas import UNLIMITED, GatewayCallScan, SharedChannelCounters
+from workers.clusterer.nodes import configured_nodes
+from workers.clusterer.operator_commands import MAX_RESULTS, OperatorCommands
+from workers.clusterer.process import ClustererProcess
+from workers.clusterer.replicated import dialog_adapter, open_store, script_adapter
+from workers.clusterer.report import STARTUP_GRACE_MS, WARNING_INTERVAL_MS, ClusterReport
+from workers.clusterer.topology import Topology
+from workers.control.commands import Commands
+from workers.control.commands.cluster import ClusterCommands
+from workers.control.commands.command import CommandError
+from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM
+from workers.runtime.dialogs import create_dialog_tracker
+from workers.runtime.internal_messages import InternalMessage
+from workers.settings.contents import CONTENTS, COUNTER_CAPABILITIES
+from workers.settings.sections import Config
+from workers.settings.storage import DialogSettings
+from workers.tables.cluster import STATUS_BYTES
+
+WALL = 1_700_000_000_000
+FURTHER = {"id": 2, "contents": ["limits"], "peers": {2: "tcp://127.0.0.2", 3: "tcp://127.0.0.3"}}
+
+
+@pytest.fixture
+def config(config: Config) -> Config:
+    cluster = {
+        "bind": "tcp://127.0.0.1",
+        "insecure": True,
+        "peers": {2: "tcp://127.0.0.2"},
+        "provisioned": ["domain"],
+        "seed": True,
+        "max_clock_lead_seconds": 30,
+        "tags": {"vip": "backup"},
+        "further": [FURTHER],
+    }
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    return Config.model_validate({**kept, "cluster": cluster})
+
+
+class Clusterer:
+    """Clusterer of node 7, which is in two clusters: both contain node 2, one also node 3."""
+
+    def __init__(self, child: Any) -> None:
+        self.child = child
+        self.peers: list[set[int]] = []
+        self.refused: list[str] = []
+        self.bus: Any = SimpleNamespace(
+            counters=Counter(),
+            set_peers=lambda urls, keys: self.peers.append(set(urls)),
+            drain_rejected_addresses=lambda: self.refused,
+            drain_rejecting_peers=list,
+        )
+        memory = saved_state.load_saved_state(child, WALL)
+        self.topology = Topology(child, self.bus, memory, lambda: None)
+        self.rows = messengers.RowMessenger(self.topology)
+        self.events = messengers.EventMessenger(self.topology)
+        self.activated: list[tuple[Any, str]] = []
+        self.orders = OperatorCommands(
+            self.topology, lambda *tag: self.activated.append(tag), lambda: None
+        )
+        self.topology.set_nodes(configured_nodes(child.config))
+        self.orders.replay_saved_commands()
+
+    def reach(self, *nodes: int, over: int = 0) -> None:
+        for cluster in self.topology.clusters.values():
+            for node, link in cluster.links.items():
+                link.next_hop = (over or node) if node in nodes else 0
+
+    @property
+    def nodes(self) -> dict[int, set[int]]:
+        """Peer node IDs, by cluster."""
+        return {number: set(each.links) for number, each in self.topology.clusters.items()}
+
+    def sent(self, kind: FrameKind) -> list[tuple[int, bytes]]:
+        """Return the destination and body of each outgoing frame of this kind."""
+        ready = [each for one in self.topology.clusters.values() for each in one.drain_outbox()]
+        frames = [decode(data) for _, _, data in ready]
+        return sorted((frame.destination, frame.body) for frame in frames if frame.kind == kind)
+
+    def order(self, name: str, **arguments: object) -> str:
+        self.number = getattr(self, "number", 0) + 1
+        order = {"number": self.number, "name": name, "arguments": arguments}
+        self.orders.receive(bytes((InternalMessage.CLUSTER_COMMAND,)) + orjson.dumps(order))
+        return self.orders.results[str(self.number)]
+
+
+@pytest.fixture
+def clusterer(child: Any) -> Clusterer:
+    return Clusterer(child)
+
+
+@pytest.mark.parametrize(
+    ("to", "reached", "told"),
+    [
+        (0, (2, 3), [2, 3]),
+        (0, (3,), [3]),
+        (3, (2, 3), [3]),
+        (2, (2, 3), [2]),
+        (2, (3,), []),
+        (0x102, (2,), []),
+    ],
+)
+def test_rows_are_sent_once_to_each_recipient(to, reached, told, clusterer):
+    clusterer.reach(*reached, over=reached[0])
+    message = bytes((InternalMessage.ROWS,)) + to.to_bytes(2, "little") + b"rows"
+    assert clusterer.rows.send(message)
+    assert clusterer.sent(FrameKind.ROWS) == [(node, b"rows") for node in told]
+
+
+def test_events_are_queued_until_peer_is_reachable(clusterer, child, monkeypatch):
+    monkeypatch.setattr(messengers, "MAX_QUEUED_EVENTS", 3)
+    events = messengers.EventMessenger(clusterer.topology)
+    clusterer.reach()
+    for number in range(5):
+        assert events.send(bytes((InternalMessage.EVENT, number)))
+    assert child.tables.slots.total(EVENTS_LOST) == 2
+    assert clusterer.sent(FrameKind.EVENT) == []
+    clusterer.reach(2, 3)
+    events.tick(), events.tick()
+    newest = [(node, bytes((number,))) for node in (2, 3) for number in (2, 3, 4)]
+    assert clusterer.sent(FrameKind.EVENT) == newest
+    assert events.send(bytes((InternalMessage.EVENT, 9)))
+    assert clusterer.sent(FrameKind.EVENT) == [(node, b"\x09") for node in (2, 3)], "at once"
+    heard = Frame(FrameKind.EVENT, 1, 2, 7, 5, 1, b"event")
+    clusterer.topology.clusters[1].on_frame(encode(heard), 0, WALL)
+    assert child.tables.events.pop_batch(9) == [(0, b"", 0, b"event")]
+
+
+def test_queued_events_are_paced_to_socket_capacity(clusterer):
+    events, told = clusterer.events, []
+    clusterer.reach()
+    for number in range(500):
+        events.send(b"%c%03d" % (InternalMessage.EVENT, number))
+    assert not events.has_backlog, "nobody would hear them"
+    clusterer.reach(3)
+    events.send(b"%c500" % InternalMessage.EVENT)
+    while sent := clusterer.sent(FrameKind.EVENT):
+        told += [int(body) for _, body in sent]
+        assert len(sent) < QUEUE_SIZES[DATA_CHANNEL] / 2, "changes need room too"
+        assert events.has_backlog == (len(told) < 501)
+        events.tick()
+    assert told == [*range(501)]
+
+
+def test_non_command_messages_are_forwarded_to_peers(clusterer):
+    clusterer.reach(2, 3)
+    clusterer.orders.receive(bytes((ANYCAST_COPY,)) + b"SIP/2.0 200 OK")
+    assert clusterer.sent(FrameKind.COPY) == [(node, b"SIP/2.0 200 OK") for node in (2, 3)]
+    clusterer.orders.receive(bytes((ANYCAST_DATAGRAM, 3, 0)) + b"of the second cluster")
+    assert clusterer.sent(FrameKind.STRAY) == [(3, b"of the second cluster")]
+    assert clusterer.order("reload") == ""
+
+
+COUNTED = (  # tallies of the bus and of each cluster, as name or name=statistic
+    "sent=frames_sent sent_bytes=bytes_sent received=frames_received received_bytes=bytes_received "
+    "dropped_frames=frames_dropped dropped_beats=beats_dropped bad_frames impostors "
+    "refused_connections=connections_refused",
+    "bad_frames stale_frames unknown_frames relayed=frames_relayed resends gaps clock_leads "
+    "records=records_sent applied=records_applied refused=records_refused hellos_refused overruns "
+    "snapshots snapshots_failed repaired=records_repaired",
+)
+
+
+def test_each_tally_is_added_to_its_statistic_once(clusterer, child):
+    report, sums = ClusterReport(clusterer.topology, {}), Counter[int]()
+    of_clusters = [
+        (each.wire.counters, COUNTED[1]) for each in clusterer.topology.clusters.values()
+    ]
+    for now, more in enumerate((2, 0, 1)):
+        for tallies, words in ((clusterer.bus.counters, COUNTED[0]), *of_clusters):
+            for number, names in enumerate((word.split("=") for word in words.split()), 1):
+                tallies[names[0]] += more * number
+                sums[ids.BY_NAME[f"sipherd:cluster_{names[-1]}"]] += more * number
+        report.tick(now, WALL)
+        assert {each: child.tables.slots.total(each) for each in sums} == sums
+
+
+def test_invalid_peer_frames_are_counted(clusterer, child):
+    cluster = clusterer.topology.clusters[2]
+    cluster.on_frame(b"no frame", 0, WALL)
+    for kind, epoch, body in (
+        (99, 5, b"of a later version"),
+        (FrameKind.HELLO, 5, Hello(1, 0, 0, 0, (LOCATION,)).encode()),
+        (FrameKind.COUNTS, 4, CountsReport(()).encode()),  # sent before the peer's last restart
+    ):
+        for _ in range(2):
+            cluster.on_frame(encode(Frame(kind, 2, 2, 7, epoch, 1, body)), 0, WALL)
+    ClusterReport(clusterer.topology, {}).tick(0, WALL)
+    amiss = (
+        *(ids.CLUSTER_BAD_FRAMES, ids.CLUSTER_UNKNOWN_FRAMES),
+        *(ids.CLUSTER_HELLOS_REFUSED, ids.CLUSTER_STALE_FRAMES),
+    )
+    assert [child.tables.slots.total(each) for each in amiss] == [1, 2, 2, 2]
+
+
+def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
+    report = ClusterReport(clusterer.topology, {})
+    clusterer.refused = ["192.0.2.9", "192.0.2.8"]
+    clusterer.bus.drain_rejecting_peers = lambda: {3}
+    told = []
+    for now in (0, 2_000, WARNING_INTERVAL_MS - 1, WARNING_INTERVAL_MS):
+        report.tick(500_000 + now, WALL)
+        told.append(sum("cluster connection rejected" in line for line in lines))
+    assert told == [2, 2, 2, 4]
+    assert sum("cluster connection rejected source=192.0.2.8" in line for line in lines) == 2
+    assert sum("this node is refused by=3" in line for line in lines) == 2
+
+
+def test_oversized_status_is_logged_and_previous_status_kept(clusterer, child, lines):
+    for answers in ({"1": ""}, {"2": "x" * STATUS_BYTES}):
+        ClusterReport(clusterer.topology, answers).tick(0, WALL + 5)
+        page = orjson.loads(child.tables.cluster_status.read())
+        assert (page["at"], page["epoch"], page["answers"]) == (WALL + 5, WALL, {"1": ""})
+    assert page["clusters"][0]["tags"] == [{"Tag": "vip", "Cluster": 1, "State": "backup"}]
+    assert [each["node_id"] for each in page["clusters"][1]["topology"]["Nodes"]] == [7, 2, 3]
+    assert 'cluster status too large reason="a page holds at most' in lines[-1]
+
+
+@pytest.mark.parametrize("wanted", [False, True])
+def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
+    given = {"anycast": wanted, "provisioned": ("domain",) * wanted}
+    settings = child.config.cluster.model_copy(update=given)
+    child.config = child.config.model_copy(update={"cluster": settings})
+    child.reader_eventfds = [child.wakeup_fd] * 4
+    child.tables.events = None  # no history is kept
+    cluster = Clusterer(child).topology.clusters[1]
+    for kind in (FrameKind.COPY, FrameKind.ROWS, FrameKind.EVENT):
+        cluster.on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL)
+    assert cluster.wire.counters["unknown_frames"] == (0 if wanted else 2)
+    asked = [
+        decode_storage_query(data).query_id for *_, data in child.tables.questions.pop_batch(9)
+    ]
+    assert asked == [2] * wanted, "who has sent them, by whatever way"
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments", "refusal"),
+    [
+        ("set_status", {"cluster": 3, "node": 2, "status": False}, "Cluster not found"),
+        ("set_status", {"cluster": 1, "node": 3, "status": False}, "Node not found"),
+        ("remove_node", {"cluster": 3, "node": 2}, "Cluster not found"),
+        ("remove_node", {"cluster": 1, "node": 7}, "This node cannot remove itself"),
+        ("remove_node", {"cluster": 1, "node": 3}, "Node not found"),
+        ("set_cap_status", {"cluster": 2, "capability": "usrloc-contact-repl", "status": False},
+         "Capability not found"),
+        ("activate", {"tag": "other"}, "Sharing tag not found"),
+        ("activate", {"tag": "vip/2"}, "Sharing tag not found"),
+        ("synchronize", {"table": 1}, "No other node can be reached"),
+        ("synchronize", {"table": DIALOGS},
+         "No cluster of this node replicates this data: see [cluster] contents"),
+    ],
+)  # fmt: skip
+def test_invalid_command_changes_nothing(name, arguments, refusal, clusterer):
+    assert clusterer.order(name, **arguments) == refusal
+    assert clusterer.topology.saved_state.persistent_commands == []
+    assert clusterer.peers == [{2, 3}]
+
+
+def test_commands_apply_per_cluster_until_overridden(clusterer, child):
+    assert clusterer.order("set_status", cluster=2, node=2, status=False) == ""
+    assert (clusterer.nodes, clusterer.peers[-1]) == ({1: {2}, 2: {3}}, {2, 3})
+    assert clusterer.order("set_status", cluster=2, node=3, status=False) == ""
+    assert clusterer.peers[-1] == {2}, "for the other cluster"
+    assert clusterer.order("set_status", cluster=2, node=2, status=True) == ""
+    assert clusterer.order("set_status", cluster=1, node=2, status=True) == ""
+    assert clusterer.order("remove_node", cluster=1, node=2) == ""
+    assert clusterer.nodes == {1: set(), 2: {2}}
+    for status in (False, True):
+        assert clusterer.order("set_status", cluster=1, node=7, status=status) == ""
+        assert [each.enabled for each in clusterer.topology.clusters.values()] == [status, True]
+    pipes = {"cluster": 2, "capability": COUNTER_CAPABILITIES[PIPE], "status": False}
+    assert clusterer.order("set_cap_status", **pipes) == ""
+    child.tables.cluster.set_incarnation(clusterer.topology.saved_state.epoch)
+    successor = Clusterer(child)
+    assert successor.nodes == clusterer.nodes
+    successor.orders.clear_node_removals()
+    left = [name for name, _ in successor.topology.saved_state.persistent_commands]
+    assert left == [*["set_status"] * 4, "set_cap_status"]
+    assert Clusterer(child).nodes == {1: {2}, 2: {2}}, "who was removed stays back"
+    child.tables.cluster.set_incarnation(0)
+    assert Clusterer(child).nodes == {1: {2}, 2: {2, 3}}, "another server"
+
+
+@pytest.mark.parametrize("tag", ["vip", "vip/1"])
+def test_a_tag_becomes_active_in_its_cluster(clusterer, tag):
+    assert clusterer.order("activate", tag=tag) == ""
+    assert clusterer.activated == [(clusterer.topology.clusters[1], "vip")]
+
+
+@pytest.mark.parametrize("is_later", [False, True])
+def test_disabled_nodes_and_capabilities_are_shown_as_disabled(clusterer, child, is_later):
+    one = clusterer.topology.clusters[1]
+    if is_later:  # some tables were added after the first version
+        one.settings = replace(one.settings, tables=(), optional_tables=one.settings.tables)
+    said = {"db_id": 4, "description": "office", "sip_addr": "sip:192.0.2.2"}
+    clusterer.topology.nodes = [
+        each._replace(**said) if each.node == 2 else each for each in clusterer.topology.nodes
+    ][::-1]
+    off = {"cluster": 2, "node": 3, "status": False}
+    assert clusterer.order("set_status", **off) == ""
+    for cluster, capability in ((1, "usrloc-contact-repl"), (2, COUNTER_CAPABILITIES[PIPE])):
+        off = {"cluster": cluster, "capability": capability, "status": False}
+        assert clusterer.order("set_cap_status", **off) == ""
+    assert clusterer.order("synchronize", table=LOCATION) == "No other node can be reached"
+    clusterer.reach(2)
+    following = one.links[2].receiver
+    following.state, clusterer.topology.ticked_at = LinkState.FOLLOWING, 77
+    assert clusterer.order("synchronize", table=LOCATION) == ""
+    assert (following.state, following.resync_at) == (LinkState.CATCHING_UP, 77)
+    ClusterReport(clusterer.topology, {}).tick(0, time.time_ns() // 1_000_000)
+    commands = Commands(child)
+    more = {"db_id": -1, "description": "none", "sip_addr": "none"}
+    two, three = (
+        {"node_id": node, "url": f"tcp://127.0.0.{node}:5555", **more, **state}
+        for node, state in (
+            (2, {"link_state": "Up", "state": "enabled", "next_hop": "2", **said}),
+            (3, {"link_state": "Down", "state": "disabled", "next_hop": "none"}),
+        )
+    )
+    assert commands.call("clusterer_list", {})["Clusters"] == [
+        {"cluster_id": 1, "Nodes": [two]},
+        {"cluster_id": 2, "Nodes": [two, three]},
+    ]
+    shown = [
+        {each["name"]: each["enabled"] for each in cluster["Capabilities"]}
+        for cluster in commands.call("clusterer_list_cap", {})["Clusters"]
+    ]
+    assert shown[0].pop("usrloc-contact-repl") == "no"
+    assert {*shown[0].values()} == {"yes"}
+    assert shown[1] == {COUNTER_CAPABILITIES[PIPE]: "no"}
+    clusterer.topology.ticked_at = 99
+    for cluster, capability in ((1, "usrloc-contact-repl"), (2, COUNTER_CAPABILITIES[PIPE])):
+        clusterer.order("set_cap_status", cluster=cluster, capability=capability, status=True)
+    assert not one.replication.disabled | clusterer.topology.clusters[2].counts.disabled
+    assert following.resync_at == 99, "for what was left out meanwhile"
+
+
+def test_synchronize_uses_any_cluster_with_reachable_node(clusterer):
+    one, two = clusterer.topology.clusters.values()
+    two.settings = one.settings
+    two.links[3].receiver.state = LinkState.FOLLOWING
+    assert clusterer.order("synchronize", table=LOCATION) == ""
+
+
+def test_obsolete_saved_commands_do_not_block_others(clusterer):
+    clusterer.topology.saved_state.persistent_commands = [
+        ("of a later version", {}),
+        ("remove_node", {"cluster": 1, "node": 2, "of a later version": 1}),
+        ("remove_node", {"cluster": 2, "node": 9}),
+        ("remove_node", {"cluster": 2, "node": 3}),
+    ]
+    clusterer.orders.replay_saved_commands()
+    assert clusterer.nodes == {1: {2}, 2: {2}}
+
+
+def test_command_results_are_limited_to_status_page_size(clusterer):
+    for _ in range(MAX_RESULTS + 3):
+        clusterer.order("set_status", cluster=1, node=2, status=True)
+    assert [*clusterer.orders.results] == [str(each) for each in range(4, MAX_RESULTS + 4)]
+
+
+def test_epoch_increases_despite_clock_rollback_or_lost_file(child):
+    (child.config.node.runtime_dir / "cluster.new").write_bytes(b"left by a death" * 99)
+    first = saved_state.load_saved_state(child, WALL)
+    assert first.epoch == WALL
+    second = saved_state.load_saved_state(child, 5)
+    assert second.epoch == WALL + 1
+    assert second.file.stat().st_mode & 0o007 == 0
+    second.file.unlink()
+    child.tables.cluster.set_incarnation(second.epoch)
+    third = saved_state.load_saved_state(child, 5)
+    assert third.epoch == WALL + 2
+    nonsense = b'{"epoch": %d, "nodes": [[1]], "synced": 1, "standing": [7, ["x"], ["x", 5]]}'
+    more = b'{"epoch": "1", "nodes": [["1"], 1], "reached": [[2], "3"], "standing": [[[1], {}]]}'
+    for damaged in (b"[1]", nonsense % saved_state.MAX_EPOCH, more):
+        third.file.write_bytes(damaged)
+        found = saved_state.load_saved_state(child, WALL + 9)
+        assert (found.epoch, found.nodes, found.synced_clusters, found.persistent_commands) == (
+            WALL + 9,
+            None,
+            [],
+            [],
+        )
+        assert not found.reachable_peers
+
+
+def test_state_file_write_failure_is_logged_once(child, lines):
+    memory = saved_state.load_saved_state(child, WALL)
+    good, bad = memory.file, memory.file / "below a file"
+    told = []
+    for memory.file in (bad, bad, good, bad):
+        memory.write()
+        told.append((memory.write_error != "", sum("cannot write" in line for line in lines)))
+    assert told == [(True, 1), (True, 1), (False, 1), (True, 2)]
+    assert re.search(r'file=".*below a file" reason=.*Not a directory', lines[-1])
+
+
+def test_synced_state_survives_restart(clusterer, child):
+    clusterer.topology.clusters[1].anti_entropy.declare_baseline("an operator said so")
+    clusterer.topology.clusters[1].links[2].receiver.state = LinkState.CATCHING_UP
+    ClusterReport(clusterer.topology, {}).tick(0, WALL)
+    assert saved_state.load_saved_state(child, WALL).synced_clusters == [1]
+    clusterer.topology.clusters[1].anti_entropy.has_baseline = False
+    ClusterReport(clusterer.topology, {}).tick(0, WALL)
+    assert saved_state.load_saved_state(child, WALL).synced_clusters == [], (
+        "nor is who is so no longer"
+    )
+
+
+def test_each_cluster_event_has_its_log_level(clusterer, lines):
+    levels = {
+        "error": ["node rejected"],
+        "warning": ["node down", "clock leads", "changes lost", "bad frame"],
+        "notice": ["node up", "node removed", "synced", "sharing tag changed"],
+        "info": ["next hop"],
+    }
+    wanted = [(level, event) for level, events in levels.items() for event in events]
+    for _, event in wanted:
+        clusterer.topology.clusters[2].wire.log_event(event, "node 3")
+    del lines[:]
+    ClusterReport(clusterer.topology, {}).tick(0, WALL)
+    found = [line.removesuffix(' cluster=2 what="node 3"\n').split(maxsplit=3) for line in lines]
+    assert [(level, event) for _, level, _, event in found] == wanted
+
+
+def test_failed_state_file_write_is_retried(clusterer):
+    memory, report = clusterer.topology.saved_state, ClusterReport(clusterer.topology, {})
+    memory.reachable_peers, good = [], memory.file
+    memory.file = good / "below a file"
+    memory.write(), report.tick(0, WALL)
+    memory.file, failures = good, []
+    for now in (saved_state.WRITE_RETRY_MS - 1, saved_state.WRITE_RETRY_MS):
+        report.tick(now, WALL)
+        failures.append(memory.write_error != "")
+    assert failures == [True, False]
+    good.unlink(), report.tick(9 * saved_state.WRITE_RETRY_MS, WALL)
+    assert not good.exists(), "but none that was"
+
+
+@pytest.mark.parametrize("is_same", [True, False])
+def test_recreated_table_is_not_synced(is_same, child):
+    before = saved_state.load_saved_state(child, WALL)
+    before.synced_clusters = [1, "2"]
+    before.table_seeds = before.table_seeds if is_same else [5]
+    before.nodes, before.reachable_peers = [["1", None]], [2, 3]
+    before.write()
+    after = saved_state.load_saved_state(child, WALL)
+    known = ([1] if is_same else [], before.nodes, before.reachable_peers)
+    assert (after.synced_clusters, after.nodes, after.reachable_peers) == known
+    found = Clusterer(child).topology.clusters.values()
+    assert [each.anti_entropy.has_baseline for each in found] == [is_same, False]
+
+
+def test_node_that_lost_a_policy_table_is_not_synced(child, tmp_path):
+    child.config = child.config.model_copy(update={"tables": {"notes": None}})
+    found = []
+    for number, seed in enumerate((5, 5, 6)):
+        child.tables.scripts = {
+            "notes": ScriptRecordStore.create(f"{tmp_path}/{number}", 9, seed=seed)
+        }
+        memory = saved_state.load_saved_state(child, WALL)
+        found.append(memory.synced_clusters)
+        memory.synced_clusters = [1]
+        memory.write()
+    assert found == [[], [1], []]
+    assert len(memory.table_seeds) == 3, "of phones, gateways and notes: others may come and go"
+    settings = Clusterer(child).topology.clusters[1].settings
+    assert (settings.tables, settings.optional_tables) == ((LOCATION, DESTINATIONS), (SCRIPTS,)), (
+        "for 0.1.0"
+    )
+    cluster = child.config.cluster.model_copy(update={"contents": ("location",)})
+    child.config = child.config.model_copy(update={"cluster": cluster})
+    assert saved_state.current_table_seeds(child) == [child.tables.location.seed], (
+        "those that are shared"
+    )
+
+
+def test_synced_state_is_kept_while_node_list_is_unknown(clusterer):
+    """The database that lists the nodes may be unreachable."""
+    memory = clusterer.topology.saved_state
+    memory.synced_clusters = [1]
+    clusterer.topology.clusters.clear()
+    ClusterReport(clusterer.topology, {}).tick(0, WALL)
+    assert memory.synced_clusters == [1]
+
+
+def test_gateway_channels_are_divided_in_one_cluster_only(child):
+    child.config = child.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
+    child.tables.profiles = ProfileTable.create(None, 16, 16)
+    topology = Clusterer(child).topology
+    assert [topology.clusters[each].replication.supports_quotas for each in (1, 2)] == [True, False]
+    assert [topology.count_kinds(each) for each in (1, 2)] == [[PROFILE, PIPE], [PIPE]]
+    ClusterReport(topology, {}).tick(0, WALL)
+    shown = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["capabilities"]
+    assert [each["name"] for each in shown["Capabilities"][-2:]] == [
+        COUNTER_CAPABILITIES[PROFILE],
+        COUNTER_CAPABILITIES[PIPE],
+    ]
+
+
+def test_first_gateway_reports_resized_limit_and_channel_demand(child):
+    child.config = child.config.model_copy(update={"gateways": SETS})
+    gateways = child.tables.gateways = GatewayTable.create(None, 1)
+    places, found = SharedChannelCounters(child, ProfileTable.create(None, 16, 16)), []
+    for refused in (3, 3, -6, 0):  # the statistics may be reset
+        found.append(places.gateway_usage(frozenset())[b"north"])
+        row = gateways.claim_row(b"north", 1)
+        gateways.write_u32(row, CALL_LIMIT_OVERRIDE, 1 + 20)
+        gateways.increment_counter(row, OVER_CALL_LIMIT, refused)
+    assert [(each.limit, each.rejected_calls) for each in found] == [
+        (30, 0),
+        (20, 3),
+        (20, 3),
+        (20, 0),
+    ]
+
+
+def test_removed_or_unlimited_gateway_rejects_no_calls(child, monkeypatch):
+    members = ProfileTable.create(None, 16, 1_000)
+    child.config = child.config.model_copy(update={"gateways": SETS})
+    places = SharedChannelCounters(child, members)
+    assert members.join(gateway_quota_key(b"gone"), call_of(1), 7, 0, 1)
+    assert places.set_quota(b"gone", 10 * QUOTA_BASE) == 1
+    monkeypatch.setattr(GatewayCallScan, "ROWS", 19)  # so one pass covers 950 of 1,000 members
+    assert places.gateway_usage(frozenset()) is None, "nobody knows yet which calls there are"
+    trunks = places.gateway_usage(frozenset())
+    assert {name: each[:2] for name, each in trunks.items()} == {
+        b"north": (30, 0),
+        b"gone": (UNLIMITED, 1),
+    }
+
+
+def test_gateway_limits_follow_last_reload(child):
+    places, found = SharedChannelCounters(child, ProfileTable.create(None, 16, 16)), []
+    north, both = GatewayEntry("north", "sip:192.0.2.8", calls=30), "pstn=4;transcoding=2"
+    apart = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
+    for members in ([north, apart], [north]):
+        groups = {"carriers": SimpleNamespace(members=members)}
+        places._source = SimpleNamespace(refresh=lambda sets: True, groups=groups)
+        found.append({name: each.limit for name, each in places.gateway_usage(frozenset()).items()})
+    assert found == [{b"north": 30, **apart.resource_limits}, {b"north": 30}]
+
+
+@pytest.mark.parametrize("is_full", [True, False])
+def test_gateway_channel_assignment_is_retried(is_full):
+    members, north = ProfileTable.create(None, 16, 2), frozenset({b"north"})
+    survey, place, placed = GatewayCallScan(members, 7), gateway_quota_key(b"north"), []
+    survey.tick(frozenset(), frozenset(), 0.0)
+    assert members.join(GATEWAY + b"\0north", call_of(1), 7, 0, 1)
+    if is_full:
+        for number in range(2, members.members + 1):
+            members.join(b"other\0", call_of(number), 7, 0, 1)
+        mend = partial(members.leave, b"other\0", call_of(2), 1)
+    else:
+        stripe_at = layout.HEADER_BYTES + (members.hash_of(place) & 255) * layout.CACHE_LINE_BYTES
+        members.arena.lock(stripe_at)
+        mend = partial(members.arena.unlock, stripe_at)
+    for now, then in (
+        (90.0, mend),
+        (95.0, partial(members.leave, place, call_of(1), 1)),
+        (999.0, int),
+    ):
+        assert survey.tick(north, frozenset(), now)
+        placed.append(members.member_count(place, 1))
+        assert {row[3] for row in members.scan_members(0, 99)[0]} == {7}, (
+            "by which the sweep finds the call"
+        )
+        then()
+    assert placed == [0, 1, 0], "and then nobody looks any more"
+
+
+@pytest.mark.parametrize("by_another_node", [False, True])
+def test_ended_call_releases_gateway_channel(by_another_node, child, tmp_path):
+    dialog = {"enabled": True, "profiles": ["caller"], "profiles_no_value": ["abroad"]}
+    child.config = child.config.model_copy(update={"dialog": DialogSettings(**dialog)})
+    calls = child.tables.dialogs = DialogTable.create(str(tmp_path / "calls"), 64)
+    members = child.tables.profiles = ProfileTable.create(None, 16, 16)
+    leg = Leg(state=DialogState.CONFIRMED)
+    call = DialogRecord(b"call\0a", state=DialogState.CONFIRMED, callees=[leg])
+    call.profiles = [(GATEWAY, b"north"), (b"caller", b"alice"), (b"abroad", b"")]
+    payload = encode_dialog(call)
+    assert calls.commit(call.key, 0, payload, 2**31, 0)
+    keys = GATEWAY + b"\0north", gateway_quota_key(b"north"), b"caller\0alice", b"abroad\0"
+    for key in keys:
+        assert members.join(key, did_of(payload), calls.hash_of(call.key), 0, 1)
+    if by_another_node:
+        ended = encode_dialog(replace(call, state=DialogState.DELETED))
+        adapter = dialog_adapter(child)
+        assert adapter is not None
+        assert adapter.commit(call.key, calls.read_with_stamp(call.key)[1], payload, ended)
+    else:
+        tracker = create_dialog_tracker(child, HybridClock())
+        assert tracker is not None
+        dialog = tracker.get_dialog(call.key)
+        assert dialog is not None
+        assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert [members.member_count(key, 1) for key in keys] == [0, 0, 0, 0]
+
+
+def test_node_attributes_are_applied_to_cluster(clusterer, child):
+    assert [each.settings.seed for each in clusterer.topology.clusters.values()] == [True, False]
+    nodes = [
+        node._replace(priority=99 - node.node, seed=True, no_ping_retries=6, db_id=1)
+        for node in clusterer.topology.nodes
+    ]
+    woken: list[bool] = []
+    topology = Topology(
+        child, clusterer.bus, clusterer.topology.saved_state, lambda: woken.append(True)
+    )
+    topology.set_nodes([each for each in nodes if each.node != 7])
+    assert (woken, [each.enabled for each in topology.clusters.values()]) == ([True], [False] * 2)
+    topology.set_nodes(nodes)
+    ahead = [topology.clock.observe((WALL + lead_s * 1_000) << 16, WALL) for lead_s in (29, 31)]
+    assert ahead == [True, False]
+    for cluster in topology.clusters.values():
+        assert (cluster.settings.seed, cluster.replication.clock) == (True, topology.clock)
+        assert cluster.membership.failure_timeout_ms == 2 * child.config.cluster.silence_ms
+        assert [*cluster.membership.peers] == sorted(cluster.links, reverse=True)
+        assert cluster.settings.secret_fingerprint == make_secret_fingerprint(
+            child.secret, cluster.settings.cluster
+        )
+        for node, found in ((2, (True, False)), (7, (False, True))):
+            topology.set_nodes([each._replace(enabled=each.node != node) for each in nodes])
+            assert (cluster.enabled, 2 in cluster.links) == found
+        topology.set_nodes(nodes)
+
+
+def test_database_row_makes_running_node_a_seed(clusterer):
+    topology, cluster = clusterer.topology, clusterer.topology.clusters[2]
+    told = []
+    for now, seed in ((0, False), (9_000, False), (10_000, True)):
+        topology.set_nodes([each._replace(seed=seed) for each in topology.nodes])
+        cluster.tick(now, WALL + now)
+        told.append(
+            (
+                cluster.anti_entropy.has_baseline,
+                ClusterHeartbeat.decode(decode(cluster.drain_outbox()[0][2]).body).seed,
+            )
+        )
+    assert told == [(False, False), (False, False), (True, True)]
+
+
+def test_node_loss_and_return_are_recorded_as_events(clusterer, child):
+    report = ClusterReport(clusterer.topology, {})
+    told = []
+    for now, reached in enumerate([(2, 3), (2,), (2, 3), (2, 3), (2,), (2,), (3,), (3,)]):
+        clusterer.reach(*reached)
+        report.tick(now * STARTUP_GRACE_MS // 3, WALL)
+        events = iter(child.tables.events.peek, None)
+        told.append([])
+        for body in events:
+            event = HistoryEvent.decode(body)
+            told[-1].append((event.kind, event.who))
+            assert event[1] == WALL
+            child.tables.events.consume_peeked()
+    lost, back = EventKind.NODE_LOST, EventKind.NODE_BACK
+    assert told == [
+        *([], [], [], []),
+        [(lost, b"node 3")],
+        [],
+        [(lost, b"node 2"), (back, b"node 3")],
+        [],
+    ]
+
+
+def test_node_returning_right_after_start_raises_event(clusterer, child):
+    """Peers that a new node reaches for the first time raise no event."""
+    memory = clusterer.topology.saved_state
+    for known, told in ((None, []), ([2], [b"node 3"])):
+        memory.reachable_peers = known
+        report = ClusterReport(clusterer.topology, {})
+        clusterer.reach(2, 3)
+        report.tick(0, WALL), report.tick(STARTUP_GRACE_MS, WALL)
+        events = [HistoryEvent.decode(each) for *_, each in child.tables.events.pop_batch(9)]
+        assert [(event.kind, event.who) for event in events] == [
+            (EventKind.NODE_BACK, who) for who in told
+        ]
+        assert saved_state.load_saved_state(child, WALL).reachable_peers == [2, 3]
+
+
+def test_new_node_saves_all_peers_it_has_reached(clusterer, child):
+    report = ClusterReport(clusterer.topology, {})
+    for node in (2, 3):
+        clusterer.reach(node), report.tick(node, WALL)
+    assert saved_state.load_saved_state(child, WALL).reachable_peers == [2, 3]
+
+
+def test_status_shows_time_since_last_peer_frame(clusterer, child):
+    one = clusterer.topology.clusters[1]
+    one.tick(0, WALL)
+    beat = decode(one.drain_outbox()[0][2]).body
+    one.on_frame(encode(Frame(FrameKind.BEAT, 1, 2, 7, 5, 1, beat)), 1_000, WALL)
+    ClusterReport(clusterer.topology, {}).tick(1_300, WALL)
+    status = orjson.loads(child.tables.cluster_status.read())["clusters"][0]["status"]
+    assert status["peers"][0]["heard_ms_ago"] == 300
+
+
+def test_peer_without_key_is_logged(child, lines):
+    Clusterer(child)
+    assert lines == [], "nobody needs one"
+    cluster = child.config.cluster.model_copy(update={"insecure": False})
+    child.config = child.config.model_copy(update={"cluster": cluster})
+    Clusterer(child)
+    found = [line for line in lines if "no public key for node" in line]
+    assert len(found) == 2
+    assert all(f"node={node}" in line for node, line in zip((2, 3), found, strict=True))
+    topology = Clusterer(child).topology
+    del lines[:]
+    topology.keys = {2: "x" * 40}
+    topology.set_nodes(topology.nodes)
+    assert ["node=3" in line for line in lines] == [True]
+
+
+def test_removed_node_is_not_reported_as_lost(clusterer, child):
+    report = ClusterReport(clusterer.topology, {})
+    clusterer.reach(2, 3)
+    report.tick(0, WALL), report.tick(STARTUP_GRACE_MS, WALL)
+    assert clusterer.order("remove_node", cluster=2, node=3) == ""
+    report.tick(STARTUP_GRACE_MS + 1, WALL)
+    assert child.tables.events.is_empty
+    assert saved_state.load_saved_state(child, WALL).reachable_peers == [2]
+
+
+def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
+    report, now = ClusterReport(clusterer.topology, {}), time.time_ns() // 1_000_000
+    commands = Commands(child)
+    report.tick(0, now - 9_000)
+    found = commands.call("cluster_status", {})["Clusters"]
+    assert [each["cluster_id"] for each in found] == [1, 2]
+    (second,) = commands.call("cluster_status", {"cluster_id": 2})["Clusters"]
+    assert second["cluster_id"] == 2
+    for each, reported in zip(found, commands.call("sr_list_status", ["clusterer"]), strict=True):
+        status = {"Readiness": False, "Status": -1, "Details": each["why"]}
+        assert reported == {"Name": str(each["cluster_id"]), **status}
+    report.tick(0, now - 11_000)
+    for name in ("cluster_status", "clusterer_list", "clusterer_reload"):
+        with pytest.raises(CommandError, match="is not responding"):
+            commands.call(name, {})
+
+
+def test_cluster_shares_only_configured_tables(child):
+    child.tables = replace(child.tables, subscriptions=child.tables.location)
+    tables = {each.name: each.table for each in CONTENTS if each.table}
+    found = {name: [*open_store(child, [name]).codecs] for name in tables}
+    nothing = {"dialogs": [], "tables": []}  # dialog tracking is off and there are no policy tables
+    assert found == {name: [table] for name, table in tables.items()} | nothing
+
+
+def test_all_policy_tables_are_compared(child, tmp_path):
+    names = ("a", "b", "c")
+    child.tables.scripts = {n: ScriptRecordStore.create(str(tmp_path / n), 64) for n in names}
+    wanted = [b"%b\0%d" % (name.encode(), number) for name in names for number in range(9)]
+    for key in wanted:
+        assert child.tables.scripts[key[:1].decode()].commit(key, 0, b"record", 99, 1)
+    adapter = script_adapter(child)
+    assert adapter is not None
+    found = [key for rows in iter_batches(adapter.scan, 2) for key, _ in rows]
+    assert sorted(found) == wanted
+    tables = [adapter.table_of(b"%b\0a\0key" % name) for name in (b"a", b"b", b"c", b"of others")]
+    assert tables == [*child.tables.scripts.values(), None]
+    assert adapter.replicated_body(wanted[0], b"record") is None, (
+        "a peer would refuse all that comes with it"
+    )
+    theirs = encode_record(ScriptRecord().with_value(b"text", NEVER_EXPIRES, (5, 2), 0))
+    assert adapter.commit(b"b\0key", 0, None, theirs)
+    assert child.tables.scripts["b"].read(b"b\0key") == theirs
+    store, horizon = open_store(child, ["location", "tables"]), ReplicationHorizon(7, 0, 0, 0)
+    keys = b"c\0key", b"of others\0key"
+    assert [store.apply(SCRIPTS, key, theirs, horizon) for key in keys] == [theirs, None]
+    assert [store.fetch(SCRIPTS, key) for key in keys] == [theirs, None]
+    scanned = [key for found in iter_batches(store.scan, 1_000) for _, key, _ in found]
+    assert scanned == [b"b\0key", b"c\0key"]
+    for hidden, shown in (({SCRIPTS}, (LOCATION,)), (set(), (LOCATION, SCRIPTS))):
+        store.exclude_tables(hidden)  # while a node of an earlier version is reachable
+        assert store.tables == shown
+    telling = ChangeEncoder(Digests(), store.codecs, set())
+    telling.begin(0)
+    for key in (*keys, wanted[0]):
+        child.tables.changes.append_change(SCRIPTS, key)
+    assert (store.read_changes(9, 0, telling), telling.count) == (3, 1)
+
+
+def test_reload_applies_nodes_from_file_but_keeps_database_nodes(child):
+    did: list[object] = []
+    for is_of_database in (False, True):
+        cluster = child.config.cluster.model_copy(update={"from_database": is_of_database})
+        child.config = child.config.model_copy(update={"cluster": cluster})
+        process: Any = SimpleNamespace(
+            topology=SimpleNamespace(nodes="known", keys={9: b"old"}, set_nodes=did.append),
+            commands=SimpleNamespace(
+                clear_node_removals=lambda: did.append("removed ones are back")
+            ),
+        )
+        commit = ClustererProcess.prepare(process, child)
+        assert process.topology.keys, "it does not hold yet"
+        commit()
+        assert process.topology.keys == {}
+    assert did == ["removed ones are back", configured_nodes(child.config), "known"]
+
+
+@pytest.mark.parametrize(
+    ("command", "params", "order"),
+    [
+        ("clusterer_set_status", [1, 0], ("set_status", 1, 7, False)),
+        ("clusterer_set_status", [1, 1, 2], ("set_status", 1, 2, True)),
+        ("clusterer_set_cap_status", [1, "location", 0], ("set_cap_status", 1, "location", False)),
+        ("clusterer_remove_node", [1, 2], ("remove_node", 1, 2)),
+        ("clusterer_shtag_set_active", ["vip/1"], ("activate", "vip/1")),
+        ("clusterer_reload", [], ("reload",)),
+        ("ul_cluster_sync", [], ("synchronize", LOCATION)),
+        ("dlg_cluster_sync", [], ("synchronize", DIALOGS)),
+    ],
+)
+def test_each_control_command_sends_matching_clusterer_order(
+    child, monkeypatch, command, params, order
+):
+    monkeypatch.setattr(
+        ClusterCommands, "_send_to_clusterer", lambda _, name, **given: (name, *given.values())
+    )
+    assert Commands(child).call(command, params) == order
+
+
+@pytest.mark.parametrize(
+    ("refusal", "code"), [("Node not found", 404), ("It is the only one", 500), ("", 0)]
+)
+def test_control_command_returns_clusterer_result(child, refusal, code):
+    def put(data: bytes) -> bool:
+        answers = {str(orjson.loads(data[1:])["number"]): refusal}
+        page = {"at": time.time_ns() // 1_000_000, "clusters": [], "answers": answers}
+        return child.tables.cluster_status.write(orjson.dumps(page)) is not False
+
+    child.tables.cluster_status.write(orjson.dumps({"at": time.time_ns() // 1_000_000}))
+    child.clusterer = SimpleNamespace(put=put)
+    commands = Commands(child)
+    if not code:
+        assert commands.call("clusterer_reload", []) == "OK"
+        return
+    with pytest.raises(CommandError, match=refusal) as refused:
+        commands.call("clusterer_reload", [])
+    assert refused.value.code == code
+
+
+def test_shutdown_waits_only_for_workers(child):
+    process: Any = SimpleNamespace(child=child)
+    assert ClustererProcess._has_workers(process)
+    child.tables.slots.release_row(3)
+    assert not ClustererProcess._has_workers(process)
+
+
+@pytest.mark.parametrize("stay", [False, True])
+def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
+    """A node whose workers still run says so, because they may still route calls to gateways."""
+    if stay:
+        monkeypatch.setattr("workers.clusterer.process.SHUTDOWN_DRAIN_S", 0.0)
+    did: list[str] = []
+    sending = SimpleNamespace(started=True, acked=4)
+    cluster = SimpleNamespace(
+        leave=lambda idle: did.append(f"leave, idle={idle}"),
+        replication=SimpleNamespace(backlog=SimpleNamespace(head=5)),
+        links={
+            2: SimpleNamespace(next_hop=2, sender=sending),
+            3: SimpleNamespace(next_hop=0, sender=SimpleNamespace(started=True, acked=0)),
+            4: SimpleNamespace(next_hop=4, sender=SimpleNamespace(started=False, acked=0)),
+        },
+    )
+    workers = iter([True] * 2 if stay else [True, False, False, False])
+    poller = SimpleNamespace(unregister=lambda fd: None, poll=lambda wait_ms: frozenset())
+    process: Any = SimpleNamespace(
+        child=SimpleNamespace(stop_fd=1, parent_fd=2),
+        bus=SimpleNamespace(poller=poller, close=lambda: did.append("close")),
+        clusters={1: cluster, 2: SimpleNamespace(**vars(cluster) | {"links": {}})},
+        send_frames=lambda: did.append("send"),
+        report=SimpleNamespace(tick=lambda now, wall: None),
+        _has_workers=lambda: next(workers),
+    )
+
+    def attend(_ready: object) -> None:
+        did.append("turn")
+        sending.acked += did.count("turn") == 4  # the peer has everything
+
+    process.run_iteration = attend
+    process._shutdown_iteration = lambda: ClustererProcess._shutdown_iteration(process)
+    assert ClustererProcess.shut_down(process) == 0
+    assert did == [*["turn"] * 4, *[f"leave, idle={not stay}"] * 2, "send", "close"]

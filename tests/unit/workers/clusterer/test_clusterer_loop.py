@@ -1,0 +1,612 @@
+"""Tests for the clusterer's event loop in simulated time: scheduling and wakeups."""
+
+from __future__ import annotations
+
+import os
+import select
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import orjson
+import pytest
+
+from proxy.cluster.cluster import Cluster
+from proxy.cluster.counts import PIPE, PROFILE
+from proxy.cluster.frames import Frame, decode, encode
+from proxy.cluster.messages import FrameKind
+from proxy.dialog.profiles import GATEWAY
+from proxy.limits.algorithms import TAILDROP
+from proxy.limits.counters import CLUSTER_BAD_FRAMES
+from proxy.registrar import binding
+from proxy.registrar.edit import LocationEditor
+from proxy.shm.changes import MAX_READERS
+from proxy.shm.dialog_table import DialogTable
+from proxy.shm.profile_table import ProfileTable
+from proxy.shm.table_ids import LOCATION, READER_CLUSTER, READER_STORAGE
+from proxy.storage.queries import (
+    QueryKind,
+    QueryStatus,
+    ResultPart,
+    StorageQuery,
+    decode_storage_query,
+    encode_result_part,
+)
+from proxy.versions.hlc import HybridClock
+from tests.simulation.store import MemoryStore
+from tests.unit.cluster.test_talks import describe_frame
+from tests.unit.workers.clusterer.test_database_nodes import row
+from tests.unit.workers.clusterer.test_tag_watch import VIP, Kernel
+from tests.unit.workers.storage.test_location_mirror import phone
+from workers.clusterer import process as module
+from workers.clusterer import tag_watch
+from workers.clusterer.keys import generate_key_pair
+from workers.clusterer.process import ClustererProcess
+from workers.clusterer.saved_state import load_saved_state
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import CLUSTERER, InternalMessage
+from workers.runtime.mailbox import Mailbox
+from workers.settings.cluster import MemberSettings
+from workers.settings.contents import COUNTER_CAPABILITIES
+from workers.settings.registrar_rules import build_registrar_rules
+from workers.settings.sections import Config
+from workers.settings.storage import DialogSettings
+from workers.system.wakeups import ChangeRingReaders
+
+WALL = 1_700_000_000_000
+MANY = range(2, 30)
+CLUSTER = 0x309
+
+
+def order_of(name: str, **arguments: object) -> bytes:
+    order = {"number": 5, "name": name, "arguments": arguments}
+    return bytes((InternalMessage.CLUSTER_COMMAND,)) + orjson.dumps(order)
+
+
+@pytest.fixture
+def config(config: Config) -> Config:
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    cluster = {
+        "id": CLUSTER,
+        "bind": "tcp://127.0.0.1",
+        "insecure": True,
+        "peers": {2: "tcp://127.0.0.2"},
+        "seed": True,
+        "tags": {"vip": "backup", "near": {"address": "192.0.2.10"}},
+        "contents": ["location", "limits"],
+        "provisioned": ["domain"],
+    }
+    return Config.model_validate({**kept, "cluster": cluster})
+
+
+class Addresses(Kernel):
+    """Fake kernel address list that signals changes through an eventfd."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.fd = os.eventfd(0, os.EFD_NONBLOCK)
+
+    def read(self) -> None:
+        with suppress(BlockingIOError):
+            os.eventfd_read(self.fd)
+
+    def change(self, here: set[Any]) -> None:
+        self.here = here
+        os.eventfd_write(self.fd, 1)
+
+
+class World:
+    """Fake bus and environment of a clusterer: clock, scripted events and peer node 2."""
+
+    def __init__(self, child: Child) -> None:
+        self.child = child
+        self.now = self.turns = self.peer_at = 0
+        self.steps: deque[tuple[int, str, Callable[[], object]]] = deque()
+        self.said: list[str] = []
+        self.shown = ""
+        self.inbox: list[bytes] = []
+        self.poller, self.counters, self.is_failing = self, Counter[str](), False
+        self._epoll = select.epoll()
+        self.unregister = self._epoll.unregister
+        self.did = Counter[str]()
+        for name in ("set_peers", "authenticate_peers", "reopen_failed", "close"):
+            setattr(self, name, lambda *_, name=name: self.did.update([name]))
+        self.drain_rejected_addresses = self.drain_rejecting_peers = list
+
+    def join(self, cluster: Cluster) -> None:
+        """Create node 2 as a member of `cluster`."""
+        self.store = MemoryStore(1_000)
+        settings = replace(cluster.settings, node=2, peers=(7,), seed=False)
+        self.peer = Cluster(settings, self.store, HybridClock(), 1)
+
+    def leave(self) -> None:
+        self.peer.leave()
+        self.peer.set_peers((), {})
+
+    def register(self, fd: int, events: int = select.EPOLLIN) -> None:
+        self._epoll.register(fd, events)
+
+    def poll(self, wait_ms: int, is_nap: bool = False) -> set[Any]:
+        """Advance time until an event arrives; with `is_nap`, events do not end the wait."""
+        until = self.now + wait_ms
+        self.turns += 1
+        self.look()
+        while True:
+            ready: set[Any] = {fd for fd, _ in self._epoll.poll(0)}
+            if (ready or self.inbox) and not is_nap:
+                return ready
+            step_at = self.steps[0][0]
+            if min(self.peer_at, step_at) >= until:
+                self.now = until
+                return set()
+            self.now = max(self.now, min(self.peer_at, step_at))
+            if step_at <= self.now:
+                _, what, do = self.steps.popleft()
+                self.said.append(f"{self.now} {what}, after {self.turns} turns")
+                do()
+                self.peer_at = self.now
+            if self.now >= self.peer_at:
+                self.peer_at = max(self.peer.tick(self.now, WALL + self.now), self.now + 1)
+            for _, _, data in self.peer.drain_outbox():
+                self.inbox.append(data)
+                self.say(2, data)
+
+    def look(self) -> None:
+        """Record the clusterer's externally visible state if it has changed."""
+        tables, tags = self.child.tables, self.peer.tags
+        page = orjson.loads(tables.cluster_status.read())
+        acts = [tag for tag in tags.names if tables.cluster.is_active(tag.encode())]
+        known = [tags.get(tag).holder for tag in tags.names]
+        bad = tables.slots.total(CLUSTER_BAD_FRAMES)
+        why = page["clusters"][0]["status"]["why"].partition(":")[0]
+        shown = f"{why}, {page['answers']}, bad frames {bad}, acts for {acts}, node 2: {known}"
+        if shown != self.shown:
+            self.shown = shown
+            self.said.append(f"{self.now} {shown}")
+
+    def say(self, node: int, data: bytes) -> None:
+        frame = decode(data)
+        if frame.kind != FrameKind.BEAT:
+            self.said.append(f"{self.now} node {node}: {describe_frame(frame)}")
+
+    def send(self, node: int, channel: int, data: bytes) -> None:
+        self.say(7, data)
+        self.peer.on_frame(data, self.now, WALL + self.now)
+        self.peer_at = self.now + 1
+
+    def receive(self, limit: int, ready: object) -> list[bytes]:
+        found, self.inbox = self.inbox[:limit], self.inbox[limit:]
+        return found
+
+
+@pytest.fixture
+def world(child: Child, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+    fds = [os.eventfd(0, os.EFD_NONBLOCK) for _ in range(2 + MAX_READERS)]
+    child.stop_fd, child.parent_fd, *child.reader_eventfds = fds
+    child.readers = ChangeRingReaders(child.tables.changes, child.reader_eventfds)
+    child.clusterer = Mailbox.open(1 << 16)
+    world, addresses = World(child), Addresses()
+    world.addresses = addresses
+    world.end_naps = []
+    naps = SimpleNamespace(
+        register=world.end_naps.append, poll=lambda wait_ms: world.poll(wait_ms, is_nap=True)
+    )
+    clock = SimpleNamespace(thread_time_ns=int, monotonic=lambda: world.now / 1_000)
+    monkeypatch.setattr(Child, "heartbeat", lambda _: world.did.update(["sign of life"]))
+    monkeypatch.setattr(module, "ClusterBus", lambda *_: world)
+    monkeypatch.setattr(module, "Poller", lambda: naps)
+    monkeypatch.setattr(module, "monotonic_ms", lambda: world.now)
+    monkeypatch.setattr(module, "wall_ms", lambda: WALL + world.now)
+    monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(tag_watch, "AddressWatch", lambda: addresses)
+    yield world
+    for fd in (*fds, addresses.fd):
+        os.close(fd)
+
+
+ROWS = bytes((InternalMessage.ROWS,)) + b"\2\0rows"
+EVENT = bytes((InternalMessage.EVENT,)) + b"event"
+FOREIGN = encode(Frame(FrameKind.COUNTS, 9, 2, 7, 1, 1))
+ANSWER = encode(Frame(FrameKind.ROWS, CLUSTER, 2, 7, 1, 1, b"more"))
+COURSE = """
+0 not synced, {}, bad frames 0, acts for [], node 2: [0, 0]
+0 an event waits for node 2, after 1 turns
+1 node 7: HELLO 0.0
+2 node 2: HELLO 0.0
+2 node 7: WELCOME 0
+3 node 2: SYNC_ASK
+3 node 2: ACK 0
+3 node 7: SNAPSHOT_END
+4 node 2: SYNC_ACK
+4 node 2: ACK 0 whole
+250 node 7: EVENT
+550 node 7: HELLO 0.0
+551 node 2: WELCOME 0
+551 node 7: SYNC_ASK
+551 node 7: ACK 0
+552 node 2: SNAPSHOT_END
+552 node 7: SYNC_ACK
+552 node 7: ACK 0 whole
+5250 synced, {}, bad frames 0, acts for [], node 2: [0, 0]
+5251 node 2: SYNC_ASK
+5251 node 7: SNAPSHOT_END
+5252 node 2: SYNC_ACK
+5252 node 2: ACK 0 whole
+8000 all is synced, after 199 turns
+9000 a telephone registers here, after 202 turns
+9000 node 7: DATA 1
+9001 node 2: ACK 1 whole
+9100 one registers there, after 204 turns
+9100 node 2: DATA 1
+9100 node 7: ACK 1 whole
+9200 many register here, after 206 turns
+9200 node 7: DATA 28
+9201 one more, after 207 turns
+9201 node 2: ACK 29 whole
+9205 node 7: DATA 1
+9206 node 2: ACK 30 whole
+9300 many register there, after 211 turns
+9300 node 2: DATA 28
+9300 node 7: ACK 29 whole
+9302 one here, after 212 turns
+9305 node 7: DATA 1
+9306 node 2: ACK 31 whole
+9400 a pipe lets somebody pass, after 216 turns
+9625 node 7: COUNTS 1
+10050 the tag is given to this node, after 220 turns
+10050 synced, {'5': ''}, bad frames 0, acts for ['vip'], node 2: [7, 0]
+10200 node 7: COUNTS 0
+10500 an address comes, after 223 turns
+10500 synced, {'5': ''}, bad frames 0, acts for ['vip', 'near'], node 2: [7, 7]
+10600 it leaves, after 224 turns
+10600 synced, {'5': ''}, bad frames 0, acts for ['vip'], node 2: [7, 0]
+10700 the tag is given to node 2, after 226 turns
+10700 synced, {'5': ''}, bad frames 0, acts for [], node 2: [2, 0]
+10800 rows go there, after 229 turns
+10800 node 7: ROWS
+10900 and come, after 230 turns
+11000 frames of another cluster come, after 234 turns
+12000 synced, {'5': ''}, bad frames 2, acts for [], node 2: [2, 0]
+12000 nothing happens, after 240 turns
+21000 node 2 leaves, after 288 turns
+21000 node 2: BYE
+21200 synced, {'5': ''}, bad frames 2, acts for ['vip'], node 2: [2, 0]
+21500 nobody can hear of a telephone, after 293 turns
+22000 the server is stopping, after 298 turns
+24000 node 7: BYE
+set_peers 1, sign of life 496, authenticate_peers 496, reopen_failed 43, close 1
+"""
+
+
+def test_clusterer_follows_expected_timeline(world, child, lines):
+    process = ClustererProcess(child)
+    world.join(process.clusters[CLUSTER])
+    editor = LocationEditor(child.tables.location, build_registrar_rules(child), HybridClock())
+    pipes = child.tables.pipes
+
+    def here(*users: int) -> None:
+        """Register phones at a local worker, which wakes the change ring's readers."""
+        child.tables.changes.mark_awake(READER_STORAGE)
+        for user in users:
+            aor, now_ms = b"%d@example.com" % user, WALL + world.now
+            editor.add_binding(aor, phone(b"sip:a@h"), now_ms // 1_000, now_ms)
+        child.readers.wake()
+
+    def there(*users: int) -> None:
+        """Register phones at the peer while the local storage process sleeps."""
+        child.tables.changes.announce_sleep(READER_STORAGE, child.tables.changes.head)
+        for user in users:
+            one = binding.Binding(b"sip:b@h", b"c", 1)
+            one.version, one.origin = (WALL + world.now) << 16, 2
+            world.store.commit(LOCATION, b"%d@example.org" % user, binding.encode([one]), "edge")
+
+    order = order_of("activate", tag="vip")
+    world.steps.extend(
+        (
+            (0, "an event waits for node 2", lambda: child.clusterer.put(EVENT)),
+            (8_000, "all is synced", int),
+            (9_000, "a telephone registers here", lambda: here(1)),
+            (9_100, "one registers there", lambda: there(1)),
+            (9_200, "many register here", lambda: here(*MANY)),
+            (9_201, "one more", lambda: here(30)),
+            (9_300, "many register there", lambda: there(*MANY)),
+            (9_302, "one here", lambda: here(31)),
+            (9_400, "a pipe lets somebody pass", lambda: pipes.check(b"p", 9, TAILDROP, world.now)),
+            (10_050, "the tag is given to this node", lambda: child.clusterer.put(order)),
+            (10_500, "an address comes", lambda: world.addresses.change({VIP})),
+            (10_600, "it leaves", lambda: world.addresses.change(set())),
+            (10_700, "the tag is given to node 2", lambda: world.peer.activate_tag("vip", 0, WALL)),
+            (10_800, "rows go there", lambda: child.clusterer.put(ROWS)),
+            (10_900, "and come", lambda: world.inbox.append(ANSWER)),
+            (11_000, "frames of another cluster come", lambda: world.inbox.extend([FOREIGN] * 2)),
+            (12_000, "nothing happens", int),
+            (21_000, "node 2 leaves", world.leave),
+            (21_500, "nobody can hear of a telephone", lambda: here(32)),
+            (22_000, "the server is stopping", lambda: os.eventfd_write(child.stop_fd, 1)),
+            (99_000, "", int),
+        )
+    )
+    assert process.serve() == 0
+    assert world.end_naps == [child.stop_fd, child.parent_fd]
+    assert process.topology.ticked_at == world.now, "an operator's comparison is due by this"
+    assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, "whenever some came"
+    world.said.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
+    assert "\n".join(world.said) == COURSE.strip()
+    ((*_, asked),) = child.tables.questions.pop_batch(9)
+    assert decode_storage_query(asked) == StorageQuery(QueryKind.ROWS, CLUSTERER, 2, [b"more"])
+    assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
+
+
+@pytest.mark.parametrize("of_database", [False, True])
+def test_secure_clusterer_startup(of_database, world, child, lines, tmp_path):
+    """It starts with the configured nodes minus removed ones, or queries the database."""
+    keys = {"insecure": False, "key_file": tmp_path / "key", "peer_keys": {2: "x" * 40}}
+    generate_key_pair(keys["key_file"])
+    with_cluster(child, **keys, tags={}, from_database=of_database)
+    memory = load_saved_state(child, WALL)
+    memory.persistent_commands = [("remove_node", {"cluster": CLUSTER, "node": 2})]
+    memory.write(), child.tables.cluster.set_incarnation(memory.epoch)
+    world.now, process = 9_000, ClustererProcess(child)
+    process.run_iteration(())
+    assert [each.links for each in process.clusters.values()] == [{}] * (not of_database)
+    asked = [decode_storage_query(data).kind for *_, data in child.tables.questions.pop_batch(9)]
+    assert (asked, process.next_tick_at > world.now) == ([QueryKind.NODES] * of_database, True)
+    assert "not authenticated" not in "".join(lines)
+    for news in (lambda: process.commands.set_result(5), lambda: process.topology.set_nodes([])):
+        process.run_iteration(())
+        assert process.poll_timeout() > 0
+        news()
+        assert process.poll_timeout() == 0
+
+
+def with_cluster(child: Child, **given: object) -> None:
+    cluster = child.config.cluster.model_copy(update=given)
+    child.config = child.config.model_copy(update={"cluster": cluster})
+
+
+def nodes_in_the_database(child: Child, *nodes: int) -> None:
+    """Save `nodes` as if a previous clusterer had read them from the database."""
+    with_cluster(child, from_database=True)
+    memory = load_saved_state(child, WALL)
+    memory.nodes = [
+        [f"{n}", f"{CLUSTER}", f"{n}", f"bin:127.0.0.{n}:5555", "1", "3", "50", None, None, None]
+        for n in nodes
+    ]
+    memory.write()
+
+
+def test_tag_survives_clusterer_restart_with_nodes_from_database(world, child):
+    nodes_in_the_database(child, 2, 7)
+    page, epoch = child.tables.cluster, WALL << 16 | 7
+    page.set_tag(b"vip", epoch, True)
+    process = ClustererProcess(child)
+    process.run_iteration(())
+    world.join(process.clusters[CLUSTER])
+    world.now, world.inbox = 1, [ANSWER]
+    process.run_iteration(())
+    assert (page.tag_epoch(b"vip"), page.is_active(b"vip")) == (epoch, True)
+
+
+def test_reload_keeps_nodes_loaded_from_database_meanwhile(world, child):
+    nodes_in_the_database(child, 2, 7)
+    process = ClustererProcess(child)
+    with_cluster(child, peer_keys={2: "x" * 40})
+    commit = child.prepare(child)
+    process.run_iteration(())
+    commit()
+    assert ([*process.clusters[CLUSTER].links], process.topology.keys) == ([2], {2: "x" * 40})
+
+
+def test_profiles_are_resent_after_quick_disable_and_enable(world, child):
+    child.config = child.config.model_copy(update={"dialog": DialogSettings(enabled=True)})
+    with_cluster(child, contents=("profiles",))
+    child.tables.dialogs = DialogTable.create(str(child.config.node.runtime_dir / "calls"), 64)
+    child.tables.profiles = ProfileTable.create(None, 16, 16)
+    assert child.tables.profiles.join(b"trunk\0a", bytes(16), 7, 0, 1)
+    process = ClustererProcess(child)
+    world.join(process.clusters[CLUSTER])
+    process.run_iteration(())
+    for status in (False, True):
+        arguments = {
+            "cluster": CLUSTER,
+            "capability": COUNTER_CAPABILITIES[PROFILE],
+            "status": status,
+        }
+        child.clusterer.put(order_of("set_cap_status", **arguments))
+        process.run_iteration(())
+    world.now, counts = 1_000, process.clusters[CLUSTER].counts
+    counts.on_peer_counts(2, 1, 1, [(PROFILE, GATEWAY + b"\0north", 3)], world.now)
+    process.run_iteration(())
+    assert counts.local_counts == {(PROFILE, b"trunk\0a"): 1}
+    sizes = [
+        child.tables.profiles.member_count(GATEWAY + b"\0north", WALL // 1_000 + s)
+        for s in (10, 12)
+    ]
+    assert sizes == [3, 0], "what node 2 has said holds for ten seconds"
+
+
+def test_reload_command_completes_once_nodes_are_loaded(world, child):
+    nodes_in_the_database(child)
+    process = ClustererProcess(child)
+    assert process.poll_timeout() == 0
+    child.clusterer.put(order_of("reload"))
+    process.run_iteration(())
+    assert (process.commands.results, process.poll_timeout()) == ({}, 0)
+    ((*_, asked),) = child.tables.questions.pop_batch(9)
+    part = ResultPart(
+        decode_storage_query(asked).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)]
+    )
+    child.clusterer.put(bytes((InternalMessage.STORAGE_RESULT,)) + encode_result_part(part))
+    process.run_iteration(())
+    assert orjson.loads(child.tables.cluster_status.read())["answers"] == {"5": ""}
+    assert [each.node for each in process.topology.nodes] == [2, 7]
+
+
+def test_supervisor_exit_replicates_last_changes_and_stops(world, child, lines, tmp_path):
+    with_cluster(child, key_file=tmp_path / "none is needed")
+    process = ClustererProcess(child)
+    world.join(process.clusters[CLUSTER])
+    child.tables.slots.release_row(3)  # no worker is left
+    editor = LocationEditor(child.tables.location, build_registrar_rules(child), HybridClock())
+
+    def die() -> None:
+        editor.add_binding(b"a@example.com", phone(b"sip:a@h"), WALL // 1_000, WALL + world.now)
+        os.eventfd_write(child.parent_fd, 1)
+
+    world.steps += [(1_530, "a reload", lambda: os.eventfd_write(child.wakeup_fd, 1))]
+    world.steps += [(1_531, "", int), (1_555, "the supervisor dies", die), (9_000, "", int)]
+    assert process.serve() == 0
+    said = world.said[-6:]
+    before, after = (int(each.split()[-2]) for each in said[:2])
+    assert after == before + 1, "a reload is seen to at once"
+    assert said[3:] == ["1565 node 7: DATA 1", "1566 node 2: ACK 1 whole", "1566 node 7: BYE idle"]
+    assert orjson.loads(child.tables.cluster_status.read())["at"] == WALL + 1_566
+
+
+# -- pacing, in two clusters ----------------------------------------------------------------------
+
+
+class Paced:
+    """Clusterer at t = 1 s with two clusters whose next tick times are set by the test."""
+
+    def __init__(self, world: World) -> None:
+        further = MemberSettings.model_validate({"id": 2, "peers": {2: "tcp://127.0.0.2"}})
+        with_cluster(world.child, further=(further,))
+        self.world, world.now = world, 1_000
+        self.process = ClustererProcess(world.child)
+        self.clusters = [*self.process.clusters.values()]
+        self.wanted = {CLUSTER: 9_000, 2: 9_000}
+        self.looks: list[int] = []
+        for number, cluster in self.process.clusters.items():
+            cluster.is_idle = True
+            cluster.next_deadline = lambda number=number: self.wanted[number]
+            cluster.tick = lambda now, _, due=cluster.next_deadline: self.looks.append(now) or due()
+        self.turn()
+
+    def turn(self, *ready: int, frames: int = 0) -> tuple[list[int], int]:
+        """Run one loop iteration; return the times of its ticks and the next poll timeout."""
+        self.looks, self.world.inbox = [], [ANSWER] * frames
+        self.process.run_iteration(ready)
+        return self.looks[::2], self.process.poll_timeout()
+
+
+@pytest.fixture
+def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
+    made = Paced(world)
+    made.did = []
+    monkeypatch.setattr(module, "yield_cpu", lambda: made.did.append("yield"))
+    return made
+
+
+@pytest.mark.parametrize(
+    ("wanted", "pipes", "wait"),
+    [
+        ((1_300, 1_100), 0, 100),
+        ((1_100, 1_300), 0, 100),
+        ((9_000, 9_000), 0, 1_000),  # its heartbeat is due
+        ((1_002, 9_000), 499, 2),
+        ((9_000, 9_000), 501, 1),  # more than one batch
+        ((9_000, 1_000), 501, 0),
+    ],
+)
+def test_sleeps_until_earliest_cluster_tick(paced, wanted, pipes, wait):
+    paced.wanted = dict(zip(paced.wanted, wanted, strict=True))
+    paced.clusters[0].counts.on_peer_counts(
+        2, 1, 1, [(PIPE, b"%d" % n, 1) for n in range(pipes)], 1_000
+    )
+    assert paced.turn(paced.process.wake_fd) == ([1_000], wait)
+    assert paced.process.ring.is_sleeping(READER_CLUSTER) == (wait > 1), (
+        "or workers need not wake it"
+    )
+
+
+@pytest.mark.parametrize("by_frames", [False, True])
+def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
+    process = paced.process
+
+    def news() -> list[int]:
+        if not by_frames:
+            return paced.turn(process.wake_fd)[0]
+        paced.clusters[1].next_deadline = lambda: -1  # it has a reply to send
+        return paced.turn(frames=1)[0]
+
+    assert [news() for _ in range(6)] == [[1_000]] * 4 + [[]] * 2
+    assert process.poll_timeout() == 1
+    process.wake()
+    assert news() == [1_000]
+    paced.world.now += 1
+    assert paced.turn()[0] == []
+    assert news() == [1_001]
+
+
+def test_unread_change_waits_only_for_next_tick(paced):
+    process, waits = paced.process, []
+    process.ring.append_change(LOCATION, b"somebody")
+    for process.pacing.next_tick_at in (990, 1_001):
+        process.next_tick_at = 9_000
+        waits.append((process.poll_timeout(), process.next_tick_at))
+        process.stores[0].read_changes(9, 0, paced.clusters[0].replication.encoder)
+    assert waits == [(0, 990), (1, 1_001)]
+
+
+def test_frames_of_all_clusters_are_sent(paced, world):
+    world.send = lambda node, channel, data: paced.did.append(decode(data).cluster)
+    for cluster in paced.clusters:
+        cluster.leave()
+    paced.turn()
+    assert paced.did == [CLUSTER, 2]
+
+
+def test_does_not_sleep_while_mailbox_has_messages(paced):
+    for _ in range(module.MESSAGE_BATCH_SIZE + 1):
+        paced.process.mailbox.put(b"\xfe of a later version")
+    assert [paced.turn()[1] for _ in range(2)] == [0, 1_000]
+
+
+def test_work_due_during_receive_runs_in_same_iteration(paced, world):
+    mended: list[int] = []
+    world.reopen_failed = mended.append
+    world.receive = lambda *_: setattr(world, "now", 9_000) or []
+    assert (paced.turn()[0], mended) == ([9_000], [9_000])
+
+
+def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):
+    """The rate does not depend on how many frames arrive."""
+    paced.clusters[0].tags.on_peer_tag("vip", WALL << 16 | 2, 2, WALL)
+    waits = []
+    for world.now, frames in ((1_010, 1), (1_110, 1), (1_210, 0)):
+        waits.append(paced.turn(frames=frames)[1])
+    assert waits == [200, 100, 200]
+
+
+@pytest.mark.parametrize(
+    ("what", "used_ns", "is_waited_for", "wanted", "did"),
+    [
+        ("records", 2_000_000, False, 9_000, ["nap 20", "wait 0"]),
+        ("applied", 2_000_000, False, 9_000, ["nap 5", "wait 0"]),
+        ("records", 0, True, 9_000, ["wait 1000"]),  # another node waits for a snapshot
+        ("records", 0, True, 0, ["yield", "wait 0"]),
+        ("", 300_000, False, 0, ["yield", "wait 0"]),
+        ("", 299_999, False, 0, ["wait 0"]),
+    ],
+)
+def test_yields_cpu_after_heavy_work(paced, world, what, used_ns, is_waited_for, wanted, did):
+    process = paced.process
+    process.next_tick_at, module.time.thread_time_ns = wanted, lambda: used_ns
+    for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
+        cluster.wire.counters[what] = module.BUSY_RECORDS // 2
+        cluster.anti_entropy = SimpleNamespace(is_transferring=waits)
+    world.poll = lambda ms, is_nap=False: paced.did.append(f"{'nap' if is_nap else 'wait'} {ms}")
+    process._sleep()
+    assert (paced.did, process.is_idle) == (did, not what)
+
+
+def test_yields_cpu_between_frames(paced):
+    found = []
+    for paced.process.should_yield, frames in ((False, 1), (False, 2), (True, 1)):
+        paced.did.clear(), paced.turn(frames=frames)
+        found.append(len(paced.did))
+    assert found == [0, 2, 1]

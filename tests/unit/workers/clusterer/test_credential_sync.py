@@ -1,0 +1,87 @@
+"""Cache drops reach every peer, are applied once, and malformed ones are counted."""
+
+from __future__ import annotations
+
+import orjson
+import pytest
+
+from proxy.cluster.frames import Frame, encode
+from proxy.cluster.messages import FrameKind
+from proxy.features.auth.user_queries import subscriber_key
+from tests.unit.workers.clusterer.test_clusterer import WALL, Clusterer, config  # noqa: F401
+from workers.clusterer import credential_sync
+from workers.clusterer.credential_sync import CredentialSync
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.user_cache import CacheDrop, subscriber_cache_keys
+from workers.settings.sections import Config
+from workers.system.clocks import monotonic_ms
+
+DROP = CacheDrop("alice", "example.com", True, WALL)
+BODY = orjson.dumps(tuple(DROP))
+
+
+class Node(Clusterer):
+    """Node 7, with the peers 2 and 3."""
+
+    def __init__(self, child) -> None:
+        super().__init__(child)
+        self.sync = CredentialSync(self.topology)
+        for cluster in self.topology.clusters.values():
+            self.sync._register_handlers(cluster)
+
+    def receive(self, kind: FrameKind, body: bytes) -> None:
+        self.topology.clusters[1].on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, body)), 0, WALL)
+
+
+@pytest.fixture
+def applied(monkeypatch):
+    drops: list[CacheDrop] = []
+    monkeypatch.setattr(credential_sync, "apply_drop", lambda _, drop: drops.append(drop))
+    return drops
+
+
+def test_drop_is_repeated_until_acknowledged_or_expired(child):
+    node = Node(child)
+    node.reach(2, 3)
+    assert node.sync.send(bytes((InternalMessage.AUTH_DROP,)) + BODY)
+    assert node.sent(FrameKind.AUTH_DROP) == [(2, BODY), (3, BODY)]
+    node.receive(FrameKind.AUTH_DROP_ACK, BODY)
+    node.reach(2, 3)
+    node.sync.retransmit(monotonic_ms())
+    assert node.sent(FrameKind.AUTH_DROP) == [(3, BODY)]
+    node.sync.retransmit(monotonic_ms() + 1_000 * child.config.auth.cache_ttl)
+    assert node.sent(FrameKind.AUTH_DROP) == []
+
+
+def test_retransmission_is_acknowledged_but_not_applied_again(child, applied):
+    node = Node(child)
+    node.reach(2)
+    body = orjson.dumps((*DROP, "a field of a later version"))
+    for _ in range(2):
+        node.receive(FrameKind.AUTH_DROP, body)
+        assert node.sent(FrameKind.AUTH_DROP_ACK) == [(2, body)]
+    assert applied == [DROP]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"",
+        b"\xff",
+        b"{}",
+        b'["a"]',
+        b'[1,"r",true,1]',
+        b'["a","r",true,-1]',
+        b'["a","r",true,1e30]',
+    ],
+)
+def test_malformed_drop_is_counted(child, applied, body):
+    node = Node(child)
+    node.receive(FrameKind.AUTH_DROP, body)
+    assert (applied, node.topology.clusters[1].wire.counters["bad_frames"]) == ([], 1)
+
+
+def test_without_use_domain_the_user_is_dropped_in_every_domain():
+    settings = {"node": {"domains": ["a.example", "b.example"]}, "auth": {"use_domain": False}}
+    keys = subscriber_cache_keys(Config.model_validate(settings), "alice", "a.example")
+    assert subscriber_key(b"alice", b"b.example", b"", b"") in keys

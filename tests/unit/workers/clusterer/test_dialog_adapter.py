@@ -1,0 +1,437 @@
+"""Tests for dialog replication: both nodes know every call, and profiles count it once."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from proxy.cluster.change_encoder import ChangeEncoder
+from proxy.cluster.digests import Digests
+from proxy.cluster.store import ReplicationHorizon
+from proxy.dialog import layout as at
+from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.profiles import Profiles
+from proxy.dialog.record import dialog_key
+from proxy.dialog.replica import is_dialog_tombstone
+from proxy.dialog.rules import DialogRules
+from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.dialog.store import DialogStore
+from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.tracker import DialogTracker
+from proxy.errors import TableFull
+from proxy.limits import counters as ids
+from proxy.registrar.binding import Binding
+from proxy.registrar.binding import encode as encode_bindings
+from proxy.shm import layout
+from proxy.shm.changes import ChangeRing
+from proxy.shm.dialog_table import DialogTable
+from proxy.shm.in_parts import iter_batches
+from proxy.shm.location_table import LocationTable
+from proxy.shm.process_table import ProcessTable
+from proxy.shm.profile_table import ProfileTable
+from proxy.shm.table_ids import DIALOGS, LOCATION
+from proxy.versions.hlc import HybridClock
+from proxy.versions.record_codec import merge_peer_record
+from tests.unit.dialog.call_messages import in_dialog_request, invite, response
+from workers.clusterer.replicated import DialogAdapter, LocationAdapter
+from workers.clusterer.store import ReplicatedTableStore
+
+WALL_MS = 1_700_000_000_000
+KEY = dialog_key(b"call-1", b"a")
+ALL = b"all\0"
+
+
+class Node:
+    """One node's dialog table, with a worker's tracker and the clusterer's adapter."""
+
+    def __init__(self, folder: Path, number: int, lead_ms: int = 0) -> None:
+        self.number = number
+        self.table = DialogTable.create(
+            str(folder / f"dialogs-{number}.table"), 64, seed=number * 7_919
+        )
+        self.table.begin_id_epoch(WALL_MS // 1000)
+        self.members = ProfileTable.create(None, 64, 256, seed=number)
+        self.slots = ProcessTable.create(None, 2, ids.COUNT)
+        profiles = Profiles(self.members, ("caller",), ("all",))
+        rules = DialogRules(node=number, replicated=True)
+        counters = self.slots.counters(0)
+        self.store = DialogStore(self.table, profiles, rules, HybridClock(), counters)
+        self.store.set_time(WALL_MS + lead_ms)
+        self.tracker = DialogTracker(self.store)
+        self.adapter = DialogAdapter(self.table, profiles, self.slots.counters(1))
+
+    def pass_time(self, ms: int) -> None:
+        self.store.set_time(self.store.wall_ms + ms)
+
+    def body(self, key: bytes = KEY) -> bytes | None:
+        payload, _ = self.table.read_with_stamp(key)
+        return None if payload is None else self.adapter.replicated_body(key, payload)
+
+    def take(self, key: bytes, body: bytes, before: int = 0) -> bool:
+        """Merge `body` as `ReplicatedTableStore.apply` does; return True if the record changed."""
+        horizon = ReplicationHorizon(self.number, self.store.wall, 5, before)
+        payload, stamp = self.table.read_with_stamp(key)
+        merged = merge_peer_record(self.adapter.codec, payload, body, horizon)
+        return merged is not None and self.adapter.commit(key, stamp, payload, merged)
+
+    def hears_of(self, other: Node, key: bytes = KEY) -> bool:
+        body = other.body(key)
+        return body is not None and self.take(key, body)
+
+    def hears_all_of(self, other: Node) -> None:
+        for key, _ in other.table.scan(0, 1_000)[0]:
+            self.hears_of(other, key)
+
+    def dialog(self, key: bytes = KEY) -> Dialog:
+        found = self.tracker.get_dialog(key)
+        assert found is not None
+        return found
+
+    def size(self, profile: bytes = ALL) -> int:
+        return self.members.member_count(profile, self.store.wall)
+
+    def bury(self, key: bytes = KEY) -> None:
+        self.pass_time(10_000)
+        DialogSweep(self.tracker).sweep()
+        assert is_dialog_tombstone(self.dialog(key).payload)
+
+
+class Pair:
+    """Two nodes, with helpers that set up a call on the first."""
+
+    def __init__(self, folder: Path) -> None:
+        self.a, self.b = Node(folder, 1), Node(folder, 2)
+
+    def ringing(self) -> Dialog:
+        dialog = self.a.tracker.create(invite(), b"s:1")
+        assert dialog is not None
+        dialog.join_profile(b"all", b"", 1)
+        dialog.join_profile(b"caller", b"alice", 1)
+        dialog.on_provisional(response(180), b"s:2", b"192.0.2.2:5060")
+        assert self.b.hears_of(self.a)
+        return dialog
+
+    def up(self) -> Dialog:
+        dialog = self.ringing()
+        dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
+        assert self.b.hears_of(self.a)
+        return dialog
+
+    def equal(self) -> bool:
+        return self.a.body() == self.b.body()
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Pair:
+    return Pair(tmp_path)
+
+
+def test_replica_is_byte_identical(pair):
+    pair.up()
+    assert pair.equal()
+    assert not pair.b.hears_of(pair.a)
+    assert not pair.a.hears_of(pair.b)
+    assert pair.b.table.gauges() == (0, 1)
+    assert pair.b.table.expires_at(KEY) == pair.a.table.expires_at(KEY)
+
+
+def test_call_of_either_node_is_in_profile_on_both(pair):
+    pair.ringing()
+    assert (pair.a.size(), pair.b.size()) == (1, 1)
+    assert pair.b.members.list_dialog_hashes(b"caller\0alice") == [pair.b.table.hash_of(KEY)]
+    other = pair.b.tracker.create(invite(2), b"s:1")
+    assert other is not None
+    assert not other.join_profile(b"all", b"", 1), "the limit counts the other node's call"
+    assert other.join_profile(b"all", b"", 2)
+    assert pair.a.hears_of(pair.b, dialog_key(b"call-2", b"a"))
+    assert (pair.a.size(), pair.b.size()) == (2, 2)
+
+
+def test_replicated_profile_members_ignore_limit_and_count_once(pair):
+    dialog = pair.up()
+    for number in range(3):
+        dialog.set_variable(b"n", b"%d" % number)
+        assert pair.b.hears_of(pair.a)
+    assert pair.b.size() == 1
+    dialog.leave_profile(b"all", b"")
+    dialog.join_profile(b"caller", b"bob", 0)
+    pair.b.hears_of(pair.a)
+    assert (pair.b.size(), pair.b.size(b"caller\0bob")) == (0, 1)
+
+
+def test_commit_that_loses_race_leaves_no_profile_member(pair):
+    pair.ringing()
+    body = pair.a.body()
+    assert body is not None
+    other = Node(Path(pair.b.table.arena.path).parent, 3)
+    assert not other.adapter.commit(KEY, 77, None, body), "the record is another one by now"
+    assert other.size() == 0
+
+
+def test_undeclared_profile_is_ignored(pair):
+    dialog = pair.up()
+    record = dialog.record()
+    record.profiles = [(b"other", b""), (b"all", b"x"), (b"caller", b"alice")]
+    record.version += 1
+    assert pair.b.take(KEY, encode(record))
+    assert [row[0] for row in pair.b.members.counts_by_prefix(b"", 0)] == [b"caller\0alice"]
+
+
+def test_bye_on_one_node_ends_dialog_on_both(pair):
+    pair.up()
+    found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
+    assert found is not None
+    assert found.on_bye_response(2, 200)
+    assert pair.a.hears_of(pair.b)
+    assert (pair.a.size(), pair.b.size()) == (0, 0)
+    assert pair.a.table.gauges() == pair.b.table.gauges() == (0, 0)
+    assert pair.a.dialog().record().owner == 2, "who acted last"
+
+
+def test_dialog_is_owned_by_node_that_last_changed_it(pair):
+    dialog = pair.up()
+    assert dialog.record().owner == 1
+    found = pair.b.tracker.match_dialog(in_dialog_request(b"INFO", 2))
+    assert found is not None
+    found.on_in_dialog_request(in_dialog_request(b"INFO", 2))
+    pair.a.hears_of(pair.b)
+    assert pair.equal()
+    assert pair.a.dialog().record().owner == 2
+    assert pair.a.dialog().set_variable(b"n", b"1")
+    assert pair.a.dialog().record().owner == 1
+
+
+def test_peer_matches_retransmitted_invite_to_dialog(pair):
+    dialog = pair.ringing()
+    again = pair.b.tracker.create(invite(), b"s:1")
+    assert again is not None
+    assert again.did == dialog.did
+    assert pair.b.tracker.match_invite(response(200), b"z9hG4bKx") is not None
+    assert pair.b.tracker.match_invite(response(200), b"z9hG4bKother") is None
+
+
+def test_2xx_may_arrive_at_other_node(pair):
+    pair.ringing()
+    found = pair.b.tracker.match_invite(response(200), b"z9hG4bKx")
+    assert found is not None
+    found.on_answer(response(200), b"s:2", b"")
+    assert pair.b.table.gauges() == (0, 1)
+    # the first node has not learned of the answer and times the call out
+    pair.a.pass_time(60_000)
+    assert pair.a.dialog().end(DialogEvent.FAILURE, EndReason.FAILED, 408)
+    assert pair.a.size() == 0
+    assert pair.a.hears_of(pair.b)
+    assert not pair.b.hears_of(pair.a)
+    assert pair.a.dialog().state == DialogState.CONFIRMED_NA
+    assert (pair.a.size(), pair.b.size()) == (1, 1)
+
+
+def test_worker_change_conflicts_with_replicated_change(pair):
+    dialog = pair.up()
+    found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
+    assert found is not None
+    found.on_bye_response(2, 200)
+    pair.a.hears_of(pair.b)
+    # a worker of the first node still holds the old state of the call
+    dialog.leg, dialog.from_caller = at.HEADER_BYTES, True
+    assert not dialog.on_bye_response(3, 200)
+    assert dialog.state == DialogState.DELETED
+    assert dialog.record().version > pair.b.dialog().record().version
+
+
+def test_late_bye_response_does_not_change_tombstone(pair):
+    pair.up()
+    found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
+    assert found is not None
+    pair.a.dialog().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    pair.a.bury()
+    assert pair.b.hears_of(pair.a)
+    assert not found.on_bye_response(2, 200)
+    found.on_ack()
+    found.on_in_dialog_request(in_dialog_request(b"INFO", 9))
+    assert pair.equal()
+
+
+def test_callee_leg_is_found_after_peer_reorders_legs(pair):
+    dialog = pair.up()
+    found = pair.b.tracker.match_dialog(in_dialog_request(b"BYE", 2))
+    assert found is not None
+
+    def reorder(record: DialogRecord) -> bool:
+        record.callees.insert(0, Leg(b"other", b"sip:c@192.0.2.3", state=DialogState.DELETED))
+        return True
+
+    assert dialog.edit_record(reorder)
+    pair.b.hears_of(pair.a)
+    assert found.on_bye_response(2, 200)
+    assert [leg.cseq for leg in found.record().callees] == [0, 0]
+    assert [leg.caller_cseq for leg in found.record().callees] == [0, 2]
+
+
+def test_ended_call_leaves_tombstone_until_all_nodes_have_it(pair):
+    dialog = pair.up()
+    dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    full = pair.a.body()
+    assert full is not None
+    pair.a.bury()
+    pair.b.hears_of(pair.a)
+    assert pair.equal()
+    assert not pair.b.take(KEY, full), "what is late brings nothing back"
+    for node in (pair.a, pair.b):
+        sweep = DialogSweep(node.tracker)
+        version = node.dialog().record().version
+        node.pass_time(5_000)
+        assert sweep.sweep_tombstones(version) == 0
+        assert sweep.sweep_tombstones(version + 1) == 1
+        assert node.table.count == 0
+        assert node.slots.total(ids.DIALOGS_FORGOTTEN) == 0, "nobody lacks it"
+
+
+def test_tombstones_are_evicted_to_make_space_for_calls(tmp_path):
+    node = Node(tmp_path, 1)
+    sweep = DialogSweep(node.tracker)
+    for number in range(50):
+        dialog = node.tracker.create(invite(number), b"s:1")
+        assert dialog is not None
+        dialog.end(DialogEvent.FAILURE, EndReason.FAILED, 486)
+    node.pass_time(60_000)
+    assert sweep.sweep() == 50
+    assert sweep.sweep_tombstones(0) == 0
+    node.pass_time(3_000)
+    assert sweep.sweep_tombstones(0) == 50
+    assert node.slots.total(ids.DIALOGS_FORGOTTEN) == 50
+
+
+def test_reused_call_id_and_tag_create_new_dialog_on_all_nodes(pair):
+    dialog = pair.ringing()
+    dialog.on_failure(407)
+    pair.b.hears_of(pair.a)
+    again = pair.a.tracker.create(invite(cseq=2, branch=b"z9hG4bKx2"), b"s:1")
+    assert again is not None
+    assert again.did != dialog.did
+    assert again.key == KEY
+    pair.b.hears_all_of(pair.a)
+    assert pair.equal()
+    assert pair.b.dialog().did == again.did
+    assert pair.b.table.count == pair.a.table.count == 2
+    assert pair.b.table.gauges() == (0, 0)
+
+
+def test_reused_call_id_and_tag_replace_tombstone(pair):
+    pair.ringing().on_failure(486)
+    pair.a.bury()
+    pair.b.hears_of(pair.a)
+    again = pair.b.tracker.create(invite(cseq=2, branch=b"z9hG4bKx2"), b"s:1")
+    assert again is not None
+    assert pair.b.table.count == 1
+    assert pair.a.hears_of(pair.b)
+    assert pair.equal()
+
+
+def test_new_dialog_wins_even_after_clock_rollback(pair):
+    dialog = pair.ringing()
+    dialog.on_failure(407)
+    pair.b.hears_of(pair.a)
+    pair.b.store.set_time(WALL_MS - 3_600_000)
+    again = pair.b.tracker.create(invite(cseq=2, branch=b"z9hG4bKx2"), b"s:1")
+    assert again is not None
+    assert pair.a.hears_of(pair.b)
+    assert pair.a.dialog().did == again.did
+
+
+def test_cdr_is_finalized_once(pair):
+    """The node that finalizes the CDR writes it; a peer's later view of the end is ignored."""
+    dialog = pair.up()
+    dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    late = replace(decode(KEY, dialog.payload), version=dialog.record().version + 99, owner=2)
+    pair.a.bury()
+    assert not pair.a.take(KEY, encode(late))
+    assert pair.b.take(KEY, encode(late))
+    assert pair.b.hears_of(pair.a)
+    assert pair.equal()
+
+
+def test_record_that_peer_would_reject_is_not_sent(pair):
+    dialog = pair.up()
+    odd = replace(dialog.record(), from_uri=b"sip:a\x01@b")
+    payload = encode(odd)
+    assert pair.a.table.commit(KEY, dialog.stamp, payload, odd.next_check_at, 0)
+    assert pair.a.body() is None
+    assert pair.a.adapter.replicated_body(b"no key of a call", dialog.payload) is None
+    assert pair.a.slots.counters(1).get(ids.CORRUPT_RECORDS) == 2
+
+
+def test_corrupt_record_is_replaced(pair):
+    assert pair.b.table.commit(KEY, 0, b"garbage", 0, 0)
+    body = encode(DialogRecord(KEY, state=DialogState.EARLY, profiles=[(b"all", b"")]))
+    assert pair.b.adapter.commit(KEY, pair.b.table.read_with_stamp(KEY)[1], b"garbage", body)
+    assert pair.b.size() == 1
+
+
+def test_profile_member_added_before_crash_counts_once(pair):
+    dialog = pair.a.tracker.create(invite(), b"s:1")
+    assert dialog is not None
+    dialog.join_profile(b"all", b"", 0)
+    did = dialog.payload[at.AT_DID : at.DID_END]
+    pair.b.members.join(ALL, did, pair.b.table.hash_of(KEY), 0, 1)
+    assert pair.b.hears_of(pair.a)
+    assert pair.b.size() == 1
+
+
+def test_locked_profile_does_not_block_replication(pair):
+    members = pair.b.members
+    stripe_at = layout.HEADER_BYTES + (members.hash_of(ALL) & 255) * layout.CACHE_LINE_BYTES
+    members.arena.lock(stripe_at)
+    pair.up().end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert (pair.b.size(), pair.b.size(b"caller\0alice")) == (0, 1)
+    assert pair.b.hears_of(pair.a)
+    members.arena.unlock(stripe_at)
+    assert pair.b.size(b"caller\0alice") == 0
+    assert pair.b.slots.counters(1).get(ids.LOCK_TIMEOUTS) == 2, "to join it, and to leave it"
+
+
+def test_call_is_replicated_even_if_profile_table_is_full(tmp_path):
+    pair = Pair(tmp_path)
+    for number in range(100_000):
+        with suppress(TableFull):
+            pair.b.members.join(ALL, number.to_bytes(16, "little"), 1, 0, 1)
+        if pair.b.size() == pair.b.members.members:
+            break
+    dialog = pair.a.tracker.create(invite(), b"s:1")
+    assert dialog is not None
+    dialog.join_profile(b"all", b"", 0)
+    assert pair.b.hears_of(pair.a), "the call goes on, and is counted as one without room"
+    assert pair.b.slots.counters(1).get(ids.PROFILES_FULL) == 1
+
+
+def test_store_replicates_and_scans_both_tables(pair, tmp_path):
+    phone = Binding(b"sip:a@192.0.2.1", b"call", 1)
+    phone.version, phone.origin = 1, 1
+    location = LocationAdapter(LocationTable.create(str(tmp_path / "location.table"), 64))
+    ring = ChangeRing.create(None, 1_024)
+    store = ReplicatedTableStore(ring, [pair.a.adapter, location])
+    assert store.tables == (LOCATION, DIALOGS), "as every node names them"
+    for adapter in store.adapters.values():
+        adapter.table.enable_change_log(ring, adapter.table_id)
+    for number in range(40):
+        assert pair.a.tracker.create(invite(number), b"s:1") is not None
+        assert location.table.commit(b"u%d@example.com" % number, 0, encode_bindings([phone]), 0, 1)
+    telling = ChangeEncoder(Digests(), store.codecs, set())
+    telling.begin(0)
+    assert store.read_changes(1_000, 0, telling) == telling.count == 80
+    for limit in (7, 1_000):
+        tables = [table for found in iter_batches(store.scan, limit) for table, _, _ in found]
+        assert Counter(tables) == {LOCATION: 40, DIALOGS: 40}
+    for hidden, shown in (({LOCATION}, {DIALOGS: 40}), (set(), {LOCATION: 40, DIALOGS: 40})):
+        store.exclude_tables(hidden)
+        records = [record for found in iter_batches(store.scan, 1_000) for record in found]
+        assert Counter(table for table, _, _ in records) == shown
+        for table, key, _ in [(LOCATION, b"gone", b""), *records]:
+            ring.append_change(table, key)
+        assert store.read_changes(7, 0, telling) == 7
+        assert store.read_changes(1_000, 0, telling) == len(records) + (not hidden) - 7

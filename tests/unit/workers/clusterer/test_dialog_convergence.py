@@ -1,0 +1,135 @@
+"""Property test: three nodes handle one caller's calls and replicate in any order."""
+
+from __future__ import annotations
+
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from proxy.dialog.decoded import decode
+from proxy.dialog.layout import CDR_WRITTEN
+from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.dialog.sweep import DialogSweep
+from proxy.errors import PolicyAborted
+from tests.unit.dialog.call_messages import in_dialog_request, invite, response
+from tests.unit.workers.clusterer.test_dialog_adapter import ALL, KEY, Node
+
+NODES = 3
+ACTIONS = ("invite", "again", "rings", "answered", "ack", "bye", "fails", "info", "ends", "sweep")
+STEPS = st.lists(
+    st.one_of(
+        st.tuples(st.sampled_from(ACTIONS), st.integers(0, NODES - 1), st.just(0)),
+        st.tuples(st.just("hears"), st.integers(0, NODES - 1), st.integers(0, NODES - 1)),
+        st.tuples(st.just("time"), st.integers(0, NODES - 1), st.integers(0, 20_000)),
+    ),
+    max_size=30,
+)
+BEGINNING = [
+    ("invite", 0, 0),
+    ("hears", 1, 0),
+    ("answered", 1, 0),
+    ("hears", 0, 1),
+    ("hears", 2, 1),
+    ("time", 1, 20_000),
+    ("ends", 0, 0),
+    ("time", 0, 9_000),
+    ("sweep", 0, 0),
+]
+
+
+class Calls:
+    """Three-node cluster to which call events are applied."""
+
+    def __init__(self, folder: Path) -> None:
+        self.nodes = [Node(folder, number) for number in range(1, NODES + 1)]
+        self.cseq = 1
+        self.written: set[str] = set()  # dialog IDs whose CDR was written
+        self.answered: set[bytes] = set()
+
+    def act(self, action: str, number: int, other: int) -> None:
+        node = self.nodes[number]
+        node.pass_time(1)
+        if action == "hears":
+            node.hears_all_of(self.nodes[other])
+        elif action == "time":
+            node.pass_time(other)
+        elif action == "sweep":
+            self.sweep(node)
+        elif action in ("invite", "again"):
+            self.cseq += action == "invite"
+            sent = invite(cseq=self.cseq, branch=b"z9hG4bK%d" % self.cseq)
+            with suppress(PolicyAborted):  # the INVITE arrived too late
+                dialog = node.tracker.create(sent, b"")
+                if dialog is not None:
+                    dialog.join_profile(b"all", b"", 0)
+        elif action in ("rings", "answered", "fails"):
+            self.respond(node, action)
+        elif action == "ends":
+            dialog = node.tracker.get_dialog(KEY)
+            if dialog is not None:
+                dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+        else:
+            self.within(node, action)
+
+    def respond(self, node: Node, action: str) -> None:
+        branch = b"z9hG4bK%d" % self.cseq
+        found = node.tracker.match_invite(response(200, cseq=self.cseq), branch)
+        if found is not None and action == "rings":
+            found.on_provisional(response(180, cseq=self.cseq), b"s", b"d")
+        elif found is not None and action == "answered":
+            found.on_answer(response(200, cseq=self.cseq), b"s", b"d")
+            if found.is_live:
+                self.answered.add(found.did)
+        elif found is not None:
+            found.on_failure(486)
+
+    def within(self, node: Node, action: str) -> None:
+        found = node.tracker.match_dialog(in_dialog_request(b"INFO", 50))
+        if found is not None and action == "ack":
+            found.on_ack()
+        elif found is not None and action == "bye":
+            found.on_bye_response(50, 200)
+        elif found is not None:
+            found.on_in_dialog_request(in_dialog_request(b"INFO", 40))
+
+    def sweep(self, node: Node) -> None:
+        """Sweep ended dialogs on `node` and note which CDRs have been written."""
+        DialogSweep(node.tracker).sweep()
+        for key, payload in node.table.scan(0, 1_000)[0]:
+            record = decode(key, payload)
+            if record.flags & CDR_WRITTEN:
+                self.written.add(record.did)
+
+    def settle(self) -> None:
+        """Replicate between all nodes until they converge."""
+        for _ in range(2):
+            for node in self.nodes:
+                for other in self.nodes:
+                    node.hears_all_of(other)
+
+
+@settings(max_examples=150, deadline=None, derandomize=True)
+@given(st.integers(0, len(BEGINNING)), STEPS)
+def test_all_nodes_converge_on_same_dialogs(known, steps):
+    with tempfile.TemporaryDirectory() as folder:
+        calls = Calls(Path(folder))
+        for first in BEGINNING[:known]:
+            calls.act(*first)
+        for step in steps:
+            calls.act(*step)
+        calls.settle()
+        views = [sorted(node.table.scan(0, 1_000)[0]) for node in calls.nodes]
+        assert views[0] == views[1] == views[2]
+        live = 0
+        for key, payload in views[0]:
+            record = decode(key, payload)
+            live += record.state != DialogState.DELETED and bool(record.profiles)
+            # a dialog that one node set aside for a new call is separate: other nodes may continue
+            # it
+            if key == KEY:
+                assert record.did not in calls.written or record.flags & CDR_WRITTEN
+                assert record.did.encode() not in calls.answered or record.answered_ms
+        assert [node.members.member_count(ALL, 0) for node in calls.nodes] == [live] * NODES

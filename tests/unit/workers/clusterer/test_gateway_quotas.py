@@ -1,0 +1,696 @@
+"""Tests for gateway channel quotas per node, shared gateway state and health checks."""
+
+from __future__ import annotations
+
+import copy
+import os
+import time
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import orjson
+import pytest
+
+from proxy.cluster.destinations import ADMIN_STATE_RECORD, SITE_RECORD, GatewayStateStore
+from proxy.dialog.profiles import GATEWAY, Profiles, gateway_quota, gateway_quota_key
+from proxy.features.gateways.registration import NOT_REGISTERED
+from proxy.gateways import health
+from proxy.gateways.gateway import PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
+from proxy.limits.counters import LOCK_TIMEOUTS
+from proxy.shm import layout
+from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.flows import OPEN
+from proxy.shm.gateway_table import (
+    CALL_LIMIT_OVERRIDE,
+    CHANGED_AT,
+    CONSECUTIVE_TIMEOUTS,
+    DOWN,
+    LAST_RESPONSE_AT,
+    OVER_CALL_LIMIT,
+    REGISTER_CSEQ,
+    REGISTERED_AT,
+    REGISTRATION_STATE,
+    GatewayTable,
+)
+from proxy.shm.history import EventKind, History
+from proxy.shm.page import SharedPage
+from proxy.shm.profile_table import ProfileTable
+from proxy.versions.hlc import HybridClock
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.clusterer.gateway_quotas import UNLIMITED, GatewayCallScan, SharedChannelCounters
+from workers.control.commands import Commands, gateways
+from workers.control.commands.command import CommandError
+from workers.runtime.child import Child
+from workers.runtime.gateways import (
+    GatewayGroup,
+    GatewaySource,
+    build_gateways,
+    find_superseded_overrides,
+    is_gateway_enabled,
+    set_enabled_override,
+)
+from workers.runtime.recurrence import RecurrenceUpdater
+from workers.settings.gateways import GatewaySetSettings
+from workers.settings.node import NodeSettings
+from workers.settings.sections import Config
+from workers.storage.mirror import version_at
+from workers.tables.runtime_dir import HISTORY_FILE
+from workers.timekeeper import gateways as module
+from workers.timekeeper.gateways import GatewayMonitor
+from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.process import run as timekeeper
+
+KEY = GATEWAY + b"\0north"
+ME = 7
+NOW = 1_800_000_000
+MEMBERS = {
+    "north": {"uri": "sip:192.0.2.50", "calls": 30},
+    "south": {"uri": "sip:192.0.2.51"},
+}
+SETS = {"carriers": GatewaySetSettings.model_validate({"members": MEMBERS})}
+NOBODY_GONE: frozenset[int] = frozenset()
+
+
+def did(number: int, node: int = ME) -> bytes:
+    """Return the dialog ID of a call that `node` set up."""
+    return number.to_bytes(12, "little") + node.to_bytes(2, "little") + bytes(2)
+
+
+class Node:
+    """Node whose workers occupy gateway channels and whose clusterer sets the quota."""
+
+    def __init__(self, child: Child) -> None:
+        self.members = ProfileTable.create(None, 100, 1_000)
+        self.gateways = GatewayTable.create(None, 8)
+        self.row = self.gateways.claim_row(b"north", 1)
+        self.profiles = Profiles(self.members, (), (), True)
+        child = copy.copy(child)
+        child.tables = replace(child.tables, gateways=self.gateways, profiles=self.members)
+        child.config = child.config.model_copy(update={"gateways": SETS})
+        assert child.config.node.id == ME
+        self.child = child
+        self.places = SharedChannelCounters(child, self.members)
+
+    def enter(self, number: int, limit: int = 30) -> bool:
+        return self.profiles.add_member(KEY, did(number), 7, limit, NOW)
+
+    def calls(self) -> int:
+        trunks = self.places.gateway_usage(NOBODY_GONE)
+        assert trunks is not None
+        return trunks[b"north"].calls
+
+
+@pytest.fixture
+def node(child: Child) -> Node:
+    return Node(child)
+
+
+def test_no_channel_is_granted_before_quota_is_set(node):
+    assert not node.enter(1)
+    assert node.members.member_count(KEY, NOW) == 0
+    assert node.places.set_quota(b"north", 0) == 0
+    assert not node.enter(1)
+
+
+def test_calls_are_limited_to_quota(node):
+    node.places.set_quota(b"north", 5)
+    assert [node.enter(number) for number in range(7)] == [True] * 5 + [False] * 2
+    assert node.members.member_count(KEY, NOW) == node.calls() == 5
+    assert gateway_quota(node.members, b"north", NOW) == 5
+    assert Commands(node.child).call("gateway_list", {})["Gateways"][0]["share"] == 5
+    assert node.places.set_quota(b"north", 3) == 5
+    assert node.profiles.remove_member(KEY, did(0), NOW)
+    assert not node.enter(8)
+    assert node.places.set_quota(b"north", 6) == 4
+    assert [node.enter(number) for number in (8, 9, 10)] == [True, True, False]
+
+
+def test_quota_update_is_retried_after_lock_timeout(node):
+    """While the lock is held elsewhere, the previous quota applies."""
+    members, place = node.members, gateway_quota_key(b"north")
+    node.places.set_quota(b"north", 5)
+    assert [node.enter(number) for number in range(2)] == [True, True]
+    stripe_at = layout.HEADER_BYTES + (members.hash_of(place) & 255) * layout.CACHE_LINE_BYTES
+    members.arena.lock(stripe_at)
+    try:
+        assert node.places.set_quota(b"north", 1) == 5
+        assert node.child.tables.slots.total(LOCK_TIMEOUTS) == 1
+    finally:
+        members.arena.unlock(stripe_at)
+    for share in (1, 4):
+        assert node.calls() == 2
+        assert gateway_quota(members, b"north", NOW) == share
+        node.places.set_quota(b"north", 4)
+
+
+def test_cluster_wide_limit_also_applies(node):
+    node.places.set_quota(b"north", 5)
+    for number in range(28):
+        assert node.members.join(KEY, did(number, 2), 7, 0, NOW)  # replicas
+    assert [node.enter(number) for number in range(3)] == [True, True, False]
+    assert node.calls() == 2
+
+
+def test_emergency_calls_bypass_quota_but_count(node):
+    node.places.set_quota(b"north", 1)
+    assert [node.enter(number, limit=0) for number in range(3)] == [True] * 3
+    assert node.calls() == 3
+
+
+def test_unlimited_gateway_has_no_quota(node):
+    trunks = node.places.gateway_usage(NOBODY_GONE)
+    assert trunks is not None
+    assert trunks.keys() == {b"north"}
+    assert node.profiles.add_member(GATEWAY + b"\0south", did(1), 7, 0, NOW)
+    assert not node.members.has_group(gateway_quota_key(b"south"))
+    assert gateway_quota(node.members, b"south", NOW) is None
+
+
+def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
+    """Otherwise the workers would keep applying the old quota."""
+    node.places.set_quota(b"north", 5)
+    usual = {"north": {"uri": "sip:192.0.2.50"}}
+    sets = {"carriers": GatewaySetSettings.model_validate({"members": usual})}
+    node.child.config = node.child.config.model_copy(update={"gateways": sets})
+    trunks = node.places.gateway_usage(NOBODY_GONE)
+    assert trunks is not None
+    assert trunks[b"north"].limit == UNLIMITED
+
+
+def test_load_balancer_resources_have_separate_quotas(node):
+    entry = GatewayEntry("lb", "sip:192.0.2.9", resource="pstn=4;transcoding=2")
+    groups = {"lb": SimpleNamespace(members=[entry])}
+    node.places._source = SimpleNamespace(refresh=lambda sets: True, groups=groups)
+    trunks = node.places.gateway_usage(NOBODY_GONE)
+    assert trunks is not None
+    assert {name: each.limit for name, each in trunks.items()} == entry.resource_limits
+    assert [*entry.resource_limits.values()] == [4, 2]
+    for number, name in enumerate((b"lb", b"lb", next(iter(entry.resource_limits)))):
+        assert node.members.join(GATEWAY + b"\0" + name, did(number), 7, 0, NOW)
+    shown = gateways.GatewayCommands(node.child)._format_resources(entry)
+    assert {each["name"]: each["load"] for each in shown} == {"pstn": 2, "transcoding": 1}
+
+
+def test_calls_of_departed_nodes_count_until_they_end(node, monkeypatch):
+    """The scan restarts if another node leaves before it completes."""
+    calls = [did(number, 3 + number % 2) for number in range(8)]
+    for call in calls:
+        node.members.join(KEY, call, 7, 0, NOW)
+    survey, north, left = GatewayCallScan(node.members, ME), frozenset({b"north"}), []
+    monkeypatch.setattr(GatewayCallScan, "ROWS", 19)  # so one pass covers 950 of 1,000 members
+    for gone, is_known in (({3}, 0), ({3}, 1), ({4}, 0), ({3, 4}, 0), ({3, 4}, 1)):
+        assert survey.tick(north, frozenset(gone), 0.0) == is_known
+    monkeypatch.undo()
+    for number in range(3):
+        left.append(survey.orphaned_calls[b"north"])
+        assert node.members.leave(KEY, calls[number], NOW)
+        assert survey.tick(north, frozenset({3, 4}), 90.0 * (number + 1))
+    assert left == [8, 7, 6]
+
+
+def test_calls_from_previous_version_get_channels_for_a_minute(node):
+    survey, placed = GatewayCallScan(node.members, ME), []
+    for number, now in enumerate((90.0, 94.0, 96.0, 160.0, 170.0)):
+        node.members.join(KEY, did(number), 7, 0, NOW)
+        assert survey.tick(frozenset({b"north"}), NOBODY_GONE, now)
+        placed.append(node.members.member_count(gateway_quota_key(b"north"), NOW))
+    assert placed == [1, 1, 3, 4, 4]
+
+
+def test_node_without_limits_skips_call_scan(node):
+    assert GatewayCallScan(node.members, ME).tick(frozenset(), NOBODY_GONE, 0.0)
+
+
+def test_leader_receives_limit_and_demand(node):
+    node.gateways.increment_counter(node.row, OVER_CALL_LIMIT, 3)
+    node.places.set_quota(b"north", 5)
+    trunks = node.places.gateway_usage(NOBODY_GONE)
+    assert trunks is not None
+    assert trunks[b"north"].rejected_calls == 0, "that was before anybody asked"
+    node.gateways.increment_counter(node.row, OVER_CALL_LIMIT, 4)
+    node.gateways.write_u32(node.row, CALL_LIMIT_OVERRIDE, 21)
+    trunks = node.places.gateway_usage(NOBODY_GONE)
+    assert trunks is not None
+    assert trunks[b"north"] == (20, 0, 4, 0)
+
+
+def test_existing_calls_get_channels_and_departed_nodes_are_counted(node):
+    for number in range(3):
+        node.members.join(KEY, did(number), 7, 0, NOW)
+        node.members.join(KEY, did(number, 2), 7, 0, NOW)
+        node.members.join(KEY, did(number, 3), 7, 0, NOW)
+    node.members.join(GATEWAY + b"\0south", did(9), 7, 0, NOW)
+    node.places.set_quota(b"north", 0)
+    assert node.calls() == 3
+    assert not node.members.has_group(gateway_quota_key(b"south")), "it takes any number"
+    trunks = node.places.gateway_usage(frozenset({3}))
+    assert trunks is not None
+    assert (trunks[b"north"].calls, trunks[b"north"].orphaned_calls) == (3, 3)
+
+
+# -- Gateway state shared within a site, and across restarts --------------------------------------
+
+
+WALL = 1_700_000_000_000
+KEPT = {
+    "carriers": GatewaySetSettings.model_validate({"members": {"north": {"uri": "sip:192.0.2.50"}}})
+}
+
+
+class Site:
+    """One node with its own gateway table, on top of the shared gateway state."""
+
+    def __init__(self, child: Child, node: int, site: str) -> None:
+        self.child = copy.copy(child)
+        self.table = GatewayTable.create(None, 8)
+        self.table.claim_row(b"north", 1)
+        self.child.tables = replace(child.tables, gateways=self.table)
+        name = child.config.node.model_copy(update={"id": node, "site": site})
+        self.child.config = child.config.model_copy(update={"node": name, "gateways": KEPT})
+        self.keeper = GatewayMonitor(self.child)
+        self.seconds = 0
+
+    def tick(self) -> int:
+        """Advance the timekeeper by one tick and return 1 if the gateway is down on this node."""
+        self.seconds += 2
+        self.keeper.tick(float(self.seconds), WALL + 1_000 * self.seconds)
+        return self.table.read_u32(self.table.find_row(b"north"), DOWN)
+
+    def find(self, down: bool) -> None:
+        health.set_health(self.table, self.table.find_row(b"north"), down, b"no answer", WALL)
+
+    def shown(self, name: str) -> object:
+        return Commands(self.child).call("gateway_list", {})["Gateways"][0][name]
+
+
+@pytest.fixture
+def berlin(child: Child) -> Site:
+    return Site(child, 1, "berlin")
+
+
+def test_health_check_result_applies_to_its_site(child, berlin):
+    neighbour, munich = Site(child, 2, "berlin"), Site(child, 3, "munich")
+    assert [each.tick() for each in (berlin, neighbour, munich)] == [0, 0, 0]
+    berlin.find(down=True)
+    assert [each.tick() for each in (berlin, neighbour, munich)] == [1, 1, 0]
+    assert neighbour.table.down_reason(neighbour.table.find_row(b"north")) == b"no answer"
+    assert (
+        neighbour.table.read_u64(neighbour.table.find_row(b"north"), CHANGED_AT)
+        == WALL // 1_000 + 4
+    )
+    assert [each.shown("other_sites") for each in (berlin, munich)] == [{}, {"berlin": "down"}]
+    neighbour.find(down=False)
+    assert [each.tick() for each in (neighbour, berlin, munich)] == [0, 0, 0]
+    assert munich.shown("other_sites") == {"berlin": "up"}
+    munich.find(down=True)
+    assert munich.tick() == 1
+    assert Site(child, 4, "kiel").shown("other_sites") == {"berlin": "up", "munich": "down"}
+
+
+def test_gateway_with_non_utf_8_reason_is_listed(berlin):
+    health.set_health(berlin.table, berlin.table.find_row(b"north"), True, b"503 St\xf6rung", WALL)
+    assert berlin.shown("reason") == "503 St\N{REPLACEMENT CHARACTER}rung"
+
+
+def test_disabled_gateway_is_shown_before_any_worker_has_noticed(child, berlin):
+    Commands(berlin.child).call("dr_gw_status", ["north", "0"])
+    assert not Site(child, 2, "munich").shown("enabled")
+
+
+def test_node_without_gateways_does_not_claim_health_checks(child, berlin):
+    """Otherwise a node of the same site with a higher ID would leave the checks to it."""
+    berlin.child.config = berlin.child.config.model_copy(update={"gateways": {}})
+    berlin.tick()
+    assert not [
+        *GatewayStateStore(child.tables.destinations, 9, HybridClock()).records_of_kind(SITE_RECORD)
+    ]
+
+
+def test_timekeeper_publishes_site_with_wall_clock_version(child, berlin):
+    ended = [os.eventfd(number) for number in (1, 0)]
+    berlin.child.stop_fd, berlin.child.parent_fd = ended
+    os.eventfd_write(berlin.child.wakeup_fd, 1)  # a wakeup is pending as well
+    before_s = int(time.time())
+    assert timekeeper(berlin.child) == 0
+    (fact,) = GatewayStateStore(child.tables.destinations, 9, HybridClock()).records_of_kind(
+        SITE_RECORD
+    )
+    assert version_at(before_s) <= fact.version < version_at(before_s + 600)
+    for fd in ended:
+        os.close(fd)
+
+
+def test_restarted_node_resumes_known_gateway_state(child, berlin, lines):
+    berlin.tick()
+    berlin.find(down=True)
+    berlin.tick()
+    for node, by in ((1, "this node, before its restart"), (2, "another node")):
+        assert Site(child, node, "berlin").tick() == 1
+        assert f'gateway is down gateway=north reason="no answer" found_by="{by}"' in lines.pop()
+    other = Site(child, 2, "berlin")
+    other.tick(), berlin.find(down=False), berlin.tick(), other.tick()
+    assert "gateway is up again gateway=north" in lines[-1]
+
+
+def test_gateway_state_change_is_recorded_in_history_once(child, berlin):
+    history = HistoryWriter(berlin.child)
+    history.tick(0.0, WALL)
+    berlin.keeper = GatewayMonitor(berlin.child, history)
+    for down in (True, False):
+        berlin.find(down)
+        berlin.tick(), berlin.tick()
+    found = History.open_shared(str(child.config.node.runtime_dir / HISTORY_FILE)).search(
+        b"north", 9
+    )
+    assert [(each.kind, each.at_ms, each.phrase) for each in found] == [
+        (EventKind.GATEWAY_UP, WALL, b""),
+        (EventKind.GATEWAY_DOWN, WALL, b"no answer"),
+    ]
+
+
+def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
+    page, said = ClusterPage.create(None, 2, ["vip"]), SharedPage.create(None, 1 << 16)
+    child.tables = replace(child.tables, cluster=page, cluster_status=said)
+    sites = [Site(child, *each) for each in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
+    found = []
+    sites[1].tick()
+    assert sites[1].keeper._acts, "while the clusterer has said nothing"
+    sites[1] = Site(child, 12, "berlin")
+    for up in ((11, 12, 3), (11, 12, 3), (12, 3)):
+        peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (3, 12, 11)]
+        clusters = [{"status": {"peers": some}} for some in (peers[:1], peers[1:])]
+        said.write(orjson.dumps({"clusters": clusters}))
+        for each in sites:
+            each.seconds += 60
+            each.tick()
+        found.append([each.keeper._acts for each in sites])
+        if len(found) == 2:
+            assert [each.keeper._serial > 0 for each in sites][1:] == [False, True], "who asks"
+    assert found[1:] == [[True, False, True], [True, True, True]]
+    first = sites[0]
+    first.child.config = with_setting(first.child.config, "dialog", "sharing_tag", "vip")
+    first.tick()
+    assert not first.keeper._acts
+    page.set_tag(b"vip", 1, active=True)
+    first.tick()
+    assert first.keeper._acts
+
+
+def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkeypatch):
+    asked = []
+    berlin.tick()
+    monkeypatch.setattr(berlin.keeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
+    row = berlin.table.find_row(b"north")
+    health.record_success(berlin.table, row, 1_000 * berlin.seconds, WALL)
+    berlin.tick()
+    assert asked == []
+    berlin.table.write_u32(row, CONSECUTIVE_TIMEOUTS, health.FAILURES_FOR_FAST_PING)
+    berlin.tick()
+    assert len(asked) == 1
+    (group,) = berlin.keeper._source.groups.values()
+    for enabled, questions in ((False, 1), (True, 2)):
+        set_enabled_override(group.members[0], enabled, berlin.keeper._known, WALL)
+        berlin.tick()
+        assert len(asked) == questions
+
+
+def test_ping_is_retried_if_no_worker_accepted_it(berlin, monkeypatch):
+    heard = [False, True, False]
+    monkeypatch.setattr(module, "send_to_owner", lambda *_: heard.pop(0))
+    berlin.seconds = 60
+    for _ in range(3):
+        berlin.tick()
+    assert heard == [False]
+
+
+def test_each_gateway_with_a_row_is_pinged_and_published(child, monkeypatch):
+    """Each ping has a unique Call-ID, across nodes and restarts."""
+    asked: list[bytes] = []
+    monkeypatch.setattr(module, "send_to_owner", lambda *told: asked.append(told[-1]) or True)
+    members = {"a": {"rowless": MEMBERS["south"], "north": MEMBERS["north"]}}
+    members["b"] = {"south": MEMBERS["south"]}
+    sets = {name: GatewaySetSettings(members=each) for name, each in members.items()}
+    names, found = (b"north", b"south"), []
+    for node, now in ((1, 60.0), (2, 60.0), (2, 61.0)):
+        site, table = Site(child, node, "berlin"), GatewayTable.create(None, 2)
+        site.child.tables = replace(child.tables, gateways=table)
+        site.child.config = site.child.config.model_copy(update={"gateways": sets})
+        rows = [table.claim_row(name, 2**32 - 1) for name in names]
+        for row in rows if node == 1 else ():
+            health.set_health(table, row, True, b"no answer", WALL)
+        GatewayMonitor(site.child).tick(now, WALL)
+        found += [table.read_u32(row, DOWN) for row in rows]
+    call_ids, gateways = zip(*(each.split(b"\0") for each in asked), strict=True)
+    assert (len({*call_ids}), gateways, found) == (6, names * 3, [1] * 6)
+
+
+def test_time_recurrences_use_wall_clock_seconds(berlin, monkeypatch):
+    walls = []
+    monkeypatch.setattr(
+        RecurrenceUpdater, "update_active_flags", lambda _, _source, wall: walls.append(wall)
+    )
+    for now in (2.0, 2.9, 3.0):
+        berlin.keeper.tick(now, WALL + int(1_000 * now))
+    assert walls == [WALL // 1_000 + 2, WALL // 1_000 + 3]
+
+
+def test_pings_per_tick_are_limited(berlin, monkeypatch):
+    asked = []
+    monkeypatch.setattr(berlin.keeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
+    monkeypatch.setattr(module, "MAX_PINGS_PER_TICK", 3)
+    berlin.tick()
+    ((name, group),) = berlin.keeper._source.groups.items()
+    berlin.keeper._source.groups = {name: replace(group, members=[*group.members] * 5)}
+    monkeypatch.setattr(berlin.keeper._source, "refresh", lambda _sets: None)
+    berlin.find(down=True)
+    asked.clear()
+    berlin.seconds += 60
+    berlin.tick()
+    assert len(asked) == 3
+    berlin.keeper._source.groups = {name: replace(group, probe=0)}
+    berlin.seconds += 60
+    berlin.tick()
+    assert len(asked) == 3
+
+
+def test_gateway_with_recent_traffic_is_not_pinged(berlin, monkeypatch):
+    asked = []
+    berlin.tick()
+    monkeypatch.setattr(berlin.keeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
+    row = berlin.table.find_row(b"north")
+    for _ in range(40):
+        health.record_success(berlin.table, row, 1_000 * berlin.seconds, WALL)
+        berlin.tick()
+    assert asked == []
+    last = berlin.seconds
+    for _ in range(20):
+        berlin.tick()
+    assert asked[0] - last in (28, 30), "after the interval of its set"
+
+
+def test_no_pings_until_streams_process_is_ready(berlin):
+    """Trunk registration waits as well."""
+    north = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_seconds": 300}
+    sets = {"carriers": GatewaySetSettings.model_validate({"members": {"north": north}})}
+    berlin.child.config = berlin.child.config.model_copy(update={"gateways": sets})
+    flow, row, asked = SimpleNamespace(state=0), berlin.table.find_row(b"north"), []
+    berlin.child.streams = SimpleNamespace(
+        flows=SimpleNamespace(tables=[SimpleNamespace(state=0), flow])
+    )
+    for flow.state in (0, OPEN, 0):
+        berlin.seconds += 60
+        berlin.tick()
+        asked.append((berlin.keeper._serial, berlin.table.read_u32(row, REGISTER_CSEQ) > 0))
+    assert asked == [(0, False), (1, True), (2, True)]
+    assert berlin.table.read_u64(row, REGISTERED_AT) == WALL // 1_000 + 124
+    berlin.child.tables.cluster = ClusterPage.create(None, 1, ["vip"])
+    berlin.child.config = with_setting(berlin.child.config, "dialog", "sharing_tag", "vip")
+    berlin.seconds += 600
+    berlin.tick()
+    found = berlin.keeper._serial, berlin.table.read_u32(row, REGISTRATION_STATE)
+    assert found == (2, NOT_REGISTERED), "nor by a node that stands by"
+
+
+def test_state_change_is_published_again_after_lock_timeout(child, berlin):
+    neighbour, facts = Site(child, 2, "berlin"), child.tables.destinations
+    berlin.tick(), berlin.find(down=True)
+    stripes = range(facts.stripe_mask + 1)
+    for number in stripes:
+        facts.lock_stripe(number)
+    berlin.tick()
+    for number in stripes:
+        facts.arena.unlock(facts.stripe_at(number))
+    assert child.tables.slots.total(LOCK_TIMEOUTS) == 1
+    assert [each.tick() for each in (neighbour, berlin, neighbour)] == [0, 1, 1]
+
+
+def test_enable_command_applies_until_configured_state_changes(child):
+    known = GatewayStateStore(child.tables.destinations, ME, HybridClock())
+    for before, wanted, now in product((True, False), repeat=3):
+        set_enabled_override(GatewayEntry("north", "", before), wanted, known, WALL)
+        found = is_gateway_enabled(GatewayEntry("north", "", now), known)
+        assert found == (wanted if now == before else now)
+
+
+def test_command_superseded_by_configuration_does_not_return(child):
+    known = GatewayStateStore(child.tables.destinations, ME, HybridClock())
+    keeper, table, found = GatewayMonitor(child), child.tables.gateways, []
+    row = table.claim_row(b"north", NOW)
+    steps = [
+        (True, False),
+        (False, None),
+        (True, None),
+        (True, False),
+        (False, None),
+        (False, True),
+    ]
+    for turn, (described, command) in enumerate(steps):
+        members = {"north": {"uri": "sip:192.0.2.50", "enabled": described}}
+        sets = {"a": GatewaySetSettings.model_validate({"probe": 0, "members": members})}
+        child.config = child.config.model_copy(update={"gateways": sets})
+        if command is not None:
+            set_enabled_override(GatewayEntry("north", "", described), command, known, WALL)
+        keeper.tick(60.0 * turn, WALL)
+        found.append(not table.is_disabled(row))
+    assert found == [False, False, True, False, False, True]
+
+
+def test_carrier_command_is_superseded_too_and_truncated_one_ignored(child):
+    known = GatewayStateStore(child.tables.destinations, ME, HybridClock())
+    source = GatewaySource(Path(), child.tables.gateways)
+    source.table_data = {"carriers": {name: [False, False, "", []] for name in "ab"}}
+    set_enabled_override(GatewayEntry("#a", "", True), False, known, WALL)
+    known.put(ADMIN_STATE_RECORD, b"#b", b"\1", WALL)
+    assert [each.subject[-1] for each in find_superseded_overrides(source, known, set(), WALL)] == [
+        b"#a"
+    ]
+    assert [is_gateway_enabled(each, known) for each in source.carriers] == [False, False]
+
+
+def test_dispatcher_priorities_only_order_failover(node):
+    entry = GatewayEntry("north", "sip:192.0.2.1")
+    groups = {
+        t: GatewayGroup("weight", 30, False, t, 1, [entry])
+        for t in ("", "dr_gateways", "dispatcher")
+    }
+    source: Any = SimpleNamespace(groups=groups, snapshot=None)
+    sets = build_gateways(source, node.gateways, lambda: 0.0).sets
+    assert [sets[table].first_ignores_priority for table in groups] == [False, False, True]
+
+
+def test_rules_are_active_within_their_time_recurrence():
+    holds = {0: False, 1: True}
+    book = SimpleNamespace(
+        is_recurrence_active=holds.__getitem__, set_recurrence_active=holds.__setitem__
+    )
+    daily = "UTC|20260101T120000||PT2H|DAILY"
+    source: Any = SimpleNamespace(snapshot=None, table_data={"times": [daily, f"!({daily})"]})
+    keeper, found = RecurrenceUpdater(), []
+    keeper.update_active_flags(source, NOW)
+    assert holds == {0: False, 1: True}
+    source.snapshot = book
+    for hour in (11, 12, 13, 14):
+        keeper.update_active_flags(source, NOW - NOW % 86_400 + 3_600 * hour)
+        found.append((holds[0], holds[1]))
+    assert found == [(False, True), (True, False), (True, False), (False, True)]
+
+
+# -- `ds_reload` while an earlier load is in progress ---------------------------------------------
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Config:
+    node = NodeSettings(id=7, domains=("example.com",), runtime_dir=tmp_path)
+    sections = {
+        "storage": {"urls": ["sqlite:///x.db"]},
+        "gateways": {"out": {"table": "dispatcher"}},
+    }
+    return Config.model_validate({"node": node, "location": {"capacity": 1_000}, **sections})
+
+
+class Storage:
+    """Fake storage process that finishes a load in progress, then one load per request."""
+
+    def __init__(self, child: Child) -> None:
+        self.table, self.questions = child.tables.gateways, 1
+        self.table.set_loading(True)
+
+    def put(self, _question: bytes) -> bool:
+        self.questions += 1
+        return True
+
+    def beat(self) -> None:
+        if self.questions:
+            self.questions -= 1
+            self.table.publish_generation(self.table.generation + 1)
+            self.table.count_load()
+            self.table.set_loading(False)
+
+
+def test_reload_is_not_satisfied_by_earlier_load(child, monkeypatch):
+    storage = Storage(child)
+    monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
+    monkeypatch.setattr(Child, "heartbeat", lambda _: storage.beat())
+    commands = gateways.GatewayCommands(child)
+    assert commands.ds_reload() == commands.reg_reload() == "OK"
+    assert child.tables.gateways.generation == 3
+    for which in ("aor", "contact", "registrar"):
+        with pytest.raises(CommandError, match="No such registrant in database"):
+            commands.reg_reload(**{which: "sip:x"})
+
+
+def test_lb_resize_of_first_row_in_full_table_lasts_until_reload(child, monkeypatch):
+    child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
+    child.tables.gateways.claim_row(b"north", 2**32 - 1)  # so that no other gateway takes its row
+    child.config = child.config.model_copy(update={"gateways": child.config.gateways | SETS})
+    storage, commands, found = Storage(child), gateways.GatewayCommands(child), []
+    monkeypatch.setattr(gateways, "storage_mailbox", lambda _: storage)
+    monkeypatch.setattr(Child, "heartbeat", lambda _: storage.beat())
+    for order in (lambda: commands.lb_resize("north", "calls", 3), commands.lb_reload):
+        assert order() == "OK"
+        found.append(commands.lb_list()["Destinations"][0]["Resources"][0]["max"])
+    assert found == [3, 30]
+
+
+# -- Scheduling of OPTIONS pings -------------------------------------------------------------------
+
+
+EACH_MINUTE = [0, 60, 120]
+WORRIED = [*range(60), *range(69, 130, 10)]  # every second for a minute, then less often
+
+
+@pytest.mark.parametrize(
+    ("entry", "interval", "down", "heard_s", "asked"),
+    [
+        ({}, 60, 0, 0, EACH_MINUTE),
+        ({}, 60, 0, 1_050, [110]),  # a call has shown that the gateway is up
+        ({"our_name": "sbc.example.com"}, 60, 0, 1_050, EACH_MINUTE),
+        ({}, 60, 1, 1_050, WORRIED),
+        ({}, 5, 1, 0, [*range(60), *range(64, 130, 5)]),
+        ({"probing": PROBE_WHILE_DOWN}, 60, 0, 0, []),
+        ({"probing": PROBE_WHILE_DOWN}, 60, 1, 0, WORRIED),
+        ({"probing": PROBE_NEVER}, 60, 1, 0, []),
+    ],
+)
+def test_gateway_is_pinged_when_no_traffic_shows_its_state(
+    node, entry, interval, down, heard_s, asked
+):
+    keeper, north = GatewayMonitor(node.child), GatewayEntry("north", "sip:192.0.2.50", **entry)
+    node.gateways.write_u64(node.row, LAST_RESPONSE_AT, heard_s * 1_000)
+
+    def play(down: int, began: float) -> list[int]:
+        node.gateways.write_u32(node.row, DOWN, down)
+        found = []
+        for second in range(130):
+            if keeper._is_due(north, interval, began + second):
+                keeper._send_ping(north, began + second)
+                found.append(second)
+        return found
+
+    assert play(down, 1_000.0) == asked
+    if asked == WORRIED:
+        play(0, 2_000.0)
+        assert play(1, 3_000.0) == asked, "it has been up since"

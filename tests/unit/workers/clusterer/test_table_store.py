@@ -1,0 +1,347 @@
+"""Tests for binding replication on real tables: nodes converge and removals stay removed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from proxy.cluster.store import CHANGES_LOST, ReplicationHorizon
+from proxy.errors import LockTimeout, TableFull
+from proxy.registrar.binding import Binding, encode
+from proxy.registrar.layout import REMOVED
+from proxy.shm.in_parts import iter_batches
+from proxy.shm.location_table import LocationTable
+from proxy.shm.table_ids import LOCATION
+from tests.unit.workers.clusterer.two_nodes import Pair
+from workers.clusterer.replicated import LocationAdapter
+from workers.clusterer.store import ReplicatedTableStore
+
+A, B = b"<sip:alice@198.51.100.7>", b"<sip:alice@198.51.100.8>"
+C = b"<sip:alice@198.51.100.9>"
+URI_A, URI_B = A[1:-1], B[1:-1]
+ALICE = b"alice@example.com"
+AT_ONCE = ReplicationHorizon(1, 0, 0, 0)
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[Pair]:
+    pair = Pair(tmp_path)
+    pair.run(7_000)
+    yield pair
+    pair.close()
+
+
+def agree(pair: Pair) -> None:
+    """Assert that all nodes are synchronized and hold the same data."""
+    assert len(pair.roots()) == 1
+    assert all(node.cluster.anti_entropy.is_synced() for node in pair.nodes.values())
+
+
+def record(contact: bytes = URI_A, version: int = 5, flags: int = 0, expires: int = 0) -> bytes:
+    made = Binding(contact, b"c", 1)
+    made.version, made.origin, made.flags, made.expires = version, 2, flags, expires
+    return encode([made])
+
+
+# -- between two nodes -----------------------------------------------------------------------------
+
+
+def test_local_change_overtaken_by_peer_is_still_replicated(pair):
+    """Both changes are in one record; the peer's is applied before the local one is read."""
+    pair.register(1, b"alice", A)
+    pair.run(50)
+    pair.register(2, b"alice", B)
+    pair.register(1, b"alice", A, expires=0)
+    node = pair.nodes[1]
+    node.cluster.tick(pair.now + 1, pair.wall)
+    for _, _, data in node.cluster.drain_outbox():
+        pair.carry(1, 2, data)
+    pair.run(500)
+    assert pair.users(1) == pair.users(2) == {ALICE: [URI_B]}
+    agree(pair)
+
+
+@pytest.mark.parametrize("removed", [False, True])
+def test_unread_local_change_is_replicated_after_merge(pair, removed):
+    """A peer's change to the same AoR arrives before the local change has been read."""
+    pair.register(1, b"alice", A)
+    pair.run(50)
+    pair.register(2, b"alice", B)
+    pair.held = []
+    pair.run(20)
+    if removed:
+        pair.register(1, b"alice", A, expires=0)
+    else:
+        pair.register(1, b"alice", C)
+    pair.register(1, b"carol", C)
+    assert pair.release(), "it is here before our own notes are read"
+    stable = pair.nodes[1].cluster.replication.stable_ms
+    pair.run(50)
+    expected = [URI_B] if removed else [URI_A, URI_B, C[1:-1]]
+    here = {ALICE: expected, b"carol@example.com": [C[1:-1]]}
+    assert pair.users(1) == pair.users(2) == here
+    assert pair.nodes[1].cluster.replication.stable_ms > stable
+    agree(pair)
+
+
+@pytest.mark.parametrize("how", ["unregister", "star", "ul_rm", "ul_rm_contact"])
+def test_a_late_registration_does_not_come_back(pair, how):
+    """Node 2 refreshes the binding, and node 1 removes it before the refresh arrives."""
+    pair.register(1, b"alice", A)
+    pair.run(50)
+    pair.held = []
+    pair.register(2, b"alice", A)  # a refresh that is still in flight
+    pair.run(30)
+    editor = pair.editor(1)
+    if how == "unregister":
+        pair.register(1, b"alice", A, expires=0)
+    elif how == "star":
+        pair.register(1, b"alice", b"*", expires=0)
+    elif how == "ul_rm":
+        assert editor.remove_aor(ALICE, pair.wall)
+    else:
+        assert editor.remove_contact(ALICE, URI_A, pair.wall // 1_000, pair.wall)
+    pair.run(30)
+    assert pair.release()
+    pair.run(500)
+    assert pair.users(1) == pair.users(2) == {}
+    agree(pair)
+
+
+def test_contact_is_removed_at_node_that_has_not_received_it(pair):
+    pair.held = []
+    pair.register(2, b"alice", A)
+    pair.run(30)
+    pair.register(1, b"alice", A, expires=0)
+    pair.run(30)
+    pair.release()
+    pair.run(500)
+    assert pair.users(1) == pair.users(2) == {}
+    agree(pair)
+
+
+@pytest.mark.parametrize("known", [0, 1])
+def test_wildcard_removes_contacts_not_yet_replicated(pair, known):
+    if known:
+        pair.register(1, b"alice", B)
+        pair.run(50)
+    pair.held = []
+    pair.register(2, b"alice", A)
+    pair.run(30)
+    assert pair.users(1) == ({ALICE: [URI_B]} if known else {})
+    pair.register(1, b"alice", b"*", expires=0)
+    pair.run(30)
+    pair.release()
+    pair.run(500)
+    assert pair.users(1) == pair.users(2) == {}
+    agree(pair)
+    pair.register(2, b"alice", A)
+    pair.run(50)
+    assert pair.users(1) == pair.users(2) == {ALICE: [URI_A]}
+    agree(pair)
+
+
+def test_returning_node_does_not_restore_removed_bindings(pair):
+    pair.register(1, b"alice", A)
+    pair.register(1, b"bob", B)
+    pair.run(50)
+    pair.cut = {2}
+    pair.run(3_000)
+    pair.register(1, b"alice", A, expires=0)
+    pair.register(1, b"carol", B)
+    pair.run(20 * 60_000, step_ms=200)
+    for number in (1, 2):
+        pair.sweep(number)
+    assert pair.users(2) == {ALICE: [URI_A], b"bob@example.com": [URI_B]}
+    pair.cut = set()
+    pair.run(10_000)
+    expected = {b"bob@example.com": [URI_B], b"carol@example.com": [URI_B]}
+    assert pair.users(1) == pair.users(2) == expected
+    agree(pair)
+
+
+def test_restart_with_old_table_does_not_restore_removed_bindings(pair):
+    pair.register(2, b"alice", A)
+    pair.run(50)
+    pair.cut = {2}
+    pair.nodes[2].restart(keep=True)
+    pair.run(3_000)
+    pair.register(1, b"alice", A, expires=0)
+    pair.run(5_000)
+    pair.boot(2)
+    pair.cut = set()
+    pair.run(10_000)
+    assert pair.users(1) == pair.users(2) == {}
+    agree(pair)
+
+
+def test_a_restart_without_a_table_loses_nothing(pair):
+    for number in range(200):
+        pair.register(1 + number % 2, b"u%d" % number, A)
+    pair.register(1, b"u0", A, expires=0)
+    pair.run(100)
+    pair.nodes[2].restart(keep=False)
+    pair.boot(2)
+    pair.run(10_000)
+    assert len(pair.users(2)) == 199
+    assert pair.users(1) == pair.users(2)
+    agree(pair)
+
+
+def test_restarted_clusterer_misses_no_changes(pair):
+    pair.register(1, b"alice", A)
+    pair.run(50)
+    for number in range(50):
+        pair.register(1, b"u%d" % number, A)  # in the change ring, but not read yet
+    pair.register(1, b"alice", A, expires=0)
+    pair.boot(1)
+    pair.run(10_000)
+    assert len(pair.users(2)) == 50
+    assert pair.users(1) == pair.users(2)
+    agree(pair)
+
+
+def test_nodes_converge_after_change_ring_overrun(tmp_path):
+    pair = Pair(tmp_path, units=64)
+    pair.run(7_000)
+    for number in range(500):
+        pair.register(1, b"u%d" % number, A)
+        pair.run(10 * (number == 250))
+    pair.register(1, b"u1", A, expires=0)
+    pair.run(10_000)
+    assert pair.nodes[1].cluster.wire.counters["overruns"] == 2
+    assert len(pair.users(2)) == 499
+    agree(pair)
+    pair.close()
+
+
+def test_tombstones_go_when_every_node_has_them(pair):
+    pair.register(1, b"alice", A)
+    pair.register(1, b"alice", A, expires=0)
+    pair.run(50)
+    pair.run(5 * 60_000, step_ms=100)
+    pair.sweep(1)
+    assert pair.nodes[1].table.count == 1
+    pair.run(6 * 60_000, step_ms=100)
+    pair.sweep(1)
+    pair.sweep(2)
+    assert pair.nodes[1].table.count == pair.nodes[2].table.count == 0
+    pair.run(100)
+    agree(pair)
+
+
+def test_expiry_is_not_replicated(pair):
+    pair.register(1, b"alice", A, expires=60)
+    pair.run(61_000, step_ms=100)
+    head = pair.nodes[1].cluster.replication.backlog.head
+    assert pair.sweep(1) == 1
+    assert pair.sweep(2) == 0  # expired by this node's clock, but the owner's clock may be behind
+    pair.run(5_000, step_ms=100)
+    assert pair.sweep(2) == 1
+    pair.run(100)
+    assert pair.nodes[1].cluster.replication.backlog.head == head
+    agree(pair)
+
+
+# -- the store alone -------------------------------------------------------------------------------
+
+
+def test_merge_is_retried_after_concurrent_commit(pair):
+    node = pair.nodes[1]
+
+    class Overtaken(LocationAdapter):
+        times = 3
+
+        def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
+            if self.times:
+                self.times -= 1
+                pair.register(1, b"alice", B)
+            return super().commit(key, stamp, payload, body)
+
+    adapter = Overtaken(node.table)
+    store = ReplicatedTableStore(node.ring, [adapter])
+    assert store.apply(LOCATION, ALICE, record(), AT_ONCE) is not None
+    assert pair.users(1) == {ALICE: [URI_A, URI_B]}
+    adapter.times = 1_000
+    with pytest.raises(LockTimeout):
+        store.apply(LOCATION, ALICE, record(version=9), AT_ONCE)
+
+
+def test_a_full_table_keeps_what_it_has(tmp_path):
+    pair = Pair(tmp_path, nodes=1)
+    small = LocationTable.create(str(tmp_path / "small.table"), 16)
+    store = ReplicatedTableStore(pair.nodes[1].ring, [LocationAdapter(small)])
+    for number in range(16):
+        assert store.apply(LOCATION, b"u%d@example.com" % number, record(), AT_ONCE)
+    kept = small.count
+    with pytest.raises(TableFull):
+        store.apply(LOCATION, b"one more", record(), AT_ONCE)
+    assert store.apply(LOCATION, b"u0@example.com", record(version=6), AT_ONCE) is not None
+    assert small.count == kept
+    small.close()
+    pair.close()
+
+
+def test_full_table_at_peer_is_reported(tmp_path):
+    pair = Pair(tmp_path)
+    pair.run(7_000)
+    for number in range(2_000):
+        key = b"x%d@example.com" % number
+        pair.nodes[2].table.commit(key, 0, record(flags=REMOVED, expires=1), 2**32 - 1, 1)
+    pair.register(1, b"alice", A)
+    pair.run(200)
+    assert pair.nodes[2].cluster.wire.counters["refused"]
+    assert "2000" in pair.nodes[2].cluster.links[1].stall_reason
+    assert not pair.nodes[2].cluster.anti_entropy.is_synced()
+    pair.close()
+
+
+def test_corrupt_record_is_replaced(pair):
+    table = pair.nodes[1].table
+    table.commit(ALICE, 0, b"garbage", 0, 1)
+    store = pair.nodes[1].store
+    assert (store.fetch(LOCATION, ALICE), store.scan(0, 9_000)[0]) == (None, []), "nor is it told"
+    assert pair.nodes[1].store.apply(LOCATION, ALICE, record(), AT_ONCE) == record()
+    assert (table.gauges(), store.previous_body) == ((1, 1), None)
+
+
+def test_change_from_peer_is_not_replicated_again(pair):
+    node = pair.nodes[1]
+    for number in range(2):  # after a local change that has not been read
+        pair.register(1, b"u%d" % number, A)
+        node.store.apply(LOCATION, ALICE, record(version=5 + number), AT_ONCE)
+    assert [node.taken(limit) for limit in (1, 9, 9)] == [1, 1, 0]
+    assert node.store.previous_body == record()
+
+
+def test_applied_record_sets_gauges_and_expiry(pair):
+    node = pair.nodes[1]
+    node.store.apply(LOCATION, ALICE, record(expires=77), ReplicationHorizon(1, 10, 0, 0))
+    assert (node.table.gauges(), node.table.expires_at(ALICE)) == ((1, 1), 77)
+    gone = record(version=600_000 << 16, flags=REMOVED, expires=1)
+    node.store.apply(LOCATION, ALICE, gone, ReplicationHorizon(1, 10, 0, 0))
+    assert (node.table.gauges(), node.table.expires_at(ALICE)) == ((0, 0), 1_200)
+
+
+def test_a_scan_gives_everything_once(pair):
+    for number in range(300):
+        pair.register(1, b"u%d" % number, A)
+    store = pair.nodes[1].store
+    keys = [key for found in iter_batches(store.scan, 16) for _, key, _ in found]
+    assert sorted(keys) == sorted(b"u%d@example.com" % n for n in range(300))
+    assert store.fetch(LOCATION, b"u300@example.com") is None
+    assert ReplicatedTableStore(pair.nodes[1].ring, []).scan(0, 10) == ([], 0)
+
+
+def test_writer_crash_forces_full_rescan(pair):
+    node = pair.nodes[1]
+    assert node.store.at_end
+    node.ring.append_stripe_change(LOCATION, 3)
+    assert not node.store.at_end
+    assert node.taken(10) == CHANGES_LOST
+    assert node.store.at_end
+    node.ring.append_stripe_change(99, 3)  # of a table that is not shared
+    node.ring.append_change(99, b"x")
+    assert node.taken(10) == 0

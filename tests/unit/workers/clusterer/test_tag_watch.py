@@ -1,0 +1,437 @@
+"""Tests for sharing tags: commands, virtual IPs and peers decide which node is active."""
+
+from __future__ import annotations
+
+import ipaddress
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from proxy.cluster.cluster import Cluster
+from proxy.cluster.settings import ClusterTimers
+from proxy.cluster.tags import TagState
+from proxy.shm import layout
+from proxy.shm.cluster_page import ClusterPage
+from tests.unit.cluster.manual_cluster import WALL, ManualCluster
+from workers.clusterer import tag_watch as module
+from workers.clusterer.tag_watch import SharingTagManager, decide_tag_state, is_successor
+from workers.runtime.child import Child
+from workers.runtime.logs import Log
+from workers.settings.cluster import MemberSettings
+from workers.settings.sections import Config
+
+VIP = ipaddress.ip_address("192.0.2.10")
+ME, OTHER = 1, 2
+
+
+class Kernel:
+    """Fake address watch whose local addresses are set by the test."""
+
+    def __init__(self) -> None:
+        self.here: set[Any] = set()
+        self.is_complete = True
+        self.fd = 99
+        self.table = self
+
+    def has(self, address: object) -> bool:
+        return address in self.here
+
+    def read(self) -> None:
+        pass
+
+
+class Node:
+    """One node's `SharingTagManager`, on a simulated cluster."""
+
+    def __init__(self, number: int, trio: ManualCluster, log: Log, address: str = "") -> None:
+        self.trio, self.number, self.log = trio, number, log
+        self.page = ClusterPage.create(None, number, ("vip",), (1, 2, 3))
+        self.dialogs = SimpleNamespace(hash_size=0)
+        self.dialogs.set_hash_size = lambda size: setattr(self.dialogs, "hash_size", size)
+        self.config = Config.model_validate(
+            {
+                "node": {"id": number},
+                "cluster": {
+                    "bind": f"tcp://127.0.0.{number}:6400",
+                    "tags": {"vip": {"address": address} if address else "backup"},
+                },
+            }
+        )
+        self.start()
+
+    def start(self, clusters: dict[int, Cluster] | None = None) -> None:
+        """Start the clusterer's tag watch on the existing cluster page."""
+        self.location = SimpleNamespace(units=0, capacity=1_000, count=0)
+        tables = SimpleNamespace(cluster=self.page, location=self.location, dialogs=self.dialogs)
+        child = SimpleNamespace(tables=tables, config=self.config, log=self.log)
+        self.clusters = {1: self.trio.clusters[self.number]} if clusters is None else clusters
+        self.watch = SharingTagManager(cast(Child, child), self.clusters)
+
+    def tick(self) -> bool:
+        return self.watch.tick(self.trio.now, WALL + self.trio.now)
+
+    @property
+    def acts(self) -> bool:
+        return self.page.is_active(b"vip")
+
+
+@pytest.fixture
+def kernel(monkeypatch: pytest.MonkeyPatch) -> Kernel:
+    made = Kernel()
+    monkeypatch.setattr(module, "AddressWatch", lambda: made)
+    return made
+
+
+@pytest.fixture
+def trio() -> ManualCluster:
+    made = ManualCluster(2)
+    made.run(3_000)
+    return made
+
+
+BACKUP_HERE = TagState(epoch=5 << 16 | OTHER, holder=OTHER)
+NOBODY = TagState(epoch=5 << 16 | OTHER, holder=0)
+MINE = TagState(epoch=5 << 16 | ME, holder=ME)
+
+
+@pytest.mark.parametrize(
+    ("tag", "here", "was_here", "decision"),
+    [
+        (TagState(), False, None, None),
+        (TagState(), True, None, True),  # a fresh start on the node that has the address
+        (BACKUP_HERE, True, None, True),
+        (BACKUP_HERE, True, False, True),  # the address arrives
+        (BACKUP_HERE, True, True, None),  # another node was given the tag
+        (BACKUP_HERE, False, True, None),
+        (NOBODY, True, True, True),  # this node has restarted and no node is active
+        (NOBODY, False, False, None),
+        (MINE, True, True, None),
+        (MINE, True, None, None),
+        (MINE, False, True, False),  # the address leaves
+        (MINE, False, None, False),  # the address left while no clusterer was running
+    ],
+)
+def test_a_tag_follows_its_address(tag, here, was_here, decision):
+    assert decide_tag_state(tag, ME, here, was_here) is decision
+
+
+def test_tag_is_activated_and_released_with_its_address(trio, log, lines, kernel):
+    node = Node(ME, trio, log, str(VIP))
+    node.start({2: ManualCluster(tags=()).clusters[ME], 1: trio.clusters[ME]})
+    assert node.watch.fd == kernel.fd
+    assert not node.tick()
+    kernel.here.add(VIP)
+    assert node.tick()
+    assert not node.tick()
+    assert node.acts
+    kernel.here.clear()
+    assert node.tick()
+    assert not node.acts
+    assert trio.clusters[ME].tags.get("vip").holder == 0
+    told = [line.partition("virtual IP ")[2].strip() for line in lines]
+    assert told == [f"{what} address={VIP} tag=vip" for what in ("acquired", "lost")]
+    assert [line.split()[1] for line in lines] == ["notice", "warning"]
+
+
+def test_address_on_two_nodes_is_logged_once(trio, log, lines, kernel):
+    node = Node(ME, trio, log, str(VIP))
+    trio.clusters[OTHER].activate_tag("vip", trio.now, trio.wall(OTHER))
+    trio.run(500)
+    node.tick()
+    assert lines == [], "it is on the other one alone"
+    assert node.page.tag_epoch(b"vip") == trio.clusters[OTHER].tags.get("vip").epoch
+    kernel.here.add(VIP)
+    node.tick()
+    assert "two nodes" not in "".join(lines), "it has moved"
+    trio.run(200)
+    trio.clusters[OTHER].activate_tag("vip", trio.now, trio.wall(OTHER) + 1)
+    trio.run(500)
+    for _ in range(3):
+        node.tick()
+    trio.clusters[OTHER].deactivate_tag("vip", trio.now, trio.wall(OTHER) + 2)
+    trio.run(500)
+    node.tick()
+    (told,) = [line for line in lines if "address is on two nodes" in line]
+    assert f"address={VIP} tag=vip node=2" in told
+
+
+def test_no_decision_during_netlink_dump(trio, log, kernel):
+    node = Node(ME, trio, log, str(VIP))
+    kernel.here.add(VIP)
+    node.tick()
+    kernel.here.clear()
+    kernel.is_complete = False
+    assert not node.tick()
+    assert node.acts
+
+
+def test_node_that_receives_virtual_ip_becomes_active(trio, log, monkeypatch):
+    kernels = [Kernel(), Kernel()]
+    nodes = []
+    for number, each in zip((ME, OTHER), kernels, strict=True):
+        monkeypatch.setattr(module, "AddressWatch", lambda each=each: each)
+        nodes.append(Node(number, trio, log, str(VIP)))
+    one, two = nodes
+
+    def turns() -> tuple[bool, bool]:
+        trio.run(400)
+        one.tick(), two.tick()
+        trio.run(400)
+        one.tick(), two.tick()
+        return one.acts, two.acts
+
+    kernels[0].here.add(VIP)
+    assert turns() == (True, False)
+    kernels[1].here.add(VIP)  # for a moment both have it
+    assert turns() == (False, True)
+    kernels[0].here.clear()
+    assert turns() == (False, True)
+    kernels[1].here.clear()
+    assert turns() == (False, False)
+
+
+@pytest.mark.parametrize(
+    ("says_so", "address", "takes_part"),
+    [(True, "", True), (False, "", True), (True, str(VIP), True), (True, "", False)],
+)
+def test_a_node_that_stops_hands_its_tags_over(says_so, address, takes_part, log, lines, kernel):
+    trio = ManualCluster(3)
+    trio.run(3_000)
+    nodes = {number: Node(number, trio, log, address) for number in (2, 3)}
+    trio.clusters[1].activate_tag("vip", trio.now, trio.wall(1))
+    trio.run(500)
+    if says_so:
+        trio.clusters[1].leave()
+        for hop, _, data in trio.clusters[1].drain_outbox():
+            trio.carry(1, hop, data)
+    trio.clusters[2].enabled = takes_part
+    assert is_successor(trio.clusters[2], 1, trio.now) == (says_so and takes_part)
+    del trio.clusters[1]
+    for _ in range(3):
+        trio.run(1_000)
+        for node in nodes.values():
+            node.tick()
+            assert not (address and node.acts)
+    is_left = says_so and not address  # a killed node either comes back or loses its address
+    assert sum("sharing tag taken over tag=vip node=1" in line for line in lines) == is_left
+    assert (nodes[2].acts, nodes[3].acts) == (
+        is_left and takes_part,
+        is_left and not takes_part,  # node 2 was disabled for maintenance
+    )
+
+
+def test_all_tags_of_all_clusters_are_watched(log, kernel):
+    names = ("idle", "kept", "near", "vip")
+    second = ManualCluster(tags=names)
+    node = Node(ME, second, log)
+    node.page = ClusterPage.create(None, ME, names, (1, 2))
+    node.page.set_tag(b"kept", WALL << 16 | ME, True)  # set by the previous clusterer
+    further = MemberSettings.model_validate({"id": 2, "tags": {"near": {"address": str(VIP)}}})
+    settings = node.config.cluster.model_copy(update={"further": (further,)})
+    node.config = node.config.model_copy(update={"cluster": settings})
+    node.start({1: ManualCluster(tags=()).clusters[ME], 2: second.clusters[ME]})
+    kernel.here.add(VIP), node.tick()
+    second.clusters[OTHER].activate_tag("vip", 0, WALL)
+    second.run(1_000, 50), second.leave(OTHER)
+    assert not node.watch.are_settled
+    node.tick()
+    assert [name for name in names if node.page.is_active(name.encode())] == ["kept", "near", "vip"]
+
+
+def test_peer_that_cannot_reach_this_node_is_not_chosen_as_successor():
+    trio = ManualCluster(3)
+    trio.run(1_000)
+    heir, now = trio.clusters[3], trio.now
+    heir.membership.mark_down(1)
+    assert not is_successor(heir, 1, now)
+    known = heir.membership.peers[2]
+    heir.membership.on_heartbeat(2, 1, known.heartbeat._replace(neighbours=()), now, trio.wall(3))
+    assert is_successor(heir, 1, now)
+
+
+def test_restarted_clusterer_keeps_tag_epoch(trio, log, kernel):
+    node = Node(ME, trio, log, str(VIP))
+    kernel.here.add(VIP)
+    node.tick()
+    epoch = node.page.tag_epoch(b"vip")
+    trio.boot(ME)
+    node.start()
+    assert not node.tick()
+    assert node.acts
+    assert node.page.tag_epoch(b"vip") == epoch
+    trio.run(3_000)
+    assert not node.tick()
+    assert node.acts
+
+
+def test_tag_is_released_even_while_node_list_is_unknown(trio, log, lines, kernel):
+    node = Node(ME, trio, log, str(VIP))
+    kernel.here.add(VIP)
+    node.tick()
+    trio.boot(ME)
+    tags = node.config.cluster.tags
+    settings = node.config.cluster.model_copy(update={"tags": {"first": tags["vip"], **tags}})
+    node.config = node.config.model_copy(update={"cluster": settings})
+    node.start({})  # the database is unreachable
+    node.tick()
+    assert node.acts
+    kernel.here.clear()
+    epoch = node.page.tag_epoch(b"vip")
+    node.tick(), node.tick()
+    assert (node.acts, node.page.tag_epoch(b"vip")) == (False, epoch)
+    assert sum(f"virtual IP lost address={VIP} tag=vip" in line for line in lines) == 1
+    node.clusters[1] = trio.clusters[ME]
+    node.tick()
+    assert not node.acts
+    kernel.here.add(VIP)
+    assert node.tick()
+    assert node.acts
+
+
+@pytest.mark.parametrize("holder", [ME, OTHER, 0])
+def test_restarted_clusterer_keeps_holder_of_tag_without_address(holder, trio, log):
+    node = Node(ME, trio, log)
+    epoch = trio.clusters[holder or ME].activate_tag("vip", trio.now, WALL + trio.now)
+    if not holder:
+        epoch = trio.clusters[ME].deactivate_tag("vip", trio.now, WALL + trio.now)
+    trio.run(500)
+    node.tick()
+    trio.boot(ME)
+    node.start()
+    for _ in range(2):  # before and after it has received frames from its peer
+        node.tick()
+        assert (node.acts, node.page.tag_epoch(b"vip")) == (holder == ME, epoch)
+        assert trio.clusters[ME].tags.get("vip").holder == holder
+        trio.run(3_000)
+
+
+def test_restarted_node_is_backup(trio, log):
+    node = Node(ME, trio, log)
+    trio.clusters[ME].activate_tag("vip", trio.now, WALL + trio.now)
+    trio.run(1_000)
+    assert trio.clusters[OTHER].tags.get("vip").holder == ME
+    trio.boot(ME)
+    node = Node(ME, trio, log)  # a new supervisor has made a new page
+    trio.run(3_000)
+    node.tick()
+    assert not node.acts
+    assert trio.clusters[OTHER].tags.get("vip").holder == 0
+
+
+def test_cluster_page_has_expiry_horizon_and_synced_state(trio, log):
+    node = Node(ME, trio, log)
+    cluster = trio.clusters[ME]
+    cluster.settings = replace(cluster.settings, tables=(), optional_tables=(1, 3))
+    node.tick()
+    wall = WALL + trio.now
+    assert node.page.incarnation() == cluster.wire.epoch
+    assert node.page.is_synced(1) == cluster.anti_entropy.is_synced()
+    horizon = cluster.replication.expiry_horizon(wall)
+    assert node.page.expiry_horizon() == (ME, horizon.grace_s, horizon.tombstone_cutoff)
+    assert node.page.settled_version() == cluster.replication.stable_version()
+    trio.run(20_000, 50)
+    node.tick()
+    assert node.page.is_synced(1)
+    assert node.page.settled_version() >> 16 > wall - 60_000
+    cluster.resync_now(trio.now), node.tick()
+    assert not node.page.is_synced(1)
+    trio.boot(ME)
+    node.clusters[1] = trio.clusters[ME]
+    node.tick()
+    assert not node.page.is_synced(1)
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_more_conservative_cluster_sets_expiry_horizon(is_first, trio, log):
+    younger = ManualCluster(2, tags=(), timers=ClusterTimers(min_tombstone_age_s=3_000))
+    younger.skew_ms[OTHER] = 9_000
+    trio.run(20_000, 50), younger.run(3_000)
+    node = Node(ME, trio, log)
+    both = [trio, younger] if is_first else [younger, trio]
+    node.start({number: each.clusters[ME] for number, each in enumerate(both, 1)})
+    # this cluster needs no tombstones
+    node.clusters[3] = of_counts = ManualCluster(2, tags=()).clusters[ME]
+    of_counts.settings = replace(of_counts.settings, tables=(), optional_tables=())
+    node.tick()
+    old, new = (each.clusters[ME].replication for each in (trio, younger))
+    wanted = [each.expiry_horizon(WALL + trio.now) for each in (old, new)]
+    assert wanted[0].grace_s < wanted[1].grace_s
+    assert wanted[0].tombstone_cutoff > wanted[1].tombstone_cutoff
+    assert old.stable_version() > new.stable_version()
+    assert node.page.expiry_horizon() == (ME, wanted[1].grace_s, wanted[1].tombstone_cutoff)
+    assert node.page.settled_version() == new.stable_version()
+    node.location.units, node.location.count = 251 * layout.TOMBSTONE_UNITS, 251
+    trio.now += 1_000
+    node.tick()
+    assert (old.is_low_on_space, new.is_low_on_space) == (True, True)
+
+
+def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
+    node = Node(ME, trio, log)
+    cluster = trio.clusters[ME]
+    trio.run(20_000, 50)
+    node.tick()
+    assert node.page.expiry_horizon()[2] < node.page.settled_version()
+    node.location.units, node.location.count = 251 * layout.TOMBSTONE_UNITS, 251
+    trio.run(1_000, 50)
+    node.tick()
+    assert (
+        node.page.expiry_horizon()[2]
+        == node.page.settled_version()
+        == cluster.replication.stable_version()
+    )
+    node.location.units, node.location.count = 0, 0
+    trio.run(1_000, 50)
+    node.tick()
+    assert node.page.expiry_horizon()[2] < node.page.settled_version()
+
+
+def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
+    trio = ManualCluster(3)
+    trio.run(1_000)
+    node = Node(ME, trio, log)
+    node.start({2: ManualCluster(tags=()).clusters[ME], 1: trio.clusters[ME]})
+    link, trio.clusters[ME].links[3].supports_opensips_dids = trio.clusters[ME].links[OTHER], True
+    sizes = []
+    for link.supports_opensips_dids, link.next_hop in ((True, OTHER), (False, OTHER), (False, 0)):
+        trio.now += 1_000
+        node.tick()
+        sizes.append(node.dialogs.hash_size)
+    assert sizes == [4_096, 0, 4_096]
+
+
+def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, kernel):
+    node = Node(ME, trio, log, str(VIP))
+    assert not node.watch.are_settled, "nobody has looked"
+    node.tick()
+    assert node.watch.are_settled
+    kernel.here.add(VIP)
+    node.tick()
+    trio.run(200)
+    other = trio.clusters[OTHER]
+    other.activate_tag("vip", trio.now, trio.wall(OTHER) + 1)
+    trio.run(500)
+    node.tick()
+    assert node.watch.are_settled
+    other.deactivate_tag("vip", trio.now, trio.wall(OTHER) + 1)
+    trio.run(500)
+    assert not node.watch.are_settled, "the address is here, and nobody acts"
+    other.activate_tag("vip", trio.now, trio.wall(OTHER) + 1)
+    trio.run(500)
+    assert node.watch.are_settled
+    del trio.clusters[OTHER]
+    trio.run(3_000)
+    assert not node.watch.are_settled, "who acts is out of reach"
+
+
+def test_tag_watch_keeps_running_without_netlink(trio, log, lines, monkeypatch):
+    def refused() -> None:
+        raise OSError(97, "Address family not supported by protocol")
+
+    monkeypatch.setattr(module, "AddressWatch", refused)
+    node = Node(ME, trio, log, str(VIP))
+    assert node.watch.fd == -1
+    assert not node.tick()
+    assert 'cannot monitor local addresses reason="[Errno 97]' in lines[-1]

@@ -1,0 +1,554 @@
+"""Tests for control commands: parameters, OpenSIPS-compatible results and errors."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+import socket
+from contextlib import ExitStack
+from itertools import groupby
+from mmap import mmap
+from typing import Any
+
+import orjson
+import pytest
+
+from proxy.limits import counters, measures
+from proxy.limits.algorithms import FEEDBACK
+from proxy.registrar.binding import Binding, decode, encode
+from proxy.shm.history import HistoryEvent
+from proxy.shm.page import SharedPage
+from proxy.shm.worker_table import WorkerCommand
+from proxy.versions.hlc import version_milliseconds
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.control import process as control
+from workers.control.commands import Commands
+from workers.control.commands.command import CommandError, CommandGroup, invoke_command, runs_inline
+from workers.control.forks import MAX_FORKS
+from workers.control.metrics import MetricsEndpoint
+from workers.control.process import ControlEndpoint
+from workers.control.statistics import private_memory
+from workers.runtime.child import Child
+from workers.runtime.log_levels import FIRST_WORKER_ROW
+from workers.settings.cluster import ClusterSettings
+from workers.settings.file import load
+from workers.settings.node import MetricSettings
+from workers.settings.value_types import parse_endpoint
+from workers.system.clocks import monotonic_ms, wall_ms
+from workers.system.wakeups import ChangeRingReaders
+from workers.timekeeper.load import SystemLoadSampler
+
+ADD = {"table_name": "location", "aor": "alice@example.com", "contact": "sip:a@192.0.2.1:5070"}
+LEFT = {**ADD, "expires": 600}
+
+
+@pytest.fixture
+def commands(child: Child) -> Commands:
+    return Commands(child)
+
+
+def refusal(commands: Commands, name: str, params: Any) -> tuple[int, str]:
+    with pytest.raises(CommandError) as caught:
+        commands.call(name, params)
+    return caught.value.code, str(caught.value)
+
+
+def test_ul_add_makes_this_node_the_contact_origin(commands, child):
+    commands.call("ul_add", LEFT)
+    payload, _ = child.tables.location.read_with_stamp(b"alice@example.com")
+    assert [each.origin for each in decode(payload)] == [7]
+
+
+@pytest.mark.parametrize(
+    ("name", "params"),
+    [("ul_add", LEFT), ("ul_rm_contact", ADD), ("ul_rm", ["location", "alice"])],
+)
+def test_binding_changed_by_command_gets_current_version(child, name, params):
+    pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["location"]}
+    child.config = child.config.model_copy(update={"cluster": ClusterSettings.model_validate(pair)})
+    began_ms, phone = wall_ms(), Binding(ADD["contact"].encode())
+    child.tables.location.commit(b"alice@example.com", 0, encode([phone]), 2**31, 1)
+    Commands(child).call(name, params)
+    stored = decode(child.tables.location.read(b"alice@example.com"))
+    assert max(version_milliseconds(each.version) for each in stored) >= began_ms
+    told = [
+        HistoryEvent.decode(data).at_ms >= began_ms for *_, data in child.tables.events.pop_batch(9)
+    ]
+    assert told == [True] * (name != "ul_add")
+
+
+@pytest.mark.parametrize("host", ["192.0.2.10", "[2001:db8::1]"])
+def test_default_domain_is_first_listen_address(child, host):
+    node = with_setting(child.config, "node", "domains", ())
+    child.config = with_setting(node, "listen", "udp", (parse_endpoint(f"{host}:5060"),))
+    Commands(child).call("ul_add", {**LEFT, "aor": "alice"})
+    assert child.tables.location.read(b"alice@" + host.encode())
+
+
+@pytest.mark.parametrize(
+    ("wanted", "given", "taken"),
+    [
+        (float, "1.5", 1.5),
+        (float, 2, 2.0),
+        (float | None, "0.25", 0.25),
+        (float | None, None, None),
+        (int, "0x10", 16),
+        (int | None, "7", 7),
+        (int, True, 1),
+        (bool, "yes ", True),
+        (bool, "N", False),
+        (int | None, 0, 0),
+        (str, 1.5, "1.5"),
+        (str, 0, "0"),
+        (str, None, ""),
+        (str, {"a": None}, '{"a": null}'),
+        (str | int, True, "True"),
+        (str | None, "a b", "a b"),
+        (list[str], "1.5, 2", ["1.5", "2"]),
+        (list[str] | None, ["a", 5], ["a", "5"]),
+        (list[str], 5, ["5"]),
+        (list[str], None, []),
+        (list[str], {"a": 5}, ["a=5"]),
+    ],
+)
+def test_parameter_is_converted_to_declared_type(wanted, given, taken):
+    def example(value: Any) -> Any:
+        return value
+
+    example.__annotations__["value"] = wanted
+    assert invoke_command(example, {"value": given}) == taken
+
+
+@pytest.mark.parametrize("given", ["1,5", "nan", "inf", "", True, [1.5]])
+def test_non_numeric_parameter_is_rejected(given):
+    def example(value: float) -> float:
+        return value
+
+    with pytest.raises(CommandError, match="Invalid params: value must be a number"):
+        invoke_command(example, {"value": given})
+
+
+def test_the_drop_rate_is_that_of_the_strictest_pipe_in_percent(commands, child):
+    for name, limit in ((b"calm", 90), (b"strict", 50)):
+        child.tables.pipes.check(name, limit, FEEDBACK, monotonic_ms())
+    for _ in range(2):
+        SystemLoadSampler(child).update_feedback_pipes(0.6, monotonic_ms())
+    assert commands.call("rl_list", ["calm"])["drop_rate"] == 5.0
+
+
+def test_corrupt_aor_is_listed_without_contacts(commands, child):
+    child.tables.location.commit(b"a@example.com", 0, b"?", 2**31, 1)
+    assert commands.call("ul_show_contact", ["location", "a"])["Contacts"] == []
+    (domain,) = commands.call("ul_dump", [])["Domains"]
+    assert domain["AORs"] == [{"AOR": "a@example.com", "Contacts": []}]
+
+
+def test_ps_shows_no_draining_calls_for_new_worker(commands, child):
+    child.tables.slots.claim_row(FIRST_WORKER_ROW, 50, "udp worker 1", 1_001)
+    child.tables.places.init_slot(0, 2, WorkerCommand.SERVE)
+    worker = commands.call("ps", [])["Processes"][-1]
+    assert (worker["Generation"], "Calls" in worker) == (2, False)
+
+
+def test_trace_parameters_are_limited_to_256_characters(commands):
+    for size, named in ((256, "filter"), (257, "id")):
+        assert f": {named} " in refusal(commands, "trace_start", ["x" * size, "page", "a=b"])[1]
+    assert (
+        ": caller " in refusal(commands, "trace_start", ["x", "page", f"caller=a@{'x' * 255}"])[1]
+    )
+
+
+def test_commands_fail_until_process_has_published_status(commands, child):
+    assert refusal(commands, "db_status", []) == (500, "No database is in use")
+    page = child.tables.cluster_status = SharedPage.create(None, 1 << 16)
+    assert refusal(commands, "clusterer_list", []) == (
+        500,
+        "The clusterer process is not responding",
+    )
+    page.write(orjson.dumps({"at": wall_ms() + 10**9, "clusters": [{"tags": [1]}, {"tags": [2]}]}))
+    assert commands.call("clusterer_list_shtags", []) == [1, 2]
+
+
+def test_waiting_for_another_process_does_not_spin(child):
+    looks: list[int] = []
+    assert CommandGroup(child)._poll_until(lambda: looks.append(1), 0.004) is None
+    assert len(looks) <= 1
+
+
+def test_all_statistics_are_numbers(commands):
+    everything = commands.call("get_statistics", ["all"])
+    assert set(counters.NAMES) < set(everything) == set(commands.call("list_statistics", []))
+    assert all(type(value) is int for value in everything.values())
+    groups = [group for group, _ in groupby(name.partition(":")[0] for name in everything)]
+    assert len(groups) == len({*groups}), "those of a group stand together"
+
+
+def test_pkmem_statistics_report_process_memory(commands):
+    """The supervisor's row refers to the test process."""
+    mmap(-1, 1 << 26).close()
+    found = commands.call("get_statistics", ["pkmem:"])
+    total, used, reserved, most, free, pieces = (
+        found[f"pkmem:0-{name}"]
+        for name in (
+            *("total_size", "used_size", "real_used_size", "max_used_size", "free_size"),
+            "fragments",
+        )
+    )
+    assert 0 < used
+    assert {size % 4_096 for size in (used, reserved, most)} == {0}, "whole pages"
+    assert 0 < reserved < reserved + (1 << 25) < most <= total
+    assert reserved + free == total
+    assert pieces == 0
+    assert commands.call("get_statistics", ["0-total_size"]) == {"pkmem:0-total_size": total}
+    assert found.keys() < commands.call("get_statistics", ["all"]).keys()
+
+
+def test_exited_process_reports_no_memory():
+    """Its PID is still listed, and a scrape at that moment must return the other metrics."""
+    pid = os.fork()
+    if not pid:
+        os._exit(0)
+    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    assert private_memory(pid) == {}
+    os.waitpid(pid, 0)
+    assert private_memory(pid) == {}
+
+
+def test_slow_messages_is_derived_from_latency_histogram(commands, child):
+    row = child.tables.slots.counters(3)
+    for kind, step, count in ((0, 9, 1), (0, 10, 2), (4, 13, 4)):  # up to 0.1 s, 0.25 s, beyond 1 s
+        row.add(measures.PROCESSING_TIME_COLUMN + kind * measures.HISTOGRAM_COLUMNS + step, count)
+    assert commands.call("get_statistics", ["slow_messages"]) == {"core:slow_messages": 6}
+    assert commands.call("list_statistics", ["slow_messages"]) == {
+        "core:slow_messages": "incremental"
+    }
+
+
+def test_every_command_has_help(commands):
+    every = commands.call("help", [])
+    assert set(every) == set(commands._commands)
+    for name in commands.call("which", []):
+        assert commands.call("help", [name])["Help"] in every.values()
+    assert all(text.endswith(".") for text in every.values())
+
+
+def test_every_statistic_has_a_description(commands):
+    meanings = commands.call("help", ["statistics"])
+    assert all(text[-1:] in {".", "?"} and "\n" not in text for text in meanings.values())
+    counted = {name for name in commands.call("list_statistics", []) if name[:6] != "pkmem:"}
+    assert counted <= set(meanings)
+
+
+OF_OPENSIPS_4 = """
+b2b_logic:bridge clusterer:list dialog:end_dlg dialplan:translate dispatcher:set_state domain:reload
+drouting:gw_status load_balancer:resize pike:list ratelimit:dump_pipe rtpengine:show tracer:start
+uac_registrant:list usrloc:show_contact core:help core:log_level core:ps core:uptime core:version
+core:which dialog:list_all_profiles dialog:profile_end_dlgs dialog:profile_get_size tracer:trace
+dialog:profile_get_values dialog:profile_list_dlgs permissions:address_dump permissions:subnet_dump
+permissions:address_reload db_virtual:get db_virtual:set statistics:get statistics:list
+statistics:reset status_report:get status_report:identifiers status_report:reports
+status_report:status
+"""
+
+
+def test_opensips_4_command_names_are_supported(commands):
+    names = commands.call("which", [])
+    assert (set(OF_OPENSIPS_4.split()) <= set(names), names) == (True, sorted(names))
+
+
+def test_log_level_applies_to_processes_started_later(commands, child):
+    commands.call("log_level", ["debug"])
+    assert child.log_levels.level(9) == 4
+
+
+def test_command_stops_waiting_when_server_shuts_down(child, monkeypatch):
+    monkeypatch.setattr(Child, "heartbeat", lambda _: child.tables.places.set_stopping())
+    looks: list[int] = []
+    assert CommandGroup(child)._poll_until(lambda: looks.append(1), 60.0) is None
+    assert looks == [1]
+
+
+REQUEST = {"jsonrpc": "2.0", "id": 1, "method": "which"}
+
+
+def answered(endpoint: ControlEndpoint, line: bytes) -> bytes:
+    return bytes(asyncio.run(endpoint.handle_line(line)))
+
+
+@pytest.mark.parametrize(
+    ("line", "code"),
+    [
+        (b"{", -32_700),
+        (b"[]", -32_600),
+        (b"3", -32_600),
+        (b'{"id": 1, "method": "which"}', -32_600),
+        (orjson.dumps([REQUEST] * 101), -32_600),
+        (orjson.dumps({**REQUEST, "jsonrpc": "1.0"}), -32_600),
+        *((orjson.dumps({**REQUEST, name: 3}), -32_600) for name in ("params", "method")),
+        (orjson.dumps({**REQUEST, "id": [1]}), -32_600),
+        (orjson.dumps({**REQUEST, "method": "nope"}), -32_601),
+        (orjson.dumps({**REQUEST, "method": "auth_show"}), -32_602),
+    ],
+)
+def test_json_rpc_errors(child, line, code):
+    answer = answered(ControlEndpoint(child), line)
+    assert answer.endswith(b"\n")
+    error = orjson.loads(answer)["error"]
+    assert error["code"] == code
+    assert ("`help` lists" in error.get("data", "")) == (code in (-32_601, -32_602))
+
+
+def test_json_rpc(child):
+    endpoint = ControlEndpoint(child)
+    answer = orjson.loads(answered(endpoint, orjson.dumps(REQUEST)))
+    assert (answer["jsonrpc"], answer["id"]) == ("2.0", 1)
+    assert "ul_dump" in answer["result"]
+    assert orjson.loads(answered(endpoint, orjson.dumps({**REQUEST, "id": None})))["result"]
+    most = answered(endpoint, orjson.dumps([REQUEST] * control.MAX_BATCH_REQUESTS))
+    assert (len(orjson.loads(most)), most.count(b"\n")) == (control.MAX_BATCH_REQUESTS, 1)
+    assert answered(endpoint, b"\n") == b""
+    for shape in (b"%b", b"[%b]"):
+        for name in (b"which", b"ul_dump"):  # ul_dump runs in a forked process
+            notification = b'{"jsonrpc":"2.0","method":"%b"}' % name
+            assert answered(endpoint, shape % notification) == b""
+    batch = answered(endpoint, orjson.dumps([REQUEST, 3, {"jsonrpc": "2.0", "method": "which"}]))
+    assert [("result" in each, each["id"]) for each in orjson.loads(batch)] == [
+        (True, 1),
+        (False, None),
+    ]
+
+
+def test_after_a_reload_commands_know_the_new_domains(child):
+    endpoint, asked = ControlEndpoint(child), ["location", "alice@new.example"]
+    endpoint.commands.call("ul_add", LEFT)
+    assert refusal(endpoint.commands, "ul_show_contact", asked) == (404, "AOR not found")
+    child.config = with_setting(child.config, "node", "domains", ("example.com", "new.example"))
+    child.prepare(child)()
+    shown = endpoint.commands.call("ul_show_contact", asked)
+    assert shown["AOR"] == "alice@example.com", "without passwords all domains are one"
+
+
+def test_command_wakes_change_ring_readers(child):
+    reader, changes = os.eventfd(0, os.EFD_NONBLOCK), child.tables.changes
+    child.readers = ChangeRingReaders(changes, [reader])
+    assert changes.announce_sleep(0, changes.head)
+    answered(ControlEndpoint(child), orjson.dumps({**REQUEST, "method": "ul_add", "params": LEFT}))
+    assert os.eventfd_read(reader) == 1
+    os.close(reader)
+
+
+def test_oversized_batch_response_is_an_error(child, monkeypatch):
+    monkeypatch.setattr(control, "MAX_RESPONSE_BYTES", 1_000)
+    answer = orjson.loads(answered(ControlEndpoint(child), orjson.dumps([3] * 20)))
+    assert answer["error"]["message"] == "Response too long: send the requests separately"
+
+
+def test_exception_in_command_returns_json_rpc_error(child, lines):
+    endpoint = ControlEndpoint(child)
+    endpoint.commands._commands["ps"] = runs_inline(lambda: 1 / 0)
+    answer = orjson.loads(answered(endpoint, b'{"jsonrpc":"2.0","id":"x","method":"ps"}'))
+    assert answer["error"]["code"] == -32_603
+    assert answer["id"] == "x"
+    assert re.search("command failed method=ps error=.*ZeroDivisionError", lines[-1])
+    endpoint.commands._commands["ps"] = runs_inline(lambda: load(child.config.directory / "none"))
+    answer = orjson.loads(answered(endpoint, asking("ps", 7)))
+    assert (answer["id"], answer["error"]["code"]) == (7, 500)
+    assert child.tables.slots.total(counters.TABLE_FULL) == 0
+
+
+def asking(name: str, number: int) -> bytes:
+    return orjson.dumps({"jsonrpc": "2.0", "method": name, "id": number})
+
+
+def test_commands_that_scan_tables_run_in_a_fork(commands):
+    """The quick commands are polled by scripts and load balancers and read at most one record."""
+    here = {name for name in commands._commands if commands.is_quick(name)}
+    assert {"version", "uptime", "get_statistics", "ul_show_contact"} <= here
+    for name in commands._commands.keys() & here:
+        assert not re.search("dump|find|history|reload|sync$|gateway|dlg_|profile|phone", name), (
+            name
+        )
+    assert not commands.is_quick("nope")
+
+
+def test_slow_command_does_not_block_others(child, monkeypatch):
+    forks, fork = [], os.fork
+    monkeypatch.setattr(os, "fork", lambda: forks.append(1) or fork())
+    endpoint = ControlEndpoint(child)
+    read, write = os.pipe()
+
+    def wait() -> str:
+        child.heartbeat()  # must do nothing in a fork: the parent sends the heartbeat
+        return os.read(read, 10).decode()
+
+    endpoint.commands._commands["wait"] = wait
+    beaten = child.tables.slots.row(child.slot).heartbeat
+
+    async def scenario() -> None:
+        waits = [
+            asyncio.create_task(endpoint.handle_line(asking("wait", n)))
+            for n in range(MAX_FORKS + 1)
+        ]
+        assert b"ul_dump" in await endpoint.handle_line(asking("which", 1))
+        assert not any(task.done() for task in waits)
+        await asyncio.sleep(0)
+        assert len(forks) == MAX_FORKS, "the last one waits for its turn"
+        while waits:
+            os.write(write, b"at last")
+            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            waits = [each for each in waits if not each.done()]
+        assert waits == []
+
+    asyncio.run(scenario())
+    assert child.tables.slots.row(child.slot).heartbeat == beaten
+    for fd in (read, write):
+        os.close(fd)
+
+
+def test_killed_fork_returns_internal_error(child):
+    endpoint = ControlEndpoint(child)
+    endpoint.commands._commands["die"] = lambda: os.kill(os.getpid(), signal.SIGKILL)
+    answer = orjson.loads(answered(endpoint, asking("die", 1)))
+    assert (answer["id"], answer["error"]["code"]) == (1, -32_603)
+    answer = orjson.loads(answered(endpoint, b"[%b]" % asking("die", 1)))
+    assert (answer["id"], answer["error"]["message"]) == (
+        None,
+        "Internal error: the process that ran the command crashed",
+    )
+
+
+def test_fork_is_killed_if_pidfd_open_fails(child, monkeypatch):
+    endpoint, pids = ControlEndpoint(child), []
+    monkeypatch.setattr(os, "pidfd_open", lambda pid: pids.append(pid) or os.dup(-1))
+    assert orjson.loads(answered(endpoint, asking("ul_dump", 1)))["error"]["code"] == -32_603
+    with pytest.raises(ChildProcessError):
+        os.waitpid(pids[0], os.WNOHANG)
+
+
+def test_fork_runs_niced_and_leaks_nothing(child, lines, monkeypatch):
+    endpoint, descriptors = ControlEndpoint(child), os.listdir("/proc/self/fd")
+    endpoint.commands._commands |= {
+        "who": lambda: [os.getpid(), os.nice(0)],
+        "hang": lambda: signal.pause(),
+    }
+    pid, niceness = orjson.loads(answered(endpoint, asking("who", 1)))["result"]
+    assert niceness == min(19, os.nice(0) + 5)
+    with pytest.raises(ChildProcessError):
+        os.waitpid(pid, os.WNOHANG)
+    endpoint.commands._commands["pid"] = runs_inline(lambda: os.getpid())
+    asked = asking("pid", 1), asking("pid", 1) + b" " * 4_096, b"[%b]" % asking("pid", 1)
+    is_here = [b":%d," % os.getpid() in answered(endpoint, line) for line in asked]
+    assert is_here == [True, False, False], "what is long to read is read apart"
+    monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
+    error = orjson.loads(answered(endpoint, asking("hang", 1) + b" " * 80 + b"\t"))["error"]
+    assert error["message"] == "Internal error: timed out"
+    assert re.search("command failed asked=.*hang.* error=.*timed out", lines[-1])
+    assert " " * 80 not in lines[-1]
+    monkeypatch.setattr(endpoint, "_execute_line", lambda _: signal.pause())
+    assert orjson.loads(answered(endpoint, b"{" * 5_000))["id"] is None
+    assert {*os.listdir("/proc/self/fd")} <= {*descriptors}
+
+
+def test_pending_command_is_answered_during_shutdown(child, monkeypatch):
+    path = child.config.node.runtime_dir / "control.sock"
+    path.touch()  # stale socket of a killed process
+    child.stop_fd, child.parent_fd, mask = os.eventfd(0), os.eventfd(0), os.umask(0o22)
+
+    def beat(_: Child) -> None:
+        assert (path.stat().st_mode & 0o777, os.umask(mask)) == (0o660, 0o22)
+        client.connect(str(path))
+        client.sendall(asking("ul_dump", 5))
+        os.eventfd_write(child.parent_fd, 1)
+        monkeypatch.setattr(Child, "heartbeat", lambda _: None)
+
+    monkeypatch.setattr(Child, "heartbeat", beat)
+    monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
+    with socket.socket(socket.AF_UNIX) as client:
+        descriptors = {*os.listdir("/proc/self/fd")}
+        assert control.run(child) == 0
+        assert {*os.listdir("/proc/self/fd")} <= descriptors
+        assert orjson.loads(client.recv(999, socket.MSG_DONTWAIT))["id"] == 5
+    assert not path.exists()
+    os.close(child.stop_fd), os.close(child.parent_fd)
+
+
+def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(child, monkeypatch):
+    command = asking("ul_dump", 5)
+    post = b"POST /mi HTTP/1.0\r\nContent-Length: %d\r\n\r\n%b" % (len(command), command)
+    with ExitStack() as stack:
+        listeners, clients = {}, []
+        for port, request in ((9090, b"GET /health HTTP/1.0\r\n\r\n"), (8888, post)):
+            listeners[port] = listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+            listener.setblocking(False)
+            clients.append(stack.enter_context(socket.create_connection(listener.getsockname())))
+            clients[-1].sendall(request)
+        monkeypatch.setattr("workers.control.http_endpoint._listen", lambda at: listeners[at.port])
+        child.config = with_setting(
+            child.config, "metrics", "listen", parse_endpoint("127.0.0.1:9090")
+        )
+        child.config = with_setting(
+            child.config, "control", "http", parse_endpoint("127.0.0.1:8888")
+        )
+        child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
+        rung = [child.stop_fd, child.wakeup_fd]  # signalled on the second and the first heartbeat
+        monkeypatch.setattr(Child, "heartbeat", lambda _: os.eventfd_write(rung.pop(), 1))
+        monkeypatch.setattr(Child, "max_sleep_s", 3_600.0)
+        monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
+        assert control.run(child) == 0
+        assert [each.fileno() for each in listeners.values()] == [-1, -1]
+        assert [each.recv(12) for each in clients] == [b"HTTP/1.1 503", b"HTTP/1.1 200"]
+    os.close(child.stop_fd), os.close(child.parent_fd)
+
+
+def test_full_table_is_reported_and_counted(child):
+    commands, endpoint = Commands(child), ControlEndpoint(child)
+    for number in range(child.tables.location.capacity):
+        commands.call("ul_add", {**ADD, "aor": f"u{number}@example.com", "expires": 600})
+    request = {"jsonrpc": "2.0", "id": 1, "method": "ul_add", "params": {**ADD, "expires": 600}}
+    answer = orjson.loads(answered(endpoint, orjson.dumps(request)))
+    assert "holds its 1000 records" in answer["error"]["message"]
+    assert child.tables.slots.total(counters.TABLE_FULL) == 1
+
+
+@pytest.mark.parametrize(
+    ("params", "taken"),
+    [
+        (["a"], ("a", 5, [])),
+        (["a", "count=7"], ("a", 7, [])),
+        (["a", "words=x=y", "count=7"], ("a", 7, ["x=y"])),
+        (["a", 7, ["x", "y"]], ("a", 7, ["x", "y"])),  # a JSON list, as programs send it
+        (["a", "7", "who=x"], ("a", 7, ["who=x"])),  # `who` is not a parameter name
+        (["a", "7", "about=y"], ("a", 7, ["about=y"])),  # `about` already has a value
+    ],
+)
+def test_trailing_parameters_may_be_given_by_name(params, taken):
+    def example(about: str, count: int = 5, words: list[str] | None = None) -> tuple[Any, ...]:
+        return about, count, words or []
+
+    assert invoke_command(example, params) == taken
+
+
+def test_reset_statistics_keeps_gauges(commands, child):
+    row = child.tables.slots.counters(3)
+    row.set(counters.LOAD, 7)
+    row.add(counters.TABLE_FULL, 5)
+    assert commands.call("reset_statistics", ["all"]) == "OK"
+    slots = child.tables.slots
+    assert (slots.total(counters.LOAD), slots.total(counters.TABLE_FULL)) == (7, 0)
+
+
+def test_metrics_endpoint_failure_ends_control_process(child, monkeypatch):
+    async def fail(_endpoint: object) -> None:
+        # if the failure is missed, exit cleanly instead of hanging
+        os.eventfd_write(child.stop_fd, 1)
+        raise MemoryError
+
+    monkeypatch.setattr(MetricsEndpoint, "serve", fail)
+    child.stop_fd, child.parent_fd = os.eventfd(0), os.eventfd(0)
+    metrics = MetricSettings.model_validate({"listen": "127.0.0.1:9090"})
+    child.config = child.config.model_copy(update={"metrics": metrics})
+    with pytest.raises(MemoryError):
+        control.run(child)
+    os.close(child.stop_fd), os.close(child.parent_fd)

@@ -1,0 +1,559 @@
+"""Tests for stream socket connections: every failure reaches the client and the log."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import resource
+import socket
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from proxy.constants import TCP
+from proxy.errors import SipherdError
+from proxy.limits.source import parse_source_key
+from proxy.shm.flows import NO_PROCESS
+from proxy.shm.sources import FloodSourceTable
+from tests.unit.streams.loop_harness import harness
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.control.client import ServerNotResponding, send_command
+from workers.control.commands.command import runs_inline
+from workers.control.connections import BufferedStream, ConnectionServer, ReadLimitExceeded, accept
+from workers.control.forks import ForkRunner
+from workers.control.process import MAX_LINE_BYTES, ControlEndpoint
+from workers.runtime.logs import Log
+from workers.settings.value_types import Endpoint
+from workers.streams.process import StreamsProcess
+from workers.streams.worker_dispatch import WorkerDispatcher
+from workers.system.stream_listeners import StreamListener
+from workers.tables.runtime_dir import CONTROL_SOCKET
+
+LIMIT = 100
+LONGEST = b"x" * LIMIT + b"\n"
+MOST = 3
+
+
+class EchoServer:
+    """Echo server on a Unix socket, with its test clients."""
+
+    def __init__(self, folder: Path, log: Log, name: str = "door.sock") -> None:
+        self.path = str(folder / name)
+        self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        self.listener.bind(self.path)
+        self.listener.listen()
+        self.connections = ConnectionServer("door", MOST, self.echo, log)
+        self.clients: list[socket.socket] = []
+
+    async def echo(self, stream: BufferedStream) -> None:
+        """Echo each line; the lines "fail", "late" and "gone" raise exceptions."""
+        while (line := await stream.read_until(b"\n", LIMIT)).endswith(b"\n"):
+            self.connections.mark_recently_used(stream)
+            if line == b"fail\n":
+                raise MemoryError
+            if line == b"late\n":
+                raise TimeoutError
+            if line == b"gone\n":
+                raise BrokenPipeError
+            await stream.send(line)
+
+    def client(self) -> socket.socket:
+        client = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self.clients.append(client)
+        client.connect(self.path)
+        client.setblocking(False)
+        return client
+
+    def open(self, scenario: Callable[[], Awaitable[None]]) -> None:
+        """Accept connections while `scenario` runs."""
+
+        async def play() -> None:
+            self.connections.listen(self.listener)
+            async with asyncio.timeout(10.0):
+                await scenario()
+
+        asyncio.run(play())
+
+
+@pytest.fixture
+def door(tmp_path: Path, log: Log) -> Iterator[EchoServer]:
+    made = EchoServer(tmp_path, log)
+    yield made
+    for each in (made.listener, *made.clients):
+        each.close()
+
+
+async def said(client: socket.socket, line: bytes) -> bytes:
+    """Send `line` and return the response, or b"" if the connection is closed."""
+    loop = asyncio.get_running_loop()
+    try:
+        await loop.sock_sendall(client, line)
+        return await loop.sock_recv(client, 1_000)
+    except (BrokenPipeError, ConnectionResetError):  # closed with unread data
+        return b""
+
+
+def test_command_fork_closes_inherited_connections(door, child):
+    forks = ForkRunner(child)
+    forks.inherited_servers += [ConnectionServer("nobody", MOST, door.echo, None), door.connections]
+
+    async def scenario() -> None:
+        assert await said(door.client(), b"hello\n") == b"hello\n"
+        held = [door.listener, *(each.connection for each in door.connections._open)]
+        paths = [Path(f"/proc/self/fd/{each.fileno()}") for each in held]
+        assert bytes(await forks.run_in_fork(lambda: bytes(map(Path.is_socket, paths)))) == b"\0\0"
+        assert all(map(Path.is_socket, paths))
+
+    door.open(scenario)
+
+
+def test_failed_fork_logs_traceback_and_returns_no_result(child, tmp_path):
+    def fail(depth: int) -> bytes:
+        return (lambda: fail(depth - 1))() if depth else b"%d" % (1 // depth)
+
+    def error(event: str, **fields: str) -> None:
+        (tmp_path / "log").write_text(f"{event} {fields['error']} {fields['trace']}")
+
+    child.log = SimpleNamespace(error=error)
+    with pytest.raises(ChildProcessError):
+        asyncio.run(ForkRunner(child).run_in_fork(lambda: fail(12)))
+    logged = (tmp_path / "log").read_text()
+    assert logged.startswith("command failed ZeroDivisionError")
+    assert "1 // depth" in "".join(logged.splitlines()[-2:]), "the end of a long trace is kept"
+
+
+def test_failing_connection_handler_is_closed_and_logged(door, lines):
+    async def scenario() -> None:
+        client, other = door.client(), door.client()
+        assert await said(other, b"hello\n") == b"hello\n"
+        assert await said(client, b"fail\n") == await said(door.client(), b"late\n") == b""
+        assert await said(door.client(), b"gone\n") == b""
+        assert await said(door.client(), b"\n") == b"\n"
+        assert await said(other, b"still here\n") == b"still here\n", "they have left their places"
+
+    door.open(scenario)
+    (line,) = lines
+    assert "warning" in line
+    assert "connection failed of=door reason=MemoryError()" in line
+
+
+def test_connection_is_closed_and_logged_if_task_creation_fails(door, lines):
+    def no_memory(loop: Any, coroutine: Any, **more: Any) -> Any:
+        coroutine.close()
+        raise MemoryError
+
+    async def scenario() -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_task_factory(no_memory)
+        assert await said(door.client(), b"hello\n") == b""
+        loop.set_task_factory(None)
+        assert await said(door.client(), b"hello\n") == b"hello\n"
+
+    door.open(scenario)
+    assert len(lines) == 1
+    assert "connection failed of=door reason=MemoryError()" in lines[0]
+
+
+class Forgetful(socket.socket):
+    """Socket that accepts a connection, loses its descriptor and raises MemoryError."""
+
+    def accept(self) -> Any:
+        super().accept()[0].detach()
+        raise MemoryError
+
+
+def test_memory_error_in_accept_leaks_no_descriptor(door):
+    client = door.client()
+    before = os.listdir("/proc/self/fd")
+    with Forgetful(fileno=os.dup(door.listener.fileno())) as listener, pytest.raises(MemoryError):
+        accept(listener)
+    client.setblocking(True)
+    client.settimeout(10.0)
+    assert len(os.listdir("/proc/self/fd")) == len(before)
+    assert client.recv(1) == b""
+
+
+def test_descriptor_exhaustion_pauses_accept_and_is_logged(door, lines):
+    async def scenario() -> None:
+        client = door.client()
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        free = os.dup(0)
+        os.close(free)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (free, hard))
+        try:
+            for _ in range(100):
+                await asyncio.sleep(0)
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        door.connections.listen(door.listener)
+        assert await said(client, b"hello\n") == b"hello\n"
+
+    door.open(scenario)
+    (line,) = lines  # only one line, because accept was not retried immediately
+    assert "connection not accepted of=door" in line
+    assert "Too many open files" in line
+
+
+def test_connection_limit_evicts_least_recently_used(door):
+    async def scenario() -> None:
+        first, second = door.client(), door.client()
+        for client in (first, second, first):
+            assert await said(client, b"hello\n") == b"hello\n"
+        for _ in range(MOST - 1):
+            assert await said(door.client(), b"hello\n") == b"hello\n"
+        assert await asyncio.get_running_loop().sock_recv(second, 1) == b""
+        assert await said(first, b"hello\n") == b"hello\n"
+
+    door.open(scenario)
+
+
+def test_connection_with_failed_authentication_is_evicted_first(door):
+    async def scenario() -> None:
+        clients = [door.client() for _ in range(MOST)]
+        for client in clients:
+            assert await said(client, b"hello\n") == b"hello\n"
+        door.connections.mark_for_eviction([*door.connections._open][-1])
+        for client in (door.client(), clients[0]):
+            assert await said(client, b"hello\n") == b"hello\n"
+        assert await said(clients[-1], b"hello\n") == b""
+
+    door.open(scenario)
+
+
+def test_all_connections_can_be_closed_without_waiting(door, lines):
+    async def scenario() -> None:
+        clients = [door.client() for _ in range(MOST)]
+        for client in clients:
+            assert await said(client, b"hello\n") == b"hello\n"
+        door.connections.close_all()
+        for client in clients:
+            assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
+        left = asyncio.all_tasks() - {asyncio.current_task()}
+        assert all(task.cancelling() for task in left)
+        assert await said(door.client(), b"hello\n") == b"hello\n"
+
+    door.open(scenario)
+    assert lines == []
+
+
+def test_finish_answers_pending_requests_and_stops_reading(door):
+    answers = []
+
+    async def scenario() -> None:
+        for client, times in ((door.client(), 1), (door.client(), 2)):
+            client.sendall(b"last words\n" * times)
+        await door.connections.shutdown_gracefully(60.0)
+        answers.extend(client.recv(100) for client in door.clients)
+
+    async def slowly(stream: BufferedStream) -> None:
+        while line := await stream.read_until(b"\n", LIMIT):
+            for _ in range(9):
+                await asyncio.sleep(0)
+            await stream.send(line)
+
+    door.connections = ConnectionServer("door", MOST, slowly, None)
+    door.open(scenario)
+    assert answers == [b"last words\n", b"last words\n" * 2]
+
+
+def test_finish_times_out_on_client_that_does_not_read(door):
+    door.connections = ConnectionServer(
+        "door", MOST, lambda stream: stream.send(bytes(1 << 22)), None
+    )
+    door.client()
+    door.open(lambda: door.connections.shutdown_gracefully(0.0))
+
+
+def test_idle_client_is_closed_and_half_closed_client_is_answered(door, child, monkeypatch):
+    door.connections = ControlEndpoint(child).connections
+
+    async def scenario() -> None:
+        loop, client = asyncio.get_running_loop(), door.client()
+        client.sendall(b"no end of a line")
+        client.shutdown(socket.SHUT_WR)
+        assert b"Parse error" in await loop.sock_recv(client, 999)
+        assert await loop.sock_recv(client, 1) == b""
+        monkeypatch.setattr("workers.control.process.IDLE_TIMEOUT_S", 0.0)
+        assert await loop.sock_recv(door.client(), 1) == b""
+
+    door.open(scenario)
+
+
+def test_active_client_is_kept_unless_it_stops_reading(door, child, monkeypatch):
+    monkeypatch.setattr("workers.control.process.MAX_CONNECTIONS", 2)
+    endpoint = ControlEndpoint(child)
+    endpoint.commands._commands["much"] = runs_inline(lambda: "x" * (1 << 20))
+    door.connections = endpoint.connections
+
+    async def scenario() -> None:
+        first, second = door.client(), door.client()
+        for client in (first, second, first):
+            assert await said(client, b"x\n")
+        assert await said(door.client(), b"x\n")
+        assert await said(second, b"x\n") == b""
+        monkeypatch.setattr("workers.control.process.IDLE_TIMEOUT_S", 0.0)
+        assert b"xxx" in await said(first, b'{"jsonrpc": "2.0", "id": 0.5, "method": "much"}\n')
+        while len(door.connections._open) > 1:
+            await asyncio.sleep(0)
+
+    door.open(scenario)
+
+
+def test_pipelining_client_does_not_starve_others(door, child):
+    endpoint, heard = ControlEndpoint(child), []
+    endpoint.commands._commands["say"] = runs_inline(lambda: heard.append(1) or len(heard))
+    door.connections, line = endpoint.connections, b'{"jsonrpc":"2.0","id":1,"method":"say"}\n'
+
+    async def scenario() -> None:
+        door.client().sendall(line * 30)
+        assert b'"result":31' not in await said(door.client(), line)
+
+    door.open(scenario)
+
+
+def test_stream_knows_its_source_and_tolerates_reset():
+    async def scenario() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as gone:
+            with socket.create_connection(listener.getsockname(), None, ("127.0.0.2", 0)):
+                stream = BufferedStream(accept(listener))
+                assert stream.source == "127.0.0.2"
+                stream.close()
+            stream = BufferedStream(gone)
+            stream.shutdown_read()
+            assert stream.source == ""
+
+    asyncio.run(scenario())
+
+
+def test_failed_callback_closes_waiting_connections(door, child, lines):
+    endpoint = ControlEndpoint(child)
+    door.connections = endpoint.connections
+
+    async def scenario() -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(endpoint.on_callback_error)
+        client = door.client()
+        assert b"Parse error" in await said(client, b"x" * MAX_LINE_BYTES + b"\n")
+        assert b"too long" in await said(door.client(), b"x" * MAX_LINE_BYTES + b"x\n")
+        assert await loop.sock_recv(door.clients[-1], 1) == b""
+        reader, writer = os.pipe()
+        command = loop.create_task(endpoint.forks.run_in_fork(lambda: os.read(reader, 9)))
+        await asyncio.sleep(0)  # the fork now exists and must hold no connection open
+        loop.call_soon(lambda: 1 / 0)
+        assert await loop.sock_recv(client, 1) == b""
+        os.write(writer, b"done")
+        assert bytes(await command) == b"done"
+        os.close(reader), os.close(writer)
+        assert b"Parse error" in await said(door.client(), b"hello\n")
+
+    door.open(scenario)
+    assert any("callback failed reason=" in line for line in lines)
+    assert any("invalid JSON-RPC request reason=" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("answer", "said"),
+    [
+        (b"", "the server closed the connection before the response was complete"),
+        (b'{"jsonrpc"', "the server closed the connection before the response was complete"),
+        (b'{"id": 1}\n', {"id": 1}),
+        (None, "no response within 0 s"),
+    ],
+)
+def test_client_waits_for_control_socket_and_complete_response(
+    tmp_path, log, monkeypatch, answer, said
+):
+    async def reply(stream: BufferedStream) -> None:
+        asked = await stream.read_until(b"\n", LIMIT)
+        assert asked == b'{"jsonrpc": "2.0", "id": 1, "method": "ps", "params": ["x"]}\n'
+        await (stream.read() if answer is None else stream.send(answer))
+
+    def starts(folder: Path) -> bool:
+        return bool((folder / "soon").rename(folder / CONTROL_SOCKET))
+
+    async def scenario() -> None:
+        try:
+            found = await asyncio.to_thread(
+                send_command, tmp_path, "ps", ["x"], 60.0 * (answer is not None)
+            )
+        except SipherdError as error:
+            found = str(error).removesuffix(".")
+        assert found == said
+
+    monkeypatch.setattr("workers.control.client.is_in_use", starts)
+    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.05)
+    door = EchoServer(tmp_path, log, CONTROL_SOCKET if answer is None else "soon")
+    if answer == b"":
+        with socket.socket(socket.AF_UNIX) as left:  # stale socket of a killed server
+            left.bind(str(tmp_path / CONTROL_SOCKET))
+    door.connections = ConnectionServer("door", MOST, reply, log)
+    door.open(scenario)
+    door.listener.close()
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkeypatch, reads):
+    async def reply(stream: BufferedStream) -> None:
+        await stream.send(b"[")
+        while len(looks) < 2:
+            await asyncio.sleep(0.001)
+        if reads:  # closing with unread data resets the connection
+            await stream.read()
+            await stream.send(b"1]\n")
+
+    async def scenario() -> None:
+        with (
+            nullcontext() if reads else pytest.raises(SipherdError, match="before the response was")
+        ):
+            assert await asyncio.to_thread(send_command, tmp_path, "ps", []) == [1]
+
+    looks: list[Path] = []
+    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.001)
+    monkeypatch.setattr("workers.control.health.is_frozen", looks.append)
+    door = EchoServer(tmp_path, log, CONTROL_SOCKET)
+    door.connections = ConnectionServer("door", MOST, reply, log)
+    with door.listener:
+        door.open(scenario)
+
+
+def test_long_request_is_sent_completely(tmp_path, log):
+    async def reply(stream: BufferedStream) -> None:
+        await stream.send(b"[%d]\n" % (await stream.read_until(b"\n", MAX_LINE_BYTES)).count(b"x"))
+
+    async def scenario() -> None:
+        assert await asyncio.to_thread(send_command, tmp_path, "ps", ["x" * 900_000]) == [900_000]
+
+    door = EchoServer(tmp_path, log, CONTROL_SOCKET)
+    door.connections = ConnectionServer("door", MOST, reply, log)
+    with door.listener:
+        door.open(scenario)
+
+
+def test_client_retries_when_server_has_stopped_reading(tmp_path, monkeypatch):
+    pairs = [socket.socketpair() for _ in range(3)]
+    for _, there in pairs[:2]:
+        there.shutdown(socket.SHUT_RD)
+    pairs[2][1].sendall(b"[1]\n")
+    doors = (here for here, _ in pairs)
+    monkeypatch.setattr("workers.control.client._connect_once", lambda _: next(doors))
+    with pytest.raises(SipherdError, match="before the response was complete"):
+        send_command(tmp_path, "ps", [], 0.0)
+    assert send_command(tmp_path, "ps", []) == [1]
+    for here, there in pairs:
+        there.close()
+        assert here.fileno() == -1
+
+
+def test_a_frozen_server_is_not_waited_for(door, tmp_path, monkeypatch):
+    (tmp_path / CONTROL_SOCKET).symlink_to(door.path)
+    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.001)
+    monkeypatch.setattr("workers.control.health.is_frozen", lambda _: True)
+    with pytest.raises(ServerNotResponding, match="the server is frozen"):
+        send_command(tmp_path, "ps", [], 3_600.0)
+
+
+def test_full_listen_backlog_counts_as_no_response(door, tmp_path):
+    (tmp_path / CONTROL_SOCKET).symlink_to(door.path)
+    door.listener.listen(0)
+    door.client()  # fills the backlog
+    with pytest.raises(ServerNotResponding):
+        send_command(tmp_path, "ps", [])
+
+
+def test_read_until_stops_at_delimiter_or_end_of_stream():
+    async def scenario() -> None:
+        loop = asyncio.get_running_loop()
+        here, there = socket.socketpair()
+        stream = BufferedStream(here)
+        there.sendall(b"a\r\n\r")
+        reading = loop.create_task(stream.read_until(b"\r\n\r\n", LIMIT))
+        await asyncio.sleep(0)
+        there.sendall(b"\n" + LONGEST[:-1])
+        assert await reading == b"a\r\n\r\n"
+        loop.call_soon(there.sendall, b"\nrest")
+        assert await stream.read_until(b"\n", LIMIT) == LONGEST
+        assert await stream.read() == b"rest"
+        there.sendall(b"rest")
+        there.shutdown(socket.SHUT_WR)
+        assert await stream.read_until(b"\n", LIMIT) == b"rest"
+        assert await stream.read_until(b"\n", LIMIT) == b""
+        stream.close()
+        stream.close()
+        there.close()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("text", [b"x" * (LIMIT + 1), b"x" + LONGEST])
+def test_overlong_line_is_rejected_immediately(text):
+    async def scenario() -> None:
+        here, there = socket.socketpair()
+        stream = BufferedStream(here)
+        there.sendall(text)
+        with pytest.raises(ReadLimitExceeded):
+            await stream.read_until(b"\n", LIMIT)
+        stream.close()
+        there.close()
+
+    asyncio.run(scenario())
+
+
+def test_connections_of_banned_source_are_closed(child, monkeypatch):
+    """New connections are admitted with the settings of the last reload."""
+    sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
+    with (
+        harness() as server,
+        server.call() as phone,
+        socket.create_connection(("127.0.0.1", server.port), source_address=("127.0.0.2", 0)),
+    ):
+        server.run_iterations()
+        process = StreamsProcess.__new__(StreamsProcess)
+        child.tables.sources = sources
+        child.streams = SimpleNamespace(listeners=())
+        process.child, process.loop = child, server.loop
+        process.enforce_bans()
+        assert len(server.loop.connections) == 2
+        now_ms = int(1_000 * server.loop.now)
+        sources.insert_and_ban(parse_source_key("127.0.0.1"), now_ms + 9_000, now_ms)
+        process.enforce_bans()
+        assert phone.recv(9) == b""
+        assert len(server.loop.connections) == 1
+        with server.call() as again_there:
+            assert again_there.recv(9) == b""
+        later = server.loop.now + 9.5
+        monkeypatch.setattr(time, "monotonic", lambda: later)
+        server.run_iterations(1)
+        process.enforce_bans()
+        assert server.loop.admission.banned == frozenset(), "time limit reached"
+        for name, value in (("per_source", 3), ("origins", ("https://phone.test",))):
+            child.config = with_setting(child.config, "streams", name, value)
+        process.prepare_reload(child)()
+        assert server.loop.admission.limits.per_source == 3
+        assert server.loop.handshaker.origins == ("https://phone.test",)
+
+
+def test_exiting_streams_process_invalidates_its_flows(child):
+    with harness() as server:
+        process = StreamsProcess.__new__(StreamsProcess)
+        process.child, process.loop, process.flows = child, server.loop, server.flows
+        process.dispatcher = WorkerDispatcher(child)
+        child.parent_fd, child.stop_fd = os.eventfd(0), os.eventfd(1)
+        assert (process.serve(), server.flows.state) == (0, NO_PROCESS)
+        assert process.dispatcher.version == child.tables.places.version, "it knows who keeps calls"
+        for fd in (child.parent_fd, child.stop_fd):
+            os.close(fd)
+
+
+def test_outgoing_connection_may_bind_tentative_ipv6_address():
+    try:
+        ours = socket.socket(socket.AF_INET6)
+    except OSError:
+        pytest.skip("no IPv6 here")
+    with ours:
+        StreamListener(1, TCP, Endpoint("2001:db8::7", 5060), ours).bind_outgoing_socket(ours)
+        assert ours.getsockname()[0] == "2001:db8::7"

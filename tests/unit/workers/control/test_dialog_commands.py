@@ -1,0 +1,373 @@
+"""Tests for the OpenSIPS-compatible dlg_*, profile_* and b2b_* commands on real tables."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+
+import pytest
+
+from proxy.constants import INTERNAL_LISTENER
+from proxy.dialog import layout as at
+from proxy.dialog.bridge import CallEnd, TransferState, read_bridge, vacate_end
+from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.record import dialog_key, gauge_units
+from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.dialog.topology_hiding import FLAG_B2BUA
+from proxy.limits.counters import PROCESSED_DIALOGS
+from proxy.shm.named_values import encode_pairs
+from proxy.versions.hlc import HybridClock
+from tests.unit.dialog.call_messages import invite
+from workers.control.commands import Commands, dialog_base
+from workers.control.commands.b2b import BRIDGED, BRIDGING, SERVER, parse_entity
+from workers.control.commands.command import CommandError
+from workers.runtime.child import Child
+from workers.runtime.dialogs import DialogStateLogger, create_dialog_tracker
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.log_levels import LogLevels
+from workers.runtime.logs import Log, LogStyle
+from workers.settings.cluster import ClusterSettings
+from workers.settings.sections import Config
+
+ANSWERED = 1_700_000_000
+
+
+@pytest.fixture
+def config(config: Config) -> Config:
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    dialog = {"enabled": True, "capacity": 100, "profiles_no_value": ["all"]}
+    return Config.model_validate({**kept, "dialog": dialog})
+
+
+class Desk:
+    """Control commands on a dialog table with three calls: anna, ben and carl."""
+
+    def __init__(self, child: Child) -> None:
+        self.child = child
+        self.table = child.tables.dialogs
+        self.commands = Commands(child)
+        for number, name in enumerate(("anna", "ben", "carl"), 1):
+            self.add(name.encode(), number)
+
+    def add(
+        self,
+        name: bytes,
+        number: int,
+        state: DialogState = DialogState.CONFIRMED,
+        owner: int = 7,
+        tag: bytes = b"",
+        ago_ms: int = 5,
+    ) -> None:
+        record = DialogRecord(
+            dialog_key(b"call-" + name, tag or b"tag-" + name), 7, 16, number, state
+        )
+        record.owner, record.timeout_at, record.next_check_at = owner, ANSWERED + 60 * number, 2**31
+        record.created_ms, record.answered_ms = ANSWERED * 1_000 - ago_ms, ANSWERED * 1_000
+        record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:%d@b.example" % number
+        record.callees = [Leg(b"bob", b"sip:b@192.0.2.2", state=state)]
+        assert self.table.commit(record.key, 0, encode(record), 2**31, gauge_units(state))
+
+    def ask(self, name: str, **params: object) -> object:
+        return self.commands.call(name, params)
+
+    def refused(self, name: str, **params: object) -> tuple[int, str]:
+        with pytest.raises(CommandError) as refusal:
+            self.commands.call(name, params)
+        return refusal.value.code, str(refusal.value)
+
+    def record(self, name: bytes) -> DialogRecord:
+        key = dialog_key(b"call-" + name, b"tag-" + name)
+        payload, _ = self.table.read_with_stamp(key)
+        assert payload is not None
+        return decode(key, payload)
+
+    def internal_messages(self) -> list[bytes]:
+        return [
+            data
+            for place in self.child.tables.places.active_slots()
+            for listener, _, _, data in self.child.tables.inbox(place).pop_batch(100)
+            if listener == INTERNAL_LISTENER
+        ]
+
+
+@pytest.fixture
+def desk(child: Child) -> Desk:
+    return Desk(child)
+
+
+def test_dlg_end_dlg_marks_dialog_and_notifies_worker(desk):
+    asked = {"dialog_id": "call-anna", "extra_hdrs": "X: y\\r\\nReason: Q.850\\r\\n"}
+    assert desk.ask("dlg_end_dlg", **asked) == "OK"
+    record = desk.record(b"anna")
+    assert record.flags & at.END_REQUESTED
+    assert record.end_reason == EndReason.MI_TERMINATION
+    # in case the worker misses the notification
+    assert abs(record.next_check_at - time.time()) < 60
+    assert record.variables == {b"end_headers": b"X: y\r\nReason: Q.850\r\n"}
+    assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key]
+
+
+def joined(record: DialogRecord, here: CallEnd, there: CallEnd) -> bool:
+    vacate_end(record, here, there)
+    return True
+
+
+def join(desk: Desk, *names: bytes, as_caller: bool = False) -> list[Dialog]:
+    """Bridge the callers of two calls, or with `as_caller` their callees."""
+    tracker = create_dialog_tracker(desk.child, HybridClock(7))
+    assert tracker is not None
+    calls = [tracker.get_dialog(desk.record(name).key) for name in names]
+    ends = [CallEnd(call.key, call.did, b"bob", as_caller) for call in calls]
+    for call, here, there in zip(calls, ends, reversed(ends), strict=True):
+        assert call.edit_record(partial(joined, here=here, there=there))
+    return calls
+
+
+def test_b2b_session_is_named_after_older_call_and_ends_with_either(desk):
+    desk.add(b"dora", 4, ago_ms=9)  # older than anna's call despite its higher number
+    anna, dora = join(desk, b"anna", b"dora", as_caller=True)
+    assert dora.set_variable(b"scenario", b"desk")
+    (shown,) = desk.ask("b2b_list")["Tuples"]
+    assert (shown["id"], shown["key"], shown["scenario"]) == (4, "7.10.4", "desk")
+    assert shown["lifetime"] == ANSWERED + 240
+    assert [(each["from_uri"], each["to_uri"]) for each in shown["CLIENTS"]] == [
+        ("sip:dora@example.com", "sip:4@b.example"),
+        ("sip:anna@example.com", "sip:1@b.example"),
+    ]
+    anna.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert desk.ask("b2b_list") == {"Tuples": []}
+
+
+@pytest.mark.parametrize(("flag", "leaves"), [(None, b"ben"), (0, b"ben"), (1, b"anna")])
+@pytest.mark.parametrize("named", ["anna", "ben", "anna;tag-anna;bob", "ben;tag-ben;bob"])
+def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
+    join(desk, b"anna", b"ben")
+    (shown,) = desk.ask("b2b_list")["Tuples"]
+    anna, ben = "call-anna;tag-anna;bob", "call-ben;tag-ben;bob"
+    sides = [(each["key"], each["peer"], each["type"]) for each in shown["BRIDGE_ENTITIES"]]
+    assert (shown["state"], sides) == (BRIDGED, [(anna, ben, SERVER), (ben, anna, SERVER)])
+    call = {"dialog_id": f"call-{named}", "new_uri": "sip:dora@example.com"}
+    assert desk.ask("b2b_bridge", **call, flag=flag) == "OK"
+    if flag is None and ";" in named:  # the ID names a specific leg
+        leaves = named.partition(";")[0].encode()
+    (moved,) = (each for each in map(desk.record, (b"anna", b"ben")) if each.transfer)
+    assert moved.call_id == b"call-" + leaves
+    assert abs(moved.next_check_at - time.time()) < 60
+    assert desk.ask("b2b_list")["Tuples"][0]["state"] == BRIDGING
+    for again in (0, 1):
+        assert desk.refused("b2b_bridge", **call, flag=again)[0] == 409, "one at a time"
+
+
+@pytest.mark.parametrize(
+    ("state", "owner", "stays"),
+    [
+        (DialogState.UNCONFIRMED, 9, True),
+        (DialogState.EARLY, 9, True),
+        (DialogState.EARLY, 0, False),
+        (DialogState.CONFIRMED, 9, False),
+    ],
+)
+def test_early_dialog_is_ended_by_node_that_has_its_invite(desk, state, owner, stays):
+    desk.add(b"dora", 4, state, owner)
+    assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
+    record = desk.record(b"dora")
+    assert record.flags & at.END_REQUESTED
+    assert abs(record.next_check_at - time.time()) < 60
+    assert (record.owner, record.version > 0) == (owner if stays else 7, True)
+    assert desk.internal_messages() == [bytes([InternalMessage.DIALOG]) + record.key] * (not stays)
+
+
+def test_dlg_end_dlg_wins_over_version_from_fast_peer_clock(desk):
+    desk.add(b"dora", 4, DialogState.EARLY, 9)
+    call = desk.record(b"dora")
+    call.version = HybridClock().tick(int(time.time() + 30) * 1_000, 0)
+    assert desk.table.commit(
+        call.key, desk.table.read_with_stamp(call.key)[1], encode(call), 2**31, 0
+    )
+    assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
+    assert desk.record(b"dora").version > call.version
+
+
+def test_dlg_end_dlg_retries_after_concurrent_change(desk, monkeypatch):
+    desk.add(b"dora", 4, DialogState.EARLY, 9)
+    call, want_end = desk.record(b"dora"), dialog_base.mark_for_termination
+
+    def overtaken(record: DialogRecord, now: int) -> bool:
+        monkeypatch.setattr(dialog_base, "mark_for_termination", want_end)
+        assert desk.table.commit(
+            call.key, desk.table.read_with_stamp(call.key)[1], encode(call), 2**31, 0
+        )
+        return want_end(record, now)
+
+    monkeypatch.setattr(dialog_base, "mark_for_termination", overtaken)
+    assert desk.ask("dlg_end_dlg", dialog_id="call-dora") == "OK"
+    assert desk.record(b"dora").flags & at.END_REQUESTED
+
+
+def test_one_of_two_concurrent_b2b_bridge_commands_is_rejected(desk, monkeypatch):
+    def overtaken(_: int) -> str:
+        monkeypatch.undo()
+        assert desk.ask("b2b_bridge", dialog_id="call-anna", new_uri="sip:first@x.y") == "OK"
+        return "late"
+
+    monkeypatch.setattr("secrets.token_hex", overtaken)
+    assert desk.refused("b2b_bridge", dialog_id="call-anna", new_uri="sip:late@x.y")[0] == 409
+    assert b"sip:first@x.y" in desk.record(b"anna").transfer
+
+
+def test_dialog_counters_go_to_row_of_acting_process(desk):
+    call = create_dialog_tracker(desk.child, HybridClock()).create(invite(1), b"s:1")
+    rows = [desk.child.tables.slots.counters(slot) for slot in (0, desk.child.slot)]
+    assert (call is not None, [each.get(PROCESSED_DIALOGS) for each in rows]) == (True, [0, 1])
+
+
+def test_ambiguous_call_id_selects_first_call(desk):
+    desk.add(b"anna", 9, tag=b"of a transfer")
+    desk.add(b"zoe", 8, tag=b"of a transfer")
+    desk.add(b"zoe", 7)
+    desk.add(b"dora", 5, DialogState.EARLY, tag=b"of a transfer")
+    desk.add(b"dora", 6, ago_ms=9)
+    assert desk.ask("dlg_list", callid="call-dora")["Dialog"]["state"] == DialogState.EARLY
+    for name in ("anna", "zoe", "dora"):
+        assert desk.ask("dlg_end_dlg", dialog_id=f"call-{name}") == "OK"
+        assert desk.record(name.encode()).flags & at.END_REQUESTED
+
+
+def test_scenario_with_oversized_context_leaves_no_dialog(desk):
+    asked = {"scenario_id": "desk", "entity1": "a,sip:a@example.com,Ann", "entity2": "b,sip:b@x.y"}
+    assert desk.refused("b2b_trigger_scenario", **asked, context=f"a={'x' * 70_000}")[0] == 503
+    assert len(desk.ask("dlg_list")["Dialogs"]) == 3
+
+
+@pytest.mark.parametrize("renegotiates", [False, True])
+def test_bridged_party_renegotiates_if_configured(child, renegotiates):
+    dialog = child.config.dialog.model_copy(update={"renegotiate": renegotiates})
+    child.config = child.config.model_copy(update={"dialog": dialog})
+    desk = Desk(child)
+    music = "sip:music@example.com"
+    given = {"dialog_id": "call-anna", "new_uri": "sip:d@example.com", "prov_media_uri": music}
+    assert desk.ask("b2b_bridge", **given) == "OK"
+    plan = TransferState.decode(desk.record(b"anna").transfer)
+    assert (plan.needs_transferee_offer, plan.moh_uri, plan.command) == (
+        renegotiates,
+        music.encode(),
+        b"b2b_bridge",
+    )
+    parties = {"entity1": "a,sip:a@example.com,Doe, Ann", "entity2": "b,sip:b@example.com, Ben"}
+    assert desk.ask("b2b_trigger_scenario", scenario_id="desk", **parties) == "OK"
+    (call,) = (each for each in desk.ask("dlg_list")["Dialogs"] if "b2b" in each["callid"])
+    key = dialog_key(call["callid"].encode(), call["caller_tag"].encode())
+    plan = TransferState.decode(
+        (record := decode(key, desk.table.read_with_stamp(key)[0])).transfer
+    )
+    assert (
+        plan.needs_transferee_offer,
+        plan.suppress_notify,
+        abs(record.next_check_at - time.time()) < 60,
+    ) == (renegotiates, 1, True)
+    assert b'\r\nMax-Forwards: 70\r\nFrom: "Doe, Ann" <sip:b@example.com>;tag=' in plan.refer
+    assert b"\r\nContact: <sip:b@example.com>\r\n" in plan.refer
+    assert b";branch=z9hG4bK" in plan.refer
+    assert record.flags & at.HAS_BRIDGE_STATE
+    assert read_bridge(encode(record)) is not None
+    then = TransferState.decode(plan.next_transfer)
+    assert (plan.command, then.command, then.transferor_left) == (*[b"b2b_trigger_scenario"] * 2, 1)
+    assert b'To: "Ben" <sip:a@example.com>' in then.refer, "whom he sees as his caller"
+    assert then.target_call_key != key, "each has a call of his own"
+
+
+@pytest.mark.parametrize(
+    ("content", "told"), [("dialogs", "yes"), ("profiles", "yes"), ("limits", "no")]
+)
+def test_profile_is_shown_as_replicated_if_peers_share_it(desk, content, told):
+    pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": [content]}
+    cluster = ClusterSettings.model_validate(pair)
+    desk.child.config = desk.child.config.model_copy(update={"cluster": cluster})
+    assert desk.ask("profile_get_size", profile="all")["Profile"]["replicated"] == told
+
+
+@pytest.mark.parametrize("shown", ['Anna"', "Anna\\", "An\nna"])
+def test_display_name_that_breaks_quoting_is_rejected(shown):
+    assert parse_entity("client1", "1,sip:ben@example.com,Anna").from_header(b"") == b'"Anna" <>'
+    with pytest.raises(CommandError, match="Bad format for client1"):
+        parse_entity("client1", f"1,sip:ben@example.com,{shown}")
+
+
+def test_dialog_state_changes_are_logged_at_debug_level(child, lines):
+    desk = Desk(child)
+    tracker = create_dialog_tracker(child, HybridClock())
+    assert tracker is not None
+    for level in ("info", "debug"):
+        DialogStateLogger(
+            Log(LogStyle("x", 0, False), LogLevels(level), lines.take)
+        ).sync_with_log_level(tracker)
+        assert (tracker.store.on_state_change is None) == (level == "info")
+    dialog = tracker.get_dialog(dialog_key(b"call-anna", b"tag-anna"))
+    assert dialog is not None
+    dialog.set_variable(b"a", b"b")
+    dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    told = [line for line in lines if "dialog state changed" in line]
+    assert len(told) == 1
+    assert f" id=7.10.1 db_id={desk.record(b'anna').db_id} " in told[0]
+    assert "callid=call-anna from_tag=tag-anna to_tag=bob old_state=4 new_state=5" in told[0]
+    record = desk.record(b"anna")
+    assert record.state == DialogState.DELETED
+    forked = [*record.callees, Leg(b"latest", b"sip:c@192.0.2.3")]
+    for record.callees, shown in ((forked, "latest"), ([], '""')):
+        tracker.store.on_state_change(record.key, 4, encode(record))
+        assert f" to_tag={shown} " in lines[-1]
+
+
+def test_profile_end_dlgs_sends_heartbeat_after_each_call(desk, monkeypatch):
+    for name in ("anna", "ben", "carl"):
+        desk.ask("dlg_set_profile", dlg_id=f"call-{name}", profile="all")
+    ended = []
+    monkeypatch.setattr(Child, "heartbeat", lambda _: ended.append(len(desk.internal_messages())))
+    assert desk.ask("profile_end_dlgs", profile="all") == "OK"
+    assert (ended[0], ended[-3:]) == (0, [1, 1, 1]), "and while it looks for them"
+
+
+def test_oversized_variable_or_headers_are_rejected_without_change(desk):
+    long = "x" * 70_000
+    variable = {"dlg_val_name": "a", "dlg_val_value": long, "DID": "call-anna"}
+    assert desk.refused("dlg_push_var", **variable) == (
+        -32_602,
+        "The variable does not fit into the dialog",
+    )
+    headers = {"dialog_id": "call-anna", "extra_hdrs": f"X: {long}"}
+    assert desk.refused("dlg_end_dlg", **headers) == (
+        -32_602,
+        "The extra headers do not fit into the dialog",
+    )
+    assert (desk.record(b"anna").flags & at.END_REQUESTED, desk.internal_messages()) == (0, [])
+
+
+def test_gateway_profile_is_not_listed_without_gateways(desk):
+    assert desk.ask("list_all_profiles") == {"Profiles": [{"name": "all", "has value": False}]}
+
+
+def test_unanswered_call_with_non_utf_8_call_id_is_listed(desk):
+    record = DialogRecord(dialog_key(b"call-\xff", b"a"), 7, 16, 4, DialogState.UNCONFIRMED)
+    assert desk.table.commit(record.key, 0, encode(record), 2**31, 0)
+    shown = desk.ask("dlg_list", callid="call-\\xff")["Dialog"]
+    assert (shown["callee_cseq"], shown["CALLEES"]) == ("0", [])
+
+
+def test_b2b_bridge_keeps_caller_for_any_form_of_dialog_id(desk):
+    for named in ("call-anna", "call-ben;tag-ben;bob"):
+        assert desk.ask("b2b_bridge", dialog_id=named, new_uri="sip:d@example.com") == "OK"
+    assert desk.ask("b2b_bridge", dialog_id="call-carl", new_uri="sip:d@x.y", flag=1) == "OK"
+    plans = [
+        TransferState.decode(desk.record(name).transfer) for name in (b"anna", b"ben", b"carl")
+    ]
+    assert [plan.transferor_is_caller for plan in plans] == [0, 0, 1], "who leaves"
+
+
+def test_b2bua_call_is_listed_as_b2b_session(desk):
+    call = desk.record(b"ben")
+    call.topology_hiding = encode_pairs([(b"", FLAG_B2BUA)])
+    assert desk.table.commit(
+        call.key, desk.table.read_with_stamp(call.key)[1], encode(call), 2**31, 0
+    )
+    assert [each["key"] for each in desk.ask("b2b_list")["Tuples"]] == ["7.10.2"]

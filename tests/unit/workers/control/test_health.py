@@ -1,0 +1,814 @@
+"""Tests for `sipherd health`, which reads the status pages that the processes write."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import json
+import os
+import re
+import signal
+import socket
+import time
+import tomllib
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import orjson
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from proxy.dialog.decoded import DialogRecord, encode
+from proxy.dialog.record import gauge_units
+from proxy.dialog.states import DialogState
+from proxy.errors import ExitStatus, SipherdError
+from proxy.limits import counters, measures
+from proxy.limits.source import parse_source_key
+from proxy.shm.figures import PolicyCounters
+from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE, DISABLED
+from proxy.shm.page import SharedPage
+from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
+from tests.unit.workers.cli.test_command_line import called
+from tests.unit.workers.conftest import without_root_privileges
+from tests.unit.workers.control.test_unresponsive_server import NOBODY
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.cli import quick_commands
+from workers.control import health, metrics
+from workers.control.client import NotRunning, ServerNotResponding, send_command
+from workers.control.commands import Commands
+from workers.control.commands.command import CommandError
+from workers.control.connections import BufferedStream
+from workers.control.forks import ForkRunner
+from workers.control.health import (
+    FIRST_WORKER_ROW,
+    HealthSources,
+    HealthStatus,
+    evaluate_health,
+    health_sources,
+)
+from workers.control.http_endpoint import MAX_AUTH_DELAYS
+from workers.control.metrics import MetricsEndpoint, NodeMetrics, metric_name
+from workers.control.reload import reload
+from workers.control.statistics import DERIVED_STATISTICS, Statistics, private_memory
+from workers.control.stop import stop
+from workers.runtime.child import Child
+from workers.runtime.log_levels import FIRST_WORKER_ROW as ROW_OF_THE_FIRST
+from workers.runtime.log_levels import LogLevels
+from workers.runtime.logs import Log
+from workers.runtime.reload_outcome import RELOADS, ReloadOutcome
+from workers.runtime.revision import RevisionBoard
+from workers.settings.gateways import GatewaySetSettings
+from workers.settings.sections import Config
+from workers.settings.value_types import Endpoint
+from workers.system.clocks import wall_ms
+from workers.tables.runtime_dir import LOCK_FILE, lock_runtime_dir
+from workers.tables.shared_files import open_tables
+
+NOW = 5_000_000  # monotonic milliseconds
+WALL = 1_800_000_000_000
+
+
+@pytest.fixture
+def pages(child: Child) -> HealthSources:
+    """Return the status pages of two serving workers and a supervisor with a recent heartbeat."""
+    tables = child.tables
+    for place in (0, 1):
+        tables.places.init_slot(place, 1, WorkerCommand.SERVE)
+        tables.places.report_phase(place, WorkerPhase.SERVING)
+        tables.slots.claim_row(
+            FIRST_WORKER_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001
+        )
+        tables.slots.record_heartbeat(FIRST_WORKER_ROW + place, NOW - 100)
+    tables.slots.record_heartbeat(0, NOW - 500)
+    return health_sources(tables)
+
+
+def says(pages: HealthSources, later_ms: int = 0) -> tuple[int, str]:
+    found = evaluate_health(pages, NOW + later_ms, WALL + later_ms)
+    return int(found.status), found.reason
+
+
+def test_first_worker_row_matches_supervisor_layout():
+    assert FIRST_WORKER_ROW == ROW_OF_THE_FIRST
+
+
+def test_a_server_serves_once_a_worker_does(child, pages):
+    assert says(pages) == (0, "serving")
+    pages.slots.claim_row(0, 49, "supervisor", 1_001)  # the supervisor has no heartbeat yet
+    assert says(pages) == (0, "serving")
+    for place in (0, 1):
+        pages.workers.reset_phase(place)
+        pages.slots.claim_row(FIRST_WORKER_ROW + place, 60 + place, "udp worker", 1_001)
+        pages.slots.record_heartbeat(FIRST_WORKER_ROW + place, NOW)
+    assert says(pages) == (1, "not serving: the server is starting")
+    pages.workers.set_stopping()
+    assert says(pages) == (1, "not serving: the server is stopping")
+
+
+def test_missing_heartbeats_are_reported(pages):
+    # a draining worker gets no new traffic, so its state is irrelevant
+    leaving = FIRST_WORKER_ROW + 2
+    (
+        pages.workers.init_slot(2, 1, WorkerCommand.DRAIN),
+        pages.workers.report_phase(2, WorkerPhase.SERVING),
+    )
+    (
+        pages.slots.claim_row(leaving, 52, "udp worker 3", 1_001),
+        pages.slots.record_heartbeat(leaving, 1),
+    )
+    assert says(pages, 599)[0] == 0
+    assert says(pages, 600) == (1, "not serving: no heartbeat from any process for 0.7 s")
+    pages.slots.record_heartbeat(0, NOW + 400)  # so only the workers are busy
+    assert says(pages, 800)[0] == 0
+    assert says(pages, 1_000) == (1, "not serving: no heartbeat from any process for 1.1 s")
+    pages.slots.record_heartbeat(FIRST_WORKER_ROW, NOW + 1_900)
+    assert says(pages, 1_899)[0] == 0
+    assert says(pages, 1_900) == (1, "not serving: no heartbeat from udp worker 2 for 2.0 s")
+    for place in (0, 1):
+        pages.slots.record_heartbeat(FIRST_WORKER_ROW + place, NOW + 10_400)
+    assert says(pages, 10_399)[0] == 0
+    assert "the supervisor is frozen" in says(pages, 10_400)[1]
+
+
+def test_workers_count_at_any_position_and_supervisor_from_first_beat(pages):
+    pages.slots.claim_row(0, 49, "supervisor", 1_001)
+    assert says(pages, 899) == says(pages, -5_000) == (0, "serving")
+    last = MAX_WORKER_SLOTS - 1
+    (
+        pages.workers.init_slot(last, 1, WorkerCommand.SERVE),
+        pages.workers.report_phase(last, WorkerPhase.SERVING),
+    )
+    pages.slots.claim_row(FIRST_WORKER_ROW + last, 52, "the last", 1_001)
+    pages.slots.record_heartbeat(FIRST_WORKER_ROW + last, NOW - 3_000)
+    assert says(pages) == (1, "not serving: no heartbeat from the last for 3.0 s")
+
+
+def test_workers_that_are_just_being_replaced_are_not_frozen(pages):
+    for place in (0, 1):
+        pages.slots.release_row(FIRST_WORKER_ROW + place)
+    assert says(pages, 5_000) == (1, "not serving: the server is starting")
+
+
+def database(state: str, loaded: bool) -> bytes:
+    databases = [{"state": "down"}, {"state": state}]
+    page = {"loaded": loaded, "away": state == "down", "databases": databases}
+    return json.dumps(page).encode()
+
+
+@pytest.mark.parametrize(
+    ("page", "status", "why"),
+    [
+        (b"", 1, "not serving: the data has not been loaded from the database yet"),
+        (
+            database("up", False),
+            1,
+            "not serving: the data has not been loaded from the database yet",
+        ),
+        (database("down", False), 2, "serving, but not synchronised: no database is reachable"),
+        (database("down", True), 2, "serving, but not synchronised: no database is reachable"),
+        (database("up", True), 0, "serving"),
+    ],
+)
+def test_health_depends_on_database_load_state(child, pages, page, status, why):
+    if page:
+        pages.storage.write(page)
+    assert says(pages) == (0, "serving"), "without a database, it is left from an earlier run"
+    pages.slots.claim_row(1, 40, "storage", 1_001)
+    assert says(pages) == (status, why)
+    assert evaluate_health(pages, NOW, WALL).is_serving == (status != 1)
+    commands = Commands(child)
+    if status == 1:
+        with pytest.raises(CommandError, match="Not serving yet: the data has not been loaded"):
+            commands.call("uptime", {})
+    else:
+        assert commands.call("uptime", {})
+
+
+PEER = {"node_id": 2, "next_hop": 2, "heard_ms_ago": 90}
+
+
+@pytest.mark.parametrize(
+    ("status", "peer", "why"),
+    [
+        ({}, {}, ""),
+        ({"synced": False, "why": "not synced: just started"}, {}, "just started"),
+        ({"enabled": False}, {}, "an operator has disabled this node in the cluster"),
+        ({}, {"next_hop": 0, "heard_ms_ago": 4_200}, "node 2 is unreachable for 4 s"),
+        ({}, {"next_hop": 0, "heard_ms_ago": None}, "node 2 is unreachable"),
+        ({}, {"next_hop": 0, "heard_ms_ago": 10**12}, ""),  # the peer shut down cleanly
+    ],
+)
+def test_health_reflects_cluster_synchronization(child, pages, status, peer, why):
+    cluster = {"enabled": True, "synced": True, "why": "", "peers": [PEER, PEER | peer], **status}
+    page = child.tables.cluster_status = SharedPage.create(None)
+    pages = health_sources(child.tables)
+    assert says(pages)[1].endswith("the other nodes have not been contacted yet")
+    others = {"enabled": True, "synced": True, "peers": []}
+    clusters = [{"status": each} for each in (others, cluster)]
+    page.write(json.dumps({"at": WALL, "clusters": clusters}).encode())
+    said = f"serving, but not synchronised: {why}" if why else "serving"
+    assert says(pages) == (2 if why else 0, said)
+    assert evaluate_health(pages, NOW, WALL + 5_000) == evaluate_health(pages, NOW, WALL)
+    assert "no cluster status update for 5 s" in evaluate_health(pages, NOW, WALL + 5_001).reason
+
+
+def test_possible_split_brain_is_reported(pages):
+    peer = PEER | {"next_hop": 0, "heard_ms_ago": 9_000}
+    status = {"enabled": True, "synced": True, "why": "", "peers": [peer]}
+    tags = [{"Tag": "vip", "State": "active"}, {"Tag": "night", "State": "backup"}]
+    tags.append({"Tag": "day", "State": "active"})
+    page = type(pages.storage).create()
+    page.write(json.dumps({"at": WALL, "clusters": [{"status": status, "tags": tags}]}).encode())
+    assert says(pages._replace(cluster_status=page))[1].endswith(
+        "node 2 is unreachable for 9 s, and vip, day may be active on both nodes (split brain)"
+    )
+
+
+def test_health_without_server_and_with_invalid_config(tmp_path, capsys, monkeypatch):
+    file = tmp_path / "s.toml"
+    file.write_text("")
+    words = "health", "-c", str(file)
+    stopped = (1, f"not serving: no server is running in {tmp_path}/var\n", "")
+    assert called(capsys, monkeypatch, *words) == stopped
+    (tmp_path / "var").mkdir()
+    # stale lock file of a dead server
+    (tmp_path / "var" / "sipherd.lock").write_text(f"{os.getpid()}\n")
+    assert called(capsys, monkeypatch, *words) == stopped
+    file.write_text("[node]\nruntime_dir = 3\n")
+    status, _, err = called(capsys, monkeypatch, *words)
+    assert (status, "must be a directory path" in err) == (int(HealthStatus.UNKNOWN), True)
+
+
+def test_server_of_another_user_cannot_be_queried(tmp_path):
+    user = os.geteuid()
+    tmp_path.chmod(0)
+    os.seteuid(user or 65_534)
+    try:
+        found = health.check_health(tmp_path)
+        assert (found.status, found.is_serving) == (HealthStatus.UNKNOWN, False)
+        for question in (partial(send_command, tmp_path, "ps", []), partial(reload, tmp_path)):
+            with pytest.raises(
+                SipherdError, match="belongs to another user: run this command as root"
+            ) as refused:
+                question()
+            assert refused.value.exit_status is ExitStatus.NOT_ALLOWED
+    finally:
+        os.seteuid(user)
+        tmp_path.chmod(0o700)
+
+
+class Waiter:
+    """Fake environment of a waiting CLI command; `then` maps the n-th sleep to an action."""
+
+    def __init__(self, child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.folder, self.slept, self.signals = child.config.node.runtime_dir, 0, []
+        self.lock, self.then = lock_runtime_dir(self.folder), {}
+        monkeypatch.setattr(time, "sleep", self.sleep)
+        monkeypatch.setattr(time, "monotonic", lambda: self.slept / 8)
+        monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
+        monkeypatch.setattr(os, "kill", lambda *given: self.signals.append((self.slept, *given)))
+
+    def sleep(self, _: float) -> None:
+        self.slept += 1
+        assert self.slept < 99
+        self.then.get(self.slept, lambda: None)()
+
+    def end(self) -> None:
+        fcntl.flock(self.lock, fcntl.LOCK_UN)
+
+
+@pytest.fixture
+def waiter(child: Child, pages: HealthSources, monkeypatch: pytest.MonkeyPatch) -> Iterator[Waiter]:
+    yield (made := Waiter(child, monkeypatch))
+    os.close(made.lock)
+
+
+@pytest.mark.parametrize(
+    ("state", "signals"),
+    [
+        ("serves", [(0, signal.SIGTERM), (3, signal.SIGKILL)]),
+        ("slow", [(0, signal.SIGTERM), (3, signal.SIGKILL)]),
+        ("stops", [(3, signal.SIGKILL)]),
+        ("frozen", [(at, signal.SIGKILL) for at in range(4)]),
+    ],
+)
+def test_stop_sends_sigterm_once_then_sigkill(waiter, pages, state, signals):
+    if state == "stops":
+        pages.workers.set_stopping()
+    for place in (0, 1) if state in ("slow", "frozen") else ():
+        pages.slots.record_heartbeat(FIRST_WORKER_ROW + place, 1)
+    if state == "frozen":
+        pages.slots.claim_row(0, NOBODY, "supervisor", 1_001), pages.slots.record_heartbeat(0, 1)
+    if state != "frozen":  # the lock file is briefly empty
+        write = (waiter.folder / LOCK_FILE).write_text
+        waiter.then = {1: partial(write, ""), 2: partial(write, str(os.getpid()))}
+    waiter.then[4] = waiter.end
+    stop(waiter.folder, 0.3)
+    assert waiter.signals == [(at, os.getpid(), number) for at, number in signals]
+
+
+def test_stop_also_stops_server_that_replaces_exited_one(waiter, monkeypatch):
+    def gone(pid: int, number: int) -> None:
+        waiter.signals.append((pid, number))
+        raise ProcessLookupError
+
+    monkeypatch.setattr(os, "kill", gone)
+    waiter.then = {1: partial((waiter.folder / LOCK_FILE).write_text, "4242"), 3: waiter.end}
+    stop(waiter.folder)
+    assert waiter.signals == [(os.getpid(), signal.SIGTERM), (4_242, signal.SIGTERM)]
+
+
+def test_server_with_incomplete_files_counts_as_starting(waiter):
+    for name in ("storage.state", RELOADS):
+        (waiter.folder / name).unlink()
+        (waiter.folder / name).touch()
+    assert health.check_health(waiter.folder).reason == "not serving: the server is starting"
+    with pytest.raises(SipherdError, match=f"`kill -HUP {os.getpid()}` and check its log"):
+        reload(waiter.folder)
+
+
+def test_unreadable_files_give_unknown_status(waiter, monkeypatch):
+    monkeypatch.setattr(health, "is_in_use", lambda _: True)
+    (waiter.folder / "processes.table").chmod(0)
+    with without_root_privileges():
+        assert health.check_health(waiter.folder).status is HealthStatus.UNKNOWN
+
+
+def test_reload_waits_for_reload_that_began_after_its_request(waiter, child):
+    page = child.tables.reloads
+    ReloadOutcome(5, 4).write(page)  # a reload is in progress
+    waiter.then[1] = partial(ReloadOutcome(6, 5, 8).write, page)
+    waiter.then[2] = partial(ReloadOutcome(6, 6, 9).write, page)
+    assert reload(waiter.folder).edition == 9
+    assert waiter.signals == [(0, os.getpid(), signal.SIGHUP)]
+    with pytest.raises(ServerNotResponding, match="has not responded for 2 s"):
+        reload(waiter.folder, 2.0)
+    assert waiter.slept == 2 + 16
+    waiter.then[19] = waiter.end
+    with pytest.raises(NotRunning, match="the server has exited"):
+        reload(waiter.folder)
+
+
+def test_client_waits_limited_time_for_starting_server(waiter):
+    descriptors = {*os.listdir("/proc/self/fd")}
+    for timeout_s, until_s in ((1.0, 1), (60.0, 1 + 10)):
+        with pytest.raises(NotRunning):
+            send_command(waiter.folder, "ps", [], timeout_s)
+        assert time.monotonic() == until_s
+    assert {*os.listdir("/proc/self/fd")} <= descriptors
+
+
+def test_watch_reports_changes_but_ignores_brief_ones(waiter, pages):
+    def beat(at: int) -> None:
+        pages.slots.record_heartbeat(FIRST_WORKER_ROW, at)
+
+    assert (health.check_health(waiter.folder).reason, waiter.slept) == ("serving", 0)
+    SharedPage.create(str(waiter.folder / "cluster.status"))
+    heard = health.watch_health(waiter.folder)
+    assert (next(heard).status, waiter.slept) == (HealthStatus.NOT_SYNCED, 0)
+    (waiter.folder / "cluster.status").unlink()
+    assert (next(heard).status, waiter.slept) == (HealthStatus.SERVING, 1)
+    waiter.slept = 0
+    (file := waiter.folder / "s.toml").write_text('node.runtime_dir = "."')
+    waiter.then = {1: partial(beat, 1), 7: partial(beat, NOW), 9: pages.workers.set_stopping}
+    waiter.then[40] = lambda: 1 / 0  # ends the watch
+    with open(waiter.folder / "heard", "w") as heard, redirect_stdout(heard):
+        assert quick_commands.pid(file) == 0
+        with pytest.raises(ZeroDivisionError):
+            quick_commands.health(file, watch=True)
+        said = (waiter.folder / "heard").read_text()
+    assert said == f"{os.getpid()}\n0 serving\n1 not serving: the server is stopping\n"
+    began = waiter.slept
+    assert health.check_health(waiter.folder).status is HealthStatus.NOT_SERVING
+    assert waiter.slept - began == 8, "a second, on a machine that is too busy for all looks"
+
+
+# -- Prometheus metrics and the metrics HTTP endpoint ---------------------------------------------
+
+
+ROOT = Path(__file__).resolve().parents[4]
+DATABASE = {"url": 'mysql://db"1"/x', "state": "down", "in_use": True, "current": False}
+STORAGE = {"databases": [{**DATABASE, "pending": 17}]}
+METRICS_PEER = {
+    "node_id": 2,
+    "next_hop": 2,
+    "lag_ms": 250,
+    "it_is_behind": 3,
+    "behind": None,
+    "clock_offset_ms": 0,
+    "heard_ms_ago": 100,
+}
+LOST = {"node_id": 3, "next_hop": 0, "lag_ms": 9_000, "it_is_behind": 7, "behind": 8}
+PEERS = [METRICS_PEER, {**LOST, "clock_offset_ms": None, "heard_ms_ago": 4_200}]
+STATUS = {"cluster_id": 1, "synced": True, "records": 9, "tombstones": 2, "peers": PEERS}
+LISTED: dict[str, Any] = {"Nodes": [{"link_state": "Up"}]}
+CLUSTER = {"clusters": [{"status": STATUS, "list": LISTED}]}
+
+
+@pytest.fixture
+def whole(tmp_path: Path, log: Log) -> Iterator[Child]:
+    """Yield a node with all features enabled."""
+    text = f"""
+    node = {{ id = 1, secret = "0123456789abcdef", runtime_dir = "{tmp_path}" }}
+    location.capacity = 1000
+    storage.urls = ["sqlite:///{tmp_path}/s.db"]
+    dialog = {{ enabled = true, capacity = 100, profiles = ["trunk", "caller"] }}
+    cluster = {{ bind = "tcp://127.0.0.1", insecure = true, peers = {{ 2 = "tcp://127.0.0.2" }} }}
+    """
+    config = Config.model_validate(tomllib.loads(text))
+    tables = open_tables(config, log)
+    tables.slots.claim_row(0, os.getpid(), "supervisor", 1_000)
+    tables.slots.claim_row(3, 4_242, "udp worker 1", 1_001)
+    tables.storage.write(orjson.dumps(STORAGE))
+    assert tables.cluster_status is not None
+    tables.cluster_status.write(orjson.dumps({**CLUSTER, "at": wall_ms() - 60_000}))
+    names = {"role": "control", "index": 0, "first": True, "slot": 2, "log": log}
+    more = {
+        "log_levels": LogLevels(),
+        "revision_board": RevisionBoard(),
+        "config": config,
+        "tables": tables,
+    }
+    yield Child(ready=lambda: None, **names, **more)
+    tables.close(clean=True)
+
+
+def samples(child: Child) -> dict[str, float]:
+    """Scrape the metrics and return the values by name and labels."""
+    text = NodeMetrics(child).render_text().decode()
+    return {
+        sample.name + "".join(f" {key}={value}" for key, value in sorted(sample.labels.items())): (
+            sample.value
+        )
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+    }
+
+
+def test_every_statistic_has_a_metric_of_its_own(whole):
+    whole.tables.slots.counters(3).add(counters.RCV_REQUESTS, 5)
+    whole.tables.slots.counters(3).set(counters.TM_INUSE_TRANSACTIONS, 2)
+    found = samples(whole)
+    for name, kind in Statistics(whole).kinds(["all"]).items():
+        name = re.sub(r":\d+-", ":N-", name)
+        assert name in counters.BY_NAME or name in DERIVED_STATISTICS, name
+        ending = "_total" if kind == "incremental" else ""
+        assert metric_name(name) + ending in found or name.startswith("pkmem:"), name
+    assert len({metric_name(name) for name in counters.NAMES}) == counters.COUNT
+    assert found["sipherd_core_rcv_requests_total"] == 5
+    assert found["sipherd_tm_inuse_transactions"] == 2
+    assert found["sipherd_usrloc_location_expires_total"] == 0
+    assert found["sipherd_receive_drops_total"] == 0
+    assert found["sipherd_location_capacity"] == 1_000
+    assert found["sipherd_dialog_capacity"] == 100
+    assert (
+        b"# HELP sipherd_core_timestamp Seconds since the server started.\n"
+        in NodeMetrics(whole).render_text()
+    )
+
+
+def test_metrics_include_peer_calls_and_omit_unknown_values(whole, monkeypatch):
+    reserved = {"real_used_size": 5_000}
+    monkeypatch.setattr(metrics, "private_memory", lambda _: private_memory(os.getpid()) | reserved)
+    table = whole.tables.profiles
+    for number, value in enumerate((b"a", b"a", b"b")):
+        assert table.join(b"trunk\0" + value, bytes([number + 1]) * 16, 0, 0, 1)
+    assert table.store_peer_count(b"trunk\0b", 2, 1, 4, int(time.time()) + 60, 1)
+    whole.revision_board.set_active(3, 7), whole.revision_board.set_active(0, 6)
+    found = samples(whole)
+    assert found["sipherd_profile_dialogs profile=trunk"] == 3 + 4
+    assert found["sipherd_process_edition process=udp worker 1"] == 7
+    assert found["sipherd_configuration_edition"] == 1
+    memory = found["sipherd_process_memory_bytes process=supervisor"]
+    capacity = found["sipherd_process_memory_capacity_bytes process=supervisor"]
+    assert memory == 5_000
+    assert capacity == private_memory(os.getpid())["total_size"]
+    assert 'sipherd_database_up database=mysql://db"1"/x' in found
+    assert "sipherd_peer_unseen cluster=1 node=2" not in found
+    assert found["sipherd_peer_clock_offset_seconds cluster=1 node=2"] == 0
+    assert found["sipherd_cluster_report_age_seconds"] >= 60
+
+
+def test_gateways_have_metrics_without_dialog_tracking(child):
+    members = {name: {"uri": "sip:192.0.2.8", "calls": 5} for name in ("north", "south", "new")}
+    sets = {"c": GatewaySetSettings.model_validate({"members": members})}
+    child.config, table = child.config.model_copy(update={"gateways": sets}), child.tables.gateways
+    table.claim_row(b"north", 1)
+    table.write_u32(table.claim_row(b"south", 1), DISABLED, 1)
+    table.write_u32(table.find_row(b"south"), CALL_LIMIT_OVERRIDE, 0 + 1)
+    found = samples(child)
+    assert [
+        found[f"sipherd_gateway_{figure} gateway={name}"]
+        for name in ("north", "south")
+        for figure in ("enabled", "calls", "capacity")
+    ] == [1, 0, 5, 0, 0, 0]
+    assert not any("gateway=new" in name for name in found), "no worker knows of it yet"
+
+
+def test_policy_counters_can_be_reset(child):
+    child.config = with_setting(child.config, "metrics", "counters", ("a", "b", "c"))
+    for name in "abc":
+        PolicyCounters(child.tables.figures, "abc").count(name, 5)
+    assert Statistics(child).reset(["a", "policy:c"])
+    assert [*Statistics(child).values(["policy:"]).values()] == [0, 5, 0]
+
+
+def test_each_cluster_has_metrics_once_its_status_is_published(whole):
+    second = {"status": STATUS | {"cluster_id": 2}, "list": LISTED}
+    known = {"clusters": [*CLUSTER["clusters"], second], "at": wall_ms() + 10**9}
+    whole.tables.cluster_status.write(orjson.dumps(known))
+    found = samples(whole)
+    assert found["sipherd_peer_up cluster=2 node=3"] == 0
+    assert found["sipherd_clusterer_clusterer_nodes"] == 2
+    assert found["sipherd_cluster_report_age_seconds"] == 0, "a clock was set back"
+    for page in (whole.tables.cluster_status, whole.tables.storage):
+        page.write(b"")
+    found = samples(whole)
+    assert found["sipherd_clusterer_clusterer_nodes"] == 0
+    assert not [name for name in found if name.startswith(("sipherd_database_", "sipherd_peer_"))]
+
+
+def test_derived_statistics_are_read_from_tables(whole):
+    tables, began = whole.tables, int(time.time())
+    tables.slots.counters(3).add(counters.DNS_QUERIES, 4)
+    assert tables.location.commit(b"a@example.com", 0, b"record", 2**31, 3)
+    for number, state in enumerate((DialogState.EARLY, *[DialogState.CONFIRMED] * 2)):
+        call = DialogRecord(key=b"call%d\0a" % number, state=state)
+        assert tables.dialogs.commit(call.key, 0, encode(call), 2**31, gauge_units(state))
+    nodes = [{"link_state": state} for state in ("Up", "Up", "Probe")]
+    known = {"clusters": [{"status": STATUS, "list": {"Nodes": nodes}}]}
+    tables.cluster_status.write(orjson.dumps(known))
+    for place in (0, 1):
+        tables.inbox(place).push(0, b"", 0, bytes(300))
+    assert tables.subscriptions.commit(b"a@example.com", 0, b"record", 2**31, 5)
+    statistics = Statistics(whole)
+    found = statistics.values(["all"])
+    assert {
+        "dns:dns_total_queries": 4,
+        "usrloc:registered_users": 1,
+        "usrloc:location-users": 1,
+        "usrloc:location-contacts": 3,
+        "load:processes_number": 2,
+        "dialog:active_dialogs": 2,
+        "dialog:early_dialogs": 1,
+        "sipherd:subscriptions": 5,
+        "clusterer:clusterer_nodes": 3,
+        "clusterer:clusterer_nodes_up": 2,
+        "clusterer:clusterer_nodes_down": 1,
+        "shmem:total_size": (whole.config.node.runtime_dir / "location.table").stat().st_size,
+        "shmem:free_size": found["shmem:total_size"] - found["shmem:used_size"],
+        "shmem:real_used_size": found["shmem:used_size"],
+    }.items() <= found.items()
+    assert 0 < found["shmem:used_size"] < found["shmem:total_size"]
+    assert found["sipherd:inbox_used_bytes"] >= 600
+    assert began - 1_000 <= found["core:timestamp"] < began, "since the start"
+    assert statistics.kinds(["dns_total_queries"]) == {"dns:dns_total_queries": "incremental"}
+
+
+def test_metrics_and_health_endpoint_agree(child, pages, monkeypatch):
+    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
+
+    def figures() -> tuple[float, float, int]:
+        found, health = samples(child), asyncio.run(endpoint.handle_request(b"/health"))
+        return found["sipherd_serving"], found["sipherd_synchronised"], health.status
+
+    monkeypatch.setattr(health, "monotonic_ms", lambda: NOW)
+    assert figures() == (1, 1, 200)
+    pages.slots.claim_row(FIRST_WORKER_ROW - 1, 40, "storage", 1_001)
+    pages.storage.write(database("down", True))
+    assert figures() == (1, 0, 200)
+    pages.workers.set_stopping()
+    assert figures() == (0, 0, 503)
+
+
+def test_message_counters_and_latency_histograms(whole):
+    row = whole.tables.slots.counters(3)
+    row.add(measures.RECEIVED_METHOD + measures.METHODS.index("BYE"), 4)
+    row.add(measures.SENT_METHOD + measures.METHODS.index("INVITE"), 2)
+    row.add(measures.SENT_CODE + 503 - measures.FIRST_CODE, 6)
+    row.add(measures.RECEIVED_CODE + 486 - measures.FIRST_CODE, 7)
+    row.add(measures.RECEIVED_CODE + 699 - measures.FIRST_CODE, 1)
+    row.add(measures.QUEUE_TIME_COLUMN + 1, 3)
+    row.add(measures.QUEUE_TIME_COLUMN + measures.BUCKET_COUNT - 1, 2)
+    row.add(measures.QUEUE_TIME_COLUMN + measures.BUCKET_COUNT, 5_250_000)
+    row.add(measures.PROCESSING_TIME_COLUMN + measures.HISTOGRAM_COLUMNS, 1)
+    found = samples(whole)
+    assert found["sipherd_requests_received_total method=BYE"] == 4
+    assert found["sipherd_requests_received_total method=other"] == 0
+    assert found["sipherd_requests_sent_total method=INVITE"] == 2
+    answers = {name: count for name, count in found.items() if name.startswith("sipherd_responses")}
+    assert answers == {
+        "sipherd_responses_received_total code=486": 7,
+        "sipherd_responses_received_total code=699": 1,
+        "sipherd_responses_sent_total code=503": 6,
+    }
+    assert found["sipherd_queue_delay_seconds_bucket le=0.0001"] == 0
+    assert found["sipherd_queue_delay_seconds_bucket le=0.00025"] == 3
+    assert found["sipherd_queue_delay_seconds_bucket le=1.0"] == 3
+    assert found["sipherd_queue_delay_seconds_bucket le=+Inf"] == 5
+    assert found["sipherd_queue_delay_seconds_count"] == 5
+    assert found["sipherd_queue_delay_seconds_sum"] == 5.25
+    assert found["sipherd_message_seconds_bucket kind=INVITE le=0.0001"] == 1
+
+
+PROC = """\
+  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid inode drops
+ 123: 0100007F:13C4 00000000:0000 07 00000000:00000000 00:00000000 00000000 0 0 25 2 0 17
+ 124: 0100007F:13C4 00000000:0000 07 00000000:00000000 00:00000000 00000000 0 0 26 2 0 5
+ 125: 0200007F:13C4 00000000:0000 07 00000000:00000000 00:00000000 00000000 0 0 27 2 0 9
+garbage
+"""
+
+
+def test_drops_by_listener(monkeypatch):
+    monkeypatch.setattr(metrics, "QUEUES", (Path("/a"), Path("/b")))
+    monkeypatch.setattr(metrics, "read_proc_file", lambda path: PROC)
+    family = metrics.kernel_drop_counter([Endpoint("127.0.0.1", port) for port in (5060, 5061)])
+    assert {sample.labels["listener"]: sample.value for sample in family.samples} == {
+        "127.0.0.1:5060": 2 * 22,
+        "127.0.0.1:5061": 0,
+    }
+
+
+def test_disabled_features_have_no_metrics(child):
+    child.tables.storage.write(orjson.dumps(STORAGE))  # left by an earlier run
+    found = samples(child)
+    assert "sipherd_usrloc_registered_users" in found
+    optional = (
+        "sipherd_database_",
+        "sipherd_peer_",
+        "sipherd_profile_dialogs",
+        "sipherd_dialog_capacity",
+    )
+    assert not [name for name in found if name.startswith(optional)]
+
+
+def exported(child: Child) -> set[str]:
+    """Return all metric names that may be exported, including those without a current sample."""
+    text = NodeMetrics(child).render_text().decode()
+    kinds = dict(re.findall(r"^# TYPE (\S+) (\S+)", text, re.MULTILINE))
+    return set(kinds) | {f"{name}_bucket" for name in kinds if kinds[name] == "histogram"}
+
+
+def test_the_dashboard_names_only_what_is_exported(whole):
+    dashboard = json.loads((ROOT / "conf" / "grafana.json").read_text())
+    asked = [target["expr"] for panel in dashboard["panels"] for target in panel.get("targets", ())]
+    asked += [str(each["query"]) for each in dashboard["templating"]["list"]]
+    named = {name for text in asked for name in re.findall(r"\bsipherd_\w+", text)}
+    assert len(named) > 40
+    assert named <= exported(whole)
+
+
+def test_manual_names_only_exported_metrics(whole):
+    text = (ROOT / "docs" / "operate.md").read_text()
+    named = set(
+        re.findall(r"\bsipherd_\w+", text.partition("\n## Metrics\n")[2].partition("\n## ")[0])
+    )
+    assert named
+    assert named <= exported(whole)
+
+
+ADDRESS = Endpoint(host="127.0.0.1", port=9100)
+
+
+def said_to(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> bytes:
+    """Send `request` to `endpoint` and return the raw HTTP response."""
+
+    async def talk() -> bytes:
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            theirs.sendall(request)
+            stream = BufferedStream(ours)
+            stream.source = source
+            await endpoint.handle_connection(stream)
+            return theirs.recv(1 << 20)
+
+    return asyncio.run(talk())
+
+
+@pytest.mark.parametrize(
+    "host", [b"Host: SIP.Example.com:9090\r\n", b"", b"Accept: */*\r\nhost:\r\n"]
+)
+@pytest.mark.parametrize(
+    ("line", "status"),
+    [
+        (b"GET /metrics HTTP/1.1", 200),
+        (b"HEAD /metrics HTTP/1.1", 200),
+        (b"GET /metrics?name=x HTTP/1.0", 200),
+        (b"GET / HTTP/1.1", 404),
+        (b"GET HTTP://sip.example.com:9090/metrics HTTP/1.1", 200),
+        (b"GET http://sip.example.com/x/metrics HTTP/1.1", 404),
+        (b"GET http://sip.example.com HTTP/1.1", 404),
+        (b"OPTIONS /metrics HTTP/1.1", 404),
+        (b"GET /metrics/ HTTP/1.1", 404),
+        (b"POST /metrics HTTP/1.1", 404),
+        (b"get /metrics HTTP/1.1", 404),
+        (b"GET /metrics", 400),
+        (b"GET  /metrics HTTP/1.1", 400),
+        (b"GET /metrics HTTP/2.0", 400),
+        (b"\x16\x03\x01\x02\x00\x01", 400),
+        (b"", 400),
+        (b"GET /metrics HTTP/1.1\r\nX: " + b"x" * 20_000, 431),
+    ],
+)
+def test_status_code_for_each_request(child, line, host, status):
+    answer = said_to(
+        MetricsEndpoint(child, ADDRESS, ForkRunner(child)), line + b"\r\n" + host + b"\r\n"
+    )
+    head, _, body = answer.partition(b"\r\n\r\n")
+    assert head.startswith(b"HTTP/1.1 %d " % status)
+    assert bool(body) == (not line.startswith(b"HEAD"))
+
+
+@pytest.mark.parametrize(
+    "line", [b"GET /health", b"GET http://sip.example.com/health", b"OPTIONS /", b"OPTIONS /health"]
+)
+def test_health_endpoint_accepts_common_load_balancer_probes(child, line):
+    answer = said_to(
+        MetricsEndpoint(child, ADDRESS, ForkRunner(child)), line + b" HTTP/1.0\r\n\r\n"
+    )
+    assert answer.startswith(b"HTTP/1.1 503 ")
+    assert answer.endswith(b"not serving: the server is starting\n")
+
+
+@pytest.mark.parametrize(
+    ("path", "name", "status"),
+    [
+        (b"/metrics", "Node", b"421"),
+        (b"/metrics?x", "Node", b"421"),
+        (b"/metrics", "Page.Example", b"200"),
+        (b"/health", "Node", b"503"),
+    ],
+)
+def test_foreign_host_header_gets_no_metrics(child, monkeypatch, path, name, status):
+    monkeypatch.setattr(socket, "gethostname", lambda: name)
+    request = b"GET %b HTTP/1.1\r\nHost: page.example\r\n\r\n" % path
+    assert said_to(MetricsEndpoint(child, ADDRESS, ForkRunner(child)), request).split()[1] == status
+
+
+def test_domain_added_by_reload_is_accepted_as_host(child):
+    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
+    request, found = b"GET /metrics HTTP/1.1\r\nHost: sip.new.example\r\n\r\n", []
+    for domains in (("example.com",), ("new.example",)):
+        child.config = with_setting(child.config, "node", "domains", domains)
+        found.append(said_to(endpoint, request).split()[1])
+    assert found == [b"421", b"200"]
+
+
+def test_incomplete_request_times_out(child, monkeypatch):
+    monkeypatch.setattr("workers.control.http_endpoint.REQUEST_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(MetricsEndpoint, "response_timeout_s", 3_600.0)
+    for half in (b"GET /health", b"GET /health HTTP/1.1\r\nContent-Length: 2\r\n\r\n"):
+        with pytest.raises(TimeoutError):
+            said_to(MetricsEndpoint(child, ADDRESS, ForkRunner(child)), half)
+
+
+def test_metrics_response_is_cached_for_a_second(child):
+    now = 10.0
+    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child), lambda: now)
+    first = asyncio.run(endpoint.handle_request(b"/metrics"))
+    assert first.content_type.startswith("text/plain; version=0.0.4;")
+    child.tables.slots.counters(3).add(counters.RCV_REQUESTS)
+    now += metrics.METRICS_CACHE_S / 2
+    assert asyncio.run(endpoint.handle_request(b"/metrics")) == first
+    now += metrics.METRICS_CACHE_S / 2
+    later = asyncio.run(endpoint.handle_request(b"/metrics"))
+    assert b"\nsipherd_core_rcv_requests_total 1.0\n" in later.body
+
+
+def test_cache_lifetime_starts_when_response_is_ready(child):
+    times = [11.5, 11.0, 10.0]
+    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child), times.pop)
+    first = asyncio.run(endpoint.handle_request(b"/metrics"))
+    assert (asyncio.run(endpoint.handle_request(b"/metrics")).body is first.body, times) == (
+        True,
+        [],
+    )
+
+
+def test_internal_error_returns_500_and_is_logged(whole, lines):
+    whole.tables.storage.write(b"no JSON")
+    endpoint = MetricsEndpoint(whole, ADDRESS, ForkRunner(whole), lambda: 10.0)
+    assert [asyncio.run(endpoint.handle_request(b"/metrics")).status for _ in range(2)] == [
+        500,
+        500,
+    ]
+    assert any("metrics failed error=" in line for line in lines)
+
+
+def test_password_guessing_throttles_only_requests_with_credentials(child):
+    endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
+    endpoint._auth_delays[parse_source_key("192.0.2.1")] = MAX_AUTH_DELAYS
+    login, found = b"Authorization: Basic eDp5\r\n", []
+    for source, header in (("192.0.2.1", b""), ("192.0.2.1", login), ("192.0.2.2", login)):
+        request = b"GET /metrics HTTP/1.1\r\n" + header + b"\r\n"
+        found.append(said_to(endpoint, request, source))
+    assert [each.split()[1] for each in found] == [b"200", b"429", b"200"]
+    assert b"\r\nRetry-After: 1\r\n" in found[1]
+    endpoint._end_auth_delay(parse_source_key("192.0.2.1"))
+    assert [*endpoint._auth_delays.values()] == [MAX_AUTH_DELAYS - 1], (
+        "each guess has its own second"
+    )

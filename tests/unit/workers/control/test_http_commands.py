@@ -1,0 +1,313 @@
+"""Tests for control commands over HTTP: authentication and cross-origin protection."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import re
+import signal
+import socket
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+from tests.unit.workers.conftest import is_readable
+from tests.unit.workers.control.test_health import ADDRESS, said_to
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.control import http_endpoint
+from workers.control.commands import Commands
+from workers.control.connections import BufferedStream
+from workers.control.forks import ForkRunner
+from workers.control.http_commands import HttpCommandEndpoint
+from workers.settings.control import ControlSettings
+from workers.settings.value_types import Endpoint
+
+LOCAL = "127.0.0.1:9100"
+
+
+def login(words: str) -> str:
+    return "Basic " + base64.b64encode(words.encode()).decode()
+
+
+def asked(
+    child: Any, first: str, headers: dict[str, str], body: bytes = b"", **settings: Any
+) -> tuple[int, bytes]:
+    """Send a request and return the response status and body; commands are only echoed."""
+
+    async def run(line: bytes) -> bytes:
+        return b"ran " + line
+
+    control = ControlSettings.model_validate(settings)
+    child.config = child.config.model_copy(update={"control": control})
+    endpoint = HttpCommandEndpoint(child, ADDRESS, run, Commands(child), ForkRunner(child))
+    lines = [f"{first} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
+    head = "\r\n".join([*lines, f"Content-Length: {len(body)}", "\r\n"])
+    status, _, rest = said_to(endpoint, head.encode() + body).partition(b"\r\n")  # type: ignore[arg-type]
+    assert not endpoint._auth_delays, "whoever has waited may try again"
+    return int(status.split()[1]), rest.partition(b"\r\n\r\n")[2]
+
+
+@pytest.mark.parametrize(
+    ("said", "status"),
+    [
+        (None, 401),
+        (login("noc:nighté"), 200),
+        (login("noc:nigh"), 401),
+        (login("sipherd:nighté"), 401),
+        (login("noc:"), 401),
+        (login("noc:nighté").lower(), 401),
+    ],
+)
+@pytest.mark.parametrize("first", ["POST /mi", "GET /"])
+def test_commands_require_correct_password(child, monkeypatch, lines, first, said, status):
+    monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
+    headers = {"Host": LOCAL} | ({"Authorization": said} if said else {})
+    found, body = asked(child, first, headers, b"{}", username="noc", password="nighté")
+    assert found == status
+    assert (b"ran {}" in body or b"<!doctype" in body) == (status == 200)
+    assert len(lines) == (status == 401 and said is not None)
+    assert not any("nigh" in line for line in lines), "a password is nobody's business"
+
+
+@pytest.mark.parametrize(
+    ("first", "headers", "status"),
+    [
+        ("POST /mi", {}, 200),
+        ("POST /mi/", {}, 200),
+        ("POST /mi", {"Origin": f"http://{LOCAL}"}, 403),
+        ("POST /mi", {"Origin": "null"}, 403),
+        ("POST /mi", {"Origin": "https://page.example"}, 403),
+        ("POST /mi", {"Transfer-Encoding": "gzip"}, 501),
+        ("GET /", {"Host": "bücher.example"}, 421),
+        ("POST /", {"Host": LOCAL, "Origin": f"https://{LOCAL}"}, 409),  # behind a reverse proxy
+        ("GET /mi", {}, 405),
+        ("POST /mine", {}, 404),
+        ("GET /?q=alice", {"Host": LOCAL}, 200),
+        ("GET /", {"Host": "[::1]:9100"}, 200),
+        ("HEAD /", {"Host": "localhost:9100"}, 200),
+        ("GET /", {"Host": "sip.B.example"}, 200),
+        ("GET /", {"Host": "node.example.net"}, 200),
+        ("GET /", {"Host": "notexample.com"}, 421),
+        ("GET /", {"Host": "example.com.page.example"}, 421),
+        ("POST /", {"Host": LOCAL, "Origin": f"http://{LOCAL}"}, 409),  # there is no such call
+        ("POST /", {"Host": LOCAL, "Origin": f"http://9{LOCAL}"}, 403),
+        ("POST /", {"Host": LOCAL, "Origin": "null"}, 403),
+        ("POST /", {"Host": LOCAL}, 403),
+        ("POST /", {}, 403),
+        ("DELETE /", {"Host": LOCAL, "Origin": f"http://{LOCAL}"}, 405),
+    ],
+)
+def test_cross_origin_requests_are_rejected(child, monkeypatch, first, headers, status):
+    monkeypatch.setattr(socket, "gethostname", lambda: "Node.Example.net")
+    assert asked(child, first, headers, b"end=1.2.3", changes=True)[0] == status
+    if first == "POST /" and status == 409:
+        assert asked(child, first, headers, b"end=1.2.3")[0] == 405, "there are no buttons"
+
+
+@pytest.mark.parametrize(
+    ("request_", "told"),
+    [
+        ("GET /mi HTTP/1.1", "Allow: POST"),
+        ("POST / HTTP/1.1", "Allow: GET"),
+        ("GET / HTTP/1.1", 'WWW-Authenticate: Basic realm="sipherd"'),
+        (f"GET / HTTP/1.1\r\nAuthorization: {login('noc:ni:ght')}", "WWW-Authenticate: Basic "),
+    ],
+)
+def test_rejection_has_header_that_says_what_is_accepted(child, lines, monkeypatch, request_, told):
+    monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 0.0)
+    child.config = with_setting(child.config, "control", "password", "night")
+    endpoint = HttpCommandEndpoint(child, ADDRESS, None, None, None)
+    assert f"\r\n{told}".encode() in said_to(endpoint, f"{request_}\r\n\r\n".encode(), "192.0.2.1")
+    assert all('source=192.0.2.1 user=noc reason="wrong password"' in line for line in lines)
+
+
+def test_status_page_has_security_and_no_store_headers(child):
+    endpoint = HttpCommandEndpoint(
+        child, ADDRESS, ForkRunner(child).run_in_fork, Commands(child), ForkRunner(child)
+    )
+    page = said_to(endpoint, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")  # type: ignore[arg-type]
+    head = page.partition(b"\r\n\r\n")[0].decode()
+    assert re.sub(r"(?<=Length: )\d+|(?<=sha256-)[^']+", "", head).splitlines() == [
+        "HTTP/1.1 200 OK",
+        "Content-Type: text/html; charset=utf-8",
+        "Content-Length: ",
+        "Connection: close",
+        "Content-Security-Policy: default-src 'none'; style-src 'sha256-'; form-action 'self'; "
+        "frame-ancestors 'none'; base-uri 'none'",
+        "X-Frame-Options: DENY",
+        "X-Content-Type-Options: nosniff",
+        "Cross-Origin-Resource-Policy: same-origin",
+        "Referrer-Policy: same-origin",
+        "Cache-Control: no-store",
+    ]
+
+
+def test_listen_address_and_listen_failure_are_logged_once(child, lines, monkeypatch):
+    for pause in ("BIND_RETRY_S", "ACCEPT_RETRY_S"):
+        monkeypatch.setattr(http_endpoint, pause, 0.0)
+
+    create_server = socket.create_server
+
+    async def turns() -> str:
+        for _ in range(5):
+            await asyncio.sleep(0)
+        return lines.pop()
+
+    async def play() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as taken:
+            address = Endpoint(*taken.getsockname())
+            endpoint = HttpCommandEndpoint(child, address, None, Commands(child), ForkRunner(child))  # type: ignore[arg-type]
+            task = asyncio.create_task(endpoint.serve())
+            assert (
+                f'management interface cannot listen address={address} reason="Address already'
+                in await turns()
+            )
+            monkeypatch.setattr(socket, "create_server", lambda *_, **__: bytes(1 << 62))
+            assert "reason=MemoryError()" in await turns(), "another reason is news"
+            monkeypatch.setattr(socket, "create_server", create_server)
+        assert f"management interface listening address={address}" in await turns()
+        monkeypatch.setattr(http_endpoint, "BIND_RETRY_S", 600.0)
+        await asyncio.sleep(0)
+        loop, listener = asyncio.get_running_loop(), endpoint.connections._listener
+        for _ in range(2):  # as when accept() fails
+            assert loop.remove_reader(listener)
+            for _ in range(3):
+                await asyncio.sleep(0)
+        task.cancel()
+        await endpoint.connections.shutdown_gracefully(0.0)
+        socket.create_server((address.host, address.port)).close()  # the port must be free again
+
+    asyncio.run(play())
+    assert lines == []
+
+
+def test_body_is_requested_with_100_continue_and_may_be_fragmented(child):
+    async def run(line: bytes) -> bytes:
+        return b"ran " + line
+
+    async def talk() -> bytes:
+        endpoint, loop = (
+            HttpCommandEndpoint(child, ADDRESS, run, None, None),
+            asyncio.get_running_loop(),
+        )
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            theirs.setblocking(False)
+            talking = asyncio.create_task(endpoint.handle_connection(BufferedStream(ours)))
+            theirs.sendall(
+                b"POST /mi HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"
+            )
+            going_on = await asyncio.wait_for(loop.sock_recv(theirs, 999), 20)
+            assert going_on.startswith(b"HTTP/1.1 100 ")
+            for piece in (b"{", b"}"):
+                theirs.sendall(piece)
+                while is_readable(ours):
+                    await asyncio.sleep(0)
+            await talking
+            return theirs.recv(999)
+
+    answer = asyncio.run(talk())
+    assert re.fullmatch(rb"(?s)HTTP/1.1 200 OK\r\nContent-Type: application/json.*ran {}", answer)
+
+
+def test_form_post_redirects_back_and_page_failure_is_reported(child, monkeypatch):
+    endpoint = HttpCommandEndpoint(child, ADDRESS, None, Commands(child), ForkRunner(child))
+    pressed = asyncio.run(endpoint.handle_request(b"/", b"q=%C3%A4+b"))
+    assert (pressed.status, pressed.headers) == (303, (("Location", "/?q=%C3%A4+b"),))
+    assert asyncio.run(endpoint.handle_request(b"/", b"q=\xff")).status == 303
+    assert b"<h2>Phones</h2>" in asked(child, "GET /?phones=", {})[1]
+    assert b"<title>who?</title>" in asked(child, "GET /?q=who?", {})[1]
+    assert asked(child, "HEAD /?" + "a&" * 20, {}) == (400, b"")
+    refused = asked(
+        child, "POST /", {"Host": "a", "Origin": "http://a"}, b"gateway=x", changes=True
+    )
+    assert refused[0] == 409
+    assert refused[1] not in (b"\n", b"Conflict\n"), "the command says why"
+    assert asked(child, "POST /mi", {}, b" \n")[0] == 400
+    assert asked(child, "GET /?" + "a&" * 20, {})[0] == 400, "no form has so many fields"
+    monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: 1 / 0)
+    assert asked(child, "GET /", {}) == (
+        500,
+        b"The status page is unavailable: the process that ran the command crashed.\n",
+    )
+    monkeypatch.setattr("workers.control.status_page.StatusPage.render", lambda *_: signal.pause())
+    monkeypatch.setattr("workers.control.forks.FORK_TIMEOUT_S", 0.0)
+    assert asked(child, "GET /", {}) == (500, b"The status page is unavailable: timed out.\n")
+
+
+def test_failed_login_is_delayed_and_counted_even_if_evicted(child, monkeypatch):
+    monkeypatch.setattr(http_endpoint, "AUTH_FAILURE_DELAY_S", 600.0)
+    monkeypatch.setattr(http_endpoint, "MAX_AUTH_DELAYS", 2)
+    monkeypatch.setattr(HttpCommandEndpoint, "max_connections", 2)
+    child.config = with_setting(child.config, "control", "password", "night")
+    connections = HttpCommandEndpoint(child, ADDRESS, None, None, None).connections
+    guess = b"POST /mi HTTP/1.1\r\nAuthorization: Basic x\r\n\r\n"
+
+    async def play(listener: socket.socket, clients: list[socket.socket]) -> None:
+        connections.listen(listener)
+        for client, words in zip(clients, (b"", guess, guess, guess), strict=True):
+            client.connect(listener.getsockname())
+            client.sendall(words)
+            for _ in range(9):
+                await asyncio.sleep(0)
+        assert not is_readable(clients[0]), "who has done nothing wrong keeps his place"
+        assert [each.recv(12, socket.MSG_DONTWAIT) for each in clients[1:]] == [
+            *(b"", b""),
+            b"HTTP/1.1 429",
+        ]
+
+    with ExitStack() as stack:
+        listener, *clients = (stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(5))
+        listener.bind(str(child.config.node.runtime_dir / "door"))
+        listener.listen()
+        asyncio.run(play(listener, clients))
+
+
+CHUNKED = b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n%b0\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("request_", "status"),
+    [
+        (CHUNKED % b"8\r\n\nhost: x\r\n", b"202"),
+        (CHUNKED % b"9\r\n123456789\r\n", b"413"),
+        (CHUNKED % (b"5\r\n12345\r\n" * 2), b"413"),
+        (CHUNKED % (b"1\r\nx\r\n" * 3), b"202"),
+        (CHUNKED % (b"1\r\nx\r\n" * 4), b"413"),
+        (b"\x16\x03\x01", b"400"),  # a TLS handshake, which has no line ends
+    ],
+)
+def test_body_size_is_limited_and_notification_gets_no_content(
+    child, monkeypatch, request_, status
+):
+    monkeypatch.setattr(http_endpoint, "MAX_BODY_BYTES", 8)
+    monkeypatch.setattr(http_endpoint, "MAX_BODY_CHUNKS", 3)
+    endpoint = HttpCommandEndpoint(child, ADDRESS, lambda _: asyncio.sleep(0, b""), None, None)
+    assert said_to(endpoint, request_).split()[1] == status
+
+
+def test_oversized_header_is_rejected_immediately(child):
+    endpoint = HttpCommandEndpoint(child, ADDRESS, None, None, None)
+    assert said_to(endpoint, b"GET /" + b"x" * http_endpoint.MAX_HEADER_BYTES).split()[1] == b"431"
+
+
+def test_client_that_disconnects_before_request_gets_no_response(child):
+    async def talk() -> None:
+        ours, theirs = socket.socketpair()
+        theirs.close()
+        with ours, pytest.raises(ConnectionResetError):
+            await HttpCommandEndpoint(child, ADDRESS, None, None, None).handle_connection(
+                BufferedStream(ours)
+            )
+
+    asyncio.run(talk())
+
+
+def test_client_that_does_not_read_response_times_out(child):
+    endpoint = HttpCommandEndpoint(
+        child, ADDRESS, lambda _: asyncio.sleep(0, bytes(1 << 22)), None, None
+    )
+    endpoint.response_timeout_s = 0.0
+    with pytest.raises(TimeoutError):
+        said_to(endpoint, CHUNKED % b"1\r\nx\r\n")

@@ -1,0 +1,647 @@
+"""Control commands and their complete results, compared with replies.txt.
+
+Each command is followed by its result or error, then after `->` by the records it changed and the
+messages it sent to other processes.
+`.venv/bin/pytest tests/unit/workers/control/test_replies.py --rewrite` regenerates the file; review
+the diff before accepting it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import sqlite3
+import time
+import tomllib
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import partial
+from html import unescape
+from itertools import count, pairwise
+from pathlib import Path
+from textwrap import wrap
+from typing import Any
+from urllib.parse import parse_qsl, unquote
+
+import orjson
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from proxy.constants import TCP, TLS
+from proxy.dialog.bridge import ParkingState
+from proxy.dialog.decoded import DialogRecord, Leg, encode
+from proxy.dialog.opensips_fields import OPENSIPS_DATA_VARIABLE
+from proxy.dialog.record import dialog_key, gauge_units
+from proxy.dialog.rejection_sources import PASSWORD
+from proxy.dialog.states import DialogState
+from proxy.features.auth import subscriber
+from proxy.features.auth.result_cache import ABSENT, FOUND, UserCache
+from proxy.features.gateways.registration import REGISTERED
+from proxy.gateways import health
+from proxy.limits import counters
+from proxy.limits.algorithms import SBT, TAILDROP
+from proxy.registrar.binding import Binding
+from proxy.registrar.commit import commit_bindings
+from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, PUSH_TOKEN, REGISTERED_SINCE
+from proxy.registrar.tombstones import tombstone_of
+from proxy.script_tables import record as script_record
+from proxy.shm import gateway_table, pipe_view, table_ids
+from proxy.shm.changes import MAX_READERS, READ
+from proxy.shm.figures import PolicyCounters
+from proxy.shm.flows import FlowTable, FlowTables
+from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.page import SharedPage
+from proxy.shm.worker_table import WorkerCommand, WorkerPhase
+from proxy.sip.address import parse_address
+from proxy.sip.digest import compute_all_ha1s
+from proxy.storage.queries import QueryKind, decode_storage_query
+from proxy.subscriptions.subscriptions import EVENT_FIELD, WATCHER_URI_FIELD, subscription_id
+from proxy.versions.hlc import HybridClock
+from tests.recorded import recorded, sections
+from tests.unit.workers.conftest import is_readable
+from workers.cli.quick_commands import parse_params
+from workers.control.commands import Commands, script_tables
+from workers.control.commands.command import CommandError
+from workers.control.health import current_health, health_sources
+from workers.control.metrics import NodeMetrics
+from workers.control.status_page import StatusPage, run_button_action
+from workers.runtime.bans import create_bans
+from workers.runtime.child import Child
+from workers.runtime.dialogs import create_subscriptions
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.log_levels import FIRST_WORKER_ROW
+from workers.runtime.mailbox import Mailbox
+from workers.settings.sections import Config
+from workers.storage.database import Database
+from workers.storage.gateway_tables import GatewayTableLoader, configured_tables
+from workers.storage.setup import create_tables
+from workers.system.version import VERSION
+from workers.tables.streams import StreamTables
+from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
+from workers.timekeeper.history import HistoryWriter
+from workers.tracer.process import Tracer
+from workers.tracer.trace_store import TraceStore
+
+REPLIES = Path(__file__).parent / "replies.txt"
+WIDTH = 140
+SHORT = "  =>  "  # precedes a result that fits on its command's line
+TABLES = {number: name.lower() for name, number in vars(table_ids).items() if "_" not in name}
+NOW = 1_700_000_000  # 2023-11-14 23:13:20 at UTC+1
+SETTINGS = """
+listen.udp = ["192.0.2.10:5060", "192.0.2.11:5060"]
+control.changes = true
+dialog.enabled = true
+dialog.capacity = 100
+dialog.db_mode = "realtime"
+dialog.profiles = ["caller"]
+dialog.profiles_no_value = ["all"]
+metrics.counters = ["abroad", "others"]
+trace = { hep = "udp:127.0.0.1:9", longest_seconds = 77 }
+storage = { list_bytes = 4096, wait_seconds = 2, urls = ["sqlite:///a.db", "sqlite:///b.db"] }
+auth = { enabled = true, nonces = 100, cache = 100 }
+media.rtpengine = ["192.0.2.7", "192.0.2.8:2223=2", "3 == 192.0.2.7"]
+flood.enabled = true
+tables.kept.seconds = 100
+tables.brief = { seconds = 7, capacity = 100 }
+registrar = { min_expires = 60, default_expires = 90, max_expires = 900, max_contacts = 3 }
+[gateways.trunk.members.north]
+uri = "sip:192.0.2.50"
+listener = "192.0.2.10:5060"
+calls = 5
+per_second = 9
+weight = 2
+priority = 3
+attrs = "x=1"
+description = "by sea"
+[gateways.trunk.members.south]
+uri = "sip:192.0.2.51"
+username = "us"
+password = "x"
+register_seconds = 300
+aor = "sip:us@b.example"
+registrar = "sip:reg.example"
+contact = "sip:us@192.0.2.10"
+contact_params = ";ob"
+third_party_registrant = "sip:admin@b.example"
+[gateways.other]
+probe = 0
+[gateways.other.members]
+west = { uri = "sip:192.0.2.52:5070", calls = 9, username = "we", register_seconds = 60 }
+"""
+FROM_ROWS = """
+auth.enabled = false
+media.table = "rtpengine"
+gateways.lines.table = "registrant"
+gateways.media.table = "load_balancer"
+gateways.routes.table = "dr_gateways"
+gateways.servers.table = "dispatcher"
+"""
+ROWS = """
+INSERT INTO rtpengine (socket, set_id) VALUES ('udp:192.0.2.9:2223', 5);
+INSERT INTO registrant (registrar, aor, binding_URI, forced_socket, cluster_shtag)
+    VALUES ('sip:192.0.2.4', 'sip:us@x', 'sip:us@192.0.2.11', 'udp:192.0.2.11:5060', 'vip/1');
+INSERT INTO load_balancer (group_id, dst_uri, resources) VALUES (4, 'sip:192.0.2.5', 'a=3;b=2');
+INSERT INTO dispatcher (setid, destination) VALUES (4, 'sip:192.0.2.5');
+INSERT INTO dr_gateways (gwid, address) VALUES ('a', '192.0.2.1');
+INSERT INTO dr_carriers (carrierid, gwlist, attrs) VALUES ('cheap', 'a', 'c=1');
+INSERT INTO dr_carriers (carrierid, gwlist, state) VALUES ('dear', 'a', 1);
+INSERT INTO dr_rules (groupid, prefix, gwlist, attrs)
+    VALUES ('0', '49', '#cheap,a', 'r=1'), ('0', '1', 'a,#dear,#cheap', '');
+"""
+DATABASES = """
+policy = "parallel"
+pending = 0
+written = true
+[[databases]]
+url = "a.db"
+state = "up"
+allowed = true
+in_use = false
+current = true
+pending = 0
+[[databases]]
+url = "b.db"
+state = "down"
+allowed = false
+in_use = false
+current = true
+pending = 17
+error = "no file"
+"""
+CLUSTERS = """
+epoch = 3
+[[clusters]]
+list = { cluster_id = 1, Nodes = [{ node_id = 2, link_state = "Up" }] }
+topology = { cluster_id = 1, Topology = [{ node_id = 7, Neighbours = [2] }] }
+capabilities = { cluster_id = 1, capabilities = [{ name = "usrloc", state = "Ok" }] }
+tags = [{ Tag = "vip", Cluster = 1, State = "active" }]
+[clusters.status]
+cluster_id = 1
+enabled = true
+synced = true
+why = "all have told"
+records = 9
+tombstones = 2
+nodes = { "node 2" = "has everything", "node 3" = "late" }
+[[clusters.status.peers]]
+node_id = 2
+next_hop = 2
+heard_ms_ago = 90
+lag_ms = 250
+it_is_behind = 3
+behind = 4
+clock_offset_ms = -5
+"""
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Freeze the clock and make random values deterministic."""
+    monkeypatch.setenv("TZ", "CET-1")
+    time.tzset()
+    monkeypatch.setattr(time, "time", lambda: NOW)
+    monkeypatch.setattr(time, "time_ns", lambda: NOW * 10**9)
+    monkeypatch.setattr(time, "monotonic_ns", lambda: 10**15)
+    monkeypatch.setattr("secrets.randbits", lambda _: 7)  # fixes the iteration order of tables
+    dice = count(1)
+    monkeypatch.setattr("secrets.token_hex", lambda _: f"dice{next(dice)}")
+    yield
+    monkeypatch.undo()
+    time.tzset()
+
+
+@pytest.fixture
+def config(config: Config, clock: None, title: str) -> Config:
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    settings = tomllib.loads(SETTINGS) if "nothing" not in title else {}
+    settings |= tomllib.loads(FROM_ROWS) if "rows" in title else {}
+    return Config.model_validate(kept | settings)
+
+
+# -- state that commands cannot create -------------------------------------------------------------
+
+
+def make_calls(child: Child) -> None:
+    """Create calls: Anna talks to Bob, Ben and Carl are parked, Dora's rings, two have ended."""
+    states = {
+        b"dora": DialogState.EARLY,
+        b"emil": DialogState.DELETED,
+        b"fritz": DialogState.DELETED,
+    }
+    places = {b"carl": b"701@example.com", b"ben": b"702@example.com", b"dora": b""}
+    for number, name in enumerate((b"anna", b"ben", b"carl", *states), 1):
+        state = states.get(name, DialogState.CONFIRMED)
+        record = DialogRecord(dialog_key(b"call-" + name, b"tag-" + name), 7, 16, number, state)
+        record.owner, record.user_flags = 7, 4 * number - 4
+        record.created_ms, record.timeout_at = NOW * 1_000 - 60_005, NOW + 60
+        record.answered_ms = (NOW - 60) * 1_000 * (name != b"dora")
+        record.ended_ms = {b"emil": NOW - 1, b"fritz": NOW - 6}.get(name, 0) * 1_000
+        record.from_uri, record.to_uri = b"sip:%b@example.com" % name, b"sip:bob@example.com"
+        record.caller = Leg(b"", b"sip:a@192.0.2.1", b"<sip:q;lr>", b"192.0.2.10:5060", sdp=b"v=0")
+        listener = b"192.0.2.10:5061;transport=tls"
+        callee = Leg(b"bob", b"sip:b@192.0.2.2", b"<sip:p;lr>", listener, state, 0, 5, 2)
+        record.callees = [callee]
+        if name == b"ben":  # this call was forked to two contacts
+            record.callees += [Leg(b"desk", b"sip:d@192.0.2.2", b"", b"", DialogState.EARLY, 0, 9)]
+            callee.sdp, record.variables = b"v=1", {OPENSIPS_DATA_VARIABLE: b"of OpenSIPS"}
+        if name == b"dora":
+            record.hidden_account = b"4930777@example.com"
+        if name in places:
+            record.transferred_by = b"bob@example.com"
+            record.parked = ParkingState(b"bob", places[name], 60, NOW + 30).encode()
+        assert child.tables.dialogs.commit(record.key, 0, encode(record), 2**31, gauge_units(state))
+
+
+def make_gateways(child: Child) -> None:
+    """Create gateway state (north has traffic, south is down, west is new) and limiting pipes."""
+    table, pipes, now_ms = child.tables.gateways, child.tables.pipes, 10**9
+    north, south, west = (table.claim_row(name, 1) for name in (b"north", b"south", b"west"))
+    counts = {
+        "CALLS_ATTEMPTED": 40,
+        "CALLS_ANSWERED": 39,
+        "CALLS_RINGING": 3,
+        "POST_DIAL_DELAY_MS": 2_600,
+        "RESPONSE_TIMEOUTS": 5,
+        "OVER_CALL_LIMIT": 6,
+    }
+    for column, number in (counts | {"OVER_CPS_LIMIT": 7, "OTHER_CODES": 8}).items():
+        table.increment_counter(north, getattr(gateway_table, column), number)
+    for code in (503, 486, 404):
+        table.count_failure(north, code)
+    table.write_u64(south, gateway_table.PAUSED_UNTIL, NOW * 1_000 + 12_500)
+    for row, down in ((south, True), (west, True), (west, False)):
+        health.set_health(table, row, down, b"no answer" if down else b"200", (NOW - 50) * 1_000)
+    table.write_u32(south, gateway_table.REGISTRATION_STATE, REGISTERED)
+    for column, at in (("REGISTERED_AT", NOW - 9), ("REGISTERED_UNTIL", NOW + 291)):
+        table.write_u64(south, getattr(gateway_table, column), at)
+    for ago_ms in (200, 0, 0):
+        pipes.check(b"trunk1", 10, SBT, now_ms - ago_ms)
+        pipes.check(b"calls", 5, TAILDROP, now_ms)
+    for node in (3, 2):
+        pipe_view.store_peer_count(pipes, b"trunk1", node, 1, 2 * node, now_ms)
+    for host in ("192.0.2.66", "2001:db8::1", "192.0.2.7", "192.0.2.200"):
+        assert create_bans(child).ban(host, 60)
+    # Two nodes have started the same counter, each with its own expiry.
+    parts = tuple(script_record.RecordPart((n, n), 1, (NOW + n) * 1_000, n) for n in (2, 3))
+    counted = script_record.encode(script_record.ScriptRecord(parts=parts))
+    child.tables.scripts["brief"].commit(b"brief\0calls", 0, counted, 2**31, 1)
+
+
+def make_users(child: Child) -> None:
+    """Create bindings, cached users and addresses, and subscriptions."""
+    phone = Binding(b"sip:carol@10.0.0.1;ob", b"1@10.0.0.1", 7)
+    phone.received, phone.path, phone.q = b"192.0.2.3:1024", b"<sip:edge.example.com;lr>", 500
+    phone.socket, phone.instance = b"192.0.2.10:5061;transport=tls", b"<urn:uuid:1>"
+    phone.flags, phone.user_agent, phone.expires = BEHIND_NAT | 5 << FLAG_SHIFT, b"Snom", NOW + 60
+    phone.extensions = {REGISTERED_SINCE: b"%d" % (NOW - 7_200)}
+    lost, asleep = Binding(b"sip:carol@10.0.0.2"), Binding(b"sip:dave@192.0.2.4")
+    lost.expires, asleep.expires, lost.is_unresponsive, asleep.is_unresponsive = (
+        NOW,
+        NOW + 60,
+        True,
+        True,
+    )
+    asleep.extensions = {PUSH_TOKEN: b"apns x y"}
+    gone = tombstone_of(Binding(b"sip:carol@10.0.0.3"), NOW, 7)
+    phones = ((b"carol", [lost, gone, phone]), (b"dave", [lost, asleep]), (b"erna", [gone]))
+    for name, contacts in phones:
+        commit_bindings(child.tables.location, name + b"@example.com", 0, contacts)
+    tables = child.tables.access
+    answers = UserCache(tables.answers, ttl=100, negative_ttl=10, stale_seconds=1_000)
+    record = subscriber.pack_ha1s((None, *compute_all_ha1s(b"alice", b"example.com", b"x")[1:]))
+    answers.store_result(b"sexample.com\0alice", FOUND, record, NOW - 5)
+    answers.store_result(b"aexample.com\0sales", FOUND, b"alice\0example.com", NOW)
+    for key in (b"sexample.com\0nobody", b"aexample.com\0nobody"):
+        answers.store_result(key, ABSENT, b"", NOW)
+    for user in (b"ben", b"carl"):
+        answers.store_result(b"uexample.com\0" + user, FOUND, b"", NOW)
+    for serial in range(16, 200, 16) if tables.nonces else ():  # twelve nonces for ten slots
+        tables.nonces.record_use(serial, NOW * 1_000 + serial, 1, 1, NOW + 1)
+    addresses = [
+        [b"1", b"192.0.2.9", b"32", b"5060", b"udp", None, b"trunk"],
+        [b"2", b"198.51.100.77", b"24", b"0", b"any", b"sip:*", None],
+        [b"3", b"2001:db8::9", b"128", b"0", b"any", None, None],
+        [b"3", b"2001:db8::9", b"32", b"0", b"any", None, None],
+        [b"2", b"no address", b"24", b"0", b"any", None, None],
+    ]
+    for number, rows in (
+        (DOMAINS_LIST, [[b"a.example", b"x=1", b"2"], [b"b.example", None, b"0"], [None] * 3]),
+        (ADDRESSES_LIST, addresses),
+        (DIALPLAN_LIST, [[b"1", b"0", b"1", b"^0", b"0", b"^0(.*)", rb"+49\1", None, b"0", b"de"]]),
+    ):
+        page, place = tables.locate_list(number)
+        page.publish(place, rows)
+    child.tables.subscriptions.commit(b"damaged", 0, b"?", 2**31, 0)
+    subscriptions = create_subscriptions(child, HybridClock())
+    for name, left, subscriptions.node in ((b"104", 600, 7), (b"105", 7_200, 2), (b"106", -1, 7)):
+        watcher = Binding(b"sip:%b@192.0.2.4" % name, name, 1)
+        watcher.instance, watcher.expires = subscription_id(name, b"t"), NOW + left
+        watcher.extensions = {
+            WATCHER_URI_FIELD: b"sip:%b@example.com" % name,
+            EVENT_FIELD: b"dialog",
+        }
+        assert subscriptions.save_subscription(b"103@example.com", watcher, 1_000)
+
+
+def make_connections(child: Child) -> None:
+    """Create flows: two over TCP, one over TLS with a registration, and a closed one."""
+    flows = [FlowTable.create(place, 5) for place in (0, 1)]
+    for place, transport in enumerate((TCP, TLS)):
+        flows[place].reset()
+        phone = parse_address(b"192.0.2.%d" % (7 + place), 5060).sockaddr
+        flow = flows[place].open(0, 1, transport, place == 0, NOW - 9, phone)
+    flows[0].open(1, 1, TCP, False, NOW - 3, phone)
+    flows[1].mark_registered(flow)
+    lost = Binding(b"sip:gina@192.0.2.8")
+    lost.received, lost.expires = b"192.0.2.8:5060;transport=tls;flow=%x" % (flow + 1), NOW + 60
+    commit_bindings(child.tables.location, b"gina@example.com", 0, [lost])
+    child.streams = StreamTables((), (Mailbox.open(4_096), Mailbox.open(4_096)), FlowTables(flows))
+
+
+def make_past(child: Child) -> None:
+    """Create a history with one successful and three failed calls, and phones that have left."""
+    keeper = HistoryWriter(child)
+    child.tables.events.pop_batch(9)  # discard the ban events
+    keeper.tick(0.0, NOW * 1_000)
+    call = HistoryEvent(EventKind.CALL, (NOW - 600) * 1_000, b"4930@a.example", b"4940@a.example")
+    call = call._replace(source=b"203.0.113.8:5060", call_id=b"c@x", gateways=b"west north")
+    keeper.record_event(call._replace(code=200, duration_ms=65_000))
+    refused = call._replace(code=403, refuser=b"gateway north", gateways=b"north", phrase=b"<No>")
+    for number in range(3):
+        who = b"%d@a.example" % (4_930 + number // 2)
+        keeper.record_event(
+            refused._replace(at_ms=call.at_ms + 9_000, call_id=b"%d@x" % number, who=who)
+        )
+    for number, who in enumerate((b"gone@a.example", b"x@a.example", b"carol@example.com")):
+        event = HistoryEvent(
+            EventKind.EXPIRED, NOW * 1_000 - 9 + number, who, source=b"203.0.113.9:5060"
+        )
+        keeper.record_event(event._replace(phrase=b"Snom"))
+        if number:
+            wrong = event._replace(kind=EventKind.REFUSED, refuser=PASSWORD, phrase=b"No")
+            keeper.record_event(wrong._replace(at_ms=NOW * 1_000))
+    memory, invite = TraceStore(child), b"INVITE sip:b@x SIP/2.0\r\nCall-ID: c@x\r\n\r\n"
+    caller, here, callee = (
+        parse_address(host, 5060).sockaddr for host in (b"203.0.113.8", b"192.0.2.10", b"192.0.2.8")
+    )
+    busy = invite.replace(b"INVITE sip:b@x SIP/2.0", b"SIP/2.0 486 Busy")
+    way = caller, here, callee, here, caller
+    for number, (source, to) in enumerate(pairwise(way)):
+        said = busy if number > 1 else invite
+        memory.store_message(source, to, call.at_ms * 1_000 + number * 1_500, said)
+    memory.store_message(caller, here, NOW * 1_000_000, invite.replace(b"c@x", b"d@x"))
+    trying = busy.replace(b"486 Busy", b"100 Trying").replace(b"c@x", b"d@x")
+    memory.store_message(here, caller, NOW * 1_000_000 + 999, trying)
+
+
+class Clusterer:
+    """Fake clusterer that accepts every command except those on node 9 or removing itself."""
+
+    def __init__(self, page: SharedPage) -> None:
+        self.page = page
+        self.heard: list[str] = []
+        self.answer({})
+
+    def answer(self, answers: dict[str, str]) -> None:
+        known = tomllib.loads(CLUSTERS) | {"at": NOW * 1_000, "answers": answers}
+        self.page.write(orjson.dumps(known))
+
+    def put(self, message: bytes) -> bool:
+        if message[0] == InternalMessage.AUTH_DROP:
+            self.heard.append(f"AUTH_DROP {orjson.loads(message[1:])[:3]}")  # without the time
+            return True
+        order = orjson.loads(message[1:])
+        self.heard.append(
+            f"{InternalMessage(message[0]).name} {order['name']} {order['arguments']}"
+        )
+        refusal = "Node not found" if 9 in order["arguments"].values() else ""
+        if order["arguments"] == {"cluster": 1, "node": 7}:
+            refusal = "This node cannot remove itself"
+        self.answer({str(order["number"]): refusal})
+        return True
+
+
+class Others:
+    """Simulation of the other processes while a command waits for them."""
+
+    def __init__(self, child: Child) -> None:
+        self.page, self.access, self.flushes = child.tables.storage, child.tables.access, 0
+        self.read_rows: Callable[[], None] = lambda: None
+        self.beat()
+        self.tracer = Tracer(child)
+
+    def find_rows(self, child: Child) -> None:
+        """From now on, load the gateway tables whenever a command waits."""
+        file = child.config.node.runtime_dir / "rows.db"
+        create_tables(f"sqlite:///{file}")
+        with closing(sqlite3.connect(file)) as database:
+            database.executescript(ROWS)
+        tables = GatewayTableLoader(child, [Database(f"sqlite:///{file}", child.log)])
+        down = child.tables.gateways.claim_row(b"lb1", 1)
+        health.set_health(child.tables.gateways, down, True, b"no answer", NOW * 1_000)
+        self.read_rows = partial(tables._load, configured_tables(child.config))
+
+    def beat(self) -> None:
+        self.read_rows()
+        self.flushes += 1
+        self.page.write(orjson.dumps(tomllib.loads(DATABASES) | {"flushes": self.flushes}))
+        for number in (DOMAINS_LIST, ADDRESSES_LIST, DIALPLAN_LIST) if self.flushes > 1 else ():
+            page, place = self.access.locate_list(number)
+            page.publish(place, page.read(place)[1])
+        if self.flushes > 1:
+            self.tracer.run_iteration(0.0, NOW * 1_000)
+
+    def close(self) -> None:
+        for each in self.tracer._collectors.values():
+            each.close()
+
+
+def fill(child: Child) -> None:
+    """Populate the node with every kind of state."""
+    tables = child.tables
+    tables.slots.claim_row(0, 100, "supervisor", NOW - 90, "1.0", "/opt")
+    for place, order in enumerate((WorkerCommand.SERVE, WorkerCommand.DRAIN)):
+        tables.slots.claim_row(
+            FIRST_WORKER_ROW + place, 50 + place, f"udp worker {place + 1}", 1_001
+        )
+        tables.slots.record_heartbeat(FIRST_WORKER_ROW + place, 10**9)
+        tables.slots.counters(FIRST_WORKER_ROW + place).add(counters.RCV_REQUESTS, 5 + place)
+        tables.places.init_slot(place, 4, order)
+        phase = (WorkerPhase.SERVING, WorkerPhase.DRAINING)[place]
+        tables.places.report_phase(place, phase, 2 + place)
+    for make in (make_calls, make_gateways, make_users, make_connections, make_past):
+        make(child)
+    child.reader_eventfds = [-1] * MAX_READERS
+    PolicyCounters(tables.figures, child.config.metrics.counters).count("abroad", 4)
+    tables.cluster_status = SharedPage.create(None, 1 << 16)
+    child.clusterer = Clusterer(tables.cluster_status)
+
+
+def fall_silent(child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the other processes hang, and advance the clock a second at each heartbeat."""
+    passed: list[None] = []
+    monkeypatch.setattr(Child, "heartbeat", lambda _: passed.append(None))
+    monkeypatch.setattr(time, "monotonic", lambda: len(passed))
+    monkeypatch.setattr(time, "time", lambda: NOW + len(passed))
+    child.clusterer.put = lambda _: True
+    child.tables.shards.distribute([1])  # the first worker no longer serves
+    child.tables.lists.publish(DOMAINS_LIST, [])  # one generation ahead of the address list
+
+
+# -- formatting of results -------------------------------------------------------------------------
+
+
+def written(reply: Any) -> Iterator[str]:
+    """Yield the result as JSON with unquoted keys, each list item on its own lines."""
+    text = reply if isinstance(reply, str) else json.dumps(reply, ensure_ascii=False)
+    text = re.sub(r'"([\w -]+)": ', r"\1: ", text.replace(VERSION, "VERSION"))
+    for row in (text if len(text) <= WIDTH else text.replace("}, {", "},\n {")).splitlines():
+        yield from wrap(row, WIDTH, subsequent_indent="    ", break_on_hyphens=False)
+
+
+def fields(reply: Any, name: str) -> Iterator[Any]:
+    """Yield every value of a field called `name`, at any depth."""
+    if isinstance(reply, dict) and name in reply:
+        yield reply[name]
+    elif isinstance(reply, dict | list):
+        for each in reply.values() if isinstance(reply, dict) else reply:
+            yield from fields(each, name)
+
+
+def figures(child: Child, group: str) -> str:
+    """Return the metrics of `group` as text, without families that are zero."""
+    lines = []
+    for family in text_string_to_metric_families(NodeMetrics(child).render_text().decode()):
+        samples = [f"{'/'.join(one.labels.values())}={one.value:g}" for one in family.samples]
+        if family.name.startswith(f"sipherd_{group}") and samples != ["=0"]:
+            lines.append(f"{family.name[8:]} {' '.join(samples)}")
+    return "; ".join(lines)
+
+
+PAGE: tuple[tuple[str, Any], ...] = (
+    (r"<svg.*?</svg>|(?s:<pre>.*?</pre>)", ""),
+    (r"(?<=<td class='way bad')([^>]*>)", r"\1!"),
+    (
+        r'<a[^>]*href="/\?q=([^"]*)">([^<]*)</a>',
+        lambda found: f"[{found[2]}{f' {found[1]}' * (unquote(found[1]) != found[2])}]",
+    ),
+    (r'<input type=hidden name=(\w+) value="(.*?)">', r" \1=\2"),
+    (r"<tr class=bad>", "\n! "),
+    (r"<form method=(\w+) action=/>", r"\n\1 "),
+    (r"<(tr|h1|h2|p|form|figure)\b[^>]*>", "\n"),
+    (r"<span class=(\w+)>", r" \1:"),
+    (r"<t[dh]\b[^>]* colspan=(\d+)>", lambda found: " | " * int(found[1])),
+    (r"<t[dh]\b[^>]*>", " | "),
+    (r"<[^>]+>", " "),
+)
+
+
+def page(child: Child, commands: Commands, asked: str) -> str:
+    """Return the status page as text, with links in [brackets] and their target if it differs."""
+    given = dict(parse_qsl(asked, keep_blank_values=True))
+    text = (
+        StatusPage(child, commands, current_health(health_sources(child.tables)))
+        .render(given)
+        .decode()
+    )
+    text = text.partition("</form>" if given else "<nav>")[2]
+    for found, instead in PAGE:
+        text = re.sub(found, instead, text)
+    lines = (" ".join(line.split()) for line in unescape(text).splitlines())
+    return " / ".join(line for line in lines if line.strip(" |"))
+
+
+def heard(child: Child, since: int) -> Iterator[str]:
+    """Yield the table changes after `since` and the messages sent to other processes."""
+    tables, ring = child.tables, child.tables.changes
+    while ring.read(since) == READ:
+        since = ring.next_position
+        yield f"{TABLES[ring.table]} {ring.key.replace(bytes(1), b' ').decode()}"
+    for place in tables.places.active_slots():
+        for *_, data in tables.inbox(place).pop_batch(99):
+            words = re.sub("[\1-\x1f]", lambda sign: str(ord(sign[0])), data[1:].decode())
+            words = words.replace("\0", " ")
+            yield f"worker {place + 1}: {InternalMessage(data[0]).name} {words}"
+    for *_, data in tables.questions.pop_batch(99):
+        question = decode_storage_query(data)
+        yield f"storage: {QueryKind(question.kind).name} {b' '.join(question.fields).decode()}"
+    for *_, data in tables.events.pop_batch(99):
+        event = HistoryEvent.decode(data)
+        yield f"history: {EventKind(event.kind).name} {event.who.decode()} {event.phrase.decode()}"
+    for number, mailbox in enumerate(child.streams.mailboxes if child.streams else ()):
+        for *_, data in mailbox.inbox.pop_batch(99):
+            yield f"streams {number + 1}: {int.from_bytes(data, 'little'):x}"
+    if is_readable(child.wakeup_fd) and os.eventfd_read(child.wakeup_fd):
+        yield "bell"
+    while child.clusterer is not None and child.clusterer.heard:
+        yield f"clusterer: {child.clusterer.heard.pop(0)}"
+
+
+def answered(child: Child, commands: Commands, line: str) -> Any:
+    """Run the command in `line` and return its result, or the field named after a |."""
+    words, _, wanted = line.partition(" | ")
+    name, *params = shlex.split(words)
+    if name == "GET":
+        path, _, asked = params[0].partition("?")
+        return figures(child, asked) if path == "/metrics" else page(child, commands, asked)
+    if name == "LATER":  # run the command that many seconds later
+        with pytest.MonkeyPatch.context() as later:
+            later.setattr(time, "time", lambda: NOW + int(params[0]))
+            return answered(child, commands, line.split(maxsplit=2)[2])
+    if name == "POST":
+        return run_button_action(commands, dict(parse_qsl(params[0]))).decode()
+    try:
+        is_json = params[:1] == ["JSON"]
+        reply = commands.call(name, json.loads(params[1]) if is_json else parse_params(params))
+    except CommandError as error:
+        return f"{error.code} {error}. {error.advice}".strip()
+    return [*fields(reply, wanted)] if wanted else reply
+
+
+def played(child: Child, lines: str) -> Iterator[str]:
+    """Run the commands of a section and yield each with its result."""
+    commands = Commands(child)
+    for line in lines.splitlines():
+        if line.startswith("$ "):
+            asked, since = line.partition(SHORT)[0], child.tables.changes.head
+            reply = answered(child, commands, asked[2:])
+            told = "; ".join(dict.fromkeys(heard(child, since)))
+            rows = [*written(f"{reply} -> {told}" if told else reply)]
+            is_short = len(rows) == 1 and len(asked + SHORT + rows[0]) <= WIDTH
+            yield from [asked + SHORT + rows[0]] if is_short else [asked, *rows]
+        elif line.startswith("#") or not line:
+            yield line
+
+
+SECTIONS = sections(REPLIES)
+
+
+@pytest.mark.parametrize(("title", "text"), SECTIONS, ids=[title for title, _ in SECTIONS])
+def test_command_results_match_transcript(
+    title: str, text: str, child: Child, monkeypatch: pytest.MonkeyPatch, request: Any
+) -> None:
+    others = None
+    if "nothing" not in title:
+        fill(child)
+        others = Others(child)
+        monkeypatch.setattr(Child, "heartbeat", lambda _: others.beat())
+        if "too much" in title:
+            monkeypatch.setattr(Mailbox, "put", lambda *_: False)
+            child.clusterer.put = lambda _: False
+        monkeypatch.setattr(script_tables, "MAX_LISTED_RECORDS", 3)
+        if title in {"gateways", "calls in profiles"}:  # what a node has said that is gone
+            for group in (b"caller\0x", b"gateway\0north"):
+                assert child.tables.profiles.store_peer_count(group, 2, 1, 50, NOW - 1, NOW - 9)
+        if "not synchronised" in title:
+            child.tables.cluster_status.write(b"")
+        if "rows" in title:
+            others.find_rows(child)
+        if "nobody answers" in title:
+            fall_silent(child, monkeypatch)
+        [*heard(child, child.tables.changes.head)]
+    found = "\n".join(played(child, text)).strip("\n")
+    if others is not None:
+        others.close()
+    assert found == recorded(request, REPLIES, title, text, found)

@@ -1,0 +1,459 @@
+"""Tests for what the status page shows for a given event history."""
+
+from __future__ import annotations
+
+import re
+import time
+from html import unescape
+from types import SimpleNamespace
+
+import pytest
+
+from proxy.dialog import rejection_sources
+from proxy.gateways import health
+from proxy.registrar.binding import Binding
+from proxy.registrar.commit import commit_bindings
+from proxy.shm.history import EventKind, HistoryEvent
+from proxy.tracing.message_store import TracedMessage
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.control.commands import Commands
+from workers.control.event_text import describe_event, describe_rejection, format_clock_time
+from workers.control.health import Health, HealthStatus
+from workers.control.markup import (
+    GAP_S,
+    HTML_FORMATTER,
+    render_charts,
+    render_ladder,
+    render_state,
+    search_link,
+    svg_path,
+)
+from workers.control.number_matching import matches_number, normalize_number
+from workers.control.status_page import StatusPage, run_button_action
+from workers.runtime.day_samples import DAY_S, STEP_S, load_samples
+from workers.settings.sections import Config
+from workers.timekeeper.day import DaySampler
+from workers.timekeeper.history import HistoryWriter
+
+NOW = int(time.time())
+ALICE, BOB = b"4930555100@example.com", b"4930111222@example.com"
+CALL = HistoryEvent(EventKind.CALL, NOW * 1_000, ALICE, BOB, b"203.0.113.8:5060", b"c1@x")
+NORTH = {"refuser": rejection_sources.GATEWAY + b"north", "gateways": b"north", "code": 403}
+GATEWAYS = {
+    "c": {"members": {"north": {"uri": "sip:192.0.2.8"}, "south": {"uri": "sip:192.0.2.9"}}}
+}
+
+
+@pytest.fixture
+def child(child):
+    given = {"gateways": GATEWAYS, "control": {"changes": True}}
+    config = Config.model_validate({**child.config.model_dump(exclude_unset=True), **given})
+    child.config = config
+    return child
+
+
+@pytest.fixture
+def keeper(child):
+    keeper = HistoryWriter(child)
+    keeper.tick(0.0, NOW * 1_000)
+    return keeper
+
+
+def page(child, **fields: str) -> str:
+    return (
+        StatusPage(child, Commands(child), Health(HealthStatus.SERVING, "serving"))
+        .render(fields)
+        .decode()
+    )
+
+
+def page_by(child, about: str = "", **results: object) -> str:
+    """Render the status page with commands stubbed to return `results`."""
+    commands = SimpleNamespace(call=lambda name, _: results.get(name, {}))
+    return (
+        StatusPage(child, commands, Health(HealthStatus.SERVING, "")).render({"q": about}).decode()
+    )
+
+
+def words(text: str) -> str:
+    """Return the visible text of an HTML page."""
+    return " ".join(unescape(re.sub(r"<[^>]+>", " ", text.partition("<body>")[2])).split())
+
+
+@pytest.mark.parametrize(
+    ("written", "name", "meant"),
+    [
+        ("030 555100", "4930555100@x", True),
+        ("+49 30 555100", "4930555100@x", True),
+        ("+49 (30) 555-100", "030555100@x", True),
+        ("0049 30/555100", "+4930555100@x", True),
+        ("555100", "4930555100@x", True),
+        ("0049 30 555100", "4930555100@x", True),
+        ("+49 30 555100", "004930555100@x", True),
+        ("0049 30 555100", "994930555100@x", True),
+        ("49 555100", "00555100@x", True),
+        ("030 555100", "4940555100@x", False),
+        ("030 555100", "555100@x", True),
+        ("030 55100", "55100@x", False),
+        ("4930555100", "100@x", False),
+        ("100", "100@x", True),
+        ("555100", "5551007@x", False),
+        ("30 555100 7", "555100@x", False),
+        ("555100", "alice555100@x", False),
+    ],
+)
+def test_number_matches_in_common_notations(written, name, meant):
+    digits = normalize_number(written)
+    assert digits
+    assert matches_number(name.encode(), digits) == meant
+
+
+@pytest.mark.parametrize(
+    "written", ["192.0.2.1", "alice", "12", "2001:db8::1", "c1@x", "555100@x", ""]
+)
+def test_non_numbers_have_no_digits(written):
+    assert normalize_number(written) == ""
+
+
+def test_phone_is_found_by_any_notation_of_its_number(child, keeper):
+    keeper.record_event(CALL._replace(code=486, refuser=rejection_sources.PHONE))
+    for written in ("030 555100", "+49 30 555100", "555100", "4930555100"):
+        found = words(page(child, q=written))
+        assert "4930555100" in found
+        assert f"called {BOB.decode()}" in found
+        assert Commands(child).call("history", [written])["events"]
+    keeper.record_event(CALL._replace(who=b"4940555100@example.com", call_id=b"c2@x", code=486))
+    assert "Multiple matches" in page(child, q="555100")
+    assert Commands(child).call("history", ["555100"])["events"] == []
+    keeper.record_event(CALL._replace(who=b"555100@example.com", call_id=b"c3@x", code=486))
+    assert "Multiple matches" not in page(child, q="555100"), "it is somebody's own"
+
+
+@pytest.mark.parametrize(
+    "field", [name for name, value in CALL._asdict().items() if isinstance(value, bytes)]
+)
+def test_untrusted_text_is_escaped(field, child, keeper):
+    """This holds for every event field, on every page that shows it."""
+    evil = '"><i>\u202ex'.encode()  # includes a right-to-left override
+    event = CALL._replace(code=403, refuser=rejection_sources.GATEWAY + b"north", gateways=b"north")
+    keeper.record_event(event._replace(**{field: evil}))
+    told = CALL._replace(code=403, phrase=evil, call_id=evil, who=evil, other=evil, source=evil)
+    for kind in EventKind:
+        keeper.record_event(told._replace(kind=kind, at_ms=CALL.at_ms + kind))
+    phone = Binding(b"sip:" + evil)
+    phone.user_agent = evil
+    commit_bindings(child.tables.location, evil, 0, [phone])
+    for about in ("", ALICE.decode(), evil.decode(), "c1@x", "north"):
+        assert not re.search("<i>|\u202e", page(child, q=about))
+    assert not re.search("<i>|\u202e", page(child, phones="") + page(child, phones=evil.decode()))
+    assert "<i>" not in page(child, gateway=evil.decode())
+
+
+def test_links_are_escaped_and_made_only_for_searchable_names():
+    assert search_link('+1&"', "<") == '<a title="+1&amp;&quot;" href="/?q=%2B1%26%22">&lt;</a>'
+    assert (HTML_FORMATTER.format_name(b""), render_state("<", False)) == (
+        "?",
+        "<span class=bad>&lt;</span>",
+    )
+    assert HTML_FORMATTER.format_address(b"192.0.2.1:7") == search_link("192.0.2.1", "192.0.2.1:7")
+    assert search_link("c@x") in describe_event(
+        CALL._replace(transferred_by=b"c@x"), b"", HTML_FORMATTER
+    )
+    assert "<i>" not in describe_event(
+        CALL._replace(transferred_by=b"b2b_<i>"), b"", HTML_FORMATTER
+    )
+    assert "<a" not in describe_rejection(
+        CALL._replace(refuser=rejection_sources.LIMIT + b"trunk"), HTML_FORMATTER
+    )
+
+
+def test_ladder_diagram_escapes_messages_including_self_addressed():
+    request = TracedMessage(0, b"<a>", b"<a>", b"c", b"<I> sip:4@x SIP/2.0\r\nTo: <b>\r\n")
+    drawn = render_ladder([request])
+    assert "colspan=2>&lt;a&gt;</thead>" in drawn
+    assert (
+        "<td class='way' colspan=1><details><summary>&lt;I&gt; →</summary>"
+        "<pre>&lt;I&gt; sip:4@x SIP/2.0\nTo: &lt;b&gt;</pre>"
+    ) in drawn
+
+
+def test_headline_lists_every_problem(child, keeper):
+    health.set_health(
+        child.tables.gateways, child.tables.gateways.claim_row(b"south", 1), True, b"No", 0
+    )
+    for number in range(3):
+        keeper.record_event(CALL._replace(call_id=b"%d" % number, phrase=b"\xe4", **NORTH))
+    found = StatusPage(child, Commands(child), Health(HealthStatus.NOT_SYNCED, "apart")).render({})
+    assert (
+        r"Apart. Gateway north rejected the last 3 calls: 403 \xe4. Gateway south is down: No. Find"
+    ) in words(found.decode())
+    assert (b" autofocus>" in found, "autofocus" in page(child, q="x")) == (True, False)
+
+
+def test_repeated_event_is_ordered_by_last_occurrence(child, keeper):
+    began = int(time.time()) - DAY_S - 60
+    often = CALL._replace(at_ms=began * 1_000, times=3, until_s=DAY_S - 120, **NORTH)
+    keeper.record_event(often)
+    keeper.record_event(
+        often._replace(at_ms=(began + 600) * 1_000, until_s=0, code=404, call_id=b"2")
+    )
+    for asked in ("", "north"):
+        found = words(page(child, q=asked))
+        assert re.findall(r"rejected by gateway \w+ ?: (\d+)", found) == ["403", "404"]
+        assert f"{format_clock_time(began + DAY_S - 120)} {ALICE.decode()} called" in found
+        assert "Gateway north rejected the last 3 calls" in found
+
+
+def test_gateway_has_own_history_and_is_listed_first_when_rejecting(child, keeper):
+    keeper.record_event(HistoryEvent(EventKind.GATEWAY_UP, CALL.at_ms - 1, b"south"))
+    for number, name in enumerate((b"south", b"south", b"south", b"southern")):
+        refused = CALL._replace(code=500 + number, call_id=b"%d" % number, gateways=name)
+        keeper.record_event(
+            refused._replace(at_ms=CALL.at_ms + number, refuser=rejection_sources.GATEWAY + name)
+        )
+    found = words(page(child, q="south"))
+    assert re.findall(r"rejected by gateway south ?: \d+|up again", found) == [
+        *(f"rejected by gateway south : {code}" for code in (502, 501, 500)),
+        "up again",
+    ]
+    assert re.findall(r"(\w+) \w+ 0 of unlimited", words(page(child))) == ["south", "north"]
+
+
+def test_user_agent_is_escaped(child):
+    contact = {"Contact": "sip:a@192.0.2.1", "Cflags": "", "User-agent": "<i>"}
+    assert "&lt;i&gt;" in page_by(child, "alice", ul_show_contact={"Contacts": [contact]})
+
+
+def test_phone_is_shown_with_full_aor_and_bare_address(child):
+    Commands(child).call("ul_add", ["location", "alice", "sip:a@192.0.2.1:7;ob", 60])
+    found = words(page(child, q="alice"))
+    assert re.search(r"Find alice@example.com Registered.* 192.0.2.1:7 No events", found)
+    assert "<h2>Gateways" in page(child, q=" "), "nobody is asked for"
+    assert "value='ali'" in page(child, phones=" ali ")
+
+
+def test_calls_of_phone_are_found_by_any_notation_of_its_number(child, keeper):
+    keeper.record_event(CALL._replace(code=486))
+    asked = {}
+    commands = SimpleNamespace(call=lambda name, params: asked.update({name: params}) or {})
+    StatusPage(child, commands, Health(HealthStatus.SERVING, "")).render({"q": "030 555100"})
+    assert asked["dlg_find"] == asked["ul_show_contact"][1:] != ["030 555100"]
+
+
+def test_international_number_finds_history_of_national_form(child, keeper):
+    keeper.record_event(CALL._replace(who=b"030555100@example.com", other=b"040555100@x", code=486))
+    (found,) = Commands(child).call("history", ["+49 30 555100"])["events"]
+    assert found["event"] == "called 040555100@x: ended with 486"
+
+
+def test_failures_are_grouped_by_cause_with_newest_first(child, keeper, monkeypatch):
+    call = CALL._replace(code=403, refuser=rejection_sources.POLICY, phrase=b"No")
+    login = call._replace(kind=EventKind.REFUSED, other=b"")
+    others = {"code": 404, "refuser": rejection_sources.PHONE, "phrase": b"Never"}
+    events = [call._replace(**{name: value}) for name, value in others.items()]
+    events += [call, login, login._replace(who=BOB), call._replace(who=BOB, other=ALICE)]
+    for number, event in enumerate(events):
+        keeper.record_event(event._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number))
+
+    def told() -> list[str]:
+        return [
+            words(f"<body>{row}")
+            for row in re.findall("<tr class=bad>.*?<td>.*?<td>(.*?)(?=<tr|</table)", page(child))
+        ]
+
+    alice, bob, source = ALICE.decode(), BOB.decode(), CALL.source.decode()
+    assert told() == [
+        f'{bob} called {alice} : rejected locally: 403 "No" (1 more similar)',
+        f'{bob} : registration rejected locally: 403 "No", from {source}',
+        f'{alice} : registration rejected locally: 403 "No", from {source}',
+        f'{alice} called {bob} : rejected locally: 403 "Never"',
+        f'{alice} called {bob} : the callee responded 403 "No"',
+        f'{alice} called {bob} : rejected locally: 404 "No"',
+    ]
+    for number, who in enumerate((ALICE, BOB)):  # these have no rejection source
+        keeper.record_event(CALL._replace(who=who, code=500, call_id=b"x%d" % number))
+    assert len(told()) == 8
+    monkeypatch.setattr("workers.control.status_page.MAX_FAILURES_SHOWN", 2)
+    assert len(told()) == 2
+
+
+def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(child, keeper):
+    for number, (minutes, code) in enumerate(((61, 500), (59, 501), (58, 502), (57, 503))):
+        assert "No problems detected." in page(child)
+        at_ms = int(time.time() - 60 * minutes) * 1_000  # NOW may be minutes ago
+        call = CALL._replace(at_ms=at_ms, call_id=b"%d" % number, **NORTH)
+        keeper.record_event(call._replace(code=code, gateways=b"south north"))
+    found = words(page(child))
+    assert (
+        "Gateway north rejected the last 3 calls: 503. Gateway south rejected the last 3" in found
+    )
+
+
+def test_rejected_register_does_not_hide_when_phone_expired(child, keeper):
+    keeper.record_event(HistoryEvent(EventKind.EXPIRED, 86_400_000 * 19_000, BOB))
+    keeper.record_event(
+        HistoryEvent(EventKind.REFUSED, CALL.at_ms - 1, BOB, refuser=rejection_sources.PASSWORD)
+    )
+    keeper.record_event(CALL._replace(code=404, refuser=rejection_sources.NO_PHONE))
+    assert "no phone is registered since 2022-01-0" in words(page(child, q="c1@x"))
+
+
+def test_history_is_limited_to_newest_events(child, keeper, monkeypatch):
+    for name in ("page.EVENTS", "commands.history.MAX_EVENTS"):
+        monkeypatch.setattr(f"workers.control.{name}", 2)
+    for number in range(3):
+        call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, **NORTH)
+        keeper.record_event(call._replace(code=500 + number))
+    for about in ("north", ALICE.decode()):
+        assert re.findall(r"rejected by gateway \w+ ?: (\d+)", words(page(child, q=about))) == [
+            "502",
+            "501",
+        ]
+    assert len(Commands(child).call("history", [ALICE.decode(), 9])["events"]) == 2
+    for town in range(3):
+        keeper.record_event(
+            CALL._replace(who=b"4%d777888@x" % town, call_id=b"t%d" % town, code=486)
+        )
+    assert words(page(child, q="777888")).count("777888@x") == 2
+
+
+def test_read_only_page_has_no_buttons(child):
+    assert "Disable" in page(child, gateway="north")
+    run_button_action(Commands(child), {"gateway": "north"})  # the form gives no target state
+    assert "north up" in words(page(child))
+    child.config = with_setting(child.config, "control", "changes", False)
+    call = {"ID": "1", "callid": "c", "timestart": 0, "account": "", "from_uri": "", "to_uri": ""}
+    calls = page_by(child, "c", dlg_find={"Dialogs": [call]})
+    assert "ringing" in calls
+    shown = page(child) + page(child, gateway="north") + calls
+    assert not re.search("<form method|Disable|Enable|End", shown)
+
+
+def test_page_lists_failures_of_last_24_hours(child, keeper):
+    for hours in (23, 25):
+        at_ms = (NOW - 3_600 * hours) * 1_000
+        keeper.record_event(CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours))
+    assert keeper.day.failures == 2
+    found = words(page(child))
+    assert ("23 hours ago" in found, "25 hours ago" in found) == (True, False)
+
+
+def test_gateway_is_not_blamed_for_rejections_by_others(child, keeper, monkeypatch):
+    for number in range(3):
+        call = CALL._replace(at_ms=CALL.at_ms + number, call_id=b"%d" % number, gateways=b"north")
+        keeper.record_event(call._replace(code=500, refuser=rejection_sources.PHONE))
+    assert "No problems detected." in page(child)
+    for number in range(3):  # one caller who keeps retrying
+        keeper.record_event(CALL._replace(at_ms=CALL.at_ms + number, call_id=b"again", **NORTH))
+    assert "Gateway north rejected the last 3 calls" in page(child)
+    monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SCANNED", 4)
+    for number in range(4):
+        assert "Gateway north rejected" in page(child)
+        carried = CALL._replace(at_ms=CALL.at_ms + 9 + number, call_id=b"s%d" % number, code=200)
+        keeper.record_event(carried._replace(gateways=b"south"))
+    assert "No problems detected." in page(child), "nobody knows whose calls it carried before"
+
+
+@pytest.mark.parametrize(("minutes", "is_blamed"), [(30, True), (70, False)])
+def test_rejections_between_successful_calls_count_for_an_hour(
+    child, keeper, monkeypatch, minutes, is_blamed
+):
+    monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SCANNED", 2)
+    now_ms = int(time.time()) * 1_000
+    for ago in (90, 1):
+        carried = CALL._replace(code=200, call_id=b"%d" % ago, gateways=b"south")
+        keeper.record_event(carried._replace(at_ms=now_ms - ago * 60_000))
+    keeper.record_event(CALL._replace(at_ms=now_ms - minutes * 60_000, times=3, **NORTH))
+    assert ("Gateway north rejected" in page(child)) == is_blamed
+
+
+def test_page_shows_top_profile_values_and_status_of_older_version(child, monkeypatch):
+    monkeypatch.setattr("workers.control.status_page.MAX_PROFILE_VALUES_SHOWN", 1)
+    found = page_by(
+        child,
+        list_all_profiles={"Profiles": [{"name": "<p>"}]},
+        profile_get_values=[{"value": "a", "count": 1}, {"value": "bb", "count": 2}],
+        cluster_status={"Clusters": [{}, {"nodes": {"<n>": "late"}}]},
+        db_status={"databases": [{"state": "unknown"}]},
+    )
+    assert "Calls <p> bb 2 Other nodes Node State <n> late Databases" in words(found)
+    assert render_state("unknown", False) in found
+
+
+def test_gateway_is_flagged_when_its_calls_fail_over(child, keeper):
+    for number in range(3):
+        assert "No problems detected." in page(child)
+        by = b"north south" if number else b"north"
+        keeper.record_event(
+            CALL._replace(at_ms=CALL.at_ms + number, code=200, call_id=b"%d" % number, gateways=by)
+        )
+    keeper.record_event(
+        CALL._replace(at_ms=CALL.at_ms + 3, code=200, call_id=b"3", gateways=b"north south")
+    )
+    assert "Gateway north rejected the last 3 calls." in page(child)
+    assert "north rejecting 0 of unlimited" in words(page(child))
+    for to, is_blamed in (("0", False), ("1", True)):
+        assert Commands(child).call("dr_gw_status", ["north", to]) == "OK"
+        assert ("No problems detected." in page(child)) != is_blamed
+    keeper.record_event(
+        CALL._replace(at_ms=CALL.at_ms + 4, code=200, call_id=b"4", gateways=b"north")
+    )
+    assert "No problems detected." in page(child)
+
+
+def test_all_gateways_tried_before_last_count_as_rejecting(child, keeper):
+    keeper.record_event(CALL._replace(code=200, times=3, gateways=b"north south west"))
+    assert words(page(child)).count("rejected the last 3 calls.") == 2
+
+
+def test_frequent_failure_does_not_hide_others(child, keeper, monkeypatch):
+    monkeypatch.setattr("workers.control.status_page.MAX_EVENTS_SHOWN", 1)
+    for code in (500, 501):
+        keeper.record_event(CALL._replace(code=code, call_id=b"%d" % code))
+    assert words(page(child)).count("ended with 50") == 2
+
+
+def test_long_lists_show_worst_entries_and_remaining_count(child, monkeypatch):
+    commands = Commands(child)
+    for name in ("MAX_GATEWAYS_SHOWN", "MAX_PHONES_SHOWN"):
+        monkeypatch.setattr(f"workers.control.status_page.{name}", 1)
+    assert commands.call("dr_gw_status", ["south", "0"]) == "OK"
+    health.set_health(
+        child.tables.gateways, child.tables.gateways.find_row(b"south"), True, b"x", 1
+    )
+    assert "No problems detected." in page(child), "nobody wants it to be up"
+    for phone in ("alice", "bob"):
+        commands.call("ul_add", ["location", phone, "sip:x@192.0.2.1", 60])
+    gateways, phones = words(page(child)), words(page(child, phones=""))
+    assert "south disabled 0 of unlimited Enable 1 more." in gateways
+    assert ("alice@" in phones, "bob@" in phones, phones[-7:]) == (True, False, "1 more.")
+
+
+def test_day_view_has_three_graphs(child, keeper):
+    path = child.config.node.runtime_dir / "day.json"
+    day, now = DaySampler(child), int(time.time())
+    for step in range(400):
+        for second in (0, 1, 100):
+            day.failures += step % 2
+            day.tick(now - (400 - step) * STEP_S + second)
+    assert len(load_samples(path)) == DAY_S // STEP_S
+    assert DaySampler(child)._samples == load_samples(path), "over a restart"
+    found = page(child)
+    assert found.count("<svg") == 3
+    half = DAY_S // 2
+    points = [(0, 0), (half, 5), (half + GAP_S, 10), (half + 2 * GAP_S + 1, 0)]
+    assert svg_path(points, 10) == (
+        "M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0"
+    )
+    assert "Failures 432 in 24 hours" in words(found)
+    samples = [[now - DAY_S - 1, 9, 9, 9], [now - DAY_S, 1_200, 2, 3], [now, 5, 8, 4_000]]
+    drawn = render_charts([*samples, [now + 1, 9, 9, 9]], now)
+    told = "Calls 5 now, peak 1,200 Phones 8 now, peak 8 Failures 4,003 in 24 hours"
+    assert words(f"<body>{drawn}") == told
+    assert svg_path([(0, 2), (DAY_S, 8)], 8) in drawn
+    path.write_text("[[1, 2, 3], [1, 2, 3, 4.5, 5]]")
+    assert load_samples(path) == [[1, 2, 3, 4]], "of an older and a newer version"
+    path.write_text("[1, null]")
+    assert load_samples(path) == []
+    path.write_text('{"no": "samples"}')
+    assert "<svg" not in page(child)

@@ -1,0 +1,232 @@
+"""Tests for TLS trust, and for how the streams process tracks certificates, bans and workers."""
+
+from __future__ import annotations
+
+import gc
+import os
+import socket
+import ssl
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS
+from proxy.limits.counters import CERTIFICATE_DAYS_LEFT, STREAMS_OPENED
+from proxy.limits.source import parse_source_key
+from proxy.shm.draining_calls import DrainingCalls
+from proxy.shm.flows import NO_PROCESS, OPEN, FlowTable, FlowTables
+from proxy.shm.inbox import Inbox
+from proxy.shm.sources import FloodSourceTable
+from proxy.shm.worker_table import WorkerCommand
+from proxy.sip.address import parse_address
+from tests.unit.streams.loop_harness import UNSENT, harness
+from tests.unit.streams.pki import certificate
+from tests.unit.workers.conftest import is_readable, without_root_privileges
+from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.unit.workers.streams.test_tickets import meet, phone_context
+from workers.runtime.child import Child
+from workers.runtime.mailbox import Mailbox
+from workers.settings.certificates import TlsContexts
+from workers.settings.streams import TlsSettings
+from workers.settings.value_types import Endpoint
+from workers.streams.process import StreamsProcess, run, stat_tls_files
+from workers.streams.worker_dispatch import WorkerDispatcher
+from workers.system.stream_listeners import StreamListener, open_socket
+from workers.tables.shared_files import draining_calls_file, inbox_file
+from workers.tables.streams import TICKET_KEY_BYTES, StreamTables
+
+
+@pytest.mark.parametrize("verifies", [True, False])
+def test_server_name_is_verified_unless_disabled(verifies):
+    made = TlsSettings() if verifies else TlsSettings(verify_servers=False)
+    client, days_left = TlsContexts(made).client, TlsContexts(made).days_left
+    wanted = ssl.CERT_REQUIRED if verifies else ssl.CERT_NONE
+    assert (client.verify_mode, client.check_hostname, days_left) == (wanted, verifies, 0)
+
+
+def test_only_configured_cas_are_trusted(tmp_path):
+    ours, key = certificate(tmp_path, "sip.example.com")
+    carriers, trunks = (certificate(tmp_path, name)[0] for name in ("carriers.ca", "trunks.ca"))
+    given = {"certificate": ours, "key": key, "server_ca": carriers, "client_ca": trunks}
+    made = TlsContexts(TlsSettings.model_validate(given))
+    assert made.server is not None
+
+    def trusted(context: ssl.SSLContext) -> list[str]:
+        return [dict(*each["subject"])["commonName"] for each in context.get_ca_certs()]
+
+    assert (trusted(made.client), trusted(made.server)) == (["carriers.ca"], ["trunks.ca"])
+    assert made.server.verify_mode == ssl.CERT_OPTIONAL
+
+
+def test_renewed_certificate_is_used_once_files_are_complete(child, tmp_path, lines, monkeypatch):
+    path, key = certificate(tmp_path, "sip.example.com", stem="shown")
+    child.config = child.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
+    listeners = [SimpleNamespace(transport=TLS)]
+    child.streams = SimpleNamespace(listeners=listeners, ticket_key=bytes(TICKET_KEY_BYTES))
+    process: Any = StreamsProcess.__new__(StreamsProcess)
+    process.child, process.tls_file_states = child, stat_tls_files(child.config)
+    counted = child.tables.slots.counters(3)
+    process.loop = SimpleNamespace(handshaker=process.build_handshaker(child), counters=counted)
+    assert process.update_cert_days_left() == counted.get(CERTIFICATE_DAYS_LEFT) == 29
+
+    def renewed(write: Callable[[], object]) -> bool:
+        before = process.loop.handshaker
+        write(), process.reload_certificates()
+        return process.loop.handshaker is not before
+
+    phone, contexts = (
+        phone_context(),
+        [process.build_handshaker(child).certificates for _ in range(2)],
+    )
+    session = meet(contexts[0].server_contexts[0], phone).session
+    assert meet(contexts[1].server_contexts[-1], phone, session).session_reused, (
+        "tickets hold for all"
+    )
+    assert not renewed(lambda: None)
+    assert renewed(lambda: os.utime(key, (1, 1))), "which may be written last"
+    for write in (lambda: path.write_text("half of it"), lambda: None):
+        assert not renewed(write)
+    assert sum("cannot reload certificate" in line for line in lines) == 1
+    assert not renewed(path.unlink)
+    assert "No such file" in lines[-1]
+    tmp_path.chmod(0)
+    with without_root_privileges():
+        assert not renewed(lambda: None), "nor does a folder that is closed to us end anything"
+    tmp_path.chmod(0o700)
+    assert "Permission denied" in lines[-1]
+    assert renewed(lambda: certificate(tmp_path, "sip.example.com", stem="shown", days=9))
+    assert "certificate reloaded days_left=8" in lines[-1]
+    assert counted.get(CERTIFICATE_DAYS_LEFT) == 8
+    assert renewed(lambda: key.chmod(0o640)), "it may have been closed to us until now"
+    certificate(tmp_path, "sip.example.com", stem="shown", days=5)
+    process.loop.admission = SimpleNamespace()
+    process.prepare_reload(child)()
+    assert (counted.get(CERTIFICATE_DAYS_LEFT), renewed(lambda: None)) == (4, False), "by a reload"
+    child.index = 1
+    counted.set(CERTIFICATE_DAYS_LEFT, 0)
+    assert process.update_cert_days_left() == 4
+    assert counted.get(CERTIFICATE_DAYS_LEFT) == 0, "of several processes one says it"
+    later = time.time() + 10 * 86_400
+    monkeypatch.setattr(time, "time", lambda: later)
+    assert process.update_cert_days_left() == 0, "it has ended"
+    child.index, later = 0, later - 8 * 86_400
+    assert (renewed(lambda: None), counted.get(CERTIFICATE_DAYS_LEFT)) == (False, 2), "days pass"
+
+
+@pytest.mark.parametrize("place", [0, 1])
+def test_streams_process_serves_its_own_socket_of_each_listener(
+    child, tmp_path, monkeypatch, place
+):
+    done: list[object] = []  # process-wide changes, which would affect the test process
+    monkeypatch.setattr("workers.system.memory.set_memory_limit", done.append)
+    monkeypatch.setattr(
+        "workers.streams.process.raise_open_file_limit", lambda: done.append("files")
+    )
+    monkeypatch.setattr(
+        "workers.system.priority.use_batch_scheduling", lambda: done.append("batch")
+    )
+    monkeypatch.setattr(gc, "freeze", lambda: done.append("frozen"))
+    monkeypatch.setattr(gc, "set_threshold", done.append)
+    path, key = certificate(tmp_path, "sip.example.com")
+    child.config = with_setting(child.config, "streams", "origins", ("https://phone.test",))
+    child.config = child.config.model_copy(update={"tls": TlsSettings(certificate=path, key=key)})
+    here, tables = Endpoint("127.0.0.1", 0), [FlowTable.create(each, 7) for each in (0, 1)]
+    child.index, child.parent_fd, child.stop_fd = place, os.eventfd(0), os.eventfd(1)
+    with ExitStack() as stack:
+        listeners = {}
+        for number, transport in enumerate((TCP, TLS), FIRST_STREAM_LISTENER):
+            sock = stack.enter_context(open_socket(transport, here))
+            listeners[number] = StreamListener(number, transport, here, sock)
+            stack.enter_context(socket.create_connection(sock.getsockname())).sendall(b"\x16")
+            assert is_readable(sock, 5_000)
+        mailboxes = (Mailbox.open(4_096), Mailbox.open(4_096))
+        child.streams = StreamTables((*listeners.values(),), mailboxes, FlowTables(tables))
+        assert run(child) == 0
+        loop, counted = child.prepare.__self__.loop, child.tables.slots.counters(child.slot)
+        for connection in [*loop.connections.values()]:
+            loop.close(connection, "the test is over")
+    for fd in (child.parent_fd, child.stop_fd):
+        os.close(fd)
+    assert done == [child.config.streams.memory_mb, "files", "frozen", 50_000, "batch"]
+    assert (loop.flows, loop.wake_fd) == (tables[place], mailboxes[place].eventfd)
+    assert (loop.listeners_by_id, loop.handshaker.origins) == (listeners, ("https://phone.test",))
+    assert (counted.get(STREAMS_OPENED), loop.flows.state) == (2, NO_PROCESS)
+    assert counted.get(CERTIFICATE_DAYS_LEFT) == (0 if place else 29)
+
+
+def test_bans_are_checked_each_second_and_certificates_each_minute(child, monkeypatch):
+    def tick(events: list[int]) -> list[int]:
+        loop.now += 0.5
+        return [child.stop_fd] * (loop.now > 1_130)
+
+    poller, done = SimpleNamespace(register=lambda fd, _: done.append(f"watches {fd}")), []
+    child.stop_fd, child.parent_fd = -2, -3
+    loop = SimpleNamespace(now=1_000.0, wake_fd=-1, poller=poller, run_iteration=tick)
+    loop.wait_for_events = lambda longest: done.append(f"rests {longest}") or []
+    process: Any = StreamsProcess.__new__(StreamsProcess)
+    process.child, process.loop, process.flows = child, loop, FlowTable.create(0, 7)
+    process.dispatcher = WorkerDispatcher(child)
+    process.enforce_bans = lambda: done.append("bans")
+    process.reload_certificates = lambda: done.append(loop.now)
+    monkeypatch.setattr(Child, "heartbeat", lambda _: done.append(process.flows.state))
+    assert process.serve() == 0
+    watched = {f"watches {fd}": 1 for fd in (-1, -2, -3)}
+    assert Counter(done) == watched | {OPEN: 261, "rests 0.1": 260, "bans": 130, 1_060: 1, 1_120: 1}
+
+
+def test_all_certificate_files_are_watched_even_with_embedded_key(config, tmp_path):
+    first, second = tmp_path / "first.pem", tmp_path / "second.pem"
+    first.touch(), second.touch()
+    tls = TlsSettings.model_validate({"certificate": first, "more": [{"certificate": second}]})
+    config = config.model_copy(update={"tls": tls})
+    before = stat_tls_files(config)
+    os.utime(second, (1, 1))
+    assert stat_tls_files(config) != before
+    for owner in ((1, 0), (1, 1)) if os.geteuid() == 0 else ():
+        before = stat_tls_files(config)
+        os.chown(second, *owner)
+        assert stat_tls_files(config) != before, "we may read it from now on"
+
+
+def test_new_ban_closes_connections_as_another_ban_expires(child):
+    process: Any = StreamsProcess.__new__(StreamsProcess)
+    with harness() as server, server.call(), server.call():
+        process.child, process.loop = child, server.loop
+        for host in ("127.0.0.2", "127.0.0.1"):
+            child.tables.sources = FloodSourceTable.create(None, 64, unit=1_000, density=5, seed=7)
+            now_ms = int(1_000 * server.loop.now)
+            child.tables.sources.insert_and_ban(parse_source_key(host), now_ms + 9_000, now_ms)
+            process.enforce_bans()
+            assert bool(server.loop.connections) == (host == "127.0.0.2")
+
+
+def test_worker_started_after_streams_process_receives_messages(child):
+    inbox = Inbox.create(str(child.config.node.runtime_dir / inbox_file(5)), 65_536)
+    child.tables.shards.distribute([5])
+    WorkerDispatcher(child).report_unsent(b"BYE")
+    assert [data for *_, data in inbox.pop_batch(9)] == [UNSENT + b"BYE"]
+
+
+def test_draining_workers_get_their_own_calls_and_are_woken(child):
+    folder, places, inboxes = child.config.node.runtime_dir, (5, 6), []
+    for place in places:
+        inboxes.append(Inbox.create(str(folder / inbox_file(place)), 65_536))
+        DrainingCalls.create(str(folder / draining_calls_file(place))).add(place)
+        child.tables.places.init_slot(place, 2, WorkerCommand.DRAIN)
+        child.inbox_eventfds[place] = os.eventfd(0)
+        assert inboxes[-1].announce_sleep()
+    child.tables.places.announce_change()
+    delivery, phone = WorkerDispatcher(child), parse_address(b"127.0.0.1", 5060)
+    delivery.refresh_draining()
+    for place in places:
+        delivery.dispatch(place, FIRST_STREAM_LISTENER, phone, 9, b"%d" % place)
+    delivery.wake_workers()
+    for place, inbox in zip(places, inboxes, strict=True):
+        assert inbox.pop_batch(9) == [(FIRST_STREAM_LISTENER, phone.sockaddr, 9, b"%d" % place)]
+        assert is_readable(child.inbox_eventfds[place])
+        os.close(child.inbox_eventfds[place])

@@ -1,0 +1,245 @@
+"""Tests for the [cluster] section: defaults and error messages."""
+
+from __future__ import annotations
+
+import textwrap
+
+import pytest
+
+from proxy.cluster.settings import ClusterProtocolSettings, ClusterTimers
+from proxy.errors import ConfigError
+from tests.unit.workers.settings.test_config import loaded, mistakes
+from workers.settings.cluster import is_curve_key, parse_cluster_url, read_secret_key
+from workers.settings.cluster_rules import (
+    cluster_settings,
+    cluster_warnings,
+    gateway_quota_cluster,
+    profile_count_clusters,
+)
+from workers.settings.contents import CONTENTS, TABLES_ADDED_AFTER_0_1
+
+NODE = '[node]\nid = 1\nsecret = "0123456789abcdef"\n[cluster]\n'
+PEER = 'peers = { 2 = "tcp://127.0.0.2:6100" }\n'
+PAIR = NODE + 'bind = "tcp://127.0.0.1:6100"\ninsecure = true\n' + PEER
+KEY = "D:)Q[IlAW!ahhC2ac:9*A}h:p?([4%wOTJ%JR%cs"
+OTHER_KEY = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7"
+
+
+def test_two_node_cluster_defaults(tmp_path):
+    config = loaded(tmp_path, PAIR + 'tags = { vip = "backup", b = { address = "2001:DB8::9" } }\n')
+    cluster = config.cluster
+    assert cluster.is_used
+    assert cluster.cluster_ids == (1,)
+    assert cluster.tag_names == ("vip", "b")
+    assert cluster.tags["b"].address == "2001:db8::9"
+    assert str(cluster.peers[2]) == "127.0.0.2:6100"
+    assert config.replicated_contents(cluster) == {"location", "limits", "destinations"}
+    assert config.replicates("location")
+    assert not config.replicates("dialogs")
+
+
+def test_provisioned_selects_shared_database_tables(tmp_path):
+    config = loaded(tmp_path, PAIR + "provisioned = true\n")
+    assert {"subscriber", "domain", "dispatcher"} < set(config.cluster.provisioned)
+    assert config.uses_storage
+    assert loaded(tmp_path, PAIR + 'provisioned = ["a"]').cluster.provisioned == ("a",)
+    assert not loaded(tmp_path, PAIR + "provisioned = false").uses_storage
+
+
+def test_cluster_is_off_by_default(tmp_path):
+    config = loaded(tmp_path, "")
+    assert not config.cluster.is_used
+    assert config.cluster.clusters == ()
+    assert not config.replicates("location")
+
+
+def test_enabled_features_are_replicated(tmp_path):
+    calls = PAIR + "[dialog]\nenabled = true\ndefault_timeout = 50_000\n"
+    config = loaded(tmp_path, calls)
+    contents = config.replicated_contents(config.cluster)
+    shared = {"location", "dialogs", "subscriptions", "profiles", "limits", "destinations"}
+    assert contents == shared
+    # A call can reappear for as long as it may last, so its tombstone must be kept that long.
+    assert cluster_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s == 50_000
+    config = loaded(tmp_path, calls + "[push]\nurl = 'http://h'")  # likewise a push binding
+    assert cluster_settings(config, config.cluster, (2,)).timers.max_record_lifetime_s == 604_800
+    shared = loaded(tmp_path, PAIR + '[storage]\nmode = "sql-only"\n')
+    assert not shared.replicates("location")
+    cached = '[storage]\nmode = "full-sharing-cachedb-cluster"\nurls = ["redis://h"]'
+    assert loaded(tmp_path, PAIR + cached).replicates("location")
+
+
+@pytest.mark.parametrize(
+    ("text", "content"),
+    [
+        ("[dialog]\nenabled = true", "dialogs"),
+        ("[dialog]\nenabled = true", "subscriptions"),
+        ("[push]\nurl = 'http://h'", "waking"),
+        ("[location]\nsharing_tag = 'vip'", "waking"),
+        ("[tables.a]", "tables"),
+        ("[flood]\nwrong_passwords = 1", "tables"),
+        ("[flood]\nenabled = true", "tables"),
+    ],
+)
+def test_enabling_feature_adds_it_to_cluster_contents(tmp_path, text, content):
+    pair = PAIR + 'tags = { vip = "backup" }\n'
+    assert not loaded(tmp_path, pair).replicates(content)
+    assert loaded(tmp_path, pair + text).replicates(content)
+
+
+def test_intervals_are_converted_to_milliseconds(tmp_path):
+    given = """
+    beat_ms = 100
+    silence_ms = 900
+    seed_fallback_interval = 3
+    repair_seconds = 40
+    max_clock_lead_seconds = 7
+    enable_rerouting = false
+    seed = true
+    tags = { vip = "backup" }
+    """
+    config = loaded(tmp_path, PAIR.replace("id = 1", "id = 7") + textwrap.dedent(given))
+    pace = ClusterTimers(
+        heartbeat_ms=100,
+        failure_timeout_ms=900,
+        seed_wait_ms=3_000,
+        resync_interval_ms=40_000,
+        max_record_lifetime_s=7_200,
+    )
+    assert cluster_settings(config, config.cluster, (2,)) == ClusterProtocolSettings(
+        7, (2,), seed=True, tags=("vip",), timers=pace, rerouting=False, max_lead_ms=7_000
+    )
+
+
+def test_clusters_with_different_contents(tmp_path):
+    further = '[[cluster.further]]\nid = 2\nseed = true\ncontents = ["limits"]\n' + PEER
+    tags = 'tags = { vip = "backup" }\n'
+    third = f'[[cluster.further]]\nid = 3\ncontents = ["tables", "profiles"]\n{PEER}'
+    third += 'tags.b = "backup"\n[dialog]\nenabled = true'
+    config = loaded(tmp_path, PAIR + 'contents = ["location"]\n' + tags + further + third)
+    assert profile_count_clusters(config) == [3]
+    assert all(map(config.replicates, ("location", "limits", "tables")))
+    assert (config.cluster.cluster_ids, config.cluster.tag_names) == ((1, 2, 3), ("vip", "b"))
+    assert config.replicated_contents(config.cluster.further[0]) == {"limits"}
+    settings = cluster_settings(config, config.cluster.further[0], (2,))
+    assert (settings.node, settings.cluster, settings.peers) == (1, 2, (2,))
+    assert settings.tags == ()
+    assert settings.validate() == []
+    seeds = [cluster_settings(config, each, (2,)).seed for each in config.cluster.clusters]
+    assert seeds == [False, True, False]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "hearing", "dividing"),
+    [
+        (["location"], ["limits"], [], 0),
+        (["profiles"], ["limits"], [1], 1),
+        (["dialogs", "profiles"], ["limits"], [], 1),
+        (["dialogs", "profiles"], ["profiles"], [2], 2),
+        (["dialogs"], ["limits"], [], 1),
+        (["profiles"], ["profiles"], [1, 2], 1),
+    ],
+)
+def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
+    tmp_path, first, second, hearing, dividing
+):
+    """Otherwise each call would count twice and half of a gateway's channels would stay unused."""
+    further = f"[[cluster.further]]\nid = 2\ncontents = {second}\n{PEER}"
+    text = f"{PAIR}contents = {first}\n{further}"
+    config = loaded(tmp_path, f"{text}[dialog]\nenabled = true\n")
+    assert (profile_count_clusters(config), gateway_quota_cluster(config)) == (hearing, dividing)
+    lives = [
+        cluster_settings(config, each, ()).timers.max_record_lifetime_s
+        for each in config.cluster.clusters
+    ]
+    assert lives == [43_200 if "dialogs" in first else 7_200, 7_200]
+
+
+def test_first_version_nodes_receive_only_tables_they_know():
+    assert {
+        each.name for each in CONTENTS if each.table and each.table not in TABLES_ADDED_AFTER_0_1
+    } == {*("location", "dialogs", "destinations")}
+
+
+def test_key_file_and_peer_keys_are_loaded(tmp_path):
+    (tmp_path / "key").write_text(KEY + "\n")
+    (tmp_path / "key").chmod(0o600)
+    keys = f'key_file = "key"\npeer_keys = {{ 2 = "{OTHER_KEY}" }}\n'
+    config = loaded(tmp_path, PAIR.replace("insecure = true\n", keys))
+    assert config.cluster.key_file is not None
+    assert read_secret_key(config.cluster.key_file) == KEY
+    listed = PAIR.replace("insecure = true\n" + PEER, keys + "from_database = true\n")
+    assert loaded(tmp_path, listed).uses_storage
+    assert loaded(tmp_path, listed).cluster.peer_keys == {2: OTHER_KEY}, "of nodes in the table"
+
+
+def test_inconsistent_keys_are_reported(tmp_path):
+    keys = f'key_file = "key"\npeer_keys = {{ 3 = "{KEY}", 4 = "{KEY}" }}\n'
+    text = PAIR.replace("insecure = true\n", keys)
+    text += "[[cluster.further]]\nid = 2\ncontents = []\npeers.5 = 'tcp://127.0.0.5'"
+    assert [each.partition(" (")[0] for each in mistakes(tmp_path, text)] == [
+        f'6: [cluster] key_file "{tmp_path / "key"}" cannot be read: No such file or directory',
+        "7: [cluster] peer_keys gives two nodes the same key",
+        "7: [cluster] peer_keys has a key for node 3, 4, which is not a peer",
+        "7: [cluster] peer_keys lacks the public key of node 2, 5",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("mode", "text", "words"),
+    [
+        (0o644, KEY, "is readable by other users: chmod 600"),
+        *((mode, KEY, "is readable by other users") for mode in (0o620, 0o602, 0o601)),
+        (0o600, KEY[1:], "contains no secret key"),
+        (0o600, "\xff", "contains no secret key"),
+    ],
+)
+def test_invalid_key_file_is_rejected(tmp_path, mode, text, words):
+    file = tmp_path / "key"
+    file.write_text(text, encoding="latin-1")
+    file.chmod(mode)
+    with pytest.raises(ConfigError, match=words):
+        read_secret_key(file)
+    file.write_text(KEY)
+    file.chmod(0o640)
+    assert read_secret_key(file) == KEY
+
+
+def test_is_key_validates_z85():
+    assert is_curve_key(KEY)
+    assert not is_curve_key(KEY[:-5] + "#" * 5)  # five characters that encode more than 32 bits
+    assert not is_curve_key(KEY[:-1] + " ")
+    assert [is_curve_key(last * 8) for last in ("%nSc0", "%nSc1")] == [True, False]
+
+
+@pytest.mark.parametrize("url", ["bin:10.0.0.1:5555", "bins://10.0.0.1", "tcp://10.0.0.1"])
+def test_cluster_url_schemes_are_accepted(url):
+    assert str(parse_cluster_url(url)) == "10.0.0.1:5555"
+
+
+def test_sharing_tag_must_be_defined_in_cluster(tmp_path):
+    good = PAIR + 'tags = { vip = "backup" }\n[dialog]\nsharing_tag = "vip"\n'
+    assert loaded(tmp_path, good).dialog.sharing_tag == "vip"
+    wrong = PAIR + '[dialog]\nsharing_tag = "vip"\n[location]\nsharing_tag = "other"\n'
+    assert mistakes(tmp_path, wrong) == [
+        '9: [dialog] sharing_tag: [cluster] tags has no "vip"',
+        '11: [location] sharing_tag: [cluster] tags has no "other"',
+    ]
+    alone = '[dialog]\nsharing_tag = "vip"\n'
+    assert mistakes(tmp_path, alone) == ['2: [dialog] sharing_tag: [cluster] tags has no "vip"']
+
+
+def test_warns_when_cluster_has_tags_but_dialogs_have_none(tmp_path):
+    tags, dialog = 'tags = { vip = "backup", b = "backup" }\n', "[dialog]\nenabled = true\n"
+    (told,) = cluster_warnings(loaded(tmp_path, PAIR + tags + dialog))
+    assert told.startswith('[dialog] has no sharing_tag, such as "vip": ')
+    for text in (PAIR + dialog, PAIR + tags, PAIR + tags + dialog + 'sharing_tag = "vip"\n'):
+        assert not [*cluster_warnings(loaded(tmp_path, text))]
+
+
+@pytest.mark.parametrize("wrong", ["seed = 3", 'contents = ["dialogs"]'])
+def test_error_in_last_cluster_reports_correct_line(tmp_path, wrong):
+    further = f'[[cluster.further]]\nid = 2\ncontents = ["limits"]\n{PEER}'
+    text = f'{PAIR}contents = ["location"]\n{further}[[cluster.further]]\nid = 3\n{PEER}{wrong}\n'
+    with pytest.raises(ConfigError, match=rf"toml:{len(text.splitlines())}: \[cluster"):
+        loaded(tmp_path, text)

@@ -1,0 +1,471 @@
+"""Tests that each setting fixed at startup reaches the object that it configures."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import orjson
+import pytest
+
+from proxy.core.registry import Features
+from proxy.dialog.deadlines import DialogIntervals
+from proxy.features.auth.authentication import AuthenticationRules
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.limits.algorithms import RED, SBT
+from proxy.limits.feedback import Gains
+from proxy.limits.source import parse_source_key
+from proxy.shm import pipe_view
+from proxy.shm.pipe_layout import PipeTiming
+from proxy.shm.table_ids import DIALOGS, LOCATION
+from proxy.sip.digest_algorithms import MD5, SHA_256, SHA_512_256
+from proxy.streams.admission import ConnectionAdmission
+from proxy.versions.hlc import HybridClock
+from tests.scenarios.world import World, address
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.cli.roles import child_specs
+from workers.runtime.dialogs import (
+    build_dialog_rules,
+    create_dialog_tracker,
+    create_subscriptions,
+    dialog_rules_of,
+    enable_dialog_tracking,
+)
+from workers.settings.cluster import DEFAULT_TIMING
+from workers.settings.routing_rules import (
+    apply_limits,
+    build_auth_rules,
+    build_rate_limiter,
+    build_script_tables,
+)
+from workers.settings.sections import Config
+from workers.settings.streams import max_connections_by_rlimit
+from workers.storage.mirror import default_domain, omitted_location_domain
+from workers.storage.process import mirror_write_intervals
+from workers.streams.handshake import Handshaker
+from workers.streams.process import build_stream_limits
+from workers.supervisor.resources import LogOutput
+from workers.tables.cluster import inherit_cluster_page
+from workers.tables.dialogs import dialog_intervals
+from workers.tables.limits import declare_pipes, pipe_timing
+from workers.tables.shared_files import open_tables
+from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, build_query_cache
+from workers.udp import authentication
+from workers.udp.anycast import setup_anycast_router
+from workers.udp.authentication import create_nonces
+from workers.udp.process import build_home_nodes, create_resolver, setup_delayed_responses
+from workers.udp.revision import build_identity
+
+GIVEN: dict[str, dict[str, Any]] = {
+    "auth": {
+        "enabled": True,
+        "cache": 5_000,
+        "cache_ttl": 70,
+        "negative_ttl": 7,
+        "stale_seconds": 700,
+        "nonces": 3_000,
+        "nonce_lifetime": 70,
+        "bind_source": True,
+    },
+    "dialog": {
+        "enabled": True,
+        "capacity": 300,
+        "hash_size": 1_500,
+        "race_condition_timeout": 8,
+        "options_ping_interval": 41,
+        "reinvite_ping_interval": 301,
+        "delete_delay": 7,
+    },
+    "flood": {
+        "enabled": True,
+        "capacity": 5_000,
+        "reqs_density_per_unit": 3,
+        "sampling_time_unit": 5,
+    },
+    "push": {"url": "http://192.0.2.9/push", "calls": 25},
+    "ratelimit": {
+        "capacity": 33,
+        "expire_time": 90,
+        "limit_per_interval": True,
+        "slot_period": 500,
+        "timer_interval": 7,
+        "window_size": 4,
+    },
+    "storage": {
+        "mode": "single-instance-sql-write-through",
+        "list_bytes": 9_024,
+        "parked": 17,
+        "wait_seconds": 2.5,
+    },
+    "registrar": {"retry_after": 9, "max_expires": 9_000},
+    "workers": {"inbox_bytes": 262_144},
+    "limits": {"timer_c_seconds": 500},
+    "streams": {
+        "connections": 20,
+        "per_source": 3,
+        "handshakes": 7,
+        "trusted": ["192.0.2.0/24"],
+        "proxies": ["198.51.100.7"],
+        "origins": ["https://phone.example.com"],
+        "unsent_bytes": 70_000,
+    },
+}
+
+
+@pytest.fixture
+def config(config: Config) -> Config:
+    """Return a configuration in which every value of `GIVEN` differs from its default."""
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    given = Config.model_validate({**kept, **GIVEN})
+    usual = Config()
+    for section, values in GIVEN.items():
+        for name in values:
+            assert getattr(getattr(given, section), name) != getattr(getattr(usual, section), name)
+    return given
+
+
+def test_ratelimit_settings_reach_pipes_table(config, child):
+    timing = PipeTiming(
+        timer_interval=7_000,
+        window_size=4_000,
+        slot_period=500,
+        limit_per_interval=True,
+        expire_time=90_000,
+    )
+    assert pipe_timing(config.ratelimit) == timing == child.tables.pipes.timing
+    assert child.tables.pipes.capacity == 33
+
+
+def test_flood_settings_reach_sources_table(child):
+    sources = child.tables.sources
+    assert (sources.unit, sources.density) == (5_000, 3)
+    assert sources.sets * 4 == 8_192, "the next power of two"
+
+
+def test_configured_limits_apply_from_startup(config, log):
+    """If only wrong passwords lead to a ban, the request rate is unlimited."""
+    config = with_setting(config, "ratelimit", "pipes", ({"name": "own", "limit": 0},))
+    config = with_setting(config, "flood", "wrong_passwords", 3)
+    tables = open_tables(with_setting(config, "flood", "enabled", False), log)
+    (pipe,) = pipe_view.list_pipes(tables.pipes, 1_000)
+    assert (pipe.name, pipe.limit) == (b"own", 0)
+    assert pipe_view.get_gains(tables.pipes) == Gains()
+    assert tables.sources is not None
+    assert tables.sources.density > 10_000_000
+    tables.close(clean=True)
+
+
+def test_dialog_settings_reach_dialog_table(config, child):
+    wanted = DialogIntervals(options_ping=41, reinvite_ping=301, race_condition=8, delete_delay=7)
+    assert dialog_intervals(config.dialog) == wanted
+    assert (child.tables.dialogs.capacity, child.tables.dialogs.hash_size) == (300, 1_024)
+    assert child.tables.dialogs.id_epoch() > 1_700_000_000, "no start gives an id again"
+
+
+def test_dialog_setup_timeout_follows_timer_c(config, child):
+    config = with_setting(config, "dialog", "sharing_tag", "vip")
+    child.config = with_setting(config, "limits", "timer_c_seconds", 1_000)
+    rules = dialog_rules_of(child)
+    assert build_dialog_rules(config.dialog, 7, 180, replicated=True).replicated
+    assert (rules.setup_seconds, rules.tag, rules.anycast) == (1_120, b"vip", False)
+    cluster = config.cluster.model_copy(update={"anycast": True})
+    child.config = config.model_copy(update={"cluster": cluster})
+    assert (dialog_rules_of(child).anycast, dialog_rules_of(child).replicated) == (True, False)
+
+
+def test_worker_uses_one_clock_for_all_versions(child, tmp_path_factory):
+    """Two clocks could issue the same version twice."""
+    worker = World(tmp_path_factory.mktemp("world")).worker
+    enable_dialog_tracking(child, worker)
+    assert worker.features[CallTracker].tracker.store.clock is worker.clock
+
+
+def test_profiles_and_sharing_tag_reach_dialogs_and_subscriptions(config, child):
+    said = {"profiles": ["customer"], "profiles_no_value": ["all"], "sharing_tag": "vip"}
+    for name, value in said.items():
+        child.config = with_setting(child.config, "dialog", name, value)
+    names = create_dialog_tracker(child, HybridClock()).store.profiles.names
+    assert (names[b"customer"], names[b"all"]) == (True, False)
+    subscriptions = create_subscriptions(child, HybridClock())
+    assert (subscriptions.node, subscriptions.tag) == (7, b"vip")
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_pipe_uses_its_own_algorithm_or_the_default(config, child, is_listed):
+    """This holds for a pipe declared at startup and for one that a policy recreates."""
+    declared = ({"name": "own", "limit": 2, "algorithm": "SBT"}, {"name": "usual", "limit": 3})
+    config = with_setting(config, "ratelimit", "pipes", declared)
+    config = with_setting(config, "ratelimit", "default_algorithm", "RED")
+    pipes = child.tables.pipes
+    if is_listed:
+        declare_pipes(pipes, config)
+    else:
+        asked = build_rate_limiter(config, pipes, child.tables.slots.counters(child.slot))
+        assert asked.check("own", None, None, 1.0)
+        assert asked.check("usual", None, None, 1.0)
+    shown = [each[:3] for each in pipe_view.list_pipes(pipes, 1_000)]
+    assert shown == [(b"own", SBT, 2), (b"usual", RED, 3)]
+
+
+def test_timeouts_and_transaction_limit_reach_worker():
+    worker: Any = SimpleNamespace(layer=SimpleNamespace())
+    limits = {"timer_c_seconds": 99, "transactions": 77}
+    given = {"resolver": {"failover_seconds": 7.5}, "limits": limits}
+    apply_limits(Config.model_validate(given), worker)
+    assert (worker.dns_failover_s, worker.timer_c, worker.layer.capacity) == (7.5, 99, 77)
+
+
+def test_auth_settings_reach_authentication_rules(config):
+    said = {
+        "algorithms": ["SHA-512-256", "SHA-256", "MD5"],
+        "realm": "voice",
+        "qop": "auth-int",
+        "use_domain": False,
+    }
+    switched = {"calculate_ha1": True, "check_uri": False, "allow_rfc2069": True}
+    given = Config.model_validate({"auth": said | switched, "node": {"domains": ["a.test", "b"]}})
+    wanted = AuthenticationRules(
+        algorithms=(SHA_512_256, SHA_256, MD5),
+        realm=b"voice",
+        default_realm=b"a.test",
+        qop=b"auth-int",
+        use_domain=False,
+        calculate_ha1=True,
+        check_uri=False,
+        allow_rfc2069=True,
+    )
+    found = build_auth_rules(given, b"192.0.2.1")
+    for name in ("default_realm", *said, *switched):
+        assert getattr(found, name) == getattr(wanted, name), name
+    assert build_auth_rules(Config(), b"192.0.2.1").default_realm == b"192.0.2.1"
+
+
+def test_policy_table_uses_configured_lifetime():
+    config = Config.model_validate({"tables": {"kept": {"seconds": 77}}})
+    worker: Any = SimpleNamespace(clock=None, counters=None)
+    files: Any = {"kept": None}
+    assert build_script_tables(config, files, worker)["kept"]._default_ttl_s == 77
+
+
+def test_resolver_uses_configured_servers_and_timeout(config, child):
+    child.config = with_setting(config, "resolver", "timeout_seconds", 0.5)
+    child.config = with_setting(child.config, "resolver", "nameservers", ["192.0.2.53"])
+    resolver = create_resolver(child, lambda *_: None)
+    assert (resolver._servers, resolver._timeout) == (["192.0.2.53"], 0.5)
+    resolver.close()
+
+
+def test_location_table_and_inboxes_have_configured_size(child):
+    assert child.tables.location.capacity == 1_000
+    assert {each.size for each in child.tables.inboxes if each is not None} == {262_144}
+
+
+def test_push_table_capacity_follows_calls_setting(child):
+    assert child.tables.waking.capacity == 4 * 25
+
+
+@pytest.mark.parametrize(
+    ("node", "own"), [(1, b"10.0.0.10:5060"), (2, b"10.0.0.10:5060"), (9, b"")]
+)
+def test_home_nodes_are_mapped_to_site_addresses(config, child, node, own):
+    homes = {"10.0.0.10": [1, 2], "10.1.0.10:5060": [3]}
+    peers = {number: f"tcp://127.0.0.{number}" for number in {1, 2, 3} - {node}}
+    cluster = {"bind": "tcp://127.0.0.1", "peers": peers, "insecure": True, "homes": homes}
+    ours = {**config.node.model_dump(), "id": node}
+    child.config = Config.model_validate({"node": ours, "cluster": cluster})
+    found: Any = build_home_nodes(child, None)  # type: ignore[arg-type]
+    assert found.own == own
+    assert found.others[3] == b"10.1.0.10:5060"
+    assert (2 in found.others) == (node == 9)
+
+
+def test_rows_omit_default_domain_without_use_domain(config, child):
+    assert omitted_location_domain(child) == b""
+    child.config = with_setting(config, "storage", "use_domain", False)
+    assert omitted_location_domain(child) == b"example.com"
+    child.config = Config.model_validate({"listen": {"udp": ["[2001:db8::5]:5060"]}})
+    assert default_domain(child) == b"[2001:db8::5]"
+
+
+@pytest.mark.parametrize(
+    ("modes", "seconds"),
+    [
+        (("single-instance-sql-write-through", "realtime"), (0.0, 0.0)),
+        (("single-instance-sql-write-back", "delayed"), (4.0, 77.0)),
+    ],
+)
+def test_database_write_intervals_follow_settings(modes, seconds):
+    storage = {"mode": modes[0], "interval_seconds": 4}
+    dialog = {"enabled": True, "db_mode": modes[1], "db_update_period": 77}
+    config = Config.model_validate({"storage": storage, "dialog": dialog})
+    assert mirror_write_intervals(config) == dict(zip((LOCATION, DIALOGS), seconds, strict=True))
+
+
+def test_auth_tables_have_configured_size(child):
+    access = child.tables.access
+    assert access.answers.capacity == 5_000
+    assert 3_000 <= access.nonces.capacity < 6_000
+    assert access.nonces.lifetime_ms == 70_000
+    assert {access.lists.max_list_bytes, access.extra_lists.max_list_bytes} == {9_024}
+
+
+def test_credential_cache_uses_configured_ttls(config, child):
+    answers = build_query_cache(config.auth, child.tables.access)
+    assert (answers.ttl, answers.negative_ttl, answers.stale_seconds) == (70, 7, 700)
+
+
+def test_greeter_uses_configured_origins_and_proxies(config):
+    greeter = Handshaker(config.streams, None)
+    assert greeter.origins == ("https://phone.example.com",)
+    assert parse_source_key("198.51.100.7") in greeter.trusted_proxies
+
+
+def test_tombstone_grace_covers_maximum_clock_lead(config, log):
+    peer = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "insecure": True}
+    cluster = {**peer, "max_clock_lead_seconds": 7, "tags": {"vip": "backup"}}
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    config = Config.model_validate({**kept, "cluster": cluster})
+    tables = open_tables(config, log)
+    assert tables.cluster is not None
+    for page in (tables.cluster, inherit_cluster_page(tables.cluster.arena, config)):
+        assert page.expiry_horizon()[:2] == (config.node.id, DEFAULT_TIMING.grace_s + 14)
+        assert page.has_tag(b"vip")
+    tables.close(clean=True)
+
+
+def test_clean_shutdown_marks_every_table_clean(config, log):
+    for _ in range(2):
+        tables = open_tables(config, log)
+        lasting = [
+            *(tables.location, tables.dialogs, tables.subscriptions, tables.destinations),
+            *(tables.answers, tables.waking, *tables.scripts.values()),
+        ]
+        found = [each.recovery_result for each in lasting]
+        tables.close(clean=True)
+    assert len(found) == 7
+    assert all(each is not None and each.was_clean and each.same_boot for each in found)
+
+
+def test_each_list_has_a_page_to_itself(child):
+    lists = (DOMAINS_LIST, ADDRESSES_LIST, DIALPLAN_LIST)
+    places = [child.tables.access.locate_list(each) for each in lists]
+    for number, (page, place) in zip(lists, places, strict=True):
+        page.publish(place, [[b"%d" % number]])
+    assert [page.read(place)[1] for page, place in places] == [[[b"%d" % each]] for each in lists]
+
+
+def test_nonce_settings_and_default_realm_apply_from_startup(config, child):
+    nonces = create_nonces(child, config.auth)
+    assert (nonces.lifetime_ms, nonces.binds_source) == (70_000, True)
+    child.config, child.listeners = Config(), [address(f"192.0.2.{n}:5060") for n in (5, 6)]
+    assert authentication.auth_rules_for_child(child).default_realm == b"192.0.2.5"
+
+
+def test_no_two_workers_make_the_same_nonce(config, child):
+    origins = set()
+    for node in (7, 8):
+        child.config = with_setting(config, "node", "id", node)
+        for child.index in (0, 1):
+            origins.add(create_nonces(child, config.auth).origin)
+    assert len(origins) == 4
+
+
+@pytest.mark.parametrize(
+    ("changed", "seen"),
+    [
+        (("storage", "list_bytes", 90_048), lambda access: access.lists.max_list_bytes),
+        (("auth", "nonces", 2_000), lambda access: access.nonces.capacity),
+        (("auth", "nonce_lifetime", 90), lambda access: access.nonces.lifetime_ms),
+        (("auth", "nonce_lifetime", 60), lambda access: access.nonces.lifetime_ms),
+    ],
+)
+def test_auth_table_files_are_recreated_when_settings_change(config, log, changed, seen):
+    found, other = [], with_setting(config, *changed)
+    for settings in (config, config, other, other):
+        tables = open_tables(settings, log)
+        found.append((seen(tables.access), tables.access.nonces.count))
+        tables.access.nonces.record_use(1, 1 << 41, 1, 0, 1)
+        tables.close(clean=True)
+    values, in_use = zip(*found, strict=True)
+    assert values[0] == values[1] != values[2] == values[3]
+    assert in_use == (0, 1, changed[0] == "storage", 1), "no password is asked twice"
+
+
+def test_write_through_wait_uses_configured_limits(child):
+    worker: Any = SimpleNamespace(clock=None, internal_messages={}, features=Features())
+    parked = setup_delayed_responses(child, worker)
+    assert (parked.wait_s, parked.limit) == (2.5, 17)
+    assert parked.retry_after == b"Retry-After: 9\r\n"
+
+
+def test_streams_process_uses_configured_connection_limits(config):
+    bounds = build_stream_limits(config)
+    assert (bounds.connections, bounds.per_source, bounds.handshakes) == (20, 3, 7)
+    assert (bounds.unsent_bytes, bounds.registered_idle_s, bounds.ringing_idle_s) == (
+        70_000,
+        9_060.0,
+        532.0,
+    )
+    exempt = {
+        host: bounds.is_exempt(parse_source_key(host))
+        for host in ("192.0.2.9", "198.51.100.7", "198.51.100.8")
+    }
+    assert [*exempt.values()] == [True, True, False]
+    many = config.streams.model_copy(update={"connections": 1 << 40})
+    bounds = build_stream_limits(config.model_copy(update={"streams": many}))
+    assert bounds.connections == max_connections_by_rlimit(), "as many as there may be descriptors"
+
+
+def test_admission_enforces_per_source_limit_and_bans(config):
+    admission = ConnectionAdmission(build_stream_limits(config))
+    stranger, trusted = parse_source_key("203.0.113.1"), parse_source_key("192.0.2.9")
+    assert [admission.try_admit(stranger) for _ in range(4)] == [True, True, True, False]
+    assert all(admission.try_admit(trusted) for _ in range(4))
+    admission.banned = frozenset({trusted})
+    assert not admission.try_admit(trusted)
+    assert admission.open_count == 7
+    for admission.open_count, admission.handshakes in ((19, 6), (20, 7)):
+        assert admission.is_full == (admission.open_count == 20)
+        assert admission.is_at_handshake_limit == (admission.handshakes == 7)
+
+
+def test_child_counts_and_grace_periods_follow_settings():
+    pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}}
+    given: dict[str, Any] = {name: {"enabled": True} for name in ("auth", "dialog", "lookups")}
+    given |= {"listen": {"tcp": ["127.0.0.1"]}, "streams": {"processes": 2}, "cluster": pair}
+    given["workers"] = {"udp": 3, "grace_seconds": 7}
+    specs = child_specs(Config(**given))
+    found = {each.role: (each.count, each.grace_s) for each in specs}
+    assert [each.role for each in specs if each.starts_before_workers] == ["storage"]
+    assert [each.role for each in specs if each.reads_sockets] == ["udp worker"]
+    assert [each.role for each in specs if each.upgrade_grace_s == 30] == ["control"]
+    always = dict.fromkeys(("timekeeper", "tracer", "control"), (1, 7)) | {"udp worker": (3, 7)}
+    wanted = {"lookups": (1, 7), "storage": (1, 17), "notifier": (1, 7), "clusterer": (1, 11)}
+    assert found == always | wanted | {"streams": (2, 7)}
+    assert {each.role for each in child_specs(Config())} == always.keys()
+    assert child_specs(Config.model_validate({"dialog": {"enabled": True}}))[0].role == "notifier"
+
+
+def test_log_settings_reach_log_output(tmp_path):
+    file = tmp_path / "a.log"
+    log = {"level": "error", "format": "json", "file": file}
+    output = LogOutput.open(Config.model_validate({"log": log}))
+    output.supervisor_log().warning("a"), output.supervisor_log().error("b")
+    output.sink.flush()
+    assert [orjson.loads(line)["event"] for line in file.read_bytes().splitlines()] == ["b"]
+
+
+def test_anycast_nodes_identify_themselves(config, child):
+    def said() -> list[bool]:
+        worker: Any = SimpleNamespace(internal_messages={}, dialogs=None)
+        nonces, calls = create_nonces(child, child.config.auth), dialog_rules_of(child)
+        worker.identity = build_identity(child)
+        in_via = b";node=7;" in worker.identity.vias[0]
+        siblings = setup_anycast_router(child, worker)
+        tells = siblings is not None and worker.send_to_anycast_peers == siblings.broadcast_copy
+        return [in_via, nonces.node == 7, calls.anycast, tells]
+
+    child.listeners = [address("192.0.2.5:5060")]
+    assert not any(said())
+    child.config = with_setting(config, "cluster", "anycast", True)
+    assert all(said())

@@ -1,0 +1,163 @@
+"""Tests that each reloadable setting reaches the worker, converted to the worker's unit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.user_lookup import UserLookup
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.policy_tools.ratelimit import Ratelimit
+from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.topology_hiding.filter import TopologyHiding
+from proxy.limits.algorithms import RED
+from proxy.limits.source import parse_source_key
+from proxy.sip.digest_algorithms import MD5
+from tests.unit.features.auth.digest_auth import AuthWorld
+from workers.settings.policy_script import load_policy
+from workers.settings.reloadable import RELOADABLE_SETTINGS
+from workers.settings.sections import Config
+from workers.settings.storage import DialogSettings
+from workers.udp.revision import WorkerRevision
+
+# Which part of a worker follows a setting: (section, setting, another value), and what it is then.
+# fmt: off
+FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
+    ("auth", "algorithms", ("MD5",)): (
+        lambda w: w.features[Authentication].rules.algorithms, (MD5,)),
+    ("auth", "allow_rfc2069", True): (
+        lambda w: w.features[Authentication].rules.allow_rfc2069, True),
+    ("auth", "bind_source", True): (lambda w: w.features[Authentication].nonces.binds_source, True),
+    ("auth", "cache_ttl", 70): (lambda w: w.features[UserLookup].cache.ttl, 70),
+    ("auth", "check_uri", False): (lambda w: w.features[Authentication].rules.check_uri, False),
+    ("auth", "negative_ttl", 7): (lambda w: w.features[UserLookup].cache.negative_ttl, 7),
+    ("auth", "nonce_lifetime", 60): (
+        lambda w: w.features[Authentication].nonces.lifetime_ms, 60_000),
+    ("auth", "qop", "auth-int"): (lambda w: w.features[Authentication].rules.qop, b"auth-int"),
+    ("auth", "realm", "voice"): (lambda w: w.features[Authentication].rules.realm, b"voice"),
+    ("auth", "stale_seconds", 700): (lambda w: w.features[UserLookup].cache.stale_seconds, 700),
+    ("dialog", "automatic", False): (lambda w: w.dialogs.store.rules.automatic, False),
+    ("dialog", "default_timeout", 600): (lambda w: w.dialogs.store.rules.default_timeout, 600),
+    ("dialog", "delete_delay", 7): (lambda w: w.dialogs.store.rules.intervals.delete_delay, 7),
+    ("dialog", "late_requests", "relay"): (lambda w: w.dialogs.store.rules.refuse_late, False),
+    ("dialog", "options_ping_interval", 41): (
+        lambda w: w.dialogs.store.rules.intervals.options_ping, 41),
+    ("dialog", "reinvite_ping_interval", 301): (
+        lambda w: w.dialogs.store.rules.intervals.reinvite_ping, 301),
+    ("dialog", "when_full", "refuse"): (lambda w: w.dialogs.store.rules.refuse_when_full, True),
+    ("flood", "remove_latency", 77): (lambda w: w.features[PolicyServices].bans._seconds, 77),
+    ("flood", "trusted", ("192.0.2.0/24",)): (
+        lambda w: parse_source_key("192.0.2.9") in w.features[PolicyServices].bans._trusted, True),
+    ("flood", "wrong_passwords", 9):
+        (lambda w: w.features[PolicyServices].bans._wrong_passwords, 9),
+    ("limits", "timer_c_seconds", 200): (lambda w: w.timer_c, 200.0),
+    ("limits", "transactions", 4_000): (lambda w: w.layer.capacity, 4_000),
+    ("metrics", "counters", ("abroad",)): (
+        lambda w: [*w.features[PolicyServices].custom_counters.values()], ["abroad"]),
+    ("node", "domains", ("c.example",)):
+        (lambda w: w.registrar.rules.domains.default_domain, b"c.example"),
+    ("overload", "answers_per_second", 77): (lambda w: w.shedder.max_reject_rate, 77.0),
+    ("overload", "retry_after", 33): (lambda w: w.shedder.retry_after, 33),
+    ("overload", "stale_ms", 800): (lambda w: w.shedder.stale_after, 0.8),
+    ("overload", "target_ms", 20): (lambda w: w.shedder.target_delay, 0.02),
+    ("push", "max_expires", 7_000): (lambda w: w.registrar.rules.push.max_expires, 7_000),
+    ("push", "seconds", 9): (lambda w: w.registrar.rules.push.timeout_s, 9.0),
+    ("push", "services", ("fcm",)): (lambda w: w.registrar.rules.push.providers, (b"fcm",)),
+    ("ratelimit", "default_algorithm", "RED"): (lambda w: w.features[Ratelimit]._default, RED),
+    ("registrar", "cseq_delay", 5): (lambda w: w.registrar.rules.cseq_delay, 5),
+    ("registrar", "default_expires", 900): (lambda w: w.registrar.rules.default_expires, 900),
+    ("registrar", "expires_jitter", 0.3): (lambda w: w.registrar.rules.expires_jitter, 0.3),
+    ("registrar", "max_contacts", 3): (lambda w: w.registrar.rules.max_contacts, 3),
+    ("registrar", "max_expires", 4_000): (lambda w: w.registrar.rules.max_expires, 4_000),
+    ("registrar", "min_expires", 90): (lambda w: w.registrar.rules.min_expires, 90),
+    ("registrar", "nat_expires", 120): (lambda w: w.registrar.rules.nat_expires, 120),
+    ("registrar", "path_mode", "none"): (lambda w: w.registrar.rules.accepts_path, False),
+    ("registrar", "retry_after", 9): (
+        lambda w: w.registrar.rules.retry_after, b"Retry-After: 9\r\n"),
+    ("registrar", "short_expires", "raise"): (lambda w: w.registrar.rules.rejects_too_brief, False),
+    ("registrar", "when_full", "replace"): (lambda w: w.registrar.rules.replace_when_full, True),
+    ("routing", "answer_seconds", 25): (lambda w: w.invite_timeout_s, 25.0),
+    ("routing", "emergency", ("110", "117", "118", "144")): (
+        lambda w: w.emergency.numbers, [b"110", b"117", b"118", b"144"]),
+}
+# fmt: on
+ELSEWHERE = {  # reloadable settings that are applied or tested elsewhere
+    ("dialog", "lamps_show_callers"): "the notifier",
+    ("dialog", "race_condition_timeout"): "the timekeeper",
+    ("dialog", "renegotiate"): "control, which transfers calls",
+    ("ratelimit", "pipes"): "test_flood_guard.py",
+    ("routing", "script"): "test_reload.py",
+}
+IDLE: Any = SimpleNamespace(  # a loop that reads nothing
+    set_flood_guard=lambda guard: None,
+    dispatch=SimpleNamespace(owns=lambda call_id: True),
+    sockets=[SimpleNamespace(siblings=None)],
+)
+SECTIONS = {section for section, _, _ in FOLLOWED}
+
+
+@pytest.fixture
+def config(config: Config) -> Config:
+    given = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    given |= {name: {"enabled": True} for name in ("auth", "dialog", "flood")}
+    return Config.model_validate({**given, "push": {"url": "http://192.0.2.9/"}})
+
+
+def test_every_reloadable_setting_is_covered():
+    known = {(section, name) for section, name, _ in FOLLOWED} | ELSEWHERE.keys()
+    live = {(section, name) for section in SECTIONS for name in RELOADABLE_SETTINGS[section]}
+    assert live == known
+
+
+@pytest.mark.parametrize(
+    ("changed", "seen"), FOLLOWED.items(), ids=[f"{where}-{name}" for where, name, _ in FOLLOWED]
+)
+def test_worker_applies_reloaded_setting(changed, seen, child, config, tmp_path):
+    section, name, value = changed
+    look, expected = seen
+    (tmp_path / "world").mkdir()
+    here = AuthWorld(tmp_path / "world", dialogs=DialogSettings(enabled=True))
+    child.listeners = here.listeners
+    found = []
+    for child.config in (config, with_setting(config, section, name, value)):
+        WorkerRevision(child, here.script).apply(here.worker, IDLE)
+        found.append(look(here.worker))
+    assert found[1] == expected != found[0]
+
+
+def test_worker_enables_features_that_reloaded_policy_uses(child, config, tmp_path):
+    text = """
+async def on_request(request): {}
+def on_reply(reply): pass
+async def find_password(user, domain): return None
+"""
+    (tmp_path / "world").mkdir()
+    here = AuthWorld(tmp_path / "world", dialogs=DialogSettings(enabled=True))
+    child.listeners, found = here.listeners, []
+    for act in ("request.hide()", "request.park()", "request.relay()"):
+        file = tmp_path / "policy.py"
+        file.write_text(text.format(act))
+        script, worker = load_policy(file), here.worker
+        WorkerRevision(child, script).apply(worker, IDLE)
+        assert (worker.on_reply, worker.features[PolicyServices].find_password) == (
+            script.on_reply,
+            script.find_password,
+        )
+        found.append(
+            (
+                worker.features[TopologyHiding].used_by_policy,
+                worker.features[CallTracker].stores_sdp,
+            )
+        )
+    assert found == [(True, False), (False, True), (False, False)]
+
+
+def with_setting(config: Config, section: str, name: str, value: object) -> Config:
+    """Return a copy of `config` with one setting changed."""
+    settings = getattr(config, section)
+    changed = type(settings).model_validate({**settings.model_dump(exclude_none=True), name: value})
+    return config.model_copy(update={section: changed})

@@ -1,0 +1,461 @@
+"""Tests for loading gateway tables from a database and publishing them to all processes."""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from copy import copy
+from datetime import datetime
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from sqlalchemy import make_url, text
+
+from proxy.cluster.destinations import GatewayStateStore
+from proxy.errors import ShmError
+from proxy.gateways import health
+from proxy.shm.gateway_table import DISABLED
+from proxy.storage.queries import QueryKind, StorageQuery
+from proxy.versions.hlc import HybridClock
+from tests.unit.workers.storage.test_row_sharing import empty_database
+from workers.control.commands import Commands, gateways
+from workers.control.commands.command import CommandError
+from workers.runtime.gateways import GatewaySource, build_gateways, sync_disabled_flags
+from workers.settings.gateways import GatewaySetSettings
+from workers.settings.sections import Config
+from workers.settings.value_types import Endpoint
+from workers.storage import gateway_rows, gateway_tables
+from workers.storage.database import Database
+from workers.storage.gateway_rows import resolve_socket
+from workers.storage.gateway_tables import (
+    KEPT_SNAPSHOTS,
+    RELOAD_WAIT_S,
+    RETRY_S,
+    GatewayTableLoader,
+    configured_tables,
+    describe_invalid_rows,
+)
+from workers.timekeeper.gateways import GatewayMonitor
+
+ROWS = (
+    "INSERT INTO dr_gateways (gwid, type, address, description) VALUES"
+    # Latin-1 ü, as written by an old tool
+    " ('a', 0, '192.0.2.1', CAST(x'fc' AS TEXT)), ('b', 0, '192.0.2.2', '')",
+    "INSERT INTO dr_carriers (carrierid, gwlist) VALUES ('cheap', 'a,b')",
+    "INSERT INTO dr_rules (groupid, prefix, priority, gwlist) VALUES"
+    " ('1', '49', 0, 'a'), ('2', '49', 0, '#cheap'), ('1', '4930', 0, 'b'), ('0', '49', 0, 'b')",
+    "INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:192.0.2.3')",
+)
+
+
+@pytest.fixture
+def config(config: Config) -> Config:
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    return Config.model_validate({**kept, "gateways": {"routes": {"table": "dr_gateways"}}})
+
+
+@pytest.fixture
+def database(child: Any, tmp_path: Path) -> Database:
+    url = f"sqlite:///{tmp_path}/rows.db"
+    (tmp_path / "rows.db").write_bytes(empty_database())
+    made = Database(url, child.log)
+    insert(made, *ROWS)
+    return made
+
+
+def insert(database: Database, *rows: str) -> None:
+    for row in rows:
+        database.transaction(lambda connection, row=row: connection.execute(text(row)))
+
+
+def offered(child: Any, gateways: dict[str, GatewaySetSettings]) -> Any:
+    """Return a copy of `child` as it would be after a reload with these gateway sets."""
+    made = copy(child)
+    made.config = child.config.model_copy(update={"gateways": gateways})
+    return made
+
+
+def wait_for(tables: GatewayTableLoader) -> None:
+    """Wait until the loader thread has read the tables."""
+    assert tables._thread is not None
+    tables._thread.join()
+
+
+def obey_commands(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make reload commands load the tables synchronously."""
+
+    def read(_question: bytes) -> bool:
+        tables._load(configured_tables(tables._child.config))
+        return True
+
+    monkeypatch.setattr(gateways, "storage_mailbox", lambda _: SimpleNamespace(put=read))
+
+
+def books(child: Any) -> set[str]:
+    return {each.name for each in child.config.node.runtime_dir.glob("*.book")}
+
+
+def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
+    tables = GatewayTableLoader(child, [database])
+    # the last generation has one digit more than the previous one
+    child.tables.gateways.publish_generation(8 - KEPT_SNAPSHOTS)
+    for _ in range(KEPT_SNAPSHOTS + 2):
+        tables._load(configured_tables(child.config))
+    last = child.tables.gateways.generation
+    assert books(child) == {f"gateways-{last - number}.book" for number in range(KEPT_SNAPSHOTS)}
+    assert len(tables._snapshots) == KEPT_SNAPSHOTS
+    tables._snapshots.clear()  # the process has exited
+    child.tables.gateways.publish_generation(0)  # as after a reboot
+    successor = GatewayTableLoader(child, [])
+    assert child.tables.gateways.generation == last
+    assert len(successor._snapshots) == 1, "it is held for those who have yet to open it"
+    began = time.monotonic()
+    successor.start_load_if_due(0.0), wait_for(successor)
+    assert child.tables.gateways.generation == last, "there is no database"
+    before = successor._thread
+    successor.start_load_if_due(began + RETRY_S - 0.1)
+    assert successor._thread is before, "it waits"
+    assert before.daemon, "a database that is silent does not hold up the end of the process"
+    successor._databases = [database]
+    successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
+    assert child.tables.gateways.generation == last + 1
+    successor.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
+    successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
+    successor.start_load_if_due(time.monotonic() + RETRY_S), wait_for(successor)
+    assert child.tables.gateways.generation == last + 2, "once"
+
+
+def test_unfinished_snapshot_falls_back_to_previous_one(child, database):
+    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
+    (child.config.node.runtime_dir / "gateways-2.book").write_bytes(bytes(8_192))
+    (child.config.node.runtime_dir / "gateways-copy.book").touch()
+    child.tables.gateways.publish_generation(0)
+    successor = GatewayTableLoader(child, [database])
+    assert child.tables.gateways.generation == 1
+    successor._load(configured_tables(child.config))
+    assert child.tables.gateways.generation == 2
+
+
+def test_next_database_is_read_when_first_is_unavailable(child, database, tmp_path, lines):
+    """There is no failover if the tables are missing: that is logged for the operator to fix."""
+    other, none = (Database(f"sqlite:///{tmp_path}/{name}", child.log) for name in ("no/a", "b"))
+    tables, read = GatewayTableLoader(child, [other, database, none]), []
+    for is_allowed in (True, False):
+        database.breaker.allowed = is_allowed
+        tables._load(configured_tables(child.config))
+        read.append((child.tables.gateways.generation, tables._load_requested))
+    assert read == [(1, False), (1, False)]
+    tables._databases = [database, Database(database.url, child.log)]
+    tables._load(configured_tables(child.config))
+    assert child.tables.gateways.generation == 2, "nor does one that is out of use hide the next"
+    assert sum('cannot load gateways reason="no such table' in line for line in lines) == 1
+
+
+def test_readers_see_latest_snapshot(child, database):
+    own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
+    child.config = offered(child, {"own": own, **child.config.gateways}).config
+    insert(database, "INSERT INTO dr_groups (username, domain, groupid) VALUES ('bob', 'a', 2)")
+    source, found = GatewaySource(child.config.node.runtime_dir, child.tables.gateways), []
+    for gateway in "bc":
+        GatewayTableLoader(child, [database])._load(configured_tables(child.config))
+        assert source.refresh(child.config.gateways)
+        router = build_gateways(source, child.tables.gateways).router
+        found.append([each.name for each in router.routes("4940", 0, random.random).members])
+        insert(database, f"UPDATE dr_rules SET gwlist = 'a,{gateway}' WHERE groupid = '0'")
+    assert (found, router.group_of("bob", "a")) == ([["b"], ["a", "b"]], 2)
+
+
+def test_reload_waits_limited_time_for_added_tables(child, database):
+    tables = GatewayTableLoader(child, [database])
+    tables.start_load_if_due(0.0), wait_for(tables)
+    read = child.tables.gateways.generation
+    own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
+    for same in ({}, {"own": own}):
+        wanted = offered(child, {**child.config.gateways, **same})
+        assert tables.prepare_reload(wanted) is not None, "no table is added"
+    another = {"routes": GatewaySetSettings(table="dispatcher")}
+    assert tables.prepare_reload(offered(child, another)) is None
+    more = {**child.config.gateways, "sets": GatewaySetSettings(table="dispatcher")}
+    wanted = offered(child, more)
+    assert tables.prepare_reload(wanted) is None
+    tables.start_load_if_due(0.0), wait_for(tables)
+    assert child.tables.gateways.generation == read + 1
+    commit = tables.prepare_reload(wanted)
+    assert commit is not None
+    child.config = wanted.config
+    commit(), tables.start_load_if_due(0.0), wait_for(tables)
+    assert child.tables.gateways.generation == read + 1, "they are not read twice"
+    other = offered(child, {**more, "c": GatewaySetSettings(table="load_balancer")})
+    began = time.monotonic()
+    assert tables.prepare_reload(other) is None
+    assert tables._pending_deadline >= began + RELOAD_WAIT_S
+    tables._pending_deadline -= RELOAD_WAIT_S
+    assert tables.prepare_reload(other) is not None
+
+
+def test_reload_waits_for_added_media_relay_table(child, database):
+    wanted = offered(child, {**child.config.gateways})
+    media = child.config.media.model_copy(update={"table": "rtpengine"})
+    wanted.config = wanted.config.model_copy(update={"media": media})
+    tables = GatewayTableLoader(child, [database])
+    assert tables.prepare_reload(wanted) is None
+    tables.start_load_if_due(0.0), wait_for(tables)
+    source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
+    source.refresh({})
+    assert source.table_data["engines"] == []
+
+
+@pytest.mark.parametrize(
+    ("held", "wanted", "read"),
+    [  # letters are sets, m is media relays; | is where the reload takes effect
+        ("", "", "|"),
+        ("am", "am", "am | am"),
+        ("am", "a", "am | a"),
+        ("m", "am", "m am |"),
+        ("am", "b", "am abm | b"),
+    ],
+)
+def test_tables_read_before_and_after_reload(child, held, wanted, read):
+    def with_tables(names: str) -> Any:
+        sets = {name: GatewaySetSettings(table="dispatcher") for name in names.strip("m")}
+        made = offered(child, sets)
+        media = child.config.media.model_copy(update={"table": "rtpengine" * ("m" in names)})
+        made.config = made.config.model_copy(update={"media": media})
+        return made
+
+    def turn() -> None:
+        tables.start_load_if_due(0.0)
+        if tables._thread:
+            wait_for(tables)
+
+    child.config, coming, seen = with_tables(held).config, with_tables(wanted), []
+    tables = GatewayTableLoader(child, [])
+    tables._load = lambda each: seen.append("".join(each.sets) + "m" * each.uses_relay_table)
+    turn()
+    while (commit := tables.prepare_reload(coming)) is None:
+        turn()
+    child.config = coming.config
+    commit(), seen.append("|"), turn()
+    assert " ".join(seen) == read
+
+
+def test_load_in_progress_is_visible_and_loads_are_serialized(child):
+    table, seen, may_end = child.tables.gateways, [], threading.Event()
+    table.set_loading(True)  # left set by a crashed process
+    tables = GatewayTableLoader(child, [])
+    assert not table.is_loading
+    tables._load = lambda _: (seen.append(table.is_loading), may_end.wait())
+    tables.start_load_if_due(0.0)
+    first = tables._thread
+    tables.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, [])), tables.start_load_if_due(0.0)
+    may_end.set()
+    assert tables._thread is first
+    tables.prepare_reload(offered(child, {}))  # must not discard the pending request
+    wait_for(tables), tables.start_load_if_due(0.0), wait_for(tables)
+    assert (seen, table.is_loading) == ([True, True], False)
+
+
+def test_load_uses_password_and_logs_lack_of_space(child, database, monkeypatch, lines):
+    own, urls = copy(database), []
+    own.url = make_url("mysql://us:secret@127.0.0.1/rows")
+
+    def no_room(*_: object) -> None:
+        raise ShmError("no room")
+
+    monkeypatch.setattr(
+        gateway_tables, "Database", lambda url, _, reading: urls.append(url) or database
+    )
+    monkeypatch.setattr(gateway_tables, "RouteTable", SimpleNamespace(write=no_room))
+    GatewayTableLoader(child, [own])._load(configured_tables(child.config))
+    assert (urls, database._connection) == (["mysql://us:secret@127.0.0.1/rows"], None)
+    assert 'cannot load gateways reason="no room"' in lines[-1]
+
+
+def test_ambiguous_socket_is_rejected():
+    listeners = {"udp": [Endpoint("192.0.2.1", port) for port in (5070, 5080)]}
+    with pytest.raises(ValueError, match="is not in"):
+        resolve_socket("udp:192.0.2.1", listeners)
+
+
+def test_faulty_rows_are_reported(child, database, tmp_path, monkeypatch, lines):
+    insert(
+        database,
+        "INSERT INTO dr_carriers (carrierid, gwlist) VALUES ('dear', 'a,gone')",
+        "INSERT INTO dialplan (dpid, pr, match_op, match_exp, match_flags, disabled)"
+        " VALUES (1, 0, 1, '(', 0, 0), (1, 0, 1, '[', 0, 0)",
+        "INSERT INTO address (ip, mask, port) VALUES ('192.0.2.7', 32, 0), ('nowhere', 32, 0),"
+        " ('192.0.2.8', 33, 0), ('192.0.2.9', 32, 70000)",
+        "UPDATE dr_gateways SET socket = 'udp:192.0.2.99' WHERE gwid = 'a'",
+    )
+    url = f"sqlite:///{tmp_path}/rows.db"
+    *addresses, plan, second, socket, carrier = describe_invalid_rows(url, child.config)
+    named = [each.partition(" is ignored: ")[0] for each in (*addresses, second)]
+    assert named == ["address 2", "address 3", "address 4", "dialplan 2"]
+    assert socket == "dr_gateways 1: socket 'udp:192.0.2.99' is not in [listen] udp"
+    assert plan.startswith("dialplan 1 is ignored: '(' is not a valid Python regular expression")
+    assert carrier == "dr_carriers 2: gwlist refers to unknown gone"
+    own = GatewaySetSettings.model_validate({"members": {n: {"uri": "sip:h"} for n in "xy"}})
+    monkeypatch.setattr(gateway_rows, "MAX_GATEWAYS", 5)  # x, y, two carriers, a
+    found = describe_invalid_rows(url, offered(child, {**child.config.gateways, "own": own}).config)
+    assert found[5] == "dr_gateways 2 is ignored: the limit of 5 gateways and carriers is reached"
+    monkeypatch.undo()
+    rules = ", ".join(["('x', '1', 'a'), ('1', '49', 'a,gone')"] * 21)
+    insert(database, f"INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES {rules}")
+    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
+    assert sum("gateway row ignored table=dr_rules row=" in line for line in lines) == 20
+    assert sum("gateway row used in part table=" in line for line in lines) == 20
+    assert "gateway row used in part table=dr_gateways row=1 " in lines[-21]
+    assert (
+        'gateway row used in part table=dr_carriers row=2 reason="gwlist refers to unknown gone'
+        in lines[-20]
+    )
+    assert "gateways loaded gateways=2 prefixes=4 ignored=21" in lines[-1]
+    assert ("ERROR" in lines[-22].upper(), "WARNING" in lines[-2].upper()) == (True, True)
+
+
+def test_all_sets_are_counted_and_rules_see_only_their_own_table(child, database, lines):
+    insert(
+        database,
+        "INSERT INTO dispatcher (setid, destination) VALUES (2, 'sip:192.0.2.4')",
+        "INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES ('1', '1', 'ds1')",
+    )
+    sets = {"sets": GatewaySetSettings(table="dispatcher"), **child.config.gateways}
+    GatewayTableLoader(child, [database])._load(configured_tables(offered(child, sets).config))
+    assert "gateways loaded gateways=4 prefixes=4 ignored=1" in lines[-1]
+
+
+def test_media_relay_table_is_read_without_gateways(child, database):
+    insert(database, "INSERT INTO rtpengine (socket, set_id) VALUES ('192.0.2.8:2223=2', 0)")
+    media = child.config.media.model_copy(update={"table": "rtpengine"})
+    child.config = child.config.model_copy(update={"gateways": {}, "media": media})
+    tables = GatewayTableLoader(child, [database])
+    tables.start_load_if_due(0.0), wait_for(tables)
+    source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
+    assert source.refresh({})
+    assert source.table_data["engines"] == ["192.0.2.8:2223=2"]
+    insert(database, "UPDATE rtpengine SET socket = ''")
+    said = describe_invalid_rows(str(database.url), child.config)
+    assert said == ["rtpengine 1 is ignored: socket lists no media relay"]
+
+
+def test_dr_number_routing_shows_matching_rule(child, database):
+    commands, began = Commands(child), int(time.time())
+    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
+
+    def gets(*params: object) -> object:
+        found = commands.call("dr_number_routing", [*params])
+        return found if isinstance(found, str) else (found["Matched Prefix"], found["GW List"])
+
+    assert commands.call("dr_reload_status", {})["Date"]
+    assert gets("4940") == ("49", [{"GATEWAY": "b"}]), "the usual group"
+    assert gets("4940", 1) == ("49", [{"GATEWAY": "a"}])
+    assert gets("4930", 1) == ("4930", [{"GATEWAY": "b"}])
+    assert gets("4930", 2) == ("49", [{"CARRIER": "cheap"}])
+    assert gets("4930", 3) == gets("1", 1) == "No match"
+    assert commands.call("dr_carrier_status", ["cheap"]) == {"Enabled": "yes"}
+    with pytest.raises(CommandError, match="Carrier ID not found"):
+        commands.call("dr_carrier_status", ["dear"])
+    source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
+    source.refresh(child.config.gateways)
+    router = build_gateways(source, child.tables.gateways).router
+    assert router is not None
+    assert began <= source.table_data["read_at"] <= time.time()
+    assert len(router.routes("4930", 2, random.random).members) == 2
+    assert commands.call("dr_carrier_status", ["cheap", "0"]) == "OK"
+    assert not router.routes("4930", 2, random.random), "workers know it at once"
+    child.tables.gateways.write_u32(child.tables.gateways.find_row(b"#cheap"), DISABLED, 0)
+    known = GatewayStateStore(child.tables.destinations, 7, HybridClock())
+    # as a peer does when the change is replicated
+    sync_disabled_flags(source, child.tables.gateways, known)
+    assert not router.routes("4930", 2, random.random)
+    assert commands.call("dr_carrier_status", {})["Carriers"] == [{"ID": "cheap", "Enabled": "no"}]
+    assert commands.call("dr_gw_status", ["a"])["State"] == "Active", "its gateways stay"
+    assert commands.call("lb_list", {}) == {"Destinations": []}, "they take any number of calls"
+
+
+def test_rule_applies_only_within_its_time_recurrence(child, database):
+    insert(
+        database,
+        "INSERT INTO dr_rules (groupid, prefix, priority, gwlist, timerec)"
+        " VALUES ('5', '49', 1, 'a', '20190101T000000|20190102T000000'),"
+        " ('6', '49', 1, 'a', '20180101T000000|20180102T000000'),"
+        " ('4', '49', 1, 'a', '20200101T000000|20200102T000000')",
+    )
+    GatewayTableLoader(child, [database])._load(configured_tables(child.config))
+    keeper, found = GatewayMonitor(child), []
+    assert Commands(child).call("dr_number_routing", ["4940", 4]) != "No match", "until it looks"
+    for day in (1, 2):
+        keeper.tick(float(day), int(datetime(2020, 1, day, 12).timestamp()) * 1_000)
+        found.append(Commands(child).call("dr_number_routing", ["4940", 4]) != "No match")
+    assert found == [True, False]
+
+
+def test_set_from_table_is_addressed_by_number(child, database, monkeypatch):
+    insert(
+        database,
+        "INSERT INTO dispatcher (setid, destination, priority) VALUES (1, 'sip:192.0.2.4', 5)",
+        "INSERT INTO load_balancer (group_id, dst_uri, resources)"
+        " VALUES (1, 'sip:192.0.2.5', 'pstn=3;conf=2')",
+    )
+    sets = {"sets": {"table": "dispatcher"}, "media": {"table": "load_balancer"}}
+    wanted = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
+    child.config = offered(child, wanted).config
+    tables, commands = GatewayTableLoader(child, [database]), Commands(child)
+
+    obey_commands(tables, monkeypatch)
+    assert commands.call("ds_reload", {}) == "OK"
+    (first, _) = commands.call("ds_list", ["full"])["PARTITIONS"][0]["SETS"]
+    shown = [(each["URI"], each["priority"]) for each in first["Destinations"]]
+    assert (first["id"], shown) == (1, [("sip:192.0.2.4", 5), ("sip:192.0.2.3", 0)])
+    assert commands.call("ds_set_state", ["i", "default:1", "sip:192.0.2.4"]) == "OK"
+    (first, _) = commands.call("ds_list", {})["PARTITIONS"][0]["SETS"]
+    assert {each["URI"]: each["state"] for each in first["Destinations"]} == {
+        "sip:192.0.2.3": "Active",
+        "sip:192.0.2.4": "Inactive",
+    }
+
+    def most() -> dict[str, int]:
+        (balanced,) = commands.call("lb_list", {})["Destinations"]
+        return {each["name"]: each["max"] for each in balanced["Resources"]}
+
+    source = GatewaySource(child.config.node.runtime_dir, child.tables.gateways)
+    source.refresh(child.config.gateways)
+    build_gateways(source, child.tables.gateways)  # a worker has loaded them too
+    assert [each["id"] for each in commands.call("lb_list", {})["Destinations"]] == [1]
+    assert most() == {"pstn": 3, "conf": 2}
+    assert commands.call("lb_resize", ["1", "conf", "0"]) == "OK"
+    assert most() == {"pstn": 3, "conf": 0}
+    assert commands.call("lb_reload", {}) == "OK"
+    assert most() == {"pstn": 3, "conf": 2}
+
+
+def test_reload_resets_gateway_state_only_on_request(child, database, monkeypatch):
+    own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
+    child.config = offered(child, {**child.config.gateways, "own": own}).config
+    tables, commands = GatewayTableLoader(child, [database]), Commands(child)
+
+    obey_commands(tables, monkeypatch)
+
+    def states() -> list[str]:
+        found = [each["State"] for each in commands.call("dr_gw_status", {})["Gateways"]]
+        return [*found, commands.call("dr_carrier_status", ["cheap"])["Enabled"]]
+
+    assert commands.call("dr_reload", {}) == "OK"
+    assert states() == ["Active", "Active", "Active", "yes"]
+    sets = commands.call("ds_list", {})["PARTITIONS"][0]["SETS"]
+    assert [each["id"] for each in sets] == [0, "own"]
+    for name in ("a", "own"):
+        commands.call("dr_gw_status", [name, "0"])
+    commands.call("dr_carrier_status", ["cheap", "0"])
+    table = child.tables.gateways
+    health.set_health(table, table.find_row(b"b"), True, b"no answer", 1_000)
+    assert commands.call("dr_reload", {}) == "OK"
+    assert states() == ["Disabled MI", "Inactive", "Disabled MI", "no"]
+    assert commands.call("dr_reload", {"inherit_state": "0"}) == "OK"
+    assert states() == ["Active", "Active", "Disabled MI", "yes"], "one stands in the file"
+    tables._databases = []
+    with pytest.raises(CommandError, match="Failed to reload"):
+        commands.call("dr_reload", {})

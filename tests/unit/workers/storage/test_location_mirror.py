@@ -1,0 +1,766 @@
+"""Tests for storing replicated registrations in SQL.
+
+Tombstones have no row, and they win over rows that are loaded.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from datetime import datetime
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from sqlalchemy import create_engine, event, text
+from sqlalchemy.exc import DBAPIError
+
+from proxy.limits import counters as ids
+from proxy.registrar.binding import Binding, decode, encode
+from proxy.registrar.commit import commit_bindings
+from proxy.registrar.edit import LocationEditor
+from proxy.registrar.layout import REMOVED
+from proxy.registrar.row_differences import NO_ROWS
+from proxy.registrar.rules import RegistrarRules
+from proxy.registrar.tombstones import tombstone_of, wildcard_bindings
+from proxy.storage.rejected_writes import aor_change_hash
+from proxy.versions.hlc import HybridClock
+from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.unit.workers.storage.test_row_sharing import empty_database
+from workers.runtime.child import Child
+from workers.settings.sections import Config
+from workers.settings.value_types import Endpoint
+from workers.storage import location_mirror
+from workers.storage.circuit_breaker import Unavailable
+from workers.storage.database import BadStatement, Database
+from workers.storage.database_clock import DatabaseClock
+from workers.storage.location_mirror import RETRY_S, LocationMirror
+from workers.storage.mirror import SqlMirror, WriteBatch, default_domain, version_at
+from workers.storage.mirrored_table import MAX_SURPLUS_PENDING
+from workers.storage.row_writer import DELETE_CHUNK_ROWS
+from workers.storage.shutdown_marker import write_shutdown_marker
+
+AOR = b"alice@example.com"
+NOW = int(time.time())
+MakeMirror = Callable[[], LocationMirror]
+
+
+@pytest.fixture
+def make_mirror(
+    child: Child, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[MakeMirror]:
+    monkeypatch.setattr(Config, "replicates", lambda _, content: content == "location")
+    url = f"sqlite:///{tmp_path}/rows.db"
+    (tmp_path / "rows.db").write_bytes(empty_database())
+    databases: list[Database] = []
+
+    def make() -> LocationMirror:
+        databases.append(Database(url, child.log))
+        return LocationMirror(child, databases[-1])
+
+    yield make
+    for each in databases:
+        each.close()
+
+
+@pytest.fixture
+def mirror(make_mirror: MakeMirror) -> LocationMirror:
+    mirror = make_mirror()
+    mirror.reconcile()
+    return mirror
+
+
+@pytest.fixture
+def editor(child: Child) -> LocationEditor:
+    rules = RegistrarRules([b"example.com"], node=7, replicated=True)
+    return LocationEditor(child.tables.location, rules, HybridClock())
+
+
+def phone(contact: bytes, flow: int = 0) -> Binding:
+    made = Binding(contact, b"call", 1)
+    made.expires, made.modified, made.origin = NOW + 3_600, NOW, 7
+    if flow:
+        made.instance, made.reg_id = b"<urn:uuid:1>", flow
+    return made
+
+
+def write(mirror: LocationMirror) -> list[str]:
+    mirror.queue_keys([AOR])
+    mirror.flush()
+    return contacts(mirror)
+
+
+def contacts(mirror: LocationMirror) -> list[str]:
+    query = text("SELECT contact FROM location ORDER BY contact")
+    return [row[0] for row in mirror.database.fetch(query)]
+
+
+def execute(mirror: SqlMirror, statement: str) -> list[Any]:
+    """Run `statement` as another database client and return the first result column."""
+    with closing(sqlite3.connect(str(mirror.database.url.database))) as plain, plain:
+        return [row[0] for row in plain.execute(statement)]
+
+
+def put(mirror: LocationMirror, *bindings: Binding, key: bytes = AOR) -> None:
+    """Replace the record's bindings and write them to the database."""
+    assert commit_bindings(mirror.table, key, mirror.table.read_with_stamp(key)[1], [*bindings])
+    mirror.queue_keys([key]), mirror.flush()
+
+
+def at(second: int, binding: Binding) -> Binding:
+    """Return `binding`, marked as changed `second` seconds from now."""
+    binding.version, binding.modified = version_at(NOW + second), NOW + second
+    return binding
+
+
+def look_again(mirror: SqlMirror) -> None:
+    mirror.start_rescan()
+    while mirror.continue_rescan():
+        pass
+    mirror.flush()
+
+
+def stored(child: Child) -> list[Binding]:
+    payload = child.tables.location.read_with_stamp(AOR)[0]
+    return [] if payload is None else decode(payload)
+
+
+def test_tombstone_deletes_row_and_is_not_stored_as_one(mirror, editor):
+    editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
+    editor.add_binding(AOR, phone(b"sip:b@h2"), NOW, NOW * 1_000)
+    assert write(mirror) == ["sip:a@h1", "sip:b@h2"]
+    assert editor.remove_contact(AOR, b"sip:b@h2", NOW, NOW * 1_000)
+    assert write(mirror) == ["sip:a@h1"]
+    assert editor.remove_aor(AOR, NOW * 1_000)
+    assert write(mirror) == []
+    assert not mirror.known[AOR].rows
+    editor.add_binding(AOR, phone(b"sip:b@h2"), NOW, NOW * 1_000)
+    assert write(mirror) == ["sip:b@h2"]
+
+
+@pytest.mark.parametrize(("flow", "by_call_id"), [(0, False), (1, False), (0, True)])
+def test_stale_row_does_not_restore_removed_binding(make_mirror, child, editor, flow, by_call_id):
+    """The server stops before the row is deleted, and restarts with its previous table."""
+    child.config = with_setting(child.config, "registrar", "match_call_id", by_call_id)
+    mirror = make_mirror()
+    mirror.reconcile()
+    commit_bindings(child.tables.location, AOR, 0, [phone(b"sip:a@h1", flow)])
+    assert write(mirror) == ["sip:a@h1"]
+    if by_call_id:
+        assert editor.remove_contact(AOR, b"sip:a@h1", NOW, NOW * 1_000)
+    else:
+        assert editor.remove_aor(AOR, NOW * 1_000)
+    make_mirror().reconcile()
+    assert [each.flags for each in stored(child)] == [REMOVED]
+
+
+def test_loaded_row_gets_local_origin_and_no_future_version(mirror, make_mirror, child):
+    """The row was written without a version, or with a clock that was ahead."""
+    table = child.tables.location
+    commit_bindings(table, AOR, 0, [phone(b"sip:a@h1"), phone(b"sip:b@h1")])
+    write(mirror)
+    for kv_store in ("NULL", f'\'{{"_v":"{(NOW + 3_000) * 1_000 << 16:016x}"}}\''):
+        table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
+        query = text(f"UPDATE location SET kv_store = {kv_store}")
+        mirror.database.transaction(lambda connection, query=query: connection.execute(query))
+        make_mirror().reconcile()
+        assert [loaded.origin for loaded in stored(child)] == [7, 7]
+        for loaded in stored(child):
+            assert 0 < loaded.version <= int(time.time() + 1) * 1_000 << 16
+            assert encode([loaded])
+
+
+# -- Commits with unknown outcome, and late commits -----------------------------------------------
+
+
+def test_unacknowledged_commit_is_treated_as_possibly_applied(mirror, child, monkeypatch):
+    """A phone unregisters during the outage, which leaves no tombstone on a standalone node."""
+    transaction = mirror.database.transaction
+    editor = LocationEditor(
+        child.tables.location, RegistrarRules([b"example.com"], node=7), HybridClock()
+    )
+
+    def lose(*work, **more):
+        transaction(*work, **more)
+        raise Unavailable
+
+    for key in (b"bob@example.com", AOR):
+        (
+            editor.add_binding(key, phone(b"sip:%b@h1" % key[:1]), NOW, NOW * 1_000),
+            mirror.queue_keys([key]),
+        )
+    with monkeypatch.context() as patched:
+        patched.setattr(mirror.database, "transaction", lose)
+        with pytest.raises(Unavailable):
+            write(mirror)
+    assert contacts(mirror) == ["sip:a@h1", "sip:b@h1"]
+    assert editor.remove_aor(AOR, NOW * 1_000)
+    assert stored(child) == []
+    assert write(mirror) == ["sip:b@h1"]
+
+
+def test_late_committed_removal_is_still_read(mirror, make_mirror, editor):
+    """The removal record carries the time at which its transaction began."""
+    editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
+    write(mirror)
+    other = make_mirror()
+    # the database's clock counts
+    mirror.clock.query_time = other.clock.query_time = lambda _: NOW + 9_000
+    other.reconcile()
+    assert other.tombstones.read_new() == []
+    assert editor.remove_aor(AOR, NOW * 1_000)
+    write(mirror)
+    execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 29")
+    assert [aor for aor, _ in other.tombstones.read_new()] == [AOR]
+    assert other.tombstones.read_new() == [], "once"
+
+
+@pytest.mark.parametrize(("ahead_s", "left"), [(20, []), (500, ["sip:a@h1"])])
+def test_removal_from_node_with_clock_far_ahead_is_ignored(mirror, child, editor, ahead_s, left):
+    editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
+    gone = tombstone_of(phone(b"sip:a@h1"), NOW, 8)
+    gone.version = version_at(int(time.time()) + ahead_s)
+    mirror.database.transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
+    mirror.poll_remote_changes()
+    there = [each.contact.decode() for each in stored(child) if not each.flags & REMOVED]
+    assert there == left
+
+
+def test_binding_removed_by_peer_during_outage_is_not_rewritten(mirror, child):
+    """Its row is missing, just like rows that the database may have lost."""
+    commit_bindings(child.tables.location, AOR, 0, [phone(b"sip:a@h1")])
+    write(mirror)
+    mirror.start_rescan()
+    gone = tombstone_of(phone(b"sip:a@h1"), NOW, 8)
+    gone.version = version_at(NOW + 2)
+    mirror.database.transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
+    execute(mirror, "DELETE FROM location")
+    while mirror.continue_rescan():
+        pass
+    mirror.flush()
+    assert (contacts(mirror), [each.flags for each in stored(child)]) == ([], [REMOVED])
+
+
+def test_returning_node_drops_bindings_without_row_but_keeps_tombstones(mirror, child):
+    there, gone = phone(b"sip:a@h1"), tombstone_of(phone(b"sip:a@h2"), NOW, 7)
+    there.version = gone.version = version_at(NOW - 9)
+    mirror.shutdown_version = version_at(NOW)
+    assert mirror.diff_record(AOR, encode([there])) is None, "it runs out in the same instant"
+    commit_bindings(child.tables.location, AOR, 0, [there, gone, at(0, phone(b"sip:since@h"))])
+    assert write(mirror) == ["sip:since@h"]
+    assert [each.flags for each in stored(child)] == [REMOVED, 0]
+
+
+def test_flow_written_by_peer_is_deleted_whatever_its_contact(mirror, make_mirror):
+    other, table = make_mirror(), mirror.table
+    other.reconcile()
+    commit_bindings(table, AOR, 0, [phone(b"sip:a@h1", 1), phone(b"sip:b@h1", 2)])
+    assert write(mirror) == ["sip:a@h1", "sip:b@h1"]
+    gone = tombstone_of(phone(b"sip:a@h2", 1), NOW, 8)
+    gone.version = version_at(NOW + 2)
+    commit_bindings(table, AOR, table.read_with_stamp(AOR)[1], [gone])
+    assert write(other) == ["sip:b@h1"]
+
+
+def test_rows_are_deleted_even_without_removals_table(mirror, editor, lines, monkeypatch):
+    editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
+    write(mirror)
+    execute(mirror, "DROP TABLE sipherd_removed")
+    assert editor.remove_aor(AOR, NOW * 1_000)
+    assert write(mirror) == []
+    usable = [mirror.tombstones.is_usable]
+    mirror.tombstones.write(None, [(AOR, stored(mirror.child)[0])])  # the database is not accessed
+    for seconds in (RETRY_S - 5, RETRY_S + 5):
+        later = time.monotonic() + seconds
+        with monkeypatch.context() as patched:
+            patched.setattr(time, "monotonic", lambda later=later: later)
+            assert mirror.tombstones.read_new() == []
+        usable.append(mirror.tombstones.is_usable)
+    assert usable == [False, False, True], "the table is made anew"
+    assert sum("cannot share deleted registrations" in line for line in lines) == 1
+    execute(mirror, "DROP TABLE sipherd_removed"), mirror.poll_remote_changes()
+    assert sum("cannot share deleted registrations" in line for line in lines) == 2
+
+
+def test_removals_are_recorded_on_retry_after_deadlock(mirror, editor):
+    editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
+    write(mirror)
+    assert editor.remove_aor(AOR, NOW * 1_000)
+    notes, lost = [], DBAPIError("", {}, Exception(1213, "a deadlock"))
+
+    def lose(*asked: object) -> None:
+        if "INTO sipherd_removed" in str(asked[2]):
+            notes.append(1)
+            if len(notes) == 1:
+                raise lost
+
+    event.listen(mirror.database.engine, "before_cursor_execute", lose)
+    assert write(mirror) == []
+    assert (len(notes), mirror.tombstones.is_usable) == (2, True)
+
+
+def test_removal_record_is_kept_for_longest_registration(make_mirror, child):
+    mirror = make_mirror()
+    # as after a reload
+    child.config = with_setting(child.config, "registrar", "max_expires", 20_000)
+    child.config = child.config.model_copy(
+        update={"push": SimpleNamespace(supported_providers=True, max_expires=30_000)}
+    )
+    lasting, began = child.config.max_registration_seconds, int(time.time())
+    mirror.clock.query_time = lambda _: began
+    mirror.tombstones.prepare()
+    note = text("INSERT INTO sipherd_removed VALUES (:id, x'00', x'00', 1, :noted_at)")
+    for number, age in enumerate((lasting - 60, lasting + 60)):
+        values = {"id": number, "noted_at": began - age}
+        mirror.database.transaction(lambda each, values=values: each.execute(note, values))
+    mirror.reconcile()
+    assert mirror.database.fetch(text("SELECT id FROM sipherd_removed")) == [(0,)]
+    for seconds, left in ((30, [0]), (120, [])):  # old records are purged once a minute
+        execute(mirror, "UPDATE sipherd_removed SET noted_at = 1")
+        mirror.clock.query_time = lambda _, seconds=seconds: began + seconds
+        mirror.poll_remote_changes()
+        assert execute(mirror, "SELECT id FROM sipherd_removed") == left
+
+
+@pytest.mark.parametrize("by_call_id", [False, True])
+def test_contacts_distinguished_by_call_id_are_loaded_separately(make_mirror, child, by_call_id):
+    child.config = with_setting(child.config, "registrar", "match_call_id", by_call_id)
+    first, second = phone(b"sip:a@h1"), phone(b"sip:a@h1")
+    second.call_id = b"another"
+    table, mirror = child.tables.location, make_mirror()
+    mirror.reconcile()
+    commit_bindings(table, AOR, 0, [first, second] if by_call_id else [first])
+    assert len(write(mirror)) == 1 + by_call_id
+    if not by_call_id:
+        execute(mirror, "UPDATE location SET callid = 'another'")
+    else:
+        table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
+    make_mirror().reconcile()
+    assert len(stored(child)) == 1 + by_call_id
+
+
+def test_row_stored_as_ascii_is_deleted_with_its_binding(mirror, child):
+    """The database rejects non-ASCII characters."""
+    judge = "WHEN NEW.user_agent LIKE '%ü%' BEGIN SELECT RAISE(ABORT, 'no'); END"
+    execute(mirror, f"CREATE TRIGGER judge BEFORE INSERT ON location {judge}")
+    table, spoken = child.tables.location, phone(b"sip:a@h1")
+    spoken.user_agent = "Büro".encode()
+    commit_bindings(table, AOR, 0, [spoken])
+    assert write(mirror) == write(mirror) == ["sip:a@h1"]
+    assert mirror.counters.get(ids.STORAGE_ROWS_WRITTEN) == 1
+    table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
+    mirror.queue_all(), mirror.flush()
+    assert contacts(mirror) == []
+
+
+def test_bindings_added_and_removed_during_outage_use_no_memory(mirror, editor):
+    editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, NOW * 1_000)
+    gone = [b"%d" % number for number in range(MAX_SURPLUS_PENDING)]
+    mirror.queue_keys([AOR, *gone])
+    assert len(mirror.pending) == MAX_SURPLUS_PENDING + 1
+    mirror.known[b"x"] = mirror.known[b"y"] = NO_ROWS  # rows that have yet to be deleted
+    mirror.queue_keys([b"x", b"y", b"another"])
+    assert [*mirror.pending] == [AOR, b"x", b"y"]
+
+
+def test_stripe_or_whole_table_can_be_marked_pending(mirror, monkeypatch):
+    table, keys = mirror.table, {b"u%d" % number for number in range(9)}
+    monkeypatch.setattr("workers.storage.mirrored_table.SCAN_BATCH", 2)
+    for key in keys:
+        commit_bindings(table, key, 0, [phone(b"sip:a@h")])
+    mirror.queue_all()
+    assert {*mirror.pending} == keys
+    mirror.flush()
+    stripes = {key: table.hash_of(key) & table.stripe_mask for key in keys}
+    mirror.queue_stripe(last := max(stripes.values()))
+    assert {*mirror.pending} == {key for key in keys if stripes[key] == last}
+
+
+def test_many_records_are_processed_in_batches_with_heartbeats(make_mirror, editor, monkeypatch):
+    """Otherwise a process that reads or writes 100,000 records would be considered hung."""
+    mirror, seen = make_mirror(), []
+    table, keys = mirror.table, [b"u%d@example.com" % number for number in range(5)]
+    for name in ("SCAN_BATCH", "RESCAN_RECORDS", "RESCAN_ROWS"):
+        monkeypatch.setattr(f"workers.storage.mirror.{name}", 2)
+    monkeypatch.setattr(LocationMirror, "page_rows", 2)
+    monkeypatch.setattr(
+        Child, "heartbeat", lambda _: seen.append((table.count, len(contacts(mirror))))
+    )
+    for key in keys:
+        editor.add_binding(key, phone(b"sip:a@h1"), NOW, (NOW - 9) * 1_000)
+    mirror.queue_keys(keys), mirror.flush()
+    execute(mirror, "UPDATE location SET contact_id = substr(username, 2)")  # consecutive IDs
+    for key in keys:
+        table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
+    assert mirror.reconcile() == 5
+    assert seen == [(5, 2), (5, 4), (5, 5), (0, 5), (0, 5), (2, 5), (4, 5), (5, 5)]
+    mirror.flush()
+    execute(mirror, "DELETE FROM location")
+    mirror.start_rescan()
+    assert [mirror.continue_rescan(), mirror.continue_rescan(), len(mirror.pending)] == [
+        True,
+        True,
+        2,
+    ]
+    del mirror.known[[*mirror.known][2]]  # it has expired meanwhile
+    while mirror.continue_rescan():
+        pass
+    assert len(mirror.pending) == 4
+
+
+def test_row_written_during_rescan_is_not_considered_missing(mirror, editor):
+    mirror.start_rescan()
+    assert mirror.continue_rescan()
+    editor.add_binding(AOR, phone(b"sip:a@h1"), NOW, int(time.time() + 5) * 1_000)
+    write(mirror)
+    while mirror.continue_rescan():
+        pass
+    assert not mirror.pending
+
+
+@pytest.mark.parametrize(
+    ("event_", "found"),
+    [("loaded", "abc"), ("removal heard", "bc"), ("removed while we were stopped", "bc")],
+)
+def test_concurrent_register_and_database_change_are_both_kept(
+    mirror, child, editor, monkeypatch, event_, found
+):
+    """A worker changes the record between the mirror's read and its commit."""
+    table, name = mirror.table, "commit_record" if event_ == "removal heard" else "commit_bindings"
+    commit = getattr(location_mirror, name)
+
+    def come_between(*change: object) -> bool:
+        monkeypatch.setattr(location_mirror, name, commit)
+        editor.add_binding(AOR, phone(b"sip:c@h"), NOW, (NOW + 9) * 1_000)
+        return commit(*change)
+
+    for contact in (b"sip:a@h", b"sip:b@h"):
+        editor.add_binding(AOR, phone(contact), NOW, NOW * 1_000)
+    write(mirror)
+    monkeypatch.setattr(location_mirror, name, come_between)
+    if event_ == "loaded":
+        table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
+    elif event_ == "removal heard":
+        gone = tombstone_of(phone(b"sip:a@h"), NOW, 8)
+        gone.version = version_at(NOW + 2)
+        mirror.database.transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
+    else:
+        execute(mirror, "DELETE FROM location WHERE contact = 'sip:a@h'")
+        monkeypatch.setattr(
+            "workers.storage.mirror.consume_shutdown_marker", lambda *_: version_at(NOW + 2)
+        )
+    mirror.reconcile()
+    written = write(mirror)
+    there = sorted(each.contact.decode() for each in stored(child) if not each.flags & REMOVED)
+    assert there == written == [f"sip:{each}@h" for each in found]
+
+
+def test_row_for_locked_record_is_logged_and_kept(mirror, make_mirror, lines):
+    table = mirror.table
+    commit_bindings(table, AOR, 0, [phone(b"sip:a@h1")])
+    write(mirror)
+    table.commit(AOR, table.read_with_stamp(AOR)[1], None, 0, 0)
+    other = make_mirror()
+    table.lock_stripe(table.hash_of(AOR) & table.stripe_mask)
+    other.load_rows(next(other.read_pages(9)))
+    table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
+    assert "row not loaded table=location key=alice@example.com error=" in lines[-1]
+    assert write(other) == ["sip:a@h1"]
+    put(mirror, at(0, phone(b"sip:a@h1")))
+    gone = at(1, tombstone_of(phone(b"sip:a@h1"), NOW, 8))
+    mirror.database.transaction(lambda each: mirror.tombstones.write(each, [(AOR, gone)]))
+    table.lock_stripe(table.hash_of(AOR) & table.stripe_mask)
+    mirror.poll_remote_changes()  # a removal must not crash the process either
+    table.arena.unlock(table.stripe_at(table.hash_of(AOR)))
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_unreadable_removals_table_is_logged_once_and_skipped(mirror, make_mirror, lines, is_new):
+    execute(mirror, "ALTER TABLE sipherd_removed RENAME COLUMN id TO other")
+    mirror = make_mirror() if is_new else mirror
+    for _ in range(2):
+        mirror.reconcile() if is_new else mirror.poll_remote_changes()
+    (told,) = (line for line in lines if "cannot share deleted registrations" in line)
+    assert 'reason="no such column: sipherd_removed.id" remedy="sipherd db upgrade"' in told
+    assert not mirror.tombstones.is_usable
+
+
+@pytest.mark.parametrize(("is_local", "written"), [(False, "00:00:07"), (True, "09:00:07")])
+def test_timestamps_use_local_time_alongside_opensips_rows(tokyo, is_local, written):
+    clock = DatabaseClock(create_engine("sqlite://").dialect)
+    clock.uses_local_time = is_local
+    assert clock.to_datetime(7) == f"1970-01-01 {written}"
+    assert clock.to_unix_time(clock.to_datetime(7)) == 7
+
+
+def test_rows_are_written_in_order_and_partially_updated_unless_shared(mirror, monkeypatch):
+    """Two nodes that lock rows in the same order cannot deadlock."""
+    keys, table = (
+        [b"u%d@example.com" % number for number in range(DELETE_CHUNK_ROWS + 1)],
+        mirror.table,
+    )
+    execute(mirror, "CREATE TABLE seen (name, number)")
+    events = [(each, "location", "contact_id") for each in ("INSERT", "UPDATE", "DELETE")]
+    for change, name, number in (*events, ("INSERT", "sipherd_removed", "id")):
+        row = "OLD" if change == "DELETE" else "NEW"
+        note = f"BEGIN INSERT INTO seen VALUES ('{name}', {row}.{number}); END"
+        execute(mirror, f"CREATE TRIGGER {change}_{name} AFTER {change} ON {name} {note}")
+
+    def is_written_whole(binding: Binding) -> bool:
+        execute(mirror, "UPDATE location SET user_agent = 'old'")
+        execute(mirror, "DELETE FROM seen")
+        for key in keys:
+            commit_bindings(table, key, table.read_with_stamp(key)[1], [binding])
+        mirror.queue_keys(keys), mirror.flush()
+        for name in ("location", "sipherd_removed"):
+            numbers = execute(mirror, f"SELECT number FROM seen WHERE name = '{name}'")
+            assert numbers == sorted(numbers)
+        return "old" not in execute(mirror, "SELECT user_agent FROM location")
+
+    found = [is_written_whole(at(second, phone(b"sip:a@h"))) for second in (1, 2, 3)]
+    execute(mirror, "UPDATE location SET kv_store = NULL WHERE username = 'u1'")
+    now = time.monotonic()
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    found += [is_written_whole(at(second, phone(b"sip:a@h"))) for second in (4, 5)]
+    now += 20
+    found.append(is_written_whole(at(6, phone(b"sip:a@h"))))
+    assert found == [True, False, False, True, True, False]
+    assert is_written_whole(at(7, tombstone_of(phone(b"sip:a@h"), NOW, 7))), "all are gone"
+    counted = (ids.STORAGE_ROWS_WRITTEN, ids.STORAGE_FAILURES, ids.STORAGE_COMPARISONS)
+    assert [*map(mirror.counters.get, counted)] == [6 * len(keys), 0, 1]
+
+
+def test_new_removals_are_read_and_all_of_them_on_full_comparison(mirror, make_mirror):
+    other, bob = make_mirror(), b"bob@example.com"
+    other.reconcile()
+    for second in (1, 2):
+        for key in (AOR, bob):
+            gone = [tombstone_of(phone(each), NOW, 7) for each in (b"sip:a@h", b"sip:b@h")]
+            put(mirror, *(at(second, each) for each in gone), key=key)
+        assert sorted(key for key, _ in other.tombstones.read_new()) == [AOR, AOR, bob, bob]
+    other.tombstones.prepare()
+    assert len(other.tombstones.read_new()) == 4
+    execute(mirror, "UPDATE sipherd_removed SET noted_at = noted_at - 100, version = 1")
+    assert other.tombstones.read_new() == [], "old ones are not read each second"
+    put(mirror), put(mirror, at(0, phone(b"sip:a@h")), key=bob)
+    other.reconcile()
+    assert other.table.read_with_stamp(AOR)[0] is None, "who is not here leaves nothing"
+    assert all(each.flags & REMOVED for each in decode(other.table.read_with_stamp(bob)[0]))
+
+
+@pytest.mark.parametrize(
+    ("user", "has_index"), [(b"a" * 70, True), (b"\xfc", True), (b"alice", False)]
+)
+def test_removing_all_contacts_also_deletes_earlier_rows_of_peers(
+    mirror, make_mirror, user, has_index
+):
+    """Without an index the table is not searched for those rows, because it may be large."""
+    if not has_index:
+        execute(mirror, "DROP INDEX username_domain_idx")
+    other, key, (gone,) = make_mirror(), user + b"@example.com", wildcard_bindings()
+    other.reconcile()
+    put(mirror, at(0, phone(b"sip:bob@h")), key=b"bob@example.com")
+    commit_bindings(
+        other.table,
+        b"bob@example.com",
+        other.table.read_with_stamp(b"bob@example.com")[1],
+        [at(1, tombstone_of(gone, NOW, 8))],
+    )
+    other.queue_keys([b"bob@example.com"])
+    put(mirror, at(0, phone(b"sip:before@h")), at(2, phone(b"sip:later@h")), key=key)
+    put(mirror, at(0, phone(b"sip:namesake@h")), key=user + b"@b.example")
+    put(other, at(1, tombstone_of(gone, NOW, 8)), key=key)
+    left = ["sip:before@h", "sip:bob@h", "sip:later@h", "sip:namesake@h"]
+    assert contacts(mirror) == left[2 * has_index :]
+
+
+@pytest.mark.parametrize("left", [[], [tombstone_of(phone(b"sip:a@h"), NOW, 7)]])
+def test_opensips_only_columns_are_kept_until_binding_is_removed(mirror, left):
+    put(mirror, at(0, phone(b"sip:a@h")))
+    execute(mirror, "UPDATE location SET attr = 'theirs'"), mirror.reconcile()
+    put(mirror, at(1, phone(b"sip:a@h")))
+    assert execute(mirror, "SELECT attr FROM location") == ["theirs"]
+    put(mirror, *(at(2, each) for each in left)), put(mirror, at(3, phone(b"sip:a@h")))
+    assert execute(mirror, "SELECT attr FROM location") == [None]
+
+
+@pytest.mark.parametrize(
+    ("contact", "ours", "theirs", "then"),
+    [  # this server started at -100
+        (b"sip:a@h", -200, -300, [-100]),
+        (b"sip:a@h", -200, -50, [-50]),
+        (b"sip:a@h", -200, -200, [-200]),
+        (b"sip:a@h", -50, -300, [-50]),
+        (b"sip:b@h", -200, -300, [-300, -200]),
+    ],
+)
+def test_opensips_row_is_newer_than_bindings_from_before_start(
+    tokyo, mirror, make_mirror, child, contact, ours, theirs, then
+):
+    put(mirror, at(theirs, phone(b"sip:a@h")))
+    written = time.strftime("%F %T", time.localtime(NOW + theirs))
+    assert execute(mirror, "SELECT last_modified FROM location") == [written]
+    execute(mirror, "UPDATE location SET kv_store = NULL")
+    commit_bindings(
+        mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], [at(ours, phone(contact))]
+    )
+    child.tables.slots.claim_row(0, os.getpid(), "supervisor", NOW - 100)
+    (started := make_mirror()).reconcile()
+    assert sorted(each.version for each in stored(child)) == [version_at(NOW + n) for n in then]
+    assert (mirror.clock.uses_local_time, started.clock.uses_local_time) == (False, True)
+
+
+def test_corrupt_record_keeps_row_and_is_replaced_by_manual_row(mirror, child):
+    put(mirror, at(0, phone(b"sip:a@h")))
+    mirror.table.commit(AOR, mirror.table.read_with_stamp(AOR)[1], b"damaged", 0, 0)
+    assert write(mirror) == ["sip:a@h"]
+    by_hand = "contact_id = 0, kv_store = NULL, last_modified = '1900-01-01 00:00:01'"
+    execute(mirror, f"UPDATE location SET {by_hand}"), mirror.reconcile()
+    assert [each.contact for each in stored(child)] == [b"sip:a@h"]
+
+
+@pytest.mark.parametrize(
+    ("change", "use_domain"),
+    [("contact_id = 7", False), ("kv_store = NULL", False), ("kv_store = NULL", True)],
+)
+def test_returning_node_recognizes_its_rows_by_id_or_version(
+    make_mirror, child, monkeypatch, change, use_domain
+):
+    child.config = with_setting(child.config, "registrar", "match_call_id", True)
+    child.config = with_setting(child.config, "storage", "use_domain", use_domain)
+    monkeypatch.setattr(
+        "workers.storage.mirror.consume_shutdown_marker", lambda *_: version_at(NOW)
+    )
+    mirror, there = make_mirror(), at(-9, phone(b"sip:a@h"))
+    there.version += 1
+    put(mirror, there)
+    execute(mirror, f"UPDATE location SET {change}")
+    mirror.reconcile()
+    assert (write(mirror), mirror.table.count) == (["sip:a@h"], 1)
+    put(mirror, there, at(-8, phone(b"sip:b@h")))  # replicated from another node only now
+    assert contacts(mirror) == ["sip:a@h", "sip:b@h"]
+
+
+def test_rescan_reconciles_each_contact_separately(mirror, make_mirror, child):
+    first = [at(-9 + n, phone(b"sip:%d@h" % n)) for n in range(3)]
+    put(mirror, *first)
+    execute(mirror, "DELETE FROM location WHERE contact = 'sip:0@h'"), look_again(mirror)
+    assert (len(contacts(mirror)), mirror.counters.get(ids.STORAGE_ROWS_WRITTEN)) == (3, 3 + 1)
+    (other := make_mirror()).reconcile()
+    theirs, ours = at(-2, phone(b"sip:1@h")), at(-1, phone(b"sip:2@h"))
+    theirs.origin = 8
+    put(other, first[0], theirs, first[2])
+    commit_bindings(mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], [*first[:2], ours])
+    look_again(mirror)
+    assert [(each.origin, each.modified - NOW) for each in stored(child)] == [
+        (7, -9),
+        (8, -2),
+        (7, -1),
+    ]
+    assert sum(
+        f"{ours.version:x}" in each for each in execute(mirror, "SELECT kv_store FROM location")
+    )
+
+
+def test_standalone_node_accepts_row_up_to_a_day_ahead(make_mirror, child, monkeypatch):
+    monkeypatch.setattr(Config, "replicates", lambda *_: False)
+    mirror = make_mirror()
+    put(mirror, at(80_000, phone(b"sip:a@h")))
+    commit_bindings(mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], []), mirror.reconcile()
+    assert [each.version for each in stored(child)] == [version_at(NOW + 80_000)]
+    put(mirror, at(160_000, phone(b"sip:a@h")))
+    commit_bindings(mirror.table, AOR, mirror.table.read_with_stamp(AOR)[1], []), mirror.reconcile()
+    assert stored(child)[0].version <= version_at(int(time.time()) + 86_400), "a day at most"
+
+
+def test_set_aside_clears_state_and_opensips_2_schema_is_rejected(mirror):
+    (
+        put(mirror, phone(b"sip:a@h")),
+        mirror.queue_keys([AOR]),
+        mirror.start_rescan(),
+        mirror.enter_standby(),
+    )
+    assert (mirror.is_in_sync, mirror.known, mirror.pending, mirror.continue_rescan()) == (
+        False,
+        {},
+        {},
+        False,
+    )
+    with pytest.raises(Unavailable, match="is a date"):
+        mirror.load_rows([{"expires": datetime(2020, 1, 1)}])
+
+
+def test_default_domain_is_first_listen_address(child):
+    listeners = (Endpoint("::1", 5060), Endpoint("127.0.0.1", 5060))
+    child.config = with_setting(
+        with_setting(child.config, "node", "domains", ()), "listen", "udp", listeners
+    )
+    assert default_domain(child) == b"[::1]"
+
+
+def test_only_newer_rows_are_loaded_and_rows_go_with_their_binding(mirror, child):
+    over, table = at(-9, phone(b"sip:over@h")), mirror.table
+    over.expires = NOW - 1
+    (
+        put(mirror, over, key=b"bob"),
+        commit_bindings(table, b"bob", table.read_with_stamp(b"bob")[1], []),
+    )
+    put(mirror, at(0, phone(b"sip:a@h", 1)), at(0, phone(b"sip:b@h")))
+    moved = at(1, phone(b"sip:moved@h", 1))  # the same flow
+    commit_bindings(table, AOR, table.read_with_stamp(AOR)[1], [moved, stored(child)[1]])
+    assert (mirror.reconcile(), table.count, len(stored(child))) == (0, 1, 2)
+    put(mirror), write(mirror)
+    counted = map(mirror.counters.get, (ids.STORAGE_TRANSACTIONS, ids.STORAGE_ROWS_DELETED))
+    assert (contacts(mirror), *counted) == ([], 3, 3)
+
+
+def test_rejected_row_keeps_previous_row_and_each_is_reported(mirror):
+    names = [b"sip:%d@h" % number for number in range(3)]
+    put(mirror, *(at(-n, phone(name)) for n, name in enumerate(names)))
+    execute(mirror, "UPDATE location SET contact_id = substr(contact, 5, 1)"), mirror.reconcile()
+    judge = "BEFORE INSERT ON location BEGIN SELECT RAISE(ABORT, 'no'); END"
+    execute(mirror, f"CREATE TRIGGER judge {judge}")
+    put(mirror, *(at(n, phone(name)) for n, name in enumerate(names, 1)))
+    assert len(contacts(mirror)) == 3
+    piece = WriteBatch()
+    piece.tombstones = [(AOR, at(n, phone(b"sip:gone@h"))) for n in (4, 5)]
+    mirror.on_write_rejected(AOR, piece, BadStatement("no"))
+    assert mirror.rejected_writes == {
+        aor_change_hash(AOR, version_at(NOW + n)) for n in range(1, 6)
+    }
+
+
+def test_rows_without_domain_get_default_only_if_use_domain_is_off(make_mirror, child):
+    for use_domain, key in ((True, b"bob"), (False, AOR)):
+        child.config = with_setting(child.config, "storage", "use_domain", use_domain)
+        put(mirror := make_mirror(), at(0, phone(b"sip:a@h")), key=key)
+        assert not any(execute(mirror, "SELECT domain FROM location"))
+        assert (mirror.reconcile(), mirror.table.count) == (0, 1)
+        put(mirror, key=key)
+
+
+def test_binding_whose_row_was_deleted_during_downtime_is_removed(mirror, child):
+    put(mirror, at(-9, phone(b"sip:a@h")))
+    write_shutdown_marker([mirror.database], child.config.node.id, [mirror.table])
+    execute(mirror, "DELETE FROM location"), mirror.reconcile()
+    assert (write(mirror), stored(child)) == ([], [])
+
+
+@pytest.mark.parametrize("change", ["RENAME TO gone", "RENAME COLUMN kv_store TO gone"])
+def test_database_with_incompatible_location_table_is_unavailable(mirror, change):
+    execute(mirror, f"ALTER TABLE location {change}")
+    with pytest.raises(Unavailable, match="no such"):
+        mirror.reconcile()
+    assert mirror.database.breaker.failures
+
+
+def test_row_refreshed_by_peer_survives_local_expiry(mirror):
+    put(mirror, at(0, phone(b"sip:a@h")))
+    ours, theirs = (f"{version_at(NOW + second):016x}" for second in (0, 1))
+    execute(mirror, f"UPDATE location SET kv_store = replace(kv_store, '{ours}', '{theirs}')")
+    put(mirror)
+    assert contacts(mirror) == ["sip:a@h"]

@@ -1,0 +1,722 @@
+"""Tests for replicating provisioned database rows between nodes, and for cache invalidation."""
+
+from __future__ import annotations
+
+import copy
+import os
+import queue
+import sqlite3
+import threading
+import time
+from contextlib import closing
+from functools import cache
+from itertools import chain, pairwise
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from proxy.features.auth.result_cache import FOUND
+from proxy.features.auth.user_queries import AliasQuery, UrisQuery
+from proxy.storage.provisioned import BUCKETS, bucket_of, record_id_for_key
+from proxy.storage.queries import QueryKind, StorageQuery
+from proxy.storage.row_messages import RowSyncResponse, decode, encode_root, encode_sync_response
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.mailbox import Mailbox
+from workers.runtime.user_cache import get_subscriber_cache, subscriber_cache_keys
+from workers.settings.sections import Config
+from workers.settings.value_types import Endpoint
+from workers.storage import provisioning
+from workers.storage.circuit_breaker import Unavailable
+from workers.storage.database import BadStatement
+from workers.storage.provisioned_table import ProvisionedTable
+from workers.storage.provisioning import (
+    ALL_NODES,
+    MAX_QUEUED_MESSAGES,
+    RowReplication,
+    RowReplicationThread,
+    _read_change_token,
+)
+from workers.storage.row_caches import MAX_SINGLE_INVALIDATIONS, RowCacheInvalidator
+from workers.storage.row_writer import chunked
+from workers.storage.setup import create_tables
+from workers.storage.subscribers import add_user
+from workers.system.clocks import wall_ms
+from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
+
+TABLES = ("subscriber", "domain")
+
+
+@cache
+def empty_database() -> bytes:
+    """Return the contents of an SQLite file with empty tables."""
+    with TemporaryDirectory() as folder:
+        create_tables(f"sqlite:///{folder}/empty.db")
+        return Path(folder, "empty.db").read_bytes()
+
+
+class Side:
+    """One node's row replication thread, stepped and connected by the test."""
+
+    def __init__(self, child: Child, folder: Path, number: int, *tables: str) -> None:
+        self.number, self.url = number, f"sqlite:///{folder}/{number}.db"
+        if not (file := folder / f"{number}.db").exists():
+            file.write_bytes(empty_database())
+        child = copy.copy(child)
+        storage = child.config.storage.model_copy(update={"urls": (self.url, "sqlite://")})
+        node = child.config.node.model_copy(update={"id": number})
+        child.config = child.config.model_copy(update={"storage": storage, "node": node})
+        self.heard: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
+        self.said: list[Any] = []
+        self.changes: list[Any] = []
+        self.thread = RowReplicationThread(child, tables or TABLES, self.heard, self.said.append)
+        self.thread._rows.load_state(wall_ms())
+
+    def turn(self, other: Side) -> None:
+        """Process one message (or garbage) and deliver the resulting messages to `other`."""
+        if self.heard.empty():
+            self.heard.put((other.number, b"?"))
+        self.thread._run_iteration()
+        for each in self.said:
+            if isinstance(each, dict):
+                self.changes.append(each)
+            else:
+                is_root = isinstance(decode(each[1])[2], int)
+                assert each[0] == (ALL_NODES if is_root else other.number)
+                other.heard.put((self.number, each[1]))
+        self.said.clear()
+
+
+def talk(one: Side, other: Side) -> None:
+    for _ in range(6):
+        one.turn(other), other.turn(one)
+
+
+def test_rows_written_on_one_node_are_reported_on_both(child, tmp_path, lines):
+    one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
+    add_user(one.url, "alice", "example.com", "example.com", "secret")
+    in_database(one, "INSERT INTO domain (domain) VALUES ('a'), ('b')")
+    talk(one, other)
+    for side in (one, other):
+        side.changes[0]["domain"].sort()
+        assert side.changes == [
+            {"subscriber": [["alice", "example.com"]], "domain": [["a"], ["b"]]}
+        ]
+    assert Side(child, tmp_path, 1).thread._rows.known.root_hash == one.thread._rows.known.root_hash
+    assert any("invalid table replication message node=2" in line for line in lines)
+    assert one.thread._rows.known.root_hash == other.thread._rows.known.root_hash
+    for said in ("local row changes detected ", "rows received from node node=1 "):
+        (line,) = (line for line in lines if said in line)
+        assert {"subscriber=1", "domain=2"} <= {*line.split()}
+    fewer = Side(child, tmp_path, 1, "domain")
+    assert [*fewer.thread._rows.known.tables] == ["domain"], "others are shared no more"
+
+
+def test_node_announces_checksum_right_after_applying_rows(child, tmp_path, monkeypatch):
+    monkeypatch.setattr(provisioning, "time", SimpleNamespace(monotonic=lambda: 100.0))
+    one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
+    add_user(one.url, "alice", "example.com", "example.com", "secret")
+    told, put = [], one.heard.put
+    one.heard = SimpleNamespace(empty=one.heard.empty, put=lambda m: (told.append(m[1]), put(m)))
+    talk(one, other)
+    assert encode_root(one.thread._tables_hash, one.thread._rows.known.root_hash) in told
+
+
+def test_removal_reaches_node_that_was_offline_for_weeks(child, tmp_path):
+    one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
+    add_user(one.url, "alice", "example.com", "example.com", "secret")
+    talk(one, other)
+    with closing(sqlite3.connect(tmp_path / "1.db")) as database, database:
+        database.execute("DELETE FROM subscriber")
+    one = Side(child, tmp_path, 1)
+    talk(one, other)
+    assert not in_database(other, "SELECT * FROM subscriber")
+    found = []
+    for days in (0, 80, 100):
+        one.thread._rows.load_state(wall_ms() + days * 86_400_000)
+        with closing(sqlite3.connect(tmp_path / "1.db")) as database:
+            removed = "SELECT COUNT(*) FROM sipherd_provisioned WHERE told = 0"
+            found += database.execute(removed).fetchone()
+    assert found == [1, 1, 0]
+
+
+def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(child, tmp_path, lines):
+    one, stranger = Side(child, tmp_path, 1), Side(child, tmp_path, 2, "subscriber")
+    add_user(stranger.url, "alice", "example.com", "example.com", "secret")
+    talk(one, stranger)
+    stranger.thread._next_announce_at = 0.0
+    talk(one, stranger)
+    assert one.changes == []
+    assert sum("node replicates different tables" in line for line in lines) == 2, "each says it"
+    same = Side(child, tmp_path, 2)
+    talk(one, same)
+    assert one.changes == [{"subscriber": [["alice", "example.com"]]}]
+    talk(one, Side(child, tmp_path, 2, "subscriber"))
+    assert sum("node replicates different tables node=2" in line for line in lines) == 2
+
+
+def test_timing_of_checksum_announcements_and_requests(child, tmp_path, monkeypatch):
+    side, clock = Side(child, tmp_path, 1), SimpleNamespace()
+    monkeypatch.setattr(provisioning, "time", clock)
+    mark = side.thread._tables_hash
+    same, other, third = (encode_root(mark, n) for n in (side.thread._rows.known.root_hash, 5, 6))
+    part, last = (
+        encode_sync_response(mark, RowSyncResponse({}, [], following)) for following in (77, 0)
+    )
+    for second, heard, tells, asks in (
+        (100.0, same, True, []),
+        (101.9, other, False, [0]),
+        (102.0, other, True, []),  # the response may be in flight
+        (104.8, other, True, []),
+        (105.0, other, False, [0]),  # the response was lost
+        (105.0, part, False, [77]),
+        (105.0, other, False, []),
+        (108.0, other, True, [0]),  # the rest was lost
+        (108.0, last, False, []),
+        (167.0, other, True, []),  # the peer had nothing new
+        (168.0, other, False, [0]),
+        (168.0, last, False, []),
+        (168.0, third, False, [0]),  # but its checksum has changed
+    ):
+        clock.monotonic = lambda second=second: second
+        side.heard.put((2, heard)), side.thread._run_iteration()
+        told = [(node, decode(message)[2]) for node, message in side.said]
+        assert [said[0] for node, said in told if node == 2] == asks, second
+        assert len(told) - len(asks) == tells, second
+        for message in (other, last, third, last):  # each peer has its own state
+            side.thread._on_message(3, message)
+        side.said.clear()
+    # tables are scanned once a second
+    for second, said in ((168.5, 0), (169.0, 2), (169.5, 0), (170.0, 2)):
+        in_database(side, f"INSERT INTO domain (domain) VALUES ('{second}')")
+        clock.monotonic = lambda second=second: second
+        side.heard.put((2, b"?")), side.thread._run_iteration()
+        assert len(side.said) == said
+        side.said.clear()
+
+
+def test_thread_sleeps_until_due_and_longer_after_slow_scan(child, tmp_path, monkeypatch):
+    thread, clock, waits = Side(child, tmp_path, 1).thread, [100.0], []
+    monkeypatch.setattr(provisioning, "time", SimpleNamespace(monotonic=lambda: clock[-1]))
+
+    def wait(timeout: float) -> tuple[int, bytes]:
+        waits.append(timeout), clock.append(clock[-1] + min(timeout, 3))
+        return 2, b"?"
+
+    thread._inbound, took = SimpleNamespace(get=wait), iter((0.0, 2.0, 0.0))
+    thread._rows.scan_for_changes = lambda _: clock.append(clock[-1] + next(took))
+    for _ in range(6):
+        thread._run_iteration()
+    thread._pause(5.0)
+    assert waits == [1, 0, 2, 2, 2, 1, 5, 2]
+
+
+def test_thread_survives_database_errors(child, tmp_path, lines):
+    thread, done = Side(child, tmp_path, 1).thread, []
+    troubles = iter((Unavailable(), None, BadStatement("no"), None, SystemExit()))
+
+    def step(name: str) -> None:
+        done.append(name)
+        if trouble := next(troubles):
+            raise trouble
+
+    thread._rows.load_state, thread._run_iteration = lambda _: step("load"), lambda: step("turn")
+    thread._pause = done.append
+    with pytest.raises(SystemExit):
+        thread.run()
+    assert done == ["load", 5.0, "load", "turn", 60.0, "turn", "turn"]
+    assert "table replication failed reason=no" in lines[-1]
+
+
+def test_messages_pass_between_thread_and_process(child):
+    changes, child.clusterer, bell = [], Mailbox.open(4_096), os.eventfd(0, os.EFD_NONBLOCK)
+    between = RowReplication(child, SimpleNamespace(on_rows_changed=changes.append), bell)
+    for _ in range(MAX_QUEUED_MESSAGES + 1):
+        between.on_peer_message(StorageQuery(QueryKind.ROWS, 0, 258, [b"heard"]))
+    assert (between._inbound.qsize(), between._inbound.get()) == (
+        MAX_QUEUED_MESSAGES,
+        (258, b"heard"),
+    )
+    between._post_to_loop({"domain": [["a"]]}), between._post_to_loop((258, b"said"))
+    between.deliver_pending()
+    assert (changes, os.eventfd_read(bell)) == ([{"domain": [["a"]]}], 2)
+    assert child.clusterer.pop_messages(9) == [bytes((InternalMessage.ROWS, 2, 1)) + b"said"]
+    os.close(bell)
+
+
+def test_cluster_node_starts_row_replication_thread(child, monkeypatch):
+    seen: queue.SimpleQueue[Any] = queue.SimpleQueue()
+    work = lambda self: seen.put(([*self._rows.known.tables], threading.current_thread().daemon))  # noqa: E731
+    monkeypatch.setattr(RowReplicationThread, "run", work)
+    changed = {"provisioned": TABLES, "bind": Endpoint("127.0.0.1", 5555)}
+    cluster = child.config.cluster.model_copy(update=changed)
+    child.config = child.config.model_copy(update={"cluster": cluster})
+    before = {*threading.enumerate()}
+    RowReplication(child, None, -1)
+    for thread in {*threading.enumerate()} - before:
+        thread.join()
+    assert seen.get_nowait() == ([*TABLES], True)
+
+
+def in_database(side: Side, statement: str) -> list[tuple[Any, ...]]:
+    with closing(sqlite3.connect(side.url.removeprefix("sqlite:///"))) as database, database:
+        return database.execute(statement).fetchall()
+
+
+def test_changed_row_is_updated_in_place_on_peer(child, tmp_path):
+    one, other = Side(child, tmp_path, 1), Side(child, tmp_path, 2)
+    in_database(other, "INSERT INTO domain (id, domain) VALUES (7, 'a.example')")
+    talk(one, other)
+    for side, attrs, now in ((one, "x=1", 9), (other, "x=2", 1)):
+        in_database(side, f"UPDATE domain SET attrs = '{attrs}'")
+        side.thread._rows.scan_for_changes(now)  # the later change wins despite a slow clock
+        side.thread._next_announce_at = 0.0
+        talk(one, other)
+        for each, number in ((one, 1), (other, 7)):
+            found = in_database(each, "SELECT id, domain, attrs FROM domain")
+            assert found == [(number, "a.example", attrs)]
+
+
+def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
+    """The cases are a keyless or missing table, a rejected row and an oversized row."""
+    one, other = (Side(child, tmp_path, number, "keyless", "domain") for number in (1, 2))
+    judge = "WHEN NEW.domain LIKE 'bad%' BEGIN SELECT RAISE(ABORT, 'no'); END"
+    in_database(other, f"CREATE TRIGGER judge BEFORE INSERT ON domain {judge}")
+    in_database(one, "CREATE TABLE keyless (name TEXT)")
+    in_database(other, "CREATE TABLE keyless (name TEXT PRIMARY KEY)")
+    in_database(other, "INSERT INTO keyless VALUES ('nowhere else')")
+    rows = "('a.example', ''), ('bad', ''), ('long', printf('%.*c', 131072, 'x')), ('bad too', '')"
+    rows += ", ('z.example', ''), ('long too', printf('%.*c', 131072, 'x'))"
+    in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
+    talk(one, other)
+    other.thread._sync_backoff.clear()  # as if a minute had passed
+    one.thread._next_announce_at = 0.0
+    talk(one, other)
+    found = in_database(other, "SELECT domain FROM domain ORDER BY domain")
+    assert found == [("a.example",), ("z.example",)]
+    told = [line.partition(": row not replicated table=")[2][:7] for line in lines]
+    assert sorted(filter(None, told)) == ["domain "] * 4 + ["keyless"]
+    assert sum("too large to replicate" in line for line in lines) == 2
+    (taken,) = (each["domain"] for each in other.changes if "domain" in each)
+    assert sorted(taken) == [["a.example"], ["z.example"]]
+    in_database(one, "DELETE FROM domain WHERE domain IN ('bad', 'a.example')"), look(one)
+    assert pass_on(one, other) == {"domain": [["a.example"]]}, "one of two"
+    in_database(one, "DROP TABLE domain"), look(one)
+    assert one.thread._rows.build_sync_response(0, [0] * BUCKETS).records == []
+
+
+def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
+    for name in ("provisioning.ROWS_PER_PAGE", "provisioned_table.ROWS_PER_PAGE"):
+        monkeypatch.setattr(f"workers.storage.{name}", 4)
+    monkeypatch.setattr(provisioning, "chunked", lambda some, most=50: chunked(some, most))
+    # so that several responses are needed
+    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 4_000)
+    one, other = Side(child, tmp_path, 1, "domain"), Side(child, tmp_path, 2, "domain")
+    numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 81)"
+    in_database(one, f"INSERT INTO domain (domain) {numbers} SELECT i || '.example' FROM n")
+    talk(one, other)
+    assert in_database(other, "SELECT COUNT(*) FROM domain") == [(81,)]
+    for side in (one, other):
+        assert sum(len(each["domain"]) for each in side.changes) == 81
+        started = Side(child, tmp_path, side.number, "domain")
+        assert started.thread._rows.known.tables == side.thread._rows.known.tables
+    in_database(one, "DELETE FROM domain WHERE id IN (9, 80)")
+    assert look(one) == {"domain": [["80.example"], ["9.example"]]}
+    # as if each bucket had more records than are read at once
+    monkeypatch.setattr(provisioning, "BUCKETS", 1)
+    monkeypatch.setattr(provisioning, "RECORDS_PER_QUERY", 2)
+    assert len(pass_on(one, other)["domain"]) == 2
+
+
+@pytest.fixture
+def config(config: Config) -> Config:
+    kept = {name: getattr(config, name).model_dump() for name in ("node", "location")}
+    storage = {"urls": ("sqlite:///unused.db",)}
+    gateways = {"carriers": {"table": "dispatcher"}, "trunks": {"table": "dr_gateways"}}
+    more = {"storage": storage, "auth": {"enabled": True}, "gateways": gateways}
+    return Config.model_validate({**kept, **more})
+
+
+def test_changed_rows_trigger_reload_in_their_readers(child):
+    asked: list[Any] = []
+    readers = RowCacheInvalidator(child, SimpleNamespace(request_load=asked.append))  # type: ignore[arg-type]
+    child.tables.shards.distribute([1])
+    readers.on_rows_changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
+    readers.on_rows_changed({"dialplan": [["1"]]})
+    told = [data for *_, data in child.tables.inbox(1).pop_batch(9)]
+    lists = (DOMAINS_LIST, ADDRESSES_LIST, DIALPLAN_LIST)
+    assert sorted(told) == [bytes((InternalMessage.RELOAD_LIST, number)) for number in lists]
+    assert not asked
+    child.config = with_setting(child.config, "media", "table", "rtpengine")
+    for table in ("dispatcher", "dr_rules", "dr_carriers", "rtpengine"):
+        readers.on_rows_changed({"own": [["1"]], table: [["1"]]})
+        assert asked.pop().kind == QueryKind.GATEWAYS
+    readers._child = SimpleNamespace(config=child.config, tables=SimpleNamespace(access=None))
+    readers.on_rows_changed({"subscriber": [["alice", "a"]]})  # on a node without authentication
+
+
+@pytest.mark.parametrize(
+    ("more", "is_kept"),
+    [
+        ({"uri": [["carol", "example.com", "c"]] * (MAX_SINGLE_INVALIDATIONS - 2)}, True),
+        ({"uri": [["carol", "example.com", "c"]] * (MAX_SINGLE_INVALIDATIONS - 1)}, False),
+        ({"subscriber": [["7"]]}, False),  # a table with other unique columns, or none
+        ({"dbaliases": [["7"]]}, False),
+    ],
+)
+def test_changed_subscriber_row_invalidates_cache(child, more, is_kept):
+    now = int(time.time())
+    answers = get_subscriber_cache(child, child.tables.access)
+    keys = [
+        subscriber_cache_keys(child.config, user, "example.com")[0] for user in ("alice", "bob")
+    ]
+    for key in keys:
+        answers.store_result(key, FOUND, b"", now)
+    changes = {"subscriber": [["dave", "example.com"], ["alice", "example.com"]]} | more
+    readers = RowCacheInvalidator(child, SimpleNamespace(request_load=lambda _: None))  # type: ignore[arg-type]
+    readers.on_rows_changed(changes | {"dispatcher": [["1"]]})
+    assert [answers.is_fresh(answers.get_result(key), now) for key in keys] == [False, is_kept]
+
+
+@pytest.mark.parametrize(("table", "kind"), [("dbaliases", AliasQuery), ("uri", UrisQuery)])
+def test_changed_alias_or_uri_row_invalidates_cache(child, table, kind):
+    now, answers = int(time.time()), get_subscriber_cache(child, child.tables.access)
+    keys = [kind(user, b"example.com").key for user in (b"Alice", b"bob")]
+    for key in keys:
+        answers.store_result(key, FOUND, b"", now)
+    rest = ["Example.com", *(["sales"] if table == "uri" else [])]
+    changes = {table: [["carol", *rest], ["Alice", *rest]]}
+    RowCacheInvalidator(child, None).on_rows_changed(changes)  # type: ignore[arg-type]
+    assert [answers.is_fresh(answers.get_result(key), now) for key in keys] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("steps", "waits"),
+    [  # each step: time in seconds, row count, row content, number of changes reported
+        ([(1, 49, 0, 21), (2, 49, 1, 49), (3, 25, 1, 24), (4, 20, 2, 25)], 0),
+        ([(1, 1, 0, 0), (2, 1, 1, 1), (60, 1, 1, 0), (61, 1, 1, 69), (62, 1, 1, 0)], 1),
+        ([(1, 30, 0, 0), (61, 30, 0, 40), (62, 0, 0, 0), (121, 0, 0, 0), (122, 0, 0, 30)], 2),
+        ([(1, 0, 0, 0), (60, 70, 0, 0), (61, 0, 0, 0), (120, 0, 0, 0), (121, 0, 0, 70)], 2),
+    ],
+)
+def test_mass_deletion_is_replicated_only_after_a_delay(child, tmp_path, lines, steps, waits):
+    """Tables are often emptied and refilled, and peers must not lose their users meanwhile."""
+    side, now, before = Side(child, tmp_path, 1, "domain"), wall_ms(), None
+    for second, count, said, told in [(0, 70, 0, 70), *steps]:
+        if (count, said) != before:
+            in_database(side, "DELETE FROM domain")
+            if rows := ", ".join(f"({n}, 'd{n}', '{said}')" for n in range(count)):
+                in_database(side, f"INSERT INTO domain (id, domain, attrs) VALUES {rows}")
+        before = count, said
+        assert (
+            len(side.thread._rows.scan_for_changes(now + second * 1_000).get("domain", ())) == told
+        ), second
+    assert sum("many rows are gone table=domain rows=" in line for line in lines) == waits
+    assert not any("rows=0" in line for line in lines)
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
+    """MariaDB reports a table's update time in whole seconds."""
+    rows = [SimpleNamespace(table_name="domain", update_time="09:00:07", is_new=is_new)]
+    rows.append(SimpleNamespace(table_name="uri", update_time=None, is_new=None))
+    found = SimpleNamespace(all=lambda: rows)
+    dialect = SimpleNamespace(name="mysql", is_mariadb=True)
+    connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: found)
+    assert (_read_change_token(connection, ["domain"]) == rows) is not is_new
+
+
+def away(*_: object) -> None:
+    raise Unavailable
+
+
+def pass_on(one: Side, other: Side) -> dict[str, Any]:
+    """Pull once from `one` into `other` without scanning; return the keys changed on `other`."""
+    rows = other.thread._rows
+    found = rows.apply_sync_response(
+        one.thread._rows.build_sync_response(0, rows.known.bucket_checksums)
+    )
+    return {table: sorted(keys) for table, keys in found.items()}
+
+
+def look(side: Side, now_ms: int = 0) -> dict[str, Any]:
+    found = side.thread._rows.scan_for_changes(now_ms or wall_ms())
+    return {table: sorted(keys) for table, keys in found.items()}
+
+
+@pytest.fixture
+def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Detect changes by content, so an undone write leaves no trace, as in PostgreSQL and MySQL."""
+
+    def traces(connection: Any, tables: list[str]) -> Any:
+        return [connection.exec_driver_sql(f"SELECT * FROM {name}").all() for name in tables]
+
+    monkeypatch.setattr(provisioning, "_read_change_token", traces)
+
+
+@pytest.mark.usefixtures("by_checksums")
+def test_immediate_undo_of_replicated_change_is_replicated_back(child, tmp_path):
+    one, other = (Side(child, tmp_path, number) for number in (1, 2))
+    first = "INSERT INTO domain (id, domain, attrs) VALUES (1, 'a', 'old')"
+    in_database(one, first), look(one), look(other), pass_on(one, other), look(other)
+    for change, undoing, keys in (
+        ("UPDATE domain SET attrs = 'new'", "UPDATE domain SET attrs = 'old'", "a"),
+        (
+            "INSERT INTO domain (domain) VALUES ('b'), ('c')",
+            "DELETE FROM domain WHERE id > 1",
+            "bc",
+        ),
+        ("DELETE FROM domain", first, "a"),
+    ):
+        assert look(other) == look(one) == {}
+        in_database(one, change), look(one), pass_on(one, other), in_database(other, undoing)
+        assert look(other) == pass_on(other, one) == {"domain": [[key] for key in keys]}
+        assert in_database(one, "SELECT domain, attrs FROM domain") == [("a", "old")]
+
+
+@pytest.mark.usefixtures("by_checksums")
+def test_write_during_scan_and_later_undo_are_both_detected(child, tmp_path, monkeypatch):
+    side, traces = Side(child, tmp_path, 1, "domain"), provisioning._read_change_token
+
+    def come_between(*asked: Any) -> Any:
+        monkeypatch.setattr(provisioning, "_read_change_token", traces)
+        found = traces(*asked)
+        in_database(side, "INSERT INTO domain (domain) VALUES ('a')")
+        return found
+
+    monkeypatch.setattr(provisioning, "_read_change_token", come_between)
+    assert look(side) == {"domain": [["a"]]}
+    in_database(side, "DELETE FROM domain")
+    assert look(side) == {"domain": [["a"]]}
+
+
+@pytest.mark.parametrize(("records", "letters"), [(100, 0), (20, 300)])
+def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, records, letters):
+    """The cases are many removals, which have no rows, and a few long rows."""
+    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 2_000)
+    side, keys = Side(child, tmp_path, 1, "domain"), [[f"{n}.example"] for n in range(records)]
+    rows = side.thread._rows
+    if letters:
+        values = ", ".join(f"('{name}', '{'ü' * letters}')" for (name,) in keys)
+        in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {values}")
+    look(side)
+    if not letters:
+        rows._record_local_changes(
+            "domain", [(key, record_id_for_key("domain", key), 0) for key in keys], wall_ms()
+        )
+    full = {bucket_of(number) for number in rows.known.tables["domain"]}
+    theirs = [int(bucket in full) for bucket in range(BUCKETS)]
+    answers = [rows.build_sync_response(0, theirs)]
+    while answers[-1].next_bucket:
+        answers.append(rows.build_sync_response(answers[-1].next_bucket, theirs))
+    assert max(len(encode_sync_response(0, each)) for each in answers) < 3_000
+    assert sorted(record.key for each in answers for record in each.records) == sorted(keys)
+
+
+def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatch):
+    """An oversized record does not hide the others in its bucket."""
+    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 1)
+    side = Side(child, tmp_path, 1)
+    names = sorted(map(str, range(200)), key=lambda name: record_id_for_key("domain", [name]))
+    long, short = next(
+        pair
+        for pair in pairwise(names)
+        if len({bucket_of(record_id_for_key("domain", [name])) for name in pair}) == 1
+    )
+    rows = f"('{long}', printf('%.*c', 131072, 'x')), ('{short}', '')"
+    rows += f", ('{names[0]}', ''), ('{names[-1]}', '')"
+    in_database(side, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
+    add_user(side.url, "alice", "example.com", "example.com", "secret"), look(side)
+    answers = [side.thread._rows.build_sync_response(0, [0] * BUCKETS)]
+    while answers[-1].next_bucket:
+        answers.append(
+            side.thread._rows.build_sync_response(answers[-1].next_bucket, [0] * BUCKETS)
+        )
+    told = [record.key[0] for each in answers for record in each.records]
+    assert sorted(told) == sorted((short, names[0], names[-1], "alice"))
+
+
+def test_change_between_numbers_with_equal_python_hash_is_detected(child, tmp_path):
+    side = Side(child, tmp_path, 1, "dr_rules")
+    in_database(side, "INSERT INTO dr_rules (groupid, prefix, priority) VALUES ('0', '49', -1)")
+    look(side), in_database(side, "UPDATE dr_rules SET priority = -2")
+    assert look(side) == {"dr_rules": [["49", "0"]]}
+
+
+def test_rows_that_share_a_key_can_be_added_changed_and_removed(child, tmp_path):
+    one, other = (Side(child, tmp_path, number, "dr_rules") for number in (1, 2))
+    new = "INSERT INTO dr_rules (ruleid, groupid, prefix, priority)"
+    query = "SELECT groupid, priority, gwlist FROM dr_rules ORDER BY 1, 2"
+    look(other)
+    for statement in (
+        f"{new} VALUES (1, '0', '49', 1), (2, '1', '49', 1)",
+        f"{new} SELECT ruleid + 5000, groupid, prefix, 2 FROM dr_rules",  # in another page
+        f"{new} SELECT ruleid + 9000, groupid, prefix, 3 FROM dr_rules",
+        "UPDATE dr_rules SET gwlist = 'a' WHERE priority = 1",
+        "DELETE FROM dr_rules WHERE priority > 1",
+    ):
+        in_database(one, statement)
+        assert look(one) == {"dr_rules": [["49", "0"], ["49", "1"]]}
+        pass_on(one, other)
+        assert (in_database(other, query), look(other)) == (in_database(one, query), {})
+
+
+@pytest.mark.parametrize(
+    ("keys", "second"),
+    [
+        ("PRIMARY KEY (name)", ["b"]),
+        ("PRIMARY KEY (site, name)", ["7", "b"]),
+        ("PRIMARY KEY (name), UNIQUE (binding_URI), UNIQUE (name, site)", ["sip:b"]),
+    ],
+)
+def test_custom_table_rows_are_identified_by_its_keys(child, tmp_path, monkeypatch, keys, second):
+    """PostgreSQL lowercases column names."""
+    monkeypatch.setattr("workers.storage.provisioned_table.ROWS_PER_PAGE", 2)
+    one, other = (Side(child, tmp_path, number, "own") for number in (1, 2))
+    name = "name TEXT DEFAULT (hex(randomblob(9)))"
+    made = f"CREATE TABLE own (site INTEGER, {name}, binding_URI TEXT, note TEXT, {keys})"
+    in_database(one, made), in_database(other, made.lower()), look(other)
+    rows = ", ".join(f"(7, '{each}', 'sip:{each}', CAST(x'fc' AS TEXT))" for each in "cba")
+    in_database(one, f"INSERT INTO own VALUES {rows}"), look(one), pass_on(one, other)
+    in_database(one, "UPDATE own SET note = 'new' WHERE name = 'b'")
+    assert look(one) == pass_on(one, other) == {"own": [second]}
+    found = in_database(other, "SELECT binding_URI, note FROM own ORDER BY 1")
+    assert found == [("sip:a", "\ufffd"), ("sip:b", "new"), ("sip:c", "\ufffd")]
+
+
+def test_table_is_logged_each_time_it_becomes_unshareable(child, tmp_path, lines):
+    side, told = Side(child, tmp_path, 1, "dr_groups"), []
+    key, both = "id INTEGER PRIMARY KEY", "username, domain"
+    for columns in (both, both, f"{key}, {both}", f"{key}, username", f"{key}, {both}", ""):
+        in_database(side, "DROP TABLE dr_groups")
+        if columns:
+            in_database(side, f"CREATE TABLE dr_groups ({columns})")
+        look(side), told.append(sum("row not replicated table=dr_groups" in line for line in lines))
+    assert told == [1, 1, 1, 2, 2, 3]
+
+
+def test_delete_update_and_insert_apply_together_without_version_table(child, tmp_path):
+    one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
+    (
+        in_database(other, "DROP TABLE sipherd_provisioned"),
+        other.thread._rows.load_state(0),
+        look(other),
+    )
+    for rows in ("('a', 1), ('b', 1)", "('b', 2), ('c', 2)"):
+        in_database(one, "DELETE FROM domain")
+        in_database(one, f"INSERT INTO domain (domain, attrs) VALUES {rows}")
+        look(one), pass_on(one, other)
+    found = in_database(other, "SELECT domain, attrs FROM domain ORDER BY 1")
+    assert found == [("b", "2"), ("c", "2")]
+
+
+def test_conflicting_rows_converge_on_one_winner(child, tmp_path):
+    sides = [Side(child, tmp_path, number, "domain") for number in (1, 2)]
+    in_database(sides[0], "ALTER TABLE domain ADD COLUMN more DEFAULT 'here alone'")
+
+    def write(side: Side, text: str) -> None:
+        in_database(side, f"REPLACE INTO domain (domain, attrs) VALUES ('a', '{text}')")
+
+    def agreed(now_ms: int) -> str:
+        for side in sides:
+            look(side, now_ms)
+        pass_on(*sides), pass_on(*sides[::-1])
+        assert [look(side) for side in sides] == [{}, {}]
+        assert len({side.thread._rows.known.root_hash for side in sides}) == 1
+        one, other = (in_database(side, "SELECT attrs FROM domain") for side in sides)
+        assert one == other
+        return one[0][0] if one else ""
+
+    write(sides[0], "one"), write(sides[1], "two")
+    assert agreed(1_000) == "one", "at first that of the lowest id"
+    third = Side(child, tmp_path, 3, "domain")
+    assert (look(third), pass_on(sides[1], third)) == ({}, {"domain": [["a"]]})
+    assert third.thread._rows.known.root_hash == sides[0].thread._rows.known.root_hash
+    write(sides[1], "while it was stopped")
+    sides[1] = Side(child, tmp_path, 2, "domain")
+    assert agreed(2_000) == "while it was stopped"
+    write(sides[0], "one"), write(sides[1], "two")
+    assert agreed(3_000) in ("one", "two"), "in the same instant"
+    write(sides[0], "later")
+    assert agreed(4_000) == "later"
+    write(sides[0], "still later")
+    assert agreed(5_000) == "still later"
+    in_database(sides[1], "DELETE FROM domain")
+    sides[1] = Side(child, tmp_path, 2, "domain")
+    assert agreed(6_000) == ""
+
+
+def test_unscanned_local_change_is_neither_sent_nor_overwritten(child, tmp_path):
+    one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
+    in_database(one, "INSERT INTO domain (domain) VALUES ('a'), ('b')"), look(one), look(other)
+    in_database(one, "UPDATE domain SET attrs = 'unseen' WHERE domain = 'a'")
+    in_database(other, "INSERT INTO domain (domain, attrs) VALUES ('b', 'unseen')")
+    assert pass_on(one, other) == {}
+    assert in_database(other, "SELECT domain, attrs FROM domain") == [("b", "unseen")]
+
+
+def test_tables_are_scanned_only_when_they_may_have_changed(child, tmp_path, monkeypatch):
+    side = Side(child, tmp_path, 1, "domain")
+    rows = side.thread._rows
+    for name in "ab":  # a new connection restarts the change counter
+        rows.read_database.drop_connection(), look(side), rows.read_database.drop_connection()
+        in_database(side, f"INSERT INTO domain (domain) VALUES ('{name}')")
+        with monkeypatch.context() as patched, pytest.raises(Unavailable):
+            patched.setattr(rows.write_database, "transaction", away), look(side)
+        assert look(side) == {"domain": [[name]]}
+    with monkeypatch.context() as patched:
+        patched.setattr(ProvisionedTable, "_checksum_page", away)
+        assert look(side) == {}, "pages that are as they were"
+        patched.setattr(ProvisionedTable, "scan", away)
+        assert look(side) == {}, "nobody has written"
+
+
+def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch):
+    side = Side(child, tmp_path, 1, "domain")
+    rows = side.thread._rows
+    in_database(side, "INSERT INTO domain (domain, attrs) VALUES ('a', 'old')"), look(side)
+    root = rows.known.root_hash
+    in_database(side, "UPDATE domain SET attrs = 'new'")
+    with monkeypatch.context() as patched:
+        patched.setattr(provisioning, "chunked", lambda some: chain([some], map(away, [0])))
+        with pytest.raises(Unavailable):
+            look(side)
+    in_database(side, "UPDATE domain SET attrs = 'old'"), look(side)
+    assert rows.known.root_hash == root
+
+
+def test_restored_database_recovers_lost_changes_from_peers(child, tmp_path):
+    one, other = (Side(child, tmp_path, number, "domain") for number in (1, 2))
+    in_database(one, "INSERT INTO domain (domain) VALUES ('changed'), ('removed')")
+    look(one), look(other), pass_on(one, other), in_database(one, f"VACUUM INTO '{tmp_path}/copy'")
+    in_database(one, "INSERT INTO domain (domain) VALUES ('added')")
+    in_database(one, "UPDATE domain SET attrs = 'new'")
+    in_database(one, "DELETE FROM domain WHERE domain = 'removed'"), look(one), pass_on(one, other)
+    copied, restored = (sqlite3.connect(tmp_path / name) for name in ("copy", "1.db"))
+    copied.backup(restored), copied.close(), restored.close()
+    assert look(one) == {"domain": [[], ["changed"], ["removed"]]}, "no key is left of one"
+    assert (pass_on(one, other), len(pass_on(other, one)["domain"])) == ({}, 3)
+    query = "SELECT domain, attrs FROM domain ORDER BY 1"
+    assert (look(one), in_database(one, query)) == ({}, [("added", "new"), ("changed", "new")])
+
+
+def test_changes_are_reported_despite_outage_halfway(child, tmp_path, monkeypatch):
+    one, other = (Side(child, tmp_path, number) for number in (1, 2))
+    add_user(one.url, "alice", "example.com", "example.com", "secret"), look(other)
+    in_database(one, "INSERT INTO domain (domain) VALUES ('a')")
+    for side, step in ((one, lambda: look(one)), (other, lambda: pass_on(one, other))):
+        writing = side.thread._rows.write_database
+
+        def once(work: Any, writing: Any = writing) -> Any:
+            writing.transaction = away
+            return type(writing).transaction(writing, work)
+
+        writing.transaction = once
+        with pytest.raises(Unavailable):
+            step()
+        del writing.transaction
+        assert step() == {"subscriber": [["alice", "example.com"]], "domain": [["a"]]}

@@ -1,0 +1,1748 @@
+"""Tests for the storage process on real SQLite files: when it writes, and to which database."""
+
+from __future__ import annotations
+
+import os
+import select
+import sqlite3
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from copy import copy
+from math import inf
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import orjson
+import pytest
+from sqlalchemy import event, text
+from sqlalchemy.exc import DBAPIError
+
+from loadtests.phones.wire import register
+from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.decoded import decode as decode_call
+from proxy.dialog.layout import PING_CALLER
+from proxy.dialog.record import dialog_key
+from proxy.dialog.rows import dialog_row
+from proxy.dialog.states import DialogState
+from proxy.dialog.tracker import DialogTracker
+from proxy.features.auth.result_cache import FOUND
+from proxy.features.auth.user_queries import subscriber_key
+from proxy.features.lookups.sql_query import encode_change, encode_query
+from proxy.limits import counters as ids
+from proxy.limits.bounds import MAX_SQL_ROWS, SQL_RESULT_BYTES
+from proxy.registrar.binding import decode
+from proxy.registrar.edit import LocationEditor
+from proxy.registrar.row_differences import binding_contact_ids
+from proxy.registrar.rows import Row
+from proxy.registrar.tombstones import tombstone_of
+from proxy.shm.continuity import last_shutdown
+from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.table_ids import DIALOGS, LOCATION, READER_STORAGE
+from proxy.sip.address import Address
+from proxy.storage import schema
+from proxy.storage.queries import (
+    Fields,
+    QueryKind,
+    QueryStatus,
+    ResultPart,
+    StorageQuery,
+    decode_result_part,
+    encode_storage_query,
+)
+from proxy.storage.status import persisted_removal_version
+from proxy.versions.hlc import HybridClock
+from tests.process.process_harness import wait_for
+from tests.storage.test_stored_dialogs import opensips_row
+from tests.unit.dialog.call_messages import in_dialog_request, invite, response
+from tests.unit.storage.test_key_value_mirror import MemoryStore, Server
+from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.unit.workers.storage.test_database_connection import lose_connection
+from tests.unit.workers.storage.test_location_mirror import phone
+from workers.runtime.child import Child
+from workers.runtime.dialogs import create_dialog_tracker
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.user_cache import get_subscriber_cache
+from workers.settings.gateways import GatewaySetSettings
+from workers.settings.node import NodeSettings
+from workers.settings.phones import RegistrarSettings
+from workers.settings.registrar_rules import build_registrar_rules
+from workers.settings.sections import Config
+from workers.storage import cdr_tables as call_records
+from workers.storage import database_set, dialog_mirror, process, row_writer, subscriber_preload
+from workers.storage.cdr_tables import CdrTableWriter
+from workers.storage.circuit_breaker import Unavailable
+from workers.storage.database import Database
+from workers.storage.database_set import IN_FLIGHT_MARGIN_S
+from workers.storage.location_mirror import LocationMirror
+from workers.storage.mirror import version_at
+from workers.storage.process import (
+    IDLE_S,
+    REDELIVERY_S,
+    RETRY_S,
+    PolicySqlJob,
+    PolicySqlReader,
+    PolicySqlWriter,
+    StorageProcess,
+)
+from workers.storage.setup import create_tables
+from workers.storage.shutdown_marker import consume_shutdown_marker, write_shutdown_marker
+from workers.tables.users import DOMAINS_LIST
+
+BACK, THROUGH = "single-instance-sql-write-back", "single-instance-sql-write-through"
+
+
+class Storage:
+    """Storage process with helpers to register phones, set up calls and inspect two databases."""
+
+    def __init__(self, child: Child) -> None:
+        self.child, self.now = child, 100.0
+        child.reader_eventfds = [-1] * 8
+        self.begin()
+        self.editor = LocationEditor(
+            child.tables.location, build_registrar_rules(child), HybridClock()
+        )
+
+    def begin(self) -> None:
+        self.process = StorageProcess(self.child)
+
+    def end(self) -> None:
+        self.process.stores.close()
+        if self.process.takeover_watcher._watch is not None:
+            self.process.takeover_watcher._watch.close()
+
+    def register(self, user: str) -> None:
+        now = int(time.time())
+        self.editor.add_binding(f"{user}@example.com".encode(), phone(b"sip:a@h"), now, now * 1_000)
+
+    def turn(self, seconds: float = 0.0) -> None:
+        """Advance time and run the process until it is idle."""
+        self.now += seconds
+        while self.process.tick(self.now):
+            pass
+
+    def play(self, seconds: float = 0.0) -> list[set[str]]:
+        """Advance time and return the registered usernames in each database."""
+        self.turn(seconds)
+        return [self.users(database=number) for number in (0, 1)]
+
+    def call(self, number: int = 1) -> DialogTracker:
+        """Create an answered call and return its dialog tracker."""
+        tracker = create_dialog_tracker(self.child, HybridClock())
+        tracker.store.set_time(time.time_ns() // 1_000_000)
+        call = tracker.create(invite(number), b"s:1")
+        call.on_answer(response(200, number=number), b"s:2", b"192.0.2.2:5060")
+        return tracker
+
+    def execute(self, statement: str, *values: object, database: int = 0) -> list[Any]:
+        """Run `statement` as another database client and return the rows."""
+        url = self.child.config.storage.urls[database]
+        with closing(sqlite3.connect(url.removeprefix("sqlite:///"))) as plain, plain:
+            return plain.execute(statement, values).fetchall()
+
+    def put(self, row: Row, database: int = 0) -> None:
+        """Insert a dialog row as another database client."""
+        marks = ", ".join("?" * len(row))
+        statement = f"INSERT INTO dialog ({', '.join(row)}) VALUES ({marks})"
+        self.execute(statement, *row.values(), database=database)
+
+    def refuse(self, text: str, column: str = "username", database: int = 0) -> None:
+        """Make a database reject new location rows whose `column` equals `text`."""
+        judge = f"WHEN NEW.{column} = '{text}' BEGIN SELECT RAISE(ABORT, 'no'); END"
+        statement = f"CREATE TRIGGER judge_{column} BEFORE INSERT ON location {judge}"
+        self.execute(statement, database=database)
+
+    def fail(self, piece: str, code: int) -> list[str]:
+        """Make the first database fail statements containing `piece` with a MySQL error.
+
+        Return the list of matched texts; clearing it ends the failures.
+        """
+
+        def judge(_: Any, __: Any, statement: str, *___: Any) -> None:
+            if any(each in statement for each in pieces):
+                raise DBAPIError("", {}, Exception(code, "words"))
+
+        pieces = [piece]
+        event.listen(self.process.stores.databases[0].engine, "before_cursor_execute", judge)
+        return pieces
+
+    def users(
+        self, table: str = "location", column: str = "username", database: int = 0
+    ) -> set[Any]:
+        """Return the values of a column, or an empty set if the table does not exist."""
+        if not self.execute("SELECT 1 FROM sqlite_master WHERE name = ?", table, database=database):
+            return set()
+        return {row[0] for row in self.execute(f"SELECT {column} FROM {table}", database=database)}
+
+    def ask(self, kind: QueryKind, *fields: int | bytes) -> list[Fields]:
+        """Send a query to the storage process and return the result rows, if any."""
+        return [row for part in self.parts(kind, *fields) for row in part.rows]
+
+    def parts(self, kind: QueryKind, *fields: int | bytes) -> list[ResultPart]:
+        """Send a query to the storage process and return the result parts with their status."""
+        told = [each if isinstance(each, bytes) else b"%d" % each for each in fields]
+        question = encode_storage_query(StorageQuery(kind, 0, 0, [*told]))
+        assert self.child.tables.questions.push(0, b"", 0, question)
+        self.turn()
+        came = [data for *_, data in self.child.tables.inbox(0).pop_batch(9)]
+        return [
+            decode_result_part(data[1:])
+            for data in came
+            if data[0] == InternalMessage.STORAGE_RESULT
+        ]
+
+    @property
+    def status(self) -> dict[str, Any]:
+        found: dict[str, Any] = orjson.loads(self.child.tables.storage.read())
+        return found
+
+
+@pytest.fixture
+def settings() -> dict[str, Any]:
+    return {}
+
+
+@pytest.fixture(scope="module")
+def empty(tmp_path_factory: pytest.TempPathFactory) -> bytes:
+    """Return the contents of an SQLite file with empty tables."""
+    file = tmp_path_factory.mktemp("empty") / "empty.db"
+    create_tables(f"sqlite:///{file}")
+    return file.read_bytes()
+
+
+@pytest.fixture
+def config(tmp_path: Path, settings: dict[str, Any], empty: bytes) -> Config:
+    node = NodeSettings(id=7, domains=("example.com", "b.example"), runtime_dir=tmp_path)
+    urls = [f"sqlite:///{tmp_path}/{name}.db" for name in ("one", "two")]
+    for url in urls:
+        Path(url.removeprefix("sqlite:///")).write_bytes(empty)
+    dialog = {"enabled": True, "capacity": 100, "db_update_period": 30, "profiles": ("caller",)}
+    if calls := settings.get("calls"):
+        dialog["db_mode"] = calls
+    storage = {"urls": urls, "mode": THROUGH, **settings}
+    storage.pop("calls", None)
+    auth = {"enabled": storage.pop("auth", False)}
+    registrar = {"match_call_id": storage.pop("match_call_id", False)}
+    given = {"node": node, "storage": storage, "dialog": dialog, "registrar": registrar}
+    given |= {"auth": auth, "location": {"capacity": 1_000}}
+    return Config.model_validate(given)
+
+
+@pytest.fixture
+def storage(child: Child) -> Iterator[Storage]:
+    made = Storage(child)
+    yield made
+    made.end()
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_register_is_confirmed_once_binding_is_written(storage, monkeypatch):
+    """The confirmation does not wait for dialogs that are written as well."""
+    storage.play()
+    storage.register("alice")
+    ring, stores, seen = storage.child.tables.changes, storage.process.stores, []
+
+    def note(what: object) -> None:
+        seen.append((what, ring.done_position(READER_STORAGE) == ring.head))
+
+    def flush(table_id: int) -> bool:
+        note(table_id)
+        return type(stores).flush(stores, table_id)
+
+    monkeypatch.setattr(stores, "flush", flush)
+    monkeypatch.setattr(storage.process.rejected_writes, "add", lambda _, at: note(("refused", at)))
+    assert storage.play() == [{"alice"}, set()]
+    assert seen == [(LOCATION, False), (("refused", ring.head), False), (DIALOGS, True)]
+    told = storage.child.tables.inbox(0).pop_batch(9)
+    assert told[-1][-1][0] == InternalMessage.DURABLE
+
+
+@pytest.fixture
+def store(storage: Storage, monkeypatch) -> MemoryStore:
+    """Store bindings in a fake key-value store, and dialogs in the second database."""
+    child, store = storage.child, MemoryStore(Server())
+    kinds = {"redis": lambda *_: store}
+    monkeypatch.setattr(database_set, "store_class_for_url", lambda url: kinds.get(url[:5]))
+    urls = ("redis://127.0.0.1/0", child.config.storage.urls[1])
+    child.config = with_setting(child.config, "storage", "urls", urls)
+    storage.end(), storage.begin()
+    return store
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_dialogs_beside_key_value_store_are_rescanned_and_marked_on_exit(storage, store):
+    tables, stores = storage.child.tables, storage.process.stores
+    storage.register("a"), storage.call(), storage.turn(1)
+    storage.call(2), storage.turn(1)
+    assert storage.users("dialog", "callid", 1) == {"call-1", "call-2"}
+    stores.mirrors[1].rescan_steps = iter([True])
+    assert [stores.continue_rescan(), stores.continue_rescan()] == [True, False]
+    tables.slots.release_row(3)  # the last worker
+    storage.process.shut_down()
+    assert [last_shutdown(each)[0] > 0 for each in (tables.location, tables.dialogs)] == [
+        False,
+        True,
+    ]
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+@pytest.mark.parametrize("has_phones", [True, False])
+def test_bindings_and_dialogs_do_not_wait_for_each_others_database(storage, store, has_phones):
+    child = storage.child
+    store.is_cut = not has_phones
+    if has_phones:
+        storage.process.stores.databases[0].breaker.record_failure(time.monotonic() + 1_000)
+    storage.register("a"), storage.call(1)
+    storage.turn(1)
+    assert (
+        child.tables.changes.done_position(READER_STORAGE) == child.tables.changes.head
+    ) == has_phones
+    assert [*store.server.serving.documents] == [b"a@example.com"] * has_phones
+    assert storage.users("dialog", "callid", 1) == (set() if has_phones else {"call-1"})
+    assert (storage.users(database=1), storage.process.stores.has_active_databases) == (
+        set(),
+        False,
+    )
+    assert storage.status["loaded"], "no worker waits longer to begin"
+    shown = [(each["in_use"], each["pending"]) for each in storage.status["databases"]]
+    assert shown == [(has_phones, 0), (not has_phones, 0)]
+    storage.put(opensips_row(2, 5060), database=1), storage.ask(QueryKind.SYNC_DIALOGS)
+    assert child.tables.dialogs.count == 1 + (not has_phones)
+    assert (storage.status["away"], len(storage.status["databases"])) == (True, 2)
+    assert storage.process.idle_s == 0.1, "so soon it knows who registers at other servers"
+    assert (child.tables.slots.total(ids.CDB_TOTAL_QUERIES) > 0) == has_phones
+    storage.process.stores.databases.clear()
+    assert storage.process.stores.fetch(text("SELECT 1")) == [], "who has no SQL has no rows"
+
+
+@pytest.mark.parametrize("settings", [{"mode": BACK, "interval_seconds": 4}])
+def test_write_back_waits_for_interval_or_flush_command(storage, monkeypatch):
+    storage.play()
+    storage.register("alice")
+    assert storage.play(3.9)[0] == set()
+    assert [each["pending"] for each in (storage.status, *storage.status["databases"])] == [1, 1, 0]
+    assert not storage.status["databases"][0]["current"]
+    assert storage.play(0.2)[0] == {"alice"}
+    storage.register("bob")
+    assert storage.play(1)[0] == {"alice"}
+    flushes = storage.status["flushes"]
+    monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)
+    storage.register("carol"), storage.register("dave")
+    storage.ask(QueryKind.FLUSH)
+    assert storage.play()[0] == {"alice", "bob", "carol", "dave"}
+    assert storage.status["flushes"] == flushes + 1
+    assert not storage.child.tables.inbox(1).pop_batch(9), "no worker waits for it"
+
+
+@pytest.mark.parametrize(
+    ("settings", "second"),
+    [
+        ({"policy": "failover"}, set()),
+        ({"policy": "parallel"}, {"a"}),
+        ({"policy": "round-robin"}, set()),
+    ],
+)
+def test_reconnected_database_receives_missed_writes(storage, settings, second):
+    def in_use() -> list[bool]:
+        return [each["in_use"] for each in storage.status["databases"]]
+
+    began = int(time.time())
+    storage.play()
+    storage.register("a")
+    assert storage.play(1) == [{"a"}, second]
+    assert in_use() == [True, bool(second)]
+    forgotten_before = persisted_removal_version(storage.child.tables.storage.read(), LOCATION)
+    has_all = forgotten_before >= version_at(began - IN_FLIGHT_MARGIN_S)
+    assert has_all == bool(second), "who is not in use may have what was removed"
+    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
+    storage.play(1)
+    storage.register("b")
+    assert storage.play(1) == [{"a"}, {"a", "b"}]
+    assert in_use() == [False, True]
+    assert [each["allowed"] for each in storage.status["databases"]] == [False, True]
+    assert storage.status["policy"] == settings["policy"]
+    storage.ask(QueryKind.SET_DATABASE, 0, 1, 1)
+    storage.play(1)
+    storage.register("c")
+    assert storage.play(1) == [{"a", "b", "c"}, {"a", "b", "c"} if second else {"a", "b"}]
+    stores, which = storage.process.stores, text("PRAGMA database_list")
+    read = {str(stores.fetch(which)) for _ in range(4)}
+    assert len(read) == (2 if settings["policy"] == "round-robin" else 1)
+    written = {str(stores.transaction(lambda each: each.execute(which).all())) for _ in range(4)}
+    assert len(written) == 1
+    stores.databases[1].breaker.allowed = False
+    assert {str(stores.fetch(which)) for _ in range(2)} == written, "whoever's turn it is"
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+@pytest.mark.parametrize("is_second_start", [False, True])
+def test_rows_lost_during_database_outage_are_rewritten(storage, is_second_start):
+    """The database may have been restored from an old backup."""
+    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.register("a"), storage.call()
+    assert storage.play(1)[0] == {"a"}
+    if is_second_start:  # after a clean restart, rows missing at first count as removed
+        storage.child.tables.slots.release_row(3)  # the last worker
+        storage.process.shut_down()
+        storage.end(), storage.begin()
+        storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+        storage.play(1)
+    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
+    storage.play(1)
+    storage.execute("DELETE FROM location"), storage.execute("DELETE FROM dialog")
+    storage.ask(QueryKind.SET_DATABASE, 0, 1, 1)
+    storage.play(1)
+    assert storage.play(1)[0] == {"a"}
+    assert storage.users("dialog", "callid") == {"call-1"}
+    storage.execute("DELETE FROM location")
+    storage.end(), storage.begin()  # killed, so there is no shutdown marker
+    assert storage.play(1)[0] == {"a"}
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_restored_stale_rows_are_replaced_by_newer_state(storage):
+    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+    tracker = storage.call()
+    storage.register("a"), storage.play(1)
+    for table in ("location", "dialog"):
+        storage.execute(f"CREATE TABLE old_{table} AS SELECT * FROM {table}")
+    (
+        storage.register("a"),
+        tracker.match_dialog(in_dialog_request(b"BYE", 2)).on_bye_response(2, 200),
+        storage.play(1),
+    )
+    latest = storage.users(column="kv_store")
+    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
+    for table in ("location", "dialog"):
+        storage.execute(f"DELETE FROM {table}")
+        storage.execute(f"INSERT INTO {table} SELECT * FROM old_{table}")
+    assert storage.users(column="kv_store") != latest
+    storage.ask(QueryKind.SET_DATABASE, 0, 1, 1)
+    storage.play(1), storage.play(1)
+    assert (storage.users(column="kv_store"), storage.users("dialog", "callid")) == (latest, set())
+
+
+def test_up_to_date_database_gets_no_writes_on_return(storage):
+    def written() -> int:
+        return storage.child.tables.slots.total(ids.STORAGE_ROWS_WRITTEN)
+
+    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.register("a"), storage.play(1)
+    for allowed in (0, 1):
+        storage.ask(QueryKind.SET_DATABASE, 0, allowed, allowed)
+        storage.play(1), storage.play(1)
+    assert (storage.status["databases"][0]["in_use"], written()) == (True, 1)
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime", "policy": "parallel"}])
+def test_database_state_set_by_command_is_applied_and_shown_at_once(storage):
+    def shown(*names: str) -> list[list[Any]]:
+        return [[each[name] for each in storage.status["databases"]] for name in names]
+
+    storage.play()
+    storage.process.stores.databases[1].retry_count = 3
+    storage.process.set_database(StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"0", b"0"]))
+    assert shown("allowed", "in_use", "repeated") == [[False, True], [True, True], [0, 3]]
+    storage.turn()
+    assert shown("in_use") == [[False, True]]
+    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+    storage.register("a"), storage.call(), storage.ask(QueryKind.FLUSH)
+    assert shown("pending", "current") == [[2, 2], [False, False]]
+    assert (storage.status["pending"], storage.status["written"]) == (2, False)
+    # each database has lost some rows meanwhile
+    for number, table in enumerate(("location", "dialog")):
+        (
+            storage.ask(QueryKind.SET_DATABASE, number, 1, 1),
+            storage.ask(QueryKind.SET_DATABASE, number, 0, 0),
+        )
+        storage.execute(f"DELETE FROM {table}", database=number)
+    storage.ask(QueryKind.SET_DATABASE, 0, 1, 1), storage.ask(QueryKind.SET_DATABASE, 1, 1, 1)
+    assert (storage.play(1), storage.users("dialog", "callid", 1)) == ([{"a"}, {"a"}], {"call-1"})
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_nothing_stays_pending_for_former_failover_database(storage):
+    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0), storage.ask(QueryKind.SET_DATABASE, 0, 1, 1)
+    storage.register("a"), storage.call(), storage.turn(1)
+    assert (storage.status["pending"], storage.users("dialog", "callid", 1)) == (0, set())
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}, {"mode": "sql-only"}])
+def test_databases_lost_while_idle_are_shown_as_down(storage, records):
+    storage.play()
+    for database in storage.process.stores.databases:
+        event.listen(database.engine, "commit", lose_connection)
+    for each in storage.process.stores.mirrors:
+        each.start_rescan()
+    storage.process.stores.continue_rescan()
+    end_call(records, 1), storage.turn(11), storage.turn(1)
+    assert [each["state"] for each in storage.status["databases"]] == ["down", "down"]
+
+
+def test_start_without_usable_database_reports_not_loaded(storage):
+    for url in storage.child.config.storage.urls:
+        Path(url.removeprefix("sqlite:///")).write_bytes(b"no database" * 99)
+    storage.turn()
+    assert (storage.status["loaded"], storage.status["away"]) == (False, True)
+    with pytest.raises(Unavailable, match="file is not a database"):
+        storage.process.stores.fetch(text("SELECT 1"))
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_change_ring_overrun_triggers_full_comparison(storage, lines):
+    storage.register("b"), storage.play()
+    storage.register("a"), storage.call()
+    storage.editor.remove_aor(b"b@example.com", int(time.time()) * 1_000)
+    ring = storage.child.tables.changes
+    for _ in range(70_000):  # more than the ring holds
+        ring.append_change(99, b"x")
+    assert (storage.play()[0], storage.users("dialog", "callid")) == ({"a"}, {"call-1"})
+    storage.register("c"), storage.turn()
+    assert storage.process.stores.pending == 0, "nothing waits for one that is not in use"
+    storage.play(1)
+    assert sum("change ring overrun" in line for line in lines) == 1
+
+
+ROWS = (
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < :most)"
+    " SELECT zeroblob(:size) FROM n"
+)
+
+
+@pytest.mark.parametrize(
+    ("most", "size", "seconds", "status"),
+    [
+        (MAX_SQL_ROWS, 9, 60.0, QueryStatus.ANSWERED),
+        (MAX_SQL_ROWS + 1, 9, 60.0, QueryStatus.TOO_LARGE),
+        # each value has a length prefix
+        (4, SQL_RESULT_BYTES // 4 - 6, 60.0, QueryStatus.TOO_LARGE),
+        (1, SQL_RESULT_BYTES - len("zeroblob(?)") - 2 * 4, 60.0, QueryStatus.ANSWERED),
+        (1 << 40, 0, 0.05, QueryStatus.TOO_LATE),
+    ],
+)
+def test_policy_query_result_is_limited(storage, most, size, seconds, status):
+    urls, queries = storage.child.config.storage.urls, storage.process.policy_sql
+    statement = ROWS if size else ROWS.replace("zeroblob(:size)", "count(*)")
+    values = {"most": most, **({"size": size} if size else {})}
+    job = PolicySqlJob(StorageQuery(QueryKind.QUERY, 0, 0, []), statement, values, 0.0)
+    readers = [PolicySqlReader(url, storage.child.log) for url in urls]
+    assert queries.run_query(readers, job, seconds)[0] == status
+    for each in readers:
+        each.database.close()
+
+
+def test_expired_policy_change_is_not_executed(storage, monkeypatch):
+    monkeypatch.setattr(process, "MAX_QUERY_THREADS", 1)  # run the jobs in sequence
+    storage.play()
+    storage.register("a"), storage.play(1)
+    bell = storage.process.policy_sql.wake_fd = os.eventfd(0)
+    storage.ask(QueryKind.CHANGE, *encode_change("DELETE FROM location", {}, 1e-6))
+    storage.ask(QueryKind.QUERY, *encode_query("SELECT 1", {}, 3.0))
+    assert os.eventfd_read(bell) == len(storage.process.policy_sql.threads) == 1
+    assert storage.play()[0] == {"a"}
+    os.close(bell)
+
+
+def test_query_thread_connects_with_database_password(storage, monkeypatch):
+    queries, known = storage.process.policy_sql, []
+
+    def no_job(databases: list[tuple[Database, Database]]) -> PolicySqlJob:
+        known.extend(each.url.password for each, _ in databases)
+        raise SystemExit
+
+    queries.databases = [Database("mysql+mysqldb://us:secret@127.0.0.1/x", storage.child.log)]
+    monkeypatch.setattr(queries, "next_job", no_job)
+    with pytest.raises(SystemExit):
+        queries.run_thread()
+    assert known == ["secret", "secret"]
+
+
+def test_queued_query_expires_with_policy_timeout(storage, monkeypatch):
+    monkeypatch.setattr(process, "MAX_QUERY_THREADS", 0)
+    began = time.monotonic()
+    storage.ask(QueryKind.QUERY, *encode_query("SELECT 1", {}, 3.0))
+    assert began + 3 <= storage.process.policy_sql.jobs.get().deadline <= time.monotonic() + 3
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+@pytest.mark.parametrize("is_second_start", [False, True])
+def test_recreated_dialog_table_is_refilled(storage, monkeypatch, lines, is_second_start):
+    monkeypatch.setattr(dialog_mirror, "RETRY_S", 0.0)
+    storage.play()
+    storage.call(1), storage.play(1)
+    storage.execute("DROP TABLE dialog")
+    storage.call(2)
+    for user in "ab":
+        storage.register(user)
+        assert user in storage.play(1)[0]
+    storage.ask(QueryKind.FLUSH)
+    assert not storage.status["written"]
+    assert sum("dialogs not written" in line for line in lines) == 1
+    if is_second_start:  # the restarted process must not treat the calls as ended
+        storage.child.tables.slots.release_row(3)  # the last worker
+        storage.process.shut_down(), storage.end(), storage.begin(), storage.play()
+        assert sum("dialogs not written" in line for line in lines) == 2
+    create_tables(storage.child.config.storage.urls[0])
+    storage.play(1), storage.play(1)
+    assert storage.users("dialog", "callid") == {"call-1", "call-2"}
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_unusable_dialog_table_is_skipped_until_restore_command(storage, monkeypatch):
+    monkeypatch.setattr(dialog_mirror, "RETRY_S", inf)
+    storage.execute("ALTER TABLE dialog RENAME TO gone")
+    storage.call(), storage.play(1)
+    storage.execute("ALTER TABLE gone RENAME TO dialog")
+    for kind, calls in ((QueryKind.FLUSH, set()), (QueryKind.RESTORE_DIALOGS, {"call-1"})):
+        storage.play(1), storage.ask(kind)
+        assert (storage.users("dialog", "callid"), storage.status["written"]) == (
+            calls,
+            bool(calls),
+        )
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime", "auth": True}])
+def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
+    """The work is changes, row rescans, queries, and subscriber preloading after a query burst."""
+    child, names = storage.child, "abcde"
+    for module, name, value in (
+        (process, "MAX_CHANGES_PER_TICK", 2),
+        (process, "MAX_QUERIES_PER_TICK", 4),
+        (subscriber_preload, "BURST_THRESHOLD", 6),
+        (subscriber_preload, "BURST_WINDOW_S", inf),
+        (subscriber_preload, "ROWS_PER_PAGE", 1),
+        (subscriber_preload, "_SELECT_PAGE", subscriber_preload._SELECT_PAGE.limit(1)),
+    ):
+        monkeypatch.setattr(module, name, value)
+    monkeypatch.setattr("workers.storage.mirror.RESCAN_ROWS", 1)
+    storage.play()
+    for name in names:
+        storage.register(name)
+        storage.execute("INSERT INTO subscriber (username, domain) VALUES (?, 'example.com')", name)
+    assert storage.play()[0] == {*names}
+    storage.execute("DELETE FROM location WHERE username = 'e'")
+    phones = storage.process.stores.mirrors[0]
+    phones.start_rescan(), storage.turn()
+    assert not phones.continue_rescan()
+    assert storage.play()[0] == {*names}
+    answers, keys = get_subscriber_cache(child, child.tables.access), []
+    child.tables.questions.push(0, b"", 0, b"no question")
+    for number, name in enumerate(each.encode() for each in names):
+        keys.append(subscriber_key(name, b"example.com", b"", b""))
+        question = StorageQuery(QueryKind.SUBSCRIBER, 0, number, [name, b"example.com"])
+        child.tables.questions.push(0, b"", 0, encode_storage_query(question))
+    storage.turn()
+    came = [
+        data
+        for *_, data in child.tables.inbox(0).pop_batch(99)
+        if data[0] == InternalMessage.STORAGE_RESULT
+    ]
+    assert [decode_result_part(data[1:]).rows[0][0].decode() for data in came] == [*names]
+    assert (child.tables.slots.total(ids.STORAGE_QUESTIONS), answers.table.count) == (6, 0)
+    storage.ask(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
+    assert {answers.get_result(key).state for key in keys} == {FOUND}
+
+
+def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
+    storage.process.query_handler.deliveries.pending.append(
+        (inf, 0, InternalMessage.STORAGE_RESULT, b"late")
+    )
+    storage.turn()
+    assert storage.child.tables.inbox(0).pop_batch(9)[0][-1][1:] == b"late"
+
+
+def test_threads_wake_loop_which_delivers_all_results(storage):
+    storage.child.reader_eventfds[READER_STORAGE] = bell = os.eventfd(0)
+    storage.end(), storage.begin(), os.close(bell)
+    queries, rows = storage.process.policy_sql, [[b"%d" % number] for number in range(201)]
+    assert queries.wake_fd == storage.process.provisioning._wake_fd == bell
+    for some in (rows, rows[:1]):
+        queries.done.put((StorageQuery(QueryKind.QUERY, 0, 0, []), QueryStatus.ANSWERED, some))
+    assert storage.ask(QueryKind.FLUSH) == rows + rows[:1]
+
+
+def test_row_replication_messages_pass_to_and_from_clusterer(storage):
+    storage.ask(QueryKind.ROWS, b"theirs")
+    assert storage.process.provisioning._inbound.get_nowait() == (0, b"theirs")
+    told = []
+    storage.child.clusterer = SimpleNamespace(put=lambda data: told.append(data) or True)
+    storage.process.provisioning._outbound.put((2, b"rows"))
+    storage.turn()
+    assert told == [bytes([InternalMessage.ROWS]) + b"\2\0rows"]
+
+
+def test_more_rows_than_one_statement_takes_are_written_and_refreshed(storage):
+    names = {f"u{number}" for number in range(row_writer.WRITE_CHUNK_ROWS + 1)}
+    storage.play()
+    for _ in range(2):
+        for name in names:
+            storage.register(name)
+        assert storage.play()[0] == names
+    assert storage.process.stores.mirrors[0].refresh_resumes_at == 0, "nobody else has written"
+
+
+def test_storage_statistics_are_counted(storage):
+    def counted() -> dict[str, int]:
+        totals = zip(ids.NAMES, storage.child.tables.slots.totals(ids.COUNT), strict=True)
+        return {name[8:]: n for name, n in totals if name.startswith("storage:") and n}
+
+    storage.play()
+    assert counted() == {"comparisons": 1}
+    storage.register("a"), storage.register("b"), storage.register("d"), storage.register("e")
+    storage.ask(QueryKind.FLUSH)
+    for aor in (b"a@example.com", b"d@example.com"):
+        storage.editor.remove_aor(aor, int(time.time()) * 1_000)
+    storage.play()
+    storage.register("b"), storage.register("e"), storage.play()  # refreshes
+    written = {"comparisons": 1, "questions": 1, "rows_written": 6, "rows_deleted": 2}
+    assert counted() == written | {"transactions": 3}
+    storage.refuse("c")
+    storage.register("c")
+    storage.play()
+    assert counted() == written | {"transactions": 3, "failures": 2, "rows_refused": 1}
+
+
+@pytest.mark.parametrize(
+    ("settings", "domains"), [({}, {"example.com"}), ({"use_domain": False}, {None})]
+)
+def test_restarted_process_loads_bindings_from_database(storage, monkeypatch, lines, domains):
+    monkeypatch.setattr(LocationMirror, "page_rows", 1)
+    storage.play()
+    storage.register("a"), storage.register("b"), storage.play()
+    assert storage.users(column="domain") == domains
+    table = storage.child.tables.location
+    for key in (b"a@example.com", b"b@example.com"):
+        table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
+    storage.child.tables.storage.write(b"")
+    storage.end(), storage.begin()
+    assert not storage.status["loaded"]
+    assert storage.play()[0] == {"a", "b"}
+    assert storage.status["loaded"]
+    assert table.count == 2
+    loaded = f"rows loaded table=location database={storage.child.config.storage.urls[0]} records=2"
+    assert sum(loaded in line for line in lines) == 1
+    storage.end(), storage.begin()
+    assert storage.status["loaded"], "workers wait for no third one"
+
+
+@pytest.mark.parametrize("settings", [{"use_domain": False, "policy": "parallel"}])
+def test_rows_omit_new_default_domain_after_reload(storage):
+    child, now, found = storage.child, int(time.time()), []
+    for aor in (b"a@example.com", b"b@b.example"):
+        storage.editor.add_binding(aor, phone(b"sip:a@h"), now, now * 1_000)
+    for domains in (("example.com", "b.example"), ("b.example", "example.com")):
+        child.config = with_setting(child.config, "node", "domains", domains)
+        child.prepare(child)()
+        storage.play(1)
+        names = "username || '@' || ifnull(domain, '')"
+        found.append(storage.users(column=names))
+        assert storage.users(column=names, database=1) == found[-1]
+    assert found == [{"a@", "b@b.example"}, {"a@example.com", "b@"}]
+
+
+@pytest.mark.parametrize(
+    ("settings", "found"),
+    [
+        ({"calls": "realtime"}, [2, 2, 2]),
+        ({"calls": "delayed"}, [0, 2, 2]),
+        ({"calls": "shutdown"}, [0, 0, 0]),
+    ],
+)
+def test_dialogs_are_written_according_to_db_mode_and_at_shutdown(storage, found):
+    storage.play()
+    tracker, rows = [storage.call(number) for number in (1, 2)][1], []
+    for seconds in (20, 11, 1e6):
+        storage.play(seconds)
+        rows.append(len(storage.users("dialog", "callid")))
+    assert rows == found
+    assert tracker.match_dialog(in_dialog_request(b"BYE", 2, number=2)).on_bye_response(2, 200)
+    storage.child.tables.slots.release_row(3)  # the last worker
+    storage.process.shut_down()
+    assert storage.users("dialog", "callid") == {"call-1"}
+
+
+@pytest.fixture
+def query(storage: Storage, monkeypatch) -> Iterator[Callable[[QueryKind, Fields], ResultPart]]:
+    """Yield a function that runs a query on a single thread and returns its result part."""
+    monkeypatch.setattr(process, "MAX_QUERY_THREADS", 1)
+    bell = storage.process.policy_sql.wake_fd = os.eventfd(0)
+
+    def ask(kind: QueryKind, fields: Fields) -> ResultPart:
+        if kind != QueryKind.SUBSCRIBER:
+            # timeout in milliseconds: longer than a policy may set, and than the query takes
+            fields[0] = b"600000"
+        storage.process.dispatch_queries([encode_storage_query(StorageQuery(kind, 1, 17, fields))])
+        assert kind == QueryKind.SUBSCRIBER or os.eventfd_read(bell) == 1
+        storage.turn()
+        came = [data for *_, data in storage.child.tables.inbox(1).pop_batch(99)]
+        (part,) = (
+            decode_result_part(data[1:])
+            for data in came
+            if data[0] == InternalMessage.STORAGE_RESULT
+        )
+        return part
+
+    yield ask
+    os.close(bell)
+
+
+def test_policy_reads_its_changes_and_queries_cannot_write(storage, query, monkeypatch):
+    bounds = []
+    monkeypatch.setattr(Database, "set_query_limits", lambda _, __, *told: bounds.append(told))
+    storage.execute("CREATE TABLE t (a, b, c, d)")
+    values = {"a": "Zoë", "b": 7, "c": 0.5, "d": None}
+    change = encode_change("INSERT INTO t VALUES (:a, :b, :c, :d)", values, 1.0)
+    assert query(QueryKind.CHANGE, change) == ResultPart(
+        17, QueryStatus.ANSWERED, False, [[b"count"], [b"1"]]
+    )
+    hidden = encode_query("WITH x AS (SELECT 1) DELETE FROM t RETURNING a", {}, 1.0)
+    assert query(QueryKind.QUERY, hidden) == ResultPart(17, QueryStatus.FAILED, False, [])
+    read = query(QueryKind.QUERY, encode_query("SELECT * FROM t WHERE b = :b", {"b": 7}, 1.0))
+    assert read.rows == [[b"a", b"b", b"c", b"d"], ["Zoë".encode(), b"7", b"0.5", None]]
+    assert [rows for _, rows in bounds] == [1, MAX_SQL_ROWS + 1, MAX_SQL_ROWS + 1], (
+        "one more is too many"
+    )
+    assert all(60 < seconds < 600 for seconds, _ in bounds), "what is left of its time"
+
+
+@pytest.mark.parametrize("settings", [{"mode": "single-instance-no-db", "auth": True}])
+def test_first_query_after_database_recovery_succeeds(storage, query, monkeypatch):
+    """The query may come hours later, and a call depends on it."""
+    monkeypatch.setattr("workers.storage.circuit_breaker.INITIAL_BACKOFF_S", 0.0)
+    monkeypatch.setattr(process, "RETRY_S", 0.01)
+    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+    file, away = Path(storage.process.stores.databases[0].url.database), []
+    went_away = Database.on_failure
+    monkeypatch.setattr(Database, "on_failure", lambda *at: away.append(at[0]) or went_away(*at))
+
+    def answers() -> set[int]:
+        return {
+            query(QueryKind.QUERY, encode_query("SELECT 1", {}, 1.0)).status,
+            query(QueryKind.CHANGE, encode_change("DELETE FROM location", {}, 1.0)).status,
+            query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"]).status,
+        }
+
+    kept = file.rename(file.with_suffix(".kept"))
+    file.mkdir()
+    assert answers() == {QueryStatus.UNAVAILABLE}
+    file.rmdir(), kept.rename(file)
+    wait_for(lambda: storage.turn(1) or all(each._probe_state for each in away))
+    assert answers() == {QueryStatus.ANSWERED}
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
+def test_same_username_in_different_domains_is_kept_apart(storage):
+    here = Address.parse(b"127.0.0.1", 5070).sockaddr
+    users = [("alice", "example.com"), ("alice", "b.example"), ("a" * 65, "b.example")]
+    for port, (user, domain) in enumerate(users, 5071):
+        request = register(user, port, domain=domain)
+        ((status, *_),) = storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+        assert status == b"200"
+    for port, (user, domain) in enumerate(users, 5071):
+        ((record,),) = storage.ask(QueryKind.LOOKUP, f"{user}@{domain}".encode())
+        assert [each.contact for each in decode(record)] == [
+            f"sip:{user}@127.0.0.1:{port}".encode()
+        ]
+    by_opensips = "kv_store = NULL, attr = 'x' WHERE domain = 'example.com'"
+    storage.execute(f"UPDATE location SET {by_opensips}")
+    ((record,),) = storage.ask(QueryKind.LOOKUP, b"alice@example.com")
+    (theirs,) = decode(record)
+    assert theirs.version == version_at(theirs.modified) > 0, "of two the later one is called"
+    again = register("alice", 5071, 2, domain="example.com")
+    storage.ask(QueryKind.REGISTER, again, here, b"127.0.0.1:5060")
+    assert storage.users(column="attr") == {"x", None}, "OpenSIPS finds what it has put there"
+    for nobody in (b"bob@example.com", b"\xff@example.com"):
+        assert storage.parts(QueryKind.LOOKUP, nobody) == [
+            ResultPart(0, QueryStatus.ANSWERED, False, [])
+        ]
+    assert storage.users(column="socket") == {"udp:127.0.0.1:5060"}
+    assert storage.process.sql_only.table.count == 0, "or it would be full one day"
+    stale = register("alice", 5071, 1, domain="example.com")
+    ((status, reason, _),) = storage.ask(QueryKind.REGISTER, stale, here, b"127.0.0.1:5060")
+    assert (status != b"200", reason != b"OK") == (True, True), "its CSeq is of earlier"
+    assert storage.parts(QueryKind.REGISTER, b"no SIP", here, b"")[0].status == QueryStatus.FAILED
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
+def test_sql_only_omits_default_domain_and_learns_new_domains(tokyo, storage):
+    child, here = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr
+    began = time.strftime("%F %T")
+    request = register("first", 5071, domain="example.com")
+    storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+    for user, domain in (("a", "example.com"), ("b", "new.example"), ("c", "next.example")):
+        child.tables.access.lists.publish(DOMAINS_LIST, [[domain.encode(), None, b"0"]])
+        for cseq in (1, 2):
+            request = register(user, 5071, cseq, domain=domain)
+            assert storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
+            child.prepare(child)()
+        assert storage.ask(QueryKind.LOOKUP, f"{user}@{domain}".encode())
+    assert storage.users(column="domain") == {None, "new.example", "next.example"}
+    assert min(storage.users(column="last_modified")) >= began, "in the zone of the database"
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+@pytest.mark.parametrize("is_another", [False, True])
+def test_rows_deleted_by_others_during_downtime_count_as_ended(storage, is_another):
+    """A different database, such as an old backup, lacks the shutdown marker and is refilled."""
+    tables = storage.child.tables
+    storage.play()
+    storage.call(), storage.register("alice")
+    assert storage.play(1)[0] == {"alice"}
+    tables.slots.release_row(3)  # the last worker
+    storage.process.shut_down(), storage.end()
+    # OpenSIPS computes contact IDs differently
+    storage.execute("UPDATE location SET contact_id = 99")
+    storage.begin(), storage.play()
+    assert (tables.location.count, tables.dialogs.count) == (1, 1), "nobody has ended them"
+    storage.process.shut_down()  # each shutdown marker is valid for one start
+    for table in ("dialog", "location", *(["sipherd_removed"] if is_another else [])):
+        assert len(storage.execute(f"DELETE FROM {table} RETURNING 1")) == 1
+    storage.end(), storage.begin()
+    now = int(time.time())  # the next phone registers before the database has been read
+    storage.editor.add_binding(b"bob@example.com", phone(b"sip:b@h"), now, (now + 2) * 1_000)
+    left = {"alice"} if is_another else set()
+    assert storage.play()[0] == {*left, "bob"}
+    assert len(storage.users("dialog", "callid")) == len(left)
+    assert (tables.location.count, tables.dialogs.count) == (len(left) + 1, len(left))
+
+
+def test_shutdown_marker_is_per_node_single_use_and_in_all_databases(storage):
+    table, (one, two) = storage.child.tables.location, storage.process.stores.databases
+    storage.execute("DROP TABLE sipherd_removed")  # it is created if missing
+    write_shutdown_marker([one], 9, [])
+    now = int(time.time())
+    write_shutdown_marker([one], 7, [table])
+    assert storage.users("sipherd_removed", "id || ' ' || (noted_at > 4e9)") == {"7 1", "9 1"}
+    assert (
+        version_at(now) < consume_shutdown_marker(one, 7, table) <= version_at(int(time.time()) + 1)
+    )
+    assert consume_shutdown_marker(one, 7, table) == 0
+    write_shutdown_marker([two], 7, [table])
+    assert consume_shutdown_marker(one, 7, table) == 0, "that is an older one"
+    write_shutdown_marker([one], 7, [table])
+    storage.execute("ALTER TABLE sipherd_removed RENAME record TO other")
+    assert consume_shutdown_marker(one, 7, table) == 0
+    write_shutdown_marker([two, one], 7, [table])
+    assert last_shutdown(table) == (0, 0)
+
+
+def test_reload_that_adds_gateway_table_commits_once_table_is_read(storage):
+    child, reloaded = storage.child, copy(storage.child)
+    added = {"routes": GatewaySetSettings(table="dispatcher")}
+    reloaded.config = child.config.model_copy(update={"gateways": added})
+    assert child.prepare(reloaded) is None
+    storage.turn(), storage.process.gateways._thread.join()
+    commit, child.config = child.prepare(reloaded), reloaded.config
+    commit(), storage.turn(), storage.process.gateways._thread.join()
+    assert child.tables.gateways.generation == 1, "once"
+    storage.ask(QueryKind.GATEWAYS), storage.process.gateways._thread.join()
+    assert child.tables.gateways.generation == 2
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
+def test_reload_applies_to_registrar_in_sql_only_mode(storage):
+    child, here, granted = storage.child, Address.parse(b"127.0.0.1", 5070).sockaddr, []
+    for user, longest in (("alice", 7_200), ("bob", 90)):
+        settings = {"min_expires": 60, "default_expires": 90, "max_expires": longest}
+        registrar = RegistrarSettings.model_validate(settings)
+        child.config = child.config.model_copy(update={"registrar": registrar})
+        child.prepare(child)()
+        request = register(user, 5071, domain="example.com")
+        ((_, _, headers),) = storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+        granted.append(int(headers.partition(b"expires=")[2].split()[0]))
+    assert granted[0] > 90 >= granted[1]
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False}])
+def test_opensips_columns_are_deleted_with_their_row(storage):
+    here = Address.parse(b"127.0.0.1", 5070).sockaddr
+
+    def ask(*said: int) -> None:
+        request = register("alice", 5071, *said, domain="example.com")
+        assert storage.ask(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")[0][0] == b"200"
+
+    ask(1), storage.execute("UPDATE location SET kv_store = NULL, attr = 'x'")
+    ask(2, 0), ask(3)
+    assert storage.users(column="attr") == {None}
+
+
+@pytest.mark.parametrize(
+    ("settings", "rows"),
+    [({"mode": "sql-only"}, 1), ({"mode": "sql-only", "match_call_id": True}, 2)],
+)
+def test_expired_rows_are_deleted_in_sql_only_mode(storage, rows):
+    here = Address.parse(b"127.0.0.1", 5070).sockaddr
+    request = register("alice", 5071, domain="example.com")
+    for call_id in (b"call-alice", b"another"):
+        asked = request.replace(b"call-alice", call_id)
+        ((status, *_),) = storage.ask(QueryKind.REGISTER, asked, here, b"127.0.0.1:5060")
+        assert status == b"200"
+    ((record,),) = storage.ask(QueryKind.LOOKUP, b"alice@example.com")
+    as_in_other_modes = {*binding_contact_ids(b"alice@example.com", decode(record), rows == 2)}
+    assert (storage.users(column="contact_id"), len(as_in_other_modes)) == (as_in_other_modes, rows)
+    storage.play(11)
+    assert storage.users() == {"alice"}
+    storage.execute("UPDATE location SET expires = 1")
+    spare = "CREATE TRIGGER late BEFORE DELETE ON location BEGIN SELECT RAISE(IGNORE); END"
+    storage.execute(spare)  # as if it had been refreshed since it was found
+    storage.play(11)
+    storage.execute("DROP TRIGGER late")
+    assert storage.play(9)[0] == {"alice"}, "it is looked for every ten seconds"
+    storage.play(11)
+    assert storage.users() == set()
+    events = storage.child.tables.events
+    kinds = []
+    while body := events.peek():
+        kinds.append(HistoryEvent.decode(body).kind)
+        events.consume_peeked()
+    assert kinds.count(EventKind.EXPIRED) == rows, "each once"
+    assert kinds[0] == EventKind.REGISTERED
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_dialog_created_by_opensips_is_adopted(storage):
+    child, now = storage.child, int(time.time())
+    storage.put(opensips_row(1, 5060))
+    storage.play()
+    ((key, payload),) = child.tables.dialogs.scan(0, 9)[0]
+    call = decode_call(key, payload)
+    assert (call.call_id, call.node, call.owner) == (b"theirs-1", 7, 7)
+    assert version_at(now - 60) < call.version <= version_at(int(time.time()) + 1)
+    assert child.tables.profiles.counts_by_prefix(b"", now) == [(b"caller\0alice", 1, 0)]
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_opensips_changes_to_local_dialog_are_merged(storage, lines):
+    """OpenSIPS sometimes empties `vars`."""
+    storage.call(), storage.play(1)
+    table = storage.child.tables.dialogs
+    (before,) = (decode_call(*each) for each in table.scan(0, 99)[0])
+    storage.execute("UPDATE dialog SET vars = NULL, timeout = timeout + 7")
+    storage.put(opensips_row(2, 5060, to_tag=""))
+    storage.child.tables.slots.claim_row(0, os.getpid(), "supervisor", int(time.time()) + 5)
+    storage.end(), storage.begin(), storage.play(1)
+    (after,) = (decode_call(*each) for each in table.scan(0, 99)[0])
+    assert (after.timeout_at - 7, after.created_ms) == (before.timeout_at, before.created_ms)
+    assert (after.did_number, after.version > before.version) == (before.did_number, True)
+    assert sum("row not loaded table=dialog key=theirs-2" in line for line in lines) == 1
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_dialog_that_ends_while_row_is_loaded_stays_ended(storage, monkeypatch):
+    tracker, table, encode = storage.call(), storage.child.tables.dialogs, dialog_mirror.encode
+    storage.play(1)
+    (call,) = (decode_call(*each) for each in table.scan(0, 99)[0])
+    call.version += 1  # by another node
+    storage.execute("DELETE FROM dialog"), storage.put(dialog_row(call))
+
+    def come_between(record: DialogRecord) -> bytes:
+        monkeypatch.setattr(dialog_mirror, "encode", encode)
+        tracker.store.set_time(time.time_ns() // 1_000_000 + 1_000)
+        assert tracker.match_dialog(in_dialog_request(b"BYE", 2)).on_bye_response(2, 200)
+        return encode(record)
+
+    monkeypatch.setattr(dialog_mirror, "encode", come_between)
+    storage.ask(QueryKind.SYNC_DIALOGS)
+    assert (dialog_mirror.encode, storage.users("dialog", "callid")) == (encode, set())
+
+
+CALLS = [  # name, owning node, start time, time at which the row was written
+    ("ours", 7, -60, -50),
+    ("ended", 7, 60, 60),
+    ("theirs", 9, 60, 60),
+    ("by a wrong clock", 7, -60, 100_000),
+]
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_which_dialogs_are_restored_from_rows(storage, monkeypatch, is_shared):
+    """Only dialogs that the local table cannot know to have ended are restored."""
+    monkeypatch.setattr(Config, "replicates", lambda *_: is_shared)
+    storage.end(), storage.begin()
+    child, now, up = storage.child, int(time.time()), DialogState.CONFIRMED_NA
+    for number, (name, node, began, written) in enumerate(CALLS):
+        record = DialogRecord(dialog_key(name.encode(), b"a"), node, 1, number, state=up)
+        record.owner, record.version = node, version_at(now + written)
+        record.created_ms = record.answered_ms = (now + began) * 1_000
+        record.timeout_at, record.profiles = now + 600, [(b"caller", b"alice")]
+        record.flags = PING_CALLER
+        record.callees = [Leg(b"b", b"sip:b@192.0.2.2", state=up, answered_ms=1)]
+        storage.put(dialog_row(record) | ({"dlg_id": 99} if name == "ours" else {}))  # by 0.1.0
+    child.config = with_setting(child.config, "dialog", "options_ping_interval", 41)  # by a reload
+    storage.play()
+    calls = [decode_call(*each) for each in child.tables.dialogs.scan(0, 9)[0]]
+    owners = {b"ours": 7, b"theirs": 9} if is_shared else {b"ours": 7}
+    assert {each.call_id: each.owner for each in calls} == owners
+    (call,) = (each for each in calls if each.call_id == b"ours")
+    assert (call.timeout_at, call.next_check_at) == (now + 600, now - 60 + 2 * 41)
+    assert call.state == call.callees[0].state == DialogState.CONFIRMED, "its ACK may be older"
+    assert child.tables.profiles.counts_by_prefix(b"", now) == [
+        (b"caller\0alice", 1 + is_shared, 0)
+    ]
+    assert storage.users("dialog", "callid") == {"ours", "theirs", "by a wrong clock"}
+    assert 99 not in storage.users("dialog", "dlg_id")
+
+
+def test_each_node_writes_its_cdrs_to_database_once(child, log, lines, tmp_path, tokyo):
+    """The nodes share the tables, use local time, and may be restarted any number of times."""
+    seconds = {"first": 60.001, "second": 60.0, "third": 60.999, "fourth": 0.0}
+    url = f"sqlite:///{tmp_path}/records.db"
+    create_tables(url)
+    database = Database(url, log)
+    database.transaction(schema.accounted.drop)  # as if another version had run `sipherd db create`
+    detail = {"start": 99.9, "answer": 100.6, "end": 160.601, "code": 200, "phrase": "Done"}
+    detail |= {
+        "phrase": "Done",
+        "caller_tag": "a" * 65,
+        "callee_tag": "b",
+        "variables": {"id": "no row's number"},
+    }
+
+    def follow(node: int, *calls: str) -> None:
+        file, node_child = tmp_path / f"{node}.jsonl", copy(child)
+        with file.open("ab") as opened:
+            for call in calls:
+                own = {"did": call, "call_id": call, "duration": seconds.get(call, 0.0)}
+                opened.write(orjson.dumps(detail | own) + b"\n")
+        dialog = {"enabled": True, "cdr_file": str(file), "cdr_tables": True}
+        node_child.config = Config.model_validate({"node": {"id": node}, "dialog": dialog})
+        records = CdrTableWriter(node_child, [database])
+        assert [records.tick(now) for now in (1.0, 1.0, 30.9)][1:] == [False, False]
+
+    follow(7, "first", "second"), follow(9, "third"), follow(7, "fourth"), follow(9)
+    columns = "callid, duration, ms_duration, setuptime, time, sip_reason, length(from_tag)"
+    rows = database.fetch(text(f"SELECT {columns} FROM acc"))
+    assert [tuple(row) for row in rows] == [
+        (call, billed, round(seconds[call] * 1_000), 1, "1970-01-01 09:01:40", "Done", 64)
+        for call, billed in zip(seconds, (61, 60, 61, 0), strict=True)
+    ]
+    database.transaction(lambda connection: connection.execute(text("DROP TABLE acc")))
+    follow(9, "fifth")  # retried half a minute later
+    assert (
+        sum(f"cannot write CDRs, will retry database={url} reason=" in each for each in lines) == 1
+    )
+    database.close()
+
+
+@pytest.fixture
+def records(storage: Storage, tmp_path: Path) -> Path:
+    """Return the CDR file whose lines are copied into the databases."""
+    file = tmp_path / "calls.jsonl"
+    for setting in (("cdr_file", file), ("cdr_tables", True)):
+        storage.child.config = with_setting(storage.child.config, "dialog", *setting)
+    storage.end(), storage.begin()
+    return file
+
+
+def end_call(file: Path, number: int, **more: object) -> None:
+    """Append the CDR of an answered call; a higher `number` means a later end."""
+    detail = {"did": str(number), "call_id": str(number), "caller_tag": "a", "callee_tag": "b"}
+    detail |= {"start": 1, "answer": 2, "end": 3 + number / 8, "duration": 1, "code": 200}
+    with file.open("ab") as opened:
+        opened.write(orjson.dumps(detail | {"variables": {}} | more) + b"\n")
+
+
+def test_cdr_column_keeps_default_when_call_lacks_variable(storage, records):
+    calls = [{}, {"account": "17"}, {"rate": "2"}, {}, {"account": "18", "rate": "3"}]
+    for number, variables in enumerate(calls):
+        end_call(records, number, variables=variables)
+    for column in calls[-1]:
+        storage.execute(f"ALTER TABLE acc ADD COLUMN {column} TEXT NOT NULL DEFAULT 'none'")
+    storage.turn()
+    found = storage.execute("SELECT account, rate FROM acc ORDER BY id")
+    assert found == [(each.get("account", "none"), each.get("rate", "none")) for each in calls]
+
+
+def test_complete_cdrs_are_written_in_batches_and_idle_costs_no_query(
+    storage, records, monkeypatch, lines
+):
+    monkeypatch.setattr(call_records, "CDRS_PER_TRANSACTION", 2)
+    for number in range(4):
+        end_call(records, number)
+    whole = records.read_bytes()
+    records.write_bytes(whole[:-9])  # the last line is still being written
+    assert storage.process.cdr_writer.tick(storage.now)
+    assert storage.users("acc", "callid") == {*"01"}
+    storage.turn(), records.write_bytes(whole), storage.turn(1)
+    assert storage.users("acc", "callid") == {*"0123"}
+    storage.fail("sipherd_accounted", 1064), storage.turn(1)
+    assert not any("cannot write CDRs" in line for line in lines)
+
+
+def test_cdr_file_is_polled_once_a_second_and_only_if_enabled(storage, records):
+    def written() -> list[set[str]]:
+        return [storage.users("acc", "callid", number) for number in (0, 1)]
+
+    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)
+    end_call(records, 1), storage.turn(1), end_call(records, 2), storage.turn(0.5)
+    assert written() == [set(), {"1"}]
+    storage.turn(0.5)
+    records.rename(records.with_suffix(".old"))
+    end_call(records, 3), end_call(records, 6), storage.turn(1)  # another file of the same size
+    assert written() == [set(), {*"1236"}]
+    storage.child.config = with_setting(storage.child.config, "dialog", "cdr_tables", False)
+    storage.end(), storage.begin(), storage.turn(1)
+    assert written()[0] == set()
+
+
+def test_cdrs_are_not_delayed_by_foreign_lines_or_failing_database(storage, records, monkeypatch):
+    monkeypatch.setattr(call_records, "CDRS_PER_TRANSACTION", 2)
+    end_call(records, 1), storage.turn()
+    with records.open("a") as opened:
+        opened.write('no JSON\n5\n["did"]\n{"event": "rotated"}\n')
+    event.listen(storage.process.stores.databases[0].engine, "commit", lose_connection)
+    end_call(records, 2)
+    assert storage.process.cdr_writer.tick(storage.now + 1), "the second one has begun"
+    storage.turn(1)
+    assert storage.users("acc", "callid", 1) == {"1", "2"}
+
+
+def test_added_cdr_columns_get_fields_despite_same_named_variables(storage, records):
+    for column in ("hung_up", "code"):
+        storage.execute(f"ALTER TABLE acc ADD COLUMN {column} CHAR(4)")
+    end_call(records, 1, hung_up="caller", start=1.9, duration=1.001, variables={"code": "x"})
+    storage.turn()
+    began = time.strftime("%F %T", time.localtime(1))
+    found = storage.execute("SELECT hung_up, code, ms_duration, created FROM acc")
+    assert found == [("call", "200", 1_001, began)]
+
+
+def test_structured_cdr_field_is_stored_as_json(storage, records):
+    for column in ("profiles", "media"):
+        storage.execute(f"ALTER TABLE acc ADD COLUMN {column} TEXT")
+    end_call(records, 1, profiles=[["caller", "alice"]], media={"lost": 2}), storage.turn()
+    found = storage.execute("SELECT profiles, media FROM acc")
+    assert found == [('[["caller","alice"]]', '{"lost":2}')]
+
+
+def test_characters_rejected_by_acc_table_do_not_block_cdrs(storage, records):
+    """The callee chooses the reason phrase, and OpenSIPS tables are often in latin1."""
+    judge = "WHEN instr(CAST(NEW.sip_reason AS BLOB), x'00') OR NEW.sip_reason GLOB '*[^ -~]*'"
+    judge += " BEGIN SELECT RAISE(ABORT, 'no'); END"
+    storage.execute(f"CREATE TRIGGER judge BEFORE INSERT ON acc {judge}")
+    phrases = ["\N{MUSHROOM}" * 9, "a\0b\0", "OK"]
+    for number, phrase in enumerate(phrases):
+        end_call(records, number, phrase=phrase), storage.turn(1)
+    asked = "SELECT sip_reason FROM acc ORDER BY id"
+    found = [[row[0] for row in storage.execute(asked, database=n)] for n in (0, 1)]
+    assert found == [[(r"\U0001f344" * 9)[:32], r"a\x00b\x00", "OK"], phrases]
+
+
+def test_old_cdr_file_is_never_read_twice(storage, records):
+    old, reached, missed = (records.with_suffix(f".jsonl.{n}") for n in (3, 2, 1))
+    end_call(old, 1), end_call(records, 2), storage.turn(1)
+    records.rename(reached).write_bytes(b"\x1f\x8b")  # compressed
+    end_call(missed, 3), end_call(records, 4)
+    storage.end(), storage.begin(), storage.turn(1)
+    records.rename(reached)
+    os.utime(old, (time.time() + 9, time.time() + 9))  # as in a fresh copy
+    end_call(records, 0), storage.turn(1)  # the clock was set back
+    storage.execute("DELETE FROM sipherd_accounted WHERE id != 7")  # as left by earlier versions
+    end_call(records, 5), storage.turn(1)
+    assert storage.execute("SELECT callid FROM acc ORDER BY id") == [(each,) for each in "123405"]
+
+
+def test_each_database_tracks_its_own_cdr_position(storage, records, monkeypatch):
+    monkeypatch.setattr(call_records, "CDRS_PER_TRANSACTION", 2)
+    detail = {"start": 86_400, "answer": None, "end": 86_407, "duration": 0, "code": 486}
+    detail |= {"caller_tag": "a", "callee_tag": "b", "variables": {"duration": "no call's"}}
+
+    def after(seconds: float, calls: str = "") -> list[str]:
+        with records.open("ab") as opened:
+            opened.writelines(
+                orjson.dumps(detail | {"did": n, "call_id": n}) + b"\n" for n in calls
+            )
+        storage.turn(seconds)
+        asked = "SELECT callid FROM missed_calls ORDER BY id"
+        return ["".join(row[0] for row in storage.execute(asked, database=n)) for n in (0, 1)]
+
+    storage.turn()  # there is no file yet
+    assert after(1, "12345") == ["12345", "12345"]
+    assert after(1, "6") == after(1) == ["123456", "123456"]
+    storage.execute("ALTER TABLE acc RENAME TO gone", database=1)
+    assert after(1, "7") == ["1234567", "123456"]
+    storage.execute("ALTER TABLE gone RENAME TO acc", database=1)
+    assert [after(29, "8"), after(1)] == [["12345678", "123456"], ["12345678", "12345678"]]
+    columns = "DISTINCT method, from_tag, to_tag, sip_code, sip_reason, setuptime, created, time"
+    began, ended = (time.strftime("%F %T", time.localtime(detail[at])) for at in ("start", "end"))
+    assert storage.execute(f"SELECT {columns} FROM missed_calls") == [
+        ("INVITE", "a", "b", "486", "Busy Here", 7, began, ended)
+    ]
+    assert storage.users("acc", "id") == set()
+
+
+@pytest.mark.parametrize(
+    ("settings", "refused"), [({"policy": "failover"}, [1, 0]), ({"policy": "parallel"}, [0, 0])]
+)
+def test_binding_rejected_by_all_databases_is_reported_once(storage, refused):
+    storage.play()
+    storage.refuse("alice"), storage.refuse("bob", database=1)
+    storage.register("alice"), storage.register("bob")
+    stores = storage.process.stores
+    storage.process.read_change_ring(storage.now)
+    assert stores.flush(LOCATION)
+    assert [len(stores.pop_rejected_writes()) for _ in range(2)] == refused
+    assert storage.users() == {"bob"}
+    assert not any(each.rejected_writes for each in stores.mirrors), "or they would gather for ever"
+
+
+def test_process_polls_even_without_wakeups(storage):
+    """Neither a recovered database nor a result waiting for inbox space causes a wakeup."""
+    process = storage.process
+    storage.play()
+    idle_s = process.poll_timeout()
+    for number in (0, 1):
+        storage.ask(QueryKind.SET_DATABASE, number, 0, 0)
+    storage.play(1)
+    away_s = process.poll_timeout()
+    process.query_handler.deliveries.pending.append((0.0, 0, 0, b""))
+    assert (idle_s, away_s, process.poll_timeout()) == (process.idle_s, RETRY_S, REDELIVERY_S)
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only", "auth": True}])
+def test_register_response_reflects_database_result(storage, lines):
+    here = Address.parse(b"127.0.0.1", 5070).sockaddr
+
+    def answer(user: str, *said: int, agent: str = "x") -> tuple[int, list[bytes | None]]:
+        request = register(user, 5071, *said, agent=agent, domain="new.example")
+        (part,) = storage.parts(QueryKind.REGISTER, request, here, b"127.0.0.1:5060")
+        return part.status, [row[0] for row in part.rows]
+
+    storage.child.tables.access.lists.publish(DOMAINS_LIST, [[b"new.example", None, b"0"]])
+    assert answer("alice") == answer("bob", agent="Café") == (QueryStatus.ANSWERED, [b"200"])
+    assert storage.users(column="domain || user_agent") == {"new.examplex", "new.exampleCafé"}
+    assert answer("alice", 2, 0) == (QueryStatus.ANSWERED, [b"200"])
+    assert storage.users() == {"bob"}
+    storage.refuse("carol")
+    assert answer("carol") == (QueryStatus.ANSWERED, [b"500"])
+    storage.refuse("Büro", "user_agent")  # as if the database supported only ASCII
+    assert answer("dave", agent="Büro") == (QueryStatus.ANSWERED, [b"200"])
+    assert storage.child.tables.slots.total(ids.STORAGE_ROWS_REFUSED) == 1
+    storage.execute("ALTER TABLE location RENAME TO gone")
+    storage.play(11)  # expired rows cannot be deleted either
+    assert answer("bob", 2) == (QueryStatus.FAILED, [])
+    assert storage.parts(QueryKind.LOOKUP, b"bob@new.example")[0].status == QueryStatus.FAILED
+    for number in (0, 1):
+        storage.ask(QueryKind.SET_DATABASE, number, 0, 0)
+    assert answer("bob", 3) == (QueryStatus.UNAVAILABLE, [])
+    assert storage.parts(QueryKind.LOOKUP, b"bob@new.example")[0].status == QueryStatus.UNAVAILABLE
+    assert storage.parts(QueryKind.DOMAINS)[0].status == QueryStatus.UNAVAILABLE
+    for event_ in ("register failed", "lookup failed", "expired rows not deleted"):
+        assert any(f'{event_} error="no such table: location"' in line for line in lines)
+    assert any(
+        "row refused table=location key=carol@new.example error=no" in each for each in lines
+    )
+
+
+def test_sync_command_compares_all_bindings(storage):
+    storage.play()
+    storage.register("a"), storage.register("b"), storage.play(1)
+    table = storage.child.tables.location
+    table.commit(b"a@example.com", table.read_with_stamp(b"a@example.com")[1], None, 0, 0)
+    storage.execute("DELETE FROM location WHERE username = 'b'")
+    flushes = storage.status["flushes"]
+    storage.ask(QueryKind.SYNC)
+    assert (table.count, storage.users()) == (2, {"a", "b"})
+    assert (storage.status["flushes"], storage.status["written"]) == (flushes + 1, True)
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_commands_load_dialogs_or_replace_all_rows(storage):
+    child = storage.child
+    storage.play()
+    storage.put(opensips_row(1, 5060))
+    storage.play(1)
+    assert child.tables.dialogs.count == 0, "nobody has asked for it"
+    storage.ask(QueryKind.SYNC_DIALOGS)
+    assert child.tables.dialogs.count == 1
+    storage.put(opensips_row(2, 5060, state=99))
+    storage.ask(QueryKind.SYNC_DIALOGS)
+    assert storage.users("dialog", "callid") == {"theirs-1", "theirs-2"}
+    storage.execute("UPDATE dialog SET caller_sock = 'wrong'")
+    flushes = storage.status["flushes"]
+    storage.ask(QueryKind.RESTORE_DIALOGS)
+    assert storage.users("dialog", "callid || caller_sock") == {"theirs-1udp:127.0.0.1:5060"}
+    assert (flushes, storage.status["flushes"]) == (2, 3)
+
+
+@pytest.mark.parametrize("settings", [{"calls": "delayed"}])
+def test_ended_dialog_is_not_reloaded_from_its_stale_row(storage):
+    storage.put(opensips_row(1, 5060)), storage.play()
+    table = storage.child.tables.dialogs
+    ((key, _),) = table.scan(0, 9)[0]
+    assert table.commit(key, table.read_with_stamp(key)[1], None, 0, 0)
+    storage.ask(QueryKind.SYNC_DIALOGS)
+    assert (table.count, storage.users("dialog", "callid")) == (0, set())
+
+
+def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines):
+    storage.play()
+    storage.register("a"), storage.register("b"), storage.play(1)
+    urls, queries = storage.child.config.storage.urls, storage.process.policy_sql
+    writers = [PolicySqlWriter(url, storage.child.log) for url in urls]
+
+    def change(statement: str, seconds: float = 60.0) -> tuple[int, list[Fields]]:
+        job = PolicySqlJob(StorageQuery(QueryKind.CHANGE, 0, 0, []), statement, {}, 0.0)
+        return queries.run_write(writers, job, seconds)
+
+    slow = f"DELETE FROM location WHERE username IN ({ROWS.replace('zeroblob(:size)', 'count(*)')})"
+    assert change(slow.replace(":most", str(1 << 40)), 0.05) == (QueryStatus.TOO_LATE, [])
+    assert change("DELETE FROM nowhere") == (QueryStatus.FAILED, [])
+    writers[0].database.transaction(lambda each: each.exec_driver_sql("PRAGMA query_only = 1"))
+    assert change("DELETE FROM location") == (QueryStatus.FAILED, []), (
+        "it may be the policy's fault"
+    )
+    writers[0].database.close()
+    assert change("CREATE TABLE t (a)") == (QueryStatus.ANSWERED, [[b"count"], [b"0"]])
+    assert change("DELETE FROM location") == (QueryStatus.ANSWERED, [[b"count"], [b"2"]])
+    storage.ask(QueryKind.SET_DATABASE, 0, 0, 0)  # the other database now receives all bindings
+    assert change("DELETE FROM location WHERE username = 'a'")[1] == [[b"count"], [b"1"]]
+    readers = [PolicySqlReader(url, storage.child.log) for url in urls]
+    job = PolicySqlJob(
+        StorageQuery(QueryKind.QUERY, 0, 0, []), "SELECT username FROM location", {}, 0.0
+    )
+    assert queries.run_query(readers, job, 60.0)[1][1:] == [[b"b"]]
+    queries.databases[0].breaker.allowed = True
+    readers[0].database.breaker.record_failure(inf)
+    assert queries.run_query(readers, job, 60.0)[1][1:] == [[b"b"]], "the first one is away"
+    assert queries.run_query(readers, job._replace(statement="SELECT x"), 60.0) == (
+        QueryStatus.FAILED,
+        [],
+    )
+    unknown = job._replace(statement="SELECT :name", values={"name": "\ud800"})
+    assert queries.run_query(readers, unknown, 60.0) == (QueryStatus.ANSWERED, []), (
+        "no row has such letters"
+    )
+    assert sum('query refused kind=policy error="no such' in line for line in lines) == 2
+    event.listen(writers[0].database.engine, "commit", lose_connection, once=True)
+    assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
+    assert storage.users(database=1) == {"b"}, "nobody knows whether it was done in the first"
+    writers[0].database.breaker.retry_at = inf
+    assert change("UPDATE location SET cseq = 9")[1] == [[b"count"], [b"1"]], "now it is away"
+    queries.databases[0].breaker.allowed = False
+    storage.ask(QueryKind.SET_DATABASE, 1, 0, 0)
+    assert change("DELETE FROM location") == (QueryStatus.UNAVAILABLE, [])
+    with pytest.raises(Unavailable):
+        storage.process.stores.fetch(text("SELECT 1"))
+    assert storage.parts(QueryKind.QUERY, b"no query")[0].status == QueryStatus.FAILED
+    assert storage.parts(QueryKind.SUBSCRIBER, b"half a question")[0].status == QueryStatus.FAILED
+    assert storage.parts(QueryKind.LOOKUP, b"for another mode") == []
+    monkeypatch.setattr(process, "MAX_QUEUED_QUERIES", 0)
+    (part,) = storage.parts(QueryKind.QUERY, *encode_query("SELECT 1", {}, 3.0))
+    assert (part.status, queries.threads) == (QueryStatus.TOO_MANY, [])
+    for each in (*writers, *readers):
+        each.database.close()
+
+
+def test_stripe_notification_covers_current_and_deleted_records(storage):
+    storage.play()
+    storage.register("a"), storage.play(1)
+    table, ring = storage.child.tables.location, storage.child.tables.changes
+    names = (f"b{number}" for number in range(10_000))
+    first = next(
+        n for n in names if not table.hash_of(f"{n}@example.com".encode()) & table.stripe_mask
+    )
+    storage.register(first)
+    table.commit(b"a@example.com", table.read_with_stamp(b"a@example.com")[1], None, 0, 0)
+    storage.process.reader.resume()  # the per-key notifications are lost
+    for stripe in range(table.stripe_mask + 1):
+        ring.append_stripe_change(LOCATION, stripe)
+    assert storage.play(1)[0] == {first}
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_all"), [({"policy": "parallel"}, True), ({"policy": "failover"}, False)]
+)
+def test_write_to_one_database_does_not_wait_for_failed_one(storage, has_all):
+    """The failed database gets the missed writes when it returns."""
+    storage.play()
+    storage.execute("ALTER TABLE location RENAME TO gone", database=has_all)
+    storage.register("a")
+    stores = storage.process.stores
+    storage.process.read_change_ring(storage.now)
+    assert stores.flush(LOCATION) == has_all
+    assert storage.users() == ({"a"} if has_all else set())
+    assert [stores.stores.index(each) for each in stores.active] == [0]
+
+
+@pytest.mark.parametrize("settings", [{"policy": "parallel", "calls": "realtime"}])
+@pytest.mark.parametrize("table", [LOCATION, DIALOGS])
+def test_flush_fails_when_all_databases_fail(storage, table):
+    storage.play()
+    stores = storage.process.stores
+    for database in stores.databases:
+        event.listen(database.engine, "commit", lose_connection)
+    storage.register("a"), storage.call(), storage.process.read_change_ring(storage.now)
+    assert not stores.flush(table)
+
+
+@pytest.mark.parametrize("settings", [{"calls": "realtime"}])
+def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkeypatch):
+    """For dialogs, one database is enough."""
+    storage.play()
+    stores, now, found = storage.process.stores, int(time.time()), []
+    longest = storage.child.config.max_registration_seconds
+    for number, store in enumerate(stores.stores):
+        for each in store.mirrors:
+            each.complete_at = now - 500 * number
+    for later in (0, longest):
+        settled_at = stores.tombstone_cutoffs(now + later)
+        found.append([settled_at[str(table)] for table in (LOCATION, DIALOGS)])
+    told = version_at(now - IN_FLIGHT_MARGIN_S)
+    monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)
+    storage.register("a"), storage.register("b")
+    stores.queued_until = 0
+    read = [
+        (storage.process.read_change_ring(storage.now), stores.queued_until > 0) for _ in range(3)
+    ]
+    assert read == [(1, False), (1, False), (0, True)], "nobody says so while there is more"
+    assert found == [[version_at(now - 500 - IN_FLIGHT_MARGIN_S), told], [version_at(now), told]]
+    longest = storage.child.config.dialog.default_timeout
+    assert stores.tombstone_cutoffs(now + longest)[str(DIALOGS)] == version_at(now)
+
+
+def test_status_shows_state_of_each_database(storage):
+    storage.play()
+    urls = storage.child.config.storage.urls
+    storage.execute("ALTER TABLE location RENAME TO gone")
+    storage.register("a"), storage.play(1)
+    assert storage.play(1) == [set(), {"a"}]
+    well = {"repeated": 0, "pending": 0, "allowed": True, "error": ""}
+    assert storage.status["databases"] == [
+        {**well, "url": urls[0], "state": "down", "in_use": False, "current": False}
+        | {"error": "no such table: location"},
+        {**well, "url": urls[1], "state": "up", "in_use": True, "current": True},
+    ]
+    named = ("mode", "policy", "loaded", "away", "tables", "pending", "written", "lists")
+    shown = [storage.status[name] for name in named]
+    assert shown == [THROUGH, "failover", True, False, [LOCATION], 0, True, True]
+    breaker, found = storage.process.stores.stores[0].database.breaker, []
+    breaker.retry_at = inf
+    for again in (b"0", b"1"):
+        question = StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"1", again])
+        storage.process.set_database(question)
+        found.append(breaker.retry_at)
+    assert found == [inf, 0.0], "tried again at once, if that is wanted"
+    breaker.record_success(), storage.process.publish_status()
+    assert storage.status["databases"][0]["state"] == "up"
+
+
+@pytest.mark.parametrize(("settings", "told_by"), [({}, 0), ({"policy": "parallel"}, 1)])
+def test_removal_by_another_node_is_applied_within_a_second(storage, told_by):
+    storage.play()
+    storage.register("a"), storage.play(1)
+    mirror, now = storage.process.stores.mirrors[told_by], int(time.time())
+    gone = tombstone_of(phone(b"sip:a@h"), now, 8)
+    gone.version = version_at(now + 2)
+    told = [(b"a@example.com", gone)]
+    mirror.database.transaction(lambda connection: mirror.tombstones.write(connection, told))
+    assert storage.play(0.5)[0] == storage.play(0.1)[0] == {"a"}
+    storage.play(0.5)
+    assert storage.play(0.1)[0] == set()
+
+
+@pytest.mark.parametrize(
+    ("settings", "end", "leaves", "noted"),
+    [
+        ({"policy": "failover"}, "stop_fd", True, [{7}, set()]),
+        ({"policy": "parallel", "mode": BACK}, "parent_fd", True, [{7}, {7}]),
+        ({"policy": "parallel"}, "stop_fd", False, [set(), set()]),
+    ],
+)
+def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
+    storage, monkeypatch, end, leaves, noted
+):
+    """The marker means that rows missing later were removed; it is omitted if a worker remains."""
+    child, watched, slept = storage.child, [], []
+    child.stop_fd, child.parent_fd = range(90, 92)
+
+    def sleep(milliseconds: float) -> list[tuple[int, int]]:
+        slept.append((milliseconds, child.tables.changes.is_sleeping(READER_STORAGE)))
+        assert {child.stop_fd, child.parent_fd, storage.process.wake_fd} == {*watched}
+        return [(getattr(child, end), select.POLLIN)] if milliseconds else []
+
+    def last_step(*_: object) -> None:  # last action of the worker being waited for
+        storage.register("a")
+        if leaves:
+            child.tables.slots.release_row(3)
+
+    storage.register("before")
+    monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)  # so that work remains after one batch
+    monkeypatch.setattr(process, "SHUTDOWN_GRACE_S", 60.0 if leaves else 0.05)
+    monkeypatch.setattr(select, "select", last_step)
+    poll = SimpleNamespace(register=lambda fd, _: watched.append(fd), poll=sleep)
+    monkeypatch.setattr(select, "poll", lambda: poll)
+    assert storage.process.serve() == 0
+    assert slept == [(0, False), (1_000 * IDLE_S, child.config.storage.mode == THROUGH)]
+    phones = {"before", "a"}
+    second = phones if child.config.storage.policy == "parallel" else set()
+    assert [storage.users(database=number) for number in (0, 1)] == [phones, second]
+    assert [storage.users("sipherd_removed", "id", database=number) for number in (0, 1)] == noted
+    assert (last_shutdown(child.tables.location)[0] > 0) == leaves
+
+
+def test_each_wakeup_sends_heartbeat_and_wakes_readers(storage, monkeypatch):
+    child, done, tables = storage.child, [], storage.child.tables
+    storage.play()
+    bell = storage.process.wake_fd = os.eventfd(1, os.EFD_NONBLOCK)
+    events = iter(([(bell, select.POLLIN)], [(child.stop_fd, select.POLLIN)]))
+
+    def sleep(_: float) -> list[tuple[int, int]]:
+        done.append("sleep")
+        return next(events)
+
+    monkeypatch.setattr(Child, "heartbeat", lambda _: done.append("beat"))
+    monkeypatch.setattr(
+        select, "poll", lambda: SimpleNamespace(register=lambda *_: None, poll=sleep)
+    )
+    child.readers = SimpleNamespace(wake=lambda: done.append("wake"))
+    tables.slots.release_row(3)  # the last worker
+    assert storage.process.serve() == 0
+    assert done == ["beat", *2 * ("beat", "wake", "sleep"), "beat"]
+    assert not tables.changes.is_sleeping(READER_STORAGE)
+    # the eventfd must be drained, or the process would never sleep again
+    with pytest.raises(BlockingIOError):
+        os.eventfd_read(bell)
+    os.close(bell)
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_woken"),
+    [({}, True), ({"mode": BACK}, False), ({"mode": BACK, "calls": "realtime"}, True)],
+)
+def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
+    storage.play()
+    assert storage.process._announce_sleep()
+    assert storage.child.tables.changes.is_sleeping(READER_STORAGE) == is_woken
+    storage.register("a")
+    assert storage.process._announce_sleep() != is_woken
+    storage.child.tables.questions.push(0, b"", 0, b"no question")
+    assert not storage.process._announce_sleep()
+    storage.play()
+
+
+@pytest.mark.parametrize(
+    ("settings", "changed"),
+    [
+        ({"mode": "single-instance-no-db", "calls": "realtime"}, ("storage", "mode", THROUGH)),
+        ({}, ("dialog", "db_mode", "realtime")),
+    ],
+)
+def test_newly_stored_table_is_not_treated_as_deleted(storage, changed):
+    """The database held everything that it was configured to hold."""
+    child = storage.child
+    storage.play()
+    storage.register("a"), storage.call(1), storage.play(1)
+    child.tables.slots.release_row(3)  # the last worker
+    storage.process.shut_down(), storage.end()
+    child.config = with_setting(child.config, *changed)
+    storage.begin()
+    assert storage.play(1)[0] == {"a"}
+    assert storage.users("dialog", "callid") == {"call-1"}
+
+
+@pytest.mark.parametrize("settings", [{"policy": "parallel"}])
+def test_acquiring_virtual_ip_reloads_rows(storage, monkeypatch, lines):
+    """The previous holder of the address has written rows. Cluster peers replicate them instead."""
+    storage.play()
+    child, arrivals, found = storage.child, storage.process.takeover_watcher, []
+    phone = "VALUES (?, 'example.com', 'sip:a@b', ?, '2026-01-01 00:00:00')"
+    insert = f"INSERT INTO location (username, domain, contact, expires, last_modified) {phone}"
+    listen = Config.model_validate({"listen": {"udp": ["127.0.0.1:5060", "127.0.0.2:5060"]}}).listen
+    child.config = child.config.model_copy(update={"listen": listen})
+    for number, gone in enumerate(("", "127.0.0.2", "", "")):
+        storage.execute(insert, f"u{number}", int(time.time()) + 600, database=number % 2)
+        arrivals._watch.table.has = lambda address, gone=gone: str(address) != gone
+        storage.play(1)
+        found.append(child.tables.location.count)
+    assert found == [0, 0, 3, 3]
+    assert sum("virtual IP acquired address=127.0.0.2" in line for line in lines) == 1
+    monkeypatch.setattr(Config, "replicates", lambda *_: True)
+    assert process.AddressTakeoverWatcher(child, storage.process.stores)._watch is None
+
+
+@pytest.mark.parametrize("settings", [{"policy": "parallel"}])
+def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
+    storage.play()
+    for number in (0, 1):
+        storage.ask(QueryKind.SET_DATABASE, number, 0, 0)
+    storage.child.tables.slots.release_row(3)  # the last worker
+    storage.process.shut_down()  # with nothing to be written
+    storage.register("a"), storage.register("b"), storage.register("c")
+    monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)
+    storage.child.tables.questions.push(0, b"", 0, b"a last question")
+    storage.process.shut_down()
+    (told,) = (line for line in lines if "changes not written" in line)
+    assert ("records=3" in told, storage.child.tables.questions.is_empty) == (True, True)
+    assert not [*storage.child.config.node.runtime_dir.glob("*.db-wal")], "the files are closed"
+
+
+def test_heartbeat_is_sent_between_slow_statements(storage, monkeypatch):
+    signs = []
+    monkeypatch.setattr(Child, "heartbeat_only", lambda _: signs.append(1))
+    storage.end(), storage.begin(), signs.clear()
+    storage.process.stores.fetch(text("SELECT 1"))
+    assert signs
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
+def test_expiry_event_has_domain_of_its_user(storage):
+    here, events = Address.parse(b"127.0.0.1", 5070).sockaddr, storage.child.tables.events
+    for port, domain in enumerate(("example.com", "b.example"), 5071):
+        storage.ask(
+            QueryKind.REGISTER, register("alice", port, domain=domain), here, b"127.0.0.1:5060"
+        )
+    storage.execute("UPDATE location SET expires = 1"), events.pop_batch(9), storage.turn(11)
+    told = {HistoryEvent.decode(data).who for *_, data in events.pop_batch(9)}
+    assert told == {b"alice@example.com", b"alice@b.example"}
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
+def test_lookup_with_unsupported_characters_finds_nothing(storage, lines):
+    """Any caller can dial such characters, and OpenSIPS tables are often in latin1."""
+    storage.fail("location.username =", 1267)
+    found = storage.parts(QueryKind.LOOKUP, "\N{MUSHROOM}@example.com".encode())
+    assert found == [ResultPart(0, QueryStatus.ANSWERED, False, [])]
+    assert not any("lookup failed" in line for line in lines)
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
+def test_time_zone_is_queried_again_after_connection_loss(tokyo, storage):
+    here, began = Address.parse(b"127.0.0.1", 5070).sockaddr, time.strftime("%F %T")
+    storage.process.stores.databases[1].breaker.allowed = False
+    failing = storage.fail("localtime", 2006)
+    storage.turn(), failing.clear()
+    storage.process.stores.databases[0].on_success()
+    storage.ask(
+        QueryKind.REGISTER, register("a", 5071, domain="example.com"), here, b"127.0.0.1:5060"
+    )
+    assert min(storage.users(column="last_modified")) >= began
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only"}])
+def test_only_register_locks_rows_and_wildcard_removes_all(storage):
+    here, locks = Address.parse(b"127.0.0.1", 5070).sockaddr, []
+
+    def note(_: Any, statement: Any, *__: Any) -> None:
+        if statement.is_select:
+            locks.append("FOR UPDATE" in str(statement))  # the clause is not sent to SQLite
+
+    storage.turn()
+    event.listen(storage.process.stores.databases[0].engine, "before_execute", note)
+    requests = [register("a", 5070 + n, n, 600 * (n < 3), domain="example.com") for n in (1, 2, 3)]
+    for request, rows in zip(requests, (1, 2, 0), strict=True):
+        asked = request.replace(b"<sip:a@127.0.0.1:5073>", b"*")
+        storage.ask(QueryKind.REGISTER, asked, here, b"127.0.0.1:5060")
+        assert len(storage.users(column="contact")) == rows
+    storage.ask(QueryKind.LOOKUP, b"a@example.com")
+    assert locks == [True, True, True, False]
+
+
+def test_change_reader_is_given_time_in_milliseconds(storage):
+    times = []
+    storage.process.reader = SimpleNamespace(
+        read_changes=lambda _, at: times.append(at) or [], overrun=0
+    )
+    assert (storage.process.read_change_ring(1.5), times) == (0, [1_500])

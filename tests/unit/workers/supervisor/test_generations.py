@@ -1,0 +1,388 @@
+"""Tests for worker generations, including every pair of signals at every point in time."""
+
+from __future__ import annotations
+
+import gc
+import marshal
+import signal
+from collections.abc import Iterator
+from itertools import product
+from types import SimpleNamespace
+from typing import Any, Final
+
+import pytest
+
+from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerPhase
+from tests.unit.workers.supervisor.simulated_system import System
+from tests.unit.workers.supervisor.test_resources import is_open
+from workers.runtime.revision import ConfigRevision
+from workers.settings.node import ListenSettings
+from workers.settings.value_types import Endpoint
+from workers.supervisor.generations import MAX_DRAINING_GENERATIONS, WorkerGenerations
+from workers.supervisor.process import HEARTBEAT_CHECK_S
+from workers.supervisor.slots import Children, GenerationStep
+
+OTHER: Final = Endpoint("127.0.0.2", 5060)
+
+
+@pytest.fixture
+def system() -> Iterator[System]:
+    made = System()
+    yield made
+    made.world.close()
+
+
+def places_of(system: System) -> list[int]:
+    return [slot.index for slot in system.generations.serving.slots]
+
+
+def test_worker_count_is_clamped_to_valid_range(system):
+    for more, wanted in ((99, 64), (-99, 1)):
+        system.generations.adjust_target_count(more)
+        assert system.generations.target_count == wanted
+
+
+def test_single_worker_is_replaced_like_several(system):
+    less, more = system.send(signal.SIGTTOU), system.send(signal.SIGTTIN)
+    script = [less, *system.passes(9), more, *system.passes(9), system.send(signal.SIGTERM)]
+    assert system.run(*script) == 0
+    assert (len(places_of(system)), system.said("workers starting")) == (2, 2)
+
+
+def test_slow_exiting_worker_does_not_delay_datagrams(system):
+    system.lingering = {1}
+    more = [system.send(signal.SIGTTIN), *system.passes(2)]
+    assert system.run(*more, *more, system.send(signal.SIGTERM)) == 0
+    assert system.said("workers serving") == 2
+    assert system.longest_unread <= 0.5
+
+
+def test_dead_old_worker_does_not_starve_systemd_watchdog(system):
+    """Its slot remains as long as a call is ringing at another worker of its generation."""
+    fed: list[float] = []
+    system.property.manager.watchdog_s = 2.0
+    system.property.manager.notify_watchdog = lambda: fed.append(system.machine.clock)
+    system.calls = {1: 1}
+    kill = lambda: system.kill_somebody(lambda: system.generations.leaving[0])  # noqa: E731
+    script = [system.send(signal.SIGTTIN), *system.passes(2), kill, *system.passes(4), fed.clear]
+    assert system.run(*script, *system.passes(8), system.send(signal.SIGQUIT)) == 0
+    assert len(fed) >= 4
+
+
+def test_worker_that_exits_during_handover_is_replaced(system):
+    system.mute = {1003, 1004, 1005}
+    assert (
+        system.run(system.send(signal.SIGTTIN), *system.passes(20), system.send(signal.SIGTERM))
+        == 0
+    )
+    assert system.machine.forks == 3 + 3 + 3
+    assert len(places_of(system)) == 3
+    assert not system.said("giving up")
+
+
+def revision(count: int | None, *endpoints: Endpoint) -> ConfigRevision:
+    listen = SimpleNamespace(udp=endpoints)
+    said = frozenset() if count is None else frozenset({"udp"})
+    workers = SimpleNamespace(
+        udp=count, model_fields_set=said, slow_seconds=3.0, hang_seconds=10.0, drain_seconds=20.0
+    )
+    limits = SimpleNamespace(timer_c_seconds=181)
+    return ConfigRevision(
+        SimpleNamespace(listen=listen, workers=workers, limits=limits), marshal.dumps("policy")
+    )  # type: ignore[arg-type]
+
+
+@pytest.fixture(autouse=True)
+def any_revision(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.supervisor.reload.changed_settings", lambda old, new: [])
+
+
+def test_reload_without_worker_count_keeps_count_set_by_signal(system):
+    system.verdict = revision(None, *system.generations.serving.endpoints)
+    script = [system.send(signal.SIGTTIN), *system.passes(5), system.send(signal.SIGHUP)]
+    assert system.run(*script, *system.passes(5), system.send(signal.SIGTERM)) == 0
+    assert len(places_of(system)) == 3
+    assert system.said("workers serving") == 1
+
+
+@pytest.mark.parametrize(("count", "last"), [(2, "reloaded"), (3, "old workers exited")])
+def test_reload_proceeds_as_soon_as_children_are_ready(system, count, last):
+    """Children do not wake the supervisor, so it must poll faster than it checks for hangs."""
+
+    def live() -> None:
+        system.live()
+        if system.said("reloaded") and system.generations.incoming:
+            unread.append(system.machine.clock - waits[-1])
+        if system.property.done["all woken"]:  # woken by the revision offer
+            waits.append(system.machine.clock)
+        if system.said(last):
+            system.machine.signals.append(signal.SIGQUIT)
+
+    waits: list[float] = []
+    unread: list[float] = [0.0]
+    system.verdict = revision(count, *system.generations.serving.endpoints)
+    system.machine.at_each_wait = live
+    assert system.run(system.send(signal.SIGHUP)) == 0
+    assert len(places_of(system)) == count
+    assert (waits[-1] - waits[0] < HEARTBEAT_CHECK_S, max(unread) < 0.01) == (True, True)
+
+
+def test_signal_storm_leaves_limited_number_of_generations(system):
+    system.calls = dict.fromkeys(range(MAX_WORKER_SLOTS), 1)
+    most = 0
+
+    def look() -> None:
+        nonlocal most
+        most = max(most, len(system.generations.leaving))
+
+    pause = [*system.passes(1), look]
+    storm = [system.send(signal.SIGTTIN), *pause, system.send(signal.SIGTTOU), *pause] * 20
+    assert system.run(*storm, system.send(signal.SIGTERM)) == 0
+    assert most == MAX_DRAINING_GENERATIONS
+    gone = [line for line in system.property.said if line.startswith("old workers exited")]
+    assert gone[:20] == [f"old workers exited {{'generation': {n}}}" for n in range(1, 21)]
+
+
+def test_new_generation_starts_only_with_space_for_maximum_workers(system):
+    generations = system.generations
+    # Of 192 worker positions, two are taken and 64 are required.
+    for others, is_idle in (([126], True), ([127], False), ([1] * 7, True), ([1] * 8, False)):
+        generations.leaving = [SimpleNamespace(slots=range(count)) for count in others]
+        assert generations.can_start_generation == is_idle
+    generations.adjust_target_count(1), generations.apply_target_count()
+    assert (generations.incoming, generations.target_count) == (None, 3), "it has to wait"
+
+
+def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
+    def reload(*hosts: int) -> list[Any]:
+        wanted = revision(1, *(Endpoint(f"127.0.0.{host}", 5060) for host in hosts))
+        write = lambda: setattr(system, "verdict", wanted)  # noqa: E731
+        look = lambda: read.append(system.places.retained_listeners(2))  # noqa: E731
+        return [write, system.send(signal.SIGHUP), *system.passes(2), look]
+
+    read: list[int] = []
+    system.calls = dict.fromkeys(range(MAX_WORKER_SLOTS), 1)
+    script = [*reload(2, 3, 4, 5), *reload(6, 3), *reload(2, 5), *reload(7)]
+
+    def first_ones_end() -> None:
+        system.generations.start_generation(
+            "a reload", 1, (Endpoint("127.0.0.8", 5060),), hold=True
+        )
+        system.calls |= {0: 0, 1: 0}
+
+    assert system.run(*script, first_ones_end, *system.passes(2), system.send(signal.SIGQUIT)) == 0
+    assert read[1:] == [0b1101, 0b0100, 0b0100]
+    assert system.property.used == {Endpoint(f"127.0.0.{host}", 5060) for host in range(2, 9)}
+
+
+def test_call_at_old_worker_may_ring_until_timer_c(system):
+    system.property.config.limits.timer_c_seconds, system.calls, gone = 30, {1: 1}, []
+    look = [*system.passes(2), lambda: gone.append(system.said("old workers exited"))]
+    script = [system.send(signal.SIGTTIN), *look, system.world.later(85), *look, *look, *look]
+    assert (system.run(*script, system.send(signal.SIGTERM)), gone[:2], gone[3]) == (0, [0, 0], 1)
+
+
+def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
+    generations = system.generations
+    generations.start_generation("a reload", 2, (OTHER,), hold=True)
+    system.live()
+    generations.tick(1e6)
+    assert generations.is_incoming_ready, "and are not given up for waiting"
+    generations.incoming.slots[1].pid = 0
+    assert not generations.is_incoming_ready
+
+
+def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
+    generations = system.generations
+    for _ in range(2):
+        generations.start_generation("a signal", 3, (OTHER,))
+        generations.abandon("they fail")
+    family = Children(system.supervisor.slots, generations.all)
+    after = WorkerGenerations(system.property, system.machine, family, id)
+    assert (after.target_count, after.serving.number, after.leaving) == (2, 1, generations.leaving)
+    system.property.no_room = True
+    after.adjust_target_count(1), after.apply_target_count()
+    assert system.property.said[-1].startswith("new workers aborted {'generation': 4,")
+    system.property.no_room = False
+    after.start_generation("upgrade", 1, (OTHER,))
+    assert after.incoming.number == 4
+
+
+def test_exited_workers_leak_no_descriptors(system):
+    fds: list[int] = []
+    note = lambda: fds.extend(system.world.stop_fds)  # noqa: E731
+    more, stop = system.send(signal.SIGTTIN), system.send(signal.SIGTERM)
+    assert system.run(note, more, *system.passes(3), stop) == 0
+    assert [*map(is_open, fds)] == [True, False, False]
+
+
+def test_sigterm_drains_calls_until_drain_timeout():
+    away = "192.0.2.1"  # an address that has moved to another node, so no response could be sent
+    for host, hang_up_s, expected_s in (
+        ("127.0.0.1", 3.0, 3.0),
+        ("::1", 100.0, 20.0),
+        (away, 9, 0),
+    ):
+        system = System()
+        system.property.config.listen = ListenSettings(udp=(Endpoint(host, 5060),))
+        system.calls = {0: 1}
+        end = system.machine.clock + hang_up_s
+
+        def hang_up(system: System = system, end: float = end) -> None:
+            system.live()
+            if system.machine.clock >= end:
+                system.calls.clear()
+
+        system.machine.at_each_wait = hang_up
+        began = system.machine.clock
+        assert system.run(system.send(signal.SIGTERM)) == 0
+        assert system.machine.clock - began == pytest.approx(expected_s, abs=0.6)
+        system.world.close()
+
+
+def test_no_worker_is_stopped_before_it_has_seen_the_shutdown(system):
+    """Otherwise requests that the worker has not read yet would get no response."""
+    slots, places = system.generations.serving.slots, system.places
+    for slot in slots:
+        slot.pid = 1_000 + slot.index
+        places.report_phase(slot.index, WorkerPhase.EMPTY)
+        places.acknowledge_version(slot.index, places.version)
+    assert system.generations.is_drained
+    assert not places.is_stopping
+    system.generations.reject_new_requests(100.0)
+    assert places.is_stopping
+    assert [places.get_command(slot.index) for slot in slots] == [WorkerCommand.REFUSE] * 2
+    for slot in slots:
+        assert not system.generations.is_drained
+        places.acknowledge_version(slot.index, places.version)
+    assert system.generations.is_drained
+    places.report_phase(slots[1].index, WorkerPhase.SERVING)
+    assert not system.generations.is_drained
+
+
+EVENTS: Final = ("HUP", "HUP to others", "TTIN", "TTOU", "USR1", "kill old", "kill new", "TERM")
+EVENTS_ALSO: Final = (*EVENTS, "QUIT")
+
+
+def happen(system: System, event: str) -> None:
+    generations = system.generations
+    if event.startswith("HUP"):
+        others = revision(3, OTHER)
+        system.verdict = (
+            others if event == "HUP to others" else revision(2, Endpoint("127.0.0.1", 5060))
+        )
+        system.send(signal.SIGHUP)()
+    elif event == "kill old":
+        system.kill_somebody(lambda: generations.leaving[0] if generations.leaving else None)
+        system.kill_somebody(lambda: generations.serving)
+    elif event == "kill new":
+        system.kill_somebody(lambda: generations.incoming or generations.serving)
+    else:
+        system.send(getattr(signal, f"SIG{event}"))()
+
+
+@pytest.mark.parametrize("first", EVENTS)
+def test_every_pair_of_events_at_every_moment(first):
+    steps_seen: set[Any] = set()
+    for second, moment in product(EVENTS_ALSO, range(14)):
+        system = System()
+        system.property.log_output.sink.reopen = lambda: ""
+        system.calls = {0: 1} if moment % 2 else {}
+
+        def look(system: System = system) -> None:
+            coming = system.generations.incoming
+            steps_seen.add(coming.step if coming else None)
+            steps_seen.update(each.step for each in system.generations.leaving)
+
+        def hang_up(system: System = system) -> None:
+            system.calls.clear()
+
+        status = system.run(
+            lambda system=system: happen(system, first),
+            *[look] * moment,
+            lambda system=system, second=second: happen(system, second),
+            *[look] * 20,
+            hang_up,
+            *system.passes(8),
+            system.send(signal.SIGTERM),
+        )
+        assert status == 0, (second, moment, system.property.said)
+        assert not system.machine.living, (second, moment)
+        orders = {system.places.get_command(place) for place in range(MAX_WORKER_SLOTS)}
+        assert orders <= {WorkerCommand.GONE, WorkerCommand.LEAVE}, (second, moment)
+        system.world.close()
+    gc.collect()  # free the shared memory mappings
+    if first == "TTIN":
+        assert {
+            GenerationStep.PREPARING,
+            GenerationStep.TAKING_OVER,
+            GenerationStep.DRAINING,
+            GenerationStep.LEAVING,
+        } <= steps_seen
+
+
+class Scarce:
+    """Fault injector: the n-th call to a supervisor resource raises MemoryError."""
+
+    def __init__(self, system: System, fails: int) -> None:
+        self.left = fails
+        held = system.property
+        held.tables.places = system.generations._places = self.guarded(system.places)
+        held.tables.shards = self.guarded(held.tables.shards)
+        for name in (
+            "allocate_for_workers",
+            "close_unused_sockets",
+            "bind_sockets",
+            "store_sockets_in_systemd",
+            "open_slot",
+        ):
+            setattr(held, name, self.failing(getattr(held, name)))
+        for name in ("info", "notice", "warning"):
+            setattr(held.log, name, self.failing(getattr(held.log, name)))
+        system.machine.fork = self.failing(system.machine.fork)  # type: ignore[method-assign]
+
+    def failing(self, call: Any) -> Any:
+        def counted(*args: Any, **named: Any) -> Any:
+            self.left -= 1
+            if self.left == 0:
+                raise MemoryError
+            return call(*args, **named)
+
+        return counted
+
+    def guarded(self, whole: Any) -> Any:
+        scarce = self
+
+        class Guarded:
+            def __getattr__(self, name: str) -> Any:
+                found = getattr(whole, name)
+                return scarce.failing(found) if callable(found) else found
+
+        return Guarded()
+
+
+def test_new_generation_takes_over_despite_any_single_failure():
+    left = fails = 0
+    while left <= 0:
+        system, fails = System(), fails + 1
+        found: list[Any] = []
+
+        def begin(system: System = system, fails: int = fails) -> None:
+            system.scarce = Scarce(system, fails)
+            system.machine.signals.append(signal.SIGTTIN)
+
+        def look(system: System = system, found: list[Any] = found) -> None:
+            generations, slots = system.generations, system.supervisor.slots
+            left = system.scarce.left
+            system.scarce.left = 0
+            pids = {slot.pid for slot in slots}
+            found.append((left, generations.incoming, generations.leaving, len(slots)))
+            found.append((len(generations.serving.living), pids == {*system.machine.living}))
+
+        script = [begin, *system.steps(20), *system.passes(20), look, system.send(signal.SIGTERM)]
+        assert system.run(*script) == 0, fails
+        (left, *rest), serving = found
+        assert (rest, serving) == ([None, [], 4], (3, True)), fails
+        assert system.property.closed == [True]
+        system.world.close()
+    assert fails > 50

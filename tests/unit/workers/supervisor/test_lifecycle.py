@@ -1,0 +1,369 @@
+"""Supervisor lifecycle scenarios, compared step by step with lifecycle.txt.
+
+Each scenario lists its events, then the supervisor's actions, one line per loop iteration.
+`.venv/bin/pytest tests/unit/workers/supervisor/test_lifecycle.py --rewrite` regenerates the file;
+review the diff before accepting it.
+"""
+
+from __future__ import annotations
+
+import errno
+import marshal
+import os
+import re
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from textwrap import wrap
+from types import SimpleNamespace
+from typing import Any, NoReturn
+
+import pytest
+
+from proxy.limits import counters
+from proxy.shm.worker_table import WorkerCommand
+from tests.recorded import recorded, sections
+from tests.unit.workers.supervisor.simulated_system import System
+from workers.runtime.child import ExitCode
+from workers.runtime.revision import ConfigRevision
+from workers.settings.node import ListenSettings
+from workers.settings.value_types import Endpoint
+from workers.supervisor import upgrade
+from workers.supervisor.process import SupervisorStage
+from workers.supervisor.slots import Children, ChildSlot
+from workers.supervisor.upgrade_state import Program
+from workers.system.version import FOLDER, VERSION
+
+LIVES = Path(__file__).parent / "lifecycle.txt"
+HELD = (
+    "allocate_for_workers",
+    "close_unused_sockets",
+    "bind_sockets",
+    "store_sockets_in_systemd",
+    "wake_all",
+)
+PLACES = (
+    "init_slot",
+    "reset_phase",
+    "set_command",
+    "set_retained_listeners",
+    "announce_change",
+    "set_stopping",
+)
+COUNTED = {column: name for name, column in counters.BY_NAME.items()}
+FIELDS = (  # substitutions that normalize the fields of a log line
+    (re.escape(VERSION), "VERSION"),
+    (re.escape(FOLDER), "FOLDER"),
+    (r"<\w+\.(\w+): \d+>", r"\1"),
+    (r"Exit\(pid=\d+, code=(\w+), signal=(\w+)\)", r"\1/\2"),
+    (r"'(\w+)': ", r" \1="),
+    (r",(?= )|\}$", ""),
+    ("  +", " "),
+)
+
+
+class Over(BaseException):
+    """End of the scenario: no events are left, or the process has exec'd another program."""
+
+
+class Noted:
+    """Proxy that records calls to selected methods of an object."""
+
+    def __init__(self, whole: Any, names: tuple[str, ...], note: Callable[..., None]) -> None:
+        self._whole, self._names, self._note = whole, names, note
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._whole, name)
+        if name not in self._names:
+            return found
+
+        def call(*args: Any) -> Any:
+            self._note(name, *args)
+            return found(*args)
+
+        return call
+
+
+def shown(word: object) -> str:
+    """Format a value as it appears in the transcript."""
+    if isinstance(word, set | tuple | list):
+        return "+".join(map(shown, word)) or "nothing"
+    return word.name if isinstance(word, WorkerCommand) else str(word)
+
+
+class Life(System):
+    """Simulated supervisor whose every action is recorded."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.slots = self.supervisor.slots
+        self.lines: list[str] = []
+        self.turn: list[str] = []
+        self.up: set[str] = set()
+        self.trials: dict[int, tuple[str, int]] = {}
+        self.hanging: set[str] = set()  # titles of hung processes
+        self.busy: set[int] = set()  # generations whose workers are alive but ignore commands
+        self.broken: set[str] = set()  # titles of processes of this program that cannot start
+        self.found = ""  # version of the program now installed
+        self.is_gone = False
+        self.tried: tuple[Any, ...] = ()  # arguments of the last trial run
+        held, machine, rows = self.property, self.machine, self.property.rows
+        for name in HELD:
+            setattr(held, name, getattr(Noted(held, HELD, self.note), name))
+        held.said = SimpleNamespace(append=self.note_line)  # type: ignore[assignment]
+        held.manager._notify = lambda text, _=(): self.note("tell", text.partition("\nMONO")[0])
+        held.tables.places = self.generations._places = Noted(self.places, PLACES, self.note)
+        held.tables.shards = Noted(held.tables.shards, ("distribute",), self.note)
+        held.log_output.forward_child_lines = lambda: self.note("pass on the log")
+        held.tables.slots = Noted(rows, ("release_row",), self.note)
+        self.fork, machine.fork = machine.fork, self.note_fork  # type: ignore[method-assign]
+        self.kill, machine.kill = machine.kill, self.note_kill  # type: ignore[method-assign]
+        self.end, machine.end = machine.end, self.note_end  # type: ignore[method-assign]
+        machine.restore_scheduling = lambda pid: self.note("hurry", self.title(pid))  # type: ignore[method-assign]
+        held.log_output.sink.reopen = lambda: "" if self.found else "No space left"
+
+    def note(self, *words: object) -> None:
+        """Record an action, merging repeats for several worker positions.
+
+        Watchdog notifications are left out because they have their own test.
+        """
+        name, *rest = map(shown, words)
+        last = self.turn[-1].split(" ") if self.turn else []
+        if name in {"set_command", "init_slot", "set_retained_listeners"} and last[:1] + last[
+            2:
+        ] == [
+            name,
+            *rest[1:],
+        ]:
+            self.turn[-1] = " ".join([name, f"{last[1]}+{rest[0]}", *rest[1:]])
+        elif rest != ["WATCHDOG=1"]:
+            self.turn.append(" ".join([name, *rest]).replace("\n", " ").replace(VERSION, "VERSION"))
+
+    def note_line(self, line: str) -> None:
+        """Record a log line, dropping the repeated "is up" reports of simulated children."""
+        event, _, fields = line.partition(" {")
+        if event == "process is up":
+            event, fields = fields.split("'")[3] + " is up", ""
+        for found, instead in FIELDS:
+            fields = re.sub(found, instead, fields)
+        if event not in self.up:
+            self.turn.append(f"<{event}{fields}>")
+        self.up |= {event} if event.endswith(" is up") else set()
+
+    def title(self, pid: int) -> str:
+        if pid in self.trials:
+            return self.trials[pid][0]
+        return next((slot.title for slot in self.slots if slot.pid == pid), str(pid))
+
+    def note_fork(self, child: Any) -> int:
+        pid = self.fork(child)
+        first = child.args[0]
+        if not hasattr(first, "title"):
+            self.trials[pid] = f"trial by {first.func.__name__}", os.dup(child.args[1])
+            self.tried = first.args
+        self.note("fork", first.title if hasattr(first, "title") else self.trials[pid][0])
+        return pid
+
+    def note_kill(self, pid: int, number: int) -> None:
+        self.note("kill", self.title(pid), signal.Signals(number).name)
+        self.kill(pid, number)
+
+    def note_end(self, pid: int, code: int | None, number: int | None = None) -> None:
+        self.note("end of", self.title(pid))
+        self.hanging.discard(self.title(pid))
+        if pid in self.trials and pid in self.machine.living:
+            os.close(self.trials[pid][1])
+        self.end(pid, code, number)
+
+    def live(self) -> None:
+        gauges, cleared = self.property.rows.gauges, dict.fromkeys(counters.GAUGES, 0)
+        if gauges:
+            self.note("no gauges of", sorted(row for row in gauges if gauges[row] == cleared))
+            gauges.clear()
+        if self.turn:
+            self.lines.append(f"{self.machine.clock - 100:.2f}  {'; '.join(self.turn)}")
+            self.turn.clear()
+        for slot in self.slots:  # children that were asked to stop do so
+            if slot.pid and slot.ends_by is not None and slot.generation not in self.lingering:
+                os.eventfd_read(slot.stop_fd)  # fails unless the child was notified
+                self.machine.end(slot.pid, ExitCode.OK)
+        super().live()
+
+    def does(self, slot: ChildSlot) -> bool:
+        """Return True if the child in `slot` should act in this step."""
+        if slot.generation in self.busy:
+            self.property.rows.beats[slot.row] += 1
+        if slot.title in self.broken and slot.image == self.property.lineage.number:
+            self.machine.end(slot.pid, ExitCode.CRASHED)
+            return False
+        return slot.title not in self.hanging and slot.generation not in self.busy
+
+    def try_revision(self, pid: int) -> None:
+        name, said = self.trials[pid]
+        if name in self.hanging:
+            return
+        if name == "trial by be_program":
+            os.write(
+                said, b'{"version": "%b"}' % self.found.encode() if self.found else b"SyntaxError"
+            )
+            self.machine.end(pid, ExitCode.OK if self.found else ExitCode.CRASHED)
+        else:
+            super().try_revision(pid)
+
+    # -- scenario events ---------------------------------------------------------------------------
+
+    def steps_of(self, text: str) -> Iterator[Callable[[], None]]:
+        for each in text.split(", "):
+            word, *rest = each.split(" ")
+            if word == "up":
+                yield from self.passes(1)
+                yield self.lines.clear
+            elif word == "wait":
+                yield from self.passes(float(*rest))
+            elif word.isupper():  # signals joined by + arrive together
+                yield self.send(*(getattr(signal, f"SIG{name}") for name in word.split("+")))
+            else:
+                yield lambda word=word, rest=rest: getattr(self, f"let_{word}")(*rest)
+
+    def let_be(self, how: str, generation: str) -> None:
+        """Make a generation's workers failing, reluctant, lingering or busy."""
+        getattr(self, how).add(int(generation))
+
+    def let_room(self, for_whom: str) -> None:
+        """Make binding further addresses fail if `for_whom` is "nobody"."""
+        self.property.no_room = for_whom == "nobody"
+
+    def let_talk(self, place: str, calls: str) -> None:
+        self.calls = {**self.calls, int(place): int(calls)}
+
+    def let_die(self, *title: str) -> None:
+        slot = next(each for each in self.slots if each.title == " ".join(title))
+        self.machine.end(slot.pid, None, signal.SIGKILL)
+
+    def let_leave(self, *title: str) -> None:
+        slot = next(each for each in self.slots if each.title == " ".join(title))
+        self.machine.end(slot.pid, ExitCode.OK)
+
+    def let_relapse(self, *title: str) -> None:
+        """Crash a process after many earlier crashes, so that its restart delay is long."""
+        slot = next(each for each in self.slots if each.title == " ".join(title))
+        slot.failures.extend([self.machine.clock] * 12)
+        self.machine.end(slot.pid, ExitCode.CRASHED)
+
+    def let_hang(self, *title: str) -> None:
+        self.hanging.add(" ".join(title))
+
+    def let_break(self, *title: str) -> None:
+        self.broken.add(" ".join(title))
+
+    def let_wake(self, *title: str) -> None:
+        self.hanging.discard(" ".join(title))
+
+    def let_deaf(self) -> None:
+        """Make children ignore every signal but SIGKILL, even the request for a traceback."""
+        self.machine.deaf = True
+
+    def let_forks(self, fail: str) -> None:
+        self.machine.fork_fails = int(fail)
+
+    def let_files(self, count: str, host: str) -> None:
+        """Change the configuration files to `count` workers listening on `host`."""
+        config = SimpleNamespace(**vars(self.property.config))
+        config.listen = ListenSettings(udp=(Endpoint(host, 5060),))
+        said = {"udp": int(count), "model_fields_set": {"udp"}}
+        config.workers = SimpleNamespace(**vars(config.workers) | said)
+        self.verdict = ConfigRevision(config, marshal.dumps("policy"))  # type: ignore[arg-type]
+
+    def let_start(self, count: str, host: str) -> None:
+        """Start with this configuration, and make the non-worker child a streams process."""
+        self.let_files(count, host)
+        self.property.config = self.verdict.config
+        self.slots[0].spec = replace(self.slots[0].spec, role="streams")
+
+    def let_vanish(self) -> None:
+        """Remove the new program between its trial run and the exec."""
+        self.is_gone = True
+
+    def become(self, program: Program, state: list[str], environment: dict[str, str]) -> NoReturn:
+        assert environment is self.property.manager.environment
+        assert (program, state[0]) == (self.tried[0], self.tried[1][0])
+        if self.is_gone:
+            raise FileNotFoundError(errno.ENOENT, "")
+        over(self, "become", program, *state)
+
+    def let_program(self, version: str) -> None:
+        """Install a program of `version` that passes the trial run."""
+        self.found = version
+
+    def let_come(self, version: str, lacking: str = "") -> None:
+        """Start as if just upgraded from `version`, or rolled back if it is "back"."""
+        known = [SimpleNamespace(role=each.role) for each in self.slots if each.role != lacking]
+        command = Program(executable="the one before", arguments=(), path="", version=version)
+        before = SimpleNamespace(command=command, area=os.dup(0))
+        lineage, config, life = self.property.lineage, self.property.config, self.supervisor.life
+        lineage.number, lineage.received_state = 2, SimpleNamespace(children=known, before=before)
+        if version == "back":
+            os.close(before.area)
+            lineage.received_state.before, lineage.rollback_reason = (
+                None,
+                "version 2: worker 3 could not start",
+            )
+        config.workers.model_fields_set = frozenset()
+        life.stage = life.announced = SupervisorStage.RUNNING
+        self.slots.sort(key=lambda slot: slot.role == lacking)  # new roles come last
+        for slot in self.slots:
+            slot.ever_up, slot.respawn_at = True, 0.0
+            if slot.role != lacking:
+                self.property.open_slot(slot)
+                slot.pid, slot.image, slot.respawn_at = self.fork(lambda: 0), 1, None
+                slot.up_at = self.machine.clock
+
+
+def over(life: Life, *words: object) -> NoReturn:
+    if words:
+        life.note(*words)
+    raise Over
+
+
+def state_of(_: object, family: Children, reload_asked: bool) -> list[str]:
+    """Describe the state that an upgrade hands over, as words for the transcript."""
+    living = [[slot.title for slot in each.living] for each in family.generations]
+    return ["with", ", ".join(map(shown, living)), *["and reload"] * reload_asked]
+
+
+@pytest.fixture
+def life(monkeypatch: pytest.MonkeyPatch) -> Iterator[Life]:
+    life = Life()
+    life.property.lineage.command = "the program that is there"  # type: ignore[assignment]
+    monkeypatch.setattr("workers.supervisor.reload.changed_settings", lambda old, new: [])
+    monkeypatch.setattr(upgrade, "build_upgrade_state", state_of)
+    monkeypatch.setattr(upgrade, "build_rollback_state", lambda state, _, why: [f"({why})", *state])
+    monkeypatch.setattr(upgrade, "clear_pure_override", lambda: life.note("end permission"))
+    monkeypatch.setattr(upgrade, "exec_with_state", life.become)
+    yield life
+    life.world.close()
+
+
+SCENES = sections(LIVES)
+
+
+@pytest.mark.parametrize(("title", "text"), SCENES, ids=[title for title, _ in SCENES])
+def test_supervisor_actions_match_transcript(
+    title: str, text: str, life: Life, request: Any
+) -> None:
+    happens = text.partition("\n")[0]
+    first, *steps = life.steps_of(happens)
+    first()
+    life.machine.script = [*steps, *([] if "TERM" in happens else [lambda: over(life)])]
+    with suppress(Over):
+        life.note("end with", life.supervisor.run())
+    life.live()
+    counted = [f"{COUNTED[column]} {n}" for column, n in life.property.rows.counted.items()]
+    rows = (
+        row for line in life.lines + counted for row in wrap(line, 140, subsequent_indent="      ")
+    )
+    found = "\n".join([happens, *rows])
+    assert "end permission" not in found or life.property.lineage.previous is None
+    assert found == recorded(request, LIVES, title, text, found)

@@ -1,0 +1,198 @@
+"""Tests for upgrading from a running server of each released version, and rolling back.
+
+`tests/released/running-*.tar.xz` holds the state that such a server hands over (state.json), its
+shared files and its configuration: three phones, a call, a database and a peer node.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import tarfile
+from collections.abc import Iterator
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from loadtests.machine.ports import free_port
+from proxy.limits import counters, measures
+from workers.runtime.child import ChildSpec
+from workers.runtime.revision import RevisionBoard
+from workers.settings.file import load
+from workers.settings.script_tables import TableSettings
+from workers.settings.sections import Config
+from workers.supervisor.resources import SupervisorResources
+from workers.supervisor.slots import Children
+from workers.supervisor.systemd import ServiceManager
+from workers.supervisor.upgrade_restore import adopt_children, adopt_resources, build_upgrade_state
+from workers.supervisor.upgrade_state import UpgradeState, build_rollback_state
+from workers.tables import shared_files
+from workers.tables.inherited import inherit_tables
+from workers.tables.opening import OpenContext, SharedFile, inherit_as
+
+RECORDED = Path(__file__).parents[3] / "released"
+FOLDER, PORT = "/var/lib/sipherd", 5060  # where the recorded servers ran
+
+pytestmark = pytest.mark.compiled
+
+
+def child_specs(config: Config) -> list[ChildSpec]:
+    from workers.cli import roles  # which needs the compiled modules
+
+    return roles.child_specs(config)
+
+
+class Running:
+    """Recorded upgrade state of a released server, with descriptors opened in this process."""
+
+    def __init__(self, archive: Path, folder: Path) -> None:
+        folder.mkdir()
+        with tarfile.open(archive) as files:
+            for member in files:
+                content = files.extractfile(member)
+                assert content is not None
+                (folder / member.name).write_bytes(content.read())
+        self.folder = folder
+        self.port = free_port()
+        for name in ("sipherd.toml", "state.json"):
+            text = (folder / name).read_text().replace(FOLDER, str(folder))
+            (folder / name).write_text(text.replace(f":{PORT}", f":{self.port}"))
+        self.config = load(folder / "sipherd.toml")
+        self.form = json.loads((folder / "state.json").read_text())
+        self.state = UpgradeState.model_validate(self.with_descriptors(dict(self.form)))
+
+    def with_descriptors(self, form: dict[str, Any]) -> dict[str, Any]:
+        events = {name: [self.event() for _ in fds] for name, fds in form["events"].items()}
+        children = [{**child, "stop_fd": self.event()} for child in form["children"]]
+        return form | {
+            "pid": os.getpid(),
+            "lock": self.open("sipherd.toml"),
+            "files": {name: self.open(name) for name in form["files"]},
+            "sockets": {
+                name: [self.socket() for _ in fds] for name, fds in form["sockets"].items()
+            },
+            "events": events,
+            "pipes": {name: os.pipe2(os.O_NONBLOCK) for name in form["pipes"]},
+            "children": children,
+            "before": form["before"] | {"area": RevisionBoard().fd},
+        }
+
+    def open(self, name: str) -> int:
+        return os.open(self.folder / name, os.O_RDWR)
+
+    def event(self) -> int:
+        return os.eventfd(0, os.EFD_NONBLOCK)
+
+    def socket(self) -> int:
+        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        made.bind(("127.0.0.1", self.port))
+        return made.detach()
+
+    def close(self) -> None:
+        for fd in chain(*self.state.descriptors().values()):
+            os.close(fd)
+
+
+@pytest.fixture(params=sorted(RECORDED.glob("running-*.tar.xz")), ids=lambda path: path.name)
+def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Running]:
+    found = Running(request.param, tmp_path / "run")
+    yield found
+    found.close()
+
+
+def take_over(
+    running: Running, config: Config, specs: list[ChildSpec]
+) -> tuple[SupervisorResources, Children]:
+    new = running.folder / "new"
+    new.mkdir()
+    resources = adopt_resources(config, running.state, ServiceManager(), new)
+    return resources, adopt_children(running.state, specs)
+
+
+def test_upgrade_adopts_all_tables_and_children(running):
+    config = running.config
+    resources, family = take_over(running, config, child_specs(config))
+    tables = resources.tables
+    assert tables.location.count == 3
+    assert tables.dialogs is not None
+    assert tables.dialogs.gauges() == (0, 1)
+    assert tables.slots.total(counters.REGISTRAR_ACCEPTED_REGS) == 3
+    assert tables.slots.total(measures.RECEIVED_METHOD + measures.METHODS.index("REGISTER")) == 3
+    assert tables.slots.column_count >= measures.TOTAL_COLUMNS
+    roles = {child["role"] for child in running.form["children"]}
+    assert {slot.spec.role for slot in family.slots if slot.pid} == roles
+
+
+def test_rollback_state_uses_format_of_released_version(running):
+    config = running.config
+    resources, family = take_over(running, config, child_specs(config))
+    now = build_upgrade_state(resources, family, reload_asked=False)
+    back = json.loads(build_rollback_state(now, running.state, "why").model_dump_json())
+    form = running.form
+    assert form.keys() <= back.keys()
+    assert all(back[name] == form[name] for name in ("form", "family", "counters", "settings"))
+    assert back["own"]["edition"] == form["before"]["edition"]
+    assert form["files"].keys() <= back["files"].keys()
+    for name in ("events", "pipes", "sockets"):
+        assert back[name].keys() == form[name].keys()
+    for old, new in zip(form["children"], back["children"], strict=True):
+        assert old.keys() <= new.keys()
+        assert (old["role"], old["pid"], old["row"]) == (new["role"], new["pid"], new["row"])
+
+
+def test_released_version_can_take_over_again(running):
+    """The released version refuses if the state names a counter that it lacks."""
+    config = running.config
+    now = build_upgrade_state(*take_over(running, config, child_specs(config)), reload_asked=True)
+    assert now.reload_asked
+    assert now.counters == tuple(running.form["counters"][: len(now.counters)])
+
+
+def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
+    """The additions are a shared file, a process role and counters."""
+    config = running.config
+    added = SharedFile("further", "further.state", made, inherit_as(shared_files.SharedPage))
+    monkeypatch.setattr(shared_files, "SharedTables", WithMore)
+    monkeypatch.setattr("workers.tables.inherited.FILES", (*shared_files.FILES, added))
+    monkeypatch.setattr(shared_files, "FILES", (*shared_files.FILES, added))
+    monkeypatch.setattr(measures, "TOTAL_COLUMNS", measures.TOTAL_COLUMNS + 5)
+    specs = [ChildSpec("further", lambda child: 0), *child_specs(config)]
+    resources, family = take_over(running, config, specs)
+    assert resources.tables.slots.column_count == measures.TOTAL_COLUMNS
+    assert {path.name for path in (running.folder / "new").iterdir()} >= {
+        "further.state",
+        "processes-2.table",
+    }
+    now = build_upgrade_state(resources, family, reload_asked=False)
+    assert "further.state" in now.files
+    assert "further" in {child.role for child in now.children}
+    back = build_rollback_state(now, running.state, "why")
+    assert "further" not in {child.role for child in back.children}
+    assert back.counters == running.state.counters
+
+
+def test_policy_tables_are_created_by_upgrade_and_inherited(running):
+    tables = {"notes": TableSettings(capacity=100)}
+    config = running.config.model_copy(update={"tables": tables})
+    resources, family = take_over(running, config, child_specs(config))
+    assert resources.tables.scripts["notes"].commit(b"notes\0alice", 0, b"away", 2**60, 1)
+    now = build_upgrade_state(resources, family, reload_asked=False)
+    assert "table-notes.table" in now.files
+    again = inherit_tables(now.files, OpenContext(running.folder, config, resources.log))
+    assert again.scripts["notes"].read(b"notes\0alice") == b"away"
+
+
+def made(opening: OpenContext) -> shared_files.SharedPage:
+    return shared_files.SharedPage.create(opening.fresh_path("further.state"))
+
+
+class WithMore(shared_files.SharedTables):
+    """The tables of a later version."""
+
+    def __init__(self, further: Any, **tables: Any) -> None:
+        super().__init__(**tables)
+        self.further = further

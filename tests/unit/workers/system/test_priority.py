@@ -1,0 +1,151 @@
+"""Tests for process scheduling priority and resource limits, checked against the real OS."""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.control.statistics import private_memory
+from workers.runtime.child import set_title
+from workers.streams import process as streams
+from workers.system import memory, priority
+from workers.udp import process as udp
+
+
+@contextmanager
+def process(act: Callable[[], None]) -> Iterator[int]:
+    """Yield the PID of a forked process that has run `act` and lives until the block ends."""
+    done, tell = os.pipe()
+    stay, leave = os.pipe()
+    pid = os.fork()
+    if not pid:
+        try:
+            os.close(leave)
+            act()
+            os.write(tell, b".")
+            os.read(stay, 1)
+        finally:
+            os._exit(0)
+    for fd in (tell, stay):
+        os.close(fd)
+    try:
+        assert os.read(done, 1) == b"."
+        yield pid
+    finally:
+        os.close(leave)
+        os.close(done)
+        os.waitpid(pid, 0)
+
+
+def may_go_ahead() -> bool:
+    """Return True if the system allows raising a process's priority."""
+    wanted = max(priority.MIN_NICE, priority.current_nice() - 1)
+
+    def act() -> None:
+        with suppress(PermissionError):
+            os.setpriority(os.PRIO_PROCESS, 0, wanted)
+
+    with process(act) as pid:
+        return os.getpriority(os.PRIO_PROCESS, pid) == wanted
+
+
+@pytest.mark.parametrize(
+    ("hard", "megabytes", "soft"),
+    [(2 << 30, 1_024, 1 << 30), (2 << 30, 4_096, 2 << 30), (1 << 50, 1 << 31, 1 << 50)],
+)
+def test_memory_limit_is_capped_by_hard_limit(hard, megabytes, soft):
+    def act() -> None:
+        resource.setrlimit(resource.RLIMIT_DATA, (hard, hard))
+        memory.set_memory_limit(megabytes)
+
+    with process(act) as pid:
+        assert resource.prlimit(pid, resource.RLIMIT_DATA) == (soft, hard)
+        installed = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        assert private_memory(pid)["total_size"] == min(soft, installed), "as metrics have it"
+
+
+@pytest.mark.parametrize(("module", "section"), [(streams, "streams"), (udp, "workers")])
+def test_memory_limit_follows_section_setting(child, module, section):
+    child.config = with_setting(child.config, section, "memory_mb", 2_500)
+
+    def act() -> None:
+        child.tables = child.streams = None  # makes run() fail right after its setup
+        resource.setrlimit(resource.RLIMIT_NOFILE, (256, 512))
+        with suppress(Exception):
+            module.run(child)
+
+    with process(act) as pid:
+        assert resource.prlimit(pid, resource.RLIMIT_DATA)[0] == 2_500 << 20
+        files = 512 if module is streams else 256  # each connection needs a descriptor
+        assert resource.prlimit(pid, resource.RLIMIT_NOFILE)[0] == files
+
+
+def test_idle_scheduling_can_be_set_and_reverted():
+    if not may_go_ahead():
+        pytest.skip("needs CAP_SYS_NICE")
+    nice = priority.current_nice()
+
+    def act() -> None:
+        priority.raise_priority()
+        priority.run_when_idle(nice)
+
+    with process(act) as pid:
+        assert os.sched_getscheduler(pid) == os.SCHED_IDLE
+        assert os.getpriority(os.PRIO_PROCESS, pid) == nice
+        priority.run_normally(pid)
+        assert os.sched_getscheduler(pid) == os.SCHED_OTHER
+        assert os.getpriority(os.PRIO_PROCESS, pid) == nice
+
+
+def test_idle_scheduling_is_skipped_if_it_could_not_be_reverted():
+    with process(lambda: priority.run_when_idle(priority.current_nice())) as pid:
+        assert os.sched_getscheduler(pid) == os.SCHED_OTHER
+
+
+def test_restoring_priority_of_exited_process_is_harmless():
+    with process(lambda: None) as pid:
+        pass
+    priority.run_normally(pid)
+
+
+@pytest.mark.parametrize(("given", "wanted"), [(0, -10), (15, 5), (-15, -20)])
+def test_raising_priority_is_idempotent(given, wanted, monkeypatch):
+    monkeypatch.setattr(priority, "INITIAL_NICE", given)
+    if not may_go_ahead():
+        pytest.skip("needs CAP_SYS_NICE")
+    with process(lambda: (priority.raise_priority(), priority.raise_priority())) as pid:
+        assert os.getpriority(os.PRIO_PROCESS, pid) == wanted
+
+
+def test_worker_uses_batch_scheduling():
+    with process(priority.use_batch_scheduling) as pid:
+        assert os.sched_getscheduler(pid) == os.SCHED_BATCH
+
+
+def test_memory_is_trimmed_repeatedly_as_large_flood_subsides():
+    trims = []
+    trimmer = memory.MemoryTrimmer(trims.append)
+    for floods in (20, 4, 0):
+        trimmer.record_usage(floods * memory.FLOOD_TRANSACTIONS)
+    assert trims == [0, 0]
+
+
+def test_flood_is_over_below_quarter_of_its_peak():
+    trims, found = [], []
+    trimmer = memory.MemoryTrimmer(trims.append)
+    for taken in (8_000, 2_000, 1_999):
+        trimmer.record_usage(taken), found.append(len(trims))
+    assert found == [0, 0, 1]
+
+
+def test_process_title_has_role_and_full_config_path(monkeypatch):
+    titles = []
+    monkeypatch.setattr("workers.runtime.child.setproctitle", titles.append)
+    set_title("udp worker 2", Path("/etc/one/sipherd.toml"))
+    assert titles == ["sipherd: udp worker 2 (/etc/one/sipherd.toml)"]

@@ -1,0 +1,349 @@
+"""Tests for the timekeeper's dialog work: writing CDRs and notifying workers of timers."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from copy import copy
+from dataclasses import replace
+from operator import itemgetter
+from pathlib import Path
+from types import SimpleNamespace
+
+import orjson
+import pytest
+
+from proxy.constants import INTERNAL_LISTENER
+from proxy.dialog.call_detail import build_cdr
+from proxy.dialog.deadlines import BYE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import BYES_PENDING, MEDIA, OPENSIPS_DID_BIT
+from proxy.dialog.states import DialogEvent, EndReason
+from proxy.limits import counters
+from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.history import HistoryEvent
+from proxy.shm.script_records import ScriptRecordStore
+from proxy.shm.table_ids import DIALOGS
+from proxy.storage.status import REMOVALS_WRITTEN_KEY
+from proxy.versions.hlc import HybridClock
+from tests.shm.shm_family import run
+from tests.unit.dialog.call_messages import invite, response
+from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.unit.workers.timekeeper.test_timekeeper import put
+from workers.control.commands import Commands
+from workers.runtime.child import Child
+from workers.runtime.day_samples import load_samples
+from workers.runtime.dialogs import create_dialog_tracker
+from workers.runtime.internal_messages import InternalMessage
+from workers.runtime.mailbox import Mailbox
+from workers.settings.cluster import ClusterSettings
+from workers.settings.node import NodeSettings
+from workers.settings.sections import Config
+from workers.tables.runtime_dir import DAILY_STATS_FILE
+from workers.timekeeper.day import DaySampler
+from workers.timekeeper.dialogs import (
+    CdrFile,
+    DialogExpirySweep,
+    DialogMaintenance,
+    last_dialog_ids,
+)
+from workers.timekeeper.history import HistoryWriter
+from workers.timekeeper.process import TableSweeper
+
+NOW = 1_700_000_000
+
+
+def configured(folder: Path, **dialog: object) -> Config:
+    """Return a configuration with dialog tracking and a CDR file."""
+    given = {"enabled": True, "capacity": 100, "cdr_file": folder / "cdr", **dialog}
+    node = NodeSettings(id=7, runtime_dir=folder)
+    return Config.model_validate({"node": node, "location": {"capacity": 100}, "dialog": given})
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Config:
+    return configured(tmp_path, cdr_variables=["price"], profiles_no_value=["all"])
+
+
+class Node:
+    """Timekeeper together with a worker's dialog tracker."""
+
+    def __init__(self, child: Child) -> None:
+        self.child = child
+        tracker = create_dialog_tracker(child, HybridClock())
+        self.tracker, self.table = tracker, tracker.store.table
+        self.tracker.store.set_time(NOW * 1_000)
+        self.keeper = DialogMaintenance(child)
+
+    def call(self, number: int = 1, tag: bytes = b"") -> Dialog:
+        made = self.tracker.create(invite(number), b"s:1", tag=tag)
+        made.on_answer(response(200, number=number), b"s:2", b"192.0.2.2:5060")
+        return made
+
+    def ended(self, flags: int = 0, tag: bytes = b"") -> Dialog:
+        dialog = self.call(tag=tag)
+        assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0, flags)
+        return dialog
+
+    def tick(self, seconds: int) -> int:
+        """Tick at `seconds` after `NOW` and return the number of dialogs in the table."""
+        self.keeper.tick(float(seconds), (NOW + seconds) * 1_000)
+        return self.table.count
+
+    def told(self) -> list[bytes]:
+        """Return the internal messages that the workers have received."""
+        tables = self.child.tables
+        rows = [
+            row
+            for each in tables.places.active_slots()
+            for row in tables.inbox(each).pop_batch(100)
+        ]
+        return [data for listener, _, _, data in rows if listener == INTERNAL_LISTENER]
+
+
+@pytest.fixture
+def node(child: Child) -> Node:
+    return Node(child)
+
+
+def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
+    monkeypatch.setattr("workers.timekeeper.sweep_schedule.BUCKETS", 1)  # as in a large table
+    synced: list[tuple[int, int]] = []  # file size and dialog count at each sync
+    monkeypatch.setattr(
+        os, "fdatasync", lambda fd: synced.append((os.fstat(fd).st_size, node.table.count))
+    )
+    dialog, other = node.call(1), node.call(3)
+    assert other.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert dialog.set_variable(b"price", b"3")
+    assert dialog.set_variable(b"secret", b"4")
+    assert dialog.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert [node.tick(seconds) for seconds in (4, 5)] == [2, 0]
+    written = (node.child.config.node.runtime_dir / "cdr").read_bytes().splitlines()
+    assert synced == [(sum(len(line) + 1 for line in written), 2)], "on the disk before they go"
+    details = [build_cdr(each.record(), [b"price"]) for each in (dialog, other)]
+    assert sorted(map(orjson.loads, written), key=itemgetter("call_id")) == details
+    assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 2
+    (said,) = (line for line in lines if "call ended" in line and details[0]["did"] in line)
+    assert ("price" in said, "secret" in said, node.told()) == (True, False, [])
+
+
+def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
+    first, second, file = node.ended(), node.call(3), CdrFile(node.child.config.dialog.cdr_file)
+    assert second.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    assert file.append([build_cdr(first.record(), [])])
+    assert node.tick(5) == 0
+    assert last_dialog_ids(file.path) == [each.record().unique_did for each in (first, second)]
+    assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 1
+    # OpenSIPS dialog IDs have another format
+    adopted = replace(first.record(), did_number=OPENSIPS_DID_BIT | 7)
+    assert all(node.keeper._lifetimes._write(file, [adopted]) for _ in range(2))
+    assert last_dialog_ids(file.path)[2:] == [adopted.unique_did]
+
+
+def test_many_calls_are_processed_in_batches_with_heartbeats(node, pauses, monkeypatch):
+    """The scan for newly started calls sends heartbeats too."""
+    monkeypatch.setattr("workers.timekeeper.webhook.SCAN_BATCH", 1)
+    for number in range(90):
+        assert node.call(number).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    node.child.config = with_setting(node.child.config, "webhook", "url", "http://127.0.0.1:1/")
+    history = HistoryWriter(node.child)
+    history.tick(0.0, NOW * 1_000)
+    DialogMaintenance(node.child, history).report_answered_calls(0.0, NOW * 1_000)
+    assert len(pauses) > 40
+    pauses.clear()
+    node.tracker.store.set_time((NOW + 5) * 1_000)
+    DialogExpirySweep(node.child, node.tracker, None).sweep()
+    assert (node.table.count, len(pauses)) == (0, 2)
+
+
+@pytest.mark.parametrize(("is_crowded", "graves"), [(False, [10, 1]), (True, [100, 100])])
+def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
+    child, pauses, is_crowded, graves, monkeypatch
+):
+    """While nothing changes, one batch runs per second."""
+    monkeypatch.setattr(Config, "replicates", lambda self, content: True)
+    child.tables.cluster = ClusterPage.create(None, 7)
+    node, done = Node(child), Counter()
+    node.call()
+    node.keeper._lifetimes = SimpleNamespace(
+        **dict.fromkeys(("tombstone_cursor", "member_cursor"), 1),
+        is_table_nearly_full=is_crowded,
+        sweep=int,
+        sweep_tombstones=lambda before: done.update(["graves"]),
+        sweep_profiles=lambda: done.update(["members"]) or 0,
+    )
+    for second, wanted in enumerate(zip(graves, (10, 1), strict=True), 1):
+        done.clear(), pauses.clear(), node.tick(second)
+        assert ((done["graves"], done["members"]), len(pauses) > sum(wanted)) == (wanted, True)
+    node.keeper._lifetimes.tombstone_cursor = node.keeper._lifetimes.member_cursor = 0
+    node.call(3), done.clear(), node.tick(3)
+    assert done == {"graves": 1, "members": 1}, "a walk that has ended does not begin again"
+
+
+def test_cdr_is_not_written_for_concurrently_changed_call(node):
+    """A late 2xx may revive the call."""
+    dialog, lifetimes = node.ended(), node.keeper._lifetimes
+    lifetimes.tracker.store.set_time((NOW + 5) * 1_000)
+    lifetimes.on_ended_dialog_due(lifetimes.tracker.get_dialog(dialog.key))
+    assert dialog.set_variable(b"price", b"3")
+    lifetimes.on_batch_done()
+    assert node.table.count == 1
+    assert node.child.tables.slots.total(counters.CDR_WRITTEN) == 0
+
+
+def test_call_stays_ended_in_table_while_cdr_cannot_be_written(child, tmp_path, lines):
+    child.config = configured(tmp_path, cdr_file=tmp_path)
+    node = Node(child)
+    dialog, failures = node.ended(), []
+    assert node.call(3).end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    for seconds in (5, 9, 10):
+        assert node.tick(seconds) == 2
+        failures.append(child.tables.slots.total(counters.CDR_FAILURES))
+    assert failures == [1, 1, 2]
+    assert (
+        f'cannot write CDRs, will retry file={tmp_path} reason="Is a directory" calls=2'
+        in lines[-1]
+    )
+    dialog.on_answer(response(200, b"late"), b"s:2", b"192.0.2.2:5060")
+    assert not dialog.is_live
+
+
+def test_ended_calls_are_logged_without_cdr_file(child, tmp_path, lines):
+    child.config = configured(tmp_path, cdr_file=None)
+    node = Node(child)
+    did = node.ended().record().unique_did
+    assert node.tick(5) == 0
+    assert [line for line in lines if "call ended" in line and did in line]
+
+
+@pytest.mark.parametrize("acts", [True, False])
+def test_active_node_adds_ended_calls_to_history_of_all_nodes(child, acts):
+    page = child.tables.cluster = ClusterPage.create(None, 7, ("east",))
+    page.set_tag(b"east", 1, acts)
+    child.clusterer = Mailbox.open(4_096)
+    node, history = Node(child), HistoryWriter(child)
+    history.tick(0.0, NOW * 1_000)
+    node.keeper = DialogMaintenance(child, history)
+    missed = node.tracker.create(invite(3), b"s:1", tag=b"east")
+    assert missed.end(DialogEvent.TERMINATE, EndReason.MI_TERMINATION, 0)
+    calls = [node.ended(tag=b"east").call_id, missed.call_id]
+    assert node.call(5, tag=b"east").is_live
+    node.tick(5), node.tick(60)  # by then the live call's timer is due
+    found = [Commands(child).call("history", [each.decode()])["events"] for each in calls]
+    assert ["talked for" in events[0]["event"] for events in found if events] == [
+        True,
+        False,
+    ] * acts
+    told = [HistoryEvent.decode(message[1:]) for message in child.clusterer.pop_messages(9)]
+    assert {(each.call_id, each.node) for each in told} == {(each, 7) for each in calls * acts}
+
+
+def test_due_call_is_handed_to_its_worker(node):
+    up = node.call(2)
+    assert node.tick(59) == 1
+    assert node.told() == []
+    assert node.tick(60) == 1, "its ACK never came"
+    assert node.told() == [bytes([InternalMessage.DIALOG]) + up.key]
+
+
+@pytest.mark.parametrize(
+    ("flag", "patience_s"), [(BYES_PENDING, BYE_TIMEOUT_S), (MEDIA, MEDIA_RELEASE_TIMEOUT_S)]
+)
+def test_ended_call_waits_for_bye_and_media_relay_responses(node, flag, patience_s):
+    dialog = node.ended(flag)
+    assert [node.tick(seconds) for seconds in (3, patience_s - 1)] == [1, 1]
+    assert node.told() == [bytes([InternalMessage.DIALOG]) + dialog.key] * 2
+    assert node.tick(patience_s) == 0
+
+
+def test_leaks_of_crashed_writers_are_recovered_and_counted(node, tmp_path):
+    """The leaks are locks and newly allocated slots."""
+    tables = node.child.tables
+    tables.scripts = {"a": ScriptRecordStore.create(str(tmp_path / "a.table"), 100, seed=7)}
+    written = (tables.location, tables.dialogs, tables.scripts["a"])
+    for table in written:
+        assert (
+            run(lambda table=table: [table.lock_stripe(3), table.slabs.allocate_slot(200, 3, 0)])
+            == 0
+        )
+    node.tick(1), TableSweeper(node.child).tick(1.0, NOW)
+    assert [(table.leaks_recovered, table.repair_count) for table in written] == [(1, 1)] * 3
+    columns = (counters.SLOTS_SCAVENGED, counters.REPAIRS)
+    assert [tables.slots.total(column) for column in columns] == [2, 2]
+
+
+def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
+    ringing = node.tracker.create(invite(3), b"s:1")
+    ringing.on_provisional(response(180, number=3), b"s:2", b"192.0.2.2:5060")
+    node.call(1)
+    put(node.child, b"alice@x", NOW + 60, NOW + 90)
+    day = DaySampler(node.child)
+    for begun, failed in ((NOW, 4), (NOW - 3_600, 0)):  # the clock was set back
+        day.failures = failed
+        day.tick(begun), day.tick(begun + 60)
+        assert day._samples == [[begun, 2, 1, failed]]
+    (node.child.config.node.runtime_dir / DAILY_STATS_FILE).with_suffix(".new").mkdir()
+    day.tick(NOW)
+    assert 'cannot write status page graphs reason="Is a directory"' in lines[-1]
+
+
+def test_day_samples_are_checked_every_10_s_and_written_on_change(child):
+    day, path, found = DaySampler(child), child.config.node.runtime_dir / DAILY_STATS_FILE, []
+    for seconds, failed in ((0, 0), (9, 2), (10, 1), (20, 0)):
+        day.failures += failed
+        day.tick(NOW + seconds)
+        found.append(load_samples(path))
+        path.unlink(missing_ok=True)
+    assert found == [[[NOW, 0, 0, 0]], [], [[NOW, 0, 0, 3]], []]
+
+
+def test_five_minute_samples_are_kept_for_a_day_across_restarts(child):
+    for seconds in (0, 299, 300, 86_400):
+        DaySampler(child).tick(NOW + seconds)
+    kept = load_samples(child.config.node.runtime_dir / DAILY_STATS_FILE)
+    assert [begun - NOW for begun, *_ in kept] == [300, 86_400]
+
+
+def test_new_revision_takes_effect_on_commit(node, tmp_path):
+    node.ended()
+    later = copy(node.child)
+    later.config = configured(tmp_path, delete_delay=30)
+    commit = node.keeper.prepare(later)
+    commit()
+    assert [node.tick(seconds) for seconds in (29, 30)] == [1, 0]
+
+
+def test_orphaned_profile_members_are_removed(node, lines):
+    dialog = node.call()
+    assert dialog.join_profile(b"all", b"", 0)
+    node.tracker.store.remove(dialog.key, dialog.stamp)
+    for seconds, size in ((4, 1), (5, 0)):
+        node.tick(seconds)
+        assert node.tracker.store.profiles.size(b"all", None, NOW) == size
+    assert any("stale profile members removed" in line for line in lines)
+
+
+def test_calls_of_failed_node_are_checked_shortly_after_failover(child):
+    """The delay lets that node's last changes arrive first."""
+    page = child.tables.cluster = ClusterPage.create(None, 7, ("east",))
+    node = Node(child)
+    node.ended(tag=b"east")
+    assert node.tick(10) == 1
+    page.set_tag(b"east", 1, True)
+    assert [node.tick(seconds) for seconds in (11, 12)] == [1, 0]
+
+
+@pytest.mark.parametrize("mode", ["realtime", "delayed"])
+def test_tombstone_is_removed_once_all_nodes_and_database_have_it(child, tmp_path, mode):
+    pair = {"bind": "tcp://127.0.0.1", "peers": {2: "tcp://127.0.0.2"}, "contents": ["dialogs"]}
+    cluster = {"cluster": ClusterSettings.model_validate(pair)}
+    child.config = configured(tmp_path, db_mode=mode).model_copy(update=cluster)
+    page = child.tables.cluster = ClusterPage.create(None, 7)
+    node, late, left = Node(child), 1 << 62, []
+    node.ended()
+    assert node.tick(5) == 1
+    for seconds, (nodes, database) in enumerate([(late, 0), (0, late), (late, late)], 6):
+        page.set_expiry_horizon(*((nodes, 0) if mode == "realtime" else (0, nodes)), 0)
+        child.tables.storage.write(orjson.dumps({REMOVALS_WRITTEN_KEY: {str(DIALOGS): database}}))
+        left.append(node.tick(seconds))
+    assert left == [1, 1, 0]

@@ -1,0 +1,287 @@
+"""Tests for when trunks are registered and unregistered at carriers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from proxy.features.gateways.registration import (
+    CSEQ_STEP,
+    NOT_REGISTERED,
+    REGISTERED,
+    REGISTERING,
+    REGISTRAR_ERROR,
+    GatewayRegistration,
+)
+from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.gateway_table import (
+    DISABLED,
+    REGISTERED_AT,
+    REGISTERED_UNTIL,
+    REGISTRATION_STATE,
+    GatewayTable,
+)
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.runtime.child import Child
+from workers.runtime.gateways import Groups, build_gateway_groups, gateway_account_fields
+from workers.settings.gateways import GatewaySetSettings
+from workers.timekeeper import registrations
+from workers.timekeeper.registrations import RegistrationScheduler
+
+WALL = 1_700_000_000
+NORTH = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_seconds": 300}
+
+
+def described(**member: object) -> Groups:
+    members = {"north": NORTH | member} if member != {"gone": True} else {}
+    return build_gateway_groups(
+        {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
+    )
+
+
+class Keeper:
+    """The timekeeper's trunk registration logic, with the requests it sent to workers."""
+
+    def __init__(self, child: Child) -> None:
+        self.table = child.tables.gateways
+        self.row = self.table.claim_row(b"north", WALL)
+        self.registrations = RegistrationScheduler(child)
+        self.said: list[GatewayRegistration] = []
+        self.wall = WALL
+        self.is_heard = True
+
+    def look(self, groups: Groups, seconds: int = 1, acts: bool = True) -> list[tuple[str, int]]:
+        """Advance time; return the AoR and expiry of each REGISTER that is then requested."""
+        self.wall += seconds
+        self.said.clear()
+        self.registrations.run_due(groups, acts, self.wall)
+        return [(each.entry.aor, each.entry.register) for each in self.said]
+
+    def registered(self, seconds: int) -> None:
+        self.table.write_u32(self.row, REGISTRATION_STATE, REGISTERED)
+        self.table.write_u64(self.row, REGISTERED_UNTIL, self.wall + seconds)
+
+
+@pytest.fixture
+def make(child: Child, monkeypatch: pytest.MonkeyPatch) -> Callable[[], Keeper]:
+    keepers: list[Keeper] = []
+
+    def send(_child: Child, _call_id: bytes, _message: int, data: bytes) -> bool:
+        if keepers[-1].is_heard:
+            keepers[-1].said.append(GatewayRegistration.read(data))
+        return keepers[-1].is_heard
+
+    def made() -> Keeper:
+        keepers.append(Keeper(child))
+        return keepers[-1]
+
+    monkeypatch.setattr(registrations, "send_to_owner", send)
+    return made
+
+
+@pytest.fixture
+def keeper(make: Callable[[], Keeper]) -> Keeper:
+    """Return a keeper whose trunk is registered for 300 seconds."""
+    keeper = make()
+    assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+    assert keeper.said[0].entry.registrar == "sip:192.0.2.50"
+    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == REGISTERING
+    keeper.registered(300)
+    return keeper
+
+
+def test_registration_is_refreshed_before_expiry(keeper: Keeper) -> None:
+    first = keeper.said[0]
+    assert keeper.look(described(), 260) == []
+    assert keeper.look(described(), 20) == [("sip:us@192.0.2.50", 300)]
+    assert keeper.said[0].cseq == first.cseq + CSEQ_STEP, "each may be asked for a password"
+    assert keeper.said[0].attempt == 1, "nothing has failed"
+    keeper.registered(2)
+    assert keeper.look(described(), 0) == [], "half its time is left"
+
+
+def test_registration_is_optional_and_uses_configured_registrar(make: Callable[[], Keeper]) -> None:
+    keeper = make()
+    assert keeper.look(described(register_seconds=0)) == []
+    keeper.look(described(registrar="sip:192.0.2.60"))
+    entry = keeper.said[0].entry
+    assert (entry.registrar, entry.uri) == ("sip:192.0.2.60", "sip:192.0.2.50")
+
+
+def test_short_registration_is_refreshed_two_seconds_before_expiry(keeper: Keeper) -> None:
+    keeper.look(described(), 270)
+    keeper.registered(10)
+    assert keeper.look(described(), 7) == []
+    assert keeper.look(described(), 1) == [("sip:us@192.0.2.50", 300)]
+
+
+def test_failed_registration_is_retried_with_attempt_count(keeper: Keeper) -> None:
+    for attempt in (2, 3):
+        keeper.table.write_u32(keeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
+        assert keeper.look(described(), 59) == []
+        assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+        assert keeper.said[0].attempt == attempt
+    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
+    keeper.look(described(password="y"))
+    assert keeper.said[0].attempt == 1, "of another account"
+
+
+def test_registration_without_result_is_retried_after_timeout(make: Callable[[], Keeper]) -> None:
+    keeper = make()
+    assert len(keeper.look(described())) == 1
+    keeper.table.write_u64(keeper.row, REGISTERED_AT, keeper.wall)
+    assert keeper.look(described(), 79) == []
+    assert len(keeper.look(described())) == 1
+
+
+def test_request_is_repeated_if_worker_did_not_accept_it(make: Callable[[], Keeper]) -> None:
+    keeper = make()
+    keeper.is_heard = False
+    assert keeper.look(described()) == []
+    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == NOT_REGISTERED
+    keeper.is_heard = True
+    assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+
+
+def test_backup_node_neither_registers_nor_unregisters(keeper: Keeper) -> None:
+    assert keeper.look(described(), acts=False) == []
+    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == NOT_REGISTERED
+    assert keeper.look(described(gone=True), acts=False) == []
+
+
+def test_trunk_sharing_tag_selects_registering_node(
+    child: Child, make: Callable[[], Keeper]
+) -> None:
+    page = child.tables.cluster = ClusterPage.create(None, 1, ("trunks",))
+    keeper, groups = make(), described()
+    members = groups["trunk"].members
+    members[:] = [each._replace(tag="elsewhere") for each in members]
+    assert len(keeper.look(groups, acts=True)) == 1, "that tag says nothing"
+    members[:] = [each._replace(tag="trunks") for each in members]
+    assert keeper.look(groups, acts=True) == []
+    page.set_tag(b"trunks", 1, active=True)
+    assert len(keeper.look(groups, acts=False)) == 1
+    assert len(keeper.look(described(uri="sip:192.0.2.51"), acts=True)) == 2, "without a tag"
+
+
+def test_many_trunks_are_registered_in_batches(make: Callable[[], Keeper]) -> None:
+    keeper = make()
+    members = {f"g{number}": NORTH for number in range(60)}
+    many = build_gateway_groups(
+        {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
+    )
+    for name in [*members][1:]:  # the first has no row yet
+        keeper.table.claim_row(name.encode(), WALL)
+    assert [len(keeper.look(many)) for _ in range(3)] == [50, 9, 0]
+    for row in (keeper.table.find_row(name.encode()) for name in [*members][1:]):
+        (
+            keeper.table.write_u32(row, REGISTRATION_STATE, REGISTERED),
+            keeper.table.write_u32(row, DISABLED, 1),
+        )
+    assert [len(keeper.look(many)) for _ in range(3)] == [50, 9, 0], "and so unregistered"
+    assert len(keeper.look(described(gone=True))) == 59, "all that a reload takes away"
+
+
+def test_changed_provider_unregisters_old_and_registers_new(keeper: Keeper) -> None:
+    other, before = described(uri="sip:198.51.100.7"), keeper.said[0].cseq
+    assert keeper.look(other) == [("sip:us@192.0.2.50", 0), ("sip:us@198.51.100.7", 300)]
+    assert keeper.said[0].entry.uri == "sip:192.0.2.50"
+    assert before < keeper.said[0].cseq < keeper.said[1].cseq
+    assert keeper.look(other) == []
+
+
+def test_unchanged_account_stays_registered(keeper: Keeper) -> None:
+    assert keeper.look(described(calls=7, weight=2)) == []
+
+
+def test_new_password_is_tried_as_soon_as_worker_accepts_request(keeper: Keeper) -> None:
+    keeper.is_heard = False
+    keeper.look(described(password="y"))
+    keeper.is_heard = True
+    assert keeper.look(described(password="y")) == [("sip:us@192.0.2.50", 300)]
+
+
+def test_changed_provider_is_detected_after_restart(
+    child: Child, keeper: Keeper, make: Callable[[], Keeper]
+) -> None:
+    """A new Call-ID is used, because the CSeq numbers may have been lost."""
+    keeper.registered(300)
+    child.tables.slots.claim_row(0, 1, "supervisor", 2_000)
+    assert make().look(described()) == []
+    later = make()
+    assert later.look(described(uri="sip:198.51.100.7")) == [("sip:us@198.51.100.7", 300)]
+    assert later.said[0].call_id != keeper.said[0].call_id
+
+
+def test_disabled_trunk_is_unregistered_and_registered_when_enabled(keeper: Keeper) -> None:
+    keeper.table.write_u32(keeper.row, DISABLED, 1)
+    assert keeper.look(described()) == [("sip:us@192.0.2.50", 0)]
+    keeper.table.write_u32(keeper.row, DISABLED, 0)
+    assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)], "though it is just leaving"
+    keeper.registered(300)
+    keeper.table.write_u32(keeper.row, DISABLED, 1)
+    assert keeper.look(described()) == [("sip:us@192.0.2.50", 0)]
+    assert keeper.look(described()) == []
+    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, NOT_REGISTERED)
+    assert keeper.look(described(), 1_000) == []
+    keeper.table.write_u32(keeper.row, DISABLED, 0)
+    assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+
+
+def test_unregistering_stops_once_registration_has_expired(
+    keeper: Keeper, make: Callable[[], Keeper]
+) -> None:
+    keeper.table.write_u32(keeper.row, DISABLED, 1)
+    later = make()  # after a crash
+    later.wall = keeper.wall
+    said = [later.look(described(), 100) for _ in range(4)]
+    assert said == [[("sip:us@192.0.2.50", 0)]] * 2 + [[]] * 2
+    assert keeper.table.read_u32(keeper.row, REGISTRATION_STATE) == NOT_REGISTERED
+
+
+def test_failed_unregister_is_retried(keeper: Keeper) -> None:
+    """Whatever the current settings, it is retried after a minute, or later without a result."""
+    keeper.table.write_u32(keeper.row, DISABLED, 1)
+    other, left = described(uri="sip:198.51.100.7"), [("sip:us@192.0.2.50", 0)]
+    assert [keeper.look(other, seconds) for seconds in (1, 79, 1)] == [left, [], left]
+    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, REGISTRAR_ERROR)
+    assert [keeper.look(other, seconds) for seconds in (59, 1)] == [[], left]
+    keeper.table.write_u32(keeper.row, REGISTRATION_STATE, NOT_REGISTERED)
+    assert keeper.look(other, 80) == [], "it has worked"
+
+
+def test_removed_trunk_is_unregistered(keeper: Keeper) -> None:
+    assert keeper.look(described(gone=True)) == [("sip:us@192.0.2.50", 0)]
+    assert keeper.look(described(gone=True)) == []
+    assert keeper.look(described()) == [("sip:us@192.0.2.50", 300)]
+
+
+def test_first_table_row_works_and_each_node_has_own_call_id(
+    child: Child, make: Callable[[], Keeper]
+) -> None:
+    call_ids = set()
+    for node in (1, 2):
+        child.config = with_setting(child.config, "node", "id", node)
+        child.tables = replace(child.tables, gateways=GatewayTable.create(None, 1))
+        keeper = make()
+        said = [keeper.look(described(**how)) for how in ({}, {"gone": True}, {})]
+        assert [seconds for ((_, seconds),) in said] == [300, 0, 300]
+        call_ids.add(keeper.said[0].call_id)
+    assert len(call_ids) == 2
+
+
+def test_aor_and_registrar_follow_from_gateway_settings() -> None:
+    said = {"registrar": "sip:reg.example", "contact": "sip:us@192.0.2.100", "aor": "sip:us@a.b"}
+    for given, wanted in (
+        (said, said),
+        ({"aor": "sip:us@a.b;user=phone"}, {"registrar": "sip:a.b"}),
+        ({"username": "us@a.b"}, {"aor": "sip:us@a.b", "registrar": "sip:a.b"}),
+        ({"aor": "sip:a.b"}, {"registrar": "sip:a.b"}),
+        ({}, {"aor": "sip:us@192.0.2.50", "registrar": ""}),
+    ):
+        (entry,) = described(**given)["trunk"].members
+        assert {name: getattr(entry, name) for name in wanted} == wanted
+    (entry,) = described(username="")["trunk"].members
+    assert gateway_account_fields(entry) == {}, "what a table says of it holds"

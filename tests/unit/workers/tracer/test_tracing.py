@@ -1,0 +1,529 @@
+"""Tests for SIP tracing: copying messages from a worker to a HEP collector or the status page."""
+
+from __future__ import annotations
+
+import copy
+import socket
+import time
+from types import SimpleNamespace
+from typing import Any, Self
+
+import pytest
+
+from loadtests.machine.ports import free_port
+from proxy.constants import INTERNAL_LISTENER, TLS
+from proxy.limits import bounds
+from proxy.limits.counters import TRACE_DROPS, TRACED
+from proxy.shm.inbox import Inbox
+from proxy.sip.address import Address, address_with_transport, parse_address
+from proxy.tracing.message_store import TracedMessageStore
+from proxy.tracing.selection import TraceSelector
+from proxy.tracing.traces import (
+    CONFIGURED_TRACE_NAME,
+    OUTGOING_FLAG,
+    STATUS_PAGE_COLLECTOR,
+    Trace,
+    decode_traces,
+    encode_traces,
+)
+from tests import hep
+from tests.unit.dialog.call_messages import invite
+from tests.unit.workers.conftest import is_readable
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.runtime.child import RevisionFollower
+from workers.runtime.internal_messages import InternalMessage
+from workers.settings.tracing import TraceSettings
+from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
+from workers.tracer.collectors import MAX_BUFFERED_BYTES, RECONNECT_S, create_collector
+from workers.tracer.process import BATCH, BATCH_INTERVAL_MS, IDLE_MS, TRACE_BITS, Tracer
+from workers.tracer.trace_store import TraceStore
+from workers.udp.tap import TraceTap
+from workers.udp.tracing import TraceFollower
+from workers.udp.traffic import TrafficStats
+
+SERVER, PHONE = parse_address(b"192.0.2.1", 5060), parse_address(b"192.0.2.2", 5062)
+BY_TLS = address_with_transport(PHONE, TLS, 7)
+MOMENT_NS = 1_766_300_000_123_456_789
+BYE = b"BYE sip:a SIP/2.0\r\nCall-ID: 1\r\n\r\n"
+
+
+def tap_of(child, ring: Inbox) -> TraceTap:
+    selection = TraceSelector([Trace(2, "all", "udp:127.0.0.1:9")])
+    return TraceTap(ring, selection, (SERVER.sockaddr,), child.tables.slots.counters(3))
+
+
+def test_received_and_sent_messages_are_copied_in_order(child):
+    ring = child.tables.traced
+    tap = tap_of(child, ring)
+    phone = PHONE.sockaddr
+    tap.received(
+        [
+            (0, phone, MOMENT_NS, BYE),
+            (0, phone, MOMENT_NS, b"\r\n\r\n"),
+            (0, phone, MOMENT_NS, b"ACK" + BYE[3:]),
+            (0, phone, MOMENT_NS, b""),
+            (0, phone, 0, BYE),  # another worker has already seen it
+            (INTERNAL_LISTENER, b"", MOMENT_NS, b"BYE"),
+        ]
+    )
+    tap.sent([(b"\r\n", PHONE, 0, None), (b"ACK" + BYE[3:], BY_TLS, 0, None)])
+    copies = ring.pop_batch(10)
+    ways = [(4, SERVER.sockaddr + phone)] * 2 + [
+        (4 | OUTGOING_FLAG, SERVER.sockaddr + BY_TLS.sockaddr)
+    ]
+    assert [(wanted, way) for wanted, way, _, _ in copies] == ways
+    times = [moment for _, _, moment, _ in copies]
+    assert times[:2] == [MOMENT_NS, MOMENT_NS + 1_000]
+    tap.received([(0, phone, times[2] - 500, BYE)])  # a response timestamped before its request
+    assert ring.pop_batch(1)[0][2] == times[2] + 1_000
+    tap.received([(0, phone, times[2] - 10**9, BYE)])  # after the clock was set back
+    assert ring.pop_batch(1)[0][2] == times[2] - 10**9
+
+
+def test_unmatched_message_does_not_hide_later_ones_in_batch(child):
+    ring, traffic = child.tables.traced, TrafficStats(child.tables.slots.counters(3))
+    selection = TraceSelector([Trace(2, "one", STATUS_PAGE_COLLECTOR, caller="alice")])
+    traffic.tap = TraceTap(ring, selection, (PHONE.sockaddr, SERVER.sockaddr), traffic.counters)
+    wanted = invite().data
+    others = wanted.replace(b"alice", b"carol").replace(b"call-1", b"call-2")
+    traffic.received([(1, PHONE.sockaddr, MOMENT_NS, data) for data in (others, wanted)])
+    traffic.sent([(data, PHONE, 1, None) for data in (others, wanted)])
+    way = SERVER.sockaddr + PHONE.sockaddr
+    assert [(each[1], each[3]) for each in ring.pop_batch(9)] == [(way, wanted)] * 2
+
+
+def test_full_ring_drops_copies_without_blocking(child):
+    tap = tap_of(child, Inbox.create(None, 4_096))
+    tap.received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
+    dropped = tap.counters.get(TRACE_DROPS)
+    assert 0 < dropped == 10 - len(tap.ring.pop_batch(10)) < 10
+    tap.received([(0, PHONE.sockaddr, MOMENT_NS, BYE * 20)] * 10)
+    dropped = tap.counters.get(TRACE_DROPS)
+    tap.sent([(BYE * 20, PHONE, 0, None)] * 10)
+    assert tap.counters.get(TRACE_DROPS) == dropped + 10
+
+
+def test_worker_follows_current_traces(child):
+    """A call that matched earlier is still traced after another trace is added."""
+    traces, seen = child.tables.traces, []
+    worker: Any = SimpleNamespace(internal_messages={})
+    traffic = TrafficStats(child.tables.slots.counters(3))
+    worker.identity = SimpleNamespace(listeners=[SERVER])
+    follower = TraceFollower(child, worker, traffic)
+    first = (
+        b"INVITE sip:b@b SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.2;branch=z9hG4bK1\r\nCall-ID: 1\r\n"
+        b"From: <sip:alice@a>;tag=1\r\nTo: <sip:b@b>\r\nCSeq: 1 INVITE\r\n\r\n"
+    )
+    alice, all_of_it = (
+        Trace(1, "alice", STATUS_PAGE_COLLECTOR, caller="alice"),
+        Trace(2, "all", STATUS_PAGE_COLLECTOR),
+    )
+    for wanted, data in (([], first), ([alice], first), ([alice, all_of_it], BYE), ([], BYE)):
+        traces.write(encode_traces(wanted))
+        worker.internal_messages[InternalMessage.TRACES](b"")
+        traffic.received([(0, PHONE.sockaddr, MOMENT_NS, data)])
+        seen.append([copy[0] for copy in child.tables.traced.pop_batch(9)])
+    assert seen == [[], [1 << 1], [1 << 1 | 1 << 2], []]
+    traces.write(encode_traces([all_of_it]))
+    v6 = parse_address(b"2001:db8::1", 5060)
+    for listener, shown in (
+        (SERVER, SERVER),
+        (v6, v6),
+        (address_with_transport(SERVER, TLS), SERVER),
+    ):
+        worker.identity = SimpleNamespace(listeners=[PHONE, listener])  # as after a reload
+        follower.update_tap()
+        tap = traffic.tap
+        follower.update_tap()
+        assert traffic.tap is tap, "nothing has changed since"
+        traffic.received([(1, PHONE.sockaddr, MOMENT_NS, BYE)])
+        ((_, way, _, _),) = child.tables.traced.pop_batch(9)
+        assert way == shown.sockaddr + PHONE.sockaddr
+
+
+class World:
+    """Tracer with helpers to send it commands."""
+
+    def __init__(self, child) -> None:
+        self.child = child
+        self.tracer = Tracer(child)
+        self.now = time.monotonic()  # time of the iteration in which a command is processed
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for each in self.tracer._collectors.values():
+            each.close()
+
+    def order(self, order: bytes) -> list[Trace]:
+        ring = self.child.tables.traced
+        ring.push(INTERNAL_LISTENER, b"", 0, order)
+        self.tracer.run_iteration(self.now, 1_000_000)
+        return decode_traces(self.child.tables.traces.read())
+
+    def tap(self, own: Address) -> TraceTap:
+        """Return a worker's tap for the current traces."""
+        traces, counters = decode_traces(self.child.tables.traces.read()), self.child.tables.slots
+        ring = self.child.tables.traced
+        return TraceTap(ring, TraceSelector(traces), (own.sockaddr,), counters.counters(3))
+
+    def begin(self, name: str, collector: str, ends_at: int = 2_000) -> list[Trace]:
+        text = '{"begin":{"name":"%s","collector":"%s","ends_at":%d}}'
+        return self.order((text % (name, collector, ends_at)).encode())
+
+
+@pytest.mark.parametrize("where", ["udp:127.0.0.1:9", STATUS_PAGE_COLLECTOR])
+def test_traces_begin_and_end(child, lines, where):
+    with World(child) as world:
+        child.tables.inbox(0).pop_batch(9)
+        assert [each.number for each in world.begin("one", where)] == [1]
+        told = [data for *_, data in child.tables.inbox(0).pop_batch(9)]
+        assert told == [bytes((InternalMessage.TRACES,))], "a worker does so at once"
+        for number in range(bounds.MAX_TRACES + 3):
+            found = world.begin(f"more {number}", where)
+        assert len(found) == bounds.MAX_TRACES
+        assert len(world.order(b'{"end":"one"}')) == bounds.MAX_TRACES - 1
+        # a restarted tracer continues the traces that need no connection
+        with World(child) as successor:
+            assert decode_traces(child.tables.traces.read()) == found[1:]
+            successor.tracer.run_iteration(0.0, 2_000_000)
+        assert decode_traces(child.tables.traces.read()) == []
+    assert "time limit reached" in lines[-1]
+
+
+@pytest.mark.parametrize(
+    ("own", "phone", "protocol"),
+    [
+        (SERVER, PHONE, 17),
+        (SERVER, BY_TLS, 6),
+        (parse_address(b"2001:db8::1", 5060), parse_address(b"2001:db8::2", 5062), 17),
+    ],
+)
+def test_copy_has_source_and_destination_but_no_credentials(child, own, phone, protocol):
+    login = BYE.replace(b"\r\n\r\n", b"\r\nAuthorization: Digest a\r\n\r\n")
+    ends = [phone.hostport, own.hostport]
+    child.config = with_setting(child.config, "node", "id", 12)
+    with hep.Collector("udp", 5.0) as collector, World(child) as world:
+        for name, where in (
+            ("a", STATUS_PAGE_COLLECTOR),
+            ("b", f"udp:127.0.0.1:{collector.port}"),
+            ("c", STATUS_PAGE_COLLECTOR),
+        ):
+            world.begin(name, where)
+        tap = world.tap(own)
+        tap.received([(0, phone.sockaddr, MOMENT_NS, login)])
+        tap.sent([(BYE, phone, 0, None)])
+        assert world.tracer.run_iteration(0.0, 1_000_000) == BATCH_INTERVAL_MS
+        there, back = collector.wait_for_line("BYE", 2)
+    source, to = (each.decode().replace("[", "").replace("]", "") for each in ends)
+    shown = login.replace(b"Digest a", b"left out")
+    assert there == hep.CapturedMessage(
+        f"{source} -> {to}", protocol, 1_766_300_000.123456, 12, "1", shown
+    )
+    assert back.way == f"{to} -> {source}"
+    kept = TracedMessageStore.open_shared(
+        str(child.config.node.runtime_dir / TRACED_MESSAGES_FILE)
+    ).messages_for_call(b"1", 9)
+    assert kept[0] == (MOMENT_NS // 1_000, *ends, b"1", shown)
+    assert [each[1:3] for each in kept] == [(*ends,), (*ends[::-1],)]
+    assert child.tables.slots.counters(child.slot).get(TRACED) == 2
+
+
+def test_configured_trace_never_expires(child):
+    """Copies that no collector receives are counted."""
+    with World(child) as world:
+        world.begin("for ever", f"udp:127.0.0.1:{free_port()}", ends_at=0)
+        world.tap(SERVER).received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * 3)
+        world.tracer.run_iteration(0.0, 9_000_000), world.tracer.run_iteration(0.0, 9_000_000)
+        assert [each.name for each in decode_traces(child.tables.traces.read())] == ["for ever"]
+        assert child.tables.slots.total(TRACE_DROPS) == 2
+        world.tap(SERVER).received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * BATCH)
+        turns = [world.tracer.run_iteration(0.0, 9_000_000) for _ in range(2)]
+        assert turns == [0, BATCH_INTERVAL_MS], "there may be more"
+
+
+@pytest.mark.parametrize(("hours", "kept"), [(2, [2, 0, 0]), (48, [2, 2, 0]), (0, [])])
+def test_traced_messages_are_kept_as_long_as_the_history(child, hours, kept):
+    child.config = with_setting(child.config, "control", "history_hours", hours)
+    memory, path = TraceStore(child), child.config.node.runtime_dir / TRACED_MESSAGES_FILE
+    now, found = 1_766_300_000, []
+    for message in (BYE, BYE.replace(b"sip:a", b"sip:" + b"a" * 5_000)):
+        memory.store_message(PHONE.sockaddr, SERVER.sockaddr, now * 1_000_000, message)
+    for later in (3_600, 25 * 3_600, 49 * 3_600) if path.exists() else ():
+        memory.tick(float(later), now + later)
+        found.append(len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9)))
+    assert found == kept
+
+
+def test_disabling_history_stops_storing_traced_messages(child):
+    memory, path = TraceStore(child), child.config.node.runtime_dir / TRACED_MESSAGES_FILE
+    for turn, (hours, is_kept) in enumerate(((24, True), (0, False), (24, True))):
+        child.config = with_setting(child.config, "control", "history_hours", hours)
+        memory.tick(100.0 * turn, 1_766_300_000)
+        memory.store_message(PHONE.sockaddr, SERVER.sockaddr, 1_766_300_000_000_000, BYE)
+        assert path.exists() == is_kept
+    assert path.stat().st_size >= 16_000_000
+
+
+@pytest.mark.parametrize(("is_held", "kept", "told"), [(True, [0, 0, 1], 2), (False, [1, 1, 1], 1)])
+def test_unavailable_message_file_is_retried(child, lines, is_held, kept, told):
+    """A previous tracer may still hold the file; a corrupt file is discarded."""
+    path, found = child.config.node.runtime_dir / TRACED_MESSAGES_FILE, []
+    TracedMessageStore.create(str(path), 0).close()
+    before = TracedMessageStore.open_exclusive(str(path))
+    if not is_held:
+        before.close(), path.write_bytes(b"half of it")
+    memory = TraceStore(child)
+    for now in (1.0, 5.0, 11.0):
+        memory.tick(now, 1_766_300_000)
+        memory.store_message(PHONE.sockaddr, SERVER.sockaddr, MOMENT_NS // 1_000, BYE)
+        found.append(memory._file is not None)
+        before.close()
+    assert (
+        found,
+        sum(f'cannot store traced messages reason="{path}' in line for line in lines),
+    ) == (kept, told)
+
+
+def test_reload_changes_collector_of_configured_trace(child):
+    def traced() -> list[tuple[str, str]]:
+        return [(each.name, each.collector) for each in decode_traces(child.tables.traces.read())]
+
+    with World(child) as world:
+        for wanted in ("udp:127.0.0.1:9", "udp:127.0.0.1:10", None, "udp:127.0.0.1:9"):
+            candidate = copy.copy(child)
+            candidate.config = child.config.model_copy(update={"trace": TraceSettings(hep=wanted)})
+            commit, child.config = child.prepare(candidate), candidate.config
+            commit()
+            assert traced() == ([(CONFIGURED_TRACE_NAME, wanted)] if wanted else [])
+        world.order(b'{"on":false}')
+        assert traced() == []
+        world.order(b'{"on":true}')
+        assert len(traced()) == 1
+        world.order(b'{"on":false}')
+        child.prepare(child)()
+        assert len(traced()) == 1, "the file says so"
+
+
+@pytest.mark.parametrize(
+    ("orders", "reloads", "is_on"),
+    [
+        ([], False, True),
+        ([b"false"], False, False),
+        ([b"false", b"true"], False, True),
+        ([b"false"], True, True),
+    ],
+)
+def test_disabled_trace_stays_disabled_after_tracer_crash(child, orders, reloads, is_on):
+    """A reload while no tracer is running enables it again."""
+    child.config = with_setting(child.config, "trace", "hep", "udp:127.0.0.1:9")
+    with World(child) as world:
+        for order in orders:
+            world.order(b'{"on":%b}' % order)
+    child.revision_board.offer(), child.revision_board.settle(holds=reloads)
+    for _ in range(2):
+        RevisionFollower(child.revision_board, child.slot)  # as at the start of every process
+        with World(child):
+            assert len(decode_traces(child.tables.traces.read())) == is_on
+
+
+@pytest.mark.parametrize("is_asked_for", [True, False])
+def test_collector_connection_is_closed_when_trace_ends(child, is_asked_for):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
+        child.config = with_setting(child.config, "trace", "hep", None if is_asked_for else url)
+        with World(child) as world:
+            world.begin("one", url if is_asked_for else STATUS_PAGE_COLLECTOR)
+            collector, *_ = world.tracer._collectors.values()
+            with listener.accept()[0] as there:
+                child.prepare(child)()  # a reload leaves it connected
+                world.order(b'{"end":"one"}' if is_asked_for else b'{"on":false}')
+                assert (collector.sock, there.recv(9)) == (None, b"")
+
+
+def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(child):
+    numbers = []
+    with World(child) as world:
+        world.begin("stays", STATUS_PAGE_COLLECTOR)
+        for _ in range(TRACE_BITS + 1):
+            numbers.append(world.begin("goes", STATUS_PAGE_COLLECTOR)[1].number)
+            world.order(b'{"end":"goes"}')
+        world.begin("last", STATUS_PAGE_COLLECTOR)
+    assert numbers == [*range(2, TRACE_BITS + 1), 2, 3]
+    assert World(child).begin("of a successor", STATUS_PAGE_COLLECTOR)[2].number == 5
+
+
+def test_copy_goes_to_matching_traces_and_expires(child, lines):
+    way, path = (
+        SERVER.sockaddr + PHONE.sockaddr,
+        child.config.node.runtime_dir / TRACED_MESSAGES_FILE,
+    )
+    with socket.create_server(("127.0.0.1", 0)) as listener, World(child) as world:
+        there = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
+        world.begin("one", STATUS_PAGE_COLLECTOR), world.begin("two", there)
+        assert f"trace started name=two collector={there}" in lines[-1]
+        for bit in (1, 3):
+            child.tables.traced.push(1 << bit, way, 1_000_000_000_000, BYE)
+        with listener.accept()[0] as two:
+            world.order(b'{"end":"someone"}')
+            with World(child):  # a restarted tracer does not have this connection
+                assert [each.name for each in decode_traces(child.tables.traces.read())] == ["one"]
+            world.order(b'{"end":"two"}')
+            assert 'trace ended name=two reason="stopped by command"' in lines[-1]
+            assert (two.recv(9), child.tables.slots.total(TRACED)) == (b"", 1)
+        for wall_ms, kept in ((1_100_000, 1), (9_000_000_000, 0)):
+            wait_ms = world.tracer.run_iteration(time.monotonic() + wall_ms, wall_ms)
+            assert len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9)) == kept
+        assert wait_ms == IDLE_MS
+
+
+def test_buffer_for_stalled_collector_is_limited(child):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        collector = create_collector(
+            Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0
+        )
+        packet = bytes(60_000)
+        for turn in range(400):
+            collector.send(packet), collector.send(packet)
+            collector.poll(turn / 10)
+        assert collector.lost > 0
+        assert not collector.end_reason  # a configured trace does not end
+        listener.accept()[0].close()
+        lost = collector.lost + collector.unsent_packets
+        collector.poll(50.0)
+        assert (collector.lost, collector.try_at) == (lost, 50.0 + RECONNECT_S)
+        assert (collector.buffered_bytes, collector.unsent) == (
+            sum(map(len, collector.packets)),
+            b"",
+        )
+        collector.lost = 0
+        for _ in range(MAX_BUFFERED_BYTES // len(packet) + 1):
+            collector.send(packet)
+        lost = collector.lost
+        collector.send(packet)
+        assert collector.lost == lost + 1 > 1
+        collector.close()
+
+
+def test_unsent_packets_count_as_lost_when_collector_disconnects():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
+        collector = create_collector(
+            Trace(0, "hep", f"tcp:127.0.0.1:{listener.getsockname()[1]}"), 0.0
+        )
+        while not collector.is_up:
+            collector.poll(0.0)
+        collector.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8_192)
+        for _ in range(3):
+            collector.send(bytes(500_000))
+        collector.poll(0.1)
+        assert (collector.is_up, collector.lost) == (True, 0), "it is only slow"
+        listener.accept()[0].close()
+        assert is_readable(collector.sock, 20_000)
+        collector.poll(0.2)
+        assert (collector.lost, collector.buffered_bytes) == (3, 0)
+
+
+def test_reconnected_collector_gets_each_packet_once():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url, said = f"tcp:127.0.0.1:{listener.getsockname()[1]}", []
+        collector = create_collector(Trace(0, "hep", url), 0.0)
+        for began in (0.0, 1.0 + RECONNECT_S):
+            for number in (b"1", b"2", b"3"):
+                collector.send(number)
+                collector.poll(began + int(number) / 10)
+            with listener.accept()[0] as there:
+                collector.poll(began + 0.4)
+                said.append(there.recv(99, socket.MSG_DONTWAIT))
+            collector.poll(began + 1.0)
+        assert (said, collector.lost, collector.buffered_bytes) == ([b"123"] * 2, 0, 0)
+        assert not collector.end_reason, "that of the configuration is called for ever"
+
+
+def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
+        url = f"tcp:127.0.0.1:{listener.getsockname()[1]}"
+        collector = create_collector(Trace(1, "x", url, ends_at=9), 0.0)
+        while not collector.is_up:
+            collector.poll(0.0)
+        collector.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8_192)
+        collector.send(bytes(100_000)), collector.send(bytes(MAX_BUFFERED_BYTES - 99_999))
+        with listener.accept()[0] as there:
+            left, turns = 100_000, 0
+            while left and (turns := turns + 1) < 2_000:
+                collector.poll(0.1)
+                left -= len(there.recv(left)) if is_readable(there, 5) else 0
+        assert is_readable(collector.sock, 20_000)
+        collector.poll(0.2)
+        assert (left, collector.lost, collector.end_reason) == (
+            0,
+            1,
+            "the collector closed the connection",
+        )
+
+
+@pytest.mark.parametrize(("ends_at", "ended"), [(0, ""), (9, "the collector is not listening")])
+def test_only_requested_trace_ends_when_collector_is_not_listening(ends_at, ended):
+    """The configured collector may come back."""
+    collector = create_collector(
+        Trace(1, "x", f"udp:127.0.0.1:{free_port()}", ends_at=ends_at), 0.0
+    )
+    for _ in range(3):
+        collector.send(BYE)
+    assert collector.end_reason == ended
+    assert collector.lost >= 2
+    collector.lost, collector.end_reason = 0, ""
+    collector.send(bytes(70_000))  # more than a datagram holds
+    assert (collector.lost, collector.end_reason) == (1, "")
+    collector.close()
+
+
+def test_initially_unreachable_collector_gets_later_packets():
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as there:
+        there.bind(("127.0.0.1", 0))
+        # rejected locally
+        collector = create_collector(Trace(0, "hep", "udp:127.255.255.255:9"), 0.0)
+        collector.send(b"first")
+        collector.address = there.getsockname()
+        collector.send(b"second"), collector.close()
+        assert (collector.lost, there.recv(9, socket.MSG_DONTWAIT)) == (1, b"second")
+
+
+def test_requested_trace_allows_five_seconds_for_collector_to_listen():
+    """The collector ends the trace by closing the connection."""
+    port = free_port()
+    asker = create_collector(Trace(1, "x", f"tcp:127.0.0.1:{port}", ends_at=9), 0.0)
+    for now, ended in ((0.0, ""), (4.9, ""), (5.0, "Connection refused")):
+        while asker.try_at <= now:
+            asker.poll(now)
+        assert asker.end_reason == ended
+    asker.end_reason = ""
+    with socket.create_server(("127.0.0.1", port)) as listener:
+        asker.poll(5.09)
+        assert asker.sock is None, "it is called ten times a second"
+        while not asker.is_up:
+            asker.poll(5.1)
+        with listener.accept()[0] as panel:
+            panel.send(b"it may speak"), asker.poll(5.2)
+            assert not asker.end_reason
+        asker.poll(5.3)
+        assert asker.end_reason == "the collector closed the connection"
+
+
+def test_trace_without_listener_ends_after_five_seconds(child, lines):
+    with World(child) as world:
+        world.now = 500.0
+        world.begin("one", f"tcp:127.0.0.1:{free_port()}")
+        while world.order(b'{"end":"someone"}') and world.now < 2_000:
+            world.now += 0.25
+    assert (world.now >= 505, 'reason="Connection refused"' in lines[-1]) == (True, True)
+
+
+def test_collector_may_have_ipv4_or_ipv6_address():
+    """The addresses are documentation addresses, and no connection is made."""
+    for host, family in (("192.0.2.1", socket.AF_INET), ("[2001:db8::1]", socket.AF_INET6)):
+        for transport, kind in (("udp", socket.SOCK_DGRAM), ("tcp", socket.SOCK_STREAM)):
+            collector = create_collector(Trace(1, "x", f"{transport}:{host}:9060"), 0.0)
+            assert (*collector.address, *collector.kind) == (host.strip("[]"), 9060, family, kind)

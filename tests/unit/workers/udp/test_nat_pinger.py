@@ -1,0 +1,170 @@
+"""Tests for how NAT keepalive pings are divided among workers that come and go."""
+
+from __future__ import annotations
+
+from array import array
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from proxy.core.local_names import ServerIdentity
+from proxy.limits.measures import FIRST_CODE, RECEIVED_CODE
+from proxy.registrar.nat_pings import parse_ping_response
+from proxy.shm.worker_table import WorkerCommand
+from tests.scenarios.world import World, address
+from tests.unit.workers.settings.test_reloadable import with_setting
+from workers.runtime.child import Child
+from workers.runtime.internal_messages import InternalMessage
+from workers.settings.registrar_rules import build_registrar_rules
+from workers.udp.nat_pinger import PONGS_PER_MESSAGE, NatPinger
+from workers.udp.revision import build_identity
+from workers.udp.tap import TraceTap
+from workers.udp.traffic import TrafficStats
+
+INTERVAL = 30
+PHONES = 40
+REGISTER = (
+    b"REGISTER sip:example.com SIP/2.0\r\nVia: SIP/2.0/UDP 192.168.1.5;branch=z9hG4bK%d\r\n"
+    b"From: <sip:u%d@example.com>;tag=1\r\nTo: <sip:u%d@example.com>\r\nCall-ID: %d\r\n"
+    b"CSeq: 1 REGISTER\r\nContact: <sip:u%d@192.168.1.5>\r\nMax-Forwards: 70\r\n\r\n"
+)
+
+
+class Office:
+    """Phones behind one NAT and the pinger of worker 0 of two."""
+
+    def __init__(self, child: Child, world: World) -> None:
+        child.index, child.slot = 0, 3
+        self.child, self.world = child, world
+        for n in range(PHONES):
+            self.world.deliver(REGISTER % (n, n, n, n, n), address("198.51.100.7:5060"))
+        self.traffic = TrafficStats(world.counters)
+        loop: Any = SimpleNamespace(dispatch=SimpleNamespace(pongs=None), traffic=self.traffic)
+        self.dispatch = loop.dispatch
+        self.pinger = NatPinger(child, world.worker, loop)
+
+    def pinged(self, seconds: int = INTERVAL) -> int:
+        """Advance time by `seconds` and return the number of pings sent."""
+        found = []
+        for _ in range(5 * seconds):
+            self.world.now += 0.2
+            self.world.sync_clock()
+            self.pinger.tick(self.world.now)
+            found += self.world.collect()
+        self.answers = [each.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for each in found]
+        self.listeners = {each.listener for each in found}
+        self.pongs = [parse_ping_response(each) for each in self.answers]
+        return len(found)
+
+
+@pytest.fixture
+def office(child: Child, tmp_path_factory: pytest.TempPathFactory) -> Office:
+    return Office(child, World(tmp_path_factory.mktemp("world")))
+
+
+def test_worker_pings_its_share_until_it_has_handed_over(office):
+    places = office.child.tables.places
+    office.pinged()
+    assert 0 < office.pinged() < PHONES
+    places.set_command(1, WorkerCommand.GONE)
+    places.announce_change()
+    office.pinged()  # in this round the other worker's phones may be pinged twice
+    assert office.pinged() == PHONES
+    places.set_command(0, WorkerCommand.GONE)
+    places.announce_change()
+    assert office.pinged() == 0
+
+
+def test_two_workers_ping_each_phone_once_between_them(office):
+    found = []
+    for office.child.index in (0, 1):
+        office.pinged()
+        found.append(office.pinged())
+    assert (sum(found), 0 in found) == (PHONES, False)
+
+
+def test_sole_worker_pings_all_phones_with_current_listeners_and_rules(office):
+    tables, worker, office.child.index = office.child.tables, office.world.worker, 1
+    tables.places.set_command(0, WorkerCommand.GONE)
+    tables.places.announce_change(), tables.shards.distribute([1])
+    worker.identity = ServerIdentity([address("192.0.2.200:5060"), *office.world.listeners], ())
+    office.child.listeners = office.world.listeners
+    worker.registrar.rules = build_registrar_rules(office.child)
+    office.pinged()
+    assert (office.pinged(), office.listeners) == (PHONES, {1})
+    assert office.pinger.pings.editor.rules is worker.registrar.rules
+
+
+def test_ping_response_over_connection_is_not_counted_as_dropped(office):
+    office.pinged(2 * INTERVAL)
+    assert office.world.deliver(office.answers[0], address("198.51.100.7:5060")) == []
+    assert [office.world.count(f"core:{what}_replies") for what in ("rcv", "drop")] == [1, 0]
+
+
+def test_worker_without_shards_sends_no_pings(office):
+    """Neither does a worker that lacks the listener on which the phones registered."""
+    assert office.pinged(2 * INTERVAL)
+    worker, identity = office.world.worker, office.world.worker.identity
+    worker.identity = ServerIdentity([address("192.0.2.200:5060")], ())  # as after a reload
+    assert office.pinged() == 0
+    worker.identity = identity
+    office.child.tables.shards.distribute([1])
+    assert office.pinged() == 0
+
+
+@pytest.mark.parametrize(("interval", "rounds"), [(15, 4), (60, 1), (0, 0)])
+def test_ping_interval_follows_settings(office, interval, rounds):
+    office.child.config = with_setting(office.child.config, "nat", "ping", interval)
+    office.child.tables.places.set_command(1, WorkerCommand.GONE)
+    office.child.tables.places.announce_change()
+    office.pinged(60)
+    assert office.pinged(60) == rounds * PHONES
+    assert (office.dispatch.pongs is None) == (interval == 0), "else nobody looks for answers"
+
+
+@pytest.mark.parametrize(("anycast", "named"), [(False, b""), (True, b";node=17")])
+def test_anycast_nodes_mark_their_pings(office, anycast, named):
+    cluster = office.child.config.cluster.model_copy(update={"anycast": anycast})
+    config = with_setting(office.child.config, "node", "id", 17)
+    office.child.config = config.model_copy(update={"cluster": cluster})
+    office.pinged(1)
+    office.child.listeners = [address("192.0.2.1:5060")]
+    (via,) = build_identity(office.child).vias
+    assert (office.pinger.pings.node_parameter, b";node=17" in via) == (named, anycast)
+
+
+def test_response_to_other_workers_ping_is_forwarded(office):
+    assert office.pinged(2 * INTERVAL) == office.world.count("sipherd:nat_pings")
+    office.dispatch.pongs = [*office.pongs[-3:], 481 << 32 | 7]
+    office.pinged(1)
+    own, other = (office.child.tables.inbox(place).pop_batch(9) for place in (0, 1))
+    assert own == []
+    assert [data for *_, data in other] == [bytes((InternalMessage.PONGS, 7, 0, 0, 0))]
+    assert office.world.count("core:rcv_replies") == 4
+    codes = [office.world.counters.get(RECEIVED_CODE + code - FIRST_CODE) for code in (200, 481)]
+    assert codes == [3, 1]
+    office.dispatch.pongs, office.child.index = (
+        list(range(1 << 20, (1 << 20) + PONGS_PER_MESSAGE + 9)),
+        1,
+    )
+    office.pinged(1)
+    told = [data[1:] for *_, data in office.child.tables.inbox(0).pop_batch(9)]
+    assert array("I", b"".join(told)).tolist() == list(
+        range(1 << 20, (1 << 20) + PONGS_PER_MESSAGE + 9)
+    )
+
+
+def test_ping_response_received_by_other_worker_is_recorded(office):
+    assert office.pinged(2 * INTERVAL)
+    one, other = [each & 0xFFFFFFFF for each in office.pongs[-2:]]
+    office.world.worker.internal_messages[InternalMessage.PONGS](array("I", [one]).tobytes())
+    assert office.pinger.pings.record_responses([one, other], office.world.worker.wall_ms) == [one]
+
+
+def test_tracing_also_sees_ping_responses(office):
+    office.pinged(1)
+    assert office.dispatch.pongs == []
+    office.traffic.tap = TraceTap.__new__(TraceTap)  # a tap that copies nothing
+    office.pinged(1)
+    assert office.dispatch.pongs is None

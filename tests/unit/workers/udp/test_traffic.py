@@ -1,0 +1,191 @@
+"""Tests for counting messages by their first bytes, and times by histogram bucket."""
+
+from __future__ import annotations
+
+import socket
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from proxy.constants import INTERNAL_LISTENER
+from proxy.limits import counters as ids
+from proxy.limits import measures
+from proxy.registrar.binding import LocationErrorCounts
+from proxy.shm.process_table import Counters, ProcessTable
+from proxy.sip.address import Address, parse_address
+from proxy.transaction.layer import TransactionLayer, TransactionUser
+from proxy.transaction.states import TransactionStat
+from proxy.transaction.timers import TimerConfig
+from tests.unit.dialog.call_messages import invite
+from workers.udp.datagrams import DatagramSocket
+from workers.udp.resolver import Resolver
+from workers.udp.tallies import COUNTERS, TRANSACTION_COUNTERS, CounterCollector
+from workers.udp.traffic import TrafficStats, histogram_bucket, method_index, status_code_of
+
+PEER = parse_address(b"192.0.2.1", 5060)
+
+
+@pytest.fixture
+def counters() -> Counters:
+    return ProcessTable.create(None, 1, measures.TOTAL_COLUMNS).counters(0)
+
+
+@pytest.mark.parametrize("method", measures.METHODS[:-1])
+def test_every_method_is_known(method):
+    found = method_index(method.encode() + b" sip:a@b SIP/2.0\r\n")
+    assert measures.METHODS[found] == method
+
+
+@pytest.mark.parametrize(
+    "data", [b"", b"R", b"REGISTERS sip:", b"INVITEsip:", b"invite sip:a", b"\x00\xff", b"Z z z"]
+)
+def test_anything_else_is_other(data):
+    assert measures.METHODS[method_index(data)] == "other"
+
+
+def test_a_method_that_differs_in_one_of_its_first_letters_is_other():
+    for data in (b"XYE sip:a@b SIP", b"BXE sip:a@b SIP", b"BYX sip:a@b SIP", b"BYEX sip:a@b SIP"):
+        assert measures.METHODS[method_index(data)] == "other"
+
+
+def test_status_code_is_read_from_status_line():
+    assert status_code_of(b"SIP/2.0 200 OK\r\n") == 200
+    assert status_code_of(b"SIP/2.0 699 X\r\n") == 699
+    for data in (b"SIP/2.0 200", b"SIP/2.0 700 X", b"SIP/2.0 099 X", b"SUBSCRIBE sip:aaa", b""):
+        assert status_code_of(data) == 0
+    assert (
+        status_code_of(b"SIP-2.0 200 OK")
+        == status_code_of(b"SIP/2.0x200 OK")
+        == status_code_of(b"SIX/2.0 200 OK")
+        == 0
+    )
+    assert status_code_of(b"SIP/2.0 \xff\x00\xff    ") == 0
+
+
+def test_times_map_to_histogram_buckets():
+    assert histogram_bucket(0) == histogram_bucket(100) == 0
+    assert histogram_bucket(101) == 1
+    assert histogram_bucket(1_000_000) == measures.BUCKET_COUNT - 2
+    assert histogram_bucket(10**12) == measures.BUCKET_COUNT - 1
+
+
+def test_batch_is_counted_and_its_latency_recorded(counters):
+    traffic = TrafficStats(counters)
+    register, ringing = b"REGISTER sip:b SIP/2.0\r\n", b"SIP/2.0 180 Ringing\r\n"
+    here = [(0, b"", 0, register), (0, b"", 0, register), (1, b"", 0, ringing)]
+    traffic.received(here)
+    traffic.received([(INTERNAL_LISTENER, b"", 0, b"\x01INVITE")])
+    traffic.sent([(b"SIP/2.0 200 OK\r\n", PEER, 0, None), (b"BYE sip:a SIP", PEER, 0, None)])
+    traffic.record_latency(2_000_000, 400_000)
+    traffic.record_latency(5_000_000, 5_000_000)  # no messages, so nothing is recorded
+    method = measures.METHODS.index
+    assert counters.get(measures.RECEIVED_METHOD + method("REGISTER")) == 2
+    assert counters.get(measures.RECEIVED_CODE + 80) == 1
+    assert counters.get(measures.SENT_CODE + 100) == 1
+    assert counters.get(measures.SENT_METHOD + method("BYE")) == 1
+    register_at = (
+        measures.PROCESSING_TIME_COLUMN
+        + measures.MESSAGE_CLASSES.index("REGISTER") * measures.HISTOGRAM_COLUMNS
+    )
+    response_at = (
+        measures.PROCESSING_TIME_COLUMN
+        + measures.MESSAGE_CLASSES.index("response") * measures.HISTOGRAM_COLUMNS
+    )
+    assert counters.get(register_at + histogram_bucket(2_400)) == 2
+    assert counters.get(register_at + measures.BUCKET_COUNT) == 4_800
+    assert counters.get(response_at + histogram_bucket(2_400)) == 1
+    assert counters.get(measures.QUEUE_TIME_COLUMN + histogram_bucket(2_000)) == 3
+    assert counters.get(measures.QUEUE_TIME_COLUMN + measures.BUCKET_COUNT) == 6_000
+
+
+def test_last_histogram_ends_at_last_column(counters):
+    traffic = TrafficStats(counters)
+    traffic.received([(0, b"", 0, b"SIP/2.0 699 No\r\n"), (0, b"", 0, b"SIP/2.0 200 ")])
+    traffic.record_latency(10**13, 0)
+    assert counters.get(measures.TOTAL_COLUMNS - 1) == 2 * 10**10
+
+
+# -- Tallies of a worker's components are added to its counters -----------------------------------
+
+
+SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
+
+
+def test_every_tally_has_a_counter_of_its_own():
+    assert len(set(COUNTERS)) == len(COUNTERS)
+    assert {column for column, _ in TRANSACTION_COUNTERS} == set(range(2, 1 + max(TransactionStat)))
+
+
+def test_differences_are_added_and_gauges_set(child):
+    slots = child.tables.slots
+    layer, faults = TransactionLayer(TimerConfig(), 100), LocationErrorCounts()
+    resolver = Resolver(hosts_file="/dev/null")
+    tallies = CounterCollector(slots.counters(3), layer, resolver, faults, [])
+    layer.send_request(b"z9hG4bKx", "MESSAGE", b"MESSAGE", SOMEWHERE, 0, TransactionUser(), 0.0)
+    layer.create_server(invite(), SOMEWHERE, 0, TransactionUser())
+    layer.timers.fire_due(0.5)
+    faults.full = 3
+    tallies.flush_counts()
+    faults.full, faults.lock_timeouts, faults.corrupt, faults.conflicts = 5, 6, 7, 8
+    resolver.queries, resolver.slow, resolver.failures = 13, 11, 12
+    tallies.flush_counts()
+    tallies.flush_counts()
+    found = {name: n for name, n in zip(ids.NAMES, slots.totals(ids.COUNT), strict=True) if n}
+    assert found == {
+        "tm:inuse_transactions": 2,
+        "tm:retransmission_req_T1_1": 1,
+        "sipherd:dns_queries": 13,
+        "dns:dns_slow_queries": 11,
+        "sipherd:dns_failures": 12,
+        "sipherd:table_full": 5,
+        "sipherd:lock_timeouts": 6,
+        "sipherd:corrupt_records": 7,
+        "sipherd:commit_conflicts": 8,
+    }
+
+
+def test_drop_count_handles_kernel_counter_wraparound(counters):
+    """The kernel's counter has 32 bits per socket, and sockets outlive workers."""
+    counted, found = [2**32 - 5, 30], []
+    sockets: Any = [SimpleNamespace(drops=lambda n=n: counted[n]) for n in (0, 1)]
+    layer, resolver = TransactionLayer(TimerConfig(), 100), Resolver(hosts_file="/dev/null")
+    tallies = CounterCollector(counters, layer, resolver, LocationErrorCounts(), sockets)
+    tallies.start_counting_drops(None)
+    for counted[:] in ((2**32 - 1, 40), (6, 40), (2**30, 50)):
+        tallies.flush_counts()
+        found.append(counters.get(ids.RECEIVE_DROPS))
+    assert found == [14, 21, 2**30 + 25]
+
+
+def test_receive_drops_are_read_from_socket(child):
+    with (
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours,
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as theirs,
+    ):
+        ours.bind(("127.0.0.1", 0))
+        ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
+        layer = TransactionLayer(TimerConfig(), 100)
+        tallies = CounterCollector(
+            child.tables.slots.counters(3),
+            layer,
+            Resolver(hosts_file="/dev/null"),
+            LocationErrorCounts(),
+            [DatagramSocket(ours.fileno(), 0)],
+        )
+        slots, row = child.tables.slots, child.tables.slots.counters(3)
+        row.set(ids.RECEIVE_DROPS, 7)  # from the sockets of a previous worker in this row
+        assert tallies.start_counting_drops(None) == -7
+        for _ in range(50):
+            theirs.sendto(b"x" * 1_000, ours.getsockname())
+        tallies.flush_counts()
+        tallies.flush_counts()
+        dropped = slots.total(ids.RECEIVE_DROPS) - 7
+        assert 0 < dropped < 50
+        row.set(ids.SHED_UNREAD, 2)  # dropped on purpose by the overload filter
+        tallies.stop_counting_drops()
+        assert slots.total(ids.RECEIVE_DROPS) - 7 == dropped - 2
+        row.set(ids.RECEIVE_DROPS, 0)
+        tallies.flush_counts()
+        assert slots.total(ids.RECEIVE_DROPS) == 0, "somebody else counts them"
+        assert tallies.start_counting_drops(None) == dropped - 2

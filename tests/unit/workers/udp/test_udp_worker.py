@@ -1,0 +1,1000 @@
+"""Tests for how a UDP worker is assembled from its configuration."""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import socket
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import chain, repeat
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import orjson
+import pytest
+
+from loadtests.nodes.servers import wait_for
+from loadtests.phones.wire import register
+from proxy.cluster.destinations import GatewayStateStore
+from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS, UDP
+from proxy.core.local_names import ServerIdentity
+from proxy.core.pending import Pending
+from proxy.core.registry import Features
+from proxy.core.signing.signer import Signer
+from proxy.dialog.layout import LEG_LOST
+from proxy.errors import ConfigError
+from proxy.features.auth.address_groups import AddressGroups
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.user_lookup import UserLookup
+from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS
+from proxy.features.b2bua.resume import resume_transfer
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.gateways.failover import Gateways
+from proxy.features.gateways.registration import GatewayRegistration
+from proxy.features.home_nodes.forwarding import HomeNodes
+from proxy.features.lookups.http_lookup import HttpLookupClient, HttpLookupRequest
+from proxy.features.lookups.sql_query import SqlQueries
+from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.policy_tools.toolbox import PolicyServices
+from proxy.features.push.wake_up import PushNotifier
+from proxy.features.sql_location.delayed_responses import DelayedResponses
+from proxy.features.sql_location.sql_only import SqlOnlyClient
+from proxy.features.stored_requests.request_store import RequestStore, StoredRequest
+from proxy.gateways.gateway import GatewayEntry
+from proxy.gateways.route_table import RouteTable
+from proxy.limits.counters import INBOX_FULL, RECEIVED_DATAGRAMS, TURNS
+from proxy.shm.changes import MAX_READERS
+from proxy.shm.cluster_page import ClusterPage
+from proxy.shm.gateway_table import DOWN
+from proxy.shm.table_ids import READER_STORAGE
+from proxy.shm.worker_table import WorkerCommand, WorkerPhase, WorkerTable
+from proxy.sip.address import Address, address_with_transport
+from proxy.sip.digest_algorithms import MD5
+from proxy.sip.message import parse
+from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
+from proxy.sip.uri import parse_uri
+from proxy.storage.queries import QueryKind, QueryStatus, decode_storage_query
+from proxy.transaction.states import TransactionState
+from tests.scenarios.telephone import Telephone
+from tests.unit.workers.settings.test_reloadable import with_setting
+from tests.unit.workers.udp.test_resolver import DnsServer
+from tests.unit.workers.udp.test_whole_worker import Office
+from workers.control.commands import Commands
+from workers.runtime.child import Child
+from workers.runtime.gateways import gateway_snapshot_path
+from workers.runtime.internal_messages import InternalMessage, find_call_owner
+from workers.runtime.mailbox import Mailbox
+from workers.runtime.media_relays import build_media_relay_sets, set_relay_enabled
+from workers.settings.phones import RegistrarSettings
+from workers.settings.policy_script import RoutingScript, compile_script
+from workers.settings.routing import ResolverSettings as Settings
+from workers.settings.sections import Config
+from workers.settings.storage import DialogSettings
+from workers.tables.shared_files import open_tables
+from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST
+from workers.testing.fake_worker import FakeWorker
+from workers.udp.authentication import ROWS_PER_STEP, setup_database_access
+from workers.udp.event_loop import IDLE_SECONDS
+from workers.udp.gateways import GatewayUpdater
+from workers.udp.lifecycle import ACK_S, WorkerLifecycle
+from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
+from workers.udp.neighbours import (
+    START_HELPING_BATCH,
+    STATELESS_METHOD_COUNTERS,
+    STOP_HELPING_BATCH,
+    NeighbourSockets,
+    should_watch_neighbour,
+)
+from workers.udp.process import (
+    MAX_DEFERRED_DATAGRAMS,
+    UdpWorker,
+    create_http_lookups,
+    create_resolver,
+    create_task_scheduler,
+    datagram_sockets,
+    load_initial_policy,
+)
+from workers.udp.request_recovery import SWEEP_S, RequestRecovery
+from workers.udp.revision import build_identity
+
+V4, V6 = Address.parse(b"127.0.0.1", 5060), Address.parse(b"::1", 5060)
+
+
+@pytest.mark.parametrize(
+    ("listeners", "asked"), [([V4], ["A"]), ([V6], ["AAAA"]), ([V6, V4, V4], ["A", "AAAA"])]
+)
+def test_resolver_queries_only_address_families_of_listeners(listeners, asked, child):
+    server = DnsServer()
+    settings = Settings.model_validate({"nameservers": [server.address], "timeout_seconds": 0.5})
+    child.config = child.config.model_copy(update={"resolver": settings})
+    child.listeners = listeners
+    resolver = create_resolver(child, lambda fd, readable, writable: None)
+    with server.socket:
+        resolver.resolve(b"gw.example.net", 5060, b"", lambda located: None)
+        server.socket.settimeout(20)
+        for _ in asked:
+            server.handle()
+        resolver.close()
+    assert sorted(kind for _, kind in server.asked) == asked
+
+
+def test_the_resolver_knows_each_name_server_and_each_transport(child):
+    child.config = with_setting(child.config, "resolver", "nameservers", ["127.0.0.2", "127.0.0.3"])
+    child.streams = SimpleNamespace(
+        addresses=[address_with_transport(V4, each) for each in (TLS, TCP)]
+    )
+    resolver = create_resolver(child, lambda fd, readable, writable: None)
+    assert resolver._servers == ["127.0.0.2", "127.0.0.3"]
+    assert resolver._transports == (UDP, TCP, TLS)
+
+
+def test_host_name_is_recognized_as_local(child, monkeypatch):
+    monkeypatch.setattr(socket, "gethostname", lambda: "Edge.example.net")
+    child.listeners = [V4]
+    assert build_identity(child).is_ours(parse_uri(b"sip:edge.example.net"))
+
+
+def test_the_registrar_follows_its_settings(child):
+    from workers.settings.registrar_rules import build_registrar_rules
+
+    registrar = {
+        "when_full": "replace",
+        "retry_after": 7,
+        "short_expires": "raise",
+        "path_mode": "strict",
+        "cseq_delay": 3,
+        "match_call_id": True,
+    }
+    usual = build_registrar_rules(child)
+    assert (usual.cseq_delay, usual.rejects_too_brief, usual.accepts_path) == (20, True, True)
+    assert (usual.requires_path_support, usual.match_call_id) == (False, False)
+    settings = RegistrarSettings.model_validate(registrar)
+    child.config = child.config.model_copy(update={"registrar": settings})
+    rules = build_registrar_rules(child)
+    assert (rules.replace_when_full, rules.retry_after) == (True, b"Retry-After: 7\r\n")
+    assert (rules.rejects_too_brief, rules.requires_path_support) == (False, True)
+    assert (rules.cseq_delay, rules.match_call_id, rules.node) == (3, True, 7)
+
+
+def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tmp_path_factory):
+    teams = {"uri": "sip:192.0.2.50", "our_name": "sbc.example.com:5061", "enabled": False}
+
+    def configure(engine: str) -> None:
+        child.config = Config.model_validate(
+            {
+                "node": child.config.node,
+                "gateways": {"phones": {"members": {"teams": teams}, "silence": 3}},
+                "media": {"rtpengine": [engine], "music": f"/{engine}.wav"},
+            }
+        )
+
+    configure("192.0.2.7:2223")
+    folder, calls = tmp_path_factory.mktemp("worker"), DialogSettings(enabled=True)
+    worker = FakeWorker(folder, RoutingScript(nobody), dialogs=calls).worker
+    engines = MediaRelayUpdater(child, worker, MediaRelaySockets(lambda fd, reads, writes: None))
+    follower = GatewayUpdater(child, worker, engines)
+    gateways = worker.features.get(Gateways)
+    assert [*gateways.sources.addresses_by_name()] == ["teams"], "it is known when it calls"
+    assert gateways.timeouts["phones"].silence == 3
+    assert gateways.table.is_disabled(gateways.table.find_row(b"teams"))
+    configure("192.0.2.8:2223")
+    worker.identity = ServerIdentity([V4], ())  # as after a reload
+    follower.tick()
+    assert worker.features.get(Gateways) is gateways
+    assert worker.identity.names == {(b"sbc.example.com", 5061): b"sbc.example.com:5061"}
+    assert [each.name for each in worker.features[MediaAnchor].engines.sets[0].members] == [
+        "192.0.2.8:2223"
+    ]
+    assert worker.features[MediaAnchor].music == "/192.0.2.8:2223.wav"
+
+
+async def nobody(request: object) -> None:
+    """Do nothing; a placeholder policy."""
+
+
+# -- A worker serves once it has the data from the database ---------------------------------------
+
+
+class Lists:
+    """Fake list holder that becomes complete when refreshed after publication."""
+
+    def __init__(self) -> None:
+        self.is_published = self.is_complete = False
+
+    def refresh(self) -> None:
+        self.is_complete = self.is_published
+
+
+def learnt(
+    listen: Callable[[], list[Any]],
+    lists: tuple[Lists, Lists],
+    beaten_at: float = 0.0,
+    orders: tuple[WorkerCommand | None, ...] = (),
+    is_supervised: bool = True,
+) -> tuple[list[Any], list[Any]]:
+    """Run `UdpWorker.wait_for_initial_data`; return the datagrams it processed and what it logged
+    or counted.
+    """
+    taken, said, ordered = [], [], chain(orders, repeat(None))
+    worker: Any = SimpleNamespace(
+        child=SimpleNamespace(
+            previous_heartbeat_at=beaten_at, log=SimpleNamespace(warning=said.append)
+        ),
+        database_lists=lists[0],
+        gateways=lists[1],
+        loop=SimpleNamespace(
+            process_internal_messages=listen,
+            core=SimpleNamespace(receive_batch=taken.extend),
+            counters=SimpleNamespace(add=lambda *counted: said.append(counted)),
+        ),
+    )
+    places = SimpleNamespace(get_command=lambda _: next(ordered))
+    worker.lifecycle = SimpleNamespace(places=places, place=0, wait=lambda _: is_supervised)
+    UdpWorker.wait_for_initial_data(worker)
+    return taken, said
+
+
+def test_lists_are_applied_in_iteration_in_which_they_arrive():
+    lists, turns = (Lists(), Lists()), []
+
+    def listen() -> list[int]:
+        turns.append(len(turns))
+        for each, turn in zip(lists, (1, 2), strict=True):
+            each.is_published = len(turns) > turn
+        return turns[-1:]
+
+    assert learnt(listen, lists) == ([0, 1, 2], [])
+
+
+def test_replacement_worker_waits_only_briefly_for_lists(monkeypatch):
+    monkeypatch.setattr("workers.udp.process.RESTART_LOAD_TIMEOUT_S", 0.01)
+    said = learnt(list, (Lists(), Lists()), beaten_at=5.0)
+    assert said == ([], ["serving before the database is fully loaded"])
+    monkeypatch.setattr("workers.udp.process.RESTART_LOAD_TIMEOUT_S", -1.0)
+    assert learnt(list, (Lists(), Lists()), orders=(None, WorkerCommand.LEAVE)) == ([], [])
+
+
+def test_starting_worker_queues_limited_datagrams_and_obeys_leave():
+    waiting, orders = (
+        [b"x"] * (MAX_DEFERRED_DATAGRAMS // 2),
+        (None, None, None, WorkerCommand.LEAVE),
+    )
+    found = learnt(waiting.copy, (Lists(), Lists()), orders=orders)
+    assert found == ([], [(INBOX_FULL, MAX_DEFERRED_DATAGRAMS // 2)] * 2), "from the third time on"
+    assert learnt(waiting.copy, (Lists(), Lists()), is_supervised=False) == ([], [])
+    lists = Lists(), Lists()
+    lists[0].is_published = lists[1].is_published = True
+    taken, _ = learnt(lambda: [*range(MAX_DEFERRED_DATAGRAMS + 2)], lists)
+    assert taken == [*range(MAX_DEFERRED_DATAGRAMS)], "as a full socket does"
+
+
+def test_latest_gateways_are_loaded_before_first_call():
+    lists = Lists(), Lists()
+    lists[0].is_complete = lists[1].is_complete = True
+    lists[1].refresh = lambda: found.append("gateways")
+    found: list[str] = []
+    learnt(list, lists)
+    assert found == ["gateways"]
+
+
+def test_first_worker_rejects_policy_with_missing_await(child, tmp_path):
+    """A worker that replaces a crashed one skips the check, because calls are waiting."""
+    file = tmp_path / "policy.py"
+    file.write_text("async def on_request(request):\n    if request.authorize(): request.relay()")
+    child.config = with_setting(child.config, "routing", "script", file)
+    child.script = compile_script(file)
+    with pytest.raises(ConfigError, match="await"):
+        load_initial_policy(child)
+    for child.first, child.previous_heartbeat_at in ((False, 0.0), (True, 5.0)):
+        assert load_initial_policy(child).on_request
+
+
+@pytest.mark.parametrize(
+    ("command", "serves"),
+    [(WorkerCommand.SERVE, True), (WorkerCommand.REFUSE, True), (WorkerCommand.LEAVE, False)],
+)
+def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, serves):
+    with office_with(child, tmp_path / "own") as office:
+        places, lifecycle, told = office.places, office.worker.lifecycle, []
+        places.set_command(0, command)
+        child._ready = lambda: told.append("up")
+        assert (lifecycle.wait_until_started(), told) == (serves, ["up"])
+        assert places.phase(0) is WorkerPhase.READY
+        places.set_command(0, WorkerCommand.PREPARE)
+        os.eventfd_write(child.stop_fd, 1)
+        assert lifecycle.wait(20_000), "there are orders"
+        assert lifecycle.bell.poll(0) == [], "and they have been heard"
+        os.eventfd_write(child.parent_fd, 1)
+        assert not lifecycle.wait_until_started(), "the supervisor is gone"
+
+
+# -- Unfinished work at shutdown ------------------------------------------------------------------
+
+
+def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
+    """Return a lifecycle with INVITEs in these states that rejects new requests from t = 100."""
+    invites = [SimpleNamespace(state=state) for state in states]
+    servers = SimpleNamespace(with_method=lambda method: invites)
+    layer = SimpleNamespace(
+        servers=servers,
+        count_pending=lambda: sum(each.state < TransactionState.COMPLETED for each in invites),
+    )
+    worker = SimpleNamespace(
+        now=100.0, layer=layer, features=Features(), pendings=SimpleNamespace(count=0)
+    )
+    lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
+    lifecycle.worker, lifecycle.places = worker, SimpleNamespace(is_stopping=True)  # type: ignore[assignment]
+    lifecycle.refused_at, lifecycle.answered_at, lifecycle.invites = 100.0, 0.0, 0
+    return lifecycle, invites
+
+
+def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
+    places, found = WorkerTable.create(), []
+    for place in (0, 1):
+        places.init_slot(place, place + 1, WorkerCommand.DRAIN)
+    dispatch = SimpleNamespace(set_draining_workers=lambda them: found.append(len(them)))
+    lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
+    lifecycle.places, lifecycle.place, lifecycle.command = places, 1, WorkerCommand.SERVE
+    lifecycle.predecessors = [SimpleNamespace(place=0)]  # type: ignore[list-item]
+    lifecycle.loop = SimpleNamespace(dispatch=dispatch)  # type: ignore[assignment]
+    lifecycle.on_worker_table_change()
+    for order in (WorkerCommand.CLOSE, WorkerCommand.GONE):
+        places.set_command(0, order)
+        lifecycle.on_worker_table_change()
+    for generation in (2, 3):
+        places.init_slot(0, generation, WorkerCommand.DRAIN)
+        lifecycle.on_worker_table_change()
+    places.arena.close()
+    assert found == [1, 0, 0, 0, 0]
+
+
+def test_answered_calls_are_no_unfinished_work():
+    lifecycle, _ = stopping([TransactionState.ACCEPTED, TransactionState.COMPLETED])
+    assert (lifecycle.count_unfinished(), lifecycle.expects_more_messages()) == (0, False)
+    lifecycle.worker.features[DelayedResponses] = SimpleNamespace(queue=["phone"])  # type: ignore[assignment]
+    assert lifecycle.count_unfinished() == 1, "who waits for the database is"
+    lifecycle.worker.pendings.count = 2
+    assert lifecycle.count_unfinished() == 3, "and what a policy has asked for"
+
+
+@pytest.mark.parametrize("state", [TransactionState.ACCEPTED, TransactionState.COMPLETED])
+def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
+    lifecycle, invites = stopping([TransactionState.PROCEEDING])
+    assert not lifecycle.expects_more_messages()
+    lifecycle.worker.now, lifecycle.places.is_stopping = 200.0, False
+    assert lifecycle.count_unfinished() == 1, "who has handed over waits for as long as it rings"
+    lifecycle.places.is_stopping = True
+    invites[0].state = state
+    assert lifecycle.expects_more_messages()
+    assert lifecycle.count_unfinished() == 0
+    lifecycle.worker.now += ACK_S
+    assert not lifecycle.expects_more_messages()
+
+
+# -- When a worker reads its neighbour's sockets --------------------------------------------------
+
+
+def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
+    assert should_watch_neighbour(False, 0, 0, 0)
+    assert should_watch_neighbour(False, 100, 100 * START_HELPING_BATCH, 100 * START_HELPING_BATCH)
+    assert not should_watch_neighbour(
+        False, 100, 100 * START_HELPING_BATCH + 1, 100 * START_HELPING_BATCH + 1
+    )
+    assert should_watch_neighbour(True, 100, 100 * STOP_HELPING_BATCH, 100 * STOP_HELPING_BATCH)
+    assert not should_watch_neighbour(
+        True, 100, 100 * STOP_HELPING_BATCH + 1, 100 * STOP_HELPING_BATCH + 1
+    )
+    assert should_watch_neighbour(True, 100, 100, 50)
+    assert not should_watch_neighbour(True, 100, 100, 49), "the others are of calls"
+
+
+class Counted(dict[int, int]):
+    """Counters as a dictionary."""
+
+    def get(self, counter: int, _: Any = 0) -> int:  # type: ignore[override]
+        return super().get(counter, 0)
+
+
+@pytest.fixture
+def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
+    ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+    yield ends
+    for each in ends:
+        each.close()
+
+
+def wakes_only_one(poller: select.epoll, fd: int) -> bool:
+    """Return True if `fd` is registered with EPOLLEXCLUSIVE."""
+    said = Path(f"/proc/self/fdinfo/{poller.fileno()}").read_text()
+    (events,) = re.findall(rf"tfd: +{fd} events: +(\w+)", said)
+    return bool(int(events, 16) & select.EPOLLEXCLUSIVE)
+
+
+def test_neighbour_socket_is_polled_only_while_watched(pair):
+    ours, theirs = pair
+    counters = Counted()
+    own = SimpleNamespace(siblings="siblings")
+    turn: Any = SimpleNamespace(
+        counters=counters, neighbours={}, ready_neighbour_sockets=[], guard="guard", sockets=[own]
+    )
+    quiet, borrowed = (SimpleNamespace(fd=each.fileno(), guard=None) for each in (theirs, ours))
+    with select.epoll() as poller:
+        neighbours = NeighbourSockets([quiet, borrowed], turn, poller)
+        theirs.send(b"one")
+        assert poller.poll(0) == []
+        neighbours.update_watch(serves=True)
+        assert [fd for fd, _ in poller.poll(0)] == [borrowed.fd]
+        assert turn.neighbours == {quiet.fd: quiet, borrowed.fd: borrowed}
+        assert wakes_only_one(poller, borrowed.fd)
+        assert (borrowed.guard, borrowed.siblings) == ("guard", "siblings")
+
+        counters |= {TURNS: 10, RECEIVED_DATAGRAMS: 1_000}
+        neighbours.update_watch(serves=True)
+        assert poller.poll(0) == []
+        assert turn.neighbours == {}
+
+        neighbours.update_watch(serves=True)  # nothing came since
+        assert turn.neighbours
+        # Phones register one by one, then all at once; then they make calls.
+        steps = (50, 13, True), (13, 25, True), (9, 25, False), (13, 25, False), (50, 0, False)
+        for turns, alone, is_helping in steps:
+            came = dict.fromkeys(STATELESS_METHOD_COUNTERS, alone) | {
+                TURNS: turns,
+                RECEIVED_DATAGRAMS: 50,
+            }
+            for each, more in came.items():
+                counters[each] = counters.get(each) + more
+            neighbours.update_watch(serves=True)
+            assert bool(turn.neighbours) == is_helping
+        neighbours.update_watch(serves=True)
+        turn.ready_neighbour_sockets = [borrowed]
+        neighbours.update_watch(serves=False), neighbours.update_watch(serves=False)
+        assert (turn.neighbours, turn.ready_neighbour_sockets) == ({}, [])
+        assert poller.poll(0) == []
+
+
+# -- Recovering stored requests after a worker or node failure -------------------------------------
+
+
+def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
+    """No process has the highest possible PID."""
+    acts = {(b"vip", 8)}
+    heir = RequestRecovery.__new__(RequestRecovery)
+    heir.child = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
+    heir.tag = b"vip"
+    found = []
+    for heir.cluster in (
+        None,
+        SimpleNamespace(is_responsible_for=lambda tag, node: (tag, node) in acts),
+    ):
+        rows = [(7, os.getpid()), (7, 2**31 - 1), (8, os.getpid()), (9, 2**31 - 1)]
+        found.append([heir._is_orphaned(SimpleNamespace(origin=o, process=p)) for o, p in rows])
+    assert found == [[False, True, False, False], [False, True, True, False]]
+
+
+def test_replacement_worker_answers_stored_requests(child, tmp_path):
+    """Requests that have a live worker, belong to another worker or have expired are left alone."""
+    with office_with(child, tmp_path / "own") as office:
+        own, core, kept = (
+            office.phone.getsockname(),
+            office.worker.loop.core,
+            office.worker.stored_requests,
+        )
+        phone, now = Address.parse(b"127.0.0.1", own[1]), int(time.time())
+        requests = [register(f"u{n}", own[1], domain="example.com") for n in range(20)]
+        ours = [
+            each
+            for each in requests
+            if find_call_owner(child, datagram_call_id_hash(each)) == child.index
+        ]
+        others = [each for each in requests if each not in ours]
+        dead = 2**31 - 1
+        rows = [(ours[0], dead, 60), (ours[1], os.getpid(), 60), (others[0], dead, 60)]
+        for number, (data, process, left) in enumerate([*rows, (ours[2], dead, -1)]):
+            row = StoredRequest(now + left, 7, process, 0, phone.sockaddr, data)
+            assert kept._write(b"%016d" % number, row.to_binding())
+        heir = RequestRecovery(child, core, kept)
+        core.worker.shedder.observe_delay(9.0, 0.0, core.worker.now)  # the other traffic was stale
+        core.worker.shedder.set_age_cutoffs(9.0, 0.0, time.time_ns())
+        heir.resume_orphaned()
+        office.worker.loop.flush()
+        (answer,) = (parse(office.phone.recv(4_096)),)
+        assert (answer.status, answer.call_id) == (200, parse(ours[0]).call_id)
+        with pytest.raises(BlockingIOError):
+            office.phone.recv(4_096)
+        heir.swept_at = core.worker.now
+        counts = []
+        for _ in range(2):
+            heir.tick()
+            counts.append(kept.table.count)
+            core.worker.set_time(core.worker.now + SWEEP_S, core.worker.wall_ms)
+        assert counts == [4, 3]
+        assert (heir.swept_at + SWEEP_S, heir._horizon()[0]) == (core.worker.now, 7)
+
+
+def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_path):
+    """It does so after loading its lists, and later removes the expired ones."""
+    with office_with(child, tmp_path / "own", 2, nat={"ping": 0}) as office:
+        worker, own, slept = office.worker, office.phone.getsockname()[1], []
+        child.tables.shards.distribute([0])
+        office.phone.connect(("127.0.0.1", child.listeners[1].port))
+        phone = Address.parse(b"127.0.0.1", own)
+        for number, left in enumerate((60, 60, -1)):
+            request = register(f"u{number}", own, domain="example.com")
+            row = StoredRequest(int(time.time()) + left, 7, 2**31 - 1, 1, phone.sockaddr, request)
+            assert worker.stored_requests._write(b"%016d" % number, row.to_binding())
+        worker.wait_for_initial_data = lambda: slept.append(worker.layer.outbox.copy())
+
+        def poll(seconds: float, most: int) -> list[tuple[int, int]]:
+            slept.append(seconds)
+            return [(child.parent_fd, select.EPOLLIN)]
+
+        worker.poller = SimpleNamespace(register=lambda *_: None, poll=poll)
+        worker.max_sleep_s = lambda: 0.005
+        assert (worker.serve(), slept) == (0, [[], 0.005])
+        answers = [parse(office.phone.recv(4_096)).status for _ in range(2)]
+        assert (answers, worker.stored_requests.table.count) == ([200, 200], 2)
+
+
+def test_stored_requests_of_peer_expire_by_location_sharing_tag(child, tmp_path):
+    with office_with(child, tmp_path / "own") as office:
+        page = child.tables.cluster = ClusterPage.create(None, 7, ["vip"])
+        page.set_expiry_horizon(77, 88, 5)
+        child.config = with_setting(child.config, "location", "sharing_tag", "vip")
+        before = int(time.time())
+        node, now, *rest = RequestRecovery(child, office.worker.loop.core, None)._horizon()
+        assert (node, before <= now <= time.time(), rest) == (0, True, [5, 77])
+
+
+def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
+    """Otherwise an anycast peer would leave the answer to the crashed worker."""
+    with office_with(child, tmp_path / "own", dialog={"enabled": True}) as office:
+        ann = Telephone("ann", Address.parse(b"127.0.0.1", office.phone.getsockname()[1]))
+        office.ask(ann.register())
+        names = (f"call-{n}" for n in range(99))
+        ours = (n for n in names if find_call_owner(child, hash_call_id(n.encode())) == child.index)
+        invites = []
+        for number in range(2):
+            ann.received += office.ask(ann.request("INVITE", ann.aor, call_id=next(ours)))
+            office.ask(ann.reply(180, "INVITE"))
+            row = StoredRequest(
+                int(time.time()) + 60, 7, 2**31 - 1, 0, ann.at.sockaddr, ann.invite.data
+            )
+            assert office.worker.stored_requests._write(b"%016d" % number, row.to_binding())
+            invites.append(ann.invite)
+        RequestRecovery(
+            child, office.worker.loop.core, office.worker.stored_requests
+        ).resume_orphaned()
+        for invite in invites:
+            dialog = office.worker.worker.dialogs.match_invite(invite, invite.branch)
+            assert [leg.flags & LEG_LOST for leg in dialog.record().callees] == [LEG_LOST]
+        assert office.worker.worker.features[CallTracker].bridges.resume.func is resume_transfer, (
+            "and transfers go on"
+        )
+
+
+def test_tag_takeover_resumes_stored_requests_at_once(monkeypatch):
+    taken: list[int] = []
+    heir: Any = RequestRecovery.__new__(RequestRecovery)
+    heir.kept = SimpleNamespace(table=SimpleNamespace(count=1), sweep=lambda horizon: None)
+    heir.core = SimpleNamespace(worker=SimpleNamespace(now=100.0))
+    heir.tags, heir.swept_at = 4, 100.0
+    monkeypatch.setattr(RequestRecovery, "resume_orphaned", lambda _: taken.append(heir.tags))
+    for changes in (4, 5, 5):
+        heir.cluster = SimpleNamespace(tag_change_count=lambda changes=changes: changes)
+        heir.tick()
+    assert taken == [5]
+
+
+# -- Waiting for the database ----------------------------------------------------------------------
+
+
+@contextmanager
+def office_with(
+    child: Child, folder: Path, listeners: int = 1, **sections: Any
+) -> Iterator[Office]:
+    """Yield a serving UDP worker built from these configuration sections."""
+    folder.mkdir()
+    node = child.config.node.model_copy(update={"runtime_dir": folder}).model_dump()
+    child.config = Config.model_validate({"node": node, **sections})
+    child.tables = open_tables(child.config, child.log)
+    child.reader_eventfds = [-1] * MAX_READERS  # no reader needs a wakeup
+    with ExitStack() as opened:
+        office = Office(child, opened, listeners)
+        opened.callback(child.tables.close, clean=True)
+        assert office.order(WorkerCommand.SERVE)
+        yield office
+
+
+def test_register_gets_503_when_database_write_times_out(child, tmp_path):
+    storage = {"mode": "single-instance-sql-write-through", "wait_seconds": 0.1, "parked": 77}
+    sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 0}}
+    with office_with(child, tmp_path / "own", **sections) as office:
+        worker = office.worker.worker
+        assert (
+            worker.internal_messages[InternalMessage.DURABLE]
+            == worker.features[DelayedResponses].send_durable
+        )
+        parked = worker.features.get(DelayedResponses)
+        assert (parked.reader, parked.wait_s, parked.limit) == (READER_STORAGE, 0.1, 77)
+        parked.counters.add(INBOX_FULL, 1)
+        assert worker.counters.get(INBOX_FULL) == 1, "in its own row"
+        assert office.ask() == []
+        office.worker.worker.set_time(time.monotonic() + 2.0, time.time_ns() // 1_000_000)
+        assert office.worker.max_sleep_s() == IDLE_SECONDS
+        (answer,) = wait_for(lambda: office.ask(b"\r\n\r\n"))
+    assert answer.status == 503
+    assert answer.named(b"Retry-After")[0] == b"1", "not at once"
+
+
+def test_a_worker_has_the_parts_that_its_settings_ask_for(child, tmp_path):
+    push, storage = {"url": "http://127.0.0.1:1/"}, {"mode": "sql-only", "urls": ["sqlite:///x.db"]}
+    with office_with(child, tmp_path / "one", push=push, limits={"timer_c_seconds": 500}) as office:
+        first = office.worker.worker
+        assert (first.features[RequestStore].process, SqlQueries in first.features) == (
+            os.getpid(),
+            True,
+        )
+        assert (PushNotifier in first.features, first.timer_c) == (True, 500.0)
+        assert (first.features.get(HomeNodes), first.signer.key0) == (
+            None,
+            Signer(child.secret).key0,
+        )
+    sections = {"storage": storage, "nat": {"ping": 0}, "registrar": {"retry_after": 12}}
+    with office_with(child, tmp_path / "two", **sections) as office:
+        worker = office.worker.worker
+        assert (
+            worker.features.get(PushNotifier),
+            worker.features[SqlOnlyClient].expire in office.worker.loop.timeout_checks,
+        ) == (None, True)
+        worker.set_time(time.monotonic() + 2.0, worker.wall_ms)
+        assert office.worker.max_sleep_s() == IDLE_SECONDS
+        assert worker.registrar.table is not child.tables.location
+        assert worker.features[SqlOnlyClient].retry_after == b"Retry-After: 12\r\n"
+        assert office.worker.storage_client.number >> 16 == os.getpid(), "no predecessor's answers"
+        assert worker.shedder.salt != first.shedder.salt, "what one refuses another may take"
+
+
+def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
+    cluster = {"bind": "tcp://127.0.0.1", "peers": {3: "tcp://127.0.0.3"}, "insecure": True}
+    cluster |= {"anycast": True, "homes": {"10.0.0.10": [7], "10.1.0.10": [3]}}
+    far = {"id": 2, "contents": [], "homes": {"10.2.0.10": [4, 5], "10.3.0.10": [6]}}
+    cluster["further"] = [far | {"peers": {n: f"tcp://127.0.0.{n}" for n in (4, 5, 6)}}]
+    others = {node: b"10.%d.0.10:5060" % site for node, site in ((3, 1), (4, 2), (5, 2), (6, 3))}
+    with office_with(child, tmp_path / "own", 2, cluster=cluster, tables={"kept": {}}) as office:
+        worker, sockets = office.worker.worker, office.worker.loop.sockets
+        assert (worker.features[HomeNodes].own, worker.features[HomeNodes].others) == (
+            b"10.0.0.10:5060",
+            others,
+        )
+        assert [*worker.features[PolicyServices].tables] == ["kept"]
+        assert worker.features[PolicyServices].tables["kept"]._writer.node == 7, (
+            "other nodes know who wrote it"
+        )
+        assert [each.siblings.broadcast_copy for each in sockets] == [
+            worker.send_to_anycast_peers
+        ] * 2
+        assert wakes_only_one(office.worker.poller, sockets[1].fd)
+        assert worker.nat_pings.cluster is child.tables.cluster is not None
+        siblings = sockets[0].siblings
+        child.prepare(child)()
+        assert sockets[1].siblings is siblings, "a reload forgets nothing that others have told"
+        by_tcp = address_with_transport(V4, TCP)
+        child.listeners[1] = Address.parse(b"192.0.2.1", 5060)
+        listener = SimpleNamespace(advertised=by_tcp)
+        child.streams = SimpleNamespace(addresses=(by_tcp,), listeners=[listener])
+        identity = build_identity(child)
+        assert (identity.routable_listeners(V4), identity.streams) == (
+            1 | 1 << FIRST_STREAM_LISTENER,
+            (by_tcp,),
+        )
+
+
+def test_worker_uses_inbox_eventfd_and_shards_of_its_position(child, tmp_path):
+    with office_with(child, tmp_path / "own", 2) as office:
+        child.index, child.predecessors = 1, {0: (0, 1), 1: (1, 0)}
+        child.inbox_eventfds[1] = 99_999
+        child.tables.shards.distribute([1])
+        child.tables.inbox(1).push(0, V4.sockaddr, 0, b"\r\n")
+        second = UdpWorker(child)
+        assert (second.loop.wake_fd, second.loop.inbox.is_empty) == (99_999, False)
+        assert second.loop.dispatch.owns(b"any")
+        assert [each.listeners for each in second.lifecycle.predecessors] == [(0, 1), (1, 0)]
+        one, other = (each.fd for each in office.worker.loop.sockets)
+        both = [(each.fd, each.listener) for each in datagram_sockets([[], [one, other]])]
+        assert both == [(one, 1), (other, 1)], "as when there are fewer workers than before"
+
+
+def test_http_lookup_carries_worker_position_and_unique_number(child, tmp_path):
+    """The number includes the PID, so results for a previous worker do not match."""
+    child.lookups = Mailbox.open(1 << 16)
+    with office_with(child, tmp_path / "own") as office:
+        worker, child.index = office.worker.worker, 1
+        assert (
+            worker.internal_messages[InternalMessage.HTTP_RESULT]
+            == worker.features[HttpLookupClient].on_result
+        )
+        create_http_lookups(child, child.lookups, worker).start_lookup(
+            "http://127.0.0.1/", None, "", 1.0, worker.now
+        )
+    (question,) = map(HttpLookupRequest.decode, child.lookups.pop_messages(9))
+    assert (question.worker, question.number >> 32) == (1, os.getpid())
+
+
+def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tmp_path):
+    sections, asked = {"storage": {"urls": ["sqlite:///x.db"]}, "workers": {"udp": 3}}, []
+    auth = {"enabled": True, "nonce_lifetime": 77}
+    with office_with(child, tmp_path / "own", auth=auth, **sections) as office:
+        worker, child.index = office.worker.worker, 1
+        child.tables.access.lists.publish(DOMAINS_LIST, [[b"new.example", None, b"0"]])
+        setup_database_access(
+            child, worker, lambda kind, fields, pending: asked.append((kind, fields))
+        )
+        assert worker.identity.domains.serves(b"new.example"), "from the start"
+        assert worker.features[Authentication].nonces.lifetime_ms == 77_000
+        for kind in (SUBSCRIBER, ALIAS, URIS):
+            worker.features[UserLookup].send_query(kind, [kind], Pending())
+        assert asked == [
+            (QueryKind.SUBSCRIBER, [SUBSCRIBER]),
+            (QueryKind.ALIASES, [ALIAS]),
+            (QueryKind.URIS, [URIS]),
+        ]
+        worker.features[UserLookup].notify_workers(b"news")
+        assert [len(child.tables.inbox(place).pop_batch(9)) for place in range(3)] == [1, 0, 1]
+
+
+def test_response_to_other_workers_ping_is_broadcast(child, tmp_path):
+    with office_with(child, tmp_path / "own", workers={"udp": 3}) as office:
+        office.worker.loop.dispatch.pongs = [200 << 32 | 7]
+        office.worker.loop.run_iteration()
+        assert [len(child.tables.inbox(place).pop_batch(9)) for place in range(3)] == [0, 1, 1]
+
+
+def test_reload_keeps_domains_from_database(child, tmp_path):
+    storage = {"urls": ["sqlite:///x.db"]}
+    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
+        worker = office.worker.worker
+        child.tables.access.lists.publish(DOMAINS_LIST, [[b"new.example", None, b"0"]])
+        office.worker.loop.run_timers(worker.now + 1.0)
+        child.prepare(child)()
+        assert worker.identity.domains.serves(b"new.example")
+        assert worker.registrar.rules.domains.serves(b"new.example")
+        questions = child.tables.questions
+        questions.pop_batch(99)
+        worker.internal_messages[InternalMessage.RELOAD_LIST](bytes((ADDRESSES_LIST,)))
+        ((*_, asked),) = questions.pop_batch(99)
+        assert decode_storage_query(asked).kind == QueryKind.ADDRESSES
+        assert (
+            worker.internal_messages[InternalMessage.CREDENTIALS]
+            == worker.features[UserLookup].on_worker_notification
+        )
+        assert worker.features.get(Authentication) is not None
+        child.tables.access.lists.publish(DOMAINS_LIST, [])
+        office.worker.loop.run_timers(worker.now + 2.0)
+        assert not worker.identity.domains.serves(b"new.example"), "it looks each second"
+
+
+def test_address_is_untrusted_after_last_table_row_is_removed(child, tmp_path):
+    """This holds even though the dialplan list has been empty all along."""
+    storage, groups = {"urls": ["sqlite:///x.db"]}, []
+    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
+        page, place = child.tables.access.locate_list(DIALPLAN_LIST)
+        page.publish(place, [])
+        for rows in ([[b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]], []):
+            child.tables.access.lists.publish(ADDRESSES_LIST, rows)
+            office.worker.database_lists.refresh()
+            groups.append(office.worker.worker.features[AddressGroups].group_of("192.0.2.9", 5060))
+    assert groups == [4, -1]
+
+
+def test_reload_keeps_offered_digest_algorithms(child, tmp_path):
+    """The database may be slow or unreachable when asked again."""
+    storage = {"urls": ["sqlite:///x.db"]}
+    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
+        answer = SimpleNamespace(status=QueryStatus.ANSWERED, rows=[[b"0", b"0"]])
+        office.worker.database_lists.on_digest_algorithms(SimpleNamespace(result=answer))
+        nonces = office.worker.worker.features[Authentication].nonces
+        child.prepare(child)()
+        assert office.worker.worker.features[Authentication].offered_algorithms == (MD5,)
+        assert office.worker.worker.features[Authentication].nonces is nonces, (
+            "nor gives a nonce twice"
+        )
+
+
+def test_later_of_two_list_loads_wins(child, tmp_path):
+    """This holds even if the first list is longer and is published incrementally."""
+    storage = {"urls": ["sqlite:///x.db"]}
+    with office_with(child, tmp_path / "own", storage=storage, auth={"enabled": True}) as office:
+        worker, lists = office.worker.worker, office.worker.database_lists
+        lists.tick()
+        for rows in ([[b"old.example", None, b"0"]] * (ROWS_PER_STEP + 1), []):
+            lists.on_list_loaded(
+                DOMAINS_LIST, SimpleNamespace(status=QueryStatus.ANSWERED, rows=rows)
+            )
+        for step in range(1, 4):
+            worker.layer.timers.fire_due(worker.now + step)
+        assert child.tables.access.lists.read(DOMAINS_LIST)[1] == []
+        rows = [[b"%d.example" % n, None, b"0"] for n in range(ROWS_PER_STEP + 1)]
+        steps = lists.publish(DOMAINS_LIST, rows)
+        # publishing another list does not interfere
+        next(steps), deque(lists.publish(ADDRESSES_LIST, [])), deque(steps)
+        assert child.tables.access.lists.read(DOMAINS_LIST)[1] == rows
+
+
+def test_tagged_periodic_task_runs_on_active_node_only(child):
+    page = ClusterPage.create(None, 7, ["vip"])
+    found = []
+    for child.tables.cluster in (None, page):
+        found.append(create_task_scheduler(child, None)._is_active_for_tag("vip"))  # type: ignore[arg-type]
+    page.set_tag(b"vip", 1, active=True)
+    found.append(create_task_scheduler(child, None)._is_active_for_tag("vip"))  # type: ignore[arg-type]
+    assert found == [True, False, True]
+
+
+def test_periodic_task_run_blocks_next_while_its_process_lives(child):
+    found = []
+    for child.slot in (5, 3, 0):  # the first row has no process
+        works = create_task_scheduler(child, None)  # type: ignore[arg-type]
+        found.append(
+            works._runs.try_begin_run(b"work", 1, 1_000 + len(found), works._is_process_alive)
+        )
+    assert found == [True, True, False]
+
+
+def test_worker_waits_for_first_load_of_gateway_and_relay_tables(child, tmp_path):
+    named = {"gateways": {"out": {"members": {"a": {"uri": "sip:192.0.2.1"}}}}}
+    gateways = {"gateways": {"out": {"table": "dispatcher"}}}
+    engines = {"media": {"table": "rtpengine"}, "dialog": {"enabled": True}}
+    found = []
+    for n, sections in enumerate((named, gateways, engines)):
+        storage = {"urls": ["sqlite:///x.db"]}
+        with office_with(child, tmp_path / f"own{n}", storage=storage, **sections) as office:
+            found.append(office.worker.gateways.is_complete)
+            child.tables.gateways.count_load()
+            found.append(office.worker.gateways.is_complete)
+    assert found == [True, True, False, True, False, True]
+
+
+# -- Periodic checks -------------------------------------------------------------------------------
+
+
+def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_path):
+    sections = {"gateways": {"out": {"table": "dispatcher"}}, "media": {"table": "rtpengine"}}
+    sections |= {"dialog": {"enabled": True}, "storage": {"urls": ["sqlite:///x.db"]}}
+    with office_with(child, tmp_path / "own", **sections) as office:
+        worker = office.worker.worker
+        read = {"groups": {"out": {"1": [["a", "sip:192.0.2.1"]]}}, "engines": ["192.0.2.7:2223"]}
+        book = RouteTable.write(
+            str(gateway_snapshot_path(tmp_path / "own", 1)), {}, 0, orjson.dumps(read)
+        )
+        child.tables.gateways.publish_generation(1)
+        office.worker.loop.run_timers(worker.now + 1.0)
+        assert (office.worker.gateways.is_complete, child.tables.gateways.load_count) == (
+            True,
+            0,
+        )
+        config, groups = child.config, child.config.gateways
+        for more, is_complete in (({}, True), ({**groups, "new": groups["out"]}, False)):
+            child.config = config.model_copy(update={"gateways": more})
+            assert office.worker.gateways.is_complete == is_complete, "the book is of before"
+        child.config = config
+        assert [*worker.features[Gateways].sources.addresses_by_name()] == ["a"]
+        assert [*worker.features[MediaAnchor].engines.members] == ["192.0.2.7:2223"]
+        worker.features[MediaAnchor].playback_failed.add("192.0.2.7:2223")
+        office.worker.gateways.tick()
+        assert worker.features[MediaAnchor].playback_failed, (
+            "of which the log does not tell each second"
+        )
+        book.arena.close()
+
+
+def test_reload_applies_gateways_and_worker_registers_trunk_on_request(child, tmp_path):
+    with office_with(child, tmp_path / "own") as office:
+        worker, uri = office.worker.worker, f"sip:127.0.0.1:{office.phone.getsockname()[1]}"
+        gateways = {"out": {"members": {"a": {"uri": uri}}}}
+        child.config = Config.model_validate({"node": child.config.node, "gateways": gateways})
+        child.prepare(child)()
+        assert [*worker.features[Gateways].sets] == ["out"]
+        entry = GatewayEntry("a", uri, register=60, registrar=uri, aor="sip:we@example.com")
+        worker.internal_messages[InternalMessage.REGISTER](
+            GatewayRegistration("c", 1, 0, entry).message
+        )
+        assert office.ask(b"\r\n")[0].method == "REGISTER"
+
+
+def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
+    media = {"rtpengine": ["192.0.2.7", "192.0.2.8", "3 == 192.0.2.7"]}
+    with office_with(child, tmp_path / "own", dialog={"enabled": True}, media=media) as office:
+        worker = office.worker.worker
+        assert Commands(child).call("rtpengine_enable", ["192.0.2.7:2223", "0", "0"]) == "OK"
+        office.worker.loop.run_timers(worker.now + 1.0)
+        used = {
+            n: [e.name for e in each.members]
+            for n, each in worker.features[MediaAnchor].engines.sets.items()
+        }
+        table, off = child.tables.gateways, []
+        # disabled by another node
+        known = GatewayStateStore(child.tables.destinations, 9, worker.clock)
+        for entry in build_media_relay_sets(child.config.media, {})[0]:
+            set_relay_enabled(0, entry, False, known, worker.wall_ms)
+            office.worker.engines.tick()
+            off.append(table.is_disabled(table.find_row(entry.name.encode())))
+    assert used == {0: ["192.0.2.8:2223"], 3: ["192.0.2.7:2223"]}
+    assert off == [False, True], "one that no set uses any more"
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "[::1]"])
+def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as engine:
+        engine.bind((host.strip("[]"), 0))
+        engine.settimeout(5)
+        name, heard = f"{host}:{engine.getsockname()[1]}", []
+        sections = {"dialog": {"enabled": True}, "media": {"rtpengine": [name]}}
+        with office_with(child, tmp_path / "own", **sections) as office:
+            worker = office.worker.worker
+            child.tables.gateways.write_u32(
+                worker.features[MediaAnchor].engines.members[name].row, DOWN, 1
+            )
+            office.worker.loop.run_timers(worker.now + 1.0)
+            ping, source = engine.recvfrom(999)
+            assert b"ping" in ping
+            office.worker.resolver.process = lambda *how: heard.append(how)
+            office.worker.on_socket_event(99_999, select.EPOLLIN)
+            assert heard == [(99_999, True, False)], "a name server is heard beside it"
+            engine.sendto(ping.split()[0] + b" d6:result4:ponge", source)
+            for fd, events in office.worker.poller.poll(20):
+                office.worker.on_socket_event(fd, events)
+            assert not child.tables.gateways.read_u32(
+                worker.features[MediaAnchor].engines.members[name].row, DOWN
+            )
+            for opened in office.worker.engine_sockets.by_descriptor.values():
+                opened.close()
+
+
+def test_foreign_sockets_are_watched_for_requested_events(child, tmp_path, pair):
+    ours, theirs = pair
+    with office_with(child, tmp_path / "own") as office:
+        worker, found = office.worker, []
+        theirs.send(b"an answer")
+        for readable, writable in ((False, True), (True, False), (True, True), (False, False)):
+            worker.watch_socket(ours.fileno(), readable, writable)
+            events = dict(worker.poller.poll(0)).get(ours.fileno(), 0)
+            found.append((events, ours.fileno() in worker.watched_fds))
+    reads, writes = select.EPOLLIN, select.EPOLLOUT
+    assert found == [(writes, True), (reads, True), (reads | writes, True), (0, False)]
+
+
+@pytest.mark.parametrize(
+    ("settings", "seconds"),
+    [
+        ({"nat": {"ping": 0}}, 0.5),
+        ({"nat": {"ping": 0}, "workers": {"slow_seconds": 1.0}}, 0.25),
+        ({"nat": {"ping": 30}}, IDLE_SECONDS),
+    ],
+)
+def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, settings, seconds):
+    with office_with(child, tmp_path / "own", **settings) as office:
+        office.worker.loop.run_iteration()
+        assert office.worker.max_sleep_s() > IDLE_SECONDS, "there is no phone to ping"
+        assert office.worker.loop.dispatch.pongs == ([] if settings["nat"]["ping"] else None)
+        assert office.ask(), "a phone, which may be behind a NAT"
+        worker, rests = office.worker.worker, [office.worker.max_sleep_s()]
+        for later in (0.9, 0.2):
+            worker.set_time(worker.now + later, worker.wall_ms)
+            rests.append(office.worker.max_sleep_s())
+        question = Pending()
+        worker.pendings.begin(question, 1.0, worker.now)
+        rests.append(office.worker.max_sleep_s())
+        question.finish(None)
+        office.worker.resolver.running[b"gw"] = question
+        rests.append(office.worker.max_sleep_s())
+        office.worker.resolver.running.clear()
+        office.order(WorkerCommand.DRAIN)
+        rests.append(office.worker.max_sleep_s())
+    assert rests == [IDLE_SECONDS, IDLE_SECONDS, seconds, *[IDLE_SECONDS] * 3]
